@@ -1,4 +1,5 @@
-//! One replica's account for one caller's limit in one window.
+//! One replica's account for one caller's limit in one window. A replica's *rights* are the part of the limit that it
+//! owns: its initial share, plus transfers received, minus transfers sent.
 //!
 //! Invariants: balance + wallet = allocated + received - given - used - withheld, and a transfer is debited before any
 //! message reports it.
@@ -11,18 +12,21 @@ use crate::ledger::{CallerOp, Holders, ReplicaId};
 use crate::quota::{Timestamp, Window};
 use crate::wallet::CallerWallet;
 
-/// When several replicas request rights, each gets what it wants plus the remainder divided by this factor and by the
-/// number of requesters. Without the factor, 3 to 4% of the requests that fit the limit were rejected.
+/// When several replicas request a caller's quota, each gets what it asked for plus a bonus: the remaining balance,
+/// divided by this factor and by the number of requesters. Without the factor, 3 to 4% of the requests that fit the
+/// limit were rejected.
 const SURPLUS_DIVISOR: u64 = 4;
 
-/// After this long a rights request is considered lost, because there may be no queued request left to trigger a retry.
+/// After this long without a reply, a request to a peer for quota counts as lost and may be sent again. Retries alone
+/// are not enough, because they stop when no client request is queued.
 const REQUEST_LOST_AFTER: Duration = Duration::from_millis(100);
 
 /// Minimum interval between retries of a rights request. A retry makes its receiver retry too, so retries can form a
 /// loop while replicas join or leave and disagree about the primary.
 const MIN_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The most usage that an account records. It is far above any limit, and the balance cannot overflow below it.
+/// The most usage that an account records. It is far above any limit, and low enough that the signed balance cannot
+/// overflow.
 const MAX_USED: u64 = 1 << 62;
 
 /// Why a request is rejected.
@@ -45,12 +49,14 @@ pub(super) struct Account {
     allocated: u64,
     /// Rights that can be spent here, excluding those in the wallet. Negative if usage exceeded the rights.
     balance: i64,
-    /// The wallet from which retained caller handles reserve without a lock. It is drained back into the balance before
-    /// rights are transferred.
+    /// An atomic counter that holds part of this account's quota, so that a caller handle kept by the application can
+    /// reserve without a lock. It is drained back into the balance before quota is transferred to a peer.
     wallet: Option<Arc<CallerWallet>>,
-    /// The amount moved into the wallet, or zero while the wallet is closed.
+    /// The amount that was moved from the balance into the wallet (the lock-free counter), or zero if it has been
+    /// drained.
     pub(super) filled: u64,
-    /// Reserved here and not refunded, excluding what the wallet has served since it was filled.
+    /// The amount reserved on this replica and not refunded. Reservations from the lock-free wallet are added only when
+    /// it is drained.
     pub(super) used: u64,
     /// Number of requests served from the balance, saturating at 255.
     requests: u8,
@@ -64,9 +70,11 @@ pub(super) struct Account {
     was_shared: bool,
     /// The rights that the primary had left, according to its last message.
     pub(super) left: u64,
-    /// Rights have been recalled in this window, so the other holder can no longer be assumed to have its share.
+    /// The primary has recalled unused quota in this window. The second replica that started with a share of this
+    /// caller's limit can then no longer be assumed to have it.
     pub(super) is_collected: bool,
-    /// A cached rejection from the primary: the minimum shortfall that it applies to, the reason, and its expiry.
+    /// A cached rejection from the caller's primary: the amount that it could not supply, the reason, and the expiry.
+    /// Requests that lack at least that amount are rejected without contacting the primary.
     cached_rejection: Option<(u64, RejectReason, Timestamp)>,
     pub(super) others: Vec<PeerState>,
     /// The part of `used` that requests in flight have reserved.
@@ -86,7 +94,8 @@ pub(super) struct Reports {
     pub(super) expires: Timestamp,
     /// When the oldest query without a reply was sent.
     pub(super) queried_at: Option<Timestamp>,
-    /// `received` came with rights, so the request that waited for them needs no query.
+    /// The usage summary in `received` arrived together with a transfer of quota. It is therefore fresh, and the
+    /// request that waited for the transfer need not query the primary again.
     pub(super) came_with_rights: bool,
 }
 
@@ -99,7 +108,7 @@ pub(super) struct PeerState {
     /// The rights that the peer's queued requests need.
     pub(super) need: u64,
     want: u64,
-    /// The peer's usage beyond all rights, as it last reported.
+    /// The peer's debt, as it last reported: how much more it has used than the quota that it owns.
     pub(super) owed: u64,
     /// The peer has requested rights in this window.
     has_requested: bool,
@@ -107,15 +116,17 @@ pub(super) struct PeerState {
     pub(super) may_hold_rights: bool,
     /// When we last requested rights from the peer, or `None` if it has replied since.
     pub(super) requested_at: Option<Timestamp>,
-    /// External refunds forwarded to and from the peer, because they arrived at a replica that had not been charged.
+    /// Running totals of the refunds forwarded to and from this peer. An external system such as Envoy may send a
+    /// refund to a replica that was not charged, which then forwards it.
     pub(super) unplaced: ForwardedRefunds,
-    /// This caller was handed off to the peer, or by it.
+    /// One of us is leaving the fleet, and has handed this caller's remaining quota to the other.
     pub(super) is_handed_over: bool,
     /// The peer's latest usage report.
     pub(super) usage: Option<Usage>,
-    /// The peer has sent a message about rights.
+    /// The peer has requested, transferred or returned quota for this caller, so its usage is part of the fleet's
+    /// total.
     pub(super) sends_rights_messages: bool,
-    /// The peer has sent a report or a summary, which earlier releases never do.
+    /// The peer has sent a usage report or summary. Peers that run an earlier release never do.
     pub(super) sends_usage: bool,
     /// The usage in the last summary sent to the peer, and when that summary expires.
     pub(super) summary: (u64, Timestamp),
@@ -197,8 +208,8 @@ impl Account {
         }
     }
 
-    /// Records the limit that a request specifies. If it is lower than the prefetched limit, the difference is
-    /// withheld.
+    /// Records the caller's limit as given by a request. If quota was fetched before the window under a higher limit,
+    /// the difference is withheld from the balance, so that the lower limit applies.
     #[inline]
     pub(super) fn apply_limit(&mut self, limit: u64) {
         if limit > self.local_limit {
@@ -209,13 +220,13 @@ impl Account {
         }
     }
 
-    /// Permanently gives up the rights that this replica had before it joined a fleet, which allocates this window
-    /// anew.
+    /// Permanently discards the quota that this replica owned while it ran alone. The fleet that it joins splits this
+    /// window's limit among its own members, so keeping it would exceed the limit.
     pub(super) fn forfeit(&mut self) {
         (self.allocated, self.balance) = (u64::MAX, self.balance.min(0));
     }
 
-    /// Returns whether this caller was handed off by that replica, or to it.
+    /// Returns whether this caller's quota was handed to or from replica `id`, because one of us is leaving the fleet.
     pub(super) fn is_handed_over(&self, id: ReplicaId) -> bool {
         self.others.iter().any(|other| other.id == id && other.is_handed_over)
     }
@@ -225,8 +236,8 @@ impl Account {
         if self.balance > 0 { self.balance as u64 } else { 0 }
     }
 
-    /// Estimates the rights left on other replicas: the primary's last report or the other holder's share, whichever is
-    /// larger.
+    /// Estimates the caller's unspent quota on other replicas. It is the larger of what the primary last reported and
+    /// the other replicas' initial shares, which count only until they are recalled.
     pub(super) fn elsewhere(&self) -> u64 {
         let other_share =
             if self.allocated > 0 && !self.is_collected { self.limit.saturating_sub(self.allocated) } else { 0 };
@@ -276,7 +287,7 @@ impl Account {
         }
     }
 
-    /// Moves the balance into the wallet, if there is one and no peer is waiting for rights.
+    /// Moves the balance into the lock-free wallet, if the account has one and no peer is waiting for quota.
     pub(super) fn fill_wallet(&mut self, window: Window) {
         if let Some(till) = self.wallet.as_ref().filter(|_| self.filled == 0 && self.balance > 0)
             && self.others.iter().all(|other| other.need == 0)
@@ -286,7 +297,8 @@ impl Account {
         }
     }
 
-    /// Attaches a retained handle's wallet to this account, unless other handles still use a different one.
+    /// Makes this account fill the given wallet, the lock-free counter of a caller handle. Does nothing if other
+    /// handles still use a different wallet.
     pub(super) fn attach_wallet(&mut self, start: Timestamp, till: &Arc<CallerWallet>) {
         if self.wallet.as_ref().is_none_or(|own| Arc::strong_count(own) == 1) {
             self.drain_wallet(start);
@@ -348,7 +360,8 @@ impl Account {
         })
     }
 
-    /// Assumes that `holder` still has its share, unless there is already an entry for it.
+    /// Records that the replica `holder` probably still has its initial share of the limit, so that it can be recalled.
+    /// Does nothing if the account already tracks that replica.
     pub(super) fn expect_share_at(&mut self, holder: ReplicaId) {
         if !self.others.iter().any(|other| other.id == holder) {
             let index = self.index_of(holder);
@@ -356,8 +369,8 @@ impl Account {
         }
     }
 
-    /// Merges a peer's transfer totals, and credits any new rights. Returns how much we have transferred that the peer
-    /// has not acknowledged.
+    /// Merges the running totals in a peer's message: `given` is what it has sent us, and `had` what it has received
+    /// from us. Credits any increase, and returns how much of our transfers the peer has not acknowledged.
     pub(super) fn merge_totals(&mut self, index: usize, given: u64, had: u64) -> u64 {
         let other = &mut self.others[index];
         let new = given.saturating_sub(other.received);
@@ -385,7 +398,7 @@ impl Account {
         let requesters = others + u64::from(waits_here || self.used > 0) + u64::from(self.was_shared);
         let transfer = match requesters {
             0 if holders == Holders::Two => free,
-            // Split the surplus, because either replica may crash.
+            // In a long window, keep half of the surplus, so that a crash of either replica does not lose all of it.
             0 => need + (free - need).div_ceil(2),
             _ => {
                 let wanted = want.min(free);
@@ -408,7 +421,8 @@ impl Account {
             other.need = denied;
             return None;
         }
-        // A sole requester keeps its refunds, so it may hold spare rights later.
+        // A peer that is the only requester keeps its refunds instead of returning them, so it may have spare quota to
+        // recall later.
         other.may_hold_rights |= alone;
         Some(CallerOp::Give { left, denied, alone })
     }
@@ -418,7 +432,8 @@ impl Account {
         let transfer = self.free().min(max);
         self.balance -= transfer as i64;
         if let Some((least, ..)) = &mut self.cached_rejection {
-            // The primary now has these rights too, so raise the threshold of its cached rejection.
+            // The primary gets this quota, so it can now cover a larger request. Raise the amount from which its cached
+            // rejection applies.
             *least = least.saturating_add(transfer);
         }
         if let Some(elsewhere) = self.reports.as_mut().and_then(|reports| reports.received.as_mut()) {

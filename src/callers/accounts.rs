@@ -24,13 +24,15 @@ use crate::ledger::{CallerOp, CallerUpdate, Fleet, Holders, ReplicaId, Shared};
 use crate::quota::{CallerId, EPSILON, Key, Timestamp, Window, WindowId};
 use crate::wallet::CallerWallet;
 
-/// How long a rejection by the primary is cached. It applies to requests that need at least as much.
+/// How long a replica remembers that the caller's primary had too little quota. Meanwhile it rejects requests that need
+/// at least as much, without contacting the primary.
 const REJECTION_TTL: Duration = Duration::from_secs(1);
 
 /// Sans-I/O state machine for a set of callers' accounts and their queued requests.
 #[derive(Debug)]
 pub(crate) struct Accounts {
-    /// The quota key. Its amount is the default for callers that have no limit of their own.
+    /// Identifies the per-caller limit and its quota. The quota's amount is the default for callers that have no limit
+    /// of their own.
     key: Key,
     /// Maximum number of callers per window.
     max_callers: usize,
@@ -39,9 +41,9 @@ pub(crate) struct Accounts {
     /// The window that contains `now`.
     current: Window,
     accounts: AccountTable,
-    /// The accounts that have queued requests or debt.
+    /// The accounts that need quota from peers, because they have queued requests or have used more than they own.
     waiting: BTreeMap<AccountKey, Queue>,
-    /// The start of the latest window that was prefetched.
+    /// The start of the latest window for which callers' quota was requested in advance.
     last_prefetched: Timestamp,
     shares: Shares,
     outbox: Vec<(ReplicaId, CallerUpdate)>,
@@ -49,9 +51,9 @@ pub(crate) struct Accounts {
     deferred: Vec<(ReplicaId, CallerUpdate)>,
     decided: Vec<(Ticket, Result<(), RejectReason>)>,
     tickets: u64,
-    /// External refunds for which no matching charge was found.
+    /// The sum of the refunds from an external system, such as Envoy, for which no replica had a matching charge.
     unplaced: u64,
-    /// Whether usage reports are exchanged.
+    /// Whether replicas exchange each caller's usage, so that responses can show fleet-wide numbers.
     reports_usage: bool,
 }
 
@@ -75,13 +77,14 @@ pub(crate) struct Request {
     pub(crate) wait: Duration,
 }
 
-/// The rest of a caller's limit, estimated from rights messages only, without usage reports.
+/// What is left of a caller's limit, estimated only from the messages that request and transfer quota, without the
+/// separate usage reports.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Left {
     pub(crate) here: u64,
     /// The rights that peers had left, as they last reported.
     pub(crate) elsewhere: u64,
-    /// Usage beyond all rights.
+    /// Debt: usage that exceeds the quota that the replicas own.
     pub(crate) owed: u64,
 }
 
@@ -95,7 +98,8 @@ pub(crate) enum Admission {
 }
 
 impl Accounts {
-    /// Creates an empty shard. `part` is a caller id that represents all callers of the shard.
+    /// Creates an empty shard. `part` is a placeholder caller id, used in handoff messages that concern all callers of
+    /// the shard.
     pub(crate) fn new(key: Key, max_callers: usize, part: CallerId) -> Self {
         Self {
             key,
@@ -133,8 +137,9 @@ impl Accounts {
         self.max_callers = max_callers;
     }
 
-    /// Fast path: reserves from local rights, and returns the window's start on success. If a handle's wallet is
-    /// passed, it is filled, so that the handle's next requests need no lock.
+    /// Fast path: reserves from the quota that this replica owns, and returns the window's start on success. If a
+    /// caller handle passes its wallet (a lock-free counter), the balance is moved into it, so that the handle's next
+    /// requests need no lock.
     #[inline]
     pub(crate) fn take(
         &mut self,
@@ -219,8 +224,8 @@ impl Accounts {
         if waits || account.owed() > 0 {
             self.serve(name, None, false, fleet);
         } else if account.is_shared {
-            // Returning the refund is not urgent if the primary had enough for two more such requests and has not
-            // recalled rights since.
+            // The refund goes back to the caller's primary. That can wait for the next datagram if the primary had
+            // enough left for two more such requests, and has not recalled quota since.
             let may_wait = account.left / 2 >= reserved && !account.is_collected;
             let first_new = self.outbox.len();
             self.return_rights(name, reserved.saturating_sub(used), fleet);
@@ -231,8 +236,8 @@ impl Accounts {
         self.fill_wallet(name);
     }
 
-    /// Gives up the rights that this replica had before it joined a fleet. The fleet allocates these windows anew,
-    /// without this replica.
+    /// Discards the quota that this replica owned while it ran alone. The fleet that it joins splits these windows
+    /// among its own members, so keeping it would exceed the limits.
     pub(crate) fn forfeit(&mut self) {
         for (start, account) in self.accounts.all_mut() {
             account.drain_wallet(start);
@@ -280,8 +285,8 @@ impl Accounts {
         let (mut denied, mut again) = (None, false);
         match totals.say {
             CallerOp::Ask { need, want } => {
-                // Propagate a retry, except back to our own primary. While one of them leaves, two replicas can each
-                // consider the other the primary, and would retry forever.
+                // If the peer is repeating its request, repeat ours too, unless the peer is our own primary. While one
+                // of two replicas leaves, each can consider the other the primary, and they would retry forever.
                 let basis = fleet.basis(&self.key, start);
                 again = account.others[index].need > 0 && fleet.primary(name.caller, basis) != from;
                 account.wait_for(index, need.saturating_sub(unacknowledged), want.saturating_sub(unacknowledged));
@@ -321,7 +326,8 @@ impl Accounts {
             CallerOp::HandedOver { .. } | CallerOp::Received { .. } => {}
             CallerOp::Return { left } => {
                 let other = &mut account.others[index];
-                // Only a reply to a recall shows that the other share was collected. An unsolicited refund does not.
+                // Mark the initial shares as recalled only if this is a reply to our recall. A refund that the peer
+                // returns unasked says nothing about them.
                 account.is_collected |= other.requested_at.is_some();
                 (other.requested_at, other.may_hold_rights) = (None, left > 0 || unacknowledged > 0);
             }
@@ -383,7 +389,7 @@ impl Accounts {
         std::mem::take(&mut self.deferred)
     }
 
-    /// Returns the external refunds since the last call for which no matching charge was found.
+    /// Returns the sum, since the last call, of the refunds from an external system that matched no charge.
     pub(crate) fn take_unplaced(&mut self) -> u64 {
         std::mem::take(&mut self.unplaced)
     }
@@ -430,7 +436,8 @@ impl Accounts {
         self.now
     }
 
-    /// Refills an account's wallet, if the account is for the current window and has no queued requests.
+    /// Moves an account's balance into its lock-free wallet, if it is for the current window and has no queued
+    /// requests.
     fn fill_wallet(&mut self, name: AccountKey) {
         if name.start == self.current.start()
             && !self.waiting.contains_key(&name)
@@ -451,8 +458,9 @@ impl Accounts {
         true
     }
 
-    /// Serves the local requests and waiting peers that fit, and requests rights for the rest. `again` marks a retry.
-    /// Waiters whose shortfall is at least the `denied` amount are rejected.
+    /// Serves the queued requests and waiting peers that fit the balance, and requests quota for the rest. `again`
+    /// marks a retry. `denied` is an amount that the primary could not supply, with the reason. Waiters that lack at
+    /// least that much are rejected.
     fn serve(&mut self, name: AccountKey, denied: Option<(u64, RejectReason)>, again: bool, fleet: &Fleet) {
         let now = self.now;
         let Some(account) = self.accounts.get_mut(name) else { return };
@@ -523,8 +531,9 @@ impl Accounts {
     }
 }
 
-/// Requests the missing rights from the caller's primary or, on the primary, recalls spare rights from peers. Returns
-/// whether a reply is expected. `name.start` is the window's basis (docs/algorithm.md section 14), not its start.
+/// Requests the missing quota from the caller's primary or, on the primary, recalls spare quota from peers. Returns
+/// whether a reply is expected. `name.start` is the instant at which the window's members are determined, which can be
+/// later than its start (the *basis* in docs/algorithm.md section 14).
 fn request_rights(
     account: &mut Account,
     name: AccountKey,
@@ -543,7 +552,7 @@ fn request_rights(
     }
     let limit = Shared { caller: name.caller, start: name.start, amount: account.limit, holders };
     fleet.holders(limit).into_iter().for_each(|holder| account.expect_share_at(holder));
-    // Rights transferred to a replica that has left are now with its handoff target.
+    // A replica that has left passed its quota to a successor, its handoff target. Recall it from there.
     let left: Vec<usize> = (0..account.others.len()).filter(|index| account.others[*index].may_hold_rights).collect();
     for index in left {
         if let Some(target) = fleet.handoff_target_of(account.others[index].id) {
@@ -554,8 +563,8 @@ fn request_rights(
             }
         }
     }
-    // Recall untouched shares first. Rights transferred for requests are mostly spent, and recalling them too would
-    // take a third more messages.
+    // First recall only from peers that still have their untouched initial share. Quota that peers requested is mostly
+    // spent, and recalling it too would take a third more messages.
     let shares_first =
         !again && account.others.iter().any(|other| other.has_its_share() && fleet.is_reachable(other.id));
     let mut waits = false;

@@ -1,12 +1,14 @@
-//! Encoding of usage reports as gossip messages (docs/decisions/0061).
+//! Encoding of callers' usage reports as gossip messages (docs/decisions/0061).
 //!
-//! A report is sent as a [`CallerOp::Received`] with a caller count that no real handoff reaches, so earlier releases ignore
-//! it. Its three numbers reuse the fields `given`, `had` and `owed`.
+//! A report is disguised as a [`CallerOp::Received`], which normally acknowledges how many callers a leaving replica
+//! has handed off. Its count is one that no real handoff reaches, so earlier releases ignore it. The report's three
+//! numbers reuse the fields `given`, `had` and `owed`.
 
 use crate::ledger::{CallerOp, CallerUpdate};
 use crate::quota::{CallerId, Key, WindowId};
 
-/// The caller count that encodes the first [`Kind`]. The other kinds follow it.
+/// A report's [`Kind`] is sent in a field that normally counts callers, as this value plus the kind's number. No real
+/// count is this large.
 const FIRST_KIND: u64 = 1 << 34;
 
 /// A snapshot of a caller's usage in one window. A new snapshot replaces the previous one.
@@ -33,7 +35,7 @@ impl Usage {
 /// The purpose of a report. The numbers are part of the wire format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// The sender's usage, sent ahead of a message about rights.
+    /// The sender's usage, sent just before a message that requests or returns quota.
     Attached = 0,
     /// The sender's usage, sent because it has changed.
     Update = 1,

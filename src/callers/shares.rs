@@ -1,8 +1,8 @@
-//! The shares of callers' limits that this replica allocates: its own, and those handed off by replicas that have left.
+//! The shares of callers' limits that this replica takes: its own, and those that leaving replicas handed off to it.
 //!
-//! Invariant: each share is allocated by only one replica. A leaving replica lists its callers once and allocates
-//! nothing after that. Its handoff target allocates the share only to callers that are not in the list, and only once
-//! it has received the whole list.
+//! Invariant: each share is taken by only one replica. A leaving replica lists the callers that it has accounts for,
+//! once, and takes no share after that. Its successor takes over its share only for callers that are not in the list,
+//! and only once it has received the whole list.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,19 +15,19 @@ use crate::quota::{CallerId, Key, Timestamp};
 #[derive(Debug)]
 pub(super) struct Shares {
     key: Key,
-    /// A caller id that represents all callers of this shard.
+    /// A placeholder caller id, used in handoff messages that concern all callers of this shard.
     pub(super) part: CallerId,
-    /// How many replicas have a share.
+    /// How many replicas start a window with a share of each caller's limit: two, or all.
     pub(super) holders: Holders,
-    /// This replica has listed its callers for a handoff, and allocates no more shares.
+    /// This replica is leaving and has listed its callers for its successor, so it takes no more shares.
     pub(super) is_closed: bool,
-    /// Outgoing handoffs that the target has not acknowledged yet, by window.
+    /// The windows that this leaving replica has handed to its successor without an acknowledgement yet, by start time.
     pub(super) handed: BTreeMap<Timestamp, Handed>,
-    /// Incoming handoffs that are complete.
+    /// The windows that leaving replicas have handed to this one, with all their callers received.
     pub(super) received: Vec<Received>,
 }
 
-/// An outgoing handoff of one window.
+/// The state of handing one window's callers to this replica's successor, kept for resending until it is acknowledged.
 #[derive(Debug)]
 pub(super) struct Handed {
     pub(super) callers: u64,
@@ -36,7 +36,7 @@ pub(super) struct Handed {
     pub(super) pause: Duration,
 }
 
-/// A handoff of one window from another replica, for which every caller has been received.
+/// A record that a leaving replica has handed all its callers of one window to this replica.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Received {
     pub(super) from: ReplicaId,
@@ -50,7 +50,8 @@ impl Shares {
         Self { key, part, holders, is_closed: false, handed: BTreeMap::new(), received: Vec::new() }
     }
 
-    /// Returns the total share that this replica may allocate to an account, including shares taken over by handoff.
+    /// Returns how much of a caller's limit this replica starts the window with: its own share, plus those that it took
+    /// over from replicas that have left.
     pub(super) fn share(&self, account: &Account, (caller, start): (CallerId, Timestamp), fleet: &Fleet) -> u64 {
         let limit =
             Shared { caller, start: fleet.basis(&self.key, start), amount: account.limit, holders: self.holders };

@@ -66,8 +66,8 @@ impl AccountTable {
         };
         let page = self.windows.entry(name.start).or_default();
         let has_room = match was_contended {
-            // Allow extra capacity. Because clocks differ, the previous window may have filled up after new callers
-            // entered this one.
+            // A caller from the previous window may exceed the maximum. Because clocks differ, it may have entered that
+            // window after new callers had already taken the free places in this one.
             Some(_) => page.accounts.len() < max_callers.saturating_mul(2),
             None => kept + page.new_callers < max_callers,
         };

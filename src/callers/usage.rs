@@ -15,12 +15,13 @@ impl Account {
     /// Returns the usage of this replica alone.
     pub(super) fn own_usage(&self, start: Timestamp) -> Usage {
         let left = self.spendable(start);
-        // Refunds also go into the wallet, so it may hold more than it was filled with.
+        // Count what was spent from the lock-free wallet. Refunds also go into it, so it may hold more than it was
+        // filled with, and then it lowers the usage.
         let used = self.used.saturating_add(self.filled).saturating_sub(left - self.free());
         Usage { used, left, in_flight: self.in_flight }
     }
 
-    /// Returns the usage of the replicas that handed this caller off to this one.
+    /// Returns the caller's usage on replicas that have left the fleet and handed the caller to this one.
     pub(super) fn inherited(&self, except: Option<usize>) -> u64 {
         let rows = self.rows(except).filter(|(other, _)| other.is_handed_over);
         rows.fold(0, |sum, (_, usage)| sum.saturating_add(usage.used))
@@ -37,8 +38,8 @@ impl Account {
                 sum.used = sum.used.saturating_add(usage.used);
             }
         }
-        // Assume that a holder that has not reported still has its whole share. Skip this after a handoff, because it
-        // may have reported to the replica that left.
+        // A replica that starts with a share of the limit and has sent nothing is assumed to still have all of it. Skip
+        // this if we took over from a replica that left, because the reports may have gone there.
         if !self.others.iter().any(|other| other.is_handed_over) {
             let is_heard = |id| {
                 self.others.iter().any(|other| other.id == id && (other.sends_rights_messages || other.sends_usage))
@@ -73,7 +74,8 @@ impl Account {
         others.filter_map(|(_, other)| Some((other, other.usage?)))
     }
 
-    /// Returns whether a departed replica's usage is already included in the report of its handoff target.
+    /// Returns whether the usage of a replica that has left is already included in its successor's report, and so must
+    /// not be counted again.
     fn is_reported_by_handoff_target(&self, left: &PeerState, fleet: &Fleet) -> bool {
         let has_reported = |heir| heir == fleet.me() || self.rows(None).any(|(other, _)| other.id == heir);
         !left.is_handed_over && fleet.handoff_target_of(left.id).is_some_and(has_reported)

@@ -1,7 +1,8 @@
-//! Failure detection and anti-entropy with the chitchat crate: a second, slower path for rosters and rows.
+//! Failure detection and anti-entropy with the chitchat gossip crate. It is a second, slower path for *rosters* (a
+//! replica's list of members) and *rows* (a replica's usage and transfer totals for one quota and window).
 //!
 //! This is the only module that uses chitchat directly. It returns bytes to send, accepts bytes from authenticated
-//! frames, and decodes the values that peers publish into messages and pauses.
+//! frames, and decodes the values that peers publish.
 //!
 //! Invariant: correctness never depends on chitchat. Its values are merged like any other message, its liveness view is
 //! only displayed, and if its task dies it is restarted while everything else keeps running.
@@ -35,16 +36,16 @@ use crate::ledger::{
     Absence, Configuration, Key, LimitId, MAX_TOLD, Message, ReplicaId, RosterMessage, Row, Slot, Timestamp, WindowId,
 };
 
-/// chitchat's gossip interval, as a multiple of ours. Rows and requests are sent directly and chitchat only repairs
-/// losses, so it can run slower, at a quarter of the cost.
+/// The gossip interval of the chitchat library, as a multiple of ours. Usage updates and quota requests go to peers
+/// directly and chitchat only repairs losses, so it can run slower, at a quarter of the cost.
 pub(crate) const INTERVALS: u32 = 5;
 
 /// Maximum number of replicas, alive or dead, that chitchat may track. Its digest takes 71 bytes per replica over IPv6
 /// and is never truncated. Above 65,507 bytes its arithmetic underflows and it panics.
 pub(crate) const MAX_MEMBERS: usize = 900;
 
-/// Maximum size in bytes of a roster published through chitchat: about 230 members. Larger rosters are only sent
-/// directly.
+/// Maximum size in bytes of a member list published through chitchat: about 230 members. Larger lists are only sent to
+/// peers directly.
 const MAX_ROSTER_VALUE: usize = 16_384;
 
 /// How long chitchat remembers dead replicas. This exceeds two one-minute windows plus requests in flight, so that a
@@ -78,11 +79,11 @@ pub(crate) struct Membership {
     /// For each node, the highest version of its values that has been read.
     read: BTreeMap<ChitchatId, u64>,
     published: Published,
-    /// This replica's configuration, to be published.
+    /// A summary of this replica's configured quotas, published so that peers can detect differences.
     configured: Configuration,
     /// Limits that providers reported to this replica.
     learned: Vec<LearnedLimit>,
-    /// The absence timers running on this replica.
+    /// For each replica that is unreachable and missing from discovery, how long this replica has observed that.
     absences: Vec<Absence>,
     /// Round-robin counter that selects the next peer for chitchat to contact.
     next_peer: usize,
@@ -96,9 +97,10 @@ pub(crate) struct Membership {
 /// The state that this replica has published through chitchat.
 #[derive(Debug, Default)]
 struct Published {
-    /// Revision of the roster message.
+    /// The revision of the member list that was last published.
     roster: Option<u64>,
-    /// Rate limit for roster updates: bytes of the last roster that the per-interval allowance has not covered yet.
+    /// Rate-limits publishing of the member list. This is the size in bytes of the last one, reduced by the byte
+    /// allowance in every interval. The next list is published only when it reaches zero.
     roster_debt: usize,
     shards: Shards,
 }
@@ -118,12 +120,12 @@ enum State {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct PeerValues {
     pub(crate) messages: Vec<(ReplicaId, Message)>,
-    /// For each limit, the time until which its upstream is paused. The ledger does not see pauses: they move no
-    /// rights, and are only trusted for minutes.
+    /// For each limit, the time until which its provider wants no requests. These bypass the quota accounting, because
+    /// they move no quota and are only trusted for minutes.
     pub(crate) pauses: Vec<(LimitId, Timestamp)>,
     /// The limits that providers currently report.
     pub(crate) learned: Vec<LearnedLimit>,
-    /// The peers' absence timers.
+    /// The peers' observations of how long a replica has been unreachable and missing from discovery.
     pub(crate) absences: Vec<Absence>,
     /// The peers' configurations.
     pub(crate) configured: Vec<(ReplicaId, Configuration)>,
@@ -232,7 +234,7 @@ impl Membership {
         self.learned = learned;
     }
 
-    /// Publishes these absence timers from the next exchange on.
+    /// Sets how long we have observed replicas to be missing from discovery. Published from the next exchange on.
     pub(crate) fn set_absences(&mut self, absences: Vec<Absence>) {
         self.absences = absences;
     }
@@ -253,7 +255,7 @@ impl Membership {
             return PeerValues::default();
         };
         if let Some((_, addr)) = peers.get(self.next_peer % peers.len().max(1)) {
-            // chitchat has no seed list. The roster discovers peers, and this call introduces them to chitchat.
+            // chitchat has no seed list of its own. We discover the peers, and introduce one to it per call.
             let _ = handle.gossip(*addr);
             self.next_peer = self.next_peer.wrapping_add(1);
         }
@@ -347,12 +349,13 @@ impl fmt::Debug for Membership {
     }
 }
 
-/// Publishes changed rows and the roster, within this interval's byte allowance. Rows and the roster each get the full
-/// allowance.
+/// Publishes this replica's changed usage records (`rows`) and its member list (`roster`). Each of the two may use up
+/// to `allowance` bytes per interval.
 fn publish(chitchat: &mut Chitchat, roster: &RosterMessage, rows: &[Row], allowance: usize, published: &mut Published) {
     let own = chitchat.self_node_state();
     published.roster_debt = published.roster_debt.saturating_sub(allowance);
-    // A change of `seen` alone is not published, or every join would make every replica send its roster to all others.
+    // Publish only a new revision of the member list, not a change in its acknowledgements (`seen`). Otherwise every
+    // join would make every replica send its list to all others.
     if published.roster != Some(roster.revision) && published.roster_debt == 0 {
         published.roster = Some(roster.revision);
         let mut bytes = Vec::new();
@@ -370,7 +373,8 @@ fn publish(chitchat: &mut Chitchat, roster: &RosterMessage, rows: &[Row], allowa
     }
 }
 
-/// Encodes the `limits` value: five bytes per configuration part, then a dot, then one placeholder row per quota.
+/// Encodes the `limits` value, which lets peers compare their configured quotas with ours. It has a one-byte index and
+/// a four-byte hash per group of limits, then a dot, then each quota as a usage record with zero counts.
 fn limits_value(me: ReplicaId, configured: &Configuration) -> String {
     let rows = configured.quotas.iter().map(|key| {
         Message::Row(Row {
@@ -420,8 +424,8 @@ fn collect(chitchat: &Chitchat, us: &Identity, read: &mut BTreeMap<ChitchatId, u
         };
         if let Some(announced) = state.get(WIRE) {
             let version = announced.parse().unwrap_or(OLDEST_WIRE_VERSION);
-            // Every chitchat instance of a replica announces the version. If they disagree, one is false. Use the
-            // lowest, so that a false announcement can only make us write an older format.
+            // A replica can appear once per restart of its chitchat, each time announcing its wire version. If those
+            // disagree, one is false. Use the lowest, so that a false one can only make us write an older format.
             peer_values.versions.entry(from).and_modify(|known| *known = version.min(*known)).or_insert(version);
         }
         let before = read.get(id).copied().unwrap_or(0);
@@ -429,7 +433,8 @@ fn collect(chitchat: &Chitchat, us: &Identity, read: &mut BTreeMap<ChitchatId, u
         if state.max_version() == before {
             continue;
         }
-        // A reset can lower the versions. In that case read everything again, which is idempotent.
+        // If chitchat has reset its copy of this node's state, the version can be lower than the one last read. Then
+        // read all values again, which is idempotent.
         let since = if state.max_version() < before { 0 } else { before };
         let changed = state.key_values_including_deleted().filter(|(_, value)| value.version > since);
         for (key, value) in changed {
@@ -453,10 +458,10 @@ fn collect(chitchat: &Chitchat, us: &Identity, read: &mut BTreeMap<ChitchatId, u
     peer_values
 }
 
-/// Decodes a value published by `from`, keeping only its own rows and its own roster.
+/// Decodes a value published by `from`, keeping only that replica's own usage records and member list.
 ///
-/// Values carry no wire version, so each version is tried in turn. That is unambiguous, because a row of one format is
-/// invalid in the other. The next release may publish in its oldest version, which is our newest.
+/// Values carry no wire version, so each version is tried in turn. That is unambiguous, because a record of one format
+/// is invalid in the other. The next release may publish in its oldest version, which is our newest.
 fn messages(from: ReplicaId, newest: u8, value: &str) -> Vec<Message> {
     let Some(bytes) = text::decode(value) else {
         return Vec::new();
@@ -472,7 +477,8 @@ fn messages(from: ReplicaId, newest: u8, value: &str) -> Vec<Message> {
 }
 
 /// Builds a chitchat id. The high half of the replica id, which includes the start time, is the generation. The low
-/// half and the restart count form the node id. This takes 18 bytes of the digest instead of 34.
+/// half and the restart count form the node id. In the member digest that chitchat sends in every round, this takes 18
+/// bytes instead of 34.
 fn chitchat_id(me: ReplicaId, starts: u8, addr: SocketAddr) -> ChitchatId {
     let high = (me.bits() >> 64) as u64;
     let low = me.bits() as u64;
@@ -540,7 +546,8 @@ const ABSENT: &str = "absent";
 
 const LIMITS: &str = "limits";
 
-/// The wire version of the rows in `limits`: a peer that reads that value reads this version.
+/// The wire version in which quotas are encoded in the `limits` value. Every release that knows that value can read
+/// this version.
 const LIMITS_VERSION: u8 = 2;
 
 #[cfg(test)]

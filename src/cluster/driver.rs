@@ -1,4 +1,5 @@
-//! The gossip event loop, which connects the socket, the ledger, discovery and chitchat.
+//! The gossip event loop. It connects the socket, discovery, the ledger (which accounts for the fleet's quota) and the
+//! chitchat gossip library.
 //!
 //! Invariants: a tick is delayed by at most one bounded batch of datagrams. However the loop ends, the limiter stops
 //! admitting requests before the port is released.
@@ -34,14 +35,15 @@ use crate::limiter::Limiter;
 /// a millisecond.
 const BATCH: usize = 64;
 
-/// Maximum number of messages packed in one batch. The rest follow in the next batch.
+/// Maximum number of outgoing messages that are packed into datagrams in one batch. The rest follow in the next batch.
 const MAX_PACKED: usize = 1_024;
 
-/// Maximum number of source addresses of rejected frames remembered between exchanges. The bound is needed because an
-/// unauthenticated sender can use any number of ports.
+/// Maximum number of source addresses of rejected frames that are remembered until they are next reported. The bound is
+/// needed because an unauthenticated sender can use any number of ports.
 const MAX_REJECTED: usize = 1_024;
 
-/// Pause between the steps of a ledger tick, during which other threads can take the limiter's lock.
+/// The periodic work of a gossip tick runs in steps. This is the pause between them, during which other threads can
+/// take the limiter's lock.
 const BETWEEN_PARTS: Duration = Duration::from_millis(1);
 
 /// Number of consecutive ticks with a receive error after which the socket is considered broken.
@@ -55,7 +57,7 @@ const DNS_CACHE: Duration = Duration::from_secs(35);
 pub(crate) enum Command {
     /// Stop taking new shares, but keep admitting requests.
     Retire,
-    /// Stop admitting requests, and keep transferring rights to peers until `Leave`.
+    /// Stop admitting requests, and keep transferring unused quota to peers until `Leave`.
     HandOver,
     /// Leave the fleet, then notify the sender.
     Leave(oneshot::Sender<()>),
@@ -83,7 +85,8 @@ pub(crate) struct GossipLoop<N: Net> {
     nonces: Nonces,
     blockers: ProblemLog,
     unreachable_peers: ProblemLog,
-    /// Source address and reason of the frames rejected since the last exchange.
+    /// Source address and reason of recently rejected frames. They are reported to the ledger every few ticks, because
+    /// they show that a seemingly unreachable peer is running but misconfigured.
     rejected: BTreeMap<SocketAddr, &'static str>,
     /// True until this replica first has its share or starts to leave, so that `share_received` is logged at most once.
     /// A later loss of the share has its own log events.
@@ -91,7 +94,7 @@ pub(crate) struct GossipLoop<N: Net> {
     log_throttle: LogThrottle,
     next_tick: Instant,
     ticks: u32,
-    /// The remaining work of the last ledger tick, and when to resume it.
+    /// The steps of the current gossip tick that have not run yet, and when to resume them.
     unfinished: Option<(Tick, Instant)>,
     /// Tasks waiting for this replica to leave. If `Some`, the loop ends as soon as it has left.
     leaving: Option<Vec<oneshot::Sender<()>>>,
@@ -191,7 +194,7 @@ impl<N: Net> GossipLoop<N> {
         wait.map_or(next, |wait| next.min(Instant::now() + wait))
     }
 
-    /// Runs the next step of the ledger's tick.
+    /// Runs the next step of the current gossip tick, and schedules the one after it.
     fn resume_tick(&mut self) {
         let Some((tick, _)) = self.unfinished.take() else { return };
         let left = self.parts.limiter.with_ledger(|ledger, now| ledger.go_on(tick, now));
@@ -252,7 +255,7 @@ impl<N: Net> GossipLoop<N> {
         });
     }
 
-    /// Exchanges values with chitchat.
+    /// Publishes our state through the chitchat gossip library, and applies what peers have published there.
     fn exchange(&mut self) {
         let limiter = &self.parts.limiter;
         let (roster, rows, peers, configured, absences) = limiter.with_ledger(|ledger, now| {
@@ -407,14 +410,15 @@ impl<N: Net> GossipLoop<N> {
         let is_addition =
             |message: &Message| !matches!(message, Message::Row(_) | Message::Request(_) | Message::Roster(_));
         if messages.iter().any(is_addition) {
-            // This message proves that the peer reads version 3. chitchat would report that only a second or two later,
-            // and until then we could not reply to a new replica about callers.
+            // Only wire version 3 has this kind of message, so the peer can read that version. Its announcement through
+            // chitchat would take a second or two more, and until then we could not answer a new replica's requests for
+            // callers' quota.
             self.parts.outbox.raise_version(contact.from, ADDITIONS);
         }
         Some((contact, messages))
     }
 
-    /// Sends the ledger's outgoing messages and logs its notes.
+    /// Sends the ledger's outgoing messages, and logs the events that it has queued for operators.
     async fn flush(&mut self) {
         loop {
             let outbox = &mut self.parts.outbox;

@@ -1,4 +1,5 @@
-//! Logging of the ledger's notes, with an event name and a level for each.
+//! Logging of *notes*, the membership and quota events that the ledger queues for operators. Each has an event name and
+//! a level.
 //!
 //! Invariant: event names never change, because log alerts rely on them. A test checks that the manual lists them all.
 
@@ -6,9 +7,9 @@ use tracing::{debug, info, warn};
 
 use crate::ledger::{Note, ReplicaId, RosterNote, Timestamp};
 
-/// Logs a note as one line with its event name, the replica it concerns, and its message.
+/// Logs a membership or quota event as one line, with its name, the replica it concerns, and its message.
 pub(crate) fn log_note(note: &Note, now: Timestamp) {
-    // These notes repeat, and the `share_blocked` event already reports them once.
+    // These two conditions recur while they last, and the `share_blocked` event already reports them once.
     if let Note::Roster(RosterNote::NotListed | RosterNote::Full) = note {
         debug!("{note}");
         return;

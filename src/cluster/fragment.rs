@@ -27,8 +27,8 @@ pub const MAX_SPLIT: usize = MAX_FRAGMENTS * FRAGMENT;
 /// and missing one fragment, which takes 128 senders that have the gossip key.
 pub const MAX_PARTIALS: usize = 128;
 
-/// Maximum number of incomplete messages per sender: one roster and three chitchat messages, doubled to allow for newer
-/// messages overtaking older ones.
+/// Maximum number of incomplete messages per sender. A sender needs one for its member list and three for the chitchat
+/// library's handshake. That is doubled, to allow for newer messages overtaking older ones.
 pub const MAX_PARTIALS_PER_SENDER: usize = 8;
 
 /// How long an incomplete message is kept. Fragments are sent back to back, and no network delays one by 5 s.
@@ -40,7 +40,7 @@ pub const MAX_PARTIAL_AGE: Duration = Duration::from_secs(5);
 pub enum Kind {
     /// A sequence of quotum messages ([`wire`](super::wire)).
     Messages = 1,
-    /// One chitchat message, in chitchat's encoding.
+    /// One message of the chitchat gossip library, in its own encoding.
     Chitchat = 2,
 }
 

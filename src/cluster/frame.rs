@@ -181,7 +181,7 @@ impl Frames {
         Self { keys, cluster: LimitId::of(cluster).bits(), me, newest: WIRE_VERSION }
     }
 
-    /// Accepts only frames up to this wire version, as an older release would.
+    /// Limits the wire versions that are accepted to `newest` and below, to imitate an older release.
     #[must_use]
     pub const fn up_to(mut self, newest: u8) -> Self {
         self.newest = newest;

@@ -63,9 +63,9 @@ pub struct Received {
 pub enum Content {
     /// A heartbeat, or a fragment of a message that is still incomplete.
     Nothing,
-    /// Messages for the ledger, in the order in which they were sent.
+    /// quotum's own messages about quota and membership, in the order in which they were sent.
     Messages(Vec<Message>),
-    /// A message for chitchat.
+    /// A message for the chitchat gossip library, still encoded.
     Chitchat(Vec<u8>),
 }
 

@@ -27,11 +27,11 @@ pub(crate) enum ProblemKind {
 #[derive(Debug)]
 pub(crate) struct ProblemLog {
     kind: ProblemKind,
-    /// When each problem began and whether it was logged, keyed by its subject and its fix. The reason is not part of
-    /// the key, because it may include a changing number of seconds.
+    /// When each problem began and whether it was logged, keyed by the replica or address that it concerns and the
+    /// suggested fix. The reason is not part of the key, because it may include a changing number of seconds.
     known: BTreeMap<(String, String), (Instant, bool)>,
-    /// Until this time a blocked share is normal and is logged at info level. If it is still blocked afterwards, it is
-    /// logged as a warning.
+    /// The end of the startup period, in which it is normal that this replica has no share yet. Until then that is
+    /// logged at info level. If it lasts longer, it is logged again as a warning.
     expected_until: Option<Instant>,
 }
 
@@ -102,7 +102,7 @@ impl ProblemLog {
             }
         }
         let before = std::mem::replace(&mut self.known, known);
-        // A replica that is still blocked, for another reason, is not reported as resolved.
+        // If the same replica or address still has a different problem, do not report it as resolved.
         let logged = before.into_iter().filter(|(_, (_, logged))| *logged).map(|((who, _), _)| who);
         (news, logged.filter(|who| !self.known.keys().any(|(other, _)| other == who)).collect())
     }

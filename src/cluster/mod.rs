@@ -1,8 +1,9 @@
 //! Clustering: pods discover each other and share quota over UDP gossip.
 //!
-//! The ledger decides what to send and when it needs to run again. One task per pod does the I/O.
+//! The ledger, the state machine that accounts for quota, decides what to send and when it needs to run again. One task
+//! per pod does the I/O.
 //!
-//! Invariant: the port is bound before the ledger gets its identity, and the limiter stops admitting before the port is
+//! Invariant: the port is bound before this replica joins the fleet, and the limiter stops admitting before the port is
 //! released. A later process on the same port therefore proves that this one spends no more quota.
 //!
 //! [`wire`], [`frame`], [`fragment`], [`inbox`] and [`outbox`] are sans-I/O: they have no socket, clock or randomness
@@ -445,10 +446,11 @@ fn hostname() -> String {
 /// The default UDP port for gossip.
 pub const DEFAULT_PORT: u16 = 7946;
 
-/// With a shorter interval, a pod would do little except gossip.
+/// The shortest gossip interval allowed. With a shorter one, a pod would do little except gossip.
 const MIN_INTERVAL: Duration = Duration::from_millis(10);
 
-/// With a longer interval, shares of a one-minute window would arrive too late to be useful.
+/// The longest gossip interval allowed. With a longer one, shares of a one-minute window would arrive too late to be
+/// useful.
 const MAX_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Number of DNS lookups before a pod gives up detecting its own address.

@@ -3,8 +3,8 @@
 //! It does no I/O, so the simulator runs the same code as production.
 //!
 //! Invariants:
-//! - Every live peer gets a frame with the latest echo at least every [`HEARTBEAT_TICKS`] ticks, so silence indicates a
-//!   failure.
+//! - Every live peer gets a frame at least every [`HEARTBEAT_TICKS`] ticks, so silence indicates a failure. The frame
+//!   echoes the send time of that peer's latest frame, as an acknowledgement.
 //! - Every payload fits in a frame.
 //! - A payload uses either a wire version that its receiver has announced or the oldest one, which every release reads.
 
@@ -20,8 +20,8 @@ use crate::ledger::{Message, ReplicaId, Target, Timestamp, Transmit};
 /// 1.2 kB/s per idle peer.
 pub const HEARTBEAT_TICKS: u32 = 2;
 
-/// Maximum number of replicas whose latest send time is remembered, to be echoed back to them. Beyond it, the stalest
-/// entry is dropped.
+/// Maximum number of replicas for which we remember the send time of their latest frame, to echo it back as an
+/// acknowledgement. Beyond it, the stalest entry is dropped.
 const MAX_ECHOES: usize = 4_096;
 
 /// An addressed payload, ready to be encrypted and sent.
@@ -148,8 +148,8 @@ impl Outbox {
                 if packing.add(destination, &transmit.message) {
                     continue;
                 }
-                // All destinations with the same wire version share the same fragments, because a message id identifies
-                // one encoded message of this sender.
+                // The message is too large for one datagram. Fragment it once per wire version, and reuse the fragments
+                // for all such destinations, because a fragment's message id must identify one encoding.
                 let payloads = long.entry(destination.version).or_insert_with(|| {
                     let mut bytes = Vec::new();
                     Writer::new(destination.version, self.me).write(&transmit.message, &mut bytes);
@@ -172,10 +172,10 @@ impl Outbox {
         parcels
     }
 
-    /// Packs a chitchat message for whichever replica is at the address.
+    /// Packs a message of the chitchat gossip library for whichever replica is at the address.
     ///
-    /// The receiver is unknown, so the frame uses the oldest wire version, carries no echo, and does not replace a
-    /// heartbeat.
+    /// The receiver is unknown, so the frame uses the oldest wire version, acknowledges none of the receiver's frames,
+    /// and does not replace a heartbeat.
     pub fn pack_chitchat(&mut self, to: SocketAddr, bytes: &[u8]) -> Vec<Parcel> {
         self.fragments = self.fragments.wrapping_add(1);
         let payloads = fragment::split(Kind::Chitchat, self.fragments, bytes);
@@ -226,7 +226,7 @@ impl Outbox {
 #[derive(Debug)]
 struct Peer {
     addr: SocketAddr,
-    /// Ticks since this peer was last sent a frame with an echo.
+    /// Ticks since a frame was last addressed to this peer. At [`HEARTBEAT_TICKS`] it gets a heartbeat.
     idle: u32,
     /// The wire version used for this peer.
     version: u8,

@@ -1,4 +1,5 @@
-//! Sharding and rate limiting of the rows that this replica publishes through chitchat.
+//! Sharding and rate limiting of the rows that this replica publishes through the chitchat gossip library. A *row* is
+//! its usage and transfer totals for one quota and window.
 //!
 //! Invariants: each interval publishes at most its byte allowance plus one value, and every row is eventually
 //! published. Changed shards are published round-robin, and rows that do not all fit in their shard's value rotate
@@ -13,19 +14,20 @@ use super::text;
 use super::wire::{self, OLDEST_WIRE_VERSION};
 use crate::ledger::{Key, Message, ReplicaId, Row, WindowId};
 
-/// Number of chitchat values over which the rows are spread, so that a change to a busy account rarely republishes an
-/// idle one.
+/// Number of gossiped key-value entries over which the usage records (rows) are spread. An entry is resent whole when
+/// it changes, so with many entries a busy quota rarely causes an idle one to be resent.
 pub(crate) const SHARDS: usize = 64;
 
-/// Maximum size of one shard's value in bytes. The largest row fits, and 64 shards hold about 900 rows.
+/// Maximum size of one shard's value in bytes. The largest usage record (row) fits, and 64 shards hold about 900 rows.
 pub(crate) const MAX_SHARD: usize = 1_152;
 
-/// Maximum bytes of rows that a replica publishes per second, summed over all peers. chitchat compresses them to 25%,
-/// or 75% for random data. Together with rows sent directly (`ledger/ops/send.rs`) and digests, this keeps each of 50
-/// replicas below 1 MB/s under any load.
+/// Maximum bytes of usage records that a replica publishes per second through the chitchat library, summed over all
+/// peers. chitchat compresses them to 25%, or 75% for random data. Together with the records sent directly
+/// (`ledger/ops/send.rs`) and chitchat's digests, this keeps each of 50 replicas below 1 MB/s under any load.
 pub(crate) const BYTES_PER_S: usize = 100_000;
 
-/// Overhead per value in a chitchat delta: a tag, two lengths, a key of at most 3 bytes, a version and a status.
+/// The bytes that chitchat adds to each changed value that it sends: a tag, two lengths, a key of at most 3 bytes, a
+/// version and a status.
 const VALUE_OVERHEAD: usize = 17;
 
 /// Returns how many bytes a replica with this many peers may publish per interval.
@@ -45,8 +47,8 @@ pub(crate) fn is_shard(key: &str) -> bool {
     key.strip_prefix('c').is_some_and(|number| !number.is_empty() && number.bytes().all(|digit| digit.is_ascii_digit()))
 }
 
-/// Identifies one of a replica's rows. The last field distinguishes the parts of a row that was split because it has
-/// many transfers.
+/// Identifies one of a replica's usage records (rows) by quota and window. A row with many transfers is split into
+/// parts, which the last field tells apart by the recipient of their first transfer.
 type RowId = (Key, WindowId, Option<ReplicaId>);
 
 /// The published value of each shard, and the state of the round-robin.
@@ -62,7 +64,7 @@ pub(crate) struct Shards {
 #[derive(Clone, Debug, Default)]
 struct Published {
     value: Option<String>,
-    /// The row at which the next value starts, if the shard's rows do not all fit in one.
+    /// If the shard's usage records do not all fit in one value, the record with which the next value starts.
     next: Option<RowId>,
 }
 
@@ -99,8 +101,8 @@ impl Shards {
         values
     }
 
-    /// Returns the number of intervals within which every row is published, if no shard needs more than `turns` values
-    /// for its rows.
+    /// Returns the number of intervals within which every usage record is published, if each shard's records fit in at
+    /// most `turns` successive values.
     #[cfg(test)]
     fn round(turns: usize, allowance: usize) -> usize {
         (turns * SHARDS * (MAX_SHARD + VALUE_OVERHEAD)).div_ceil(allowance).max(turns) + 1
@@ -111,8 +113,8 @@ fn shard_of(row: &Row) -> usize {
     ((row.key.limit.bits() ^ row.key.quota.version()) % SHARDS as u64) as usize
 }
 
-/// Encodes as many rows as fit in one value, starting at `first` and wrapping around. Also returns the first row that
-/// did not fit.
+/// Encodes as many of a shard's usage records as fit in one value, starting at `first` and wrapping around. Also
+/// returns the first record that did not fit.
 fn value(rows: &mut [&Row], first: Option<RowId>) -> (String, Option<RowId>) {
     // Sort, so that unchanged rows give an identical value, which is not published again.
     rows.sort_by_key(|row| row_id(row));

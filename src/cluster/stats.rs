@@ -21,13 +21,14 @@ pub struct ClusterStats {
     pub bytes_sent: u64,
     /// Bytes of the datagrams received and authenticated.
     pub bytes_received: u64,
-    /// The part of `frames_sent` that carried chitchat messages or their fragments.
+    /// The part of `frames_sent` that belongs to chitchat, the gossip library that detects failures and repairs lost
+    /// updates.
     pub chitchat_frames_sent: u64,
-    /// The part of `bytes_sent` that was chitchat traffic.
+    /// The part of `bytes_sent` that belongs to the chitchat gossip library.
     pub chitchat_bytes_sent: u64,
-    /// The part of `frames_received` that was chitchat traffic.
+    /// The part of `frames_received` that belongs to the chitchat gossip library.
     pub chitchat_frames_received: u64,
-    /// The part of `bytes_received` that was chitchat traffic.
+    /// The part of `bytes_received` that belongs to the chitchat gossip library.
     pub chitchat_bytes_received: u64,
     /// Messages that could not be sent: too large, or for a replica whose address is not known.
     pub messages_unsent: u64,

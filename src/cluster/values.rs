@@ -1,22 +1,25 @@
-//! Encodings of the chitchat values that are lists of 64-bit words: pauses, provider limits and absence timers.
+//! Encodings, as lists of 64-bit words, of three values that replicas gossip through the chitchat library: pauses that
+//! providers demand, limits that providers report, and how long replicas have been missing from discovery.
 
 use super::text;
 use crate::ledger::{Absence, Learned, LimitId, ReplicaId, Timestamp, Unit};
 
-/// Maximum number of pauses that a replica publishes (2.7 kB), longest first. There is one per limit whose upstream is
-/// rejecting requests.
+/// Maximum number of pauses that a replica publishes (2.7 kB), longest first. A pause tells peers until when a limit's
+/// provider is rejecting requests.
 pub(super) const MAX_PAUSES: usize = 128;
 
 /// Maximum number of provider-reported limits that a replica publishes (9.6 kB), newest first.
 pub(super) const MAX_LEARNED: usize = 128;
 
-/// Maximum number of absence timers that a replica publishes (5.5 kB), oldest first.
+/// Maximum number of absence timers that a replica publishes (5.5 kB), oldest first. Each tells peers how long some
+/// replica has been unreachable and missing from discovery.
 pub(super) const MAX_ABSENCES: usize = 128;
 
 /// The limit that a provider reported, for one unit of one of our limits.
 pub(crate) type LearnedLimit = (LimitId, Unit, Learned);
 
-/// Encodes the `pauses` value: a limit id and an end time per pause, 8 bytes each.
+/// Encodes the gossiped `pauses` value, which says until when each limit's provider wants no requests: a limit id and
+/// an end time per pause, 8 bytes each.
 pub(super) fn pauses_value(pauses: &[(LimitId, Timestamp)]) -> String {
     let mut pauses = pauses.to_vec();
     pauses.sort_by_key(|(limit, until)| (std::cmp::Reverse(*until), *limit));
@@ -31,7 +34,8 @@ pub(super) fn pauses(value: &str) -> Vec<(LimitId, Timestamp)> {
     records.map(|[limit, until]| (LimitId::from_bits(limit), Timestamp::from_unix_ms(until))).collect()
 }
 
-/// Encodes the `learned` value: a limit id, a unit, four amounts and a time per entry, 8 bytes each.
+/// Encodes the gossiped `learned` value, the limits that providers have reported: a limit id, a unit, four amounts and
+/// a time per entry, 8 bytes each.
 pub(super) fn learned_value(learned: &[LearnedLimit]) -> String {
     let mut learned = learned.to_vec();
     learned.sort_by_key(|(limit, unit, learned)| (std::cmp::Reverse(learned.at), *limit, *unit));
@@ -43,7 +47,8 @@ pub(super) fn learned_value(learned: &[LearnedLimit]) -> String {
     encode(words)
 }
 
-/// Decodes a `learned` value, skipping units added by later releases. A malformed one gives an empty list.
+/// Decodes the provider-reported limits that a peer gossips, skipping units added by later releases. A malformed value
+/// gives an empty list.
 pub(super) fn learned(value: &str) -> Vec<LearnedLimit> {
     let facts = decode::<7>(value, MAX_LEARNED);
     let known = facts.iter().filter_map(|[limit, unit, amount, others, used, left, at]| {
@@ -55,7 +60,8 @@ pub(super) fn learned(value: &str) -> Vec<LearnedLimit> {
     known.collect()
 }
 
-/// Encodes the `absent` value: the two halves of the replica id, a start and an end per timer, 8 bytes each.
+/// Encodes the gossiped `absent` value, the intervals for which replicas have been missing from discovery: the two
+/// halves of the replica id, a start and an end per entry, 8 bytes each.
 pub(super) fn absences_value(absences: &[Absence]) -> String {
     let mut absences = absences.to_vec();
     absences.sort_by_key(|absence| (absence.since, absence.replica));
@@ -66,7 +72,8 @@ pub(super) fn absences_value(absences: &[Absence]) -> String {
     encode(words)
 }
 
-/// Decodes an `absent` value. A malformed one gives an empty list.
+/// Decodes the intervals for which a peer has seen replicas missing from discovery. A malformed value gives an empty
+/// list.
 pub(super) fn absences(value: &str) -> Vec<Absence> {
     let timers = decode::<4>(value, MAX_ABSENCES);
     let timers = timers.iter().map(|[high, low, since, until]| Absence {

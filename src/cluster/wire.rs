@@ -1,4 +1,5 @@
-//! The gossip wire format, versions 1 to 3: rows, rights requests, roster messages and extensions ("additions").
+//! The gossip wire format, versions 1 to 3. It carries *rows* (a replica's usage and transfer totals for one quota and
+//! window), requests for quota, *rosters* (member lists) and extensions ("additions").
 //!
 //! Invariants: on any input, decoding returns messages or a [`WireError`] and never panics. It allocates at most 40
 //! times the input size, which happens with forged rows of the minimum 8 bytes. Any decoded message is one that
@@ -61,7 +62,7 @@ pub const WIRE_VERSION: u8 = 3;
 /// The oldest version that this release reads and writes. Any two consecutive releases can both read it.
 pub const OLDEST_WIRE_VERSION: u8 = 1;
 
-/// Maximum number of members in a roster message: the bound on |U| in docs/algorithm.md section 1.
+/// Maximum number of replicas in a gossiped member list. This is the bound on |U| in docs/algorithm.md section 1.
 pub const MAX_MEMBERS: usize = 4_096;
 
 /// Encodes the messages of one payload in sequence, omitting fields that repeat the previous message.
@@ -70,7 +71,7 @@ pub struct Writer {
     version: u8,
     sender: ReplicaId,
     before: Option<(Key, WindowId)>,
-    /// The key and window of the previous [`Message::Totals`].
+    /// The quota key and window of the previous message about a caller's limit, which the next one can omit.
     previous_update: Option<(Key, WindowId)>,
 }
 
@@ -83,8 +84,8 @@ impl Writer {
 
     /// Appends a message.
     ///
-    /// A row with more than [`Row::MAX_GIVEN`] transfers is split into several rows, each with some of them. Receivers
-    /// merge rows by taking the maximum, so the result is the same.
+    /// A usage record (row) with more than [`Row::MAX_GIVEN`] transfers is split into several rows, each with some of
+    /// them. Receivers merge rows by taking the maximum of each total, so the result is the same.
     pub fn write(&mut self, message: &Message, out: &mut Vec<u8>) {
         match message {
             Message::Row(row) if row.given.is_empty() => self.write_row(row, &[], out),
@@ -114,7 +115,8 @@ impl Writer {
         }
     }
 
-    /// Appends a length-prefixed addition. Writes nothing in versions that do not support additions.
+    /// Appends an extension message ("addition"): a tag, a length and the fields. Writes nothing in wire versions that
+    /// do not support them.
     fn write_addition(&self, tag: u8, fields: &[u8], out: &mut Vec<u8>) {
         if self.version >= ADDITIONS {
             out.push(tag);
@@ -216,7 +218,7 @@ pub fn decode(version: u8, sender: ReplicaId, payload: &[u8]) -> Result<Vec<Mess
 const TAG_ROW: u8 = 1;
 const TAG_REQUEST: u8 = 2;
 const TAG_ROSTER: u8 = 3;
-/// The low four bits of this tag mark the fields that the row omits.
+/// The tag of a usage record (row) from version 2 on. Its low four bits mark the fields that the record omits.
 const TAG_SHORT_ROW: u8 = 16;
 
 /// Messages with this tag or a higher one are length-prefixed. Tags are never reused.
@@ -229,7 +231,7 @@ const TAG_CLASS: u8 = 36;
 const TAG_SHARES: u8 = 37;
 const TAG_PAUSE: u8 = 38;
 
-/// The first version in which rows omit fields that the receiver can infer.
+/// The first version in which usage records (rows) omit fields that the receiver can infer.
 const SHORT_ROWS: u8 = 2;
 /// The first version in which a reader skips unknown messages and fields.
 pub(super) const ADDITIONS: u8 = 3;
@@ -248,8 +250,8 @@ const MIN_MEMBER: usize = 16 + 1 + 4 + 2 + 1 + 2;
 /// Minimum encoded size of a transfer: a replica id and a one-byte number.
 const MIN_GIVEN: usize = 16 + 1;
 
-/// Returns the flags of the fields that a version 2 row omits because they match the frame's sender or the previous
-/// row.
+/// Returns the flags of the fields that a usage record (row) omits from version 2 on, because they match the frame's
+/// sender or the previous row.
 fn left_out(sender: ReplicaId, before: Option<(Key, WindowId)>, replica: ReplicaId, key: Key, window: WindowId) -> u8 {
     same_as(before, key, window) | if replica == sender { OF_SENDER } else { 0 }
 }
@@ -426,8 +428,8 @@ impl<'a> Reader<'a> {
         Ok(Member { id, slot, counts, gone, seen })
     }
 
-    /// Returns a reader for the fields of an addition. Bytes after the known fields come from a later release and are
-    /// ignored.
+    /// Returns a reader for the fields of a length-prefixed extension message. Bytes after the known fields come from a
+    /// later release and are ignored.
     fn addition(&mut self) -> Result<Reader<'a>, WireError> {
         let length = self.count(usize::MAX, 1)?;
         self.bytes(length).map(Reader)

@@ -1,7 +1,7 @@
 //! Usage reports and queries between a caller's primary and the replicas that serve its requests.
 //!
-//! Every message about rights comes with the sender's usage. The messages here cover requests that were served from
-//! local rights, and go to the primary only (docs/decisions/0061).
+//! A message that requests or transfers quota comes with the sender's usage. Requests served from a replica's own quota
+//! cause no such message, so this module reports their usage, to the primary only (docs/decisions/0061).
 
 use std::time::Duration;
 
@@ -12,16 +12,17 @@ use crate::callers::table::AccountKey;
 use crate::ledger::{CallerOp, Fleet, ReplicaId, Shared};
 use crate::quota::{CallerId, Key, Timestamp, WindowId};
 
-/// How long the primary's summary is used without a new query.
+/// How long a replica relies on the primary's summary of a caller's usage before it queries again.
 const FRESH: Duration = Duration::from_millis(250);
 
-/// A query that gets no reply within this time is considered lost, and requests stop waiting for it.
+/// A usage query to the primary that gets no reply within this time is considered lost, and requests stop waiting for
+/// it.
 const REPLY_WITHIN: Duration = Duration::from_millis(50);
 
-/// Unreported usage, summed over all replicas, is at most the limit divided by this.
+/// Sets how often replicas report a caller's usage: together they leave at most 1/32 of its limit unreported.
 const RESOLUTION: u64 = 32;
 
-/// The primary resends a summary that is still in use once its error exceeds the limit divided by this.
+/// The primary resends a usage summary that a peer still relies on once it is off by more than 1/16 of the limit.
 const TOLERANCE: u64 = 16;
 
 /// A caller's usage in the current window.
@@ -30,7 +31,7 @@ pub(crate) struct Figures {
     pub(crate) fleet: Usage,
     /// The part of `fleet.left` that this replica holds.
     pub(crate) here: u64,
-    /// Usage beyond all rights.
+    /// Debt: usage that exceeds the quota that the replicas own.
     pub(crate) owed: u64,
 }
 
@@ -48,7 +49,8 @@ impl Accounts {
         let name = self.current_key(caller, now);
         let account = self.accounts.get(name)?;
         let reported = || account.fleet_usage(name.start, self.shared(name, account, fleet), fleet);
-        // Without reports, transferred rights count as used, and so do shares that the primary could not recall.
+        // Fallback for when there are no usage reports: all quota that is not known to be left counts as used. That
+        // includes quota transferred to peers, and shares that the primary could not recall.
         let left = here.saturating_add(if was_exhausted { account.left } else { elsewhere });
         let by_rights = Usage { used: account.limit.saturating_sub(left), left, in_flight: 0 };
         Some(Figures { fleet: self.reports_usage.then(reported).flatten().unwrap_or(by_rights), here, owed })
@@ -68,7 +70,8 @@ impl Accounts {
         }
     }
 
-    /// Returns whether the reply to a query is worth waiting for.
+    /// Returns whether a usage query to the caller's primary is pending, and recent enough that its reply is worth
+    /// waiting for.
     pub(crate) fn awaits_reply(&self, caller: CallerId, now: Timestamp) -> bool {
         let account = self.accounts.get(self.current_key(caller, now));
         let queried_at = account.and_then(|account| account.reports.as_ref()?.queried_at);
@@ -93,7 +96,7 @@ impl Accounts {
         }
     }
 
-    /// Sends a usage report ahead of a message about rights.
+    /// Sends the peer a usage report just before a message that requests, transfers or returns quota.
     pub(super) fn attach_usage(&mut self, name: AccountKey, index: usize, say: CallerOp, fleet: &Fleet) {
         match say {
             _ if !self.reports_usage => {}
@@ -105,7 +108,7 @@ impl Accounts {
         }
     }
 
-    /// Stores a report, and replies if it is a query.
+    /// Stores a peer's usage report. If the peer also queried the fleet's usage, replies with a summary.
     pub(super) fn receive_usage(
         &mut self,
         from: ReplicaId,
@@ -124,7 +127,8 @@ impl Accounts {
             return;
         }
         other.usage = Some(usage);
-        // The peer has an open account, so it may hold a share that the primary must recall later.
+        // A peer that reports has opened an account for the caller, and with it may have taken its initial share.
+        // Remember that, so that the primary recalls it when needed.
         other.may_hold_rights |= kind != Kind::Attached && (index == known || usage.left > 0);
         if kind == Kind::Query {
             self.send_usage(name, index, Kind::Summary, fleet);
@@ -132,8 +136,8 @@ impl Accounts {
         self.correct_summaries(name, fleet);
     }
 
-    /// Sends a new summary to each replica that still uses an outdated one. A replica whose summary has expired gets
-    /// nothing, because it queries before its next response.
+    /// On the primary, sends a new usage summary to each replica whose cached one has become too inaccurate. A replica
+    /// whose summary has expired gets nothing, because it queries before its next response.
     fn correct_summaries(&mut self, name: AccountKey, fleet: &Fleet) {
         let Some(account) = self.accounts.get(name) else { return };
         let others = account.others.iter().enumerate();

@@ -8,7 +8,8 @@ use crate::callers::table::AccountKey;
 use crate::ledger::{CallerOp, Fleet, Shared};
 use crate::quota::{CallerId, Timestamp};
 
-/// Flag in the `asked` bitmask: a peer could not apply the refund and is sending it back to the primary.
+/// A flag in the bitmask of peers that a forwarded refund has visited (`asked`). It means that the peer had no matching
+/// charge, and is sending the refund back to the caller's primary.
 const RETURNED: u64 = 1 << 63;
 
 /// Upper bound on a single charge or refund. It is above every limit, and small enough that an account records the
@@ -16,8 +17,8 @@ const RETURNED: u64 = 1 << 63;
 const MAX_AMOUNT: u64 = 1 << 48;
 
 impl Accounts {
-    /// Charges an amount to the current window, even if it exceeds the rights. Returns false if there are too many
-    /// callers to open an account.
+    /// Charges an amount to the current window, even if this replica owns less quota than that. Returns false if there
+    /// are too many callers to open an account.
     pub(crate) fn charge(
         &mut self,
         (caller, limit): (CallerId, u64),
@@ -45,8 +46,8 @@ impl Accounts {
         }
     }
 
-    /// Handles a refund that a peer could not apply. `asked` is a bitmask of the replicas that the primary has already
-    /// tried.
+    /// Handles a refund that a peer forwarded because it had no matching charge. `total` is the running total of such
+    /// refunds, and `asked` is a bitmask of the replicas that the caller's primary has already tried.
     pub(super) fn receive_unplaced(
         &mut self,
         name: AccountKey,
@@ -115,7 +116,8 @@ impl Accounts {
     }
 }
 
-/// Returns a peer's bit in the `asked` bitmask. Peers after the first 63 have no bit, and are never tried.
+/// Returns a peer's bit in the bitmask of peers that a forwarded refund has visited. Peers after the first 63 have no
+/// bit, and are never tried.
 fn bit(index: usize) -> u64 {
     if index < 63 { 1 << index } else { 0 }
 }

@@ -1,7 +1,8 @@
-//! Prefetching of a sticky caller's rights for the next window, so that its first request in that window does not wait.
+//! Prefetching of the next window's quota for *sticky* callers, whose requests all reach this replica. Their first
+//! request in that window then does not wait for a transfer.
 //!
-//! Invariant: a prefetch is an ordinary rights request for the whole limit, sent once. If it is lost, the caller's
-//! first request fetches rights as usual.
+//! Invariant: a prefetch is an ordinary request for the caller's whole limit, sent once. If it is lost, the caller's
+//! first request fetches quota as usual.
 
 use super::{Accounts, request_rights};
 use crate::callers::account::Account;
@@ -9,19 +10,19 @@ use crate::callers::table::AccountKey;
 use crate::ledger::{Fleet, Holders};
 use crate::quota::{CallerId, Timestamp, Window};
 
-/// Scanning this many accounts costs as much as one prefetch.
+/// For the work budget of prefetching, scanning this many accounts counts as much as requesting one caller's quota.
 const SCANS_PER_PREFETCH: usize = 16;
 
 impl Accounts {
-    /// Returns the callers to prefetch the `next` window for, and deducts the work from `budget`. Returns them once per
-    /// window, when the prefetch is due and some budget is left.
+    /// Returns the callers whose quota for the `next` window should be requested in advance, and deducts the work from
+    /// `budget`. Returns them once per window, shortly before `next` starts, provided that some budget is left.
     pub(crate) fn take_sticky_callers(&mut self, next: Window, budget: &mut usize, now: Timestamp) -> Vec<CallerId> {
         let now = self.advance(now);
-        // Peers ignore messages about a window until its lead time begins. Wait another quarter of the lead time, for
-        // peers whose clocks are behind.
+        // Peers accept messages about a window only from a short lead time before its start. Let a quarter of that lead
+        // time pass first, for peers whose clocks are behind.
         let is_due = now >= next.opens().plus(self.key.quota.window().lead() / 4) && now < next.start();
-        // Long windows are not prefetched: one wait per window is negligible, and a crash would lose the caller's whole
-        // limit.
+        // Windows longer than a minute are not prefetched. One wait per window is negligible there, and with all of a
+        // caller's quota on this replica, a crash would lose it for the whole window.
         if !is_due || *budget == 0 || self.last_prefetched >= next.start() || self.shares.holders == Holders::All {
             return Vec::new();
         }

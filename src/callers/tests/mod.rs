@@ -32,7 +32,7 @@ struct Replica {
     first: Timestamp,
     end: Timestamp,
     lives: bool,
-    /// Its outgoing handoff, once it leaves. `seats` holds the share assignments handed off to it.
+    /// Set once it leaves. `seats` records the leaving replicas whose shares of callers' limits it has taken over.
     leaving: Option<Arc<Leaving>>,
     seats: Arc<Seats>,
 }
@@ -55,7 +55,7 @@ struct World {
     /// Pairs of replicas that are partitioned from each other.
     partitions: Vec<(usize, usize)>,
     queued: BTreeMap<(usize, Ticket), (CallerId, u64)>,
-    /// The wallets of retained caller handles, by replica and caller.
+    /// The lock-free counters of the caller handles that the test keeps, by replica and caller.
     wallets: BTreeMap<(usize, CallerId), Arc<CallerWallet>>,
     held: Vec<Held>,
     /// The oracle: reserved and not refunded, by window and caller, over all replicas including dead ones. Negative if
@@ -168,8 +168,8 @@ impl World {
         admission
     }
 
-    /// Tries the fast path. Even amounts use a retained handle's wallet. Odd amounts act like a new handle and use the
-    /// account directly.
+    /// Tries to reserve without contacting a peer. Even amounts go through a kept handle's lock-free wallet. Odd
+    /// amounts act like a new handle and use the account directly.
     fn try_fast_path(&mut self, replica: usize, caller: CallerId, amount: u64) -> Option<Timestamp> {
         let now = self.now(replica);
         let till = amount
@@ -197,7 +197,7 @@ impl World {
         self.on(replica, |accounts, fleet, now| accounts.settle(charge, fleet, now));
     }
 
-    /// Applies an external refund at any replica, whether or not that much was charged.
+    /// Applies a refund as an external system such as Envoy would: at any replica, whether or not it was charged.
     fn give_back(&mut self, replica: usize, caller: u128, amount: u64) {
         let (caller, limit) = (CallerId::from_bits(caller), self.limit);
         let start = self.now(replica).unix_ms() / WINDOW * WINDOW;
@@ -244,8 +244,8 @@ impl World {
         });
     }
 
-    /// Starts a replica's departure. It takes no share of windows that have not been allocated yet. By its own clock,
-    /// it may already have allocated windows up to one lead time ahead.
+    /// Starts a replica's departure, with `heir` as its successor. It takes no share of later windows, except one that
+    /// starts within a quarter of a window by its own clock, because it may have taken that share already.
     fn leave(&mut self, replica: usize, heir: usize) {
         let last = self.now(replica).plus(Duration::from_millis(WINDOW / 4)).unix_ms() / WINDOW * WINDOW;
         self.replicas[replica].end = self.replicas[replica].end.min(Timestamp::from_unix_ms(last + WINDOW));
@@ -260,7 +260,7 @@ impl World {
         self.replicas[replica].leaving = Some(Arc::new(leaving));
     }
 
-    /// Hands off up to this many callers. Returns whether the target has received all of them.
+    /// Sends up to `room` callers to a leaving replica's successor. Returns whether that has received all callers.
     fn hand_over(&mut self, replica: usize, mut room: usize) -> bool {
         self.on(replica, |accounts, fleet, now| accounts.hand_over(fleet, &mut room, now))
     }

@@ -45,7 +45,7 @@ fn long_window() -> World {
     World::held_by(3, LIMIT, Holders::All)
 }
 
-/// A window has just begun, and its prefetch request is still in flight.
+/// Returns a fleet in which a window has just begun, and the advance request for its quota is still in flight.
 fn prefetch_in_flight() -> World {
     let mut world = new_caller();
     for _ in 0..2 {

@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// Reserves 100 on one replica and, if that is admitted, refunds 90 on another. Returns whether it was admitted.
+/// Reserves 100 on replica `charged` and, if that is admitted, refunds 90 on replica `told`. Returns whether it was
+/// admitted.
 fn estimate(world: &mut World, charged: usize, told: usize) -> bool {
     let before = world.held.len();
     world.request(charged, 7, 100, WAIT);

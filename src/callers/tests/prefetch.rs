@@ -25,7 +25,8 @@ fn next_window(world: &mut World, meanwhile: impl FnOnce(&mut World)) {
     world.wait(WINDOW - AHEAD);
 }
 
-/// Returns a fleet whose caller has spent 60 of 100 on the replica with this rank, and that replica.
+/// Returns a fleet whose caller has spent 60 of 100 on one replica, and that replica. `rank` is its position in the
+/// caller's rendezvous order, where 0 is the primary.
 fn with_sticky_caller(rank: usize) -> (World, usize) {
     let mut world = World::new(4, 100);
     let replica = world.order(7)[rank];

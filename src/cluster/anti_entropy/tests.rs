@@ -41,7 +41,8 @@ fn replica_id_round_trips_through_chitchat_id() {
 #[test]
 fn digest_of_largest_fleet_fits_one_message() {
     let id = chitchat_id(ReplicaId::from_bits(1), 1, "[::1]:1".parse().unwrap());
-    // Each entry has a heartbeat and two versions of 8 bytes each. A delta needs at least 100 more bytes.
+    // Besides its id, each member takes a heartbeat and two versions of 8 bytes each in chitchat's digest. The rest of
+    // the message needs at least 100 more bytes.
     let digest = 2 + MAX_MEMBERS * (id.serialized_len() + 24);
     assert!(digest + 100 < 65_507, "{digest}");
 }
@@ -197,7 +198,8 @@ mod running {
     async fn roster_and_own_rows_are_delivered_once() {
         let mut a = Membership::start(identity(1), INTERVAL).await;
         let mut b = Membership::start(identity(2), INTERVAL).await;
-        // Only a replica's own rows are accepted, so the row of replica 9 must be ignored.
+        // A replica may only publish its own usage, so the record that replica 1 publishes for replica 9 must be
+        // ignored.
         let rows = [row(1, 7, 3), row(9, 8, 1)];
         a.exchange(&roster(1, 1), &rows, &[], &[(ReplicaId::from_bits(2), addr(2))]);
         b.exchange(&roster(2, 1), &[], &[], &[]);
@@ -329,7 +331,7 @@ mod running {
     #[tokio::test(start_paused = true)]
     async fn publishing_stays_within_the_allowance_under_load() {
         let mut a = Membership::start(identity(1), INTERVAL).await;
-        // A fleet of fifty, in which every row changes between any two exchanges.
+        // A fleet of fifty, in which every usage record changes between any two exchanges.
         let peers: Vec<_> = (2..51).map(|bits| (ReplicaId::from_bits(bits), addr(bits as u16))).collect();
         let allowance = shards::allowance(INTERVAL * INTERVALS, peers.len());
         let (mut read, mut total) = (0, 0);

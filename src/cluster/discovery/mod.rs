@@ -1,7 +1,7 @@
-//! Peer discovery: finding the other replicas, and evidence that one is dead. This is the directory of
-//! docs/algorithm.md section 1.
+//! Peer discovery: finding the other replicas, and evidence that one is dead. docs/algorithm.md section 1 calls this
+//! the *directory*.
 //!
-//! Discovery only reports results. The roster decides what follows from them.
+//! Discovery only reports results. The roster, which tracks the fleet's membership, decides what follows from them.
 //!
 //! Invariant: an address list is always one complete lookup result, never a partial or merged one.
 
@@ -31,7 +31,8 @@ pub use self::seeds::{SeedError, Seeds};
 use super::socket::{Net, canonical};
 use crate::ledger::{Directory, Gone, Timestamp};
 
-/// Maximum number of addresses used from a lookup or a static list: the bound on |U| in docs/algorithm.md section 1.
+/// Maximum number of addresses used from a lookup or a static list. This is the bound on the number of replicas, |U|,
+/// in docs/algorithm.md section 1.
 pub const MAX_LISTED: usize = 4_096;
 
 /// A source of replica addresses: a DNS name ([`Dns`]), a static list ([`List`]), none ([`Nowhere`]), a test script
@@ -146,8 +147,8 @@ pub(crate) async fn advertised<N: Net>(
 /// Runs discovery lookups periodically.
 pub(crate) struct DiscoveryPoller {
     discovery: Arc<dyn Discovery>,
-    /// Maximum delay between lookups. A pod that goes unconfirmed for half of `absent_for` stops taking new shares, so
-    /// several lookups must fit into that time, in case one fails.
+    /// Maximum delay between lookups. A pod stops taking new shares if neither a lookup nor a peer has confirmed its
+    /// membership for half of `absent_for`. Several lookups must fit into that time, in case one fails.
     max_delay: Duration,
     /// When the next lookup is due, or `None` if no more are needed.
     due: Option<Instant>,

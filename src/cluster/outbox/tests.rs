@@ -111,7 +111,8 @@ fn each_peer_gets_its_own_wire_version() {
         assert_eq!(read(&of), sent);
         of.iter().map(|parcel| parcel.payload.len()).sum::<usize>()
     });
-    // The newer version omits the replica, key and window from all but the first row of a payload.
+    // The newer version is smaller, because it omits the replica, key and window from all but the first usage record
+    // (row) of a payload.
     assert!(bytes[1] + 100 * 30 < bytes[0], "{bytes:?}");
 }
 

@@ -33,8 +33,8 @@ fn rows_in(value: &str) -> Vec<Row> {
         .collect()
 }
 
-/// The highest version that peers have received of each row, by limit. A row with many transfers is split into parts,
-/// which are told apart by the recipient of their first transfer.
+/// The highest version that peers have received of each usage record (row), by limit. A row with many transfers is
+/// split into parts, which are told apart by the recipient of their first transfer.
 #[derive(Default)]
 struct Peers(BTreeMap<(u64, Option<ReplicaId>), u64>);
 
@@ -139,7 +139,8 @@ proptest! {
         for limit in &limits {
             spread[shard_of(&row(*limit, 1))] += 1;
         }
-        // The number of turns that the fullest shard needs to publish all its rows, at 14 rows per turn.
+        // The number of times that the fullest shard must be published to cover all its rows, since 14 fit in one
+        // value.
         let turns = spread.iter().max().unwrap().div_ceil(14);
         let round = Shards::round(turns, allowance);
         let mut now = 1;

@@ -22,7 +22,7 @@ pub enum WireError {
     /// The message tag is unknown.
     #[error("unknown message tag {0}")]
     Tag(u8),
-    /// A row omits a field that no earlier row supplies, or includes a field that it must omit.
+    /// A message omits a field that no earlier message in the payload supplies, or repeats a field that it must omit.
     #[error("tag {0:#04x} omits the wrong fields for this position in the payload")]
     LeftOut(u8),
     /// The unit or the window kind is unknown.
@@ -31,7 +31,7 @@ pub enum WireError {
     /// The quota is invalid.
     #[error("invalid quota: {0}")]
     Quota(QuotaError),
-    /// The kind of rights request is unknown.
+    /// A peer's request for quota has an unknown kind.
     #[error("unknown rights request kind {0}")]
     RequestKind(u8),
     /// A list's length exceeds its maximum, or what the payload can hold.
@@ -54,7 +54,8 @@ const KIND_FIXED: u8 = 0;
 const KIND_SLIDING: u8 = 1;
 const KIND_BUCKET: u8 = 2;
 const KIND_DAY: u8 = 3;
-/// The whole quota is available from the start of the window, without gradual release.
+/// A flag in an encoded quota: all of it is available from the start of the window, instead of being released
+/// gradually.
 const FLAG_AT_ONCE: u8 = 0x80;
 
 /// Returns the `SAME_*` flags of the fields that match the previous message.

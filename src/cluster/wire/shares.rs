@@ -20,7 +20,8 @@ const MIN_CLASS: usize = 4 + 1 + 1 + 1;
 /// Maximum number of classes in one message. It allows for previously configured classes as well as the current ones.
 const MAX_ENCODED_CLASSES: usize = 4 * MAX_CLASSES;
 
-/// Encodes the message's fields. `row` is the key and window of the previous row in the payload.
+/// Encodes the message's fields. `row` is the quota key and window of the previous usage record in the payload, which
+/// are omitted if they match.
 pub(super) fn fields(shares: &Shares, row: Option<(Key, WindowId)>) -> Vec<u8> {
     let left_out = same_as(row, shares.key, shares.window);
     let mut out = vec![left_out | if shares.share.is_some() { TO_ONE } else { 0 }];
@@ -49,8 +50,8 @@ pub(super) fn fields(shares: &Shares, row: Option<(Key, WindowId)>) -> Vec<u8> {
 }
 
 impl Reader<'_> {
-    /// Decodes the message. `row` is the key and window of the previous row in the payload. Returns `None` if the
-    /// message has flags from a later release.
+    /// Decodes the message. Omitted fields are taken from `row`, the quota key and window of the previous usage record
+    /// in the payload. Returns `None` if the message has flags from a later release.
     pub(super) fn shares(&mut self, row: Option<(Key, WindowId)>) -> Result<Option<Shares>, WireError> {
         let flags = self.byte()?;
         if flags & !(SAME_LIMIT | SAME_QUOTA | SAME_WINDOW | TO_ONE) != 0 {

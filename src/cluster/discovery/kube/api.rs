@@ -30,8 +30,9 @@ use super::pods::{Event, Pod};
 /// Timeout for connecting, for response headers, and for reading the body of a list.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Duration after which the API server is asked to end a watch. This bounds how stale a pod's view can be. A replica
-/// stops taking new shares if it is not confirmed for half of `absent_for`, which is 30 s or more.
+/// Duration after which the API server is asked to end a watch. This bounds how stale a pod's view can be. It must be
+/// short, because a replica stops taking new shares if neither discovery nor a peer has confirmed its membership for
+/// half of `absent_for`, which is 30 s or more.
 pub(super) const WATCH_DURATION: Duration = Duration::from_secs(20);
 
 /// Maximum size of a list response: 4,096 pods of 16 kB each.

@@ -62,7 +62,8 @@ pub struct Kube<N> {
     dns: Option<Dns<N>>,
     port: u16,
     state: Mutex<WatchState>,
-    /// Has its own lock, because a lookup in progress holds the other one for seconds.
+    /// Set while DNS is used instead of the API server. It has its own lock, because a lookup in progress holds the
+    /// lock on `state` for seconds.
     fallback: StdMutex<Option<Fallback>>,
 }
 

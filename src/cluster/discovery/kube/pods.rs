@@ -2,7 +2,7 @@
 //!
 //! Invariant: only a container termination reported by the kubelet proves that a process is dead. A pod object that is
 //! missing, deleted, on a lost node or marked as failed by a controller proves nothing. A pod past its
-//! `deletionTimestamp` is no longer listed, which starts its absence timer.
+//! `deletionTimestamp` is no longer listed, so it is considered dead if it also stays unreachable for `absent_for`.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

@@ -20,7 +20,8 @@ fn golden_totals() {
     ];
     let messages = say.map(|say| Message::Totals(totals(say)));
     let caller = "00000000000000000000000000000005";
-    // Only the first message includes the limit, quota and window. Each has `given` = 300 and `had` = 7.
+    // Only the first message includes the limit, quota and window. Each has the same running totals: 300 transferred
+    // (`ac02`) and 7 received.
     let golden = [
         format!("212910efcdab896745230100a08d06e0d40380c88af0aa33{caller}ac0207"),
         format!("21160e{caller}ac02070102"),
@@ -32,7 +33,7 @@ fn golden_totals() {
     // Versions 1 and 2 cannot encode these messages.
     assert_eq!([1, 2, 3].map(|version| hex(version, &messages)), ["".into(), "".into(), golden.concat()]);
     assert_eq!(decode(3, SENDER, &encoded(3, &messages)), Ok(messages.to_vec()));
-    // `owed` comes last, and a later release may append more fields.
+    // The sender's debt (`owed`) is the last known field. Bytes that a later release appends after it are ignored.
     let owing = Message::Totals(CallerUpdate { owed: 9, ..totals(CallerOp::Recall) });
     let mut more = encoded(3, [&owing]);
     assert_eq!(more.pop(), Some(9));
@@ -62,7 +63,8 @@ fn golden_seats_and_heirs() {
     ];
     assert_eq!([1, 2, 3].map(|version| hex(version, &messages)), ["".into(), "".into(), golden.concat()]);
     assert_eq!(decode(3, SENDER, &encoded(3, &messages)), Ok(messages.clone()));
-    // A share assignment whose number is out of range for this release is skipped.
+    // A seat message passes a leaving replica's share to its successor. One whose number is too high for this release
+    // is skipped.
     let mut later = encoded(3, &messages[..1]);
     later[2] = Seat::MOST;
     assert_eq!(decode(3, SENDER, &later), Ok(Vec::new()));

@@ -236,7 +236,7 @@ fn row_of_one_version_is_invalid_in_the_other() {
     assert_eq!(decode(1, SENDER, &encoded(2, row)), Err(WireError::Tag(0x11)));
 }
 
-/// Unknown additions that a later release might send: tag, length, bytes.
+/// Extension messages that a later release might send and this one does not know: tag, length, bytes.
 const LATER: [&[u8]; 3] = [&[40, 0], &[41, 3, 1, 2, 3], &[255, 0x80, 0x01]];
 
 fn later(kind: usize) -> Vec<u8> {
