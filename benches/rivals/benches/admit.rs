@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use quotum_bench::{Contender, Times, contenders, race};
 
-/// Sized so that the two tables take about 8 s.
+/// The number and length of the timed batches, chosen so that the runs with one and two threads take about 8 s in all.
 const TIMES: Times = Times { rounds: 2_001, batch: Duration::from_micros(200) };
 
 fn main() {

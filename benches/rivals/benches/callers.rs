@@ -99,7 +99,8 @@ fn kept() -> Vec<Contender<'static>> {
     ]
 }
 
-/// Returns quotum and governor as contenders. Both hold `KNOWN` callers, of which `active` send requests.
+/// Returns quotum and governor as contenders that look up a caller by name for each request. Both track `KNOWN`
+/// callers, of which `active` send requests.
 fn by_name(title: &'static str, active: usize) -> Vec<Contender<'static>> {
     const KEYED: &str = "governor keyed `check_key_n`";
     let (_limiter, callers) = users(KNOWN);

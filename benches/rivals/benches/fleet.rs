@@ -1,12 +1,13 @@
 //! Benchmark of gossip cost and propagation delay in fleets of up to 100 pods.
 //!
 //! Run it with `cargo bench -p quotum-bench --bench fleet [-- --quick | 50x200 ...]`. It prints a Markdown table, and
-//! exits with 1 if a datagram is too large or a pod exceeds the traffic target (50 pods, 200 accounts).
+//! exits with 1 if a datagram is too large or a pod exceeds the traffic target (50 pods, 200 accounts). An account is
+//! one deployment's limit, and a row is the usage of one account that a pod gossips to its peers.
 //!
-//! Each pod has a limiter and the production cluster loop with chitchat. The simulated network has a delay of 1 to 5 ms
-//! and no loss. All pods share one thread and a virtual clock that is paused while any of them works, so only the CPU
-//! figure depends on the machine. Every pod reserves on every account just before each tick, ten times a second. Every
-//! row therefore changes at every tick, which is the worst case.
+//! Each pod has a limiter and the production gossip loop with its membership library, chitchat. The simulated network
+//! has a delay of 1 to 5 ms and no loss. All pods share one thread and a virtual clock that is paused while any of them
+//! works, so only the CPU figure depends on the machine. Every pod reserves on every account just before each gossip
+//! tick, ten times a second. Every row therefore changes at every tick, which is the worst case.
 //!
 //! - Bytes and datagrams come from each pod's `ClusterStats`. The network records the largest datagram.
 //! - CPU per pod is the thread's time, including the runtime but not the benchmark's own network, callers and
@@ -31,7 +32,7 @@ use tokio::time::Instant;
 
 use self::network::{START_MS, SimulatedNet, Virtual};
 
-/// The cases, as (pods, active accounts, seconds measured). The last one is checked against the target.
+/// The cases, as (pods, deployments in use, seconds measured). The last one is checked against the traffic target.
 const CELLS: [(usize, usize, u64); 13] = [
     (3, 1, 20),
     (3, 100, 20),
@@ -56,14 +57,14 @@ const MAX_TRAFFIC: f64 = 1.0;
 /// The production default for the gossip interval.
 const INTERVAL_MS: u64 = 100;
 
-/// Tokens per reservation. It is constant, so a row's total shows how many reservations it includes.
+/// Tokens per reservation. It is constant, so the total that a pod gossips shows how many reservations it has made.
 const TOKENS: u64 = 10;
 
-/// How often each pod exhausts its rights on an extra deployment, to measure how long it waits for more.
+/// How often each pod exhausts its quota on an extra deployment, to measure how long it waits for a transfer.
 const PROBE_EVERY: Duration = Duration::from_millis(500);
 const PROBE: &str = "probe";
 
-/// The number of pods at which staleness is measured. The other figures use all pods.
+/// The number of pods at which the age of peers' usage reports is measured. The other figures use all pods.
 const OBSERVERS: usize = 10;
 
 fn main() -> ExitCode {
@@ -100,7 +101,8 @@ struct Results {
     largest: usize,
     cpu: f64,
     stale: Ages,
-    /// The sorted wait times of the probes that got rights, in ms. `rejected` counts the other probes.
+    /// The sorted wait times, in ms, of the test requests that got quota from a peer. `rejected` counts those that did
+    /// not.
     rights: Vec<u64>,
     rejected: usize,
 }
@@ -141,7 +143,7 @@ impl Results {
     }
 }
 
-/// A time-weighted histogram of ages, with 1 ms buckets.
+/// A histogram of how old pods' copies of their peers' usage are, weighted by time, with 1 ms buckets.
 struct Ages {
     /// The histogram as a difference array: each entry is a bucket's count minus that of the previous bucket.
     steps: Vec<i64>,
@@ -175,11 +177,11 @@ struct Pod {
     limiter: Limiter,
     cluster: Cluster,
     accounts: Vec<Handle>,
-    /// Decodes a copy of each incoming datagram, to measure staleness.
+    /// Decodes a copy of each incoming datagram, to measure how old the pod's view of its peers' usage is.
     inbox: Inbox,
-    /// The offset of its ticks within the gossip interval, in ms.
+    /// The offset of the pod's gossip ticks within the gossip interval, in ms.
     phase: u64,
-    /// Reservations so far on each account.
+    /// The number of reservations that the pod has made so far on each deployment.
     loads: u64,
     /// The time of the first reservation.
     loaded_ms: u64,
@@ -205,7 +207,7 @@ impl Pod {
         }
     }
 
-    /// Makes one reservation on each account, once the load has started.
+    /// Makes one reservation on each deployment, once the load has started.
     fn reserve(&mut self, now_ms: u64) {
         if self.loaded_ms > now_ms {
             return;
@@ -220,7 +222,7 @@ impl Pod {
     }
 }
 
-/// A pod's copy of a peer's row: the number of reservations in it, and when it arrived.
+/// What a pod last heard of a peer's usage of one deployment: the number of reservations, and when that report arrived.
 #[derive(Clone, Copy, Default)]
 struct RowCopy {
     loads: u32,
@@ -230,7 +232,7 @@ struct RowCopy {
 struct Fleet {
     clock: Virtual,
     net: SimulatedNet,
-    /// The largest datagram.
+    /// The size of the largest datagram so far, in bytes.
     largest: usize,
     pods: Vec<Pod>,
     by_id: HashMap<ReplicaId, usize>,
@@ -248,7 +250,7 @@ async fn measure((pods, accounts, seconds): (usize, usize, u64)) -> Results {
     fleet.settle().await;
     let probes: Arc<Mutex<(Vec<u64>, usize)>> = Arc::default();
     let probing = fleet.pods.iter().enumerate().map(|(number, pod)| {
-        // Stagger the probes, so that some pods always have rights to transfer.
+        // Stagger the tasks that exhaust each pod's quota, so that some pods always have quota to transfer.
         let first = PROBE_EVERY * (number as u32 * 41 % 500) / 500;
         tokio::spawn(probe(pod.limiter.clone(), first, Arc::clone(&probes)))
     });
@@ -391,7 +393,7 @@ impl Fleet {
         }
     }
 
-    /// Records a row that a pod has just received.
+    /// Records a peer's usage report (a row) that a pod has just received.
     fn observe(&mut self, pod: usize, row: &Row, now_ms: u64) {
         let Some(account) = self.by_limit.get(&row.key.limit.bits()) else { return };
         let Some(about) = self.by_id.get(&row.replica).filter(|about| **about != pod) else { return };
@@ -405,7 +407,7 @@ impl Fleet {
         }
     }
 
-    /// Adds the ages that a row's copy has had since it arrived to the staleness histogram.
+    /// Adds the ages that the usage report `known[index]` has had since it arrived to the staleness histogram.
     fn age(&mut self, index: usize) {
         let known = self.known[index];
         let about = &self.pods[index / self.by_limit.len() % self.pods.len()];
@@ -420,7 +422,7 @@ impl Fleet {
     }
 }
 
-/// Repeatedly spends all of a pod's rights, requests more, and records the wait.
+/// Repeatedly spends all of a pod's quota, makes one more request, and records how long it waits for a transfer.
 async fn probe(limiter: Limiter, first: Duration, probes: Arc<Mutex<(Vec<u64>, usize)>>) {
     let handle = limiter.handle(PROBE).expect("configured");
     tokio::time::sleep(first).await;

@@ -188,7 +188,7 @@ fn config(upstream: SocketAddr, gossip: &[SocketAddr], own: SocketAddr) -> Strin
         "gossip: {{ cluster: soak, listen: '{own}', advertise: '{own}', seeds: [{seeds}] }}\n\
          proxy: {{ listen: '127.0.0.1:0' }}\nadmin: {{ listen: '127.0.0.1:0' }}\n\
          deployments:\n{deployments}{}",
-        // The load per second exceeds this limit, and the peer holds half of it, so requests must queue for rights.
+        // The load per second exceeds this limit, and the peer holds half of it, so requests must wait for transfers.
         deployment("tight", 4_000, "1s")
     )
 }

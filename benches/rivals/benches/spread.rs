@@ -29,7 +29,7 @@ const MINUTE_MS: u64 = 60_000;
 /// The mean usage of a request.
 const MEAN: Claim = Claim::tokens(1_500);
 
-/// The number of the measured minute. The load starts in the minute after the pods start.
+/// The minute that is measured, counted from the Unix epoch. The load starts in the minute after the pods start.
 const MEASURED: u64 = START_MS / MINUTE_MS + 3;
 
 /// One row of the table.
@@ -158,7 +158,8 @@ impl Fleet {
         bytes as f64 / (length_ms * PODS as u64) as f64
     }
 
-    /// Delivers the datagrams that are due and counts the rights queries in them. Returns their total size.
+    /// Delivers the datagrams that are due and counts the requests for a caller's quota in them. Returns their total
+    /// size.
     fn deliver(&mut self) -> usize {
         let mut bytes = 0;
         for (pod, mut datagram) in self.net.deliver() {

@@ -1,8 +1,8 @@
 //! Benchmark of the memory used by a replica's state.
 //!
 //! `cargo bench -p quotum-bench --bench state` takes a second. It builds one limiter in a fleet of 100, with 10,000
-//! deployments of two quotas each. The state is filled through the public API, with local reservations and with rows
-//! and requests from peers. Prints a Markdown table, and exits with 1 if a target is missed.
+//! deployments of two quotas each. The state is filled through the public API, with local reservations and with usage
+//! reports (rows) and transfer requests from peers. Prints a Markdown table, and exits with 1 if a target is missed.
 //!
 //! Sizes are live heap bytes, measured with a counting allocator.
 
@@ -23,14 +23,14 @@ const DEPLOYMENTS: usize = 10_000;
 const ROSTER: usize = 100;
 const TOUCHED_BY: usize = 5;
 
-/// Maximum bytes per open window, and per replica that has used the window.
+/// Memory targets in bytes: for each window that a pod tracks, and for each peer that has used that window.
 const MAX_WINDOW: f64 = 512.0;
 const MAX_REPLICA: f64 = 64.0;
 
 /// Maximum total size, in MB.
 const MAX_TOTAL: f64 = 64.0;
 
-/// In the middle of a minute.
+/// The clock's fixed Unix time in ms, in the middle of a minute.
 const NOON: u64 = 1_800_000_000_000 + 30_000;
 const INTERVAL: Duration = Duration::from_millis(100);
 
@@ -161,7 +161,8 @@ fn join(limiter: &Limiter) {
     assert!(limiter.status().has_share, "{:?}", limiter.status().blocked);
 }
 
-/// Passes the ledger rows for every window, from the `TOUCHED_BY` peers that use its deployment.
+/// Feeds the limiter a usage report (a row) for every quota, from each of the `TOUCHED_BY` peers that use its
+/// deployment.
 fn receive_rows(limiter: &Limiter, keys: &[Key], with_transfers: bool) {
     limiter.with_ledger(|ledger, now| {
         for (number, key) in keys.iter().enumerate() {
@@ -203,7 +204,8 @@ fn receive_requests(limiter: &Limiter, keys: &[Key]) {
     });
 }
 
-/// Runs three ticks, the number for which a row is repeated, and discards the outgoing messages.
+/// Runs three gossip ticks, because a usage report is sent in three consecutive ones, and discards the outgoing
+/// messages.
 fn tick(limiter: &Limiter) {
     for _ in 0..3 {
         limiter.with_ledger(|ledger, now| {

@@ -1,9 +1,10 @@
-//! Benchmark of a gossip tick: its total time under the limiter's lock, and the longest single hold.
+//! Benchmark of a tick, a pod's periodic gossip work: its total time under the limiter's lock, and the longest time
+//! that it holds the lock without a break.
 //!
 //! `cargo bench -p quotum-bench --bench tick` takes a few seconds. It runs one limiter of a large, busy fleet without
-//! sockets. This pod and every peer use every limit, and 10% of all rows change between ticks. Prints a Markdown table,
-//! and exits with 1 if a target is missed. Times are the thread's CPU time, so other work on the machine does not
-//! count.
+//! sockets. This pod and every peer use every limit, and 10% of the peers' usage reports (rows) change between ticks.
+//! Prints a Markdown table, and exits with 1 if a target is missed. Times are the thread's CPU time, so other work on
+//! the machine does not count.
 
 use std::net::SocketAddr;
 use std::process::ExitCode;
@@ -18,7 +19,7 @@ use quotum::ledger::{
 use quotum::{Claim, Clock, Limiter, Quota};
 use rustix::time::{ClockId, clock_gettime};
 
-/// In the middle of a minute.
+/// The clock's initial Unix time in ms, in the middle of a minute.
 const NOON: u64 = 1_800_000_000_000 + 30_000;
 const MINUTE: u64 = 60_000;
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -123,7 +124,7 @@ impl Fleet {
         fleet
     }
 
-    /// Records two-way contact with every peer.
+    /// Simulates an exchange of messages with every peer, so that the pod considers them reachable.
     fn contact_peers(&mut self) {
         let peers = self.peers;
         self.limiter.with_ledger(|ledger, now| {
@@ -133,7 +134,7 @@ impl Fleet {
         });
     }
 
-    /// Passes the ledger a peer's rows for every limit, with `spendable` rights left.
+    /// Feeds the limiter a peer's usage report (a row) for every limit, each with `spendable` tokens left.
     fn receive_rows(&mut self, peer: usize, spendable: i64) {
         self.version += 1;
         let now = self.clock.now().unix_ms();
@@ -191,7 +192,7 @@ impl Fleet {
         (0..ticks).map(tick).collect()
     }
 
-    /// Runs ticks while every wallet is nearly empty and the peers have plenty of rights.
+    /// Runs gossip ticks while this pod has almost no quota left of any limit and its peers have plenty.
     fn short(&mut self, ticks: usize) -> Vec<Vec<f64>> {
         (1..=self.peers).for_each(|peer| self.receive_rows(peer, 3_000));
         let standing = self.limiter.get(&self.names[0]).expect("configured").standings()[0];

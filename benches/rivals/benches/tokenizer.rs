@@ -27,8 +27,8 @@ const ROUNDS: usize = 7;
 /// The size of each sample text, in bytes.
 const ORDINARY: usize = 64 << 10;
 
-/// The size of the worst-case request. It exceeds the tokenized part of a prompt, beyond which bytes are counted
-/// instead.
+/// The size of the worst-case request, in bytes. It is more than quotum tokenizes of one prompt; the rest is estimated
+/// from its length.
 const LARGEST: usize = 2 << 20;
 
 /// Maximum CPU time for one request, in ms.

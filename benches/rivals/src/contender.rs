@@ -1,4 +1,4 @@
-//! The contenders of the `admit` benchmark. All use the same claim, keys and order.
+//! The rate limiters compared in the `admit` benchmark. All use the same token amount, keys and order.
 //!
 //! Invariant: every request is admitted and every result is checked, so each contender does the full work of an
 //! admission.

@@ -46,7 +46,7 @@ impl fmt::Debug for Contender<'_> {
     }
 }
 
-/// The length of a comparison.
+/// The number and duration of the timed batches in a comparison.
 #[derive(Clone, Copy, Debug)]
 pub struct Times {
     /// The number of batches per contender.

@@ -29,7 +29,7 @@ const ENDS_WITHIN: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub struct Process {
     child: Child,
-    /// The JSON line with its addresses, or null if it prints none.
+    /// The JSON line in which the process printed its listen addresses, or null if it prints none.
     line: Value,
     ends_by: Signal,
 }

@@ -21,7 +21,7 @@ use crate::rng::Rng;
 const FREQUENT_CALLERS: usize = 3;
 const CALLERS: usize = 60;
 
-/// The number of additional sticky callers. Each sends only to the replicas of one slot, or of a few.
+/// The number of additional callers that are sticky: each always sends to the same pod address, or to the same few.
 const STICKY_CALLERS: usize = 4;
 
 /// Maximum number of waiting and admitted caller requests at one replica.
@@ -36,22 +36,24 @@ pub(super) struct CallerLoad {
     held: Vec<(usize, CallerPermit, Micros)>,
 }
 
-/// Fleet-wide record of the callers' reservations and handoffs.
+/// Fleet-wide record of what each caller has reserved, and of the callers' quota that leaving replicas handed to peers.
 #[derive(Debug)]
 pub(super) struct CallerReservations {
     rng: Rng,
     /// The amount reserved, by caller, quota and window start.
     sums: BTreeMap<(usize, Quota, Timestamp), u64>,
-    /// The times at which each long window's count restarted from zero. Each restart allows the full limit again.
+    /// The times at which the callers' usage in a window longer than a minute was reset to zero, because no running
+    /// replica knew it. Each reset allows the full limit again.
     recounts: BTreeMap<WindowName, BTreeSet<Timestamp>>,
-    /// The first window start of each replica that has joined.
+    /// For each replica that has joined, the start of the first window in which it has a share.
     first_windows: BTreeMap<usize, Timestamp>,
-    /// The window starts covered by each share assignment that a leaving replica has sent, by replica and assignment
-    /// number.
+    /// The windows (a range of start times) for which a leaving replica passes its shares of callers' limits to a peer.
+    /// Keyed by that replica and the number of the share assignment, the message that describes those shares.
     assignments: BTreeMap<(ReplicaId, u8), Range<Timestamp>>,
-    /// Bit set of the share assignments that a leaving replica has handed off with each window.
+    /// For each leaving replica and window, which of its `assignments` it has passed to a peer, as a bit set of their
+    /// numbers.
     handed_off: BTreeMap<(ReplicaId, WindowName), u64>,
-    /// The handoff target that has confirmed a window of a leaving replica.
+    /// For each leaving replica and window, the peer that confirmed taking over its callers' quota.
     targets: BTreeMap<(ReplicaId, WindowName), ReplicaId>,
 }
 
@@ -73,7 +75,8 @@ impl CallerReservations {
         }
     }
 
-    /// Records the handoffs in a replica's outgoing messages. Returns whether one of the messages confirms a handoff.
+    /// Records the handoffs in a replica's outgoing messages. In a handoff, a leaving replica passes its callers' quota
+    /// to a peer. Returns whether one of the messages is that peer's confirmation.
     pub(super) fn note_handoffs(&mut self, from: ReplicaId, transmits: &[Transmit]) -> bool {
         let mut confirms = false;
         for Transmit { to, message } in transmits {
@@ -98,8 +101,8 @@ impl CallerReservations {
         confirms
     }
 
-    /// Returns whether a replica received, by handoff, a share assignment that covers the count of `window` starting at
-    /// `basis`.
+    /// Returns whether replica `id` knows the callers' usage in `window` since the time `basis` because it took over
+    /// from a leaving replica that had shares at that time.
     fn has_inherited(&self, id: ReplicaId, window: WindowName, basis: Timestamp) -> bool {
         self.assignments.iter().any(|((from, number), starts)| {
             starts.contains(&basis)
@@ -197,7 +200,8 @@ impl World {
         }
         for _ in 0..if serves { rng.below(4) } else { 0 } {
             let of = if rng.chance(0.7) { FREQUENT_CALLERS } else { CALLERS };
-            // Sticky callers exercise prefetching: their replica requests rights for their next window in advance.
+            // Sticky callers always use the same replica. They test that it requests their next window's quota in
+            // advance.
             let caller = if rng.chance(0.2) { CALLERS + slot % STICKY_CALLERS } else { rng.index(of) };
             let limit = callers[caller].quotas().map(|quota| quota.amount()).max().unwrap_or(1);
             let part = rng.pick(&[1, 3, 10, 30]);

@@ -1,5 +1,5 @@
-//! Checks beyond the oracle's own counts: replicas count correctly, rights are conserved, rejections are justified, and
-//! the fleet recovers.
+//! Checks that inspect the replicas' state: they count usage correctly, transfers create no quota, rejections are
+//! justified, and the fleet recovers. The oracle, the simulator's independent count of usage, checks the limit itself.
 //!
 //! Invariant: checks change nothing that a replica can observe. A check with a precondition states it, and is skipped
 //! when it does not hold.
@@ -16,17 +16,17 @@ use crate::Micros;
 use crate::central::amount_of;
 use crate::workload::Request;
 
-/// Entries of (quota index, window number, rights).
+/// The quota that a replica owns (its rights), as entries of (index in the plan's quotas, window number, amount).
 pub(super) type Rights = Vec<(usize, u64, u64)>;
 
-/// The total that a replica has transferred to its peers, by window.
+/// The total quota that a replica has transferred to its peers, by quota key and window.
 pub(super) type Transfers = BTreeMap<(Key, WindowId), u64>;
 
-/// A rights request: its sequence number, quota key and window.
+/// Identifies a request to a peer for a quota transfer: its sequence number, quota key and window.
 pub(super) type RightsRequestId = (u64, Key, WindowId);
 
 impl World {
-    /// Returns the rights that a replica has transferred away in its open windows.
+    /// Returns the quota that a replica has transferred to its peers, in the windows that it still tracks.
     pub(super) fn transfers_of(&self, replica: usize) -> Transfers {
         let process = self.replicas[replica].process.as_ref().filter(|process| process.is_running());
         let rows = process.map(|process| process.limiter.with_ledger(|ledger, _| ledger.own_rows()));
@@ -38,7 +38,7 @@ impl World {
         transfers
     }
 
-    /// Returns the rights that a replica owns in its open windows.
+    /// Returns the quota that a replica owns, spent or not, in each window that it still tracks.
     pub(super) fn rights_of(&self, replica: usize) -> Rights {
         let Some(process) = self.replicas[replica].process.as_ref().filter(|process| process.is_running()) else {
             return Vec::new();
@@ -64,8 +64,8 @@ impl World {
         all
     }
 
-    /// Inspects every replica's ledger. Checks its count against the oracle's, and that rights are conserved across the
-    /// fleet.
+    /// Checks that each replica's recorded usage equals the simulator's own count, and that the quota owned by all
+    /// replicas, dead ones included, does not exceed the limit.
     pub(super) fn check(&mut self) {
         let mut sums: BTreeMap<(usize, u64), u64> = BTreeMap::new();
         for number in 0..self.replicas.len() {
@@ -92,7 +92,8 @@ impl World {
             for ((quota, window), (charged, rights)) in open {
                 *sums.entry((quota, window)).or_default() += rights;
                 let truth = self.oracle.charged_by(number, quota, window);
-                // While window lengths change, the oracle cannot know which window a request was charged to.
+                // Skip this if the plan switches between sets of limits. Window lengths may then change, so the
+                // simulator cannot know which window a request was charged to.
                 if truth != charged && self.plan.http.is_none() && self.plan.sets.is_empty() {
                     self.oracle.violated(self.at, "usage is counted exactly", || {
                         format!("replica {number} counts {charged} in window {window}, but it admitted {truth}")
@@ -120,8 +121,9 @@ impl World {
         }
     }
 
-    /// Returns the maximum rights that may exist in a slice. For a daily limit, that is the amount released so far
-    /// according to the clock that is furthest ahead.
+    /// Returns the most quota that all replicas together may own in one window, or in one slice (a part of a sliding
+    /// window or token bucket). A daily limit is released gradually, so its bound is the amount released by the fastest
+    /// clock.
     fn rights_allowed(&self, quota: usize, window: u64) -> u64 {
         let plan = &self.plan.quotas[quota];
         let Grid::Even(length) = plan.grid() else {
@@ -133,12 +135,14 @@ impl World {
             if plan.grid().window_at(Timestamp::from_unix_ms(latest)).number() != window {
                 return max_rights;
             }
-            // 25% is released at midnight and the rest in 144 equal steps, the first of them also at midnight.
+            // 25% of a daily limit is released at midnight and the rest in 144 equal steps, the first of them also at
+            // midnight.
             let steps = ((latest - from) * 144 / (to - from) + 1).min(144);
             return (max_rights as f64 * (0.25 + 0.75 * steps as f64 / 144.0) + 1e-6) as u64;
         };
-        // A bucket pays for two things with the rights of later slices: usage above the reservation in a slice that has
-        // ended, and the elastic allowance. Allow that many extra rights.
+        // A token bucket is allocated in short time slices. It moves quota from later slices to an earlier one to pay
+        // for usage above a reservation, and for the excess that `elastic` mode allows. So a slice may own that much
+        // more.
         let is_bucket = matches!(plan.kind(), WindowKind::Bucket { .. });
         let covered = if is_bucket {
             let modes = self.plan.sets.iter().map(|set| set.mode).chain([self.plan.mode]);
@@ -153,8 +157,9 @@ impl World {
         self.oracle.max_rights(quota, window * length.ms().get()) + covered
     }
 
-    /// Checks that a repeated rights request does not cause a second transfer. If a frame has several requests, one new
-    /// request is enough, because a request that arrived too early is served when it is repeated.
+    /// Checks that a duplicated request for quota does not cause a second transfer. A transfer is legitimate if any
+    /// request in the datagram has not been granted before, even a repeat of one that first arrived too early to be
+    /// served.
     pub(super) fn check_granted_once(
         &mut self,
         replica: usize,
@@ -162,8 +167,8 @@ impl World {
         requests: Vec<RightsRequestId>,
         before: &Transfers,
     ) {
-        // Compare the replica's transfer totals. Its rights are no indicator, because they also fall when a bucket's
-        // slices end.
+        // Detect a transfer from the replica's transfer totals. A drop in the quota that it owns proves nothing,
+        // because that also happens when one of a token bucket's time slices ends.
         let after = self.transfers_of(replica);
         let given = after.into_iter().filter(|(place, given)| given > before.get(place).unwrap_or(&0));
         let given: BTreeSet<_> = given.map(|((key, window), _)| (key.limit, key.quota.unit(), window)).collect();
@@ -183,8 +188,8 @@ impl World {
         }
     }
 
-    /// Checks that a rejection is justified: the replica's own rights do not cover the request, or other requests are
-    /// queued ahead of it.
+    /// Checks that a rejection is justified: the replica has too little quota of its own left, or other requests are
+    /// queued ahead of this one.
     pub(super) fn check_rejection(&mut self, replica: usize, request: &Request, since: Micros, denied: &Denied) {
         let Some(process) = &self.replicas[replica].process else { return };
         let quota = denied.by();
@@ -210,10 +215,10 @@ impl World {
             _ => {}
         }
         if self.pods.is_some() && since != self.at {
-            return; // It was rejected earlier in this step, and the replica's rights at that time are unknown.
+            return; // It was rejected earlier in this time step, and the replica's quota then is unknown.
         }
         let unknown = process.twin.is_some() || !self.plan.sets.is_empty();
-        // With classes, the remaining rights may be reserved for another class.
+        // With classes of callers, the remaining quota may be held for another class, which justifies a rejection.
         let is_shared = !self.plan.classes.is_empty();
         if self.replicas[replica].leaving.is_some() || !process.queued.is_empty() || unknown || is_shared {
             return;
@@ -223,8 +228,8 @@ impl World {
             .into_iter()
             .map(|(quota, window, open)| ((quota, window), open))
             .collect();
-        // The ledger uses the latest time that it was given. The fast path does not update that time, so after a
-        // backward clock step it lies somewhere between the clock's current and highest readings. Check both.
+        // After the clock jumps back, the limiter may have decided by either its current or its highest reading,
+        // because only some operations record the time. Report a violation only if the request fits at both times.
         let latest = self.replicas[replica].latest_ms;
         let shown = self.replicas[replica].local_ms(self.at, self.plan.phase);
         let covered =
@@ -243,7 +248,8 @@ impl World {
     }
 
     /// Returns whether the fleet has been free of faults and membership changes for long enough to recover. That takes
-    /// a new replica's lead time (6 s and a tick), the roster's slowest retry, and one window.
+    /// 9 s and one window: a new replica gets a share after 6 s and a gossip tick, and membership messages may need a
+    /// retry.
     pub(super) fn is_steady(&self) -> bool {
         let longest = self.plan.sets.iter().flat_map(|set| &set.quotas).map(|quota| quota.window().ms().get() * 1_000);
         let window = longest.max().unwrap_or(self.plan.window());
@@ -262,7 +268,8 @@ impl World {
         self.check_convergence();
     }
 
-    /// Kills and restarts one more process near the end of the run. Its successor must learn the usage from its peers.
+    /// Kills and restarts one more process near the end of the run, to test that the new process learns the dead one's
+    /// usage from its peers.
     pub(super) fn kill_last_replica(&mut self) {
         self.check_recovery();
         let serving = (0..self.replicas.len()).rev().find(|number| self.replicas[*number].serves());
@@ -300,8 +307,8 @@ impl World {
             })
     }
 
-    /// Returns whether a replica may consider its own clock wrong: it is near or beyond epsilon from the fleet's
-    /// median.
+    /// Returns whether a replica may refuse to take a share because its clock looks wrong: its offset from the fleet's
+    /// median is near or above the tolerated skew of 2 s.
     fn is_clock_off(&self, number: usize) -> bool {
         let alive = self.replicas.iter().filter(|replica| replica.is_alive());
         let mut clocks: Vec<u64> = alive.map(|replica| replica.local_ms(self.at, self.plan.phase)).collect();
@@ -311,8 +318,8 @@ impl World {
         clocks.len() > 2 && clock.abs_diff(middle) > MAX_CLOCK_OFFSET_MS
     }
 
-    /// Checks that every serving replica has a share and is not starved. Requires that all dead replicas are confirmed
-    /// dead.
+    /// Checks that every serving replica has a share, and rejects at most half of its requests while the fleet has
+    /// quota for them. Requires that all dead replicas are confirmed dead.
     fn check_shares(&mut self) {
         for number in 0..self.replicas.len() {
             let replica = &self.replicas[number];
@@ -323,7 +330,8 @@ impl World {
             process.clock.set(replica.local_ms(self.at, self.plan.phase));
             let status = process.limiter.status();
             if self.plan.uses_headless_service() && status.joined > Some(process.clock.now()) {
-                // It joined only recently, because it waited for a dead process that DNS still listed.
+                // Its first window with a share is still ahead, because its join waited for a dead process that DNS
+                // still listed.
                 self.reach("joined late");
                 continue;
             }
@@ -351,11 +359,11 @@ impl World {
         }
     }
 
-    /// Returns whether the starvation check applies: each share covers several requests, and the clocks agree on the
-    /// window.
+    /// Returns whether it is fair to require few unnecessary rejections of a replica: each share covers several
+    /// requests, and the clocks agree on the window.
     fn has_ample_shares(&self) -> bool {
         if self.plan.clock_range_ms > 20 || self.replicas.iter().any(|replica| replica.offset_ms.abs() > 20) {
-            return false; // Peers whose clocks are behind have no rights to a window yet.
+            return false; // A peer whose clock is behind has no quota to transfer for a new window yet.
         }
         let (reserved, _) = self.plan.workload.costs.means();
         let share = self.plan.quotas[0].amount() / self.replicas.iter().filter(|r| r.is_alive()).count().max(1) as u64;
@@ -379,7 +387,7 @@ impl World {
         for index in 0..self.plan.quotas.len() {
             let quota = self.plan.quotas[index];
             if matches!(quota.kind(), WindowKind::Bucket { .. }) {
-                continue; // The status shows the usage of the whole bucket, not of a slice.
+                continue; // The status shows the whole bucket's usage, but the simulator counts by time slice.
             }
             let mut known: Vec<(usize, u64, u64)> = Vec::new();
             for (number, replica) in self.replicas.iter().enumerate() {
@@ -426,7 +434,7 @@ impl World {
         }
     }
 
-    /// Returns whether every replica has been in this window long enough to have its peers' rows.
+    /// Returns whether every replica has been in this window long enough to have received its peers' usage.
     fn has_settled_into(&self, length: Micros, number: u64) -> bool {
         let start = number * length;
         self.replicas.iter().filter(|replica| replica.is_alive()).all(|replica| {
@@ -460,8 +468,9 @@ impl OpenWindow {
 /// How long the news of a replica's start or death may take to spread.
 const QUIET_AFTER_CHANGE: Micros = 1_200_000;
 
-/// How far in advance a window may be opened: the longest lead time plus clock skew.
+/// How long before its start a replica may set up a window, including clock skew.
 const MAX_OPEN_AHEAD: Micros = 6_000_000;
 
-/// The offset below which a wrong clock is accepted again: 90% of epsilon, minus the measurement error.
+/// The largest clock offset at which a replica is sure to trust its clock and take a share: 90% of the tolerated skew
+/// of 2 s, minus the measurement error.
 const MAX_CLOCK_OFFSET_MS: u64 = 1_700;

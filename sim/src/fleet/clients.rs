@@ -1,6 +1,7 @@
 //! Simulated clients. They send requests, wait, hang up, retry, and settle, refund or drop their permits.
 //!
-//! Invariant: the oracle records every permit that a client gets, and afterwards how that permit ends.
+//! Invariant: the oracle, the simulator's independent count of usage, records every permit that a client gets, and
+//! afterwards how that permit ends.
 
 use std::task::Poll;
 
@@ -86,7 +87,7 @@ impl World {
         self.flush(replica);
     }
 
-    /// Returns the claim for a request: its prompt and reserved output, unless a planted bug changes it.
+    /// Returns the tokens to reserve for a request: its prompt and estimated output, unless a planted bug changes that.
     fn claimed(&mut self, replica: usize, request: &Request) -> Claim {
         let (mut prompt, output) = (request.prompt, request.reserved_output);
         match self.options.canary {
@@ -104,7 +105,7 @@ impl World {
         Claim::prompt_and_output(prompt, output)
     }
 
-    /// Polls every queued request that was woken.
+    /// Polls every queued request whose waker has fired, and handles its admission or rejection.
     pub(super) fn serve_woken(&mut self, replica: usize) {
         loop {
             let Some(process) = &mut self.replicas[replica].process else { return };
@@ -236,7 +237,7 @@ impl World {
         if grid.window_at(permit.reserved_at()).end().unix_ms() <= local {
             self.reach("late settlement");
         }
-        // Update the oracle first, because a settlement can wake other requests.
+        // Record the end in the simulator's own count first, because the refund can admit queued requests.
         self.oracle.ended(self.at, ticket, request.end, arrived_ms);
         let end = request.end;
         self.line(Some(replica), || {

@@ -17,7 +17,7 @@ use crate::canary::Canary;
 #[derive(Debug, Default)]
 pub(super) struct Registry {
     log: Vec<(Micros, SocketAddr, bool)>,
-    /// Extra staleness of lookup results, set by a fault.
+    /// How much older than usual lookup results are while a `StaleDirectory` fault is active.
     pub(super) stale: Micros,
     pub(super) lies: bool,
 }
@@ -47,7 +47,7 @@ impl Registry {
 /// The UDP port of every replica.
 pub(super) const PORT: u16 = 7_946;
 
-/// Returns the address of a slot.
+/// Returns the gossip address with this number. A slot is a numbered address at which one process runs at a time.
 pub(super) fn address(slot: usize) -> SocketAddr {
     SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 0, (slot >> 8) as u8, slot as u8)), PORT)
 }

@@ -10,7 +10,7 @@ use super::world::World;
 use crate::Micros;
 use crate::fault::Fault;
 
-/// Returns the slot of an address.
+/// Returns the number (slot) of a simulated pod address. This is the inverse of `directory::address`.
 pub(super) fn slot_of(addr: SocketAddr) -> Option<usize> {
     match addr.ip() {
         IpAddr::V4(ip) => {
@@ -138,7 +138,7 @@ impl World {
         }
     }
 
-    /// Returns the replica that is running in a slot.
+    /// Returns the replica that is running at address number `slot`, if any.
     pub(super) fn at_slot(&self, slot: usize) -> Option<usize> {
         self.slots.get(slot).and_then(|addr| self.by_addr.get(addr)).copied()
     }
@@ -166,8 +166,8 @@ impl World {
         }
     }
 
-    /// Replaces a process. In the same slot, the new process starts after the old one has left. In a new slot, it
-    /// starts first.
+    /// Gracefully replaces the process at address number `slot`. With `same_slot`, the new process starts at that
+    /// address after the old one has left. Otherwise it starts first, at a new address.
     fn replace(&mut self, slot: usize, same_slot: bool) {
         let Some(replica) = self.at_slot(slot) else { return };
         if !self.replicas[replica].serves() {

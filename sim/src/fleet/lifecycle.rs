@@ -1,7 +1,7 @@
-//! Replica lifecycle on both layers: start, graceful shutdown and death.
+//! The lifecycle of a simulated replica: start, graceful shutdown and death.
 //!
-//! Invariant: a process registers its address before its first lookup, and a leaving process runs until it has handed
-//! off.
+//! Invariant: a process registers its address before its first lookup, and a leaving process runs until it has
+//! transferred its quota to its peers or its drain time is over.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -20,7 +20,7 @@ use super::world::World;
 use crate::canary::Canary;
 
 impl World {
-    /// Starts a process in a slot, unless one is running there.
+    /// Starts a process at address number `slot`, unless one is running there.
     pub(super) fn start(&mut self, slot: usize) {
         let addr = self.slots[slot];
         if self.by_addr.contains_key(&addr) || self.kubernetes.as_ref().is_some_and(|cluster| !cluster.can_start(slot))
@@ -83,7 +83,8 @@ impl World {
         self.queue.push(self.at + tick, Event::Tick { replica: number });
     }
 
-    /// Returns the newest wire version supported by a process that starts at this time.
+    /// Returns the newest gossip protocol version that a process starting now supports. Plans vary it to simulate
+    /// upgrades.
     fn current_wire_version(&mut self) -> u8 {
         let release = self.plan.releases.iter().rev().find(|(from, _)| *from <= self.at);
         let wire = release.map_or(WIRE_VERSION, |(_, wire)| *wire);
@@ -170,7 +171,8 @@ impl World {
         ms
     }
 
-    /// Calls `act` on a replica's ledger, and on its twin's ledger if a planted bug has created one.
+    /// Calls `act` on a replica's ledger, its quota and membership state. If a planted bug gave the replica a second
+    /// limiter (`twin`), calls it on that one too.
     pub(super) fn with(&mut self, replica: usize, act: impl Fn(&mut Ledger, Timestamp)) {
         self.set_clock(replica);
         let Some(process) = &self.replicas[replica].process else { return };
@@ -183,7 +185,8 @@ impl World {
         }
     }
 
-    /// Polls a replica's woken requests. On the event layer, also collects its ledger's output.
+    /// Polls a replica's woken requests. Also sends its pending messages, unless it is a complete pod that does so
+    /// itself.
     pub(super) fn flush(&mut self, replica: usize) {
         self.set_clock(replica);
         self.serve_woken(replica);
@@ -192,7 +195,8 @@ impl World {
         }
     }
 
-    /// Notifies the oracle that the membership changed: a replica joined, began to leave or was confirmed dead.
+    /// Records that a replica joined, began to leave or was confirmed dead, for the oracle that checks changes of
+    /// limits.
     pub(super) fn note_membership_change(&mut self) {
         let true_ms = self.true_ms();
         if let Some(changes) = &mut self.oracle.changes {
@@ -220,7 +224,8 @@ impl World {
         self.flush(replica);
     }
 
-    /// Ends a leaving replica once it has handed off, or when its drain time has run out.
+    /// Ends a leaving replica once its requests have finished and its quota is transferred, or when its drain time has
+    /// run out.
     pub(super) fn finish_leaving(&mut self, replica: usize) {
         let Some(since) = self.replicas[replica].leaving else { return };
         let Some(process) = &self.replicas[replica].process else { return };
@@ -237,7 +242,7 @@ impl World {
         }
     }
 
-    /// Ends a process. Its unspent rights are lost, and its reservations stay charged.
+    /// Ends a process. Its unspent quota is lost, and its reservations stay charged.
     pub(super) fn die(&mut self, replica: usize) {
         let left_behind = self.rights_of(replica);
         self.note_charges(replica);

@@ -1,6 +1,7 @@
-//! Limit changes at run time, rolled out one slot at a time.
+//! Limit changes at run time, rolled out one pod at a time.
 //!
-//! Invariant: the oracle is notified before the first replica is reconfigured, and again after the last one.
+//! Invariant: the oracle, which checks usage against the limits, is notified before the first replica is reconfigured,
+//! and again after the last one.
 
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use crate::Micros;
 use crate::canary::{self, Canary};
 
 impl World {
-    /// Returns the version of the limits that a process in this slot starts with.
+    /// Returns the version of the limits (an index into `versions`) for a process at address number `slot`.
     pub(super) fn version_of(&self, slot: usize) -> usize {
         let first = if slot < self.plan.slots { 0 } else { self.versions.len() - 1 };
         self.slot_versions.get(&slot).copied().unwrap_or(first)
@@ -56,11 +57,12 @@ impl World {
         }
     }
 
-    /// Scales all limits to `percent` of the plan's amounts, reconfiguring one slot after another.
+    /// Scales all limits to `percent` of the plan's amounts, reconfiguring one pod after another, `pause` apart.
     pub(super) fn roll_out(&mut self, percent: u64, pause: Micros) {
         let quotas: Vec<Quota> = self.plan.quotas.iter().map(|quota| scaled(*quota, percent)).collect();
         self.oracle.rolls_out(&quotas, self.true_ms());
-        // Pin each existing slot to its current version. Slots created later start with the latest one.
+        // Existing pod addresses keep their current limits until their turn. Addresses added later start with the new
+        // ones.
         for slot in 0..self.slots.len() {
             let version = self.version_of(slot);
             self.slot_versions.insert(slot, version);
@@ -73,7 +75,8 @@ impl World {
         }
     }
 
-    /// Switches the deployment to one of the plan's sets of limits, in one slot or in all.
+    /// Switches the deployment to the limits `plan.sets[to]`, at address number `only`, or else at every pod, `pause`
+    /// apart.
     pub(super) fn change(&mut self, to: usize, only: Option<usize>, pause: Micros) {
         for slot in 0..self.slots.len() {
             let version = self.version_of(slot);
@@ -87,7 +90,7 @@ impl World {
         }
     }
 
-    /// Reconfigures the process in a slot, unless the slot already has this version or a later one.
+    /// Gives the process at address number `slot` this version of the limits, unless it already has it or a later one.
     pub(super) fn reconfigure(&mut self, slot: usize, version: usize) {
         if self.version_of(slot) >= version {
             return;
@@ -126,7 +129,8 @@ impl World {
         let is_removed = self.versions[version].is_empty();
         let Some(process) = &mut self.replicas[replica].process else { return };
         process.limiter = process.limiter.reconfigure(builder).expect("the plan's quotas are valid");
-        // Handles created before a change stay valid. To test that, every second pod keeps its old handle.
+        // A deployment handle obtained before a change of limits must keep working. To test that, every second pod
+        // keeps its old handle.
         let is_kept = !replica.is_multiple_of(2) && process.has_deployment;
         if is_removed {
             self.reached.insert(if is_kept {

@@ -1,7 +1,7 @@
 //! Efficiency measurement: compares what the fleet admitted with what an ideal central counter admits for the same
 //! requests.
 //!
-//! Invariant: both sides count the same windows, and use the final charges after settlement.
+//! Invariant: the fleet and the counter are measured over the same windows, by their final charges after settlement.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use crate::oracle::Oracle;
 use crate::scenario::Plan;
 use crate::workload::Request;
 
-/// The central counters that serve as the baseline for a run.
+/// The ideal central rate limiters that get the same requests as the fleet, as the baseline for its efficiency.
 #[derive(Debug)]
 pub(super) struct Measure {
     /// Only windows that start after this time are measured.
@@ -46,8 +46,8 @@ impl Measure {
         oracle.first_quota().map(|(window, sum)| (window, sum, central(window))).collect()
     }
 
-    /// Returns the efficiency relative to the fleet-wide counter, and relative to one counter for each side of a
-    /// partition.
+    /// Returns the amount that the fleet admitted as a fraction of two baselines: one ideal central counter, and,
+    /// during a partition, one such counter for each side.
     pub(super) fn results(mut self, oracle: &Oracle, plan: &Plan, end: Micros) -> (Option<f64>, Option<f64>) {
         self.central.settle_until(end);
         let ms = |at: Micros| EPOCH_MS + (plan.phase + at) / 1_000;

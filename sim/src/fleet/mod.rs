@@ -1,7 +1,8 @@
 //! A simulated fleet in virtual time: replicas, clients, faults, clocks, discovery and network.
 //!
-//! A plan runs on one of two layers. `events` drives the production ledgers directly, and `pods` runs complete
-//! production pods. Clients, faults, network and checks are the same on both.
+//! A plan, the description of one run, uses one of two layers. `events` calls each replica's quota and membership logic
+//! (its ledger) directly, and `pods` runs complete production pods. Clients, faults, network and checks are the same on
+//! both.
 //!
 //! Invariant: every random choice comes from a stream derived from the seed.
 

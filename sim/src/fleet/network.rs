@@ -52,7 +52,7 @@ pub(super) struct Links {
 }
 
 impl Links {
-    /// Returns which side of the oldest active partition a slot is on.
+    /// Returns which side of the oldest active partition the pod at address number `slot` is on.
     pub(super) fn component(&self, slot: usize) -> usize {
         self.splits.first().map_or(0, |(ways, salt)| component(slot, *ways, *salt))
     }
@@ -118,7 +118,7 @@ impl World {
         }
     }
 
-    /// Injects a corrupted copy of a datagram, or a copy with another wire version, while those faults are active.
+    /// Injects a corrupted copy of a datagram, or a copy with another protocol version, while those faults are active.
     fn forge(&mut self, datagram: &Datagram) {
         if self.links.garbage > 0.0 && self.network_rng.chance(self.links.garbage) {
             let mut forged = datagram.clone();
@@ -143,8 +143,8 @@ impl World {
         if self.links.other_versions > 0.0 && self.network_rng.chance(self.links.other_versions) {
             let mut forged = datagram.clone();
             match &mut forged.bytes {
-                // The receiver may support the next version. It then still rejects the frame, because the version byte
-                // is authenticated.
+                // Raise the protocol version in the header. Even a receiver that supports that version rejects the
+                // datagram, because the version byte is authenticated.
                 Bytes::Sealed(bytes) => bytes[VERSION] = bytes[VERSION].wrapping_add(1),
                 Bytes::Open { version, .. } => *version = WIRE_VERSION + 1,
             }
@@ -153,8 +153,9 @@ impl World {
         }
     }
 
-    /// Records and checks a frame's wire version. Frames addressed to an earlier process at the same address are only
-    /// counted, if their version is too new for this one.
+    /// Records and checks the protocol version of an arriving datagram. One meant for an earlier process at this
+    /// address is not checked. If its version is too new for this process, it is counted, so that dropping it is not
+    /// reported as a bug.
     fn note_version(&mut self, replica: usize, datagram: &Datagram) {
         let (version, receiver) = match &datagram.bytes {
             Bytes::Open { version, receiver, .. } => (*version, *receiver),
@@ -178,8 +179,8 @@ impl World {
         }
     }
 
-    /// Checks that a pod sends the newest wire version that both sides support, once they have had time to negotiate
-    /// it. Applies only to the turmoil layer.
+    /// Checks that a pod sends the newest protocol version that both sides support, once they have had time to
+    /// negotiate it. Applies only to runs with complete pods, because the simulator otherwise sets the versions itself.
     fn check_announced(&mut self, replica: usize, from_slot: usize, version: u8) {
         let Some(sender) = self.at_slot(from_slot).filter(|_| self.pods.is_some()) else { return };
         let newest = self.replicas[replica].wire.min(self.replicas[sender].wire);
@@ -213,14 +214,14 @@ impl World {
     }
 }
 
-/// The time after the last membership change by which all pods must know each other's wire versions, even on lossy
+/// The time after the last membership change by which all pods must know each other's protocol versions, even on lossy
 /// links.
 const ANNOUNCED: Micros = 10_000_000;
 
-/// The same bound in gossip intervals, for large fleets that gossip less often. It equals `ANNOUNCED` at 100 pods,
-/// where the interval is 250 ms.
+/// The deadline for learning peers' protocol versions in gossip intervals, for large fleets that gossip less often. It
+/// equals `ANNOUNCED` at 100 pods, where the interval is 250 ms.
 const ROUNDS: Micros = 40;
 
-/// Offsets of the version and the receiver in a frame header.
+/// Byte offsets of the protocol version and the receiver's id in a gossip datagram's header.
 const VERSION: usize = 3;
 const RECEIVER: std::ops::Range<usize> = 32..48;

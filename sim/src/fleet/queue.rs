@@ -14,15 +14,15 @@ use crate::workload::Request;
 /// A scheduled event.
 #[derive(Debug)]
 pub(super) enum Event {
-    /// A process starts in a slot.
+    /// A process starts at address number `slot`.
     Start {
         slot: usize,
     },
-    /// A replica's gossip tick.
+    /// A replica runs its periodic gossip round.
     Tick {
         replica: usize,
     },
-    /// A ledger's deadline expires.
+    /// A timer that a replica set for `at_ms` on its own clock expires.
     Timeout {
         replica: usize,
         at_ms: u64,
@@ -33,11 +33,11 @@ pub(super) enum Event {
     },
     /// A datagram arrives.
     Datagram(Box<Datagram>),
-    /// The next arrival of the workload.
+    /// The workload's next client request arrives.
     Arrival(Box<Request>),
     /// A rejected client retries.
     Retry(Box<Request>),
-    /// A response ends.
+    /// An admitted request's response ends, so its permit is settled or dropped.
     End {
         replica: usize,
         permit: u64,
@@ -54,13 +54,13 @@ pub(super) enum Event {
     Finish {
         fault: usize,
     },
-    /// One step of a rolling replacement.
+    /// A rolling update replaces the process at the first of the remaining address numbers, `slots`.
     Roll {
         slots: Vec<usize>,
         pause: Micros,
         same_slot: bool,
     },
-    /// The process in a slot gets new limits.
+    /// The process at address number `slot` gets this version of the limits.
     Reconfigure {
         slot: usize,
         version: usize,
@@ -71,7 +71,8 @@ pub(super) enum Event {
     },
     /// An action of the Kubernetes cluster.
     Kubernetes(Action),
-    /// One more replica is killed shortly before the end of the run.
+    /// One more replica is killed and restarted shortly before the end of the run, to test that its usage is not
+    /// forgotten.
     Finale,
     /// The periodic invariant check runs.
     Check,

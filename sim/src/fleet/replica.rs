@@ -1,4 +1,4 @@
-//! One incarnation of a replica: a real limiter, its clock and its driver.
+//! One simulated replica, which is one run of a pod's process: a real limiter, its clock, and what runs its gossip.
 //!
 //! Invariant: a process's state is lost when it dies, but what clients and the upstream observed is kept.
 
@@ -31,27 +31,30 @@ pub(super) struct Replica {
     pub(super) born: Micros,
     pub(super) died: Option<Micros>,
     pub(super) leaving: Option<Micros>,
-    /// The newest wire version that it supports, which identifies its release.
+    /// The newest gossip protocol version that the process supports. Lower versions simulate older releases.
     pub(super) wire: u8,
-    /// The number of datagrams with a newer wire version that it received but that were addressed to another process.
+    /// The number of datagrams received that were meant for an earlier process at this address and have a protocol
+    /// version too new for this one. Dropping them is not a bug.
     pub(super) misdirected: u64,
     pub(super) offset_ms: i64,
     pub(super) drift_ppm: i64,
     pub(super) paused: bool,
-    /// The time at which it started or last resumed from a pause.
+    /// The time at which the process started, or last resumed from a `Pause` fault.
     pub(super) resumed_at: Micros,
     /// How far a planted bug sets the clock back, until discovery first lists this replica.
     pub(super) behind_ms: i64,
     pub(super) process: Option<Process>,
-    /// The rights that it owned when it died, as (quota index, window number, rights).
+    /// The quota that the process owned when it died, as (quota index, window number, amount). It still counts towards
+    /// the fleet's total.
     pub(super) left_behind: Vec<(usize, u64, u64)>,
-    /// Whether it left gracefully, so that its peers can know that it is gone.
+    /// Whether the process left gracefully, so that its peers can know that it is gone.
     pub(super) left_gracefully: bool,
-    /// Whether a new process starts in its slot when it has gone.
+    /// Whether a new process starts at the same address when this one ends.
     pub(super) respawns: bool,
-    /// The highest reading of its clock so far.
+    /// The highest reading of the process's clock so far, in Unix ms. A fault can set the clock back.
     pub(super) latest_ms: u64,
-    /// Requests since the fleet recovered: those rejected although the fleet had enough quota, and all those offered.
+    /// Requests to this replica since the fleet recovered from its faults: those rejected although the fleet had enough
+    /// quota, and all those offered.
     pub(super) calm_wrongful: u64,
     pub(super) calm_offered: u64,
 }
@@ -76,14 +79,14 @@ pub(super) struct Process {
 /// What runs a process's gossip protocol: delivers its datagrams and fires its timers.
 #[derive(Debug)]
 pub(super) enum Drive {
-    /// The simulator, one event at a time.
+    /// The simulator calls the protocol logic directly, one event at a time.
     Simulated(Box<LoopState>),
-    /// The production cluster loop.
+    /// A complete pod runs the production gossip loop.
     Pod(Pod),
 }
 
 impl Process {
-    /// Returns whether its ledger has an id. Until then no request is served.
+    /// Returns whether the process has finished starting and has its replica id. Until then it serves no requests.
     pub(super) fn is_running(&self) -> bool {
         match &self.drive {
             Drive::Simulated(_) => true,
@@ -103,7 +106,7 @@ pub(super) struct Flight {
 
 type Reserving = Pin<Box<dyn Future<Output = Result<Permit<'static>, Denied>>>>;
 
-/// A request that may wait.
+/// A request that is not yet admitted or rejected, with its pending `acquire` future.
 pub(super) struct Waiting {
     pub(super) request: Request,
     pub(super) since: Micros,
@@ -121,7 +124,8 @@ impl Waiting {
         wake: Arc<TicketWaker>,
     ) -> Self {
         let handle = handle.clone();
-        // Every second request uses `wait_in_burst`, with a deliberately unrealistic usage estimate.
+        // Every second request may also wait for refunds in a burst. Its estimate, that it will use only 1 token, is
+        // deliberately unrealistic: the limit must hold anyway.
         let wait = handle.policy().wait * u32::from(request.number.is_multiple_of(2));
         let outlook = move || quotum::UsageEstimate { claim, likely: quotum::Claim::tokens(1), back: claim };
         let future =
@@ -141,7 +145,7 @@ impl fmt::Debug for Waiting {
     }
 }
 
-/// The tickets of woken requests, in the order in which they were woken.
+/// The ids (tickets) of queued requests whose wakers have fired, in that order.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Woken(Arc<Mutex<Vec<u64>>>);
 
@@ -155,7 +159,7 @@ impl Woken {
     }
 }
 
-/// Wakes one request.
+/// The waker of one queued request. It adds the request's id to the list of those to poll again.
 #[derive(Debug)]
 pub(super) struct TicketWaker {
     ticket: u64,

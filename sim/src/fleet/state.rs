@@ -1,4 +1,5 @@
-//! Persisted state that a process leaves for the next process in its slot, like a file on a tmpfs.
+//! A simulated `node.state_dir`: the state that a process leaves for the next process at its address, like a file on a
+//! tmpfs.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -7,10 +8,10 @@ use quotum::ledger::{Boot, PART, Saved, StateStore};
 
 use super::world::World;
 
-/// The boot id. The machine never restarts.
+/// The machine's boot id, which is saved with the state. It is constant because simulated machines never reboot.
 const BOOT: Boot = [1; 16];
 
-/// An in-memory state file, shared by the successive processes of a slot.
+/// An in-memory state file, shared by the successive processes at one address.
 #[derive(Clone, Debug, Default)]
 pub(super) struct MemoryStore(Arc<Mutex<Vec<u8>>>);
 
@@ -27,8 +28,8 @@ impl StateStore for MemoryStore {
 }
 
 impl World {
-    /// Restores the state that the slot's previous process persisted. The restored rights are subtracted from those
-    /// recorded as lost with that process.
+    /// Restores the state that the previous process at this address persisted. The recovered quota is subtracted from
+    /// that recorded as lost with that process, so that it is not counted twice.
     pub(super) fn restore_state(&mut self, replica: usize, limiter: &Limiter) {
         let slot = self.replicas[replica].slot;
         let pages = self.stores.entry(slot).or_default().clone();

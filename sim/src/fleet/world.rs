@@ -44,8 +44,8 @@ pub(crate) struct Outcome {
     pub(crate) violation: Option<Violation>,
     pub(crate) figures: Figures,
     pub(crate) reached: BTreeSet<&'static str>,
-    /// The amount admitted, relative to a fleet-wide central counter. The next field is relative to one counter for
-    /// each side of a partition.
+    /// The amount that the fleet admitted, as a fraction of what an ideal central counter admits. The next field
+    /// compares it with one such counter for each side of a partition.
     pub(crate) efficiency: Option<f64>,
     pub(crate) efficiency_of_components: Option<f64>,
     /// The wait times of requests that were admitted after queueing.
@@ -53,7 +53,7 @@ pub(crate) struct Outcome {
     pub(crate) lines: Vec<Line>,
 }
 
-/// Runs a plan.
+/// Runs one simulation, as described by `plan`, and returns its figures and any violated invariant.
 pub(crate) fn run(plan: &Plan, options: RunOptions) -> Outcome {
     if let Some(script) = &plan.tenants {
         return super::pods::run_tenants(plan, script, options);
@@ -66,7 +66,8 @@ pub(crate) fn run(plan: &Plan, options: RunOptions) -> Outcome {
     }
     let max_pending = MAX_PENDING * world.plan.slots.div_ceil(100).max(1);
     while let Some((at, event)) = world.queue.pop() {
-        // A run that measures every window continues after a violation, so that its figures are complete.
+        // Stop at the end or at the first violated invariant. A run that measures every window's utilization continues
+        // after a violation, so that its figures are complete.
         if at > world.plan.end || (world.oracle.violation.is_some() && world.plan.utilization.is_none()) {
             break;
         }
@@ -96,20 +97,21 @@ pub(super) struct World {
     /// The running replica at each address.
     pub(super) by_addr: BTreeMap<SocketAddr, usize>,
     pub(super) by_id: BTreeMap<ReplicaId, usize>,
-    /// The slots' addresses; a slot may be empty.
+    /// The pod addresses. An index into this list is called a slot, and at most one process runs in each.
     pub(super) slots: Vec<SocketAddr>,
     /// Every version of the limits rolled out so far. A version is empty if the deployment is not configured in it.
     pub(super) versions: Vec<Vec<Quota>>,
-    /// For each version, its index in the plan's `sets`, if the plan has any.
+    /// For each entry of `versions`, which of the plan's alternative limit configurations (`Plan::sets`) it is, if the
+    /// plan has any.
     pub(super) sets: Vec<usize>,
-    /// The version of the limits that each slot has. A slot created later starts with the latest.
+    /// The index into `versions` of the limits at each address number. An address added later starts with the latest.
     pub(super) slot_versions: BTreeMap<usize, usize>,
     pub(super) registry: Registry,
     pub(super) kubernetes: Option<Cluster>,
     pub(super) links: Links,
-    /// The persisted state of each slot, if the plan enables it.
+    /// The simulated state file at each address number, if the plan persists state across restarts.
     pub(super) stores: BTreeMap<usize, MemoryStore>,
-    /// The pods, on the turmoil layer only.
+    /// The complete production pods. `None` if the simulator calls the replicas' protocol logic directly.
     pub(super) pods: Option<Box<Pods>>,
     pub(super) boundary: Boundary,
     pub(super) arrivals: Arrivals,
@@ -120,11 +122,12 @@ pub(super) struct World {
     pub(super) pods_rng: Rng,
     pub(super) reserved: CallerReservations,
     pub(super) next_permit: u64,
-    /// Rights requests that were granted, as (donor, requester, sequence number).
+    /// Requests for a quota transfer that were granted, as (granting replica, requester, sequence number). Used to
+    /// detect a second grant.
     pub(super) granted: BTreeSet<(usize, ReplicaId, u64)>,
     /// Confirmed deaths, as (observing replica, dead replica).
     pub(super) deaths: BTreeSet<(usize, ReplicaId)>,
-    /// The replicas whose status shows that they have joined. Used on the turmoil layer only.
+    /// The replicas whose status shows that they have joined the fleet. Used only in runs with complete pods.
     pub(super) joined: BTreeSet<usize>,
     /// The last time at which a replica started, joined, died or was confirmed dead.
     pub(super) last_change: Micros,
@@ -289,11 +292,12 @@ impl World {
     }
 }
 
-/// How long before the end of the run the last replica is killed, if the plan asks for that. It is long enough for all
-/// replicas, including the successor, to learn its usage.
+/// How long before the end of the run one more replica is killed and restarted, if the plan asks for that. It is long
+/// enough for all replicas, including the new one, to learn the dead one's usage.
 const FINALE: Micros = 2_700_000;
 
-/// Maximum number of pending events per 100 slots. 100 replicas with 0.5 s of datagrams in flight stay below it.
+/// Maximum number of pending events per 100 pods, above which the run fails as a message storm. 100 replicas with 0.5 s
+/// of datagrams in flight stay below it.
 const MAX_PENDING: usize = 100_000;
 
 /// The default interval between invariant checks.

@@ -13,7 +13,7 @@ use quotum::{Clock, Limiter, Timestamp};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-/// A second after the start of a minute.
+/// The Unix time at which virtual time begins: a second after the start of a minute.
 pub(crate) const START_MS: u64 = 1_800_000_000_000 + 1_000;
 
 const KEY: [u8; 32] = [7; 32];
@@ -124,7 +124,7 @@ impl Datagrams for SimulatedSocket {
 
     async fn send_to(&self, datagram: &[u8], to: SocketAddr) -> io::Result<()> {
         let mut wires = self.wires.lock().expect("the lock is not poisoned");
-        // splitmix64
+        // Draw a pseudo-random delay with SplitMix64.
         wires.random = wires.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut bits = (wires.random ^ (wires.random >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

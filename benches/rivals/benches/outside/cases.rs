@@ -175,8 +175,8 @@ async fn paused(fleet: &mut Fleet) -> Result<(), Failure> {
     fleet.sleep_windows(0.15).await;
     let pod = &fleet.pods[0];
     pod.signal(Signal::STOP)?;
-    // Send it no more requests. One that waits this long could count in either window, so keep those to the ones in
-    // flight.
+    // Send the stopped pod no more requests. A request that is stalled this long could count in either of two windows,
+    // which weakens the check, so limit that to those already in flight.
     pod.withdraw();
     fleet.sleep_windows(1.5).await;
     pod.send_burst(100);
@@ -208,8 +208,8 @@ async fn rolling(fleet: &mut Fleet) -> Result<(), Failure> {
         fleet.terminate(0).await?;
         fleet.run(slot).await?;
         fleet.until_ready(&fleet.pods[fleet.pods.len() - 1]).await?;
-        // Wait as `minReadySeconds` would. A new pod's first window starts up to 6 s later, so if all pods were new at
-        // the same time, one window would have no members.
+        // Wait as `minReadySeconds` would. A new pod gets a share only of windows that start up to 6 s later, so if all
+        // pods were new at the same time, none would have a share of one window.
         fleet.until_all_share().await?;
     }
     fleet.sleep_windows(1.0).await;

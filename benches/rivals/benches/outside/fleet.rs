@@ -1,7 +1,8 @@
 //! A fleet of real pods, with a stub upstream, a load balancer and clients.
 //!
-//! Invariants: the balancer knows only what `/readyz` reports. The load is an open loop. Every request carries its send
-//! time, which the upstream records, and only the upstream's count is checked.
+//! Invariants: the balancer knows only what `/readyz` reports. Requests are sent on schedule, without waiting for
+//! responses. Every request carries its send time, which the upstream records, and only the upstream's count is
+//! checked.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -35,7 +36,8 @@ const OVERLOAD: f64 = 2.0;
 const FIRST_BYTE_MS: &str = "20";
 const BODY_MS: &str = "150";
 
-/// The `edge` setting: the longest a request may take to reach the upstream. It is generous, for busy machines.
+/// The `edge` setting: a request this close to a window boundary is charged to both windows. It must cover the time to
+/// reach the upstream, so it is generous for busy machines.
 pub(crate) const EDGE_MS: u64 = 250;
 
 /// The timeout for every wait, far above the expected durations.
@@ -48,14 +50,15 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The configuration of a fleet.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Kind {
-    /// The initial number of pods, and the number of slots.
+    /// The initial number of pods, and the number of addresses (slots) at which pods can run.
     pub(crate) pods: usize,
     pub(crate) slots: usize,
     /// How the pods discover one another.
     pub(crate) seeds: Seeds,
-    /// Whether `first_window` is `wait` instead of `admit`.
+    /// Whether `gossip.first_window` is `wait`, so that a fleet that restarts all at once cannot spend the current
+    /// window again.
     pub(crate) first_window_waits: bool,
-    /// The percentage of datagrams lost. Any loss requires the relay.
+    /// The percentage of gossip datagrams lost. If it is not zero, gossip goes through a UDP relay that drops them.
     pub(crate) loss: u32,
     /// Whether pods of the first release take part.
     pub(crate) mixed: bool,
@@ -154,7 +157,7 @@ impl Fleet {
         Ok(fleet)
     }
 
-    /// Adds a slot's address to the fleet's DNS name. Does nothing if the fleet does not use DNS.
+    /// Adds pod address number `slot` to the fleet's DNS name. Does nothing if the fleet does not use DNS.
     pub(crate) fn list(&self, slot: usize) -> Result<(), Failure> {
         match self.kind.seeds {
             Seeds::Name => self.site.ground.list(&self.host(), self.slots[slot].ip),
@@ -162,7 +165,7 @@ impl Fleet {
         }
     }
 
-    /// Removes a slot's address from the fleet's DNS name.
+    /// Removes pod address number `slot` from the fleet's DNS name.
     pub(crate) fn unlist(&self, slot: usize) -> Result<(), Failure> {
         match self.kind.seeds {
             Seeds::Name => self.site.ground.unlist(&self.host(), self.slots[slot].ip, &self.site.folder),
@@ -181,7 +184,7 @@ impl Fleet {
         format!("{}.outside", self.name)
     }
 
-    /// Starts a pod in a slot. It gets requests once it reports ready.
+    /// Starts a pod at address number `slot`. It gets requests once it reports ready.
     pub(crate) async fn run(&mut self, slot: usize) -> Result<(), Failure> {
         let name = format!("{}-{slot}-{}", self.name, self.started);
         self.started += 1;

@@ -42,14 +42,14 @@ const QUICK: Duration = Duration::from_secs(5);
 /// The number of fleets that run concurrently. Two cores handle this many easily.
 const AT_A_TIME: usize = 5;
 
-/// The minimum utilization of each window in a graceful case.
+/// The fraction of the limit that each window must use in cases where pods only stop gracefully.
 const MIN_UTILIZATION: f64 = 0.98;
 
 /// A readiness probe slower than this means that the machine stalled.
 const STALLED_MS: u64 = 250;
 
-/// A readiness probe slower than this (the pods' `linger`) means that the balancer may have noticed a shutdown too
-/// late.
+/// How long a pod keeps serving after SIGTERM (its `linger`). If a readiness probe takes longer, the balancer may have
+/// noticed a shutdown too late, so failed requests are excused.
 const LINGER_MS: u64 = 1_000;
 
 /// The command-line options.
@@ -179,7 +179,8 @@ async fn attempt(site: Arc<Environment>, number: u8, case: &'static Case) -> Res
 
     let mut wrong = Vec::new();
     match case.expects {
-        // In the control case, late requests count as over the limit too.
+        // The control case, with unconnected pods, must exceed the limit. It uses the raw count, without excusing
+        // requests that reached the upstream late.
         Expects::Over if !stalled && !used.iter().any(|used| *used > 1.0) => {
             wrong.push("the control case did not exceed the limit, so the check cannot be trusted".into())
         }

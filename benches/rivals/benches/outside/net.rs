@@ -102,16 +102,16 @@ impl HostNetwork {
 /// The network identity of a pod. A replacement pod can reuse it.
 #[derive(Clone, Debug)]
 pub(crate) struct Slot {
-    /// Where its proxy and its admin endpoints listen.
+    /// The IP address on which the pod's proxy and admin endpoints listen.
     pub(crate) ip: IpAddr,
-    /// The address on which it listens for gossip, and the address to which its peers send.
+    /// The address on which the pod listens for gossip, and the address to which its peers send.
     pub(crate) listen: SocketAddr,
     pub(crate) advertise: SocketAddr,
-    /// The namespace it runs in.
+    /// The network namespace that the pod runs in, if namespaces are used.
     pub(crate) namespace: Option<String>,
 }
 
-/// The links of one fleet.
+/// The gossip links between the pods of one fleet, which a test can cut and restore.
 pub(crate) enum Wires {
     Namespaces { fleet: u8, cut: Mutex<BTreeSet<(usize, usize)>> },
     Relay(Relay),
@@ -133,7 +133,7 @@ impl Wires {
         }
     }
 
-    /// Creates a slot for a pod.
+    /// Creates the addresses for pod `number`, and its network namespace if namespaces are used.
     pub(crate) fn slot(&self, number: usize) -> Result<Slot, Failure> {
         match self {
             Self::Namespaces { fleet, .. } => {

@@ -8,17 +8,18 @@ use std::collections::BTreeMap;
 use quotum_bench::Failure;
 use serde_json::Value;
 
-/// Tokens of one window.
+/// The tokens that the upstream counted in one window.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Count {
     pub(crate) tokens: u64,
-    /// Tokens of requests that were sent in an earlier window and took longer than `edge` to arrive, because the
-    /// machine or the pod was paused. The pod may have charged them to the window in which they were sent.
+    /// Tokens of requests that were sent in an earlier window and took longer to arrive than pods allow for (the `edge`
+    /// setting), because the machine or the pod was paused. The pod may have charged them to the window in which they
+    /// were sent.
     pub(crate) late: u64,
 }
 
 impl Count {
-    /// Returns the tokens over the limit that late requests do not explain.
+    /// Returns the tokens over the limit, not counting requests that were delayed from an earlier window.
     pub(crate) fn over(self, limit: u64) -> u64 {
         self.tokens.saturating_sub(limit).saturating_sub(self.late)
     }

@@ -23,7 +23,7 @@ pub(crate) const BURST_HEADER: &str = "\
 /// The goal for an idle stream's resident memory.
 const MAX_STREAM_KB: f64 = 32.0;
 
-/// The goal for the start of a burst's last stream.
+/// The goal for the time until the last stream of a burst reaches the upstream.
 const MAX_START: Duration = Duration::from_secs(1);
 
 const PROMPT_BYTES: usize = 2_000;

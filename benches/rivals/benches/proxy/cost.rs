@@ -36,7 +36,8 @@ pub(crate) struct Workload {
 }
 
 impl Workload {
-    /// The rates leave two cores mostly idle, so that latency is not time spent in a queue.
+    /// Returns every workload. The request rates leave two cores mostly idle, so that latency is not time spent in a
+    /// queue.
     pub(crate) fn all() -> Vec<Self> {
         let shapes = [(false, 2, 1_000.0), (false, 200, 50.0), (true, 2, 100.0), (true, 200, 50.0)];
         let over =
@@ -49,13 +50,13 @@ impl Workload {
     }
 }
 
-/// The result of one contender's turn in one round.
+/// The measurements of one proxy in one period of load (a turn). In each round, every proxy gets one turn.
 struct Turn {
     cpu_us_per_request: f64,
     latencies_ms: Vec<f64>,
 }
 
-/// One contender under one workload.
+/// One proxy under one workload, with its measurements from every round.
 struct Series {
     contender: Contender,
     workload: Workload,
@@ -64,7 +65,7 @@ struct Series {
 }
 
 impl Series {
-    /// Runs one turn that does not count: it opens connections and loads the tokenizer.
+    /// Creates the series and runs one unmeasured period of load, which opens connections and loads the tokenizer.
     async fn warm_up(contender: Contender, workload: Workload, extent: &Extent) -> Result<Self, Failure> {
         let tokens = if workload.stream { extent.events } else { WHOLE_TOKENS };
         let requests = chat::requests(&contender.model, workload.prompt_kb * 1_000, workload.stream, tokens);
@@ -98,7 +99,7 @@ impl Series {
         Ok(())
     }
 
-    /// Returns the ratio of CPU time to the other's within each round, in ascending order.
+    /// Returns this proxy's CPU time per request divided by `other`'s, for each round, in ascending order.
     fn cpu_ratios(&self, other: &Self) -> Vec<f64> {
         let rounds = self.turns.iter().zip(&other.turns);
         sorted(rounds.map(|(own, other)| own.cpu_us_per_request / other.cpu_us_per_request))

@@ -33,12 +33,13 @@ Runs the cases whose name contains a FILTER, or all of them (about 5 minutes).
 
 QUOTUM_BIN and NGINX_BIN name the programs. The defaults are this build's quotum and the nginx in PATH.";
 
-/// The size of a run.
+/// How many rounds and streams a run has, and how long they last. `--quick` uses smaller values.
 struct Extent {
     whole_rounds: usize,
-    /// Fewer than for non-streaming responses, because a turn also waits for its last stream to end.
+    /// The number of rounds for streaming cases. It is lower than `whole_rounds`, because each measurement also waits
+    /// for its last stream to end.
     stream_rounds: usize,
-    /// How long requests arrive in one turn.
+    /// How long each proxy gets requests in one round.
     turn: Duration,
     /// Events with content in one stream.
     events: u64,
@@ -214,7 +215,7 @@ async fn run() -> Result<(), Failure> {
     Ok(())
 }
 
-/// A goal and its outcome.
+/// A performance goal, and whether the run met it.
 struct Goal {
     text: String,
     is_met: bool,

@@ -84,7 +84,7 @@ struct State {
 pub(crate) struct Upstream {
     pub(crate) plain: SocketAddr,
     pub(crate) https: SocketAddr,
-    /// Self-signed, for `localhost` and 127.0.0.1, in PEM.
+    /// The upstream's self-signed certificate for `localhost` and 127.0.0.1, in PEM.
     pub(crate) certificate: String,
     state: Arc<State>,
     runtime: Option<Runtime>,

@@ -41,7 +41,7 @@ pub(crate) enum Rival {
     Limitador { namespace: Namespace, pods: Vec<limitador::RateLimiter> },
     /// One shared counter. While Redis is down, all requests are admitted if `open` is set, and rejected otherwise.
     Redis { pods: Vec<redis::Client>, at: SocketAddr, server: Mutex<Option<Process>>, dies: bool, open: bool },
-    /// quotum: pods transfer rights to each other over UDP.
+    /// quotum: pods transfer quota to each other over UDP.
     Quotum(Fleet),
 }
 

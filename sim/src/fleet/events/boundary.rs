@@ -1,4 +1,5 @@
-//! Hooks on a replica's outgoing and incoming messages. Most planted bugs work by altering messages here.
+//! Hooks on a replica's outgoing and incoming messages. Most planted bugs, which test that the simulator's checks can
+//! fail, work by altering messages here.
 //!
 //! Invariant: without a planted bug, every message passes through unchanged.
 
@@ -11,13 +12,14 @@ use quotum::ledger::{CallerId, CallerOp, Message, ReplicaId, RosterMessage, Row,
 use crate::canary::Canary;
 use crate::fleet::world::World;
 
-/// State of the planted bugs.
+/// State of the planted bugs that alter gossip messages.
 #[derive(Debug)]
 pub(in crate::fleet) struct Boundary {
     canary: Option<Canary>,
-    /// Running sums of transfers, by receiving replica, donor and window.
+    /// For the planted bug that credits a transfer again each time its message is repeated: the inflated totals, by
+    /// receiver, sender and window.
     added: BTreeMap<(usize, ReplicaId, WindowId), u64>,
-    /// The same sums for transfers of a caller's rights.
+    /// The same inflated totals for transfers of a per-caller limit's quota, by receiver, sender, window and caller.
     caller_added: BTreeMap<(usize, ReplicaId, WindowId, CallerId), u64>,
     numbers: u64,
 }
@@ -29,7 +31,8 @@ impl Boundary {
 }
 
 impl World {
-    /// Records coverage for a replica's outgoing messages and applies the planted bug to them.
+    /// Notes whether a replica's outgoing messages include a transfer or a leaving replica's handoff, for the coverage
+    /// report. Then alters them if the run has a planted bug.
     pub(super) fn outgoing(&mut self, replica: usize, mut transmits: Vec<Transmit>) -> Vec<Transmit> {
         if transmits.iter().any(|transmit| matches!(&transmit.message, Message::Row(row) if !row.given.is_empty())) {
             self.reach("rights transferred");
@@ -46,7 +49,7 @@ impl World {
         transmits
     }
 
-    /// Applies the planted bug to a replica's incoming messages.
+    /// Returns a replica's incoming messages, altered if the run has a planted bug.
     pub(in crate::fleet) fn incoming(
         &mut self,
         replica: usize,
@@ -88,7 +91,8 @@ impl World {
 }
 
 impl Boundary {
-    /// Planted bug: returns an extra row that credits a received transfer again in the next slice.
+    /// Planted bug: returns a forged message that credits a received transfer again in the next window, or in the next
+    /// time slice of a sliding window or token bucket.
     fn repeated_in_next_slice(&self, message: &Message, me: ReplicaId) -> Option<Message> {
         let Message::Row(row) = message else { return None };
         let grid = row.key.quota.grid();
@@ -139,7 +143,8 @@ impl Boundary {
 pub(in crate::fleet) fn corrupt_outgoing(canary: Canary, me: ReplicaId, message: &mut Message) {
     match message {
         Message::Row(row) if row.replica == me => match canary {
-            // The excess must be above 5%, the smallest allowance in the `elastic` scenario.
+            // Inflate transfers by 10%. The bug goes unnoticed at 5% or less, which the `elastic` scenario always
+            // allows above the limit.
             Canary::AllowanceGivenAway => row.given.iter_mut().for_each(|(_, total)| *total += *total / 10 + 1),
             Canary::DroppedHits => row.reserved -= row.reserved / 8,
             Canary::GiftWithoutDebit => row.given.iter_mut().for_each(|(_, total)| *total += *total / 20 + 1),

@@ -1,5 +1,6 @@
-//! The event layer: the simulator drives each ledger directly, without I/O, threads or a runtime. It makes the same
-//! calls, in the same order, as the production cluster loop.
+//! The event layer, the faster of the two ways to simulate a fleet. The simulator calls each replica's ledger (its
+//! quota and membership state machine) directly, without I/O, threads or a runtime. It makes the same calls, in the
+//! same order, as the production gossip loop.
 //!
 //! Invariant: a single queue, ordered by virtual time and then by insertion, decides what happens next. After every
 //! event, each replica's outgoing messages, wake-ups and deadlines have been collected.
@@ -26,7 +27,8 @@ use super::world::World;
 use crate::Micros;
 use crate::canary::Canary;
 
-/// The state that the cluster loop holds in production.
+/// A replica's state for encoding, decoding and timing gossip. In production the gossip loop holds it; here the
+/// simulator takes that loop's place.
 #[derive(Debug)]
 pub(super) struct LoopState {
     frames: Frames,
@@ -34,10 +36,10 @@ pub(super) struct LoopState {
     assembler: Assembler,
     outbox: Outbox,
     timeout_ms: u64,
-    /// The roster revision at which the outbox's peer list was last updated.
+    /// The revision of the member list from which the outbox's peer list was last updated.
     revision: u64,
-    /// The peer list last given to the outbox, if the wire versions of all those peers were known. Used to skip
-    /// updates.
+    /// The peer list last given to the outbox, or empty if some peer's protocol version was still unknown.
+    /// `refresh_peers` does nothing while the peers equal this list.
     negotiated_peers: Vec<(ReplicaId, SocketAddr)>,
 }
 
@@ -64,7 +66,7 @@ impl World {
         }
     }
 
-    /// A gossip tick.
+    /// Runs a replica's periodic gossip round, unless a fault has paused it, and schedules the next one.
     pub(super) fn tick(&mut self, replica: usize) {
         if !self.replicas[replica].is_alive() {
             return;
@@ -101,7 +103,7 @@ impl World {
         });
     }
 
-    /// Fires a ledger's timeout, unless it has been rescheduled.
+    /// Fires the timer that a replica set for `at_ms`, unless the replica has since changed that deadline.
     pub(super) fn timeout(&mut self, replica: usize, at_ms: u64) {
         let Some(loop_state) = self.loop_state(replica) else { return };
         if loop_state.timeout_ms != at_ms {
@@ -113,7 +115,7 @@ impl World {
         self.flush(replica);
     }
 
-    /// Passes the messages of one frame to a replica's ledger.
+    /// Passes the decoded messages of one datagram to a replica, and checks any quota transfer that they cause.
     pub(super) fn receive(&mut self, replica: usize, contact: Contact, messages: Vec<Message>, repeated: bool) {
         let requests: Vec<RightsRequestId> = messages
             .iter()
@@ -143,8 +145,8 @@ impl World {
         self.flush(replica);
     }
 
-    /// Updates the outbox's peer list if the roster has changed. Updating it on every frame would be too slow, because
-    /// 1,000 replicas receive a million messages a second.
+    /// Updates the list of peers that a replica sends to, only if its member list has changed. Doing so for every
+    /// datagram would be too slow, because 1,000 replicas receive a million messages a second.
     fn follow_roster(&mut self, replica: usize) {
         let Some(Process { limiter, drive: Drive::Simulated(loop_state), .. }) = &mut self.replicas[replica].process
         else {
@@ -157,8 +159,8 @@ impl World {
         });
     }
 
-    /// Updates the outbox's peer list and the peers' wire versions. A peer's version becomes known shortly after it
-    /// starts, as it would through chitchat.
+    /// Updates the list of peers that a replica sends to, and their protocol versions. A peer's version becomes known 1
+    /// s after it starts, to imitate chitchat, the gossip library that announces it in production.
     pub(super) fn refresh_peers(&mut self, replica: usize) {
         let Some(process) = &self.replicas[replica].process else { return };
         let peers = process.limiter.with_ledger(|ledger, _| ledger.peers());
@@ -177,7 +179,8 @@ impl World {
         }
     }
 
-    /// Collects and processes a ledger's output: messages, notes and its next deadline.
+    /// Sends a replica's pending messages, handles the events that it reports for logging, and schedules its next
+    /// timer.
     pub(super) fn drain(&mut self, replica: usize) {
         let Some(process) = &mut self.replicas[replica].process else { return };
         let (transmits, addresses, notes, timeout) = process.limiter.with_ledger(|ledger, _| {
@@ -309,7 +312,7 @@ impl World {
                 }
             }
             Bytes::Open { contact, receiver, version, payload } => {
-                // The same checks as in `Frames::open`, in the same order.
+                // Unencrypted datagrams bypass `Frames::open`, so repeat its checks here, in the same order.
                 if !(wire::OLDEST_WIRE_VERSION..=newest).contains(&version)
                     || contact.from == me
                     || receiver.is_some_and(|receiver| receiver != me)
@@ -334,7 +337,7 @@ impl World {
     }
 }
 
-/// The time from a replica's start until its peers know its wire version.
+/// The time from a replica's start until its peers know which gossip protocol version it supports.
 const ANNOUNCED_AFTER: Micros = 1_000_000;
 
 fn describe(message: &Message) -> String {

@@ -71,7 +71,8 @@ impl Cluster {
 }
 
 impl World {
-    /// Schedules the publication of a new process's address. The process makes its first lookup before that.
+    /// Schedules adding a new process's address to the Service's endpoints. Because of the delay, the process does not
+    /// find itself in its first lookup.
     pub(in crate::fleet) fn container_started(&mut self, slot: usize) {
         let addr = self.slots[slot];
         let cluster = self.cluster();
@@ -108,7 +109,7 @@ impl World {
             _ => {}
         }
         if is_api {
-            // Every watch receives the change.
+            // With API discovery, every pod watches the endpoints and so sees the change immediately.
             for replica in self.by_addr.values().copied().collect::<Vec<_>>() {
                 self.discover(replica);
             }
@@ -123,15 +124,15 @@ impl World {
         }
     }
 
-    /// Runs a lookup and schedules the next one at the intervals of the product's loop.
+    /// Runs a replica's discovery lookup and schedules the next one, at the same intervals as in production.
     pub(in crate::fleet) fn lookup_in_cluster(&mut self, replica: usize) {
         let every = if self.discover(replica) { LOOKUP_EVERY } else { LOOKUP_EVERY_JOINING };
         let every = every.min(self.plan.settings.absent_for / 8);
         self.queue.push(self.at + every.as_micros() as Micros, Event::Lookup { replica });
     }
 
-    /// Passes one lookup result to a replica. Returns whether it lists the replica and every listed address has
-    /// replied.
+    /// Passes one lookup result to a replica. Returns whether the result includes the replica itself and every listed
+    /// address has replied to it.
     fn discover(&mut self, replica: usize) -> bool {
         let (at, slot, own) = (self.at, self.replicas[replica].slot, self.replicas[replica].addr);
         let Some(cluster) = &mut self.kubernetes else { return false };
@@ -165,7 +166,7 @@ impl World {
     }
 }
 
-/// The lifetime of a cached response, as kubeadm configures CoreDNS.
+/// The lifetime of a cached DNS response, as kubeadm configures CoreDNS.
 const TTL: Micros = 30_000_000;
 
 /// The minimum and maximum time from the start or end of a container until the endpoints show it.

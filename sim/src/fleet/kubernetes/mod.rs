@@ -1,8 +1,8 @@
-//! A Kubernetes Deployment around the simulated processes, on the event layer.
+//! A simulated Kubernetes Deployment that starts and stops the replicas. Only plans with `Layer::Events` support it.
 //!
 //! The controller keeps the plan's number of pods, replaces them in a rollout and sends traffic to the ready ones. A
-//! pod has a name of its own and occupies one slot, which is its address. All random choices come from a separate
-//! stream, so plans without Kubernetes are not affected.
+//! pod has a name of its own and occupies one slot, which is a numbered address. All random choices come from a
+//! separate stream, so plans without Kubernetes are not affected.
 
 mod discovery;
 
@@ -18,22 +18,22 @@ use crate::fault::Fault;
 use crate::rng::Rng;
 use crate::scenario::{Discovery, Kubernetes, Readiness};
 
-/// The state of the cluster.
+/// The state of the simulated Kubernetes cluster.
 #[derive(Debug)]
 pub(super) struct Cluster {
     spec: Kubernetes,
     rng: Rng,
-    /// The pods that have not been deleted, by slot.
+    /// The pods that have not been deleted, by address number (slot).
     pods: BTreeMap<usize, Pod>,
     /// The number of pods created so far. It makes their names unique.
     created: usize,
     /// The revision of the pod template. A rollout raises it.
     revision: u32,
-    /// The slot that the next pod gets, if it is to reuse an address.
+    /// The address number of a force-deleted pod, if the next pod is to reuse that address.
     reused_slot: Option<usize>,
     /// The time at which each replica passed its readiness probe.
     ready_since: BTreeMap<usize, Micros>,
-    /// Slots on lost nodes.
+    /// The address numbers of pods whose node has lost its network or power.
     lost: BTreeSet<usize>,
     /// Replicas whose end the API server does not report: their pod object or their node is gone.
     unreported: BTreeSet<usize>,
@@ -44,7 +44,7 @@ pub(super) struct Cluster {
 struct Pod {
     name: usize,
     revision: u32,
-    /// The time that its application takes to open its port.
+    /// The time from the start of the pod's process until it opens its port and passes a TCP readiness probe.
     startup: Micros,
 }
 
@@ -53,11 +53,12 @@ struct Pod {
 pub(super) enum Action {
     /// The controller and the readiness probes run.
     Reconcile,
-    /// Adds a slot's address to the endpoints or removes it, unless the pod's state has changed in the meantime.
+    /// Adds address number `slot` to the Service's endpoints or removes it, unless its pod has been deleted or created
+    /// in the meantime.
     Publish { slot: usize, is_listed: bool },
-    /// The linger time after SIGTERM is over.
+    /// A replica stops serving and starts to leave the fleet, once it has served for `linger` after SIGTERM.
     Leave { replica: usize },
-    /// SIGKILL.
+    /// A replica is killed with SIGKILL.
     Kill { replica: usize },
     /// The pod of a lost node reaches its `deletionTimestamp`.
     Evict { slot: usize },
@@ -82,12 +83,12 @@ impl Cluster {
         cluster
     }
 
-    /// Returns the name of the pod in a slot.
+    /// Returns the name of the pod at address number `slot`.
     pub(super) fn pod_name(&self, slot: usize) -> Option<String> {
         self.pods.get(&slot).map(|pod| format!("pod-{}", pod.name))
     }
 
-    /// Returns whether a process can start in a slot.
+    /// Returns whether a process can start at address number `slot`: a pod exists there, and its node is healthy.
     pub(super) fn can_start(&self, slot: usize) -> bool {
         self.pods.contains_key(&slot) && !self.lost.contains(&slot)
     }
@@ -134,7 +135,7 @@ impl World {
         }
     }
 
-    /// Starts a fault of the cluster that lasts until `until`.
+    /// Starts a Kubernetes fault, such as a rollout or a lost node, that lasts until `until`.
     pub(super) fn begin_cluster_fault(&mut self, fault: &Fault, until: Micros) {
         match *fault {
             Fault::Rollout => self.cluster().revision += 1,
@@ -169,15 +170,16 @@ impl World {
         }
     }
 
-    /// Returns the slot and the replica of every pod that has a process on a healthy node, oldest address first.
+    /// Returns the address number and the replica of every pod that has a process on a healthy node, oldest address
+    /// first.
     fn running_pods(&self) -> Vec<(usize, usize)> {
         let Some(cluster) = &self.kubernetes else { return Vec::new() };
         let slots = cluster.pods.keys().filter(|slot| !cluster.lost.contains(slot));
         slots.filter_map(|slot| Some((*slot, self.at_slot(*slot)?))).collect()
     }
 
-    /// Chooses a running pod for a fault. Two others must remain, because the guarantee of `first_window: admit` does
-    /// not hold if the whole fleet is lost.
+    /// Chooses a running pod for a fault, if two others would remain. If all pods were lost, the new ones could spend
+    /// the current window again (`first_window: admit`), which the checks would report.
     fn victim(&self, pod: usize) -> Option<(usize, usize)> {
         let running = self.running_pods();
         (running.len() > 2).then(|| running[pod % running.len()])
@@ -193,7 +195,8 @@ impl World {
         self.flush(replica);
     }
 
-    /// Simulates chitchat: passes the absence timers to every reachable pod that has run for `GOSSIP_DELAY`.
+    /// Tells every reachable pod that has run for `GOSSIP_DELAY` how long its peers have seen each replica missing from
+    /// discovery. In production, the gossip library chitchat carries these timers.
     fn share_absence_timers(&mut self) {
         let running = self.running_pods();
         for &(from_slot, from) in &running {
@@ -297,7 +300,7 @@ impl World {
         }
     }
 
-    /// Sends SIGTERM.
+    /// Sends SIGTERM to a replica. It announces that it will stop, keeps serving for `linger`, and then leaves.
     fn terminate(&mut self, replica: usize) {
         self.line(Some(replica), || "receives SIGTERM".to_owned());
         let linger = self.cluster().spec.linger;
@@ -309,7 +312,7 @@ impl World {
 
 const RECONCILE_EVERY: Micros = 200_000;
 
-/// The time from the start of a process until chitchat has brought it the values of its peers.
+/// The time from the start of a process until it has received its peers' state through the gossip library, chitchat.
 const GOSSIP_DELAY: Micros = 2_000_000;
 
 /// The minimum and maximum time from the creation of a pod to the start of its process.

@@ -1,11 +1,11 @@
-//! The turmoil layer: complete production pods, each with its own runtime in virtual time. They run the real cluster
-//! loop, chitchat, frame encryption and fragmentation.
+//! The turmoil layer: complete production pods, each with its own runtime in the virtual time of the turmoil simulator.
+//! They run the real gossip loop, membership library (chitchat), encryption and fragmentation.
 //!
-//! A step is one millisecond. First the world handles the events due in it, then every pod runs until it blocks, and
-//! then the world forwards the datagrams that the pods sent.
+//! A step is one millisecond. First the simulator handles the events due in it, then every pod runs until it blocks,
+//! and then the simulator forwards the datagrams that the pods sent.
 //!
 //! Invariant: everything that a pod can observe depends only on the seed. Time comes from turmoil, randomness from the
-//! thread's stream (`entropy.rs`), and datagrams from the simulated network.
+//! thread's seeded generator (`entropy.rs`), and datagrams from the simulated network.
 
 mod http;
 mod net;
@@ -60,7 +60,7 @@ struct Start {
 /// A shutdown command from the simulator to a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Command {
-    /// Begin the handoff.
+    /// Stop admitting requests, and start transferring unused quota to peers.
     HandOver,
     /// Leave the fleet and exit.
     Leave,
@@ -77,17 +77,17 @@ pub(super) struct Pod {
 /// The state that a process exposes to the simulator.
 #[derive(Debug, Default)]
 struct Observed {
-    /// Its id, once it has joined.
+    /// The process's replica id, once it has started gossiping.
     me: Cell<Option<ReplicaId>>,
-    /// Whether it has left gracefully.
+    /// Whether the process has left the fleet gracefully.
     left: Cell<bool>,
-    /// Why it could not join.
+    /// The error, if the process could not join the fleet or start its proxy.
     failed: RefCell<Option<String>>,
-    /// Its cluster handle, used to read statistics and rotate keys.
+    /// The process's handle to its gossip loop, used to read statistics and rotate keys.
     cluster: RefCell<Option<Arc<Cluster>>>,
-    /// How many of the plan's key rings it has been given.
+    /// How many of the plan's successive sets of gossip keys the process has been given.
     rings: Cell<usize>,
-    /// The time since which its failure detector has been down.
+    /// When the process's failure detector (the chitchat library) was first seen down, or `None` while it is up.
     unhealthy_since: Cell<Option<Micros>>,
 }
 
@@ -158,7 +158,7 @@ impl Pods {
         self.sim.crash(addr.ip());
     }
 
-    /// Pauses or resumes a process's cluster loop by blocking sends on its socket.
+    /// Pauses or resumes a process's gossip loop by blocking sends on its socket.
     pub(super) fn set_stuck(&mut self, addr: SocketAddr, stuck: bool) {
         self.wire.set_stuck(addr, stuck);
     }
@@ -204,7 +204,7 @@ async fn process(start: Option<Start>) -> turmoil::Result {
     seen.me.set(Some(cluster.me()));
     while let Some(order) = orders.recv().await {
         match order {
-            // A process with a proxy hands off later, after it has drained its requests.
+            // A process with a proxy keeps its quota for now. It transfers it on `Leave`, after draining its requests.
             Command::HandOver if serving.is_some() => {}
             Command::HandOver => cluster.hand_over().await,
             Command::Leave => {
@@ -324,10 +324,11 @@ const LATENCY: (Duration, Duration) = (Duration::from_millis(1), Duration::from_
 /// The number of segments that a connection buffers, and the size of a listener's backlog.
 const TCP_CAPACITY: usize = 256;
 
-/// The length of a step, which is the resolution of tokio's timers.
+/// The virtual time by which all pods advance in one step. It is the resolution of tokio's timers.
 const STEP: Micros = 1_000;
 
-/// The length of a step in large fleets. Every step costs CPU time for every host, so they use fewer steps.
+/// The virtual time per step in fleets of 50 pods or more. Every step costs CPU time for every host, so they use fewer
+/// steps.
 const LONG_STEP: Micros = 5_000;
 
 fn step_of(plan: &Plan) -> Micros {

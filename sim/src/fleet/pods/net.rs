@@ -1,7 +1,7 @@
-//! UDP sockets and DNS lookups for pods on the turmoil layer. The world forwards the datagrams, with the same loss and
-//! delay as on the event layer, and resolves the lookups.
+//! Simulated UDP sockets and DNS lookups for complete pods. The simulator resolves the lookups and forwards the
+//! datagrams, with the same loss and delay as in all other runs.
 //!
-//! Invariant: a socket never sends a datagram above the maximum frame size, and each address has at most one socket.
+//! Invariant: a socket never sends a datagram above `MAX_DATAGRAM` bytes, and each address has at most one socket.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 
 use crate::fleet::directory::PORT;
 
-/// State shared by the pods and the world. Only one of them runs at a time.
+/// The datagrams and DNS lookups in transit between the pods and the simulator. Only one of them runs at a time.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Wire(Arc<Mutex<Shared>>);
 
@@ -29,7 +29,7 @@ struct Shared {
     lookups: Vec<PendingLookup>,
     /// Addresses whose sends are blocked, with the tasks waiting to send.
     stuck: BTreeMap<SocketAddr, Vec<Waker>>,
-    /// The length of a datagram that exceeded the maximum frame size.
+    /// The length of an oversized datagram that a pod tried to send. The simulator reports it as a violation.
     oversized: Option<usize>,
 }
 
@@ -106,7 +106,7 @@ impl Wire {
     }
 }
 
-/// The network of one pod.
+/// One pod's access to the simulated UDP network and DNS.
 #[derive(Debug)]
 pub(super) struct PodNet {
     pub(super) wire: Wire,

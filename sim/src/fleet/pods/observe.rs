@@ -1,4 +1,4 @@
-//! Checks of a pod's status and statistics on the turmoil layer.
+//! Checks of the status and statistics of complete pods.
 //!
 //! Invariant: checks change nothing that a pod can observe. A check that a fault invalidates is skipped during the
 //! fault and resumes afterwards.
@@ -21,8 +21,8 @@ use crate::fleet::world::World;
 use crate::fleet::{CLUSTER, KEY};
 
 impl World {
-    /// Reads a pod's status to detect joins and deaths, and runs the per-pod checks. The ledger's notes are not
-    /// available here, because the pod's own loop consumes them.
+    /// Polls a pod's status to detect joins and deaths, and runs the per-pod checks. Polling is needed because the
+    /// pod's own gossip loop consumes the events that report them.
     pub(in crate::fleet) fn observe(&mut self, replica: usize) {
         let Some(process) = self.replicas[replica].process.as_ref().filter(|process| process.is_running()) else {
             return;
@@ -63,7 +63,7 @@ impl World {
         self.reach("keys changed while it ran");
     }
 
-    /// Checks that no request stays queued past its deadline, which shows that the loop fires the ledger's timeouts.
+    /// Checks that no request stays queued past its deadline, which shows that the pod's gossip loop fires its timers.
     fn check_queued(&mut self, replica: usize) {
         let Some(process) = &self.replicas[replica].process else { return };
         if self.replicas[replica].paused {
@@ -81,7 +81,7 @@ impl World {
         }
     }
 
-    /// Checks that a pod's failure detector is running or restarts in time, and that the pod drops no valid frames.
+    /// Checks that a pod's failure detector is running or restarts in time, and that the pod drops no valid datagrams.
     fn check_stats(&mut self, replica: usize) {
         let Some(process) = &self.replicas[replica].process else { return };
         let Drive::Pod(pod) = &process.drive else { return };
@@ -106,8 +106,8 @@ impl World {
         if self.plan.faults.iter().any(|scheduled| forged(&scheduled.fault)) {
             return;
         }
-        // Frames from a newer release may be addressed to an earlier process at this address. A pod of the older
-        // release counts them as having an unknown version.
+        // A pod of an older release may get newer-version datagrams meant for an earlier process at its address. It
+        // rightly drops those for their unknown version, so allow that many.
         let misdirected = self.replicas[replica].misdirected;
         let excused = |reason: &str, count| match reason {
             "version" => count <= misdirected,
@@ -136,8 +136,8 @@ impl World {
         ring(keys)
     }
 
-    /// Crashes a pod's chitchat by sending it a correctly encrypted digest with more replicas than it allows. The pod
-    /// must restart it.
+    /// Crashes chitchat, a pod's membership library, by sending it a correctly encrypted message that lists more
+    /// replicas than it allows. The pod must restart it.
     pub(in crate::fleet) fn overflow_chitchat(&mut self, slot: usize) {
         let (Some(to), Some(_)) = (self.slots.get(slot).copied(), &self.pods) else { return };
         let mut syn = vec![0x53, 0xb0, 0, 0]; // Magic number, version, SYN.
@@ -162,7 +162,7 @@ impl World {
     }
 }
 
-/// Builds a key ring by parsing a generated key file, one key per line.
+/// Builds a set of gossip keys by parsing a generated key file. Each byte of `keys` is repeated to make one key.
 fn ring(keys: &[u8]) -> KeyRing {
     let line = |key: &u8| format!("{key:02x}").repeat(32);
     let file: Vec<String> = keys.iter().map(line).collect();
@@ -172,17 +172,17 @@ fn ring(keys: &[u8]) -> KeyRing {
 /// The delay between consecutive pods seeing a changed key file.
 const FILE_LAG: Micros = 700_000;
 
-/// Reasons for which a genuine frame may be dropped: it was addressed to an earlier process, clocks are skewed, it was
-/// replayed late, or other fragments were lost.
+/// Reasons for which a pod may rightly drop a genuine datagram: it was addressed to an earlier process, clocks are
+/// skewed, it was replayed late, or other fragments of its message were lost.
 const EXCUSED: [&str; 5] = ["receiver", "own", "old", "early", "fragment"];
 
-/// The maximum time that chitchat may be down. A pod restarts it after 1 s.
+/// The maximum time that a pod's membership library, chitchat, may be down. A pod restarts it after 1 s.
 const MAX_CHITCHAT_DOWNTIME: Micros = 3 * SECOND;
 
-/// A number of replicas above chitchat's limit of 900.
+/// Enough replicas to crash the membership library, chitchat, whose limit is 900.
 const TOO_MANY_REPLICAS: u16 = 905;
 
-/// A slot that no pod has.
+/// An address number that no pod has, used as the sender of forged datagrams.
 const UNUSED_SLOT: usize = 60_000;
 
 const SECOND: Micros = 1_000_000;

@@ -1,6 +1,7 @@
-//! Planted bugs on the turmoil layer. A frame is decrypted, altered and encrypted again.
+//! Planted bugs for complete pods, which test that the simulator's checks can fail. The pods' code is unchanged: a
+//! datagram is decrypted, altered and encrypted again in transit.
 //!
-//! Invariant: without a planted bug, no frame is changed. A frame that cannot be decrypted, or that would become too
+//! Invariant: without a planted bug, no datagram is changed. One that cannot be decrypted, or that would become too
 //! large, passes through unchanged.
 
 use quotum::Timestamp;
@@ -31,7 +32,8 @@ impl World {
         let mut bytes = sent.bytes.clone();
         let opened = frames(receiver).open(&mut bytes, now).ok()?;
         let (contact, addressee, version) = (opened.contact, opened.to, opened.version);
-        // The wire version in which the buggy pod encodes the payload, and the version that it puts in the header.
+        // Choose the protocol version in which the buggy pod encodes the payload, and the version that it puts in the
+        // header.
         let is_ours = self.replicas[from].wire == WIRE_VERSION;
         let (written, header_version) = match canary {
             Canary::NewestToAll if is_ours => (WIRE_VERSION, WIRE_VERSION),

@@ -34,7 +34,7 @@ use crate::rng::Rng;
 use crate::scenario::{Http, Plan};
 use crate::workload::{End, Request};
 
-/// The HTTP environment of the pods: clients, upstreams and the oracle.
+/// The HTTP environment of the pods: clients, upstreams, and the oracle that checks their records.
 pub(super) struct HttpWorld {
     plan: Http,
     config: Arc<Config>,
@@ -45,9 +45,9 @@ pub(super) struct HttpWorld {
     outcomes: Outcomes,
     oracle: HttpOracle,
     rng: Rng,
-    /// Unreachable upstreams. The flag is true if only the responses are lost.
+    /// The numbers of the upstreams that a fault has cut off. The flag is true if only their responses are lost.
     unreachable: Vec<(usize, bool)>,
-    /// Whether the measured period has begun, at which the upstreams' counters are reset.
+    /// Whether the measured period has begun. The upstreams' counters are reset once, at its start.
     is_measuring: bool,
 }
 
@@ -205,7 +205,8 @@ impl World {
         self.pods.as_mut()?.web.as_mut()
     }
 
-    /// Returns whether clients still send requests to a leaving pod. They stop only after a delay.
+    /// Returns whether clients still send requests to a leaving pod. Like a load balancer, they notice only after a
+    /// delay.
     pub(in crate::fleet) fn still_gets_requests(&self, replica: usize) -> bool {
         let Some(http) = &self.plan.http else { return false };
         let replica = &self.replicas[replica];
@@ -266,7 +267,7 @@ impl World {
         });
     }
 
-    /// Sets the upstreams' clock to the true time. Called before each step.
+    /// Sets the upstreams' clock to the simulation's true time, which has no skew. Called before each time step.
     pub(super) fn set_web_clock(&mut self) {
         let (ms, at) = (self.true_ms(), self.at);
         let Some(web) = self.web() else { return };
@@ -336,7 +337,7 @@ impl World {
         }
     }
 
-    /// Copies a pod's charges from its ledger to the oracle.
+    /// Records the tokens that a pod has charged in each window, for comparison with the upstreams' counts.
     pub(in crate::fleet) fn note_charges(&mut self, replica: usize) {
         let quota = self.plan.quotas[0];
         let Some(process) = self.replicas[replica].process.as_ref().filter(|process| process.is_running()) else {
@@ -410,7 +411,8 @@ impl World {
         }
     }
 
-    /// Checks the utilization and the rejection rate at an upstream that enforces a provider's limit.
+    /// Checks that the pods adapted to an upstream that enforces its own limit: they used enough of it, and few
+    /// requests got its 429.
     fn check_provider(&mut self, counts: Counts) {
         let Some(provider) = self.plan.http.as_ref().and_then(|http| http.provider) else { return };
         let (used, refused) = (counts.used / counts.room, counts.refused as f64 / counts.asked as f64);
@@ -424,7 +426,7 @@ impl World {
         }
     }
 
-    /// Returns whether a pod's proxy has requests queued for rights.
+    /// Returns whether a pod's proxy has requests that are waiting for quota.
     pub(in crate::fleet) fn has_queued_requests(&self, replica: usize) -> bool {
         let process = self.replicas[replica].process.as_ref().filter(|process| process.is_running());
         let parks = |process: &Process| process.limiter.status().limits.iter().any(|limit| limit.parked > 0);
@@ -454,7 +456,7 @@ impl World {
 }
 
 impl super::Pods {
-    /// Applies the current upstream outages to a host's links.
+    /// Cuts a pod's links to the upstreams that are currently unreachable, and restores the others.
     pub(super) fn link_upstreams(&mut self, host: IpAddr) {
         let Some(web) = &self.web else { return };
         for number in 0..web.upstreams.len() {

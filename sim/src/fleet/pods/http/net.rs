@@ -1,4 +1,4 @@
-//! Adapters from turmoil's TCP to the server's listener, stream and connector traits.
+//! Adapters from the TCP of turmoil, a network simulator, to the server's listener, stream and connector traits.
 //!
 //! Invariant: every byte, delay and loss comes from the simulated network. The adapters add none.
 

@@ -13,7 +13,7 @@ use super::callers::ClientOutcome;
 use crate::Micros;
 use crate::workload::Request;
 
-/// The state of all requests in a run.
+/// The requests and charges of a run, kept to be checked against the upstreams' records.
 #[derive(Debug)]
 pub(super) struct HttpOracle {
     quota: Quota,
@@ -28,7 +28,7 @@ pub(super) struct HttpOracle {
     pub(super) in_flight: BTreeMap<u64, Sent>,
     /// Requests that completed normally with status 200.
     clean: BTreeSet<u64>,
-    /// The amount charged at the last check, by replica, upstream and window.
+    /// The tokens that pods had charged to their limits at the last check, by replica, upstream and window.
     charged: BTreeMap<(usize, usize, u64), i64>,
 }
 

@@ -21,13 +21,13 @@ use crate::tenants::{Api, Credential, Request, Script};
 pub(super) struct Reply {
     /// `None` if no response began.
     pub(super) status: Option<u16>,
-    /// When the response began. Equal to `ended` if there was no response.
+    /// When the response headers arrived, in ms since the script began. Equal to `ended` if there was no response.
     pub(super) began: u64,
     /// When the response was read, the connection broke, or the client hung up.
     pub(super) ended: u64,
     /// Whether the body was read to its end.
     pub(super) is_complete: bool,
-    /// The headers and the message of an error.
+    /// The headers and the error message of a response that is not a 2xx. Both are empty otherwise.
     pub(super) headers: HeaderMap,
     pub(super) message: String,
 }

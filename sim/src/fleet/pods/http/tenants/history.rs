@@ -14,7 +14,7 @@ use crate::tenants::{Credential, Limit, MODEL, Request, SECOND_MODEL, Script, Se
 /// A caller under one rule, such as team 2 under `each: team`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Caller {
-    /// The rule's labels, as a 429 names them.
+    /// The labels that the rule limits by, as a 429 names them: for example `team` or `model x user`.
     pub(super) each: String,
     values: Vec<String>,
     source: Source,
@@ -52,13 +52,14 @@ pub(super) fn amount(unit: Unit, input: u64, output: u64) -> u64 {
     }
 }
 
-/// The part of the history that affects one limit's decision, which was made between `from` and `to`.
+/// The time span and unit over which to add up charges when checking a pod's decision to admit or reject a request. The
+/// decision was made between `from` and `to`, in ms since the script began.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct View {
     pub(super) unit: Unit,
     /// The start of the limit's window.
     pub(super) since: u64,
-    /// Requests that ended before this are settled.
+    /// Requests that ended before this time count as settled. Later ones may still hold their reservation.
     pub(super) from: u64,
     pub(super) to: u64,
     /// An upper bound on the output tokens that a pod reserves for a request without `max_tokens`: twice the longest
@@ -69,11 +70,12 @@ pub(super) struct View {
 #[derive(Debug)]
 pub(super) struct History<'a> {
     pub(super) script: &'a Script,
-    /// The initial setup. Use it only for settings that reloads do not change.
+    /// The initial configuration. Use it only for settings that reloads do not change.
     pub(super) setup: &'a Setup,
     start_unix_ms: u64,
     pub(super) replies: &'a [Reply],
-    /// All attempts in order of arrival. `attempts_of` groups them by request.
+    /// Every request that reached an upstream, retries included, in order of arrival. `attempts_of` groups them by
+    /// client request.
     pub(super) attempts: &'a [Attempt],
     pub(super) attempts_of: Vec<Vec<Attempt>>,
     /// The requests of each caller, in order.
@@ -92,13 +94,14 @@ impl<'a> History<'a> {
         Self { script, setup, start_unix_ms, replies, attempts, attempts_of, callers }
     }
 
-    /// Returns the callers of a request, each with all its requests.
+    /// Returns the callers (such as key, user and team) whose limits apply to a request, each with all its requests.
     pub(super) fn callers_of(&self, id: usize) -> impl Iterator<Item = (&Caller, &[usize])> {
         let own = self.callers.iter().filter(move |(_, requests)| requests.binary_search(&id).is_ok());
         own.map(|(caller, requests)| (caller, &requests[..]))
     }
 
-    /// Returns the setups that were in force at some time from `from` to `to`, in one pod or in any.
+    /// Returns the configurations that were in force at some time from `from` to `to`, in `pod`, or in any pod if it is
+    /// `None`.
     pub(super) fn setups(&self, pod: Option<usize>, from: u64, to: u64) -> impl Iterator<Item = &'a Setup> {
         let versions = &self.script.versions;
         let in_force = move |number: &usize| {
@@ -123,8 +126,9 @@ impl<'a> History<'a> {
         model == served || (self.setup.deployments[0].falls_back && (model, served) == (MODEL, SECOND_MODEL))
     }
 
-    /// Returns the view of a limit with windows of `length` while request `id` was being decided. `requests` are those
-    /// that the limit applies to. Requests that ended less than `lag` earlier count as in flight.
+    /// Returns the time span whose charges could affect the decision on request `id`, under a limit with windows of
+    /// `length` ms. `requests` are those that the limit applies to. Requests that ended less than `lag` earlier count
+    /// as in flight.
     pub(super) fn view(&self, id: usize, requests: &[usize], unit: Unit, length: u64, lag: u64) -> View {
         let (at, to) = (self.script.requests[id].at, self.replies[id].began);
         let was_sent = |other: &&usize| self.attempts_of[**other].first().is_some_and(|attempt| attempt.at <= to);
@@ -133,20 +137,21 @@ impl<'a> History<'a> {
         View { unit, since: self.window(at, length).0, from: at.saturating_sub(lag), to, expected_output }
     }
 
-    /// Returns the maximum that one attempt of a request may reserve.
+    /// Returns the most that a pod may reserve each time it sends this request to an upstream.
     pub(super) fn ceiling(&self, id: usize, view: View) -> u64 {
         let request = &self.script.requests[id];
         amount(view.unit, request.prompt_bound(), request.max_tokens.unwrap_or(view.expected_output) * request.choices)
     }
 
-    /// Returns an upper bound on a request's charge in a view. That is its usage if it was served, and otherwise its
-    /// ceiling for each attempt that was made or may be waiting. If `deployment` is set, only attempts at it count.
+    /// Returns an upper bound on what a request was charged in the time span `view`. That is its usage if it was
+    /// served, and otherwise its largest possible reservation for each upstream attempt that was made or may be
+    /// waiting. If `deployment` is set, only attempts at it count.
     pub(super) fn charge(&self, id: usize, view: View, deployment: Option<usize>) -> u64 {
         let reply = &self.replies[id];
         if self.script.requests[id].at > view.to || reply.ended < view.since {
             return 0;
         }
-        // An interrupted response is charged by its bytes, which overestimates its tokens.
+        // A pod charges an interrupted response by its bytes, which overestimates its tokens, so double the bound.
         let view = View { expected_output: view.expected_output * if reply.is_served() { 1 } else { 2 }, ..view };
         let has_ended = reply.ended < view.from;
         let mut sum = 0;
@@ -154,8 +159,8 @@ impl<'a> History<'a> {
         for attempt in self.attempts_of[id].iter().filter(|attempt| attempt.at <= view.to) {
             is_waiting &= attempt.status != 200 || self.script.outages.iter().any(|outage| outage.status.is_none());
             if attempt.at >= view.since && deployment.is_none_or(|only| only == attempt.deployment) {
-                // These providers count `max_tokens` regardless of the actual output, and caller limits do the same for
-                // them.
+                // OpenAI and Azure count `max_tokens` regardless of the actual output. Caller limits do the same for
+                // requests to them, so the whole reservation stays charged.
                 let counts_cap = view.unit == Unit::Tokens
                     && ["openai", "azure"].contains(&self.setup.deployments[attempt.deployment].provider);
                 let is_settled = has_ended && reply.is_served() && self.attempts_of[id].len() == 1 && !counts_cap;
@@ -187,7 +192,7 @@ fn has_key(request: &Request) -> bool {
     matches!(request.credential, Credential::Bearer | Credential::ApiKeyHeader)
 }
 
-/// Returns whether a request has a credential that a setup lists.
+/// Returns whether a request carries an API key that this configuration accepts.
 pub(super) fn is_authorized(setup: &Setup, request: &Request) -> bool {
     let tenant = &setup.tenants[request.tenant];
     has_key(request) && if tenant.is_behind_gateway { setup.has_gateway } else { tenant.is_listed }

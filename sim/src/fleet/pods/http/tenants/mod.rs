@@ -1,6 +1,6 @@
 //! The `tenants` scenario: production pods between scripted clients and upstreams, checked as a black box.
 //!
-//! Pods load and reload real files. Unlike in the other scenarios of this layer, all hosts share one runtime with
+//! Pods load and reload real files. Unlike in the other scenarios with complete pods, all hosts share one runtime with
 //! paused time, which skips idle time instead of stepping through it. That makes thousands of seeds affordable.
 
 mod client;
@@ -42,7 +42,7 @@ const CALLERS_FILE: &str = "callers.yaml";
 /// Pods start this many milliseconds before the script, so that they are ready for its first request.
 const WARM_UP: u64 = 3_000;
 
-/// Runs a script and checks the result.
+/// Runs a script of requests, reloads and outages, and checks what the clients and upstreams saw.
 pub(in crate::fleet) fn run(plan: &Plan, script: &Script, options: RunOptions) -> Outcome {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
     let start_unix_ms = EPOCH_MS + plan.phase / 1_000;
@@ -94,7 +94,8 @@ struct Running {
     _serving: Serving,
 }
 
-/// Returns the reply to each request, and the attempts in the order of their arrival.
+/// Runs the script. Returns the response to each request, and the requests that reached an upstream, in order of
+/// arrival.
 async fn play(plan: &Plan, script: Arc<Script>, start_unix_ms: u64, options: RunOptions) -> (Vec<Reply>, Vec<Attempt>) {
     let canary = options.canary;
     let clock = Time { start: Instant::now(), start_unix_ms: start_unix_ms - WARM_UP };

@@ -52,10 +52,11 @@ pub(super) async fn pause(ms: u64) {
     }
 }
 
-/// The client's side of a pod's port.
+/// The channel through which a client connects to a pod. It carries the pod's end of the connection and the client's
+/// address.
 pub(super) type Address = mpsc::UnboundedSender<(DuplexStream, SocketAddr)>;
 
-/// A pod's port.
+/// A pod's listener, which receives in-memory connections from clients.
 pub(super) struct Port(pub(super) mpsc::UnboundedReceiver<(DuplexStream, SocketAddr)>);
 
 impl Listener for Port {

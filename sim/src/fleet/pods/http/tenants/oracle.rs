@@ -1,4 +1,5 @@
-//! The four properties of the scenario `tenants`. docs/simulation.md states them with their conditions.
+//! The checks of the `tenants` scenario: only valid keys reach an upstream, callers stay within their limits,
+//! well-behaved tenants are served, and every 429 is true. docs/simulation.md states them with their conditions.
 
 use std::collections::BTreeSet;
 
@@ -29,9 +30,10 @@ const RETRY_SLACK: u64 = 1_000;
 #[derive(Debug, Default)]
 pub(super) struct Verdict {
     pub(super) violations: Vec<Violation>,
-    /// The situations that came up. A sweep requires each of them in a share of its seeds.
+    /// The noteworthy situations that occurred in this run. A sweep over many seeds fails if one of them occurs too
+    /// rarely.
     pub(super) reached: BTreeSet<&'static str>,
-    /// How many windows of callers were checked.
+    /// The number of windows in which a caller's usage was checked against its limit.
     pub(super) windows: u64,
 }
 
@@ -78,14 +80,15 @@ pub(super) fn check_history(history: &History<'_>) -> Verdict {
     verdict
 }
 
-/// Returns the amounts that a limit may have had for a decision from `from` to `to`. A lowered amount takes up to two
-/// windows to apply.
+/// Returns every version of a caller's limit that may have been in force from `from` to `to`, given reloads. A lowered
+/// amount takes up to two windows to apply.
 fn amounts(history: &History<'_>, caller: &Caller, index: usize, from: u64, to: u64) -> Vec<Limit> {
     let window = caller.limits(history.setup)[index].window;
     history.setups(None, from.saturating_sub(2 * window), to).map(|setup| caller.limits(setup)[index]).collect()
 }
 
-/// Checks the upstream's count against one limit of a caller, in the window up to each of its attempts.
+/// Checks that a caller's usage, as the upstreams counted it, stays within one of its limits each time a request
+/// arrives there. Where pods reserve estimates, one request per pod is allowed on top.
 fn check_bound(history: &History<'_>, caller: &Caller, requests: &[usize], index: usize, verdict: &mut Verdict) {
     let Limit { unit, window, parts, .. } = caller.limits(history.setup)[index];
     let script = history.script;
@@ -146,7 +149,8 @@ fn check_served(history: &History<'_>, id: usize, verdict: &mut Verdict) -> Resu
     if !reply.is_served() {
         return Err("the request was not served, although it is under its limits and a deployment has capacity".into());
     }
-    // A pod may skip the preferred deployment when its own share runs low, so check only deployments with ample limits.
+    // Check that no preferred, healthy deployment was skipped. Ignore those with a limit low enough to reach, because a
+    // pod may skip one when its own share runs low.
     let first =
         attempts.first().map(|attempt| &deployments[attempt.deployment]).ok_or("the request reached no upstream")?;
     let skipped = of_model().find(|number| {
@@ -189,7 +193,8 @@ fn is_under_limits(history: &History<'_>, id: usize, caller: &Caller, requests: 
     let mut deployments = history.setup.deployments.iter().enumerate();
     let is_bound = deployments.any(|(number, to)| to.reserve == "bound" && history.can_reach(request, number));
     caller.limits(history.setup).iter().enumerate().all(|(index, limit)| {
-        // A pod may repeat a rejection after the reservations of a shared limit were refunded at other pods.
+        // If tenants share a limit, a pod may repeat a cached rejection after other pods have refunded their
+        // reservations. So count recently ended requests as still in flight.
         let is_shared = requests.iter().any(|other| history.script.requests[*other].tenant != request.tenant);
         let lag = if is_shared && history.script.versions[0].loaded.len() > 1 { REJECTION_CACHE } else { 0 };
         let view = history.view(id, requests, limit.unit, limit.slice().1, lag);
@@ -209,8 +214,9 @@ fn is_under_limits(history: &History<'_>, id: usize, caller: &Caller, requests: 
     })
 }
 
-/// Returns an upper bound on what requests other than `id` were charged under a caller's limit. In a sliding window
-/// this includes overdrafts and late charges from earlier parts, because later parts repay them.
+/// Returns an upper bound on what requests other than `id` were charged under a caller's limit. A sliding window is
+/// enforced in consecutive parts. Usage above an earlier part's quota, or settled after its end, is charged to later
+/// parts, so it is included.
 fn caller_load(
     history: &History<'_>,
     id: usize,
@@ -233,8 +239,8 @@ fn caller_load(
             late.filter(|other| history.attempts_of[**other].iter().any(|attempt| (since..end).contains(&attempt.at)));
         overdrawn += (overdrawn + charged(part)).saturating_sub(min_amount);
         overdrawn += late.map(|other| history.charge(*other, part, None)).sum::<u64>();
-        // In a fleet, a request can overdraw its own pod's rights even if other pods have some left. Requests of up to
-        // 5% of a part reserve their upper bound, so they cannot overdraw.
+        // In a fleet, a request can use more than its own pod's quota even if other pods have some left, so add the
+        // largest such request. Those of up to 5% of this part's quota reserve their upper bound, so they cannot.
         let pods = history.script.versions[0].loaded.len();
         let others = requests.iter().filter(|other| **other != id && pods > 1);
         let charges = others.map(|other| history.charge(*other, part, None));
@@ -244,8 +250,8 @@ fn caller_load(
     charged(view) + overdrawn
 }
 
-/// Returns the view of a deployment's tight limit, and an upper bound on what requests other than `id` were charged in
-/// it.
+/// Returns the time span whose charges count against a deployment's `limit` when request `id` is decided, and an upper
+/// bound on what the other requests were charged in it.
 fn load(history: &History<'_>, id: usize, deployment: usize, limit: Limit) -> (View, u64) {
     let all = history.script.requests.iter().enumerate();
     let requests: Vec<usize> =
@@ -262,7 +268,8 @@ fn load(history: &History<'_>, id: usize, deployment: usize, limit: Limit) -> (V
 fn has_capacity(history: &History<'_>, id: usize, deployment: usize) -> bool {
     let Some(limit) = history.setup.deployments[deployment].tight else { return true };
     let (view, others) = load(history, id, deployment, limit);
-    // With `wait: 0s` a pod does not wait for its peers' quota, so only a single pod has all of it.
+    // With `wait: 0s` a pod does not wait for a transfer from its peers. So in a fleet it may reject any request, even
+    // if the limit has room.
     if history.setup.deployments[deployment].wait == 0 && history.script.versions[0].loaded.len() > 1 {
         return false;
     }
@@ -270,7 +277,7 @@ fn has_capacity(history: &History<'_>, id: usize, deployment: usize) -> bool {
     limits.all(|limit| (others + history.ceiling(id, view)) * 10 <= limit.amount * 9)
 }
 
-/// Returns the failed attempts at a deployment up to the reply to a request.
+/// Returns all clients' failed attempts at a deployment, up to the time at which request `id` got its response.
 fn failures<'a>(history: &History<'a>, id: usize, deployment: usize) -> impl Iterator<Item = &'a Attempt> {
     let until = history.replies[id].began;
     history
@@ -279,8 +286,8 @@ fn failures<'a>(history: &History<'a>, id: usize, deployment: usize) -> impl Ite
         .filter(move |attempt| attempt.deployment == deployment && attempt.at <= until && attempt.status != 200)
 }
 
-/// Returns whether a deployment may be in cooldown for all callers. That requires an outage, or failures from two
-/// callers.
+/// Returns whether pods may be avoiding a deployment for all callers (a cooldown) when request `id` is decided. That
+/// requires an outage, or failures from two callers.
 fn may_cool_down(history: &History<'_>, id: usize, deployment: usize) -> bool {
     let tenant = |attempt: &Attempt| history.script.requests[attempt.request].tenant;
     let failing: BTreeSet<usize> = failures(history, id, deployment).map(tenant).collect();
@@ -288,7 +295,8 @@ fn may_cool_down(history: &History<'_>, id: usize, deployment: usize) -> bool {
     failing.len() > 1 || outages.any(|outage| outage.from <= history.replies[id].began)
 }
 
-/// Returns whether a deployment may take no requests at all, even as a last resort.
+/// Returns whether pods may rightly send a deployment nothing, even as a last resort, while request `id` is decided:
+/// during or soon after an outage, or in a cooldown after its 429s.
 fn may_be_paused(history: &History<'_>, id: usize, deployment: usize) -> bool {
     let (from, to) = (history.script.requests[id].at, history.replies[id].began);
     let mut outages = history.script.outages.iter().filter(|outage| outage.deployment == deployment);
@@ -362,7 +370,8 @@ fn check_429(history: &History<'_>, id: usize, verdict: &mut Verdict) -> Result<
         let number = named_deployment(named);
         let number = number.filter(|number| history.can_reach(request, *number)).ok_or("no such deployment applies")?;
         let Some(limit) = history.setup.deployments[number].tight else {
-            // An ample deployment can only hit a limit that the pod learned from the upstream's 429s.
+            // This deployment's configured limit is too high to reach, so the 429 must come from a limit that the pod
+            // learned from the upstream's 429s.
             return ensure(may_be_paused(history, id, number), || "the deployment is far below its limit".into());
         };
         let (view, others) = load(history, id, number, limit);

@@ -34,7 +34,7 @@ pub(super) struct Attempt {
     pub(super) deployment: usize,
     pub(super) at: u64,
     pub(super) status: u16,
-    /// Whether it failed because of an outage, and not because of the request.
+    /// Whether the upstream failed it because of a scripted outage, and not because the request was bad.
     pub(super) in_outage: bool,
     pub(super) input: u64,
     pub(super) output: u64,
@@ -99,7 +99,7 @@ impl Upstreams {
         let outage = self.script.outage(deployment, at);
         let own = if request.api == Api::Mistyped { Some(404) } else { request.provokes };
         let status = outage.and_then(|outage| outage.status).or(own).unwrap_or(200);
-        // A 500 may come after the prompt was processed. A 503 declines the request, as a 4xx does.
+        // A 500 may come after the prompt was processed, so it counts the prompt's tokens. A 503 or a 4xx uses none.
         let input = if status == 200 || status == 500 { request.prompt_tokens } else { 0 };
         let output = if status == 200 && !request.streams { request.output * request.choices } else { 0 };
         let number = {
