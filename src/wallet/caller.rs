@@ -1,8 +1,8 @@
-//! The caller wallet: the balance that one caller's handles can spend without a lock, and the window it belongs to.
+//! The caller wallet: the balance that one caller's requests can spend without a lock, and the window it belongs to.
 //!
-//! Invariant: an operation for a different window than the one it was filled for changes nothing. Nothing closes the
-//! wallet of a caller that goes idle, and a wallet's generation repeats after 12 days, so the window's start is stored
-//! as well.
+//! Invariant: an operation for a different window than the one it was filled for changes nothing. The balance is tagged
+//! with a 20-bit window number (its generation), which repeats after 12 days. Nothing closes the wallet of a caller
+//! that goes idle, so the window's full start time is stored as well.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -14,7 +14,8 @@ use crate::quota::{Timestamp, Window};
 pub(crate) struct CallerWallet {
     start: AtomicU64,
     end: AtomicU64,
-    /// Set when other replicas need this caller's refunds. Refunds then go through the account's lock.
+    /// Set when other replicas need this caller's quota. Refunds then bypass this wallet and go through the lock on the
+    /// caller's account, so that they can be passed on.
     wanted_by_peers: AtomicBool,
     wallet: Wallet,
 }
@@ -59,7 +60,8 @@ impl CallerWallet {
         balance.map_or(0, i64::unsigned_abs)
     }
 
-    /// Opens the wallet for a window with this balance. The account's lock must be held, as for [`CallerWallet::empty`].
+    /// Opens the wallet for a window with this balance. The lock on the caller's account must be held, as for
+    /// [`CallerWallet::empty`].
     pub(crate) fn fill(&self, window: Window, balance: u64, wanted_by_peers: bool) {
         let start = window.start();
         self.start.store(start.unix_ms(), Ordering::Relaxed);
@@ -81,8 +83,8 @@ impl CallerWallet {
     }
 }
 
-/// Returns the wallet generation for a window. Per-caller windows last at least a second, so consecutive windows get
-/// different values.
+/// Returns the number that tags a wallet's balance as belonging to this window. Per-caller windows last at least a
+/// second, so consecutive windows get different values.
 #[inline]
 const fn generation(start: Timestamp) -> u64 {
     start.unix_ms() / 1_000
@@ -101,7 +103,7 @@ mod tests {
         let wallet = CallerWallet::new();
         assert!(!wallet.take(Timestamp::ZERO, 0) && !wallet.take(Timestamp::NEVER, 1));
         wallet.fill(MINUTE, 10, false);
-        // After 2^20 s the wallet's generation is the same.
+        // The second time is 2^20 s later, when the wallet's 20-bit window tag has wrapped around to the same value.
         for other in [61_000, 60_000 + (1_000 << 20)].map(Timestamp::from_unix_ms) {
             assert!(!wallet.take(other, 1) && !wallet.put(other, 1));
             assert_eq!((wallet.peek(other), wallet.empty(other)), (0, 0));

@@ -10,8 +10,9 @@ use std::time::Duration;
 use super::ring::WalletRing;
 use crate::quota::{Grid, Key, KeyNo, Slices, Timestamp, Unit, Window};
 
-/// The boundary guard: how much earlier or later than its reservation a request may arrive by the upstream's clock.
-/// Each side is at most a quarter of a window, so a request is never charged to more than two windows.
+/// The boundary guard: how much earlier or later than its reservation a request may arrive by the upstream's clock. A
+/// request this close to a window boundary is charged to both windows. Each side is at most a quarter of a window, so
+/// it is never charged to more than two.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct BoundaryGuard {
     /// How much earlier it may arrive, because this replica's clock is ahead.
@@ -27,15 +28,17 @@ impl BoundaryGuard {
     }
 }
 
-/// A handle's view of one quota. The fast path reads only the first four fields, which share a cache line.
+/// What a handle needs to reserve from one quota without a lock. That fast path reads only the first four fields, which
+/// share a cache line.
 #[derive(Clone, Debug)]
 #[repr(C)]
 pub(crate) struct Counter {
     pub(crate) ring: Arc<WalletRing>,
     /// The length of a window; `None` for days, whose length varies.
     length_ms: Option<NonZeroU64>,
-    /// `u32::MAX` for a token bucket, which needs no boundary guard, and 0 otherwise. It disables the guard without a
-    /// branch: it is added to the time left in a window, and masks out the guard's early side.
+    /// `u32::MAX` for a token bucket, and 0 otherwise. A request near a window boundary is normally charged to both
+    /// windows, which a bucket does not need. This value disables that without a branch: it is added to the time left
+    /// in a window, and masks out the margin for early arrival.
     unguarded_ms: u64,
     pub(crate) unit: Unit,
     /// The quota's number in the ledger.
@@ -57,7 +60,8 @@ impl Counter {
     }
 
     /// Returns the number of the window that contains the time `early_ms` before `unix_ms`, and the milliseconds left
-    /// in it from that time. The latter is at least 1, and for a token bucket exceeds any boundary guard.
+    /// in it from that time. The latter is at least 1. For a token bucket it is inflated, so that a request never
+    /// counts as near a boundary and is charged to one window only.
     #[inline(always)]
     pub(crate) fn position_at(&self, unix_ms: u64, early_ms: u64) -> (u64, u64) {
         let unix_ms = unix_ms.saturating_sub(early_ms & !self.unguarded_ms);
@@ -72,8 +76,9 @@ impl Counter {
         (day.number(), day.end().unix_ms() - unix_ms)
     }
 
-    /// Returns the numbers of the windows that a reservation at `at` is charged to: the one that contains it and,
-    /// within the boundary guard, the adjacent one. Windows in which this quota is not in force are skipped.
+    /// Returns the numbers of the windows that a reservation at `at` is charged to: the one that contains it, and the
+    /// adjacent one if the boundary is within the margins of `edge`. Windows in which this quota is not in force are
+    /// skipped.
     #[inline]
     pub(crate) fn windows(&self, at: Timestamp, edge: BoundaryGuard) -> impl Iterator<Item = u64> + Clone + use<> {
         let edge = if self.unguarded_ms == 0 { edge } else { BoundaryGuard::default() };
@@ -113,7 +118,8 @@ fn both<W: PartialEq + Clone>(windows: Option<[W; 2]>) -> impl Iterator<Item = W
     first.into_iter().chain(last)
 }
 
-/// Computes the `unguarded_ms` field of a [`Counter`].
+/// Returns `u32::MAX` if requests near a window boundary need not be charged to both windows (a token bucket), and 0
+/// otherwise.
 fn unguarded_ms(slices: &Slices) -> u64 {
     if slices.guarded { 0 } else { u64::from(u32::MAX) }
 }
@@ -144,8 +150,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { cases: 4_000, ..ProptestConfig::default() })]
 
-        /// The fast path, the ledger and settlement all choose the same windows: those that contain either end of the
-        /// boundary guard.
+        /// Lock-free admission, the ledger and settlement all charge the same windows: those that contain the earliest
+        /// and the latest time at which the request may reach the upstream.
         #[test]
         fn all_paths_charge_the_same_windows(
             quota in quotas(),

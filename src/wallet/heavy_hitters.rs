@@ -10,7 +10,8 @@ use crate::quota::{StableHash, Timestamp};
 /// The number of counters per row, so that a `u64` has one bit for each.
 const COLUMNS: usize = 64;
 
-/// A counter is heavy only if it exceeds 1/16 of the total demand and 8 times the mean of the other nonzero counters.
+/// A sketch counter marks its callers as heavy hitters only if it exceeds 1/16 of the total demand and 8 times the mean
+/// of the other nonzero counters.
 const MIN_FRACTION_DIVISOR: u64 = 16;
 const MIN_RATIO_TO_MEAN: u64 = 8;
 
@@ -23,7 +24,7 @@ pub(crate) struct HeavyHitters([Row; 2]);
 #[derive(Debug)]
 struct Row {
     demand: [AtomicU64; COLUMNS],
-    /// Bit set of the counters that were heavy in the previous window.
+    /// Bit set of the counters whose demand in the previous window was far above that of the others.
     heavy: AtomicU64,
 }
 
@@ -55,7 +56,8 @@ impl HeavyHitters {
     }
 }
 
-/// Returns the heavy counters of a row as a bit set.
+/// Returns, as a bit set, the counters of one sketch row whose demand is far above the others' and above their fair
+/// share. The class requested `asked` units and was served `used`.
 fn heavy(counts: &[u64], used: u64, asked: u64) -> u64 {
     let all: u64 = counts.iter().sum();
     let others = counts.iter().filter(|count| **count > 0).count().saturating_sub(1) as u64;

@@ -1,6 +1,6 @@
 //! Lock-free counters for the admission fast path.
 //!
-//! A request that this replica's own rights cover is admitted here, with one compare-and-swap per quota and no lock or
+//! A request that this replica's own quota covers is admitted here, with one compare-and-swap per quota and no lock or
 //! allocation. The fast path starts at [`Handle::take`](crate::Handle) in `src/limiter/handle.rs` for deployment
 //! limits, and in `src/limiter/callers/reserve.rs` for per-caller limits.
 

@@ -9,7 +9,8 @@ use super::word::{TakeError, Wallet, WalletState};
 use crate::quota::Timestamp;
 
 /// The number of windows of one quota that can have a wallet at the same time: the current one, the next one, and ended
-/// ones that can still be settled (twelve slices of a sliding window, two windows for most other kinds).
+/// ones in which requests can still settle. That is twelve for a sliding window, which is tracked as a series of short
+/// windows, and two for most other kinds.
 pub(crate) const RING: usize = 16;
 
 /// The wallets of one quota, shared between the fast path and the ledger.
@@ -22,9 +23,9 @@ pub(crate) struct WalletRing {
     slots: [WindowSlot; RING],
     /// The total units of the requests rejected since the last tick. They count towards demand.
     pub(crate) rejected: AtomicU64,
-    /// Requests in `[from, until)`, in unix ms, are checked against this quota. The fast path need not read these,
-    /// because it fails outside the range anyway: such a window has no open wallet, and if `until` cuts a window short,
-    /// its wallet's queued bit sends requests to the slow path.
+    /// Requests in `[from, until)`, in unix ms, are checked against this quota. Lock-free admission need not read
+    /// these, because it fails outside the range anyway: such a window has no open wallet, and if `until` cuts a window
+    /// short, its wallet is marked as having queued requests, which sends new ones through the ledger's lock.
     from: AtomicU64,
     until: AtomicU64,
 }
@@ -33,14 +34,14 @@ pub(crate) struct WalletRing {
 #[derive(Debug)]
 struct WindowSlot {
     spendable: Wallet,
-    /// The cumulative amount refunded. The cumulative amount reserved is derived as rights - spendable + refunded, so
-    /// the fast path writes only one word.
+    /// The cumulative amount refunded. The cumulative amount reserved is not stored but derived, as quota owned -
+    /// spendable + refunded, so that a reservation writes only one word.
     refunded: Wallet,
 }
 
 impl WalletRing {
     pub(crate) fn new(from: Timestamp) -> Self {
-        // Start each wallet closed, by giving it a generation that no window in its slot can have.
+        // Start each wallet closed, by tagging it with a window number that never maps to its slot.
         Self {
             slots: std::array::from_fn(|index| WindowSlot {
                 spendable: Wallet::open(index as u64 + 1, 0),
@@ -62,8 +63,9 @@ impl WalletRing {
         Timestamp::from_unix_ms(self.until.load(Ordering::Relaxed))
     }
 
-    /// Sets when requests stop being checked against this quota. Both the old and the new time must be beyond the reach
-    /// of existing reservations, because a permit uses this time to work out which windows it was charged to.
+    /// Sets when requests stop being checked against this quota. Both the old and the new time must be later than any
+    /// window that existing reservations were charged to, because a permit uses this time to work out those windows
+    /// again when it settles.
     pub(crate) fn end_at(&self, until: Timestamp) {
         self.until.store(until.unix_ms(), Ordering::Relaxed);
     }
@@ -97,8 +99,8 @@ impl WalletRing {
     #[inline]
     pub(crate) fn refund(&self, number: u64, amount: u64) -> Option<WalletState> {
         let slot = self.slot(number);
-        // Update the balance first. A concurrent reader then computes too little as reserved, which the next published
-        // row corrects, and never too much.
+        // Update the balance before the refund total. The amount reserved is derived from both, so a concurrent reader
+        // then computes too little, which the next gossip update corrects, and never too much.
         let after = slot.spendable.put(number, amount)?;
         slot.refunded.put(number, amount);
         Some(after)

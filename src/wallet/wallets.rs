@@ -1,9 +1,9 @@
-//! All wallets of one quota, as the ledger sees them: one ring of wallets per class of callers. Most quotas have a
-//! single ring.
+//! All wallets (atomic spendable balances) of one quota, as the ledger sees them: one ring of per-window wallets for
+//! each class of callers. Most quotas have a single ring.
 //!
-//! Callers take only from the wallets of their own class, so classes add no cost to the fast path. The ledger moves
-//! rights between classes under its lock, and otherwise treats all classes as one balance. So only the sum matters for
-//! enforcing the limit. Rights in the wrong class's wallet merely send a request to the slow path, which moves them.
+//! Callers take only from the wallets of their own class, so classes add no cost to the lock-free fast path. The ledger
+//! moves quota between classes under its lock, and otherwise treats all classes as one balance. So only the sum matters
+//! for enforcing the limit. Quota in the wrong class's wallet merely sends a request to the slow path, which moves it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -15,7 +15,7 @@ use crate::quota::{ClassNo, Timestamp};
 /// The wallets of one quota, for all classes of callers.
 #[derive(Debug)]
 pub(crate) struct Wallets {
-    /// The wallets of the default class. New rights are credited here first.
+    /// The wallets of the default class. New quota is credited here first.
     common: Arc<WalletRing>,
     /// The wallets of the other classes, starting with class number 1.
     classes: Vec<ClassWallets>,
@@ -115,7 +115,7 @@ impl Wallets {
     }
 
     /// Takes an amount from a class's wallet if the balance covers it, even if requests are queued. An amount of zero
-    /// fails while any class is in debt.
+    /// fails while any class is in debt, because the request may still be charged for this unit later.
     ///
     /// # Errors
     /// Returns the reason, and takes nothing.
@@ -137,7 +137,8 @@ impl Wallets {
         if i128::from(self.balance(number)) - i128::from(floor) < i128::from(amount) {
             return Err(TakeError::Short);
         }
-        // A fast-path request may race with this. That is harmless, because it could equally have run just afterwards.
+        // A lock-free reservation may spend the balance after the check above. That is harmless, because it could
+        // equally have run just afterwards.
         self.gather(number, ClassNo::DEFAULT, amount, |_| 0);
         self.common.take_above(number, amount, 0)
     }
@@ -194,8 +195,8 @@ impl Wallets {
         !self.classes.is_empty()
     }
 
-    /// Returns whether there are classes and one has a negative balance. The fast path of the others could then spend
-    /// the rights needed to cover it.
+    /// Returns whether there are classes and one has a negative balance. Lock-free reservations by the other classes
+    /// could then spend the quota needed to cover it.
     pub(crate) fn is_in_debt(&self, number: u64) -> bool {
         self.has_classes() && self.rings().any(|ring| ring.balance(number) < 0)
     }
@@ -244,7 +245,7 @@ mod tests {
     }
 
     proptest! {
-        /// The ledger sees the same totals however the rights are spread over the classes' wallets.
+        /// The ledger sees the same totals however the quota is spread over the classes' wallets.
         #[test]
         fn class_wallets_behave_like_a_single_wallet(
             steps in prop::collection::vec((0u8..7, 0..CLASSES, 0u64..1_000), 0..80),

@@ -1,4 +1,4 @@
-//! The wallet: a replica's spendable rights in one window, packed into one atomic word.
+//! The wallet: the quota that a replica can spend in one window, packed into one atomic word.
 //!
 //! Invariants: [`Wallet::take`] never makes the balance negative, and an operation for a different window than the
 //! wallet's changes nothing.
@@ -64,7 +64,7 @@ impl Wallet {
 
     /// Closes the wallet and returns its balance, or `None` if it belongs to another window.
     pub(crate) fn close(&self, window: u64) -> Option<i64> {
-        // Use a generation that is far from that of any nearby window.
+        // Tag the word with a window number far from that of any nearby window, so that later operations fail to match.
         let closed = pack(0, false, window + GENERATION / 2);
         let before = self.0.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |word| {
             ((word ^ window) & GENERATION == 0).then_some(closed)
@@ -95,7 +95,7 @@ impl Wallet {
     }
 
     /// Takes `amount` if the balance covers it, even if requests are queued. The caller must hold the ledger's lock,
-    /// and either be serving those requests or have considered them before transferring rights.
+    /// and either be serving those requests or have allowed for them before transferring quota to a peer.
     ///
     /// # Errors
     /// Returns the reason, and takes nothing.

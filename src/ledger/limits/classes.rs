@@ -59,13 +59,13 @@ impl Classes {
         }
     }
 
-    /// Returns the count of class numbers in use. Each class has two: one for its heavy hitters and one for its other
-    /// callers.
+    /// Returns the count of class numbers in use. Each class has two: one for its heavy hitters (callers that request
+    /// far more than the rest) and one for its other callers.
     pub(crate) const fn len(&self) -> usize {
         self.0.len() * 2
     }
 
-    /// Returns the heavy-hitter detector of a class.
+    /// Returns a class's detector of heavy hitters, the callers that request far more than the rest.
     pub(crate) fn heavy_hitters(&self, class: ClassNo) -> Option<&Arc<HeavyHitters>> {
         self.0.get(class.index()).map(|known| &known.heavy_hitters)
     }
@@ -154,18 +154,20 @@ pub(crate) struct ClassWindows {
 
 #[derive(Debug, Default)]
 struct ClassWindow {
-    /// This replica's share of the latest release. A long window releases its quota in several steps.
+    /// This replica's share of the quota released most recently. A long window releases its quota in several steps.
     share: Option<u64>,
     shares: Option<ClassShares>,
-    /// The class shares of an earlier release, kept until the next ones take over their unused guarantees.
+    /// The class shares of the window's previous portion of quota. They are kept until those of the next portion are
+    /// computed, so that each class keeps the unused part of its guaranteed minimum.
     previous: Option<ClassShares>,
-    /// The sum of the shares that have not yet been included in any class guarantee.
+    /// Quota allocated to this replica since the classes' guaranteed minimums were last computed. The next computation
+    /// adds each class's guaranteed fraction of it.
     uncovered: Option<u64>,
 }
 
 impl ClassWindows {
-    /// Records a newly allocated share of the window with this number. The class shares are fractions of it, so they
-    /// start over.
+    /// Records that this replica was allocated a new share in window `number`. The classes' shares are fractions of it,
+    /// so they are set aside to be computed afresh.
     pub(crate) fn allocate(&mut self, number: u64, share: u64) {
         self.restore(number, share);
         let window = self.open.entry(number).or_default();
@@ -195,7 +197,8 @@ impl ClassWindows {
         self.open.values_mut().flat_map(|window| window.shares.iter_mut().chain(&mut window.previous))
     }
 
-    /// Sets the class shares for a window's latest release. `used` is each class's local usage so far.
+    /// Sets how the quota most recently released in a window is divided among the classes. Unused guarantees carry over
+    /// from the previous division. `used` is each class's local usage so far.
     pub(crate) fn set_shares(&mut self, number: u64, mut shares: ClassShares, used: &[i64]) {
         let window = self.open.entry(number).or_default();
         let previous = window.shares.take().or(window.previous.take());
@@ -209,7 +212,8 @@ impl ClassWindows {
     }
 }
 
-/// Each class's peak demand per window, in the current and the previous period of at least `BLOCK_MS`.
+/// Each class's peak demand per window. Peaks are kept for the current and the previous period of at least five minutes
+/// (`BLOCK_MS`), so that old ones expire.
 #[derive(Debug, Default)]
 pub(crate) struct PeakDemand {
     block: u64,

@@ -20,7 +20,7 @@ impl Limits {
     fn hold(&mut self, key: &Key, window: WindowId, now: Timestamp) -> Option<(KeyNo, Window)> {
         let window = key.quota.grid().window_of(window)?;
         if window.end() <= now || window.start() > now.plus(MAX_LEAD + EPSILON * 2) {
-            return None; // The window is over, or too far ahead to be used.
+            return None; // The window is over, or starts later than any peer could be using yet.
         }
         let limit = self.number_of(key.limit);
         let slots = limit.map_or(&[][..], |limit| &self.all[limit].slots);
@@ -29,7 +29,7 @@ impl Limits {
             if slot.key.quota.unit() == key.quota.unit()
                 && (slot.enforced || slot.open.values().any(|account| account.window.overlaps(window)))
             {
-                return None; // Our share of that period belongs to a quota with different windows.
+                return None; // Our share of that period already belongs to a quota with other window boundaries.
             }
         }
         if let Some(held) = self.key_of(&shape) {

@@ -41,9 +41,9 @@ pub(crate) struct Limit {
     /// The quotas that requests are checked against, now or from a later window on. They are sorted by key, which is
     /// also the order in which a request reserves from them.
     pub(crate) keys: Vec<KeyNo>,
-    /// The fast path's view of the same quotas, for the default class.
+    /// The lock-free counters through which requests of the default class reserve from those quotas.
     pub(crate) counters: Arc<[Counter]>,
-    /// The fast path's counters for each further class of callers, starting with class number 1.
+    /// The lock-free counters for each further class of callers, starting with class number 1.
     pub(crate) counters_of_classes: Vec<Arc<[Counter]>>,
     /// The classes of callers that share it by weight.
     pub(crate) classes: Classes,
@@ -54,9 +54,10 @@ pub(crate) struct Limit {
     pub(crate) allocated: AllocatedPeriods,
     /// The number of rejected requests, by reason.
     pub(crate) rejected: BTreeMap<&'static str, u64>,
-    /// For each class, since when it has been saturated: it rejects requests that no other limit can take.
+    /// For each class of callers, the period in which its requests have kept arriving although this limit is full and
+    /// no other limit can take them.
     pub(crate) saturated: BTreeMap<ClassNo, Saturation>,
-    /// When a peer last fetched, reserved or refunded any of this limit.
+    /// When a peer last reserved or refunded any of this limit's quota, or was sent some by this replica.
     pub(crate) peers_busy: Timestamp,
     /// The number of over-limit requests that [`Mode::Observe`] admitted.
     pub(crate) observed: u64,
@@ -92,7 +93,7 @@ pub(crate) struct Limits {
     pub(crate) keys: IndexVec<KeyNo, KeyState>,
     /// Quotas with an open window. A tick processes only these.
     pub(crate) active: BTreeSet<KeyNo>,
-    /// Open windows in which this replica is known to have spent more than its rights.
+    /// Open windows in which this replica is known to have spent more quota than it owns.
     pub(crate) indebted: BTreeSet<(KeyNo, u64)>,
     /// The longest window of any quota seen so far.
     longest: Duration,
@@ -103,9 +104,11 @@ pub(crate) struct Limits {
     /// Quotas that local requests are not checked against: those being phased out, and those that only peers have
     /// configured.
     phasing_out: BTreeSet<KeyNo>,
-    /// Whether any limit's counters have changed since the last call of [`Limits::take_switched`].
+    /// Whether a scheduled quota change has replaced any limit's counters since the last call of
+    /// [`Limits::take_switched`].
     switched: bool,
-    /// The number of messages about a quota that was not tracked because too many peer-only quotas already are.
+    /// The number of peer messages ignored because they named a quota that is not configured here, when the maximum
+    /// number of such quotas was already tracked.
     not_held: u64,
 }
 
@@ -163,12 +166,13 @@ impl Limits {
         self.longest
     }
 
-    /// Returns the number of messages about a quota that was not tracked because too many peer-only quotas already are.
+    /// Returns the number of peer messages ignored because they named a quota that is not configured here, when the
+    /// maximum number of such quotas was already tracked.
     pub(crate) const fn not_held(&self) -> u64 {
         self.not_held
     }
 
-    /// Returns the earliest start of any window that contains `now`.
+    /// Returns the earliest start among the current windows of all quotas.
     pub(crate) fn first_start(&self, now: Timestamp) -> Option<Timestamp> {
         let keys = self.all.iter().flat_map(|(_, limit)| &limit.keys);
         keys.map(|key| self.keys[*key].window_at(now).start()).min()
@@ -192,9 +196,9 @@ impl Limits {
     /// Returns the quota and the window that a peer's message refers to, or `None` if this replica divides that period
     /// into different windows.
     ///
-    /// The peer's amount may differ from ours. A replica's rank in a window does not depend on the amount, so all
-    /// shares sum to at most the largest amount, and rights can still be transferred. A quota that only peers have
-    /// configured uses the amount that they report for each window.
+    /// The peer may have a different amount configured, as during a rollout. That is safe: the order in which replicas
+    /// split a window does not depend on the amount, so all shares sum to at most the largest amount, and quota can
+    /// still be transferred. A quota that only peers have configured uses the amount that they report for each window.
     pub(crate) fn find(&self, key: &Key, window: WindowId) -> Option<(KeyNo, Window)> {
         let number = self.key_of(&Shape::of(key))?;
         let window = key.quota.grid().window_of(window)?;
@@ -210,8 +214,8 @@ impl Limits {
         known.then_some((number, window))
     }
 
-    /// Returns another quota with the same window layout that already has this window open. Opening a second account
-    /// for the window would credit peers' transfers twice.
+    /// Returns another quota with the same limit, unit and window boundaries that already has this window open.
+    /// Tracking the window under both would credit peers' transfers twice.
     pub(crate) fn open_in_another(&self, key: KeyNo, window: Window) -> Option<KeyNo> {
         let shape = Shape::of(&self.keys[key].key);
         let others = self.all[self.keys[key].limit].slots.iter().copied().filter(|other| *other != key);
@@ -219,29 +223,29 @@ impl Limits {
         open.find(|other| Shape::of(&self.keys[*other].key) == shape)
     }
 
-    /// Returns a quota's state together with its limit's record of allocated periods.
+    /// Returns a quota's state, and its limit's record of the periods for which this replica has already taken a share.
     pub(crate) fn with_allocated(&mut self, key: KeyNo) -> (&mut KeyState, &mut AllocatedPeriods) {
         let state = &mut self.keys[key];
         let allocated = &mut self.all[state.limit].allocated;
         (state, allocated)
     }
 
-    /// Records the open windows of a quota in which this replica has spent more than its rights.
+    /// Records the open windows of a quota in which this replica has spent more than it owns.
     pub(crate) fn record_debts_of(&mut self, key: KeyNo) {
         let state = &self.keys[key];
         let indebted = state.open.values().filter(|account| account.owned(&state.ring) < 0);
         self.indebted.extend(indebted.map(|account| (key, account.window.number())));
     }
 
-    /// Records debts of a quota in `elastic` mode. Requests there can spend the allowance on the fast path, with no
-    /// settlement that would reveal the debt.
+    /// Records overspent windows of a quota in `elastic` mode, which lets a replica spend somewhat more than it owns.
+    /// Requests do that without taking the ledger's lock, so nothing else would reveal the debt.
     pub(crate) fn record_allowance_debts(&mut self, key: KeyNo) {
         if self.keys[key].open.values().any(|account| matches!(account.mode, Mode::Elastic { .. })) {
             self.record_debts_of(key);
         }
     }
 
-    /// Returns whether this replica is known to have spent more than its rights in any window of a quota.
+    /// Returns whether this replica is known to have spent more than it owns in any window of a quota.
     pub(crate) fn is_indebted(&self, key: KeyNo) -> bool {
         self.indebted.range((key, 0)..=(key, u64::MAX)).next().is_some()
     }

@@ -1,8 +1,8 @@
-//! Transfer rules for the period in which an old and a new quota of the same unit overlap, because their window
-//! boundaries do not align.
+//! Rules for transfers to peers after a configuration change, while an old and a new quota of the same unit overlap
+//! because their window boundaries do not align.
 //!
-//! Local requests are checked against both quotas during that period, but a peer may enforce only one. Rights
-//! transferred from just one quota would therefore be spent in addition to what the other still admits here.
+//! Local requests are checked against both quotas during that period, but a peer may enforce only one. An amount
+//! transferred out of just one quota could therefore be spent twice: by the peer, and here under the other quota.
 
 use super::Limits;
 use crate::quota::{KeyNo, Timestamp, Window};
@@ -17,16 +17,17 @@ struct Overlap {
 }
 
 impl Limits {
-    /// Returns whether rights in a window may be transferred to peers. Once the first window of a new quota is open,
-    /// neither it nor the overlapping old window allows transfers until the old quota ends.
+    /// Returns whether quota in a window may be transferred to peers. While an old quota and its replacement overlap,
+    /// the same amount could be spent under both. So once the new quota's first window is open, neither it nor the
+    /// overlapping old window allows transfers until the old quota ends.
     pub(crate) fn may_transfer(&self, key: KeyNo, window: Window, now: Timestamp) -> bool {
         let together = self.overlap(key, window).filter(|both| now < both.until);
         let is_held_back = together.is_some_and(|both| !self.keys[both.new].open.is_empty());
         !is_held_back && !self.keys[key].is_cut_off(window, now)
     }
 
-    /// Returns the amount transferred out of the old quota's windows that overlap this new quota. It is deducted from
-    /// the new quota's first window.
+    /// Returns how much was transferred to peers from the old quota's windows that overlap its replacement, `key`. That
+    /// is deducted from the replacement's first window, so that it is not spent twice.
     pub(crate) fn transferred_from_old(&self, key: KeyNo) -> u64 {
         let state = &self.keys[key];
         let first = state.window_at(state.ring.from());
@@ -41,7 +42,7 @@ impl Limits {
     fn overlap(&self, key: KeyNo, window: Window) -> Option<Overlap> {
         let limit = &self.all[self.keys[key].limit];
         let (unit, from) = (self.keys[key].key.quota.unit(), self.keys[key].ring.from());
-        // An old quota that has ended stays in `slots` until its windows have closed.
+        // A quota that has ended stays in `slots` until its windows have closed, so it is found here too.
         let others = limit.slots.iter().copied().filter(|other| *other != key && self.keys[*other].enforced);
         let of_unit = others.filter(|other| self.keys[*other].key.quota.unit() == unit);
         let mut overlaps = of_unit.map(|other| match self.keys[other].ring.from() < from {

@@ -14,26 +14,30 @@ pub(in crate::ledger) const MINUTE: Duration = Duration::from_secs(60);
 /// An estimate expires after this time unless a response refreshes it.
 pub(in crate::ledger) const ESTIMATE_TTL: Duration = Duration::from_secs(600);
 
-/// An estimate fades out linearly over this last part of its lifetime. An upstream without rate-limit headers then
-/// rejects only one or two requests, which should be under 0.1% at 250 requests a minute.
+/// An estimate of the provider's limit fades out linearly over this last part of its lifetime, so that traffic rises
+/// gradually. An upstream without rate-limit headers then rejects only one or two requests before the estimate is
+/// renewed, which should be under 0.1% at 250 requests a minute.
 const FADE_OUT: Duration = Duration::from_secs(120);
 
-/// Divisor for a 5% safety margin on top of outside usage, which is never quite steady.
+/// Divisor for a 5% safety margin on top of the estimated usage by clients outside this fleet, which is never quite
+/// steady.
 const MARGIN_DIVISOR: u64 = 20;
 
 /// The part of a minute, in ms, in which the upstream and this replica certainly agree on the current minute, despite
 /// clock skew.
 const UNAMBIGUOUS_MS: std::ops::Range<u64> = 3_000..57_000;
 
-/// Percentage of the expected available quota that is allocated at the start of a minute. It grows with time, and the
-/// rest follows when responses confirm that it is available.
+/// Percentage of the quota that the provider is expected to have for this fleet that is made available at the start of
+/// a minute. It grows with time, and the rest follows when the provider's responses confirm that it is there.
 const INITIAL_PERCENT: u128 = 80;
 
-/// Without a response that reports the remaining quota, 1/12 of the limit per minute is admitted as probes.
+/// While no new response reports the provider's remaining quota, requests are still admitted at 1/12 of its limit per
+/// minute, so that their responses bring a fresh report.
 const PROBE_DIVISOR: u128 = 12;
 
-/// Bounds, as divisors of the limit, on how much a 429 without rate-limit headers lowers the estimate: at least 2%, and
-/// at most 10% for the first one, which may have a cause other than this minute's usage.
+/// Bounds, as divisors of the limit, on how much a 429 without rate-limit headers lowers the estimate of the quota
+/// available to this fleet: at least 2%, and at most 10% for the first one, which may have a cause other than this
+/// minute's usage.
 const STEP_DIVISORS: [u64; 2] = [50, 10];
 
 /// Divisor for the 5% of a quota that always stays usable, so that the fleet notices when the upstream's limit rises
@@ -120,8 +124,8 @@ impl Learned {
     fn headroom(&self, left: u64, now: Timestamp) -> u128 {
         let [left, others, minute] = [u128::from(left), u128::from(self.others), MINUTE.as_millis()];
         let rest = others * (minute - u128::from(self.at.unix_ms()) % minute) / minute;
-        // Gradually release a little of what outside clients are expected to use, to probe whether they really do.
-        // Without quota we would send no requests and get no new headers.
+        // Gradually release a little of what is set aside for clients outside this fleet, to probe whether they really
+        // use it. Without quota we would send no requests and get no new rate-limit headers.
         let passed = now.since(self.at).as_millis();
         let still = left.saturating_sub(others * passed / minute + u128::from(self.limit) / 50);
         let probes = u128::from(self.limit) * passed / (PROBE_DIVISOR * minute);
@@ -142,7 +146,8 @@ pub(crate) struct ProviderEstimates(BTreeMap<Unit, Estimate>);
 #[derive(Clone, Copy, Debug)]
 struct Estimate {
     current: Learned,
-    /// The final estimate of outside usage in the previous minute, and the number of the minute that follows it.
+    /// The last estimate of usage by clients outside this fleet in the previous minute, and the number of the current
+    /// minute, for which that value is the baseline.
     before: (u64, u64),
     /// Whether the estimate comes from this replica's own request, rather than from a peer.
     own: bool,
@@ -168,7 +173,7 @@ impl ProviderEstimates {
         self.store(reported.unit, Learned { limit: reported.limit, others, seen, at: snapshot.at }, true);
     }
 
-    /// Estimates outside usage per minute for a limit that resets every minute.
+    /// Estimates the usage per minute by clients outside this fleet, for a provider limit that resets every minute.
     fn used_by_others(&self, snapshot: UsageSnapshot, reported: ProviderLimit, used: u64) -> u64 {
         let passed = snapshot.at.unix_ms() % MINUTE.as_millis() as u64;
         let seen = reported.limit.saturating_sub(reported.left).saturating_sub(used);
@@ -233,8 +238,8 @@ impl ProviderEstimates {
     }
 }
 
-/// Returns how much this fleet holds back from a token bucket limit. It grows linearly from nothing at [`LOW_WATERMARK`] to the
-/// whole limit when the bucket is empty.
+/// Returns how much of a provider's token bucket limit this fleet leaves unused. It grows linearly from nothing when
+/// the bucket's fill level is at [`LOW_WATERMARK`] to the whole limit when it is empty.
 fn withheld_below_watermark(reported: ProviderLimit) -> u64 {
     let level = u128::from(reported.left) * 1_000 / u128::from(reported.limit.max(1));
     let missing = u128::from(LOW_WATERMARK).saturating_sub(level);

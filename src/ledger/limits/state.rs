@@ -10,8 +10,8 @@ use crate::ledger::windows::class_shares::ClassShares;
 use crate::quota::{Claim, ClassNo, Key, KeyNo, LimitNo, Mode, Slices, Timestamp, Window};
 use crate::wallet::{self, BoundaryGuard, Wallets};
 
-/// A request larger than this many typical requests does not mark its class as short of quota. It may never fit, and
-/// would keep all free rights from the other classes.
+/// A rejected or queued request normally gives its class of callers priority for free quota, but not if it is larger
+/// than this many typical requests. It may never fit, and would keep all free quota from the other classes.
 const OVERSIZE_FACTOR: u64 = 4;
 
 /// Cumulative totals for one quota since this replica started, in the quota's unit.
@@ -21,10 +21,11 @@ pub struct Counters {
     pub admitted: u64,
     /// The amount refunded on this replica.
     pub refunded: u64,
-    /// The amount spent on this replica beyond its rights but within what the mode allows, counted when a window
-    /// closes. The sum over all replicas is at least the amount by which the window exceeded its limit.
+    /// The amount spent on this replica beyond the quota it owned, but within the excess that the mode allows. It is
+    /// counted when a window closes. The sum over all replicas is at least the amount by which the window exceeded its
+    /// limit.
     pub overshoot: u64,
-    /// The amount used beyond both the rights left in the window and what the mode allows.
+    /// The amount used beyond both the quota left in the window and the excess that the mode allows.
     pub uncovered: u64,
 }
 
@@ -45,13 +46,14 @@ pub(crate) struct HeldBack {
 pub(crate) struct KeyState {
     /// The latest version. The others have the same unit and windows.
     pub(crate) key: Key,
-    /// The slices of the latest version. Other versions differ only in the amount.
+    /// How the latest version divides time into slices, the periods for which shares are allocated. Other versions
+    /// differ only in the amount.
     pub(crate) slices: Slices,
     /// `(start of its first window, amount)` for each version that applies to an open or future window. The last entry
     /// belongs to `key`.
     pub(crate) versions: Vec<(Timestamp, u64)>,
-    /// Whether [`Limits::key_of`](super::Limits::key_of) returns this quota. Cleared when a later quota with the same
-    /// windows replaces it.
+    /// Whether lookups by unit and window boundaries ([`Limits::key_of`](super::Limits::key_of)) find this quota.
+    /// Cleared when it is phased out, or a later quota with the same windows replaces it.
     pub(crate) is_found: bool,
     pub(crate) limit: LimitNo,
     /// The older quota that this one replaces when it starts.
@@ -65,14 +67,15 @@ pub(crate) struct KeyState {
     pub(crate) lifted: Timestamp,
     pub(crate) ring: Wallets,
     pub(crate) open: VecMap<Account>,
-    /// Unused rights that a token bucket carries from slice to slice. `None` for other window kinds, whose rights
-    /// expire with the window.
+    /// Unused quota that a token bucket carries from one time slice (refill interval) to the next. `None` for other
+    /// window kinds, whose quota expires with the window.
     pub(crate) carry: Option<Box<Carry>>,
     /// Units requested per second, admitted or not, smoothed over one second.
     pub(crate) demand: u64,
     /// The remainder from rounding `demand` down, in thousandths of a unit per second.
     demand_remainder: u16,
-    /// The mean request size in units, smoothed over 16 requests that took the slow path.
+    /// The mean request size in units, smoothed over 16 requests. Only requests that took the slow path, through the
+    /// ledger's lock, are sampled.
     pub(crate) typical: u64,
     /// When the first request arrived at any replica, in the latest window that had requests.
     pub(crate) used_from: Timestamp,
@@ -143,20 +146,20 @@ impl KeyState {
         self.ring.is_in_force(window.start()).then(|| self.version_at(window.start()))
     }
 
-    /// Returns what this replica can spend in the window with this number, including the allowance of `elastic` mode. A
+    /// Returns what this replica can spend in window `number`, including the excess that `elastic` mode allows. A
     /// negative value is debt.
     pub(crate) fn balance(&self, number: u64) -> i64 {
         self.ring.balance(number) + self.open.get(&number).map_or(0, |account| account.persisted as i64)
     }
 
-    /// Returns whether the fast path must be disabled for a window. That is the case if the window is over, or if a
-    /// limit change ends it early, which the fast path cannot see.
+    /// Returns whether lock-free admission (the fast path) must be disabled for a window. That is the case if the
+    /// window is over, or if a limit change ends it early, which the fast path cannot see.
     pub(crate) fn is_fast_path_disabled(&self, window: Window, now: Timestamp) -> bool {
         window.end() <= now || window.end() > self.ring.until()
     }
 
-    /// Returns whether a limit change has ended a window early. Its remaining rights must not be spent, because the
-    /// next version allocates the same period again.
+    /// Returns whether a limit change has ended a window early. Its remaining quota must not be spent, because the
+    /// replacement quota covers the same period again.
     pub(crate) fn is_cut_off(&self, window: Window, now: Timestamp) -> bool {
         let until = self.ring.until();
         window.end() > until && until <= now
@@ -183,19 +186,20 @@ impl KeyState {
         self.slices.grid.next(self.window_at(now))
     }
 
-    /// Returns the unspent rights in the window with this number, which can be transferred to peers. A negative value
-    /// is debt.
+    /// Returns the unspent quota that this replica owns in window `number`, and so can transfer to peers. A negative
+    /// value is debt.
     pub(crate) fn owned(&self, number: u64) -> i64 {
         self.open.get(&number).map_or(0, |account| account.owned(&self.ring))
     }
 
-    /// Returns how much a claim adds to the demand: its amount, capped at the largest claim that can ever fit.
+    /// Returns how much a request adds to the demand estimate: the amount it claims, capped at the largest amount that
+    /// could ever be admitted.
     pub(crate) fn claimed(&self, claim: &Claim) -> u64 {
         claim.amount(self.key.quota.unit()).min(self.slices.max_spendable())
     }
 
-    /// Returns the usage of a window over all replicas. For a token bucket this includes the earlier slices whose
-    /// rights can still be spent.
+    /// Returns the usage of a window over all replicas. A token bucket is tracked as a series of short windows
+    /// (slices), so for it this includes the earlier ones whose quota has not expired.
     pub(crate) fn used_in(&self, window: Window) -> u64 {
         let first = (window.number() + 1).saturating_sub(self.slices.lifetime);
         let used = self.open.range(first..=window.number()).iter().map(|account| account.used(&self.ring));
@@ -271,14 +275,15 @@ impl KeyState {
         }
     }
 
-    /// Opens a window's account and wallet in the current mode, without rights.
+    /// Starts tracking a window, in the current mode and with no quota to spend yet.
     pub(crate) fn open_account(&mut self, version: Key, window: Window, now: Timestamp) {
         let new_account = || Account::open(version, self.mode, window, &self.ring);
         let account = self.open.get_or_insert_with(&window.number(), new_account);
         account.is_late = window.end() <= now;
     }
 
-    /// Closes an account that was removed from `open`, and adds its usage and `overshoot` to the counters.
+    /// Closes a window's account, which was removed from `open`, and adds its usage to the totals. `overshoot` is what
+    /// it spent beyond its own quota, within the excess that the mode allows.
     pub(crate) fn close_account(&mut self, account: Account, overshoot: u64) {
         if let Some(class_windows) = &mut self.class_windows {
             class_windows.close(account.window.number());
@@ -289,12 +294,13 @@ impl KeyState {
         self.closed.overshoot += overshoot;
     }
 
-    /// Counts usage that exceeded all rights left in a window.
+    /// Counts usage for which no quota was left in its window.
     pub(crate) fn count_uncovered(&mut self, amount: u64) {
         self.closed.uncovered = self.closed.uncovered.saturating_add(amount);
     }
 
-    /// Allocates as much of the current window's withheld share as the provider's limit allows.
+    /// Makes more of the current window's share spendable, if part was withheld because the provider's limit is lower
+    /// and the latest estimate of that limit allows more.
     pub(crate) fn allocate_withheld(&mut self, learned: Learned, now: Timestamp) {
         let current = self.window_at(now).number();
         let held = self.held_back.as_mut().filter(|held| held.window == current && held.amount > 0);
@@ -304,7 +310,8 @@ impl KeyState {
         account.cover(more, &self.ring);
     }
 
-    /// Sets how much the whole fleet may use of window `number` in `sum` mode, if that window is open.
+    /// Sets how much the whole fleet may use of window `number`, if it is open. This is for `sum` mode, where replicas
+    /// own no shares and each checks the fleet's known usage against this ceiling.
     pub(crate) fn set_ceiling(&mut self, number: u64, ceiling: u64) {
         if let Some(account) = self.open.get_mut(&number) {
             account.follow(ceiling, &self.ring);
@@ -318,8 +325,8 @@ impl KeyState {
         }
     }
 
-    /// Transfers rights in the open window `number` to a peer that requested them for `class`. Returns `amount`, or 0
-    /// if the wallet has too little.
+    /// Transfers quota in the open window `number` to a peer that requested it for a class of callers. Returns
+    /// `amount`, or 0 if this replica has too little.
     pub(crate) fn grant(&mut self, number: u64, to: ReplicaIndex, class: ClassNo, amount: u64) -> u64 {
         let account = self.open.get_mut(&number).expect("the window is open");
         let given = account.give(to, amount, &self.ring);
@@ -329,8 +336,8 @@ impl KeyState {
         given
     }
 
-    /// Transfers `amount` of the `remaining` rights in the open window `number` to a peer, because this replica is
-    /// leaving. Returns `amount`, or 0 if the wallet has too little.
+    /// Transfers `amount`, out of this replica's `remaining` quota in the open window `number`, to a peer, because this
+    /// replica is leaving. Returns `amount`, or 0 if too little is left.
     pub(crate) fn hand_off(&mut self, number: u64, to: ReplicaIndex, amount: u64, remaining: u64) -> u64 {
         let used = self.used_by_class(number);
         let account = self.open.get_mut(&number).expect("the window is open");
@@ -341,7 +348,7 @@ impl KeyState {
         given
     }
 
-    /// Moves the persisted rights of all open windows back into their wallets.
+    /// Makes the quota that was set aside on disk for a restart spendable again, in all open windows.
     pub(crate) fn reclaim_persisted(&mut self) {
         for account in self.open.values_mut() {
             let left = std::mem::take(&mut account.persisted);
@@ -349,7 +356,7 @@ impl KeyState {
         }
     }
 
-    /// Discards the spendable rights of all open windows, and those that a token bucket carries.
+    /// Discards the spendable quota of all open windows, and what a token bucket has accumulated.
     pub(crate) fn forfeit_rights(&mut self) {
         for account in self.open.values_mut() {
             // The share stays marked as allocated. Part of it may have been spent, so allocating a second share could

@@ -1,8 +1,8 @@
 //! Live reconfiguration of limits: which version of a quota is in force when.
 //!
 //! This replica takes its share of a window in one version only, and an open window keeps the version it was opened in.
-//! A replica's rank in a window does not depend on the version, so while old and new versions coexist, the shares sum
-//! to at most the larger limit (docs/decisions/0007).
+//! The order in which replicas split a window does not depend on the version, so while some replicas run the old
+//! version and others the new, the shares sum to at most the larger limit (docs/decisions/0007).
 //!
 //! Invariant: a configured limit always has a quota in force. An old quota without a replacement is enforced until all
 //! new ones have started.
@@ -108,7 +108,7 @@ impl Limits {
         self.all[limit].counters_of_classes.extend(new);
     }
 
-    /// Gives every quota of a limit wallets for each of its classes.
+    /// Ensures that every quota of a limit has a separate balance (wallet) for each class of callers.
     fn make_classes(&mut self, limit: LimitNo) {
         let classes = self.all[limit].classes.len();
         for key in &self.all[limit].slots {
@@ -207,8 +207,9 @@ impl Limits {
         quotas
     }
 
-    /// Returns the latest window start that a reconfiguration can no longer affect. Shares are fixed up to [`MAX_LEAD`]
-    /// before a window starts, and a peer whose clock is ahead may have made this replica open a window even earlier.
+    /// Returns the latest window start that is too soon for a configuration change to affect. Shares are fixed up to
+    /// [`MAX_LEAD`] (2 s) before a window starts, and a peer whose clock is ahead may have made this replica open a
+    /// window even earlier.
     fn horizon(&self, key: KeyNo, now: Timestamp) -> Timestamp {
         now.plus(MAX_LEAD).max(self.last_open(key)).max(self.keys[key].ring.from())
     }
@@ -264,14 +265,14 @@ impl Limits {
         (until != Timestamp::NEVER && until != Timestamp::ZERO).then_some(old)
     }
 
-    /// Returns `(start of the new quota, end of the old quota)` for a change of window layout.
+    /// Returns `(start of the new quota, end of the old quota)` for a change of window length or kind.
     ///
     /// Each falls on a window boundary of its own quota, so no window is cut short. Requests in between are checked
-    /// against both quotas. The overlap lasts as long as either quota looks back (a sliding window or token bucket), so
-    /// every interval that a quota limits lies wholly within the lifetime of one of them.
+    /// against both quotas. The overlap lasts as long as past usage counts against either quota (in a sliding window or
+    /// token bucket), so every interval that a quota limits lies wholly within the lifetime of one of them.
     fn switchover(&self, old: KeyNo, new: Quota, now: Timestamp) -> (Timestamp, Timestamp) {
         let state = &self.keys[old];
-        // A quota that is tracked only for peers opens no windows in advance, so it needs no lead time.
+        // A quota that only peers have configured opens no windows in advance here, so it can be replaced sooner.
         let horizon = if state.enforced { self.horizon(old, now) } else { self.last_open(old).max(now) };
         let end_after = |at| {
             let window = state.slices.grid.window_at(at);
@@ -287,9 +288,9 @@ impl Limits {
         let is_new = self.all[limit].keys.is_empty();
         let mut wanted = wanted.to_vec();
         for key in self.all[limit].slots.clone() {
-            // This quota was tracked only for peers. It can continue only if it has open windows and the limit is new
-            // here. Otherwise it is phased out and starts afresh at a window boundary, and the existing quotas apply
-            // until then.
+            // Until now only peers had this quota configured. Its state can be reused only if it has open windows and
+            // the limit is new here. Otherwise it is phased out and starts afresh at a window boundary, and the
+            // existing quotas apply until then.
             if !self.keys[key].enforced && (self.keys[key].open.is_empty() || !is_new) {
                 self.phase_out(key);
             }
@@ -309,7 +310,8 @@ impl Limits {
             let quota = wanted.remove(index);
             let horizon = match self.keys[*key].enforced {
                 true => self.horizon(*key, now),
-                // It was tracked only for peers, so no local reservation was checked against it.
+                // Only peers had it configured, so no local request has reserved from it. The new amount can apply
+                // right after its last open window.
                 false => self.last_open(*key),
             };
             self.set_enforced(*key, true);
@@ -323,7 +325,8 @@ impl Limits {
             }
             false
         });
-        // Handle quotas whose unit gets a different window layout. The shortest new one replaces the shortest old one.
+        // Handle quotas whose unit gets a different window length or kind. Old and new quotas are paired by window
+        // length, shortest first.
         target_quotas.sort_unstable_by_key(|key| self.keys[*key].key.quota.sort_key());
         wanted.sort_unstable_by_key(|quota| quota.sort_key());
         let mut left = Vec::new();
@@ -332,8 +335,8 @@ impl Limits {
             let unit = state.key.quota.unit();
             if let Some(index) = wanted.iter().position(|quota| quota.unit() == unit) {
                 if !state.enforced && state.open.values().all(|account| account.window.end() <= now) {
-                    // Its windows are open only for late settlements. Continuing it would enforce a limit that perhaps
-                    // no replica has configured any more.
+                    // Only peers had this quota configured, and its windows have ended and stay open just for late
+                    // settlements. Continuing it would enforce a limit that perhaps no replica has any more.
                     self.phase_out(old);
                     continue;
                 }
@@ -387,8 +390,8 @@ impl Limits {
         self.all[state.limit].allocated.set_enforced(Shape::of(&state.key), enforced);
     }
 
-    /// Schedules the end of a quota. Only a token bucket's slice can extend past that time, and its fast path is
-    /// disabled.
+    /// Schedules the end of a quota. Only a token bucket can have a window (one of its time slices) that extends past
+    /// that time. Lock-free admission is disabled for such a window, because it would not notice the end.
     fn end(&mut self, key: KeyNo, at: Timestamp) {
         let state = &self.keys[key];
         state.ring.end_at(at);
@@ -407,7 +410,7 @@ impl Limits {
         known.sort_unstable();
         found.sort_unstable();
         if known == found {
-            return; // Only amounts have changed, and handles do not depend on them.
+            return; // At most the amounts have changed, and the counters do not depend on them.
         }
         self.make_classes(limit);
         self.all[limit].counters = self.counters(&keys, ClassNo::DEFAULT, now);
@@ -422,8 +425,9 @@ impl Limits {
         self.phasing_out.insert(key);
     }
 
-    /// Stops enforcing a quota locally, but keeps it for peers until its windows have closed. Versions in which no
-    /// window was opened are dropped, because perhaps no replica ever enforced them.
+    /// Stops enforcing a quota locally, but keeps tracking it until its windows have closed, because peers may still
+    /// enforce it. Scheduled amounts under which no window was opened are dropped, because perhaps no replica ever
+    /// enforced them.
     fn keep_for_peers(&mut self, key: KeyNo) {
         let last = self.last_open(key);
         self.set_enforced(key, false);
@@ -453,11 +457,12 @@ impl Limits {
             if state.configured {
                 self.unconfigured.remove(&limit);
             } else if !self.switched && state.is_without_handles() && is_idle(limit) {
-                // The last handle was dropped. `switched` rules out a false positive right after a change, when handles
-                // have not yet picked up the new counters.
+                // The last handle to this removed limit was dropped. The `switched` check rules out a false positive
+                // right after a quota change, when handles have not yet picked up the new counters.
                 self.cancel_pending(limit, now);
                 if !self.switches(limit, now).is_empty() {
-                    // If it were configured again before the pending change, it would be unlimited until then.
+                    // Keep the limit until its scheduled change. If it were dropped and then configured again, it would
+                    // be unlimited until that time.
                     continue;
                 }
                 self.all[limit].counters = Arc::new([]);

@@ -40,9 +40,9 @@ impl Roster {
         missing.map(|(replica, since)| Absence { replica, since, until: now }).collect()
     }
 
-    /// Moves the start of an absence timer back, using a peer's observation. The two intervals must overlap. This
-    /// replica must also never have been in contact with the absent one, because its own observation then takes
-    /// precedence.
+    /// Backdates our timer for a replica that is missing from discovery, if a peer saw it missing earlier. The two
+    /// intervals must overlap. We must also never have been in contact with the missing replica, because our own
+    /// observation then takes precedence.
     pub fn handle_absence(&mut self, absence: &Absence) {
         let Some(entry) = self.members.get_mut(&absence.replica) else { return };
         let overlaps = entry.missing_since().is_some_and(|own| absence.since < own && own <= absence.until);
@@ -52,7 +52,7 @@ impl Roster {
         }
     }
 
-    /// Starts or stops each replica's absence timer according to a discovery response.
+    /// Starts or stops, according to a discovery response, each replica's timer for how long it has been missing.
     pub(super) fn track_absence(&mut self, addresses: &BTreeSet<SocketAddr>, now: Timestamp) {
         // For each address, the last process known to hold it, and when. An exclusively bound port has only one holder
         // at a time.
@@ -71,14 +71,15 @@ impl Roster {
         }
     }
 
-    /// Declares gone every replica whose absence timer has expired, and stops waiting for addresses that never replied
-    /// and are no longer listed.
+    /// Declares dead every replica that has been missing from discovery and unheard from for `absent_for`, and stops
+    /// waiting for addresses that never replied and are no longer listed.
     pub(super) fn prove_absence(&mut self, addresses: &BTreeSet<SocketAddr>, now: Timestamp) {
         self.track_absence(addresses, now);
         let absent_for = self.settings.absent_for;
         let fresh = now.minus(absent_for);
         let live = || self.members.values().filter(|entry| entry.gone.is_none());
-        // Distrust a response that omits an active peer and lists no other active peer.
+        // Declare peers dead only if the response lists a peer that we have recently heard from, or if all peers are
+        // both unlisted and unheard from. Otherwise the response itself may be wrong.
         let may_prove = live().any(|entry| entry.absent_since.is_none() && entry.last_seen > fresh)
             || live().all(|entry| entry.absent_since.is_some() && entry.last_seen <= fresh);
         let is_overdue = |entry: &Entry| entry.missing_since().is_some_and(|since| now.since(since) >= absent_for);
@@ -86,8 +87,8 @@ impl Roster {
         for id in gone.collect::<Vec<_>>() {
             self.declare_gone(id, safe_floor(now), Proof::Absent);
         }
-        // Dropping an unlisted address is safe, because a replica that started now would not see it either. The wait
-        // covers responses that arrive out of order from different caches.
+        // It is safe to stop waiting for an address that discovery no longer lists, because a replica that started now
+        // would not see it either. The delay covers responses that arrive out of order from different DNS caches.
         let wait = match self.settings.on_silence {
             OnSilence::FairShare => absent_for.min(self.settings.patience),
             OnSilence::Closed => absent_for,

@@ -22,7 +22,7 @@ impl Roster {
             && self.has_looked()
             && !self.members.values().any(|entry| entry.grants_lease);
         let entry = |entry: &Entry| Entry {
-            // An acknowledgement is used only once, to join or to regain a rank.
+            // A peer's acknowledgement matters only until this replica has joined and waits for no more replies.
             ack: if joined { None } else { entry.ack },
             alive_after_lookup: joined || entry.alive_after_lookup,
             floor: if joined { Timestamp::ZERO } else { entry.floor },
@@ -38,7 +38,8 @@ impl Roster {
             last_seen: self.started,
             absent_since: None,
             awaited_since: self.started,
-            // A sponsor lease, which needs `echo`, can begin only before discovery lists this replica.
+            // The last reply time (`echo`) matters only to a replica that joins through a peer before discovery lists
+            // it. It may then take shares only while that peer keeps replying.
             echo: if entry.grants_lease || !self.has_looked() { entry.echo } else { Timestamp::ZERO },
             sponsor: entry.sponsor.filter(|_| !joined),
             reported_gone: entry.reported_gone && !joined && entry.ack.is_none(),

@@ -1,4 +1,5 @@
-//! Confirming that a replica is dead, and self-fencing (docs/algorithm.md section 3).
+//! Confirming that a replica is dead, and self-fencing: a replica that peers may declare dead stops taking shares
+//! (docs/algorithm.md section 3).
 //!
 //! Invariant: `gone`, the first window start at which a dead replica has no share, only decreases and is later than
 //! every window in which it can have taken one. A replica is never declared dead merely because it is unreachable.
@@ -46,8 +47,8 @@ impl Roster {
         match gone {
             Gone::Replica(id) => self.declare_gone(*id, at, Proof::Platform),
             Gone::Address { addr, started_by } => {
-                // The start time in an id comes from that replica's clock. It and the platform's clock may each be off
-                // by epsilon.
+                // The start time in a replica id comes from that replica's clock. It and the platform's clock may each
+                // be off by `EPSILON` (2 s), so match only replicas that certainly started before the reported time.
                 let there = self.members.iter().filter(|(_, entry)| entry.slot.addr == *addr).map(|(id, _)| *id);
                 let ended: Vec<ReplicaId> = there.filter(|id| id.started().plus(EPSILON * 2) <= *started_by).collect();
                 for id in ended {
@@ -78,12 +79,13 @@ impl Roster {
     /// Declares dead every other process with this replica's node name and exclusively bound address, since this
     /// process holds that address.
     ///
-    /// Only the process that holds the address draws this conclusion, and it informs its peers. They cannot order two
-    /// processes by id, because the clock may step back between them and still be within epsilon.
+    /// Only the process that holds the address draws this conclusion, and it informs its peers. They cannot tell from
+    /// the start times in two ids which process is newer, because the clock may step back between the starts and still
+    /// be within the 2 s tolerance.
     pub(super) fn prove_by_slot(&mut self, now: Timestamp) {
         let at = safe_floor(now);
-        // A replica that started more than 2 epsilon after us is certainly a successor. Never declare it dead: we may
-        // have lost our socket without noticing yet.
+        // A replica that started more than twice the clock tolerance after us is certainly a successor. Never declare
+        // it dead: we may have lost our socket without noticing yet.
         let latest = self.me.started().plus(EPSILON * 2);
         let died: Vec<ReplicaId> = (self.members.iter())
             .filter(|(id, entry)| entry.gone.is_none() && self.slot.excludes(&entry.slot) && id.started() <= latest)
@@ -106,10 +108,11 @@ impl Roster {
         true
     }
 
-    /// Records that discovery or a peer knew this replica to be alive at `at`, which postpones self-fencing.
+    /// Records that discovery or a peer knew this replica to be alive at `at`. Without such confirmations it stops
+    /// taking shares (self-fencing), because peers may declare it dead.
     ///
     /// This has no effect after most of `absent_for` has passed without confirmation. A peer may have declared this
-    /// replica dead by then, and would still echo its frames.
+    /// replica dead by then, and would still acknowledge its gossip frames.
     pub(super) fn confirm(&mut self, at: Timestamp, now: Timestamp) {
         if !self.may_be_gone(now) {
             self.confirmed = self.confirmed.max(at.min(now));
@@ -122,8 +125,8 @@ impl Roster {
             && now.since(self.confirmed) >= self.settings.absent_for - self.settings.absent_for / 10
     }
 
-    /// Asks all peers whether they still count this replica, if it may have been declared dead. Raising the revision
-    /// makes each peer send a fresh reply.
+    /// Asks all peers whether they still count this replica as a member, if it has been out of contact long enough to
+    /// be declared dead. Raising the roster's revision makes each peer send a fresh reply.
     pub(super) fn probe_membership(&mut self, now: Timestamp) {
         if self.probe_revision.is_none() && self.may_be_gone(now) {
             self.changed();
@@ -131,7 +134,8 @@ impl Roster {
         }
     }
 
-    /// Handles a joined peer's entry for this replica, if it replies to a pending membership probe.
+    /// Handles a peer's reply to our query whether it still counts this replica as a member. `mine` is our entry in
+    /// that peer's roster.
     pub(super) fn handle_probe_reply(&mut self, mine: &Member, now: Timestamp) {
         if self.probe_revision.is_none_or(|asked| mine.seen < asked) || mine.gone.is_some() {
             return;
@@ -145,7 +149,8 @@ impl Roster {
         self.confirm_membership(now);
     }
 
-    /// Records that this replica is still a member, which ends self-fencing.
+    /// Records that this replica is still a member, so that it resumes taking shares if it had stopped for lack of
+    /// contact.
     pub(super) fn confirm_membership(&mut self, now: Timestamp) {
         (self.probe_revision, self.confirmed) = (None, now);
     }
@@ -169,13 +174,14 @@ impl Roster {
         self.settings.directory == Directory::Name && now.since(self.confirmed) >= self.settings.absent_for / 2
     }
 
-    /// Returns whether a replica is marked gone here but has not announced that itself. It may still be running and
-    /// spending quota.
+    /// Returns whether a replica was declared dead but has not announced its departure itself. It may still be running
+    /// and spending quota.
     pub(in crate::ledger) fn is_unaware(&self, id: ReplicaId) -> bool {
         self.members.get(&id).is_some_and(|entry| entry.gone.is_some() && !entry.announced_gone)
     }
 
-    /// Returns the problem to show to the operator if this replica has fenced itself.
+    /// Returns the problem to show to the operator if this replica has stopped taking shares because peers may declare
+    /// it dead.
     pub(in crate::ledger) fn fenced(&self, now: Timestamp) -> Option<Blocked> {
         self.is_fenced(now).then(|| Blocked {
             who: self.me.to_string(),
@@ -195,8 +201,8 @@ impl Roster {
     pub(in crate::ledger) fn forget_gone(&mut self, longest: Duration, now: Timestamp) {
         self.placeholders.retain(|_, placeholder| placeholder.gone.is_none_or(|gone| gone.plus(longest) > now));
         let keep = longest + REMEMBER_GONE;
-        // A replica that leaves before taking any share has `gone` at the epoch. Keep it for the full time anyway, or
-        // the next message that mentions it would add it back as alive.
+        // A replica that leaves before taking any share has its departure time (`gone`) at the Unix epoch. Count from
+        // its last message instead, or it would be removed at once and the next mention would add it back as alive.
         let expired = |entry: &Entry| entry.gone.is_some_and(|gone| gone.max(entry.last_seen).plus(keep) <= now);
         if !self.members.values().any(expired) {
             return;

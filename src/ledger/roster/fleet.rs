@@ -1,5 +1,8 @@
 //! Snapshot of the roster for per-caller limits: each window's members, and which of them are reachable.
 //!
+//! A leaving replica names one peer as its *handoff target*, and sends it a *share assignment*: the member list from
+//! which the leaver's share of any caller's limit can be computed. The target then takes those shares in its place.
+//!
 //! Invariant: taking the snapshot also fixes the members of the windows it covers, in the same step. A replica that is
 //! discovered later therefore has no share of those windows.
 
@@ -21,8 +24,8 @@ impl WindowKey {
     }
 }
 
-/// The instant at which membership is read to divide a long window into shares, and whether the replicas are still
-/// agreeing on it.
+/// The instant whose members split a long per-caller window, and whether the replicas are still agreeing on it. It is
+/// later than the window's start if all replicas with a share have gone and the running ones split it anew.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::ledger) struct Basis {
     pub(in crate::ledger) at: Timestamp,
@@ -46,17 +49,20 @@ pub(crate) struct Fleet {
     /// In windows that start before this, some peer might not count this replica as a member.
     ranked_from: Timestamp,
     peers: Vec<Peer>,
-    /// Whether this replica currently allocates shares, its own and those handed off to it.
+    /// Whether this replica currently takes shares: its own, and those that leaving replicas handed over to it.
     allocates: bool,
-    /// The share assignments that departed replicas handed off to this one.
+    /// The member lists that departed replicas sent to this one, from which it computes their shares of callers' limits
+    /// and takes them over.
     seats: Arc<Seats>,
-    /// This replica's own handoff, if it is leaving.
+    /// If this replica is leaving, the peer that takes over its shares and what is sent to that peer.
     leaving: Option<Arc<Leaving>>,
-    /// The long windows whose shares are being reallocated among the running replicas (a recount), or have been.
+    /// The long windows that the running replicas are splitting anew, or have split anew, because all replicas with a
+    /// share have gone.
     bases: BTreeMap<WindowKey, Basis>,
 }
 
-/// Share assignments received in handoffs, by sender and assignment number.
+/// Share assignments received from leaving replicas, by sender and assignment number. Each holds the member list needed
+/// to compute a departed replica's share of any caller's limit.
 pub(crate) type Seats = BTreeMap<ReplicaId, BTreeMap<u8, Arc<Seat>>>;
 
 #[derive(Clone, Debug)]
@@ -65,7 +71,8 @@ struct Peer {
     hash: u64,
     counts: Timestamp,
     gone: Timestamp,
-    /// The replica to contact for this peer: the peer itself, or its handoff target. `None` if neither is reachable.
+    /// The replica to contact for this peer's quota: the peer itself, or the one that took over its shares when it
+    /// left. `None` if neither is reachable.
     contact: Option<ReplicaId>,
 }
 
@@ -83,8 +90,8 @@ impl Fleet {
         self.bases = bases;
     }
 
-    /// Returns the instant at which membership is read for a window: its start, or a later one after a recount. The
-    /// other methods take this instant as the window's start.
+    /// Returns the instant whose members split a window: its start, or a later one if it was split anew after all
+    /// replicas with a share had gone. The other methods take this instant as the window's start.
     pub(crate) fn basis(&self, key: &Key, start: Timestamp) -> Timestamp {
         self.bases.get(&WindowKey::of(key, start)).map_or(start, |basis| basis.at)
     }
@@ -94,8 +101,9 @@ impl Fleet {
         self.bases.get(&WindowKey::of(key, start)).is_some_and(|basis| basis.is_pending)
     }
 
-    /// Sets each peer's contact from its reachability and from the handoff targets of departed replicas. A peer for
-    /// which `reachable` returns `None` takes no share of any caller's limit, and is removed.
+    /// Sets which replica to contact for each peer's quota: the peer if it is reachable, otherwise the one that took
+    /// over its shares when it left (`handoff_targets`). A peer for which `reachable` returns `None` takes no share of
+    /// any caller's limit, and is removed.
     pub(crate) fn set_contacts(
         &mut self,
         reachable: impl Fn(ReplicaId) -> Option<bool>,
@@ -112,23 +120,25 @@ impl Fleet {
         });
     }
 
-    /// Sets the share assignments handed off to this replica, and its own handoff.
+    /// Sets the shares that this replica took over from departed ones (`seats`), and what it hands over itself if it is
+    /// leaving.
     pub(crate) fn inherit(&mut self, seats: Arc<Seats>, leaving: Option<Arc<Leaving>>) {
         (self.seats, self.leaving) = (seats, leaving);
     }
 
-    /// Returns this replica's handoff, if it is leaving and has a handoff target.
+    /// Returns, if this replica is leaving, the peer that takes over its shares and what is sent to that peer.
     pub(crate) const fn leaving(&self) -> Option<&Arc<Leaving>> {
         self.leaving.as_ref()
     }
 
-    /// Returns the share assignments that `from` handed off, with their numbers.
+    /// Returns the numbered share assignments that `from` sent when it left. Each lets this replica compute and take
+    /// over one departed replica's shares.
     pub(crate) fn seats_of(&self, from: ReplicaId) -> impl Iterator<Item = (u8, &Seat)> {
         self.seats.get(&from).into_iter().flatten().map(|(number, seat)| (*number, &**seat))
     }
 
-    /// Returns the total share of a caller's limit in the assignments that `from` handed off. `set` is a bit mask of
-    /// the assignment numbers to include.
+    /// Returns the total share of a caller's limit that this replica took over when `from` left. `from` may have passed
+    /// on the shares of several replicas, which are numbered, and `set` is a bit mask of those to include.
     pub(crate) fn share_of(&self, (from, set): (ReplicaId, u64), limit: Shared) -> u64 {
         let seats = self.seats_of(from).filter(|(number, _)| self.allocates && set & (1 << number) != 0);
         seats.map(|(_, seat)| seat.share(limit)).sum()
@@ -153,8 +163,8 @@ impl Fleet {
         self.first_reachable(caller, start, true)
     }
 
-    /// Returns the replica that collects a caller's usage reports: its primary, as the window's members see it. A
-    /// replica that joined later may consider itself the primary, but gets no reports.
+    /// Returns the replica that collects a caller's usage reports: its primary, chosen among the replicas that share
+    /// the window. A replica that joined after the window began may consider itself the primary, but gets no reports.
     pub(crate) fn usage_primary(&self, caller: CallerId, start: Timestamp) -> ReplicaId {
         self.first_reachable(caller, start, self.first <= start)
     }
@@ -164,8 +174,9 @@ impl Fleet {
         1 + self.peers.iter().filter(|peer| peer.contact == Some(peer.id)).count() as u64
     }
 
-    /// Returns the other reachable replicas with a share of a caller's limit, as `(replica, contact, share)`. Returns
-    /// nothing while the first replica in the caller's order is unreachable, because their usage reports went to it.
+    /// Returns the other reachable replicas with a share of a caller's limit, as `(replica, contact, share)`. The
+    /// contact is the replica itself, or the one that took over from it. Returns nothing while the first replica in the
+    /// caller's rendezvous order is unreachable, because the others reported their usage to it.
     pub(crate) fn other_shares(&self, limit: Shared) -> impl Iterator<Item = (ReplicaId, ReplicaId, u64)> {
         let Shared { caller, start, .. } = limit;
         let mut order: Vec<_> = self.counted(start).map(|it| (place(it.hash, caller), it.id, it.contact)).collect();
@@ -184,7 +195,7 @@ impl Fleet {
 
     fn first_reachable(&self, caller: CallerId, start: Timestamp, with_me: bool) -> ReplicaId {
         // Skip replicas that have announced their departure. They still return the quota they hold, but requests for
-        // more go to their handoff targets.
+        // more go to the peers that take over their shares.
         let staying = self.counted(start).filter(|peer| peer.gone == Timestamp::NEVER || peer.contact != Some(peer.id));
         let answering = staying.filter_map(|peer| Some((place(peer.hash, caller), peer.id, peer.contact?)));
         let me = (with_me && self.end == Timestamp::NEVER).then_some((place(self.hash, caller), self.me, self.me));
@@ -208,7 +219,7 @@ impl Fleet {
         self.peers.iter().any(|peer| peer.id == id && peer.contact == Some(id))
     }
 
-    /// Returns the handoff target that stands in for an unreachable or departed replica.
+    /// Returns the peer that took over the shares of a departed or unreachable replica, if any.
     pub(crate) fn handoff_target_of(&self, id: ReplicaId) -> Option<ReplicaId> {
         self.peers.iter().find(|peer| peer.id == id)?.contact.filter(|contact| *contact != id)
     }
@@ -219,11 +230,13 @@ impl Fleet {
 }
 
 impl Roster {
-    /// Takes a snapshot of the members of all windows that start at or before `start`, and fixes them. This replica
-    /// gets no share unless `takes_part` is set.
+    /// Takes a snapshot of the members of all windows that start at or before `start`, and fixes them, so that replicas
+    /// discovered later get no share of those windows. `takes_part` is whether this replica takes shares of per-caller
+    /// limits.
     pub(in crate::ledger) fn fleet(&mut self, start: Timestamp, takes_part: bool, now: Timestamp) -> Fleet {
         let takes = takes_part && self.clock_off.is_none() && !self.is_fenced(now);
-        // Take no share of windows that had a member we have since forgotten, because their membership is unknown.
+        // Take no share of old windows whose members included a replica that has since been removed from the roster,
+        // because we no longer know how they were split.
         let first = self.first.filter(|_| takes).map_or(Timestamp::NEVER, |first| first.max(self.forgotten));
         let end = self.own_gone.unwrap_or(Timestamp::NEVER);
         let start = start.min(self.lease());
@@ -267,8 +280,8 @@ impl Roster {
         seated.map(|(id, _)| *id)
     }
 
-    /// Returns the instant from which the members are exactly the running replicas. `None` if this replica takes no
-    /// shares, or might not know all the others.
+    /// Returns the earliest window start from which the replicas that share a window are exactly those running now.
+    /// `None` if this replica takes no shares, or might not know all the others.
     pub(in crate::ledger) fn unchanged_from(&self, now: Timestamp) -> Option<Timestamp> {
         let takes = self.own_gone.is_none() && self.clock_off.is_none() && !self.is_fenced(now);
         let knows_all = self.given_up_ids.is_empty() && self.unresolved().next().is_none();
@@ -280,7 +293,8 @@ impl Roster {
 }
 
 impl Fleet {
-    /// Builds this replica's handoff: its own share assignment, and those that were handed off to it.
+    /// Builds what this leaving replica sends to the peer `heir`, so that it can take over this replica's shares of
+    /// callers' limits, and those that this replica took over from earlier leavers.
     pub(crate) fn leave_to(&self, heir: ReplicaId, oldest: Timestamp) -> Leaving {
         let own = self.seat(oldest).map(|seat| (seat, None));
         let left = self.seats.iter().flat_map(|(from, seats)| seats.iter().map(move |seat| (from, seat)));
@@ -290,8 +304,9 @@ impl Fleet {
         Leaving { heir, seats: seats.collect() }
     }
 
-    /// Returns this replica's own share assignment for a handoff, covering windows that start at or after `oldest`.
-    /// `None` if it currently takes no shares, or if its rank is uncertain because a possible member has not replied.
+    /// Returns the member list from which a peer can compute this replica's shares once it has left, for windows that
+    /// start at or after `oldest`. `None` if it currently takes no shares, or if they are uncertain because a possible
+    /// member has not replied.
     fn seat(&self, oldest: Timestamp) -> Option<Seat> {
         let first = self.first.max(self.ranked_from);
         if !self.allocates
@@ -355,7 +370,8 @@ mod tests {
         Shared { caller, start, amount, holders: Holders::Two }
     }
 
-    /// Checks every set of share holders, with each holder also counting any set of additional replicas.
+    /// For every set of replicas that take a share, the shares sum to at most the limit, whichever additional replicas
+    /// each of them has on its roster.
     #[test]
     fn shares_sum_to_limit_even_if_rosters_differ() {
         let replicas = 5;

@@ -108,8 +108,9 @@ impl Roster {
         self.apply_listing(addresses, true, now);
     }
 
-    /// Like [`Roster::handle_listing`]. The response postpones self-fencing only if `confirms` is set, which means that
-    /// it comes from the same source that peers use to detect absent replicas.
+    /// Like [`Roster::handle_listing`]. `confirms` means that the response comes from the same source that peers use to
+    /// detect dead replicas. Only then does being listed show that peers will not declare this replica dead, so that it
+    /// may keep taking shares.
     pub(in crate::ledger) fn apply_listing(&mut self, addresses: &[SocketAddr], confirms: bool, now: Timestamp) {
         if self.settings.directory == Directory::Alone {
             return;
@@ -117,7 +118,8 @@ impl Roster {
         // Use a set, because up to a thousand addresses are looked up in it.
         let addresses = &BTreeSet::from_iter(addresses.iter().copied());
         if !addresses.contains(&self.slot.addr) {
-            // This response may predate our registration, so it does not count as the lookup that joining requires.
+            // A response without our own address may predate our registration and miss other new replicas, so it does
+            // not count as the lookup that joining requires.
             self.note_once(RosterNote::NotListed);
             if self.settings.directory == Directory::Name && !self.has_looked() {
                 self.record_stale_listing(addresses, now);
@@ -126,7 +128,7 @@ impl Roster {
             return;
         }
         if addresses.len() == 1 {
-            self.confirm_membership(now); // There is no peer that could confirm us.
+            self.confirm_membership(now); // Only we are listed, so no peer could confirm our membership.
         } else if confirms {
             self.confirm(now, now);
         }
@@ -147,15 +149,15 @@ impl Roster {
         }
     }
 
-    /// Restarts the `patience` timer for an address that sends undecodable frames. A process is running there and may
-    /// hold a share, so giving up on it would exceed the limit.
+    /// Keeps waiting for an address that sends undecodable frames, by restarting its join timeout (`patience`). A
+    /// process is running there and may hold a share, so joining without it would exceed the limit.
     pub(in crate::ledger) fn handle_rejected(&mut self, address: SocketAddr, now: Timestamp) {
         self.placeholders.entry(address).and_modify(|placeholder| placeholder.awaited_since = now);
     }
 
-    /// Returns whether this replica gave up on the headless Service's addresses without a reply from any of them. It is
-    /// probably cut off or misconfigured, so a rollout should not continue. This lasts only for `absent_for` after the
-    /// start, because the other pods may all be broken and the rollout may be the fix.
+    /// Returns whether none of the pods listed in DNS has replied to this replica. It is probably cut off or
+    /// misconfigured, so a rollout should not continue. This lasts only for `absent_for` (5 minutes by default) after
+    /// the start, because the other pods may all be broken and the rollout may be the fix.
     pub(in crate::ledger) fn is_isolated(&self, now: Timestamp) -> bool {
         self.settings.directory == Directory::Name
             && now.since(self.started) < self.settings.absent_for
@@ -163,8 +165,8 @@ impl Roster {
             && self.members.values().all(|entry| entry.ack.is_none())
     }
 
-    /// Withdraws the join if this response lists a new address and our first window has not begun. Returns whether it
-    /// did.
+    /// Undoes this replica's join if a discovery response lists a new address and our first window has not begun.
+    /// Returns whether it did.
     ///
     /// The first response contained our address, but that proves it fresh only if no earlier process used the same
     /// address. It may have been cached, and so lack replicas that have started since (docs/decisions/0015).
@@ -230,9 +232,10 @@ impl Roster {
         }
         let (Some(first_lookup), Some(entry)) = (self.first_lookup, self.members.get(&id)) else { return };
         if entry.self_described && entry.alive_after_lookup && self.placeholders.remove(&entry.slot.addr).is_some() {
-            // If it started after our first lookup, an earlier process at that address may have taken shares up to this
-            // replica's `floor`, so we must not start before that (scenario J3 in docs/algorithm.md section 7). Its
-            // clock may be off by epsilon in either direction.
+            // If it started after our first discovery lookup, it may have replaced a process at that address that we
+            // never heard from. That process may have taken shares up to the new replica's earliest window (`floor`),
+            // so we must not start before that (scenario J3 in docs/algorithm.md section 7). Its clock may be off by
+            // `EPSILON` in either direction.
             if id.started().plus(EPSILON * 2) >= first_lookup {
                 self.floor = self.floor.max(entry.floor);
             }
@@ -271,13 +274,14 @@ impl Roster {
             if self.is_cold_start() {
                 self.floor = running;
             }
-            // The floor keeps us out of windows shared by replicas we have never heard of. A sponsor knows all such
-            // replicas, so with a sponsor we may start earlier.
+            // Starting no earlier than `floor` keeps us out of windows shared by replicas we have never heard of. A
+            // running member that vouches for us (a sponsor) knows all such replicas, so with one we may start earlier.
             let by_directory = self.has_looked() && self.unresolved().next().is_none();
             sponsored.into_iter().chain(by_directory.then_some(self.floor)).min().unwrap_or(self.floor)
         } else {
-            // Recompute the floor from the current time, because an unreachable replica may have died at any moment
-            // since we started (scenario J2 in docs/algorithm.md section 7).
+            // We are joining without some replies. Recompute our earliest window (`floor`) from the current time,
+            // because an unreachable replica may have taken shares and died at any moment since we started (scenario J2
+            // in docs/algorithm.md section 7).
             self.floor = self.floor.max(safe_floor(now));
             let names = missing.iter().map(ToString::to_string).chain(silent.iter().map(ToString::to_string));
             self.notes.push(RosterNote::GaveUp { silent: names.collect() });
@@ -294,8 +298,9 @@ impl Roster {
         self.changed();
     }
 
-    /// Returns whether `first_window: admit` applies: every address that was ever listed has replied, and no replica is
-    /// gone. Either the fleet is new, or the acknowledgements name later windows anyway.
+    /// Returns whether this replica may take a share of the window already in progress (`first_window: admit`). Every
+    /// address that was ever listed must have replied, and no replica may be gone. Then either the whole fleet is new,
+    /// or the running peers' acknowledgements make us start in a later window anyway.
     fn is_cold_start(&self) -> bool {
         self.settings.first_window == FirstWindow::Admit
             && self.has_looked()
@@ -304,15 +309,16 @@ impl Roster {
             && self.members.values().all(|entry| entry.ack.is_some() && entry.gone.is_none())
     }
 
-    /// Removes replicas from the given-up list once they have replied or are gone. This replica regains its normal rank
-    /// from the first window in which they count it.
+    /// Updates the list of replicas that this one joined without, removing those that have since replied or are gone.
+    /// This replica's share stops being rounded down from the first window in which they count it as a member.
     pub(super) fn update_given_up(&mut self) {
         let members = &self.members;
         let mut ranked_from = self.ranked_from;
         self.given_up_ids.retain(|id| match members.get(id).map(|entry| (entry.ack.or(entry.gone), entry.floor)) {
             Some((None, _)) => true,
             Some((Some(counts_me), floor)) => {
-                // Its floor is later than any window in which an earlier process at its address took a share.
+                // Also wait for its earliest window (`floor`), which is later than any in which an earlier process at
+                // its address took a share.
                 ranked_from = ranked_from.max(counts_me).max(floor);
                 false
             }

@@ -10,8 +10,8 @@
 //! - A replica *freezes* a window, which fixes its members, when it takes a share of it.
 //! - A new replica's *floor* is the earliest window start at which it may take a share. It is later than any window
 //!   that a dead, unknown replica can have frozen.
-//! - Membership times are *nominal window starts*, which apply to all quotas and do not depend on a clock. Only floors
-//!   and confirmed deaths derive one from the local clock.
+//! - Membership times are compared with the scheduled start times of windows, so they apply to all quotas and mean the
+//!   same on every clock. Only floors and confirmed deaths derive one from the local clock.
 
 mod absence;
 mod canonical;
@@ -45,7 +45,7 @@ pub use self::settings::{Directory, FirstWindow, MAX_MEMBERS, OnSilence, RosterS
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Entry {
     slot: Slot,
-    /// Hash state after its id. Cached, because ranking it in each window continues from this state.
+    /// Hash state after hashing its id. Cached, because its position in each window's order is hashed on from here.
     hash: StableHash,
     /// The first window start from which we count it as a member.
     counted_from: Timestamp,
@@ -55,8 +55,8 @@ struct Entry {
     ack: Option<Timestamp>,
     /// Whether `slot` came from the replica itself, rather than from another peer.
     self_described: bool,
-    /// Whether it has echoed a frame that we sent after our first discovery lookup. That proves it is the current
-    /// process at its address.
+    /// Whether it has acknowledged a gossip frame that we sent after our first discovery lookup. That proves it is the
+    /// current process at its address.
     alive_after_lookup: bool,
     /// Whether its acknowledgement was ignored because it named a window implausibly far in the future.
     ack_too_far_ahead: bool,
@@ -66,14 +66,15 @@ struct Entry {
     joined: bool,
     /// Whether it has itself announced that it is gone.
     announced_gone: bool,
-    /// The earliest window start at which it may take a share. Raises our own floor if it may have started after our
-    /// first lookup.
+    /// The earliest window start at which it may take a share. If it may have started after our first discovery lookup,
+    /// we start no earlier either, because an unknown process may have preceded it at its address.
     floor: Timestamp,
     /// The latest revision of its roster that we have received.
     received_revision: u64,
     /// The latest revision of our roster that it has acknowledged.
     acked_revision: u64,
-    /// The latest revision of our roster that matched its digest. It knows all changes to other members up to there.
+    /// The latest revision of our roster whose hash matched that of its roster. It knows all changes to other members
+    /// up to there.
     digest_revision: u64,
     /// The revision of our roster in which this entry last changed: it was added, described itself or was declared
     /// gone.
@@ -82,23 +83,24 @@ struct Entry {
     last_seen: Timestamp,
     /// Since when it has been missing from the headless Service.
     absent_since: Option<Timestamp>,
-    /// When we started waiting for its reply. `patience` counts from here.
+    /// When we started waiting for its reply. The join timeout (`patience`) counts from here.
     awaited_since: Timestamp,
-    /// When we sent the latest frame that it has echoed. It was alive then.
+    /// When we sent the latest gossip frame that it has acknowledged (echoed). It was alive then.
     echo: Timestamp,
-    /// Its first window start, if it acknowledged us as a running member before we joined. It can then sponsor our
-    /// join.
+    /// The start of its first window, if it was a running member and acknowledged us before we joined. It can then act
+    /// as our sponsor: we may join based on its roster, without waiting for DNS to list us.
     sponsor: Option<Timestamp>,
     /// Whether a member reported it gone before we joined.
     reported_gone: bool,
-    /// Whether it is a listed sponsor whose replies allow us to take shares until discovery lists us.
+    /// Whether it is a peer through which we joined before discovery listed us. Until discovery does, we take shares
+    /// only while such a peer keeps replying.
     grants_lease: bool,
 }
 
 /// Stands in for the unknown replica at a listed address that has not replied yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Placeholder {
-    /// When we started waiting for its reply. `patience` counts from here.
+    /// When we started waiting for its reply. The join timeout (`patience`) counts from here.
     awaited_since: Timestamp,
     absent_since: Option<Timestamp>,
     /// The first window start from which this address no longer counts as a member. Set when an operator forgets it, or
@@ -134,7 +136,8 @@ pub struct Roster {
     floor: Timestamp,
     /// The first window start from which this replica takes shares. `None` until it has joined.
     first: Option<Timestamp>,
-    /// Lower bound for `first` after a withdrawn join. Peers were told that we take no share before this.
+    /// Lower bound for `first` when this replica undoes its join and joins again. Peers were already told that we take
+    /// no share before this.
     min_first: Timestamp,
     /// The start of the latest window of which this replica has taken a share.
     max_start: Option<Timestamp>,
@@ -156,7 +159,8 @@ pub struct Roster {
     watermark: Timestamp,
     /// This replica's clock offset from the median of its peers, in ms, if it exceeds the tolerance.
     clock_off: Option<i64>,
-    /// The number of acknowledgements ignored because they named a window implausibly far in the future.
+    /// The number of peers' replies to our join that were ignored because they named a first window implausibly far in
+    /// the future.
     future_answers: u64,
     revision: u64,
     /// The latest revision in which this replica's own state changed.
@@ -171,7 +175,7 @@ pub struct Roster {
     message: Option<Arc<RosterMessage>>,
     /// Cached hash of the roster. Cleared on every change.
     digest: Option<u64>,
-    /// Members that were gone before this time are left out of the digest.
+    /// Members that left or died before this time are left out of the roster's hash (`digest`).
     digest_cutoff: Timestamp,
     notes: Vec<RosterNote>,
 }
@@ -310,7 +314,8 @@ impl Roster {
 
     /// Records that a valid frame arrived from `contact.from`.
     pub fn handle_contact(&mut self, contact: &Contact, now: Timestamp) {
-        // An echo confirms us only as of when we sent that frame. The peer may have missed later ones.
+        // `echo` is when we sent the latest frame that the peer received. It shows that the peer knew us to be alive
+        // only as of then, because it may have missed later frames.
         contact.echo.into_iter().for_each(|echo| self.confirm(echo, now));
         let first_lookup = self.first_lookup;
         let Some(entry) = self.members.get_mut(&contact.from) else { return };
@@ -334,8 +339,8 @@ impl Roster {
     /// Updates this replica's clock offset from the median of its reachable peers, in ms. Pass `None` if there are too
     /// few peers to tell.
     ///
-    /// A replica that is off by more than epsilon takes no share, because confirming deaths relies on clocks within
-    /// epsilon. It recovers only at 90% of epsilon, so that an offset near the threshold does not flap.
+    /// A replica that is off by more than `EPSILON` (2 s) takes no share, because confirming deaths relies on clocks
+    /// within that tolerance. It recovers only at 90% of it, so that an offset near the threshold does not flap.
     pub fn handle_clock(&mut self, off_ms: Option<i64>) {
         let tolerance = if self.clock_off.is_some() { EPSILON - EPSILON / 10 } else { EPSILON };
         let off = off_ms.filter(|off| off.unsigned_abs() > tolerance.as_millis() as u64);
@@ -345,7 +350,7 @@ impl Roster {
         self.clock_off = off;
     }
 
-    /// Returns how many acknowledgements were ignored because they named a window too far in the future.
+    /// Returns how many replies to this replica's join were ignored because they named a first window too far ahead.
     pub const fn future_answers(&self) -> u64 {
         self.future_answers
     }
@@ -377,8 +382,9 @@ impl Roster {
         // unused (docs/decisions/0014).
         entry.counted_from = entry.counted_from.max(own.counts);
         if let Some(mine) = mine {
-            // Until we join, a peer's acknowledgement of us never changes, so an old message is as good as a new one. A
-            // joined peer may reply with our own floor, which other peers may have raised, so allow that too.
+            // The peer's entry for us names the first window in which it counts us. That never changes until we join,
+            // so an old message is as good as a new one. Reject a window too far ahead, unless it is our own earliest
+            // window (`floor`), which other peers may have raised and a joined peer may send back.
             let plausible = mine.counts <= latest_plausible_ack(now).max(self.floor);
             entry.ack_too_far_ahead = entry.ack.is_none() && !plausible;
             if plausible {
@@ -386,8 +392,8 @@ impl Roster {
             }
             self.future_answers += u64::from(entry.ack_too_far_ahead);
         }
-        // Treat a message with an implausible acknowledgement as unread, so that the peer resends it. Do not reply
-        // immediately, or the two replicas would exchange messages forever.
+        // If the message names an implausibly late first window for us, treat it as unread, so that the peer resends
+        // it. Do not reply immediately, or the two replicas would exchange messages forever.
         let is_new = message.revision > entry.received_revision && !entry.ack_too_far_ahead;
         if is_new {
             entry.received_revision = message.revision;
@@ -427,8 +433,8 @@ impl Roster {
         self.forget_gone(longest, now);
     }
 
-    /// Joins if all replies have arrived, or gives up on the missing ones after `patience`. `running` is the earliest
-    /// start of any current window, over all quotas.
+    /// Joins the fleet if all peers have replied, or without the missing ones after the join timeout (`patience`).
+    /// `running` is the earliest start of any current window, over all quotas.
     pub(in crate::ledger) fn try_join(&mut self, running: Timestamp, now: Timestamp) {
         self.probe_membership(now);
         self.advance_digest_cutoff(now);
@@ -477,9 +483,9 @@ impl Roster {
     /// Adds a replica to the roster the first time that any message mentions it (`learn(j)` in docs/algorithm.md
     /// section 1). Returns whether it is on the roster afterwards.
     ///
-    /// `floor` is set if the message came from that replica itself. It will take no share before its floor or before
-    /// our acknowledgement. So once we have joined, we do not count it in earlier windows, where its share would go
-    /// unused.
+    /// `floor` is the earliest window start at which it may take a share, and is set if the message came from that
+    /// replica itself. It takes no share before that or before the window that our acknowledgement names. So once we
+    /// have joined, we do not count it in earlier windows, where its share would go unused.
     fn learn(&mut self, id: ReplicaId, slot: &Slot, floor: Option<Timestamp>, now: Timestamp) -> bool {
         let is_sender = floor.is_some();
         if id == self.me {
@@ -541,7 +547,7 @@ impl Roster {
             member.gone.into_iter().for_each(|gone| self.accept_own_gone(gone));
             return;
         }
-        // The message's sender was already added, with its floor, so `None` is right here.
+        // Pass no earliest window (`None`): only the sender reports one, for itself, and it was already added.
         if !self.learn(member.id, &member.slot, None, now) {
             return;
         }
@@ -558,13 +564,13 @@ impl Roster {
 }
 
 /// Returns the earliest window start of which no replica that is dead by `now` can have taken a share. Its clock was at
-/// most epsilon ahead, it took shares at most `MAX_LEAD` in advance, and our clock is at most epsilon behind.
+/// most `EPSILON` ahead, it took shares at most `MAX_LEAD` in advance, and our clock is at most `EPSILON` behind.
 fn safe_floor(now: Timestamp) -> Timestamp {
     now.plus(MAX_LEAD + EPSILON * 2).next()
 }
 
-/// Returns the latest window start that a correct peer can name in an acknowledgement. Its clock is at most 2 epsilon
-/// ahead of ours, and it takes shares at most `MAX_LEAD` in advance.
+/// Returns the latest start that a correct peer can name for the first window in which it counts us. Its clock is at
+/// most twice `EPSILON` ahead of ours, and it takes shares at most `MAX_LEAD` in advance.
 fn latest_plausible_ack(now: Timestamp) -> Timestamp {
     now.plus(MAX_LEAD + EPSILON * 2).next()
 }

@@ -18,8 +18,8 @@ pub struct Place {
 impl Place {
     /// Returns this replica's share of `amount` (docs/algorithm.md section 2).
     ///
-    /// Safety needs only that all replicas with a share count each other (A2). Counting additional replicas can only
-    /// lower a share, and without any the shares sum to `amount`.
+    /// The shares stay within `amount` as long as all replicas with a share count each other as members (invariant A2).
+    /// Counting additional replicas can only lower a share, and without any the shares sum to exactly `amount`.
     pub fn share(self, amount: u64) -> u64 {
         match self.rank {
             Some(rank) => (amount + self.replicas - 1 - rank) / self.replicas,
@@ -29,8 +29,8 @@ impl Place {
 }
 
 impl Roster {
-    /// Fixes the members of a window for one quota key and returns this replica's place among them, or `None` if it is
-    /// not entitled to a share.
+    /// Fixes which replicas share a window of a quota, and returns their number and this replica's rank among them.
+    /// `None` if this replica is not entitled to a share.
     pub fn freeze(&mut self, key: &Key, window: Window, now: Timestamp) -> Option<Place> {
         let place = self.place(key, window, now)?;
         self.max_start = self.max_start.max(Some(window.start()));

@@ -32,7 +32,7 @@ pub enum RosterNote {
     },
     /// The fleet has declared this replica dead, so it takes no further share.
     DeclaredGone,
-    /// This replica's clock differs from the median of its peers by more than epsilon (2 s), so it takes no further
+    /// This replica's clock differs from the median of its peers by more than the 2 s tolerance, so it takes no further
     /// share.
     ClockOff {
         /// Its clock minus the median, in milliseconds.
@@ -191,8 +191,8 @@ impl Blocked {
         }
     }
 
-    /// Adds that frames do arrive from this peer but are dropped. The peer is running, so the fix must not be to forget
-    /// it, which would cost a share of each window.
+    /// Extends an unreachable-peer problem: its gossip does arrive, but is dropped for this reason. The peer is
+    /// running, so the advice must not be `quotum forget`, which would cost a share of each window.
     pub(in crate::ledger) fn add_dropped_frames(&mut self, why: &str) {
         self.why = format!("{}. Gossip from that address arrives but is dropped: {why}", self.why);
         self.resolve = "use the same gossip key, cluster name and quotum release on both pods. A pod is running at \

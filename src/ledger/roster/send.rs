@@ -3,7 +3,8 @@
 //! Invariants:
 //!
 //! - A message carries a revision only if its receiver then knows all changes up to that revision.
-//! - An acknowledgement never lets a peer join earlier than a departure that it has yet to be sent.
+//! - A joining peer that has not been sent all departures yet is told to start no earlier than the latest one, because
+//!   the departed replicas had shares of earlier windows.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,8 +21,8 @@ const MAX_MEMBERS_PER_MESSAGE: usize = 64;
 /// learn them from another replica in the meantime.
 const MAX_BROADCAST_CHANGES: usize = 8;
 
-/// How long after its departure a replica is left out of digests. This is well before it is removed from the roster,
-/// which happens at a different moment on each peer.
+/// How long a departed replica stays in the roster hash (digest) that peers compare. It drops out well before it is
+/// removed from the roster, which happens at a different moment on each peer and would make the hashes differ.
 const DIGEST_RETENTION: Duration = Duration::from_secs(1_800);
 
 impl Roster {
@@ -61,8 +62,8 @@ impl Roster {
     /// Returns the next roster message for `to`.
     ///
     /// A small roster is sent whole. For a large one, the message holds the changes that `to` lacks, as far as the
-    /// message size and the tick's `budget` allow. Many changes are sent only if it is this peer's `turn`. An unknown
-    /// peer gets only our own entry.
+    /// message size and `budget`, the entries left to send in this tick, allow. Peers take turns to receive large
+    /// updates, and `turn` is whether it is this peer's. An unknown peer gets only our own entry.
     pub(in crate::ledger) fn message_to(
         &mut self,
         to: Option<ReplicaId>,
@@ -187,11 +188,13 @@ impl Roster {
         }
     }
 
-    /// Returns the receiver's own entry, which acknowledges it, for a message that covers changes up to `revision`.
+    /// Returns the receiver's own roster entry, for a message that covers changes up to `revision`. The entry
+    /// acknowledges its join, by naming the first window in which we count it.
     fn ack_entry(&self, id: ReplicaId, entry: &Entry, revision: u64) -> Member {
         let mut answer = member(id, entry);
         if revision < self.revision && !entry.joined {
-            // The peer has not been sent all departures yet, so make it join no earlier than the latest one.
+            // The peer has not been sent all departures yet, so it might not know every replica that shared earlier
+            // windows. Make it start no earlier than the latest departure.
             answer.counts = answer.counts.max(self.latest_gone);
         }
         answer

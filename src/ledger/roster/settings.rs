@@ -20,11 +20,11 @@ pub enum Directory {
 /// Policy of a new replica when a listed replica never replies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum OnSilence {
-    /// Join without it after `patience`. If it is alive after all, usage can exceed the limit by one share (limit /
-    /// replicas).
+    /// Join without it after the timeout `patience`. If it is alive after all, usage can exceed the limit by one share
+    /// (limit / replicas).
     #[default]
     FairShare,
-    /// Wait indefinitely, and report the replica as blocking.
+    /// Wait indefinitely, and report that the unreachable replica is blocking the join.
     Closed,
 }
 

@@ -18,8 +18,8 @@ use crate::ledger::message::{Member, RosterMessage};
 use crate::quota::{MAX_LEAD, Timestamp};
 
 impl Roster {
-    /// Returns whether sponsored joins are enabled. `on_silence: closed` trusts only discovery, and a static list is
-    /// never stale.
+    /// Returns whether this replica may join through a running member (a sponsor) before discovery lists it.
+    /// `on_silence: closed` trusts only discovery, and a static list is never stale.
     fn accepts_sponsors(&self) -> bool {
         self.settings.directory == Directory::Name && self.settings.on_silence == OnSilence::FairShare
     }
@@ -56,8 +56,8 @@ impl Roster {
         listed.iter().copied().filter(|address| !known.contains(address)).collect()
     }
 
-    /// Records whether the sender of a roster message can sponsor our join, and which replicas it reports gone.
-    /// `sender` is the sender's own entry in the message.
+    /// Records whether the sender of a roster message can be our sponsor, a running member through which we join before
+    /// DNS lists us. Also records which replicas it reports gone. `sender` is the sender's own entry in the message.
     pub(super) fn record_sponsor(&mut self, message: &RosterMessage, sender: &Member) {
         if self.first.is_some() || !self.accepts_sponsors() || sender.counts == Timestamp::ZERO {
             return;
@@ -68,33 +68,36 @@ impl Roster {
         // A large roster arrives in parts, and only the last part carries the sender's current revision.
         let is_complete = message.revision >= sender.seen;
         let knows_me = message.members.iter().any(|member| member.id == self.me);
-        // A leaving replica cannot sponsor: two of them could each sponsor a newcomer that the other never learns of
+        // Do not join through a leaving replica: two of them could each admit a newcomer that the other never learns of
         // (scenario H1 in docs/algorithm.md section 7).
         if is_complete && knows_me && sender.gone.is_none() {
             self.members.entry(sender.id).and_modify(|entry| entry.sponsor = Some(sender.counts));
         }
     }
 
-    /// Returns the first window start from which a sponsor knows every replica with a share, or `None` if no sponsor
-    /// can be relied on.
+    /// Returns the first window start from which a sponsor, a running member that we can join through, knows every
+    /// replica with a share. `None` if no sponsor can be relied on.
     pub(super) fn sponsored_from(&self) -> Option<Timestamp> {
         let from = self.members.values().filter_map(|entry| entry.sponsor).min()?;
-        // A replica that died without acknowledging us may have sponsored another newcomer. Only a member that outlived
-        // it knows of both, so its death must be reported by a member (scenario H2).
+        // A replica that died without acknowledging us may have let another newcomer join. Only a member that outlived
+        // it knows of both newcomers, so its death must be reported by a member (scenario H2 in docs/algorithm.md
+        // section 7).
         let is_unreported = |entry: &Entry| entry.gone.is_some() && entry.ack.is_none() && !entry.reported_gone;
-        // The sponsor may have given up on a listed address, which its roster does not show.
+        // The member that we join through may have given up on a listed address, which its roster does not show. So
+        // until discovery lists us, we must know a replica at every address it has listed.
         let covers_listing = self.has_looked() || (!self.stale.is_empty() && self.unknown_stale().next().is_none());
         (covers_listing && !self.members.values().any(is_unreported)).then_some(from)
     }
 
-    /// Returns whether a sponsor's roster explains why a listed address has not replied: each replica known there is
-    /// gone, or is already awaited by id.
+    /// Returns whether the roster accounts for a listed address that has not replied, so that joining need not wait for
+    /// the address itself: each replica known there is gone, or is already awaited by id.
     pub(super) fn explains(&self, address: SocketAddr) -> bool {
         let mut there = self.members.values().filter(|entry| entry.slot.addr == address).peekable();
         there.peek().is_some() && there.all(|entry| entry.gone.is_some() || entry.ack.is_none())
     }
 
-    /// Starts the sponsor lease if this replica joins before discovery lists it.
+    /// Starts the lease if this replica joins before discovery lists it. Under the lease it takes shares only while a
+    /// listed member that it joined through (a sponsor) keeps replying.
     pub(super) fn begin_lease(&mut self) {
         let (stale, is_listed) = (std::mem::take(&mut self.stale), self.has_looked());
         for entry in self.members.values_mut() {
@@ -106,18 +109,21 @@ impl Roster {
         self.members.values().filter(|entry| entry.grants_lease)
     }
 
-    /// Returns the latest window start for which the sponsor lease allows a share, or `NEVER` if there is no lease. A
-    /// replica that starts after a sponsor's death only takes shares of later windows.
+    /// Returns the latest window start of which this replica may take a share, or `NEVER` if there is no restriction.
+    /// After joining through a member (a sponsor), it may go only as far as that member could have at its last reply. A
+    /// replica that starts after the sponsor's death, and cannot find us, takes shares only of later windows.
     pub(super) fn lease(&self) -> Timestamp {
         self.lease_sponsors().map(|entry| entry.echo.plus(MAX_LEAD)).max().unwrap_or(Timestamp::NEVER)
     }
 
-    /// Ends the sponsor lease when a sponsor has replied after discovery listed this replica, when all sponsors are
-    /// gone, or when none has replied for `patience`.
+    /// Ends the lease, under which this replica takes shares only while a member that it joined through (a sponsor)
+    /// keeps replying. It ends when a sponsor has replied after discovery listed this replica, when all sponsors are
+    /// gone, or when none has replied within the timeout `patience`.
     pub(super) fn review_lease(&mut self, now: Timestamp) {
         let Some(echo) = self.lease_sponsors().map(|entry| entry.echo).max() else { return };
         if self.lease_sponsors().all(|entry| entry.gone.is_some()) {
-            // If all sponsors crashed, their successors may since have shared windows without us, so join again.
+            // If all the members that we joined through crashed, their successors could not learn of us and may have
+            // shared windows without us, so join again.
             if !self.lease_sponsors().any(|entry| entry.announced_gone) {
                 self.join_again();
             }
@@ -131,7 +137,8 @@ impl Roster {
         self.members.values_mut().for_each(|entry| entry.grants_lease = false);
     }
 
-    /// Withdraws a sponsored join, and starts over like a replica that has not read discovery yet.
+    /// Undoes a join that was made through a running member, and starts over like a replica that has not read discovery
+    /// yet.
     fn join_again(&mut self) {
         self.min_first = self.first.take().unwrap_or(self.min_first);
         self.first_lookup = None;

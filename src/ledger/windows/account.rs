@@ -1,4 +1,5 @@
-//! Accounts: this replica's rights and usage, and its peers' rows, in one window of one quota.
+//! Accounts: the state of one window of one quota. An account holds this replica's *rights* (the quota that it owns)
+//! and usage, and each peer's *row* (the usage and transfer counters that it gossips).
 //!
 //! The amount received from a peer is the highest cumulative transfer that the peer has reported. So each unit that a
 //! sender has debited is credited once, and the rights of all replicas together never exceed the sum of the shares
@@ -18,7 +19,7 @@ use crate::wallet::Wallets;
 pub(crate) struct Usage {
     pub(crate) reserved: u64,
     pub(crate) refunded: u64,
-    /// The rights that are still spendable. A negative value is debt.
+    /// The quota that this replica owns and has not spent. A negative value is debt.
     pub(crate) owned: i64,
 }
 
@@ -28,16 +29,16 @@ impl Usage {
     }
 }
 
-/// The result of merging a peer's row.
+/// The result of merging a peer's gossiped usage and transfer counters (its row).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Merged {
-    /// Rights that were credited here.
+    /// The quota that became spendable here.
     pub(crate) credit: u64,
-    /// Rights that were not credited, because the transfer was larger than the limit allows.
+    /// Transferred quota that was not credited, because the transfer was larger than the limit allows.
     pub(crate) rejected: u64,
-    /// Whether the row contained anything new.
+    /// Whether the peer's counters contained anything new.
     pub(crate) changed: bool,
-    /// Whether the peer has reserved or refunded more since its previous row.
+    /// Whether the peer has reserved or refunded more since its previous update.
     pub(crate) is_busy: bool,
 }
 
@@ -49,43 +50,45 @@ pub(crate) struct Account {
     /// The mode that was in force when the window was opened.
     pub(crate) mode: Mode,
     pub(crate) window: Window,
-    /// The number of release steps processed so far. A long window releases its quota in several steps, and this
-    /// replica may have had no share of some.
+    /// The number of release steps processed so far. A long window's quota is not available all at once but released in
+    /// steps over time, and this replica may have had no share of some.
     pub(crate) released_steps: u32,
-    /// Shares + received - transferred + carried over. Negative only if a token bucket's debt was moved on to the next
-    /// slice.
+    /// The quota that this replica owns, spent or not: shares + received - transferred + carried over. Negative only if
+    /// a token bucket's debt was moved on to the next time slice.
     rights: i64,
-    /// The part of the wallet's balance that is not rights. In `elastic` mode it is the allowance. In `sum` mode it is
-    /// the ceiling minus the peers' known usage, and may be negative.
+    /// The part of the spendable balance that this replica does not own. In `elastic` mode it is the allowed excess. In
+    /// `sum` mode it is the fleet-wide ceiling minus the peers' known usage, and may be negative.
     extra: i64,
-    /// The amount that all replicas together may use in `sum` mode, which has no rights. `None` in other modes.
+    /// The amount that all replicas together may use in `sum` mode, where replicas own no shares and check the fleet's
+    /// known usage instead. `None` in other modes.
     ceiling: Option<u64>,
-    /// Rights carried over from earlier slices of a token bucket, minus what was deducted for their debts.
+    /// Unspent quota carried over from a token bucket's earlier time slices, minus what was deducted for their debts.
     pub(crate) carried: i64,
     /// Usage that no longer counts against a token bucket, because the bucket was emptied when the replica joined a
     /// fleet.
     written_off: i64,
-    /// Rights that are persisted for a restarted process. They are not in any wallet.
+    /// Quota that is set aside on disk, so that a restarted process can recover it. It is not in any wallet, so
+    /// requests cannot take it directly.
     pub(crate) persisted: u64,
-    /// The index of their record in the state store.
+    /// The index of the persisted quota's record in the state store.
     pub(crate) store_index: Option<u32>,
     transfers: Transfers,
-    /// Upper bound on one replica's rights in this window, based on the largest amount that any replica has enforced in
-    /// it.
+    /// Upper bound on the quota that one replica can own in this window, based on the largest amount that any replica
+    /// has enforced in it.
     max_rights: u64,
     /// The running sum of `reserved - refunded` over peers.
     used_by_peers: i64,
-    /// The rows of all peers that have reported on this window.
+    /// The latest gossiped counters of each peer that has reported on this window.
     pub(crate) peers: VecMap<PeerRow>,
-    /// The state of rights requests to and from each peer.
+    /// The state of requests for quota transfers, to and from each peer.
     pub(crate) requests: VecMap<RequestState>,
-    /// The last published row's version and counters.
+    /// The version and the usage counters that were last gossiped to peers.
     pub(crate) version: u64,
     pub(crate) published: Usage,
     given_changed: bool,
-    /// How many more times the unchanged row is resent, in case it was lost.
+    /// How many more times the unchanged counters are resent to peers, in case they were lost.
     pub(crate) repeat: u8,
-    /// The change log sequence number of the latest change to this replica's row.
+    /// The change log sequence number of the latest change to the counters that this replica gossips for this window.
     pub(crate) changed: u64,
     /// The total reserved as of the last tick, used to measure demand.
     pub(crate) reserved_at_tick: u64,
@@ -99,7 +102,7 @@ pub(crate) struct Account {
 }
 
 impl Account {
-    /// Opens a window's account and wallet, without rights.
+    /// Starts tracking a window, and opens its wallet with a balance of zero.
     pub(crate) fn open(key: Key, mode: Mode, window: Window, ring: &Wallets) -> Self {
         ring.open(window.number());
         Self {
@@ -138,11 +141,12 @@ impl Account {
         usage
     }
 
-    /// Credits this replica's share of the next release step, plus the mode's allowance on top of it.
+    /// Credits this replica's share of the window, or of the next portion if its quota is released gradually. In
+    /// `elastic` mode, also credits the excess that it may spend on top.
     pub(crate) fn allocate(&mut self, share: u64, ring: &Wallets) {
         self.released_steps += 1;
         if self.ceiling.is_some() {
-            return; // `sum` mode has no rights, but the step still counts as processed.
+            return; // Replicas own no shares in `sum` mode, but the step still counts as processed.
         }
         let allowance = self.mode.allowance(share);
         self.rights += share as i64;
@@ -150,34 +154,35 @@ impl Account {
         ring.credit(self.window.number(), share + allowance);
     }
 
-    /// Returns this replica's rights, spent or not.
+    /// Returns the quota that this replica owns in the window, spent or not.
     pub(crate) const fn rights(&self) -> i64 {
         self.rights
     }
 
-    /// Returns the unspent rights, which is all that can be transferred to peers. This excludes the `elastic`
-    /// allowance. A negative value is debt. Always zero in `sum` mode, which has no rights.
+    /// Returns the unspent quota that this replica owns, which is all that it can transfer to peers. This excludes the
+    /// excess that `elastic` mode allows. A negative value is debt. Always zero in `sum` mode, where replicas own no
+    /// quota.
     pub(crate) fn owned(&self, ring: &Wallets) -> i64 {
         if self.ceiling.is_some() { 0 } else { self.unspent(ring) }
     }
 
-    /// Returns the rights minus the amount spent, including persisted rights.
+    /// Returns the owned quota minus the amount spent, including what is set aside on disk for a restart.
     fn unspent(&self, ring: &Wallets) -> i64 {
         self.in_wallet(ring) + self.persisted as i64
     }
 
-    /// Returns the unspent rights that are in the wallet, excluding persisted rights.
+    /// Returns the unspent quota that this replica owns, excluding what is set aside on disk for a restart.
     pub(crate) fn in_wallet(&self, ring: &Wallets) -> i64 {
         ring.balance(self.window.number()) - self.extra
     }
 
-    /// Returns whether this window's rights are persisted across restarts. A token bucket's are not, because they live
-    /// for only seconds, and `sum` mode has none.
+    /// Returns whether this window's unspent quota is saved across restarts. A token bucket's is not, because it lasts
+    /// only seconds, and in `sum` mode a replica owns none.
     pub(crate) fn is_persisted(&self) -> bool {
         self.mode.has_rights() && self.key.quota.lifetime() == 1
     }
 
-    /// Returns the end of the last release step that was processed.
+    /// Returns the time up to which this window's quota has been allocated. A long window's quota is released in steps.
     pub(crate) fn allocated_until(&self) -> Timestamp {
         match self.released_steps {
             0 => self.window.start(),
@@ -185,30 +190,32 @@ impl Account {
         }
     }
 
-    /// Restores the rights that the previous process persisted.
+    /// Restores the unspent quota that the previous process saved in record `index` of the state store.
     pub(crate) fn restore(&mut self, left: u64, index: usize) {
         let left = left.min(self.headroom());
         self.rights += left as i64;
         (self.persisted, self.store_index) = (left, Some(index as u32));
     }
 
-    /// Takes rights out of the wallet so that they can be persisted. Returns whether the wallet had enough.
+    /// Takes quota out of the spendable balance so that it can be saved for a restart. Returns whether there was
+    /// enough.
     pub(crate) fn withdraw(&self, amount: u64, ring: &Wallets) -> bool {
         ring.take_above(self.window.number(), amount, self.extra.max(0) as u64).is_ok()
     }
 
-    /// Returns rights to the wallet after they were removed from the state store.
+    /// Makes quota spendable again after it was removed from the state store.
     pub(crate) fn refill(&self, amount: u64, ring: &Wallets) {
         ring.credit(self.window.number(), amount);
     }
 
-    /// Discards the persisted rights.
+    /// Discards the quota that was set aside on disk for a restart.
     pub(crate) fn drop_persisted(&mut self) {
         self.rights -= std::mem::take(&mut self.persisted) as i64;
     }
 
-    /// In `sum` mode, sets the wallet to `ceiling` minus the known usage of all replicas. Returns the amount credited,
-    /// if the balance rose. The result does not depend on the order in which peers' rows arrived.
+    /// In `sum` mode, where replicas own no shares, sets the spendable balance to the fleet-wide `ceiling` minus the
+    /// known usage of all replicas. Returns the amount credited, if the balance rose. The result does not depend on the
+    /// order in which peers' updates arrived.
     pub(crate) fn follow(&mut self, ceiling: u64, ring: &Wallets) -> u64 {
         self.ceiling = Some(ceiling);
         // A peer may report more than a wallet can hold. Usage beyond the largest possible limit makes no difference.
@@ -224,16 +231,17 @@ impl Account {
         change as u64
     }
 
-    /// Returns how much was used of this replica's own shares, from this slice or earlier slices of a token bucket.
-    /// Usage counts against rights from peers first. Those cannot be carried over, because only the sender knows when
-    /// they expire.
+    /// Returns how much of this replica's own shares was used or transferred away in this time slice of a token bucket.
+    /// Usage counts first against quota received from peers. That cannot be carried over to later slices, because only
+    /// the sender knows when it expires.
     pub(crate) fn own_use(&self, ring: &Wallets) -> i64 {
         let got = if self.mode.has_rights() { self.received() } else { 0 };
         let used = self.usage(ring).used() as i64;
         (used + self.given() as i64 - got as i64 - self.written_off).max(0)
     }
 
-    /// Removes up to `amount` of unspent rights, to carry them over to the current slice. Returns the amount removed.
+    /// Removes up to `amount` of unspent quota from this past time slice of a token bucket, to carry it over to the
+    /// current one. Returns the amount removed.
     pub(crate) fn carry_out(&mut self, amount: u64, ring: &Wallets) -> u64 {
         let amount = amount.min(self.owned(ring).max(0) as u64);
         if amount == 0 || ring.take_above(self.window.number(), amount, self.extra.max(0) as u64).is_err() {
@@ -243,21 +251,23 @@ impl Account {
         amount
     }
 
-    /// Adds unspent rights carried over from earlier slices.
+    /// Adds unspent quota carried over from a token bucket's earlier time slices.
     pub(crate) fn carry_in(&mut self, amount: u64, ring: &Wallets) {
         self.carried += amount as i64;
         self.rights += amount as i64;
         ring.credit(self.window.number(), amount);
     }
 
-    /// Deducts an earlier slice's late overrun, even if that makes the balance negative.
+    /// Deducts what an earlier time slice of a token bucket turned out to have overspent, even if that makes the
+    /// balance negative.
     pub(crate) fn carry_debt(&mut self, amount: u64, ring: &Wallets) {
         self.carried -= amount as i64;
         self.rights -= amount as i64;
         ring.charge(self.window.number(), amount);
     }
 
-    /// Covers this slice's debt with rights deducted from a later slice.
+    /// Adds quota that this replica owns, such as what a token bucket deducted from a later time slice to pay this
+    /// one's debt.
     pub(crate) fn cover(&mut self, amount: u64, ring: &Wallets) {
         self.rights += amount as i64;
         ring.credit(self.window.number(), amount);
@@ -266,8 +276,9 @@ impl Account {
     /// Returns this replica's usage so far.
     pub(crate) fn usage(&self, ring: &Wallets) -> Usage {
         let number = self.window.number();
-        // Read refunds first (see `WalletRing::refund`). The counters never fall below their published values, because
-        // peers merge them by maximum.
+        // Read refunds before the balance, so that a concurrent refund makes `reserved` too low rather than too high
+        // (see `WalletRing::refund`). The counters never fall below the values last gossiped, because peers merge them
+        // by maximum.
         let refunded = ring.refunded(number);
         let unspent = self.unspent(ring);
         let reserved = (i128::from(self.rights) - i128::from(unspent) + i128::from(refunded)).max(0);
@@ -284,8 +295,8 @@ impl Account {
         (i128::from(own) + i128::from(self.used_by_peers)).max(0) as u64
     }
 
-    /// Marks the current row as published, and returns whether it has changed. Peers request the rights that a row
-    /// advertises, so it advertises none unless `may_transfer` is set.
+    /// Updates the counters that are gossiped to peers for this window, and returns whether they have changed. Peers
+    /// request the unspent quota that these advertise, so none is advertised unless `may_transfer` is set.
     pub(crate) fn publish(&mut self, ring: &Wallets, may_transfer: bool) -> bool {
         let mut usage = self.usage(ring);
         usage.owned = if may_transfer { usage.owned } else { usage.owned.min(0) };
@@ -298,8 +309,8 @@ impl Account {
         changed
     }
 
-    /// Transfers `amount` to `to`. Returns `amount`, or 0 if the wallet has too little. The debit comes first, so a
-    /// crash in between loses rights but never duplicates them.
+    /// Transfers `amount` to the peer `to`. Returns `amount`, or 0 if this replica has too little. The debit comes
+    /// first, so a crash in between loses quota but never duplicates it.
     pub(crate) fn give(&mut self, to: ReplicaIndex, amount: u64, ring: &Wallets) -> u64 {
         let floor = self.extra.max(0) as u64;
         if amount == 0 || ring.take_above(self.window.number(), amount, floor).is_err() {
@@ -312,8 +323,8 @@ impl Account {
         amount
     }
 
-    /// Discards everything that is spendable, so no replica can use it in this window. Does nothing in `sum` mode,
-    /// where peers' usage is charged as it becomes known.
+    /// Discards everything that is spendable here, so no replica can use it in this window. Does nothing in `sum` mode,
+    /// where a replica owns no quota and its balance follows the fleet's known usage.
     pub(crate) fn forfeit(&mut self, ring: &Wallets) {
         if self.ceiling.is_some() {
             return;
@@ -326,21 +337,22 @@ impl Account {
         self.written_off += self.own_use(ring);
     }
 
-    /// Returns the total debt of all replicas in this window, according to their latest rows.
+    /// Returns the total that replicas have spent beyond the quota they own in this window, according to their latest
+    /// reports.
     pub(crate) fn debts(&self, ring: &Wallets) -> u64 {
         let all = self.peers.values().map(|peer| peer.spendable).chain([self.owned(ring)]);
         all.fold(0, |sum: u64, owned| sum.saturating_add(owned.min(0).unsigned_abs()))
     }
 
-    /// Returns the amount spent beyond the rights, as `(within the allowance, beyond the allowance)`.
+    /// Returns the amount spent beyond the quota that this replica owns, as `(excess that the mode allows, the rest)`.
     pub(crate) fn overspent(&self, ring: &Wallets) -> (u64, u64) {
         let debt = self.owned(ring).min(0).unsigned_abs();
         let allowed = debt.min(self.extra.max(0) as u64);
         (allowed, debt - allowed)
     }
 
-    /// Returns this replica's part of the fleet's known usage over the limit, as
-    /// `(within the mode's bound, beyond it)`. The part is proportional to its own usage.
+    /// Returns this replica's part of the amount by which the fleet's known usage exceeds `limit`, in proportion to its
+    /// own usage. The result is split into the part within `bound`, the excess that the mode allows, and the rest.
     pub(crate) fn overshot(&self, limit: u64, bound: u64, ring: &Wallets) -> (u64, u64) {
         let own = u128::from(self.usage(ring).used());
         let all = u128::from(self.used(ring));
@@ -368,13 +380,13 @@ impl Account {
         self.transfers.total(ReplicaIndex::ME, to)
     }
 
-    /// Returns the state of rights requests between this replica and a peer.
+    /// Returns the state of requests for quota transfers between this replica and a peer.
     pub(crate) fn request_state(&mut self, peer: ReplicaIndex) -> &mut RequestState {
         self.requests.get_or_insert_with(&peer, || RequestState::with(peer))
     }
 
-    /// Merges a row from the peer `from`. `given` is the row's list of transfers, with replica ids mapped to local
-    /// indices.
+    /// Merges the usage and transfer counters (`row`) gossiped by the peer `from`, and credits any new transfer to this
+    /// replica. `given` is the peer's total transfer to each replica, with replica ids mapped to local indices.
     pub(crate) fn merge(
         &mut self,
         from: ReplicaIndex,
@@ -404,7 +416,7 @@ impl Account {
             }
         }
         if let Some(ceiling) = self.ceiling {
-            // `sum` mode has no rights to receive.
+            // `sum` mode has no transfers. The balance follows the peers' usage instead.
             return Merged { credit: self.follow(ceiling, ring), rejected: 0, changed, is_busy };
         }
         let given = credit;
@@ -416,8 +428,8 @@ impl Account {
         Merged { credit, rejected: given - credit, changed, is_busy }
     }
 
-    /// Returns how many more rights can be received. All replicas together never hold more than the largest amount that
-    /// any of them enforces, so a larger transfer is invalid.
+    /// Returns how much more quota this replica can receive. All replicas together never own more than the largest
+    /// amount that any of them enforces, so a larger transfer is invalid.
     fn headroom(&self) -> u64 {
         self.max_rights.saturating_sub(self.rights.max(0) as u64)
     }
@@ -447,7 +459,8 @@ mod tests {
     use super::*;
     use crate::quota::{LimitId, Portion, WindowLength};
 
-    /// A fast-path request can spend rights between the balance check and the debit, so the debit must check again.
+    /// The excess that `elastic` mode allows must not be transferred. A lock-free request can spend quota between a
+    /// balance check and the transfer's debit, so the debit itself must check.
     #[test]
     fn allowance_is_never_transferred() {
         let ring = Wallets::new(Timestamp::ZERO);

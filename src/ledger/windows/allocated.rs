@@ -1,7 +1,7 @@
 //! Record of the periods for which this replica has taken a share of a limit.
 //!
-//! [`AllocatedPeriods`] is checked before a share of any slice or release step is taken. So no period is allocated twice, even if
-//! the limit's window length changes or a window is closed and reopened.
+//! [`AllocatedPeriods`] is checked before a share of any window, or part of one, is taken. So no period is allocated
+//! twice, even if the limit's window length changes or a window is closed and reopened.
 
 use crate::quota::{Shape, Timestamp, Window};
 
@@ -9,7 +9,7 @@ use crate::quota::{Shape, Timestamp, Window};
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AllocatedPeriods(Vec<Span>);
 
-/// Consecutive slices that were allocated under one window layout.
+/// Consecutive periods for which a share was taken, all with the same unit, window length and window kind.
 #[derive(Clone, Copy, Debug)]
 struct Span {
     shape: Shape,
@@ -20,15 +20,16 @@ struct Span {
 }
 
 impl AllocatedPeriods {
-    /// Returns whether a share of this slice can be taken without duplicating one already taken for the same period.
-    /// Quotas that are enforced together, such as a minute and a day, do not duplicate each other.
+    /// Returns whether a share of the period `slice` can be taken without duplicating one already taken for that time.
+    /// Quotas that are enforced together, such as a minute and a day, do not duplicate each other, because each request
+    /// is charged to both.
     pub(in crate::ledger) fn is_free(&self, shape: Shape, enforced: bool, slice: Window) -> bool {
         let overlaps =
             |span: &&Span| span.shape.unit() == shape.unit() && span.from < slice.end() && slice.start() < span.until;
         self.0.iter().filter(overlaps).all(|span| span.shape != shape && enforced && span.enforced)
     }
 
-    /// Records that the share of a slice or release step was taken.
+    /// Records that this replica took its share of the period `slice`, which is a window or a part of one.
     pub(in crate::ledger) fn record(&mut self, shape: Shape, enforced: bool, slice: Window, now: Timestamp) {
         if let Some(span) = self.0.iter_mut().find(|span| span.shape == shape && span.until == slice.start()) {
             (span.enforced, span.until) = (enforced, slice.end());

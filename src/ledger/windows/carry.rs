@@ -1,9 +1,10 @@
-//! Carry-over of unspent rights from one slice of a token bucket to the next.
+//! Carry-over of a token bucket's unspent quota. A bucket is refilled in short time *slices*, and each replica gets a
+//! share of each slice, as of a window.
 //!
-//! A bucket's rights can be spent for a fixed number of slices, and are in one wallet at a time (docs/algorithm.md
-//! section 12). The oldest rights are spent first, so it is enough to track sums: the share allocated in each slice,
-//! and how much of the total is *gone*, meaning used or expired. From slice to slice,
-//! `gone = max(gone, all that has expired by now) + used there`. Allocated rights that are not gone belong to the
+//! A share can be spent for a fixed number of slices, and is in one slice's wallet at a time (docs/algorithm.md section
+//! 12). The oldest quota is spent first, so it is enough to track sums: the share allocated in each slice, and how much
+//! of the total is *gone*, meaning used or expired. From slice to slice,
+//! `gone = max(gone, all that has expired by now) + used there`. Allocated quota that is not gone belongs to the
 //! current slice. A late refund lowers its slice's usage, so the same formula gives how much is returned and how much
 //! of it would have expired meanwhile.
 
@@ -13,40 +14,43 @@ use super::account::Account;
 use crate::ledger::collections::vec_map::VecMap;
 use crate::wallet::Wallets;
 
-/// A token bucket's rights on one replica, over all slices.
+/// One replica's part of a token bucket, over all the time slices (refill intervals) whose quota has not expired.
 #[derive(Debug)]
 pub(crate) struct Carry {
     lifetime: u64,
-    /// The first slice of which this replica has not taken its share yet.
+    /// The first time slice (refill interval) of which this replica has not taken its share yet.
     pub(in crate::ledger) next: u64,
-    /// This replica's share of each slice, kept while it still affects the balance.
+    /// This replica's share of each time slice's refill, kept while it still affects the balance.
     shares: BTreeMap<u64, u64>,
-    /// How much of `shares` was used or expired when the last closed slice ended.
+    /// How much of `shares` had been used or had expired by the end of the last time slice that was closed.
     gone: i64,
-    /// Shares of slices without an account, which are in no wallet yet.
+    /// The sum of the shares of past time slices that were never opened here. They are not yet spendable.
     loose: u64,
 }
 
 impl Carry {
-    /// Returns an empty bucket whose first share is that of slice `first`.
+    /// Returns an empty token bucket. Its first refill is in time slice `first`, and each refill can be spent for
+    /// `lifetime` slices.
     pub(in crate::ledger) const fn new(lifetime: u64, first: u64) -> Self {
         Self { lifetime, next: first, shares: BTreeMap::new(), gone: 0, loose: 0 }
     }
 
-    /// Skips expired slices, and returns those before `slice` whose shares were not taken and could still be spent in
-    /// it.
+    /// Returns the time slices before `slice` whose refill this replica has not taken and could still spend. Expired
+    /// ones are skipped for good.
     pub(in crate::ledger) fn unallocated(&mut self, slice: u64) -> std::ops::Range<u64> {
         self.next = self.peek_unallocated(slice).start;
         self.next..slice
     }
 
-    /// Returns the unexpired slices before `slice` whose shares were not taken, without changing any state.
+    /// Returns the time slices before `slice` whose refill this replica has not taken and could still spend, without
+    /// changing any state.
     pub(in crate::ledger) fn peek_unallocated(&self, slice: u64) -> std::ops::Range<u64> {
         self.next.max((slice + 1).saturating_sub(self.lifetime))..slice
     }
 
-    /// Returns what [`Carry::advance`] would carry over into a current slice that is still unused. A negative value is
-    /// debt. `late` is the sum of the earlier shares that would be taken on its first use.
+    /// Returns what [`Carry::advance`] would carry over from earlier time slices into the `current` one, which is still
+    /// unused. A negative value is debt. `late` is the sum of the earlier slices' shares that have not been taken yet,
+    /// and would be on its first use.
     pub(in crate::ledger) fn left_for(&self, current: u64, late: u64, open: &VecMap<Account>, ring: &Wallets) -> i64 {
         let first = open.keys().next().unwrap_or(current).min(current);
         let mut gone = self.gone.max(self.expired(first));
@@ -57,13 +61,13 @@ impl Carry {
         (allocated + late) as i64 - gone.max(self.expired(current))
     }
 
-    /// Returns the sum of the shares of slices in `from..slice` that have not expired by `slice`.
+    /// Returns the sum of this replica's shares of the time slices `from..slice` that have not expired by `slice`.
     pub(in crate::ledger) fn shares_alive(&self, from: u64, slice: u64) -> u64 {
         let from = from.max((slice + 1).saturating_sub(self.lifetime)).min(slice);
         self.shares.range(from..slice).map(|(_, share)| share).sum()
     }
 
-    /// Records this replica's share of a slice, or that it has none. Must be called in slice order.
+    /// Records this replica's share of a time slice's refill, or that it has none. Must be called in slice order.
     pub(in crate::ledger) fn allocate(&mut self, slice: u64, share: Option<u64>) {
         self.next = self.next.max(slice + 1);
         if let Some(share) = share {
@@ -71,20 +75,22 @@ impl Carry {
         }
     }
 
-    /// Records the share of a past slice that never had an account.
+    /// Records the share of a past time slice that was never opened here, so that it is carried into the current one.
     pub(in crate::ledger) fn allocate_late(&mut self, slice: u64, share: Option<u64>) {
         self.allocate(slice, share);
         self.loose += share.unwrap_or(0);
     }
 
-    /// Moves the unspent rights of earlier slices into the current one, or deducts their late overruns from it.
+    /// Moves the unspent quota of earlier time slices into the current one, or deducts what they turned out to have
+    /// overspent.
     pub(in crate::ledger) fn advance(&mut self, current: u64, open: &mut VecMap<Account>, ring: &Wallets) {
         let first = open.keys().next().unwrap_or(current).min(current);
         self.drop_before(first);
         let mut gone = self.gone;
         for account in open.range_mut(..current) {
             let slice = account.window.number();
-            // Setting the queued bit disables the fast path for this slice, so the usage read below stays valid.
+            // Marking the past slice as having queued requests stops lock-free reservations from it, so the usage read
+            // below stays valid.
             ring.set_queued(slice, true);
             gone = gone.max(self.expired(slice)) + account.own_use(ring);
         }
@@ -110,21 +116,22 @@ impl Carry {
         self.loose = 0;
     }
 
-    /// Accounts for the usage of a slice that is closing. Must be called for the oldest slice first.
+    /// Adds the usage of a time slice that is closing to the total used or expired. Must be called for the oldest slice
+    /// first.
     pub(in crate::ledger) fn close(&mut self, slice: u64, account: &Account, ring: &Wallets) {
         self.drop_before(slice);
         self.gone = self.gone.max(self.expired(slice)) + account.own_use(ring);
         self.drop_before(slice + 1);
     }
 
-    /// Empties the bucket, because rights that a replica allocated while running alone are not valid in a fleet.
+    /// Empties the bucket. For example, quota that a replica accumulated while running alone is not valid in a fleet.
     pub(in crate::ledger) fn forfeit(&mut self) {
         self.shares.clear();
         self.gone = 0;
         self.loose = 0;
     }
 
-    /// Returns the sum of the shares that have expired by this slice.
+    /// Returns the sum of this replica's shares of earlier time slices that have expired by `slice`.
     fn expired(&self, slice: u64) -> i64 {
         let Some(last) = slice.checked_sub(self.lifetime) else { return 0 };
         self.shares.range(..=last).map(|(_, share)| *share as i64).sum()

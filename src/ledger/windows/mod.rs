@@ -1,4 +1,5 @@
-//! State of one quota in one window: the local account, peers' rows and class shares.
+//! State of one quota in one window: this replica's balance and usage, the counters gossiped by peers, and the shares
+//! of classes of callers.
 
 pub(super) mod account;
 pub(super) mod allocated;

@@ -1,4 +1,5 @@
-//! Per-window state about peers: their published rows (usage counters), transfers and pending rights requests.
+//! Per-window state about peers: the usage counters that each gossips (its *row*), transfers, and pending requests for
+//! transfers.
 //!
 //! Every replicated field only grows, so rows can be merged in any order and any number of times. This is the
 //! state-based join of [`crdts::CvRDT`], in structs small enough for tens of thousands of windows
@@ -12,11 +13,11 @@ use crate::ledger::collections::vec_map::{Keyed, VecMap};
 use crate::ledger::message::Row;
 use crate::ledger::peers::index::ReplicaIndex;
 
-/// A peer's published state for one window, in 48 bytes.
+/// The state that a peer has gossiped for one window (its row), in 48 bytes.
 ///
-/// `reserved` and `refunded` are the halves of a PN-counter. The other fields are hints, taken from the row with the
-/// highest version. `demand`, `typical` and `version` saturate at 2^32 - 1. A peer would reach that version after a
-/// year at 136 rows a second, and its later hints would be ignored.
+/// `reserved` and `refunded` are the halves of a PN-counter. The other fields are advisory hints, taken from the update
+/// with the highest version. `demand`, `typical` and `version` saturate at 2^32 - 1. A peer would reach that version
+/// after a year at 136 updates a second, and its later hints would be ignored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PeerRow {
     pub(crate) peer: ReplicaIndex,
@@ -27,12 +28,12 @@ pub(crate) struct PeerRow {
     pub(crate) spendable: i64,
     pub(crate) demand: u32,
     pub(crate) typical: u32,
-    /// The change log sequence number of this row's latest change, used to relay it to other peers.
+    /// The change log sequence number of the latest change to this peer's counters, used to relay them to other peers.
     pub(crate) changed: u64,
 }
 
 impl PeerRow {
-    /// Converts a received row to its stored form.
+    /// Converts the counters received from a peer to their stored form.
     pub(crate) fn of(peer: ReplicaIndex, row: &Row) -> Self {
         Self {
             peer,
@@ -47,7 +48,7 @@ impl PeerRow {
     }
 }
 
-/// Narrows a hint to 32 bits, saturating. No real quota exceeds that range.
+/// Narrows an advisory value from a peer, such as its demand, to 32 bits, saturating. No real quota exceeds that range.
 fn hint(number: u64) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }
@@ -78,7 +79,7 @@ impl CvRDT for PeerRow {
     }
 }
 
-/// The cumulative rights that one replica has transferred to another, in 16 bytes.
+/// The cumulative quota that one replica has transferred to another, in 16 bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Transfer {
     pub(crate) from: ReplicaIndex,
@@ -131,15 +132,15 @@ impl CmRDT for Transfers {
     }
 }
 
-/// The state of rights requests between this replica and one peer, in 16 bytes. It exists only once either side has
-/// sent a request.
+/// The state of requests for quota transfers between this replica and one peer, in 16 bytes. It exists only once either
+/// side has sent a request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RequestState {
     pub(crate) peer: ReplicaIndex,
-    /// When our pending rights request was sent to the peer, or 0 if none is pending. Holds the low 32 bits of the time
-    /// in unix ms, which is enough to time a round trip.
+    /// When our pending request for quota was sent to the peer, or 0 if none is pending. Holds the low 32 bits of the
+    /// time in unix ms, which is enough to time a round trip.
     sent_ms: u32,
-    /// The sequence number of the peer's last rights request that we replied to.
+    /// The sequence number of the peer's last request for quota that we replied to.
     pub(crate) last_replied: u64,
 }
 
@@ -156,7 +157,7 @@ impl RequestState {
         Self { peer, sent_ms: 0, last_replied: 0 }
     }
 
-    /// Records that a rights request was sent to the peer.
+    /// Records that a request for quota was sent to the peer.
     pub(crate) const fn mark_sent(&mut self, now_ms: u64) {
         self.sent_ms = now_ms as u32;
     }
@@ -186,7 +187,8 @@ mod tests {
             version,
             reserved,
             refunded,
-            // Rows with the same version must carry the same hints.
+            // Derive the advisory fields from the version, because a real peer never sends different values under one
+            // version.
             spendable: i64::from(version) - 3,
             demand: version * 7,
             typical: version,

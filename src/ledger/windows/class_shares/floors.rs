@@ -1,15 +1,16 @@
-//! Guaranteed class shares on one replica (docs/algorithm.md section 15).
+//! Guaranteed minimum shares for classes of callers, on one replica (docs/algorithm.md section 15).
 //!
 //! A class's *floor* is its unused guarantee: its guaranteed fraction of this replica's share, minus what it has taken.
-//! It does not depend on demand, and it is never lent. It belongs to the whole class, so it is stored in the entry for
-//! the class's heavy hitters, which covers the other callers too.
+//! It does not depend on demand, and it is never lent to other classes. Each class has two entries, one for its
+//! heaviest callers (heavy hitters) and one for the rest. The floor belongs to the whole class, so it is stored in the
+//! first, which covers the other callers too.
 
 use super::{ClassShares, ClassState, ONE_MILLION, number};
 use crate::ledger::peers::index::ReplicaIndex;
 use crate::quota::ClassNo;
 
-/// The number of ticks in which the class of a transfer is resent. This is more often than the transfer itself is
-/// resent.
+/// The number of ticks in which a peer is told again which class of callers a transfer was for. This is more often than
+/// the transfer itself is resent.
 const REPEATS: u8 = 5;
 
 impl ClassShares {
@@ -35,10 +36,11 @@ impl ClassShares {
         (0..self.classes.len() / 2).map(|index| self.floor(ClassNo::from_index(index), used)).collect()
     }
 
-    /// Starts each class's unused guarantee at its value in the `previous` release step, plus the guaranteed fraction
-    /// of the share allocated since.
+    /// Carries unused guarantees forward in a window whose quota is released in steps. Each class starts this step with
+    /// what it had left in the `previous` one, plus its guaranteed fraction of the share `allocated` since.
     pub(crate) fn continue_floors(&mut self, previous: Option<&Self>, allocated: Option<u64>, used: &[i64]) {
-        // In `sum` mode, class shares already cover the whole window from its start.
+        // In `sum` mode all replicas spend from one balance, and class shares cover the whole window from its start, so
+        // there is no new share to add.
         let allocated = allocated.filter(|_| !self.is_common);
         if !self.has_guarantees() || previous.is_none() && allocated.is_none() {
             return;
@@ -63,10 +65,11 @@ impl ClassShares {
         self.is_refilled
     }
 
-    /// Adjusts the amount that is `open` to a class by weight, so that it gets its own unused guarantee and leaves
-    /// those of other classes.
+    /// Adjusts `open`, the amount that a class may spend by its weight, so that it gets its own unused guarantee and
+    /// leaves those of other classes.
     ///
-    /// `left` may include the `elastic` allowance. Guarantees must be covered by `rights`, because only rights can be
+    /// `left` is the spendable balance, and may include the excess that `elastic` mode allows. `rights` is the part
+    /// that this replica owns. Other classes' guarantees must be covered by that part, because only it can be
     /// transferred to peers.
     pub(crate) fn within_floors(&self, class: ClassNo, open: u64, (left, rights): (u64, u64), used: &[i64]) -> u64 {
         let light = ClassNo::from_index(class.index());
@@ -76,8 +79,8 @@ impl ClassShares {
         open.min(if others > 0 { rights.saturating_sub(others) } else { left }).max(own.min(left))
     }
 
-    /// Records a transfer to a peer. Its class is resent in case the message is lost, because the peer would otherwise
-    /// let any class spend it.
+    /// Records a transfer to a peer, so that the peer is told several times which class it is for. If that message were
+    /// lost, the peer would let any class spend it.
     pub(super) fn record_transfer(&mut self, peer: ReplicaIndex) {
         if self.has_guarantees() {
             self.unconfirmed.insert(peer, REPEATS);
@@ -130,7 +133,8 @@ impl ClassShares {
 }
 
 impl ClassState {
-    /// Returns the guaranteed fraction of an amount. It is rounded up, so that the floors of all replicas cover it.
+    /// Returns the class's guaranteed fraction of an amount. It is rounded up, so that the parts on all replicas add up
+    /// to at least the fleet-wide guarantee.
     pub(super) fn guaranteed_of(&self, amount: i64) -> i64 {
         (amount.max(0) as u128 * u128::from(self.guaranteed)).div_ceil(ONE_MILLION.into()) as i64
     }

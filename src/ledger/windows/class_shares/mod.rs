@@ -1,9 +1,9 @@
-//! Class shares: how much of a replica's rights in a window is reserved for each class of callers (docs/algorithm.md
+//! Class shares: how much of a replica's quota in a window is set aside for each class of callers (docs/algorithm.md
 //! section 15).
 //!
-//! This module decides only which class may spend rights, never how many rights exist. An error here is unfair, but
-//! cannot exceed the limit. Each class's local usage is passed to every call as `used`, because the fast path changes
-//! it without a lock.
+//! This module decides only which class may spend quota, never how much exists. An error here is unfair, but cannot
+//! exceed the limit. Each class's local usage is passed to every call as `used`, because requests change it without a
+//! lock.
 
 mod floors;
 
@@ -22,7 +22,8 @@ const SENDS: u8 = 2;
 /// How long a class counts as short of quota after one of its requests was queued or rejected.
 const SHORT_FOR: Duration = Duration::from_millis(500);
 
-/// The class shares of one window, or of the current release step if the window's quota is released gradually.
+/// How one window's quota is divided among classes of callers. If a long window's quota is released gradually, this
+/// covers only the current step.
 #[derive(Debug)]
 pub(crate) struct ClassShares {
     instalment: Window,
@@ -30,8 +31,8 @@ pub(crate) struct ClassShares {
     amount: u64,
     /// This replica's share, plus what leaving replicas handed off to it, minus what it handed off.
     share: i64,
-    /// Whether all replicas spend from one common balance, as in `sum` mode. Peers' usage then counts against the local
-    /// class shares too.
+    /// Whether all replicas spend from one common balance instead of owning shares, as in `sum` mode. Peers' usage then
+    /// counts against the local class shares too.
     is_common: bool,
     classes: Vec<ClassState>,
     reports: BTreeMap<ReplicaIndex, PeerReport>,
@@ -42,7 +43,7 @@ pub(crate) struct ClassShares {
     repeat: u8,
     /// How many more times the transfers to each peer are resent. Empty if no class has a guarantee.
     unconfirmed: BTreeMap<ReplicaIndex, u8>,
-    /// Whether the unused guarantees of a token bucket's earlier slices have been carried over.
+    /// Whether the classes' unused guarantees have been carried over from a token bucket's earlier time slices.
     is_refilled: bool,
 }
 
@@ -69,18 +70,20 @@ struct ClassState {
     lent: u64,
     /// The guaranteed fraction of the limit, in millionths.
     guaranteed: u64,
-    /// The unused guarantee carried over from earlier release steps or slices.
+    /// The unused guarantee carried over from earlier periods: the previous steps of a gradually released window, or a
+    /// token bucket's earlier time slices.
     carried: i64,
-    /// The class's local usage when this release step began.
+    /// The class's local usage of the window when the period that these shares cover began.
     before: i64,
-    /// Adjustment that frees unused rights received for this class, after it has been idle for a while.
+    /// Quota that peers transferred for this class and that it left unused. Once the class has been idle for a while,
+    /// that amount is recorded here (as a negative number), which frees it for other classes.
     forgiven: i64,
     /// The class's usage on peers, and its demand there (used plus rejected).
     used_by_peers: u64,
     asked_of_peers: u64,
     /// When a peer last reported that this class was short of quota.
     short_at_peers: Option<Timestamp>,
-    /// Net rights transferred to peers for this class, which count as taken here instead of there.
+    /// Net quota transferred to peers for this class. It counts against the class's share here instead of there.
     moved: i64,
     /// The total units of its requests that were rejected here.
     rejected: u64,
@@ -103,7 +106,7 @@ pub(crate) struct PeerReport {
 /// A replica's report about one class.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ClassUsage {
-    /// The class's usage on that replica in the current release step.
+    /// The class's usage on that replica in the current window, or in the current step if quota is released gradually.
     pub(crate) used: u64,
     /// Its demand on that replica: used plus rejected.
     pub(crate) asked: u64,
@@ -112,11 +115,11 @@ pub(crate) struct ClassUsage {
     pub(crate) is_short: bool,
 }
 
-/// Class accounting that accompanies transferred rights: a part of the sender's share, and how much each class has
-/// taken of it.
+/// Class accounting that accompanies a quota transfer. A leaving replica passes on a part of its share, and how much of
+/// that part each class has already taken.
 ///
-/// Rights requested for a class come without a share. They lower that class's taken amount at the receiver and raise it
-/// at the sender.
+/// Quota that a peer requested for one class comes without a share. It lowers that class's taken amount at the
+/// receiver, so that the class can spend it, and raises it at the sender.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ClassTransfer {
     pub(crate) share: u64,
@@ -124,7 +127,9 @@ pub(crate) struct ClassTransfer {
 }
 
 impl ClassShares {
-    /// Starts a release step in which this replica was allocated `share`. `used` is each class's local usage so far.
+    /// Starts the class shares for the period `instalment`: a window, or one step of a gradually released one. The
+    /// fleet has `amount` for it, of which this replica has `share`. `terms` has each class's weight and demand, and
+    /// `used` its local usage so far.
     pub(crate) fn begin(instalment: Window, amount: u64, share: u64, terms: &[ClassDemand], used: &[i64]) -> Self {
         let classes = terms.iter().zip(used);
         let classes =
@@ -159,7 +164,7 @@ impl ClassShares {
         self.repeat > 0
     }
 
-    /// Returns the release step that these class shares apply to.
+    /// Returns the period that these class shares apply to: a window, or one step of a gradually released one.
     pub(crate) const fn instalment(&self) -> Window {
         self.instalment
     }
@@ -202,8 +207,8 @@ impl ClassShares {
         uses.get(&class).or_else(|| uses.get(&ClassNo::from_index(class.index()))).map(|usage| usage.can)
     }
 
-    /// Updates the class shares as time passes. The share that a class has left unused so far is lent to the others,
-    /// and all shares shrink if a previously unknown class has appeared.
+    /// Updates the class shares as time passes. A class that has used its share more slowly than time has passed lends
+    /// the difference to the others. All shares shrink if a class without earlier demand has appeared.
     pub(crate) fn age(&mut self, used: &[i64], now: Timestamp) {
         let mut weights = 0;
         for index in (0..self.classes.len()).step_by(2) {
@@ -217,8 +222,8 @@ impl ClassShares {
         let length_ms = self.instalment.length().as_millis().max(1);
         let passed = (now.since(self.instalment.start()).as_millis() * u128::from(ONE_MILLION) / length_ms) as u64;
         for index in 0..self.classes.len() {
-            // The heavy hitters' entry covers their whole class. The other callers of the class have priority within
-            // it.
+            // Each class has two entries: one for its heaviest callers (heavy hitters) and one for the rest. The former
+            // is sized for the whole class, and the rest have priority within it.
             let all = if number(index).is_heavy() { index - 1..=index } else { index..=index };
             let used_by_all: u128 = all.clone().map(|index| u128::from(self.used(number(index), used))).sum();
             let asked = all.map(|index| self.classes[index].term.asked).sum();
@@ -238,8 +243,8 @@ impl ClassShares {
         }
     }
 
-    /// Returns the fraction of the limit for callers with this known demand: 125% of the demand, capped at the class's
-    /// weighted share. A whole class gets at least its guarantee.
+    /// Returns the fraction of the limit for the callers of entry `index`: 125% of their demand `asked`, capped at the
+    /// class's weighted share. The entry that covers a whole class gets at least its guarantee.
     fn part_for(&self, asked: u64, index: usize, (rest, weights): (u64, u64)) -> u64 {
         let ClassState { term, guaranteed, .. } = self.classes[index];
         let by_weight = (u64::from(term.weight) * rest).checked_div(weights).unwrap_or(0).max(guaranteed);
@@ -248,7 +253,7 @@ impl ClassShares {
         by_weight.min(asked.min(u128::from(ONE_MILLION)) as u64).max(least)
     }
 
-    /// Returns the amount of this replica's rights that is still reserved for a class.
+    /// Returns how much of this replica's quota is still set aside for a class.
     pub(crate) fn reserved(&self, class: ClassNo, used: &[i64]) -> u64 {
         let Some(stake) = self.classes.get(usize::from(class.0)) else { return 0 };
         let whole = i128::from(ONE_MILLION);
@@ -261,12 +266,13 @@ impl ClassShares {
         (left - i128::from(self.taken(class, used)) - i128::from(before)).clamp(0, i128::from(u64::MAX)) as u64
     }
 
-    /// Returns how much of the `left` local rights a class may spend, including its own reserved share.
+    /// Returns how much a class may spend of the quota that is `left` on this replica, including what is set aside for
+    /// it.
     pub(crate) fn open_to(&self, class: ClassNo, left: u64, used: &[i64], now: Timestamp) -> u64 {
         if self.comes_after_another(class, used, now) {
             return self.reserved(class, used).min(left);
         }
-        // Callers need not leave anything for the heavy hitters of their own class.
+        // Ordinary callers need not leave anything for the heaviest callers (heavy hitters) of their own class.
         let others = (0..self.classes.len()).map(number).filter(|other| *other != class && *other != class.heavy());
         left.saturating_sub(others.map(|other| self.reserved(other, used)).fold(0, u64::saturating_add))
     }
@@ -291,8 +297,8 @@ impl ClassShares {
         by_weight.max(stake.map_or(0, |stake| stake.guaranteed_of(amount as i64) as u64))
     }
 
-    /// Returns a class's sort key: its fleet-wide usage divided by its weight. Classes with weight 0 come last, and
-    /// heavy hitters come after the other callers of their class.
+    /// Returns a class's sort key: its fleet-wide usage divided by its weight. Classes with weight 0 come last, and a
+    /// class's heaviest callers (heavy hitters) come after its other callers.
     pub(crate) fn sort_key(&self, class: ClassNo, used: &[i64]) -> SortKey {
         let weight = self.classes.get(usize::from(class.0)).map_or(0, |stake| u64::from(stake.term.weight));
         let all = [ClassNo::from_index(class.index()), class.heavy()].map(|class| u128::from(self.used(class, used)));
@@ -328,7 +334,7 @@ impl ClassShares {
         ((u128::from(self.amount) * u128::from(stake.part) / u128::from(ONE_MILLION)) as u64, lent * 100 / ONE_MILLION)
     }
 
-    /// Records a transfer of rights that a peer requested for a class.
+    /// Records a transfer of quota that a peer requested for a class.
     pub(crate) fn give(&mut self, peer: ReplicaIndex, class: ClassNo, amount: u64) {
         *self.handed.entry(peer).or_default().taken.entry(class).or_default() -= amount as i64;
         if let Some(stake) = self.classes.get_mut(usize::from(class.0)) {
@@ -339,8 +345,8 @@ impl ClassShares {
         }
     }
 
-    /// Records that this leaving replica handed a peer `part` of its `whole` remaining rights. The same proportion of
-    /// its share, and of each class's taken amount, moves with them.
+    /// Records that this leaving replica transferred `part` of its remaining quota (`whole`) to a peer. The same
+    /// proportion of its share, and of what each class has taken of it, moves to the peer too.
     pub(crate) fn hand_over(&mut self, peer: ReplicaIndex, part: u64, whole: u64, used: &[i64]) {
         let of = |amount: i64| (i128::from(amount) * i128::from(part) / i128::from(whole.max(1))) as i64;
         let share = of(self.share.max(0)) as u64;
@@ -360,8 +366,8 @@ impl ClassShares {
         self.handed.get(&peer).cloned().unwrap_or_default()
     }
 
-    /// Returns how much of its local share a class has taken: its local usage, plus rights sent to peers for it, minus
-    /// rights received for it.
+    /// Returns how much of its local share a class has taken: its local usage, plus quota sent to peers for it, minus
+    /// quota received for it.
     fn taken(&self, class: ClassNo, used: &[i64]) -> i64 {
         let Some(stake) = self.classes.get(usize::from(class.0)) else { return 0 };
         if self.is_common {
@@ -422,7 +428,8 @@ mod tests {
         stakes
     }
 
-    /// Expands usage per class to usage per class number, with none by heavy hitters.
+    /// Expands usage per class to the two entries that each class has: all of it by ordinary callers, and none by heavy
+    /// hitters.
     fn light(used: &[i64]) -> Vec<i64> {
         used.iter().flat_map(|used| [*used, 0]).collect()
     }
@@ -486,7 +493,7 @@ mod tests {
         assert_eq!(kept(&stakes, &[0, 0]), [500, 600]);
         stakes.give(ReplicaIndex(1), ClassNo::from_index(1), 30);
         assert_eq!(kept(&stakes, &[0, 0]), [500, 570]);
-        // After the class has been idle for ten seconds, any class may spend the transferred rights.
+        // After the class has been idle for ten seconds, any class may spend the quota that was transferred for it.
         stakes.age(&light(&[0, 0]), at(10));
         assert!(kept(&stakes, &[0, 0])[1] < 500);
     }
@@ -504,8 +511,8 @@ mod tests {
     }
 
     proptest! {
-        /// Invariant from docs/algorithm.md section 15: after any usage, transfers and refunds, the remaining rights
-        /// cover all reserved class shares.
+        /// Invariant from docs/algorithm.md section 15: after any usage, transfers and refunds, the remaining quota
+        /// covers everything that is set aside for classes.
         #[test]
         fn reserved_shares_never_exceed_remaining_rights(
             terms in prop::collection::vec((0u32..9, 0u64..2_000), 1..5),
