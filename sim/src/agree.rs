@@ -1,10 +1,11 @@
-//! Cross-check of the two simulation layers: given the same plan, both must admit about the same number of requests.
+//! Cross-check of the two simulators: given the same plan, the fast event layer and the turmoil layer, which runs whole
+//! pods, must admit about the same number of requests.
 //!
 //! Invariant: both layers get the same arrivals, faults and times.
 //!
 //! The layers still differ. On the turmoil layer a step is a millisecond, DNS lookups happen every 1 to 5 s instead of
-//! every 0.1 to 1 s, and chitchat also carries rows. Each layer draws its own delays. They therefore admit different
-//! requests, but nearly the same number.
+//! every 0.1 to 1 s, and the gossip library chitchat also carries usage counters. Each layer draws its own delays. They
+//! therefore admit different requests, but nearly the same number.
 
 use std::fmt;
 
@@ -13,25 +14,26 @@ use crate::oracle::Violation;
 use crate::runner::{in_parallel, run_plan};
 use crate::scenario::{Layer, Plan, Scenario};
 
-/// Comparison of the two layers over a range of seeds.
+/// Comparison of the two simulators (event layer and turmoil layer) over a range of seeds.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Agreement {
     seeds: u64,
-    /// Requests admitted by the event layer and by the turmoil layer.
+    /// Total requests admitted by each simulator: (event layer, turmoil layer).
     admitted: (u64, u64),
-    /// The largest difference between the layers, relative to the event layer's count, and its seed. Seeds that
-    /// admitted few requests are ignored.
+    /// The largest difference in admitted requests between the two simulators, as a fraction of the event layer's
+    /// count, and the seed that produced it. Seeds that admitted few requests are ignored.
     worst: (f64, u64),
 }
 
 impl Agreement {
-    /// Returns whether both layers admitted the same number of requests, within noise.
+    /// Returns whether both simulators admitted the same number of requests, within the tolerance of `noise`.
     pub(crate) fn agrees(&self) -> bool {
         (self.ratio() - 1.0).abs() <= self.noise()
     }
 
-    /// Returns the tolerated relative difference. On the turmoil layer pods restart slightly later, which delays a
-    /// newcomer's first window. In addition, two random counts differ by a few times their square root.
+    /// Returns the tolerated relative difference between the simulators' totals. `NOISE` covers the slightly later
+    /// restarts of whole pods, which delay their first shares. The second term is statistical: two random counts differ
+    /// by a few times their square root.
     fn noise(&self) -> f64 {
         NOISE + 3.0 / (self.admitted.0.max(1) as f64).sqrt()
     }
@@ -57,7 +59,7 @@ impl fmt::Display for Agreement {
     }
 }
 
-/// Runs the same plans on both layers.
+/// Runs each seed's plan on both simulators (layers) and compares how many requests they admit.
 pub(crate) fn compare(scenario: &Scenario, start_seed: u64, seeds: u64) -> Result<Agreement, Violation> {
     let work = |number: usize| -> Result<(u64, u64), Violation> {
         let plan = scenario.plan(start_seed + number as u64);
@@ -90,8 +92,8 @@ pub(crate) fn compare(scenario: &Scenario, start_seed: u64, seeds: u64) -> Resul
     first_violation.map_or(Ok(agreement), Err)
 }
 
-/// Tolerated relative difference between the totals over all seeds.
+/// Tolerated relative difference between the two simulators' admitted requests, summed over all seeds.
 const NOISE: f64 = 0.08;
 
-/// Minimum number of admitted requests for a seed to be compared individually.
+/// Seeds that admit fewer requests than this are too noisy to be reported as the worst seed.
 const MIN_ADMITTED: u64 = 100;

@@ -1,4 +1,5 @@
-//! Planted bugs (canaries). The oracle must catch each one, which shows that the simulator can find real bugs.
+//! Planted bugs (canaries). The oracle, which checks every run, must catch each one. This shows that the simulator can
+//! find real bugs.
 //!
 //! Bugs are injected from outside a replica, into its configuration and the messages that it sends and receives.
 //! Invariant: without a canary, this module changes nothing.
@@ -263,8 +264,8 @@ impl Canary {
             "a leaving replica does not send its handoff target the callers that it allocated shares to",
             "swarm-callers",
         ),
-        // Bugs on the turmoil layer. Most are injected by decrypting, altering and re-encrypting a frame between two
-        // pods.
+        // Bugs for the simulation of whole pods. Most are injected by decrypting, altering and re-encrypting a gossip
+        // datagram between two pods.
         (
             Self::GiftCountedAtEachRepeat,
             "pods-frame-counted-twice",
@@ -343,7 +344,7 @@ impl Canary {
         (Self::RetryAfterTooLong, "tenants-retry-after", "every 429 has a retry-after of one minute", "tenants"),
     ];
 
-    /// Returns whether the bug consists of configuring replicas with a quota that differs from the plan's.
+    /// Returns whether this bug is planted by giving replicas a wrong quota, while the checks use the correct one.
     pub(crate) const fn is_configured(self) -> bool {
         matches!(self, Self::SlicesTooLarge | Self::RightsLiveTooLong | Self::NotVested | Self::WrongMidnight)
     }

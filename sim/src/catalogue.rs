@@ -36,7 +36,7 @@ const SECOND: Micros = 1_000_000;
 /// Start time of a run: 2027-01-15T08:00:00Z, a multiple of every window length except a day.
 pub(crate) const EPOCH_MS: u64 = 1_800_000_000_000;
 
-/// Every scenario, in the order in which a sweep runs them.
+/// Returns every scenario, in the order in which the `sweep` command runs them.
 pub(crate) fn scenarios() -> impl Iterator<Item = &'static Scenario> {
     SCENARIOS
         .iter()
@@ -49,7 +49,7 @@ pub(crate) fn scenarios() -> impl Iterator<Item = &'static Scenario> {
         .chain(http::SCENARIOS)
 }
 
-/// The general scenarios of the event layer.
+/// The general scenarios. They run on the event layer, the fast simulator that calls the limiter without any I/O.
 const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "swarm",
@@ -420,7 +420,8 @@ fn edge(seed: u64) -> Plan {
     plan
 }
 
-/// Sets the upstream's clock back by up to the boundary guard, depending on the seed.
+/// Picks a boundary guard (`edge`: a request this close to a window boundary is charged to both windows), and sets the
+/// upstream's clock back by at most that much.
 fn skew_upstream_clock(plan: &mut Plan) {
     let mut rng = Rng::stream(plan.seed, "upstream-behind");
     plan.edge = Duration::from_millis(rng.pick(&[50, 50, 300]));
@@ -455,7 +456,7 @@ fn fair_share(seed: u64) -> Plan {
     plan.settings.absent_for = Duration::from_secs(3_600);
     plan.exclusive = false;
     set_load(&mut plan, 20.0, 5.0);
-    // A newcomer starts while the fleet is split, so it reaches only one part.
+    // A new pod starts during the partition, so it reaches only one side and gives up waiting for the other.
     let at = rng.between(14 * SECOND, 25 * SECOND);
     let until = at + rng.between(12 * SECOND, 25 * SECOND);
     plan.faults.push(Scheduled { at, until, fault: Fault::Split { ways: 2, salt: rng.next() } });
@@ -494,7 +495,8 @@ fn false_death(seed: u64) -> Plan {
     plan.faults.push(Scheduled { at: at + SECOND, until: at + SECOND + 1, fault: Fault::ForgetAlive { slot } });
     plan.promise = Promise::Bounded {
         broken: "a false proof of death: L/|U| for each live replica declared dead",
-        // Its own share, plus a little for rounding.
+        // The pod that was wrongly declared dead still spends its share, so allow that much overshoot, plus a little
+        // for rounding.
         limits: 1.0 / slots as f64 + 1e-3,
     };
     plan

@@ -1,7 +1,8 @@
 //! An ideal central counter with zero delay: the baseline for efficiency.
 //!
-//! It sees the same arrivals as the fleet. During a partition there is one counter per component. Invariant: it charges
-//! by the same rules as the replicas, including the boundary guard, so any difference is the cost of being distributed.
+//! It sees the same requests as the fleet. During a partition there is one counter per side (component). Invariant: it
+//! charges by the same rules as the replicas, such as charging both windows near a boundary, so any difference is the
+//! cost of being distributed.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -13,20 +14,22 @@ use crate::Micros;
 use crate::promise::{Allowed, Log};
 use crate::workload::{End, Request};
 
-/// A central counter, or one counter per component of a partition.
+/// An ideal central rate limiter to compare the fleet with. During a partition it keeps one counter per side
+/// (component).
 #[derive(Debug)]
 pub(crate) struct Central {
     quotas: Vec<Quota>,
-    /// Exact reservation logs for quotas without fixed windows: sliding windows, token buckets and local days.
+    /// For each quota, the log of all its reservations. It is `None` for fixed windows, which need only a counter per
+    /// window.
     logs: Vec<Option<Log>>,
     edge_ms: u64,
-    /// Remaining amount, by component, quota and window.
+    /// The amount that can still be admitted, by (side of the partition, quota index, window number).
     left: BTreeMap<(usize, usize, u64), i64>,
-    /// The fraction of the limit with which each component starts a window.
+    /// The fraction of the limit with which each side of a partition starts a window.
     parts: Vec<f64>,
     settlements: BinaryHeap<Reverse<Settlement>>,
     order: u64,
-    /// Final charges after settlement, by window of the first quota.
+    /// Total admitted under the first quota after refunds, by window number.
     pub(crate) admitted: BTreeMap<u64, i64>,
 }
 
@@ -36,7 +39,7 @@ struct Settlement {
     order: u64,
     component: usize,
     quota: usize,
-    /// The window number, or the reservation time if the quota has a log.
+    /// The window to refund: its number, or the reservation time in ms if the quota has no fixed windows.
     window: u64,
     /// The refund. A negative value is an additional charge.
     refund: i64,
@@ -56,8 +59,8 @@ impl Central {
         }
     }
 
-    /// Splits the counter for a partition. `rights` holds each component's remainder of the open windows, by
-    /// (component, quota, window). `parts` holds each component's fraction of later windows.
+    /// Splits the counter into one per side of a partition. `rights` is what each side has left of the current windows,
+    /// by (side, quota, window). `parts` is each side's fraction of later windows.
     pub(crate) fn divide(&mut self, rights: BTreeMap<(usize, usize, u64), i64>, parts: Vec<f64>) {
         self.settlements.clear();
         self.left = rights;
@@ -65,7 +68,8 @@ impl Central {
         self.admitted.clear();
     }
 
-    /// Offers a request and returns whether it is admitted. `now_ms` selects the window.
+    /// Returns whether the counter for this side of a partition (`component`) admits the request, and charges it if so.
+    /// `now_ms` selects the window.
     pub(crate) fn offer(&mut self, request: &Request, component: usize, at: Micros, now_ms: u64) -> bool {
         self.settle_until(at);
         let mut charges = Vec::with_capacity(4);
@@ -116,7 +120,8 @@ impl Central {
         true
     }
 
-    /// Schedules the settlement of a request that was admitted at `reserved_ms`, before the counter was split.
+    /// Schedules the refund of a request that was admitted at `reserved_ms`, before the partition, and is still in
+    /// flight.
     pub(crate) fn expect(&mut self, component: usize, request: &Request, reserved_ms: u64, ends: Micros) {
         for quota in 0..self.quotas.len() {
             let unit = self.quotas[quota].unit();
@@ -141,22 +146,24 @@ impl Central {
         }
     }
 
-    /// Returns the windows of this length that a reservation is charged to.
+    /// Returns the numbers of the windows that a reservation at `at_ms` is charged to: two if it is within `edge_ms` of
+    /// a window boundary, otherwise one.
     const fn charged(&self, at_ms: u64, length_ms: u64) -> RangeInclusive<u64> {
         (at_ms - self.edge_ms) / length_ms..=(at_ms + self.edge_ms) / length_ms
     }
 
-    /// Changes the limits for all components at once.
+    /// Changes the limits, on all sides of a partition at once.
     pub(crate) fn change(&mut self, quotas: &[Quota]) {
         self.quotas = quotas.to_vec();
     }
 
-    /// Returns the charges to the first quota in a time range, or `None` if it has fixed windows.
+    /// Returns the total charged to the first quota in a time range, or `None` if it has fixed windows, which keep no
+    /// log.
     pub(crate) fn logged(&self, from_ms: u64, to_ms: u64) -> Option<i64> {
         self.logs[0].as_ref().map(|log| log.sum(from_ms, to_ms))
     }
 
-    /// Settles everything that ends before `at`.
+    /// Applies the refunds and extra charges of all requests that have ended by `at`.
     pub(crate) fn settle_until(&mut self, at: Micros) {
         while self.settlements.peek().is_some_and(|Reverse(next)| next.at <= at) {
             let Some(Reverse(next)) = self.settlements.pop() else { break };

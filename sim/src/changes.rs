@@ -1,4 +1,4 @@
-//! The oracle's bound on reservations while the windows, kinds and units of a limit change.
+//! The most that the fleet may reserve while the windows, window kinds and units of a limit are being reconfigured.
 //!
 //! The bound depends only on which replica was given which limits and when, never on what replicas report. Invariant:
 //! an interval may admit as much as the most generous limit that can be in force during it. The sum of the limits is
@@ -25,11 +25,11 @@ pub(crate) struct Changes {
     sets: Vec<Limits>,
     /// Maximum clock error.
     range_ms: u64,
-    /// The longest window of all sets.
+    /// The longest window in any of the configurations.
     longest_ms: u64,
     periods: BTreeMap<usize, Vec<Period>>,
-    /// Replicas that removed the limits and kept no handle. Their next limits start afresh, and the old units are
-    /// unlimited.
+    /// Replicas whose deployment was removed while no caller kept a handle to it. Nothing enforces their old limits,
+    /// and their next limits start afresh.
     forgetful: BTreeSet<usize>,
     /// Times at which a replica started, joined, left, died or was confirmed dead.
     membership_events: Vec<u64>,
@@ -39,10 +39,11 @@ pub(crate) struct Changes {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Period {
     set: usize,
-    /// Earliest time at which a window may open with this set's mode and the previous set's amount.
+    /// The earliest time at which this configuration's mode may apply. It can precede `from_ms`, when its amounts
+    /// apply.
     mode_from_ms: u64,
     from_ms: u64,
-    /// Time from which units that this set does not limit are unlimited.
+    /// The time from which the replica may stop limiting the units that this configuration omits.
     free_from_ms: u64,
     until_ms: u64,
 }
@@ -65,7 +66,7 @@ impl Changes {
         self.membership_events.push(true_ms);
     }
 
-    /// Records that a process starts with this set of limits.
+    /// Records that a process starts with configuration number `set`.
     pub(crate) fn starts(&mut self, replica: usize, set: usize, true_ms: u64) {
         self.membership_events(true_ms);
         if !self.sets[set].quotas.is_empty() {
@@ -83,13 +84,14 @@ impl Changes {
         }
     }
 
-    /// Records that a process removed the limits and kept no handle.
+    /// Records that a process removed the deployment while no caller kept a handle to it, so nothing enforces its old
+    /// limits.
     pub(crate) fn forgets(&mut self, replica: usize) {
         self.forgetful.insert(replica);
     }
 
-    /// Records that a process is given another set of limits. A removal is ignored, because existing handles keep
-    /// enforcing the old limits.
+    /// Records that a process switches to configuration number `set`. A removal of the deployment is ignored, because
+    /// callers' existing handles keep enforcing the old limits.
     pub(crate) fn reconfigured(&mut self, replica: usize, set: usize, true_ms: u64) {
         let quotas = &self.sets[set].quotas;
         if quotas.is_empty() {
@@ -97,11 +99,11 @@ impl Changes {
         }
         let is_new = self.forgetful.remove(&replica);
         let spells = self.periods.entry(replica).or_default();
-        // The old limits last until the current window ends. The new ones start within one of their windows plus the
-        // lead time.
+        // The latest time until which the old limits may apply: the current window ends, and the new limits may take
+        // one of their own windows plus `LEAD_MS` to start.
         let ends_ms = true_ms + 2 * self.longest_ms + LEAD_MS + 2 * self.range_ms;
-        // Pending limits that would start after this time never take effect. A unit that they left unlimited stays so
-        // until other limits start.
+        // This change cancels earlier ones that have not taken effect by `frozen_ms`. If a cancelled change left a unit
+        // unlimited, it stays so until other limits start.
         let frozen_ms = true_ms + LEAD_MS + 2 * self.range_ms;
         for spell in spells.iter_mut().skip(1).filter(|spell| spell.from_ms > frozen_ms && spell.from_ms < NEVER) {
             (spell.mode_from_ms, spell.from_ms, spell.until_ms) = (NEVER, NEVER, ends_ms);
@@ -122,11 +124,12 @@ impl Changes {
         if let Some(last) = spells.iter_mut().rfind(|spell| spell.from_ms < NEVER) {
             (mode_from_ms, from_ms) = (first(&self.sets[last.set].quotas), first(quotas));
             let goes_on = quotas.iter().all(|quota| known.contains(&identity_of(quota)));
-            // A unit that the new set does not limit becomes unlimited once all new quotas have started.
+            // A unit that the new configuration omits stays limited until its new quotas have started.
             if !is_new && !goes_on {
                 free_from_ms = from_ms;
             }
-            // Without a retained handle there is no old limit, so the new one can apply to the current window.
+            // The deployment was removed and no handle still enforces an old limit, so the new one can apply to the
+            // current window.
             if is_new {
                 from_ms = true_ms;
             }
@@ -135,7 +138,8 @@ impl Changes {
         spells.push(Period { set, mode_from_ms, from_ms, free_from_ms, until_ms: u64::MAX });
     }
 
-    /// Returns how much of a quota may be reserved in an interval, or `None` if it is unlimited.
+    /// Returns how much the fleet may reserve in an interval, in `quota`'s unit, or `None` if that unit may be
+    /// unlimited then.
     pub(crate) fn allowed(&self, quota: Quota, from_ms: u64, to_ms: u64) -> Option<Allowed> {
         let (early, late) = (from_ms.saturating_sub(self.range_ms), to_ms + self.range_ms);
         let lasting = || self.periods.values().flatten().filter(|spell| spell.until_ms > early);
@@ -148,7 +152,8 @@ impl Changes {
         let mut sets: Vec<usize> = lasting().filter(|spell| from_ms_of(spell) < late).map(|spell| spell.set).collect();
         sets.sort_unstable();
         sets.dedup();
-        // Sets that differ only in amounts share their windows.
+        // Group the configurations by their windows. Those that differ only in amounts count as one limit, with the
+        // largest amount.
         let mut shapes: Vec<(Vec<Shape>, Allowed)> = Vec::new();
         for set in sets {
             let quotas = &self.sets[set].quotas;
@@ -162,8 +167,8 @@ impl Changes {
             }
         }
         if shapes.len() > 1 {
-            // Windows of different lengths are divided separately, so rounding may give each replica an extra unit in
-            // each.
+            // Windows of different lengths are split between the replicas separately, so rounding may give each replica
+            // one extra unit in each.
             let rounding = self.periods.len() as u64 * MAX_SLICES;
             let around = early.saturating_sub(self.longest_ms + JOINING_MS)..late + LEAD_MS;
             let membership_changed = self.membership_events.iter().any(|at| around.contains(at));
@@ -175,7 +180,8 @@ impl Changes {
     }
 }
 
-/// The properties that two quotas must share to have the same windows. A bucket's amount determines its slices.
+/// The properties that two quotas must share to have the same windows: length, kind and, for a token bucket, the
+/// amount, which determines the length of its refill steps.
 type Shape = (WindowLength, WindowKind, u64);
 
 fn shape_of(quota: &Quota) -> Shape {
@@ -183,12 +189,13 @@ fn shape_of(quota: &Quota) -> Shape {
     (quota.window(), quota.kind(), if is_bucket { quota.amount() } else { 0 })
 }
 
-/// Returns a quota's identity across reconfigurations: its unit and window shape.
+/// Returns what identifies a quota across reconfigurations: its unit, and the length and kind of its windows.
 fn identity_of(quota: &Quota) -> (Unit, Shape) {
     (quota.unit(), shape_of(quota))
 }
 
-/// Returns how much `quota` alone admits in one interval of `by`, the quota being checked.
+/// Returns the most that enforcing `quota` can admit during one window of a different quota, `by`, which the caller is
+/// checking.
 fn through(quota: Quota, by: Quota, from_ms: u64, to_ms: u64) -> Allowed {
     let own = Allowed::of(&quota);
     if shape_of(&quota) == shape_of(&by) {
@@ -213,20 +220,21 @@ fn through(quota: Quota, by: Quota, from_ms: u64, to_ms: u64) -> Allowed {
     }
 }
 
-/// Start time of limits that were replaced before they took effect.
+/// Sentinel start time for limits that were replaced before they took effect.
 const NEVER: u64 = u64::MAX;
 
-/// How long before a window starts its members may be fixed.
+/// Replicas may compute their shares of a window up to this long before it starts, so a later change misses that
+/// window.
 const LEAD_MS: u64 = 2_000;
 
 /// Maximum time for a new process to take its first share, or for peers to learn of a confirmed death.
 const JOINING_MS: u64 = 12_000;
 
-/// Maximum number of slices in which allocated quota can be valid at once.
+/// Maximum number of slices (the short windows that make up a sliding window or token bucket) whose quota can be spent
+/// at the same time.
 const MAX_SLICES: u64 = 14;
 
-/// Every quota that any of the sets has, each once, with its largest amount: those of the first
-/// set first.
+/// Returns the distinct quotas of all configurations, each with its largest amount, in order of first appearance.
 pub(crate) fn all_quotas(sets: &[Limits]) -> Vec<Quota> {
     let mut all: Vec<Quota> = Vec::new();
     let same = |a: &Quota, b: &Quota| identity_of(a) == identity_of(b);

@@ -1,4 +1,4 @@
-//! The command line: `sweep`, `replay`, `list`, `canaries` and `agree`.
+//! The command line: `sweep` (run scenarios over many seeds), `replay`, `list`, `canaries` and `agree`.
 //!
 //! Invariants: a sweep checks determinism before anything else. Results go to standard output, and all other text goes
 //! to standard error.
@@ -196,8 +196,8 @@ fn sweep(options: &Options) -> ExitCode {
 /// Number of seeds that a resumable sweep runs between checkpoints: about a minute's work.
 const BATCH_SEEDS: u64 = 1_000;
 
-/// Sweeps one scenario in batches and saves the progress to `file` after each. `violations` is the number already found
-/// in the regression seeds.
+/// Runs one scenario's seeds in batches and saves the progress to `file` after each, so that an interrupted run can
+/// resume. `violations` is the number already found in the regression seeds.
 fn resume_sweep(options: &Options, file: &Path, violations: u64) -> Result<ExitCode, String> {
     let scenario = scenario(&options.scenario).ok_or("--resume requires --scenario NAME")?;
     let mut progress = Progress::read(file, scenario.name, options.start_seed)?;
@@ -347,10 +347,11 @@ fn list(options: &Options) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Runs the turmoil layer's plans on both layers and compares the results.
+/// Runs the whole-pod scenarios on both simulators (layers), and fails unless they admit about the same number of
+/// requests.
 fn agree(options: &Options) -> ExitCode {
     let mut all = true;
-    // Skip plans with proxies. The event layer has no proxy, so it would queue different requests.
+    // Skip plans with HTTP proxies. The fast simulator (event layer) has none, so it would queue different requests.
     let comparable = |scenario: &&Scenario| scenario.plan(1).http.is_none() && scenario.plan(1).tenants.is_none();
     let light = |scenario: &&Scenario| options.scenario != "all" || !HEAVY.contains(&scenario.name);
     for scenario in
@@ -374,7 +375,7 @@ fn agree(options: &Options) -> ExitCode {
 /// Scenarios whose seeds take half a minute or more. A sweep over all scenarios skips them.
 const HEAVY: &[&str] = &["hundred", "pods-hundred", "thousand", "pods-three-hundred"];
 
-/// Maximum number of seeds tried for a planted bug on the turmoil layer.
+/// Maximum number of seeds tried to catch a planted bug in a whole-pod scenario, where each seed is slow.
 const MAX_POD_SEEDS: u64 = 60;
 
 /// Plants each bug in turn and counts the seeds until it is detected.

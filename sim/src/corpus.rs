@@ -7,7 +7,7 @@
 pub(crate) struct Entry {
     pub(crate) scenario: String,
     pub(crate) seed: u64,
-    /// The bug that it found.
+    /// A description of the bug that this seed found.
     pub(crate) why: String,
 }
 

@@ -34,7 +34,7 @@ unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, _flags: u32) -> i
         buffer.write_bytes(0, length);
         slice::from_raw_parts_mut(buffer, length)
     };
-    // An exiting thread has lost its thread-local state and is not running a simulation.
+    // Reading `STATE` fails only in an exiting thread. That is not running a simulation, so it gets real entropy.
     match STATE.try_with(Cell::get).ok().flatten() {
         Some(mut state) => {
             for chunk in bytes.chunks_mut(8) {
@@ -44,7 +44,7 @@ unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, _flags: u32) -> i
             STATE.set(Some(state));
             length as isize
         }
-        // The read is short only if a signal interrupts it. Callers then request the rest.
+        // This thread has no seed, so use real entropy. If a signal cuts the read short, callers request the rest.
         None => match rustix::rand::getrandom(bytes, rustix::rand::GetRandomFlags::empty()) {
             Ok(filled) => filled as isize,
             Err(_) => -1,

@@ -1,7 +1,7 @@
 //! Fault kinds and random fault schedules.
 //!
-//! Invariant: a schedule's entries are independent of one another. Any subset is therefore a valid schedule, which lets
-//! a failure be shrunk.
+//! Invariant: a schedule's entries are independent of one another. Any subset is therefore a valid schedule, so a
+//! failing one can be reduced to the faults that matter.
 
 use crate::Micros;
 use crate::rng::Rng;
@@ -21,21 +21,23 @@ pub(crate) enum Fault {
     Replay(f64),
     /// Each datagram is accompanied by a garbage datagram with this probability.
     Garbage(f64),
-    /// Each datagram is accompanied by one of another wire version with this probability.
+    /// With this probability, a datagram is accompanied by one in another version of the gossip protocol.
     OtherVersions(f64),
-    /// All datagrams from slot `from` to slot `to` are lost.
+    /// All datagrams from the pod at address number `from` to the one at `to` are lost.
     OneWay { from: usize, to: usize },
-    /// The fleet is partitioned into `ways` components.
+    /// The network is partitioned into `ways` groups of pods. `salt` determines each pod's group.
     Split { ways: usize, salt: u64 },
-    /// A slot's links alternate between up and down. With a `period` of zero they stay down.
+    /// The links of the pod at address number `slot` alternate between up and down. With a `period` of zero they stay
+    /// down.
     Flap { slot: usize, period: Micros },
     /// The pod at address number `slot` processes incoming datagrams with this delay.
     Slow { slot: usize, by: Micros },
-    /// A slot's gossip ticks stop, but it keeps serving requests.
+    /// The pod at address number `slot` stops its periodic gossip, but keeps serving requests.
     Pause { slot: usize },
-    /// A slot's clock jumps.
+    /// The clock of the pod at address number `slot` jumps by `ms`.
     ClockStep { slot: usize, ms: i64 },
-    /// A process is killed. If `down` is set, it restarts after that time, in the same slot or a new one.
+    /// The process at address number `slot` is killed. If `down` is set, it restarts after that time, at the same
+    /// address or a new one.
     Crash { slot: usize, down: Option<Micros>, same_slot: bool },
     /// A process leaves gracefully and is replaced.
     Replace { slot: usize, same_slot: bool },
@@ -49,18 +51,19 @@ pub(crate) enum Fault {
     StaleDirectory(Micros),
     /// Discovery results omit live replicas.
     LyingDirectory,
-    /// The limits change to `percent` of their initial amounts, slot by slot with this pause.
+    /// The limits change to `percent` of their initial amounts, one pod at a time with this pause.
     Limits { percent: u64, pause: Micros },
-    /// The deployment switches to the plan's set of limits `to`, either in the slot `only` or slot by slot with this
-    /// pause.
+    /// Pods switch to the configuration `Plan::sets[to]`: either the pod at address number `only`, or all of them, one
+    /// at a time with this pause.
     Change { to: usize, only: Option<usize>, pause: Micros },
     /// An operator declares a live replica dead.
     ForgetAlive { slot: usize },
-    /// A holder of the gossip key sends one pod's chitchat more replicas than it may track. Turmoil layer only.
+    /// Forged gossip, sent with the valid key, announces more replicas than one pod's gossip library (chitchat) may
+    /// track. It needs a plan that runs whole pods.
     Crowd { slot: usize },
     /// An upstream is unreachable from all pods, or only its responses are lost. Needs a plan with proxies.
     UpstreamAway { upstream: usize, only_responses: bool },
-    /// An upstream fails every request with the named fault of the stub.
+    /// An upstream fails every request. `with` names a fault of the fake provider, such as "429".
     UpstreamFails { upstream: usize, with: &'static str },
     /// `kubectl rollout restart`. This fault and the following ones need a plan with Kubernetes.
     Rollout,
@@ -134,12 +137,12 @@ pub(crate) struct Swarm {
     /// The window length and the run's starting offset in a window, used to place faults near window boundaries.
     pub(crate) window: Micros,
     pub(crate) phase: Micros,
-    /// Whether new slots can be created: true with a headless Service, false with a static list.
+    /// Whether pods can start at new addresses: true with a headless Service, false with a static peer list.
     pub(crate) new_slots: bool,
 }
 
 impl Swarm {
-    /// Draws this seed's own subset of faults and their times.
+    /// Draws a random schedule. Each seed uses only a random subset of the fault kinds.
     pub(crate) fn draw(self, rng: &mut Rng) -> Vec<Scheduled> {
         self.draw_first(KINDS, rng)
     }
@@ -172,7 +175,8 @@ impl Swarm {
     fn time(self, rng: &mut Rng) -> (Micros, Micros) {
         let mut at = rng.below(self.faults_end * 9 / 10);
         if rng.chance(0.5) {
-            // Half of the faults begin near a window boundary, when the next window's members are fixed.
+            // Half of the faults begin near a window boundary, the critical time at which pods compute their shares of
+            // the next window.
             let boundary = at + self.window - (self.phase + at) % self.window;
             at = (boundary + rng.below(2_000_000)).saturating_sub(1_500_000).min(self.faults_end);
         }

@@ -1,14 +1,16 @@
 //! Deterministic simulation of whole quotum fleets.
 //!
-//! A scenario generates a plan from a seed, a layer runs the plan, and an independent oracle counts what clients were
-//! admitted for. The seed determines everything, so one command reproduces any failure.
+//! A scenario generates a plan from a seed, and a simulator runs it. An independent checker, the oracle, counts what
+//! the fleet admitted and compares that with the limits. The seed determines everything, so one command reproduces any
+//! failure.
 //!
-//! Each scenario uses one of two layers:
+//! Each scenario uses one of two simulators, called layers:
 //!
 //! - The event layer (`fleet/events`) calls the production limiter, ledger and codec directly, without I/O. It is fast
 //!   enough for thousands of seeds.
-//! - The turmoil layer (`fleet/pods`) runs whole pods, with the cluster loop, chitchat, encryption and fragmentation.
-//!   `fleet/pods/http` adds their proxies, between callers and upstreams on simulated TCP.
+//! - The turmoil layer (`fleet/pods`) runs whole pods in the network simulator turmoil, with the cluster loop, the
+//!   gossip library chitchat, encryption and fragmentation. `fleet/pods/http` adds their proxies, between callers and
+//!   upstreams on simulated TCP.
 //!
 //! Both layers share the faults, clients, network and checks in `fleet`. The modules `scenario`, `fault`, `workload`,
 //! `oracle`, `canary` and `report` do not depend on the layer.

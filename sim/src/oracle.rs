@@ -25,7 +25,7 @@ pub(crate) struct Violation {
     pub(crate) text: String,
 }
 
-/// Totals of one quota in one window, over all incarnations.
+/// Totals of one quota in one window, over all processes, dead or alive.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Count {
     /// Reservations minus refunds. Usage above a reservation counts in `excess` instead.
@@ -36,11 +36,11 @@ pub(crate) struct Count {
     pub(crate) overshoot: i64,
     /// The largest amount by which `reserved + excess` ever exceeded the limit.
     pub(crate) uncovered: i64,
-    /// The upstream's count, by arrival time.
+    /// The usage that the upstream counts in this window, where a request belongs to the window in which it arrives.
     upstream: i64,
 }
 
-/// The oracle of one run.
+/// The independent checker of one run. It counts what clients were admitted for and reports any excess over the limits.
 #[derive(Debug)]
 pub(crate) struct Oracle {
     quotas: Vec<Quota>,
@@ -51,18 +51,19 @@ pub(crate) struct Oracle {
     range_ms: u64,
     /// Every set of limits that was ever rolled out.
     versions: Vec<Version>,
-    /// Configuration history, for plans in which more than amounts change.
+    /// Which replica had which configuration when. Only set in plans that reconfigure more than amounts.
     pub(crate) changes: Option<Changes>,
-    /// Totals by quota and window. Quotas without fixed windows are keyed by slice, which only groups related charges.
-    /// Their guarantee is checked with `logs`.
+    /// Totals by (quota index, window number). For quotas without fixed windows, the number is that of a slice (a short
+    /// part of the window), and the limit is checked with `logs` instead.
     windows: BTreeMap<(usize, u64), Count>,
-    /// Reservation logs of the quotas without fixed windows, by quota.
+    /// For each quota, the log of all its reservations. It is `None` for fixed windows, which need only a total per
+    /// window.
     logs: Vec<Option<Log>>,
     /// Like `logs`, but by arrival time at the upstream.
     arrivals: Vec<Option<Log>>,
-    /// Net charges by incarnation, quota and window.
+    /// Charges minus refunds, by (process, quota index, window number).
     by_replica: BTreeMap<(usize, usize, u64), i64>,
-    /// Refunds by incarnation, quota and window.
+    /// Refunds by (process, quota index, window number).
     refunded: BTreeMap<(usize, usize, u64), i64>,
     /// Amounts rejected although the fleet had enough quota, by quota and window.
     forgone: BTreeMap<(usize, u64), i64>,
@@ -73,7 +74,7 @@ pub(crate) struct Oracle {
     pub(crate) figures: Figures,
 }
 
-/// Statistics of one run.
+/// Statistics of one simulation run.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Figures {
     pub(crate) windows: u64,
@@ -82,7 +83,8 @@ pub(crate) struct Figures {
     pub(crate) rejected: u64,
     /// Requests rejected although the fleet had enough quota.
     pub(crate) wrongful: u64,
-    /// `offered` and `wrongful`, restricted to the windows in which efficiency is measured.
+    /// The number of requests, and of those rejected although the fleet had quota, in the windows in which efficiency
+    /// is measured.
     pub(crate) measured_offered: u64,
     pub(crate) measured_wrongful: u64,
     pub(crate) overshoot_max: i64,
@@ -137,13 +139,13 @@ impl Figures {
     }
 }
 
-/// One version of the limits, with the amounts of all quotas.
+/// One version of the limits, and the period in which some replica may enforce it.
 #[derive(Clone, Debug)]
 struct Version {
     quotas: Vec<Quota>,
-    /// The earliest true time at which a window may start under this version.
+    /// The earliest time, by the simulator's exact clock, at which a window may start under this version of the limits.
     from_ms: u64,
-    /// The latest true time at which a window may start under this version.
+    /// The latest time, by the simulator's exact clock, at which a window may start under this version of the limits.
     until_ms: u64,
 }
 
@@ -161,7 +163,7 @@ impl Oracle {
         let log =
             |quota| Log::of(quota, &plan.midnights).map(|log| if plan.sets.is_empty() { log } else { log.nearby() });
         let logs = || quotas.iter().map(log).collect();
-        // A clock that starts out exact may jump later.
+        // Allow for clock error whenever the plan has clock jumps, even if all clocks start out exact.
         let steps = plan.faults.iter().any(|scheduled| matches!(scheduled.fault, Fault::ClockStep { .. }));
         let range_ms = plan.clock_range_ms.max(if steps || plan.clock_range_ms > 0 { 1_900 } else { 0 });
         Self {
@@ -190,8 +192,8 @@ impl Oracle {
         self.versions.push(Version { quotas: quotas.to_vec(), from_ms: true_ms, until_ms: u64::MAX });
     }
 
-    /// Records that every replica has this version or a later one. Older versions stay valid a little longer, because a
-    /// window opened under them may still be current, and the next one already open.
+    /// Records that every replica has this version of the limits or a later one. Older versions stay valid a little
+    /// longer, because replicas may already have opened the current and the next window under them.
     pub(crate) fn rolled_out(&mut self, version: usize, true_ms: u64) {
         let longest = self.quotas.iter().map(|quota| quota.window().ms().get()).max().unwrap_or(0).max(2_000);
         for old in self.versions[..version].iter_mut().filter(|old| old.until_ms == u64::MAX) {
@@ -207,8 +209,8 @@ impl Oracle {
             let to_ms = to_ms.max(from_ms + quota.window().ms().get());
             return changes.allowed(quota, from_ms, to_ms).unwrap_or(Allowed::UNLIMITED);
         }
-        // In `sum` a replica needs no share, so a process that starts with new limits applies them to the current
-        // window.
+        // In mode `sum` a new process admits requests without waiting for a share, so its new limits can apply to a
+        // window that has already started.
         let runs_ms = if self.mode.name() == "sum" { self.quotas[quota].window().ms().get() } else { 0 };
         let to_ms = to_ms + runs_ms + self.range_ms;
         let in_force = |version: &&Version| version.from_ms <= to_ms && version.until_ms >= from_ms;
@@ -216,7 +218,8 @@ impl Oracle {
         all.reduce(Allowed::or).unwrap_or(Allowed::in_window(0))
     }
 
-    /// Returns the maximum total of rights in a slice that starts at `start_ms`.
+    /// Returns the most quota that all replicas together may own in the window that starts at `start_ms`. For a sliding
+    /// window or token bucket, this is per slice (one of the short windows that make it up).
     pub(crate) fn max_rights(&self, quota: usize, start_ms: u64) -> u64 {
         let in_force = |version: &&Version| version.from_ms <= start_ms + self.range_ms && version.until_ms >= start_ms;
         let most = self.versions.iter().filter(in_force).map(|version| version.quotas[quota].largest_claim()).max();
@@ -298,17 +301,17 @@ impl Oracle {
         }
     }
 
-    /// Returns what one incarnation has charged in a window.
+    /// Returns what one process has charged to a quota in a window, net of refunds.
     pub(crate) fn charged_by(&self, replica: usize, quota: usize, window: u64) -> i64 {
         self.by_replica.get(&(replica, quota, window)).copied().unwrap_or(0)
     }
 
-    /// Returns what one incarnation has refunded in a window.
+    /// Returns what one process has refunded to a quota in a window.
     pub(crate) fn refunded_by(&self, replica: usize, quota: usize, window: u64) -> i64 {
         self.refunded.get(&(replica, quota, window)).copied().unwrap_or(0)
     }
 
-    /// Returns the count of one window.
+    /// Returns the fleet's totals for one quota in one window.
     pub(crate) fn count(&self, quota: usize, window: u64) -> Count {
         self.windows.get(&(quota, window)).copied().unwrap_or_default()
     }
@@ -318,7 +321,8 @@ impl Oracle {
         self.windows.range((0, 0)..(1, 0)).map(|((_, window), count)| (*window, count.reserved + count.excess))
     }
 
-    /// Returns the charges to the first quota in a time range, or `None` if it has fixed windows.
+    /// Returns the total charged to the first quota in a time range, or `None` if it has fixed windows, which keep no
+    /// log.
     pub(crate) fn logged(&self, from_ms: u64, to_ms: u64) -> Option<i64> {
         self.logs[0].as_ref().map(|log| log.sum(from_ms, to_ms))
     }
@@ -340,7 +344,8 @@ impl Oracle {
         }
     }
 
-    /// Records an overshoot, also relative to the limit and to the allowed overshoot `bound`.
+    /// Updates the run's maxima with an overshoot of `over`: as an amount, as a fraction of the limit, and as a
+    /// fraction of the allowed overshoot `bound`.
     fn note_over(&mut self, over: i64, limit: u64, bound: u64) {
         let figures = &mut self.figures;
         figures.overshoot_max = figures.overshoot_max.max(over);
@@ -350,8 +355,8 @@ impl Oracle {
         }
     }
 
-    /// Returns the windows that a reservation made at `ms` is charged to. For sliding windows and buckets these are
-    /// slices.
+    /// Returns each (quota index, window number) that a reservation made at `ms` is charged to. For a sliding window or
+    /// token bucket, the number is that of a slice (one of the short windows that make it up).
     pub(crate) fn charged_windows(&self, ms: u64) -> Vec<(usize, u64)> {
         let mut windows = Vec::with_capacity(4);
         for (index, quota) in self.quotas.iter().enumerate() {
@@ -359,17 +364,20 @@ impl Oracle {
                 WindowKind::Fixed => ms / quota.window().ms().get(),
                 _ => quota.grid().window_at(Timestamp::from_unix_ms(ms)).number(),
             };
-            // A bucket has no window boundary, so it needs no boundary guard.
+            // A reservation within `edge_ms` of a window boundary is charged to both windows. A token bucket has no
+            // such boundary.
             let guarded = !matches!(quota.kind(), WindowKind::Bucket { .. });
             let late_ms = if guarded { self.edge_ms } else { 0 };
-            // If limits can change, the previous window may just have been replaced and is then not charged.
+            // If the plan reconfigures windows, the previous window may belong to a replaced limit, so do not charge
+            // it.
             let early_ms = if self.changes.is_some() { 0 } else { late_ms };
             windows.extend((number(ms - early_ms)..=number(ms + late_ms)).map(|window| (index, window)));
         }
         windows
     }
 
-    /// Logs an amount for a quota without fixed windows, and checks that quota's guarantee.
+    /// Logs a reservation for a sliding window, token bucket or daily quota, and reports a violation if it exceeds the
+    /// limit. With `arrived`, uses the upstream's log of arrivals instead.
     fn log(&mut self, at: Micros, quota: usize, ms: u64, amount: i64, arrived: bool) {
         let logs = if arrived { &mut self.arrivals } else { &mut self.logs };
         let Some(log) = &mut logs[quota] else { return };
@@ -390,8 +398,8 @@ impl Oracle {
         }
         let Some(log) = &self.logs[quota] else { return };
         if let Some((from_ms, to_ms)) = log.day(ms).filter(|_| !arrived && !self.quotas[quota].is_at_once()) {
-            // 25% is available at midnight, and the rest in 144 equal steps, each released at its start. Assume the
-            // fastest possible clock.
+            // A daily quota is released gradually: 25% at midnight, and the rest in 144 equal steps, each at its start.
+            // Compute how much the fastest possible clock has released.
             let passed = ms + 2 * self.range_ms - from_ms;
             let steps = (passed * 144 / (to_ms - from_ms) + 1).min(144);
             let vested = (promised.amount as f64 * (0.25 + 0.75 * steps as f64 / 144.0) + 1e-6) as i64;
@@ -414,8 +422,8 @@ impl Oracle {
         }
     }
 
-    /// Returns how many incarnations have charged a quota in this time range. Only `sum` depends on it; other modes get
-    /// 1.
+    /// Returns how many processes have charged a quota in this time range. Only the overshoot bound of mode `sum`
+    /// depends on this, so other modes get 1.
     fn admitting(&self, quota: usize, from_ms: u64, to_ms: u64) -> u64 {
         if self.mode.name() != "sum" {
             return 1;
@@ -476,8 +484,8 @@ impl Oracle {
         }
     }
 
-    /// Checks the upstream's count, which assigns requests to windows by arrival time. A request is counted only if its
-    /// transit time and clock difference are within the boundary guard.
+    /// Checks the limit as the upstream counts it, by arrival time. Skips a request that arrives more than `edge_ms`
+    /// from its reservation time, because the guarantee does not cover it.
     fn arrive(&mut self, at: Micros, held: &HeldPermit, end: End, arrived_ms: u64) {
         let covered = held.reserved_ms - self.edge_ms..=held.reserved_ms + self.edge_ms;
         if !self.check_upstream || !covered.contains(&arrived_ms) {

@@ -2,9 +2,9 @@
 //!
 //! Invariant: the outcome is transferred without loss.
 //!
-//! Only the turmoil layer needs this. tokio seeds its runtimes from a per-process counter
-//! (`tokio::loom::std::rand::seed`), which decides the branch order of an unbiased `select!` such as chitchat's. A run
-//! is therefore reproducible only if it is the first in its process.
+//! Only plans that run whole pods on tokio need this. tokio seeds its runtimes from a per-process counter
+//! (`tokio::loom::std::rand::seed`), which decides the branch order of an unbiased `select!`, such as the gossip
+//! library's. A run is therefore reproducible only if it is the first in its process.
 
 use std::env;
 use std::io::Write;
@@ -49,7 +49,7 @@ pub(crate) fn run(plan: &Plan, options: RunOptions) -> Result<Outcome, Violation
     }
 }
 
-/// Runs the job from the environment. Called in the child.
+/// The child process's entry point. Runs the plan that the variable `JOB` describes and prints the outcome.
 pub(crate) fn run_child() -> Result<(), String> {
     let job = env::var(JOB).map_err(|_| format!("{COMMAND} requires the environment variable {JOB}"))?;
     let (plan, options) = parse(&job).ok_or_else(|| format!("{JOB}: invalid job {job:?}"))?;
@@ -79,8 +79,8 @@ fn start_watchdog(plan: &Plan) {
 /// in a debug build.
 const TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
-/// Encodes a plan as a job: its scenario, its seed, the options and the indices of the faults that remain after
-/// shrinking.
+/// Encodes a plan as text for the child process, which regenerates it from the scenario and seed. Faults are listed by
+/// index, because some may have been removed to minimize a failure.
 fn job(plan: &Plan, options: RunOptions) -> String {
     let drawn = scenario(plan.scenario).map(|scenario| scenario.plan(plan.seed));
     let mut kept = plan.faults.iter().peekable();

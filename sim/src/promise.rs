@@ -1,4 +1,4 @@
-//! The guarantee of each window kind and mode, computed independently of the ledger.
+//! The guarantee of each window kind and mode, computed independently of the production code.
 //!
 //! Guarantees are checked as users see them: an amount per interval, a token bucket that is never overdrawn, or an
 //! amount per local day. Invariant: a reservation counts at the time it was made, minus any refund.
@@ -12,7 +12,7 @@ use quotum::{Margin, Mode, Quota};
 #[derive(Clone, Debug)]
 pub(crate) struct Log {
     rule: Rule,
-    /// How far from a given time the intervals checked for a bucket may extend.
+    /// For a token bucket, only reservations within this distance of the checked time are considered.
     farthest_ms: u64,
     entries: BTreeMap<u64, i64>,
 }
@@ -32,8 +32,8 @@ enum Rule {
 pub(crate) struct Allowed {
     pub(crate) amount: u64,
     pub(crate) burst: u64,
-    /// What one replica may always reserve in `sum`, whatever the margin: one unit per slice. Otherwise a tiny limit
-    /// would admit nothing.
+    /// What each replica may always reserve in mode `sum`, however much of the limit that mode holds back as a safety
+    /// margin. Otherwise a tiny limit would admit nothing.
     pub(crate) min_per_replica: u64,
 }
 
@@ -76,9 +76,10 @@ impl Allowed {
         }
     }
 
-    /// Returns the allowance under `mode`, given the number of replicas that admitted requests.
+    /// Returns this allowance plus the overshoot that `mode` permits when `replicas` replicas admit requests.
     pub(crate) fn in_mode(self, mode: Mode, replicas: u64) -> Self {
-        // Buckets do not support `sum`, so the per-replica minimum applies only to the amount.
+        // The per-replica minimum exists only in mode `sum`, which token buckets do not support, so the burst gets
+        // none.
         let amount = bound(mode, self.amount, self.min_per_replica, replicas);
         Self { amount, burst: bound(mode, self.burst, 0, replicas), ..self }
     }
@@ -88,8 +89,8 @@ impl Allowed {
     }
 }
 
-/// Returns the most that `mode` admits under `limit`, if `replicas` replicas admitted requests and each may admit a
-/// given minimum.
+/// Returns the most that `replicas` replicas may admit under `limit` in `mode`. In mode `sum`, each may admit at least
+/// `least`.
 fn bound(mode: Mode, limit: u64, least: u64, replicas: u64) -> u64 {
     match mode {
         // `sum` mode holds back a margin for usage that peers have not reported yet. An automatic margin can shrink to
@@ -99,7 +100,8 @@ fn bound(mode: Mode, limit: u64, least: u64, replicas: u64) -> u64 {
                 Margin::Fixed(part) => limit as f64 * part.as_part(),
                 Margin::Auto => 0.0,
             };
-            // Round the remainder down, so that the margin is never smaller than configured.
+            // At worst, each replica admits the limit minus the margin on its own. Round that down, so that the margin
+            // is never smaller than configured.
             (replicas * ((limit as f64 - margin + 1e-6) as u64).max(least)).max(limit)
         }
         Mode::Elastic { beta } => limit + (limit as f64 * beta.as_part() + 1e-6) as u64,
@@ -122,7 +124,8 @@ impl Log {
         Some(Self { rule, farthest_ms: u64::MAX, entries: BTreeMap::new() })
     }
 
-    /// Restricts checks to intervals within `reach_ms`, because a different limit may have applied further away.
+    /// Makes checks of a token bucket look only one window back and ahead, because a different limit may have applied
+    /// further away.
     pub(crate) fn nearby(self) -> Self {
         Self { farthest_ms: self.reach_ms(), ..self }
     }
@@ -137,7 +140,8 @@ impl Log {
         self.entries.range(from_ms..to_ms.max(from_ms)).map(|(_, amount)| amount).sum()
     }
 
-    /// Returns how far the intervals that contain a given time extend on either side of it.
+    /// Returns how far before or after a reservation other reservations can count against the same limit: one window,
+    /// or the longest day.
     pub(crate) fn reach_ms(&self) -> u64 {
         match &self.rule {
             Rule::Interval(ms) | Rule::Bucket(ms) => *ms,
@@ -184,11 +188,12 @@ impl Log {
         most
     }
 
-    /// Returns the largest `sum - amount x t / window` over the intervals that contain `ms`, multiplied by the window.
-    /// This is the burst that a bucket needs to admit those reservations.
+    /// Returns the burst that a token bucket needs to admit the reservations around `ms`: the largest excess of
+    /// reservations over refill in any interval that contains `ms`. It is multiplied by `window_ms` to avoid division.
     fn max_beyond_refill(&self, ms: u64, window_ms: u64, allowed: Allowed) -> i128 {
         let (window, rate) = (i128::from(window_ms), i128::from(allowed.amount));
-        // No interval exceeds twice the burst, so the scan can stop once it falls that far behind the best value.
+        // In no interval do reservations exceed the refill by twice the burst. So once the running total is that far
+        // below the best one, it cannot catch up and the scan stops.
         let cap = i128::from(allowed.burst) * 2 * window;
         let side = |entries: &mut dyn Iterator<Item = (&u64, &i64)>| {
             let (mut sum, mut best) = (0, 0);

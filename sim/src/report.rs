@@ -47,7 +47,7 @@ pub(crate) struct Summary {
 }
 
 impl Summary {
-    /// Returns an empty summary that continues the trace hash `hash`.
+    /// Returns an empty summary whose hash of all events continues from `hash`, for resuming an interrupted sweep.
     pub(crate) fn after(hash: u64) -> Self {
         Self { hash, ..Self::default() }
     }
@@ -181,7 +181,8 @@ impl Summary {
         text
     }
 
-    /// Returns the most common mode. Note that `overshoot_tokens_max` covers only the `strict` seeds.
+    /// Returns the mode that most seeds ran in. Whichever that is, the JSON field `overshoot_tokens_max` covers only
+    /// the `strict` seeds.
     fn mode(&self) -> &'static str {
         self.modes.iter().max_by_key(|(_, count)| **count).map_or("strict", |(name, _)| name)
     }
@@ -281,6 +282,6 @@ fn mean(values: &[f64]) -> Option<f64> {
 /// Minimum number of seeds for checking statistical requirements. Means over fewer seeds vary too much.
 const MIN_SEEDS: u64 = 50;
 
-/// How much of a timeline is shown before a violation.
+/// How much simulated time before a violation the failure report shows events for.
 const CONTEXT: crate::Micros = 1_500_000;
 const MAX_LINES: usize = 40;

@@ -1,4 +1,4 @@
-//! Checkpoint file for resuming a long sweep.
+//! Checkpoint file for resuming a sweep (a long run of one scenario over many seeds).
 //!
 //! Invariant: the file is replaced atomically and belongs to one scenario and one start seed.
 
@@ -14,7 +14,7 @@ pub(crate) struct Progress {
     /// The first seed that has not been run.
     pub(crate) next_seed: u64,
     pub(crate) violations: u64,
-    /// The combined trace hash of all seeds so far, equal to that of an uninterrupted sweep.
+    /// The hash of all events of all seeds so far. It is the same whether or not the run was interrupted.
     pub(crate) hash: u64,
     pub(crate) wall_ms: u64,
 }

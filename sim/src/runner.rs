@@ -1,4 +1,4 @@
-//! Parallel execution of seeds, with panic capture, determinism checks and shrinking of failures.
+//! Parallel execution of seeds, with panic capture, determinism checks and minimization of failing fault schedules.
 //!
 //! Invariant: results do not depend on the number or speed of threads.
 

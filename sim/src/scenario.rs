@@ -15,7 +15,7 @@ use crate::fault::Scheduled;
 use crate::tenants::Script;
 use crate::workload::Workload;
 
-/// A named family of runs.
+/// A named kind of simulation run. `draw` generates one concrete plan for each seed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Scenario {
     pub(crate) name: &'static str,
@@ -28,16 +28,18 @@ pub(crate) struct Scenario {
     pub(crate) requires: Requires,
 }
 
-/// Statistical requirements, checked on sweeps of at least 50 seeds.
+/// Requirements on a scenario's results over all its seeds. They are checked only if at least 50 seeds ran.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Requires {
-    /// Minimum mean efficiency relative to a single central counter.
+    /// Minimum mean efficiency: the tokens that the fleet admits, as a fraction of what an ideal central counter
+    /// admits.
     pub(crate) efficiency: f64,
-    /// Minimum mean efficiency relative to one counter per component of a partition.
+    /// Like `efficiency`, but during a partition, compared with one ideal counter on each side.
     pub(crate) efficiency_of_components: f64,
     /// Maximum fraction of requests rejected although the fleet had enough quota.
     pub(crate) wrongful: Option<f64>,
-    /// Whether usage above reservations must exceed the limit in at least one seed, so that its bound is tested.
+    /// Whether, in at least one seed, responses that use more than they reserved must push usage over the limit.
+    /// Otherwise the bound on that excess goes untested.
     pub(crate) uncovered: bool,
     /// Coverage: named cases, each with the minimum fraction of seeds in which it must occur.
     pub(crate) sometimes: &'static [(&'static str, f64)],
@@ -51,7 +53,7 @@ impl Scenario {
         Plan { scenario: self.name, ..(self.draw)(seed) }
     }
 
-    /// Returns the layer that runs this scenario. It is the same for every seed.
+    /// Returns which of the two simulators (layers) runs this scenario. It is the same for every seed.
     pub(crate) fn layer(&self) -> Layer {
         self.plan(1).layer
     }
@@ -68,12 +70,12 @@ impl Requires {
     };
 }
 
-/// The simulation layer that runs a plan.
+/// Which of the two simulators runs a plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Layer {
-    /// Ledgers driven directly by an event queue, without I/O.
+    /// The fast simulator: an event queue calls each replica's limiter and gossip logic directly, without I/O.
     Events,
-    /// Whole pods in turmoil, with the cluster loop, chitchat and encrypted frames.
+    /// Whole pods in the network simulator turmoil, with their real background tasks, gossip library and encryption.
     Turmoil,
 }
 
@@ -98,8 +100,8 @@ pub(crate) struct Plan {
     pub(crate) layer: Layer,
     pub(crate) quotas: Vec<Quota>,
     pub(crate) mode: Mode,
-    /// The configurations that the deployment switches between if more than amounts change, starting with the first.
-    /// `quotas` is then the union of their quotas. If this is empty, `quotas` are the deployment's limits.
+    /// The configurations that the deployment switches between, starting with the first, in plans that change more than
+    /// amounts. `quotas` is then the union of their quotas. If this is empty, `quotas` are the deployment's limits.
     pub(crate) sets: Vec<Limits>,
     /// The local midnights during the run, for daily quotas.
     pub(crate) midnights: Vec<u64>,
@@ -107,15 +109,15 @@ pub(crate) struct Plan {
     pub(crate) unknown: bool,
     /// Initial number of slots. A slot is an address at which one process runs at a time.
     pub(crate) slots: usize,
-    /// Number of extra slots at the end of the discovery list in which no process ever starts.
+    /// Number of extra addresses that discovery lists, but at which no process ever starts.
     pub(crate) ghosts: usize,
     /// The first processes start at random times within this span.
     pub(crate) start_spread: Micros,
     /// Offset into a window at which the run starts.
     pub(crate) phase: Micros,
-    /// End of the fault phase.
+    /// The time at which fault injection stops and the recovery phase begins.
     pub(crate) storm: Micros,
-    /// End of the run. The fleet must recover between `storm` and this time.
+    /// End of the run. The fleet must recover between the last fault (`storm`) and this time.
     pub(crate) end: Micros,
     pub(crate) interval: Duration,
     pub(crate) wait: Duration,
@@ -123,9 +125,10 @@ pub(crate) struct Plan {
     /// How far the upstream's clock is behind true time.
     pub(crate) upstream_behind: Duration,
     pub(crate) settings: RosterSettings,
-    /// Whether processes bind their slots exclusively, so that a restart confirms the previous process's death.
+    /// Whether only one process at a time can bind a pod's address, so that a restart there proves that the previous
+    /// process is dead.
     pub(crate) exclusive: bool,
-    /// Whether a restarted process resumes from the state that its predecessor in the slot persisted.
+    /// Whether a restarted process resumes from the state that the previous process at its address saved.
     pub(crate) persists_state: bool,
     /// Per-caller limits, if any.
     pub(crate) callers: Vec<Quota>,
@@ -142,34 +145,38 @@ pub(crate) struct Plan {
     pub(crate) drift_ppm: u64,
     pub(crate) network: Network,
     pub(crate) workload: Workload,
-    /// The load during the recovery phase, relative to the fault phase.
+    /// The request rate after the faults have stopped, as a multiple of the rate before.
     pub(crate) calm_load: f64,
     pub(crate) faults: Vec<Scheduled>,
     pub(crate) promise: Promise,
-    /// The gossip keys for processes that start from each time on. The first key of a list encrypts. If this is empty,
-    /// all processes share one key.
+    /// Entries of (time, gossip keys): from that time on, pods switch to those keys and encrypt with the first. If this
+    /// is empty, all processes share one key.
     pub(crate) keys: Vec<(Micros, &'static [u8])>,
-    /// The newest wire version of processes that start from each time on. A version below this release's simulates an
-    /// earlier release. If this is empty, all processes run this release.
+    /// Entries of (time, gossip protocol version): a process that starts at or after that time supports versions up to
+    /// that one. A lower version simulates an earlier release. If this is empty, all processes run this release.
     pub(crate) releases: Vec<(Micros, u8)>,
-    /// Whether frames are really encrypted and decrypted. Otherwise only the codec is exercised.
+    /// Whether gossip datagrams are really encrypted and decrypted. Otherwise they are only encoded and decoded.
     pub(crate) sealed: bool,
-    /// Efficiency is measured over the whole windows that start after this time.
+    /// Efficiency (admitted tokens relative to an ideal central counter) is measured over the whole windows that start
+    /// after this time.
     pub(crate) measure_from: Option<Micros>,
-    /// Whether one more replica dies shortly before the end.
+    /// Whether one more replica is killed shortly before the run ends. The check that the fleet has recovered is then
+    /// skipped.
     pub(crate) finale: bool,
     /// Whether the end of the run checks that all replicas have recovered.
     pub(crate) recovers: bool,
-    /// Settings for proxies, callers and upstreams on simulated TCP. If `None`, callers use the limiter directly.
-    /// Turmoil layer only.
+    /// Settings for proxies, callers and upstreams on simulated TCP, in plans that run whole pods. If `None`, callers
+    /// use the limiter directly.
     pub(crate) http: Option<Http>,
-    /// The script of the scenario `tenants`. It replaces the limits, the workload and the faults above.
+    /// The configurations, requests and outages of the multi-tenant scenario `tenants`. They replace the limits, the
+    /// workload and the faults above.
     pub(crate) tenants: Option<Script>,
-    /// The Deployment that runs the processes, if there is one. Only the event layer supports it.
+    /// The simulated Kubernetes Deployment that runs the processes, if any. Only `Layer::Events` supports it.
     pub(crate) kubernetes: Option<Kubernetes>,
     /// The fraction of the limit that every window must use. The worst window is then reported as the efficiency.
     pub(crate) utilization: Option<Utilization>,
-    /// Whether a newcomer may give up waiting for a peer.
+    /// Whether a new pod may give up waiting for a peer's acknowledgement. If not, giving up is reported as a
+    /// violation.
     pub(crate) may_give_up: bool,
 }
 
@@ -178,7 +185,7 @@ pub(crate) struct Plan {
 pub(crate) struct Kubernetes {
     pub(crate) discovery: Discovery,
     pub(crate) readiness: Readiness,
-    /// `minReadySeconds`.
+    /// The Deployment's `minReadySeconds`: how long a new pod must be ready before a rollout continues.
     pub(crate) min_ready: Micros,
     /// The time for which a process keeps serving after SIGTERM.
     pub(crate) linger: Micros,
@@ -191,7 +198,7 @@ pub(crate) enum Discovery {
     Static,
     /// The headless Service. Each lookup goes to a random one of the caches, which all pods share.
     Dns { caches: usize },
-    /// The API server. It reports ended containers and omits a pod from its `deletionTimestamp` on.
+    /// The Kubernetes API. It reports ended containers, and omits a pod from its `deletionTimestamp` on.
     Api,
 }
 
@@ -200,25 +207,26 @@ pub(crate) enum Discovery {
 pub(crate) enum Readiness {
     /// A TCP probe. It succeeds a few seconds after the start, whether or not the limiter has joined.
     Port,
-    /// `/readyz`.
+    /// An HTTP probe of `/readyz`, which succeeds once the limiter is ready.
     Limiter,
 }
 
-/// A minimum usage of the first quota, which must have fixed windows.
+/// A requirement that the fleet uses at least a given part of the first quota in every window. That quota must have
+/// fixed windows.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Utilization {
     /// The minimum, as a fraction of the limit.
     pub(crate) min: f64,
-    /// It applies to every whole window that starts at this time or later.
+    /// The minimum applies to every whole window that starts at this time or later.
     pub(crate) since: Since,
 }
 
-/// A time in a run.
+/// The time from which a minimum utilization is required.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Since {
     Time(Micros),
-    /// `absent_for` and a margin after a killed pod's address has left discovery, including its caches, or another
-    /// process has started at that address.
+    /// `margin` after a killed pod can be declared dead by absence. That is `absent_for` after its address left
+    /// discovery and all DNS caches, or after another process started at that address.
     Absence {
         margin: Micros,
     },
@@ -261,7 +269,7 @@ pub(crate) struct Http {
 pub(crate) struct Provider {
     /// The provider's name in the configuration.
     pub(crate) name: &'static str,
-    /// The stub's rule for counting.
+    /// The name of the counting rule with which the fake upstream imitates this provider.
     pub(crate) rule: &'static str,
     /// The fraction of the limit that a client outside the fleet uses.
     pub(crate) outside_usage: f64,
@@ -269,8 +277,8 @@ pub(crate) struct Provider {
     pub(crate) lowered: Option<(Micros, f64)>,
     /// Start of the measurement of the provider's throughput.
     pub(crate) measure_from: Micros,
-    /// The minimum fraction of the available capacity to use, and the maximum fraction of requests that the provider
-    /// may reject.
+    /// The pass criteria: the minimum fraction of the provider's available capacity that the fleet must use, and the
+    /// maximum fraction of requests that the provider may reject.
     pub(crate) promise: (f64, f64),
 }
 
@@ -328,7 +336,8 @@ impl Plan {
     }
 }
 
-/// Returns roster settings that guarantee no overshoot, whichever replicas die.
+/// Returns membership settings under which the limit holds whichever replicas die: a new replica never gives up waiting
+/// for its peers, and takes no share of the window in which it starts.
 pub(crate) fn strict_settings(directory: Directory, absent_for: Duration) -> RosterSettings {
     RosterSettings {
         directory,

@@ -10,34 +10,37 @@ use quotum::Unit;
 pub(crate) struct Script {
     /// The configurations in the order of their rollout. Pods start with the first.
     pub(crate) versions: Vec<Version>,
-    /// Ordered by time. A request's index is its id.
+    /// All requests, ordered by time. A request's index is its id.
     pub(crate) requests: Vec<Request>,
     pub(crate) outages: Vec<Outage>,
     /// How many source addresses the requests have. With one, all come through a load balancer.
     pub(crate) addresses: usize,
 }
 
-/// One version of the files.
+/// One version of the configuration file and the callers file (API keys and their limits).
 #[derive(Clone, Debug)]
 pub(crate) struct Version {
-    /// When each pod loads it.
+    /// The time at which each pod loads this version, by pod index.
     pub(crate) loaded: Vec<u64>,
-    /// The configuration that must be in force afterwards.
+    /// The configuration that must be in force once a pod has loaded this version.
     pub(crate) setup: Setup,
-    /// Invalid text that replaces the callers file. `setup` is then that of the previous version.
+    /// If set, this malformed text replaces the callers file. Pods must reject it, so `setup` is that of the previous
+    /// version.
     pub(crate) invalid: Option<&'static str>,
 }
 
-/// A configuration. Versions differ in amounts, retries and listed keys, so indices are the same in all of them.
+/// The pods' configuration. Reloads change only amounts, retries and which API keys are valid, so indices are the same
+/// in every version.
 #[derive(Clone, Debug)]
 pub(crate) struct Setup {
     pub(crate) deployments: Vec<Deployment>,
     pub(crate) rules: Vec<Rule>,
     pub(crate) tenants: Vec<Tenant>,
-    /// Whether the gateway's key is listed.
+    /// Whether the callers file lists the API key of a trusted gateway, which sends requests on behalf of several
+    /// tenants.
     pub(crate) has_gateway: bool,
     pub(crate) default_max_tokens: u64,
-    /// Whether `max_bodies` is so small that a few uploads fill it.
+    /// Whether the proxy's memory for request bodies (`max_bodies`) is so small that a few uploads fill it.
     pub(crate) has_little_memory: bool,
 }
 
@@ -46,7 +49,7 @@ pub(crate) const MODEL: &str = "chat";
 pub(crate) const ALIAS: &str = "chat-latest";
 pub(crate) const SECOND_MODEL: &str = "spare";
 
-/// `max_body` with [`Setup::has_little_memory`].
+/// The maximum size of a request body in bytes, if [`Setup::has_little_memory`] is set.
 pub(crate) const SMALL_MAX_BODY: u64 = 16 << 10;
 
 /// A deployment. Each has an upstream of its own.
@@ -66,7 +69,7 @@ pub(crate) struct Deployment {
     pub(crate) cooldown: Option<u64>,
 }
 
-/// An entry of `callers` in the callers file.
+/// A per-caller limit in the callers file. It applies separately to each value of the labels in `each`, such as "team".
 #[derive(Clone, Debug)]
 pub(crate) struct Rule {
     pub(crate) each: &'static [&'static str],
@@ -78,28 +81,29 @@ pub(crate) struct Limit {
     pub(crate) unit: Unit,
     pub(crate) amount: u64,
     pub(crate) window: u64,
-    /// The parts of a sliding window. `None` is a fixed window.
+    /// The number of parts into which a sliding window is divided. `None` means a fixed window.
     pub(crate) parts: Option<u64>,
 }
 
 impl Limit {
-    /// Returns the amount that can be used at once, and the length of the aligned intervals that it applies to.
+    /// Returns the limit as it is enforced, as (amount, interval in ms): the whole of a fixed window, or one part of a
+    /// sliding window.
     pub(crate) fn slice(self) -> (u64, u64) {
         self.parts.map_or((self.amount, self.window), |parts| (self.amount / (parts + 1), self.window / parts))
     }
 }
 
-/// A user with a key of its own, or behind the gateway's key.
+/// A user that sends requests with its own API key, or through a trusted gateway with the gateway's key.
 #[derive(Clone, Debug)]
 pub(crate) struct Tenant {
     pub(crate) team: usize,
     pub(crate) class: &'static str,
     pub(crate) is_behind_gateway: bool,
-    /// Whether its own key is in the callers file.
+    /// Whether the tenant's own API key is in the callers file, and therefore valid.
     pub(crate) is_listed: bool,
-    /// Limits for this key that replace those of the `each: key` rule.
+    /// Limits for this tenant's API key that override the general per-key limit (`each: key`).
     pub(crate) own: Vec<Limit>,
-    /// Whether it sends only ordinary requests, one at a time.
+    /// Whether the tenant is well-behaved: it sends only ordinary requests, one at a time.
     pub(crate) behaves: bool,
 }
 
@@ -109,9 +113,9 @@ pub(crate) enum Credential {
     ApiKeyHeader,
     Missing,
     Empty,
-    /// The key without its last character.
+    /// An invalid credential: the API key without its last character.
     Truncated,
-    /// The hash that the callers file lists.
+    /// An invalid credential: the key's hash, as the callers file lists it, instead of the key.
     Hash,
 }
 
@@ -130,7 +134,8 @@ pub(crate) struct Request {
     pub(crate) pod: usize,
     pub(crate) tenant: usize,
     pub(crate) credential: Credential,
-    /// The tenant that it impersonates through the gateway's headers, without having the gateway's key.
+    /// Another tenant that the sender tries to impersonate, by setting a trusted gateway's identity headers without
+    /// having the gateway's key.
     pub(crate) poses_as: Option<usize>,
     pub(crate) api: Api,
     pub(crate) model: &'static str,
@@ -143,21 +148,21 @@ pub(crate) struct Request {
     pub(crate) streams: bool,
     /// Whether most of the output is reasoning, which a stream does not show.
     pub(crate) reasons: bool,
-    /// How long the upstream generates.
+    /// How long the upstream takes to generate the response, in ms.
     pub(crate) takes: u64,
     /// The error status that every upstream returns for this request only.
     pub(crate) provokes: Option<u16>,
-    /// The pause before the last byte of the body.
+    /// How long the client pauses before it sends the last byte of the request body, in ms.
     pub(crate) upload_pause: u64,
-    /// The pause between the response's headers and reading its body.
+    /// How long the client pauses between receiving the response's headers and reading its body, in ms.
     pub(crate) read_pause: u64,
-    /// When the client hangs up, counted from `at`.
+    /// How long after sending the request the client disconnects, in ms.
     pub(crate) patience: u64,
 }
 
 impl Request {
-    /// Returns an upper bound of the prompt's tokens: its bytes, and an allowance for the chat template and for the
-    /// JSON around it, which counts on an unknown path.
+    /// Returns an upper bound on the prompt tokens that a pod can charge: one per byte, plus an allowance for the chat
+    /// template. On a mistyped path the pod counts the surrounding JSON too, so the allowance is larger.
     pub(crate) fn prompt_bound(&self) -> u64 {
         self.prompt_bytes + if self.api == Api::Mistyped { 160 } else { 32 }
     }
@@ -174,7 +179,8 @@ pub(crate) struct Outage {
     pub(crate) deployment: usize,
     pub(crate) from: u64,
     pub(crate) until: u64,
-    /// The status of its responses, where a 429 has `retry-after-ms`. `None` refuses and closes connections.
+    /// The HTTP status that the upstream returns during the outage; a 429 carries `retry-after-ms`. With `None`, it
+    /// refuses and closes connections.
     pub(crate) status: Option<u16>,
 }
 

@@ -28,7 +28,7 @@ impl Trace {
         Self { hash: 0x9075_u64, events: 0, lines: full.then(Vec::new) }
     }
 
-    /// Adds numbers to the hash.
+    /// Records one event, described by `numbers`, in the run's hash.
     pub(crate) fn note(&mut self, numbers: &[u64]) {
         self.events += 1;
         for number in numbers {

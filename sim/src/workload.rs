@@ -1,7 +1,7 @@
 //! Workload generator: the arrival time, target, size and outcome of each request.
 //!
 //! A request selects its target by position among the replicas that are serving at that moment. Invariant: arrivals
-//! depend only on the seed, so the central counter sees the same ones.
+//! depend only on the seed, so the ideal central counter that the fleet is compared with sees the same ones.
 
 use crate::Micros;
 use crate::rng::Rng;
@@ -31,7 +31,7 @@ pub(crate) enum Costs {
     Flat { tokens: u64 },
 }
 
-/// A workload.
+/// The parameters of the simulated client traffic.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Workload {
     pub(crate) shape: Shape,
@@ -102,7 +102,7 @@ impl Costs {
     pub(crate) fn means(self) -> (f64, f64) {
         match self {
             Self::Flat { tokens } => (tokens as f64, tokens as f64),
-            // Measured over 10^6 draws; see the test.
+            // These means were measured over 10^6 draws. `stated_means_match_the_draws` checks them.
             Self::Llm { scale } => (2_705.0 * scale, 1_250.0 * scale),
             Self::Close { scale } => (2_705.0 * scale, 1_992.0 * scale),
         }

@@ -1,9 +1,11 @@
-//! Model check of the membership protocol: explores every reachable state of small fleets, using the production roster.
+//! Model check of the membership protocol: explores every reachable state of small fleets, using the production roster
+//! (a replica's list of members, from which it computes its shares).
 //!
 //! [`quotum::ledger::Roster`] runs unmodified, with its messages, its shares by rank and its clocks. The rest is
 //! modelled:
 //!
-//! - Processes start, crash, leave, and restart in the same slot or a new one. Each process is called a *life*.
+//! - Processes start, crash, leave, and restart in the same slot (address) or a new one. Each process is called a
+//!   *life*.
 //! - Discovery lists every live registered process, and may or may not list dead ones.
 //! - Operators confirm deaths.
 //! - Newcomers give up waiting, but only when all unreachable peers are dead. The guarantee excludes the other case.
@@ -17,7 +19,7 @@
 //! into a state invariant.
 //!
 //! Time consists of a few instants, chosen in `replica.rs` so that every time comparison in the protocol hits its
-//! boundary case with clocks at either end of epsilon.
+//! boundary case with clocks that are 2 s fast or slow, the tolerated maximum.
 //!
 //! # What is left out
 //!
@@ -77,13 +79,15 @@ use model::walk::walk;
 use quotum::ledger::FirstWindow::{self, Admit, Wait};
 use stateright::{Checker, Expectation, HasDiscoveries, Model};
 
-/// Clock offsets in ms by slot. The first slot's clock is fast, and the next two are slow.
+/// Clock errors in ms for each pod address, at the tolerated maximum of 2 s. The first clock is fast, and the next two
+/// are slow.
 const FAST_FIRST: [i64; 4] = [2_000, -2_000, -2_000, 2_000];
 
-/// Clock offsets in ms by slot. The second slot's clock is fast, and the others are slow.
+/// Clock errors in ms for each pod address, at the tolerated maximum of 2 s. The second clock is fast, and the others
+/// are slow.
 const SLOW_FIRST: [i64; 4] = [-2_000, 2_000, -2_000, -2_000];
 
-/// Two processes, with every kind of event except transfers.
+/// Search bounds with two processes and every kind of event except transfers.
 const TWO: Bounds = Bounds {
     cold: 0,
     warm: 0,
@@ -104,7 +108,7 @@ const TWO: Bounds = Bounds {
     instants: &[0, 1, 2, 3],
 };
 
-/// Three processes in total and at most two at a time, starting with one.
+/// Search bounds for restarts: three processes in total and at most two at a time, starting with one.
 const RESTART: Bounds = Bounds {
     cold: 1,
     lives: 3,
@@ -149,7 +153,7 @@ const CROSSED: Bounds = Bounds {
 /// Two members and one newcomer, with one crash and one graceful leave.
 const JOINT: Bounds = Bounds { leaves: 1, newest: true, old_messages: false, ..NEWCOMER };
 
-/// One member, and two newcomers that start behind a discovery cache. No address is reused.
+/// One member, and two new pods that a stale DNS cache may not list yet. No address is reused.
 const ROLLOUT: Bounds = Bounds {
     cold: 1,
     warm: 1,
@@ -164,7 +168,8 @@ const ROLLOUT: Bounds = Bounds {
     ..TWO
 };
 
-/// The member crashes instead of leaving, and may restart at its address, where the cached response lists it.
+/// Like `ROLLOUT`, but the member through which the new pods join (their sponsor) crashes instead of leaving. It may
+/// restart at its old address, which the DNS cache still lists.
 const SPONSOR_RESTARTS: Bounds =
     Bounds { alive: 2, leaves: 0, proofs: 0, reuses: true, instants: &[0, 2, 3], ..ROLLOUT };
 
@@ -183,7 +188,7 @@ fn is_full() -> bool {
     std::env::var("QUOTUM_MODEL").is_ok_and(|wanted| wanted == "full")
 }
 
-/// The required extent of a search, so that it cannot shrink unnoticed.
+/// How far a search must go, so that it cannot shrink unnoticed.
 #[derive(Clone, Copy)]
 enum Until {
     /// Explore all reachable states, of which there must be at least this many.
@@ -192,7 +197,7 @@ enum Until {
     Steps(usize),
 }
 
-/// Runs a search and asserts that every invariant holds and every fact in `reaches` occurs.
+/// Runs a search and asserts that every invariant holds and that every situation in `bounds.reaches` occurs.
 fn holds(name: &str, rule: Rule, bounds: Bounds, until: Until) {
     let begin = Instant::now();
     let search = Fleet::new(rule, bounds).checker();
@@ -200,7 +205,8 @@ fn holds(name: &str, rule: Rule, bounds: Bounds, until: Until) {
         Until::Steps(steps) => search.target_state_count(steps),
         Until::Exhausted { .. } => search,
     };
-    // Stop only on a failure. Finding all the examples must not end the search early.
+    // Stop only on a violation. By default the checker would also stop once it has an example of every required
+    // situation.
     let checker = search.finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join();
     let states = checker.unique_state_count();
     let (replicas, letters, steps) = checker.model().book().sizes();
@@ -223,7 +229,7 @@ fn holds(name: &str, rule: Rule, bounds: Bounds, until: Until) {
     }
 }
 
-/// Runs random walks and asserts that every invariant holds and every fact in `reaches` occurs.
+/// Runs random walks and asserts that every invariant holds and that every situation in `bounds.reaches` occurs.
 fn holds_on_walks(name: &str, rule: Rule, bounds: Bounds, steps: usize) {
     let begin = Instant::now();
     let walked = match walk(rule, bounds, 4, steps) {
@@ -411,7 +417,9 @@ fn without_lease_newcomer_overlaps_restarted_sponsor() {
     fails(Removed::Lease, cached(SLOW_FIRST), SPONSOR_RESTARTS);
 }
 
-/// The condition in docs/guarantees.md is needed: the address of a sponsor that left must not be reused meanwhile.
+/// A new pod that cached DNS omits joins through an existing member, its sponsor. If the sponsor leaves and its address
+/// is reused while that response is still served, the limit can be exceeded. docs/guarantees.md therefore excludes this
+/// case.
 #[test]
 fn a_stale_response_with_reused_sponsor_address_exceeds_limit() {
     fails(Removed::Nothing, cached(SLOW_FIRST), Bounds { crashes: 0, leaves: 1, ..SPONSOR_RESTARTS });

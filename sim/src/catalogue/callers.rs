@@ -33,8 +33,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
 ];
 
-/// A caller's window is the deployment's window, at most this long, times a factor from `LONGER`. Longer windows let
-/// replicas join and leave in mid-window.
+/// The window of a per-caller limit is the deployment's window, capped at this length, times a factor from `LONGER`.
+/// The longer windows make replicas join and leave in mid-window.
 const MAX_BASE_WINDOW: Duration = Duration::from_secs(60);
 const LONGER: [u32; 4] = [1, 1, 3, 10];
 

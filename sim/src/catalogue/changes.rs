@@ -1,8 +1,8 @@
-//! Scenarios in which operators reconfigure limits: windows, kinds, units and modes change, and deployments are removed
-//! and added again. Changes reach some or all replicas, quickly or slowly.
+//! Scenarios in which operators reconfigure limits: windows, window kinds, units and modes change, and deployments are
+//! removed and added again. Changes reach some or all replicas, quickly or slowly.
 //!
-//! Invariant: changes are drawn from their own random stream, and a varied plan ends with the same configuration on all
-//! replicas.
+//! Invariant: changes are drawn from their own random stream, and every plan that `vary` edits ends with the same
+//! configuration on all replicas.
 
 use std::num::NonZeroU64;
 use std::time::Duration;
@@ -47,7 +47,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
 ];
 
-/// Changes limits, with or without other faults. Without other faults, the most generous limit is the bound.
+/// Returns a plan with random reconfigurations. 30% of the seeds also have random faults. Without those, the fleet must
+/// stay within the most generous limit in force.
 fn changes(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "changes");
     let mut plan = if rng.chance(0.3) { swarm_faults(seed) } else { fault_free(seed, &mut rng, 60 * SECOND) };
@@ -55,7 +56,8 @@ fn changes(seed: u64) -> Plan {
     plan
 }
 
-/// In 20% of the seeds, replaces the plan's changes of amounts with full reconfigurations.
+/// In 20% of the seeds, replaces the plan's changes of amounts with reconfigurations that also change windows, units
+/// and modes.
 pub(super) fn maybe_reconfigure(plan: &mut Plan, seed: u64) {
     let mut rng = Rng::stream(seed, "storm of changes");
     if rng.chance(0.2) {
@@ -79,7 +81,8 @@ fn fault_free(seed: u64, rng: &mut Rng, end: Micros) -> Plan {
     plan
 }
 
-/// A bucket that only some replicas have configured. Its rate and burst change while membership is stable.
+/// Returns a plan with a token bucket that only some replicas have configured; the others hold shares of it and
+/// transfer them. Its rate and burst change while no replica joins or leaves.
 fn held(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "changes-held");
     let mut plan = fault_free(seed, &mut rng, 100 * SECOND);
@@ -105,7 +108,7 @@ fn held(seed: u64) -> Plan {
     plan
 }
 
-/// Installs these sets of limits in a plan. Replicas start with the first.
+/// Makes `sets` the configurations that the plan can switch between. Replicas start with the first.
 fn install_sets(plan: &mut Plan, sets: Vec<Limits>) {
     plan.mode = Mode::Strict;
     plan.quotas = all_quotas(&sets);
@@ -114,7 +117,7 @@ fn install_sets(plan: &mut Plan, sets: Vec<Limits>) {
     plan.sets = sets;
 }
 
-/// Adds alternative sets of limits to a plan and schedules switches between them.
+/// Adds alternative configurations of the limits to a plan and schedules switches between them.
 fn vary(plan: &mut Plan, rng: &mut Rng) {
     let first = Limits { quotas: std::mem::take(&mut plan.quotas), mode: Mode::Strict };
     let mut sets = vec![first.clone()];

@@ -1,5 +1,5 @@
-//! Scenarios that measure efficiency: admitted tokens relative to a central counter. Each has at most one kind of
-//! fault.
+//! Scenarios that measure efficiency: the tokens that the fleet admits, relative to an ideal central counter. Each has
+//! at most one kind of fault.
 
 use std::time::Duration;
 
@@ -66,7 +66,8 @@ pub(super) fn thousand(seed: u64) -> Plan {
     plan.wait = Duration::from_millis(50);
     set_load(&mut plan, 1.0, 1.0);
     plan.start_spread = SECOND;
-    // Restart 10% of the slots. All replicas still remember the previous process in each.
+    // Crash and restart every tenth pod at the same address. The dead processes stay in every replica's membership
+    // list, which makes the lists even longer.
     for slot in (0..plan.slots).step_by(10) {
         let at = 4 * SECOND + rng.below(4 * SECOND);
         let crash = Fault::Crash { slot, down: Some(SECOND / 10), same_slot: true };
@@ -103,7 +104,7 @@ fn partition_of(seed: u64, rng: &mut Rng, shape: Shape) -> Plan {
     measured(plan)
 }
 
-/// Replaces all replicas within 42 s, which is 70% of the window.
+/// Returns a plan with a graceful rolling update that replaces all replicas within 42 s, which is 70% of the window.
 pub(super) fn rolling(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "rolling");
     let slots = rng.pick(&[3, 5, 9]);
@@ -132,8 +133,9 @@ pub(super) fn rolling_killed(seed: u64) -> Plan {
     plan
 }
 
-/// Offers 90% of the limit, with requests that reserve about what they use. If `max_tokens` were far above the usage,
-/// the reservations would exceed the limit and the central counter would reject requests too.
+/// Returns a plan whose load is 90% of the limit, with requests that reserve about what they use. If `max_tokens` were
+/// far above the usage, the reservations would exceed the limit and even an ideal central counter would reject
+/// requests.
 fn underload(seed: u64, rng: &mut Rng, slots: usize) -> Plan {
     let mut plan = base_plan(seed, rng, slots, 20);
     plan.workload.costs = Costs::Close { scale: 1.0 };

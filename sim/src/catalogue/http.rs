@@ -13,7 +13,7 @@ use crate::rng::Rng;
 use crate::scenario::{Http, Plan, Provider, Requires, Scenario};
 use crate::workload::{Costs, Shape};
 
-/// Every scenario with proxies.
+/// Every scenario in which requests go through the pods' HTTP proxies.
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "tenants",
@@ -132,7 +132,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
 ];
 
-/// Providers, and whether their limits refill continuously.
+/// The providers to simulate, each with whether its limit refills continuously, like a token bucket.
 const PROVIDERS: [(&str, bool); 7] = [
     ("openai", true),
     ("azure", false),
@@ -146,7 +146,8 @@ const PROVIDERS: [(&str, bool); 7] = [
 /// The length of a window.
 const WINDOW: Micros = 5 * SECOND;
 
-/// Returns a plan with three pods under load. Requests stop 1.5 s into the last window.
+/// Returns a plan with three proxy pods under load. Requests stop 1.5 s into the last window, so that all finish before
+/// the run ends.
 fn fleet(seed: u64, rng: &mut Rng) -> Plan {
     let mut plan = base_plan(seed, rng, 3, WINDOW / SECOND);
     plan.clock_range_ms = 0;
@@ -196,8 +197,9 @@ fn cut(seed: u64) -> Plan {
     let mut plan = fleet(seed, &mut rng);
     plan.workload.hold = (SECOND, 3 * SECOND);
     plan.workload.cancelled = 0.4;
-    // In half of the seeds all requests are streams, and disconnects happen in mid-stream. Charges are then close to
-    // the real usage, so an undercharged stream is detected. Otherwise the overestimated prompt would hide it.
+    // In half of the seeds all requests are streams, and clients disconnect only in mid-stream. Charges are then close
+    // to the real usage, so the checks notice a stream that is charged too little. In other cases the overestimated
+    // prompt hides that.
     let streams_only = seed.is_multiple_of(2);
     if streams_only {
         plan.workload.costs = Costs::Llm { scale: 1.0 };
@@ -221,7 +223,7 @@ fn slow(seed: u64) -> Plan {
     edit_http(&mut plan, |http| {
         http.stalls = 0.2;
         http.hangs = 0.1;
-        // The stub sends chunks at even intervals shorter than this, so a longer pause is a stall.
+        // The fake upstream sends chunks more often than this idle timeout, so only a deliberate stall triggers it.
         http.idle = Duration::from_millis(800);
         http.upstream_fails = true;
         http.quiet_from -= WINDOW;
@@ -232,7 +234,7 @@ fn slow(seed: u64) -> Plan {
 fn slow_connect(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "pods-http-connect");
     let mut plan = fleet(seed, &mut rng);
-    // Below the limit, so that requests are still admitted at the end of a window.
+    // Keep the load below the limit, so that requests are still admitted at the end of a window.
     set_load(&mut plan, 20.0, 0.6);
     edit_http(&mut plan, |http| {
         http.connect_delay = Duration::from_millis(rng.pick(&[300, 600, 900]));
@@ -245,13 +247,14 @@ fn slow_connect(seed: u64) -> Plan {
 fn drain(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "pods-http-drain");
     let mut plan = fleet(seed, &mut rng);
-    // A request is 20% of a share, so many requests are queued.
+    // An average request takes 20% of a pod's share, so many requests have to queue for quota.
     let load = rng.pick(&[1.5, 3.0]);
     set_load(&mut plan, 5.0, load);
     plan.wait = Duration::from_millis(rng.pick(&[300, 800]));
     plan.network.delay = (20_000, 80_000);
     plan.workload.hold = (SECOND / 10, 3 * SECOND);
-    // The last request may be queued for all of `wait` and then get the slowest possible response.
+    // Stop sending early enough for the last request to finish, even if it queues for all of `wait` and then gets the
+    // slowest response.
     let longest = plan.wait.as_micros() as Micros + plan.workload.hold.1 + SECOND / 10;
     let quiet_from = plan.end - longest;
     edit_http(&mut plan, |http| {
@@ -294,20 +297,22 @@ fn upstream(seed: u64) -> Plan {
     plan
 }
 
-/// Offers three times the limit for 8 or 24 minutes and measures from minute 4 on. Seeds rotate through the providers.
-/// In odd seeds the provider lowers its limit during the run, provided that its responses report the limit.
+/// Returns a plan whose upstream imitates a real provider's rate limiting, chosen by the seed. The load is three times
+/// the limit for 8 or 24 minutes, measured from minute 4 on. In odd seeds, a provider that reports its limit in its
+/// responses lowers it during the run.
 fn provider(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "pods-http-provider");
     let mut plan = fleet(seed, &mut rng);
     let (name, refills) = PROVIDERS[seed as usize % PROVIDERS.len()];
-    // Azure may count in either way.
+    // Azure may enforce its limit with windows or with a token bucket, so test both.
     let (rule, refills) = if name == "azure" && seed % 28 >= 14 { ("azure-bucket", true) } else { (name, refills) };
     plan.quotas = vec![quotum::Quota::tokens(1).per_minute()];
     set_load(&mut plan, 100.0, 3.0);
     plan.workload.shape = Shape::Uniform;
     plan.wait = Duration::from_millis(20);
     plan.phase = 0;
-    // A provider that does not report its limit is probed about every 8 minutes and then rejects a request or two.
+    // If a provider does not report its limit, pods probe for more about every 8 minutes, and the provider then rejects
+    // a request or two. Such runs are longer and may have more rejections.
     let reports_limit = !["vertex", "bedrock"].contains(&name);
     plan.end = if reports_limit { 480 } else { 1_440 } * SECOND;
     plan.storm = plan.end;

@@ -1,4 +1,4 @@
-//! Scenarios for every window kind and mode, and for limits whose amounts change.
+//! Scenarios for every window kind (fixed, sliding, token bucket, day) and mode, and for limits whose amounts change.
 //!
 //! Invariant: these choices come from their own random streams, so they do not affect a seed's faults and workload.
 
@@ -15,7 +15,7 @@ use crate::rng::Rng;
 use crate::scenario::Plan;
 use crate::workload::{Costs, Shape};
 
-/// Draws the window kind, mode and limit changes of a `swarm` plan. About half of the seeds keep mode `strict` and
+/// Gives a plan a random window kind, mode and changes of its limits. About half of the seeds keep mode `strict` and
 /// fixed windows.
 pub(super) fn vary(plan: &mut Plan, seed: u64) {
     let mut rng = Rng::stream(seed, "kinds");
@@ -38,7 +38,8 @@ pub(super) fn vary(plan: &mut Plan, seed: u64) {
     }
 }
 
-/// Returns whether the plan can use mode `sum`. That mode has no rights, so a bucket would have nothing to carry over.
+/// Returns whether the plan can use mode `sum`, in which pods add up gossiped usage instead of owning shares. Token
+/// buckets do not support it, because they carry over a pod's unused share.
 fn sum_fits(plan: &Plan) -> bool {
     !plan.quotas.iter().any(|quota| matches!(quota.kind(), WindowKind::Bucket { .. }))
 }
@@ -76,7 +77,8 @@ fn convert_kinds(plan: &mut Plan, kind: impl Fn(&Quota) -> Option<WindowKind>) {
     fit_edge(plan);
 }
 
-/// Limits the boundary guard to its maximum, a quarter of a slice.
+/// Caps the boundary guard (`edge`: a request this close to a window boundary is charged to both windows) at the
+/// largest value that every quota accepts.
 fn fit_edge(plan: &mut Plan) {
     let max_edge = plan.quotas.iter().map(|quota| quota.lead()).min().unwrap_or_default();
     plan.edge = plan.edge.min(max_edge);
@@ -108,8 +110,8 @@ fn healthy(seed: u64, rng: &mut Rng) -> Plan {
     let reservations = rng.pick(&[20.0, 40.0]);
     set_load(&mut plan, reservations, load);
     let mut plan = measured(plan);
-    // A refund is lost if its slice has ended. Keep requests as short relative to a slice as requests of 1 to 7.5 s are
-    // relative to a minute.
+    // Sliding windows and buckets are enforced in short slices, and a refund is lost once its slice has ended. So
+    // shorten the responses, to the equivalent of 1 to 7.5 s in a one-minute window.
     plan.workload.hold = (plan.window() / 60, plan.window() / 8);
     // Skip the first windows, because sliding windows and buckets depend on earlier traffic.
     plan.measure_from = Some(30 * SECOND);
@@ -179,7 +181,7 @@ pub(super) fn day(seed: u64) -> Plan {
     plan
 }
 
-/// Short, medium and long windows for the same unit.
+/// Returns a plan with three token limits at once, over a short, a medium and a long window.
 pub(super) fn several_windows(seed: u64) -> Plan {
     let (mut plan, mut rng) = healthy_or_storm(seed, "several-windows");
     let quota = Quota::tokens(plan.quotas[0].amount()).per(Duration::from_micros(plan.window()));
@@ -197,8 +199,8 @@ pub(super) fn several_windows(seed: u64) -> Plan {
     plan
 }
 
-/// The scenario `edge` for sliding windows and buckets. Clocks are exact, and requests reach the upstream within the
-/// boundary guard.
+/// Returns a plan that checks the upstream's own count, by arrival time, against a sliding window or token bucket. As
+/// in the scenario `edge`, pod clocks are exact and requests arrive within the boundary guard.
 pub(super) fn upstream(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "kinds-upstream");
     let mut plan = super::edge(seed);
@@ -222,7 +224,8 @@ pub(super) fn elastic(seed: u64) -> Plan {
     plan
 }
 
-/// Returns a plan in mode `sum`. Half of the seeds have no faults, so that efficiency is measured too.
+/// Returns a plan in mode `sum`, in which pods add up gossiped usage and stop `margin` short of the limit. Half of the
+/// seeds have no faults, so that efficiency is measured too.
 fn summed(seed: u64, name: &str, margin: Margin) -> Plan {
     let (mut plan, mut rng) = healthy_or_storm(seed, name);
     if rng.chance(0.3) {
@@ -240,8 +243,8 @@ pub(super) fn sum_auto(seed: u64) -> Plan {
     summed(seed, "sum-auto", Margin::Auto)
 }
 
-/// Isolates all replicas for several windows. Each then admits the most that `sum` allows one replica, so the total
-/// reaches the documented bound.
+/// Returns the worst case of mode `sum`, in which pods add up gossiped usage. All replicas are isolated for several
+/// windows, so each admits nearly the whole limit and the total reaches the documented bound.
 pub(super) fn sum_alone(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "sum-alone");
     let slots = rng.between(2, 6) as usize;

@@ -74,17 +74,19 @@ const fn scenario(name: &'static str, about: &'static str, draw: fn(u64) -> Plan
     Scenario { name, description: about, max_seeds: 200, twice_every: 10, draw, requires: Requires::NOTHING }
 }
 
-/// Any 20 consecutive seeds of a rollout cover ten start times for each of two window lengths.
+/// Requires at least 20 seeds of a rollout scenario. Any 20 consecutive seeds start the rollout at ten points in the
+/// window, for each of two window lengths.
 const ALL_START_TIMES: Requires = Requires { seeds: 20, ..Requires::NOTHING };
 
-/// Duration of a cold start: one cached DNS response, the pods' startup, and the wait for their first share.
+/// Time allowed for a cold start: a cached DNS response expires, the pods start, and they wait for their first share.
 const WARM_UP: Micros = 50 * SECOND;
 
-/// Time allowed for a dead pod's share to return. It starts at the evidence of death, or after `absent_for` where that
-/// applies.
+/// How soon the other pods must be able to use a dead pod's share, counted from when its death can be confirmed: on
+/// direct evidence, or after `absent_for`.
 const MARGIN: Micros = 15 * SECOND;
 
-/// Shorter than the default, to keep runs short, and longer than a rollout.
+/// How long a pod must be missing from discovery to be declared dead. It is shorter than the default, to keep runs
+/// short, and longer than a rollout.
 const ABSENT_FOR: Micros = 180 * SECOND;
 
 /// The kind of pod.
@@ -96,7 +98,7 @@ enum Workload {
     Embedded,
 }
 
-/// Returns a plan without faults, with one or two DNS caches.
+/// Returns a plan for a three-pod Kubernetes Deployment without faults, whose DNS lookups go through one or two caches.
 fn deployment(seed: u64, rng: &mut Rng, workload: Workload, window_s: u64) -> Plan {
     let mut plan = base_plan(seed, rng, 3, window_s);
     plan.quotas = vec![Quota::tokens(1_000 * window_s).per(Duration::from_secs(window_s))];
@@ -191,7 +193,8 @@ fn force_delete(seed: u64) -> Plan {
     plan
 }
 
-/// A pod is killed without SIGTERM, and its object is deleted.
+/// Returns a plan in which a pod is killed without SIGTERM and deleted from Kubernetes. With `reuses_address`, another
+/// pod gets its IP address.
 fn killed(seed: u64, reuses_address: bool) -> Plan {
     let mut rng = Rng::stream(seed, "k8s-killed");
     let mut plan = any_deployment(seed, &mut rng);
@@ -212,8 +215,8 @@ fn lost_node(seed: u64) -> Plan {
     plan
 }
 
-/// Requires that the share of a pod deleted at `at` returns to the fleet. In even seeds all pods are replaced while the
-/// absence timer runs.
+/// Requires that the share of a pod deleted at `at` returns to the fleet. In even seeds, a rollout replaces all pods
+/// while they are still waiting out `absent_for`, which must not restart the wait.
 fn require_recovery(plan: &mut Plan, rng: &mut Rng, at: Micros) {
     if plan.seed.is_multiple_of(2) {
         add_fault(plan, at + rng.between(35 * SECOND, 60 * SECOND), Fault::Rollout);
@@ -235,8 +238,8 @@ fn forget(seed: u64) -> Plan {
     plan
 }
 
-/// Half of the seeds have the default `on_silence` and a healthy network. The others have the swarm's network faults
-/// and skewed clocks. Their newcomers never give up, because that would allow overshoot.
+/// Returns a plan with random Kubernetes faults. Half of the seeds also have random network faults and skewed clocks.
+/// In those, a new pod never gives up waiting for unreachable peers, because that could exceed the limit.
 fn storm(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "k8s-storm");
     let (workload, window_s) = (rng.pick(&[Workload::Proxy, Workload::Embedded]), rng.pick(&[10, 10, 60]));

@@ -1,7 +1,8 @@
-//! Scenarios for whole pods (the turmoil layer).
+//! Scenarios that run whole pods in the network simulator turmoil.
 //!
-//! They target bugs that need the real cluster loop, chitchat, encryption and fragmentation. Invariant: every plan here
-//! also runs on the event layer, so that the layers can be compared.
+//! They target bugs that need the real cluster loop, the gossip library chitchat, encryption and fragmentation.
+//! Invariant: every plan here also runs on the event layer (the fast simulator without I/O), so that the two can be
+//! compared.
 
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use crate::rng::Rng;
 use crate::scenario::{Layer, Plan, Promise, Requires, Scenario};
 use crate::workload::Shape;
 
-/// Every scenario of the layer.
+/// The scenarios that run whole pods, without their HTTP proxies.
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "pods-swarm",
@@ -152,8 +153,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
 ];
 
-/// Coverage that `pods-swarm` must reach, with the minimum fraction of seeds for each case. Events inside the ledger
-/// are omitted, because they are not visible from outside a pod.
+/// Cases that the random-fault scenario `pods-swarm` must exercise, each with the minimum fraction of seeds. Events
+/// inside the limiter are omitted, because they are not visible from outside a pod.
 const SWARM_SOMETIMES: &[(&str, f64)] = &[
     ("windows change", 0.05),
     ("loss", 0.05),
@@ -190,11 +191,12 @@ const SWARM_SOMETIMES: &[(&str, f64)] = &[
     ("left gracefully", 0.05),
 ];
 
-/// Moves a plan to the turmoil layer and applies the settings that always hold in production.
+/// Makes a plan run whole pods in the network simulator turmoil, with what production always has, such as encrypted
+/// gossip.
 pub(super) fn pods(mut plan: Plan) -> Plan {
     plan.layer = Layer::Turmoil;
     plan.sealed = true;
-    // A static list names ports, so its pods bind their ports exclusively.
+    // A static peer list names fixed ports, so only one process at a time can run at each address.
     plan.exclusive |= plan.settings.directory == Directory::Static;
     plan
 }
@@ -203,7 +205,7 @@ fn fleet(seed: u64, rng: &mut Rng) -> Plan {
     fleet_of(3, seed, rng)
 }
 
-/// Pods under load, measured from the second window on.
+/// Returns a plan with `slots` whole pods under load. Efficiency is measured after a warm-up of 8 s.
 fn fleet_of(slots: usize, seed: u64, rng: &mut Rng) -> Plan {
     let mut plan = base_plan(seed, rng, slots, 5);
     plan.workload.shape = rng.pick(&[Shape::Uniform, Shape::Zipf, Shape::Bursts]);
@@ -290,7 +292,8 @@ fn parked(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "pods-parked");
     let mut plan = fleet(seed, &mut rng);
     plan.measure_from = None;
-    // A request is a third of a share and links are slow, so most requests have to wait.
+    // An average request takes a third of a pod's share and links are slow, so most requests have to queue for a
+    // transfer.
     set_load(&mut plan, 3.0, 4.0);
     plan.workload.hold = (SECOND / 10, SECOND);
     plan.wait = Duration::from_millis(rng.pick(&[300, 800]));
@@ -331,7 +334,8 @@ fn lying_directory(seed: u64) -> Plan {
     pods(plan)
 }
 
-/// Rotates the gossip key through the lists `[old]`, `[old, new]`, `[new, old]` and `[new]`.
+/// Returns a plan that rotates the gossip key. The pods' key list goes through `[old]`, `[old, new]`, `[new, old]` and
+/// `[new]`; the first key encrypts, and any of them decrypts.
 fn keys(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "pods-keys");
     let mut plan = fleet(seed, &mut rng);
@@ -340,7 +344,7 @@ fn keys(seed: u64) -> Plan {
     for (number, keys) in (1..).zip([&[7, 8][..], &[8, 7], &[8]]) {
         let begins = (2 + number * 7) * SECOND;
         plan.keys.push((begins, keys));
-        // Key files change in place. In half of the seeds, pods are also replaced during the rotation.
+        // Running pods reload their key files. In half of the seeds, pods are also replaced during the rotation.
         let pause = rng.between(SECOND / 4, SECOND);
         if seed.is_multiple_of(2) {
             plan.faults.push(at(begins, Fault::Rolling { pause, same_slot: true }));
@@ -419,5 +423,5 @@ fn large_fleet(seed: u64, rng: &mut Rng, slots: usize, interval: Duration) -> Pl
     pods(plan)
 }
 
-/// Time without requests at the end of a run in which the fleet must recover.
+/// Extra time without requests at the end of a run, before the check that the fleet has recovered from its faults.
 const QUIET: Micros = 3 * SECOND;

@@ -44,7 +44,8 @@ fn storm(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "state");
     plan.persists_state = true;
     if plan.settings.directory == Directory::Static {
-        // With `wait`, a new process without state could be the first to start after the whole fleet has died.
+        // With a static list, every process restarts at its old address and finds its state, so `admit` is safe. With
+        // DNS, a process without state could be the first to start after the whole fleet has died, and must wait.
         plan.settings.first_window = FirstWindow::Admit;
     }
     for _ in 0..rng.between(1, 2) {

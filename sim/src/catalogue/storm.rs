@@ -15,7 +15,7 @@ use crate::rng::Rng;
 use crate::scenario::{Plan, strict_settings};
 use crate::workload::{Costs, Shape};
 
-/// Coverage that `swarm` must reach, with the minimum fraction of seeds for each case.
+/// Cases that the random-fault scenario `swarm` must exercise, each with the minimum fraction of seeds.
 pub(super) const SWARM_SOMETIMES: &[(&str, f64)] = &[
     ("loss", 0.05),
     ("delay", 0.05),
@@ -76,16 +76,16 @@ pub(super) fn swarm(seed: u64) -> Plan {
     plan
 }
 
-/// `swarm` with requests that wait for up to 5 s.
+/// Returns the random-fault plan of `swarm`, with requests that may queue for quota for up to 5 s.
 pub(super) fn swarm_waits(seed: u64) -> Plan {
     let wait = Duration::from_millis(Rng::stream(seed, "waits").between(500, 5_000));
     Plan { wait, ..swarm(seed) }
 }
 
-/// Random faults with random window kinds and modes.
+/// Returns a plan with random faults, window kinds and modes, whose limits change only in amount.
 pub(super) fn swarm_amounts(seed: u64) -> Plan {
     let mut plan = swarm_faults(seed);
-    // Kinds and modes use their own random streams, so faults and workload do not change.
+    // Window kinds and modes use their own random streams, so the seed keeps its faults and workload.
     kinds::vary(&mut plan, seed);
     plan
 }
@@ -129,8 +129,9 @@ pub(super) fn storm(seed: u64, rng: &mut Rng, slots: usize, window_s: u64, end: 
     plan
 }
 
-/// Returns the wire versions of a plan. In half of the seeds some replicas run an earlier release: all of them, those
-/// that start early, or those that start late. The choice is computed from the seed, so it consumes no random numbers.
+/// Returns which version of the gossip protocol processes run, by their start time. In half of the seeds some run an
+/// earlier release: all of them, those that start early, or those that start late. The choice is computed from the
+/// seed, so it consumes no random numbers.
 fn releases(seed: u64, storm: Micros) -> Vec<(Micros, u8)> {
     let versions: Vec<u8> = (OLDEST_WIRE_VERSION..WIRE_VERSION).collect();
     let earlier = versions[seed as usize / 6 % versions.len()];

@@ -15,7 +15,8 @@ use crate::scenario::{Network, Plan};
 /// A strategy for counting usage across the fleet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Strategy {
-    /// Each replica counts alone, like proxies without a shared store. Modelled as `sum` with no margin and no gossip.
+    /// Each replica counts alone, like proxies without a shared store. It is simulated by cutting all links in mode
+    /// `sum`, so that each replica admits the whole limit.
     Isolated,
     Sum,
     Elastic,
@@ -44,7 +45,7 @@ impl Strategy {
     }
 }
 
-/// A study of one parameter.
+/// An experiment that varies one parameter, such as the network delay, and measures overshoot and efficiency.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Study {
     pub(crate) name: &'static str,
@@ -55,7 +56,7 @@ pub(crate) struct Study {
 }
 
 impl Study {
-    /// Returns the plan of a seed.
+    /// Returns the plan for one counting strategy, parameter value and seed.
     pub(crate) fn draw(&self, way: Strategy, value: f64, seed: u64) -> Plan {
         let mut rng = Rng::stream(seed, self.name);
         let mut plan = base_plan(seed, &mut rng, SLOTS, WINDOW_S);

@@ -23,7 +23,7 @@ const START: u64 = 1_000;
 /// How long an ordinary client waits for its response, in ms.
 const PATIENCE: u64 = 12_000;
 
-/// The scale of a run.
+/// The size of a `tenants` run: its pods, typical limits and duration.
 #[derive(Clone, Copy, Debug)]
 struct Scale {
     pods: usize,
@@ -126,7 +126,8 @@ fn deployment(rng: &mut Rng, scale: Scale, model: &'static str, reserve: &'stati
     Deployment {
         model,
         order: rng.between(1, 2),
-        // The oracle can compute a deployment's capacity only if it charges actual usage, without a provider's rules.
+        // Give a reachable (`tight`) limit only the provider "none". The checks can compute its remaining capacity only
+        // if it is charged actual usage, without a provider's counting rules.
         provider: if tight.is_none() && rng.chance(0.6) { rng.pick(&providers) } else { "none" },
         reserve: if rng.chance(0.1) { rng.pick(&["auto", "bound", "learned"]) } else { reserve },
         tight,
@@ -166,7 +167,7 @@ fn versions(rng: &mut Rng, scale: Scale, mut setup: Setup) -> Vec<Version> {
     versions
 }
 
-/// Makes one change that an operator would make.
+/// Makes one random configuration change, such as resizing a limit or revoking an API key.
 fn edit(rng: &mut Rng, setup: &mut Setup) {
     let (tenant, rule) = (rng.index(setup.tenants.len()), rng.index(setup.rules.len()));
     let deployment = rng.index(setup.deployments.len());
@@ -222,10 +223,11 @@ fn ordinary(rng: &mut Rng, scale: Scale, tenant: usize) -> Request {
     }
 }
 
-/// Returns the requests of a well-behaved tenant: one at a time, at up to about its limits.
+/// Returns the requests of a well-behaved tenant: one at a time, at a rate up to about its limits.
 fn steady(rng: &mut Rng, scale: Scale, tenant: usize) -> Vec<Request> {
     let mut usual = ordinary(rng, scale, tenant);
-    // A chat application sets no `max_tokens`, and a coding agent sets it far above its responses.
+    // Vary `max_tokens` as real clients do: a chat application sets none, and a coding agent sets it far above its
+    // responses.
     usual.max_tokens = rng.pick(&[usual.max_tokens, None, Some(scale.tokens / 3)]);
     let (pause, moves) = (rng.between(100, 400), rng.chance(0.7));
     let mut requests = Vec::new();

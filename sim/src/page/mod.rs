@@ -1,4 +1,4 @@
-//! The HTML report of a sweep: one self-contained page with figures and plots.
+//! The HTML report of a sweep (a run of many scenarios and seeds): one self-contained page with figures and plots.
 //!
 //! Invariant: the page names the command that produced it, and violations come first.
 
@@ -17,7 +17,7 @@ use crate::catalogue::studies::{SLOTS, STUDIES, Strategy, Study};
 use crate::report::Summary;
 use crate::scenario::{Layer, Promise, Scenario};
 
-/// The results of a sweep.
+/// The results of one `sweep` command, which runs scenarios over many seeds.
 #[derive(Debug)]
 pub(crate) struct SweepResults<'a> {
     pub(crate) scenarios: &'a [(&'static Scenario, Summary)],
@@ -86,7 +86,7 @@ impl Page<'_> {
         }
     }
 
-    /// Writes each layer's description, number of seeds and speed.
+    /// Writes a list item for each of the two simulators (layers), with its description, number of seeds and speed.
     fn layers(&mut self, swept: &[(&Scenario, Summary)]) {
         self.body.push_str("<ul>");
         for (layer, plays) in [

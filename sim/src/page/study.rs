@@ -1,4 +1,5 @@
-//! Runner for the catalogue's parameter studies.
+//! Runner for the parameter studies, which measure overshoot and efficiency as one parameter, such as network delay,
+//! varies.
 //!
 //! Invariant: every point is the mean over the same seeds, and violations are reported as in any sweep.
 

@@ -25,7 +25,8 @@ const SUSPECT: usize = 0;
 const VETERAN: usize = 1;
 const NEWCOMER: usize = 2;
 
-/// The delivery of the veteran's timers to the newcomer in one round.
+/// What happens in one step to the absence timers (how long a pod has been missing) that the long-running observer
+/// sends to the new pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Timers {
     Lost,
@@ -53,14 +54,15 @@ struct State {
 struct Search {
     /// How far each replica's clock is ahead, in ms.
     clocks: [i64; 3],
-    /// The planted bug: a stale timer is treated as current.
+    /// A planted bug: the new pod treats an outdated absence timer from its peer as current.
     ignores_age: bool,
 }
 
 #[derive(Debug, Default)]
 struct Found {
     states: usize,
-    /// States in which the newcomer's timer began before the newcomer did.
+    /// Number of states in which the new pod took over a peer's absence timer, so that its timer began before the pod
+    /// itself did.
     inherited: usize,
     unsound: usize,
     restarted: usize,
@@ -76,7 +78,8 @@ fn roster(replica: usize, node: &str, now: Timestamp) -> Roster {
     Roster::new(ReplicaId::new(now, replica as u128 + 1), slot, settings, now)
 }
 
-/// Delivers `from`'s roster in a frame that echoes `echo`.
+/// Delivers `from`'s membership message to `to`. `echo` is the send time of the last datagram that `from` received from
+/// `to`.
 fn deliver(from: &Roster, to: &mut Roster, echo: Timestamp, now: Timestamp) {
     to.handle_message(&from.clone().message(), now);
     to.handle_contact(&Contact { from: from.me(), sent_at: now, echo: Some(echo) }, now);
@@ -113,7 +116,8 @@ impl Search {
             state.rosters.push(roster(NEWCOMER, "newcomer", now(NEWCOMER)));
         }
         let replicas = 0..state.rosters.len();
-        // The predecessor's last frame echoed the veteran's first, before the suspect had started.
+        // Replay the last datagram of the dead pod that had the suspect's address. It acknowledges only the observer's
+        // (veteran's) first datagram, so it must not make the suspect look replaced.
         let last_echo = state.rosters[VETERAN].me().started();
         deliver(predecessor, &mut state.rosters[VETERAN], last_echo, now(VETERAN));
         for _ in 0..2 {
@@ -135,7 +139,8 @@ impl Search {
             Timers::Late => std::mem::take(&mut state.delayed),
         };
         for absence in &mut arriving {
-            // Timers are republished twice a second, so a current one soon covers any difference between the clocks.
+            // Absence timers are republished twice a second, so a current one soon extends to the new pod's present
+            // despite clock skew. Model that by extending it directly.
             if round.timers == Timers::Delivered || self.ignores_age {
                 absence.until = absence.until.max(now(NEWCOMER));
             }
@@ -153,7 +158,8 @@ impl Search {
         }
     }
 
-    /// Returns whether the suspect would take a share of the next window although an observer does not count it there.
+    /// Returns whether a live pod was wrongly declared dead: it would take a share of the next window, although an
+    /// observer no longer counts it there.
     fn is_unsound(&self, state: &State, round: u64) -> bool {
         let key = Key { limit: LimitId::of("gpt"), quota: Quota::tokens(4).per_minute() };
         let now = self.now(SUSPECT, round);

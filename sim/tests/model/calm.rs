@@ -9,17 +9,19 @@
 
 use super::replica::{CALM, Event, LIMIT, LIVES, NEXT, Removed, Rule, TransitionCache, bits};
 
-/// Maximum rounds of a recovery. A fleet that has not converged by then counts as stuck.
+/// Maximum number of rounds of message exchange after faults stop. A fleet that has not converged by then counts as
+/// stuck.
 pub const MOST_ROUNDS: u8 = 6;
 
-/// A variant of the recovery phase. Every state is checked with all of [`CALMS`].
+/// One variant of the fault-free phase in which the fleet must recover. Every state is checked with each variant in
+/// [`CALMS`].
 #[derive(Clone, Copy, Debug)]
 struct Recovery {
-    /// Whether replicas that are waiting to join repeat their lookup, which then omits the dead.
+    /// Whether replicas that are waiting to join repeat their discovery lookup, which then omits the dead.
     looks_again: bool,
-    /// Whether a death is reported to the newest replica that knows the dead one, or to the oldest.
+    /// Whether the operator reports a death to the newest replica that knows the dead one, or to the oldest.
     reports_to_newest: bool,
-    /// Whether all replicas take their shares of both windows before the first message arrives.
+    /// Whether all replicas compute their shares of both modelled windows before the first message arrives.
     touches: bool,
 }
 
@@ -28,17 +30,17 @@ const CALMS: [Recovery; 2] = [
     Recovery { looks_again: true, reports_to_newest: true, touches: true },
 ];
 
-/// The result of a recovery.
+/// The result of letting a fleet recover without further faults. Each flag is a liveness failure.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Outcome {
-    /// Number of rounds that changed a replica.
+    /// Number of rounds of message exchange that changed some replica's state.
     pub rounds: u8,
-    /// A replica that is not leaving takes no share of the next window.
+    /// Whether some replica that is not leaving still gets no share of the next window.
     pub stuck: bool,
-    /// Part of the limit has no owner: the next window's shares do not add up to the limit, or a replica's members
-    /// differ from the live replicas.
+    /// Whether part of the limit has no owner: the next window's shares do not add up to the limit, or the members that
+    /// a replica counts differ from the live replicas.
     pub withheld: bool,
-    /// A replica cannot collect the next window's whole limit from its peers.
+    /// Whether some replica could not obtain the next window's whole limit through transfers from its peers.
     pub refused: bool,
 }
 
@@ -76,7 +78,8 @@ impl Recovery {
         (outcome, fleet.replicas)
     }
 
-    /// Runs rounds until one changes nothing. Returns the number of earlier rounds, or `None` without convergence.
+    /// Repeats rounds of lookups, death confirmations and message exchange until one changes nothing. Returns the
+    /// number of earlier rounds, or `None` if the fleet does not converge.
     fn settle(self, rule: &Rule, book: &mut TransitionCache, fleet: &mut Living) -> Option<u8> {
         if self.touches {
             (0..2).for_each(|window| fleet.broadcast(rule, book, Event::Freeze { window }));
@@ -103,9 +106,9 @@ impl Recovery {
         }
     }
 
-    /// Simulates `quotum forget`. Each dead replica is forgotten once, at a replica that knows it and is not leaving,
-    /// because a leaving replica might not pass it on. An unused address is forgotten at every replica that waits for
-    /// it, because addresses are not propagated.
+    /// Simulates an operator who confirms deaths with `quotum forget`. Each death is reported once, to a replica that
+    /// knows the dead one and is not leaving, because a leaving one might not pass it on. An unused address is reported
+    /// to every replica that waits for it, because peers do not pass those on.
     fn confirm_deaths(self, rule: &Rule, book: &mut TransitionCache, fleet: &mut Living) {
         let views: Vec<_> = fleet.replicas.iter().map(|replica| *book.view(*replica)).collect();
         let stay = || views.iter().filter(|view| !view.leaving);
@@ -120,7 +123,8 @@ impl Recovery {
         fleet.proven |= dead;
         for (index, view) in views.iter().enumerate() {
             for slot in bits(view.unresolved & !fleet.slots) {
-                // A sponsored join in between may have dropped the address.
+                // Check again: an earlier iteration may have let this replica join, after which it may no longer wait
+                // for the address.
                 if book.view(fleet.replicas[index]).unresolved & (1 << slot) != 0 {
                     fleet.step(rule, book, index, Event::ForgetSlot { slot });
                 }
@@ -134,9 +138,11 @@ struct Living {
     replicas: Vec<u32>,
     lives: u8,
     slots: u8,
-    /// Each replica's roster message at the start of the recovery.
+    /// Each replica's membership message at the start of the recovery. Without retransmission, these are never sent
+    /// again.
     initial_messages: Vec<u32>,
-    /// For each replica, the peers whose frames it has received since their lookup, and can therefore echo.
+    /// For each replica, a bitmask of the peers from which it has received a datagram sent after their discovery
+    /// lookup. Its own datagrams acknowledge (echo) those.
     received: [u8; LIVES],
     /// Bitmask of the processes whose death an operator has confirmed.
     proven: u8,
@@ -163,8 +169,8 @@ impl Living {
         (0..self.replicas.len()).for_each(|index| self.step(rule, book, index, event));
     }
 
-    /// Delivers each replica's roster message to the peers that it considers alive and to the addresses that have not
-    /// replied. This models the ledger's retransmission.
+    /// Delivers each replica's membership message to the peers that it considers alive, and to the discovered addresses
+    /// that have not replied. This models the production code's retransmission.
     fn exchange(&mut self, rule: &Rule, book: &mut TransitionCache) {
         let views: Vec<_> = self.replicas.iter().map(|replica| *book.view(*replica)).collect();
         let heard = self.received;
@@ -174,7 +180,8 @@ impl Living {
             }
             for (other, to) in views.iter().enumerate().filter(|(other, _)| *other != index) {
                 let writes = from.knows & !from.gone & (1 << to.life) != 0 || from.unresolved & (1 << to.slot) != 0;
-                // A member also greets every listed address at which it knows no live replica.
+                // With cached discovery, a replica that has joined also contacts every listed address at which it knows
+                // no live replica.
                 if writes || rule.cached && from.first.is_some() && from.knows & (1 << to.life) == 0 {
                     let echoed = heard[index] & (1 << to.life) != 0;
                     self.step(rule, book, other, Event::Deliver { letter: from.message, echoed });
@@ -184,7 +191,8 @@ impl Living {
         }
     }
 
-    /// Checks the shares that replicas take of the window that follows the two searched ones.
+    /// Checks the shares of the first window after recovery: every replica must get one, they must add up to the limit,
+    /// and any replica must be able to collect them all.
     fn in_next_window(&self, rule: &Rule, book: &TransitionCache) -> Outcome {
         let views: Vec<_> = self.replicas.iter().map(|replica| book.view(*replica)).collect();
         let members: Vec<usize> = (0..views.len()).filter(|index| !views[*index].leaving).collect();
@@ -200,7 +208,8 @@ impl Living {
             outcome.withheld |= taken.counted | 1 << views[*index].life != lives || taken.counted_slots != 0;
         }
         outcome.withheld |= !members.is_empty() && !outcome.stuck && shares.iter().sum::<u64>() != LIMIT;
-        // A replica requests the whole limit. A peer transfers its share if each considers the other alive.
+        // Check that each replica could collect the whole limit. A peer transfers its share only if each considers the
+        // other alive.
         let takes_for_alive = |a: usize, b: usize| views[a].knows & !views[a].gone & (1 << views[b].life) != 0;
         for asks in &members {
             let gives =

@@ -38,7 +38,8 @@ fn configured(quota: Option<Quota>) -> Builder {
     quota.into_iter().fold(Limiter::builder(), |builder, quota| builder.deployment_with("a", [quota], policy.clone()))
 }
 
-/// Runs one sequence. The base-4 digits of `history` are its steps.
+/// Runs one sequence of reconfigurations and checks the limit. Each base-4 digit of `history` selects one step's
+/// action.
 fn run_history(history: u32) {
     let clock = ManualClock::default();
     clock.0.store(START_MS + 1_000, Ordering::Relaxed);
@@ -67,7 +68,8 @@ fn run_history(history: u32) {
         clock.0.store(now_ms + if change.is_some() { 100 } else { PASSES_MS }, Ordering::Relaxed);
         if let Some(quota) = change {
             limiter = limiter.reconfigure(configured(quota)).expect("valid");
-            // After a removal, callers keep their old handles in odd steps and drop them in even ones.
+            // When the deployment is removed, callers keep using their old handles to it in odd steps, and drop them in
+            // even ones.
             if quota.is_some() || step % 2 == 0 {
                 handles.clear();
             }

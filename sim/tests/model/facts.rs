@@ -7,48 +7,55 @@ use stateright::Property;
 use super::fleet::{Bounds, Fleet, State};
 use super::replica::{LIMIT, LIVES, Removed, STARTS, TransitionCache, View, bits};
 
-/// A predicate on a state.
+/// Something that can be true of a fleet state: an invariant violation, or a situation that a search must reach. Labels
+/// such as H1 and J1 name the cases in docs/algorithm.md section 7.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fact {
-    /// The rights of all replicas, dead or alive, exceed the limit in a window.
+    /// The quota owned by all replicas, dead or alive, exceeds the limit in a window.
     OverLimit,
     /// Two replicas hold shares of the same window, and one did not count the other as a member.
     HolderNotCounted,
-    /// After recovery, a live replica takes no share of the next window.
+    /// Even after faults stop and all messages arrive, a live replica gets no share of the next window.
     Stuck,
-    /// After recovery, part of the next window's limit has no owner.
+    /// Even after faults stop and all messages arrive, part of the next window's limit has no owner.
     Withheld,
-    /// After recovery, a replica cannot collect the next window's whole limit.
+    /// Even after faults stop and all messages arrive, a replica cannot obtain the next window's whole limit through
+    /// transfers.
     Refused,
-    /// A process has taken a share of the later window but not yet of the earlier one.
+    /// Of the two overlapping windows in the model, a process has taken a share of the later one but not yet of the
+    /// earlier one.
     LaterWindowFirst,
-    /// A process runs in the slot of a dead one and has joined.
+    /// A process has started at the address of a dead one and has joined the fleet.
     Restarted,
-    /// After a cold start, a newcomer may spend a dead replica's share again, because no reachable peer knew that
-    /// replica.
+    /// The documented exception for `first_window: admit`: a new replica may spend a dead replica's share again,
+    /// because no reachable peer knew the dead one.
     Excepted,
-    /// H1: two replicas are leaving, and each has acknowledged a different newcomer.
+    /// Two replicas are leaving, and each has acknowledged a different new replica (case H1).
     TwoLeaversTwoJoiners,
-    /// H2: two replicas are dead. Each of two newcomers has an old acknowledgement from one and knows of the other's
-    /// death.
+    /// Two replicas are dead. Each of two new replicas has an old acknowledgement from one and knows of the other's
+    /// death (case H2).
     OldAckAndGone,
-    /// H3: two newcomers have discovered each other's addresses, and neither has received a message.
+    /// Two new replicas have discovered each other's addresses, and neither has received a message (case H3).
     SilentAtColdStart,
-    /// H4: a process died with a share of the current window, and its successor has joined alone.
+    /// A process died with a share of the current window, and its replacement has joined as the only replica (case H4).
     RestartedAlone,
-    /// H5: a newcomer has joined and is not entitled to a window that others hold.
+    /// A new replica has joined too late for a share of a window in which others have shares (case H5).
     NewcomerWithoutEntitlement,
-    /// H6: a replica's end is dated exactly to a window's start.
+    /// The time from which a dead or leaving replica gets no share is exactly a window's start (case H6).
     GoneAtStart,
-    /// J1: a share holder died, followed by the only replica that knew it. A newcomer still waits for the latter.
+    /// A replica with a share died, and then so did the only replica that knew it. A new replica still waits for the
+    /// latter (case J1).
     OnlyWitnessDied,
-    /// J2: a newcomer gave up waiting for a dead share holder, and is not entitled to that holder's window.
+    /// A new replica gave up waiting for a dead one, and gets no share of the window in which the dead one had a share
+    /// (case J2).
     GaveUpOnHolder,
-    /// J3: a share holder died before a newcomer learned of it, and a new process at its address replied instead.
+    /// A replica with a share died before a new replica learned of it, and another process at its address replied
+    /// instead (case J3).
     AnsweredForTheDead,
-    /// A newcomer that discovery has not listed yet holds a share.
+    /// A new replica has a share although discovery does not list it yet, because it joined through an existing member
+    /// (its sponsor).
     Sponsored,
-    /// Like `Sponsored`, after every replica that started before the newcomer has ended.
+    /// A new replica that discovery does not list yet has a share, and every replica that started before it has ended.
     OutlivedSponsors,
 }
 
@@ -57,7 +64,7 @@ type Condition = fn(&Fleet, &State) -> bool;
 
 macro_rules! reachable {
     ($($fact:ident),* $(,)?) => {
-        /// The facts that are not violations, each with its name and condition.
+        /// The situations that a search can be required to reach, each with its name and its test.
         const REACHABLE: &[(Fact, &str, Condition)] =
             &[$((Fact::$fact, stringify!($fact), |_, state| state.facts.has(Fact::$fact))),*];
     };
@@ -81,7 +88,7 @@ reachable!(
 );
 
 impl Fact {
-    /// Returns the name under which the checker keeps an example.
+    /// Returns the property name under which the model checker stores an example of this situation.
     pub fn name(self) -> &'static str {
         let known = REACHABLE.iter().find(|(fact, ..)| *fact == self);
         known.expect("only non-violations can be required to be reached").1
@@ -97,7 +104,7 @@ pub fn is_liveness(name: &str) -> bool {
     [STUCK, WITHHELD, REFUSED].contains(&name)
 }
 
-/// All facts of one state.
+/// The set of `Fact`s that are true in one state, as a bitmask.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Facts(u32);
 
@@ -128,10 +135,10 @@ pub fn properties(bounds: &Bounds) -> Vec<Property<Fleet>> {
     properties
 }
 
-/// Computes the facts of a state.
+/// Computes which invariant violations and notable situations hold in a state.
 pub fn of(fleet: &Fleet, state: &State, book: &mut TransitionCache) -> Facts {
     let mut facts = Facts::default();
-    // For each window, the replicas that hold a share or could take one at this instant.
+    // For each window, a bitmask of the replicas that have a share or could take one at this instant.
     let mut held = [0_u8; 2];
     for window in 0..2 {
         held[usize::from(window)] = of_window(fleet, state, book, window, &mut facts);
@@ -149,7 +156,8 @@ pub fn of(fleet: &Fleet, state: &State, book: &mut TransitionCache) -> Facts {
     facts
 }
 
-/// Checks the safety invariants in one window. Returns the bitmask of its share holders.
+/// Checks that a window's limit is not exceeded, and that replicas with shares count each other as members. Returns the
+/// bitmask of those replicas.
 fn of_window(fleet: &Fleet, state: &State, book: &mut TransitionCache, window: u8, facts: &mut Facts) -> u8 {
     let mut held = [None; LIVES];
     (0..state.started).for_each(|life| held[usize::from(life)] = fleet.held(state, book, life, window));

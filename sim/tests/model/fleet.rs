@@ -1,6 +1,6 @@
 //! The model of a fleet: processes, faults, the network and discovery, as a `stateright` model.
 //!
-//! It contains no roster logic. Replica transitions come from [`Book`], which runs the production code.
+//! It contains no membership logic. Replica transitions come from [`TransitionCache`], which runs the production code.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard};
@@ -12,23 +12,25 @@ use super::calm::{self, Outcome};
 use super::facts::{self, Fact, Facts};
 use super::replica::{Event, Frozen, LIVES, MAX_TRANSFERS, Removed, Rule, TransitionCache, bits};
 
-/// The bounds of a search.
+/// Limits on the processes, faults and messages that a model-checking search explores.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
-    /// Number of processes that run from the start. Each is registered in its own slot and has not done a lookup yet.
+    /// Number of processes that run from the start. Each has its own address in discovery and has not looked up its
+    /// peers yet.
     pub cold: u8,
-    /// How many of the `cold` processes have already joined, with all messages between them delivered.
+    /// How many of the processes that run from the start (`cold`) have already joined, with all messages between them
+    /// delivered.
     pub warm: u8,
-    /// Whether only the newest message of each sender, alive or dead, stays in flight.
+    /// Whether the network keeps only the newest message of each sender, alive or dead, which makes the search smaller.
     pub newest: bool,
-    /// Links, as (sender, receiver), that lose every message at the first instant. With such links, time advances only
-    /// once nothing but a fault or a confirmed death can change a replica.
+    /// Links, as (sender, receiver), that lose every message until time first advances. If there are any, time advances
+    /// only once no deliverable message or lookup can change a replica.
     pub cut: &'static [(u8, u8)],
-    /// Whether messages can reach a process before its first lookup.
+    /// Whether messages can reach a process before its first discovery lookup.
     pub early_messages: bool,
     /// Whether messages that were superseded before a process started can still reach it.
     pub old_messages: bool,
-    /// Whether a newcomer may repeat its lookup before joining.
+    /// Whether a new replica may repeat its discovery lookup before it joins.
     pub repeats_lookup: bool,
     /// Maximum number of processes that ever start.
     pub lives: u8,
@@ -43,30 +45,31 @@ pub struct Bounds {
     pub transfers: u8,
     /// Whether a process may start at the address of a dead one, and an operator may forget an address.
     pub reuses: bool,
-    /// Facts of which the search must find an example.
+    /// Situations that the search must reach at least once, or the test fails.
     pub reaches: &'static [Fact],
-    /// The instants of true time that are visited, in order.
+    /// The points in time that the search visits, in order, as indices into `INSTANTS`.
     pub instants: &'static [u8],
 }
 
 /// One process, alive or dead.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Process {
-    /// Index of its state in the transition cache, or 0 once it is dead.
+    /// Index of this process's state in the `TransitionCache`, or 0 once it is dead.
     pub replica: u32,
     pub slot: u8,
     pub alive: bool,
-    /// The shares that it held when it died.
+    /// The process's share of each of the two modelled windows when it died.
     pub remains: [Option<Frozen>; 2],
-    /// Bitmask of the live processes that knew it when it died.
+    /// Bitmask of the live processes that knew this one when it died.
     pub known_at_death: u8,
-    /// Bitmask of the processes that were alive at its first lookup.
+    /// Bitmask of the processes that were alive at this one's first discovery lookup.
     pub alive_at_look: u8,
-    /// Bitmask of the dead processes whose shares it may spend again. The guarantee of `admit` excludes them.
+    /// Bitmask of the dead processes whose shares this one may spend again, a documented exception with
+    /// `first_window: admit`.
     pub excepted: u8,
 }
 
-/// A transfer of one unit. Transfers are merged by maximum, so each is credited at most once.
+/// A transfer of one unit of quota. Messages carry running totals, so the receiver credits it at most once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Transfer {
     from: u8,
@@ -78,24 +81,25 @@ pub struct Transfer {
 /// One state of the fleet.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct State {
-    /// Index into [`Bounds::instants`].
+    /// The current time, as an index into [`Bounds::instants`].
     pub time: u8,
     pub started: u8,
-    /// How many processes had started when the discovery cache was filled; zero without a cache.
+    /// How many processes had started when the DNS cache was last filled. Lookups list only those. It is zero without a
+    /// cache.
     pub cached: u8,
     pub crashes: u8,
     pub leaves: u8,
     pub proofs: u8,
     pub processes: [Process; LIVES],
-    /// Every published message that can still have an effect, with the bitmask of the processes to which it was sent
-    /// again after their lookup.
+    /// The messages in flight that can still have an effect, by index. Each has a bitmask of the processes to which it
+    /// was resent after their discovery lookup, which proves to them that its sender was alive then.
     pub network: Vec<(u32, u8)>,
     pub transfers: Vec<Transfer>,
-    /// The facts derived from the other fields.
+    /// The invariant violations and notable situations that hold in this state, derived from the other fields.
     pub facts: Facts,
 }
 
-/// One step.
+/// One transition of the fleet model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     Time,
@@ -107,7 +111,8 @@ pub enum Action {
     Crash {
         life: u8,
     },
-    /// An event at one replica, with the windows that it first used since its previous event.
+    /// `event` happens at process number `life`. `touched` is a bitmask of the windows whose shares it takes just
+    /// before.
     Happens {
         life: u8,
         touched: u8,
@@ -168,7 +173,7 @@ impl Fleet {
         state
     }
 
-    /// Lets all running processes join: each does a lookup, and every message is delivered.
+    /// Lets all running processes join the fleet: each does a discovery lookup, and every message is delivered.
     fn warm_up(&self, state: &mut State, book: &mut TransitionCache) {
         let listed = state.slots(state.alive());
         for life in bits(state.alive()) {
@@ -212,7 +217,8 @@ impl Fleet {
         let index = usize::from(life);
         let mut before = state.processes[index].replica;
         if touched != 0 {
-            // Whether a window was first used before or after the event matters only if the event changes the share.
+            // Skip a redundant branch. Taking a share just before the event differs from taking it later only if the
+            // event changes the share or the known peers, or is a leave.
             let after = book.step(&self.rule, before, instant, event);
             let learns = book.view(before).knows != book.view(after).knows;
             let moves = book.holds(&self.rule, before, instant) != book.holds(&self.rule, after, instant);
@@ -232,7 +238,7 @@ impl Fleet {
         let admits = self.rule.first_window == FirstWindow::Admit;
         if new.looked && !old.looked {
             state.processes[index].alive_at_look = if admits { state.alive() } else { 0 };
-            // After this lookup, every live process may send its current message again.
+            // Every live process may now resend its current message, which counts as a reply sent after this lookup.
             for other in bits(state.alive()) {
                 let letter = book.view(state.processes[usize::from(other)].replica).message;
                 state.post(letter, 1 << life);
@@ -269,7 +275,7 @@ impl Fleet {
         } else if looks {
             let running = state.slots(state.alive());
             let dead = state.slots(state.ended()) & !running;
-            // Try every subset of the dead, because discovery may still list any of them.
+            // Discovery may still list any of the dead processes' addresses, so try every subset of them.
             let mut some = dead;
             loop {
                 events.push(Event::Lookup { listed: running | some });
@@ -293,7 +299,8 @@ impl Fleet {
             let from = book.envelope(*letter).from;
             let is_cut = state.time == 0 && self.bounds.cut.contains(&(from, life));
             if from != life && !is_cut {
-                // Before the first lookup, an echo only renews a lease. It is recent only if its sender is still alive.
+                // A replica that discovery does not list yet takes shares only while a member keeps replying to it.
+                // Count a message as such a reply only if its sender is still alive.
                 let renews = self.rule.cached && !view.looked && state.processes[usize::from(from)].alive;
                 events.push(Event::Deliver { letter: *letter, echoed: renews || echoed & (1 << life) != 0 });
             }
@@ -352,8 +359,8 @@ impl Fleet {
         Some(next)
     }
 
-    /// Drops messages that can have no further effect. A message without effect now never has one later, because its
-    /// contents are merged by union, minimum or first write.
+    /// Drops in-flight messages that would change no replica, to shrink the state space. They cannot have an effect
+    /// later either, because their contents are merged by union, minimum or first write.
     fn prune(&self, state: &mut State, book: &mut TransitionCache) {
         if state.started < self.bounds.lives && self.bounds.old_messages {
             return;
@@ -398,7 +405,7 @@ impl Fleet {
         rights
     }
 
-    /// Returns the outcome of a recovery phase that starts in this state.
+    /// Returns whether and how the fleet recovers if faults stop in this state. The result is cached.
     pub fn recovery(&self, state: &State, book: &mut TransitionCache) -> Outcome {
         let living = state.living();
         let mut calms = self.recoveries.lock().expect("no step panicked");
@@ -465,8 +472,8 @@ impl State {
         }
     }
 
-    /// Returns the dead processes whose shares a newcomer may spend again after a cold start: those that were not known
-    /// to any replica that it could still reach.
+    /// Returns the dead processes whose shares a new replica may spend again with `first_window: admit`: those that no
+    /// replica it could still reach had known.
     fn excepted_for(&self, life: u8) -> u8 {
         let at_look = self.processes[usize::from(life)].alive_at_look;
         self.mask(|process| !process.alive)

@@ -1,7 +1,8 @@
-//! The model of one replica: the production roster, two windows, and the protocol rules that tests can remove.
+//! The model of one replica: the production membership code (`Roster`), two windows, and the protocol rules that tests
+//! can remove.
 //!
-//! Every transition is a pure function of (replica, instant, event), so [`Book`] memoizes it. The production code runs
-//! once per transition, however many fleet states contain it.
+//! Every transition is a pure function of (replica, instant, event), so [`TransitionCache`] memoizes it. The production
+//! code runs once per transition, however many fleet states contain it.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -25,15 +26,17 @@ pub const MAX_TRANSFERS: usize = 3;
 const HOUR: u64 = 3_600_000;
 const MINUTE: u64 = 60_000;
 
-/// Window start times: an hour, a minute inside that hour, and the [`NEXT`] minute. From the second start on, a replica
-/// can take shares of the first two in either order.
+/// The start times of the three modelled windows: an hour, a minute inside that hour, and the [`NEXT`] minute. The
+/// first two overlap, so a replica can take its shares of them in either order.
 pub const STARTS: [u64; 3] = [1_000 * HOUR, 1_000 * HOUR + 2 * MINUTE, 1_000 * HOUR + 3 * MINUTE];
 
-/// The window that is checked after recovery. It starts after every floor computed during recovery.
+/// Index of the window that is checked after the fleet has recovered. It starts late enough for every replica that
+/// joins during recovery to get a share.
 pub const NEXT: u8 = 2;
 
-/// The instants of true time. With clocks at either end of epsilon, they hit the boundary case of every time comparison
-/// in the protocol. A floor is the earliest time from which a new replica gets a share.
+/// The points in time that a search can visit. With clocks 2 s fast or slow, they hit the boundary case of every time
+/// comparison in the protocol. A floor is the earliest time from which a new replica gets a share. A window is open
+/// once its shares can be taken, 2 s before it starts.
 ///
 /// 0. A floor computed now excludes neither window.
 /// 1. A fast clock has just opened the first window. A slow clock's floor is 1 ms after that window's start.
@@ -51,7 +54,8 @@ pub const INSTANTS: [u64; 6] = [
     STARTS[2] + 3_000,
 ];
 
-/// The instant of the recovery phase, when even the slowest clock has passed every floor.
+/// Index into [`INSTANTS`] of the time at which the fleet recovers. By then, even the slowest clock has passed the
+/// waiting time of every replica that started earlier.
 pub const CALM: u8 = 4;
 
 /// The protocol rule that a search removes, to show that the rule is needed.
@@ -60,34 +64,38 @@ pub enum Removed {
     /// The unmodified protocol.
     #[default]
     Nothing,
-    /// A newcomer does not wait for acknowledgements. Any message from a replica counts as one.
+    /// A new replica does not wait for its peers' acknowledgements. Any message from a peer counts as one.
     Acks,
-    /// A newcomer has no effective floor, as if its lookup had happened long ago.
+    /// A new replica does not skip the windows that an already dead replica may have spent. It acts as if it had
+    /// started long ago.
     Floor,
-    /// `first` ignores deaths. A dead replica counts as having acknowledged, and its death is learned later.
+    /// A new replica ignores peers' deaths when it picks its first window. It treats a dead peer as having acknowledged
+    /// it, and learns of the death later.
     GoneInFirst,
-    /// An acknowledgement omits the first window in which the newcomer is a member.
+    /// An acknowledgement omits the first window in which its sender counts the new replica as a member.
     Counts,
-    /// A newcomer that gives up waiting does not recompute its floor (J2). With `admit` it treats silence as an
-    /// acknowledgement and takes the current window (H3, J1).
+    /// A new replica that gives up waiting does not postpone its first window, so it can share one with a peer that
+    /// died meanwhile (case J2). With `first_window: admit` it even takes the current window (H3, J1).
     LateFloor,
-    /// The reply from a listed address omits the sender's floor (J3).
+    /// A restarted process's reply omits how late its predecessor at that address may have taken shares (case J3).
     FloorOfReply,
-    /// A newcomer takes a share of a window to which it is not entitled (H5).
+    /// A new replica takes a share of a window that starts before all its peers count it as a member (case H5).
     Entitlement,
-    /// A death is dated 1 ms too early, exactly at the start of a window of which the dead replica took a share (H6).
+    /// A confirmed death takes effect 1 ms too early, so peers can reassign the dead replica's share of a window that
+    /// starts just then (case H6).
     TickOfProof,
-    /// A leaving replica dates its end to the start of its last window instead of just after it.
+    /// A leaving replica announces its departure 1 ms too early, so peers do not count it in the last window of which
+    /// it took a share.
     TickOfGoodbye,
-    /// A leaving replica keeps taking shares after its goodbye.
+    /// A leaving replica keeps taking shares after it has announced its departure.
     LeavingStops,
-    /// Discovery omits a replica that registered before the lookup (condition D).
+    /// Discovery omits a replica that registered before the lookup, which breaks assumption D of docs/algorithm.md.
     Listing,
-    /// A transfer is credited each time it arrives.
+    /// A transfer is credited each time its message arrives, instead of once.
     MergeOfTransfers,
-    /// A replica publishes a transfer without debiting it.
+    /// A replica sends a transfer without subtracting it from its own quota.
     Debit,
-    /// Roster messages are not retransmitted, so a newcomer whose request was lost never retries.
+    /// Membership messages are not retransmitted, so a new replica whose request to join was lost never retries.
     Retransmission,
     /// A confirmed death is not propagated to peers.
     DeathPropagation,
@@ -95,9 +103,11 @@ pub enum Removed {
     Goodbye,
     /// Confirming a death has no effect.
     Forgetting,
-    /// Frames do not echo one another, so replicas cannot tell which process currently runs at an address.
+    /// Datagrams do not acknowledge (echo) one another, so a replica cannot tell a current reply from a dead process's
+    /// old one.
     Echo,
-    /// A sponsored newcomer's lease is renewed although its sponsor is dead.
+    /// A new replica that discovery does not list yet keeps taking shares after the member that admitted it (its
+    /// sponsor) has died.
     Lease,
 }
 
@@ -113,7 +123,8 @@ impl Removed {
 pub struct Rule {
     pub first_window: FirstWindow,
     pub removed: Removed,
-    /// How far each slot's clock is ahead of true time, in ms; at most epsilon either way.
+    /// How far the clock at each pod address is ahead of true time, in ms. The protocol tolerates at most 2 s either
+    /// way.
     pub clocks: [i64; LIVES],
     /// Whether discovery is cached, so that a response may omit a running process. Newcomers never give up in such a
     /// search.
@@ -123,24 +134,26 @@ pub struct Rule {
 /// An event at one replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Event {
-    /// Discovery returns this bitmask of slots.
+    /// A discovery lookup returns this bitmask of addresses.
     Lookup { listed: u8 },
-    /// A roster message arrives. `echoed` is set if its sender has received a frame from this replica since its lookup.
+    /// The membership message with index `letter` arrives. `echoed` is set if it acknowledges a datagram that this
+    /// replica sent after its discovery lookup.
     Deliver { letter: u32, echoed: bool },
     /// An operator declares a replica dead.
     Forget { life: u8 },
-    /// An operator declares the replica listed at this slot dead.
+    /// An operator declares dead whichever replica ran at address number `slot`.
     ForgetSlot { slot: u8 },
-    /// The newcomer's `patience` expires. `silent` is the bitmask of unreachable processes, used by
+    /// A new replica gives up waiting for acknowledgements. `silent` is the bitmask of unreachable processes, used by
     /// [`Removed::LateFloor`].
     GiveUp { silent: u8 },
-    /// The replica first uses a window, which fixes the window's members and its own share.
+    /// The replica uses a window for the first time, which fixes the members that it counts there and its own share.
     Freeze { window: u8 },
     /// The process is asked to stop.
     Leave,
 }
 
-/// A replica's share of a window, and the processes and slots that it counted as members.
+/// A replica's share of a window, with bitmasks of the members that it counted: known processes, and discovered
+/// addresses that had not replied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Frozen {
     pub share: u8,
@@ -165,18 +178,18 @@ pub struct View {
     pub first: Option<Timestamp>,
     pub floor: Timestamp,
     pub leaving: bool,
-    /// The processes that it knows of.
+    /// Bitmask of the processes that this replica knows of.
     pub knows: u8,
-    /// The processes that it knows have ended.
+    /// Bitmask of the processes that this replica knows have left or died.
     pub gone: u8,
-    /// The windows whose start is exactly the end time of one of those processes.
+    /// Bitmask of the windows that start exactly when a departure or death known to this replica takes effect.
     pub gone_at_start: u8,
-    /// The processes whose acknowledgement it needs in order to join, or gave up waiting for.
+    /// Bitmask of the processes whose acknowledgement this replica needs in order to join, or gave up waiting for.
     pub waits_for: u8,
-    /// Listed slots from which it has had no reply.
+    /// Bitmask of the discovered addresses from which this replica has had no reply.
     pub unresolved: u8,
     pub frozen: [Option<Frozen>; 2],
-    /// Index of its current roster message.
+    /// Index of this replica's current membership message in the `TransitionCache`.
     pub message: u32,
 }
 
@@ -216,7 +229,7 @@ impl TransitionCache {
         format!("{:#?}", self.replicas[replica as usize].0)
     }
 
-    /// Returns the state of a process that has just started and registered in a slot.
+    /// Returns the state index of process number `life`, just after it has started at address number `slot`.
     pub fn start(&mut self, rule: &Rule, life: u8, slot: u8, instant: u8) -> u32 {
         if let Some(known) = self.starts.get(&(life, slot, instant)) {
             return *known;
@@ -226,7 +239,8 @@ impl TransitionCache {
             directory: Directory::Name,
             absent_for: Duration::from_secs(1 << 40),
             on_silence: OnSilence::FairShare,
-            // Patience expires immediately, so that the search decides when a newcomer gives up.
+            // Allow giving up on unreachable peers immediately, so that the search decides when it happens. With cached
+            // discovery, never allow it.
             patience: Duration::from_secs(if rule.cached { 1 << 40 } else { 0 }),
             first_window: rule.first_window,
         };
@@ -264,7 +278,8 @@ impl TransitionCache {
         touched.frozen
     }
 
-    /// Returns the share that a replica takes if it first uses a window once that is open everywhere.
+    /// Returns the share of `window` that a replica would take at the last modelled instant, when every clock has
+    /// reached that window.
     pub fn takes(&self, rule: &Rule, replica: u32, window: u8) -> Option<Frozen> {
         let mut replica = Replica::clone(&self.replicas[replica as usize].0);
         let now = rule.clock(replica.slot, INSTANTS.len() as u8 - 1);
@@ -277,7 +292,7 @@ impl TransitionCache {
             return *known;
         }
         let mut message = RosterMessage::clone(&replica.roster.clone().message());
-        // Revisions only pace retransmission, so ignore them.
+        // Revision numbers only pace retransmission. Clear them, so that otherwise equal messages count as one.
         message.revision = 0;
         message.members.iter_mut().for_each(|member| member.seen = 0);
         let floor = message.floor;
@@ -297,7 +312,8 @@ impl TransitionCache {
 }
 
 impl Rule {
-    /// Returns the floor that `admit` substitutes for the computed one. No computed floor can equal it.
+    /// Returns the time from which `first_window: admit` lets a new replica take shares: the start of the current
+    /// window. The normal rule never gives this value, so it shows that `admit` applied.
     pub fn admitting_floor(&self, slot: u8, instant: u8) -> Timestamp {
         running(self.clock(slot, instant))
     }
@@ -344,7 +360,8 @@ impl Replica {
                 self.roster.leave();
             }
         }
-        // Try to join after every event, as the ledger does. Giving up is a separate event.
+        // Try to join after every event, as production does, unless that would mean giving up on a peer. Giving up is a
+        // separate event.
         let may_join = || self.roster.blocked().iter().all(|blocked| blocked.who == self.me());
         if rule.cached || self.roster.first().is_none() && may_join() {
             self.roster.handle_time(running(now), WindowLength::HOUR.duration(), now);
@@ -385,10 +402,11 @@ impl Replica {
         self.handle_frame(rule, &message, echoed, now);
     }
 
-    /// Handles a frame as the ledger does: the header, the message, and the header again in case its sender was
-    /// unknown.
+    /// Handles a gossip datagram in production's order: the header, the message, and the header again in case its
+    /// sender was unknown before.
     fn handle_frame(&mut self, rule: &Rule, message: &RosterMessage, echoed: bool, now: Timestamp) {
-        // Echo the latest possible send time, which is never before the lookup.
+        // If the datagram acknowledges (echoes) one of this replica's, use the latest possible send time, so that it
+        // counts as a reply after the discovery lookup.
         let echoed = echoed && rule.removed != Removed::Echo;
         let contact = Contact { from: message.from, sent_at: now, echo: echoed.then_some(now) };
         self.roster.handle_contact(&contact, now);
@@ -396,7 +414,7 @@ impl Replica {
         self.roster.handle_contact(&contact, now);
     }
 
-    /// Forges an acknowledgement in which `life` counts this replica as a member from the epoch on.
+    /// Delivers a fake acknowledgement in which process number `life` counts this replica as a member of every window.
     fn forge_ack(&mut self, rule: &Rule, life: u8, now: Timestamp) {
         let known = self.roster.everybody().find(|(id, ..)| life_of(*id) == life);
         let Some((from, slot)) = known.map(|(id, slot, _)| (id, slot.clone())) else { return };
@@ -525,7 +543,7 @@ fn key_and_window(window: u8) -> (Key, Window) {
     (Key { limit: LimitId::of("gpt"), quota }, length.window_at(start))
 }
 
-/// Returns the start of the earlier of the two quotas' current windows.
+/// Returns the start of the current hour or the current minute, whichever is earlier: the oldest window in progress.
 fn running(now: Timestamp) -> Timestamp {
     WindowLength::HOUR.window_at(now).start().min(WindowLength::MINUTE.window_at(now).start())
 }
