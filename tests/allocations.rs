@@ -30,7 +30,7 @@ fn limiter() -> Limiter {
     let limiter = limiter.deployment("two", quotas).build().expect("the config should be valid");
     for deployment in ["one", "two"] {
         let handle = limiter.handle(deployment).expect("configured above");
-        // Opens the window.
+        // Make one request before measuring, because the first use of a window allocates.
         handle.try_acquire(Claim::tokens(1)).expect("the quota is large enough").settle(1);
     }
     limiter
@@ -100,7 +100,8 @@ fn reused_caller_handle_does_not_allocate() {
     let quotas = [Quota::tokens(1_000_000_000).per_minute(), Quota::requests(1_000_000).per_minute()];
     let alice = limiter().callers("user", quotas).expect("the quotas should be valid").caller(["alice"]);
     let request = |_| alice.try_acquire(Claim::tokens(100)).expect("the quota is large enough").settle(60);
-    // Warm up: the first request opens the caller's accounts, and the second opens their wallets.
+    // Warm up, because a caller's first two requests allocate: the first its usage records, and the second its
+    // fast-path counters.
     (0..2).for_each(request);
     assert_eq!(measure(|| (0..REQUESTS).for_each(request)).count_total, 0);
 }

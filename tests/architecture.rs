@@ -12,7 +12,7 @@ const PURE: [(&str, &[&str]); 4] = [
     ("src/callers", &["crate::callers::", "crate::ledger::", "crate::wallet::", "crate::quota::"]),
 ];
 
-/// The ledger's component state machines, each with its module.
+/// The state machines that make up the ledger, each with its module. They must not import each other.
 const LEDGER_COMPONENTS: [(&str, &str); 10] = [
     ("ReplicaIndices", "peers::index"),
     ("PeerConfigs", "peers::config"),

@@ -8,10 +8,10 @@ use std::sync::LazyLock;
 /// Folders whose files may cite pages of `docs/` in comments, messages and annotations.
 const CITING_FOLDERS: [&str; 3] = ["src/", "deploy/", "sim/"];
 
-/// Formulas that the writing rules of CONTRIBUTING.md ban.
+/// Phrases that the writing rules in CONTRIBUTING.md ban.
 const BANNED_PHRASES: [&str; 3] = ["must not know", "see the file's docs", "see the [file's docs]"];
 
-/// Files that may contain them: the rules themselves, and the handoff code.
+/// Files that may contain the banned phrases: those that list them, and the handoff code.
 const MAY_USE_BANNED_PHRASES: [&str; 7] = [
     "CONTRIBUTING.md",
     "tests/docs.rs",

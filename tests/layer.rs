@@ -18,7 +18,7 @@ use quotum::layer::{
 use quotum::{Handle, Limiter, Quota};
 use tower::{Layer, Service, ServiceExt};
 
-#[allow(dead_code)] // its `main`
+#[allow(dead_code)] // The example's `main` is not called here.
 #[path = "../examples/axum_layer.rs"]
 mod axum_layer;
 

@@ -1,4 +1,4 @@
-//! Gossip tests over loopback UDP: discovery, shared limits, transfers of rights, graceful departure and rejection of
+//! Gossip tests over loopback UDP: discovery, shared limits, quota transfers, graceful departure and rejection of
 //! unauthenticated datagrams.
 
 use std::collections::BTreeMap;
@@ -176,7 +176,7 @@ async fn concurrent_replicas_use_the_limit_without_overshoot() {
     let (a, b, c) = tokio::join!(spend_all(&fleet[0].0), spend_all(&fleet[1].0), spend_all(&fleet[2].0));
     let mut spent = a + b + c;
     assert!(spent <= LIMIT, "{spent}");
-    // Retry, because a replica may have rejected a request while a transfer of rights was in flight.
+    // Retry, because a replica may have rejected a request while a quota transfer was in flight.
     for (limiter, _) in &fleet {
         spent += spend_all(limiter).await;
     }
@@ -244,7 +244,7 @@ async fn mixed_wire_versions_share_a_limit_and_peers_get_only_versions_they_supp
     for (from, to) in [(1, 2), (2, 1)] {
         until("the two newer pods switch to the newest version", || frames(from, to, WIRE_VERSION) > 0).await;
     }
-    // The pod with the old wire version also gets rights from its peers.
+    // The pod with the old wire version also gets quota from its peers, so it spends more than its own third.
     let mut spent = spend_all(&fleet[0].0).await;
     assert!(spent > LIMIT / 3, "{spent}");
     for (limiter, _) in &fleet {
@@ -318,7 +318,7 @@ async fn spend_as_alice(fleet: &[(Callers, Cluster)]) -> Vec<u64> {
 async fn caller_limit_is_shared_across_replicas() {
     let fleet = callers(&[WIRE_VERSION; 3]).await;
     for (users, _) in &fleet {
-        // Warm up with another caller, because at first a replica does not know which peers it can request rights from.
+        // Warm up with another caller, because at first a replica does not know which peers it can request quota from.
         let bob = users.caller(["bob"]);
         let served = async {
             while bob.acquire(Claim::tokens(10)).await.is_err() {

@@ -46,7 +46,7 @@ async fn refunds_during_a_drain_are_handed_over() {
     let permit = handle.try_acquire(Claim::tokens(200)).unwrap();
     fleet.pods[0].cluster.hand_over().await;
     let left = || fleet.pods[1].limiter.handle("model").unwrap().standings()[0].spendable;
-    // The second pod has not used this window yet, so make it open the window.
+    // A pod sets up its quota for a window on first use. The second pod has had no request yet, so send it one.
     assert!(fleet.pods[1].limiter.handle("model").unwrap().try_acquire(Claim::tokens(1)).is_ok());
     fleet.until("all unreserved rights are handed over", || left() >= LIMIT - 201).await;
     permit.settle(50);
@@ -61,7 +61,7 @@ async fn pod_restarted_after_a_kill_serves_immediately_and_only_one_window_loses
     fleet.serve(2, 100).await;
     fleet.serve(0, 100).await;
     let slot = fleet.kill(2).await;
-    // The unspent two thirds of its share are lost. The other pods keep serving.
+    // The killed pod's unspent quota, two thirds of its share, is lost. The other pods keep serving.
     for _ in 0..5 {
         fleet.serve(0, 10).await;
         fleet.serve(1, 10).await;
@@ -85,7 +85,7 @@ async fn killing_and_replacing_every_pod_neither_starves_nor_overshoots() {
         let slot = fleet.kill(0).await;
         fleet.start_ready(slot).await;
         if original_pods_alive > 0 {
-            // The surviving original pods still have rights and transfer some to the new pod.
+            // The surviving original pods still have quota and transfer some to the new pod.
             fleet.serve(0, 20).await;
             fleet.serve(2, 20).await;
         }
@@ -182,7 +182,7 @@ async fn limit_mismatch_is_reported_and_the_larger_limit_is_enforced() {
             })
             .await;
     }
-    // Each pod spends only shares of the limit that it has configured itself.
+    // Each pod's share is a third of the limit in its own config: one pod has `LIMIT / 3`, and two have `LIMIT`.
     fleet.spend_all().await;
     assert_eq!(fleet.used(), LIMIT / 9 + LIMIT / 3 * 2);
     fleet.next_window().await;

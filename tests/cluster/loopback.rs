@@ -260,7 +260,8 @@ impl Fleet {
         }
     }
 
-    /// Advances the clock into the next window, stopping one second before it so that pods can fix its members.
+    /// Advances the clock into the next window. It pauses one second before the boundary, so that the pods can
+    /// determine which of them share that window.
     pub(crate) async fn next_window(&self) {
         let next = (self.clock.window() + 1) * WINDOW_MS;
         self.clock.advance(next - 1_000 - self.clock.now().unix_ms());
@@ -269,7 +270,8 @@ impl Fleet {
         self.until_all_reachable().await;
     }
 
-    /// Waits until all pods that are not partitioned reach each other. Until then they do not know their peers' rights.
+    /// Waits until all pods that are not partitioned reach each other. Until then they do not know how much quota their
+    /// peers have.
     pub(crate) async fn until_all_reachable(&self) {
         let cut = self.network.cut.lock().unwrap().clone();
         self.until("all connected pods reach each other", || {

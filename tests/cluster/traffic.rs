@@ -1,4 +1,5 @@
-//! Gossip traffic tests: the datagram size limit, and chitchat's anti-entropy as a backup for direct messages.
+//! Gossip traffic tests: the datagram size limit, and the `chitchat` gossip library as a backup for lost direct
+//! messages.
 //!
 //! Replicas run on an in-memory network with tokio's clock paused, so a sleep ends as soon as all tasks are idle.
 
@@ -36,9 +37,9 @@ type Arrival = (Vec<u8>, SocketAddr);
 #[derive(Default)]
 struct Network {
     bound: HashMap<SocketAddr, mpsc::UnboundedSender<Arrival>>,
-    /// The length of every datagram sent, and whether it carried a chitchat message.
+    /// The length of every datagram sent, and whether it came from the `chitchat` gossip library.
     sent: Vec<(usize, bool)>,
-    /// Whether the network drops everything except chitchat messages.
+    /// Whether the network drops direct messages between pods, leaving only the `chitchat` library's background gossip.
     only_chitchat: bool,
 }
 
@@ -52,8 +53,8 @@ struct MemorySocket {
     own: SocketAddr,
     wires: Arc<Mutex<Network>>,
     arrivals: Mutex<mpsc::UnboundedReceiver<Arrival>>,
-    /// Decoder with the gossip key and an unused replica id. It can only decrypt frames that are not addressed to a
-    /// specific replica, which are chitchat's.
+    /// A decoder that recognizes the `chitchat` library's frames. It has the gossip key and an unused replica id, so it
+    /// can decrypt only frames that are not addressed to a specific replica, and those are chitchat's.
     decoder: Frames,
     clock: Virtual,
 }
@@ -175,7 +176,7 @@ async fn datagrams_are_at_most_1200_bytes() {
     }
     let sent = std::mem::take(&mut fleet.net.wires.lock().unwrap().sent);
     let largest = |chitchat: bool| sent.iter().filter(|sent| sent.1 == chitchat).map(|sent| sent.0).max();
-    // Both kinds of traffic must fill a datagram, or the test would not exercise the size limit.
+    // Both direct messages and `chitchat` gossip must fill a datagram, or the test would not exercise the size limit.
     assert_eq!(largest(true), Some(MAX_DATAGRAM));
     assert!((MAX_DATAGRAM - 80..=MAX_DATAGRAM).contains(&largest(false).unwrap()), "{:?}", largest(false));
     assert_eq!(MAX_DATAGRAM, 1_200);
@@ -185,7 +186,8 @@ async fn datagrams_are_at_most_1200_bytes() {
     assert_eq!(chitchat, sent.iter().filter(|sent| sent.1).map(|sent| sent.0 as u64).sum::<u64>());
 }
 
-/// 1,200 rows do not fit in a replica's chitchat values at once, so they are published in rotation.
+/// Each limit has one row (usage record). 1,200 rows do not fit in the values that a replica gossips through
+/// `chitchat`, so they are published in rotation.
 #[tokio::test(start_paused = true)]
 async fn chitchat_delivers_all_rows_when_direct_messages_are_lost() {
     let fleet = Fleet::start(2, 1_200).await;
@@ -193,7 +195,8 @@ async fn chitchat_delivers_all_rows_when_direct_messages_are_lost() {
     fleet.load(7);
     tokio::time::sleep(Duration::from_millis(400)).await;
     assert_eq!(fleet.limits_with_usage(0, 14), 0, "usage arrived too early to have come through chitchat");
-    // Allow time for 94 kB of text at 100 kB/s, and for the fullest chitchat value to rotate through all its rows.
+    // Allow time for `chitchat` to send 94 kB of usage records at 100 kB/s, and for those that do not fit at once to be
+    // published in rotation.
     tokio::time::sleep(Duration::from_secs(6)).await;
     assert_eq!([fleet.limits_with_usage(0, 14), fleet.limits_with_usage(1, 14)], [1_200, 1_200]);
 }

@@ -25,7 +25,7 @@ fn quotas(fields: &str) -> Vec<Quota> {
     parse(&text, "azure.yaml", &|_| None, &Flags::default()).unwrap().deployments[0].quotas.clone()
 }
 
-/// Starts a pod in a slot, and lists all three slots to every pod.
+/// Starts a pod with these quotas at address number `slot`, and gives it the addresses of all three pods.
 fn start(fleet: &mut Fleet, slot: usize, quotas: &[Quota]) {
     (fleet.quota, fleet.second_quota) = (quotas[0], quotas.get(1).copied());
     let pod = fleet.start(slot, Directory::Static, RosterSettings::default());
@@ -39,7 +39,8 @@ fn three_pods(quotas: &[Quota]) -> Fleet {
     fleet
 }
 
-/// In each of these seconds, every pod spends its own rights and whatever its peers transfer to it.
+/// In each of these seconds, every pod spends its own quota and whatever its peers transfer to it. Returns what was
+/// admitted.
 fn saturate(fleet: &mut Fleet, seconds: std::ops::Range<u64>) -> Traffic {
     let mut traffic = Traffic::new();
     for second in seconds {

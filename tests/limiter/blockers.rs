@@ -1,5 +1,5 @@
-//! Status reports that explain why a replica has no share and how to fix it, and recovery of a share once the platform
-//! confirms that its owner is dead.
+//! Status reports that explain why a replica has no share and how to fix it. Also the release of a pod's share once the
+//! platform (such as Kubernetes) confirms that the pod is dead.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,8 +28,8 @@ fn blocked(fleet: &Fleet, pod: usize) -> Vec<Blocked> {
     fleet.pods[pod].limiter.status().blocked
 }
 
-/// Asserts that the pod reports exactly one blocker for `who`, and that its cause and remedy contain `why` and
-/// `resolve`.
+/// Asserts that the pod's status lists exactly one problem about the replica or address `who`, and that its cause and
+/// remedy contain `why` and `resolve`.
 fn assert_blocked(fleet: &Fleet, pod: usize, who: &str, why: &str, resolve: &str) {
     let all = blocked(fleet, pod);
     let about: Vec<_> = all.iter().filter(|blocked| blocked.who == who).collect();
@@ -104,7 +104,7 @@ fn peer_with_another_gossip_key_is_reported_with_advice_not_to_forget_it() {
     for pod in [0, stranger] {
         let rejected = rejected.clone();
         fleet.pods[pod].limiter.with_ledger(|ledger, now| ledger.handle_rejected(rejected, now));
-        // The next round rejects nothing from those addresses.
+        // Report a second round without rejected frames. The status must still name the gossip key as the cause.
         fleet.pods[pod].limiter.with_ledger(|ledger, now| ledger.handle_rejected(BTreeMap::new(), now));
     }
     assert_blocked(&fleet, stranger, &address(3).to_string(), "another key", "do not forget it");
@@ -120,7 +120,7 @@ fn live_replica_declared_dead_is_unready_and_needs_a_restart() {
     let id = fleet.pods[1].id.to_string();
     let sender = &fleet.pods[0];
     sender.limiter.forget(&id).unwrap();
-    // Deliver the roster, as chitchat would.
+    // Deliver pod 0's member list to pod 1 by hand, as background gossip would. It says that pod 1 is dead.
     let roster = sender.limiter.with_ledger(|ledger, _| ledger.roster_message());
     let receive = |ledger: &mut Ledger, now| ledger.handle_message(sender.id, Message::Roster(roster), now);
     fleet.pods[1].limiter.with_ledger(receive);
@@ -276,7 +276,8 @@ fn platform_report_on_an_address_covers_only_replicas_started_earlier() {
         let peers = fleet.pods[0].limiter.status().peers;
         peers.iter().any(|peer| peer.addr == address(2) && peer.gone.is_some())
     };
-    // The reported time is within the allowed clock skew of the replica's start, so it proves nothing.
+    // The report covers processes started by this time. That is within the allowed clock skew of this replica's start,
+    // so it does not prove the replica dead.
     report_gone(&fleet, START + 4_900);
     assert!(!dead(&fleet));
     report_gone(&fleet, START + 5_100);

@@ -40,7 +40,7 @@ impl Drop for Folder {
     }
 }
 
-/// Three slots with a static list.
+/// A fleet of three pods with static addresses, which tests restart and reconfigure.
 struct Pods {
     fleet: Fleet,
     first_window: FirstWindow,
@@ -129,7 +129,8 @@ impl Pods {
         self.send(3 * LIMIT, name, caller)
     }
 
-    /// Returns how many "counts from zero" warnings the running pods have logged since the last call.
+    /// Returns how many warnings the running pods have logged, since the last call, that callers' usage was lost and
+    /// restarts from zero.
     fn warnings(&self) -> usize {
         (0..3).map(|slot| warnings(self.limiter(slot))).sum()
     }
@@ -232,7 +233,8 @@ fn a_day_is_not_recounted_while_its_last_holder_hands_off() {
     pods.seconds(20);
     pods.warnings();
     pods.leave(2);
-    // For a while, only roster messages from the leaving pod are delivered.
+    // For ten seconds, drop all of the leaving pod's messages except its member list, so that its handoff of the
+    // callers' usage is delayed.
     for _ in 0..100 {
         pods.fleet.pass(100);
         pods.fleet.tick_all();

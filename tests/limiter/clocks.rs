@@ -85,8 +85,8 @@ fn rows_of_windows_far_ahead_are_ignored_and_counted() {
 
 #[test]
 fn reply_from_the_far_future_is_ignored_counted_and_reported() {
-    // A peer whose clock is an hour ahead has already fixed the members of windows an hour from now. Accepting its
-    // reply would keep the newcomer out until then.
+    // A peer whose clock is an hour ahead has already decided which pods share the windows up to an hour from now. If
+    // the newcomer accepted its reply, it would get no share until then.
     let mut fleet = Fleet::new(quota(), START + 1_000);
     fleet.offsets = BTreeMap::from([(0, 3_600_000)]);
     let fast = fleet.start(0, Directory::Name, RosterSettings::default());
@@ -118,7 +118,7 @@ fn backward_clock_step_does_not_reopen_the_previous_window() {
     assert_eq!(fleet.pods[0].used(START + MINUTE), LIMIT, "reservations are charged to the latest window");
 }
 
-/// A process without peers reads its clock once as a day ahead.
+/// A limiter without peers sees its clock jump a day ahead for one reading, then return to the correct time.
 #[test]
 fn clock_jump_ahead_blocks_the_replica_and_reports_for_how_long() {
     let clock = ManualClock::default();
@@ -130,7 +130,8 @@ fn clock_jump_ahead_blocks_the_replica_and_reports_for_how_long() {
     clock.set(START + day);
     handle.try_acquire(Claim::tokens(1)).expect("fits").settle(1);
     clock.set(START);
-    // Reopening an earlier window could allocate its share twice.
+    // The limiter stays in the future window, because going back to an earlier one could let that window's quota be
+    // spent twice.
     let status = limiter.status();
     let blocked = status.blocked.iter().find(|blocked| blocked.why.contains("clock")).expect("the clock is reported");
     assert!(blocked.why.contains("86400"), "{blocked:?}");

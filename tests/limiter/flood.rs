@@ -1,5 +1,5 @@
-//! Floods of distinct quotas, replicas and deployments. Entries beyond each bound are rejected and reported, and never
-//! evict an open window.
+//! Floods of distinct quotas, replicas and deployments that overflow the limiter's bounded tables. Excess entries are
+//! rejected and reported, and never evict the usage of a window that is still open.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use quotum::{BuildError, Builder, Claim, Clock, Limiter, Quota};
 
 const NOON: Timestamp = Timestamp::from_unix_ms(1_800_000_000_000 + 30_000);
 
-/// Tokens that one peer reports as reserved in the window that must survive the flood.
+/// Tokens that a peer reports as reserved. The limiter must still count them after each flood.
 const THEIRS: u64 = 300;
 
 #[derive(Debug)]
@@ -83,7 +83,7 @@ fn used(limiter: &Limiter) -> u64 {
     limiter.with_ledger(|ledger, now| ledger.standings("gpt", now))[0].used
 }
 
-/// Asserts that the window still has its usage and still accepts updates.
+/// Asserts that a flood has not evicted the current window's usage, and that a peer's updates to it are still applied.
 fn assert_nothing_was_forgotten(limiter: &Limiter) {
     assert_eq!(used(limiter), 200 + THEIRS);
     let windows = limiter.with_ledger(|ledger, _| ledger.open_windows("gpt", Unit::Tokens));
@@ -111,13 +111,14 @@ fn tracked_replicas_are_capped_and_the_excess_is_counted() {
         receive(&limiter, 1, Message::Row(row(2 + number, "gpt", 0)));
     }
     assert_eq!(limiter.status().ignored.too_many_replicas, 10);
-    // A transfer to a replica that does not fit in the table has no effect on the rest of the row.
+    // This update lists a transfer to a replica that does not fit in the table. Only that transfer is ignored, not the
+    // rest of the update.
     receive(&limiter, 1, Message::Row(Row { given: vec![(replica(1 << 40), 5)], ..row(1, "gpt", THEIRS) }));
     assert_eq!(limiter.status().ignored.too_many_replicas, 11);
     assert_nothing_was_forgotten(&limiter);
 }
 
-/// A peer with the gossip key can forge transfers, but a replica's rights still stay within the limit.
+/// A peer with the gossip key can forge transfers, but the quota that a replica owns still stays within the limit.
 #[test]
 fn transfers_are_capped_at_the_limit_and_the_excess_is_counted() {
     let limiter = limiter();
@@ -142,7 +143,7 @@ fn roster_size_is_capped_and_overflow_is_logged() {
     assert_eq!(limiter.status().peers.len(), MAX_MEMBERS - 1);
     let notes: Vec<Note> = limiter.with_ledger(|ledger, _| std::iter::from_fn(|| ledger.poll_note()).collect());
     assert!(notes.contains(&Note::Roster(RosterNote::Full)), "{notes:?}");
-    // Frames from unknown replicas do not grow the roster beyond the bound either.
+    // Frames from unknown replicas do not grow the member list beyond its bound either.
     for number in 0..2 * MAX_MEMBERS as u128 {
         let contact = Contact { from: replica(10_000 + number), sent_at: NOON, echo: None };
         limiter.with_ledger(|ledger, now| ledger.handle_contact(contact, now));

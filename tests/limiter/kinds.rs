@@ -17,7 +17,7 @@ const DAY: u64 = 24 * HOUR;
 /// A midnight.
 const START: u64 = 20_000 * DAY;
 
-/// Drains every pod on every tick. Returns the tokens taken in each 100 ms tick.
+/// Spends all of every pod's local quota every 100 ms, for `for_ms`. Returns the tokens taken each time.
 fn hammer(fleet: &mut Fleet, for_ms: u64, step: u64) -> Vec<u64> {
     let mut taken = Vec::new();
     for _ in 0..for_ms / 100 {
@@ -103,7 +103,7 @@ fn late_refund_returns_to_a_bucket_unless_expired() {
     assert_eq!(refilled, refill);
     permit.settle(0);
     fleet.run(1);
-    // One slice has passed, so the oldest slice's rights had expired meanwhile.
+    // The bucket has refilled by one step since the reservation, so the oldest step's worth of the refund has expired.
     assert_eq!(fleet.drain_all(1), full - refill, "all but what would have expired comes back");
 }
 
@@ -142,10 +142,10 @@ fn idle_bucket_status_matches_its_state_on_first_use() {
     for (mode, pods) in [(Mode::Strict, 1), (Mode::Strict, 3), (Mode::Elastic { beta: Portion::percent(10) }, 3)] {
         let mut fleet = Fleet::joined_in(mode, quota, START + 1_000, pods);
         let mut seen = std::collections::BTreeSet::new();
-        // The cases cover a bucket that is filling, full, carrying rights from earlier slices, fully expired, and half
-        // spent.
+        // The cases cover a bucket that is filling, full, holding unspent quota from earlier refills, idle until all of
+        // that has expired, and half spent.
         for (idle_ms, part) in [(9_000, 0), (60_000, 3), (7_300, 2), (7_300, 4), (15_000, 1), (3_000, 2), (90_000, 1)] {
-            // Idle both without and with a tick before the status is read.
+            // Read the status after the idle time both without and with a run of the pods' periodic timer.
             for tick in [false, true] {
                 fleet.pass(idle_ms);
                 fleet.run(usize::from(tick));
@@ -184,7 +184,7 @@ fn overrun_in_an_ended_slice_is_charged_to_the_current_one() {
     assert_eq!(status.limits[0].quotas[0].1.uncovered, 0);
 }
 
-/// Takes one token at every live pod, because an account is opened on first use.
+/// Takes one token at every live pod, because a pod claims its share of a window only on first use.
 fn touch(fleet: &Fleet) {
     assert!(fleet.pods.iter().filter(|pod| pod.alive).all(|pod| pod.try_take(1)));
 }
@@ -196,7 +196,8 @@ fn gradual_release_limits_what_a_crash_loses_of_a_day() {
     touch(&fleet);
     fleet.pass(DAY / 10);
     fleet.run(3);
-    // After 10% of the day, the initial quarter and 15 of the 144 later releases are available.
+    // A daily limit is released gradually: a quarter at midnight and the rest in 144 steps. After 10% of the day, 15
+    // steps are available.
     let vested = 36_000 + 15 * 750;
     assert_eq!(fleet.rights(START), vested);
     fleet.kill(3);
@@ -208,7 +209,7 @@ fn gradual_release_limits_what_a_crash_loses_of_a_day() {
     }
     fleet.pass(HOUR);
     fleet.run(3);
-    // Six more releases, each split among the three remaining members.
+    // In that hour, six more steps of the daily limit were released, each split among the three remaining pods.
     assert_eq!(fleet.rights(START), vested + 6 * 750);
     fleet.pass(DAY - DAY / 10 - HOUR - MINUTE);
     fleet.run(3);
@@ -285,7 +286,7 @@ fn unreleased_quota_is_not_attributed_to_an_unreachable_peer() {
     fleet.run(3);
     fleet.kill(1);
     fleet.run(100);
-    // The unreachable pod holds half of what has been released. Later releases have no owner yet.
+    // The unreachable pod owns half of the daily quota released so far. The part not released yet belongs to no pod.
     assert_eq!(fleet.pods[0].drain(1) + 2, 36_750 / 2 + 1);
     let refused = |tokens| fleet.pods[0].handle.try_acquire(Claim::tokens(tokens)).expect_err("drained");
     assert!(matches!(refused(1_000), Denied::Unreachable { .. }), "{:?}", refused(1_000));

@@ -17,7 +17,7 @@ const MINUTE: u64 = 60_000;
 const START: u64 = 1_000 * MINUTE;
 const LIMIT: u64 = 100;
 
-/// `crdts` reads counters as big integers; these are small.
+/// Converts a counter of the `crdts` crate, which is a big integer, to `u64`. The values here are small.
 fn to_u64(value: impl ToString) -> u64 {
     value.to_string().parse().expect("a small number")
 }
@@ -26,13 +26,13 @@ fn minute() -> Quota {
     Quota::tokens(LIMIT).per_minute()
 }
 
-/// The main safety property. Total rights, and therefore usage, never exceed the limit under any order of message loss,
-/// duplication, reordering, delay, joins, leaves, crashes and restarts.
+/// The main safety property. The total quota that the pods own, and therefore usage, never exceeds the limit under any
+/// order of message loss, duplication, reordering, delay, joins, leaves, crashes and restarts.
 #[test]
 fn the_sum_of_rights_never_exceeds_the_limit() {
     let config =
         ProptestConfig { cases: 400, max_shrink_iters: 2_000, failure_persistence: None, ..ProptestConfig::default() };
-    // Use the same schedules in every run. The simulator explores new ones.
+    // Use a fixed seed, so that every run tests the same fault schedules. The simulator in `sim/` explores new ones.
     let mut runner = TestRunner::new_with_rng(config, TestRng::deterministic_rng(RngAlgorithm::ChaCha));
     // Track coverage, because the property holds trivially if nothing is spent.
     let (spent, shared, moved) = (Cell::new(0), Cell::new(0), Cell::new(0));
@@ -59,15 +59,15 @@ fn the_sum_of_rights_never_exceeds_the_limit() {
     assert!(moved.get() >= 150, "only {} of 400 schedules moved rights", moved.get());
 }
 
-/// Under the same schedules, `elastic` exceeds the limit by at most beta x limit. Its rights are the same as in
-/// `strict`.
+/// Under random faults, `elastic` mode exceeds the limit by at most its configured fraction `beta`. The total quota
+/// that pods own stays within the limit, as in `strict` mode.
 #[test]
 #[ignore = "study: random schedules"]
 fn an_elastic_limit_is_exceeded_by_beta_at_most() {
     let config =
         ProptestConfig { cases: 400, max_shrink_iters: 2_000, failure_persistence: None, ..ProptestConfig::default() };
     let mut runner = TestRunner::new_with_rng(config, TestRng::deterministic_rng(RngAlgorithm::ChaCha));
-    // Track coverage, because the property holds trivially if the allowance is never spent.
+    // Track coverage, because the property holds trivially if no schedule ever exceeds the limit.
     let (stretched, repaid) = (Cell::new(0), Cell::new(0));
     let outcome = runner.run(&prop::collection::vec(step(), 50..400), |steps| {
         let mut run = FaultRun::new(minute(), Mode::Elastic { beta: Portion::percent(20) }, START, 1);
@@ -90,8 +90,9 @@ fn an_elastic_limit_is_exceeded_by_beta_at_most() {
     assert!(repaid.get() >= 200, "only {} of 400 schedules requested rights to cover a debt", repaid.get());
 }
 
-/// The invariant of `sum` mode. After every step, each replica can spend exactly the limit minus the margin minus the
-/// usage it knows of, even if messages are lost, duplicated or late. No replica has rights.
+/// The invariant of `sum` mode, in which pods own no shares and only add up each other's reported usage. After every
+/// step, each replica can spend exactly the limit minus the safety margin minus the usage it knows of, even if messages
+/// are lost, duplicated or late.
 #[test]
 #[ignore = "study: random schedules"]
 fn sum_wallet_equals_limit_minus_margin_and_known_usage() {
@@ -129,7 +130,7 @@ fn sum_wallet_equals_limit_minus_margin_and_known_usage() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 400, max_shrink_iters: 2_000, ..ProptestConfig::default() })]
 
-    /// Every reserved token is in exactly one place: held, settled as used, or refunded.
+    /// Every reserved token is in exactly one state: still reserved, settled as used, or refunded.
     #[test]
     fn every_reserved_token_is_conserved(steps in prop::collection::vec((0u8..4, 1u64..50, any::<prop::sample::Index>()), 0..200)) {
         let mut fleet = Fleet::new(Quota::tokens(LIMIT).per_minute(), START);
@@ -168,8 +169,8 @@ proptest! {
         }
     }
 
-    /// Merging rows is commutative, associative and idempotent. Any order and duplication gives the same total as a
-    /// PN-counter from `crdts`.
+    /// Merging rows (the usage records that replicas gossip) is commutative, associative and idempotent. Any order and
+    /// duplication gives the same total as a PN-counter from `crdts`.
     #[test]
     fn rows_merge_like_a_pn_counter(
         rows in prop::collection::vec((0u128..4, 0u64..1_000, 0u64..500, 1u64..50), 1..24),
@@ -197,7 +198,8 @@ proptest! {
         let expected = to_u64(oracle.read());
         prop_assert_eq!(standing_after(quota, Mode::Strict, &rows).used, expected);
         prop_assert_eq!(standing_after(quota, Mode::Strict, &again).used, expected);
-        // In `sum` mode the wallet tracks the same total, including late refunds.
+        // In `sum` mode, the spendable amount is the limit minus a 10% safety margin minus that same total, including
+        // late refunds.
         let sum = Mode::Sum { margin: Margin::Fixed(Portion::percent(10)) };
         for rows in [&rows, &again] {
             let standing = standing_after(quota, sum, rows);
@@ -221,7 +223,7 @@ fn row(quota: Quota, replica: u128, reserved: u64, refunded: u64, version: u64) 
     }
 }
 
-/// Feeds rows to a fresh ledger and returns the resulting quota status.
+/// Delivers these gossiped usage records to a fresh limiter and returns the resulting quota status.
 fn standing_after(quota: Quota, mode: Mode, rows: &[Row]) -> Standing {
     let clock = fleet::ManualClock::default();
     clock.set(START + 5_000);

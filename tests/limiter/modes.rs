@@ -13,7 +13,8 @@ fn quota() -> Quota {
     Quota::tokens(LIMIT).per_minute()
 }
 
-/// Returns a pod's `(overshoot, uncovered, overshoot bound, expected overshoot)` for its only quota.
+/// Returns a pod's figures for usage above its only limit: the excess that the mode allows, the excess beyond that, the
+/// most that the mode allows, and the excess expected in the current window.
 fn overshoot_stats(fleet: &Fleet, pod: usize) -> (u64, u64, u64, u64) {
     let (_, counts, over) = fleet.pods[pod].limiter.status().limits[0].quotas[0];
     let over = over.expect("the mode has an overshoot bound");
@@ -48,7 +49,7 @@ mod elastic {
         let standing = fleet.pods[0].handle.standings()[0];
         assert_eq!(standing.debt, 0, "three peers hold 750");
         assert!(standing.spendable >= 25, "the allowance can be spent again: {standing:?}");
-        // Usage exceeds the limit by at most beta x limit, wherever the rights were transferred.
+        // Usage exceeds the limit by at most the 10% that this `elastic` mode allows, however quota moves between pods.
         let mut taken = 275;
         for _ in 0..40 {
             taken += fleet.drain_all(1);
@@ -143,8 +144,8 @@ mod sum {
 
     #[test]
     fn margin_and_bound_are_correct_for_tiny_slices() {
-        // A limit of 10 per minute gives 2 per slice, and a 20% margin of that must not round to zero. With 1 per slice
-        // there can be no margin, or nothing would ever be admitted.
+        // A sliding limit of 10 per minute admits 2 per slice (15 s part of the window), and a 20% safety margin of
+        // that must not round to zero. With 1 per slice there can be no margin, or nothing would ever be admitted.
         let fifth = Mode::Sum { margin: Margin::Fixed(Portion::percent(20)) };
         for (limit, bound) in [(10, 0), (5, 5)] {
             let mut fleet = Fleet::joined_in(fifth, Quota::tokens(limit).per_minute().sliding(), START + 14_000, 2);
@@ -237,7 +238,7 @@ mod sum {
             (LIMIT, LIMIT),
             "nothing measured, nothing held back"
         );
-        // 200 tokens per second for two seconds.
+        // Pod 1 spends 200 tokens per second for two seconds.
         for _ in 0..20 {
             assert!(fleet.pods[1].try_take(20));
             fleet.run(1);
@@ -355,7 +356,7 @@ mod sum {
         fleet.cut.clear();
         fleet.run_until(START + 4 * MINUTE);
         let (one, other) = (overshoot_stats(&fleet, 0), overshoot_stats(&fleet, 1));
-        // 2,000 used of 1,000; the bound is 800.
+        // 2,000 tokens were used of 1,000. The mode allows 800 of that excess, and the other 200 count as uncovered.
         assert_eq!((one.0 + other.0, one.1 + other.1), (800, 200));
         assert_eq!((one.0, one.1), (360, 90), "45% of each, since this pod used 900 of the 2,000");
     }
@@ -392,7 +393,8 @@ mod sum {
     }
 }
 
-/// A bucket works by carrying rights between slices, and `sum` mode has no rights.
+/// A token bucket works by carrying a pod's unspent quota forward in time, but in `sum` mode pods own no quota to
+/// carry.
 #[test]
 fn sum_mode_supports_sliding_and_daily_windows_but_not_buckets() {
     let build = |quota| {

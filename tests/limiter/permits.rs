@@ -79,7 +79,8 @@ fn usage_is_charged_after_a_zero_reservation() {
     let quotas = [Quota::output_tokens(1_000).per_minute(), Quota::tokens(1_000).per_minute()];
     for (seconds, windows) in [(10, 1), (60, 2)] {
         let (limiter, clock) = limiter(&quotas, Policy::default());
-        // Reserve in the middle of a window, then within the boundary guard, where both windows are charged.
+        // Reserve in the middle of a window, then 10 ms before its end. A request that close to the boundary is charged
+        // to both windows.
         clock.set(START + seconds * 1_000 - 10);
         let handle = limiter.handle("gpt").expect("configured");
         let mut admitted = 0;
@@ -148,7 +149,7 @@ fn boundary_guard_charges_and_settles_both_windows() {
     assert_eq!(used(&limiter, Unit::Tokens), 200, "a refund goes into the window of its reservation");
 }
 
-/// An upstream whose clock is behind counts these requests in the previous window.
+/// An upstream whose clock is behind counts a request sent just after a window boundary in the previous window.
 #[test]
 fn request_just_after_a_boundary_must_also_fit_the_previous_window() {
     let (limiter, clock) = limiter(&[Quota::tokens(1_000).per_minute()], Policy::default());
@@ -221,7 +222,8 @@ fn a_refund_after_its_window_has_ended_does_not_reach_the_next() {
         let mut next = next;
         next.start();
     }
-    // The permit's slot in the wallet ring has been reused for a later window.
+    // The limiter keeps only a few recent windows, and has reused the storage of this permit's window for a later one.
+    // The refund must not go there.
     let before = used(&limiter, Unit::Tokens);
     permit.refund();
     assert_eq!(used(&limiter, Unit::Tokens), before);
@@ -383,7 +385,8 @@ fn huge_claims_and_settlements_saturate() {
     assert!(handle.try_acquire(Claim::tokens(1_000)).is_ok());
 }
 
-/// Another thread keeps reserving while the pod joins.
+/// A standalone limiter owns the whole limit and must give it up when it joins a fleet, even while another thread keeps
+/// reserving.
 #[test]
 fn joining_forfeits_standalone_rights_despite_concurrent_reservations() {
     for round in 0..300 {
@@ -425,7 +428,8 @@ fn pause_is_broadcast_immediately_and_only_once() {
     handle.pause(after(20));
     let message = Message::Pause(LimitId::of("gpt"), after(20));
     assert_eq!(sent(), [Transmit { to: Target::Everyone, message }]);
-    // Every in-flight request may extend the pause, so extensions are left to the next gossip round.
+    // Every in-flight request may extend the pause after the provider's 429, so an extension is not broadcast
+    // immediately. The next gossip round carries it.
     handle.pause(after(21));
     assert_eq!(sent(), []);
     assert_eq!(limiter.own_pauses(), [(LimitId::of("gpt"), after(21))]);

@@ -1,4 +1,4 @@
-//! Queueing of requests that wait for rights: wake-ups, FIFO order, cancellation, and two pods that both have waiters.
+//! Queueing of requests that wait for quota: wake-ups, FIFO order, cancellation, and two pods that both have waiters.
 
 use std::sync::Arc;
 use std::task::Poll;
@@ -13,7 +13,7 @@ const MINUTE: u64 = 60_000;
 const LIMIT: u64 = 9_000;
 const START: u64 = 1_000 * MINUTE;
 
-/// Returns three joined pods that have opened the current window and exchanged rows.
+/// Returns three joined pods that have each used one token of the current window and know each other's usage.
 fn warm() -> Fleet {
     let mut fleet = Fleet::joined(Quota::tokens(LIMIT).per_minute(), START + 1_000, 3);
     for pod in 0..3 {
@@ -133,7 +133,7 @@ fn queued_request_is_rejected_at_its_deadline() {
 #[test]
 fn two_pods_with_waiters_do_not_deadlock() {
     let mut fleet = warm();
-    // Both pods hold 2,999 and need more. With the third pod's rights, one of the requests can be served.
+    // Both pods have 2,999 tokens and need 6,500. With the third pod's quota, one of the two requests can be served.
     let wakes = Arc::new(WakeCount::default());
     let (one, two) = (fleet.pods[0].handle.clone(), fleet.pods[1].handle.clone());
     let mut first = one.acquire(tokens(6_500));
@@ -234,7 +234,7 @@ fn replayed_rights_request_transfers_nothing() {
 #[test]
 fn nothing_is_transferred_to_a_peer_that_cannot_receive() {
     let mut fleet = warm();
-    // Pod 0 can send but not receive, so rights transferred to it would be lost.
+    // Pod 0 can send but not receive, so quota transferred to it would be lost.
     fleet.cut.extend([(1, 0), (2, 0)]);
     fleet.run(20);
     let wakes = Arc::new(WakeCount::default());
@@ -256,7 +256,7 @@ fn lost_transfer_is_never_duplicated() {
     for letter in fleet.collect() {
         fleet.deliver(&letter);
     }
-    // The replies are lost, and the donors crash.
+    // The replies that carry the transferred quota are lost, and the pods that sent them crash.
     let _ = fleet.collect();
     fleet.kill(1);
     fleet.kill(2);

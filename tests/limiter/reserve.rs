@@ -1,7 +1,7 @@
 //! Overshoot and utilization with `reserve: auto`, which sizes reservations from observed usage.
 //!
-//! The study runs 1,000 windows at five times the limit, with the real meter and limiter on a manual clock. Three pods
-//! learn usage independently and share rights without delay. Print the figures with:
+//! The study runs 1,000 windows at five times the limit, with the real token estimator and limiter on a manual clock.
+//! Three pods learn usage independently and share quota without delay. Print the figures with:
 //!
 //! ```console
 //! cargo test --release --test limiter -- --include-ignored --nocapture reserve::

@@ -26,14 +26,15 @@ const WINDOW_MS: u64 = 60_000;
 const OFFERED: [(usize, f64, u64); 8] =
     [(1, 0.8, 5), (1, 1.2, 5), (1, 3.0, 0), (1, 3.0, 3), (1, 3.0, 5), (1, 3.0, 10), (3, 1.2, 5), (3, 3.0, 5)];
 
-/// Returns the waits that were longer than a fetch from peers, sorted.
+/// Returns, sorted, the wait times in `ms` that are longer than a quota transfer takes. Those requests waited for
+/// refunds or the next window.
 fn waits(ms: &[u64]) -> Vec<u64> {
     let mut waits: Vec<u64> = ms.iter().copied().filter(|ms| *ms > 250 + STEP_MS).collect();
     waits.sort_unstable();
     waits
 }
 
-/// Returns the median of the waits that were longer than a fetch from peers, in milliseconds.
+/// Returns the median wait in milliseconds, ignoring waits short enough to be only a quota transfer.
 fn median(ms: &[u64]) -> u64 {
     let waits = waits(ms);
     waits.get(waits.len() / 2).copied().unwrap_or(0)
@@ -52,7 +53,7 @@ fn long(rng: &mut Rng) -> Request {
     about(rng, 1_000.0, 0.6)
 }
 
-/// Offers `load` times the limit to a fleet for `windows` windows.
+/// Simulates traffic of `load` times the limit for `windows` windows, and returns the finished simulation.
 fn run(pods: usize, limit: u64, generate: RequestGenerator, load: f64, wait: Duration, windows: u64) -> Simulation {
     let mut rng = Rng(1);
     let mean = (0..10_000).map(|_| generate(&mut rng).usage().total).sum::<u64>() as f64 / 10_000.0;
@@ -126,7 +127,7 @@ fn bursts(name: &str, generate: RequestGenerator, latency: Latency, bounds: fn(u
 
 #[test]
 fn a_burst_fills_a_limit_however_its_prompts_are_counted() {
-    // With the smallest limit, outputs are twice as long as the initial estimate.
+    // With the smallest limit, outputs are twice as long as the initial estimate, so allow usage of up to 145% there.
     let bounds = |limit| (0.85, if limit == 4_000 { 1.45 } else { 1.0 });
     bursts("max_tokens 300, responses in 2 s", even, |_| 2_000.0, bounds);
     bursts("max_tokens 300, responses in 2 to 6 s", even, duration_ms, bounds);
@@ -221,8 +222,8 @@ fn burst_without_max_tokens_fills_a_limit_with_outputs_of_400_to_2_500() {
 #[test]
 fn burst_of_slow_responses_is_bounded_by_its_reservations() {
     let cases: [(Option<u64>, f64, Latency, usize); 5] = [
-        // Each request reserves 4,496 tokens and uses 1,100. The three terms are the requests that fit at 0, 21 and 42
-        // s.
+        // Each request reserves 4,496 tokens and uses 1,100. 22 fit immediately, and refunds admit 16 more after 21 s
+        // and 12 after 42 s.
         (Some(4_096), 1_000.0, duration_ms, 22 + 16 + 12),
         (Some(2_000), 1_000.0, duration_ms, 75),
         (Some(4_096), 500.0, duration_ms, 82),
@@ -245,7 +246,8 @@ fn far_below_max_tokens(rng: &mut Rng, mean: f64) -> Request {
     Request { bytes: 400.0, max_tokens: Some(4_096), prompt: 100.0, output: rng.between(0.5 * mean, 1.5 * mean) }
 }
 
-/// Returns the utilization percentage in the first pod's underuse advice in `quotum status`, if there is any.
+/// Returns the utilization percentage that `quotum status` reports at the first pod when oversized reservations leave
+/// much of the limit unused. `None` if it reports no such problem.
 fn underused(simulation: &Simulation) -> Option<u8> {
     simulation.fleet.pods[0]
         .limiter
@@ -342,7 +344,8 @@ fn a_burst_fills_a_limit_whose_shares_are_smaller_than_a_reservation() {
 
 #[test]
 fn burst_without_max_tokens_overshoots_on_rare_long_outputs() {
-    // 8% of the outputs have 8,000 tokens and the rest have 100, so the 90th percentile is 100.
+    // 8% of the outputs have 8,000 tokens and the rest have 100. Reservations are sized by the 90th percentile, which
+    // is 100, so the long outputs overshoot.
     let used = three_pods().burst(3, |rng| Request { max_tokens: None, ..rarely_long(rng) });
     println!("8% of outputs 80 times as long, no max_tokens, 3 pods, limit 100,000: {used:.2}");
     assert!((1.5..=2.1).contains(&used), "{used}");
@@ -351,7 +354,7 @@ fn burst_without_max_tokens_overshoots_on_rare_long_outputs() {
 #[test]
 #[ignore = "study: statistics over long simulated load"]
 fn a_burst_of_thousands_fills_a_large_limit_at_one_pod() {
-    // 10% of the chats are longer than the percentile that they reserve.
+    // Chats reserve the 90th percentile of output length, so 10% of them use more and slight overshoot is allowed.
     for (generate, max) in
         [(uncapped as RequestGenerator, 1.0), (|rng| Request { max_tokens: None, ..chat(rng, 100.0) }, 1.01)]
     {
@@ -445,7 +448,8 @@ fn burst_with_stalled_responses_times_out_with_few_peer_messages() {
     let mut simulation = Simulation::new(3, 100_000, Tokenizer::Bytes, |_| 600_000.0);
     simulation.burst(3, uncapped);
     assert_eq!(simulation.rejected.iter().max(), Some(&50_000));
-    // Allow a request, a reply and rows from each of three pods to two peers, in each of 500 intervals.
+    // Allow three messages (a quota request, a reply and a usage update) from each of three pods to two peers, in each
+    // of 500 gossip intervals.
     assert!(simulation.messages < 500 * 3 * 6, "{}", simulation.messages);
 }
 
@@ -481,8 +485,9 @@ fn sustained_load_is_not_treated_as_a_burst() {
 #[test]
 fn request_does_not_wait_if_no_refunds_are_expected() {
     let whole = Request { bytes: 100.0, max_tokens: Some(100), prompt: 100.0, output: 100.0 };
-    // A request quota is never refunded. These responses refund no tokens either, which the limiter learns when they
-    // end or, without a usage estimate, after one wait period.
+    // A request quota is never refunded, and these responses use all the tokens that they reserve. The limiter learns
+    // that when they end or, without a usage estimate, after one wait period. From then on it must reject without
+    // queueing.
     let (requests, tokens) = (Quota::requests(50), Quota::tokens(10_000));
     for (quota, burst_wait, later) in [(requests, 30, 0), (requests, 0, 0), (tokens, 30, 3_000), (tokens, 0, 5_001)] {
         let mut simulation = Simulation::with(1, quota.per_minute(), Tokenizer::Bytes, duration_ms, |_| {});

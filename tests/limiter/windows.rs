@@ -1,4 +1,4 @@
-//! Windows across a fleet: rollover, late rows, small limits, and peers with different limits.
+//! Windows across a fleet: rollover, late usage updates, small limits, and peers with different limits.
 
 use quotum::Quota;
 use quotum::ledger::{Directory, Message, RosterSettings};
@@ -117,7 +117,7 @@ fn a_peer_with_another_limit_spends_only_its_own_version() {
         taken += fleet.drain_all(1);
         fleet.run(2);
     }
-    // Each holds half of its own version: 4,500 and 9,000.
+    // Each pod's share is half of the limit in its own config: 4,500 and 9,000.
     assert_eq!(taken, LIMIT / 2 + LIMIT);
     assert!(taken <= 2 * LIMIT, "never more than the larger limit");
     let mismatches = &fleet.pods[old].limiter.status().limits[0].mismatches;

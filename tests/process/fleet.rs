@@ -40,7 +40,7 @@ fn caller_headers_and_rejections_report_fleet_wide_usage() {
     let folder = Folder::new();
     let callers = json!({
         "callers": [{"each": "user", "limits": [{"unit": "requests", "amount": 3, "window": "1h"}]}],
-        // The hash of `gateway`.
+        // The SHA-256 hash of the API key `gateway`.
         "keys": [{"sha256": "4ea5ee68fea05586106890ded5733820bb77d919cda27bc4b8139b7cd33b8889", "gateway": {"user": "x-user"}}],
     });
     let settings = format!("proxy: {{ callers_file: {} }}\n", folder.write("callers.yaml", &callers.to_string()));
@@ -220,8 +220,8 @@ fn start_single_pod(folder: &Folder, ip: &str, seeds: impl Fn(&str, &str) -> Str
     }
 }
 
-/// Asserts that the reason why a pod is blocked appears in `/status`, `quotum status`, the metrics and, exactly once,
-/// the log. All but the metrics must also give the remedy.
+/// Asserts that the reason why a pod cannot join or get a share appears in `/status`, `quotum status`, the metrics and,
+/// exactly once, the log. All but the metrics must also give the remedy.
 fn assert_reported_everywhere(pod: &Running, log: impl Fn() -> String, who: &str, why: &str, resolve: &str) {
     until(&format!("{why} is in /status"), || {
         let status = pod.status();

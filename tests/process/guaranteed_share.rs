@@ -75,7 +75,8 @@ fn guaranteed_share_is_enforced_across_a_restart() {
     let checked = printed(&["check-config", &setup.configure("{ weight: 9, guaranteed: 50% }")]);
     assert!(checked.contains("50% guaranteed to interactive"), "{checked}");
     let mut pod = setup.serve();
-    // A request reserves more than it uses, so the last one of each half does not fit.
+    // Each class's half of the limit covers 30 requests, but a request reserves more than it uses, so `batch` gets only
+    // 29.
     assert_eq!([served(&pod, INTERACTIVE, 3), served(&pod, BATCH, 99)], [3, 29]);
     pod.signal("TERM");
     assert_eq!(pod.wait_for_exit(), Some(0));

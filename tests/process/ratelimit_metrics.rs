@@ -273,7 +273,7 @@ fn the_metrics_port_serves_its_path_and_nothing_else() {
 #[test]
 fn the_metrics_port_can_be_the_admin_port() {
     for (host, warning) in [("127.0.0.1", None), ("", Some("served only there"))] {
-        // Another process can take the port between the two binds.
+        // Retry, because another process can take the free port before the pod binds it.
         let pod = (0..5).find_map(|_| {
             let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
             let [admin, own] = ["127.0.0.1", host].map(|host| format!("{host}:{port}"));
@@ -299,7 +299,8 @@ fn settings_that_are_not_applied_are_reported() {
     }
 }
 
-/// Returns a mapping file with the standard names, and these fields in the mapping of response times.
+/// Returns a statsd-to-Prometheus mapping file with envoyproxy/ratelimit's standard metric names. `times` is extra YAML
+/// for the response time metric.
 fn mapping(times: &str) -> String {
     let entry = |name: &str, rest: &str| format!("  - {{ match: any, name: ratelimit_service_{name}, {rest} }}\n");
     let rules = COUNTERS.iter().flat_map(|name| {

@@ -126,7 +126,8 @@ impl Pod {
         self.admin("/metrics").contains(&format!("\nquotum_file_refused{{file={file:?}}} 1\n"))
     }
 
-    /// Waits until the status has this text, then checks the metrics and `quotum status`.
+    /// Waits until `/status` reports a rejected file with this error text, then checks that the metrics and
+    /// `quotum status` report it too.
     fn await_rejection(&self, file: &str, text: &str) {
         until(&format!("the status has {text:?}"), || self.refused().is_some_and(|refused| refused.contains(text)));
         let metrics = self.admin("/metrics");

@@ -179,7 +179,8 @@ fn every_kind_of_invalid_rule_is_isolated() {
         assert!(code == 64 && printed.contains(cause), "{printed}");
         assert!(![printed, pod.refused(), folder.read("log")].concat().contains("SECRET"), "{rule}");
     }
-    // The children of a rule whose value is misspelled must not apply to every value.
+    // The field name `value` is misspelled here. A rule without a value matches every value, but this rule's children
+    // must not.
     rules(99, &format!("key: y, vlaue: v, descriptors: [{{ key: z, {hour} }}] }}\n  - {{ value: v"));
     pod.reload("a", 99);
     assert!(pod.limit("a", "y=other,z=v").is_none() && pod.refused().contains("has no key"));

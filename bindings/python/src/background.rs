@@ -55,7 +55,7 @@ pub(crate) fn start_log() {
         });
         let mut filter = selected.unwrap_or_default();
         if filter.default_level().is_none() {
-            // The variable may be set for another library.
+            // `RUST_LOG` may be unset or name only other libraries. Keep quotum's warnings in that case.
             filter = filter.with_default(LevelFilter::WARN);
         }
         let fields = debug_fn(|out, field, value| quotum::pod::terminal::log_field(out, field.name(), value));
@@ -126,7 +126,7 @@ where
     let shared = waiting.clone().unbind();
     runtime()?.spawn(async move {
         let result = future.await;
-        // Attaching fails if the interpreter is shutting down. The result is then dropped.
+        // Taking the GIL fails if the interpreter is shutting down. The result is then dropped.
         Python::try_attach(|py| {
             let result: Converted = Box::new(move |py| convert(py, result));
             let result = Arc::new(Mutex::new(Some(result)));

@@ -21,7 +21,7 @@ pub(crate) struct Callers {
     handle: Cached<quotum::Callers>,
 }
 
-/// One caller.
+/// One caller (such as a user or team) of a per-caller limit. It reserves from that caller's own quotas.
 #[pyclass(name = "Caller", module = "quotum", frozen)]
 #[derive(Debug)]
 pub(crate) struct Caller {
@@ -30,7 +30,8 @@ pub(crate) struct Caller {
     handle: Cached<Arc<quotum::Caller>>,
 }
 
-/// A handle with the id of its limiter, which changes at `join()` and when this worker becomes the owner.
+/// A cached handle, with the id of the limiter that it came from. The handle is looked up again when that limiter is
+/// replaced: at `join()`, and when this worker takes over running the pod's limiter.
 #[derive(Debug)]
 struct Cached<T>(Mutex<Option<PerProcess<(u64, T)>>>);
 
@@ -54,7 +55,7 @@ impl Callers {
 
 #[pymethods]
 impl Callers {
-    /// Returns the caller with these values.
+    /// Returns the caller that these values identify, such as a user id.
     #[pyo3(signature = (*values))]
     fn caller(slf: &Bound<'_, Self>, values: Vec<String>) -> Caller {
         Caller { callers: slf.clone().unbind(), values, handle: Cached(Mutex::default()) }
@@ -80,7 +81,7 @@ impl Caller {
         self.request(true)?.acquire(py, claim(tokens, input_tokens, output_tokens, requests)?, false)
     }
 
-    /// Reserves, waiting if quota has to be fetched from the pod that holds this caller's.
+    /// Reserves from the caller's quota. If this pod has too little of it, waits for a transfer from another pod.
     #[pyo3(signature = (tokens = None, *, input_tokens = None, output_tokens = None, requests = 1))]
     fn acquire(
         &self,

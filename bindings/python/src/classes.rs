@@ -8,10 +8,10 @@ use pyo3::types::PyDict;
 use quotum::pod::terms;
 use serde_json::Value;
 
-/// The weights of all classes, and the guaranteed percentages of those that have one.
+/// Two maps by class name: each class's weight, and the percentage of the limit that it is guaranteed, if any.
 type Classes = (BTreeMap<String, u32>, BTreeMap<String, f64>);
 
-/// Reads classes whose values are weights, or dicts such as `{"weight": 9, "guaranteed": "50%"}`.
+/// Parses the `classes` argument. Each value is a weight, or a dict such as `{"weight": 9, "guaranteed": "50%"}`.
 pub(crate) fn read(written: BTreeMap<String, Bound<'_, PyAny>>) -> PyResult<Classes> {
     let (mut weights, mut guarantees) = Classes::default();
     for (name, written) in written {

@@ -1,4 +1,5 @@
-//! The native side of `Limiter.wrap`: one HTTP request of a wrapped client, from its estimate to its settlement.
+//! The native side of `Limiter.wrap`, which rate-limits an OpenAI or Anthropic client. It follows one HTTP request of
+//! such a client from its estimate to its settlement.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
@@ -25,7 +26,7 @@ use crate::process::{PerProcess, lock};
 
 type Reserving = Pin<Box<dyn Future<Output = PyResult<Exchange>> + Send>>;
 
-/// The limiter and the settings of one wrapped client.
+/// The limiter and settings with which one client from `Limiter.wrap` reserves quota for its requests.
 #[pyclass(name = "Gate", module = "quotum", frozen)]
 #[derive(Debug)]
 pub(crate) struct Gate {
@@ -108,7 +109,8 @@ impl Gate {
     }
 }
 
-/// Polls on the calling thread. Most decisions complete immediately and avoid a switch to the background thread.
+/// Polls a reservation once on the calling thread. Most complete immediately, which avoids a switch to the background
+/// thread.
 fn poll_once(py: Python<'_>, reserving: &mut Reserving) -> PyResult<Poll<PyResult<Exchange>>> {
     let runtime = background::runtime()?;
     Ok(py.detach(|| {
@@ -117,7 +119,8 @@ fn poll_once(py: Python<'_>, reserving: &mut Reserving) -> PyResult<Poll<PyResul
     }))
 }
 
-/// Reads a request. One that its dialect rejects is estimated generically, so that the provider decides whether it is valid.
+/// Parses a request body in the endpoint's API format. A body that does not parse gets a generic estimate instead of an
+/// error, so that the provider decides whether it is valid.
 fn read(endpoint: &str, content_type: &str, body: Bytes) -> PyResult<(Arc<dyn Dialect>, Call, Prompt)> {
     let known: [Arc<dyn Dialect>; 5] = [
         Arc::new(OpenAiChat),
@@ -138,12 +141,13 @@ fn read(endpoint: &str, content_type: &str, body: Bytes) -> PyResult<(Arc<dyn Di
     Ok((Arc::new(other), call, prompt))
 }
 
-/// A request that has its reservation. It is settled at the latest when it is dropped.
+/// An HTTP request for which quota has been reserved. The reservation is settled at the latest when this is dropped.
 #[pyclass(name = "Exchange", module = "quotum", frozen)]
 pub(crate) struct Exchange {
     dialect: Arc<dyn Dialect>,
     call: Call,
-    /// The Unix time after which the request could arrive in a window that it is not charged to.
+    /// The deadline (Unix seconds) for sending the request. Sent later, it could reach the provider in a window that it
+    /// is not charged to.
     #[pyo3(get)]
     until: f64,
     /// Locked only with the GIL released.
@@ -164,7 +168,8 @@ impl State {
         }
     }
 
-    /// Runs one step of the reader, and settles if that has decided the charge.
+    /// Runs `step` on the response parser and returns the bytes for the client. Settles the reservation as soon as the
+    /// rest of the response cannot change the charge.
     fn read(&mut self, step: impl FnOnce(&mut Reader) -> Bytes) -> Bytes {
         let passed = self.reader.as_mut().map(step).unwrap_or_default();
         if let Some(receipt) = self.reader.as_ref().and_then(Reader::settled) {
@@ -187,17 +192,18 @@ impl Drop for State {
 
 #[pymethods]
 impl Exchange {
-    /// Returns a replacement request body that enables usage reporting, if the client's streaming request does not.
+    /// Returns a replacement request body that asks the provider to report usage, if this is a streaming request that
+    /// does not ask for it.
     fn body_with_usage<'py>(&self, py: Python<'py>) -> Option<Bound<'py, PyBytes>> {
         self.call.hide_usage.then(|| PyBytes::new(py, &self.call.body))
     }
 
-    /// Notes whether the request may have reached the provider. If not, closing refunds it.
+    /// Records whether the request may have reached the provider. If not, `close` refunds its reservation.
     fn set_sent(&self, py: Python<'_>, is_sent: bool) {
         py.detach(|| lock(&self.state).is_sent = is_sent);
     }
 
-    /// Starts to read the response, whose body the client has decompressed.
+    /// Starts to parse the response for its usage. The HTTP client has already decompressed the body.
     fn respond(&self, py: Python<'_>, status: u16, content_type: &str) {
         let status = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY);
         let content_type = HeaderValue::from_str(content_type).ok().map(|value| (header::CONTENT_TYPE, value));
@@ -205,7 +211,7 @@ impl Exchange {
         py.detach(|| {
             let mut state = lock(&self.state);
             state.reader = Some(reader);
-            // The status may have decided the charge.
+            // The status code alone may determine the charge, so try to settle before any of the body arrives.
             state.read(|_| Bytes::new());
         });
     }
@@ -216,7 +222,7 @@ impl Exchange {
         PyBytes::new(py, &py.detach(|| lock(&self.state).read(|reader| reader.read(piece))))
     }
 
-    /// Ends a complete body, and returns the bytes that were held back.
+    /// Signals that the response body is complete, and returns any buffered bytes still to be passed to the client.
     fn end<'py>(&self, py: Python<'py>) -> Bound<'py, PyBytes> {
         PyBytes::new(py, &py.detach(|| lock(&self.state).read(Reader::end)))
     }

@@ -1,7 +1,8 @@
 //! Python's `Limiter`.
 //!
-//! Before `join()` its rights belong to the process that first reserved, and a forked child cannot spend them. After it
-//! they belong to the pod, and every worker, forked or not, reserves through the pod's owner.
+//! Before `join()`, its quota belongs to the process that first reserved, and a forked child cannot spend it. After
+//! `join()`, the quota belongs to the pod: one worker process (the owner) runs the limiter, and all others, forked or
+//! not, reserve through it.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -35,25 +36,25 @@ pub(crate) const LIMITS: [(&str, Unit); 4] =
 /// The names of limits per calendar day.
 const DAILY_LIMITS: [(&str, Unit); 2] = [("tpd", Unit::Tokens), ("rpd", Unit::Requests)];
 
-/// A `wait` above this enables request queueing, which works only after `join()`.
+/// A `wait` longer than this means that requests should queue for quota, which works only after `join()`.
 const QUEUES_ABOVE: Duration = Duration::from_millis(250);
 
 /// One limiter for all deployments of a process.
 #[pyclass(name = "Limiter", module = "quotum", frozen)]
 #[derive(Debug)]
 pub(crate) struct Limiter {
-    /// Locked only with the GIL held, so never during a fork.
+    /// Locked only with the GIL held. Python forks with the GIL held too, so a child never inherits this locked.
     state: Mutex<State>,
 }
 
 #[derive(Debug)]
 struct State {
     limits: Limits,
-    /// The limiter that is used without `join()`.
+    /// The single-process limiter that is used until `join()` is called.
     local: Option<PerProcess<quotum::Limiter>>,
     /// Whether a reservation was requested from `local`.
     has_reserved: bool,
-    /// The deployments of wrapped clients, for `local`.
+    /// The usage estimators for requests of `Limiter.wrap` clients, used together with `local`.
     wrapped: Arc<Deployments>,
     joined: Option<Joined>,
 }
@@ -66,15 +67,15 @@ struct Joined {
 
 /// The location of the limiter that makes admission decisions.
 pub(crate) enum Route {
-    /// It is in this process. The id changes when the limiter is replaced.
+    /// The limiter runs in this process. The number is its id, which changes when the limiter is replaced.
     Local(quotum::Limiter, u64),
     Remote(Arc<Member>),
 }
 
-/// The location where a wrapped client's requests are reserved.
+/// Where the requests of a client from `Limiter.wrap` are reserved.
 pub(crate) enum Metering {
     Local(quotum::Limiter, Arc<Deployments>),
-    /// The pod's owner, which may be this process.
+    /// At the worker that runs the pod's limiter, which may be this process.
     Pod(Arc<Member>),
 }
 
@@ -102,7 +103,8 @@ impl State {
 }
 
 impl Joined {
-    /// Returns this process's membership. A forked child starts its own here.
+    /// Returns this process's connection to the pod's limiter. A forked child cannot use its parent's, so it starts its
+    /// own on the first call.
     fn member(&mut self, limits: &Limits) -> PyResult<Arc<Member>> {
         if let Some(member) = self.member.get() {
             return Ok(member.clone());
@@ -118,7 +120,8 @@ fn build(limits: &Limits) -> PyResult<quotum::Limiter> {
 }
 
 impl Limiter {
-    /// Returns the route to the limiter, and whether there are other pods. `reserves` is false for read-only queries.
+    /// Returns where the limiter runs (in this process or another worker), and whether there are other pods. `reserves`
+    /// is false for read-only queries.
     pub(crate) fn route(&self, reserves: bool) -> PyResult<(Route, bool)> {
         let state = &mut *lock(&self.state);
         if let Some(joined) = &mut state.joined {
@@ -153,7 +156,8 @@ impl Limiter {
         lock(&self.state).limits.deployments.contains_key(id)
     }
 
-    /// Rejects a class that was not declared. All deployments have the same classes.
+    /// Returns an error if `class` is not one of the priority classes passed to `Limiter`. All deployments have the
+    /// same classes.
     fn check_class(&self, class: Option<&str>) -> PyResult<()> {
         let Some(class) = class else { return Ok(()) };
         let state = lock(&self.state);
@@ -180,7 +184,8 @@ impl Limiter {
             Route::Remote(member) => {
                 let limits = &lock(&self.state).limits;
                 if !limits.deployments.contains_key(deployment) {
-                    // Raises the same unknown-deployment error as the owner would.
+                    // Look the deployment up in a throwaway limiter, to raise the same `KeyError` as when the limiter
+                    // runs in this process.
                     handle(&build(limits)?)?;
                 }
                 Location::Remote(member, Target::Deployment(deployment.to_owned(), class.map(str::to_owned)))
@@ -189,7 +194,8 @@ impl Limiter {
         Ok(Request { name: deployment.to_owned(), location: place, has_peers })
     }
 
-    /// Starts to join. Returns `None` if there is nothing to do.
+    /// Starts to join the fleet in the background. Returns `None` if the limiter can stay as it is, for example because
+    /// it joined before a fork.
     fn start(&self, py: Python<'_>, settings: Settings) -> PyResult<Option<Joined>> {
         let is_spawned = !py.import("multiprocessing")?.call_method0("parent_process")?.is_none();
         let state = lock(&self.state);
@@ -205,7 +211,7 @@ impl Limiter {
                     "this limiter has joined already and cannot join twice. Create a new Limiter to join again",
                 ));
             }
-            // Without peers, a new limiter would only forget what this one has counted.
+            // Joining replaces the limiter. With no peers to share with, that would only lose the usage counted so far.
             None if state.has_reserved && settings.is_alone() => return Ok(None),
             _ => {}
         }
@@ -214,7 +220,7 @@ impl Limiter {
         Ok(Some(Joined { membership, member }))
     }
 
-    /// Starts to leave. Returns `None` if this process has no quota to hand off or persist.
+    /// Starts to leave the fleet. Returns `None` if this process has no quota to transfer to peers or save to disk.
     fn leaving(&self, timeout: Duration) -> Option<impl Future<Output = bool> + use<>> {
         let state = lock(&self.state);
         let joined = state.joined.as_ref().filter(|joined| joined.membership.settings.has_successor())?;

@@ -39,7 +39,8 @@ impl Reservation {
     }
 }
 
-/// A reservation on its way to Python. It is refunded if it is dropped before it arrives.
+/// A reservation that has not been handed to Python as a `Permit` yet. Dropping it, as when the awaiting task is
+/// cancelled, refunds it.
 pub(crate) struct Reserved {
     pub(crate) reservation: Reservation,
     pub(crate) name: String,
@@ -80,9 +81,10 @@ impl Permit {
     }
 
     fn end(&self, py: Python<'_>, end: End) -> PyResult<()> {
-        // A forked child has only a copy. The parent still holds the reservation.
+        // In a forked child this does nothing: the permit is only a copy, and the parent still holds the reservation.
         if let Some(reservation) = self.take()?.into_inner() {
-            // Release the GIL, because the thread that holds the ledger's lock may be waiting for it.
+            // Release the GIL to avoid a deadlock: settling takes the limiter's lock, whose holder may be waiting for
+            // the GIL.
             py.detach(|| reservation.end(end));
         }
         Ok(())

@@ -42,7 +42,7 @@ impl<T> Drop for PerProcess<T> {
     }
 }
 
-/// Locks a mutex, also after a panic: every value here is valid between two statements.
+/// Locks a mutex and ignores poisoning. That is safe because no value guarded in this crate is ever left half updated.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -19,7 +19,7 @@ pub(crate) struct Quota {
     pub(crate) quota: quotum::Quota,
 }
 
-/// The arguments that make a quota. Workers send quotas to one another in this form.
+/// The constructor arguments of a quota. Worker processes send quotas to one another in this form.
 #[derive(Serialize, Deserialize)]
 struct Arguments {
     unit: String,
@@ -28,7 +28,7 @@ struct Arguments {
     kind: String,
     parts: Option<u8>,
     burst: Option<u64>,
-    /// The time zone of a day, as [`Zone::to_bytes`] writes it.
+    /// The time zone of a daily quota, encoded by [`Zone::to_bytes`].
     zone: Option<Vec<u8>>,
     at_once: bool,
 }
@@ -75,7 +75,7 @@ impl From<Quota> for Arguments {
                 zone = Some(of_day.to_bytes().to_vec());
                 ("day", None, None)
             }
-            // No other kind can be created here, and this name is rejected.
+            // Python cannot create any other window kind. If one appears, deserializing this name fails.
             _ => ("unsupported", None, None),
         };
         let (unit, window) = (quota.unit().name().to_owned(), quota.window().duration());
@@ -140,7 +140,7 @@ impl Quota {
     }
 }
 
-/// Returns the kind of window with this name and setting.
+/// Parses a window kind from its name, with `parts` for a sliding window or `burst` for a token bucket.
 pub(crate) fn kind_of(kind: &str, parts: Option<u8>, burst: Option<u64>) -> Result<WindowKind, String> {
     match (kind, parts, burst) {
         ("fixed", None, None) => Ok(WindowKind::Fixed),

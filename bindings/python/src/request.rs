@@ -1,4 +1,5 @@
-//! A request for a reservation, for a deployment or a caller, in this process or through the pod's owner.
+//! A request to reserve from a deployment's or a caller's limit, in this process or through the worker that runs the
+//! pod's limiter.
 
 use std::sync::Arc;
 
@@ -13,22 +14,22 @@ use crate::pod::Member;
 use crate::pod::direct::{Call, Source, Target};
 use crate::quota::Standing;
 
-/// The location of a limit: in this process, or at the pod's owner.
+/// Where a limit is enforced: in this process, or in the worker that runs the pod's limiter.
 pub(crate) enum Location {
     Local(Source),
     Remote(Arc<Member>, Target),
 }
 
 pub(crate) struct Request {
-    /// The value of `Permit.deployment`.
+    /// The name that the resulting permit reports as `Permit.deployment`.
     pub(crate) name: String,
     pub(crate) location: Location,
-    /// Whether there are other pods whose rights could be waited for.
+    /// Whether there are other pods. Without any, there is no quota transfer to wait for.
     pub(crate) has_peers: bool,
 }
 
 impl Request {
-    /// Reserves. With `waits` it waits for rights from peers.
+    /// Reserves `claim`. With `waits`, it blocks for a quota transfer from peers if this pod has too little.
     pub(crate) fn acquire(self, py: Python<'_>, claim: Claim, waits: bool) -> PyResult<Permit> {
         let waits = waits && self.has_peers;
         let reserved = match &self.location {

@@ -28,7 +28,8 @@ pub(crate) struct JoinArguments {
 }
 
 impl JoinArguments {
-    /// Returns the name of the argument that overrides a variable, and its value if it was passed.
+    /// Returns the name of the `join()` argument that overrides an environment variable, and its value if it was
+    /// passed.
     fn argument(&self, variable: &str) -> Option<(&'static str, Option<String>)> {
         Some(match variable {
             "QUOTUM_SEEDS" => ("seeds", self.seeds.as_ref().map(|seeds| seeds.join(","))),
@@ -62,8 +63,10 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
+    /// Reads the settings from the arguments of `join()`, falling back to the environment.
+    ///
     /// # Errors
-    /// Names the setting that cannot be used.
+    /// If a setting is invalid. The message names it.
     pub(crate) fn read(passed: &JoinArguments) -> Result<Self, String> {
         let env = |name: &str| passed.argument(name).and_then(|(_, value)| value).or_else(|| environment(name));
         let (mut config, key_file) = settings::cluster(&env).map_err(|error| passed.describe(&error))?;
@@ -74,7 +77,8 @@ impl Settings {
             config.check().map_err(|error| explain(&error))?;
         }
         let admin = settings::admin(&env).map_err(|error| error.to_string())?;
-        // A worker may take over after the program has changed its working directory.
+        // Make the path absolute now, because this worker may first open it after the program has changed its working
+        // directory.
         let state_dir = passed.state_dir.clone().or_else(|| settings::state_dir(&env)).map(std::path::absolute);
         let state_dir = state_dir.transpose().map_err(|error| format!("state_dir: {error}"))?;
         Ok(Self { config, key_file, state_dir, admin })
@@ -91,7 +95,7 @@ impl Settings {
     }
 }
 
-/// Returns a builder with `QUOTUM_CLOCK_AHEAD` applied.
+/// Returns a limiter builder with the clock offset from `QUOTUM_CLOCK_AHEAD` applied.
 ///
 /// # Errors
 /// If the variable is not a duration.
@@ -99,7 +103,7 @@ pub(crate) fn builder() -> Result<Builder, String> {
     settings::builder(&environment).map_err(|error| error.to_string())
 }
 
-/// Returns the message of an error, with the names that its settings have in Python.
+/// Formats a join error, replacing the config file's field names with the names of Python's arguments.
 pub(crate) fn explain(error: &JoinError) -> String {
     use std::error::Error;
     let cause = error.source().map(|source| format!(": {source}")).unwrap_or_default();

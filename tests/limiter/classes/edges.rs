@@ -45,7 +45,7 @@ fn large_request_gathers_its_class_share_from_more_than_16_pods() {
     }
     let b = load.fleet.pods[0].handle.class("b").expect("configured");
     let wakes = Arc::new(WakeCount::default());
-    // Each pod holds 500 tokens for class `b`.
+    // Each of the 20 pods has only 500 tokens for class `b`, so this request needs transfers from nearly all of them.
     let mut large = b.acquire(Claim::tokens(9_000)).wait_for_refunds();
     let mut trips = 0;
     while poll(&mut large, &wakes).is_pending() {
@@ -180,18 +180,20 @@ fn classes_stay_within_an_hourly_limit_that_is_reloaded_as_per_minute() {
 #[test]
 fn each_class_gets_its_share_of_a_daily_limits_releases() {
     let mut fleet = fleet(&[("a", 1), ("b", 1)], 1);
-    // A quarter of the limit is released at the start of the day, then 10,000 every ten minutes.
+    // A daily limit is released gradually: a quarter at the start of the day, then 10,000 tokens every ten minutes.
     fleet.quota = Quota::tokens(1_920_000).per_day(Zone::UTC);
     let mut load = Load::on(fleet, 2);
     let all = |load: &Load, class| (0..2).map(|pod| take(load, pod, class, 100)).sum::<u64>();
     load.fleet.run_until(START.next_multiple_of(10 * MINUTE));
-    // Spend everything released so far. In the next ten minutes, each class requests half of the release.
+    // Spend the part of the daily limit that is available so far. Then each class requests about half of the next
+    // 10,000 tokens, to register its demand.
     all(&load, "a");
     load.fleet.run(6_001);
     for class in ["a", "b"] {
         for pod in &load.fleet.pods {
             let class = pod.handle.class(class).expect("configured");
-            // Class `b` has no recorded demand yet, so it may be rejected. The request still counts as demand.
+            // Class `b` has no share until it has shown demand, so this may be rejected. A rejected request still
+            // counts as demand.
             class.try_acquire(Claim::tokens(2_400)).map(|permit| permit.settle(2_400)).ok();
         }
     }

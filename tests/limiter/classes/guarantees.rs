@@ -21,7 +21,8 @@ fn guaranteed() -> Fleet {
     fleet
 }
 
-/// Sends requests of a class to one pod until one is rejected. They may wait for the rights of peers.
+/// Sends requests of a class to one pod until one is rejected, letting each wait for quota from peers. Returns the
+/// tokens admitted.
 fn drain(load: &mut Load, pod: usize, class: &str) -> u64 {
     let all = load.fleet.pods[pod].handle.clone();
     let handle = all.class(class).unwrap_or(all);
@@ -43,7 +44,7 @@ fn drain(load: &mut Load, pod: usize, class: &str) -> u64 {
     }
 }
 
-/// Drains every pod twice, with ticks in between.
+/// Spends all that a class can get at every pod, in two rounds with gossip in between. Returns the total.
 fn drain_all(load: &mut Load, class: &str) -> u64 {
     let pods: Vec<usize> = (0..load.fleet.pods.len()).filter(|pod| load.fleet.pods[*pod].alive).collect();
     let mut taken = 0;
@@ -172,7 +173,8 @@ fn bucket_guarantee_covers_half_of_the_burst_and_half_of_the_rate() {
     assert!(half_of_burst > 2_400, "{half_of_burst}");
     let others = |seconds: std::ops::Range<u64>| seconds.map(|second| alone.drain(second, "b")).sum::<u64>();
     others(0..120);
-    // While the guaranteed half of the bucket is full, the others get the whole refill.
+    // Class `a` is idle, so its guaranteed half of the token bucket stays full and the other classes get the whole
+    // refill.
     let idle = others(120..240);
     assert!((11_000..=13_000).contains(&idle), "{idle}");
     let burst = alone.drain(239, "a");
@@ -245,7 +247,8 @@ fn guarantee_survives_a_rolling_update_while_other_classes_wait() {
     let mut load = Load::on(fleet, 2);
     assert_eq!(take(&load, 0, "b", STEP) + take(&load, 1, "b", STEP), HALF);
     load.fleet.run(150);
-    // These requests wait for the next window at the pod that receives the rights.
+    // Queue requests of class `b` at pod 1. They must not take class `a`'s guaranteed quota when pod 0 leaves and
+    // transfers it there.
     let (b, wakes) = (load.fleet.pods[1].handle.class("b").unwrap(), Arc::new(WakeCount::default()));
     let mut waiting: Vec<_> = (0..10).map(|_| b.acquire(Claim::tokens(STEP)).wait_for_refunds()).collect();
     assert!(waiting.iter_mut().all(|request| poll(request, &wakes).is_pending()));

@@ -26,7 +26,8 @@ const STEP_MS: u64 = 10;
 /// One-way message latency, in milliseconds.
 const ONE_WAY_MS: u64 = 2;
 
-/// Longest time that a request waits if it is only fetching rights from other pods.
+/// The longest that a request waits for a quota transfer from other pods. A longer wait means that it was queued for
+/// refunds or the next window.
 const FETCH_MS: u64 = 260;
 
 /// One request of a class, tracked until its response ends.
@@ -72,7 +73,8 @@ pub(crate) struct ClassStats {
     pub(crate) rejected: u64,
     /// Requests rejected before a quarter of the limit was charged.
     pub(crate) rejected_early: u64,
-    /// Requests that waited longer than `FETCH_MS`. The next field counts those that were then rejected.
+    /// Requests that waited longer than a quota transfer takes (`FETCH_MS`). The next field counts those that were then
+    /// rejected.
     pub(crate) waited: u64,
     pub(crate) rejected_after_wait: u64,
 }
@@ -80,9 +82,10 @@ pub(crate) struct ClassStats {
 /// A planted bug. It must make the results worse, which shows that the tests can detect it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PlantedBug {
-    /// Drops all class updates between pods, so each pod lends out class shares based on its local usage only.
+    /// Drops the messages in which pods report per-class usage. Each pod then decides from its local usage alone
+    /// whether a class's share is unused and can go to other classes.
     DropClassUpdates,
-    /// A leaving pod hands off its rights without their class shares, so any class can spend them.
+    /// A leaving pod transfers its quota without saying which class it is set aside for, so any class can spend it.
     HandoffWithoutShares,
 }
 
@@ -107,7 +110,8 @@ pub(crate) struct Load {
     pub(crate) left: Vec<usize>,
     pub(crate) planted_bug: Option<PlantedBug>,
     pub(crate) got: BTreeMap<(u64, &'static str), ClassStats>,
-    /// Tokens admitted and requested in the last minute, keyed by `Demand::callers`.
+    /// Tokens admitted and requested in the last minute for each traffic source, which is identified by its number of
+    /// callers.
     pub(crate) by_caller_count: BTreeMap<u64, (u64, u64)>,
     wakes: Arc<WakeCount>,
 }
@@ -200,7 +204,7 @@ impl Load {
         let handle = all.class(demand.class).unwrap_or_else(|| all.clone());
         let reserved = prompt + 1_024;
         let claim = Claim::tokens(reserved);
-        // Include `demand.callers` in the name, so that different demands have different callers.
+        // Include the number of callers in the caller's name, so that different traffic sources do not share callers.
         let caller = (demand.callers, (self.draw() * demand.callers as f64) as u64);
         let name = [caller.0.to_le_bytes(), caller.1.to_le_bytes()].concat();
         let handle = handle.for_caller(name, claim).clone();
@@ -277,7 +281,8 @@ impl Load {
         }
     }
 
-    /// Shuts a pod down gracefully. It hands off its rights and exits.
+    /// Shuts a pod down gracefully. It transfers its quota to its peers and exits, while `demands` keep sending
+    /// traffic.
     pub(crate) fn leave(&mut self, pod: usize, demands: &[Demand]) {
         self.left.push(pod);
         self.fleet.pods[pod].limiter.with_ledger(|ledger, now| ledger.leave(now));

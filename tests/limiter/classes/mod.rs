@@ -42,7 +42,7 @@ fn a_limiter_without_peers_keeps_and_lends_shares() {
     let batch = admitted(61, "batch", 100);
     assert!((10..=15).contains(&batch), "{batch}");
     assert_eq!(admitted(62, "prod", 80), 80);
-    // A share that is not used is lent as the window passes.
+    // `prod` is idle in this window, so its share gradually becomes available to `batch`.
     let late = admitted(121, "batch", 100) + admitted(178, "batch", 100);
     assert!(late >= 90, "{late}");
 }
@@ -336,7 +336,7 @@ fn class_share_held_by_peers_arrives_within_two_round_trips() {
     assert!((45_000..=55_000).contains(&taken), "{taken}");
     let b = load.fleet.pods[0].handle.class("b").expect("configured");
     let wakes = Arc::new(WakeCount::default());
-    // Each pod holds 5,000 tokens for class `b`.
+    // Each of the ten pods has only 5,000 tokens for class `b`, so this request needs transfers from several peers.
     let mut large = b.acquire(Claim::tokens(30_000)).wait_for_refunds();
     assert!(poll(&mut large, &wakes).is_pending());
     for _ in 0..4 {

@@ -25,7 +25,8 @@ fn class(load: &Load, name: &str) -> Handle {
     load.fleet.pods[0].handle.class(name).expect("configured")
 }
 
-/// Sends requests for one token and returns those that wait. In a burst they expect the whole limit to be refunded.
+/// Sends `count` requests for one token and returns those that are queued. With `in_burst`, they may wait up to 50 s,
+/// as in a traffic burst whose reservations are all expected to be refunded.
 fn waiting(handle: &Handle, count: usize, in_burst: bool) -> Vec<Request> {
     let wakes = Arc::new(WakeCount::default());
     let requests = (0..count).map(|_| {

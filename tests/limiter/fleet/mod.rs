@@ -77,7 +77,7 @@ impl Pod {
         self.column(start_ms, |(_, reserved, refunded, _)| reserved - refunded)
     }
 
-    /// Returns this pod's rights, spent or not, in the window that starts at `start_ms`.
+    /// Returns the quota that this pod owns, spent or not, in the window that starts at `start_ms`.
     pub fn rights(&self, start_ms: u64) -> u64 {
         self.column(start_ms, |(.., rights)| rights)
     }
@@ -133,9 +133,9 @@ pub struct Fleet {
     pub cut: BTreeSet<(usize, usize)>,
     /// Every message sent so far, so that tests can replay them.
     pub sent: Vec<Packet>,
-    /// Clock offset of each slot, in milliseconds.
+    /// Each pod's clock offset in milliseconds, by the number of its address.
     pub offsets: BTreeMap<usize, i64>,
-    /// If set, each slot persists its state in a subdirectory of this path.
+    /// If set, each pod persists its state in a subdirectory of this path, which a restart at the same address reuses.
     pub state: Option<PathBuf>,
     seed: u64,
 }
@@ -181,7 +181,8 @@ impl Fleet {
         fleet
     }
 
-    /// Starts a process in `slot` and returns its index in `pods`.
+    /// Starts a process and returns its index in `pods`. `slot` determines its node name and address, so reusing one
+    /// simulates a restart.
     pub fn start(&mut self, slot: usize, directory: Directory, settings: RosterSettings) -> usize {
         let clock = ManualClock::default();
         let started = self.local_ms(slot);
@@ -215,12 +216,12 @@ impl Fleet {
         self.pods.len() - 1
     }
 
-    /// Delivers a discovery result to a pod.
+    /// Gives a pod the result of a discovery lookup (DNS or a static list): the addresses of the fleet's pods.
     pub fn list(&mut self, pod: usize, addresses: &[SocketAddr]) {
         self.pods[pod].limiter.with_ledger(|ledger, now| ledger.handle_listing(addresses, now));
     }
 
-    /// Changes a pod's limits. It keeps its old handle.
+    /// Changes a pod's limits, as a config reload does. The pod keeps the handle that it had before.
     pub fn reload(&mut self, pod: usize, quotas: impl IntoIterator<Item = Quota>) {
         let builder = Limiter::builder().deployment_with(DEPLOYMENT, quotas, self.policy.clone());
         let pod = &mut self.pods[pod];
@@ -235,7 +236,7 @@ impl Fleet {
         pod.handle = pod.limiter.handle(deployment).expect("configured above");
     }
 
-    /// Drops a pod's only deployment from its configuration. It keeps its handle.
+    /// Removes a pod's only deployment, as a config reload does. The pod keeps its handle to that deployment.
     pub fn remove(&mut self, pod: usize) {
         let pod = &mut self.pods[pod];
         pod.limiter = pod.limiter.reconfigure(Limiter::builder()).expect("a valid configuration");
@@ -267,7 +268,7 @@ impl Fleet {
         }
     }
 
-    /// Advances the clocks without ticking or delivering messages.
+    /// Advances the clocks without running the pods' timers or delivering messages.
     pub fn pass(&mut self, ms: u64) {
         self.now_ms += ms;
         for pod in &self.pods {
@@ -363,7 +364,7 @@ impl Fleet {
         });
     }
 
-    /// Returns the current time on a slot's clock.
+    /// Returns the current time on the clock of the pod at address number `slot`, including its offset.
     fn local_ms(&self, slot: usize) -> u64 {
         self.now_ms.saturating_add_signed(self.offsets.get(&slot).copied().unwrap_or(0))
     }
@@ -391,18 +392,19 @@ impl Fleet {
         self.pods.iter().map(|pod| pod.rights(start_ms)).sum()
     }
 
-    /// Drains every live pod without waiting for peers. Returns the total taken.
+    /// Spends all of every live pod's local quota, `step` tokens at a time, without waiting for transfers. Returns the
+    /// total.
     pub fn drain_all(&mut self, step: u64) -> u64 {
         self.pods.iter().filter(|pod| pod.alive).map(|pod| pod.drain(step)).sum()
     }
 }
 
-/// The address of a slot.
+/// Returns the gossip address of pod number `slot`.
 pub fn address(slot: usize) -> SocketAddr {
     SocketAddr::from(([10, 0, 0, u8::try_from(slot + 1).expect("few slots")], 7946))
 }
 
-/// The slot of an address.
+/// Returns the pod number that [`address`] maps to this address.
 fn slot_of(addr: SocketAddr) -> usize {
     match addr {
         SocketAddr::V4(addr) => usize::from(addr.ip().octets()[3]) - 1,

@@ -1,4 +1,5 @@
-//! Simulated traffic against pods with real limiters and meters, which are called the way the proxy calls them.
+//! Simulated traffic against pods with real limiters and meters (token estimators), which are called the way the proxy
+//! calls them.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -18,7 +19,7 @@ pub const MINUTE: u64 = 120_000;
 
 pub const STEP_MS: u64 = 20;
 
-/// The proxy's defaults.
+/// The proxy's default time that a request may wait for quota. The next constant is the same during a burst.
 pub const WAIT: Duration = Duration::from_secs(5);
 const BURST_WAIT: Duration = Duration::from_secs(50);
 
@@ -36,7 +37,7 @@ struct PendingRequest {
     polled_at: Option<u64>,
 }
 
-/// Pods and their callers.
+/// A fleet of pods, with the simulated requests that are waiting or in flight at them.
 pub struct Simulation {
     pub fleet: Fleet,
     pub burst_wait: Duration,
@@ -92,7 +93,7 @@ impl Simulation {
         }
     }
 
-    /// Replaces the meters by new ones that count prompts by bytes and have this `reserve` setting.
+    /// Replaces each pod's token estimator with a new one that counts prompts by bytes and has this `reserve` setting.
     pub fn set_reserve(&mut self, reserve: Reserve) {
         let metering = Metering { reserve, ..Metering::default() };
         self.meters = self.fleet.pods.iter().map(|pod| Arc::new(Meter::of(&pod.handle, metering))).collect();

@@ -37,7 +37,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 }
 
 proptest! {
-    // Use the same reloads in every run. The simulator explores new ones.
+    // Use a fixed seed, so that every run tests the same reloads. The simulator in `sim/` explores new ones.
     #![proptest_config(ProptestConfig { cases: 100, rng_seed: RngSeed::Fixed(7), ..ProptestConfig::default() })]
 
     /// Under any sequence of reloads, a window's reservations never exceed the largest limit that any replica enforced
@@ -177,8 +177,8 @@ fn some_limit_everywhere(fleet: &Fleet, sets: &[Vec<Quota>; 6], configured: [usi
     Ok(())
 }
 
-/// Records the largest limit that any replica enforces in the current window, and in the next window once its shares
-/// may be fixed.
+/// Records in `largest` the largest limit that any replica enforces in the current window. In a window's last 2 s it
+/// also records the next window's, because pods may already have taken their shares of that.
 fn note_largest(fleet: &Fleet, configured: &[u64; 3], largest: &mut std::collections::BTreeMap<u64, u64>) {
     for (pod, configured) in fleet.pods.iter().zip(configured).filter(|(pod, _)| pod.handle.deployment() == DEPLOYMENT)
     {

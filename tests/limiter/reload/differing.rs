@@ -78,7 +78,7 @@ fn some_mismatches_are_reported_if_too_many_to_send() {
     (0..2).for_each(|pod| configure(&mut fleet, pod, many(1_000, |_| pod == 1)));
     assert_eq!(exchange_configurations(&mut fleet), [quotum::ledger::MAX_TOLD; 2]);
     assert!(differing(&fleet, 0).len() > 50, "{:?}", differing(&fleet, 0));
-    // Mismatches of an unreachable peer are dropped.
+    // A pod stops reporting that a peer's limits differ once that peer is unreachable.
     fleet.kill(1);
     fleet.run(60);
     assert_eq!(differing(&fleet, 0), []);

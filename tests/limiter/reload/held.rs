@@ -1,4 +1,5 @@
-//! Limits that only some pods have configured. The other pods hold their shares and transfer them on request.
+//! Limits that only some pods have configured. The other pods still get a share of such a limit (they "hold" it), and
+//! transfer it on request.
 
 use std::sync::Arc;
 use std::task::Poll;
@@ -143,7 +144,7 @@ fn holding_for_a_dead_pod() -> Fleet {
 #[test]
 fn a_held_limit_whose_windows_have_ended_does_not_delay_a_new_one() {
     let per_20s = Quota::tokens(900).per(Duration::from_secs(20));
-    // The new quota, and this pod's third of its first window or slice.
+    // Each case is a new quota, and this pod's third of its first window (or of the first part of a sliding window).
     for (new, share) in [(per_20s, 300), (per_20s.sliding(), 60), (minute(900).sliding(), 60)] {
         let mut fleet = holding_for_a_dead_pod();
         fleet.run_until(START + MINUTE + 1_000);

@@ -14,7 +14,7 @@ fn seconds(amount: u64, seconds: u64) -> Quota {
     Quota::tokens(amount).per(Duration::from_secs(seconds))
 }
 
-/// Spends all of a pod's rights and all it can fetch from peers. Returns the total.
+/// Spends all of a pod's own quota and all that it can get from peers. Returns the total.
 fn greedy(fleet: &mut Fleet, pod: usize) -> u64 {
     let mut taken = fleet.pods[pod].drain(1);
     for tokens in [3_000, 1_000, 100, 1].into_iter().flat_map(|tokens| [tokens; 2]) {
@@ -35,7 +35,7 @@ fn greedy(fleet: &mut Fleet, pod: usize) -> u64 {
     taken
 }
 
-/// Fetches peers' rights to a pod without spending them.
+/// Makes peers transfer quota to a pod until it has `tokens`, without spending any.
 fn collect(fleet: &mut Fleet, pod: usize, tokens: u64) {
     let (handle, wakes) = (fleet.pods[pod].handle.clone(), Arc::default());
     let mut waiting = handle.acquire(Claim::tokens(tokens));
@@ -90,7 +90,7 @@ fn rights_transferred_before_a_change_are_not_allocated_again() {
         fleet.reload(pod, [seconds(LIMIT, 20)]);
     }
     fleet.run_until(START + 19_000);
-    // Pod 2, which has not reloaded, fetches the others' rights just before they could switch.
+    // Pod 2, which has not reloaded, gets the other pods' quota just before they could switch to the new window length.
     collect(&mut fleet, 2, LIMIT - 10);
     fleet.run_until(START + 21_000);
     let taken: Vec<u64> = (0..3).map(|pod| greedy(&mut fleet, pod)).collect();
@@ -148,8 +148,8 @@ fn transfers_during_an_overlap_count_in_both_windows() {
     assert_eq!(in_45_s, LIMIT, "rights transferred from the minute are deducted from the first 45 s window");
 }
 
-/// Returns the highest usage in any 60 s interval while `new` replaces `old`. Rights are spent as early as possible,
-/// except that the old limit's last fixed window is spent in its last second.
+/// Returns the highest usage in any 60 s interval while the quota `new` replaces `old`. Quota is spent as early as
+/// possible, except that the old limit's last fixed window is spent in its last second, which is the worst case.
 fn max_in_any_minute(pods: usize, old: Quota, new: Quota) -> u64 {
     let mut fleet = Fleet::joined(old, START + 1_000, pods);
     fleet.run_until(START + 5_000);
@@ -179,7 +179,8 @@ fn change_to_or_from_sliding_or_bucket_admits_at_most_the_larger_limit() {
     }
 }
 
-/// The case in which docs/guarantees.md allows the sum of both limits.
+/// If the window length is changed by restarting pods instead of reloading, old and new pods can together admit more
+/// than either limit. docs/guarantees.md allows up to their sum.
 #[test]
 fn length_change_by_restarts_can_admit_both_limits() {
     let mut fleet = Fleet::joined(minute(LIMIT), START + 1_000, 2);

@@ -28,7 +28,7 @@ fn fleet(pods: usize) -> Fleet {
     Fleet::joined(minute(LIMIT), START + 1_000, pods)
 }
 
-/// Drains every pod and fetches rights from peers, in enough rounds to use up the limit. Returns the total.
+/// Spends every pod's own quota and what peers transfer to it, in enough rounds to use up the limit. Returns the total.
 fn spend(fleet: &mut Fleet) -> u64 {
     let mut spent = 0;
     for _ in 0..6 {
@@ -76,7 +76,8 @@ fn partly_configured(pods: usize, quota: Quota) -> Fleet {
     fleet
 }
 
-/// Reserves `tokens` at one pod, fetching rights from peers without advancing time. Returns whether it succeeded.
+/// Reserves `tokens` at one pod, with a quota transfer from peers if needed but without advancing time. Returns whether
+/// it succeeded.
 fn take_with_peers(fleet: &mut Fleet, pod: usize, tokens: u64) -> bool {
     let handle = fleet.pods[pod].handle.clone();
     let wakes = Arc::default();
@@ -93,7 +94,8 @@ fn take_with_peers(fleet: &mut Fleet, pod: usize, tokens: u64) -> bool {
     true
 }
 
-/// Spends all that one pod can get, including its peers' rights. Returns the fleet's usage in the current minute.
+/// Spends all that one pod can get, including transfers from its peers. Returns the fleet's usage in the current
+/// minute.
 fn spend_alone(fleet: &mut Fleet, pod: usize) -> u64 {
     fleet.pods[pod].drain(1);
     for tokens in [500; 60].into_iter().chain([50; 40]).chain([1; 40]) {
@@ -143,7 +145,8 @@ fn old_and_new_side_by_side_spend_at_most_the_larger_limit() {
     }
 }
 
-/// Rights from the larger limit also travel through pods that have the smaller one.
+/// While pods have different limits, quota from the larger limit can also be transferred to and through pods that have
+/// the smaller one.
 #[test]
 fn no_transfer_is_lost_while_amounts_differ() {
     let mut fleet = fleet(4);
@@ -177,7 +180,8 @@ fn a_window_that_a_fast_peer_has_opened_here_keeps_its_limit() {
     fleet.offsets.insert(1, 2_000);
     fleet.run_until(START + MINUTE - 3_500);
     fleet.reload(0, [minute(2 * LIMIT)]);
-    // The peer's fast clock is within the lead time of the next window, so it has already sent a row for it.
+    // The peer's clock is ahead, so it has already sent a usage record for the next window. That window keeps the old
+    // limit, and the change applies one window later.
     assert_eq!(switches(&fleet, 0), [(2 * LIMIT, START + 2 * MINUTE)]);
 }
 
@@ -210,7 +214,7 @@ fn new_window_length_starts_at_an_old_window_boundary() {
     fleet.run_until(START + MINUTE);
     assert_eq!(fleet.pods[0].drain(1), 500, "its share of the new one, and no more of the old");
     assert_eq!(fleet.pods[1].drain(1), LIMIT / 2);
-    // And back to 60 s, at the next start of a minute.
+    // Change the window length back to 60 s. That takes effect at the start of the next minute.
     fleet.reload(0, [minute(LIMIT)]);
     assert_eq!(switches(&fleet, 0), [(LIMIT, START + 2 * MINUTE)]);
     fleet.run_until(START + 2 * MINUTE);

@@ -1,4 +1,5 @@
-//! Limits that are changed, removed and added again. No window is allocated twice, and existing handles stay limited.
+//! Limits that are changed, removed and added again. No window's quota is handed out twice, and existing handles stay
+//! limited.
 
 use std::time::Duration;
 
@@ -89,7 +90,8 @@ fn transfers_are_credited_once_if_a_limit_is_readded_just_before_a_change() {
         assert_eq!(used, 8_000, "peers transferred more than half of it");
         fleet.run_until(START + 55_000);
         fleet.reload(0, [new]);
-        // It is too late to cancel the change, and no pod has used the new windows yet.
+        // Remove the limit 1.7 s before the pending change takes effect. By then it is too late to cancel the change,
+        // and no pod has used the new windows yet.
         fleet.run_until(START + 58_300);
         fleet.deploy(0, "another", minute(LIMIT));
         fleet.run(3);
@@ -109,7 +111,8 @@ fn limit_readded_during_a_pending_change_is_enforced_until_the_change() {
     fleet.run_until(START + 50_000);
     (0..3).for_each(|pod| fleet.reload(pod, [seconds(LIMIT, 20)]));
     fleet.run_until(START + 58_600);
-    // By pod 1's fast clock the new limit is in effect, so the others receive a row for its first window.
+    // Pod 1's clock is ahead, so it already uses the new limit and sends the others a usage record for its first
+    // window.
     assert!(fleet.pods[1].try_take(10));
     fleet.run(1);
     fleet.deploy(0, "another", minute(LIMIT));
@@ -127,7 +130,8 @@ fn transfers_are_credited_once_if_a_limit_is_reverted_and_then_removed() {
     let used = take_all_with_peers(&mut fleet, 0, 4_000);
     fleet.run_until(START + 55_000);
     fleet.reload(0, [seconds(LIMIT, 20)]);
-    // It is too late to cancel the 20 s window, so the per-minute limit is scheduled to follow it.
+    // Revert 1.9 s before the change takes effect. It is too late to cancel the first 20 s window, so the per-minute
+    // limit is scheduled to follow it.
     fleet.run_until(START + 58_100);
     fleet.reload(0, [minute(LIMIT)]);
     fleet.run(1);
@@ -185,7 +189,8 @@ fn backward_clock_step_across_a_change_stays_limited() {
         }
         let in_force = drain(&handle, 1);
         assert!(in_force > 0, "{new}");
-        // The old limit has ended, and by this clock the new one has not begun.
+        // Step the clock back to before the switch. The old limit has already ended and by this clock the new one has
+        // not begun, so nothing may be admitted.
         clock.set(at - 1_500);
         assert_eq!(drain(&handle, 1), 0, "{old} changed to {new}");
     }

@@ -33,7 +33,7 @@ fn a_limit_whose_unit_changes_holds_until_the_new_one_starts() {
     let switches = second.status().limits[0].switches.clone();
     assert_eq!(switches.iter().map(|switch| (switch.from, switch.to)).collect::<Vec<_>>(), [(Some(tokens), day)]);
     assert_eq!(switches[0].at.unix_ms(), midnight);
-    // A standalone limiter has no ticks, so the switch must work without them.
+    // A standalone limiter runs no periodic timer, so the switch to the new limit must happen without one.
     for handle in [first.handle("a").expect("kept"), second.handle("a").expect("configured")] {
         let admit = |tokens| handle.try_acquire(Claim::tokens(tokens)).map(|mut permit| permit.start());
         let start = second.now().unix_ms();
@@ -86,7 +86,8 @@ fn replaced_quota_is_enforced_alongside_unchanged_ones() {
     assert_eq!(admitted(&fleet, 0, 200), 3, "the request quota applies until the input token quota starts");
     fleet.run_until(START + 2 * MINUTE);
     assert_eq!(admitted(&fleet, 0, 2), 50);
-    // A changed amount does not count as a replacement, so the removed input token quota ends immediately.
+    // This reload removes the input token quota and only changes the amount of the other. No new unit replaces the
+    // removed quota, so it ends immediately.
     fleet.reload(0, [minute(2 * LIMIT)]);
     assert_eq!(announced(&fleet, 0), [(Some(minute(LIMIT)), minute(2 * LIMIT), START + 3 * MINUTE)]);
     assert_eq!(admitted(&fleet, 0, 100), (LIMIT as usize - 100) / 100);
@@ -95,7 +96,8 @@ fn replaced_quota_is_enforced_alongside_unchanged_ones() {
 #[test]
 fn pending_unit_change_can_be_cancelled_or_replaced() {
     let (requests, prompt) = (Quota::requests(3).per_minute(), Quota::input_tokens(500).per(Duration::from_secs(120)));
-    // Reload long before the switch, and again when the new window's shares are already fixed.
+    // Test a reload long before the switch, and one in the last second, when the next window's shares are already
+    // decided.
     for at in [START + 5_000, START + MINUTE - 1_000] {
         let mut back = fleet(1);
         assert_eq!(admitted(&back, 0, 1_000), 9);
@@ -174,8 +176,8 @@ fn a_request_is_counted_once_while_a_new_unit_waits_for_its_window() {
     assert_eq!((counters.admitted, counters.refunded), (LIMIT, 0));
 }
 
-/// The restored quota's windows are still open on behalf of peers. Enforcing it immediately would end the other quota
-/// in the middle of a window.
+/// A pod changes its limit from tokens to requests and back, while it still tracks token windows for its peers. The
+/// token limit must still wait for a window boundary, or the request limit would end in the middle of a window.
 #[test]
 fn restored_unit_with_open_windows_starts_at_a_boundary() {
     let mut fleet = fleet(2);

@@ -25,7 +25,8 @@ fn with_a_dead_pod() -> Fleet {
     fleet
 }
 
-/// Runs until `ms`. Every second the live pods read a listing of themselves and exchange their absence timers.
+/// Runs until `ms`. Every second, each live pod gets a DNS result that lists only the live pods, and the pods tell each
+/// other how long each missing pod has been absent from DNS.
 fn run_until(fleet: &mut Fleet, ms: u64) {
     while fleet.now_ms < ms {
         let live: Vec<usize> = (0..fleet.pods.len()).filter(|pod| fleet.pods[*pod].alive).collect();
@@ -92,7 +93,7 @@ fn a_fallback_listing_does_not_keep_a_cut_off_pod_from_fencing_itself() {
     fleet.run(10);
     fleet.cut.extend([(0, 1), (1, 0)]);
     while fleet.now_ms < START + 2 * MINUTE + 1_000 {
-        // The API server lists the first pod no more. That pod reaches only a DNS server that still does.
+        // The Kubernetes API has stopped listing pod 0, but pod 0 can reach only a DNS server that still lists it.
         fleet.pods[0].limiter.with_ledger(|ledger, now| ledger.handle_fallback_listing(&both, now));
         fleet.list(1, &both[1..]);
         fleet.run(10);

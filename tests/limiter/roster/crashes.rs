@@ -69,7 +69,8 @@ fn backward_clock_step_across_a_restart_declares_no_live_replica_dead() {
     }
     fleet.run(3);
     fleet.kill(2);
-    // Both clocks are within the allowed skew, but the later process has the smaller id.
+    // Restart the pod with its clock 3.8 s earlier. Both offsets are within the allowed skew, but ids are ordered by
+    // start time, so the later process gets the smaller id.
     fleet.offsets.insert(2, -1_900);
     let again = fleet.start(2, Directory::Static, settings());
     fleet.list(again, &list);
@@ -169,8 +170,9 @@ fn joiners_acknowledged_only_by_dead_members_wait_for_each_other_h2() {
 
 #[test]
 fn forgetting_a_dead_process_does_not_clear_its_address() {
-    // `d` dies before joining, and `k` starts in its slot and joins alone. `p` discovers the address and receives an
-    // old message from `d`. An operator correctly forgets `d`, but `p` must still wait for `k`, which is alive.
+    // Process `d` dies before joining, and `k` starts with the same name and address and joins alone. `p` discovers
+    // that address and receives an old message from `d`. An operator correctly runs `quotum forget` on `d`, but `p`
+    // must still wait for `k`, which is alive.
     let mut fleet = Fleet::new(quota(), START + 1_000);
     let wait = RosterSettings { first_window: FirstWindow::Wait, on_silence: OnSilence::Closed, ..settings() };
     let d = fleet.start(0, Directory::Name, wait);
@@ -196,7 +198,7 @@ fn admit_does_not_take_a_window_that_a_dead_member_had_allocated_j1() {
     fleet.kill(0);
     let newcomer = fleet.start(2, Directory::Name, settings());
     fleet.list(newcomer, &[address(0), address(1), address(2)]);
-    // The only replica that knew of pod 0's share dies before it replies.
+    // Pod 1 is the only replica that knew that pod 0 had spent its share. It dies before it can tell the newcomer.
     fleet.kill(1);
     fleet.run_until(START + 50_000);
     assert_eq!(fleet.pods[newcomer].rights(START), 0);

@@ -7,8 +7,8 @@ use quotum::ledger::{Directory, Member, Message, ReplicaId, RosterMessage, Roste
 use super::{LIMIT, MINUTE, START, quota, settings};
 use crate::fleet::{Fleet, address};
 
-/// Returns three pods behind a headless Service, one minute after their start. Their rosters also list `left` departed
-/// replicas.
+/// Returns three pods behind a headless Service, one minute after their start. Their member lists also contain `left`
+/// replicas that have departed.
 fn behind_service(left: u128) -> Fleet {
     let mut fleet = Fleet::new(quota(), START + 1_000);
     for pod in 0..3 {
@@ -78,7 +78,8 @@ fn windows(fleet: &mut Fleet, windows: usize, listed: &[usize]) -> Vec<u64> {
 #[test]
 fn replica_that_cannot_send_takes_no_share_once_declared_dead() {
     let mut fleet = behind_service(0);
-    // Pod 0 still receives from its peers, but they only echo frames that it sent before the cut.
+    // Cut only pod 0's outgoing links. It still receives from its peers, but they acknowledge only frames that it sent
+    // before the cut.
     fleet.cut.extend([(0, 1), (0, 2)]);
     let used = windows(&mut fleet, 6, &[1, 2]);
     assert!(used.iter().all(|used| *used <= LIMIT), "{used:?}");

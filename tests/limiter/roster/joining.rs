@@ -50,8 +50,9 @@ fn newcomer_gets_its_first_share_in_the_next_window() {
     }
 }
 
-/// The second newcomer may get a share only in windows that begin at least 6 s after it started, which excludes the
-/// next one. The first newcomer learns of it before joining, and must not set aside a share for it in that window.
+/// A pod gets a share only in windows that begin at least 6 s after it started, so the second newcomer is too late for
+/// the next window. The first newcomer learns of it before joining, and must not set aside a share for it in that
+/// window.
 #[test]
 fn concurrent_newcomers_strand_nothing_if_only_one_makes_the_next_window() {
     let mut fleet = Fleet::new(quota(), START + 30_000);
@@ -93,8 +94,8 @@ fn lookup_without_own_address_is_ignored() {
     assert!(fleet.pods[pod].joined().is_some());
 }
 
-/// A restarted process's address is listed before the process starts. A lookup that contains the address may therefore
-/// be too old to list another pod, which knows only the earlier process.
+/// After a restart, DNS already lists the new process's address because of the earlier process. Finding its own address
+/// therefore does not prove that a lookup is fresh: it may omit a pod that knows only the earlier process.
 #[test]
 fn stale_lookup_at_a_reused_address_is_not_final() {
     let wait = RosterSettings { first_window: FirstWindow::Wait, on_silence: OnSilence::Closed, ..settings() };
@@ -108,7 +109,7 @@ fn stale_lookup_at_a_reused_address_is_not_final() {
     fleet.run(1);
     fleet.kill(0);
     fleet.start(1, Directory::Name, wait);
-    // A stale result, from before the second pod registered.
+    // Give the restarted process a stale DNS result, from before the other pod registered.
     fleet.list(2, &[address(1)]);
     fleet.run(1);
     // Partition the two live pods.

@@ -1,4 +1,4 @@
-//! Graceful shutdown: which rights are handed off, and from which window the pod stops being a member.
+//! Graceful shutdown: which quota is transferred to peers, and from which window the pod stops getting a share.
 
 use quotum::Limiter;
 use quotum::ledger::Directory;
@@ -64,7 +64,8 @@ fn two_leaving_members_each_confirming_another_joiner_h1() {
     let list = [address(0), address(1), address(2), address(3)];
     fleet.list(third, &list);
     fleet.list(fourth, &list);
-    // Each joiner reaches only one member, and the joiners reach each other last.
+    // Partition the network so that each joining pod reaches only one of the two members, and not the other joining
+    // pod.
     fleet.cut.extend([(1, third), (third, 1), (0, fourth), (fourth, 0), (third, fourth), (fourth, third)]);
     fleet.run(5);
     for member in 0..2 {
@@ -89,7 +90,7 @@ fn two_leaving_members_each_confirming_another_joiner_h1() {
 #[test]
 fn joiner_gets_no_share_of_a_window_allocated_without_it() {
     let mut fleet = Fleet::joined(quota(), START + 1_000, 1);
-    // The next window's members are fixed before the joiner appears.
+    // Pod 0 has already decided that it alone shares the next window when the new pod appears, 1 s before that window.
     fleet.pods[0].try_take(1);
     fleet.run_until(START + MINUTE - 1_000);
     let joiner = fleet.start(1, Directory::Name, settings());
@@ -107,11 +108,12 @@ fn joiner_gets_no_share_of_a_window_allocated_without_it() {
 
 #[test]
 fn dead_replica_is_excluded_from_the_window_starting_at_gone_h6() {
-    // `gone` is the first window start at which the dead replica has no share, so the survivor must exclude it from a
-    // window that starts exactly then.
+    // A dead replica has no share from the time `gone` on. Test the boundary: the survivor must get the whole of a
+    // window that starts exactly at `gone`.
     let mut fleet = Fleet::joined(quota(), START + 1_000, 2);
     fleet.kill(1);
-    // Confirming the death (2 s + 4 s) + 1 ms before the next window puts `gone` exactly at that window's start.
+    // A death takes effect just over 6 s after it is confirmed (2 s of lead time plus 4 s for clock skew). Confirm it
+    // 6,001 ms before the next window, so that it takes effect exactly at that window's start.
     let next = START + MINUTE;
     fleet.run_until(next - 6_100);
     fleet.pass(99);

@@ -12,7 +12,7 @@ use quotum::ledger::RosterSettings;
 
 const MINUTE: u64 = 60_000;
 const LIMIT: u64 = 9_000;
-/// A nominal window start well after the epoch.
+/// An arbitrary minute boundary, far enough from the epoch that earlier windows exist.
 const START: u64 = 1_000 * MINUTE;
 
 fn quota() -> Quota {

@@ -21,7 +21,7 @@ fn running(pods: usize, settings: RosterSettings) -> Fleet {
     fleet
 }
 
-/// Shuts a pod down gracefully. It exits as soon as the ledger allows.
+/// Shuts a pod down gracefully. It exits as soon as its limiter reports that it has finished leaving.
 fn stop(fleet: &mut Fleet, pod: usize) {
     fleet.pods[pod].limiter.with_ledger(Ledger::leave);
     let deadline = fleet.now_ms + 10_000;
@@ -106,7 +106,8 @@ fn an_unlisted_newcomer_takes_no_share_after_its_sponsor_crashed_and_restarted()
     assert_eq!(fleet.pods[restarted].drain(1), LIMIT / 2);
 }
 
-/// Each member sponsors one newcomer and crashes. Neither newcomer knows of the other.
+/// Two newcomers that DNS does not list yet each reach only one member, and both members then crash. Neither newcomer
+/// knows of the other, so neither may join.
 #[test]
 fn a_death_that_no_member_reported_does_not_complete_a_sponsored_join_h2() {
     let mut fleet = running(2, settings());

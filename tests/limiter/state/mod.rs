@@ -177,8 +177,8 @@ fn version_1_file_stays_readable() {
     }
 }
 
-/// Three pods join, spend, crash together and restart in their slots with `first_window: admit`. Returns the window's
-/// usage before the crash and in total.
+/// Three pods join, spend, crash together and restart at the same addresses. With `first_window: admit` they serve
+/// again in the same window. Returns that window's usage before the crash and in total.
 fn crash_whole_fleet(keeps_state: bool) -> (u64, u64) {
     let settings = RosterSettings { first_window: FirstWindow::Admit, ..RosterSettings::default() };
     let folder = Folder::new();
@@ -219,7 +219,7 @@ fn restarted_fleet_resumes_without_a_second_share() {
 
 #[test]
 fn rights_received_just_before_a_crash_are_not_lost() {
-    // A burst makes the pod prefetch at the next tick.
+    // After a burst, the pod asks its peer for more quota in advance, at the next gossip interval.
     crash_before_the_next_tick(|fleet| {
         assert!((0..300).all(|_| fleet.pods[0].try_take(9)));
         let share = fleet.pods[0].rights(START);
@@ -237,7 +237,8 @@ fn the_share_of_a_window_that_a_peer_opens_just_before_a_crash_is_not_lost() {
     });
 }
 
-/// Kills the first of two pods right after `before`, restarts it, and checks that at most an eighth is lost.
+/// Runs `before`, then kills the first of two pods before its next periodic timer and restarts it. Checks that at most
+/// an eighth of the unspent quota is lost.
 fn crash_before_the_next_tick(before: impl FnOnce(&mut Fleet)) {
     let settings = RosterSettings { first_window: FirstWindow::Admit, ..RosterSettings::default() };
     let folder = Folder::new();
@@ -262,7 +263,7 @@ fn crash_before_the_next_tick(before: impl FnOnce(&mut Fleet)) {
     assert!((left - left / 8..=left).contains(&taken), "{taken} of {left}");
 }
 
-/// Pods crash, singly or all together, and restart in their slots while spending and transferring rights.
+/// Pods crash, singly or all together, and restart at the same addresses while spending and transferring quota.
 #[test]
 fn no_window_is_spent_twice_whichever_replica_dies_and_when() {
     let mut full = 0;

@@ -55,8 +55,8 @@ pub fn signal(child: &Child, name: &str) {
     assert!(sent.success());
 }
 
-/// Polls until `condition` is true, and panics after [`PATIENCE`]. Polling is needed because a pod's reaction to
-/// gossip, a file change or a signal is only visible in its responses.
+/// Polls until `condition` is true, and panics after [`TIMEOUT`]. Polling is needed because a pod's reaction to gossip,
+/// a file change or a signal is only visible in its responses.
 pub fn until(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + TIMEOUT;
     while !condition() {

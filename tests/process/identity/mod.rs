@@ -18,7 +18,7 @@ const HOUR: i64 = 3_600;
 const ROLE: &str = "arn:aws:iam::111:role/pod";
 const OTHER_ROLE: &str = "arn:aws:iam::222:role/bedrock";
 
-/// The projected token, with characters that a form must escape.
+/// The pod's Kubernetes service account token. It contains characters that must be escaped in a form body.
 const JWT: &str = "jwt.first+&=";
 
 type Variables<'a> = &'a [(&'a str, &'a str)];
@@ -219,7 +219,8 @@ fn google_uses_a_key_a_login_the_metadata_server_or_gcloud() {
     assert_eq!(Pod::start(&cloud, &own("google"), &[]).chat(), "token-4");
     cloud.exchange_with("path", "/computeMetadata/v1/instance/service-accounts/default/token");
 
-    // `sh auth print-access-token --quiet` runs the script `auth`.
+    // Fake `gcloud` with a symlink to `sh`, so that `gcloud auth print-access-token --quiet` runs the script named
+    // `auth`.
     cloud.state().denies = true;
     let folder = Folder::new();
     std::os::unix::fs::symlink("/bin/sh", folder.path("gcloud")).unwrap();

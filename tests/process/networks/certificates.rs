@@ -125,7 +125,8 @@ fn deployments_at_one_host_keep_their_own_tls_settings() {
     folder.write("a.pem", &a.combined());
     folder.write("b.crt", &b.certificate);
     folder.write("b.key", &b.key);
-    // This server sends no session tickets, so the client receives nothing after the handshake.
+    // This server sends no TLS session tickets, so the client gets no sign that its certificate was accepted and must
+    // go ahead after a timeout.
     let tls = Tls { protocol: "http/1.1", allows_anonymous: true, sends_tickets: false, ..Tls::new(ca.issue()) };
     let base = base(Tls { clients: Some(&ca), ..tls });
     let config = config(&[

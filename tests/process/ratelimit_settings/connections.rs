@@ -103,7 +103,7 @@ async fn connect(io: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) -> Re
 
 type Client = h2::client::SendRequest<Bytes>;
 
-/// Starts a gRPC health check, without its message.
+/// Starts a gRPC health check but does not send its request message, so the call stays open.
 async fn begin_call(client: &Client) -> Result<(h2::client::ResponseFuture, h2::SendStream<Bytes>), h2::Error> {
     let request =
         Request::post("http://localhost/grpc.health.v1.Health/Check").header("content-type", "application/grpc");
@@ -130,7 +130,8 @@ async fn a_busy_connection_is_shut_down_at_its_maximum_age() {
     };
     let error = timeout(TIMEOUT, calls).await.unwrap();
     assert!(error.is_go_away() && error.reason() == Some(h2::Reason::NO_ERROR), "{error}");
-    // Without the grace period, this call would get a response when its body times out.
+    // The unfinished call must be aborted when the grace period ends. Otherwise it would get a response once reading
+    // its body times out.
     assert!(timeout(TIMEOUT, unfinished).await.unwrap().is_err());
 }
 
@@ -163,7 +164,8 @@ async fn only_clients_with_the_required_name_are_served() {
         let config = ClientConfig::builder().with_root_certificates(roots);
         let config = config.with_client_auth_cert(vec![CertificateDer::from(certificate)], key).unwrap();
         let connector = TlsConnector::from(Arc::new(config));
-        // The second connection may resume the session of the first.
+        // Connect twice, because the name check must also hold if the second connection resumes the first one's TLS
+        // session.
         for _ in 0..2 {
             let attempt = async {
                 let io = TcpStream::connect(pod.grpc()).await?;

@@ -1,4 +1,5 @@
-//! The variables and arguments of envoyproxy/ratelimit: the list, the warnings, and real processes on loopback.
+//! Tests of quotum's support for the environment variables and arguments of envoyproxy/ratelimit: the list of them, the
+//! warnings, and real processes on loopback.
 
 mod connections;
 mod list;

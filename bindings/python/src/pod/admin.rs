@@ -16,10 +16,11 @@ use tokio::time::sleep;
 use super::book::Book;
 use super::{ERROR_RETRY_DELAY, RETRY_DELAY, Shared};
 
-/// Failed attempts to bind the port before an error is logged. The previous owner may still be exiting.
+/// The number of failed attempts to bind the admin port before an error is logged. The worker that served the port
+/// before may still be exiting.
 const TRIES: u32 = 40;
 
-/// The worker that owns a pod's rights, as the admin endpoints see it.
+/// The data source of the admin endpoints: the state of the worker that runs the pod's limiter.
 #[derive(Debug)]
 pub(super) struct Owner {
     shared: Arc<Shared>,

@@ -23,7 +23,7 @@ use super::context::{Candidate, ReservationContext};
 use super::direct::{Limits, Permits};
 use super::message::{Counts, Declared, Outcome, Payer, Refusal, Reply, Request};
 
-/// How long an unsettled reservation stays in the table. Longer than any request takes.
+/// How long an unsettled reservation is tracked before it is forgotten and left charged. Longer than any request takes.
 const RESERVATION_TTL: Duration = Duration::from_secs(3_600);
 
 /// The error for a request whose worker exited while it was queued.
@@ -32,10 +32,10 @@ const WORKER_EXITED: &str = "the requesting worker has exited";
 /// Reported token counts above this are treated as invalid, as in the library's usage parser.
 const MAX_TOKENS: u64 = 1 << 28;
 
-/// The pod's limiter and its open reservations.
+/// The pod's limiter and its open (not yet settled) reservations.
 #[derive(Debug)]
 pub(crate) struct Book {
-    /// Random, and not zero.
+    /// A random nonzero id, by which cached handles detect that the limiter was replaced.
     id: u64,
     permits: Permits,
     /// Placeholder for all deployments without limits. It has a private limiter, so peers and metrics never see it.
@@ -46,12 +46,12 @@ pub(crate) struct Book {
     renew_late: AtomicU64,
     observer: Arc<dyn Observer>,
     slots: Arc<Slots>,
-    /// Per-caller reservations are rejected until this time (Unix ms), because a dead owner may have spent the callers'
-    /// quota.
+    /// Per-caller reservations are rejected until this time (Unix ms). It is set when the worker that ran the limiter
+    /// died, because that worker may have spent the callers' quota.
     no_callers_before: AtomicU64,
 }
 
-/// The open reservations and the connected workers.
+/// The unsettled reservations by id, and the numbers of the worker processes that are connected.
 #[derive(Debug, Default)]
 struct OpenReservations {
     reservations: BTreeMap<u64, Open>,
@@ -67,16 +67,17 @@ struct Configured {
 #[derive(Debug)]
 struct Open {
     charge: Charge,
-    /// `None` for a reservation against per-caller limits.
+    /// The deployment and request that were reserved for. `None` for a reservation against per-caller limits.
     context: Option<ReservationContext>,
-    /// The fleet's usage at reservation time, if the provider's limit is to be learned from the response headers.
+    /// The fleet's usage at reservation time, to compare with the provider's rate limit headers. `None` unless the
+    /// provider's limit is learned from them.
     snapshot: Option<UsageSnapshot>,
     worker: u64,
     since: Instant,
 }
 
 impl Book {
-    /// Creates an empty book for LiteLLM's deployments.
+    /// Creates a limiter for LiteLLM's deployments, with no reservations yet.
     ///
     /// # Errors
     /// If a deployment's limits are invalid. The message names the deployment.
@@ -92,7 +93,7 @@ impl Book {
         Ok(book)
     }
 
-    /// Returns an empty book of a `Limiter`'s limits.
+    /// Creates a limiter with the limits of a Python `Limiter`, with no reservations yet.
     ///
     /// # Errors
     /// If a limit is invalid, or the builder's state directory cannot be opened.
@@ -104,7 +105,8 @@ impl Book {
 
     fn empty(limiter: Limiter, observer: Arc<dyn Observer>) -> Result<Self, String> {
         let served = Configured { limiter, deployments: BTreeMap::new() };
-        // Start ids at a random value, so that an id issued by a previous owner matches no reservation here.
+        // Start reservation ids at a random value, so that ids issued by a worker that ran the limiter earlier match no
+        // reservation here.
         let first = getrandom::u64().map_err(|error| error.to_string())? >> 12;
         let all_open = OpenReservations { workers: BTreeSet::from([OWNER_WORKER]), ..OpenReservations::default() };
         let open = Mutex::new(all_open);
@@ -131,14 +133,15 @@ impl Book {
         &self.permits
     }
 
-    /// Applies the limits of a worker's `Limiter`.
+    /// Adds or updates the limits that a worker's Python `Limiter` was created with.
     pub(super) fn declare_direct(&self, limits: Limits) -> Result<(), String> {
         let mut served = self.configured.write().unwrap_or_else(PoisonError::into_inner);
         served.limiter = self.permits.declare(&served.limiter, limits)?;
         Ok(())
     }
 
-    /// Saves the remaining rights and releases the state directory for the next owner.
+    /// Saves the unspent quota to the state directory and unlocks it, so that the next worker to run the limiter can
+    /// continue from there.
     pub(super) fn close(&self) {
         self.limiter().with_ledger(|ledger, _| ledger.close_state());
     }
@@ -178,7 +181,7 @@ impl Book {
         Ok(())
     }
 
-    /// Returns the deployments that a request names, level by level.
+    /// Returns the deployments that may serve a request, grouped by priority level.
     fn candidates<'a>(&self, request: &'a Request) -> Vec<Vec<Candidate<'a>>> {
         let served = self.configured.read().unwrap_or_else(PoisonError::into_inner);
         let candidate = |id: &'a String| {
@@ -188,8 +191,8 @@ impl Book {
         request.levels.iter().map(|level| level.iter().map(&candidate).collect()).collect()
     }
 
-    /// Charges all currently spendable quota, because the previous owner died without saving state and may have spent
-    /// it.
+    /// Marks all of this pod's currently spendable quota as used. The worker that ran the limiter before died without
+    /// saving its state, and may have spent it.
     pub(crate) fn forfeit(&self) {
         let served = self.configured.read().unwrap_or_else(PoisonError::into_inner);
         for handle in served.limiter.deployments().filter_map(|id| served.limiter.handle(id).ok()) {
@@ -228,7 +231,8 @@ impl Book {
         }
     }
 
-    /// Returns the rejection that all callers get after [`Book::forfeit`], until the minute ends.
+    /// Returns the rejection for all per-caller reservations, if they are blocked. [`Book::forfeit`] blocks them for
+    /// the rest of the minute in which a crashed worker's usage was lost.
     pub(super) fn callers_blocked(&self) -> Option<Refusal> {
         let until = Some(self.no_callers_before.load(Ordering::Relaxed)).filter(|until| *until > 0)?;
         let barred = until.saturating_sub(self.limiter().now().unix_ms());
@@ -236,14 +240,16 @@ impl Book {
         (barred > 0).then(|| Refusal::blocked(why, Duration::from_millis(barred)))
     }
 
-    /// Reserves in the caller's limits. The request's `levels` are all deployments that may serve it.
+    /// Reserves against the per-caller limits of all `payers`, or none. The estimate is based on the deployments in
+    /// `request.levels`, any of which may serve the request.
     pub(crate) async fn reserve_for_callers(&self, mut request: Request, payers: Vec<Payer>, worker: u64) -> Reply {
         let limiter = self.limiter();
         if let Some(refusal) = self.callers_blocked() {
             return Reply::Refused(refusal);
         }
         let counts = payers.first().map_or(Counts::Total, |payer| payer.counts);
-        // Tokens that do not count are not reserved. The callback leaves them out of the usage, too.
+        // If the limit counts only input or only output tokens, do not reserve the other kind. The LiteLLM callback
+        // also omits it when it settles.
         match counts {
             Counts::Input => request.cap = Some(0),
             Counts::Output if !request.prompts.are_only_counted() => request.prompts = parts::Prompts::default(),
@@ -279,7 +285,7 @@ impl Book {
         let mut room = Vec::new();
         for level in &levels {
             for candidate in level {
-                // Dropping the permit refunds it.
+                // This only tests for capacity: the permit is dropped immediately, which refunds it.
                 if selector.again(candidate).await.is_some() {
                     room.push(candidate.id.to_owned());
                 }
@@ -310,9 +316,9 @@ impl Book {
         Some(id)
     }
 
-    /// Moves a reservation to the current window, because its request is being sent after its deadline. The request
-    /// cannot be stopped at this point. If the window is full, its usage is charged there at settlement, like any usage
-    /// above a reservation.
+    /// Moves a reservation to the current window, because its request is being sent too late for the window in which it
+    /// was reserved. The request cannot be stopped at this point. If the current window is full, its usage is charged
+    /// there at settlement, like any usage above a reservation.
     pub(crate) async fn renew_late(&self, id: u64) {
         let found = self.all_open().reservations.get(&id).and_then(|open| open.context.clone());
         let Some(asked) = found else { return };
@@ -321,7 +327,8 @@ impl Book {
             Ok(permit) => Ok(permit),
             Err(_) => asked.reserve().await,
         };
-        // Fall back to a minimal claim, because an empty one would leave nothing to settle.
+        // If the full amount is not available, reserve one token. An empty reservation would leave nothing to charge
+        // the actual usage to at settlement.
         let minimal = Claim::prompt_and_output(1, 1).with(Unit::Tokens, 1);
         let Ok(permit) = permit.or_else(|_| asked.try_reserve(minimal)) else { return };
         let charge = asked.charge(permit, &self.observer);
@@ -346,7 +353,8 @@ impl Book {
         }
     }
 
-    /// Settles a reservation. Does nothing if it is already settled or was made by a previous owner.
+    /// Settles a reservation. Does nothing if the id is unknown: it is already settled, or was issued by a worker that
+    /// ran the limiter earlier.
     pub(crate) fn settle(&self, id: u64, outcome: Outcome) {
         let open = self.all_open().reservations.remove(&id);
         let Some(Open { mut charge, .. }) = open else { return };
@@ -387,7 +395,7 @@ impl Book {
         gone.into_iter().for_each(|open| leave_charged(open.charge));
     }
 
-    /// Returns how many requests were sent after their reservation's deadline.
+    /// Returns how many requests were sent too late for the window in which they were reserved.
     pub(crate) fn late_count(&self) -> u64 {
         self.renew_late.load(Ordering::Relaxed)
     }
@@ -402,7 +410,7 @@ fn leave_charged(mut charge: Charge) {
     charge.start();
 }
 
-/// Charges each quota's spendable amount, and returns whether anything was charged. The reported amount can be too high
+/// Marks what this pod can spend of each quota as used, and returns whether there was any. `spendable` can be too high
 /// near a window's end and too low before the window's first use, so call this until it returns false.
 fn charge_spendable(handle: &Handle) -> bool {
     let mut charged = false;
@@ -434,7 +442,7 @@ fn unlimited() -> Result<Deployment, String> {
 pub(super) fn refusal(rejection: Option<(&Candidate<'_>, Rejection<'_>)>) -> Reply {
     match rejection {
         Some((candidate, Rejection::Denied(_, _, denied))) => Reply::Refused(Refusal::of(candidate.id, &denied)),
-        // Candidates here are always available.
+        // Deployments are never skipped as unavailable here, so the only other case is an empty list of them.
         _ => Reply::Wrong("the request names no deployment".to_owned()),
     }
 }
@@ -466,7 +474,7 @@ mod tests {
     use super::*;
 
     fn declared(terms: Value) -> Declared {
-        // A low rate makes a bucket slice last two hours, so none ends during the test.
+        // With so low a rate, each slice (time step) of a token bucket lasts two hours, so none ends during the test.
         let amount = Some(100);
         Declared {
             id: "gpt".into(),
@@ -510,7 +518,7 @@ mod tests {
                 Book::new(Limiter::builder(), &[declared(terms.clone())], Arc::new(())).expect("the limits are valid");
             book.forfeit();
             let handle = book.limiter().handle("gpt").expect("it was declared");
-            // Skip quotas whose minute has ended since the forfeit: the new owner may spend the next window.
+            // Skip quotas whose window has ended since `forfeit`, because the next window may be spent normally.
             let standings = handle.standings().into_iter();
             let left: Vec<_> = standings.filter(|standing| standing.used > 0).collect();
             assert!(left.len() == 4 || terms["burst"].is_null(), "{left:?}");

@@ -1,4 +1,5 @@
-//! Adapters from LiteLLM's deployments and requests to the shared selector, and the context stored with a reservation.
+//! Adapters from LiteLLM's deployments and requests to the library's `Selector`, which picks a deployment with
+//! capacity. Also the context stored with each reservation.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use quotum::{Claim, Denied, Handle, Permit};
 
 use super::message::Request;
 
-/// A deployment that a request names.
+/// A deployment that may serve a request.
 #[derive(Debug)]
 pub(super) struct Candidate<'a> {
     pub(super) id: &'a str,
@@ -25,11 +26,11 @@ impl selector::Candidate for Candidate<'_> {
     }
 }
 
-/// The deployment and request of a reservation, stored so that it can be renewed and settled.
+/// The deployment and request of a reservation, stored so that it can be settled or moved to a later window.
 #[derive(Clone, Debug)]
 pub(super) struct ReservationContext {
     pub(super) deployment: Arc<Deployment>,
-    /// The handle of the caller's class.
+    /// The limiter handle that was reserved from. It is specific to the caller's priority class, if there is one.
     pub(super) handle: Handle,
     call: Call,
     prompts: Prompts,
@@ -47,8 +48,8 @@ impl ReservationContext {
     }
 
     /// Returns the send deadline, in Unix seconds, for a reservation made at `at`. A request sent by then is charged to
-    /// every window in which it can arrive. For a token bucket, half of the boundary guard (`edge`) is for sending and
-    /// half for transit.
+    /// every window in which it can reach the provider. `edge` is the time allowed between reserving and reaching the
+    /// provider. For a token bucket, half of it is for sending and half for transit.
     pub(super) fn until(&self, at: Timestamp) -> f64 {
         let handle = &self.deployment.handle;
         let edge = handle.policy().edge;
@@ -64,7 +65,7 @@ impl ReservationContext {
         self.handle.probe(claim).map(Permit::into_owned)
     }
 
-    /// Reserves, waiting for rights from peers if needed.
+    /// Reserves, waiting for a quota transfer from peers if needed.
     pub(super) async fn reserve(&self) -> Result<Permit<'static>, Denied> {
         self.handle.acquire(self.claim).tentative().await.map(Permit::into_owned)
     }

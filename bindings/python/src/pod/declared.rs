@@ -13,12 +13,14 @@ use quotum::{Builder, Handle, Quota, Unit};
 use super::message::Declared;
 use crate::limiter::LIMITS;
 
-/// The default `edge`. It is longer than the proxy's, because after its last hook LiteLLM still connects and writes,
-/// which takes tens of milliseconds and more under load.
+/// The default `edge`: a request reserved this close to a window's end is also charged to the next window. It is longer
+/// than the proxy's, because after its last hook LiteLLM still connects and writes, which takes tens of milliseconds
+/// and more under load.
 const EDGE: Duration = Duration::from_millis(250);
 
 impl Declared {
-    /// Adds the deployment to a limiter. It checks everything, because nothing may fail once the limiter has changed.
+    /// Adds the deployment to a limiter's builder. All its settings are validated here, because a later failure would
+    /// leave a reconfiguration half applied.
     pub(super) fn add_to(&self, builder: Builder) -> Result<Builder, String> {
         let (terms, classes) = (self.read_terms()?, self.classes()?);
         let quotas = self.quotas(&terms)?;
@@ -30,7 +32,8 @@ impl Declared {
         })
     }
 
-    /// Returns the deployment, given its handle in a limiter that it was added to.
+    /// Builds the deployment's runtime state from its limiter `handle`. After a reconfiguration, it keeps the usage
+    /// estimates that `previous` has learned.
     pub(super) fn deployment(&self, handle: Handle, previous: Option<&Deployment>) -> Result<Deployment, String> {
         let (terms, classes) = (self.read_terms()?, self.classes()?);
         let settings = Settings {

@@ -1,7 +1,8 @@
-//! Reservations of Python's `Limiter`, which passes amounts directly where the LiteLLM callback passes requests.
+//! Reservations of Python's `Limiter`, which passes token amounts directly. The LiteLLM callback passes requests to be
+//! estimated instead.
 //!
-//! The owner reserves for other workers with the same code as for itself. A reservation that is not settled, because its
-//! worker died or forgot it, stays charged.
+//! The owner (the worker that runs the pod's limiter) reserves for other workers with the same code as for itself. A
+//! reservation that is not settled, because its worker died or forgot it, stays charged.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,7 +23,8 @@ use crate::quota::{Quota, Standing};
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Limits {
     pub(crate) deployments: BTreeMap<String, Deployment>,
-    /// The per-caller limits, one for each name and set of windows. A replica must know their windows before it joins.
+    /// The per-caller limits, one for each kind of caller and set of windows. Their windows must be registered before
+    /// the pod joins the fleet.
     pub(crate) templates: Vec<Template>,
 }
 
@@ -32,14 +34,14 @@ pub(crate) struct Deployment {
     pub(crate) mode: Mode,
     pub(crate) wait: Duration,
     pub(crate) edge: Duration,
-    /// The weights of the classes that share it.
+    /// The weight of each class of callers that shares this deployment's limit.
     pub(crate) classes: BTreeMap<String, u32>,
     /// The guaranteed shares of classes, in percent.
     #[serde(default)]
     pub(crate) guarantees: BTreeMap<String, f64>,
 }
 
-/// A per-caller limit.
+/// A per-caller limit: the `quotas` that apply separately to each caller of the kind `each`, such as "user".
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Template {
     pub(crate) each: String,
@@ -82,7 +84,7 @@ impl Limits {
         is_new
     }
 
-    /// Returns the longest that a reservation waits for rights.
+    /// Returns the longest `wait` of any deployment, which is how long a reservation may wait for quota.
     pub(crate) fn longest_wait(&self) -> Duration {
         self.deployments.values().map(|deployment| deployment.wait).max().unwrap_or_default()
     }
@@ -95,15 +97,15 @@ impl Template {
     }
 }
 
-/// The name of a limit, as it is sent to the owner.
+/// The limit to reserve from, in a form that can be sent to the worker that runs the limiter.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Target {
-    /// The id, and the class.
+    /// A deployment id, and the priority class if there is one.
     Deployment(String, Option<String>),
     Caller(Template, Vec<String>),
 }
 
-/// A limit in this process.
+/// The limit to reserve from, as a handle into a limiter that runs in this process.
 #[derive(Debug)]
 pub(crate) enum Source {
     Deployment(String, Handle),
@@ -122,7 +124,7 @@ impl Target {
     }
 }
 
-/// Returns the handle of a class, or the deployment's own for a request without one.
+/// Returns the handle that reserves as the priority class `class`, or `handle` itself if there is no such class.
 pub(crate) fn class_handle(handle: Handle, class: Option<&str>) -> Handle {
     class.and_then(|class| handle.class(class)).unwrap_or(handle)
 }
@@ -156,7 +158,7 @@ impl Source {
 pub(crate) enum Held {
     Deployment(quotum::Permit<'static>),
     Caller(quotum::CallerPermit),
-    /// The request of a wrapped client.
+    /// The reservation for an HTTP request of a client from `Limiter.wrap`.
     Request(Box<Charge>),
 }
 
@@ -217,24 +219,24 @@ impl From<Amounts> for Claim {
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) enum End {
     Settle(Amounts),
-    /// The usage that a wrapped client read from its response.
+    /// Settle with the usage that a client from `Limiter.wrap` read from its response.
     Read(Receipt),
     Refund,
     /// The full reservation stays charged.
     Keep,
 }
 
-/// A request of a `Limiter` to the owner.
+/// A message from a Python `Limiter` to the worker that runs the pod's limiter.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Call {
-    /// Adds these limits. A deployment that the owner already has gets the new values.
+    /// Adds these limits. A deployment that was already declared gets the new values.
     Declare(Limits),
     Reserve {
         target: Target,
         claim: Amounts,
         waits: bool,
     },
-    /// Reserves for the request of a wrapped client.
+    /// Estimates and reserves the tokens for an HTTP request of a client from `Limiter.wrap`.
     Meter(Estimate),
     End {
         id: u64,
@@ -243,18 +245,20 @@ pub(crate) enum Call {
     Standings(Target),
 }
 
-/// The owner's record of the declared deployments, and of the reservations that it holds for workers.
+/// The limits and unsettled reservations of all workers' Python `Limiter`s, kept by the worker that runs the pod's
+/// limiter.
 #[derive(Debug)]
 pub(super) struct Permits {
     declared: Mutex<Limits>,
-    /// Each reservation, with the number of its worker.
+    /// The unsettled reservations by id, each with the number of the worker that made it.
     open: Mutex<BTreeMap<u64, (Held, u64)>>,
     next: AtomicU64,
     wrapped: Deployments,
 }
 
 impl Permits {
-    /// `first` is the first id. It is random, so that an id from an earlier owner matches nothing.
+    /// `first` is the first reservation id. It is random, so that ids issued by a worker that ran the limiter earlier
+    /// match nothing.
     pub(super) fn new(first: u64) -> Self {
         Self {
             declared: Mutex::default(),
@@ -264,7 +268,7 @@ impl Permits {
         }
     }
 
-    /// Applies a worker's limits, and returns the limiter that has them.
+    /// Merges a worker's limits into those already declared, and returns the reconfigured limiter.
     pub(super) fn declare(&self, limiter: &Limiter, mut limits: Limits) -> Result<Limiter, String> {
         let mut declared = lock(&self.declared);
         for (id, deployment) in &declared.deployments {
@@ -307,7 +311,8 @@ impl Permits {
     }
 
     fn keep(&self, mut held: Held, until: Option<f64>, worker: u64) -> Reply {
-        // From here on the worker may send its request.
+        // The worker may send its request as soon as it has the reply, so from here on the reservation stays charged if
+        // it is dropped.
         held.start();
         let (id, waited) = (self.next.fetch_add(1, Ordering::Relaxed), held.waited());
         lock(&self.open).insert(id, (held, worker));

@@ -1,4 +1,5 @@
-//! The client side of the pod's Unix socket, which matches the owner's replies to a worker's requests.
+//! The client side of the Unix socket from a worker to the owner (the worker that runs the pod's limiter). It matches
+//! replies to requests.
 //!
 //! Invariants: every request gets a reply, or fails because the owner is gone. A reservation in a reply that is never
 //! read is refunded.
@@ -13,7 +14,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::message::{Numbered, Refusal, Reply, WorkerRequest};
 
-/// A connection to the owner. Cheap to clone.
+/// A connection to the worker that runs the pod's limiter. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(super) struct Link {
     requests: mpsc::UnboundedSender<Numbered<WorkerRequest>>,
@@ -21,7 +22,7 @@ pub(super) struct Link {
     next: Arc<AtomicU64>,
 }
 
-/// Reply channels of pending requests, by request number. `None` once the owner has disconnected.
+/// Reply channels of pending requests, by request number. `None` once the connection has closed.
 type Waiting = Option<BTreeMap<u64, oneshot::Sender<ReplyGuard>>>;
 
 /// A reply in transit to its requester. If it is dropped unread, any reservation in it is refunded.
@@ -42,10 +43,11 @@ impl Drop for ReplyGuard {
     }
 }
 
-/// Maximum number of pending requests. It bounds memory use while the owner process is paused.
+/// Maximum number of pending requests. It bounds memory use while the worker that runs the limiter is not responding.
 const MAX_PENDING: usize = 10_000;
 
-/// Returns a link to the owner, and a future that completes when the owner disconnects.
+/// Starts to use a connection to the worker that runs the limiter. Also returns a future that completes when that
+/// worker disconnects.
 pub(super) fn open(stream: UnixStream) -> (Link, impl Future<Output = ()>) {
     let (requests, mut unwritten) = mpsc::unbounded_channel::<Numbered<WorkerRequest>>();
     let link = Link { requests, waiting: Arc::new(Mutex::new(Some(BTreeMap::new()))), next: Arc::default() };
@@ -77,7 +79,7 @@ pub(super) fn open(stream: UnixStream) -> (Link, impl Future<Output = ()>) {
 }
 
 impl Link {
-    /// Sends a request and waits for the reply. Returns `None` if the owner has disconnected.
+    /// Sends a request and waits for the reply. Returns `None` if the connection has closed.
     pub(super) async fn request(&self, ask: WorkerRequest) -> Option<Reply> {
         let (waiter, reply) = oneshot::channel();
         let number = self.next.fetch_add(1, Ordering::Relaxed);
@@ -99,7 +101,8 @@ impl Link {
     /// Sends a request without waiting for the reply.
     pub(super) fn send(&self, ask: WorkerRequest) {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
-        // Sending fails only if the owner is gone, along with the state that this message would update.
+        // Sending fails only if the worker that ran the limiter is gone, along with the state that this message would
+        // update.
         let _ = self.requests.send(Numbered { number, body: ask });
     }
 }

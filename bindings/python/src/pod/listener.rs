@@ -28,7 +28,7 @@ pub(super) fn is_same_user(stream: &UnixStream) -> bool {
 /// Serves the pod's other workers. Dropping the future closes all connections.
 pub(super) async fn serve(listener: &UnixListener, shared: Arc<Shared>, book: Arc<Book>) {
     let mut connections = JoinSet::new();
-    // The owner itself is worker 0.
+    // Number the connecting workers from 1, because 0 stands for this process.
     for worker in 1.. {
         let stream = loop {
             match listener.accept().await {
@@ -82,7 +82,8 @@ async fn read_requests(
         if may_wait {
             waiting.spawn(respond);
         } else {
-            // Handle these in order, so that a declaration takes effect before the reservations sent after it.
+            // Handle requests that never wait in order, so that new limits take effect before the reservations sent
+            // after them.
             respond.await;
         }
     }

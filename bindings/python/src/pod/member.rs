@@ -1,4 +1,5 @@
-//! A `Limiter`'s membership in its pod (docs/decisions/0050).
+//! The connection of a Python `Limiter` to the limiter that all worker processes of its pod share
+//! (docs/decisions/0050).
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -18,13 +19,14 @@ use crate::process::lock;
 use crate::quota::Standing;
 use crate::settings::Settings;
 
-/// How long a limiter that is dropped, or used in `with`, may take to leave.
+/// How long leaving the fleet may take when a limiter is dropped or its `with` block ends.
 pub(crate) const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long `join()` waits for an owner, which may itself wait 30 s for the headless Service to resolve.
+/// How long `join()` waits for some worker to start the pod's limiter. That worker may itself wait 30 s for the DNS
+/// name of its peers to resolve.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// How many limiters this process has joined with each identity.
+/// How many limiters in this process have joined so far, by hash of the pod's identity string.
 static JOINED: Mutex<BTreeMap<u64, u64>> = Mutex::new(BTreeMap::new());
 
 /// The pod that a limiter has joined. A forked child uses it to join the same one.
@@ -55,7 +57,8 @@ impl Membership {
     }
 }
 
-/// Appends a per-process sequence number, so that a worker's nth limiter shares quota only with the other workers' nth.
+/// Appends a per-process sequence number to a pod identity. If each worker creates several limiters with the same
+/// settings, its first then shares quota only with the other workers' first, and so on.
 fn numbered(identity: &str) -> String {
     let mut joined = lock(&JOINED);
     let count = joined.entry(LimitId::of(identity).bits()).or_default();
@@ -63,21 +66,21 @@ fn numbered(identity: &str) -> String {
     format!("{identity}\0{count}")
 }
 
-/// One worker of a pod. It leaves when it is dropped.
+/// This process's participation in a pod's shared limiter. Dropping it leaves the pod.
 #[derive(Debug)]
 pub(crate) struct Member {
     shared: Arc<Shared>,
 }
 
 impl Member {
-    /// Starts to become the owner or to connect to it, in the background.
+    /// Starts a background task that runs the pod's limiter, or connects to the worker that already does.
     pub(crate) fn start(membership: &Membership, limits: Limits) -> PyResult<Arc<Self>> {
         let shared = Shared::new(membership.settings.clone(), &membership.identity, Some(limits));
         shared.start(membership.server.clone())?;
         Ok(Arc::new(Self { shared }))
     }
 
-    /// Waits until this worker is the owner or connected to it.
+    /// Waits until this worker runs the pod's limiter or is connected to the worker that does.
     pub(crate) fn joined(&self) -> impl Future<Output = PyResult<()>> + use<> {
         let mut first = self.shared.first.subscribe();
         async move {
@@ -94,14 +97,15 @@ impl Member {
         }
     }
 
-    /// Returns the limiter and a nonzero id of it, if this worker is the owner.
+    /// Returns the pod's limiter and its nonzero id, if it runs in this process and can be called directly.
     pub(crate) fn owned(&self) -> Option<(Limiter, u64)> {
         let Role::Owner(book) = self.shared.role() else { return None };
-        // While callers are blocked after a forfeit, use the message path, which enforces the block.
+        // Per-caller reservations are blocked for a while after a worker crash. Only `handle_request` enforces that, so
+        // return `None` to route requests through it.
         book.callers_blocked().is_none().then(|| (book.limiter(), book.id()))
     }
 
-    /// Replaces the limits that this worker declares.
+    /// Replaces this worker's limits, and sends them to the worker that runs the limiter if that is another one.
     pub(crate) fn declare(&self, limits: Limits) {
         self.shared.direct.iter().for_each(|known| *lock(known) = limits.clone());
         if let Role::Guest(link) = self.shared.role() {
@@ -127,7 +131,7 @@ impl Member {
         matches!(self.shared.request(WorkerRequest::Ready).await, Reply::Ready(true))
     }
 
-    /// Starts to leave. The future returns whether the peers responded in time.
+    /// Starts to leave the pod. The future returns whether the other pods acknowledged that in time.
     pub(crate) fn leave(&self, timeout: Duration) -> impl Future<Output = bool> + use<> {
         self.shared.leave(timeout)
     }
@@ -139,7 +143,7 @@ impl Drop for Member {
     }
 }
 
-/// A reservation that the owner holds for this worker.
+/// A reservation made for this worker by the worker that runs the pod's limiter.
 #[derive(Debug)]
 pub(crate) struct Remote {
     member: Arc<Member>,
@@ -148,12 +152,12 @@ pub(crate) struct Remote {
     /// The deadline (Unix seconds) for sending a request of a client from `Limiter.wrap`. Sent later, it could reach
     /// the provider in a window that it was not charged to, so it must be reserved again.
     pub(crate) until: Option<f64>,
-    /// The outcome that is sent to the owner when this is dropped.
+    /// How the reservation is closed (settled, refunded or left charged) when this is dropped.
     pub(crate) end: End,
 }
 
 impl Remote {
-    /// Sends the outcome to the owner.
+    /// Closes the reservation with this outcome, which `drop` sends to the worker that runs the limiter.
     pub(crate) fn finish(mut self, end: End) {
         self.end = end;
     }
@@ -165,7 +169,7 @@ impl Drop for Remote {
         match self.member.shared.role() {
             Role::Owner(book) => book.permits().end(id, end),
             Role::Guest(link) => link.send(WorkerRequest::Direct(Call::End { id, end })),
-            // The owner is gone, and the reservation stays charged.
+            // The worker that ran the limiter is gone, so the reservation stays charged.
             Role::Disconnected(_) => {}
         }
     }

@@ -17,7 +17,7 @@ use crate::quota::Standing;
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Declared {
     pub(crate) id: String,
-    /// Per minute; `None` is no limit.
+    /// Tokens per minute. In this and the following limits, `None` means unlimited.
     #[serde(default)]
     pub(crate) tpm: Option<u64>,
     #[serde(default)]
@@ -26,7 +26,7 @@ pub(crate) struct Declared {
     pub(crate) itpm: Option<u64>,
     #[serde(default)]
     pub(crate) otpm: Option<u64>,
-    /// Per day.
+    /// Tokens per day.
     #[serde(default)]
     pub(crate) tpd: Option<u64>,
     #[serde(default)]
@@ -37,13 +37,15 @@ pub(crate) struct Declared {
     /// The OpenAI model name, or empty if the model is not known to be OpenAI's.
     #[serde(default)]
     pub(crate) model: String,
-    /// Its `base_model` and `model`, as configured.
+    /// The deployment's `base_model` and `model` settings in LiteLLM.
     #[serde(default)]
     pub(crate) model_ids: Vec<String>,
-    /// Whether a deployment with the same limit has paired buckets. [`declared`] sets it.
+    /// Whether any deployment that shares this limit also enforces its per-minute quotas as token buckets, as is done
+    /// for Azure. If so, all of them must. [`declared`] sets it.
     #[serde(default)]
     pub(crate) shares_paired_buckets: bool,
-    /// The longest `edge` of the deployments with the same limit. [`declared`] sets it.
+    /// The longest `edge` of the deployments that share this limit. A request reserved within `edge` of a window's end
+    /// is also charged to the next window. [`declared`] sets it.
     #[serde(default)]
     pub(crate) longest_edge: Duration,
     /// The tokenizer of its prompts. [`declared`] sets it.
@@ -55,7 +57,7 @@ pub(crate) struct Declared {
     /// LiteLLM's `priority_reservation` and `priority_reservation_settings`, under these names.
     #[serde(default)]
     pub(crate) priorities: Value,
-    /// `model_info.quotum`.
+    /// The deployment's quotum settings, from `model_info.quotum` in LiteLLM's config.
     #[serde(default)]
     pub(crate) terms: Value,
 }
@@ -74,7 +76,8 @@ pub(crate) fn declared(deployments: &str) -> Result<Vec<Declared>, String> {
     let mut limits: BTreeMap<String, (bool, Duration)> = BTreeMap::new();
     let mut names = Vec::new();
     for one in &mut all {
-        // The owner reports invalid terms when it adds the deployment.
+        // Ignore invalid `model_info.quotum` settings here. They are reported when the deployment is added to a
+        // limiter.
         let terms = one.read_terms().unwrap_or_default();
         (one.tokenizer, one.burst_wait) =
             (terms.metering(Tokenizer::of_model(&one.model)).tokenizer, terms.burst_wait());
@@ -133,11 +136,11 @@ pub(crate) struct Request {
 /// A caller to be charged, and its limits (per minute by default).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Payer {
-    /// The scope of the limits, such as `key` or `team and model`.
+    /// The kind of caller that the limits apply to, such as `key` or `team and model`.
     pub(crate) each: String,
-    /// The values that identify the caller in that scope.
+    /// The values that identify the caller, such as a team id and a model name.
     pub(crate) values: Vec<String>,
-    /// The name that operators are shown.
+    /// The name under which operators see this caller.
     pub(crate) shown: String,
     #[serde(default)]
     pub(crate) tpm: Option<u64>,
@@ -146,7 +149,7 @@ pub(crate) struct Payer {
     /// The length of the window in seconds, if it is not a minute.
     #[serde(default)]
     pub(crate) seconds: Option<u64>,
-    /// Which tokens `tpm` limits. All payers of one reservation have the same value.
+    /// Whether `tpm` counts input tokens, output tokens or both. It is the same for all callers of one reservation.
     #[serde(default)]
     pub(crate) counts: Counts,
 }
@@ -181,7 +184,7 @@ pub(crate) enum Outcome {
     Abandoned,
 }
 
-/// A request from a worker to the owner.
+/// A request from a worker process to the one that runs the pod's limiter.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum WorkerRequest {
@@ -199,7 +202,8 @@ pub(crate) enum WorkerRequest {
         id: u64,
         outcome: Outcome,
     },
-    /// Reports that a request is being sent after its reservation's deadline.
+    /// Reports that a request is being sent too late for the window in which it was reserved, so that the reservation
+    /// is moved to the current one.
     Late {
         id: u64,
     },
@@ -212,11 +216,11 @@ pub(crate) enum WorkerRequest {
     Metrics,
     Status,
     Ready,
-    /// A request of a `Limiter`.
+    /// A request from a Python `Limiter`, as opposed to the LiteLLM callback.
     Direct(Call),
 }
 
-/// The owner's reply to a worker.
+/// The reply to a [`WorkerRequest`], from the worker that runs the pod's limiter.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Reply {
@@ -231,11 +235,11 @@ pub(crate) enum Reply {
     Paid {
         id: u64,
     },
-    /// Reserved for a `Limiter`.
+    /// Reserved for a Python `Limiter`, as opposed to the LiteLLM callback.
     Reserved {
         id: u64,
         waited: Duration,
-        /// For the request of a wrapped client: as in `Granted`.
+        /// The deadline (Unix seconds) for sending the request. Set only for a client from `Limiter.wrap`.
         until: Option<f64>,
     },
     Standings(Vec<Standing>),
@@ -293,12 +297,12 @@ impl Refusal {
         Self { message: refused.to_string(), ..named }
     }
 
-    /// A rejection for the duration `wait`, during which the remaining quota is unknown.
+    /// A rejection because the remaining quota is unknown. The client should retry after `wait`.
     pub(crate) fn blocked(why: &str, wait: Duration) -> Self {
         Self { message: why.to_owned(), retry_after: Some(wait.as_secs_f64()), ..Self::owner_unreachable("") }
     }
 
-    /// A rejection because the owner is unreachable: the limiter fails closed.
+    /// A rejection because the worker that runs the pod's limiter is unreachable. The limiter fails closed.
     pub(crate) fn owner_unreachable(why: &str) -> Self {
         Self {
             deployment: String::new(),

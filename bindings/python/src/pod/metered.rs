@@ -1,4 +1,4 @@
-//! Reservations for the requests of wrapped clients, in the process that has the limiter.
+//! Reservations for the HTTP requests of clients from `Limiter.wrap`, made in the process that runs the limiter.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -10,13 +10,13 @@ use quotum::pod::deployment::{Deployment, Settings};
 use quotum::pod::selector::Selector;
 use serde::{Deserialize, Serialize};
 
-use super::context::{Candidate, ReservationContext};
 use super::book::refusal;
+use super::context::{Candidate, ReservationContext};
 use super::direct::Held;
 use super::message::{Reply, Request};
 use crate::process::lock;
 
-/// The size of a request, as the worker that sends it has counted it.
+/// A request's token counts and target deployment, as determined by the worker that will send it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Estimate {
     pub(crate) deployment: String,
@@ -25,10 +25,12 @@ pub(crate) struct Estimate {
     pub(crate) request: Request,
 }
 
-/// One entry per metering configuration that clients use for a deployment. All entries share the same limits.
+/// A deployment's usage estimators, one for each combination of `reserve` setting and tokenizer that clients use. All
+/// of them reserve from the same limits.
 type Variants = Vec<(Metering, Arc<Deployment>)>;
 
-/// The deployments of wrapped clients, which learn from the responses of all workers.
+/// The usage estimators for clients from `Limiter.wrap`, by deployment id. They learn typical response sizes from the
+/// responses of all workers.
 #[derive(Debug, Default)]
 pub(crate) struct Deployments(Mutex<BTreeMap<String, Variants>>);
 
@@ -64,7 +66,7 @@ impl Deployments {
         Ok(new)
     }
 
-    /// Applies changed limits, and keeps what was learned.
+    /// Switches to a limiter with changed limits, and keeps the usage estimates learned so far.
     pub(super) fn reconfigure(&self, limiter: &Limiter) {
         for (id, variants) in lock(&self.0).iter_mut() {
             for (metering, known) in variants {
@@ -88,7 +90,7 @@ fn deployment(
         classes: classes.iter().map(|class| class.name.as_str()).collect(),
         metering,
         counting: Counting::default(),
-        // A wrapped client sends the model of its request unchanged.
+        // No upstream model name is configured, because a client from `Limiter.wrap` sends the one in its request.
         model: "",
         burst_wait: handle.policy().wait,
         profile: Profile::none(),

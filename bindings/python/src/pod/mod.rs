@@ -1,11 +1,11 @@
-//! Coordination of a pod's worker processes, which together act as one replica.
+//! Coordination of a pod's worker processes, which together act as one member of the fleet.
 //!
-//! One worker, the owner, runs the limiter and holds the pod's rights. The others, its guests, reserve through a Unix
+//! One worker, the owner, runs the limiter and holds the pod's quota. The others, its guests, reserve through a Unix
 //! socket.
 //!
 //! Invariant: the owner is the process that has bound the pod's abstract socket name. The kernel grants the name to one
 //! process at a time and releases it however that process exits. The next owner therefore knows that the previous one
-//! is dead, and can join the fleet at its exclusive slot.
+//! is dead, and can replace it in the fleet under the same node name and address.
 
 mod admin;
 mod book;
@@ -56,41 +56,43 @@ pub(crate) use self::member::{LEAVE_TIMEOUT, Member, Membership, Remote, not_res
 pub(crate) use self::message::{Mode, Refusal, Reply, Request};
 pub(crate) use self::python::Pod;
 
-/// How long a request waits for an owner. A dead owner is replaced within this time.
+/// How long a request waits while no worker runs the pod's limiter. If that worker dies, another takes over within this
+/// time.
 const OWNER_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// Timeout for the owner's reply, on top of any time spent waiting for peers. It expires only if the owner is paused or
-/// the machine is out of memory.
+/// Timeout for a reply from the worker that runs the limiter, on top of any time spent waiting for peers. It expires
+/// only if that process is paused or the machine is out of memory.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a busy gossip port is attributed to the previous owner's exit rather than to another program.
+/// How long a busy gossip port is assumed to be held by a worker that is still exiting. After that, it is reported as
+/// an error.
 const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Retry delay when a worker could neither become the owner nor connect to it.
+/// Retry delay when a worker could neither start the pod's limiter nor connect to a worker that runs it.
 const RETRY_DELAY: Duration = Duration::from_millis(25);
 
 /// Retry delay after an error that may need an operator.
 const ERROR_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// How long leaving may delay the end of a process.
+/// How long leaving the fleet may delay process exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The reason for rejections after `leave()`.
 const LEFT: &str = "this worker no longer uses the pod's limiter, because leave() was called";
 
-/// The worker number of the owner's own requests.
+/// The worker number of the process that runs the limiter, used for its own requests.
 const OWNER_WORKER: u64 = 0;
 
 /// This worker's role in its pod.
 #[derive(Clone, Debug)]
 enum Role {
-    /// Neither the owner nor connected to it, for this reason.
+    /// This worker neither runs the pod's limiter nor is connected to the worker that does. The string says why.
     Disconnected(Arc<str>),
     Owner(Arc<Book>),
     Guest(Link),
 }
 
-/// State shared between the pod's background task and its callers.
+/// A worker's state, shared between its background task and the Python threads that call into it.
 #[derive(Debug)]
 struct Shared {
     role: watch::Sender<Role>,
@@ -98,21 +100,22 @@ struct Shared {
     /// The limits of a Python `Limiter`. If set, `declared` (LiteLLM's deployments) stays empty.
     direct: Option<Mutex<Limits>>,
     settings: Settings,
-    /// A hash of what identifies the pod on this machine.
+    /// A hash of the settings that identify the pod on this machine. Workers with the same value share one limiter.
     identity: u64,
     cluster: Mutex<Option<Arc<Cluster>>>,
     telemetry: Arc<Telemetry>,
-    /// The number of connected guests, if this worker is the owner.
+    /// The number of other workers connected to this one, if this one runs the limiter.
     workers: AtomicUsize,
-    /// The result of the first attempt to become the owner or a guest.
+    /// The result of this worker's first attempt to run the pod's limiter or connect to it. `join()` waits for it.
     first: watch::Sender<Option<Result<(), Failure>>>,
-    /// Set to make this worker leave. The value is the timeout.
+    /// Set to make this worker leave its pod. The value is how long leaving may take.
     stop: watch::Sender<Option<Duration>>,
-    /// Set when it has left: whether the peers responded in time.
+    /// Set once this worker has left its pod. The value is whether the other pods acknowledged that in time.
     left: watch::Sender<Option<bool>>,
 }
 
-/// The started workers, each with its process id. Locked only with the GIL held.
+/// Every started limiter, with the id of the process that started it, so that `leave_all` can stop them. Locked only
+/// with the GIL held.
 static STARTED: Mutex<Vec<(u32, Weak<Shared>)>> = Mutex::new(Vec::new());
 
 /// Makes every limiter of this process leave its pod, and waits for that.
@@ -141,7 +144,7 @@ impl Shared {
         })
     }
 
-    /// Starts the background task that makes this worker the owner or a guest.
+    /// Starts the background task that runs the pod's limiter, or connects to the worker that already does.
     fn start(self: &Arc<Self>, server: Option<Server>) -> PyResult<()> {
         background::start_log();
         background::runtime()?.spawn(self.clone().run(server));
@@ -155,7 +158,7 @@ impl Shared {
         self.stop.send_modify(|stop| *stop = stop.or(Some(within)));
     }
 
-    /// Starts to leave. The future returns whether the peers responded in time.
+    /// Starts to leave the pod. The future returns whether the other pods acknowledged that in time.
     fn leave(&self, within: Duration) -> impl Future<Output = bool> + use<> {
         self.request_stop(within);
         let mut left = self.left.subscribe();
@@ -188,7 +191,8 @@ impl Shared {
         self.declared.lock().unwrap_or_else(PoisonError::into_inner).iter().map(|one| one.tokenizer).collect()
     }
 
-    /// Sends a request to the owner, waiting briefly if there is no owner yet.
+    /// Sends a request to the worker that runs the pod's limiter, which may be this one. Waits briefly if no worker
+    /// runs it yet.
     async fn request(self: &Arc<Self>, ask: WorkerRequest) -> Reply {
         let deadline = Instant::now() + OWNER_TIMEOUT;
         let mut seats = self.role.subscribe();
@@ -226,8 +230,9 @@ impl Shared {
         (REPLY_TIMEOUT + fetches).saturating_add(longest)
     }
 
-    /// Turns an unlimited grant into an error if this worker has limits for the deployment. That happens when the owner
-    /// rejected their declaration, and the request must not pass unlimited.
+    /// Turns a "this deployment has no limit" reply (id 0) into an error if this worker has declared limits for the
+    /// deployment. The worker that runs the limiter must have rejected those limits, and the request must not pass
+    /// unlimited.
     fn check_limited(&self, reply: Reply) -> Reply {
         let Reply::Granted { id: 0, deployment, .. } = &reply else { return reply };
         let declared = self.declared.lock().unwrap_or_else(PoisonError::into_inner);
@@ -295,7 +300,8 @@ impl Shared {
         self.report_first(Ok(()));
     }
 
-    /// Records the result of an attempt to become the owner or a guest, if it is the first. Returns whether it was.
+    /// Records the result of an attempt to run the pod's limiter or connect to it, if this was the first attempt.
+    /// Returns whether it was.
     fn report_first(&self, result: Result<(), Failure>) -> bool {
         self.first.send_if_modified(|first| first.is_none() && first.replace(result).is_none())
     }
@@ -305,7 +311,8 @@ impl Shared {
         format!("quotum-{}-{:016x}", rustix::process::getuid().as_raw(), self.identity)
     }
 
-    /// Acts as the owner or a guest, taking over when the owner exits, until this worker leaves.
+    /// Runs the pod's limiter, or connects to the worker that does and tries to take over when that one exits. Returns
+    /// when this worker leaves.
     async fn run(self: Arc<Self>, server: Option<Server>) {
         let wants_scratch = self.direct.is_some() && self.settings.state_dir.is_none();
         let scratch = wants_scratch.then(|| Scratch::open(self.identity, server.as_ref())).flatten();
@@ -341,7 +348,8 @@ impl Shared {
             };
             self.until_stopped(sleep(pause)).await;
         }
-        // A replica that has left its fleet rejects requests by itself, and can still report its quota status.
+        // A limiter that has left a fleet stays in place, because it rejects requests by itself and can still report
+        // its quota status. In all other cases, disconnect.
         if self.settings.is_alone() || !matches!(self.role(), Role::Owner(_)) {
             self.set_disconnected(LEFT);
         }
@@ -358,9 +366,10 @@ impl Shared {
         }
     }
 
-    /// Owns the pod's rights until this worker leaves. Returns whether the peers responded in time.
+    /// Runs the pod's limiter until this worker leaves. Returns whether the other pods acknowledged the leave in time.
     ///
-    /// The listener holds the pod's name, so it is closed last: after the gossip port and the state directory.
+    /// Closing `listener` lets another worker take over, so it is closed last, after the gossip port and the state
+    /// directory.
     async fn run_as_owner(
         self: &Arc<Self>,
         listener: UnixListener,
@@ -368,7 +377,8 @@ impl Shared {
         history: &mut History,
     ) -> Result<bool, RoleError> {
         let book = Arc::new(self.open_book(state_dir).map_err(|why| history.blocked(Failure::Setting(why)))?);
-        // Without saved state, nothing here shows what the previous owner has spent.
+        // When taking over from another worker without saved state, there is no record of how much quota that worker
+        // spent.
         let is_unknown = history.was_guest && state_dir.is_none();
         if self.settings.is_alone() {
             if is_unknown {
@@ -402,7 +412,7 @@ impl Shared {
         Ok(in_time)
     }
 
-    /// Serves this worker, the others and the admin endpoints, for as long as it is polled.
+    /// Serves limiter requests from this worker and the others, and the admin endpoints, for as long as it is polled.
     async fn serve(self: &Arc<Self>, listener: &UnixListener, book: &Arc<Book>) {
         self.set_role(Role::Owner(book.clone()));
         let admin = async {
@@ -418,7 +428,8 @@ impl Shared {
         tokio::join!(listener::serve(listener, self.clone(), book.clone()), admin, drive);
     }
 
-    /// Reserves through the owner. Returns when it is gone, or this worker leaves.
+    /// Connects to the worker that runs the limiter, so that requests are forwarded to it. Returns when that worker
+    /// exits or this one leaves.
     async fn run_as_guest(self: &Arc<Self>, history: &mut History) -> Result<(), RoleError> {
         // Connecting to a local socket blocks only if the owner's accept queue is full.
         let stream = std_unix::SocketAddr::from_abstract_name(self.name()).and_then(|address| {
@@ -450,7 +461,8 @@ impl Shared {
         *history = History { was_guest: true, blocked_since: None };
         self.set_role(Role::Guest(link.clone()));
         if self.until_stopped(gone).await.is_none() {
-            // Requests are handled in order, so the reply shows that all settlements have arrived.
+            // Flush before leaving: requests are handled in order, so a reply to this one shows that all earlier
+            // settlements have arrived.
             let _ = timeout(PORT_RELEASE_TIMEOUT, link.request(WorkerRequest::Ready)).await;
         }
         self.set_disconnected("the worker that ran the limiter has exited");
@@ -458,7 +470,7 @@ impl Shared {
     }
 }
 
-/// This worker's earlier attempts to become the owner or a guest.
+/// What this worker remembers of its earlier attempts to run the pod's limiter or connect to it.
 #[derive(Debug, Default)]
 struct History {
     was_guest: bool,
@@ -467,7 +479,8 @@ struct History {
 }
 
 impl History {
-    /// Treats a failure as transient while the kernel may still be closing the previous owner's files.
+    /// Classifies a failure to open the gossip port or the state directory. It is transient at first, because the
+    /// kernel may still be closing the files of a worker that exited.
     fn blocked(&mut self, failure: Failure) -> RoleError {
         if self.blocked_since.get_or_insert_with(Instant::now).elapsed() < PORT_RELEASE_TIMEOUT {
             return RoleError::Transient(failure.message().to_owned());
@@ -476,12 +489,12 @@ impl History {
     }
 }
 
-/// The reason why a worker became neither the owner nor a guest.
+/// The reason why a worker could neither run the pod's limiter nor connect to the worker that does.
 #[derive(Debug)]
 enum RoleError {
     /// Expected to resolve by itself.
     Transient(String),
-    /// It needs an operator.
+    /// Unlikely to resolve until an operator acts.
     Persistent(Failure),
 }
 
@@ -510,7 +523,7 @@ fn listen(name: &str) -> io::Result<UnixListener> {
     UnixListener::from_std(listener)
 }
 
-/// Joins a fleet, and rereads the key file for as long as the replica takes part.
+/// Joins a fleet, and keeps reloading the gossip key file for as long as the returned `Cluster` exists.
 async fn join(
     limiter: &Limiter,
     config: ClusterConfig,

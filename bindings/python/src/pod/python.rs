@@ -30,7 +30,7 @@ use crate::settings::{self, JoinArguments, Settings};
 #[derive(Debug)]
 pub(crate) struct Pod {
     shared: Arc<Shared>,
-    /// The process that started it.
+    /// The id of the process in which the background task was started, to detect use after a fork.
     started: Mutex<Option<u32>>,
 }
 
@@ -44,7 +44,8 @@ impl Pod {
         Ok(Self { shared: Shared::new(settings, &identity, None), started: Mutex::default() })
     }
 
-    /// Declares the deployments, given as a JSON list. The first call starts this worker as the owner or a guest.
+    /// Sets the deployments and their limits, given as a JSON list. The first call also starts the pod's limiter, or
+    /// connects to the worker that already runs it.
     fn declare(&self, deployments: &str) -> PyResult<()> {
         let declared = message::declared(deployments).map_err(PyValueError::new_err)?;
         let shared = &self.shared;
@@ -59,11 +60,11 @@ impl Pod {
             Some(of) if of == pid => match shared.role() {
                 Role::Owner(book) => return book.declare(&declared).map_err(PyValueError::new_err),
                 Role::Guest(link) => {
-                    // Validate locally, because the owner's reply is not awaited.
+                    // Validate here, because the reply from the worker that runs the limiter is not awaited.
                     validate()?;
                     link.send(WorkerRequest::Declare(declared));
                 }
-                // The deployments are sent once there is an owner.
+                // The background task sends the stored deployments when it connects.
                 Role::Disconnected(_) => {}
             },
             Some(of) => {
@@ -165,7 +166,7 @@ impl Pod {
         Some((usage.prompt, usage.cached, usage.completion, usage.total))
     }
 
-    /// Settles a reservation whose response has `choices` but no usage.
+    /// Settles a reservation whose response reports no usage, by estimating the output from the text in its `choices`.
     fn unreported(&self, id: u64, response: &str) {
         self.settle(id, Outcome::UnreportedText { bytes: OpenAiChat.text_bytes(response.as_bytes()) });
     }
@@ -195,12 +196,13 @@ impl Pod {
         }
     }
 
-    /// Moves a reservation to the current window, for a request that is being sent after `until` and cannot be stopped.
+    /// Moves a reservation to the current window, for a request that is being sent after the deadline that `reserve`
+    /// returned and cannot be stopped.
     fn late(&self, id: u64) -> PyResult<()> {
         match self.shared.role() {
             Role::Owner(book) => drop(background::runtime()?.spawn(async move { book.renew_late(id).await })),
             Role::Guest(link) => link.send(WorkerRequest::Late { id }),
-            // The owner is gone, and the reservation stays charged.
+            // The worker that ran the limiter is gone, so the reservation stays charged.
             Role::Disconnected(_) => {}
         }
         Ok(())
@@ -216,7 +218,7 @@ impl Pod {
         self.text(py, WorkerRequest::Metrics)
     }
 
-    /// Leaves the pod. If this worker is the owner, it transfers unused quota to peers.
+    /// Leaves the pod. If this worker runs the pod's limiter, it transfers unused quota to the other pods.
     #[pyo3(signature = (timeout = 5.0))]
     fn leave(&self, py: Python<'_>, timeout: f64) -> PyResult<()> {
         if *lock(&self.started) == Some(std::process::id()) {
@@ -226,7 +228,8 @@ impl Pod {
         Ok(())
     }
 
-    /// This worker's role in its pod: `owner`, `guest` or `standing` (not connected).
+    /// This worker's role: `owner` (runs the pod's limiter), `guest` (connected to the owner) or `standing` (not
+    /// connected).
     #[getter]
     fn seat(&self) -> &'static str {
         match self.shared.role() {
@@ -284,7 +287,7 @@ fn settle(shared: &Shared, id: u64, outcome: Outcome) {
     match shared.role() {
         Role::Owner(book) => book.settle(id, outcome),
         Role::Guest(link) => link.send(WorkerRequest::Settle { id, outcome }),
-        // The owner is gone, and the reservation stays charged.
+        // The worker that ran the limiter is gone, so the reservation stays charged.
         Role::Disconnected(_) => {}
     }
 }
@@ -301,7 +304,7 @@ enum ReplyValue {
 /// conversion, which happens when the awaiting task was cancelled.
 struct Granted {
     shared: Arc<Shared>,
-    /// Zero if there is no reservation, or if Python has taken it over.
+    /// The reservation to refund on drop. Zero if there is none, or if Python has received it and will settle it.
     id: u64,
     deployment: String,
     until: f64,
@@ -327,7 +330,7 @@ impl<'py> IntoPyObject<'py> for Granted {
     }
 }
 
-/// A per-caller reservation in transit to Python.
+/// A per-caller reservation that has not been handed to Python yet. Dropping it refunds it.
 struct Paid(Granted);
 
 impl<'py> IntoPyObject<'py> for Paid {

@@ -1,18 +1,19 @@
 //! A temporary state directory for the workers of a pod that has no `QUOTUM_STATE_DIR`.
 //!
-//! It lets a worker continue with the rights of an owner that was killed or recycled. It is in use while a worker holds a
-//! shared lock on it, or while the server that starts the workers is running: that may replace all of them at once.
-//! Directories that are not in use are removed whenever a worker starts, so a new run never finds an old one's state.
+//! When the worker that runs the limiter is killed or recycled, the next one recovers the unspent quota from here. The
+//! directory is in use while a worker holds a shared lock on it, or while the workers' parent server (such as gunicorn)
+//! is running, because that may replace all of them at once. Directories that are not in use are removed whenever a
+//! worker starts, so a new run never finds an old one's state.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-/// How often to try again when another process removes the directory before it is locked.
+/// How many times to try to create and lock the directory, which another process may remove in between.
 const TRIES: usize = 10;
 
-/// The file that names the server.
+/// The file in the state directory that records the pid and start time of the workers' parent server.
 const SERVER: &str = "server";
 
 /// The kernel's flag for a process that was forked and has not called `exec`.
@@ -53,7 +54,8 @@ pub(super) struct Scratch {
 }
 
 impl Scratch {
-    /// Opens the directory of the pod with this identity, in memory if possible. Returns `None` if no place is writable.
+    /// Opens the temporary state directory of the pod with this identity, in `/dev/shm` if possible. Returns `None` if
+    /// no location is writable.
     pub(super) fn open(identity: u64, server: Option<&Server>) -> Option<Self> {
         let prefix = format!("quotum-workers-{}-", rustix::process::geteuid().as_raw());
         [PathBuf::from("/dev/shm"), std::env::temp_dir()].iter().find_map(|place| {
@@ -65,7 +67,7 @@ impl Scratch {
     }
 
     fn open_at(path: PathBuf, server: Option<&Server>) -> io::Result<Self> {
-        // If it exists already, `open_private` checks it.
+        // Ignore the error if the directory already exists. `open_private` checks its owner and permissions.
         let _ = DirBuilder::new().mode(0o700).create(&path);
         let lock = open_private(&path)?;
         lock.lock_shared()?;
