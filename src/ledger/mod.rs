@@ -1,10 +1,10 @@
-//! The ledger: all accounts and the roster of one replica, as a sans-I/O state machine.
+//! The ledger: one replica's record of quota, usage and fleet membership, as a sans-I/O state machine.
 //!
 //! Time and messages are passed in. The ledger has no clock, source of entropy, log, lock or socket. It shares only the
-//! wallets with the fast path.
+//! wallets (atomic counters of spendable quota) with the lock-free admission fast path.
 //!
-//! Invariant: the rights of all replicas to one quota and window never exceed the quota, even if messages are lost,
-//! duplicated, reordered or delayed (docs/algorithm.md section 9).
+//! Invariant: the rights (owned parts of a quota) of all replicas in one window never add up to more than the quota,
+//! even if messages are lost, duplicated, reordered or delayed (docs/algorithm.md section 9).
 //!
 //! # Structure
 //!
@@ -83,7 +83,6 @@ use self::peers::caller_mailbox::CallerMailbox;
 use self::peers::config::PeerConfigs;
 pub use self::peers::config::{Configuration, MAX_TOLD};
 
-// Names of earlier releases.
 use self::peers::index::{ReplicaIndex, ReplicaIndices};
 use self::peers::liveness::Peers;
 use self::peers::outbox::SendQueue;
@@ -93,6 +92,7 @@ pub(crate) use self::queue::{Admission, AdmissionRequest, Ticket, WaitPolicy};
 use self::random::SplitMix64;
 use self::time::Time;
 pub(crate) use self::tuning::MAX_TRANSFER_WAIT;
+// Aliases that keep the type names of earlier releases working.
 #[doc(hidden)]
 pub use self::{
     limits::provider::{ProviderLimit as Told, UsageSnapshot as Mark},
@@ -103,7 +103,7 @@ pub use self::{
 use crate::quota::LimitNo;
 use crate::wallet::Counter;
 
-/// All accounts and the roster of one replica. See the [module's docs](self).
+/// One replica's record of quota, usage and fleet membership. See the [module's docs](self).
 #[derive(Debug)]
 pub struct Ledger {
     /// Whether [`Ledger::attach`] has been called. It may be called only once.
@@ -170,15 +170,16 @@ impl Ledger {
         }
         self.roster.handle_contact(&contact, now);
         if self.roster.knows(contact.from) {
-            // Assign an index now, because rights may be requested from this peer before it has sent a row.
+            // Assign the peer its compact index now. Only peers with an index are asked for quota, and we may need to
+            // ask this one before it has reported any usage.
             let _ = self.actor(contact.from);
         }
         self.peers.handle_contact(contact, self.time);
         self.notify_declared_dead(contact.from, now);
     }
 
-    /// Handles a message. `from` is the authenticated sender of the frame, which may be relaying another replica's row
-    /// or roster message.
+    /// Handles a message. `from` is the authenticated sender of the frame. It need not be the author, because peers
+    /// relay each other's usage reports (rows) and roster messages.
     pub fn handle_message(&mut self, from: ReplicaId, message: Message, now: Timestamp) {
         let now = self.time.advance(now);
         if from == self.roster.me() {
@@ -205,8 +206,8 @@ impl Ledger {
     }
 
     /// Like [`Ledger::handle_listing`], for a result from a fallback source, such as DNS while the Kubernetes API is
-    /// unreachable. Peers that still reach the API may consider this replica absent, so the result does not postpone
-    /// self-fencing.
+    /// unreachable. Peers that still reach the API may find this replica missing and declare it dead. So the result
+    /// does not reset the timer after which this replica stops taking shares as a precaution (self-fencing).
     pub fn handle_fallback_listing(&mut self, addresses: &[SocketAddr], now: Timestamp) {
         self.apply_listing(addresses, false, now);
     }
@@ -221,12 +222,14 @@ impl Ledger {
         self.greet(self.roster.unknown_listed(addresses));
     }
 
-    /// Returns this replica's running absence timers, which every peer passes to [`Ledger::handle_absences`].
+    /// Returns the replicas that are missing from discovery and have sent nothing, and since when. These timers lead to
+    /// declaring them dead. Peers pass the result to [`Ledger::handle_absences`].
     pub fn absences(&self, now: Timestamp) -> Vec<Absence> {
         self.roster.absences(self.time.now.max(now))
     }
 
-    /// Merges a peer's absence timers, so that a new replica continues them instead of starting from zero.
+    /// Merges a peer's timers of how long replicas have been missing from discovery, so that a new replica continues
+    /// them instead of starting from zero.
     pub fn handle_absences(&mut self, absences: &[Absence], now: Timestamp) {
         let now = self.time.advance(now);
         absences.iter().for_each(|absence| self.roster.handle_absence(absence));
@@ -240,9 +243,9 @@ impl Ledger {
         self.discovery_problem = Some(Blocked { who: self.roster.slot().addr.to_string(), why, resolve });
     }
 
-    /// Records the addresses whose frames were rejected since the last call, with the reasons. The status uses them to
-    /// explain why a peer is unreachable. They also stop a newcomer from giving up on that peer, which is evidently
-    /// running.
+    /// Records the addresses whose frames could not be decrypted or decoded since the last call, with the reasons. The
+    /// status uses them to explain why a peer is unreachable. They also keep a joining replica from giving up its wait
+    /// for that peer, which is evidently running.
     pub fn handle_rejected(&mut self, rejected: BTreeMap<SocketAddr, &'static str>, now: Timestamp) {
         let now = self.time.advance(now);
         rejected.keys().for_each(|address| self.roster.handle_rejected(*address, now));
@@ -309,8 +312,9 @@ impl Ledger {
         Ok(())
     }
 
-    /// Enables request queuing in a standalone ledger. The caller must then call [`Ledger::handle_timeout`] at the
-    /// times that [`Ledger::poll_timeout`] returns, as a cluster does.
+    /// Enables request queuing in a ledger that is not part of a fleet. The caller must then call
+    /// [`Ledger::handle_timeout`] at the times that [`Ledger::poll_timeout`] returns, or queued requests would never
+    /// time out.
     pub fn drive(&mut self) {
         self.queues.is_driven = true;
     }
@@ -352,7 +356,8 @@ impl Ledger {
         self.configured.set_own(self.limits.configured_keys(..));
     }
 
-    /// Returns whether a scheduled quota change has replaced any limit's counters since the last call.
+    /// Returns whether a scheduled quota change has replaced any limit's fast-path counters since the last call, which
+    /// makes cached copies of them stale.
     pub(crate) fn take_switched(&mut self) -> bool {
         self.limits.take_switched()
     }
@@ -451,15 +456,16 @@ impl Ledger {
         }
     }
 
-    /// Returns a replica's compact index, assigning one if needed. `None` if all indices are in use.
+    /// Returns the 16-bit index that stands for a replica's id in this ledger, assigning one if needed. `None` if all
+    /// indices are in use.
     fn actor(&mut self, id: ReplicaId) -> Option<ReplicaIndex> {
         let actor = self.actors.number(id);
         self.notes.ignored.too_many_replicas += u64::from(actor.is_none());
         actor
     }
 
-    /// Returns whether rights can be exchanged with a peer. Messages must get through in both directions, and the peer
-    /// must either not be gone or still be running after announcing its own departure.
+    /// Returns whether quota can be exchanged with a peer. Messages must get through in both directions. A peer that
+    /// others declared dead does not qualify, but one that announced its own departure and is still running does.
     fn is_reachable(&self, id: ReplicaId, now: Timestamp) -> bool {
         self.peers.is_reachable(id, now, self.time) && !self.roster.is_unaware(id)
     }

@@ -10,7 +10,7 @@ use super::message::ReplicaId;
 use super::roster::RosterNote;
 use crate::quota::{Quota, Unit, Window};
 
-/// Counts of ignored rows and requests, by reason.
+/// Counts of gossip messages that were ignored, by reason.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Ignored {
     /// Messages for a window that has already closed on this replica.
@@ -19,11 +19,12 @@ pub struct Ignored {
     pub future_window: u64,
     /// Messages for a limit or quota that this replica does not have.
     pub unknown_key: u64,
-    /// Roster replies that name a window too far in the future by this replica's clock.
+    /// Membership acknowledgements from peers that name a window too far in the future by this replica's clock.
     pub future_answer: u64,
-    /// Rights requests that are duplicates, or whose sender has not confirmed that it receives this replica's messages.
+    /// Requests for quota that are duplicates, or whose sender has not confirmed that it receives this replica's
+    /// messages. A transfer to such a sender could be lost.
     pub stale_request: u64,
-    /// Messages about a replica for which the ledger has no index left.
+    /// Messages about a new replica that arrived after the ledger had used up its 16-bit replica indices.
     pub too_many_replicas: u64,
     /// Messages for an unknown limit that arrived when this replica already tracked the maximum number of quotas that
     /// only peers have configured.
@@ -85,9 +86,11 @@ pub enum Note {
         /// The window in which it was used.
         window: Window,
     },
-    /// The state file was damaged. Windows whose remaining rights it does not record are not allocated again.
+    /// The state file was damaged. This replica takes no share of started windows that are missing from the file,
+    /// because the previous process may have spent it.
     StateDamaged,
-    /// No running replica had a share of a long per-caller window, so usage in that window restarts from zero.
+    /// No running replica had a share of the current window of a long per-caller limit, such as a daily one. Its usage
+    /// so far is therefore unknown and restarts from zero.
     #[non_exhaustive]
     CallersRecounted {
         /// The name of the per-caller limit.

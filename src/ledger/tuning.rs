@@ -16,8 +16,8 @@ pub(super) const MIN_TRANSFER_WAIT: Duration = Duration::from_millis(20);
 /// interval.
 pub(super) const MAX_RETRY_INTERVAL_MS: u64 = 100;
 
-/// The maximum number of queued requests per limit. It bounds memory and was not tuned on a workload. In a full queue
-/// each class can still use its part of this number.
+/// The maximum number of queued requests per limit. It bounds memory and was not tuned on a workload. Even when the
+/// queue is full, each class may still queue up to an equal part of this number.
 pub(super) const MAX_QUEUED: usize = 1_000;
 
 /// The maximum number of queued requests per limit during a burst. Workload: 200-token requests that fill a limit of
@@ -31,12 +31,14 @@ pub(super) const REVIEW_INTERVAL: Duration = Duration::from_millis(250);
 /// Workload: responses of 50 to 250 tokens with `max_tokens` of 300.
 pub(super) const FIRST_REFUND_RATIO: (u128, u128) = (1, 2);
 
-/// The expected refund fraction during a window's first `wait`, before a refund rate is known. Workload: a burst of the
-/// same requests as for [`FIRST_REFUND_RATIO`].
+/// The fraction of reserved tokens that is expected to be refunded just after an idle limit starts being used (within a
+/// request's maximum wait), before a refund rate can be measured. Workload: a burst of the same requests as for
+/// [`FIRST_REFUND_RATIO`].
 pub(super) const BURST_REFUND_RATIO: (u128, u128) = (2, 3);
 
-/// Once the first queued request of a burst has waited this many milliseconds, new requests count as steady load
-/// instead. Workload: steady load with 20 s responses, which would otherwise keep a queue of `burst_wait` forever.
+/// Once the oldest queued request of a burst has waited this many milliseconds, new requests count as steady load and
+/// do not get the longer burst wait. Workload: steady load with 20 s responses, where requests would otherwise queue
+/// for the full `burst_wait` forever.
 pub(super) const MAX_BURST_AGE_MS: u64 = 20_000;
 
 /// The time without rejections after which a new burst can begin. Workload: a job that sends a burst every minute.

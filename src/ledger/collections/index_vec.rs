@@ -7,7 +7,7 @@ use std::ops::{Index, IndexMut};
 
 use crate::quota::{KeyNo, LimitNo};
 
-/// A typed index into a [`IndexVec`].
+/// A typed index into an [`IndexVec`].
 pub(crate) trait TypedIndex: Copy {
     /// Wraps a raw index.
     fn of(place: usize) -> Self;

@@ -2,8 +2,8 @@
 
 use crate::quota::{CallerId, Key, WindowId};
 
-/// An update on one caller's limit: the total rights that two replicas have transferred to each other in the window,
-/// plus a request or reply.
+/// An update on one caller's limit: the total rights (spendable quota) that two replicas have transferred to each other
+/// in the window, plus a request or reply.
 ///
 /// The amounts are cumulative, so the next message makes up for a lost one, and a duplicate or late message changes
 /// nothing.
@@ -19,7 +19,8 @@ pub struct CallerUpdate {
     pub given: u64,
     /// Total rights that the sender has received from the receiver.
     pub had: u64,
-    /// The sender's debt: usage beyond all rights that is still uncovered. A reply includes other replicas' debt too.
+    /// The sender's debt: what the caller used there beyond the quota that the sender owned, and that no transfer has
+    /// covered yet. In a reply, it includes other replicas' debt too.
     pub owed: u64,
     /// The request or reply.
     pub say: CallerOp,
@@ -41,29 +42,34 @@ pub enum CallerOp {
     Give {
         /// Rights that the sender has left.
         left: u64,
-        /// Requests that need at least this amount are rejected. 0 means that none is.
+        /// The receiver should reject the caller's queued requests that need at least this amount. 0 means reject none.
         denied: u64,
-        /// Whether the receiver is the only replica requesting rights for this caller. If so, it may keep its refunds.
+        /// Whether the receiver is the only replica requesting quota for this caller. If so, it may keep the quota that
+        /// its requests refund instead of returning it.
         alone: bool,
     },
     /// The reply to [`Self::Ask`] when the sender has no capacity to track another caller.
     Full,
-    /// Refunds that the sender could not apply because it holds no matching charge. The receiver may hold one.
+    /// A refund that the sender passes on because the usage to be refunded was not charged there. It may have been
+    /// charged at the receiver.
     Unplaced {
         /// The total of such refunds in this window.
         total: u64,
-        /// Bit set of the replicas that the caller's primary has already tried for the latest refund, in the primary's
-        /// numbering. The highest bit is set when one of them sends the refund back.
+        /// Bit set of the replicas that the caller's primary has already offered the latest refund to, so that it tries
+        /// each only once. The primary assigns the bit positions. The highest bit is set when a replica sends the
+        /// refund back.
         asked: u64,
     },
-    /// The sender is leaving. Its remaining rights go to the receiver, and it allocates no more of this limit.
+    /// The sender is shutting down. The caller's remaining quota goes to the receiver, and the sender takes no further
+    /// share of this limit.
     HandOver,
-    /// Ends the handoff of one shard of a per-caller limit for this window. For callers that were not handed off, the
-    /// receiver may allocate the share that the sender would have allocated.
+    /// Marks the end of a leaving replica's handoff, for this window and one shard (subset) of a limit's callers. For
+    /// any caller that was not in the handoff, the receiver may take the share that the sender would have taken.
     HandedOver {
         /// The number of callers handed off.
         callers: u64,
-        /// Bit set of the [share assignments](crate::ledger::Seat) that are handed off with them, by number.
+        /// Bit set of the [share assignments](crate::ledger::Seat) included in the handoff, indexed by their `number`.
+        /// Each entitles the receiver to the shares of one departed replica.
         seats: u64,
     },
     /// The reply to [`Self::HandedOver`].

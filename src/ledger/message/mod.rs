@@ -1,7 +1,8 @@
 //! Messages that replicas exchange, and replica identities.
 //!
-//! Rows and roster messages are merged, so they may be lost, duplicated, reordered or relayed. A rights request is not
-//! idempotent, so it carries a sequence number and gets at most one reply.
+//! Usage reports (rows) and membership lists (roster messages) are merged into what the receiver already knows, so they
+//! may be lost, duplicated, reordered or relayed. A request for quota is not idempotent, so it carries a sequence
+//! number and gets at most one reply.
 
 pub(super) mod caller_update;
 
@@ -69,8 +70,8 @@ pub struct Slot {
     pub node: Arc<str>,
     /// The address and UDP port peers send to.
     pub addr: SocketAddr,
-    /// Whether the port is the configured one and is bound exclusively. If so, a later process in the same slot proves
-    /// that the earlier one is dead.
+    /// Whether the port is the configured one and is bound exclusively. Two processes cannot hold such a port at once,
+    /// so a later process with the same name and address proves that the earlier one is dead.
     pub exclusive: bool,
 }
 
@@ -78,26 +79,27 @@ impl Slot {
     /// Maximum length of a node name in bytes. It is longer than a DNS label.
     pub const MAX_NODE: usize = 128;
 
-    /// Returns whether a process in this slot proves that an earlier process in `other` is dead (docs/algorithm.md
-    /// section 3 b).
+    /// Returns whether a process with this name and address proves that an earlier process at `other` is dead, because
+    /// both cannot have bound the port at once (docs/algorithm.md section 3 b).
     pub fn excludes(&self, other: &Self) -> bool {
         self.exclusive && other.exclusive && self.addr == other.addr && self.node == other.node
     }
 }
 
-/// The state that a replica publishes for one quota and window: its usage, its transfers to peers, and hints.
+/// The usage report that a replica gossips for one quota and window: its usage, its transfers to peers, and hints that
+/// help peers choose where to request quota.
 ///
 /// Usage and transfers are grow-only counters, merged by taking the maximum of each. Hints come from the row with the
 /// highest `version`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row {
-    /// The replica that owns the account. Only that replica writes the row.
+    /// The replica whose usage this row reports. Only that replica writes the row, but others may relay it.
     pub replica: ReplicaId,
     /// The quota key.
     pub key: Key,
     /// The window that the amounts belong to.
     pub window: WindowId,
-    /// Increases with every row that the replica publishes for this account.
+    /// Increases with every row that the replica publishes for this quota and window.
     pub version: u64,
     /// Total units reserved. Grow-only.
     pub reserved: u64,
@@ -142,11 +144,11 @@ pub struct RightsRequest {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum RequestKind {
-    /// The wallet is negative because requests used more than they reserved.
+    /// The sender has overspent its quota, because requests used more than they reserved.
     Debt = 0,
     /// Requests are queued.
     Parked = 1,
-    /// The wallet is about to run low.
+    /// The sender is about to run out of quota and asks ahead of time.
     Prefetch = 2,
 }
 
@@ -161,8 +163,8 @@ pub struct Shares {
     pub version: u64,
     /// One entry for each class that has had requests at the sender.
     pub classes: Vec<ClassShare>,
-    /// In a report to a single peer, the total part of the sender's share that was handed off to that peer. `None` in a
-    /// broadcast.
+    /// In a report to a single peer, how much of the sender's share it has handed off to that peer in total while
+    /// leaving. `None` in a broadcast.
     pub share: Option<u64>,
 }
 
@@ -171,8 +173,8 @@ pub struct Shares {
 pub struct ClassShare {
     /// The class.
     pub class: ClassId,
-    /// Units that the class has used at the sender in the current window, or in its current step if the window is
-    /// released gradually.
+    /// Units that the class has used at the sender in the current window. If the window's quota is released in several
+    /// steps over time, only the current step counts.
     pub used: u64,
     /// The class's demand at the sender: units used plus units rejected.
     pub asked: u64,
@@ -180,23 +182,28 @@ pub struct ClassShare {
     pub can: u64,
     /// Whether a request of the class was recently queued or rejected.
     pub is_short: bool,
-    /// In a report to a single peer, the total usage of the class that moves from the sender's share to that peer's.
-    /// Rights transferred for the class count as negative usage.
+    /// In a report to a single peer, the running total of the class's usage that is recharged from the sender's share
+    /// to that peer's. Quota transferred to the peer for this class counts as negative usage, so the class can spend
+    /// that much more there.
     pub taken: i64,
 }
 
-/// One replica's view of the fleet's membership: its whole roster.
+/// One replica's view of the fleet's membership: its whole member list (roster).
 ///
-/// It includes the acknowledgement for each member, so the same message can be sent to all of them and relayed.
+/// The acknowledgement for each member is part of that member's entry, so the same message can be sent to all of them
+/// and relayed.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct RosterMessage {
     /// The replica that wrote the message.
     pub from: ReplicaId,
-    /// Increases on every change, except a change to `seen` or to the `counts` of a member that has joined.
+    /// The version of the sender's roster. It increases on every change, except to a member's `seen`, or to its
+    /// `counts` once it has joined.
     pub revision: u64,
-    /// The earliest window start for which the sender can get a share (docs/algorithm.md section 1).
+    /// The sender takes no share of a window that starts before this time, because a replica that died before it
+    /// started may already have taken one without counting it (docs/algorithm.md section 1).
     pub floor: Timestamp,
-    /// Replicas that started before this instant are not added to a roster just because a peer mentions them.
+    /// Replicas that started before this instant are not added to a roster just because a peer mentions them. This
+    /// keeps long-dead replicas from coming back after their entries were removed.
     pub watermark: Timestamp,
     /// All replicas that the sender has ever known, including itself, sorted by id.
     pub members: Vec<Member>,
@@ -209,21 +216,23 @@ pub struct Member {
     pub id: ReplicaId,
     /// Its node name and address.
     pub slot: Slot,
-    /// The first nominal window start at which the sender counts this replica as a member. This is the acknowledgement
-    /// that a newcomer waits for. In the sender's own entry, it is the first window start for which the sender takes a
-    /// share, or the epoch if it has not joined.
+    /// The sender counts this replica as a member when it splits any window that starts at or after this time. A new
+    /// replica waits for this acknowledgement before it takes a share. In the sender's own entry, it is the start of
+    /// the first window in which the sender takes a share, or the Unix epoch if it has not joined.
     pub counts: Timestamp,
-    /// If the replica is known to be gone, the first nominal window start for which it takes no share.
+    /// If the replica has left or is confirmed dead, it takes no share of windows that start at or after this time.
     pub gone: Option<Timestamp>,
     /// The latest revision of this replica's roster message that the sender has read.
     pub seen: u64,
 }
 
-/// The share assignment of a leaving replica. Its handoff target uses it to allocate that replica's shares for callers
-/// that the replica never saw.
+/// A leaving replica's share assignment: the windows in which it is entitled to a share of per-caller limits, and the
+/// other members of those windows. The peer that takes over uses it to compute that replica's share for callers that
+/// the replica never saw.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Seat {
-    /// The index among the assignments that the sender hands off. Less than [`Seat::MOST`].
+    /// This assignment's index among those that the sender hands off: its own and any that it took over. Less than
+    /// [`Seat::MOST`].
     pub number: u8,
     /// The replica that the assignment belongs to.
     pub replica: ReplicaId,
@@ -247,14 +256,15 @@ pub struct Counted {
 }
 
 impl Seat {
-    /// Maximum number of assignments that one replica hands off, so that a set of them fits in a `u64`.
+    /// Maximum number of share assignments that a leaving replica hands off, so that a set of them fits in a `u64` bit
+    /// mask.
     pub const MOST: u8 = 64;
 }
 
 /// A message between replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Message {
-    /// Usage, transfers and hints of one account.
+    /// One replica's usage and transfers in one window of one quota.
     Row(Row),
     /// A request for rights.
     Request(RightsRequest),
@@ -270,10 +280,11 @@ pub enum Message {
     Digest(u64),
     /// An update on one caller's limit (wire version 3 and later).
     Totals(CallerUpdate),
-    /// A share assignment that a leaving replica sends to its handoff target (wire version 3 and later).
+    /// Sent by a leaving replica to the peer that takes over from it, so that the peer can compute its shares of
+    /// per-caller limits (wire version 3 and later).
     Seat(Arc<Seat>),
-    /// The departed replicas that the sender took over (wire version 3 and later). If the list includes the sender's
-    /// own id, the receiver replies with its own list.
+    /// The departed replicas whose per-caller quota the sender took over (wire version 3 and later). By including its
+    /// own id, the sender asks the receiver to reply with its list.
     Heir(Vec<ReplicaId>),
     /// The time until which a limit's upstream wants no requests (wire version 3 and later). The limiter handles it,
     /// and the ledger ignores it.

@@ -1,7 +1,7 @@
-//! The admission slow path: admits, queues or rejects the requests that the fast path could not admit.
+//! The admission slow path: admits, queues or rejects the requests that the lock-free fast path could not admit.
 //!
-//! While requests are queued for a limit, its wallets have the queued bit set. The bit stops new requests from
-//! overtaking the queue, and makes every refund notify the ledger.
+//! While requests are queued for a limit, a flag (the queued bit) is set in its wallets, the atomic counters of
+//! spendable quota. The bit stops new requests from overtaking the queue, and makes every refund notify the ledger.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -11,8 +11,8 @@ use crate::ledger::queue::{Admission, AdmissionRequest, Ticket, WaitPolicy};
 use crate::quota::{Claim, ClassNo, Denied, KeyNo, LimitNo, Mode, Timestamp, Unit, Window};
 use crate::wallet::BoundaryGuard;
 
-/// Returns how much must be available to admit a claim. An empty claim needs one unit, so that it waits while the
-/// wallet is in debt.
+/// Returns how much quota must be available to admit a claim. A claim of zero still needs one unit, so that it waits
+/// while the quota is overspent.
 pub(in crate::ledger) fn required(claim: &Claim, unit: Unit) -> u64 {
     claim.amount(unit).max(1)
 }
@@ -25,8 +25,8 @@ pub(in crate::ledger) struct Shortfall {
 }
 
 impl Shortfall {
-    /// If the window has already ended, returns how much longer the boundary guard still charges requests to it.
-    /// Nothing else blocks the request then.
+    /// If the window has already ended, returns how much longer requests are still charged to it. The boundary guard
+    /// charges requests near a window boundary to both windows. Nothing else blocks the request in this case.
     pub(in crate::ledger) fn guard_remaining(&self, edge: BoundaryGuard, now: Timestamp) -> Option<Duration> {
         let until = self.window.end().plus(Duration::from_millis(edge.early_ms));
         (self.window.end() <= now).then(|| until.since(now))
@@ -40,7 +40,8 @@ enum Wait {
     Burst,
     /// Wait up to the request's `wait`, for refunds or the next window.
     Refunds,
-    /// Wait this long, until the boundary guard stops charging the window that has just ended.
+    /// Wait this long, until requests are no longer also charged to the full window that has just ended (the boundary
+    /// guard).
     Boundary(Duration),
     /// Wait this long for peers to transfer rights.
     Peers(Duration),
@@ -65,8 +66,8 @@ impl Ledger {
         self.serve(limit, now);
     }
 
-    /// Serves a limit's queue and requests rights for its debts. Call it after a refund, or after a charge that
-    /// overdrew a wallet.
+    /// Admits queued requests that now fit, and asks peers for quota to cover any overspending. Call it after a refund,
+    /// or after a charge that made a balance negative.
     pub(crate) fn recheck(&mut self, limit: LimitNo, now: Timestamp) {
         let now = self.time.advance(now);
         for key in self.limits[limit].slots.clone() {
@@ -82,7 +83,8 @@ impl Ledger {
         }
     }
 
-    /// Counts usage above a reservation that was settled after its window closed. No rights can cover it any more.
+    /// Records that a request used `amount` more than it reserved, but settled only after its window closed. No
+    /// transfer can make up for it any more, so it counts as usage above the limit.
     pub(crate) fn record_late_excess(&mut self, key: KeyNo, at: Timestamp, amount: u64) {
         let window = self.limits.keys[key].window_at(at);
         self.record_uncovered(key, window, amount);
@@ -135,26 +137,26 @@ impl Ledger {
     /// Returns when a limit's queue must next be checked.
     pub(in crate::ledger) fn next_deadline(&self, limit: LimitNo) -> Option<Timestamp> {
         let deadline = self.queues.next_deadline(limit)?;
-        // Queued requests may fit before the deadline: when a new window starts, or when the boundary guard stops
-        // charging the previous window.
+        // Queued requests may fit before the deadline: when a new window starts, or shortly afterwards, when requests
+        // are no longer charged to the previous window as well (the boundary guard).
         let (now, edge) = (self.time.now, Duration::from_millis(self.queues.edge(limit).early_ms));
         let keys = self.limits[limit].keys.iter().map(|key| &self.limits.keys[*key]);
         let changes = keys.flat_map(|state| [state.next_change(now), state.window_at(now).start().plus(edge)]);
         Some(deadline.min(changes.filter(|at| *at > now).min().unwrap_or(Timestamp::NEVER)))
     }
 
-    /// Updates the queued bit on every open wallet of a limit.
+    /// Updates the queued bit, which sends requests to the slow path, in every open window of a limit.
     pub(in crate::ledger) fn update_queued_bits(&mut self, limit: LimitNo) {
         for key in &self.limits[limit].keys {
             self.limits.keys[*key].open.values().for_each(|account| self.update_window_bits(*key, account.window));
         }
     }
 
-    /// Updates the queued bit on a window's wallets. It is set for each class with queued requests, and for all
-    /// classes if the fast path must not be used.
+    /// Updates the queued bit, which sends requests to the slow path, on each class's wallet for a window. It is set
+    /// for classes with queued requests, and for all classes if the fast path must not be used at all.
     pub(in crate::ledger) fn update_window_bits(&self, key: KeyNo, window: Window) {
         let state = &self.limits.keys[key];
-        // The wallet of an ended window stays closed, because the fast path would use it if the clock stepped back.
+        // Keep the fast path disabled for an ended window, because it would spend from it if the clock stepped back.
         let is_closed = self.roster.is_leaving()
             || state.is_fast_path_disabled(window, self.time.now)
             || state.ring.is_in_debt(window.number())
@@ -213,7 +215,7 @@ impl Ledger {
         if self.roster.is_leaving() {
             return None;
         }
-        // In `observe` mode, a limit must not delay requests for seconds.
+        // `observe` mode only reports what it would reject, so it must not delay requests for seconds.
         let may_hold = self.limits[limit].mode != Mode::Observe;
         if may_hold && self.joins_burst(limit, request, now) {
             return Some(Wait::Burst);
@@ -242,8 +244,8 @@ impl Ledger {
         self.record_unmet_request(limit, &request, false, now);
         let ticket = self.queues.enqueue(limit, request, self.time.clock);
         if self.queues.is_first_of(limit, request.class, ticket) {
-            // The order avoids a lost wake-up: enqueue, set the bit, then retry. The retry sees refunds made before
-            // the bit was set, and later refunds notify the ledger.
+            // The order avoids a lost wake-up: enqueue, set the queued bit, then try the request again. That attempt
+            // sees refunds made before the bit was set, and the bit makes later refunds notify the ledger.
             self.update_queued_bits(limit);
             self.serve(limit, now);
             if let Some(admission) = self.queues.decision_of(ticket) {
@@ -286,7 +288,7 @@ impl Ledger {
             }
             self.allocate_due_shares(key, now);
             self.carry_over(key, now);
-            // A window that has just opened keeps nothing for its classes yet.
+            // Rebalance again, because a window that has just opened has no quota set aside for its classes yet.
             self.rebalance_standalone(key, now);
             let required = required(&request.claim, self.limits.keys[key].key.quota.unit());
             for window in self.limits.keys[key].windows(now, request.edge) {
@@ -338,8 +340,9 @@ impl Ledger {
         })
     }
 
-    /// Finds the quota that blocks a request: the first one with too little left in a window that has not ended.
-    /// Otherwise, returns the ended window that the boundary guard keeps charging the longest.
+    /// Finds the quota that blocks a request: the first one with too little left in a window that has not ended. Just
+    /// after a window boundary, requests are also charged to the previous window. If only such ended windows are short,
+    /// returns the one that ended last, because it blocks the longest.
     fn find_shortfall(&self, limit: LimitNo, request: &AdmissionRequest, now: Timestamp) -> Option<Shortfall> {
         let mut ended: Option<Shortfall> = None;
         for key in &self.limits[limit].keys {
@@ -366,7 +369,7 @@ impl Ledger {
             self.count_rejection(limit, request.class, denied);
         }
         if matches!(denied, Denied::TooLarge { .. }) {
-            return; // It can never fit, so it must not count as demand that peers hold rights for.
+            return; // It can never fit, so it must not count as demand that peers set quota aside for.
         }
         self.mark_full(limit, request, now);
         if request.policy.is_last() {
@@ -383,7 +386,7 @@ impl Ledger {
         self.record_unmet_request(limit, request, true, now);
     }
 
-    /// Counts a final rejection.
+    /// Counts a rejection in the statistics, once the request has no other limit left to try.
     pub(crate) fn count_rejection(&mut self, limit: LimitNo, class: ClassNo, denied: &Denied) {
         self.limits[limit].classes.count_rejection(class);
         *self.limits[limit].rejected.entry(denied.reason()).or_default() += 1;

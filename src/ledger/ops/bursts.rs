@@ -28,9 +28,10 @@ impl Ledger {
             && self.will_have_capacity(limit, request, self.queues.expected_usage(limit, request.class), now)
     }
 
-    /// Returns whether this replica keeps its rights for its own queue, whose first request has waited `waited_ms`.
-    /// After [`MAX_BURST_AGE_MS`] it transfers them to peers with older requests, because a remainder smaller than a
-    /// claim would otherwise stay unused until the wait ends.
+    /// Returns whether this replica withholds quota from peers because its own queue is waiting in a burst for local
+    /// refunds. `waited_ms` is the age of its oldest queued request. After [`MAX_BURST_AGE_MS`] it transfers quota to
+    /// peers with older requests, because a remainder too small for a request would otherwise stay unused until the
+    /// wait ends.
     pub(in crate::ledger) fn keeps_for_burst(&self, limit: LimitNo, class: ClassNo, waited_ms: u32) -> bool {
         u64::from(waited_ms) < MAX_BURST_AGE_MS && self.queues.awaits_local_refunds(limit, class)
     }
@@ -68,15 +69,16 @@ impl Ledger {
     fn burst_refunds(&self, key: KeyNo, request: &AdmissionRequest, now: Timestamp) -> u64 {
         let state = &self.limits.keys[key];
         let unit = state.key.quota.unit();
-        // Refunds go to the window that was charged, so earlier windows count only in a token bucket, which carries
-        // rights over.
+        // A refund goes to the window that was charged. So refunds in earlier windows help only in a token bucket,
+        // where unused quota carries over.
         let current = state.window_at(now).number();
         let accounts =
             state.open.values().filter(|account| state.carry.is_some() || account.window.number() == current);
         let usages = accounts.map(|account| account.usage(&state.ring));
         let held = usages.fold(0_u64, |held, usage| held.saturating_add(usage.reserved.saturating_sub(usage.refunded)));
         let here = request.expected_refunds().amount(unit).min(held);
-        // Assume that requests at peers refund the same fraction as this one.
+        // Add the refunds of the quota that was transferred to peers. Assume that their requests refund the same
+        // fraction as this one.
         let claim = request.claim.amount(unit);
         let unused = claim.saturating_sub(request.expected_usage().amount(unit));
         let at_peers =
@@ -97,14 +99,15 @@ impl Ledger {
                 refunds.saturating_add(self.allocated_within(key, request.wait, now)),
                 now,
             );
-            // A share may be smaller than a claim. While refunds are expected, do not require the whole claim to fit:
-            // peers may transfer the rest, or the claim may shrink.
+            // One replica's share may be smaller than the request's whole reservation. While refunds are expected,
+            // require only its expected usage to fit: peers may transfer the rest, or the reservation may be revised
+            // down.
             let claim =
                 if refunds > 0 && self.roster.peers().next().is_some() { 0 } else { request.claim.amount(unit) };
             let wanted = ahead.amount(unit).saturating_add(request.expected_usage().amount(unit)).max(claim);
             let missing = wanted.saturating_sub(balance.saturating_add(coming));
-            // Count peers' rights only if this quota is not the one blocking the request. If it is, peers have already
-            // been asked for all they will transfer.
+            // Count on peers' quota only if the request fits this quota locally and is blocked by another. Otherwise
+            // peers have already been asked for all they will transfer.
             missing == 0
                 || balance >= request.claim.amount(unit)
                     && missing <= self.reachable_rights(key, window, Some(request.class), &self.reachable(now))

@@ -10,11 +10,11 @@ use crate::ledger::message::{Message, ReplicaId, Seat, Target};
 use crate::ledger::roster::Fleet;
 use crate::quota::{Key, MAX_LEAD, Timestamp};
 
-/// How long a new replica waits for its peers' wire versions and handoff lists. Gossip normally delivers them within a
-/// second or two.
+/// How long a new replica waits to learn its peers' protocol versions, and which departed replicas they took over,
+/// before it reports ready anyway. Gossip normally delivers both within a second or two.
 const STARTUP_WAIT: Duration = Duration::from_secs(10);
 
-/// Delay between two batches of a handoff.
+/// Delay between two batches of callers that a leaving replica hands off to a peer.
 const HANDOFF_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Pending work on per-caller limits, which the limiter carries out.
@@ -24,7 +24,7 @@ pub(crate) struct CallerWork {
     pub(crate) received: Vec<(ReplicaId, CallerUpdate)>,
     /// Whether a deadline for queued requests has passed.
     pub(crate) is_due: bool,
-    /// Whether this replica is leaving and must send its callers' rights to its handoff target.
+    /// Whether this replica is leaving and must send its callers' remaining quota to the peer that takes over.
     pub(crate) hands_off: bool,
     /// Whether this replica should prefetch rights for windows that are about to start.
     pub(crate) prefetches: bool,
@@ -32,7 +32,8 @@ pub(crate) struct CallerWork {
     pub(crate) is_stale: bool,
 }
 
-/// How often a handoff target repeats which replicas it took over, for peers that have joined since.
+/// How often a replica repeats which departed replicas' per-caller quota it took over, for peers that have joined
+/// since.
 const TAKEOVER_REPEAT: Duration = Duration::from_millis(200);
 
 impl Ledger {
@@ -59,7 +60,8 @@ impl Ledger {
         })
     }
 
-    /// Returns the members and their reachability, for windows that start no later than `start`.
+    /// Returns a snapshot of the members and their reachability, by which per-caller limits are split. It is valid for
+    /// windows that start no later than `start`.
     pub(crate) fn fleet(&mut self, start: Timestamp, now: Timestamp) -> Fleet {
         let now = self.time.advance(now);
         let takes_part = self.mailbox.takes_part();
@@ -80,17 +82,17 @@ impl Ledger {
         fleet
     }
 
-    /// Fixes the members of windows that start no later than `start`, and persists that before any share of them can be
-    /// spent.
+    /// Makes the member list final for windows that start no later than `start`, and returns it. This is persisted
+    /// before any share of those windows can be spent, so that a restarted process does not take the same shares again.
     pub(in crate::ledger) fn freeze_for_callers(&mut self, start: Timestamp, now: Timestamp) -> Fleet {
         let fleet = self.roster.fleet(start, self.mailbox.takes_part(), now);
         self.store_frozen(fleet.frozen(), now);
         fleet
     }
 
-    /// Advances the handoff of callers' rights while this replica leaves: sends its share assignments to the handoff
-    /// target, and wakes the limiter to send the rights. The target is the newest peer, which is the most likely to
-    /// stay.
+    /// Advances the handoff of per-caller quota while this replica leaves. Sends the target peer what it needs to
+    /// compute this replica's shares (the share assignments), and wakes the limiter to send the remaining quota. The
+    /// target is the newest peer, which is the most likely to stay.
     pub(in crate::ledger) fn hand_off_callers(&mut self, now: Timestamp) {
         if self.mailbox.has_handed_over() {
             return;
@@ -110,7 +112,7 @@ impl Ledger {
         let Some(leaving) = self.mailbox.leaving().cloned() else { return };
         let target = leaving.heir;
         if !self.is_reachable(target, now) {
-            self.mailbox.set_handed_over(true); // The target is never replaced by another.
+            self.mailbox.set_handed_over(true); // Give up, because a handoff never switches to another peer.
             return;
         }
         self.hand_off_long_windows(target);
@@ -119,7 +121,8 @@ impl Ledger {
         self.mailbox.schedule_wakeup(Some(now));
     }
 
-    /// Accepts a share assignment from a leaving replica.
+    /// Takes over a share assignment (the entitlement to one replica's shares of per-caller limits) from a leaving
+    /// peer, and announces that to the fleet.
     pub(in crate::ledger) fn receive_assignment(&mut self, from: ReplicaId, seat: Arc<Seat>) {
         let me = self.roster.me();
         if !self.roster.is_leaving() && self.mailbox.receive_seat(from, Arc::clone(&seat)) {
@@ -128,7 +131,8 @@ impl Ledger {
         }
     }
 
-    /// Records which departed replicas `from` took over. If the list includes `from`, replies with our own list.
+    /// Records which departed replicas' per-caller quota the peer `from` took over. A peer that lists its own id is
+    /// asking for our list, so we reply with it.
     pub(in crate::ledger) fn receive_takeovers(&mut self, from: ReplicaId, departed: &[ReplicaId]) {
         self.mailbox.mark_takeovers_reported(from);
         if departed.contains(&from) && !self.roster.is_leaving() {
@@ -144,8 +148,8 @@ impl Ledger {
         self.mailbox.seats().values().flat_map(BTreeMap::values).map(|seat| seat.replica).collect()
     }
 
-    /// Periodically broadcasts which replicas this one took over, if there are any or if it is waiting for its peers'
-    /// lists.
+    /// Periodically broadcasts which departed replicas' per-caller quota this one took over, if any. While it is still
+    /// waiting for its peers' lists, it adds its own id to request them.
     pub(in crate::ledger) fn announce_takeovers(&mut self, now: Timestamp) {
         self.mailbox.drop_seats(now);
         self.mailbox.retain_known(|id| self.roster.knows(id));
@@ -158,7 +162,8 @@ impl Ledger {
         }
     }
 
-    /// Registers the windows of a per-caller limit, so that joining takes them into account.
+    /// Registers the window layout of a per-caller limit. Joining the fleet needs it to know when the current windows
+    /// began.
     pub(crate) fn register_caller_windows(&mut self, key: Key, name: &str) {
         self.mailbox.register_window(key.quota.grid());
         self.long_windows.configure(key, name);
@@ -173,7 +178,8 @@ impl Ledger {
         CallerWork { received: self.mailbox.take_received(), is_due, hands_off, prefetches, is_stale }
     }
 
-    /// Records whether the handoff target has received all callers. If not, schedules another round.
+    /// Records whether the peer that takes over from this leaving replica has received every caller's quota. If not,
+    /// schedules another round.
     pub(crate) fn record_handoff(&mut self, all: bool, now: Timestamp) {
         self.mailbox.set_handed_over(all);
         self.mailbox.schedule_wakeup((!all).then(|| now.plus(HANDOFF_INTERVAL)));

@@ -1,7 +1,7 @@
-//! Weighted fair sharing of this replica's rights between caller classes (docs/algorithm.md section 15).
+//! Weighted fair sharing of this replica's quota between caller classes (docs/algorithm.md section 15).
 //!
-//! Each class spends from its own wallets, and [`ClassShares`] decides what moves between them. A limit without classes has
-//! one wallet per window, and this module does nothing for it.
+//! Each class spends from its own wallets (counters of spendable quota), and [`ClassShares`] decides what moves between
+//! them. A limit without classes has one wallet per window, and this module does nothing for it.
 
 use crate::ledger::Ledger;
 use crate::ledger::limits::KeyState;
@@ -29,7 +29,7 @@ pub struct ClassStatus {
 /// A class's part of the current window across all replicas, in units.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClassPart {
-    /// The class's share: the amount that is held for it at the start of a window.
+    /// The class's share: the amount that is set aside for it at the start of a window.
     pub stake: u64,
     /// The percentage of that share that is lent to other classes because the class has not used it as the window
     /// passed.
@@ -79,7 +79,8 @@ impl KeyState {
         class_shares.map_or(amount, |class_shares| class_shares.part_of_free(class, amount, now))
     }
 
-    /// Returns the key by which classes are served: their fleet-wide usage of the current window, relative to weight.
+    /// Returns a class's sort key in the order of service: its fleet-wide usage of the current window, relative to its
+    /// weight. The lowest goes first.
     fn turn(&self, class: ClassNo, now: Timestamp) -> SortKey {
         let number = self.window_at(now).number();
         let class_shares = self.class_shares(number);
@@ -89,7 +90,8 @@ impl KeyState {
 }
 
 impl Ledger {
-    /// Tops up a class's wallet to a little more than `wanted`, if the class is entitled to that much.
+    /// Moves quota into a class's wallet (its spendable balance) until it holds a little more than `wanted`, if the
+    /// class is entitled to that much.
     pub(in crate::ledger) fn fund(&mut self, key: KeyNo, number: u64, class: ClassNo, wanted: u64, now: Timestamp) {
         if !self.limits.keys[key].ring.has_classes() {
             return;
@@ -98,7 +100,8 @@ impl Ledger {
         let state = &self.limits.keys[key];
         state.ring.pay_debts(number);
         if state.has_guarantees(number) {
-            // Guarantees are checked later, when the request reserves from the wallet.
+            // With guaranteed shares, take from any other class. The guarantees are enforced later, when the request
+            // reserves.
             self.sync_wallet(key, number, wanted);
             self.limits.keys[key].ring.gather(number, class, wanted, |_| 0);
             return;
@@ -116,8 +119,9 @@ impl Ledger {
         }
     }
 
-    /// Rebalances the classes' wallets at each tick. Lends out shares that have gone unused, fills each wallet to the
-    /// amount held for its class, and gives the rest to the neediest class that is short of quota.
+    /// Redistributes this replica's quota between the classes at each tick. Lends out shares that have gone unused, and
+    /// tops up each class to the amount set aside for it. Of the classes that are short of quota, the one with the
+    /// lowest usage for its weight gets the rest.
     pub(in crate::ledger) fn rebalance_classes(&mut self, key: KeyNo, now: Timestamp) {
         if !self.limits.keys[key].ring.has_classes() {
             return;
@@ -173,8 +177,8 @@ impl Ledger {
         }
     }
 
-    /// Returns the key by which a limit's waiting classes are served. It comes from the quota that the class has used
-    /// most, relative to its weight.
+    /// Returns a class's sort key in the order in which queued classes are served, lowest first. It is the class's
+    /// usage relative to its weight, in whichever of the limit's quotas that is highest.
     pub(in crate::ledger) fn turn_of(&self, limit: LimitNo, class: ClassNo, now: Timestamp) -> SortKey {
         self.limits.in_force(limit, now).map(|key| self.limits.keys[key].turn(class, now)).max().unwrap_or_default()
     }
@@ -222,8 +226,9 @@ impl Ledger {
         let uses: Vec<ClassUsage> = uses.collect();
         let handed = to.map(|(actor, _)| class_shares.handed_to(actor));
         let classes = &self.limits[state.limit].classes;
-        // A guarantee's carried-over amount is stored in the class's heavy-hitter entry, so send that entry even if
-        // there are no heavy hitters.
+        // Each class has two entries, and the odd one is for its heavy hitters (its busiest callers). That one is
+        // normally sent only if it has demand. But it also stores the unused guarantee that was carried over, so send
+        // it whenever it has an amount for this peer.
         let is_handed = |index: usize| {
             let taken = handed.as_ref().and_then(|handed| handed.taken.get(&ClassNo(index as u8)));
             class_shares.has_guarantees() && taken.is_some_and(|taken| *taken != 0)
@@ -288,7 +293,8 @@ impl Ledger {
         })
     }
 
-    /// Initializes the class shares for the most recently allocated part of a window, if the limit has classes.
+    /// Computes how a window is split between the limit's classes, if it has any and that is not done yet. If the
+    /// window's quota is released in steps, the split covers the latest step.
     pub(in crate::ledger) fn init_class_shares(&mut self, key: KeyNo, number: u64) {
         let state = &self.limits.keys[key];
         let classes = &self.limits[state.limit].classes;
@@ -301,7 +307,8 @@ impl Ledger {
             return;
         }
         if self.limits[state.limit].keys.first() == Some(&key) {
-            // Detect heavy hitters on the first quota only, which is enough.
+            // Close the previous window's count of heavy hitters (each class's busiest callers). It is kept per limit,
+            // so do this for the first quota only.
             if let Some(before) = number.checked_sub(1).and_then(|before| Some((before, shared.shares(before)?))) {
                 let used = state.used_by_class(before.0);
                 for (class, ..) in classes.configured() {
@@ -335,13 +342,14 @@ impl Ledger {
         state.refill_floors(state.window_at(now).number());
     }
 
-    /// Moves rights into a class's wallet, taking only what other classes have beyond the amount held for them.
+    /// Moves quota into a class's wallet until it holds `wanted`, taking only what other classes have beyond the amount
+    /// set aside for them.
     fn gather(&self, key: KeyNo, number: u64, class: ClassNo, wanted: u64) {
         self.gather_from(key, number, class, wanted, class);
     }
 
-    /// Moves rights into the default wallet, from which they can be transferred to a peer on behalf of `class`. The
-    /// amounts held for other classes stay where they are.
+    /// Moves quota into the default class's wallet, which transfers are paid from, before a transfer to a peer on
+    /// behalf of `class`. The amounts set aside for other classes stay where they are.
     pub(in crate::ledger) fn release(&self, key: KeyNo, number: u64, class: ClassNo, amount: u64) {
         if self.limits.keys[key].ring.has_classes() {
             self.gather_from(key, number, ClassNo::DEFAULT, amount, class);

@@ -40,7 +40,8 @@ impl Ledger {
     }
 
     /// Estimates how much of a quota will be available to a request on this replica during its wait. `ahead` is the
-    /// amount queued before it, and `known` is the caller's refund estimate.
+    /// amount queued before it. `known` is the caller's own estimate of what requests in flight will refund, if it has
+    /// one.
     fn expected_supply(
         &self,
         key: KeyNo,
@@ -59,7 +60,7 @@ impl Ledger {
         balance.saturating_add(state.part_of_free(request.class, coming, now))
     }
 
-    /// Returns this replica's shares of the windows that start within `wait`.
+    /// Estimates the new quota that this replica gets from windows that start within the next `wait`.
     pub(in crate::ledger) fn allocated_within(&self, key: KeyNo, wait: Duration, now: Timestamp) -> u64 {
         let (state, end) = (&self.limits.keys[key], now.plus(wait));
         if end <= state.window_at(now).end() {
@@ -74,8 +75,9 @@ impl Ledger {
         new.min(u128::from(state.slices.max_spendable())) as u64
     }
 
-    /// Returns the net rights transferred to peers whose requests arrived slightly earlier. This replica can fetch
-    /// whatever those requests refund. Returns 0 if peers have been idle for longer than `wait`.
+    /// Returns the quota transferred to peers in the current window, minus the quota received. Requests in flight there
+    /// will refund part of it, which this replica can then fetch back. Returns 0 if peers have been idle for longer
+    /// than `wait`, because no more refunds are expected then.
     pub(in crate::ledger) fn net_transferred(&self, key: KeyNo, wait: Duration, now: Timestamp) -> u64 {
         let state = &self.limits.keys[key];
         let account = state.open.get(&state.window_at(now).number());

@@ -1,7 +1,8 @@
-//! Guaranteed shares across reloads, restarts and the slices of a token bucket (docs/decisions/0060).
+//! Guaranteed class shares, and how they survive config reloads, restarts and a token bucket's refills
+//! (docs/decisions/0060).
 //!
-//! A limit with a guarantee has no fast path. The ledger checks every request against each class's floor (the unused
-//! part of its guarantee), so it does not matter which wallet holds the rights.
+//! A limit with a guarantee has no fast path. The ledger checks that every request leaves the other classes the unused
+//! part of their guarantees (their *floors*), so it does not matter which class's wallet holds the quota.
 
 use crate::ledger::Ledger;
 use crate::ledger::limits::KeyState;
@@ -14,8 +15,8 @@ impl KeyState {
         self.class_shares(number).is_some_and(ClassShares::has_guarantees)
     }
 
-    /// Carries unused guarantees from a token bucket's earlier slices into the `current` one. Refunds can still change
-    /// every open slice, so all of them are recomputed.
+    /// Carries each class's unused guarantee forward to the `current` slice of a token bucket, which is accounted as a
+    /// series of short windows (slices). A refund can still change any open slice, so all of them are recomputed.
     pub(in crate::ledger) fn refill_floors(&mut self, current: u64) {
         if self.carry.is_none() || !self.has_guarantees(current) {
             return;
@@ -28,7 +29,8 @@ impl KeyState {
             let Some(class_shares) = self.class_shares_mut(number) else { continue };
             match &earlier {
                 Some((_, floors)) => class_shares.refill_floors(floors, between, alive),
-                // The previous slice has closed, so the amount carried from it is final.
+                // The time slice before this one has closed, so the unused guarantee already carried over from it is
+                // final.
                 None if class_shares.is_refilled() => {}
                 None => class_shares.refill_floors(&[], between, alive),
             }
@@ -77,7 +79,8 @@ impl Ledger {
         shared.restore(number, u128::from(share.max(left)).min(covered) as u64);
     }
 
-    /// Resends the class report to peers that recently received a transfer, so that they learn which class it was for.
+    /// Resends the per-class usage report to peers that recently received a transfer, in case it was lost. Without it,
+    /// a peer would let any class spend quota that is guaranteed to one.
     pub(in crate::ledger) fn repeat_transfers(&mut self, key: KeyNo, window: Window) {
         let peers = self.limits.keys[key].class_shares_mut(window.number()).map(ClassShares::take_repeats);
         for peer in peers.unwrap_or_default() {

@@ -1,8 +1,8 @@
 //! Detection of replicas whose limits are configured differently.
 //!
-//! Peers report their configuration, and their rows show which quotas they enforce. Differences are shown to operators
-//! but change no decision, because rights can be transferred between quotas that differ only in amount
-//! (docs/decisions/0020).
+//! Peers advertise their configuration, and their usage reports (rows) show which quotas they enforce. Differences are
+//! shown to operators but change no decision, because replicas can still transfer quota if only the configured amount
+//! differs (docs/decisions/0020).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -70,7 +70,8 @@ impl Ledger {
         found
     }
 
-    /// Records that a peer's row shows a different quota than this replica's, unless the row's window has ended.
+    /// Records that a peer's usage report (row) shows it enforcing a different quota than this replica, unless the
+    /// report is for a window that has ended.
     pub(in crate::ledger) fn record_mismatch(&mut self, row: &Row, now: Timestamp) {
         let quota = row.key.quota;
         let since = row.window.start();
@@ -92,8 +93,8 @@ impl Ledger {
         }
         let other = PeerQuota { since, quota: Some(quota) };
         let known = limit.mismatches.insert((row.replica, quota.unit()), other);
-        // Log only if the peer's configuration summary has arrived and omits this limit. Otherwise the mismatch is
-        // logged when the summary is handled.
+        // Avoid logging twice. A mismatch is normally logged when the peer's configuration summary arrives, so log here
+        // only if the summary has arrived and does not cover this limit.
         let is_new = known.and_then(|known| known.quota) != Some(quota);
         if is_new && self.configured.by(row.replica).is_some() && !self.configured.covers(row.replica, row.key.limit) {
             let limit = Arc::clone(&limit.name);
@@ -101,7 +102,7 @@ impl Ledger {
         }
     }
 
-    /// Records that a peer's row shows the same quota as this replica's.
+    /// Clears a recorded mismatch when a peer's usage report (row) shows it enforcing the same quota as this replica.
     pub(in crate::ledger) fn record_match(&mut self, limit: LimitNo, row: &Row) {
         let unit = row.key.quota.unit();
         let since = row.window.start();

@@ -33,11 +33,12 @@ impl Ledger {
         self.checkpoint = None;
     }
 
-    /// Persists that shares of windows up to `frozen` may have been spent. Per-caller limits have no other record of
-    /// this.
+    /// Persists that this process may have spent its share of any window that starts at or before `frozen`, so that a
+    /// restarted process does not take it again. Per-caller limits store nothing else.
     ///
-    /// That also stops a restarted process from taking new shares of deployments' windows that start by then. Their
-    /// member counts are therefore stored first, which lets it take the shares that this process never touched.
+    /// The same marker also blocks the windows of deployment limits, even unused ones. Their member counts are
+    /// therefore stored first, so that a restarted process can still compute and take the shares that this one never
+    /// touched.
     pub(in crate::ledger) fn store_frozen(&mut self, frozen: Timestamp, now: Timestamp) {
         let Some(checkpoint) = self.checkpoint.as_mut().filter(|checkpoint| frozen > checkpoint.frozen()) else {
             return;
@@ -78,8 +79,8 @@ impl Ledger {
         self.restore_floors(key, number);
     }
 
-    /// Moves rights between the state store and a window's wallet, so that the wallet holds `wanted` if this replica
-    /// has that much. See [`Checkpoint::sync_wallet`].
+    /// Moves quota between the state store and a window's wallet (the in-memory balance that requests spend from), so
+    /// that the wallet holds `wanted` if this replica has that much. See [`Checkpoint::sync_wallet`].
     pub(in crate::ledger) fn sync_wallet(&mut self, key: KeyNo, number: u64, wanted: u64) {
         let Some(checkpoint) = &mut self.checkpoint else { return };
         let KeyState { ring, open, typical, .. } = &mut self.limits.keys[key];
@@ -89,8 +90,8 @@ impl Ledger {
         }
     }
 
-    /// Syncs the wallets of all unexpired windows of a quota with the state store, without a particular request in
-    /// mind.
+    /// For each unexpired window of a quota, refills the in-memory balance from the state store if it is low, or
+    /// persists the surplus if it is high.
     pub(in crate::ledger) fn sync_wallets(&mut self, key: KeyNo, now: Timestamp) {
         if self.checkpoint.is_some() {
             let open = self.limits.keys[key].open.values().filter(|account| account.window.end() > now);

@@ -1,8 +1,8 @@
 //! Adaptation to the rate limits that providers report.
 //!
-//! A provider can lower a limit, and other clients can use the same account. Each replica then allocates only part of
-//! its share in later slices. Reports from an upstream or a peer can therefore only lower the fleet's rights, never
-//! raise them above the configured quota.
+//! A provider can lower a limit, and other clients can use the same account. Each replica then takes only part of its
+//! share in later windows. Reports from an upstream or a peer can therefore only lower the fleet's quota, never raise
+//! it above the configured amount.
 
 use crate::ledger::Ledger;
 use crate::ledger::limits::provider::{ESTIMATE_TTL, Learned, MINUTE, ProviderLimit, UsageSnapshot};
@@ -10,8 +10,9 @@ use crate::ledger::message::{Message, Target};
 use crate::quota::{EPSILON, KeyNo, LimitId, LimitNo, Quota, Timestamp, Unit, WindowKind};
 
 impl Ledger {
-    /// Takes a snapshot of the fleet's usage when a request is sent. A response reports the quota that remained when
-    /// its request arrived, which may be long before the response does.
+    /// Takes a snapshot of the fleet's usage when a request is sent, to compare with the rate limit headers of its
+    /// response. Those describe the moment when the provider received the request, which may be long before the
+    /// response arrives.
     pub(crate) fn usage_snapshot(&self, limit: LimitNo, now: Timestamp) -> UsageSnapshot {
         let now = self.time.now.max(now);
         let mut used = [None; 4];
@@ -70,8 +71,8 @@ impl Ledger {
         known.collect()
     }
 
-    /// Allocates the withheld part of the current window's share, as far as the upstream's responses show that it has
-    /// capacity.
+    /// Releases quota that was withheld from this replica's share of the current window because the provider reported a
+    /// lower limit, as far as newer responses show that the provider has capacity.
     pub(in crate::ledger) fn allocate_withheld(&mut self, key: KeyNo, now: Timestamp) {
         let Some(known) = self.provider_limit(key) else { return };
         self.limits.keys[key].allocate_withheld(known, now);

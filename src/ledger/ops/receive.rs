@@ -1,4 +1,4 @@
-//! Handling of incoming rows and roster messages.
+//! Handling of incoming usage reports (rows) and membership lists (roster messages).
 //!
 //! Both are merged by maximum, so duplicate, relayed and late messages are harmless.
 
@@ -9,7 +9,8 @@ use crate::ledger::windows::account::Merged;
 use crate::quota::{EPSILON, MAX_LEAD, Timestamp};
 
 impl Ledger {
-    /// Merges a row, sent either by its owner or by a relaying peer.
+    /// Merges a replica's usage report (row) and credits any quota that it transfers to us. The row comes from that
+    /// replica or from a relaying peer.
     pub(in crate::ledger) fn handle_row(&mut self, from: ReplicaId, row: &Row, now: Timestamp) {
         if row.replica == self.roster.me() {
             return;
@@ -45,7 +46,7 @@ impl Ledger {
         if from == row.replica
             && let Some(exchange) = account.requests.get_mut(&actor)
         {
-            exchange.close(); // Any row from the peer counts as its reply to our rights request.
+            exchange.close(); // Any usage report from the peer counts as its reply to our request for quota.
         }
         self.notes.ignored.impossible_gift += u64::from(refused > 0);
         let peer = account.peers.get_mut(&actor).expect("merged above");
@@ -66,8 +67,8 @@ impl Ledger {
         if credit > 0 {
             self.serve(limit, now);
         }
-        // Persist new rights, because a crash loses whatever is only in the wallet. They may come from a transfer, or
-        // from the share of a window that this row opened.
+        // Persist new quota, because a crash loses whatever is only in memory. It may come from a transfer, or from our
+        // share of a window that this message opened.
         if window.end() > now {
             self.sync_wallet(key, window.number(), 0);
         }

@@ -1,4 +1,4 @@
-//! Relaying of other replicas' rows, so that a broken link delays updates but does not lose them.
+//! Relaying of other replicas' usage reports (rows), so that a broken link delays updates but does not lose them.
 //!
 //! Each tick sends a bounded number of rows to one peer, because requests wait for the ledger's lock in the meantime.
 
@@ -11,14 +11,14 @@ use crate::ledger::peers::change_log::RowId;
 use crate::ledger::peers::index::ReplicaIndex;
 use crate::quota::Timestamp;
 
-/// Maximum number of changed rows relayed per tick: about four datagrams.
+/// Maximum number of changed usage reports (rows) relayed per tick: about four datagrams.
 const MAX_RELAYED_ROWS: usize = 64;
 
-/// Number of rows resent round-robin in each relay, whether or not they have changed.
+/// Number of usage reports (rows) added round-robin to each relay, changed or not, to make up for lost messages.
 const RESENT_ROWS: usize = 4;
 
 impl KeyState {
-    /// Returns the change-log number of a row's latest change.
+    /// Returns the sequence number, in the change log, of the latest change to a usage report (row).
     fn changed(&self, row: RowId) -> Option<u64> {
         let account = self.open.get(&row.window)?;
         match row.actor {
@@ -27,7 +27,7 @@ impl KeyState {
         }
     }
 
-    /// Returns the first row at or after this position, ordered by window and then by replica.
+    /// Returns the first stored usage report (row) at or after this position, ordered by window and then by replica.
     fn row_from(&self, row: RowId) -> Option<RowId> {
         self.open.values().filter(|account| account.window.number() >= row.window).find_map(|account| {
             let window = account.window.number();
@@ -41,7 +41,7 @@ impl KeyState {
 }
 
 impl Ledger {
-    /// Sends one random peer the rows that it may have missed, including those of dead replicas.
+    /// Sends one random peer the usage reports (rows) that it may have missed, including those of dead replicas.
     pub(in crate::ledger) fn relay(&mut self, now: Timestamp) {
         let reachable: Vec<ReplicaId> =
             self.roster.peers().map(|(id, _)| id).filter(|id| self.is_reachable(*id, now)).collect();
@@ -51,7 +51,8 @@ impl Ledger {
         let to = reachable[self.random.below(reachable.len() as u64) as usize];
         let theirs = self.actors.known(to);
         let since = self.peers.get(to).map_or(0, |peer| peer.relayed);
-        // Skip superseded changes. Such a row is sent when its latest change comes up.
+        // Skip the peer's own reports, and log entries whose report has changed again since. Such a report is sent when
+        // its latest log entry is reached.
         let changes = self.outbox.changes.after(since).filter(|(change, row)| {
             Some(row.actor) != theirs && self.limits.keys[row.key].changed(*row) == Some(*change)
         });
@@ -76,7 +77,7 @@ impl Ledger {
         }
     }
 
-    /// Returns the next row to resend, wrapping around after the last one.
+    /// Returns the next usage report (row) in the round-robin resend, wrapping around after the last one.
     fn next_resent(&mut self) -> Option<RowId> {
         let turn = self.outbox.next_resent;
         let others = self.limits.active.range(turn.key.next()..).chain(self.limits.active.range(..=turn.key));

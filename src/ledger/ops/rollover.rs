@@ -1,7 +1,8 @@
 //! Window lifecycle: opening windows, allocating their shares and closing them.
 //!
-//! A window has an account from its first use until it can receive no more settlements. Invariant: the account is never
-//! dropped and reopened in between, because this replica would take its share twice.
+//! A window has an account (its usage and quota on this replica) from its first use until no more requests can settle
+//! in it. Invariant: the account is never dropped and reopened in between, because this replica would take its share
+//! twice.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,13 +14,14 @@ use crate::ledger::windows::account::Account;
 use crate::quota::{KeyNo, Shape, Timestamp, Window, WindowKind};
 use crate::wallet::RING;
 
-/// Number of batches in which the quotas' next windows are opened, spread over the first half of the lead time. Opening
-/// a window ranks all replicas, so opening 1,000 in one tick would take 20 ms in a fleet of 300.
+/// Number of batches in which the quotas' next windows are opened. Windows open up to 2 s before they start, and the
+/// batches are spread over the first half of that time. Opening a window ranks all replicas to split its quota, so
+/// opening 1,000 in one tick would take 20 ms in a fleet of 300.
 const OPEN_BATCHES: u32 = 8;
 
 impl Ledger {
-    /// Opens a quota's next window if its batch is due, allocates the shares that are due, and closes old windows.
-    /// Returns the number of full roster scans.
+    /// Opens a quota's next window when it is about to start, allocates the shares that are due, and closes old
+    /// windows. Returns the number of scans of the whole member list, which the tick counts against its work budget.
     pub(in crate::ledger) fn roll(&mut self, key: KeyNo, now: Timestamp) -> usize {
         let state = &self.limits.keys[key];
         let window = state.window_at(now);
@@ -37,16 +39,18 @@ impl Ledger {
         self.close_old(key, now);
         let state = &self.limits.keys[key];
         for account in state.open.values().filter(|account| state.is_fast_path_disabled(account.window, now)) {
-            // The window still accepts settlements. The queued bit blocks the fast path in case the clock steps back.
+            // The window stays open so that requests can settle. Set the queued bit to keep the fast path from spending
+            // from it if the clock steps back.
             state.ring.set_queued(account.window.number(), true);
         }
         usize::from(opens) + scans
     }
 
-    /// Chooses the first window in which this replica takes no share, and opens the windows before it.
+    /// Prepares to leave the fleet: chooses the first window in which this replica takes no share, and opens the
+    /// windows before it.
     ///
-    /// It first allocates the shares that its next tick would. A peer that ticked earlier has already counted this
-    /// replica as a member of those windows, so no other replica could use that part of them.
+    /// It first takes the shares that its next tick would. A peer that ticked earlier has already split those windows
+    /// with this replica as a member, so its part of them would otherwise go unused.
     pub(in crate::ledger) fn schedule_departure(&mut self, now: Timestamp) {
         for key in self.limits.active.clone() {
             self.roll(key, now);
@@ -69,7 +73,8 @@ impl Ledger {
         }
     }
 
-    /// Returns whether this replica has another share to allocate before its announced departure.
+    /// Returns whether this leaving replica is still due a share of an upcoming window. It must stay to take that share
+    /// and hand it off, because no other replica can.
     pub(in crate::ledger) fn awaits_last_share(&self, now: Timestamp) -> bool {
         let mut states = self.limits.active.iter().map(|key| &self.limits.keys[*key]).filter(|state| state.enforced);
         states.any(|state| {
@@ -78,8 +83,8 @@ impl Ledger {
         })
     }
 
-    /// Returns the account of a window, opening it on first use. `None` if the window has closed, or is open under an
-    /// earlier quota with the same windows.
+    /// Returns the account (usage and quota) of a window, opening it on first use. `None` if the window has closed, or
+    /// is already open under a quota that this one replaced.
     pub(in crate::ledger) fn open(&mut self, key: KeyNo, window: Window, now: Timestamp) -> Option<&mut Account> {
         let current = self.limits.keys[key].window_at(now);
         // Wallets exist only for the last few windows, the current one and the next one.
@@ -95,7 +100,8 @@ impl Ledger {
                 return None;
             }
             let version = self.limits.keys[key].version_in(window)?;
-            // Close the older window that may still occupy this slot of the ring buffer.
+            // Wallets live in a ring buffer indexed by window number. Close the older window that may still occupy this
+            // one's slot.
             self.close_before(key, window.number().saturating_sub(RING as u64 - 1), now);
             self.limits.keys[key].open_account(version, window, now);
             self.restore_window(key, window.number(), now);
@@ -107,8 +113,9 @@ impl Ledger {
         self.limits.keys[key].open.get_mut(&window.number())
     }
 
-    /// Allocates this replica's share of each of a quota's open windows that is due, or of each due step if a window is
-    /// released gradually. Returns the number of full roster scans.
+    /// Credits this replica with its share of each open window of a quota, once the share is due. A long window
+    /// releases its quota in several steps, and each step has its own share. Returns the number of scans of the whole
+    /// member list.
     ///
     /// Invariant: shares are allocated only here, and never twice for the same period.
     pub(in crate::ledger) fn allocate_due_shares(&mut self, key: KeyNo, now: Timestamp) -> usize {
@@ -163,8 +170,9 @@ impl Ledger {
                         carry.allocate_late(number, share);
                     }
                     if carry.next > account.window.number() || account.window.end() > ring.until() {
-                        // Either the slice was allocated before its first use, or the bucket ends during it and the
-                        // replacing quota allocates the remaining time.
+                        // This time slice of the token bucket gets no new share. Either its share was already taken
+                        // before its first use, or the bucket is replaced during the slice and the new quota covers the
+                        // remaining time.
                         account.allocate(0, ring);
                         break;
                     }
@@ -189,7 +197,8 @@ impl Ledger {
         scans
     }
 
-    /// Moves the unused rights of a token bucket's ended slices into the current slice.
+    /// Carries a token bucket's unused quota forward. A bucket is accounted as a series of short windows (slices), and
+    /// what is left in ended ones moves to the current one.
     pub(in crate::ledger) fn carry_over(&mut self, key: KeyNo, now: Timestamp) {
         let state = &mut self.limits.keys[key];
         let current = state.window_at(now).number();
@@ -202,7 +211,8 @@ impl Ledger {
         }
     }
 
-    /// Closes old windows in a ledger that gets no ticks, so that their uncovered usage is counted.
+    /// Closes old windows in a ledger that gets no periodic ticks. Usage above the limit is only counted when a window
+    /// closes.
     pub fn close_all_old(&mut self, now: Timestamp) {
         let now = self.time.advance(now);
         for key in self.limits.active.clone() {
@@ -219,8 +229,8 @@ impl Ledger {
         self.close_before(key, keep, now);
     }
 
-    /// Closes the ended windows of a quota whose number is below `keep`, and adds their usage and uncovered excess to
-    /// the counters.
+    /// Closes the ended windows of a quota whose number is below `keep`, and adds their usage, and any excess over the
+    /// limit, to the counters.
     pub(in crate::ledger) fn close_before(&mut self, key: KeyNo, keep: u64, now: Timestamp) {
         while let Some(account) = self.limits.keys[key].open.first()
             && account.window.number() < keep
@@ -252,7 +262,8 @@ impl Ledger {
         }
     }
 
-    /// Counts and logs usage that exceeded all rights left in a window.
+    /// Counts and logs usage above the limit: what responses used beyond their reservations when no replica had quota
+    /// left in the window.
     pub(in crate::ledger) fn record_uncovered(&mut self, key: KeyNo, window: Window, amount: u64) {
         let state = &mut self.limits.keys[key];
         state.count_uncovered(amount);

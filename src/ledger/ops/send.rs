@@ -1,4 +1,4 @@
-//! Sending of this replica's rows and roster to its peers.
+//! Sending of this replica's usage reports (rows) and member list (roster) to its peers.
 //!
 //! A row is sent when it changes, and repeated a few times in case it is lost. Peers merge by maximum, so duplicates
 //! cost only bandwidth.
@@ -14,22 +14,23 @@ use crate::ledger::peers::index::ReplicaIndex;
 use crate::ledger::windows::account::Account;
 use crate::quota::{Key, KeyNo, Shape, Timestamp, Window};
 
-/// Number of consecutive ticks in which a changed row is sent. At 20% packet loss it reaches a peer 99% of the time.
-/// Relaying and chitchat's anti-entropy cover the rest.
+/// Number of consecutive ticks in which a changed usage report (row) is sent. At 20% packet loss it reaches a peer 99%
+/// of the time. Relaying by peers and the anti-entropy of the `chitchat` gossip library cover the rest.
 const SENDS: u8 = 3;
 
-/// Maximum number of row copies sent per second, over all peers. At 55 bytes each (wire version 1) that is 0.75 MB
-/// including frame overhead. Beyond it, quotas take turns. Peers' hints about where to request rights are then older,
-/// but a rights request still gets an immediate reply.
+/// Maximum number of usage reports (rows) sent per second, counting each recipient's copy. At 55 bytes each (wire
+/// version 1) that is 0.75 MB including frame overhead. Beyond it, quotas take turns being reported. Peers then have
+/// older information on which replica has spare quota, but a request for quota still gets an immediate reply.
 const COPIES_PER_S: u64 = 12_000;
 
-/// Number of transfer entries that take as many bytes as one row.
+/// For the send budget, this many entries in a usage report's list of transfers count as one more report, because they
+/// take as many bytes.
 const TRANSFERS_PER_COPY: usize = 3;
 
 /// Approximate number of replicas that send a large roster to a newcomer in the same tick.
 const ROSTER_SENDERS: u64 = 8;
 
-/// Maximum number of members in the roster that is gossiped through chitchat.
+/// Maximum number of members in the member list that is published through the `chitchat` gossip library.
 #[cfg(feature = "cluster")]
 const MAX_GOSSIPED_MEMBERS: usize = 200;
 
@@ -37,8 +38,8 @@ const MAX_GOSSIPED_MEMBERS: usize = 200;
 const EAGER_TRIES: u32 = 20;
 
 impl Ledger {
-    /// Broadcasts every changed row, in this tick and the next few, within the tick's send budget. The next tick
-    /// resumes at the quota where the budget ran out.
+    /// Broadcasts every changed usage report (row), in this tick and the next few, within the tick's send budget. The
+    /// next tick resumes at the quota where the budget ran out.
     pub(in crate::ledger) fn publish_rows(&mut self) {
         let peers = self.roster.peers().count().max(1) as u64;
         let copies = COPIES_PER_S * self.time.interval.as_millis() as u64 / 1_000;
@@ -83,7 +84,8 @@ impl Ledger {
         }
     }
 
-    /// Sends this replica's row to one peer immediately. The row lists only the transfers to that peer.
+    /// Sends this replica's usage report (row) to one peer immediately, which delivers any quota transferred to it.
+    /// Transfers to other peers are left out.
     pub(in crate::ledger) fn reply_with_row(&mut self, key: KeyNo, window: Window, actor: ReplicaIndex, id: ReplicaId) {
         let me = self.roster.me();
         let may_transfer = self.limits.may_transfer(key, window, self.time.now);
@@ -97,12 +99,14 @@ impl Ledger {
         let total = account.given_to(actor);
         let given = if total > 0 { vec![(id, total)] } else { Vec::new() };
         let row = own_row(me, state, &state.open[&window.number()], given);
-        // The peer must know which rights are guaranteed before its queued requests can spend them.
+        // Send the per-class report first. The peer must know which class the transferred quota is guaranteed to before
+        // its queued requests can spend it.
         if state.has_guarantees(window.number()) {
             self.send_class_report(key, window, Some((actor, id)));
         }
         self.outbox.send(Target::Replica(id), Message::Row(row));
-        // Send the class report after the row as well, because the row may be what opens the window at the peer.
+        // Send the per-class report after the usage report too. A peer ignores it for a window that it has not opened,
+        // and the usage report may be what opens it.
         self.send_class_report(key, window, Some((actor, id)));
     }
 
@@ -135,8 +139,8 @@ impl Ledger {
         }
     }
 
-    /// Sends the roster to a replica that is marked as gone but does not seem to know it, because it may still be
-    /// spending.
+    /// Tells a replica that it has been declared dead, by sending it the member list, unless it has announced its
+    /// departure itself. It may still be running and spending quota.
     pub(in crate::ledger) fn notify_declared_dead(&mut self, to: ReplicaId, now: Timestamp) {
         let is_due = self.peers.get(to).is_none_or(|peer| now >= peer.roster_sent.plus(self.time.interval));
         if self.attached && is_due && self.roster.is_unaware(to) {
@@ -171,8 +175,8 @@ impl Ledger {
         ((to.bits() ^ self.roster.me().bits()) as u64).wrapping_add(tick).is_multiple_of(turns)
     }
 
-    /// Returns this replica's rows for open windows, most recently changed first. Chitchat gossips them to peers that
-    /// direct datagrams do not reach.
+    /// Returns this replica's usage reports (rows) for open windows, most recently changed first. The `chitchat` gossip
+    /// library spreads them to peers that direct datagrams do not reach.
     pub fn own_rows(&self) -> Vec<Row> {
         let mut rows: Vec<(u64, Row)> = Vec::new();
         for key in self.limits.active.iter().copied() {
@@ -187,7 +191,7 @@ impl Ledger {
         rows.into_iter().map(|(_, row)| row).collect()
     }
 
-    /// Returns a counter that increases whenever a row of [`Ledger::own_rows`] changes.
+    /// Returns a counter that increases whenever a usage report in [`Ledger::own_rows`] changes.
     pub const fn changes(&self) -> u64 {
         self.outbox.changes.latest()
     }
@@ -197,13 +201,14 @@ impl Ledger {
         self.roster.message()
     }
 
-    /// Returns the roster message that chitchat gossips to peers that direct datagrams do not reach.
+    /// Returns the member list that the `chitchat` gossip library spreads to peers that direct datagrams do not reach.
     #[cfg(feature = "cluster")]
     pub(crate) fn gossiped_roster(&mut self) -> Arc<RosterMessage> {
         self.roster.message_for_all(MAX_GOSSIPED_MEMBERS)
     }
 
-    /// Returns one replica's account as a row, or as several rows if its transfers do not fit in one.
+    /// Builds the usage report (row) of one replica, this one or a peer, for a window. It is split into several rows if
+    /// its list of transfers does not fit in one.
     pub(in crate::ledger) fn rows_of(&self, key: KeyNo, window: Window, actor: ReplicaIndex) -> Vec<Row> {
         let state = &self.limits.keys[key];
         let Some(account) = state.open.get(&window.number()) else { return Vec::new() };
@@ -213,7 +218,8 @@ impl Ledger {
         } else {
             let Some(peer) = account.peers.get(&actor) else { return Vec::new() };
             let replica = self.actors.id_of(actor);
-            // The peer may enforce a different amount, and the relayed row must show the peer's amount.
+            // The peer may be configured with a different limit, and a report relayed on its behalf must show the
+            // peer's limit.
             let other = self.limits[state.limit].mismatches.get(&(replica, account.key.quota.unit()));
             let other = other.and_then(|other| Some(Key { quota: other.quota?, ..account.key }));
             Row {

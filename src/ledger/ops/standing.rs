@@ -39,7 +39,8 @@ impl Ledger {
             }
         };
         let spendable = balance.max(0) as u64;
-        // Count only rights, not the `elastic` allowance, which would make peers' rights look smaller.
+        // Leave out what `elastic` mode lets this replica spend beyond the quota it owns. Peers' quota is computed as
+        // the remainder, and would look too small.
         let rights = if state.mode_in(window).has_rights() { owned.max(0) as u64 } else { spendable };
         let margin = limit.saturating_sub(used).saturating_sub(rights);
         let margin_reachable = reachable.min(margin);
@@ -71,11 +72,11 @@ impl Ledger {
         Standing { spendable, margin_reachable: standing.margin_reachable.min(reachable), ..standing }
     }
 
-    /// Returns the rights that opening a window would provide: this replica's share and, in a token bucket, the amount
-    /// carried over from earlier slices, including slices that are not allocated yet.
+    /// Returns the quota that this replica would own if it opened a window now: its share and, in a token bucket, the
+    /// amount carried over from earlier time slices, including those whose share it has not taken yet.
     ///
-    /// For a window that is released gradually, only the first step is included, because computing all of them is too
-    /// slow.
+    /// If the window's quota is released in steps over time, only the first step is included, because computing all of
+    /// them is too slow.
     fn rights_if_opened(&self, key: KeyNo, window: Window, now: Timestamp) -> (u64, i64) {
         let state = &self.limits.keys[key];
         let version = state.version_at(window.start());
@@ -183,7 +184,8 @@ impl Ledger {
         } else {
             let current = state.window_at(now);
             let covered = slices.covered_at(current, standing.used, amount, now);
-            // Just after the boundary, the boundary guard also charges this window, where the request does not fit.
+            // Just after this window ends, requests are still charged to it as well as to the next (the boundary
+            // guard). The request does not fit in it, so wait that out too.
             let guarded_ms = if slices.guarded && covered >= current.end() { edge.early_ms } else { 0 };
             covered.plus(Duration::from_millis(guarded_ms)).since(now)
         };

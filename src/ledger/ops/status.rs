@@ -37,14 +37,14 @@ pub struct Status {
     pub silent: Vec<Blocked>,
     /// Whether this replica has been declared dead. If so, it takes no more shares.
     pub declared_gone: bool,
-    /// How far its clock has stepped back from the latest time that it showed. The replica stays in the windows of that
-    /// latest time until the clock catches up.
+    /// How far its clock has stepped back from the latest time that it showed. No new window starts on this replica
+    /// until the clock catches up.
     pub clock_behind: Duration,
     /// All other replicas on its roster.
     pub peers: Vec<PeerStatus>,
     /// All limits that it enforces.
     pub limits: Vec<LimitStatus>,
-    /// The number of quotas that it tracks although only peers have configured them.
+    /// The number of quotas that peers have configured and this replica has not, but still tracks.
     pub held: usize,
     /// Counts of ignored messages, by reason.
     pub ignored: Ignored,
@@ -98,7 +98,7 @@ pub struct LimitStatus {
     pub name: String,
     /// The enforcement mode.
     pub mode: Mode,
-    /// For each quota: its status in the current window, its counters, and the possible overshoot. The overshoot is
+    /// For each quota: its status in the current window, its counters, and how far the fleet may exceed it. The last is
     /// `None` in [`Mode::Observe`], which guarantees nothing.
     pub quotas: Vec<(Standing, Counters, Option<Overshoot>)>,
     /// Changes that take effect at the start of a later window.
@@ -214,9 +214,9 @@ impl Ledger {
 
     /// Returns the ids and addresses of the live peers, sorted by id.
     ///
-    /// A peer that has announced its departure is included while its messages still arrive. It hands off the refunds of
-    /// its last requests, but only to replicas that it receives messages from. A peer that does not know it was
-    /// declared dead is excluded, and is sent only that fact.
+    /// A peer that has announced its departure is included while its messages still arrive. It still has to transfer
+    /// the quota that its last requests refund, and does so only to replicas that it receives messages from. A peer
+    /// that does not know it was declared dead is excluded, and is sent only that fact.
     pub fn peers(&self) -> Vec<(ReplicaId, SocketAddr)> {
         let counted = self.roster.everybody().filter(|(id, _, gone)| {
             gone.is_none() || (!self.roster.is_unaware(*id) && self.peers.was_seen_recently(*id, self.time))
@@ -224,7 +224,8 @@ impl Ledger {
         counted.map(|(id, slot, _)| (id, slot.addr)).collect()
     }
 
-    /// Returns a counter that increases when a replica is added to the roster, describes itself or is confirmed dead.
+    /// Returns a counter that increases when a replica is added to the member list, reports its own details or is
+    /// confirmed dead.
     pub const fn roster_revision(&self) -> u64 {
         self.roster.revision()
     }
@@ -268,7 +269,8 @@ impl Ledger {
         let now = self.time.now.max(clock);
         let peers = self.roster.peers().filter_map(|(id, _)| self.peers.get(id));
         let heard: Vec<_> = peers.filter(|peer| now.since(peer.last_seen) < UNREACHABLE_AFTER).collect();
-        // Echoes are readings of the raw clock, so compare them with `clock`.
+        // A peer confirms receipt by echoing the send time of our latest frame. That is a raw clock reading, which may
+        // step back, so compare it with the raw `clock`.
         let unheard_for = heard.iter().map(|peer| clock.min(now).since(peer.echo)).min()?;
         let ever = heard.iter().any(|peer| peer.echo > Timestamp::ZERO);
         (ever && unheard_for >= UNREACHABLE_AFTER)
@@ -362,7 +364,8 @@ impl Ledger {
         let bound = mode.overshoot_bound(quota, self.replicas_in(account, window))?;
         let expected = match mode {
             Mode::Sum { .. } => self.expected_sum_overshoot(key, window, now),
-            // In the other modes, the expected overshoot is the debt that is still uncovered.
+            // In the other modes, expect to exceed the limit by what replicas have overspent and no transfer has
+            // covered yet.
             _ => account.map_or(0, |account| account.debts(&state.ring)),
         };
         Some(Overshoot { bound, expected: expected.min(bound) })

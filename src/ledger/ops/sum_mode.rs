@@ -1,4 +1,5 @@
-//! The `sum` mode, and its margin for usage that peers have not reported yet.
+//! The `sum` mode, in which the limit is not split. Each replica admits against the sum of all reported usage, and
+//! holds back a margin for usage that peers have not reported yet.
 //!
 //! Invariant: at every admission, a replica's net usage is at most the limit minus the margin minus its peers' known
 //! usage (docs/algorithm.md section 11). As in every mode, the wallet enforces this.
@@ -16,7 +17,8 @@ use crate::quota::{KeyNo, Margin, Mode, Timestamp, Window};
 const SAFETY_FACTOR: u64 = 2;
 
 impl Ledger {
-    /// Recomputes the margins of a quota's windows, which depend on how recently each peer has reported.
+    /// Recomputes how much of each of a quota's windows `sum` mode holds back for unreported usage. That margin depends
+    /// on how recently each peer has reported.
     pub(in crate::ledger) fn update_margins(&mut self, key: KeyNo, now: Timestamp) {
         let accounts = self.limits.keys[key].open.values().filter(|account| !account.mode.has_rights());
         let windows: Vec<Window> = accounts.map(|account| account.window).collect();
@@ -25,7 +27,8 @@ impl Ledger {
         }
     }
 
-    /// Adjusts a window's wallet to its current margin. Does nothing outside `sum` mode.
+    /// Adjusts a window's spendable balance to the margin currently held back for peers' unreported usage. Does nothing
+    /// outside `sum` mode.
     pub(in crate::ledger) fn update_margin(&mut self, key: KeyNo, window: Window, now: Timestamp) {
         let Some(ceiling) = self.ceiling(key, window, now) else { return };
         self.limits.keys[key].set_ceiling(window.number(), ceiling);
@@ -39,7 +42,8 @@ impl Ledger {
         self.margin(key, window, now).map(|margin| left.saturating_sub(margin))
     }
 
-    /// Returns the expected overshoot of a window: the estimated unreported usage minus the margin.
+    /// Returns how far the fleet is expected to exceed the limit in a window in `sum` mode: peers' estimated unreported
+    /// usage, minus the margin held back for it.
     pub(in crate::ledger) fn expected_sum_overshoot(&self, key: KeyNo, window: Window, now: Timestamp) -> u64 {
         let unreported = self.unreported(key, window, now).fold(0, u64::saturating_add);
         unreported.saturating_sub(self.margin(key, window, now).unwrap_or(0))
@@ -57,7 +61,8 @@ impl Ledger {
         replicas.len() as u64 + self.roster.unanswered_in(window.start())
     }
 
-    /// Returns the limit and the overshoot bound of a slice that is closing. `None` outside `sum` mode.
+    /// Returns the limit of a window that is closing, and the most by which `sum` mode lets the fleet exceed it. `None`
+    /// in other modes.
     pub(in crate::ledger) fn sum_bound(&self, account: &Account) -> Option<(u64, u64)> {
         if account.mode.has_rights() {
             return None;
@@ -73,8 +78,9 @@ impl Ledger {
         match self.limits.keys[key].mode_in(window) {
             Mode::Sum { margin: margin @ Margin::Fixed(_) } => Some(margin.fixed(limit)),
             Mode::Sum { margin: Margin::Auto } => {
-                // An unreachable peer costs at most an even split of the limit, like its share in `strict` mode. So one
-                // crash does not block the fleet, and the sides of a partition add up to the limit.
+                // Hold back at most an even split of the limit per peer, even an unreachable one, like its share in
+                // `strict` mode. So one crash does not block the fleet, and the two sides of a partition add up to the
+                // limit.
                 let replicas = self.roster.peers().count() as u64 + 1;
                 let parts =
                     self.unreported(key, window, now).map(|unreported| unreported.saturating_mul(SAFETY_FACTOR));
@@ -85,8 +91,8 @@ impl Ledger {
     }
 
     /// Estimates each peer's unreported usage as its request rate times the age of its last report. The age includes
-    /// half a round trip and the time that a row waits to be sent. A peer with no row in any open window is assumed to
-    /// be as busy as this replica.
+    /// half a round trip and the time that a report waits to be sent. A peer that has not reported on any open window
+    /// is assumed to be as busy as this replica.
     fn unreported(&self, key: KeyNo, window: Window, now: Timestamp) -> impl Iterator<Item = u64> + '_ {
         let state = &self.limits.keys[key];
         // Usage cannot predate the window, so cap the age of a report at the window's age.

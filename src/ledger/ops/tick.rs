@@ -6,8 +6,8 @@
 use crate::ledger::Ledger;
 use crate::quota::{KeyNo, Timestamp};
 
-/// Work budget of one step, in peer rows visited: about half a millisecond. A pod with fewer than 500 limits in use, or
-/// ten peers, finishes a tick in one step.
+/// Work budget of one step of a tick, counted in peers' usage reports (rows) visited: about half a millisecond. A pod
+/// with fewer than 500 limits in use, or ten peers, finishes a tick in one step.
 const STEP_BUDGET: usize = 16_384;
 
 /// Fixed cost of processing one quota, in the unit of [`STEP_BUDGET`].
@@ -26,11 +26,11 @@ pub struct Tick {
 enum Phase {
     /// Open and close windows, and measure demand.
     Windows(KeyNo),
-    /// Publish this replica's rows.
+    /// Broadcast this replica's usage reports (rows).
     Rows,
-    /// Request rights to cover debts.
+    /// Request quota from peers to cover overspending.
     Debts(KeyNo),
-    /// Prefetch rights for wallets that are running low.
+    /// Request quota ahead of time where it is running low.
     Rights(KeyNo),
     /// Do the work that is not specific to a quota.
     Others,
@@ -54,7 +54,7 @@ impl Ledger {
         self.on_roster_change(now);
         self.roster.forget_gone(self.limits.longest().max(self.mailbox.longest()), now);
         self.limits.switch_all(now);
-        // Do this before windows open, or an obsolete quota would take a share of its next window.
+        // Drop replaced quotas before any window opens, or they would take a share of their next window.
         self.limits.forget_versions(|limit| self.queues.is_empty(limit), now);
         Tick { elapsed_ms, phase: Phase::Windows(KeyNo::FIRST) }
     }
@@ -70,7 +70,8 @@ impl Ledger {
                 Phase::Windows(from) => match self.limits.active.range(from..).next().copied() {
                     Some(key) => {
                         let written = if self.checkpoint.is_some() { 2 * COST_PER_QUOTA } else { 0 };
-                        // Ranking one replica costs as much as visiting two rows.
+                        // Opening a window ranks all replicas to split its quota. Each replica costs two units of the
+                        // budget.
                         cost += COST_PER_QUOTA + written + 2 * peers.len() * self.roll(key, now);
                         if !self.limits.keys[key].open.is_empty() {
                             self.limits.keys[key].measure(tick.elapsed_ms, now);

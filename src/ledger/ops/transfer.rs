@@ -1,7 +1,8 @@
-//! Requests for rights and transfers between replicas: pull-based escrow (docs/algorithm.md section 8).
+//! Transfers of rights (owned quota) between replicas, and requests for them: pull-based escrow (docs/algorithm.md
+//! section 8).
 //!
-//! A replica transfers rights only on request or when it leaves, and only from a positive wallet. Invariant: the wallet
-//! is debited before the transfer is sent, so rights can be lost in transit but never duplicated.
+//! A replica transfers rights only on request or when it leaves, and only from a positive balance. Invariant: its
+//! balance is debited before the transfer is sent, so rights can be lost in transit but never duplicated.
 
 use std::cell::LazyCell;
 use std::time::Duration;
@@ -16,7 +17,8 @@ use crate::quota::{ClassId, ClassNo, Key, KeyNo, LimitNo, Shape, Timestamp, Wind
 /// Maximum number of peers that are asked for one quota's rights at the same time.
 const MAX_DONORS: usize = 16;
 
-/// Seconds of demand that a wallet should cover. If it holds less, rights are prefetched.
+/// Seconds of demand that this replica's spendable quota should cover. Below that, it requests more from peers ahead of
+/// time.
 const PREFETCH_HORIZON_S: u64 = 1;
 
 /// Maximum number of peers to which a leaving replica hands off its rights in each tick.
@@ -69,7 +71,8 @@ impl Ledger {
         }
         let keys = &self.limits[limit].keys;
         let rtt = keys.iter().map(|key| self.longest_reply_wait(*key, now)).max().unwrap_or_default();
-        // Refunds and rights held for other classes take time to become available, so back off as the wait gets longer.
+        // A long wait is for refunds, or for quota that is set aside for other classes. Both take time to become
+        // available, so ask peers less often as the wait gets longer.
         let pause_ms = match keys.iter().any(|key| self.limits.keys[*key].ring.has_classes()) {
             true => waited / 8,
             false if Duration::from_millis(waited) > MAX_TRANSFER_WAIT => (waited / 8).min(MAX_RETRY_INTERVAL_MS),
@@ -95,7 +98,7 @@ impl Ledger {
         }
     }
 
-    /// Requests rights from peers to cover a quota's debts.
+    /// Requests quota from peers for each window in which this replica has spent more than it owns.
     pub(in crate::ledger) fn request_for_debts(&mut self, key: KeyNo, peers: &[Reachable], now: Timestamp) {
         let indebted: Vec<u64> =
             self.limits.indebted.range((key, 0)..=(key, u64::MAX)).map(|(_, number)| *number).collect();
@@ -108,8 +111,8 @@ impl Ledger {
                 continue;
             };
             let need = owned.unsigned_abs();
-            // Spending the `elastic` allowance is not treated as debt, so that peers do not cover it with rights held
-            // for other classes.
+            // `elastic` mode lets a replica spend somewhat more than it owns. Request that amount as a prefetch, not as
+            // debt, because peers would cover a debt even with quota that is set aside for other classes.
             let is_allowed = state.ring.has_classes() && state.balance(number) >= 0;
             let kind = if is_allowed { RequestKind::Prefetch } else { RequestKind::Debt };
             let wanted = RequestParams { need, want: need, kind, class: ClassNo::DEFAULT, waiting_ms: 0 };
@@ -117,9 +120,9 @@ impl Ledger {
         }
     }
 
-    /// Fetches rights for a quota before its wallet runs out. Does nothing if rights are scarce, because small amounts
-    /// spread over many wallets admit no requests (docs/algorithm.md section 8). Returns the number of scans over all
-    /// peers' rows.
+    /// Requests quota from a peer before this replica runs out. Does nothing if the fleet has little left, because
+    /// small amounts spread over many replicas admit no requests (docs/algorithm.md section 8). Returns the number of
+    /// scans over all peers, which the tick counts against its work budget.
     pub(in crate::ledger) fn prefetch(&mut self, key: KeyNo, peers: &[Reachable], now: Timestamp) -> usize {
         let state = &self.limits.keys[key];
         let is_out = self.roster.is_leaving() || self.roster.is_declared_gone();
@@ -159,8 +162,8 @@ impl Ledger {
         3
     }
 
-    /// Replies to a rights request with a row that carries the transfer or shows why there is none. `class` is the
-    /// class that the rights are for, if the request names one.
+    /// Handles a peer's request for quota. The reply is this replica's usage report (row), which carries the transfer
+    /// or shows why there is none. `class` is the class that the quota is for, if the request names one.
     pub(in crate::ledger) fn handle_request(
         &mut self,
         from: ReplicaId,
@@ -215,7 +218,7 @@ impl Ledger {
                 }
                 self.sync_wallet(key, window.number(), owned as u64);
                 if self.limits[self.limits.keys[key].limit].classes.has_guarantees() {
-                    // A window that was opened only to be handed off has no class shares yet.
+                    // A window that was opened only to be handed off has not been split between the classes yet.
                     self.init_class_shares(key, window.number());
                 }
                 let mut targets: Vec<(u64, ReplicaId)> = Vec::new();
@@ -269,7 +272,8 @@ impl Ledger {
             && self.roster.all_acked(|id| self.is_reachable(id, now))
     }
 
-    /// Returns the reachable peers, in the same order as their rows.
+    /// Returns the reachable peers, sorted by replica index like a window's stored usage reports, so that the two lists
+    /// can be merge-joined.
     pub(in crate::ledger) fn reachable(&self, now: Timestamp) -> Vec<Reachable> {
         let peers = self.roster.everybody().filter(|(id, ..)| self.is_reachable(*id, now));
         let mut peers: Vec<_> = peers.filter_map(|(id, ..)| Some((self.actors.known(id)?, id))).collect();
@@ -289,8 +293,8 @@ impl Ledger {
         self.donors(key, window, class, peers).fold(0, |sum: u64, donor| sum.saturating_add(donor.hint))
     }
 
-    /// Returns those of `peers` that have rights to transfer. A peer with no row for this window is assumed to have an
-    /// even share, because it opens the window when it receives a request.
+    /// Returns those of `peers` that have quota to transfer. A peer that has not reported on this window is assumed to
+    /// have an even share, because it takes its share when it receives our request.
     fn donors<'a>(
         &'a self,
         key: KeyNo,
@@ -300,16 +304,17 @@ impl Ledger {
     ) -> impl Iterator<Item = Donor> + use<'a> {
         let account = self.limits.keys[key].open.get(&window.number());
         let class_shares = self.limits.keys[key].class_shares(window.number());
-        // Computed lazily, because usually every peer has a row.
+        // Computed lazily, because usually every peer has reported its actual balance.
         let even = LazyCell::new(move || {
             let replicas = self.roster.peers().count() as u64 + 1;
             self.limits.keys[key].version_at(window.start()).quota.largest_claim() / replicas
         });
         let own = self.limits.keys[key].key;
         let others = &self.limits[self.limits.keys[key].limit].mismatches;
-        // In `sum` mode there are no rights to request.
+        // `sum` mode does not split the limit, so peers own no quota that could be requested.
         let escrow = self.limits.keys[key].mode_in(window).has_rights();
-        // Rows and peers are both sorted by index, so merge-join them. A search per peer would take most of a tick.
+        // Usage reports (rows) and peers are both sorted by replica index, so merge-join them. A search per peer would
+        // take most of a tick.
         let mut rows = account.map(|account| account.peers.values()).unwrap_or_default().peekable();
         peers.iter().filter(move |_| escrow).filter_map(move |(actor, id)| {
             while rows.next_if(|row| row.peer < *actor).is_some() {}
@@ -319,7 +324,8 @@ impl Ledger {
             let can = class_shares.and_then(|class_shares| class_shares.can_take_at(*actor, class?));
             let hint = can.map_or(hint, |can| can.min(hint));
             let demand = row.map_or(0, |row| u64::from(row.demand));
-            // A peer whose quota has different windows holds none of these rights. A different amount does not matter.
+            // A peer that has configured this limit with different windows has no quota for our window. A different
+            // amount does not matter.
             let other = others.get(&(*id, own.quota.unit())).and_then(|other| other.quota);
             let is_same = other.is_none_or(|quota| Shape::of(&Key { quota, ..own }) == Shape::of(&own));
             (hint > 0 && is_same).then_some(Donor { actor: *actor, id: *id, hint, demand })
@@ -452,7 +458,8 @@ impl Ledger {
         }
         let owned = owned as u64;
         if request.kind == RequestKind::Debt {
-            // Debt is usage that the upstream has already served, so it takes priority over local reservations.
+            // The peer has overspent on requests that the upstream has already served, so covering that takes priority
+            // over new local reservations.
             return request.need.min(owned);
         }
         let owned =

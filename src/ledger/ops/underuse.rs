@@ -33,7 +33,8 @@ impl Ledger {
             let key = self.limits[limit].keys[position];
             let state = &mut self.limits.keys[key];
             let (unit, number) = (state.key.quota.unit(), state.window_at(now).number());
-            // A token bucket's slices share their capacity, so the usage of one slice does not reflect the limit.
+            // Skip token buckets. Unused quota carries over between their time slices, so the usage of one slice says
+            // nothing about whether the limit is full.
             if unit == Unit::Requests || state.carry.is_some() {
                 continue;
             }
@@ -51,11 +52,12 @@ impl Ledger {
         let settled = state.open.values().filter(|account| {
             let end = account.window.end();
             let closes = closes(account.window, state.slices.settle_slices);
-            // For a one-minute window, this range starts 30 s after the window's end.
+            // Give responses time to settle before judging the window. For a one-minute window, that is 30 s after its
+            // end.
             (end.plus(closes.since(end) / 4)..closes).contains(&now)
         });
         let settled: Vec<&Account> = settled.collect();
-        // A sliding window consists of several slices.
+        // A sliding window is accounted as several short windows (slices), so sum all that fall within its length.
         let from = settled.last()?.window.end().minus(state.key.quota.window().duration());
         let slices = || settled.iter().filter(|account| account.window.end() > from);
         let used: u128 = slices().map(|account| u128::from(account.used(&state.ring))).sum();

@@ -18,11 +18,11 @@ const MIN_WIRE_VERSION: u8 = 3;
 /// Maximum number of queued incoming messages. The limiter reads them as soon as the frame is handled.
 const MAX_INBOX: usize = 1 << 16;
 
-/// Maximum number of departed replicas whose share assignments are stored: enough for a fleet of 300 that is replaced
-/// 13 times a day.
+/// Maximum number of departed replicas whose shares of per-caller limits this replica takes over: enough for a fleet of
+/// 300 that is replaced 13 times a day.
 const MAX_LEAVERS: usize = 4_096;
 
-/// The most distinct window lengths and time zones. Peers can add to them.
+/// Maximum number of distinct window layouts (lengths and time zones). It is bounded because peers can add to them.
 const MAX_GRIDS: usize = 4_096;
 
 /// The length of a local day on which clocks are set back, by at most two hours.
@@ -44,15 +44,16 @@ pub(in crate::ledger) struct CallerMailbox {
     has_ticked: bool,
     /// The window layouts of all per-caller limits.
     windows: Vec<Grid>,
-    /// The share assignments that were handed off to this replica.
+    /// The share assignments that leaving peers handed off to this replica. Each entitles it to a departed replica's
+    /// shares of per-caller limits.
     seats: Arc<Seats>,
-    /// The handoff target of each departed replica, as reported by the targets.
+    /// For each departed replica, the replica that reported taking over its per-caller quota.
     handoff_targets: BTreeMap<ReplicaId, ReplicaId>,
     /// The peers that have reported which departed replicas they took over.
     reported_takeovers: BTreeSet<ReplicaId>,
-    /// This replica's own handoff, once it is leaving.
+    /// What this replica hands off and to which peer, once it is leaving.
     leaving: Option<Arc<Leaving>>,
-    /// Whether the handoff target has received the whole handoff.
+    /// Whether the peer that takes over from this leaving replica has received all of its per-caller quota.
     has_handed_over: bool,
 }
 
@@ -102,7 +103,8 @@ impl CallerMailbox {
         lengths.max().unwrap_or_default()
     }
 
-    /// Stores a share assignment that a leaving replica hands off. Returns whether it is new.
+    /// Stores a share assignment (the entitlement to one replica's shares of per-caller limits) that a leaving peer
+    /// hands off. Returns whether it was stored, which it is not if it is a duplicate or over the size limits.
     pub(in crate::ledger) fn receive_seat(&mut self, from: ReplicaId, seat: Arc<Seat>) -> bool {
         let is_new = seat.number < Seat::MOST
             && self.seats.get(&from).is_none_or(|seats| !seats.contains_key(&seat.number))
@@ -113,7 +115,8 @@ impl CallerMailbox {
         is_new
     }
 
-    /// Drops the share assignments whose last windows have ended.
+    /// Drops the share assignments taken over from departed replicas, once the last window in which they grant a share
+    /// has ended.
     pub(in crate::ledger) fn drop_seats(&mut self, now: Timestamp) {
         let windows = &self.windows;
         let lasts = |seat: &Arc<Seat>| {
@@ -128,17 +131,18 @@ impl CallerMailbox {
         }
     }
 
-    /// Returns the share assignments that were handed off to this replica.
+    /// Returns the share assignments that leaving peers handed off to this replica. Each entitles it to a departed
+    /// replica's shares of per-caller limits.
     pub(in crate::ledger) const fn seats(&self) -> &Arc<Seats> {
         &self.seats
     }
 
-    /// Records the handoff target of a departed replica.
+    /// Records that `heir` took over the per-caller quota of the departed replica `of`.
     pub(in crate::ledger) fn set_handoff_target(&mut self, of: ReplicaId, heir: ReplicaId) {
         self.handoff_targets.insert(of, heir);
     }
 
-    /// Returns the handoff target of each departed replica.
+    /// Returns, for each departed replica, the replica that took over its per-caller quota.
     pub(in crate::ledger) const fn handoff_targets(&self) -> &BTreeMap<ReplicaId, ReplicaId> {
         &self.handoff_targets
     }
@@ -161,12 +165,12 @@ impl CallerMailbox {
         self.reported_takeovers.contains(&id)
     }
 
-    /// Returns this replica's handoff, once it has been decided.
+    /// Returns what this leaving replica hands off and to which peer, once that has been decided.
     pub(in crate::ledger) const fn leaving(&self) -> Option<&Arc<Leaving>> {
         self.leaving.as_ref()
     }
 
-    /// Sets this replica's handoff. Only the first call has an effect.
+    /// Sets what this leaving replica hands off and to which peer. Only the first call has an effect.
     pub(in crate::ledger) fn leave(&mut self, leaving: Leaving) {
         self.leaving.get_or_insert_with(|| Arc::new(leaving));
     }
@@ -176,7 +180,7 @@ impl CallerMailbox {
         self.has_handed_over || !self.has_caller_limits()
     }
 
-    /// Records whether the handoff target has received the whole handoff.
+    /// Records whether the peer that takes over from this leaving replica has received all of its per-caller quota.
     pub(in crate::ledger) const fn set_handed_over(&mut self, all: bool) {
         self.has_handed_over = all;
     }

@@ -1,16 +1,16 @@
-//! Log of recently changed rows, used to relay them to peers.
+//! Log of recently changed usage reports (rows), used to relay them to peers.
 
 use std::collections::VecDeque;
 
 use super::index::ReplicaIndex;
 use crate::quota::KeyNo;
 
-/// Capacity of the log: 0.1 MB. A fleet of ten that changes 30 rows per tick needs 1,000 entries until each peer has
-/// had its turn. A change that is evicted before it is relayed reaches the peer through the periodic resend of all
-/// rows, or through anti-entropy gossip (chitchat).
+/// Capacity of the log: 0.1 MB. Changes are relayed to one peer per tick, so a fleet of ten that changes 30 usage
+/// reports (rows) per tick needs 1,000 entries until each peer has had its turn. A change that is evicted before it is
+/// relayed reaches the peer through the periodic resend of all rows, or through anti-entropy gossip (`chitchat`).
 const CAPACITY: usize = 4_096;
 
-/// Identifies a row: one replica's account in one window of one quota.
+/// Identifies a row: one replica's usage report for one window of one quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::ledger) struct RowId {
     pub(in crate::ledger) key: KeyNo,
@@ -18,7 +18,7 @@ pub(in crate::ledger) struct RowId {
     pub(in crate::ledger) actor: ReplicaIndex,
 }
 
-/// A bounded log of the latest row changes, oldest first.
+/// A bounded log of which usage reports (rows) changed most recently, oldest first.
 #[derive(Debug)]
 pub(in crate::ledger) struct ChangeLog {
     /// The sequence number of the latest change.

@@ -17,14 +17,15 @@ pub const MAX_TOLD: usize = 128;
 /// and lists the quotas only for parts in which a peer's hash differs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Configuration {
-    /// The hash of each part that has any quotas.
+    /// A hash of the quotas in each non-empty part, where a part is all limits whose ids have the same highest byte.
     pub parts: BTreeMap<u8, u32>,
     /// The quotas in the parts that differ from a peer's, sorted by key and truncated to [`MAX_TOLD`].
     pub quotas: Vec<Key>,
 }
 
 impl Configuration {
-    /// Returns whether this summary determines all of a limit's quotas, including the case that it has none.
+    /// Returns whether this summary is enough to know all of a limit's quotas, or that it has none. It may not be,
+    /// because the list of quotas is partial.
     fn covers(&self, limit: LimitId) -> bool {
         let part = part_of(limit);
         let is_named = self.quotas.iter().any(|key| part_of(key.limit) == part);
@@ -53,12 +54,14 @@ impl PeerConfigs {
         self.own = parts.into_iter().map(|(part, hash)| (part, hash.finish() as u32)).collect();
     }
 
-    /// Returns the hash of each part of this replica's quotas.
+    /// Returns the hashes of this replica's quotas, one for each group (part) of limits whose ids have the same highest
+    /// byte.
     pub(in crate::ledger) const fn own(&self) -> &BTreeMap<u8, u32> {
         &self.own
     }
 
-    /// Returns the parts in which this replica and a peer selected by `counts` both have quotas, but different ones.
+    /// Returns the groups (parts) of limits in which this replica and a peer both have quotas, but different ones. Only
+    /// peers for which `counts` returns true are compared.
     pub(in crate::ledger) fn differing(&self, counts: impl Fn(&ReplicaId) -> bool) -> BTreeSet<u8> {
         let configs = self.configs.iter().filter(|(_, peers)| peers.iter().any(&counts));
         configs
@@ -73,7 +76,8 @@ impl PeerConfigs {
         self.configs.iter().find(|(_, peers)| peers.contains(&peer)).map(|(theirs, _)| theirs)
     }
 
-    /// Returns whether a peer's advertised configuration determines all its quotas for this limit.
+    /// Returns whether a peer's advertised summary is enough to know all its quotas for this limit, because its hash
+    /// matches ours or it lists them.
     pub(in crate::ledger) fn covers(&self, peer: ReplicaId, limit: LimitId) -> bool {
         let part = part_of(limit);
         self.by(peer).is_some_and(|theirs| theirs.parts.get(&part) == self.own.get(&part) || theirs.covers(limit))

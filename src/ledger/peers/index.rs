@@ -1,13 +1,13 @@
 //! Compact 16-bit indices for replica ids.
 //!
-//! A row refers to several replicas, and their 16-byte ids would take up most of an account's memory.
+//! Each stored usage report refers to several replicas, and their 16-byte ids would take up most of a window's memory.
 
 use std::collections::BTreeMap;
 
 use crate::ledger::message::ReplicaId;
 
-/// Maximum number of distinct replicas over a ledger's lifetime. Replacing 65,535 pods takes years. Rows from further
-/// replicas are ignored.
+/// Maximum number of distinct replicas over a ledger's lifetime. Replacing 65,535 pods takes years. Usage reports from
+/// further replicas are ignored.
 const MAX_REPLICAS: usize = u16::MAX as usize;
 
 /// A replica's index within one ledger.

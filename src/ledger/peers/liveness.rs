@@ -25,13 +25,13 @@ const REJECTED_FOR: Duration = Duration::from_secs(60);
 pub(in crate::ledger) struct Peer {
     /// When its last frame arrived.
     pub(in crate::ledger) last_seen: Timestamp,
-    /// When we sent the latest frame that it has echoed back.
+    /// When we sent the latest frame that the peer has confirmed receiving, by echoing its timestamp.
     pub(in crate::ledger) echo: Timestamp,
     pub(in crate::ledger) rtt_ms: u64,
     /// Its clock minus ours.
     pub(in crate::ledger) skew_ms: i64,
     pub(in crate::ledger) contact: Option<Contact>,
-    /// The change log sequence number up to which rows have been relayed to it.
+    /// The position in the change log up to which other replicas' usage reports (rows) have been relayed to it.
     pub(in crate::ledger) relayed: u64,
     /// When it was last sent a roster message, and how many of those it has not acknowledged.
     pub(in crate::ledger) roster_sent: Timestamp,
@@ -74,8 +74,9 @@ impl Peers {
         if let Some(echo) = contact.echo.filter(|echo| *echo <= now) {
             let is_new = echo > peer.echo;
             peer.echo = peer.echo.max(echo);
-            // Sample the round-trip time only from a new echo, because a repeated one measures idle time instead. The
-            // echo is a raw reading of our clock, so compare it with `clock` and not with the monotonic `now`.
+            // The peer echoes the send time of our latest frame. Sample the round-trip time only from a new echo,
+            // because a repeated one measures idle time instead. The echo is a raw reading of our clock, so compare it
+            // with `clock` and not with the monotonic `now`.
             if is_new && echo <= clock {
                 let sample = (clock.since(echo).as_millis() as u64).max(1);
                 // A sample includes the peer's own delay, so the minimum is the best estimate. It may rise by 1/16 per
@@ -106,7 +107,8 @@ impl Peers {
         let Some(peer) = self.by_id.get(&id) else { return false };
         let min_timeout = (time.interval * REACHABLE_TICKS).max(Duration::from_millis(300));
         let timeout = min_timeout + Duration::from_millis(4 * peer.rtt_ms);
-        // The echo is a raw reading of our clock, which may have stepped backwards, so compare it with the raw clock.
+        // The echo is the send time of our latest frame that the peer received. It is a raw reading of our clock, which
+        // may have stepped backwards, so compare it with the raw clock.
         let echo_age = time.clock.min(now).since(peer.echo);
         now.since(peer.last_seen) < timeout && echo_age < timeout * 2
     }

@@ -18,11 +18,13 @@ pub(in crate::ledger) struct SendQueue {
     pub(in crate::ledger) changes: ChangeLog,
     /// The number of roster entries that may still be sent in this tick.
     pub(in crate::ledger) roster_budget: usize,
-    /// The quota whose rows are published first at the next tick.
+    /// The quota whose usage reports (rows) are broadcast first at the next tick, because the send budget ran out
+    /// there.
     pub(in crate::ledger) next_published: KeyNo,
-    /// The number of ticks needed to publish every quota once, as computed at the last tick.
+    /// The number of ticks needed to broadcast every quota's usage once within the send budget, as computed at the last
+    /// tick.
     pub(in crate::ledger) rounds: u32,
-    /// The next row in the periodic resend of all rows, changed or not.
+    /// The next usage report (row) in the round-robin resend of all of them, changed or not.
     pub(in crate::ledger) next_resent: RowId,
     last_seq: u64,
 }
@@ -55,7 +57,7 @@ impl SendQueue {
         self.queue.is_empty()
     }
 
-    /// Returns the next sequence number for a rights request.
+    /// Returns the next sequence number for a request for quota or a per-class usage report.
     pub(in crate::ledger) const fn next_seq(&mut self) -> u64 {
         self.last_seq += 1;
         self.last_seq

@@ -33,13 +33,14 @@ type Words = [u64; PART / 8];
 /// The state that the previous process saved.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Saved {
-    /// The latest start of a window for which a share was allocated.
+    /// The start of the latest window in which the previous process took a share.
     pub frozen: Timestamp,
     /// The remaining rights of each window, with the record's index.
     pub rights: Vec<(usize, Rights)>,
-    /// The record index, window start and member count for each recorded start.
+    /// How many replicas shared the windows that began at a given time, as (record index, window start, member count).
     pub census: Vec<(usize, Timestamp, u64)>,
-    /// Whether all records are present and intact. If so, a window that is missing from `rights` was never allocated.
+    /// Whether all records are present and intact. If so, the previous process took no share of a window that is
+    /// missing from `rights`.
     pub is_whole: bool,
 }
 
@@ -56,7 +57,8 @@ pub struct Rights {
     pub start: Timestamp,
     /// The window's end (exclusive).
     pub end: Timestamp,
-    /// The time up to which shares were allocated. This is the window's end, unless it is released gradually.
+    /// The time up to which this replica has taken its shares. This is the window's end, unless its quota is released
+    /// in steps over time.
     pub dealt: Timestamp,
     /// Rights that have certainly not been spent or transferred.
     pub left: u64,
@@ -189,7 +191,7 @@ mod tests {
     }
 
     fn bytes() -> Vec<u8> {
-        [encode_header(BOOT, at(60_000), 4), rights(9).encode(1), census(2, at(60_000), 3), rights(4).to_record(3)]
+        [encode_header(BOOT, at(60_000), 4), rights(9).encode(1), census(2, at(60_000), 3), rights(4).encode(3)]
             .concat()
     }
 

@@ -1,7 +1,9 @@
-//! Persistence of unspent rights, so that a restarted process can resume them (docs/algorithm.md section 13).
+//! Persistence of unspent rights (owned quota), so that a restarted process can resume them (docs/algorithm.md section
+//! 13).
 //!
-//! Invariant: persisted rights are in no wallet, so they cannot be spent or transferred while they are stored. A share
-//! is recorded as allocated before any of it can be spent. A [`StateStore`] does the writing.
+//! Invariant: persisted rights are removed from the in-memory balance (the wallet), so they cannot be spent or
+//! transferred while they are stored. A share is recorded as taken before any of it can be spent. A [`StateStore`] does
+//! the writing.
 
 pub(super) mod format;
 
@@ -14,12 +16,12 @@ use super::windows::account::Account;
 use crate::quota::{Key, LimitId, MAX_LEAD, Timestamp, Unit, Window};
 use crate::wallet::Wallets;
 
-/// Rights move from the store to the wallet in blocks of the remaining amount divided by this number. A crash loses at
-/// most two blocks, and spending a whole window takes about 60 writes.
+/// Quota moves from the state store to the in-memory balance in blocks of the remaining amount divided by this number.
+/// A crash loses at most two blocks, and spending a whole window takes about 60 writes.
 const BLOCKS: u64 = 16;
 
-/// Maximum number of window starts for which the member count is stored. Without that count, a restarted process takes
-/// no share of a window that this process never touched.
+/// Maximum number of window starts for which the member count is stored. Without that count, a restarted process cannot
+/// compute its share of a window that this process never used, and takes none.
 const MAX_MEMBER_COUNTS: usize = 256;
 
 /// Storage that outlives the process.
@@ -41,8 +43,8 @@ pub(super) struct Checkpoint {
     records: usize,
     free: Vec<usize>,
     restored: BTreeMap<(LimitId, Unit), Vec<Restored>>,
-    /// For windows that start no later than this, a share that is missing from `restored` was never allocated. Zero if
-    /// records are missing.
+    /// For a window that starts no later than this, having no entry in `restored` proves that the previous process took
+    /// no share of it. Zero if the file was damaged, because a missing entry then proves nothing.
     untouched: Timestamp,
     /// The indices of a damaged file's records that [`Checkpoint::begin`] clears, in order.
     to_clear: Vec<usize>,
@@ -53,7 +55,7 @@ pub(super) struct Checkpoint {
 struct Restored {
     rights: Rights,
     index: usize,
-    /// Whether an account of this process has taken them over.
+    /// Whether this process has opened the window and taken over these rights.
     is_open: bool,
 }
 
@@ -80,7 +82,8 @@ impl Checkpoint {
         let mut free = to_clear.clone();
         let mut restored = BTreeMap::<_, Vec<Restored>>::new();
         for (index, rights) in rights {
-            // The boundary guard can charge a window for a short time after its end.
+            // Keep a window for a short time after its end, because requests just after a boundary are charged to it as
+            // well.
             match rights.end.plus(MAX_LEAD) > now {
                 true => restored.entry((rights.limit, rights.unit)).or_default().push(Restored {
                     rights,
@@ -101,8 +104,8 @@ impl Checkpoint {
         indices.all(|index| self.store.write(index, &format::blank(index))) && self.write_header()
     }
 
-    /// Persists the member counts for these window starts, and then that shares are allocated up to `frozen`. Returns
-    /// whether the writes succeeded.
+    /// Persists the member count for each of these window starts, and then that shares may have been taken for all
+    /// windows that start at or before `frozen`. Returns whether the writes succeeded.
     pub(super) fn freeze(&mut self, frozen: Timestamp, member_counts: BTreeMap<Timestamp, u64>) -> bool {
         let is_counted = member_counts.into_iter().all(|(start, replicas)| self.store_member_count(start, replicas));
         self.frozen = frozen.max(self.frozen);
@@ -122,8 +125,9 @@ impl Checkpoint {
         self.put(index, &format::census(index, start, replicas))
     }
 
-    /// Returns the share of a window (or release step) that the previous process was entitled to but never allocated.
-    /// It is an even split, because every replica with a share of that window counts the previous process as a member.
+    /// Returns how a window was split, if the previous process was entitled to a share of it but never took it.
+    /// `instalment` is the window, or one step of it if its quota is released in steps. This process can safely take
+    /// that even share, because every replica that shares the window counted the previous process as a member.
     pub(super) fn predecessor_place(&self, key: &Key, instalment: Window) -> Option<Place> {
         let start = instalment.start();
         let (_, replicas) =
@@ -158,7 +162,8 @@ impl Checkpoint {
             && (!is_new || self.write_header())
     }
 
-    /// Writes a window's record: the rights that are outside its wallet, and the time up to which shares are allocated.
+    /// Writes a window's record: the quota that is stored instead of spendable (`left`), and the time up to which
+    /// shares have been taken.
     fn write(&mut self, account: &mut Account, allocated_until: Timestamp, left: u64) -> bool {
         let index = *account.store_index.get_or_insert_with(|| self.next_index() as u32) as usize;
         let Key { limit, quota } = account.key;
@@ -216,8 +221,9 @@ impl Checkpoint {
         true
     }
 
-    /// Moves rights so that the wallet holds `wanted` plus a block or two, if this replica has that much, and persists
-    /// the rest. `typical` is the mean request size. Returns whether the writes succeeded.
+    /// Moves quota between the store and the in-memory balance (the wallet), so that the wallet holds `wanted` plus a
+    /// small buffer of one or two blocks (see [`BLOCKS`]), if this replica has that much. The rest stays persisted.
+    /// `typical` is the mean request size. Returns whether the writes succeeded.
     pub(super) fn sync_wallet(&mut self, account: &mut Account, ring: &Wallets, typical: u64, wanted: u64) -> bool {
         let held = account.in_wallet(ring);
         let persisted = account.persisted;

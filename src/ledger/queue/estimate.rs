@@ -22,7 +22,7 @@ pub(crate) struct BurstWait {
     /// The maximum wait.
     pub(crate) wait: Duration,
     pub(crate) estimate: UsageEstimate,
-    /// False if the caller tries another limit next.
+    /// Whether this is the last limit that the request tries. False if it falls back to another one when rejected.
     pub(crate) is_last: bool,
 }
 
@@ -39,8 +39,8 @@ impl Saturation {
         *self = Self { last_arrival: Some(now), first_rejected: self.first_rejected(now) };
     }
 
-    /// Records a rejection. Rejecting a request that waited in a burst does not extend the period, because that request
-    /// arrived long ago.
+    /// Records a rejection. Rejecting a request that waited in a burst does not extend the period of saturation,
+    /// because that request arrived long ago.
     pub(in crate::ledger) fn record_rejection(&mut self, in_burst: bool, now: Timestamp) {
         if !in_burst {
             self.record_arrival(now);

@@ -24,7 +24,8 @@ pub(crate) struct AdmissionRequest {
     pub(crate) claim: Claim,
     /// The caller's class.
     pub(crate) class: ClassNo,
-    /// The boundary guard. This close to a window boundary, the request must fit in both windows.
+    /// The boundary guard: within this time of a window boundary, the request is charged to both windows and must fit
+    /// in both.
     pub(crate) edge: BoundaryGuard,
     /// How long it may wait. Zero means not at all.
     pub(crate) wait: Duration,
@@ -32,22 +33,24 @@ pub(crate) struct AdmissionRequest {
     pub(crate) policy: WaitPolicy,
 }
 
-/// What a request may wait for, and whether the ledger counts its rejection.
+/// What a request may wait for, and whether the ledger counts its rejection in the statistics. Both depend on whether
+/// the request can fall back to other limits.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum WaitPolicy {
     /// The caller tries only this limit. The request waits for transfers from peers, and the ledger counts a rejection.
     Only,
     /// The caller tries another limit next. The request waits briefly for transfers from peers.
     Tentative,
-    /// The caller has tried all other limits, and counts a rejection itself. The request also waits for refunds and for
-    /// the next window.
+    /// The caller has tried all other limits, and counts a rejection in the statistics itself. The request waits for
+    /// transfers from peers, and also for refunds and for the next window.
     Last,
-    /// The request may wait longer in a burst. Once queued, it keeps this policy only if it joined one.
+    /// The request may wait longer if it arrives in a sudden burst. If it is queued for another reason, it falls back
+    /// to `Last` or `Tentative`.
     Burst(BurstWait),
 }
 
 impl WaitPolicy {
-    /// Returns whether this is the caller's last attempt after others.
+    /// Returns whether this is the last of several limits that the request tries.
     pub(crate) const fn is_last(self) -> bool {
         matches!(self, Self::Last | Self::Burst(BurstWait { is_last: true, .. }))
     }
@@ -102,7 +105,8 @@ pub(super) struct Queued {
     /// The wait ends when the clock leaves `since..deadline`, so a clock that steps back cannot prolong it.
     since: Timestamp,
     deadline: Timestamp,
-    /// Whether the last burst review predicted that it will not fit.
+    /// Whether the last periodic re-evaluation of a burst predicted that this request will not fit. A second such
+    /// prediction in a row rejects it.
     failed_review: bool,
 }
 
@@ -189,9 +193,10 @@ impl WaitQueues {
         self.fits_in_queue(limit, class, classes, MAX_IN_BURST)
     }
 
-    /// Any class may fill the queue to `capacity`. In a full queue each class can still use an equal part of
-    /// `capacity`, and its heavy hitters' requests do not count against its other callers. So a queue stays below three
-    /// times `capacity`.
+    /// Returns whether the queue can take another request of `class`. Any class may fill the queue to `capacity`. So
+    /// that one class cannot lock out the others, each can still use an equal part of `capacity` in a full queue. The
+    /// requests of its heavy hitters (busiest callers) do not count against its other callers. So a queue stays below
+    /// three times `capacity`.
     fn fits_in_queue(&self, limit: LimitNo, class: ClassNo, classes: usize, capacity: usize) -> bool {
         let own = || {
             let light = if class.is_heavy() { self.count_of(limit, ClassNo::from_index(class.index())) } else { 0 };
@@ -240,8 +245,9 @@ impl WaitQueues {
         self.queues.get(&limit).is_some_and(|queue| now >= queue.review)
     }
 
-    /// Records which requests are predicted to fit, and returns the indices of those that failed two reviews in a row.
-    /// One failure is not enough, because a usage estimate misses requests that were admitted just before it.
+    /// Records which requests in a burst are predicted to fit, and returns the indices of those that were predicted not
+    /// to twice in a row. Once is not enough, because an estimate of refunds leaves out requests that were admitted
+    /// just before it was made.
     pub(super) fn record_review(&mut self, limit: LimitNo, fits: &[bool], now: Timestamp) -> Vec<usize> {
         let mut given_up = Vec::new();
         let Some(queue) = self.queues.get_mut(&limit) else { return given_up };
@@ -309,7 +315,8 @@ impl WaitQueues {
             .fold(Claim::NOTHING, |sum, queued| sum.zip_with(queued.request.expected_usage(), u64::saturating_add))
     }
 
-    /// Returns the widest boundary guard among a limit's queued requests.
+    /// Returns the widest boundary guard among a limit's queued requests: the time around a window boundary in which a
+    /// request is charged to both windows.
     pub(super) fn edge(&self, limit: LimitNo) -> BoundaryGuard {
         self.queued(limit).map(|queued| queued.request.edge).fold(BoundaryGuard::default(), BoundaryGuard::or)
     }
