@@ -5,7 +5,8 @@ use std::time::Duration;
 use crate::ledger::tuning::BURST_RESET_AFTER;
 use crate::quota::{Claim, Timestamp};
 
-/// The expected usage of a request that may wait in a burst. See [`Acquire::wait_in_burst`](crate::Acquire::wait_in_burst).
+/// The expected usage of a request that may wait in a burst. See
+/// [`Acquire::wait_in_burst`](crate::Acquire::wait_in_burst).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UsageEstimate {
     /// The amount that the request reserves if it is admitted now.
