@@ -43,8 +43,8 @@ fn describe_effects(profile: &Profile, output: u64) -> String {
     let output = (output > 1).then(|| format!("output tokens count {output}x"));
     let paired =
         profile.pairs_buckets().then_some("per-minute limits without a `kind` are also enforced as token buckets");
-    let describe_effects = [refills, paired, counts, cached].into_iter().flatten().map(str::to_owned);
-    describe_effects.chain(output).collect::<Vec<_>>().join("; ")
+    let effects = [refills, paired, counts, cached].into_iter().flatten().map(str::to_owned);
+    effects.chain(output).collect::<Vec<_>>().join("; ")
 }
 
 /// Returns one suggestion for each profile that matches deployments without a `provider`.

@@ -436,8 +436,8 @@ mod tests {
         let hour = Quota::tokens(100_000).per(Duration::from_secs(3_600));
         let limiter = Limiter::builder().clock(FixedClock).deployment("d", [hour]).build().unwrap();
         let claim = Claim::tokens(90_000);
-        let rate_limit_error = limiter.handle("d").unwrap().try_acquire(claim).unwrap_err();
-        let message = denied(&rate_limit_error, "m", "d", claim).message;
+        let rejection = limiter.handle("d").unwrap().try_acquire(claim).unwrap_err();
+        let message = denied(&rejection, "m", "d", claim).message;
         // 25% is released at the start, and three of the six steps of the remainder have followed.
         assert!(
             message.contains("Limit 100000, Used 0, Requested 90000; the limit is released gradually, and 62500"),
@@ -462,8 +462,8 @@ mod tests {
         ] {
             let limiter = Limiter::builder().clock(FixedClock).deployment("d", [quota]).build().unwrap();
             let claim = Claim::tokens(1_001);
-            let rate_limit_error = limiter.handle("d").unwrap().try_acquire(claim).unwrap_err();
-            let refusal = denied(&rate_limit_error, "m", "d", claim);
+            let rejection = limiter.handle("d").unwrap().try_acquire(claim).unwrap_err();
+            let refusal = denied(&rejection, "m", "d", claim);
             assert!(refusal.message.contains(on), "{}", refusal.message);
             assert_eq!(refusal.headers[LIMIT], which);
         }
@@ -489,9 +489,8 @@ mod tests {
             ([2_000, 1_000, 0, 0], "Requested 100; the remaining quota is held for requests that are queued"),
             ([2_000, 10, 0, 990], "Requested 100; 990 of the remaining quota is in transit"),
         ] {
-            let rate_limit_error =
-                Denied::Exhausted { standing: standing(figures), retry_after: Duration::from_secs(1) };
-            let message = denied(&rate_limit_error, "m", "d", Claim::tokens(100)).message;
+            let rejection = Denied::Exhausted { standing: standing(figures), retry_after: Duration::from_secs(1) };
+            let message = denied(&rejection, "m", "d", Claim::tokens(100)).message;
             assert!(message.contains(text), "{message}");
         }
     }
@@ -499,9 +498,8 @@ mod tests {
     #[test]
     fn in_flight_reservations_are_mentioned_if_refunds_can_help() {
         let standing = standing([3_000, 0, 0, 0]);
-        let rate_limit_error = Denied::Exhausted { retry_after: standing.resets_in, standing };
-        let text =
-            |held| denied_in_flight(&rate_limit_error, ("m", "d"), Claim::tokens(100), Claim::tokens(held)).message;
+        let rejection = Denied::Exhausted { retry_after: standing.resets_in, standing };
+        let text = |held| denied_in_flight(&rejection, ("m", "d"), Claim::tokens(100), Claim::tokens(held)).message;
         assert!(text(99).ends_with("Requested 100. Please try again in 40m0s."), "{}", text(99));
         assert!(text(100).ends_with("in flight, whose unused part is refunded. Please try again in 1m6s."));
     }
@@ -509,9 +507,8 @@ mod tests {
     #[test]
     fn unreachable_caller_quota_is_neither_used_nor_remaining() {
         let denied = Denied::Exhausted { standing: standing([0, 0, 0, 3_000]), retry_after: Duration::from_secs(1) };
-        let rate_limit_error = crate::CallerDenied { template: "team".into(), denied }.into();
-        let Refusal { message, headers, .. } =
-            denied_caller(&rate_limit_error, "m", Claim::tokens(100), Family::Anthropic);
+        let rejection = crate::CallerDenied { template: "team".into(), denied }.into();
+        let Refusal { message, headers, .. } = denied_caller(&rejection, "m", Claim::tokens(100), Family::Anthropic);
         assert!(
             message.contains("Used 0, Requested 100; 3000 of the remaining quota is held or was used by pods"),
             "{message}"
@@ -524,8 +521,8 @@ mod tests {
     fn unreachable_quota_gives_a_short_retry_after() {
         for (why, seconds) in [(Obstacle::Leaving, "1"), (Obstacle::NotJoined, "1"), (Obstacle::PeersSilent, "5")] {
             let standing = standing([0, 0, 0, 3_000]);
-            let rate_limit_error = Denied::Unreachable { retry_after: standing.resets_in, standing, why };
-            let refusal = denied(&rate_limit_error, "m", "d", Claim::tokens(100));
+            let rejection = Denied::Unreachable { retry_after: standing.resets_in, standing, why };
+            let refusal = denied(&rejection, "m", "d", Claim::tokens(100));
             assert_eq!(refusal.headers[header::RETRY_AFTER], seconds);
             assert!(refusal.message.ends_with(&format!("try again in {seconds}s.")), "{}", refusal.message);
         }

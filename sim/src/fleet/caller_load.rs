@@ -126,7 +126,7 @@ impl CallerLoad {
 
 impl fmt::Debug for CallerLoad {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Askers").field("held", &self.held.len()).finish_non_exhaustive()
+        f.debug_struct("CallerLoad").field("held", &self.held.len()).finish_non_exhaustive()
     }
 }
 

@@ -43,7 +43,7 @@ pub(crate) struct Book {
     configured: RwLock<Configured>,
     open: Mutex<OpenReservations>,
     next: AtomicU64,
-    renew_late: AtomicU64,
+    late_renewals: AtomicU64,
     observer: Arc<dyn Observer>,
     slots: Arc<Slots>,
     /// Per-caller reservations are rejected until this time (Unix ms). It is set when the worker that ran the limiter
@@ -118,7 +118,7 @@ impl Book {
             configured: RwLock::new(served),
             open,
             next,
-            renew_late: AtomicU64::new(0),
+            late_renewals: AtomicU64::new(0),
             observer,
             slots: Arc::default(),
             no_callers_before: AtomicU64::new(0),
@@ -322,7 +322,7 @@ impl Book {
     pub(crate) async fn renew_late(&self, id: u64) {
         let found = self.all_open().reservations.get(&id).and_then(|open| open.context.clone());
         let Some(asked) = found else { return };
-        self.renew_late.fetch_add(1, Ordering::Relaxed);
+        self.late_renewals.fetch_add(1, Ordering::Relaxed);
         let permit = match asked.try_reserve(asked.claim) {
             Ok(permit) => Ok(permit),
             Err(_) => asked.reserve().await,
@@ -397,7 +397,7 @@ impl Book {
 
     /// Returns how many requests were sent too late for the window in which they were reserved.
     pub(crate) fn late_count(&self) -> u64 {
-        self.renew_late.load(Ordering::Relaxed)
+        self.late_renewals.load(Ordering::Relaxed)
     }
 
     /// Returns how many reservations are open.

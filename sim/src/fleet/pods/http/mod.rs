@@ -53,7 +53,7 @@ pub(super) struct HttpWorld {
 
 impl fmt::Debug for HttpWorld {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Web").field("plan", &self.plan).finish_non_exhaustive()
+        f.debug_struct("HttpWorld").field("plan", &self.plan).finish_non_exhaustive()
     }
 }
 
