@@ -353,7 +353,7 @@ impl Canary {
         Self::ALL.iter().find(|(canary, ..)| *canary == self).map_or("", |(_, name, ..)| name)
     }
 
-    /// Returns the canary with this name.
+    /// Returns the planted bug (canary) with this name.
     pub(crate) fn named(name: &str) -> Option<Self> {
         Self::ALL.iter().find(|(_, known, ..)| *known == name).map(|(canary, ..)| *canary)
     }

@@ -83,7 +83,8 @@ pub(super) struct Account {
     pub(super) reports: Option<Box<Reports>>,
 }
 
-/// The state of an account's exchange of usage reports with the caller's primary.
+/// What this replica last told the caller's primary about its own usage, and what it last heard about the other
+/// replicas' usage.
 #[derive(Debug, Default)]
 pub(super) struct Reports {
     /// The last report that this replica sent.

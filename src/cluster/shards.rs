@@ -41,7 +41,8 @@ pub(crate) fn name(shard: usize) -> String {
     format!("c{shard}")
 }
 
-/// Returns whether a chitchat key names a shard of rows.
+/// Returns whether a chitchat key names a shard, which holds some of a replica's usage records. Such keys are `c0`,
+/// `c1` and so on.
 pub(crate) fn is_shard(key: &str) -> bool {
     // Accept any number, because a later release may use more shards.
     key.strip_prefix('c').is_some_and(|number| !number.is_empty() && number.bytes().all(|digit| digit.is_ascii_digit()))
@@ -57,7 +58,7 @@ pub(crate) struct Shards {
     published: Vec<Published>,
     /// The next shard to publish.
     turn: usize,
-    /// Bytes that may still be published.
+    /// Bytes that may be published now. Each round adds an allowance, and each published shard subtracts its cost.
     budget: usize,
 }
 

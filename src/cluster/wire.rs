@@ -152,7 +152,8 @@ impl Writer {
     }
 }
 
-/// Encodes messages as one complete payload. See [`Writer`].
+/// Appends the messages to `out` as one payload, which [`decode`] can read. The version and sender are needed again to
+/// decode it. See [`Writer`].
 pub fn encode<'a>(version: u8, sender: ReplicaId, messages: impl IntoIterator<Item = &'a Message>, out: &mut Vec<u8>) {
     let mut writer = Writer::new(version, sender);
     messages.into_iter().for_each(|message| writer.write(message, out));

@@ -83,8 +83,8 @@ enum Command {
     #[command(after_help = help::HELP)]
     Help {
         /// A command, or one of: quickstart, how-it-works, configuration, cli, http-api, caller-limits, providers,
-        /// routing, litellm-config, cloud-identity, envoy, envoy-settings, networks, operating, metrics, troubleshooting,
-        /// performance.
+        /// routing, litellm-config, cloud-identity, envoy, envoy-settings, networks, operating, metrics,
+        /// troubleshooting, performance.
         topic: Option<String>,
     },
     /// Declare a replica permanently dead, so that the other pods can take over its share of the limits.

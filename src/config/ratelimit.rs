@@ -1,7 +1,7 @@
 //! The environment variables of envoyproxy/ratelimit and of Envoy Gateway's pod spec, and what quotum does with each.
 //!
-//! [`VARIABLES`] is the only list. `tests/process/ratelimit_settings/` compares it with the names in both projects, with the
-//! variables that are read, and with docs/envoy-settings.md.
+//! [`VARIABLES`] is the only list. `tests/process/ratelimit_settings/` compares it with the names in both projects,
+//! with the variables that are read, and with docs/envoy-settings.md.
 
 use super::Environment;
 

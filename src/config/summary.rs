@@ -1,7 +1,7 @@
 //! Summaries of configuration problems for the admin port, which needs no credential.
 //!
-//! A problem's message may quote a value, and that value may be a secret in the wrong field. A summary therefore has the
-//! place, the field and a cause from a fixed list. The full message goes to the log and to `check-config`.
+//! A problem's message may quote a value, and that value may be a secret in the wrong field. A summary therefore has
+//! the place, the field and a cause from a fixed list. The full message goes to the log and to `check-config`.
 
 use std::path::Path;
 

@@ -42,8 +42,8 @@ const EPOCH: u64 = 719_468;
 /// Days in 400 years.
 const ERA: u64 = 146_097;
 
-/// Returns year, month and day of a day since the Unix epoch (Hinnant, "chrono-compatible low-level date algorithms": years
-/// begin in March, so that the leap day is a year's last).
+/// Returns year, month and day of a day since the Unix epoch (Hinnant, "chrono-compatible low-level date algorithms":
+/// years begin in March, so that the leap day is a year's last).
 fn civil(days: u64) -> (u64, u64, u64) {
     let days = days + EPOCH;
     let of_era = days % ERA;

@@ -1,7 +1,7 @@
 //! Tuning constants of usage estimates, each with its unit and the workload or reason that chose it.
 //!
-//! The workloads are in `tests/limiter/reserve.rs` and `tests/limiter/waits.rs` (docs/decisions/0028 and 0037). Add a constant
-//! only with a workload that it was not tuned on.
+//! The workloads are in `tests/limiter/reserve.rs` and `tests/limiter/waits.rs` (docs/decisions/0028 and 0037). Add a
+//! constant only with a workload that it was not tuned on.
 
 /// Divisor of the limit: with `reserve: auto`, a request of at most 5% reserves its upper bound, because reserving less
 /// would gain little. Workload: responses of 50 to 250 tokens with `max_tokens` of 300, under a limit of 10,000.

@@ -71,8 +71,9 @@ impl<'a> Acquire<'a> {
         self.wait_for_refunds()
     }
 
-    /// Like [`wait_for_refunds`](Self::wait_for_refunds), but waits up to `wait` during a burst. In a burst, the limit is full of
-    /// reservations whose refunds are likely to make room. A `wait` of 250 ms or less has no additional effect.
+    /// Like [`wait_for_refunds`](Self::wait_for_refunds), but waits up to `wait` during a burst. In a burst, the limit
+    /// is full of reservations whose refunds are likely to make room. A `wait` of 250 ms or less has no additional
+    /// effect.
     ///
     /// The callback returns the request's current usage estimate. It is called only if the request does not fit
     /// immediately, and then four times per second while it waits. Each call during a burst wait replaces the claim, so

@@ -49,7 +49,8 @@ pub(crate) struct Counter {
 }
 
 impl Counter {
-    /// Returns the counter of a quota with these wallets.
+    /// Collects what a handle needs to reserve from the quota `key` without a lock: its wallets, unit and window
+    /// length.
     pub(crate) fn new(number: KeyNo, key: Key, ring: Arc<WalletRing>, listed_at: Timestamp) -> Self {
         let slices = key.quota.slices();
         let length_ms = match slices.grid {
@@ -59,9 +60,9 @@ impl Counter {
         Self { ring, length_ms, unguarded_ms: unguarded_ms(&slices), unit: key.quota.unit(), number, key, listed_at }
     }
 
-    /// Returns the number of the window that contains the time `early_ms` before `unix_ms`, and the milliseconds left
-    /// in it from that time. The latter is at least 1. For a token bucket it is inflated, so that a request never
-    /// counts as near a boundary and is charged to one window only.
+    /// Returns the number of the window that contains `unix_ms - early_ms`, and the milliseconds left in it from that
+    /// time (at least 1). For a token bucket, `early_ms` is ignored and the time left is inflated, so that a request
+    /// never counts as near a boundary and is charged to one window only.
     #[inline(always)]
     pub(crate) fn position_at(&self, unix_ms: u64, early_ms: u64) -> (u64, u64) {
         let unix_ms = unix_ms.saturating_sub(early_ms & !self.unguarded_ms);

@@ -1,4 +1,5 @@
-//! Tests of the limiter and the ledger through the public API. `fleet` runs replicas on a manual clock, without sockets.
+//! Tests of the limiter and the ledger through the public API. `fleet` runs replicas on a manual clock, without
+//! sockets.
 
 mod fleet;
 

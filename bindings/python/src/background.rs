@@ -45,8 +45,8 @@ pub(crate) fn runtime() -> PyResult<Handle> {
     Ok(handle)
 }
 
-/// Sends the library's log to standard error: warnings and errors, or what `RUST_LOG` selects. Only the first call has an
-/// effect.
+/// Sends the library's log to standard error: warnings and errors, or what `RUST_LOG` selects. Only the first call has
+/// an effect.
 pub(crate) fn start_log() {
     static STARTED: Once = Once::new();
     STARTED.call_once(|| {

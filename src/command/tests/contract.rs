@@ -123,7 +123,8 @@ fn python_literals(prefix: &str) -> Names {
     source.split('"').filter(|word| word.starts_with(prefix) && !word.contains(' ')).map(str::to_owned).collect()
 }
 
-/// Covers the formats that `fields.txt` does not: the callers file, Envoy's rules and quotum's settings in LiteLLM's file.
+/// Covers the formats that `fields.txt` does not: the callers file, Envoy's rules and quotum's settings in LiteLLM's
+/// file.
 #[test]
 fn released_file_formats_are_accepted() {
     let folder = deploy().join("..").join(FOLDER).join("files");

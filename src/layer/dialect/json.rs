@@ -1,7 +1,8 @@
 //! Lexer for JSON that `serde_json` has already validated. It allocates nothing.
 //!
-//! `serde_json` copies every string that has an escape, even to measure it or to name it in an error, so one long string
-//! would double a request's memory. On invalid JSON the results mean nothing, but every call returns without a panic.
+//! `serde_json` copies every string that has an escape, even to measure it or to name it in an error, so one long
+//! string would double a request's memory. On invalid JSON the results mean nothing, but every call returns without a
+//! panic.
 
 use std::borrow::Cow;
 

@@ -1,4 +1,4 @@
-//! The ledger's state for one quota of a limit.
+//! The ledger's state for one quota, such as a deployment's tokens per minute: its wallets, demand estimate and totals.
 
 use crate::ledger::collections::vec_map::VecMap;
 use crate::ledger::limits::classes::ClassWindows;

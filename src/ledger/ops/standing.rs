@@ -59,7 +59,8 @@ impl Ledger {
         }
     }
 
-    /// Returns a quota's status for one class: local and reachable rights are limited to those that the class may use.
+    /// Returns a quota's status for one class of callers. The amounts available here and from reachable peers count
+    /// only what that class may use.
     fn class_quota_status(&self, key: KeyNo, class: ClassNo, now: Timestamp) -> Standing {
         let standing = self.quota_status(key, now);
         let state = &self.limits.keys[key];

@@ -171,7 +171,8 @@ impl Account {
         self.in_wallet(ring) + self.persisted as i64
     }
 
-    /// Returns the unspent quota that this replica owns, excluding what is set aside on disk for a restart.
+    /// Returns the wallets' balance minus `extra`, the part that this replica may spend but does not own. Quota set
+    /// aside on disk for a restart (`persisted`) is not in the wallets, so it is not included.
     pub(crate) fn in_wallet(&self, ring: &Wallets) -> i64 {
         ring.balance(self.window.number()) - self.extra
     }

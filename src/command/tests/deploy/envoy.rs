@@ -39,7 +39,8 @@ fn envoy_gateway_can_start_the_rate_limit_service() {
     assert_eq!(mount["name"], volume["name"]);
 }
 
-/// By default Envoy Gateway admits a request after 20 ms, and gives its rate limit pods no protection in rollouts or drains.
+/// By default Envoy Gateway admits a request after 20 ms, and gives its rate limit pods no protection in rollouts or
+/// drains.
 #[test]
 fn envoy_gateway_gets_the_safeguards_of_the_other_manifests() {
     let [settings, service, budget] = <[Value; 3]>::try_from(documents(&read("envoy/gateway.yaml"))).unwrap();
