@@ -218,7 +218,7 @@ fn changes(before: &[Arc<Deployment>], after: &[Arc<Deployment>], limiter: &Limi
     let now = limiter.now();
     for limit in limiter.status().limits {
         for switch in &limit.switches {
-            let line = format!("{} changes to {} in {:?}", limit.name, switch.to, switch.at.since(now));
+            let line = format!("the limit of {} changes to {} in {:?}", limit.name, switch.to, switch.at.since(now));
             if lines.last() != Some(&line) {
                 lines.push(line); // Several quotas may switch to the same new one.
             }

@@ -267,8 +267,8 @@ fn documented_reload_behaviour_matches_code() {
     // The reload code does not list `proxy.open`, because it only affects the default of `proxy.listen`.
     let mut known: Names = ["proxy.open".to_owned()].into();
     let source = file("src/server/reload.rs");
-    let (_, fixed) = source.split_once("fn fixed(").unwrap();
-    known.extend(after(fixed.split("parts.into_iter()").next().unwrap(), "        (\"").map(str::to_owned));
+    let (_, body) = source.split_once("fn needs_restart(").unwrap();
+    known.extend(after(body.split("parts.into_iter()").next().unwrap(), "        (\"").map(str::to_owned));
     // This field belongs to LiteLLM's config file, so the page does not list it.
     assert!(known.remove("general_settings.master_key"));
     assert!(known.remove("proxy timeouts or size limits"));
