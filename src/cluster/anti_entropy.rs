@@ -59,7 +59,7 @@ const QUEUE_CAPACITY: usize = 256;
 /// Delay before chitchat is restarted after it stops.
 const RESTART_AFTER: Duration = Duration::from_secs(1);
 
-/// This replica's identity in chitchat.
+/// How this replica identifies itself to peers through the chitchat gossip library.
 #[derive(Clone, Debug)]
 pub(crate) struct Identity {
     pub(crate) cluster: String,
@@ -69,7 +69,8 @@ pub(crate) struct Identity {
     pub(crate) wire: u8,
 }
 
-/// A supervised chitchat instance, which is restarted if it stops.
+/// An instance of the chitchat gossip library, which detects failed peers and repairs lost updates. It is restarted if
+/// it stops.
 pub(crate) struct Membership {
     identity: Identity,
     interval: Duration,
@@ -94,7 +95,8 @@ pub(crate) struct Membership {
     has_too_many_members: bool,
 }
 
-/// The state that this replica has published through chitchat.
+/// What this replica has already published through the chitchat gossip library, kept to skip unchanged values and to
+/// limit bandwidth.
 #[derive(Debug, Default)]
 struct Published {
     /// The revision of the member list that was last published.
@@ -116,7 +118,7 @@ enum State {
     },
 }
 
-/// Values that peers have published.
+/// The values that peers have published through the chitchat gossip library since they were last read.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct PeerValues {
     pub(crate) messages: Vec<(ReplicaId, Message)>,
@@ -127,14 +129,14 @@ pub(crate) struct PeerValues {
     pub(crate) learned: Vec<LearnedLimit>,
     /// The peers' observations of how long a replica has been unreachable and missing from discovery.
     pub(crate) absences: Vec<Absence>,
-    /// The peers' configurations.
+    /// Each peer's summary of its configured quotas, used to detect differences from ours.
     pub(crate) configured: Vec<(ReplicaId, Configuration)>,
     /// The newest wire version that each known replica can read. Always complete, not a delta, because a replica may
     /// become a peer some time after chitchat discovers it.
     pub(crate) versions: BTreeMap<ReplicaId, u8>,
 }
 
-/// An event from chitchat.
+/// Output of the chitchat gossip library that the gossip loop must handle: a message to send, a stop or a restart.
 #[derive(Debug)]
 pub(crate) enum Event {
     /// Send these bytes to this address.
@@ -224,17 +226,18 @@ impl Membership {
         true
     }
 
-    /// Publishes this replica's configuration from the next exchange on.
+    /// Sets the summary of this replica's configured quotas, which peers compare with their own. The next `exchange`
+    /// gossips it.
     pub(crate) fn set_configured(&mut self, configured: Configuration) {
         self.configured = configured;
     }
 
-    /// Publishes these provider-reported limits from the next exchange on.
+    /// Sets the rate limits that providers have reported to this replica. The next `exchange` gossips them.
     pub(crate) fn set_learned(&mut self, learned: Vec<LearnedLimit>) {
         self.learned = learned;
     }
 
-    /// Sets how long we have observed replicas to be missing from discovery. Published from the next exchange on.
+    /// Sets how long we have seen each unreachable replica missing from discovery. The next `exchange` gossips this.
     pub(crate) fn set_absences(&mut self, absences: Vec<Absence>) {
         self.absences = absences;
     }

@@ -455,7 +455,7 @@ impl<N: Net> GossipLoop<N> {
         self.parts.outbox.set_peers(&peers);
     }
 
-    /// Sends one chitchat message.
+    /// Sends a message of the chitchat gossip library, in fragments if it is too large for one datagram.
     async fn send_chitchat(&mut self, to: SocketAddr, bytes: &[u8]) {
         let parcels = self.parts.outbox.pack_chitchat(to, bytes);
         self.send(parcels).await;
@@ -508,7 +508,7 @@ impl<N: Net> GossipLoop<N> {
     }
 
     fn hand_over(&mut self) {
-        // A leaving replica takes no share of later windows.
+        // A leaving replica takes no share of later windows, so stop waiting to log `share_received`.
         self.awaits_share = false;
         self.parts.limiter.with_ledger(|ledger, now| ledger.leave(now));
     }

@@ -32,7 +32,7 @@ pub(crate) fn log_note(note: &Note, now: Timestamp) {
     }
 }
 
-/// Returns the name of the event.
+/// Returns the value of the `event` log field for a membership or quota event. Alerts match on it.
 fn name(note: &Note) -> &'static str {
     match note {
         Note::Roster(RosterNote::Joined { .. }) => "joined",

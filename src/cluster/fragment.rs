@@ -23,8 +23,8 @@ pub const MAX_FRAGMENTS: usize = 64;
 /// Maximum message size: 69,632 bytes with 1,200-byte datagrams, which exceeds chitchat's own maximum of 65,507.
 pub const MAX_SPLIT: usize = MAX_FRAGMENTS * FRAGMENT;
 
-/// Maximum number of incomplete messages in the buffer. The worst case is 8.9 MB, with every message of maximum size
-/// and missing one fragment, which takes 128 senders that have the gossip key.
+/// Maximum number of incomplete messages in the reassembly buffer. The worst case is 8.9 MB, with every message of
+/// maximum size and missing one fragment, which takes at least 16 senders that have the gossip key.
 pub const MAX_PARTIALS: usize = 128;
 
 /// Maximum number of incomplete messages per sender. A sender needs one for its member list and three for the chitchat
@@ -196,7 +196,7 @@ impl Assembler {
     }
 }
 
-/// An incomplete message.
+/// The fragments received so far of a message that is still incomplete.
 #[derive(Debug)]
 struct Partial {
     kind: Kind,

@@ -177,7 +177,8 @@ pub struct Frames {
 impl Frames {
     /// Creates the frame codec for replica `me` in the named cluster.
     pub fn new(keys: KeyRing, cluster: &str, me: ReplicaId) -> Self {
-        // Reuses the hash of limit names. Any hash that is stable across releases would do.
+        // Frames carry a hash of the cluster's name. Any hash that is stable across releases would do, so reuse the one
+        // for limit names.
         Self { keys, cluster: LimitId::of(cluster).bits(), me, newest: WIRE_VERSION }
     }
 
@@ -296,7 +297,7 @@ impl Frames {
 /// An authenticated and decrypted frame.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Opened<'a> {
-    /// The sender and the send time.
+    /// The sender, the send time, and the sender's acknowledgement of our latest frame.
     pub contact: Contact,
     /// The intended receiver, or `None` for any replica at this address.
     pub to: Option<ReplicaId>,
@@ -355,7 +356,7 @@ pub enum Rejected {
 }
 
 impl Rejected {
-    /// Every reason.
+    /// All reasons for which a datagram can be dropped.
     pub const ALL: [Self; 14] = [
         Self::Foreign,
         Self::Truncated,

@@ -17,7 +17,7 @@ pub struct Inbox {
 }
 
 impl Inbox {
-    /// Returns an empty inbox.
+    /// Creates a receiver that decrypts datagrams with `frames` and has no fragments buffered.
     pub fn new(frames: Frames) -> Self {
         Self { frames, assembler: Assembler::default() }
     }
@@ -50,7 +50,7 @@ impl Inbox {
 /// The result of receiving one frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Received {
-    /// The sender and the send time.
+    /// The sender, the send time, and the sender's acknowledgement of our latest frame.
     pub contact: Contact,
     /// The content type of the payload or fragment, or `None` for a heartbeat.
     pub kind: Option<Kind>,

@@ -23,7 +23,8 @@ pub(crate) enum ProblemKind {
     Peer,
 }
 
-/// Tracks the problems found by the last check.
+/// Remembers current problems, such as an unreachable peer, so that each is logged once when it has persisted and once
+/// when it ends.
 #[derive(Debug)]
 pub(crate) struct ProblemLog {
     kind: ProblemKind,
@@ -36,12 +37,12 @@ pub(crate) struct ProblemLog {
 }
 
 impl ProblemLog {
-    /// Creates an empty tracker.
+    /// Creates a log for one kind of problem, with none recorded yet.
     pub(crate) const fn of(kind: ProblemKind) -> Self {
         Self { kind, known: BTreeMap::new(), expected_until: None }
     }
 
-    /// Suppresses warnings until `until`.
+    /// Treats a missing share as normal startup until `until`, and logs it at info level instead of as a warning.
     pub(crate) fn expected_until(self, until: Instant) -> Self {
         Self { expected_until: Some(until), ..self }
     }

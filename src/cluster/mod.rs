@@ -57,8 +57,7 @@ use crate::limiter::Limiter;
 pub struct ClusterConfig {
     /// The cluster name, which must be the same on every pod. Frames with another name are dropped. Default `"quotum"`.
     pub cluster: String,
-    /// The name of this pod, unique in the fleet and at most 128 bytes. Default: the
-    /// machine's host name.
+    /// The name of this pod, unique in the fleet and at most 128 bytes. Default: the machine's host name.
     pub node: String,
     /// The address to bind. Default `[::]:7946`, which also accepts IPv4. Port 0 picks a free port. It cannot be used
     /// with a static seed list, and such a pod cannot prove that an earlier process at its address is dead.
@@ -111,10 +110,11 @@ impl ClusterConfig {
         }
     }
 
-    /// Validates everything that can be checked without binding a port.
+    /// Validates the settings that can be checked without binding a port.
     ///
     /// # Errors
-    /// Same as [`Cluster::join`]. Nothing was started.
+    /// If the node name, gossip interval or wire version is out of range, if `listen` has port 0 with a static seed
+    /// list, or if it is not a loopback address and neither a key nor `insecure` is set.
     pub fn check(&self) -> Result<(), JoinError> {
         if self.node.is_empty() || self.node.len() > Slot::MAX_NODE {
             return Err(JoinError::Node);
@@ -179,7 +179,7 @@ pub enum JoinError {
         "cannot bind UDP {addr} for gossip. Check whether another process is using the port, or change gossip.listen"
     )]
     Bind {
-        /// The address.
+        /// The address that could not be bound.
         addr: SocketAddr,
         /// The operating system's error.
         source: io::Error,

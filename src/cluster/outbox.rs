@@ -295,7 +295,7 @@ impl Packing {
     }
 }
 
-/// A payload that may have space left.
+/// The payload of an outgoing datagram that is still being filled with messages.
 #[derive(Debug)]
 struct Open {
     writer: Writer,

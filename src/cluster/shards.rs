@@ -36,7 +36,7 @@ pub(crate) fn allowance(interval: Duration, peers: usize) -> usize {
     usize::try_from(bytes).unwrap_or(usize::MAX)
 }
 
-/// Returns the chitchat key of a shard.
+/// Returns the key under which a shard, one group of this replica's usage records, is gossiped.
 pub(crate) fn name(shard: usize) -> String {
     format!("c{shard}")
 }
@@ -52,7 +52,8 @@ pub(crate) fn is_shard(key: &str) -> bool {
 /// parts, which the last field tells apart by the recipient of their first transfer.
 type RowId = (Key, WindowId, Option<ReplicaId>);
 
-/// The published value of each shard, and the state of the round-robin.
+/// Chooses which groups (shards) of this replica's usage records to gossip in each interval: the changed ones,
+/// round-robin, within a byte budget.
 #[derive(Debug)]
 pub(crate) struct Shards {
     published: Vec<Published>,

@@ -40,7 +40,7 @@ pub struct ClusterStats {
     pub healthy: bool,
 }
 
-/// State shared by the gossip task and the `Cluster` handle.
+/// Gossip statistics, written by the gossip task and read through the `Cluster` handle.
 #[derive(Debug)]
 pub(crate) struct Shared {
     stats: Mutex<ClusterStats>,

@@ -28,7 +28,8 @@ pub(super) fn pauses_value(pauses: &[(LimitId, Timestamp)]) -> String {
     encode(words)
 }
 
-/// Decodes a `pauses` value. A malformed one gives an empty list.
+/// Decodes a peer's list of limits whose provider wants no requests, and until when. A malformed value gives an empty
+/// list.
 pub(super) fn pauses(value: &str) -> Vec<(LimitId, Timestamp)> {
     let records = decode(value, MAX_PAUSES).into_iter();
     records.map(|[limit, until]| (LimitId::from_bits(limit), Timestamp::from_unix_ms(until))).collect()

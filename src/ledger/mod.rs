@@ -135,10 +135,10 @@ pub struct Ledger {
 pub struct JoinedBefore(());
 
 impl Ledger {
-    /// Creates the ledger of a standalone replica that owns all rights. `node` is its name until [`Ledger::attach`]
-    /// sets another.
+    /// Creates the ledger of a standalone replica, which owns the whole of every limit. `node` is its name until
+    /// [`Ledger::attach`] sets another.
     ///
-    /// `seed` determines all random choices: which peer to request rights from, and the jitter of retry times.
+    /// `seed` determines all random choices: which peer to ask for quota, and the jitter of retry times.
     pub fn new(me: ReplicaId, node: &str, seed: u64, now: Timestamp) -> Self {
         Self {
             was_attached: false,
@@ -259,7 +259,7 @@ impl Ledger {
         self.on_roster_change(now);
     }
 
-    /// Rejects queued requests that have timed out, and requests rights from peers again for the others.
+    /// Rejects queued requests that have timed out, and asks peers for quota again for the others.
     pub fn handle_timeout(&mut self, now: Timestamp) {
         let now = self.time.advance(now);
         for limit in self.queues.limits() {
@@ -276,12 +276,12 @@ impl Ledger {
 
     // Commands.
 
-    /// Attaches the ledger to a fleet. It loses the unspent rights that it owned as a standalone replica, and gets its
-    /// shares from the roster instead.
+    /// Attaches the ledger to a fleet. It loses the unspent quota that it owned as a standalone replica, and gets a
+    /// share of each window as a member instead.
     ///
     /// # Errors
     /// Fails without any effect if the ledger was attached before. Peers track its transfers by its id, and would count
-    /// the same rights twice under a new id.
+    /// the same quota twice under a new id.
     pub fn attach(
         &mut self,
         me: ReplicaId,
@@ -363,7 +363,7 @@ impl Ledger {
     }
 
     /// Announces that this replica will stop, so that peers stop assigning it a share even if it is killed before it
-    /// leaves. It keeps admitting requests, using its own rights and those of its peers.
+    /// leaves. It keeps admitting requests, using its remaining quota and transfers from peers.
     ///
     /// Does nothing unless a reachable peer remains, because no replica would have a share of the next window.
     pub fn retire(&mut self, now: Timestamp) {
@@ -374,8 +374,8 @@ impl Ledger {
         }
     }
 
-    /// Leaves the fleet permanently: stops admitting requests, announces the departure, and hands off remaining rights
-    /// at every tick.
+    /// Leaves the fleet permanently: stops admitting requests, announces the departure, and transfers its remaining
+    /// quota to peers at every tick.
     pub fn leave(&mut self, now: Timestamp) {
         let now = self.time.advance(now);
         self.schedule_departure(now);
@@ -429,7 +429,7 @@ impl Ledger {
         self.queues.limits().into_iter().filter_map(|limit| self.next_deadline(limit)).chain(self.mailbox.due()).min()
     }
 
-    /// Returns the next decision on a queued request.
+    /// Returns the next queued request that has been admitted or rejected, or needs a fresh usage estimate.
     pub(crate) fn poll_served(&mut self) -> Option<(Ticket, Admission)> {
         self.queues.next_decision()
     }

@@ -29,8 +29,8 @@ pub struct Ignored {
     /// Messages for an unknown limit that arrived when this replica already tracked the maximum number of quotas that
     /// only peers have configured.
     pub too_many_keys: u64,
-    /// Transfers that would raise this replica's rights above the whole limit, so the sender must be faulty. The excess
-    /// was not credited.
+    /// Transfers that would leave this replica owning more than the whole limit, so the sender must be faulty. The
+    /// excess was not credited.
     pub impossible_gift: u64,
 }
 
@@ -75,13 +75,13 @@ pub enum Note {
     },
     /// The state file cannot be written, so a restarted process cannot resume the current windows.
     StateLost,
-    /// Responses used more than they reserved, and no replica had rights left to cover the excess.
+    /// Responses used more than they reserved, and no replica had quota left to cover the excess.
     Uncovered {
         /// The limit's name.
         limit: Arc<str>,
         /// The unit of `amount`.
         unit: Unit,
-        /// The uncovered excess.
+        /// The usage above the limit.
         amount: u64,
         /// The window in which it was used.
         window: Window,

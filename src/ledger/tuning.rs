@@ -12,8 +12,8 @@ pub(crate) const MAX_TRANSFER_WAIT: Duration = Duration::from_millis(250);
 /// The minimum wait for a transfer from peers before a request moves on to another deployment. Chosen for nearby peers.
 pub(super) const MIN_TRANSFER_WAIT: Duration = Duration::from_millis(20);
 
-/// The maximum interval between rights requests while waiting for refunds, in milliseconds. Matches the default gossip
-/// interval.
+/// The maximum interval between requests to peers for quota while a queue waits for refunds, in milliseconds. Matches
+/// the default gossip interval.
 pub(super) const MAX_RETRY_INTERVAL_MS: u64 = 100;
 
 /// The maximum number of queued requests per limit. It bounds memory and was not tuned on a workload. Even when the

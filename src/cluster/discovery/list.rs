@@ -56,7 +56,7 @@ impl Discovery for Nowhere {
         None
     }
 
-    /// Never called.
+    /// Never called, because a replica that runs alone does no lookups.
     async fn ask(&self, _: Timestamp) -> Result<Answer, Unanswered> {
         Ok(Answer::default())
     }

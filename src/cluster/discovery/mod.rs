@@ -197,7 +197,7 @@ impl DiscoveryPoller {
         Ok(answer)
     }
 
-    /// Returns the discovery source.
+    /// Returns the source of peer addresses that is polled.
     pub(crate) fn discovery(&self) -> &dyn Discovery {
         &*self.discovery
     }

@@ -88,7 +88,7 @@ impl Seeds {
         own.next().copied().filter(|_| own.next().is_none())
     }
 
-    /// Returns the discovery for these seeds.
+    /// Returns the source of peer addresses that these seeds select: none, a static list, DNS or a custom one.
     pub(crate) fn discovery<N: Net>(&self, net: &Arc<N>) -> Arc<dyn Discovery> {
         match self {
             Self::Alone => Arc::new(Nowhere),

@@ -14,7 +14,7 @@ use crate::ledger::{ClassId, ClassShare, Key, MAX_CLASSES, Shares, WindowId};
 
 const TO_ONE: u8 = 0x10;
 
-/// Minimum encoded size of a class.
+/// Minimum encoded size in bytes of one caller class's entry: its id and three one-byte numbers.
 const MIN_CLASS: usize = 4 + 1 + 1 + 1;
 
 /// Maximum number of classes in one message. It allows for previously configured classes as well as the current ones.

@@ -15,7 +15,7 @@ use super::fields::{
 use crate::ledger::{CallerOp, CallerUpdate};
 use crate::quota::{CallerId, Key, WindowId};
 
-/// Operation codes, stored in the high four bits of the flags.
+/// Codes for the kind of request or reply about a caller's limit, stored in the high four bits of the flags.
 const ASK: u8 = 0x00;
 const RECALL: u8 = 0x10;
 const GIVE: u8 = 0x20;
@@ -27,7 +27,8 @@ const HAND_OVER: u8 = 0x70;
 const HANDED_OVER: u8 = 0x80;
 const RECEIVED: u8 = 0x90;
 
-/// Encodes the message's fields. `previous` is the key and window of the previous such message in the payload.
+/// Encodes an update on one caller's limit. `previous` is the quota key and window of the previous such message in the
+/// payload, which are omitted if they match.
 pub(super) fn fields(totals: &CallerUpdate, previous: Option<(Key, WindowId)>) -> Vec<u8> {
     let left_out = same_as(previous, totals.key, totals.window);
     let (say, numbers) = match totals.say {

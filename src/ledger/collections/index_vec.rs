@@ -75,7 +75,7 @@ impl<N: TypedIndex, T> IndexVec<N, T> {
         self.entries.iter().enumerate().map(|(place, entry)| (N::of(place), entry))
     }
 
-    /// Returns all numbers in order.
+    /// Returns every index in order, including those of freed slots.
     pub(crate) fn numbers(&self) -> impl Iterator<Item = N> + use<N, T> {
         (0..self.entries.len()).map(N::of)
     }

@@ -70,7 +70,7 @@ impl Classes {
         self.0.get(class.index()).map(|known| &known.heavy_hitters)
     }
 
-    /// Returns the configured classes, with their numbers.
+    /// Returns the number, name and weight of each configured class of callers.
     pub(crate) fn configured(&self) -> impl Iterator<Item = (ClassNo, &Arc<str>, u32)> {
         let all = self.0.iter().enumerate();
         all.filter_map(|(index, known)| Some((ClassNo::from_index(index), &known.name, known.weight?)))
@@ -91,12 +91,12 @@ impl Classes {
         Some(if class.is_heavy() { id.heavy() } else { id })
     }
 
-    /// Returns the weights, indexed by class number.
+    /// Returns the weights by which the classes share the limit, indexed by class number. A removed class has weight 0.
     pub(crate) fn weights(&self) -> impl Iterator<Item = u32> {
         self.0.iter().flat_map(|known| [known.weight.unwrap_or(0); 2])
     }
 
-    /// Replaces the guarantees of all classes.
+    /// Sets the minimum fraction of the limit that is guaranteed to each class. A class that is not listed gets none.
     pub(crate) fn guarantee(&mut self, guarantees: &[Guarantee]) {
         for known in &mut self.0 {
             let own = guarantees.iter().find(|guarantee| guarantee.class == known.name);
@@ -145,7 +145,7 @@ impl ClassEntry {
     }
 }
 
-/// The class shares in each open window of one quota, and the classes' recent demand.
+/// How each open window of one quota is divided among classes of callers, and the classes' recent demand.
 #[derive(Debug, Default)]
 pub(crate) struct ClassWindows {
     pub(crate) demand: PeakDemand,
@@ -175,12 +175,13 @@ impl ClassWindows {
         window.previous = window.shares.take().or(window.previous.take());
     }
 
-    /// Adds `share` to the amount from which the window's next class guarantees are computed.
+    /// Adds `share` to this replica's quota in a window of which each class is guaranteed a fraction. It takes effect
+    /// when the window is next divided among the classes.
     pub(crate) fn restore(&mut self, number: u64, share: u64) {
         *self.open.entry(number).or_default().uncovered.get_or_insert(0) += share;
     }
 
-    /// Returns the share most recently allocated in a window, if one was recorded.
+    /// Returns this replica's share of the quota most recently released in window `number`, if one was recorded.
     pub(crate) fn share(&self, number: u64) -> Option<u64> {
         self.open.get(&number)?.share
     }

@@ -80,7 +80,7 @@ impl Limit {
 pub(crate) struct PeerQuota {
     /// The start of the window in that message. Late messages about earlier windows are ignored.
     pub(crate) since: Timestamp,
-    /// `None` if it enforced the same as this replica.
+    /// The peer's quota, or `None` if it was the same as this replica's.
     pub(crate) quota: Option<Quota>,
 }
 
@@ -91,7 +91,7 @@ pub(crate) struct Limits {
     by_id: BTreeMap<LimitId, LimitNo>,
     /// The quotas of all limits.
     pub(crate) keys: IndexVec<KeyNo, KeyState>,
-    /// Quotas with an open window. A tick processes only these.
+    /// Quotas that are tracking usage in at least one window. The periodic gossip tick processes only these.
     pub(crate) active: BTreeSet<KeyNo>,
     /// Open windows in which this replica is known to have spent more quota than it owns.
     pub(crate) indebted: BTreeSet<(KeyNo, u64)>,
@@ -130,7 +130,7 @@ impl Limits {
         }
     }
 
-    /// Returns all limits in the order of their numbers.
+    /// Returns every limit with its local index, in index order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (LimitNo, &Limit)> {
         self.all.iter()
     }
@@ -151,12 +151,12 @@ impl Limits {
             .collect()
     }
 
-    /// Returns the numbers of all limits.
+    /// Returns the local index of every limit.
     pub(crate) fn numbers(&self) -> impl Iterator<Item = LimitNo> + use<> {
         self.all.numbers()
     }
 
-    /// Returns the number of the limit with this id.
+    /// Returns the local index of the limit with this fleet-wide id.
     pub(crate) fn number_of(&self, id: LimitId) -> Option<LimitNo> {
         self.by_id.get(&id).copied()
     }
@@ -178,8 +178,7 @@ impl Limits {
         keys.map(|key| self.keys[*key].window_at(now).start()).min()
     }
 
-    /// Returns the quotas that a limit's requests at `now` are checked against, in the order of their
-    /// keys.
+    /// Returns the quotas that a limit's requests at `now` are checked against, sorted by key.
     pub(crate) fn in_force(&self, limit: LimitNo, now: Timestamp) -> impl Iterator<Item = KeyNo> + '_ {
         self.all[limit].keys.iter().copied().filter(move |key| {
             let state = &self.keys[*key];

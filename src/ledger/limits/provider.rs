@@ -132,7 +132,8 @@ impl Learned {
         left.saturating_sub(rest).max(probes.min(still / 3))
     }
 
-    /// Returns the weight of this estimate in thousandths. It falls to 0 as the estimate expires.
+    /// Returns how fully this estimate of the provider's limit is applied, in thousandths. It falls from 1,000 to 0 as
+    /// the estimate expires.
     fn weight(&self, now: Timestamp) -> u64 {
         let left = ESTIMATE_TTL.saturating_sub(now.since(self.at)).min(FADE_OUT);
         (left.as_millis() * 1_000 / FADE_OUT.as_millis()) as u64

@@ -32,7 +32,7 @@ pub struct Counters {
 /// The part of this replica's share that is withheld because the provider's limit is lower than the configured one.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HeldBack {
-    /// The number of the window.
+    /// The number of the window in which quota is withheld.
     pub(crate) window: u64,
     /// The full share, before withholding.
     pub(crate) share: u64,
@@ -44,7 +44,7 @@ pub(crate) struct HeldBack {
 /// handles, wallets and permits stay valid.
 #[derive(Debug)]
 pub(crate) struct KeyState {
-    /// The latest version. The others have the same unit and windows.
+    /// The quota with its most recently configured amount. Earlier versions have the same unit and windows.
     pub(crate) key: Key,
     /// How the latest version divides time into slices, the periods for which shares are allocated. Other versions
     /// differ only in the amount.
@@ -58,7 +58,7 @@ pub(crate) struct KeyState {
     pub(crate) limit: LimitNo,
     /// The older quota that this one replaces when it starts.
     pub(crate) follows: Option<KeyNo>,
-    /// The mode of windows that open from now on.
+    /// The enforcement mode, such as `strict`, of windows that open from now on.
     pub(crate) mode: Mode,
     /// Whether local requests are checked against this quota. Otherwise it is tracked only for peers.
     pub(crate) enforced: bool,
@@ -115,18 +115,20 @@ impl KeyState {
         }
     }
 
-    /// Makes `key` the latest version. It may differ from the previous one only in the amount.
+    /// Records a change of the quota's configured amount. `key` must not differ from the previous version in anything
+    /// else.
     pub(crate) fn set_latest(&mut self, key: Key) {
         self.key = key;
         self.slices = key.quota.slices();
     }
 
-    /// Returns the version that applies to a window that begins at `start`.
+    /// Returns the quota with the amount that applies to a window that begins at `start`. A config reload can change
+    /// the amount from one window to the next.
     pub(crate) fn version_at(&self, start: Timestamp) -> Key {
         self.version(self.versions.iter().rposition(|(from, _)| *from <= start).unwrap_or(0))
     }
 
-    /// Returns the version at this index of `versions`.
+    /// Returns the quota with the amount at this index of `versions`, its history of configured amounts.
     pub(crate) fn version(&self, index: usize) -> Key {
         Key { quota: self.key.quota.with_amount(self.versions[index].1), ..self.key }
     }
@@ -136,12 +138,12 @@ impl KeyState {
         self.ring.until().min(self.lifted)
     }
 
-    /// Returns a window's mode. An open window keeps the one it was opened with.
+    /// Returns a window's enforcement mode, such as `strict`. An open window keeps the one it was opened with.
     pub(crate) fn mode_in(&self, window: Window) -> Mode {
         self.open.get(&window.number()).map_or(self.mode, |account| account.mode)
     }
 
-    /// Returns the version that applies to a window, or `None` if this quota is not in force then.
+    /// Returns the quota with the amount that applies to a window, or `None` if it is not in force then.
     pub(crate) fn version_in(&self, window: Window) -> Option<Key> {
         self.ring.is_in_force(window.start()).then(|| self.version_at(window.start()))
     }
@@ -165,7 +167,8 @@ impl KeyState {
         window.end() > until && until <= now
     }
 
-    /// Returns the windows that a reservation at `at` is charged to.
+    /// Returns the windows that a reservation at `at` is charged to. Near a window boundary (within `edge`), it is
+    /// charged to the windows on both sides.
     pub(crate) fn windows(&self, at: Timestamp, edge: BoundaryGuard) -> impl Iterator<Item = Window> + Clone + use<> {
         wallet::windows(self.ring.of(ClassNo::DEFAULT), &self.slices, at, edge)
     }
@@ -207,7 +210,7 @@ impl KeyState {
         if self.carry.is_some() { used.min(self.slices.max_spendable()) } else { used }
     }
 
-    /// Returns the class shares of window `number`, if the limit has classes.
+    /// Returns how window `number` is divided among classes of callers, if the limit has classes.
     pub(crate) fn class_shares(&self, number: u64) -> Option<&ClassShares> {
         self.class_windows.as_ref()?.shares(number)
     }

@@ -121,7 +121,7 @@ impl Limits {
         }
     }
 
-    /// Returns a limit's fast-path counters for callers of a class.
+    /// Returns the lock-free counters through which callers of a class reserve from a limit's quotas.
     pub(crate) fn counters_of(&self, limit: LimitNo, class: ClassNo) -> Arc<[Counter]> {
         let limit = &self.all[limit];
         let own = usize::from(class.0).checked_sub(1).and_then(|index| limit.counters_of_classes.get(index));
@@ -133,7 +133,8 @@ impl Limits {
         states.map(|(key, state)| Counter::new(key, state.key, Arc::clone(state.ring.of(class)), now)).collect()
     }
 
-    /// Returns whether a scheduled change has replaced any counters since the last call.
+    /// Returns whether a scheduled quota change has replaced any limit's lock-free counters since the last call, which
+    /// makes cached copies of them stale.
     pub(crate) fn take_switched(&mut self) -> bool {
         std::mem::take(&mut self.switched)
     }
@@ -188,7 +189,7 @@ impl Limits {
         self.switched = true;
     }
 
-    /// Applies the changes that are due for all limits.
+    /// Applies the scheduled quota changes of all limits whose time has come.
     pub(crate) fn switch_all(&mut self, now: Timestamp) {
         for limit in self.switching.clone() {
             self.switch(limit, now);
@@ -257,7 +258,7 @@ impl Limits {
         }
     }
 
-    /// Returns the quota that the pending quota `by` will replace.
+    /// Returns the old quota that ends when the scheduled quota `by` replaces it, if there is one.
     fn followed(&self, by: KeyNo) -> Option<KeyNo> {
         let state = &self.keys[by];
         let old = state.follows.filter(|old| self.all[state.limit].keys.contains(old))?;

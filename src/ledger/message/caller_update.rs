@@ -2,8 +2,8 @@
 
 use crate::quota::{CallerId, Key, WindowId};
 
-/// An update on one caller's limit: the total rights (spendable quota) that two replicas have transferred to each other
-/// in the window, plus a request or reply.
+/// An update on one caller's limit: the total quota that two replicas have transferred to each other in the window,
+/// plus a request or reply.
 ///
 /// The amounts are cumulative, so the next message makes up for a lost one, and a duplicate or late message changes
 /// nothing.
@@ -15,32 +15,32 @@ pub struct CallerUpdate {
     pub window: WindowId,
     /// The caller that the limit applies to.
     pub caller: CallerId,
-    /// Total rights that the sender has transferred to the receiver.
+    /// The total of the caller's quota that the sender has transferred to the receiver in this window.
     pub given: u64,
-    /// Total rights that the sender has received from the receiver.
+    /// The total of the caller's quota that the sender has received from the receiver in this window.
     pub had: u64,
     /// The sender's debt: what the caller used there beyond the quota that the sender owned, and that no transfer has
     /// covered yet. In a reply, it includes other replicas' debt too.
     pub owed: u64,
-    /// The request or reply.
+    /// What the sender requests or replies, such as asking for quota or returning it.
     pub say: CallerOp,
 }
 
 /// The request or reply in a [`CallerUpdate`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallerOp {
-    /// A request for rights, on behalf of queued requests.
+    /// A request for some of the caller's quota, because its requests are queued at the sender.
     Ask {
         /// The smallest amount that would help.
         need: u64,
         /// The total that all queued requests need.
         want: u64,
     },
-    /// A request to return all unused rights, because other replicas need them.
+    /// A request to return the caller's unused quota, because other replicas need it.
     Recall,
-    /// The reply to [`Self::Ask`].
+    /// The reply to [`Self::Ask`]. Any quota that it grants is included in the update's `given` total.
     Give {
-        /// Rights that the sender has left.
+        /// How much of the caller's quota the sender has left.
         left: u64,
         /// The receiver should reject the caller's queued requests that need at least this amount. 0 means reject none.
         denied: u64,
@@ -72,14 +72,14 @@ pub enum CallerOp {
         /// Each entitles the receiver to the shares of one departed replica.
         seats: u64,
     },
-    /// The reply to [`Self::HandedOver`].
+    /// Acknowledges a leaving replica's handoff of per-caller quota, in reply to [`Self::HandedOver`].
     Received {
         /// The number of handed-off callers that have arrived.
         callers: u64,
     },
-    /// Returns unused rights, whether or not they were recalled.
+    /// Gives back the caller's unused quota, whether or not the receiver asked for it.
     Return {
-        /// Rights that the sender still has and would return on request.
+        /// Quota that the sender still has and would return on request.
         left: u64,
     },
 }

@@ -95,7 +95,7 @@ impl Slot {
 pub struct Row {
     /// The replica whose usage this row reports. Only that replica writes the row, but others may relay it.
     pub replica: ReplicaId,
-    /// The quota key.
+    /// The limit and quota that the row reports on.
     pub key: Key,
     /// The window that the amounts belong to.
     pub window: WindowId,
@@ -105,10 +105,10 @@ pub struct Row {
     pub reserved: u64,
     /// Total units refunded. Grow-only.
     pub refunded: u64,
-    /// Total rights transferred to each replica. Grow-only. A row may carry only part of the list, because entries are
+    /// Total quota transferred to each replica. Grow-only. A row may carry only part of the list, because entries are
     /// merged by maximum.
     pub given: Vec<(ReplicaId, u64)>,
-    /// Hint: the rights that can be spent now. A negative value is debt.
+    /// Hint: the unspent quota that the replica owns, which peers may ask for. Negative if it has overspent.
     pub spendable: i64,
     /// Hint: units requested per second, whether admitted or not.
     pub demand: u64,
@@ -121,12 +121,12 @@ impl Row {
     pub const MAX_GIVEN: usize = 24;
 }
 
-/// A request that a peer transfer rights to the sender.
+/// A request that a peer transfer some of its unspent quota to the sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RightsRequest {
-    /// The quota key.
+    /// The limit and quota of which a transfer is requested.
     pub key: Key,
-    /// The window that the rights are for.
+    /// The window in which the transferred quota would be spent.
     pub window: WindowId,
     /// The sender's sequence number. The receiver ignores a request whose number is not above the last one it saw.
     pub seq: u64,
@@ -146,7 +146,7 @@ pub struct RightsRequest {
 pub enum RequestKind {
     /// The sender has overspent its quota, because requests used more than they reserved.
     Debt = 0,
-    /// Requests are queued.
+    /// Requests are queued at the sender because it has too little quota.
     Parked = 1,
     /// The sender is about to run out of quota and asks ahead of time.
     Prefetch = 2,
@@ -155,7 +155,7 @@ pub enum RequestKind {
 /// A replica's report on how the caller classes use one window. A newer report replaces an older one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shares {
-    /// The quota key.
+    /// The limit and quota that the report covers.
     pub key: Key,
     /// The window that the report covers.
     pub window: WindowId,
@@ -171,7 +171,7 @@ pub struct Shares {
 /// One class's entry in a [`Shares`] report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClassShare {
-    /// The class.
+    /// The class of callers that this entry describes.
     pub class: ClassId,
     /// Units that the class has used at the sender in the current window. If the window's quota is released in several
     /// steps over time, only the current step counts.
@@ -188,7 +188,7 @@ pub struct ClassShare {
     pub taken: i64,
 }
 
-/// One replica's view of the fleet's membership: its whole member list (roster).
+/// One replica's view of the fleet's membership: its member list (roster), or part of it if the list is large.
 ///
 /// The acknowledgement for each member is part of that member's entry, so the same message can be sent to all of them
 /// and relayed.
@@ -205,7 +205,8 @@ pub struct RosterMessage {
     /// Replicas that started before this instant are not added to a roster just because a peer mentions them. This
     /// keeps long-dead replicas from coming back after their entries were removed.
     pub watermark: Timestamp,
-    /// All replicas that the sender has ever known, including itself, sorted by id.
+    /// The replicas that the sender knows, including itself and departed ones, sorted by id. A large list is sent in
+    /// parts.
     pub members: Vec<Member>,
 }
 
@@ -266,9 +267,9 @@ impl Seat {
 pub enum Message {
     /// One replica's usage and transfers in one window of one quota.
     Row(Row),
-    /// A request for rights.
+    /// A request that the receiver transfer quota to the sender.
     Request(RightsRequest),
-    /// A request for rights on behalf of one caller class (wire version 3 and later). Older peers read it as a request
+    /// A request for quota on behalf of one caller class (wire version 3 and later). Older peers read it as a request
     /// without a class.
     RequestFor(ClassId, RightsRequest),
     /// A report on how caller classes use a window (wire version 3 and later).

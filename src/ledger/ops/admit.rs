@@ -43,12 +43,12 @@ enum Wait {
     /// Wait this long, until requests are no longer also charged to the full window that has just ended (the boundary
     /// guard).
     Boundary(Duration),
-    /// Wait this long for peers to transfer rights.
+    /// Wait this long for peers to transfer quota.
     Peers(Duration),
 }
 
 impl Ledger {
-    /// Decides a request that the fast path could not admit.
+    /// Admits, queues or rejects a request that lock-free admission (the fast path) could not admit.
     pub(crate) fn admit(&mut self, limit: LimitNo, request: AdmissionRequest, now: Timestamp) -> Admission {
         let now = self.time.advance(now);
         self.limits.switch(limit, now);
@@ -90,8 +90,8 @@ impl Ledger {
         self.record_uncovered(key, window, amount);
     }
 
-    /// Admits queued requests in order while the wallets cover them. A request that does not fit blocks only its own
-    /// class.
+    /// Admits queued requests in order while this replica has quota for them. A request that does not fit blocks only
+    /// its own class.
     pub(in crate::ledger) fn serve(&mut self, limit: LimitNo, now: Timestamp) {
         self.limits.switch(limit, now);
         while let Some(index) = self.first_that_fits(limit, now) {
@@ -276,7 +276,8 @@ impl Ledger {
         Admission::Denied(denied)
     }
 
-    /// Opens the windows that a request is charged to.
+    /// Prepares the windows that a request is charged to: starts tracking them, takes any share that is due, and makes
+    /// quota spendable by the request's class.
     fn open_for(&mut self, limit: LimitNo, request: &AdmissionRequest, now: Timestamp) {
         for position in 0..self.limits[limit].keys.len() {
             let key = self.limits[limit].keys[position];
@@ -318,7 +319,7 @@ impl Ledger {
         true
     }
 
-    /// Charges all amounts of a request, whether or not the wallets cover them.
+    /// Charges all amounts of a request, even if that overspends this replica's quota.
     fn charge_all(&self, limit: LimitNo, request: &AdmissionRequest, now: Timestamp) {
         for (key, number, amount) in self.charges(limit, request, now) {
             self.limits.keys[key].ring.of(request.class).charge(number, amount);

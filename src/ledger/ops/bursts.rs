@@ -65,7 +65,8 @@ impl Ledger {
         self.serve(limit, now);
     }
 
-    /// Estimates how much of this replica's rights in the current window will be refunded.
+    /// Estimates how much of the current window's reservations will be refunded and so become available to this
+    /// replica.
     fn burst_refunds(&self, key: KeyNo, request: &AdmissionRequest, now: Timestamp) -> u64 {
         let state = &self.limits.keys[key];
         let unit = state.key.quota.unit();

@@ -26,9 +26,9 @@ pub(crate) struct CallerWork {
     pub(crate) is_due: bool,
     /// Whether this replica is leaving and must send its callers' remaining quota to the peer that takes over.
     pub(crate) hands_off: bool,
-    /// Whether this replica should prefetch rights for windows that are about to start.
+    /// Whether this replica should request callers' quota in advance, for windows that are about to start.
     pub(crate) prefetches: bool,
-    /// Whether the limiter's copy of the [`Fleet`] is out of date.
+    /// Whether the limiter's snapshot of the fleet's members ([`Fleet`]) is out of date.
     pub(crate) is_stale: bool,
 }
 
@@ -38,14 +38,14 @@ const TAKEOVER_REPEAT: Duration = Duration::from_millis(200);
 
 impl Ledger {
     /// Records the newest wire version that this replica and each peer support. A replica whose version predates
-    /// per-caller limits gets no share of them and is never asked for their rights.
+    /// per-caller limits gets no share of them and is never asked for their quota.
     pub fn handle_versions(&mut self, own: u8, others: &BTreeMap<ReplicaId, u8>) {
         self.mailbox.set_versions(own, others);
     }
 
     /// Returns whether this replica has just started and still lacks what it needs to serve per-caller limits: which
     /// peers support them, and which departed replicas those peers took over. Until then it could not locate some
-    /// callers' rights and would reject their requests.
+    /// callers' quota and would reject their requests.
     pub(in crate::ledger) fn awaits_peer_details(&self, now: Timestamp) -> bool {
         if now.since(self.roster.me().started()) >= STARTUP_WAIT || !self.mailbox.has_caller_limits() {
             return false;
@@ -169,7 +169,8 @@ impl Ledger {
         self.long_windows.configure(key, name);
     }
 
-    /// Takes the pending work on per-caller limits.
+    /// Returns and clears what the limiter has to do for per-caller limits, such as handling peers' updates and expired
+    /// deadlines.
     pub(crate) fn take_work(&mut self, now: Timestamp) -> CallerWork {
         let is_due = self.mailbox.take_due(now);
         let hands_off = is_due && self.roster.is_leaving() && !self.mailbox.has_handed_over();
@@ -191,7 +192,8 @@ impl Ledger {
         totals.into_iter().for_each(|(to, totals)| self.mailbox.delay(to, totals));
     }
 
-    /// Sends caller updates and schedules a wake-up at `due`. Returns whether that moved the wake-up earlier.
+    /// Sends updates on per-caller limits to peers, and schedules the limiter to process its waiting callers no later
+    /// than `due`. Returns whether that moved its wake-up earlier.
     pub(crate) fn send_caller_updates(
         &mut self,
         totals: Vec<(ReplicaId, CallerUpdate)>,

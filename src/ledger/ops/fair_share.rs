@@ -39,7 +39,7 @@ pub struct ClassPart {
 }
 
 impl KeyState {
-    /// Returns what a class can spend in window `number` without requesting more rights. A negative value is debt.
+    /// Returns what a class can spend in window `number` without asking peers for quota. Negative if it has overspent.
     pub(in crate::ledger) fn balance_of(&self, class: ClassNo, number: u64, now: Timestamp) -> i64 {
         if self.has_guarantees(number) {
             return self.balance(number).min(self.available_to(class, number, now) as i64);
@@ -47,7 +47,8 @@ impl KeyState {
         if self.ring.has_classes() { self.ring.of(class).balance(number) } else { self.balance(number) }
     }
 
-    /// Records each class's demand in window `number`.
+    /// Updates each class's peak demand from its requests in window `number`. The peaks size the classes' shares of
+    /// later windows.
     fn record_demand(&mut self, number: u64) {
         let used = self.used_by_class(number);
         let Some(shared) = &mut self.class_windows else { return };
@@ -57,8 +58,8 @@ impl KeyState {
         shared.demand.record(&asked, instalment);
     }
 
-    /// Returns how much of this replica's remaining rights in window `number` a class may spend, including its own
-    /// share.
+    /// Returns how much of this replica's remaining quota in window `number` a class may spend, including what is set
+    /// aside for it.
     pub(in crate::ledger) fn available_to(&self, class: ClassNo, number: u64, now: Timestamp) -> u64 {
         let left = self.balance(number).max(0) as u64;
         let Some(class_shares) = self.class_shares(number) else { return left };
@@ -183,7 +184,8 @@ impl Ledger {
         self.limits.in_force(limit, now).map(|key| self.limits.keys[key].turn(class, now)).max().unwrap_or_default()
     }
 
-    /// Handles a peer's report on how the classes use a window.
+    /// Records a peer's report of each class's usage and demand in a window, so that classes are treated fairly across
+    /// the fleet.
     pub(in crate::ledger) fn receive_class_report(&mut self, from: ReplicaId, shares: &Shares, now: Timestamp) {
         let Some((key, window)) = self.limits.find(&shares.key, shares.window) else { return };
         let Some(actor) = self.actor(from) else { return };
@@ -206,8 +208,8 @@ impl Ledger {
         class_shares.receive(actor, report);
     }
 
-    /// Sends the class report for a window to peer `to`. Without `to`, broadcasts it if it has changed. Returns whether
-    /// it was sent.
+    /// Sends this replica's usage and demand per class in a window to peer `to`. Without `to`, broadcasts them if they
+    /// have recently changed. Returns whether anything was sent.
     pub(in crate::ledger) fn send_class_report(
         &mut self,
         key: KeyNo,
@@ -326,9 +328,9 @@ impl Ledger {
         let common = self.ceiling(key, account.window, self.time.now);
         let share = match (account.released_steps, common) {
             (_, Some(ceiling)) => ceiling,
-            // This replica joined during the window, so it has only the rights that peers transfer to it.
+            // This replica joined during the window, so it has only the quota that peers transfer to it.
             (0, None) => 0,
-            // For a window resumed after a restart, only the remaining rights are known.
+            // For a window resumed after a restart, the original share is unknown, so use the quota that was restored.
             _ => shared.share(number).unwrap_or(account.rights().max(0) as u64),
         };
         let used = state.used_by_class(number);

@@ -1,6 +1,6 @@
 //! Forecast of whether a request that does not fit yet is worth queuing.
 //!
-//! Responses refund the unused part of their reservations, and the next window brings new rights. A request waits for
+//! Responses refund the unused part of their reservations, and the next window brings new quota. A request waits for
 //! either only if it will probably be admitted in time, because a late rejection is worse than an immediate one.
 
 use std::time::Duration;
@@ -29,7 +29,7 @@ impl Ledger {
             })
     }
 
-    /// Returns how long a request should wait for a transfer of rights that peers are known to have.
+    /// Returns how long a request should wait for a transfer of quota that peers are known to have.
     pub(in crate::ledger) fn transfer_wait(&self, request: &AdmissionRequest, now: Timestamp) -> Duration {
         if request.wait <= MAX_TRANSFER_WAIT || matches!(request.policy, WaitPolicy::Only) {
             return request.wait;

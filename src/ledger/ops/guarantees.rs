@@ -65,8 +65,8 @@ impl Ledger {
         amounts.map(|amount| (u128::from(amount) * millionths / u128::from(Guarantee::WHOLE)) as u64).collect()
     }
 
-    /// Initializes the guarantees of a window that is resumed after a restart. Per-class usage is not persisted, so the
-    /// guarantees count as unused, as far as the remaining rights cover them.
+    /// Initializes the classes' guaranteed shares of a window that is resumed after a restart. Per-class usage is not
+    /// persisted, so the guarantees count as unused, as far as the remaining quota covers them.
     pub(in crate::ledger) fn restore_floors(&mut self, key: KeyNo, number: u64) {
         let total: u64 = self.limits[self.limits.keys[key].limit].classes.guarantees().iter().step_by(2).sum();
         let KeyState { open, class_windows: shared, .. } = &mut self.limits.keys[key];

@@ -1,4 +1,4 @@
-//! Ledger operations that persist unspent rights for a restarted process.
+//! Ledger operations that save this replica's unspent quota, so that a restarted process can recover it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,7 +26,7 @@ impl Ledger {
         }
     }
 
-    /// Saves all remaining rights and releases the state store, so that another process can continue while this one is
+    /// Saves all unspent quota and releases the state store, so that another process can continue while this one is
     /// still running. Nothing may be reserved here afterwards.
     pub fn close_state(&mut self) {
         self.persist_all();
@@ -63,7 +63,7 @@ impl Ledger {
         }
     }
 
-    /// Restores the rights that the previous process left in a newly opened window.
+    /// Restores the unspent quota that the previous process saved for a window that this one has just started tracking.
     pub(in crate::ledger) fn restore_window(&mut self, key: KeyNo, number: u64, now: Timestamp) {
         let Some(checkpoint) = &mut self.checkpoint else { return };
         let (state, allocated) = self.limits.with_allocated(key);
@@ -100,7 +100,7 @@ impl Ledger {
         }
     }
 
-    /// Persists all remaining rights. Call it once this replica has stopped spending.
+    /// Saves all unspent quota for a restarted process. Call it once this replica has stopped spending.
     pub(in crate::ledger) fn persist_all(&mut self) {
         let Some(checkpoint) = &mut self.checkpoint else { return };
         for key in &self.limits.active {
@@ -111,15 +111,15 @@ impl Ledger {
         }
     }
 
-    /// Discards the persisted rights of a quota's open windows.
+    /// Discards the quota that was saved for a restart, in all open windows of one quota.
     pub(in crate::ledger) fn discard_persisted(&mut self, key: KeyNo) {
         let Some(checkpoint) = &mut self.checkpoint else { return };
         let open = self.limits.keys[key].open.values_mut();
         open.filter(|account| account.persisted > 0).for_each(|account| checkpoint.discard(account));
     }
 
-    /// Stops persisting state and moves the persisted rights back into the wallets. A restarted process will find an
-    /// empty file.
+    /// Stops saving state, and makes the quota that was set aside on disk spendable again. A restarted process will
+    /// find an empty file.
     pub(in crate::ledger) fn stop_persisting(&mut self) {
         self.checkpoint = None;
         for key in &self.limits.active {

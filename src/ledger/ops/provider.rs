@@ -90,7 +90,7 @@ impl Ledger {
         self.provider_limit(key).map_or(amount, |known| known.left_of(quota, amount, start.max(now), now))
     }
 
-    /// Returns the learned provider limit that corresponds to a quota.
+    /// Returns the current estimate of the provider's own rate limit for a quota's unit, if one applies.
     pub(in crate::ledger) fn provider_limit(&self, key: KeyNo) -> Option<Learned> {
         let state = &self.limits.keys[key];
         self.limits[state.limit].upstream.for_quota(state.key.quota)

@@ -62,7 +62,7 @@ impl Ledger {
         if is_same {
             self.record_match(limit, row);
         } else {
-            self.record_mismatch(row, now); // Only the amount differs, so the peer's rights are valid here too.
+            self.record_mismatch(row, now); // Only the amount differs, so the peer's transfers are still valid.
         }
         if credit > 0 {
             self.serve(limit, now);
@@ -72,7 +72,7 @@ impl Ledger {
         if window.end() > now {
             self.sync_wallet(key, window.number(), 0);
         }
-        // A peer that transferred nothing may be holding its rights for other classes or its own queue. In that case,
+        // A peer that transferred nothing may be keeping its quota for other classes or its own queue. In that case,
         // wait for the retry timer before asking again.
         let requests_again = credit > 0 || !(self.limits.keys[key].ring.has_classes() || row.spendable > 0);
         if from == row.replica && requests_again && self.queues.contains(limit) {
@@ -80,7 +80,8 @@ impl Ledger {
         }
     }
 
-    /// Merges a roster message, sent either by its author or by a relaying peer.
+    /// Merges another replica's member list into ours, and replies with ours if that replica lacks something in it. A
+    /// peer may have relayed the message.
     pub(in crate::ledger) fn handle_roster(&mut self, message: &RosterMessage, now: Timestamp) {
         let known = self.roster.knows(message.from);
         let read = self.roster.received_revision_of(message.from);

@@ -110,7 +110,8 @@ impl Ledger {
         self.send_class_report(key, window, Some((actor, id)));
     }
 
-    /// Sends the roster to peers that have not read or acknowledged it.
+    /// Sends the member list to peers that have not acknowledged its latest changes, and to addresses whose reply is
+    /// needed to join.
     pub(in crate::ledger) fn announce(&mut self, now: Timestamp) {
         if !self.attached {
             return;
@@ -129,7 +130,7 @@ impl Ledger {
         }
     }
 
-    /// Sends the roster to whichever replicas run at these addresses.
+    /// Introduces this replica to whichever replicas run at these addresses, by sending them its member list.
     pub(in crate::ledger) fn greet(&mut self, addresses: Vec<SocketAddr>) {
         if self.attached && !addresses.is_empty() {
             let message = self.roster.message_to(None, false, &mut self.outbox.roster_budget);
@@ -148,7 +149,7 @@ impl Ledger {
         }
     }
 
-    /// Sends the roster to one peer.
+    /// Sends the member list to one peer. If the list is large, sends only changes and a hash of it.
     pub(in crate::ledger) fn send_roster(&mut self, to: ReplicaId, now: Timestamp) {
         let message = self.roster.message_to(Some(to), self.is_turn_of(to, now), &mut self.outbox.roster_budget);
         if let Some(peer) = self.peers.get_mut(to) {
@@ -191,12 +192,13 @@ impl Ledger {
         rows.into_iter().map(|(_, row)| row).collect()
     }
 
-    /// Returns a counter that increases whenever a usage report in [`Ledger::own_rows`] changes.
+    /// Returns a counter that increases whenever a usage report changes, either one in [`Ledger::own_rows`] or a
+    /// peer's.
     pub const fn changes(&self) -> u64 {
         self.outbox.changes.latest()
     }
 
-    /// Returns the current roster message.
+    /// Returns this replica's whole member list as a gossip message.
     pub fn roster_message(&mut self) -> Arc<RosterMessage> {
         self.roster.message()
     }

@@ -180,7 +180,7 @@ impl Ledger {
         let slices = standing.quota.slices();
         let window = slices.length();
         let earliest = if standing.spendable + standing.margin_reachable >= amount {
-            // Peers' rights can be fetched within a few round trips.
+            // Peers have enough quota, and a transfer takes only a few round trips.
             Duration::from_millis(100).min(window)
         } else {
             let current = state.window_at(now);

@@ -31,7 +31,7 @@ pub struct Status {
     pub has_share: bool,
     /// Whether it is leaving.
     pub leaving: bool,
-    /// Problems that block or reduce its share, each with a fix.
+    /// Problems that block or reduce this replica's share of the limits, each with a fix.
     pub blocked: Vec<Blocked>,
     /// Peers that are unreachable but not confirmed dead, each with the impact and a fix.
     pub silent: Vec<Blocked>,
@@ -101,7 +101,7 @@ pub struct LimitStatus {
     /// For each quota: its status in the current window, its counters, and how far the fleet may exceed it. The last is
     /// `None` in [`Mode::Observe`], which guarantees nothing.
     pub quotas: Vec<(Standing, Counters, Option<Overshoot>)>,
-    /// Changes that take effect at the start of a later window.
+    /// Quota changes from a config reload that take effect at the start of a later window.
     pub switches: Vec<Switch>,
     /// The number of queued requests.
     pub parked: usize,
@@ -224,7 +224,7 @@ impl Ledger {
         counted.map(|(id, slot, _)| (id, slot.addr)).collect()
     }
 
-    /// Returns a counter that increases when a replica is added to the member list, reports its own details or is
+    /// Returns a counter that increases whenever the member list changes, as when a replica is added, joins or is
     /// confirmed dead.
     pub const fn roster_revision(&self) -> u64 {
         self.roster.revision()
@@ -277,7 +277,7 @@ impl Ledger {
             .then(|| Blocked::outgoing_lost(self.roster.me(), self.roster.slot(), heard.len(), unheard_for))
     }
 
-    /// Returns the peers that have been unreachable for a while but are not confirmed dead. Their rights are
+    /// Returns the peers that have been unreachable for a while but are not confirmed dead. The quota that they own is
     /// unavailable.
     pub fn silent(&self, clock: Timestamp) -> Vec<Blocked> {
         let now = self.time.now.max(clock);
@@ -301,7 +301,8 @@ impl Ledger {
     }
 
     /// Returns whether this replica is ready for traffic: it has joined or is standalone, or it has completed a
-    /// discovery lookup and reached a peer.
+    /// discovery lookup and reached a peer. It is not ready while it is leaving, declared dead, cut off from all peers
+    /// since its start, or still learning where callers' quota is held.
     pub fn is_ready(&self, now: Timestamp) -> bool {
         !self.roster.is_leaving()
             && !self.roster.is_declared_gone()
@@ -331,7 +332,7 @@ impl Ledger {
     }
 
     /// Returns this replica's counters for each open window of a limit's quotas in `unit`: window start, reserved,
-    /// refunded and rights. Intended for external test oracles.
+    /// refunded, and the quota that it owns, spent or not. External tests use them to check invariants.
     pub fn open_windows(&self, limit: &str, unit: Unit) -> Vec<(Timestamp, u64, u64, u64)> {
         self.open_windows_if(limit, |key| key.quota.unit() == unit)
     }
@@ -354,7 +355,8 @@ impl Ledger {
             .collect()
     }
 
-    /// Returns the possible overshoot in the window that contains `now`, or `None` if the mode has no bound.
+    /// Returns how far the fleet may exceed a quota in the window that contains `now`, or `None` if the mode has no
+    /// bound.
     fn overshoot_of(&self, key: KeyNo, now: Timestamp) -> Option<Overshoot> {
         let state = &self.limits.keys[key];
         let window = state.window_at(now);

@@ -6,14 +6,14 @@
 use crate::ledger::Ledger;
 use crate::quota::{KeyNo, Timestamp};
 
-/// Work budget of one step of a tick, counted in peers' usage reports (rows) visited: about half a millisecond. A pod
-/// with fewer than 500 limits in use, or ten peers, finishes a tick in one step.
+/// Work budget of one step of a tick, counted in peers' usage reports (rows) visited: about half a millisecond. Each
+/// quota in use costs at least 72, so with more than about 200 of them a tick takes several steps.
 const STEP_BUDGET: usize = 16_384;
 
 /// Fixed cost of processing one quota, in the unit of [`STEP_BUDGET`].
 const COST_PER_QUOTA: usize = 32;
 
-/// The remaining work of a tick in progress.
+/// The remaining work of a gossip tick. A tick runs in steps, so that it does not block requests for long.
 #[derive(Debug)]
 #[must_use = "the tick is not finished until `Ledger::go_on` returns `None`"]
 pub struct Tick {
@@ -32,7 +32,7 @@ enum Phase {
     Debts(KeyNo),
     /// Request quota ahead of time where it is running low.
     Rights(KeyNo),
-    /// Do the work that is not specific to a quota.
+    /// Do the work that is not specific to a quota: handoffs, relaying, membership messages and queue timeouts.
     Others,
 }
 

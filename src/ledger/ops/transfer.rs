@@ -14,23 +14,23 @@ use crate::ledger::queue::AdmissionRequest;
 use crate::ledger::tuning::{MAX_RETRY_INTERVAL_MS, MAX_TRANSFER_WAIT};
 use crate::quota::{ClassId, ClassNo, Key, KeyNo, LimitNo, Shape, Timestamp, Window};
 
-/// Maximum number of peers that are asked for one quota's rights at the same time.
+/// Maximum number of peers over which one request for quota is split.
 const MAX_DONORS: usize = 16;
 
 /// Seconds of demand that this replica's spendable quota should cover. Below that, it requests more from peers ahead of
 /// time.
 const PREFETCH_HORIZON_S: u64 = 1;
 
-/// Maximum number of peers to which a leaving replica hands off its rights in each tick.
+/// Maximum number of peers among which a leaving replica divides its remaining quota in each tick.
 const MAX_HANDOFF_TARGETS: usize = 4;
 
-/// The parameters of an outgoing rights request.
+/// How much quota to request from a peer, and why.
 #[derive(Clone, Copy)]
 struct RequestParams {
     need: u64,
     want: u64,
     kind: RequestKind,
-    /// The class that the rights are for.
+    /// The class of callers that the quota is for.
     class: ClassNo,
     waiting_ms: u32,
 }
@@ -38,19 +38,19 @@ struct RequestParams {
 /// A peer with which messages get through in both directions.
 pub(in crate::ledger) type Reachable = (ReplicaIndex, ReplicaId);
 
-/// A peer that has rights to transfer.
+/// A peer that has unspent quota, and so can be asked for a transfer.
 #[derive(Clone, Copy)]
 struct Donor {
     actor: ReplicaIndex,
     id: ReplicaId,
-    /// Its spendable rights, as last reported.
+    /// Its unspent quota, as last reported.
     hint: u64,
     /// Its own demand, in units per second.
     demand: u64,
 }
 
 impl Ledger {
-    /// Requests from peers the rights that a limit's queued requests are missing.
+    /// Asks peers for the quota that a limit's queued requests are missing.
     pub(in crate::ledger) fn request_for_queue(&mut self, limit: LimitNo, now: Timestamp) {
         let firsts = self.queues.firsts(limit);
         if firsts.is_empty() {
@@ -177,7 +177,7 @@ impl Ledger {
         };
         let Some(actor) = self.actor(from) else { return };
         if !self.is_reachable(from, now) {
-            // Rights sent to a replica that does not receive our messages would be lost until the window ends.
+            // Quota sent to a replica that does not receive our messages would be lost until the window ends.
             self.notes.ignored.stale_request += 1;
             return;
         }
@@ -204,7 +204,8 @@ impl Ledger {
         self.reply_with_row(key, window, actor, from);
     }
 
-    /// Transfers all remaining rights to the peers with the highest demand.
+    /// Transfers this leaving replica's unspent quota to the peers with the highest demand, in proportion to that
+    /// demand.
     pub(in crate::ledger) fn hand_off_rights(&mut self, now: Timestamp) {
         for key in self.limits.active.clone() {
             let windows: Vec<Window> = self.limits.keys[key].open.values().map(|account| account.window).collect();
@@ -250,8 +251,8 @@ impl Ledger {
         }
     }
 
-    /// Returns whether this replica has finished leaving: all rights are handed off, or no peer is reachable to take
-    /// them.
+    /// Returns whether this replica has finished leaving: it has transferred all its quota and the reachable peers have
+    /// acknowledged its departure, or no peer is reachable.
     pub fn has_left(&self, now: Timestamp) -> bool {
         if !self.roster.is_leaving() {
             return false;
@@ -281,8 +282,8 @@ impl Ledger {
         peers
     }
 
-    /// Returns the total rights that these peers last reported as available to `class`, or to all callers if it is
-    /// `None`.
+    /// Returns the total unspent quota that these peers last reported as available to `class`, or to all callers if it
+    /// is `None`.
     pub(in crate::ledger) fn reachable_rights(
         &self,
         key: KeyNo,
@@ -332,7 +333,8 @@ impl Ledger {
         })
     }
 
-    /// Returns whether the reachable rights cover fewer than four typical requests per replica.
+    /// Returns whether this replica's unspent quota plus that of its reachable peers (`rights`) covers fewer than four
+    /// typical requests per replica.
     fn is_scarce(&self, key: KeyNo, window: Window, rights: u64, peers: usize) -> bool {
         let state = &self.limits.keys[key];
         let own = state.owned(window.number()).max(0) as u64;
@@ -346,8 +348,8 @@ impl Ledger {
         own.saturating_add(rights) < typical.saturating_mul(4 * (peers as u64 + 1))
     }
 
-    /// Sends rights requests. If at least two peers have twice the needed amount, picks one of them at random.
-    /// Otherwise splits the request over the peers with the most rights, up to what each has.
+    /// Asks peers for quota. If at least two have twice the needed amount, picks one of them at random. Otherwise
+    /// splits the request over the peers with the most quota, up to what each has.
     fn request_rights(
         &mut self,
         key: KeyNo,
@@ -409,8 +411,8 @@ impl Ledger {
         self.outbox.send(Target::Replica(id), message);
     }
 
-    /// Returns whether a rights request for this window was sent to a peer less than two round trips ago and is still
-    /// outstanding.
+    /// Returns whether a request for quota in this window was sent to a peer and has neither been replied to nor timed
+    /// out.
     fn has_outstanding_request(
         &self,
         key: KeyNo,
@@ -430,7 +432,7 @@ impl Ledger {
         (2 * rtt_ms).clamp(2, 100)
     }
 
-    /// Returns the time until all outstanding rights requests for a quota have timed out.
+    /// Returns the time until all pending requests to peers for quota in the current window have timed out.
     fn longest_reply_wait(&self, key: KeyNo, now: Timestamp) -> Duration {
         let window = self.limits.keys[key].window_at(now);
         let account = self.limits.keys[key].open.get(&window.number());
@@ -441,7 +443,7 @@ impl Ledger {
         Duration::from_millis(slowest.max().unwrap_or(0))
     }
 
-    /// Returns how many rights to grant for a peer's request.
+    /// Returns how much of this replica's unspent quota to transfer in reply to a peer's request.
     fn amount_to_grant(
         &self,
         key: KeyNo,

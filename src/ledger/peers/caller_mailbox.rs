@@ -202,7 +202,8 @@ impl CallerMailbox {
         self.due
     }
 
-    /// Returns whether the wake-up time has been reached, and clears it if so.
+    /// Returns whether it is time for the limiter to process waiting per-caller requests, and clears that deadline if
+    /// so.
     pub(in crate::ledger) fn take_due(&mut self, now: Timestamp) -> bool {
         self.due.take_if(|due| now >= *due).is_some()
     }
@@ -229,7 +230,8 @@ impl CallerMailbox {
         std::mem::take(&mut self.has_ticked)
     }
 
-    /// Schedules a wake-up no later than `due`. Returns whether that moved the wake-up earlier.
+    /// Schedules the limiter to process waiting per-caller requests no later than `due`. Returns whether that moved the
+    /// deadline earlier.
     pub(in crate::ledger) fn schedule_wakeup(&mut self, due: Option<Timestamp>) -> bool {
         let known = self.due;
         self.due = known.into_iter().chain(due).min();

@@ -36,7 +36,7 @@ impl ChangeLog {
         self.latest
     }
 
-    /// Appends a change and returns its sequence number.
+    /// Records that a usage report changed, and returns the change's sequence number.
     pub(in crate::ledger) fn record(&mut self, row: RowId) -> u64 {
         if self.rows.len() == CAPACITY {
             self.rows.pop_front();

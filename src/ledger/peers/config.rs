@@ -117,7 +117,7 @@ const fn part_of(limit: LimitId) -> u8 {
     limit.bits().to_be_bytes()[0]
 }
 
-/// Returns the range of limit ids that belong to a part.
+/// Returns the range of limit ids whose highest byte is `part`. Replicas compare their configurations in these groups.
 pub(in crate::ledger) const fn ids_of(part: u8) -> RangeInclusive<LimitId> {
     let first = (part as u64) << 56;
     LimitId::from_bits(first)..=LimitId::from_bits(first | (u64::MAX >> 8))

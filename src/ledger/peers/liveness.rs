@@ -1,6 +1,6 @@
 //! Peer reachability, round-trip time and clock skew, derived from frame headers.
 //!
-//! Reachability decides which peers are asked for rights and get replies. It does not affect a window's members, which
+//! Reachability decides which peers are asked for quota and get replies. It does not affect a window's members, which
 //! the roster decides, so a briefly unreachable peer keeps its share.
 
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ use crate::ledger::roster::MAX_MEMBERS;
 use crate::ledger::time::Time;
 use crate::quota::{EPSILON, Timestamp};
 
-/// The number of ticks without a frame after which a peer is no longer asked for rights. A peer sends at least every
+/// The number of ticks without a frame after which a peer is no longer asked for quota. A peer sends at least every
 /// second tick, so this means three missed frames in a row.
 const REACHABLE_TICKS: u32 = 6;
 

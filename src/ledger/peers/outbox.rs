@@ -63,7 +63,7 @@ impl SendQueue {
         self.last_seq
     }
 
-    /// Resets the budget of roster entries for a new tick.
+    /// Resets, for a new tick, the number of member list entries that may be sent.
     pub(in crate::ledger) const fn reset_roster_budget(&mut self) {
         self.roster_budget = ROSTER_BUDGET;
     }

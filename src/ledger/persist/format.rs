@@ -24,7 +24,7 @@ const VERSION: u64 = 1;
 
 const MEMBER_COUNT_TAG: u64 = 16;
 
-/// The machine's boot id. After a reboot the file may overstate the remaining rights, because pages that had not
+/// The machine's boot id. After a reboot the state file may overstate the unspent quota, because pages that had not
 /// reached the disk are lost.
 pub type Boot = [u8; 16];
 
@@ -35,7 +35,7 @@ type Words = [u64; PART / 8];
 pub struct Saved {
     /// The start of the latest window in which the previous process took a share.
     pub frozen: Timestamp,
-    /// The remaining rights of each window, with the record's index.
+    /// The unspent quota of each window, with the index of its record in the file.
     pub rights: Vec<(usize, Rights)>,
     /// How many replicas shared the windows that began at a given time, as (record index, window start, member count).
     pub census: Vec<(usize, Timestamp, u64)>,
@@ -44,7 +44,7 @@ pub struct Saved {
     pub is_whole: bool,
 }
 
-/// The remaining rights in one window of one quota.
+/// A record of the state file: how much of one quota this replica has left to spend in one window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rights {
     /// The limit's id.
@@ -60,7 +60,7 @@ pub struct Rights {
     /// The time up to which this replica has taken its shares. This is the window's end, unless its quota is released
     /// in steps over time.
     pub dealt: Timestamp,
-    /// Rights that have certainly not been spent or transferred.
+    /// The quota that has certainly not been spent or transferred, and that a restarted process may therefore use.
     pub left: u64,
 }
 
@@ -119,7 +119,7 @@ pub(in crate::ledger) fn census(index: usize, start: Timestamp, replicas: u64) -
     encode_record(index, [replicas, 0, start.unix_ms(), 0, 0, 0, MEMBER_COUNT_TAG, 0])
 }
 
-/// Encodes an empty record: zero rights in a window that ended long ago.
+/// Encodes a record that clears an entry of the state file: no quota left, in a window that ended long ago.
 pub(in crate::ledger) fn blank(index: usize) -> [u8; PART] {
     encode_record(index, [0, 0, 0, 0, 0, 0, 1, 0])
 }
@@ -130,7 +130,7 @@ fn header_prefix(boot: Boot) -> [u64; 4] {
 }
 
 impl Rights {
-    /// Encodes these rights as the record at this index.
+    /// Encodes this window's unspent quota as the state file's record at this index.
     pub(in crate::ledger) fn encode(&self, index: usize) -> [u8; PART] {
         let Self { limit, unit, quota, start, end, dealt, left } = *self;
         let [start, end, dealt] = [start, end, dealt].map(Timestamp::unix_ms);
@@ -210,7 +210,7 @@ mod tests {
     }
 
     proptest! {
-        /// A flipped bit, a misplaced record or a truncated file can lose rights but never add any.
+        /// A flipped bit, a misplaced record or a truncated file can lose saved quota but never add any.
         #[test]
         fn corruption_never_adds_rights(at in 0usize..4 * PART, bit in 0u32..8, cut in 0usize..=4 * PART, moved: bool) {
             let whole = Saved::read(&bytes(), BOOT).expect("the state is valid");

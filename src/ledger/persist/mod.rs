@@ -31,7 +31,7 @@ pub trait StateStore: fmt::Debug + Send {
     fn write(&mut self, index: usize, part: &[u8; PART]) -> bool;
 }
 
-/// The rights persisted by this process, and those restored from the previous one.
+/// The unspent quota that this process saves for a restart, and that which it recovered from the previous process.
 #[derive(Debug)]
 pub(super) struct Checkpoint {
     store: Box<dyn StateStore>,
@@ -50,12 +50,12 @@ pub(super) struct Checkpoint {
     to_clear: Vec<usize>,
 }
 
-/// The rights that the previous process left in one window.
+/// The unspent quota that the previous process saved for one window.
 #[derive(Clone, Copy, Debug)]
 struct Restored {
     rights: Rights,
     index: usize,
-    /// Whether this process has opened the window and taken over these rights.
+    /// Whether this process has started tracking the window and taken over this quota.
     is_open: bool,
 }
 
@@ -143,13 +143,15 @@ impl Checkpoint {
         self.member_counts.get(&start).map(|(_, replicas)| *replicas)
     }
 
-    /// Returns the rights that the previous process left in a window, unless this process has opened it already.
+    /// Returns the unspent quota that the previous process saved for a window, unless this process has taken it over
+    /// already.
     pub(super) fn left_of(&self, key: &Key, window: Window) -> Option<u64> {
         let restored = self.restored.get(&(key.limit, key.quota.unit()))?;
         restored.iter().find(|restored| restored.is_of(key, window)).map(|restored| restored.rights.left)
     }
 
-    /// Persists that a share of a window was allocated. Returns whether the writes succeeded.
+    /// Persists that this replica took its share of a window, so that a restarted process does not take it again.
+    /// Returns whether the writes succeeded.
     pub(super) fn record_allocation(&mut self, account: &mut Account, instalment: Window, place: Place) -> bool {
         let start = instalment.start();
         let is_new = start > self.frozen;
@@ -183,7 +185,7 @@ impl Checkpoint {
         self.frozen
     }
 
-    /// Frees the record of a closed window.
+    /// Lets the state file's record of a closed window be reused.
     pub(super) fn close(&mut self, account: &Account) {
         self.free.extend(account.store_index.map(|index| index as usize));
     }
@@ -205,7 +207,8 @@ impl Checkpoint {
         self.store.write(0, &format::encode_header(self.boot, self.frozen, self.records))
     }
 
-    /// Restores the rights that the previous process left in a newly opened window. Returns whether it had a record.
+    /// Restores the unspent quota that the previous process saved for a newly opened window. Returns whether it had a
+    /// record.
     pub(super) fn restore(&mut self, account: &mut Account) -> bool {
         let restored = self.restored.get_mut(&(account.key.limit, account.key.quota.unit()));
         let mut restored = restored.into_iter().flatten();
@@ -241,7 +244,7 @@ impl Checkpoint {
             return is_written;
         }
         if held > 0 && held as u64 > wanted.saturating_add(2 * block) {
-            // Withdraw rights from the wallet before persisting them, so that they are never in both places.
+            // Take the quota out of the in-memory balance before saving it, so that it is never in both places.
             let spare = held as u64 - wanted - block;
             let is_written = !account.withdraw(spare, ring) || self.write(account, allocated_until, persisted + spare);
             if !is_written {
@@ -252,7 +255,7 @@ impl Checkpoint {
         true
     }
 
-    /// Moves all remaining rights from a wallet into the store.
+    /// Moves all of a window's unspent quota from memory into the state store.
     pub(super) fn persist_all(&mut self, account: &mut Account, ring: &Wallets) {
         let held = account.in_wallet(ring).max(0) as u64;
         if held > 0 && account.withdraw(held, ring) {
@@ -262,7 +265,7 @@ impl Checkpoint {
         }
     }
 
-    /// Discards the persisted rights of a window.
+    /// Discards the quota of a window that was saved for a restart.
     pub(super) fn discard(&mut self, account: &mut Account) {
         account.drop_persisted();
         let allocated_until = account.allocated_until();

@@ -17,10 +17,10 @@ pub struct UsageEstimate {
     pub back: Claim,
 }
 
-/// The settings for a request that waits in a burst.
+/// How a request may wait in a burst, when the limit is full of reservations that will mostly be refunded.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BurstWait {
-    /// The maximum wait.
+    /// How long the request may stay queued for refunds.
     pub(crate) wait: Duration,
     pub(crate) estimate: UsageEstimate,
     /// Whether this is the last limit that the request tries. False if it falls back to another one when rejected.

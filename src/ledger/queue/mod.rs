@@ -1,7 +1,7 @@
-//! Queues of requests that are waiting for rights, and the decisions on them.
+//! Queues of requests that are waiting for quota, and the decisions on them.
 //!
-//! Each limit has one FIFO queue. A queued request holds no reservation. The ledger tracks rights, and the limiter
-//! wakes callers.
+//! Each limit has one FIFO queue. A queued request holds no reservation. The ledger decides when it fits, and the
+//! limiter wakes its caller.
 
 pub(super) mod estimate;
 
@@ -57,7 +57,7 @@ impl WaitPolicy {
 }
 
 impl AdmissionRequest {
-    /// Returns the request's burst settings, if it may wait in a burst.
+    /// Returns the request's settings for waiting longer during a sudden burst of traffic, if it may do so.
     pub(super) const fn burst(&self) -> Option<&BurstWait> {
         match &self.policy {
             WaitPolicy::Burst(burst) => Some(burst),
@@ -74,7 +74,8 @@ impl AdmissionRequest {
         }
     }
 
-    /// Returns the request's expected usage.
+    /// Returns what the request will probably use: its estimate if it may wait in a burst, or else all that it
+    /// reserves.
     pub(super) fn expected_usage(&self) -> Claim {
         self.burst().map_or(self.claim, |burst| burst.estimate.likely)
     }
@@ -114,7 +115,7 @@ pub(super) struct Queued {
 #[derive(Debug)]
 struct Queue {
     queued: VecDeque<Queued>,
-    /// When to request rights from peers again.
+    /// When to ask peers for quota again.
     retry_at: Timestamp,
     /// When to re-evaluate the requests that wait in a burst.
     review: Timestamp,
@@ -285,19 +286,20 @@ impl WaitQueues {
         self.queued(limit).position(|queued| !(queued.since..queued.deadline).contains(&clock))
     }
 
-    /// Returns the next deadline of a limit's queue: a request timeout, a retry of rights requests, or a burst review.
+    /// Returns when a limit's queue next needs attention: to time out a request, ask peers for quota again, or
+    /// re-evaluate the requests that wait in a burst.
     pub(super) fn next_deadline(&self, limit: LimitNo) -> Option<Timestamp> {
         let deadline = self.queued(limit).map(|queued| queued.deadline).min()?;
         let queue = &self.queues[&limit];
         Some(deadline.min(queue.retry_at).min(queue.review))
     }
 
-    /// Returns whether it is time to request rights from peers again.
+    /// Returns whether it is time to ask peers again for quota for a limit's queued requests.
     pub(super) fn is_retry_due(&self, limit: LimitNo, now: Timestamp) -> bool {
         self.queues.get(&limit).is_some_and(|queue| now >= queue.retry_at && !queue.queued.is_empty())
     }
 
-    /// Sets when to request rights from peers again.
+    /// Sets when to ask peers again for quota for a limit's queued requests.
     pub(super) fn set_retry_at(&mut self, limit: LimitNo, at: Timestamp) {
         if let Some(queue) = self.queues.get_mut(&limit) {
             queue.retry_at = at;
@@ -332,17 +334,17 @@ impl WaitQueues {
         self.of(limit, class).next().is_some_and(|first| first.request.expected_refunds() != Claim::NOTHING)
     }
 
-    /// Stores the decision on a queued request until the limiter fetches it.
+    /// Stores whether a queued request was admitted or rejected, until the limiter fetches that result.
     pub(super) fn decide(&mut self, ticket: Ticket, admission: Admission) {
         self.decided.push_back((ticket, admission));
     }
 
-    /// Removes and returns the oldest decision.
+    /// Removes and returns the oldest result for a queued request that the limiter has not fetched yet.
     pub(super) fn next_decision(&mut self) -> Option<(Ticket, Admission)> {
         self.decided.pop_front()
     }
 
-    /// Removes and returns the decision on one request, if there is one.
+    /// Removes and returns the admission or rejection of one queued request, if it has been decided.
     pub(super) fn decision_of(&mut self, ticket: Ticket) -> Option<Admission> {
         let index = self.decided.iter().position(|(decided, _)| *decided == ticket)?;
         self.decided.remove(index).map(|(_, admission)| admission)

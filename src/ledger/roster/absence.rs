@@ -34,7 +34,8 @@ impl Entry {
 }
 
 impl Roster {
-    /// Returns the absence timers that are running here.
+    /// Returns the replicas that are missing from discovery and unheard from, and since when. One that stays so for
+    /// `absent_for` is declared dead.
     pub fn absences(&self, now: Timestamp) -> Vec<Absence> {
         let missing = self.members.iter().filter_map(|(id, entry)| Some((*id, entry.missing_since()?)));
         missing.map(|(replica, since)| Absence { replica, since, until: now }).collect()

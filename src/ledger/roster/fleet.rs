@@ -81,7 +81,7 @@ impl Fleet {
         self.me
     }
 
-    /// Returns the latest window start whose members are fixed.
+    /// Returns the start of the latest window whose member list is final, so that shares of it may be taken.
     pub(in crate::ledger) const fn frozen(&self) -> Timestamp {
         self.frozen
     }

@@ -233,7 +233,7 @@ impl Roster {
         self.me
     }
 
-    /// Returns a counter that grows whenever a replica is added, describes itself or is declared gone.
+    /// Returns a counter that grows whenever the member list changes, including this replica's own state.
     pub(in crate::ledger) const fn revision(&self) -> u64 {
         self.revision
     }
@@ -251,7 +251,7 @@ impl Roster {
         self.first
     }
 
-    /// Returns whether [`Roster::leave`] was called.
+    /// Returns whether this replica is leaving the fleet, which [`Roster::leave`] starts.
     pub const fn is_leaving(&self) -> bool {
         self.leaving
     }

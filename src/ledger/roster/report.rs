@@ -18,7 +18,8 @@ pub enum RosterNote {
         /// It takes shares of windows that start at or after this time.
         first: Timestamp,
     },
-    /// This replica stopped waiting for unreachable peers and joined with the smallest share.
+    /// This replica stopped waiting for unreachable peers and joined without their acknowledgement. Its shares are
+    /// rounded down until they reply or are gone.
     GaveUp {
         /// The replicas and addresses that it no longer waits for.
         silent: Vec<String>,
@@ -49,7 +50,7 @@ pub enum RosterNote {
     },
     /// A discovery response does not contain this replica's own address.
     NotListed,
-    /// The roster is full, so a new replica was ignored and cannot join.
+    /// The member list has reached its maximum size, so a new replica was ignored and cannot join.
     Full,
 }
 
@@ -191,8 +192,8 @@ impl Blocked {
         }
     }
 
-    /// Extends an unreachable-peer problem: its gossip does arrive, but is dropped for this reason. The peer is
-    /// running, so the advice must not be `quotum forget`, which would cost a share of each window.
+    /// Adds to an unreachable-peer problem that the peer's gossip does arrive, but is dropped for this reason. The peer
+    /// is running and may spend its share, so the advice must not be `quotum forget`.
     pub(in crate::ledger) fn add_dropped_frames(&mut self, why: &str) {
         self.why = format!("{}. Gossip from that address arrives but is dropped: {why}", self.why);
         self.resolve = "use the same gossip key, cluster name and quotum release on both pods. A pod is running at \

@@ -107,7 +107,7 @@ impl Roster {
 
     /// Returns the maximum number of changed members to send to a peer now.
     fn max_changes_for(&self, to: ReplicaId, entry: &Entry, turn: bool, budget: usize) -> usize {
-        // A peer that is gone needs no updates.
+        // Send nothing to a peer that is gone. A large update waits until it is that peer's turn.
         let waits = entry.gone.is_some() || (!turn && self.changes_for(to, entry).nth(MAX_BROADCAST_CHANGES).is_some());
         if waits { 0 } else { MAX_MEMBERS_PER_MESSAGE.min(budget) }
     }

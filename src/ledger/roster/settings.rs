@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// Maximum number of replicas in a roster, including those that died in the last few hours.
+/// Maximum number of replicas in the member list. A dead replica stays in it for the longest window plus an hour.
 pub const MAX_MEMBERS: usize = 4_096;
 
 /// How replicas discover each other (docs/algorithm.md section 1).
@@ -51,7 +51,7 @@ pub struct RosterSettings {
     pub on_silence: OnSilence,
     /// How long to wait for each replica before giving up, from when it was first contacted.
     pub patience: Duration,
-    /// The policy for the window in progress at a cold start.
+    /// Whether a fleet that has just started may spend the window already in progress, or waits for the next.
     pub first_window: FirstWindow,
 }
 

@@ -42,12 +42,13 @@ pub(crate) struct Merged {
     pub(crate) is_busy: bool,
 }
 
-/// One window of one quota on one replica.
+/// This replica's bookkeeping for one window of one quota: what it owns, has used and has transferred, and what peers
+/// have reported.
 #[derive(Debug)]
 pub(crate) struct Account {
-    /// The quota in the version that was in force when the window was opened.
+    /// The quota, with the amount that was configured when the window was opened.
     pub(crate) key: Key,
-    /// The mode that was in force when the window was opened.
+    /// The enforcement mode, such as `strict`, that was in force when the window was opened.
     pub(crate) mode: Mode,
     pub(crate) window: Window,
     /// The number of release steps processed so far. A long window's quota is not available all at once but released in
@@ -102,7 +103,7 @@ pub(crate) struct Account {
 }
 
 impl Account {
-    /// Starts tracking a window, and opens its wallet with a balance of zero.
+    /// Starts tracking a window, with a spendable balance (wallet) of zero.
     pub(crate) fn open(key: Key, mode: Mode, window: Window, ring: &Wallets) -> Self {
         ring.open(window.number());
         Self {
@@ -134,7 +135,7 @@ impl Account {
         }
     }
 
-    /// Closes the wallet and returns what was used.
+    /// Stops tracking the window, frees its spendable balance (wallet) and returns this replica's final usage.
     pub(crate) fn close(self, ring: &Wallets) -> Usage {
         let usage = self.usage(ring);
         ring.close(self.window.number());

@@ -67,7 +67,7 @@ pub struct Kube<N> {
     fallback: StdMutex<Option<Fallback>>,
 }
 
-/// State kept between lookups.
+/// The known pods and the progress of the Kubernetes watch, kept between discovery lookups.
 struct WatchState {
     pods: Pods,
     /// The latest resource version. `None` means that the pods must be listed first.
@@ -119,7 +119,8 @@ impl<N: Net> Kube<N> {
         Ok(state.pods.answer())
     }
 
-    /// Applies watch events until something relevant changes, a pod's deadline passes, or a lookup is due.
+    /// Applies watch events until the pods' addresses or exits change, a terminating pod's grace period ends, or the
+    /// lookup interval has passed. Lists the pods instead if there is no resource version to watch from.
     async fn watch(&self, state: &mut WatchState) -> Result<(), ApiError> {
         let every = if state.joined { LOOKUP_EVERY } else { LOOKUP_EVERY_JOINING };
         let every = state.pods.until_next_deadline().map_or(every, |deadline| deadline.min(every));

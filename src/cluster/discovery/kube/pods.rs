@@ -47,7 +47,7 @@ pub(super) struct Status {
     #[serde(rename = "podIP")]
     pub(super) pod_ip: String,
     pub(super) container_statuses: Option<Vec<Container>>,
-    /// Includes native sidecars.
+    /// The pod's init containers. Native sidecars are among them.
     init_container_statuses: Option<Vec<Container>>,
     /// Containers added by `kubectl debug`.
     ephemeral_container_statuses: Option<Vec<Container>>,
@@ -225,7 +225,7 @@ impl Pods {
         running.filter_map(|pod| Some(SocketAddr::new(pod.ip()?, self.port))).collect()
     }
 
-    /// Returns the current discovery result.
+    /// Returns the discovery result: the addresses of pods that may be running, and of processes known to have exited.
     pub(super) fn answer(&self) -> Answer {
         let gone = self.ended.values().map(|(addr, by)| Gone::Address { addr: *addr, started_by: *by });
         Answer { listed: Some(self.listed()), gone: gone.collect() }

@@ -31,7 +31,7 @@ impl ClassShares {
         self.classes.iter().any(|stake| stake.guaranteed > 0)
     }
 
-    /// Returns the unused guarantee of each class, by class index.
+    /// Returns how much of its guaranteed minimum share each class has not used yet, by class index.
     pub(crate) fn floors(&self, used: &[i64]) -> Vec<u64> {
         (0..self.classes.len() / 2).map(|index| self.floor(ClassNo::from_index(index), used)).collect()
     }
@@ -87,7 +87,8 @@ impl ClassShares {
         }
     }
 
-    /// Returns the peers to which a transfer is reported again in this tick.
+    /// Returns the peers that must be told again in this tick which class a recent transfer was for, and counts that
+    /// repeat.
     pub(crate) fn take_repeats(&mut self) -> Vec<ReplicaIndex> {
         let peers = self.unconfirmed.keys().copied().collect();
         self.unconfirmed.retain(|_, left| {

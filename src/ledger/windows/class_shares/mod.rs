@@ -16,7 +16,7 @@ use crate::quota::{ClassNo, Timestamp, Window};
 /// Fixed-point scale: fractions are stored in millionths.
 const ONE_MILLION: u64 = 1_000_000;
 
-/// The number of consecutive ticks in which a change is sent to peers.
+/// The number of consecutive ticks in which a change in the classes' usage is sent to peers, in case a message is lost.
 const SENDS: u8 = 2;
 
 /// How long a class counts as short of quota after one of its requests was queued or rejected.
@@ -93,7 +93,7 @@ struct ClassState {
     short_at: Option<Timestamp>,
 }
 
-/// A peer's latest report about its classes.
+/// A peer's latest report of each caller class's usage and demand there.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PeerReport {
     pub(crate) version: u64,
@@ -103,7 +103,7 @@ pub(crate) struct PeerReport {
     pub(crate) handed: ClassTransfer,
 }
 
-/// A replica's report about one class.
+/// One caller class's usage and demand on one replica, as reported to peers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ClassUsage {
     /// The class's usage on that replica in the current window, or in the current step if quota is released gradually.
@@ -361,7 +361,7 @@ impl ClassShares {
         self.record_transfer(peer);
     }
 
-    /// Returns the cumulative transfers to a peer.
+    /// Returns the running totals that tell a peer which classes this replica's transfers to it count against.
     pub(crate) fn handed_to(&self, peer: ReplicaIndex) -> ClassTransfer {
         self.handed.get(&peer).cloned().unwrap_or_default()
     }
