@@ -19,11 +19,8 @@ pub(crate) fn log_note(note: &Note, now: Timestamp) {
     match note {
         Note::Roster(RosterNote::Joined { first }) => {
             let from = first.since(now).as_secs_f64();
-            info!(
-                event,
-                replica,
-                "joined the cluster; this pod gets a share of every window that starts {from:.1} s from now or later"
-            );
+            let when = if from < 0.05 { "from now on".to_owned() } else { format!("in {from:.1} s or later") };
+            info!(event, replica, "joined the cluster; this pod gets a share of every window that starts {when}");
         }
         Note::Roster(RosterNote::Gone { .. } | RosterNote::ClockRight) => {
             info!(event, replica, "{note}");

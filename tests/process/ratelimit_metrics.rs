@@ -16,7 +16,7 @@ descriptors:
   - { key: ten, rate_limit: { unit: day, requests_per_unit: 10 } }
   - { key: shadow, shadow_mode: true, rate_limit: { unit: day, requests_per_unit: 2 } }
   - { key: free, rate_limit: { unlimited: true } }
-  - { key, value: sk-secret, rate_limit: &many { unit: day, requests_per_unit: 1000000 } }
+  - { key: key, value: sk-secret, rate_limit: &many { unit: day, requests_per_unit: 1000000 } }
   - { key: wild, value: 'a*', rate_limit: *many }
   - { key: shared, value: 'a*', share_threshold: true, detailed_metric: true, rate_limit: *many }
   - { key: detailed, detailed_metric: true, rate_limit: *many }

@@ -334,7 +334,7 @@ fn check_config_detects_the_kind_of_file() {
     let folder = Folder::new();
     write(&folder, "rules/a.yaml", domain("a", 1));
     write(&folder, "callers.yaml", format!("keys: [{{ sha256: {} }}]", "2b".repeat(32)));
-    write(&folder, "quotum.yaml", "rls: { rules }\nproxy: { callers_file: callers.yaml }");
+    write(&folder, "quotum.yaml", "rls: { rules: rules }\nproxy: { callers_file: callers.yaml }");
     write(&folder, "bad-rules", "domain: a\ndescriptors: [");
     write(&folder, "bad-callers", "keys: [{ sha256: SECRET }]");
     for (name, code, text) in [

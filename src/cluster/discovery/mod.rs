@@ -101,7 +101,7 @@ impl Answer {
 
 /// Why a discovery lookup failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{why}. To fix: {resolve}")]
+#[error("{why}; {resolve}")]
 pub struct Unanswered {
     /// What happened.
     pub why: String,

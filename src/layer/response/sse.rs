@@ -40,7 +40,7 @@ struct LongEvent {
 /// Position within the current line of a long event.
 #[derive(Clone, Copy, Debug)]
 enum Line {
-    /// At the start of the line, with this many bytes of [`DATA_PREFIX`] matched.
+    /// At the start of the line, with this many bytes of [`FIELD_PREFIX`] matched.
     Start(usize),
     Data,
     Other,
@@ -53,7 +53,7 @@ impl Default for Line {
 }
 
 /// The prefix of a data line.
-const DATA_PREFIX: &[u8] = b"data:";
+const FIELD_PREFIX: &[u8] = b"data:";
 
 impl LongEvent {
     /// Parses the next bytes, and returns the offset at which the event ends, if it ends in them.
@@ -75,8 +75,8 @@ impl LongEvent {
             let rest = &bytes[at..];
             let length = rest.iter().position(|byte| matches!(byte, b'\n' | b'\r')).unwrap_or(rest.len());
             at += match self.line {
-                Line::Start(led) if DATA_PREFIX.get(led) == Some(&byte) => {
-                    self.line = if led + 1 == DATA_PREFIX.len() { Line::Data } else { Line::Start(led + 1) };
+                Line::Start(led) if FIELD_PREFIX.get(led) == Some(&byte) => {
+                    self.line = if led + 1 == FIELD_PREFIX.len() { Line::Data } else { Line::Start(led + 1) };
                     1
                 }
                 Line::Start(_) | Line::Other => {
