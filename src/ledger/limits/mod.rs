@@ -84,7 +84,7 @@ pub(crate) struct PeerQuota {
     pub(crate) quota: Option<Quota>,
 }
 
-/// All limits of one replica.
+/// Every limit that this replica tracks, including those that it no longer has in its configuration.
 #[derive(Debug)]
 pub(crate) struct Limits {
     all: IndexVec<LimitNo, Limit>,

@@ -163,8 +163,9 @@ pub struct Shares {
     pub version: u64,
     /// One entry for each class that has had requests at the sender.
     pub classes: Vec<ClassShare>,
-    /// In a report to a single peer, how much of the sender's share it has handed off to that peer in total while
-    /// leaving. `None` in a broadcast.
+    /// The running total of the share (the amount that is divided among classes) that the leaving sender has moved to
+    /// the receiver, in proportion to the quota it transferred. This is class bookkeeping and transfers no quota
+    /// itself. `None` in a broadcast.
     pub share: Option<u64>,
 }
 

@@ -68,8 +68,8 @@ impl Status {
     }
 }
 
-/// If the clock is further behind than this, restarting beats waiting. A pod restarts in about ten seconds, and then
-/// waits at most the rest of a window for its share.
+/// If the system clock has stepped back by more than this, the status advises a restart, because no new window can
+/// start until the clock catches up. A restart is faster: about ten seconds, plus the wait for a share.
 const MAX_CLOCK_CATCH_UP: Duration = Duration::from_secs(60);
 
 /// One replica's view of a peer.
@@ -116,7 +116,8 @@ pub struct LimitStatus {
 /// The amount by which the whole fleet may exceed the limit in the current window, in units.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Overshoot {
-    /// The guaranteed upper bound. docs/guarantees.md has the formula for each mode.
+    /// The guaranteed maximum by which the fleet can exceed the limit in this window. docs/guarantees.md has the
+    /// formula for each mode.
     pub bound: u64,
     /// This replica's estimate, which is not a guarantee.
     pub expected: u64,

@@ -61,7 +61,8 @@ impl Carry {
         (allocated + late) as i64 - gone.max(self.expired(current))
     }
 
-    /// Returns the sum of this replica's shares of the time slices `from..slice` that have not expired by `slice`.
+    /// Returns how much this replica's token bucket was refilled in the refill intervals (slices) `from..slice`,
+    /// leaving out refills that have expired by `slice`. Spending is not subtracted.
     pub(in crate::ledger) fn shares_alive(&self, from: u64, slice: u64) -> u64 {
         let from = from.max((slice + 1).saturating_sub(self.lifetime)).min(slice);
         self.shares.range(from..slice).map(|(_, share)| share).sum()

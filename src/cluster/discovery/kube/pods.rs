@@ -136,8 +136,9 @@ impl Pod {
             && self.containers().iter().all(|container| container.state.terminated.is_some())
     }
 
-    /// Returns a time such that every process started at the pod's address before it is known to have exited. With
-    /// several containers we cannot tell which one runs quotum, so all must have exited.
+    /// Returns a cutoff: any quotum process that started in this pod before it has exited. That is the last exit time
+    /// if all containers have exited, because any of them could run quotum. If only the sole main container has not, it
+    /// is the end of that container's previous run.
     fn ended_by(&self) -> Option<Timestamp> {
         self.ended().or_else(|| match self.containers() {
             [only] if self.auxiliary_containers().all(|other| other.ended().is_some()) => {
