@@ -222,8 +222,8 @@ impl Ledger {
         self.greet(self.roster.unknown_listed(addresses));
     }
 
-    /// Returns the replicas that are missing from discovery and have sent nothing, and since when. These timers lead to
-    /// declaring them dead. Peers pass the result to [`Ledger::handle_absences`].
+    /// Returns the replicas that are missing from discovery and have sent nothing, and since when. A replica that stays
+    /// absent for long enough is declared dead. Peers pass the result to [`Ledger::handle_absences`].
     pub fn absences(&self, now: Timestamp) -> Vec<Absence> {
         self.roster.absences(self.time.now.max(now))
     }
@@ -350,7 +350,8 @@ impl Ledger {
         self.limits.configure_classes(limit, classes, now);
     }
 
-    /// Removes all limits except these from the configuration. See [`Limits::configure_only`].
+    /// Removes every limit that is not in `limits` from the configuration, and updates the configuration that is
+    /// advertised to peers. See [`Limits::configure_only`].
     pub(crate) fn configure_only(&mut self, limits: &[LimitNo]) {
         self.limits.configure_only(limits);
         self.configured.set_own(self.limits.configured_keys(..));

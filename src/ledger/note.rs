@@ -19,7 +19,8 @@ pub struct Ignored {
     pub future_window: u64,
     /// Messages for a limit or quota that this replica does not have.
     pub unknown_key: u64,
-    /// Membership acknowledgements from peers that name a window too far in the future by this replica's clock.
+    /// Ignored replies to this replica's join, in which the peer would start counting it as a member only from a window
+    /// too far in the future by this replica's clock.
     pub future_answer: u64,
     /// Requests for quota that are duplicates, or whose sender has not confirmed that it receives this replica's
     /// messages. A transfer to such a sender could be lost.
@@ -34,7 +35,7 @@ pub struct Ignored {
     pub impossible_gift: u64,
 }
 
-/// Maximum number of unread notes. Beyond it, the oldest are dropped.
+/// Maximum number of unread log events (notes). Beyond it, the oldest are dropped.
 const MAX_NOTES: usize = 1_024;
 
 /// The ledger's unread log events and its counters of ignored messages.
@@ -66,7 +67,7 @@ pub enum Note {
     Roster(RosterNote),
     /// A peer enforces a different quota for the same limit. Each replica applies its own version.
     Mismatch {
-        /// The limit's name.
+        /// The name of the limit for which the peer has a different quota.
         limit: Arc<str>,
         /// The peer's id.
         peer: ReplicaId,
@@ -81,9 +82,9 @@ pub enum Note {
         limit: Arc<str>,
         /// The unit of `amount`.
         unit: Unit,
-        /// The usage above the limit.
+        /// The amount by which usage exceeded the limit.
         amount: u64,
-        /// The window in which it was used.
+        /// The window in which usage exceeded the limit.
         window: Window,
     },
     /// The state file was damaged. This replica takes no share of started windows that are missing from the file,
@@ -95,9 +96,9 @@ pub enum Note {
     CallersRecounted {
         /// The name of the per-caller limit.
         limit: Arc<str>,
-        /// Its unit.
+        /// The unit that the per-caller limit counts, such as tokens.
         unit: Unit,
-        /// The window.
+        /// The window in which the callers' usage restarts from zero.
         window: Window,
     },
 }

@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use crate::quota::Timestamp;
 
-/// The latest clock reading, its high-water mark, and tick state.
+/// The ledger's time: the most recent clock reading, the latest time ever seen, and the timing of its periodic tick.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Time {
     /// The latest time seen so far. If the clock steps back, the ledger stays in the windows of this time.
     pub(super) now: Timestamp,
     /// The most recent clock reading. It is earlier than `now` if the clock has stepped back.
     pub(super) clock: Timestamp,
-    /// The time between ticks.
+    /// The time between ticks, the periodic runs in which the ledger gossips and does its housekeeping.
     pub(super) interval: Duration,
     last_tick: Timestamp,
     /// The number of ticks so far.

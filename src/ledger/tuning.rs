@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-/// The maximum wait for a transfer from peers. A request with a longer wait may also wait for refunds. Chosen to cover
-/// two intercontinental round trips.
+/// The maximum wait for a transfer of quota from peers, chosen to cover two intercontinental round trips. Only a
+/// request that is allowed to wait longer than this may also wait for refunds.
 pub(crate) const MAX_TRANSFER_WAIT: Duration = Duration::from_millis(250);
 
 /// The minimum wait for a transfer from peers before a request moves on to another deployment. Chosen for nearby peers.
@@ -20,19 +20,20 @@ pub(super) const MAX_RETRY_INTERVAL_MS: u64 = 100;
 /// queue is full, each class may still queue up to an equal part of this number.
 pub(super) const MAX_QUEUED: usize = 1_000;
 
-/// The maximum number of queued requests per limit during a burst. Workload: 200-token requests that fill a limit of
-/// 1,000,000 on one pod.
+/// The maximum number of queued requests per limit during a burst of traffic. Tuned on a workload of 200-token requests
+/// that fill a limit of 1,000,000 on one pod.
 pub(super) const MAX_IN_BURST: usize = 5_000;
 
-/// The interval at which the requests in a burst are re-evaluated. Workload: bursts with responses of 2 to 6 s.
+/// How often the requests queued during a burst of traffic are checked again, to reject those that are no longer
+/// expected to get quota. Tuned on bursts whose responses take 2 to 6 s.
 pub(super) const REVIEW_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The fraction of reserved tokens that is expected to be refunded while there is no earlier window to learn from.
 /// Workload: responses of 50 to 250 tokens with `max_tokens` of 300.
 pub(super) const FIRST_REFUND_RATIO: (u128, u128) = (1, 2);
 
-/// The fraction of reserved tokens that is expected to be refunded just after an idle limit starts being used (within a
-/// request's maximum wait), before a refund rate can be measured. Workload: a burst of the same requests as for
+/// The fraction of reserved tokens that is expected to be refunded at the start of a burst on an idle limit, before a
+/// refund rate can be measured. It applies for as long as a request may wait. Tuned on a burst of the same requests as
 /// [`FIRST_REFUND_RATIO`].
 pub(super) const BURST_REFUND_RATIO: (u128, u128) = (2, 3);
 
@@ -41,5 +42,6 @@ pub(super) const BURST_REFUND_RATIO: (u128, u128) = (2, 3);
 /// for the full `burst_wait` forever.
 pub(super) const MAX_BURST_AGE_MS: u64 = 20_000;
 
-/// The time without rejections after which a new burst can begin. Workload: a job that sends a burst every minute.
+/// How long no request may have arrived at a full limit before new requests count as a new burst, and so may wait
+/// longer for refunds. Tuned on a job that sends a burst every minute.
 pub(super) const BURST_RESET_AFTER: Duration = Duration::from_secs(20);

@@ -16,7 +16,7 @@ const MAX_TRACKED_CLASSES: usize = 32;
 /// Minimum time for which a class's peak demand is remembered, in milliseconds.
 const BLOCK_MS: u64 = 300_000;
 
-/// The classes of a limit, by number. A limit without classes has an empty list.
+/// The classes of callers that share a limit, in the order of their class numbers. Empty if the limit has no classes.
 #[derive(Debug, Default)]
 pub(crate) struct Classes(Vec<ClassEntry>);
 
@@ -24,7 +24,8 @@ pub(crate) struct Classes(Vec<ClassEntry>);
 struct ClassEntry {
     name: Arc<str>,
     id: ClassId,
-    /// `None` if the class was removed from the configuration.
+    /// The class's weight, which sets its part of the limit relative to other classes. `None` if the class was removed
+    /// from the configuration.
     weight: Option<u32>,
     /// Its guaranteed fraction of the limit, in millionths.
     guaranteed: u32,
@@ -154,11 +155,12 @@ pub(crate) struct ClassWindows {
 
 #[derive(Debug, Default)]
 struct ClassWindow {
-    /// This replica's share of the quota released most recently. A long window releases its quota in several steps.
+    /// This replica's share of the window's quota. If the window releases its quota in several steps, as long ones do,
+    /// this is its share of the latest step only.
     share: Option<u64>,
     shares: Option<ClassShares>,
-    /// The class shares of the window's previous portion of quota. They are kept until those of the next portion are
-    /// computed, so that each class keeps the unused part of its guaranteed minimum.
+    /// In a window whose quota is released in steps, how the previous step was divided among the classes. It is kept
+    /// until the next step is divided, so that each class keeps the unused part of its guaranteed minimum.
     previous: Option<ClassShares>,
     /// Quota allocated to this replica since the classes' guaranteed minimums were last computed. The next computation
     /// adds each class's guaranteed fraction of it.
@@ -166,8 +168,8 @@ struct ClassWindow {
 }
 
 impl ClassWindows {
-    /// Records that this replica was allocated a new share in window `number`. The classes' shares are fractions of it,
-    /// so they are set aside to be computed afresh.
+    /// Records that this replica was allocated a new share in window `number`. The current division among the classes
+    /// is based on the old share, so it moves to `previous` and a new one will be computed.
     pub(crate) fn allocate(&mut self, number: u64, share: u64) {
         self.restore(number, share);
         let window = self.open.entry(number).or_default();
@@ -175,13 +177,14 @@ impl ClassWindows {
         window.previous = window.shares.take().or(window.previous.take());
     }
 
-    /// Adds `share` to this replica's quota in a window of which each class is guaranteed a fraction. It takes effect
-    /// when the window is next divided among the classes.
+    /// Records that this replica has gained `share` more quota in window `number`. Each class gets its guaranteed
+    /// fraction of that amount when the window is next divided among the classes.
     pub(crate) fn restore(&mut self, number: u64, share: u64) {
         *self.open.entry(number).or_default().uncovered.get_or_insert(0) += share;
     }
 
-    /// Returns this replica's share of the quota most recently released in window `number`, if one was recorded.
+    /// Returns this replica's share of window `number`, if one was recorded. If the window's quota is released in steps
+    /// over time, this is its share of the latest step.
     pub(crate) fn share(&self, number: u64) -> Option<u64> {
         self.open.get(&number)?.share
     }
@@ -198,8 +201,9 @@ impl ClassWindows {
         self.open.values_mut().flat_map(|window| window.shares.iter_mut().chain(&mut window.previous))
     }
 
-    /// Sets how the quota most recently released in a window is divided among the classes. Unused guarantees carry over
-    /// from the previous division. `used` is each class's local usage so far.
+    /// Sets how the quota of window `number` is divided among the classes of callers. If the quota is released in
+    /// steps, `shares` covers the latest step, and guaranteed quota that a class left unused in the previous step
+    /// carries over. `used` is each class's local usage so far.
     pub(crate) fn set_shares(&mut self, number: u64, mut shares: ClassShares, used: &[i64]) {
         let window = self.open.entry(number).or_default();
         let previous = window.shares.take().or(window.previous.take());
@@ -222,8 +226,8 @@ pub(crate) struct PeakDemand {
 }
 
 impl PeakDemand {
-    /// Raises each class's peak to `asked`, its demand so far in `window`. If a window's quota is released gradually,
-    /// `window` is the interval of one such release.
+    /// Updates each caller class's peak demand. `asked` holds each class's demand so far in `window`. If a long
+    /// window's quota is released in steps over time, `window` is the period of one step.
     pub(crate) fn record(&mut self, asked: &[u64], window: Window) {
         let length_ms = window.length().as_millis() as u64;
         let block = window.start().unix_ms() / BLOCK_MS.max(length_ms);

@@ -36,12 +36,14 @@ pub const MAX_QUOTAS: usize = 65_536;
 pub(crate) struct Limit {
     pub(crate) name: Arc<str>,
     pub(crate) mode: Mode,
-    /// Whether the current configuration names it. Otherwise it is kept only for existing handles and for peers.
+    /// Whether this limit is in the current configuration. If not, it is kept only for peers and for handles that the
+    /// application still holds.
     pub(crate) configured: bool,
     /// The quotas that requests are checked against, now or from a later window on. They are sorted by key, which is
     /// also the order in which a request reserves from them.
     pub(crate) keys: Vec<KeyNo>,
-    /// The lock-free counters through which requests of the default class reserve from those quotas.
+    /// The lock-free counters through which requests of the default class of callers reserve from this limit's quotas
+    /// (`keys`).
     pub(crate) counters: Arc<[Counter]>,
     /// The lock-free counters for each further class of callers, starting with class number 1.
     pub(crate) counters_of_classes: Vec<Arc<[Counter]>>,
@@ -75,10 +77,11 @@ impl Limit {
     }
 }
 
-/// The quota that a peer enforced according to its latest message about a unit.
+/// The quota that a peer enforces for one unit (such as tokens) of a limit, according to its latest message.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PeerQuota {
-    /// The start of the window in that message. Late messages about earlier windows are ignored.
+    /// The start of the window that the peer's latest message was about. Messages about earlier windows that arrive
+    /// late are ignored.
     pub(crate) since: Timestamp,
     /// The peer's quota, or `None` if it was the same as this replica's.
     pub(crate) quota: Option<Quota>,
@@ -99,7 +102,7 @@ pub(crate) struct Limits {
     longest: Duration,
     /// Limits that the configuration no longer names.
     unconfigured: BTreeSet<LimitNo>,
-    /// Limits with a change scheduled for a later time.
+    /// Limits with a configuration change, such as a new amount, that has not fully taken effect yet.
     switching: BTreeSet<LimitNo>,
     /// Quotas that local requests are not checked against: those being phased out, and those that only peers have
     /// configured.
@@ -186,7 +189,7 @@ impl Limits {
         })
     }
 
-    /// Returns the quota with this limit, unit and window layout, regardless of its amount.
+    /// Returns the tracked quota that has the limit, unit and window layout given by `shape`, whatever its amount.
     pub(crate) fn key_of(&self, shape: &Shape) -> Option<KeyNo> {
         let limit = &self.all[self.number_of(shape.limit())?];
         limit.slots.iter().find(|key| self.keys[**key].is_found && Shape::of(&self.keys[**key].key) == *shape).copied()

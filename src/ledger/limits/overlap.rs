@@ -12,22 +12,24 @@ use crate::quota::{KeyNo, Timestamp, Window};
 struct Overlap {
     old: KeyNo,
     new: KeyNo,
-    /// When the old quota ends.
+    /// When the old quota stops being enforced, leaving only the quota that replaces it.
     until: Timestamp,
 }
 
 impl Limits {
-    /// Returns whether quota in a window may be transferred to peers. While an old quota and its replacement overlap,
-    /// the same amount could be spent under both. So once the new quota's first window is open, neither it nor the
-    /// overlapping old window allows transfers until the old quota ends.
+    /// Returns whether quota in a window may be transferred to peers. After a configuration change, an old quota and
+    /// its replacement can both be enforced for a time, and an amount transferred out of one could be spent again under
+    /// the other. So from when the new quota's first window opens until the old quota ends, their overlapping windows
+    /// allow no transfers.
     pub(crate) fn may_transfer(&self, key: KeyNo, window: Window, now: Timestamp) -> bool {
         let together = self.overlap(key, window).filter(|both| now < both.until);
         let is_held_back = together.is_some_and(|both| !self.keys[both.new].open.is_empty());
         !is_held_back && !self.keys[key].is_cut_off(window, now)
     }
 
-    /// Returns how much was transferred to peers from the old quota's windows that overlap its replacement, `key`. That
-    /// is deducted from the replacement's first window, so that it is not spent twice.
+    /// For a quota `key` that replaces an old one after a configuration change, returns how much was transferred to
+    /// peers from the old quota's windows that overlap it. That amount is deducted from the new quota's first window,
+    /// so that it is not spent twice.
     pub(crate) fn transferred_from_old(&self, key: KeyNo) -> u64 {
         let state = &self.keys[key];
         let first = state.window_at(state.ring.from());
@@ -42,7 +44,8 @@ impl Limits {
     fn overlap(&self, key: KeyNo, window: Window) -> Option<Overlap> {
         let limit = &self.all[self.keys[key].limit];
         let (unit, from) = (self.keys[key].key.quota.unit(), self.keys[key].ring.from());
-        // A quota that has ended stays in `slots` until its windows have closed, so it is found here too.
+        // Search `slots`, the list of all tracked quotas, because it keeps an ended quota until its windows have
+        // closed.
         let others = limit.slots.iter().copied().filter(|other| *other != key && self.keys[*other].enforced);
         let of_unit = others.filter(|other| self.keys[*other].key.quota.unit() == unit);
         let mut overlaps = of_unit.map(|other| match self.keys[other].ring.from() < from {

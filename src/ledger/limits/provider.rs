@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use crate::quota::{Quota, Timestamp, Unit};
 
-/// Providers enforce their limits per minute.
+/// The period of providers' rate limits, which are per minute.
 pub(in crate::ledger) const MINUTE: Duration = Duration::from_secs(60);
 
-/// An estimate expires after this time unless a response refreshes it.
+/// An estimate of the provider's rate limit expires after this time, unless a response refreshes it.
 pub(in crate::ledger) const ESTIMATE_TTL: Duration = Duration::from_secs(600);
 
-/// An estimate of the provider's limit fades out linearly over this last part of its lifetime, so that traffic rises
-/// gradually. An upstream without rate-limit headers then rejects only one or two requests before the estimate is
-/// renewed, which should be under 0.1% at 250 requests a minute.
+/// During this last part of its lifetime, an estimate of the provider's limit throttles the fleet linearly less, so
+/// that traffic rises gradually. An upstream without rate-limit headers then rejects only one or two requests before
+/// its 429 renews the estimate. At 250 requests a minute, that should be under 0.1% of them.
 const FADE_OUT: Duration = Duration::from_secs(120);
 
 /// Divisor for a 5% safety margin on top of the estimated usage by clients outside this fleet, which is never quite
@@ -27,21 +27,21 @@ const MARGIN_DIVISOR: u64 = 20;
 /// clock skew.
 const UNAMBIGUOUS_MS: std::ops::Range<u64> = 3_000..57_000;
 
-/// Percentage of the quota that the provider is expected to have for this fleet that is made available at the start of
-/// a minute. It grows with time, and the rest follows when the provider's responses confirm that it is there.
+/// At the start of a minute, the fleet may use only this percentage of the quota that it expects the provider to have
+/// for it. The percentage grows to 100 over the minute, until a response reports how much the provider really has left.
 const INITIAL_PERCENT: u128 = 80;
 
 /// While no new response reports the provider's remaining quota, requests are still admitted at 1/12 of its limit per
 /// minute, so that their responses bring a fresh report.
 const PROBE_DIVISOR: u128 = 12;
 
-/// Bounds, as divisors of the limit, on how much a 429 without rate-limit headers lowers the estimate of the quota
-/// available to this fleet: at least 2%, and at most 10% for the first one, which may have a cause other than this
-/// minute's usage.
+/// A 429 without rate-limit headers lowers the estimate of the quota available to this fleet by between 1/50 (2%) and
+/// 1/10 (10%) of the limit. These are the two divisors. The step is capped because a first 429 may have a cause other
+/// than this minute's usage. Another 429 in the next minute takes a larger step.
 const STEP_DIVISORS: [u64; 2] = [50, 10];
 
-/// Divisor for the 5% of a quota that always stays usable, so that the fleet notices when the upstream's limit rises
-/// again.
+/// Dividing a quota by this gives the 5% that stays usable however little the upstream seems to allow. Some requests
+/// then still get through, so the fleet notices when the upstream's limit rises again.
 const MIN_USABLE_DIVISOR: u128 = 20;
 
 /// Fill level of the provider's token bucket, in thousandths, below which this fleet slows down. The level then settles
@@ -55,7 +55,7 @@ pub struct ProviderLimit {
     pub unit: Unit,
     /// The upstream's limit.
     pub limit: u64,
-    /// The amount that remains.
+    /// How much of the upstream's limit is still unused, according to its response.
     pub left: u64,
     /// Whether the limit refills continuously (a token bucket). Otherwise it resets every minute.
     pub refills: bool,
@@ -65,7 +65,7 @@ pub struct ProviderLimit {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UsageSnapshot {
     pub(in crate::ledger) at: Timestamp,
-    /// Usage by unit. `None` for a unit without a per-minute quota.
+    /// The fleet's usage in the current minute, indexed by `Unit`. `None` for a unit without a per-minute quota.
     pub(in crate::ledger) used: [Option<u64>; 4],
 }
 
@@ -75,7 +75,8 @@ impl UsageSnapshot {
         self.at
     }
 
-    /// Returns the usage of a unit, if it has a per-minute quota.
+    /// Returns the fleet's usage of `unit` in the minute in which the request was sent, as of sending. `None` if that
+    /// unit has no per-minute quota.
     pub const fn used_of(&self, unit: Unit) -> Option<u64> {
         self.used[unit as usize]
     }
@@ -88,9 +89,10 @@ pub struct Learned {
     pub limit: u64,
     /// Estimated usage by clients outside this fleet.
     pub others: u64,
-    /// This fleet's usage in the minute and the upstream's remaining amount, both as of `at`. `None` if unknown.
+    /// This fleet's usage in the minute that contains `at`, and the remaining quota that the provider reported, both as
+    /// of `at`. `None` if unknown.
     pub seen: Option<(u64, u64)>,
-    /// When the request that produced this estimate was sent.
+    /// The send time of the upstream request whose response gave this estimate of the provider's limit.
     pub at: Timestamp,
 }
 
@@ -103,8 +105,9 @@ impl Learned {
         let mut ours = u128::from(self.limit.saturating_sub(others));
         if let Some((used, left)) = self.seen {
             let is_same_minute = minute_of(self.at) == minute_of(start);
-            // Release more as the minute passes, so that requests keep flowing and their responses report the remaining
-            // quota.
+            // Until a response reports on this minute, allow only `INITIAL_PERCENT` of the quota that the provider is
+            // expected to have for us, rising to 100% as the minute passes. That keeps requests flowing, so that their
+            // responses can report what really remains.
             let passed = u128::from(start.unix_ms()) % MINUTE.as_millis();
             let released = INITIAL_PERCENT * MINUTE.as_millis() + (100 - INITIAL_PERCENT) * passed;
             ours = if is_same_minute {
@@ -140,17 +143,20 @@ impl Learned {
     }
 }
 
-/// Estimates of the upstream's limits behind one configured limit, by unit.
+/// For one configured limit, the estimates of the provider's actual rate limits, one per unit (such as tokens or
+/// requests).
 #[derive(Debug, Default)]
 pub(crate) struct ProviderEstimates(BTreeMap<Unit, Estimate>);
 
 #[derive(Clone, Copy, Debug)]
 struct Estimate {
     current: Learned,
-    /// The last estimate of usage by clients outside this fleet in the previous minute, and the number of the current
-    /// minute, for which that value is the baseline.
+    /// A pair: how much of the upstream's limit clients outside this fleet were last estimated to use before the
+    /// current minute, and the number of the current minute. New estimates in that minute are blended with the first
+    /// value.
     before: (u64, u64),
-    /// Whether the estimate comes from this replica's own request, rather than from a peer.
+    /// Whether this estimate of the provider's limit comes from a response to this replica's own request, rather than
+    /// from a peer.
     own: bool,
 }
 
@@ -184,7 +190,8 @@ impl ProviderEstimates {
             (before, of) if of == minute => u128::from(before),
             _ => u128::from(known.current.others),
         });
-        // Blend with the previous minute, trusting this minute's extrapolation more as time passes.
+        // Average two estimates of the outside clients' usage: the one extrapolated from this minute so far, and the
+        // previous minute's. The weight of the first grows from 0 to 100% over the first 30 s.
         let weight = u128::from((2 * passed).min(60_000));
         ((whole * weight + before * (60_000 - weight)) / 60_000) as u64
     }
@@ -203,15 +210,16 @@ impl ProviderEstimates {
             known.map_or(0, |known| u128::from(known.others) * u128::from(known.weight(snapshot.at)) / 1_000) as u64;
         let [min, max] = STEP_DIVISORS.map(|part| before.saturating_add(limit / part).min(limit));
         let used = snapshot.used[quota.unit() as usize].unwrap_or(limit);
-        // Another 429 in the next minute probably has the same cause, so take a larger step.
+        // A 429 in two consecutive minutes probably has the same cause, so raise the estimate of usage by clients
+        // outside this fleet by a larger step.
         let is_second = known.is_some_and(|known| minute_of(known.at) + 1 == minute_of(snapshot.at));
         let [min, max] = if is_second { [max, before.saturating_add(limit / 3).min(limit)] } else { [min, max] };
         let others = limit.saturating_sub(used).clamp(min, max);
         self.store(quota.unit(), Learned { limit, others, seen: None, at: snapshot.at }, true);
     }
 
-    /// Stores an estimate if it is newer than the current one. `own` is set if it comes from this replica's own
-    /// request.
+    /// Stores an estimate of the provider's limit for `unit`, if it is newer than the stored one. `own` is true if it
+    /// was learned from one of this replica's requests, and false if from a peer.
     pub(in crate::ledger) fn store(&mut self, unit: Unit, learned: Learned, own: bool) {
         let minute = minute_of(learned.at);
         let known = self.0.get(&unit).copied();
@@ -226,13 +234,15 @@ impl ProviderEstimates {
         self.0.insert(unit, Estimate { current: learned, before, own });
     }
 
-    /// Returns the unexpired estimate for each unit, and whether it comes from this replica's own request.
+    /// Returns each unit's estimate of the upstream's limit, unless it has expired. The flag is true if the estimate
+    /// comes from this replica's own request, rather than from a peer.
     pub(in crate::ledger) fn known(&self, now: Timestamp) -> impl Iterator<Item = (Unit, Learned, bool)> {
         let all = self.0.iter().map(|(unit, known)| (*unit, known.current, known.own));
         all.filter(move |(_, learned, _)| now.since(learned.at) < ESTIMATE_TTL)
     }
 
-    /// Returns the estimate that applies to a quota. Only quotas with a window of a minute or less have one.
+    /// Returns the estimate of the provider's limit that applies to a quota. Only quotas with a window of a minute or
+    /// less have one.
     pub(in crate::ledger) fn for_quota(&self, quota: Quota) -> Option<Learned> {
         let known = self.0.get(&quota.unit())?;
         (quota.window().duration() <= MINUTE).then_some(known.current)
@@ -283,7 +293,8 @@ mod tests {
     #[test]
     fn outside_usage_is_withheld_in_the_next_minute() {
         let mut upstream = ProviderEstimates::default();
-        // After half a minute, outside clients have used 15,000, which extrapolates to 30,000.
+        // After half a minute, the fleet has used 20,000 and the provider reports 65,000 left. So clients outside the
+        // fleet have used 15,000, which extrapolates to 30,000 a minute.
         upstream.learn(snapshot(30, 20_000), reported(65_000));
         assert_eq!(left(&upstream, at(30)), 20_000 + 65_000 - 15_000, "available to the fleet in the current minute");
         assert_eq!(left(&upstream, at(60)), (LIMIT - 31_500) * 80 / 100);

@@ -25,7 +25,8 @@ pub struct Counters {
     /// counted when a window closes. The sum over all replicas is at least the amount by which the window exceeded its
     /// limit.
     pub overshoot: u64,
-    /// The amount used beyond both the quota left in the window and the excess that the mode allows.
+    /// Usage that no quota covered: it exceeded both what was left in its window and any excess that the enforcement
+    /// mode, such as `elastic`, allows.
     pub uncovered: u64,
 }
 
@@ -34,9 +35,10 @@ pub struct Counters {
 pub(crate) struct HeldBack {
     /// The number of the window in which quota is withheld.
     pub(crate) window: u64,
-    /// The full share, before withholding.
+    /// This replica's full share of the window, before part of it was withheld to fit the provider's lower limit.
     pub(crate) share: u64,
-    /// The amount that is still withheld.
+    /// How much of this replica's share is still withheld because the provider's limit is lower than the configured
+    /// one.
     pub(crate) amount: u64,
 }
 
@@ -44,19 +46,19 @@ pub(crate) struct HeldBack {
 /// handles, wallets and permits stay valid.
 #[derive(Debug)]
 pub(crate) struct KeyState {
-    /// The quota with its most recently configured amount. Earlier versions have the same unit and windows.
+    /// The quota, with its most recently configured amount. Its unit and windows stay the same when the amount changes.
     pub(crate) key: Key,
-    /// How the latest version divides time into slices, the periods for which shares are allocated. Other versions
-    /// differ only in the amount.
+    /// How this quota divides time into slices, the periods for which replicas take shares. Built from the most
+    /// recently configured amount. Earlier configurations differ only in the amount.
     pub(crate) slices: Slices,
-    /// `(start of its first window, amount)` for each version that applies to an open or future window. The last entry
-    /// belongs to `key`.
+    /// The quota's configured amounts that apply to an open or future window, each as
+    /// `(start of its first window, amount)`. The last entry is the amount in `key`.
     pub(crate) versions: Vec<(Timestamp, u64)>,
     /// Whether lookups by unit and window boundaries ([`Limits::key_of`](super::Limits::key_of)) find this quota.
     /// Cleared when it is phased out, or a later quota with the same windows replaces it.
     pub(crate) is_found: bool,
     pub(crate) limit: LimitNo,
-    /// The older quota that this one replaces when it starts.
+    /// The older quota that this one replaces when it comes into force after a configuration change.
     pub(crate) follows: Option<KeyNo>,
     /// The enforcement mode, such as `strict`, of windows that open from now on.
     pub(crate) mode: Mode,
@@ -77,7 +79,7 @@ pub(crate) struct KeyState {
     /// The mean request size in units, smoothed over 16 requests. Only requests that took the slow path, through the
     /// ledger's lock, are sampled.
     pub(crate) typical: u64,
-    /// When the first request arrived at any replica, in the latest window that had requests.
+    /// When this replica first saw a request, its own or a peer's, in the most recent window that had any.
     pub(crate) used_from: Timestamp,
     /// The part of a window's share that is withheld because the provider's limit is lower.
     pub(crate) held_back: Option<Box<HeldBack>>,
@@ -260,7 +262,8 @@ impl KeyState {
         }
     }
 
-    /// Adds a claim to the moving average of the request size.
+    /// Updates the moving average of the request size (`typical`) with the amount that a request claims from this
+    /// quota.
     pub(crate) fn record_request_size(&mut self, claim: &Claim) {
         let amount = self.claimed(claim);
         if amount > 0 {
@@ -321,7 +324,8 @@ impl KeyState {
         }
     }
 
-    /// Applies the classes' guarantees, in millionths by class number, to all open windows.
+    /// Sets each caller class's guaranteed minimum share in all open windows. `guarantees` is indexed by class number,
+    /// and is in millionths of the limit.
     pub(crate) fn set_guarantees(&mut self, guarantees: &[u64]) {
         if let Some(class_windows) = &mut self.class_windows {
             class_windows.all_shares().for_each(|class_shares| class_shares.set_guarantees(guarantees));
@@ -362,8 +366,8 @@ impl KeyState {
     /// Discards the spendable quota of all open windows, and what a token bucket has accumulated.
     pub(crate) fn forfeit_rights(&mut self) {
         for account in self.open.values_mut() {
-            // The share stays marked as allocated. Part of it may have been spent, so allocating a second share could
-            // put the fleet over the limit.
+            // The window still records that this replica has taken its share. Part of that share may have been spent,
+            // so taking a second one could put the fleet over the limit.
             account.forfeit(&self.ring);
         }
         if let Some(carry) = &mut self.carry {

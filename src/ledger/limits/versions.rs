@@ -17,12 +17,12 @@ use crate::wallet::Counter;
 /// A scheduled change from one quota to another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Switch {
-    /// The quota that is in force until `at`. It has a different unit than `to` if the new configuration no longer
-    /// limits its unit. `None` if no quota ends at that time.
+    /// The old quota, which ends at `at`, or `None` if no quota ends then. Its unit can differ from that of the new
+    /// quota (`to`), if the new configuration no longer limits the old unit.
     pub from: Option<Quota>,
-    /// The quota that is in force from `at` on.
+    /// The new quota, which is enforced from the time of the change (`at`).
     pub to: Quota,
-    /// The window start at which the change takes effect.
+    /// The window start at which the new quota, `to`, takes effect.
     pub at: Timestamp,
 }
 
@@ -64,8 +64,9 @@ impl Limits {
         (limit, Arc::clone(&self.all[limit].counters))
     }
 
-    /// Returns how many quotas would be tracked after configuring these `(name, quotas)` limits. Old quotas count until
-    /// their windows end. Quotas that only peers have configured do not count, because they have their own bound.
+    /// Returns how many quotas would be tracked after configuring these `(name, quotas)` limits. Replaced quotas count
+    /// until their windows end. Quotas that only peers have configured do not count, because their number is capped
+    /// separately.
     pub(crate) fn quota_count_with<'a>(&self, limits: impl IntoIterator<Item = (&'a str, &'a [Quota])>) -> usize {
         let mut needed = self.tracked_quotas() - self.held();
         for (name, quotas) in limits {
@@ -221,14 +222,15 @@ impl Limits {
         last.unwrap_or(Timestamp::ZERO)
     }
 
-    /// Returns the start of the latest open window of any quota with the same window layout as `key`, such as one
-    /// tracked for peers.
+    /// Returns the start of the latest open window among the quotas that differ from `key` at most in their amount.
+    /// That includes quotas that only peers have configured.
     fn last_held(&self, limit: LimitNo, key: &Key) -> Timestamp {
         let same = self.all[limit].slots.iter().filter(|slot| Shape::of(&self.keys[**slot].key) == Shape::of(key));
         same.map(|slot| self.last_open(*slot)).max().unwrap_or(Timestamp::ZERO)
     }
 
-    /// Cancels every scheduled change under which no window has been opened yet.
+    /// Cancels a limit's scheduled quota changes, except those that are about to take effect or already apply to an
+    /// open window.
     fn cancel_pending(&mut self, limit: LimitNo, now: Timestamp) {
         for key in self.all[limit].keys.clone() {
             let horizon = self.horizon(key, now);
@@ -252,7 +254,7 @@ impl Limits {
                 }
                 self.keys[before].ring.end_at(Timestamp::NEVER);
             }
-            // None of its windows is open, and none will open.
+            // Cancel this scheduled quota before it starts. None of its windows is open, and none will open.
             self.keys[key].ring.end_at(Timestamp::ZERO);
             self.phase_out(key);
         }
@@ -273,7 +275,8 @@ impl Limits {
     /// token bucket), so every interval that a quota limits lies wholly within the lifetime of one of them.
     fn switchover(&self, old: KeyNo, new: Quota, now: Timestamp) -> (Timestamp, Timestamp) {
         let state = &self.keys[old];
-        // A quota that only peers have configured opens no windows in advance here, so it can be replaced sooner.
+        // If only peers have the old quota configured, this replica does not open its windows in advance, so the new
+        // quota can start sooner.
         let horizon = if state.enforced { self.horizon(old, now) } else { self.last_open(old).max(now) };
         let end_after = |at| {
             let window = state.slices.grid.window_at(at);
@@ -289,9 +292,9 @@ impl Limits {
         let is_new = self.all[limit].keys.is_empty();
         let mut wanted = wanted.to_vec();
         for key in self.all[limit].slots.clone() {
-            // Until now only peers had this quota configured. Its state can be reused only if it has open windows and
-            // the limit is new here. Otherwise it is phased out and starts afresh at a window boundary, and the
-            // existing quotas apply until then.
+            // A quota that is not `enforced` is tracked only for peers. Keep its state only if it has open windows and
+            // this replica had no quotas for the limit. Otherwise phase it out: if it is wanted, it starts afresh at a
+            // window boundary, and the existing quotas apply until then.
             if !self.keys[key].enforced && (self.keys[key].open.is_empty() || !is_new) {
                 self.phase_out(key);
             }
@@ -301,7 +304,7 @@ impl Limits {
             let state = &self.keys[*key];
             state.is_found && state.ring.until() == Timestamp::NEVER
         });
-        // Handle quotas that keep their window layout. The amount may change.
+        // First handle the quotas that the new configuration keeps, changing at most their amount.
         target_quotas.retain(|key| {
             let shape = Shape::of(&self.keys[*key].key);
             let Some(index) = wanted.iter().position(|quota| Shape::of(&Key { limit: id, quota: *quota }) == shape)
@@ -311,8 +314,8 @@ impl Limits {
             let quota = wanted.remove(index);
             let horizon = match self.keys[*key].enforced {
                 true => self.horizon(*key, now),
-                // Only peers had it configured, so no local request has reserved from it. The new amount can apply
-                // right after its last open window.
+                // Until now only peers had this quota configured, so no local request has reserved from it. The newly
+                // configured amount can apply right after the quota's last open window.
                 false => self.last_open(*key),
             };
             self.set_enforced(*key, true);
@@ -326,8 +329,8 @@ impl Limits {
             }
             false
         });
-        // Handle quotas whose unit gets a different window length or kind. Old and new quotas are paired by window
-        // length, shortest first.
+        // Next handle the quotas that are replaced by one with the same unit but a different window length or kind. If
+        // a unit has several, pair old and new ones in order of window length, shortest first.
         target_quotas.sort_unstable_by_key(|key| self.keys[*key].key.quota.sort_key());
         wanted.sort_unstable_by_key(|quota| quota.sort_key());
         let mut left = Vec::new();
@@ -336,8 +339,9 @@ impl Limits {
             let unit = state.key.quota.unit();
             if let Some(index) = wanted.iter().position(|quota| quota.unit() == unit) {
                 if !state.enforced && state.open.values().all(|account| account.window.end() <= now) {
-                    // Only peers had this quota configured, and its windows have ended and stay open just for late
-                    // settlements. Continuing it would enforce a limit that perhaps no replica has any more.
+                    // Only peers had the old quota configured, and its windows have ended (they stay open only for late
+                    // settlements). End it without the usual overlap with the new quota, which would enforce a limit
+                    // that perhaps no replica has any more.
                     self.phase_out(old);
                     continue;
                 }
@@ -364,15 +368,17 @@ impl Limits {
         self.lift(limit, &left, now);
     }
 
-    /// Ends old quotas that have no replacement. They end when the last new quota starts, so that requests are never
-    /// unlimited, or immediately if no quota is pending.
+    /// Ends the quotas in `left`, which were removed from the configuration without a replacement. They end when the
+    /// last of the limit's newly scheduled quotas starts, so that requests are never unlimited, or immediately if none
+    /// is scheduled.
     fn lift(&mut self, limit: LimitNo, left: &[KeyNo], now: Timestamp) {
         let stay = self.all[limit].slots.iter().filter(|key| !left.contains(key)).map(|key| &self.keys[*key]);
         let stay = stay.filter(|state| state.enforced && state.ring.until() == Timestamp::NEVER);
         let last = stay.map(|state| state.ring.from()).max().filter(|last| *last > now);
         for old in left.iter().copied() {
             let from = self.keys[old].ring.from();
-            // An old quota that has not started and replaces no other was never in force.
+            // Check whether the quota being removed never took effect: its start is still in the future, and it is not
+            // scheduled to replace another quota.
             let never = from > now && self.followed(old).is_none();
             match last.filter(|_| !never) {
                 Some(last) => {
@@ -427,8 +433,8 @@ impl Limits {
     }
 
     /// Stops enforcing a quota locally, but keeps tracking it until its windows have closed, because peers may still
-    /// enforce it. Scheduled amounts under which no window was opened are dropped, because perhaps no replica ever
-    /// enforced them.
+    /// enforce it. Changes to its amount that were scheduled for after its latest open window began are dropped,
+    /// because they may never have taken effect on any replica.
     fn keep_for_peers(&mut self, key: KeyNo) {
         let last = self.last_open(key);
         self.set_enforced(key, false);
@@ -441,8 +447,8 @@ impl Limits {
         self.phasing_out.insert(key);
     }
 
-    /// Frees the versions, quotas and limits that no window or handle needs any more. `is_idle` returns whether a limit
-    /// has no queued requests.
+    /// Frees the superseded settings (versions) of quotas, and the removed quotas and limits, that no open window or
+    /// limit handle needs any more. `is_idle` returns whether a limit has no queued requests.
     pub(crate) fn forget_versions(&mut self, is_idle: impl Fn(LimitNo) -> bool, now: Timestamp) {
         for key in self.active.iter().copied() {
             let state = &mut self.keys[key];
@@ -458,8 +464,9 @@ impl Limits {
             if state.configured {
                 self.unconfigured.remove(&limit);
             } else if !self.switched && state.is_without_handles() && is_idle(limit) {
-                // The last handle to this removed limit was dropped. The `switched` check rules out a false positive
-                // right after a quota change, when handles have not yet picked up the new counters.
+                // This limit was removed from the configuration, and the application has dropped its last handle to it.
+                // Right after a quota change (`switched`), a limit can wrongly appear to have no handles, because they
+                // have not yet picked up the new counters.
                 self.cancel_pending(limit, now);
                 if !self.switches(limit, now).is_empty() {
                     // Keep the limit until its scheduled change. If it were dropped and then configured again, it would

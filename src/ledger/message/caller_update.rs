@@ -31,14 +31,15 @@ pub struct CallerUpdate {
 pub enum CallerOp {
     /// A request for some of the caller's quota, because its requests are queued at the sender.
     Ask {
-        /// The smallest amount that would help.
+        /// The smallest amount of quota that would let the sender admit one of the caller's queued requests.
         need: u64,
-        /// The total that all queued requests need.
+        /// The total quota needed by all of this caller's requests that are queued at the sender.
         want: u64,
     },
     /// A request to return the caller's unused quota, because other replicas need it.
     Recall,
-    /// The reply to [`Self::Ask`]. Any quota that it grants is included in the update's `given` total.
+    /// The reply to a request for a caller's quota ([`Self::Ask`]). The amount granted, if any, is not in this variant:
+    /// it is added to the running total `CallerUpdate::given`.
     Give {
         /// How much of the caller's quota the sender has left.
         left: u64,
@@ -50,31 +51,34 @@ pub enum CallerOp {
     },
     /// The reply to [`Self::Ask`] when the sender has no capacity to track another caller.
     Full,
-    /// A refund that the sender passes on because the usage to be refunded was not charged there. It may have been
-    /// charged at the receiver.
+    /// A refund of the caller's quota that the sender cannot apply, because the original usage was not charged on the
+    /// sender. It passes the refund to the receiver, where the usage may have been charged.
     Unplaced {
-        /// The total of such refunds in this window.
+        /// The running total of the caller's refunds that the sender has passed on in this window, because the usage to
+        /// be refunded was not charged at the sender.
         total: u64,
-        /// Bit set of the replicas that the caller's primary has already offered the latest refund to, so that it tries
-        /// each only once. The primary assigns the bit positions. The highest bit is set when a replica sends the
-        /// refund back.
+        /// Bit set of the replicas that have already been offered this refund, in the search for the one where the
+        /// usage was charged. The caller's primary assigns the bit positions, and tries each replica only once for the
+        /// latest refund. The highest bit is set when a replica sends the refund back.
         asked: u64,
     },
     /// The sender is shutting down. The caller's remaining quota goes to the receiver, and the sender takes no further
     /// share of this limit.
     HandOver,
-    /// Marks the end of a leaving replica's handoff, for this window and one shard (subset) of a limit's callers. For
-    /// any caller that was not in the handoff, the receiver may take the share that the sender would have taken.
+    /// Tells the receiver that the leaving sender has finished handing over its per-caller quota, for this window and
+    /// one shard (subset) of the limit's callers. For any caller of that shard that was not handed over, the receiver
+    /// may now take the share that the sender would have taken.
     HandedOver {
-        /// The number of callers handed off.
+        /// The number of callers whose remaining quota the leaving replica has handed to the receiver.
         callers: u64,
-        /// Bit set of the [share assignments](crate::ledger::Seat) included in the handoff, indexed by their `number`.
-        /// Each entitles the receiver to the shares of one departed replica.
+        /// Bit set of the [share assignments](crate::ledger::Seat) that the leaving sender has handed off: bit n stands
+        /// for the one whose `number` is n. Each lets the receiver compute and take one departed replica's shares of
+        /// per-caller limits.
         seats: u64,
     },
     /// Acknowledges a leaving replica's handoff of per-caller quota, in reply to [`Self::HandedOver`].
     Received {
-        /// The number of handed-off callers that have arrived.
+        /// The number of callers whose remaining quota has arrived from the leaving replica.
         callers: u64,
     },
     /// Gives back the caller's unused quota, whether or not the receiver asked for it.

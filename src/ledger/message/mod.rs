@@ -33,7 +33,7 @@ impl ReplicaId {
         Self(bits)
     }
 
-    /// Returns all 128 bits.
+    /// Returns the id as a 128-bit integer, which is its wire representation.
     pub const fn bits(self) -> u128 {
         self.0
     }
@@ -70,13 +70,13 @@ pub struct Slot {
     pub node: Arc<str>,
     /// The address and UDP port peers send to.
     pub addr: SocketAddr,
-    /// Whether the port is the configured one and is bound exclusively. Two processes cannot hold such a port at once,
-    /// so a later process with the same name and address proves that the earlier one is dead.
+    /// Whether the replica's gossip port is the configured one and is bound exclusively. Two processes cannot hold such
+    /// a port at once, so a later process with the same node name and address proves that the earlier one is dead.
     pub exclusive: bool,
 }
 
 impl Slot {
-    /// Maximum length of a node name in bytes. It is longer than a DNS label.
+    /// Maximum length of a node name in bytes. Any DNS label (at most 63 bytes) fits.
     pub const MAX_NODE: usize = 128;
 
     /// Returns whether a process with this name and address proves that an earlier process at `other` is dead, because
@@ -95,46 +95,49 @@ impl Slot {
 pub struct Row {
     /// The replica whose usage this row reports. Only that replica writes the row, but others may relay it.
     pub replica: ReplicaId,
-    /// The limit and quota that the row reports on.
+    /// The limit and quota whose usage is reported.
     pub key: Key,
-    /// The window that the amounts belong to.
+    /// The window whose usage and transfers this report (row) describes.
     pub window: WindowId,
-    /// Increases with every row that the replica publishes for this quota and window.
+    /// The sequence number of this usage report. It increases with every report that the replica publishes for this
+    /// quota and window.
     pub version: u64,
-    /// Total units reserved. Grow-only.
+    /// Total units that the reporting replica has reserved in this window. Never decreases.
     pub reserved: u64,
-    /// Total units refunded. Grow-only.
+    /// Total units that the reporting replica has refunded in this window. Never decreases.
     pub refunded: u64,
     /// Total quota transferred to each replica. Grow-only. A row may carry only part of the list, because entries are
     /// merged by maximum.
     pub given: Vec<(ReplicaId, u64)>,
-    /// Hint: the unspent quota that the replica owns, which peers may ask for. Negative if it has overspent.
+    /// The unspent quota that the reporting replica owns, or a negative amount if it has overspent. Advisory: it tells
+    /// peers whom to ask for quota.
     pub spendable: i64,
     /// Hint: units requested per second, whether admitted or not.
     pub demand: u64,
-    /// Hint: the mean request size in units.
+    /// The mean size of the reporting replica's requests, in the quota's unit. Advisory only.
     pub typical: u64,
 }
 
 impl Row {
-    /// Maximum number of `given` entries in one row, so that a datagram can hold the row and several others.
+    /// Maximum number of per-peer transfer totals (`given`) in one usage report (row), so that several reports fit in a
+    /// datagram.
     pub const MAX_GIVEN: usize = 24;
 }
 
 /// A request that a peer transfer some of its unspent quota to the sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RightsRequest {
-    /// The limit and quota of which a transfer is requested.
+    /// Identifies the limit, and the quota within that limit, from which the sender wants a transfer.
     pub key: Key,
     /// The window in which the transferred quota would be spent.
     pub window: WindowId,
     /// The sender's sequence number. The receiver ignores a request whose number is not above the last one it saw.
     pub seq: u64,
-    /// The smallest amount that would help, in units.
+    /// The smallest transfer that would be useful to the requesting replica, in the quota's unit.
     pub need: u64,
     /// The preferred amount, in units. At least `need`.
     pub want: u64,
-    /// The reason for the request.
+    /// Why the sender is asking for quota.
     pub kind: RequestKind,
     /// How long the sender's oldest queued request has waited, in milliseconds.
     pub waiting_ms: u32,
@@ -161,15 +164,17 @@ pub struct Shares {
     pub window: WindowId,
     /// Increases with every report that the sender makes for this window.
     pub version: u64,
-    /// One entry for each class that has had requests at the sender.
+    /// Set when the sender is leaving. A replica divides its share of the window among classes, and this is the running
+    /// total of that share that now counts as the receiver's. It grows in proportion to the quota that the sender
+    /// transferred, but transfers no quota itself. `None` in a broadcast.
     pub classes: Vec<ClassShare>,
-    /// The running total of the share (the amount that is divided among classes) that the leaving sender has moved to
-    /// the receiver, in proportion to the quota it transferred. This is class bookkeeping and transfers no quota
-    /// itself. `None` in a broadcast.
+    /// The running total by which a leaving sender has raised the amount that the receiver divides among its caller
+    /// classes. It grows in proportion to the quota transferred, but is only bookkeeping and transfers no quota itself.
+    /// `None` in a broadcast.
     pub share: Option<u64>,
 }
 
-/// One class's entry in a [`Shares`] report.
+/// One caller class's usage and demand at the sending replica, as an entry in a [`Shares`] report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClassShare {
     /// The class of callers that this entry describes.
@@ -183,9 +188,9 @@ pub struct ClassShare {
     pub can: u64,
     /// Whether a request of the class was recently queued or rejected.
     pub is_short: bool,
-    /// In a report to a single peer, the running total of the class's usage that is recharged from the sender's share
-    /// to that peer's. Quota transferred to the peer for this class counts as negative usage, so the class can spend
-    /// that much more there.
+    /// In a report to a single peer, the running total of this class's usage that the sender has moved to that peer's
+    /// books, so that it counts against the class's share there. Quota transferred to the peer for this class counts as
+    /// negative usage, so the class can spend that much more there.
     pub taken: i64,
 }
 
@@ -197,14 +202,15 @@ pub struct ClassShare {
 pub struct RosterMessage {
     /// The replica that wrote the message.
     pub from: ReplicaId,
-    /// The version of the sender's roster. It increases on every change, except to a member's `seen`, or to its
-    /// `counts` once it has joined.
+    /// The version of the sender's member list. It increases on every change to the list, with two exceptions: a change
+    /// to which revision the sender has read from a member (`Member::seen`), and, after joining, a change to the first
+    /// window that counts a member (`Member::counts`).
     pub revision: u64,
-    /// The sender takes no share of a window that starts before this time, because a replica that died before it
-    /// started may already have taken one without counting it (docs/algorithm.md section 1).
+    /// The sender takes no share of a window that starts before this time. A replica that died before the sender
+    /// started may already have split such a window without counting the sender (docs/algorithm.md section 1).
     pub floor: Timestamp,
-    /// Replicas that started before this instant are not added to a roster just because a peer mentions them. This
-    /// keeps long-dead replicas from coming back after their entries were removed.
+    /// A replica that started before this time is not added to a member list just because another peer mentions it.
+    /// This keeps long-dead replicas from coming back after their entries were removed.
     pub watermark: Timestamp,
     /// The replicas that the sender knows, including itself and departed ones, sorted by id. A large list is sent in
     /// parts.
@@ -216,33 +222,35 @@ pub struct RosterMessage {
 pub struct Member {
     /// The replica's id.
     pub id: ReplicaId,
-    /// Its node name and address.
+    /// The replica's node name and address.
     pub slot: Slot,
-    /// The sender counts this replica as a member when it splits any window that starts at or after this time. A new
-    /// replica waits for this acknowledgement before it takes a share. In the sender's own entry, it is the start of
-    /// the first window in which the sender takes a share, or the Unix epoch if it has not joined.
+    /// The time from which the sender counts this replica as a member: it is included when the sender splits any window
+    /// that starts then or later. A new replica waits for this acknowledgement before it takes a share.
+    ///
+    /// In the sender's entry about itself, this is instead the start of the first window in which it takes a share, or
+    /// the Unix epoch if it has not joined.
     pub counts: Timestamp,
     /// If the replica has left or is confirmed dead, it takes no share of windows that start at or after this time.
     pub gone: Option<Timestamp>,
-    /// The latest revision of this replica's roster message that the sender has read.
+    /// The sender's acknowledgement: the latest revision of replica `id`'s roster (member list) that it has read.
     pub seen: u64,
 }
 
-/// A leaving replica's share assignment: the windows in which it is entitled to a share of per-caller limits, and the
-/// other members of those windows. The peer that takes over uses it to compute that replica's share for callers that
-/// the replica never saw.
+/// The entitlement of a leaving replica to shares of per-caller limits (its share assignment): the windows in which it
+/// has a share, and the other members of those windows. The peer that takes over uses it to compute the leaving
+/// replica's share even for callers that never sent that replica a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Seat {
-    /// This assignment's index among those that the sender hands off: its own and any that it took over. Less than
-    /// [`Seat::MOST`].
+    /// A leaving replica hands off its own entitlement to shares of per-caller limits, and any that it took over from
+    /// others. This is the index of this one among them. Less than [`Seat::MOST`].
     pub number: u8,
-    /// The replica that the assignment belongs to.
+    /// The leaving or departed replica whose shares of per-caller limits are being handed off.
     pub replica: ReplicaId,
-    /// The first window start for which the replica has a share.
+    /// The start of the first window in which the leaving replica is entitled to a share of per-caller limits.
     pub first: Timestamp,
-    /// The first window start for which it has no share any more.
+    /// The leaving replica is entitled to no share of windows that start at or after this time.
     pub end: Timestamp,
-    /// The other members, sorted by id.
+    /// The other replicas that split per-caller limits with the leaving replica, sorted by id.
     pub others: Vec<Counted>,
 }
 
@@ -251,9 +259,9 @@ pub struct Seat {
 pub struct Counted {
     /// The replica's id.
     pub replica: ReplicaId,
-    /// The first window start at which it is a member.
+    /// The replica is a member of windows that start at or after this time, and before `until`.
     pub from: Timestamp,
-    /// The first window start at which it is not a member any more.
+    /// The replica is not a member of windows that start at or after this time.
     pub until: Timestamp,
 }
 
@@ -280,7 +288,8 @@ pub enum Message {
     /// A hash of the sender's roster: all known replicas and when each one ended (wire version 3 and later). A peer
     /// with the same hash does not need the full list. Only replicas with a large roster send it.
     Digest(u64),
-    /// An update on one caller's limit (wire version 3 and later).
+    /// An update to a peer about one caller's quota, such as a request for quota or a transfer (wire version 3 and
+    /// later).
     Totals(CallerUpdate),
     /// Sent by a leaving replica to the peer that takes over from it, so that the peer can compute its shares of
     /// per-caller limits (wire version 3 and later).
@@ -318,7 +327,7 @@ pub struct Transmit {
 pub struct Contact {
     /// The sender.
     pub from: ReplicaId,
-    /// When it sent the frame, by its clock.
+    /// When the peer sent the gossip frame, by the peer's clock.
     pub sent_at: Timestamp,
     /// The latest send time that the sender has seen in a frame from *this* replica, by this replica's clock. `None` if
     /// it has received nothing from this replica.

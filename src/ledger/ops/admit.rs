@@ -25,8 +25,9 @@ pub(in crate::ledger) struct Shortfall {
 }
 
 impl Shortfall {
-    /// If the window has already ended, returns how much longer requests are still charged to it. The boundary guard
-    /// charges requests near a window boundary to both windows. Nothing else blocks the request in this case.
+    /// If the window that lacks quota has already ended, returns how much longer new requests are still charged to it.
+    /// That happens because the boundary guard, `edge`, charges requests near a window boundary to both windows. In
+    /// this case, only the guard blocks the request.
     pub(in crate::ledger) fn guard_remaining(&self, edge: BoundaryGuard, now: Timestamp) -> Option<Duration> {
         let until = self.window.end().plus(Duration::from_millis(edge.early_ms));
         (self.window.end() <= now).then(|| until.since(now))
@@ -36,12 +37,13 @@ impl Shortfall {
 /// The kind of wait for a request that does not fit yet.
 #[derive(Debug, Clone, Copy)]
 enum Wait {
-    /// Wait up to `burst_wait`, for several rounds of refunds.
+    /// Wait up to `burst_wait`, the longer timeout for a sudden burst, while successive responses refund their unused
+    /// reservations.
     Burst,
-    /// Wait up to the request's `wait`, for refunds or the next window.
+    /// Wait for refunds or the next window, for at most the request's maximum wait (`wait`).
     Refunds,
-    /// Wait this long, until requests are no longer also charged to the full window that has just ended (the boundary
-    /// guard).
+    /// Wait this long for the boundary guard to pass. Just after a window ends, the guard charges requests to both that
+    /// window and the new one, and the ended window has too little left.
     Boundary(Duration),
     /// Wait this long for peers to transfer quota.
     Peers(Duration),
@@ -121,7 +123,8 @@ impl Ledger {
     pub(in crate::ledger) fn expire(&mut self, limit: LimitNo, now: Timestamp) {
         while let Some(index) = self.queues.first_expired(limit, self.time.clock) {
             self.reject_at(limit, index, now);
-            // A smaller request behind it may fit now, even if that one has timed out too.
+            // With the expired request gone, a smaller one behind it in the queue may fit. Admit it if so, even if it
+            // has timed out too.
             self.serve(limit, now);
         }
     }
@@ -145,7 +148,8 @@ impl Ledger {
         Some(deadline.min(changes.filter(|at| *at > now).min().unwrap_or(Timestamp::NEVER)))
     }
 
-    /// Updates the queued bit, which sends requests to the slow path, in every open window of a limit.
+    /// Updates the "queued" flag in every open window of a limit. While it is set, new requests cannot use lock-free
+    /// admission, so they cannot overtake queued requests.
     pub(in crate::ledger) fn update_queued_bits(&mut self, limit: LimitNo) {
         for key in &self.limits[limit].keys {
             self.limits.keys[*key].open.values().for_each(|account| self.update_window_bits(*key, account.window));
@@ -156,7 +160,8 @@ impl Ledger {
     /// for classes with queued requests, and for all classes if the fast path must not be used at all.
     pub(in crate::ledger) fn update_window_bits(&self, key: KeyNo, window: Window) {
         let state = &self.limits.keys[key];
-        // Keep the fast path disabled for an ended window, because it would spend from it if the clock stepped back.
+        // Keep lock-free admission (the fast path) disabled for a window that has ended. Otherwise requests would spend
+        // that window's quota if the clock stepped back.
         let is_closed = self.roster.is_leaving()
             || state.is_fast_path_disabled(window, self.time.now)
             || state.ring.is_in_debt(window.number())

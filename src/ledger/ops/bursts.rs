@@ -28,16 +28,17 @@ impl Ledger {
             && self.will_have_capacity(limit, request, self.queues.expected_usage(limit, request.class), now)
     }
 
-    /// Returns whether this replica withholds quota from peers because its own queue is waiting in a burst for local
-    /// refunds. `waited_ms` is the age of its oldest queued request. After [`MAX_BURST_AGE_MS`] it transfers quota to
-    /// peers with older requests, because a remainder too small for a request would otherwise stay unused until the
-    /// wait ends.
+    /// Returns whether this replica refuses to transfer quota to peers because a burst of its own requests is queued,
+    /// waiting for refunds here. `waited_ms` is the age of its oldest queued request.
+    ///
+    /// Once that age reaches [`MAX_BURST_AGE_MS`], it transfers again to peers whose requests have waited longer.
+    /// Otherwise leftover quota that is too small for a request would stay unused until the wait ends.
     pub(in crate::ledger) fn keeps_for_burst(&self, limit: LimitNo, class: ClassNo, waited_ms: u32) -> bool {
         u64::from(waited_ms) < MAX_BURST_AGE_MS && self.queues.awaits_local_refunds(limit, class)
     }
 
-    /// Updates a queued request's usage estimate. Returns whether it is still waiting in a burst, in which case it will
-    /// reserve the new claim.
+    /// Updates the usage estimate of a request that was queued during a burst of traffic. Returns whether the request
+    /// was still queued as part of the burst. If so, the amount that it reserves on admission follows the new estimate.
     pub(crate) fn revise(&mut self, limit: LimitNo, ticket: Ticket, estimate: UsageEstimate, now: Timestamp) -> bool {
         let now = self.time.advance(now);
         let Some(request) = self.queues.revise(limit, ticket, estimate) else { return false };
@@ -47,7 +48,8 @@ impl Ledger {
         true
     }
 
-    /// Rejects the burst requests that are not expected to fit, and requests fresh usage estimates for the others.
+    /// Rechecks the requests that are queued in a burst. Rejects those that are no longer expected to fit, and asks for
+    /// fresh usage estimates for the others.
     pub(in crate::ledger) fn review_burst(&mut self, limit: LimitNo, now: Timestamp) {
         let mut ahead = BTreeMap::new();
         let mut will_fit = |request: &AdmissionRequest| {
@@ -78,8 +80,8 @@ impl Ledger {
         let usages = accounts.map(|account| account.usage(&state.ring));
         let held = usages.fold(0_u64, |held, usage| held.saturating_add(usage.reserved.saturating_sub(usage.refunded)));
         let here = request.expected_refunds().amount(unit).min(held);
-        // Add the refunds of the quota that was transferred to peers. Assume that their requests refund the same
-        // fraction as this one.
+        // Add the refunds expected on peers from the quota that this replica transferred to them. Assume that their
+        // requests refund the same fraction of their reservations as `request`.
         let claim = request.claim.amount(unit);
         let unused = claim.saturating_sub(request.expected_usage().amount(unit));
         let at_peers =
@@ -107,8 +109,9 @@ impl Ledger {
                 if refunds > 0 && self.roster.peers().next().is_some() { 0 } else { request.claim.amount(unit) };
             let wanted = ahead.amount(unit).saturating_add(request.expected_usage().amount(unit)).max(claim);
             let missing = wanted.saturating_sub(balance.saturating_add(coming));
-            // Count on peers' quota only if the request fits this quota locally and is blocked by another. Otherwise
-            // peers have already been asked for all they will transfer.
+            // Count on transfers from peers only if the local balance of this quota covers the request, which means
+            // that another quota of the limit is blocking it. If this quota is the one that is short, peers have
+            // already been asked for all that they will transfer.
             missing == 0
                 || balance >= request.claim.amount(unit)
                     && missing <= self.reachable_rights(key, window, Some(request.class), &self.reachable(now))

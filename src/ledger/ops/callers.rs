@@ -10,8 +10,8 @@ use crate::ledger::message::{Message, ReplicaId, Seat, Target};
 use crate::ledger::roster::Fleet;
 use crate::quota::{Key, MAX_LEAD, Timestamp};
 
-/// How long a new replica waits to learn its peers' protocol versions, and which departed replicas they took over,
-/// before it reports ready anyway. Gossip normally delivers both within a second or two.
+/// How long a new replica waits to learn its peers' protocol versions, and which departed replicas' per-caller quota
+/// they took over, before it reports ready anyway. Gossip normally delivers both within a second or two.
 const STARTUP_WAIT: Duration = Duration::from_secs(10);
 
 /// Delay between two batches of callers that a leaving replica hands off to a peer.
@@ -22,7 +22,7 @@ const HANDOFF_INTERVAL: Duration = Duration::from_millis(5);
 pub(crate) struct CallerWork {
     /// Updates received from peers.
     pub(crate) received: Vec<(ReplicaId, CallerUpdate)>,
-    /// Whether a deadline for queued requests has passed.
+    /// Whether it is time to process the requests that are waiting for a caller's quota.
     pub(crate) is_due: bool,
     /// Whether this replica is leaving and must send its callers' remaining quota to the peer that takes over.
     pub(crate) hands_off: bool,
@@ -32,8 +32,8 @@ pub(crate) struct CallerWork {
     pub(crate) is_stale: bool,
 }
 
-/// How often a replica repeats which departed replicas' per-caller quota it took over, for peers that have joined
-/// since.
+/// How often a replica announces again the list of departed replicas whose per-caller quota it took over, so that newly
+/// joined peers learn it too.
 const TAKEOVER_REPEAT: Duration = Duration::from_millis(200);
 
 impl Ledger {
@@ -148,8 +148,9 @@ impl Ledger {
         self.mailbox.seats().values().flat_map(BTreeMap::values).map(|seat| seat.replica).collect()
     }
 
-    /// Periodically broadcasts which departed replicas' per-caller quota this one took over, if any. While it is still
-    /// waiting for its peers' lists, it adds its own id to request them.
+    /// Periodically broadcasts the ids of the departed replicas whose per-caller quota this replica took over, if any.
+    /// While this replica still lacks the same list from its peers, it adds its own id, which asks them to reply with
+    /// theirs.
     pub(in crate::ledger) fn announce_takeovers(&mut self, now: Timestamp) {
         self.mailbox.drop_seats(now);
         self.mailbox.retain_known(|id| self.roster.knows(id));
@@ -162,8 +163,8 @@ impl Ledger {
         }
     }
 
-    /// Registers the window layout of a per-caller limit. Joining the fleet needs it to know when the current windows
-    /// began.
+    /// Registers the window boundaries of a per-caller limit, so that this replica knows when the current windows began
+    /// when it joins the fleet.
     pub(crate) fn register_caller_windows(&mut self, key: Key, name: &str) {
         self.mailbox.register_window(key.quota.grid());
         self.long_windows.configure(key, name);
@@ -186,14 +187,14 @@ impl Ledger {
         self.mailbox.schedule_wakeup((!all).then(|| now.plus(HANDOFF_INTERVAL)));
     }
 
-    /// Queues caller updates to be sent with the next update to the same replica, or at the next tick. A separate
-    /// datagram would take five times as many bytes.
+    /// Queues updates about per-caller quota. Each is sent together with the next update to the same replica, or at the
+    /// next tick, because sending it in its own datagram would take five times as many bytes.
     pub(crate) fn queue_caller_updates(&mut self, totals: Vec<(ReplicaId, CallerUpdate)>) {
         totals.into_iter().for_each(|(to, totals)| self.mailbox.delay(to, totals));
     }
 
-    /// Sends updates on per-caller limits to peers, and schedules the limiter to process its waiting callers no later
-    /// than `due`. Returns whether that moved its wake-up earlier.
+    /// Sends updates on per-caller limits to peers, and schedules the limiter to process the requests that wait for
+    /// such limits no later than `due`. Returns whether the limiter must now wake up earlier than was scheduled.
     pub(crate) fn send_caller_updates(
         &mut self,
         totals: Vec<(ReplicaId, CallerUpdate)>,

@@ -18,11 +18,11 @@ pub struct ClassStatus {
     pub name: String,
     /// The class's weight.
     pub weight: u32,
-    /// The number of its requests that are queued on this replica.
+    /// The number of the class's requests that are queued on this replica.
     pub waiting: usize,
-    /// The number of its requests that this replica has rejected.
+    /// The number of this class's requests that this replica has rejected.
     pub refused: u64,
-    /// The unit and the class's part of each active quota, in key order.
+    /// For each quota in force, its unit and this class's share and usage of it. Sorted by quota key.
     pub quotas: Vec<(Unit, ClassPart)>,
 }
 
@@ -73,8 +73,8 @@ impl KeyState {
         class_shares.within_floors(class, open, (left, rights), &used)
     }
 
-    /// Returns how much of a freed `amount` a class can expect when it competes with the classes that are short of
-    /// quota.
+    /// Returns how much a class can expect to get of `amount`, quota that is about to become available. It is split by
+    /// weight between this class and those that are short of quota.
     pub(in crate::ledger) fn part_of_free(&self, class: ClassNo, amount: u64, now: Timestamp) -> u64 {
         let class_shares = self.class_shares(self.window_at(now).number());
         class_shares.map_or(amount, |class_shares| class_shares.part_of_free(class, amount, now))
@@ -101,8 +101,8 @@ impl Ledger {
         let state = &self.limits.keys[key];
         state.ring.pay_debts(number);
         if state.has_guarantees(number) {
-            // With guaranteed shares, take from any other class. The guarantees are enforced later, when the request
-            // reserves.
+            // If any class has a guaranteed share, move quota to this class from any other class without restriction.
+            // The guarantees are enforced later, when the request reserves.
             self.sync_wallet(key, number, wanted);
             self.limits.keys[key].ring.gather(number, class, wanted, |_| 0);
             return;
@@ -113,8 +113,8 @@ impl Ledger {
         let state = &self.limits.keys[key];
         let open = state.available_to(class, number, now);
         if open >= wanted {
-            // Add a surplus so that the next requests use the fast path, but leave the other classes enough to do the
-            // same.
+            // Give this class more than it needs now, so that its next requests are admitted without the ledger's lock.
+            // Leave enough for the other classes to do the same.
             let more = (open - wanted) / (2 * state.ring.classes().count() as u64);
             self.gather(key, number, class, wanted + more);
         }
@@ -228,9 +228,9 @@ impl Ledger {
         let uses: Vec<ClassUsage> = uses.collect();
         let handed = to.map(|(actor, _)| class_shares.handed_to(actor));
         let classes = &self.limits[state.limit].classes;
-        // Each class has two entries, and the odd one is for its heavy hitters (its busiest callers). That one is
-        // normally sent only if it has demand. But it also stores the unused guarantee that was carried over, so send
-        // it whenever it has an amount for this peer.
+        // Each class has two entries, and the one at the odd index is for its heavy hitters (its busiest callers). That
+        // entry is normally sent only if it has demand. But it also stores the unused part of the class's guaranteed
+        // minimum from earlier periods, so also send it if it records an amount handed to this peer.
         let is_handed = |index: usize| {
             let taken = handed.as_ref().and_then(|handed| handed.taken.get(&ClassNo(index as u8)));
             class_shares.has_guarantees() && taken.is_some_and(|taken| *taken != 0)
@@ -309,8 +309,8 @@ impl Ledger {
             return;
         }
         if self.limits[state.limit].keys.first() == Some(&key) {
-            // Close the previous window's count of heavy hitters (each class's busiest callers). It is kept per limit,
-            // so do this for the first quota only.
+            // Finish counting each class's busiest callers (heavy hitters) for the previous window. All quotas of a
+            // limit share that count, so do this only for the first quota.
             if let Some(before) = number.checked_sub(1).and_then(|before| Some((before, shared.shares(before)?))) {
                 let used = state.used_by_class(before.0);
                 for (class, ..) in classes.configured() {
@@ -350,8 +350,8 @@ impl Ledger {
         self.gather_from(key, number, class, wanted, class);
     }
 
-    /// Moves quota into the default class's wallet, which transfers are paid from, before a transfer to a peer on
-    /// behalf of `class`. The amounts set aside for other classes stay where they are.
+    /// Prepares a transfer to a peer on behalf of `class`, by moving quota into the default class's balance (wallet),
+    /// from which all transfers are paid. The amounts set aside for other classes stay where they are.
     pub(in crate::ledger) fn release(&self, key: KeyNo, number: u64, class: ClassNo, amount: u64) {
         if self.limits.keys[key].ring.has_classes() {
             self.gather_from(key, number, ClassNo::DEFAULT, amount, class);

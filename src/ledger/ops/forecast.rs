@@ -39,9 +39,9 @@ impl Ledger {
         Duration::from_millis(4 * slowest.unwrap_or(0)).clamp(MIN_TRANSFER_WAIT, MAX_TRANSFER_WAIT)
     }
 
-    /// Estimates how much of a quota will be available to a request on this replica during its wait. `ahead` is the
-    /// amount queued before it. `known` is the caller's own estimate of what requests in flight will refund, if it has
-    /// one.
+    /// Estimates how much of a quota will be available on this replica within a request's maximum wait. `ahead` is the
+    /// amount that earlier queued requests need. `known` is an estimate of what requests in flight will refund, if one
+    /// was supplied with the request.
     fn expected_supply(
         &self,
         key: KeyNo,
@@ -111,7 +111,8 @@ impl Ledger {
             let back = |amount: u128| amount * BURST_REFUND_RATIO.0 / BURST_REFUND_RATIO.1;
             let first = back(u128::from(usage.reserved.saturating_add(net_transferred)).saturating_sub(ended));
             let first = known.map_or(first, |known| first.min(u128::from(known) + back(net_transferred.into())));
-            // The queued requests that these refunds admit will make refunds too.
+            // `first` is the expected refund from requests in flight. It lets queued requests run, so add the refunds
+            // that those will make in turn.
             return (first + back(first.min(ahead.into()))) as u64;
         }
         let part = match (reserved, usage.refunded) {

@@ -29,8 +29,8 @@ impl KeyState {
             let Some(class_shares) = self.class_shares_mut(number) else { continue };
             match &earlier {
                 Some((_, floors)) => class_shares.refill_floors(floors, between, alive),
-                // The time slice before this one has closed, so the unused guarantee already carried over from it is
-                // final.
+                // The token bucket's previous refill interval has closed, and each class's unused guarantee was already
+                // carried over from it, so there is nothing to update.
                 None if class_shares.is_refilled() => {}
                 None => class_shares.refill_floors(&[], between, alive),
             }

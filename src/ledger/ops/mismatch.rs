@@ -24,7 +24,7 @@ impl Ledger {
         Configuration { parts: self.configured.own().clone(), quotas: quotas.take(MAX_TOLD).collect() }
     }
 
-    /// Handles a peer's configuration summary.
+    /// Handles a peer's summary of the quotas that it has configured, and reports those that differ from ours.
     pub fn handle_configured(&mut self, from: ReplicaId, theirs: Configuration) {
         let before = self.configured.by(from);
         if from == self.roster.me() || before == Some(&theirs) {

@@ -1,4 +1,5 @@
-//! The operations of the [`Ledger`](super::Ledger). Only these combine its state machines.
+//! The operations of the [`Ledger`](super::Ledger), such as admitting requests, transferring quota and opening windows.
+//! Only these modules coordinate the ledger's separate parts, such as its limits, queues and member list.
 
 pub(super) mod admit;
 pub(super) mod bursts;

@@ -33,12 +33,13 @@ impl Ledger {
         self.checkpoint = None;
     }
 
-    /// Persists that this process may have spent its share of any window that starts at or before `frozen`, so that a
-    /// restarted process does not take it again. Per-caller limits store nothing else.
+    /// Records in the state file that this process may have spent its share of any window that starts at or before
+    /// `frozen`, so that a restarted process does not take that share again. For per-caller limits, this timestamp is
+    /// all that is saved.
     ///
-    /// The same marker also blocks the windows of deployment limits, even unused ones. Their member counts are
-    /// therefore stored first, so that a restarted process can still compute and take the shares that this one never
-    /// touched.
+    /// The timestamp also applies to deployment limits, even to windows that this process never used. So the number of
+    /// members in those windows is saved first, from which a restarted process can still compute and take the unused
+    /// shares.
     pub(in crate::ledger) fn store_frozen(&mut self, frozen: Timestamp, now: Timestamp) {
         let Some(checkpoint) = self.checkpoint.as_mut().filter(|checkpoint| frozen > checkpoint.frozen()) else {
             return;

@@ -78,7 +78,8 @@ impl Ledger {
         self.limits.keys[key].allocate_withheld(known, now);
     }
 
-    /// Scales `amount` down to what the provider's reported limit leaves this fleet in a window that begins at `start`.
+    /// Scales `amount` down to the fraction of `quota` that this fleet can really use in the window that begins at
+    /// `start`, according to the provider's rate limit headers. Without such information, returns `amount` unchanged.
     pub(in crate::ledger) fn scale_to_provider(
         &self,
         key: KeyNo,

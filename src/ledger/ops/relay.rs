@@ -14,7 +14,8 @@ use crate::quota::Timestamp;
 /// Maximum number of changed usage reports (rows) relayed per tick: about four datagrams.
 const MAX_RELAYED_ROWS: usize = 64;
 
-/// Number of usage reports (rows) added round-robin to each relay, changed or not, to make up for lost messages.
+/// How many extra usage reports (rows) are sent each time that reports are relayed to a peer, to make up for lost
+/// messages. They are picked round-robin, whether or not they have changed.
 const RESENT_ROWS: usize = 4;
 
 impl KeyState {
@@ -51,8 +52,8 @@ impl Ledger {
         let to = reachable[self.random.below(reachable.len() as u64) as usize];
         let theirs = self.actors.known(to);
         let since = self.peers.get(to).map_or(0, |peer| peer.relayed);
-        // Skip the peer's own reports, and log entries whose report has changed again since. Such a report is sent when
-        // its latest log entry is reached.
+        // Skip the peer's own usage reports. Also skip a change log entry if the same report has changed again since,
+        // because the later entry will send it.
         let changes = self.outbox.changes.after(since).filter(|(change, row)| {
             Some(row.actor) != theirs && self.limits.keys[row.key].changed(*row) == Some(*change)
         });

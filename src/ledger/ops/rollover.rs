@@ -39,8 +39,9 @@ impl Ledger {
         self.close_old(key, now);
         let state = &self.limits.keys[key];
         for account in state.open.values().filter(|account| state.is_fast_path_disabled(account.window, now)) {
-            // The window stays open so that requests can settle. Set the queued bit to keep the fast path from spending
-            // from it if the clock steps back.
+            // This window has ended, or a limit change cuts it short, but it stays open so that requests can settle.
+            // Marking it as having queued requests keeps lock-free admission (the fast path) from spending from it,
+            // even if the clock steps back.
             state.ring.set_queued(account.window.number(), true);
         }
         usize::from(opens) + scans
@@ -49,8 +50,8 @@ impl Ledger {
     /// Prepares to leave the fleet: chooses the first window in which this replica takes no share, and opens the
     /// windows before it.
     ///
-    /// It first takes the shares that its next tick would. A peer that ticked earlier has already split those windows
-    /// with this replica as a member, so its part of them would otherwise go unused.
+    /// Before choosing, this replica takes the shares that it would take at its next tick. A peer whose tick came
+    /// earlier has already counted it as a member of those windows, so these shares would otherwise go unused.
     pub(in crate::ledger) fn schedule_departure(&mut self, now: Timestamp) {
         for key in self.limits.active.clone() {
             self.roll(key, now);
@@ -87,7 +88,8 @@ impl Ledger {
     /// is already open under a quota that this one replaced.
     pub(in crate::ledger) fn open(&mut self, key: KeyNo, window: Window, now: Timestamp) -> Option<&mut Account> {
         let current = self.limits.keys[key].window_at(now);
-        // Wallets exist only for the last few windows, the current one and the next one.
+        // The atomic counters of spendable quota (wallets) exist only for the last few windows, the current one and the
+        // next one, so no other window can be opened.
         let reach = self.limits.keys[key].slices.settle_slices;
         if window.number() + reach < current.number() || window.number() > current.number() + 1 {
             return None;
@@ -100,8 +102,8 @@ impl Ledger {
                 return None;
             }
             let version = self.limits.keys[key].version_in(window)?;
-            // Wallets live in a ring buffer indexed by window number. Close the older window that may still occupy this
-            // one's slot.
+            // Each window's spendable balance (wallet) is kept in a ring buffer indexed by window number. Close the
+            // older window that may still occupy this window's slot.
             self.close_before(key, window.number().saturating_sub(RING as u64 - 1), now);
             self.limits.keys[key].open_account(version, window, now);
             self.restore_window(key, window.number(), now);
@@ -129,7 +131,8 @@ impl Ledger {
         let checkpoint = &mut self.checkpoint;
         let mut scans = 0;
         let mut is_lost = false;
-        // Returns `None` if the share is not known yet, and `Some(None)` if this replica will never have one.
+        // Takes this replica's share of `amount` for the period `instalment`. Returns `None` if the share is not known
+        // yet, and `Some(None)` if this replica will never have one for that period.
         let mut share = |account: &mut Account, instalment: Window, amount: u64| {
             let shape = Shape::of(&account.key);
             if !allocated.is_free(shape, *own, instalment) {
@@ -170,9 +173,9 @@ impl Ledger {
                         carry.allocate_late(number, share);
                     }
                     if carry.next > account.window.number() || account.window.end() > ring.until() {
-                        // This time slice of the token bucket gets no new share. Either its share was already taken
-                        // before its first use, or the bucket is replaced during the slice and the new quota covers the
-                        // remaining time.
+                        // Add no quota for this refill interval (slice) of the token bucket. Either this replica
+                        // already took its share of the refill before the slice was first used, or a limit change
+                        // replaces the bucket during the slice and the new quota covers the remaining time.
                         account.allocate(0, ring);
                         break;
                     }

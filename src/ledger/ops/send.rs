@@ -23,11 +23,12 @@ const SENDS: u8 = 3;
 /// older information on which replica has spare quota, but a request for quota still gets an immediate reply.
 const COPIES_PER_S: u64 = 12_000;
 
-/// For the send budget, this many entries in a usage report's list of transfers count as one more report, because they
-/// take as many bytes.
+/// This many transfer totals in a usage report take as many bytes as a whole report, so they count as one more report
+/// against the cap on reports sent per second.
 const TRANSFERS_PER_COPY: usize = 3;
 
-/// Approximate number of replicas that send a large roster to a newcomer in the same tick.
+/// Approximate number of replicas that send their full member list (roster) to a new replica in one gossip tick, if the
+/// list is large. The others wait their turn.
 const ROSTER_SENDERS: u64 = 8;
 
 /// Maximum number of members in the member list that is published through the `chitchat` gossip library.
@@ -43,7 +44,8 @@ impl Ledger {
     pub(in crate::ledger) fn publish_rows(&mut self) {
         let peers = self.roster.peers().count().max(1) as u64;
         let copies = COPIES_PER_S * self.time.interval.as_millis() as u64 / 1_000;
-        // A leaving replica ignores the budget, because it may get no more ticks.
+        // Limit the number of usage reports sent in this tick, unless this replica is leaving and may get no more
+        // ticks.
         let mut budget = if self.roster.is_leaving() { usize::MAX } else { (copies / peers).max(1) as usize };
         let turn = std::mem::replace(&mut self.outbox.next_published, KeyNo::FIRST);
         let keys: Vec<KeyNo> =
@@ -105,8 +107,8 @@ impl Ledger {
             self.send_class_report(key, window, Some((actor, id)));
         }
         self.outbox.send(Target::Replica(id), Message::Row(row));
-        // Send the per-class report after the usage report too. A peer ignores it for a window that it has not opened,
-        // and the usage report may be what opens it.
+        // Send the report of each class's usage after the usage report (row), even if it was also sent before it. A
+        // peer ignores a class report for a window that it is not tracking yet, and the row may be what makes it start.
         self.send_class_report(key, window, Some((actor, id)));
     }
 
@@ -162,14 +164,15 @@ impl Ledger {
         }
     }
 
-    /// Returns whether a roster message sent now would contain anything new for a peer. Without this check, two
-    /// replicas that are both waiting for send budget or for their turn would reply to each other forever.
+    /// Returns whether a membership (roster) message sent now would contain anything new for a peer. Changes can be
+    /// delayed by the per-tick send limit, or because peers take turns to send large updates. Without this check, two
+    /// replicas whose changes are both delayed would reply to each other forever.
     pub(in crate::ledger) fn has_roster_update_for(&self, to: ReplicaId, now: Timestamp) -> bool {
         self.roster.has_changes_for(to, self.is_turn_of(to, now), self.outbox.roster_budget)
     }
 
-    /// Returns whether it is this replica's turn to send the bulk of a large roster to a peer. About [`ROSTER_SENDERS`]
-    /// replicas do so in each tick.
+    /// Returns whether it is this replica's turn to send a large member list (roster) to the peer `to`. Replicas take
+    /// turns, so that only about [`ROSTER_SENDERS`] of them send it to that peer in each tick.
     fn is_turn_of(&self, to: ReplicaId, now: Timestamp) -> bool {
         let turns = self.peers.len() as u64 / ROSTER_SENDERS + 1;
         let tick = now.unix_ms() / self.time.interval.as_millis().max(1) as u64;
@@ -192,8 +195,7 @@ impl Ledger {
         rows.into_iter().map(|(_, row)| row).collect()
     }
 
-    /// Returns a counter that increases whenever a usage report changes, either one in [`Ledger::own_rows`] or a
-    /// peer's.
+    /// Returns a counter that increases whenever a usage report changes, whether this replica's or a peer's.
     pub const fn changes(&self) -> u64 {
         self.outbox.changes.latest()
     }
@@ -220,8 +222,8 @@ impl Ledger {
         } else {
             let Some(peer) = account.peers.get(&actor) else { return Vec::new() };
             let replica = self.actors.id_of(actor);
-            // The peer may be configured with a different limit, and a report relayed on its behalf must show the
-            // peer's limit.
+            // The peer may have a different quota configured for this limit. Its usage report, which we relay, must
+            // state the peer's quota and not ours.
             let other = self.limits[state.limit].mismatches.get(&(replica, account.key.quota.unit()));
             let other = other.and_then(|other| Some(Key { quota: other.quota?, ..account.key }));
             Row {

@@ -30,8 +30,8 @@ impl Ledger {
                 let (share, carried) = self.rights_if_opened(key, window, now);
                 let owned = share as i64 + carried;
                 let rest = if self.attached { limit.saturating_sub(owned.max(0) as u64) } else { 0 };
-                // Peers' usage is unknown. Assume that the rest is split evenly, and leave out unreachable peers'
-                // parts.
+                // Peers' usage is unknown. Assume that the quota that this replica does not own is split evenly among
+                // them, and count only the reachable ones.
                 let others = self.replicas_in(None, window) - 1;
                 let reachable = self.roster.peers().filter(|(id, _)| self.is_reachable(*id, now)).count();
                 let reachable = u128::from(rest) * reachable as u128 / u128::from(others.max(1));
@@ -39,8 +39,8 @@ impl Ledger {
             }
         };
         let spendable = balance.max(0) as u64;
-        // Leave out what `elastic` mode lets this replica spend beyond the quota it owns. Peers' quota is computed as
-        // the remainder, and would look too small.
+        // Count only the quota that this replica owns, without the extra that `elastic` mode lets it spend. The peers'
+        // quota (`margin`) is the limit minus usage minus this amount, so including the extra would understate it.
         let rights = if state.mode_in(window).has_rights() { owned.max(0) as u64 } else { spendable };
         let margin = limit.saturating_sub(used).saturating_sub(rights);
         let margin_reachable = reachable.min(margin);
@@ -185,8 +185,8 @@ impl Ledger {
         } else {
             let current = state.window_at(now);
             let covered = slices.covered_at(current, standing.used, amount, now);
-            // Just after this window ends, requests are still charged to it as well as to the next (the boundary
-            // guard). The request does not fit in it, so wait that out too.
+            // For a short time after this window ends, requests are charged to both it and the next window (the
+            // boundary guard). This window has too little quota for the request, so add that time to the wait.
             let guarded_ms = if slices.guarded && covered >= current.end() { edge.early_ms } else { 0 };
             covered.plus(Duration::from_millis(guarded_ms)).since(now)
         };

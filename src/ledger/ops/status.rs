@@ -23,13 +23,13 @@ pub struct Status {
     pub node: String,
     /// Its advertised address, or `None` if it is standalone.
     pub addr: Option<SocketAddr>,
-    /// Whether it is ready for traffic.
+    /// Whether this replica is ready for traffic.
     pub ready: bool,
-    /// The first window start for which it takes a share, or `None` until it has joined.
+    /// The start of the first window in which this replica takes a share, or `None` until it has joined the fleet.
     pub joined: Option<Timestamp>,
-    /// Whether it owns a share of every current window.
+    /// Whether this replica owns a share of the current window of every quota.
     pub has_share: bool,
-    /// Whether it is leaving.
+    /// Whether this replica is leaving the fleet.
     pub leaving: bool,
     /// Problems that block or reduce this replica's share of the limits, each with a fix.
     pub blocked: Vec<Blocked>,
@@ -37,12 +37,12 @@ pub struct Status {
     pub silent: Vec<Blocked>,
     /// Whether this replica has been declared dead. If so, it takes no more shares.
     pub declared_gone: bool,
-    /// How far its clock has stepped back from the latest time that it showed. No new window starts on this replica
-    /// until the clock catches up.
+    /// How far this replica's clock has stepped back from the latest time that it showed. No new window starts on this
+    /// replica until the clock catches up.
     pub clock_behind: Duration,
-    /// All other replicas on its roster.
+    /// The status of every other replica on this replica's member list.
     pub peers: Vec<PeerStatus>,
-    /// All limits that it enforces.
+    /// The status of each limit that this replica enforces.
     pub limits: Vec<LimitStatus>,
     /// The number of quotas that peers have configured and this replica has not, but still tracks.
     pub held: usize,
@@ -83,18 +83,18 @@ pub struct PeerStatus {
     pub addr: SocketAddr,
     /// Whether messages get through in both directions.
     pub reachable: bool,
-    /// The time since its last direct message, or `None` if there has been none.
+    /// The time since the last message received directly from this peer, or `None` if there has been none.
     pub staleness: Option<Duration>,
     /// Its clock minus ours, in milliseconds.
     pub skew_ms: Option<i64>,
-    /// If it is gone, the first window start for which it takes no share.
+    /// If the peer has left or is confirmed dead, it takes no share of windows that start at or after this time.
     pub gone: Option<Timestamp>,
 }
 
 /// One replica's view of a limit.
 #[derive(Clone, Debug)]
 pub struct LimitStatus {
-    /// The deployment's id or the `limit_id`.
+    /// The limit's name: its configured `limit_id`, or else the id of its deployment.
     pub name: String,
     /// The enforcement mode.
     pub mode: Mode,
@@ -119,7 +119,7 @@ pub struct Overshoot {
     /// The guaranteed maximum by which the fleet can exceed the limit in this window. docs/guarantees.md has the
     /// formula for each mode.
     pub bound: u64,
-    /// This replica's estimate, which is not a guarantee.
+    /// This replica's estimate of how far the fleet will exceed the limit in this window. It is not a guarantee.
     pub expected: u64,
 }
 
@@ -246,8 +246,8 @@ impl Ledger {
     pub fn blocked(&self, clock: Timestamp) -> Vec<Blocked> {
         let mut blocked = self.roster.blocked();
         if let Some(problem) = &self.discovery_problem {
-            // The lookup error is more specific than the roster's entry for a missing discovery result, so it replaces
-            // that entry.
+            // The roster may already report that there is no discovery result. Replace that problem with the lookup's
+            // own error, which is more specific.
             blocked.retain(|other| other.who != problem.who);
             blocked.insert(0, problem.clone());
         }
@@ -285,7 +285,7 @@ impl Ledger {
         let peers = self.roster.peers().filter(|(id, _)| !self.is_reachable(*id, now));
         let silent = peers.filter_map(|(id, slot)| {
             let peer = self.peers.get(id).copied().unwrap_or_default();
-            // A peer that has never sent anything is reported by `blocked` instead.
+            // Skip a peer that has never sent anything. `Roster::blocked` reports those.
             let unheard = now.since(peer.last_seen);
             let unechoed = clock.min(now).since(peer.echo);
             let heard = peer.contact.is_some();
@@ -338,7 +338,8 @@ impl Ledger {
         self.open_windows_if(limit, |key| key.quota.unit() == unit)
     }
 
-    /// Like [`Ledger::open_windows`], for the windows of one quota, ignoring its amount.
+    /// Returns this replica's counters for each open window of one quota: window start, reserved, refunded, and the
+    /// quota that it owns, spent or not. The amount of `quota` is ignored in the lookup.
     pub fn open_windows_of(&self, limit: &str, quota: Quota) -> Vec<(Timestamp, u64, u64, u64)> {
         self.open_windows_if(limit, |key| Shape::of(key) == Shape::of(&Key { quota, ..*key }))
     }

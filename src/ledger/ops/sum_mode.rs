@@ -17,8 +17,8 @@ use crate::quota::{KeyNo, Margin, Mode, Timestamp, Window};
 const SAFETY_FACTOR: u64 = 2;
 
 impl Ledger {
-    /// Recomputes how much of each of a quota's windows `sum` mode holds back for unreported usage. That margin depends
-    /// on how recently each peer has reported.
+    /// In `sum` mode, recomputes the safety margin in each of a quota's windows: the amount held back for usage that
+    /// peers have not reported yet. It depends on how recently each peer has reported.
     pub(in crate::ledger) fn update_margins(&mut self, key: KeyNo, now: Timestamp) {
         let accounts = self.limits.keys[key].open.values().filter(|account| !account.mode.has_rights());
         let windows: Vec<Window> = accounts.map(|account| account.window).collect();
@@ -34,7 +34,8 @@ impl Ledger {
         self.limits.keys[key].set_ceiling(window.number(), ceiling);
     }
 
-    /// Returns how much of a window the whole fleet may use: the limit minus the margin. `None` outside `sum` mode.
+    /// Returns how much of a window the whole fleet may use in `sum` mode: the limit, minus a safety margin for usage
+    /// that peers have not reported yet. `None` in other modes.
     pub(in crate::ledger) fn ceiling(&self, key: KeyNo, window: Window, now: Timestamp) -> Option<u64> {
         let quota = self.limits.keys[key].version_at(window.start()).quota;
         let limit = quota.largest_claim();
@@ -72,15 +73,16 @@ impl Ledger {
         Some((limit, replicas.saturating_mul(account.mode.largest(limit)).saturating_sub(limit)))
     }
 
-    /// Returns the amount of a window that is held back for unreported usage. `None` outside `sum` mode.
+    /// Returns how much of a window's quota is kept unspent in `sum` mode, to cover usage that peers have not reported
+    /// yet. `None` in other modes.
     fn margin(&self, key: KeyNo, window: Window, now: Timestamp) -> Option<u64> {
         let limit = self.limits.keys[key].version_at(window.start()).quota.largest_claim();
         match self.limits.keys[key].mode_in(window) {
             Mode::Sum { margin: margin @ Margin::Fixed(_) } => Some(margin.fixed(limit)),
             Mode::Sum { margin: Margin::Auto } => {
-                // Hold back at most an even split of the limit per peer, even an unreachable one, like its share in
-                // `strict` mode. So one crash does not block the fleet, and the two sides of a partition add up to the
-                // limit.
+                // The margin for each peer's unreported usage is capped at `limit / replicas`, the share it would have
+                // in `strict` mode, even if the peer is unreachable. So one crashed peer does not block the fleet, and
+                // what the two sides of a partition may spend adds up to the limit.
                 let replicas = self.roster.peers().count() as u64 + 1;
                 let parts =
                     self.unreported(key, window, now).map(|unreported| unreported.saturating_mul(SAFETY_FACTOR));

@@ -6,11 +6,12 @@
 use crate::ledger::Ledger;
 use crate::quota::{KeyNo, Timestamp};
 
-/// Work budget of one step of a tick, counted in peers' usage reports (rows) visited: about half a millisecond. Each
-/// quota in use costs at least 72, so with more than about 200 of them a tick takes several steps.
+/// Work budget of one step of a gossip tick: about half a millisecond. One unit is the work of visiting one peer's
+/// usage report (row). Each quota in use costs at least 72 units, so with more than about 200 quotas a tick takes
+/// several steps.
 const STEP_BUDGET: usize = 16_384;
 
-/// Fixed cost of processing one quota, in the unit of [`STEP_BUDGET`].
+/// The fixed work of processing one quota, which counts against [`STEP_BUDGET`] like visiting this many usage reports.
 const COST_PER_QUOTA: usize = 32;
 
 /// The remaining work of a gossip tick. A tick runs in steps, so that it does not block requests for long.
@@ -30,7 +31,8 @@ enum Phase {
     Rows,
     /// Request quota from peers to cover overspending.
     Debts(KeyNo),
-    /// Request quota ahead of time where it is running low.
+    /// Ask peers in advance for transfers of the quotas that are running low on this replica, resuming at the given
+    /// quota.
     Rights(KeyNo),
     /// Do the work that is not specific to a quota: handoffs, relaying, membership messages and queue timeouts.
     Others,
@@ -70,8 +72,9 @@ impl Ledger {
                 Phase::Windows(from) => match self.limits.active.range(from..).next().copied() {
                     Some(key) => {
                         let written = if self.checkpoint.is_some() { 2 * COST_PER_QUOTA } else { 0 };
-                        // Opening a window ranks all replicas to split its quota. Each replica costs two units of the
-                        // budget.
+                        // Count this work against the step's budget (`STEP_BUDGET`). `roll` returns how often it
+                        // scanned the member list, as it does to split a new window's quota. Each scan costs two units
+                        // per peer.
                         cost += COST_PER_QUOTA + written + 2 * peers.len() * self.roll(key, now);
                         if !self.limits.keys[key].open.is_empty() {
                             self.limits.keys[key].measure(tick.elapsed_ms, now);

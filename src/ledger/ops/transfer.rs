@@ -43,9 +43,9 @@ pub(in crate::ledger) type Reachable = (ReplicaIndex, ReplicaId);
 struct Donor {
     actor: ReplicaIndex,
     id: ReplicaId,
-    /// Its unspent quota, as last reported.
+    /// The peer's unspent quota, as it last reported.
     hint: u64,
-    /// Its own demand, in units per second.
+    /// The rate at which this peer's own clients request quota, in units per second.
     demand: u64,
 }
 
@@ -56,8 +56,8 @@ impl Ledger {
         if firsts.is_empty() {
             return;
         }
-        // Each peer can have only one outstanding request per window. The class that started waiting last goes first,
-        // so that another class's long queue does not occupy all peers.
+        // Only one request for quota can be outstanding to each peer per window. Ask first for the class that started
+        // waiting last, so that another class's long queue does not occupy all peers.
         let waited =
             firsts.last().and_then(|(_, request)| self.queues.waited_ms(limit, request.class, self.time.clock));
         let waited = u64::from(waited.unwrap_or(0));
@@ -111,8 +111,9 @@ impl Ledger {
                 continue;
             };
             let need = owned.unsigned_abs();
-            // `elastic` mode lets a replica spend somewhat more than it owns. Request that amount as a prefetch, not as
-            // debt, because peers would cover a debt even with quota that is set aside for other classes.
+            // `elastic` mode lets a replica spend somewhat more than it owns. If there are classes of callers, ask for
+            // that permitted excess as a low-priority `Prefetch`. Peers would cover a `Debt` request even with quota
+            // that is set aside for other classes.
             let is_allowed = state.ring.has_classes() && state.balance(number) >= 0;
             let kind = if is_allowed { RequestKind::Prefetch } else { RequestKind::Debt };
             let wanted = RequestParams { need, want: need, kind, class: ClassNo::DEFAULT, waiting_ms: 0 };
@@ -140,7 +141,8 @@ impl Ledger {
         for donor in self.donors(key, window, None, peers) {
             rights = rights.saturating_add(donor.hint);
             let spare = donor.hint.saturating_sub(2 * donor.demand * PREFETCH_HORIZON_S);
-            // Randomize half of the score, so that replicas do not all pick the same donor.
+            // Scale the peer's spare quota by a random 50% to 100%, so that replicas do not all ask the same peer for
+            // quota.
             let spare = spare / 2 + random.below(spare / 2 + 1);
             if best.is_none_or(|(max, _)| spare > max) {
                 best = Some((spare, donor));
@@ -305,7 +307,8 @@ impl Ledger {
     ) -> impl Iterator<Item = Donor> + use<'a> {
         let account = self.limits.keys[key].open.get(&window.number());
         let class_shares = self.limits.keys[key].class_shares(window.number());
-        // Computed lazily, because usually every peer has reported its actual balance.
+        // The even share that is assumed for a peer that has not reported its balance. Computed lazily, because usually
+        // every peer has reported.
         let even = LazyCell::new(move || {
             let replicas = self.roster.peers().count() as u64 + 1;
             self.limits.keys[key].version_at(window.start()).quota.largest_claim() / replicas
@@ -348,8 +351,8 @@ impl Ledger {
         own.saturating_add(rights) < typical.saturating_mul(4 * (peers as u64 + 1))
     }
 
-    /// Asks peers for quota. If at least two have twice the needed amount, picks one of them at random. Otherwise
-    /// splits the request over the peers with the most quota, up to what each has.
+    /// Asks peers for quota. If at least two peers each report twice the needed amount or more, asks one of them at
+    /// random. Otherwise splits the needed amount over the peers with the most quota, up to what each has.
     fn request_rights(
         &mut self,
         key: KeyNo,

@@ -8,10 +8,12 @@ use crate::ledger::queue::AdmissionRequest;
 use crate::ledger::windows::account::Account;
 use crate::quota::{KeyNo, LimitId, LimitNo, Timestamp, Unit};
 
-/// A window counts as full at this percentage. The remainder may be spread over pods in amounts smaller than a request.
+/// A window counts as full once this percentage of its quota is reserved or used. It is below 100 because the remainder
+/// may be spread over pods in amounts too small for a request.
 const FULL_PERCENT: u128 = 75;
 
-/// A full window is reported if less than this percentage of it was used.
+/// A window that was filled by reservations is reported as underused if its actual usage ends up below this percentage
+/// of the limit.
 const UNDERUSED_PERCENT: u128 = 50;
 
 impl Ledger {
@@ -27,7 +29,9 @@ impl Ledger {
         (percent < UNDERUSED_PERCENT && is_known()).then_some(percent as u8)
     }
 
-    /// Marks the current window as full for each token quota that cannot fit the request.
+    /// Records that the current window is full, for each of a limit's token quotas that cannot fit the request and is
+    /// at least `FULL_PERCENT` percent used or reserved. This is later used to detect windows that reservations filled
+    /// but responses left mostly unused. Token buckets are skipped.
     pub(in crate::ledger) fn mark_full(&mut self, limit: LimitNo, request: &AdmissionRequest, now: Timestamp) {
         for position in 0..self.limits[limit].keys.len() {
             let key = self.limits[limit].keys[position];
@@ -45,8 +49,9 @@ impl Ledger {
         }
     }
 
-    /// Returns the percentage that the fleet used of the latest window whose responses have had time to finish, if that
-    /// window was full. Unsettled reservations count as used, so the result is never too low.
+    /// Returns the fleet's usage of a recent window as a percentage of the limit, if reservations filled that window.
+    /// It uses the latest window whose responses have had time to finish. Unsettled reservations count as used, so the
+    /// result is never too low.
     fn used_percent_if_full(&self, key: KeyNo, now: Timestamp) -> Option<u128> {
         let state = &self.limits.keys[key];
         let settled = state.open.values().filter(|account| {

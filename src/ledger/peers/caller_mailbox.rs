@@ -25,10 +25,11 @@ const MAX_LEAVERS: usize = 4_096;
 /// Maximum number of distinct window layouts (lengths and time zones). It is bounded because peers can add to them.
 const MAX_GRIDS: usize = 4_096;
 
-/// The length of a local day on which clocks are set back, by at most two hours.
+/// The longest that a calendar day can last: 24 hours, plus up to two when daylight saving time ends.
 const LONGEST_DAY: Duration = Duration::from_secs(26 * 3_600);
 
-/// Incoming and delayed outgoing messages about per-caller limits, and the state of handoffs.
+/// Incoming and delayed outgoing messages about per-caller limits. Also tracks handoffs, in which a leaving replica
+/// passes its per-caller quota to a peer.
 #[derive(Debug, Default)]
 pub(in crate::ledger) struct CallerMailbox {
     /// Whether each peer supports [`CallerUpdate`]. A peer is missing until that is known.
@@ -40,18 +41,20 @@ pub(in crate::ledger) struct CallerMailbox {
     delayed: BTreeMap<ReplicaId, Vec<CallerUpdate>>,
     /// When the limiter next has to process waiting per-caller requests.
     due: Option<Timestamp>,
-    /// Whether a tick has passed that the limiter has not yet processed.
+    /// Whether the ledger's periodic tick has run since the limiter last processed its per-caller limits.
     has_ticked: bool,
-    /// The window layouts of all per-caller limits.
+    /// The distinct ways in which per-caller limits divide time into windows: a fixed length, or the days of a time
+    /// zone.
     windows: Vec<Grid>,
-    /// The share assignments that leaving peers handed off to this replica. Each entitles it to a departed replica's
-    /// shares of per-caller limits.
+    /// The member lists received from leaving peers. From each, this replica computes one departed replica's shares of
+    /// per-caller limits, and takes them over.
     seats: Arc<Seats>,
     /// For each departed replica, the replica that reported taking over its per-caller quota.
     handoff_targets: BTreeMap<ReplicaId, ReplicaId>,
     /// The peers that have reported which departed replicas they took over.
     reported_takeovers: BTreeSet<ReplicaId>,
-    /// What this replica hands off and to which peer, once it is leaving.
+    /// The peer that takes over this replica's shares of per-caller limits, and the data handed to that peer. `None`
+    /// until this replica is leaving the fleet and has chosen the peer.
     leaving: Option<Arc<Leaving>>,
     /// Whether the peer that takes over from this leaving replica has received all of its per-caller quota.
     has_handed_over: bool,
@@ -77,7 +80,7 @@ impl CallerMailbox {
         self.reads.get(&id).copied()
     }
 
-    /// Registers the window layout of a per-caller limit.
+    /// Records the length and alignment of the windows that a per-caller limit uses.
     pub(in crate::ledger) fn register_window(&mut self, window: Grid) {
         if !self.windows.contains(&window) && self.windows.len() < MAX_GRIDS {
             self.windows.push(window);
@@ -89,7 +92,7 @@ impl CallerMailbox {
         !self.windows.is_empty()
     }
 
-    /// Returns the start of the current window for each registered window layout.
+    /// Returns the start of the current window, for each window length or time zone that a per-caller limit uses.
     pub(in crate::ledger) fn current_starts(&self, now: Timestamp) -> impl Iterator<Item = Timestamp> {
         self.windows.iter().map(move |window| window.window_at(now).start())
     }
@@ -154,7 +157,7 @@ impl CallerMailbox {
         self.reported_takeovers.retain(|id| is_known(*id));
     }
 
-    /// Records that a peer has reported which departed replicas it took over.
+    /// Records that a peer has reported whose per-caller quota it took over when those replicas left.
     pub(in crate::ledger) fn mark_takeovers_reported(&mut self, from: ReplicaId) {
         self.reads.insert(from, true);
         self.reported_takeovers.insert(from);
@@ -170,12 +173,14 @@ impl CallerMailbox {
         self.leaving.as_ref()
     }
 
-    /// Sets what this leaving replica hands off and to which peer. Only the first call has an effect.
+    /// Records this leaving replica's plan for passing its per-caller quota to a peer. Only the first call has an
+    /// effect.
     pub(in crate::ledger) fn leave(&mut self, leaving: Leaving) {
         self.leaving.get_or_insert_with(|| Arc::new(leaving));
     }
 
-    /// Returns whether the handoff is complete, or there is nothing to hand off.
+    /// Returns whether a peer has received all of this leaving replica's per-caller quota, or there are no per-caller
+    /// limits.
     pub(in crate::ledger) const fn has_handed_over(&self) -> bool {
         self.has_handed_over || !self.has_caller_limits()
     }
@@ -225,7 +230,7 @@ impl CallerMailbox {
         delayed.flat_map(|(to, all)| all.into_iter().map(move |update| (to, update))).collect()
     }
 
-    /// Returns whether a tick has passed since the last call.
+    /// Returns whether a gossip tick has run since the last call. Ticks count only while there are per-caller limits.
     pub(in crate::ledger) fn take_tick(&mut self) -> bool {
         std::mem::take(&mut self.has_ticked)
     }

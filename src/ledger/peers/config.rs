@@ -17,15 +17,17 @@ pub const MAX_TOLD: usize = 128;
 /// and lists the quotas only for parts in which a peer's hash differs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Configuration {
-    /// A hash of the quotas in each non-empty part, where a part is all limits whose ids have the same highest byte.
+    /// The limits are split into parts by the highest byte of their ids. Maps that byte to a hash of the part's quotas,
+    /// for each non-empty part.
     pub parts: BTreeMap<u8, u32>,
-    /// The quotas in the parts that differ from a peer's, sorted by key and truncated to [`MAX_TOLD`].
+    /// This replica's quotas, but only for the groups of limits (`parts`) whose hash differs from a peer's. Sorted by
+    /// key and truncated to [`MAX_TOLD`].
     pub quotas: Vec<Key>,
 }
 
 impl Configuration {
-    /// Returns whether this summary is enough to know all of a limit's quotas, or that it has none. It may not be,
-    /// because the list of quotas is partial.
+    /// Returns whether this advertised configuration shows exactly which quotas the replica has for `limit`, which may
+    /// be none. It may not show that, because it lists only some of the replica's quotas.
     fn covers(&self, limit: LimitId) -> bool {
         let part = part_of(limit);
         let is_named = self.quotas.iter().any(|key| part_of(key.limit) == part);
@@ -76,8 +78,8 @@ impl PeerConfigs {
         self.configs.iter().find(|(_, peers)| peers.contains(&peer)).map(|(theirs, _)| theirs)
     }
 
-    /// Returns whether a peer's advertised summary is enough to know all its quotas for this limit, because its hash
-    /// matches ours or it lists them.
+    /// Returns whether the configuration summary that a peer advertised tells us all its quotas for `limit`. It does if
+    /// its hash for that group of limits matches ours, or if it lists those quotas.
     pub(in crate::ledger) fn covers(&self, peer: ReplicaId, limit: LimitId) -> bool {
         let part = part_of(limit);
         self.by(peer).is_some_and(|theirs| theirs.parts.get(&part) == self.own.get(&part) || theirs.covers(limit))
@@ -112,7 +114,8 @@ impl PeerConfigs {
     }
 }
 
-/// Returns which of the 256 parts of the id space a limit belongs to.
+/// Returns the highest byte of a limit's id. It assigns the limit to one of 256 groups, in which replicas compare their
+/// configurations.
 const fn part_of(limit: LimitId) -> u8 {
     limit.bits().to_be_bytes()[0]
 }

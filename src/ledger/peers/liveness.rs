@@ -16,8 +16,8 @@ use crate::quota::{EPSILON, Timestamp};
 /// second tick, so this means three missed frames in a row.
 const REACHABLE_TICKS: u32 = 6;
 
-/// How long an address is remembered after a frame from it was dropped. A peer that gets no reply retries once a
-/// second, so its status does not flap.
+/// How long to remember that an address sent a frame that could not be decrypted or decoded. A peer that gets no reply
+/// retries once a second, so the record does not expire while the problem lasts.
 const REJECTED_FOR: Duration = Duration::from_secs(60);
 
 /// Connection state for one peer.
@@ -28,12 +28,14 @@ pub(in crate::ledger) struct Peer {
     /// When we sent the latest frame that the peer has confirmed receiving, by echoing its timestamp.
     pub(in crate::ledger) echo: Timestamp,
     pub(in crate::ledger) rtt_ms: u64,
-    /// Its clock minus ours.
+    /// The peer's clock minus this replica's, in milliseconds.
     pub(in crate::ledger) skew_ms: i64,
     pub(in crate::ledger) contact: Option<Contact>,
-    /// The position in the change log up to which other replicas' usage reports (rows) have been relayed to it.
+    /// How far this replica has got in relaying other replicas' usage reports to this peer, as a sequence number in the
+    /// log of changed reports.
     pub(in crate::ledger) relayed: u64,
-    /// When it was last sent a roster message, and how many of those it has not acknowledged.
+    /// When this peer was last sent our member list (roster). `roster_tries` counts the consecutive sends that it has
+    /// not acknowledged.
     pub(in crate::ledger) roster_sent: Timestamp,
     pub(in crate::ledger) roster_tries: u32,
 }
@@ -79,8 +81,8 @@ impl Peers {
             // with `clock` and not with the monotonic `now`.
             if is_new && echo <= clock {
                 let sample = (clock.since(echo).as_millis() as u64).max(1);
-                // A sample includes the peer's own delay, so the minimum is the best estimate. It may rise by 1/16 per
-                // frame, in case the path has become slower.
+                // A round-trip time sample includes the time that the peer took to reply, so the smallest sample is the
+                // best estimate. The estimate may rise by 1/16 per frame, in case the network has become slower.
                 peer.rtt_ms = if peer.rtt_ms == 0 { sample } else { sample.min(peer.rtt_ms + peer.rtt_ms / 16 + 1) };
             }
         }

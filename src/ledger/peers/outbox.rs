@@ -7,16 +7,16 @@ use super::index::ReplicaIndex;
 use crate::ledger::message::{Message, Target, Transmit};
 use crate::quota::KeyNo;
 
-/// Maximum number of roster entries sent per tick when the roster is large, at 70 bytes each. A peer that waits for an
-/// acknowledgement gets it immediately, and the other changes as the budget allows.
+/// Maximum number of member list (roster) entries sent per tick when the list is large, at 70 bytes each. The entry
+/// that acknowledges a peer's join is exempt and sent immediately. Other changed entries wait for this budget.
 const ROSTER_BUDGET: usize = 4_096;
 
-/// Outgoing messages and the state that paces them.
+/// The queue of outgoing messages, and the budgets and round-robin positions that limit what is sent in each tick.
 #[derive(Debug)]
 pub(in crate::ledger) struct SendQueue {
     queue: VecDeque<Transmit>,
     pub(in crate::ledger) changes: ChangeLog,
-    /// The number of roster entries that may still be sent in this tick.
+    /// How many more member list (roster) entries may be sent to peers in this gossip tick.
     pub(in crate::ledger) roster_budget: usize,
     /// The quota whose usage reports (rows) are broadcast first at the next tick, because the send budget ran out
     /// there.
@@ -24,7 +24,8 @@ pub(in crate::ledger) struct SendQueue {
     /// The number of ticks needed to broadcast every quota's usage once within the send budget, as computed at the last
     /// tick.
     pub(in crate::ledger) rounds: u32,
-    /// The next usage report (row) in the round-robin resend of all of them, changed or not.
+    /// The usage report (row) to resend next. All reports are resent in turn, even unchanged ones, in case they were
+    /// lost.
     pub(in crate::ledger) next_resent: RowId,
     last_seq: u64,
 }

@@ -37,10 +37,11 @@ pub struct Saved {
     pub frozen: Timestamp,
     /// The unspent quota of each window, with the index of its record in the file.
     pub rights: Vec<(usize, Rights)>,
-    /// How many replicas shared the windows that began at a given time, as (record index, window start, member count).
+    /// How many replicas split the limits in windows with a given start time, as (index of the record in the state
+    /// file, window start, number of replicas).
     pub census: Vec<(usize, Timestamp, u64)>,
-    /// Whether all records are present and intact. If so, the previous process took no share of a window that is
-    /// missing from `rights`.
+    /// Whether all records of the state file are present and intact. If so, a window with no record in `rights` is one
+    /// of which the previous process took no share.
     pub is_whole: bool,
 }
 
@@ -51,7 +52,8 @@ pub struct Rights {
     pub limit: LimitId,
     /// The quota's unit.
     pub unit: Unit,
-    /// The quota's [`version`](crate::ledger::Quota::version).
+    /// A stable hash of the quota's settings, such as its amount and window length. See
+    /// [`version`](crate::ledger::Quota::version).
     pub quota: u64,
     /// The window's start (inclusive).
     pub start: Timestamp,
@@ -90,12 +92,13 @@ impl Saved {
         Some(saved)
     }
 
-    /// Returns the contents of a new state file, in which nothing is allocated.
+    /// Returns the contents of a new state file: just a header, which records that no share has been taken.
     pub(crate) fn initial(boot: Boot) -> [u8; PART] {
         encode_header(boot, Timestamp::ZERO, 1)
     }
 
-    /// Returns whether `bytes` begin with an intact header of a known version, from any boot.
+    /// Returns whether `bytes` begin with an intact state file header of a known format version, even one that was
+    /// written before the machine last rebooted.
     pub(crate) fn is_readable(bytes: &[u8]) -> bool {
         let first = bytes.first_chunk().and_then(|part| decode_record(0, part));
         first.is_some_and(|words| words[..2] == [u64::from_le_bytes(MAGIC), VERSION])
@@ -108,7 +111,8 @@ impl Saved {
     }
 }
 
-/// Encodes the header of a file with this many records.
+/// Encodes the header of a state file with `parts` records. `frozen` is the start of the latest window of which a share
+/// may have been taken.
 pub(in crate::ledger) fn encode_header(boot: Boot, frozen: Timestamp, parts: usize) -> [u8; PART] {
     let [magic, version, low, high] = header_prefix(boot);
     encode_record(0, [magic, version, low, high, frozen.unix_ms(), parts as u64, 0, 0])

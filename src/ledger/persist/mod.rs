@@ -16,8 +16,9 @@ use super::windows::account::Account;
 use crate::quota::{Key, LimitId, MAX_LEAD, Timestamp, Unit, Window};
 use crate::wallet::Wallets;
 
-/// Quota moves from the state store to the in-memory balance in blocks of the remaining amount divided by this number.
-/// A crash loses at most two blocks, and spending a whole window takes about 60 writes.
+/// Saved quota is moved from the state store to the spendable in-memory balance one block at a time. A block is the
+/// remaining quota divided by this number. A crash loses at most two blocks, and spending a whole window takes about 60
+/// writes.
 const BLOCKS: u64 = 16;
 
 /// Maximum number of window starts for which the member count is stored. Without that count, a restarted process cannot
@@ -38,15 +39,18 @@ pub(super) struct Checkpoint {
     boot: Boot,
     /// The latest window start for which this process or a predecessor allocated a share.
     frozen: Timestamp,
-    /// The record index and member count for each window start.
+    /// For each window start: the index of its record in the state file, and how many replicas shared the windows that
+    /// began then.
     member_counts: BTreeMap<Timestamp, (usize, u64)>,
     records: usize,
     free: Vec<usize>,
     restored: BTreeMap<(LimitId, Unit), Vec<Restored>>,
-    /// For a window that starts no later than this, having no entry in `restored` proves that the previous process took
-    /// no share of it. Zero if the file was damaged, because a missing entry then proves nothing.
+    /// The latest window start up to which the restored state is complete: if such a window has no entry in `restored`,
+    /// the previous process took no share of it. Zero if the state file was damaged, because a missing entry then
+    /// proves nothing.
     untouched: Timestamp,
-    /// The indices of a damaged file's records that [`Checkpoint::begin`] clears, in order.
+    /// The indices of the records to blank at startup because the state file was damaged. [`Checkpoint::begin`]
+    /// overwrites them in this order.
     to_clear: Vec<usize>,
 }
 
@@ -55,7 +59,7 @@ pub(super) struct Checkpoint {
 struct Restored {
     rights: Rights,
     index: usize,
-    /// Whether this process has started tracking the window and taken over this quota.
+    /// Whether this process has opened the window and restored the quota that was saved for it.
     is_open: bool,
 }
 
@@ -73,8 +77,9 @@ impl Checkpoint {
         let records = indices.max().unwrap_or(0) + 1;
         let mut to_clear = Vec::new();
         if !is_whole {
-            // Clear the member counts first. If they survived the repair, a later process would read an intact file and
-            // conclude that the windows whose records were lost had never been touched.
+            // The state file is damaged. Clear its per-window member counts first: if they survived the repair, a later
+            // process would see an intact file, conclude that the windows whose records were lost had never been used,
+            // and take its shares of them again.
             to_clear.extend(census.drain(..).map(|(index, ..)| index));
             let known: BTreeSet<usize> = rights.iter().map(|(index, _)| *index).chain(to_clear.clone()).collect();
             to_clear.extend((1..records).filter(|index| !known.contains(index)));
@@ -82,8 +87,8 @@ impl Checkpoint {
         let mut free = to_clear.clone();
         let mut restored = BTreeMap::<_, Vec<Restored>>::new();
         for (index, rights) in rights {
-            // Keep a window for a short time after its end, because requests just after a boundary are charged to it as
-            // well.
+            // Restore a window's saved quota even if the window ended less than `MAX_LEAD` ago. Requests just after a
+            // window boundary are also charged to the window that ended.
             match rights.end.plus(MAX_LEAD) > now {
                 true => restored.entry((rights.limit, rights.unit)).or_default().push(Restored {
                     rights,
@@ -104,8 +109,9 @@ impl Checkpoint {
         indices.all(|index| self.store.write(index, &format::blank(index))) && self.write_header()
     }
 
-    /// Persists the member count for each of these window starts, and then that shares may have been taken for all
-    /// windows that start at or before `frozen`. Returns whether the writes succeeded.
+    /// Saves how many replicas share the windows that begin at each time in `member_counts`. Then saves `frozen`, which
+    /// tells a restarted process that shares may already have been taken of all windows that start at or before it.
+    /// Returns whether the writes succeeded.
     pub(super) fn freeze(&mut self, frozen: Timestamp, member_counts: BTreeMap<Timestamp, u64>) -> bool {
         let is_counted = member_counts.into_iter().all(|(start, replicas)| self.store_member_count(start, replicas));
         self.frozen = frozen.max(self.frozen);
@@ -125,9 +131,10 @@ impl Checkpoint {
         self.put(index, &format::census(index, start, replicas))
     }
 
-    /// Returns how a window was split, if the previous process was entitled to a share of it but never took it.
-    /// `instalment` is the window, or one step of it if its quota is released in steps. This process can safely take
-    /// that even share, because every replica that shares the window counted the previous process as a member.
+    /// Returns the replica count from which to compute an even share of `instalment` (a window, or one step of a
+    /// gradually released one), if the process before the restart was entitled to that share but never took it. This
+    /// process can safely take it instead, because every replica that shares the window counted the previous process as
+    /// a member.
     pub(super) fn predecessor_place(&self, key: &Key, instalment: Window) -> Option<Place> {
         let start = instalment.start();
         let (_, replicas) =
@@ -164,8 +171,9 @@ impl Checkpoint {
             && (!is_new || self.write_header())
     }
 
-    /// Writes a window's record: the quota that is stored instead of spendable (`left`), and the time up to which
-    /// shares have been taken.
+    /// Writes a window's record to the state store, and returns whether that succeeded. `left` is the quota saved for a
+    /// restart, which cannot be spent while it is saved. `allocated_until` is the time up to which this replica has
+    /// taken its shares.
     fn write(&mut self, account: &mut Account, allocated_until: Timestamp, left: u64) -> bool {
         let index = *account.store_index.get_or_insert_with(|| self.next_index() as u32) as usize;
         let Key { limit, quota } = account.key;
@@ -190,7 +198,8 @@ impl Checkpoint {
         self.free.extend(account.store_index.map(|index| index as usize));
     }
 
-    /// Returns a free record index. It must be written before the next call.
+    /// Returns the index of an unused record in the state file. Write that record before calling this again, or the
+    /// same index may be returned twice.
     fn next_index(&mut self) -> usize {
         self.free.pop().unwrap_or(self.records)
     }
@@ -198,11 +207,12 @@ impl Checkpoint {
     fn put(&mut self, index: usize, record: &[u8; PART]) -> bool {
         let is_last = index >= self.records;
         self.records = self.records.max(index + 1);
-        // Write an appended record before the header that counts it.
+        // When appending, write the record first and then the header with the new record count, so that the header
+        // never counts a missing record.
         self.store.write(index, record) && (!is_last || self.write_header())
     }
 
-    /// Writes the header. Returns whether that succeeded.
+    /// Writes the state file's header. Returns whether the write succeeded.
     fn write_header(&mut self) -> bool {
         self.store.write(0, &format::encode_header(self.boot, self.frozen, self.records))
     }
@@ -265,7 +275,8 @@ impl Checkpoint {
         }
     }
 
-    /// Discards the quota of a window that was saved for a restart.
+    /// Discards the unspent quota that is saved on disk for this account's window, so that a restarted process cannot
+    /// recover it.
     pub(super) fn discard(&mut self, account: &mut Account) {
         account.drop_persisted();
         let allocated_until = account.allocated_until();

@@ -11,7 +11,7 @@ use crate::quota::{Claim, Timestamp};
 pub struct UsageEstimate {
     /// The amount that the request reserves if it is admitted now.
     pub claim: Claim,
-    /// The part of the claim that it will probably use.
+    /// How much of its reservation (`claim`) the request will probably use.
     pub likely: Claim,
     /// The amount that this replica's requests in flight will probably refund.
     pub back: Claim,
@@ -20,7 +20,7 @@ pub struct UsageEstimate {
 /// How a request may wait in a burst, when the limit is full of reservations that will mostly be refunded.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BurstWait {
-    /// How long the request may stay queued for refunds.
+    /// How long the request may wait in the queue for requests in flight to refund unused quota.
     pub(crate) wait: Duration,
     pub(crate) estimate: UsageEstimate,
     /// Whether this is the last limit that the request tries. False if it falls back to another one when rejected.
@@ -30,7 +30,7 @@ pub(crate) struct BurstWait {
 /// A period during which requests keep arriving at a full limit.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Saturation {
-    /// The arrival time of the latest request that was rejected or joined a burst.
+    /// The arrival time of the latest request that was rejected, or was queued for refunds during a burst of traffic.
     last_arrival: Option<Timestamp>,
     first_rejected: Option<Timestamp>,
 }
@@ -40,8 +40,8 @@ impl Saturation {
         *self = Self { last_arrival: Some(now), first_rejected: self.first_rejected(now) };
     }
 
-    /// Records a rejection. Rejecting a request that waited in a burst does not extend the period of saturation,
-    /// because that request arrived long ago.
+    /// Records a rejection. `in_burst` means that the request had been queued during a burst of traffic. It then
+    /// arrived long ago, so it does not extend the period in which requests keep arriving at a full limit.
     pub(in crate::ledger) fn record_rejection(&mut self, in_burst: bool, now: Timestamp) {
         if !in_burst {
             self.record_arrival(now);
@@ -49,7 +49,8 @@ impl Saturation {
         self.first_rejected.get_or_insert(now);
     }
 
-    /// Returns when the rejections began, or `None` if there were none or the period has ended.
+    /// Returns when the full limit began to reject requests. `None` if it has rejected none, or if no request has found
+    /// it full for `BURST_RESET_AFTER`.
     pub(in crate::ledger) fn first_rejected(self, now: Timestamp) -> Option<Timestamp> {
         self.first_rejected.filter(|_| self.last_arrival.is_some_and(|last| now.since(last) < BURST_RESET_AFTER))
     }

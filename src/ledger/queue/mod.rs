@@ -24,12 +24,11 @@ pub(crate) struct AdmissionRequest {
     pub(crate) claim: Claim,
     /// The caller's class.
     pub(crate) class: ClassNo,
-    /// The boundary guard: within this time of a window boundary, the request is charged to both windows and must fit
-    /// in both.
+    /// The margin around a window boundary within which a request is charged to both windows, and must fit in both.
     pub(crate) edge: BoundaryGuard,
-    /// How long it may wait. Zero means not at all.
+    /// How long the request may stay queued. Zero means that it is never queued.
     pub(crate) wait: Duration,
-    /// What it may wait for.
+    /// What the request may wait for in the queue: only transfers from peers, or also refunds and the next window.
     pub(crate) policy: WaitPolicy,
 }
 
@@ -37,15 +36,17 @@ pub(crate) struct AdmissionRequest {
 /// the request can fall back to other limits.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum WaitPolicy {
-    /// The caller tries only this limit. The request waits for transfers from peers, and the ledger counts a rejection.
+    /// The request has no other limit to fall back to. It waits for quota transfers from peers, and if it is rejected,
+    /// the ledger counts that in the statistics.
     Only,
-    /// The caller tries another limit next. The request waits briefly for transfers from peers.
+    /// If this limit rejects the request, it falls back to another one. So it waits only briefly for transfers from
+    /// peers.
     Tentative,
-    /// The caller has tried all other limits, and counts a rejection in the statistics itself. The request waits for
-    /// transfers from peers, and also for refunds and for the next window.
+    /// The request has tried all other limits. It waits for transfers from peers, for refunds and for the next window.
+    /// The calling code counts a rejection in the statistics, so the ledger does not.
     Last,
-    /// The request may wait longer if it arrives in a sudden burst. If it is queued for another reason, it falls back
-    /// to `Last` or `Tentative`.
+    /// The request may wait longer for refunds if it arrives in a sudden burst of traffic. If it is queued for another
+    /// reason, it is treated as `Last` if it has no other limit left to try, and as `Tentative` otherwise.
     Burst(BurstWait),
 }
 
@@ -65,7 +66,7 @@ impl AdmissionRequest {
         }
     }
 
-    /// Returns the same request with the policy that applies outside a burst.
+    /// Returns the same request, with its wait policy for bursts, if it has one, replaced by the ordinary wait policy.
     pub(super) const fn outside_burst(self) -> Self {
         match self.policy {
             WaitPolicy::Burst(BurstWait { is_last: true, .. }) => Self { policy: WaitPolicy::Last, ..self },
@@ -80,7 +81,8 @@ impl AdmissionRequest {
         self.burst().map_or(self.claim, |burst| burst.estimate.likely)
     }
 
-    /// Returns the caller's estimate of what requests in flight will refund.
+    /// Returns the estimate, supplied with this request, of what this replica's requests in flight will refund. It is
+    /// zero unless the request may wait in a burst.
     pub(super) fn expected_refunds(&self) -> Claim {
         self.burst().map_or(Claim::NOTHING, |burst| burst.estimate.back)
     }
@@ -89,7 +91,8 @@ impl AdmissionRequest {
 /// The result of an admission attempt.
 #[derive(Debug)]
 pub(crate) enum Admission {
-    /// The claim was reserved at this time on these counters, which together identify the charged windows.
+    /// The request was admitted. Holds the time of the reservation and the counters that it was charged to, which
+    /// together identify the charged windows.
     Admitted(Timestamp, Arc<[Counter]>),
     /// The request is queued, and [`Ledger::poll_served`](super::Ledger::poll_served) will return the decision. If that
     /// returns this variant again, the caller should supply a fresh usage estimate.
@@ -103,11 +106,12 @@ pub(crate) enum Admission {
 pub(super) struct Queued {
     pub(super) ticket: Ticket,
     pub(super) request: AdmissionRequest,
-    /// The wait ends when the clock leaves `since..deadline`, so a clock that steps back cannot prolong it.
+    /// When the request was queued. It times out once the clock is outside `since..deadline`, so a clock that steps
+    /// back to before this time ends the wait instead of prolonging it.
     since: Timestamp,
     deadline: Timestamp,
-    /// Whether the last periodic re-evaluation of a burst predicted that this request will not fit. A second such
-    /// prediction in a row rejects it.
+    /// Whether the last periodic check of the requests queued in a traffic burst predicted that there will be no quota
+    /// for this one. A second such prediction in a row rejects the request.
     failed_review: bool,
 }
 
@@ -115,9 +119,9 @@ pub(super) struct Queued {
 #[derive(Debug)]
 struct Queue {
     queued: VecDeque<Queued>,
-    /// When to ask peers for quota again.
+    /// When to next check whether the requests queued during a burst of traffic can still expect to get quota.
     retry_at: Timestamp,
-    /// When to re-evaluate the requests that wait in a burst.
+    /// When to check again whether refunds are still likely to make room for the requests queued during a burst.
     review: Timestamp,
 }
 
@@ -194,10 +198,10 @@ impl WaitQueues {
         self.fits_in_queue(limit, class, classes, MAX_IN_BURST)
     }
 
-    /// Returns whether the queue can take another request of `class`. Any class may fill the queue to `capacity`. So
-    /// that one class cannot lock out the others, each can still use an equal part of `capacity` in a full queue. The
-    /// requests of its heavy hitters (busiest callers) do not count against its other callers. So a queue stays below
-    /// three times `capacity`.
+    /// Returns whether the queue can take another request of `class`. Any class may fill the queue to `capacity`.
+    /// Beyond that, a class may still queue while it has fewer than `capacity / classes` requests waiting, so that one
+    /// class cannot lock out the others. A class's ordinary callers get that allowance even if its busiest callers
+    /// (heavy hitters) have used it up. A queue therefore stays below three times `capacity`.
     fn fits_in_queue(&self, limit: LimitNo, class: ClassNo, classes: usize, capacity: usize) -> bool {
         let own = || {
             let light = if class.is_heavy() { self.count_of(limit, ClassNo::from_index(class.index())) } else { 0 };
@@ -225,7 +229,8 @@ impl WaitQueues {
         ticket
     }
 
-    /// Updates the usage estimate of a request that waits in a burst, and returns the updated request.
+    /// Updates the usage estimate of a request that is queued for refunds during a burst of traffic, and returns the
+    /// updated request.
     pub(super) fn revise(
         &mut self,
         limit: LimitNo,
@@ -241,14 +246,15 @@ impl WaitQueues {
         Some(*request)
     }
 
-    /// Returns whether it is time to re-evaluate the requests that wait in a burst.
+    /// Returns whether it is time to check again if the requests queued during a burst of traffic can still expect to
+    /// get quota.
     pub(super) fn is_review_due(&self, limit: LimitNo, now: Timestamp) -> bool {
         self.queues.get(&limit).is_some_and(|queue| now >= queue.review)
     }
 
-    /// Records which requests in a burst are predicted to fit, and returns the indices of those that were predicted not
-    /// to twice in a row. Once is not enough, because an estimate of refunds leaves out requests that were admitted
-    /// just before it was made.
+    /// Records whether each queued request is predicted to get its quota (`fits`), during a burst of traffic. Returns
+    /// the queue indices of those whose prediction was negative twice in a row. Once is not enough, because an estimate
+    /// of refunds leaves out requests that were admitted just before it was made.
     pub(super) fn record_review(&mut self, limit: LimitNo, fits: &[bool], now: Timestamp) -> Vec<usize> {
         let mut given_up = Vec::new();
         let Some(queue) = self.queues.get_mut(&limit) else { return given_up };
@@ -329,7 +335,8 @@ impl WaitQueues {
         Some(clock.since(first.since).as_millis().min(u128::from(u32::MAX)) as u32)
     }
 
-    /// Returns whether the first request of a class is waiting in a burst for refunds from this replica's own requests.
+    /// Returns whether a class's first queued request expects refunds from this replica's requests in flight. Only a
+    /// request with the `Burst` wait policy can.
     pub(super) fn awaits_local_refunds(&self, limit: LimitNo, class: ClassNo) -> bool {
         self.of(limit, class).next().is_some_and(|first| first.request.expected_refunds() != Claim::NOTHING)
     }

@@ -20,9 +20,10 @@ use crate::quota::{EPSILON, Timestamp};
 pub struct Absence {
     /// The absent replica.
     pub replica: ReplicaId,
-    /// The start of the interval.
+    /// When the replica was first both absent from discovery and silent, by the observer's clock.
     pub since: Timestamp,
-    /// The end of the interval.
+    /// The end of the interval in which the replica was missing from discovery and sent nothing, by the observer's
+    /// clock.
     pub until: Timestamp,
 }
 
@@ -41,9 +42,9 @@ impl Roster {
         missing.map(|(replica, since)| Absence { replica, since, until: now }).collect()
     }
 
-    /// Backdates our timer for a replica that is missing from discovery, if a peer saw it missing earlier. The two
-    /// intervals must overlap. We must also never have been in contact with the missing replica, because our own
-    /// observation then takes precedence.
+    /// Handles a peer's report that a replica has been missing from discovery for longer than we have observed. We
+    /// adopt the earlier start time, so the replica can be declared dead sooner. The report is ignored if its interval
+    /// does not overlap ours, or if we have ever been in contact with that replica ourselves.
     pub fn handle_absence(&mut self, absence: &Absence) {
         let Some(entry) = self.members.get_mut(&absence.replica) else { return };
         let overlaps = entry.missing_since().is_some_and(|own| absence.since < own && own <= absence.until);
@@ -79,8 +80,8 @@ impl Roster {
         let absent_for = self.settings.absent_for;
         let fresh = now.minus(absent_for);
         let live = || self.members.values().filter(|entry| entry.gone.is_none());
-        // Declare peers dead only if the response lists a peer that we have recently heard from, or if all peers are
-        // both unlisted and unheard from. Otherwise the response itself may be wrong.
+        // Declare peers dead only if this discovery response is plausible: it lists a peer that we have recently heard
+        // from, or else every peer is both missing from it and silent. Otherwise the response itself may be wrong.
         let may_prove = live().any(|entry| entry.absent_since.is_none() && entry.last_seen > fresh)
             || live().all(|entry| entry.absent_since.is_some() && entry.last_seen <= fresh);
         let is_overdue = |entry: &Entry| entry.missing_since().is_some_and(|since| now.since(since) >= absent_for);

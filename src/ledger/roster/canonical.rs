@@ -22,7 +22,8 @@ impl Roster {
             && self.has_looked()
             && !self.members.values().any(|entry| entry.grants_lease);
         let entry = |entry: &Entry| Entry {
-            // A peer's acknowledgement matters only until this replica has joined and waits for no more replies.
+            // A peer's acknowledgement of our join no longer matters once we have joined and all awaited replies have
+            // arrived.
             ack: if joined { None } else { entry.ack },
             alive_after_lookup: joined || entry.alive_after_lookup,
             floor: if joined { Timestamp::ZERO } else { entry.floor },
@@ -38,8 +39,9 @@ impl Roster {
             last_seen: self.started,
             absent_since: None,
             awaited_since: self.started,
-            // The last reply time (`echo`) matters only to a replica that joins through a peer before discovery lists
-            // it. It may then take shares only while that peer keeps replying.
+            // `echo` (when the peer was last known to be alive) matters only if this replica joins through that peer
+            // before discovery lists this replica. It may then take shares only while the peer keeps replying.
+            // Otherwise reset `echo`, so that equivalent states compare equal.
             echo: if entry.grants_lease || !self.has_looked() { entry.echo } else { Timestamp::ZERO },
             sponsor: entry.sponsor.filter(|_| !joined),
             reported_gone: entry.reported_gone && !joined && entry.ack.is_none(),

@@ -1,8 +1,9 @@
 //! Confirming that a replica is dead, and self-fencing: a replica that peers may declare dead stops taking shares
 //! (docs/algorithm.md section 3).
 //!
-//! Invariant: `gone`, the first window start at which a dead replica has no share, only decreases and is later than
-//! every window in which it can have taken one. A replica is never declared dead merely because it is unreachable.
+//! Invariant: a dead replica has no share of windows that start at or after its `gone` time. That time only moves
+//! earlier, but stays after the start of every window of which the replica can have taken a share. A replica is never
+//! declared dead merely because it is unreachable.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -54,7 +55,8 @@ impl Roster {
                 for id in ended {
                     self.declare_gone(id, at, Proof::Platform);
                 }
-                // Keep waiting while the address is listed, because a later process may be running there.
+                // Stop waiting for a reply from this address only if discovery no longer lists it. While it is listed,
+                // a newer process may be running there.
                 if !self.listed.contains(addr) {
                     self.dismiss(*addr, now);
                 }
@@ -62,7 +64,8 @@ impl Roster {
         }
     }
 
-    /// Records that a replica has no share of windows that start at or after `at`, unless an earlier end is known.
+    /// Records that a replica has left or died, and takes no share of windows that start at or after `at`. If an
+    /// earlier such time is already known, that one is kept.
     pub(super) fn declare_gone(&mut self, id: ReplicaId, at: Timestamp, proof: Proof) {
         let Some(entry) = self.members.get_mut(&id) else { return };
         if entry.gone.is_none_or(|known| at < known) {
@@ -84,8 +87,8 @@ impl Roster {
     /// be within the 2 s tolerance.
     pub(super) fn prove_by_slot(&mut self, now: Timestamp) {
         let at = safe_floor(now);
-        // A replica that started more than twice the clock tolerance after us is certainly a successor. Never declare
-        // it dead: we may have lost our socket without noticing yet.
+        // Of the replicas with our node name and address, one that started more than twice the clock tolerance after us
+        // is certainly our replacement. Never declare it dead: we may have lost our socket without noticing yet.
         let latest = self.me.started().plus(EPSILON * 2);
         let died: Vec<ReplicaId> = (self.members.iter())
             .filter(|(id, entry)| entry.gone.is_none() && self.slot.excludes(&entry.slot) && id.started() <= latest)
@@ -96,8 +99,9 @@ impl Roster {
         }
     }
 
-    /// Stops waiting for a reply from an address, and returns whether one was awaited. As with a confirmed death, a
-    /// replica that ran there may have taken shares until now, so the address still counts in those windows.
+    /// Stops waiting for a reply from an address, and returns whether one was awaited. An unknown replica there may
+    /// already have taken shares, so the address still counts as a member of the windows that this could affect, as a
+    /// replica that is confirmed dead does.
     pub(super) fn dismiss(&mut self, address: SocketAddr, now: Timestamp) -> bool {
         let Some(placeholder) = self.placeholders.get_mut(&address).filter(|placeholder| placeholder.gone.is_none())
         else {
@@ -120,7 +124,8 @@ impl Roster {
     }
 
     fn may_be_gone(&self, now: Timestamp) -> bool {
-        // Use 90% of the time after which peers can declare us dead, to allow for clock drift.
+        // Peers can declare us dead once we have been missing from discovery for `absent_for`. Assume that they may
+        // have done so after 90% of that time, to allow for clock drift.
         self.settings.directory == Directory::Name
             && now.since(self.confirmed) >= self.settings.absent_for - self.settings.absent_for / 10
     }
@@ -141,8 +146,8 @@ impl Roster {
             return;
         }
         if self.first.is_some_and(|first| mine.counts > first) {
-            // The peer had forgotten us, and has divided windows without us in which we take a share. Treat that as
-            // being declared dead.
+            // The peer had dropped us from its member list, so it split some windows without counting us, although we
+            // take a share of them. Treat that as being declared dead.
             self.accept_own_gone(self.unfrozen());
             return;
         }

@@ -24,8 +24,9 @@ impl WindowKey {
     }
 }
 
-/// The instant whose members split a long per-caller window, and whether the replicas are still agreeing on it. It is
-/// later than the window's start if all replicas with a share have gone and the running ones split it anew.
+/// Which replicas split a long window of a per-caller limit: those that were members at time `at`. That is the window's
+/// start, or a later time if all replicas with a share have gone and the running ones split the window again.
+/// `is_pending` is set while the replicas are still agreeing on that time.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::ledger) struct Basis {
     pub(in crate::ledger) at: Timestamp,
@@ -42,27 +43,32 @@ pub(crate) struct Fleet {
     end: Timestamp,
     /// The latest window start for which this snapshot may be used to allocate shares.
     frozen: Timestamp,
-    /// For each listed address that has not replied, the time until which it counts as a member.
+    /// For each address that discovery lists but that has not replied, the time until which it counts as a member of
+    /// the fleet.
     unanswered: Vec<Timestamp>,
     /// The number of replicas that this one gave up waiting for. They might not count it as a member.
     given_up: u64,
-    /// In windows that start before this, some peer might not count this replica as a member.
+    /// In windows that start before this time, some peer might not count this replica as a member. For those, it
+    /// assumes that at least one more replica ranks ahead of it when it computes its share of a caller's limit.
     ranked_from: Timestamp,
     peers: Vec<Peer>,
     /// Whether this replica currently takes shares: its own, and those that leaving replicas handed over to it.
     allocates: bool,
-    /// The member lists that departed replicas sent to this one, from which it computes their shares of callers' limits
-    /// and takes them over.
+    /// What this replica needs to take over departed replicas' shares of per-caller limits: for each of them, the
+    /// windows in which it had a share and the other members of those windows.
     seats: Arc<Seats>,
-    /// If this replica is leaving, the peer that takes over its shares and what is sent to that peer.
+    /// Set if this replica is leaving: the peer that takes over its shares of callers' limits, and the data that the
+    /// peer needs to do so.
     leaving: Option<Arc<Leaving>>,
-    /// The long windows that the running replicas are splitting anew, or have split anew, because all replicas with a
-    /// share have gone.
+    /// The long windows of per-caller limits, such as days, in which every replica that had a share has left or died,
+    /// so that the running replicas split the limit again. Each entry says which instant's members split it, and
+    /// whether that is agreed yet.
     bases: BTreeMap<WindowKey, Basis>,
 }
 
-/// Share assignments received from leaving replicas, by sender and assignment number. Each holds the member list needed
-/// to compute a departed replica's share of any caller's limit.
+/// What this replica needs to take over departed replicas' shares of per-caller limits. Each entry holds the member
+/// list from which one departed replica's shares are computed. Entries are keyed by the leaving replica that sent them,
+/// then by the number that it gave each.
 pub(crate) type Seats = BTreeMap<ReplicaId, BTreeMap<u8, Arc<Seat>>>;
 
 #[derive(Clone, Debug)]
@@ -90,8 +96,9 @@ impl Fleet {
         self.bases = bases;
     }
 
-    /// Returns the instant whose members split a window: its start, or a later one if it was split anew after all
-    /// replicas with a share had gone. The other methods take this instant as the window's start.
+    /// Returns the time at which a replica must have been a member to have a share of a window. That is the window's
+    /// start, or a later time if the window was split again after all replicas with a share had gone. Pass this time to
+    /// the other methods as the window's start.
     pub(crate) fn basis(&self, key: &Key, start: Timestamp) -> Timestamp {
         self.bases.get(&WindowKey::of(key, start)).map_or(start, |basis| basis.at)
     }
@@ -101,9 +108,10 @@ impl Fleet {
         self.bases.get(&WindowKey::of(key, start)).is_some_and(|basis| basis.is_pending)
     }
 
-    /// Sets which replica to contact for each peer's quota: the peer if it is reachable, otherwise the one that took
-    /// over its shares when it left (`handoff_targets`). A peer for which `reachable` returns `None` takes no share of
-    /// any caller's limit, and is removed.
+    /// Sets which replica to ask for each peer's per-caller quota: the peer itself if it is reachable, otherwise the
+    /// replica that took over its shares when it left (`handoff_targets`).
+    ///
+    /// `reachable` returns `None` for a peer that takes no share of any caller's limit. Such a peer is removed.
     pub(crate) fn set_contacts(
         &mut self,
         reachable: impl Fn(ReplicaId) -> Option<bool>,
@@ -126,7 +134,8 @@ impl Fleet {
         (self.seats, self.leaving) = (seats, leaving);
     }
 
-    /// Returns, if this replica is leaving, the peer that takes over its shares and what is sent to that peer.
+    /// Returns the peer that takes over this replica's shares of per-caller limits, and the data handed to that peer.
+    /// `None` unless this replica is leaving the fleet.
     pub(crate) const fn leaving(&self) -> Option<&Arc<Leaving>> {
         self.leaving.as_ref()
     }
@@ -137,8 +146,9 @@ impl Fleet {
         self.seats.get(&from).into_iter().flatten().map(|(number, seat)| (*number, &**seat))
     }
 
-    /// Returns the total share of a caller's limit that this replica took over when `from` left. `from` may have passed
-    /// on the shares of several replicas, which are numbered, and `set` is a bit mask of those to include.
+    /// Returns how much of a caller's limit this replica inherited from the departed replica `from`. Besides its own
+    /// share, `from` may have passed on shares that it had inherited itself. Each has a number, and the bit mask `set`
+    /// selects the numbers to add up.
     pub(crate) fn share_of(&self, (from, set): (ReplicaId, u64), limit: Shared) -> u64 {
         let seats = self.seats_of(from).filter(|(number, _)| self.allocates && set & (1 << number) != 0);
         seats.map(|(_, seat)| seat.share(limit)).sum()
@@ -293,8 +303,8 @@ impl Roster {
 }
 
 impl Fleet {
-    /// Builds what this leaving replica sends to the peer `heir`, so that it can take over this replica's shares of
-    /// callers' limits, and those that this replica took over from earlier leavers.
+    /// Builds the handoff that this leaving replica sends to the peer `heir`. It lets `heir` take over this replica's
+    /// shares of per-caller limits, including those inherited from replicas that left earlier.
     pub(crate) fn leave_to(&self, heir: ReplicaId, oldest: Timestamp) -> Leaving {
         let own = self.seat(oldest).map(|seat| (seat, None));
         let left = self.seats.iter().flat_map(|(from, seats)| seats.iter().map(move |seat| (from, seat)));
@@ -304,9 +314,9 @@ impl Fleet {
         Leaving { heir, seats: seats.collect() }
     }
 
-    /// Returns the member list from which a peer can compute this replica's shares once it has left, for windows that
-    /// start at or after `oldest`. `None` if it currently takes no shares, or if they are uncertain because a possible
-    /// member has not replied.
+    /// Returns the member list that a peer needs to compute this replica's shares of per-caller limits after this
+    /// replica has left. It covers windows that start at or after `oldest`. `None` if this replica currently takes no
+    /// shares, or if their size is uncertain because a possible member has not replied.
     fn seat(&self, oldest: Timestamp) -> Option<Seat> {
         let first = self.first.max(self.ranked_from);
         if !self.allocates

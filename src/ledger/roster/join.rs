@@ -108,9 +108,9 @@ impl Roster {
         self.apply_listing(addresses, true, now);
     }
 
-    /// Like [`Roster::handle_listing`]. `confirms` means that the response comes from the same source that peers use to
-    /// detect dead replicas. Only then does being listed show that peers will not declare this replica dead, so that it
-    /// may keep taking shares.
+    /// Handles a discovery response, like [`Roster::handle_listing`]. Set `confirms` if the response comes from the
+    /// discovery source that peers use to detect dead replicas. Only then does finding its own address in it show this
+    /// replica that peers will not declare it dead, so that it may keep taking shares.
     pub(in crate::ledger) fn apply_listing(&mut self, addresses: &[SocketAddr], confirms: bool, now: Timestamp) {
         if self.settings.directory == Directory::Alone {
             return;
@@ -118,8 +118,8 @@ impl Roster {
         // Use a set, because up to a thousand addresses are looked up in it.
         let addresses = &BTreeSet::from_iter(addresses.iter().copied());
         if !addresses.contains(&self.slot.addr) {
-            // A response without our own address may predate our registration and miss other new replicas, so it does
-            // not count as the lookup that joining requires.
+            // To join, this replica needs a discovery response from after it registered. One that lacks its own address
+            // may be older and miss other new replicas, so it does not count.
             self.note_once(RosterNote::NotListed);
             if self.settings.directory == Directory::Name && !self.has_looked() {
                 self.record_stale_listing(addresses, now);
@@ -165,11 +165,12 @@ impl Roster {
             && self.members.values().all(|entry| entry.ack.is_none())
     }
 
-    /// Undoes this replica's join if a discovery response lists a new address and our first window has not begun.
-    /// Returns whether it did.
+    /// Undoes this replica's join if discovery now lists an unknown address and our first window has not begun. Returns
+    /// whether it did.
     ///
-    /// The first response contained our address, but that proves it fresh only if no earlier process used the same
-    /// address. It may have been cached, and so lack replicas that have started since (docs/decisions/0015).
+    /// We joined on a discovery response that contained our own address, which normally shows that it is fresh. But if
+    /// an earlier process had the same address, the response may have come from a cache, and may lack replicas that
+    /// have started since (docs/decisions/0015).
     fn withdraw_join_if_outdated(&mut self, addresses: &BTreeSet<SocketAddr>, now: Timestamp) -> bool {
         let Some(first) = self.first else { return false };
         let has_begun = now >= first || self.max_start >= Some(first);
@@ -224,18 +225,18 @@ impl Roster {
         }
     }
 
-    /// Replaces the placeholder for a listed address with the replica that replied from it. Called as soon as a replica
-    /// replies.
+    /// Called as soon as replica `id` replies. If discovery listed its address, removes the placeholder that was
+    /// counted as a member in its place until then.
     pub(super) fn resolve_placeholder(&mut self, id: ReplicaId) {
         if self.placeholders.is_empty() {
             return;
         }
         let (Some(first_lookup), Some(entry)) = (self.first_lookup, self.members.get(&id)) else { return };
         if entry.self_described && entry.alive_after_lookup && self.placeholders.remove(&entry.slot.addr).is_some() {
-            // If it started after our first discovery lookup, it may have replaced a process at that address that we
-            // never heard from. That process may have taken shares up to the new replica's earliest window (`floor`),
-            // so we must not start before that (scenario J3 in docs/algorithm.md section 7). Its clock may be off by
-            // `EPSILON` in either direction.
+            // If the replica that replied started after our first discovery lookup, it may have replaced a process at
+            // that address that we never heard from. That process may have taken shares of windows that start before
+            // `entry.floor`, so we must take none of those (scenario J3 in docs/algorithm.md section 7). The comparison
+            // allows for each clock being off by `EPSILON`.
             if id.started().plus(EPSILON * 2) >= first_lookup {
                 self.floor = self.floor.max(entry.floor);
             }
@@ -274,8 +275,9 @@ impl Roster {
             if self.is_cold_start() {
                 self.floor = running;
             }
-            // Starting no earlier than `floor` keeps us out of windows shared by replicas we have never heard of. A
-            // running member that vouches for us (a sponsor) knows all such replicas, so with one we may start earlier.
+            // `floor` is the earliest window start that is safe according to discovery alone: replicas that we have
+            // never heard of may have shares of earlier windows. A sponsor, a running member that we join through,
+            // knows all such replicas, so with one we may start earlier.
             let by_directory = self.has_looked() && self.unresolved().next().is_none();
             sponsored.into_iter().chain(by_directory.then_some(self.floor)).min().unwrap_or(self.floor)
         } else {
@@ -298,9 +300,10 @@ impl Roster {
         self.changed();
     }
 
-    /// Returns whether this replica may take a share of the window already in progress (`first_window: admit`). Every
-    /// address that was ever listed must have replied, and no replica may be gone. Then either the whole fleet is new,
-    /// or the running peers' acknowledgements make us start in a later window anyway.
+    /// Returns whether this joining replica may take a share of the window already in progress (`first_window: admit`).
+    /// Every address that discovery ever listed must have replied, and no known replica may have left or died. Then
+    /// either the whole fleet is new, or the peers that are already running name a later first window for this replica
+    /// anyway.
     fn is_cold_start(&self) -> bool {
         self.settings.first_window == FirstWindow::Admit
             && self.has_looked()
@@ -309,16 +312,18 @@ impl Roster {
             && self.members.values().all(|entry| entry.ack.is_some() && entry.gone.is_none())
     }
 
-    /// Updates the list of replicas that this one joined without, removing those that have since replied or are gone.
-    /// This replica's share stops being rounded down from the first window in which they count it as a member.
+    /// Removes replicas that have since replied or are gone from the list of those that this replica gave up waiting
+    /// for when it joined. Its shares are rounded down while such a replica might not count it as a member, so this
+    /// also records the first window for which that no longer applies (`ranked_from`).
     pub(super) fn update_given_up(&mut self) {
         let members = &self.members;
         let mut ranked_from = self.ranked_from;
         self.given_up_ids.retain(|id| match members.get(id).map(|entry| (entry.ack.or(entry.gone), entry.floor)) {
             Some((None, _)) => true,
             Some((Some(counts_me), floor)) => {
-                // Also wait for its earliest window (`floor`), which is later than any in which an earlier process at
-                // its address took a share.
+                // Keep rounding our share down until this peer counts us as a member, and also until `floor`, the
+                // earliest window in which it may take a share. A previous process at its address may have taken shares
+                // of windows before that.
                 ranked_from = ranked_from.max(counts_me).max(floor);
                 false
             }

@@ -45,62 +45,69 @@ pub use self::settings::{Directory, FirstWindow, MAX_MEMBERS, OnSilence, RosterS
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Entry {
     slot: Slot,
-    /// Hash state after hashing its id. Cached, because its position in each window's order is hashed on from here.
+    /// The hasher's state after hashing this member's id. Cached, because the hash that ranks the member in each window
+    /// continues from this state.
     hash: StableHash,
-    /// The first window start from which we count it as a member.
+    /// We count this replica as a member in windows that start at or after this time.
     counted_from: Timestamp,
-    /// The first window start from which it takes no share, if it has left or died.
+    /// If this replica has left or died, it takes no share of windows that start at or after this time.
     gone: Option<Timestamp>,
-    /// Its acknowledgement: the first window start from which it counts us as a member.
+    /// The start of the first window in which this peer counts us as a member, once it has acknowledged us.
     ack: Option<Timestamp>,
-    /// Whether `slot` came from the replica itself, rather than from another peer.
+    /// Whether this member's node name and address (`slot`) came from the member itself, rather than from another peer.
     self_described: bool,
-    /// Whether it has acknowledged a gossip frame that we sent after our first discovery lookup. That proves it is the
-    /// current process at its address.
+    /// Whether this peer has acknowledged a gossip frame that we sent after our first discovery lookup. That proves
+    /// that it has not been replaced by a newer process at the same address.
     alive_after_lookup: bool,
-    /// Whether its acknowledgement was ignored because it named a window implausibly far in the future.
+    /// Whether this peer's acknowledgement of us as a member was ignored, because it would count us only from a window
+    /// implausibly far in the future.
     ack_too_far_ahead: bool,
-    /// Whether we have already reported that it uses our node name.
+    /// Whether we have already reported that this peer has the same node name as this replica.
     duplicate_node_reported: bool,
-    /// Whether it has itself announced that it has joined.
+    /// Whether this peer has itself told us that it has joined the fleet.
     joined: bool,
-    /// Whether it has itself announced that it is gone.
+    /// Whether this peer has itself announced that it left or was declared dead, as opposed to another peer reporting
+    /// it.
     announced_gone: bool,
-    /// The earliest window start at which it may take a share. If it may have started after our first discovery lookup,
-    /// we start no earlier either, because an unknown process may have preceded it at its address.
+    /// This peer takes no share of windows that start before this time. If it may have started after our first
+    /// discovery lookup, neither do we: it may have replaced a process that we never heard from, and that took shares
+    /// of those windows.
     floor: Timestamp,
-    /// The latest revision of its roster that we have received.
+    /// The latest revision of this peer's member list (roster) that we have received.
     received_revision: u64,
-    /// The latest revision of our roster that it has acknowledged.
+    /// The latest revision of our member list (roster) that this peer has acknowledged.
     acked_revision: u64,
-    /// The latest revision of our roster whose hash matched that of its roster. It knows all changes to other members
-    /// up to there.
+    /// The latest revision of our member list (roster) that had the same hash as this peer's list. The peer needs no
+    /// updates about other members up to that revision.
     digest_revision: u64,
-    /// The revision of our roster in which this entry last changed: it was added, described itself or was declared
-    /// gone.
+    /// The revision number of our member list (roster) at this entry's last change: the peer was added, sent its own
+    /// name and address, or was declared gone.
     changed_in: u64,
-    /// When we last received anything new from it, directly or relayed.
+    /// When we last received anything new from this peer, directly or relayed by another.
     last_seen: Timestamp,
-    /// Since when it has been missing from the headless Service.
+    /// Since when this peer has been missing from discovery (the DNS records of the Kubernetes headless Service).
     absent_since: Option<Timestamp>,
-    /// When we started waiting for its reply. The join timeout (`patience`) counts from here.
+    /// When this replica started waiting for this peer's reply in order to join. The join timeout (`patience`) counts
+    /// from this time.
     awaited_since: Timestamp,
-    /// When we sent the latest gossip frame that it has acknowledged (echoed). It was alive then.
+    /// The time at which we sent the latest gossip frame that this peer has acknowledged (echoed). The peer was
+    /// therefore alive at that time.
     echo: Timestamp,
-    /// The start of its first window, if it was a running member and acknowledged us before we joined. It can then act
-    /// as our sponsor: we may join based on its roster, without waiting for DNS to list us.
+    /// Set if this peer can be our sponsor: a running member that acknowledged us before we joined, and whose member
+    /// list lets us join without waiting for DNS to list us. The value is the start of the first window in which the
+    /// peer takes a share.
     sponsor: Option<Timestamp>,
-    /// Whether a member reported it gone before we joined.
+    /// Whether another member told us, before we joined the fleet, that this replica had left or died.
     reported_gone: bool,
-    /// Whether it is a peer through which we joined before discovery listed us. Until discovery does, we take shares
-    /// only while such a peer keeps replying.
+    /// Whether we joined through this peer before discovery listed us. Until discovery lists us, we take shares of
+    /// windows only while at least one such peer keeps replying.
     grants_lease: bool,
 }
 
-/// Stands in for the unknown replica at a listed address that has not replied yet.
+/// Stands in for the unknown replica at an address that discovery lists, until a replica replies from that address.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Placeholder {
-    /// When we started waiting for its reply. The join timeout (`patience`) counts from here.
+    /// When we started waiting for a reply from this address. The join timeout (`patience`) counts from here.
     awaited_since: Timestamp,
     absent_since: Option<Timestamp>,
     /// The first window start from which this address no longer counts as a member. Set when an operator forgets it, or
@@ -130,14 +137,14 @@ pub struct Roster {
     first_lookup: Option<Timestamp>,
     /// The addresses in the latest discovery response that lists this replica.
     listed: BTreeSet<SocketAddr>,
-    /// The addresses in discovery responses that did not list this replica, and when each first appeared. Cleared on
-    /// joining.
+    /// The addresses seen in discovery responses that did not yet include this replica's own address, and when each was
+    /// first seen. Cleared when this replica joins.
     stale: BTreeMap<SocketAddr, Timestamp>,
     floor: Timestamp,
     /// The first window start from which this replica takes shares. `None` until it has joined.
     first: Option<Timestamp>,
-    /// Lower bound for `first` when this replica undoes its join and joins again. Peers were already told that we take
-    /// no share before this.
+    /// The earliest window start from which this replica may take shares if it has to join the fleet again (a lower
+    /// bound for `first`). Peers were already told that it takes no share of earlier windows.
     min_first: Timestamp,
     /// The start of the latest window of which this replica has taken a share.
     max_start: Option<Timestamp>,
@@ -148,29 +155,31 @@ pub struct Roster {
     /// The replicas that this one gave up waiting for and that still have not replied.
     given_up_ids: Vec<ReplicaId>,
     given_up_addresses: Vec<SocketAddr>,
-    /// In windows that start before this, our share is rounded down, because we had given up on a peer that might not
-    /// count us.
+    /// In windows that start before this time, this replica rounds its share down when the limit does not divide
+    /// evenly. It joined without a reply from some peer, which might not count it as a member of those windows.
     ranked_from: Timestamp,
     /// The latest time at which discovery or a peer confirmed that this replica was alive.
     confirmed: Timestamp,
-    /// The revision of a pending membership probe, which asks peers whether they still count us. It is sent after so
-    /// long without confirmation that they may have declared us dead.
+    /// While this replica is asking its peers whether they still count it as a member, the revision of the member list
+    /// that their replies must acknowledge. It asks when it has been out of contact for so long that they may have
+    /// declared it dead.
     probe_revision: Option<u64>,
     watermark: Timestamp,
     /// This replica's clock offset from the median of its peers, in ms, if it exceeds the tolerance.
     clock_off: Option<i64>,
-    /// The number of peers' replies to our join that were ignored because they named a first window implausibly far in
-    /// the future.
+    /// How many acknowledgements of this replica's join were ignored because the peer would count it as a member only
+    /// from a window implausibly far in the future.
     future_answers: u64,
     revision: u64,
-    /// The latest revision in which this replica's own state changed.
+    /// The revision (change counter) of the member list at which this replica's own state last changed.
     own_revision: u64,
     /// Changed members, keyed by the revision of their latest change. Used to send peers only what is new to them.
     changes: BTreeMap<u64, ReplicaId>,
-    /// The latest `gone` time of any member.
+    /// The latest time from which any departed or dead member takes no more shares: the maximum of the members' `gone`
+    /// fields.
     latest_gone: Timestamp,
-    /// The latest `gone` time of any replica removed from the roster. The members of earlier windows are no longer
-    /// known.
+    /// The latest departure time (`gone`) of any replica whose entry has been deleted from the member list. For windows
+    /// that start before this time, the members are no longer known.
     forgotten: Timestamp,
     message: Option<Arc<RosterMessage>>,
     /// Cached hash of the roster. Cleared on every change.
@@ -276,8 +285,8 @@ impl Roster {
         self.members.iter().filter(|(_, entry)| entry.gone.is_none()).map(|(id, entry)| (*id, &entry.slot))
     }
 
-    /// Returns every other replica on the roster. For one that is gone, the timestamp is the first window start without
-    /// it.
+    /// Returns every other replica on the roster (the member list). For one that has left or is confirmed dead, the
+    /// timestamp is the start of the first window in which it takes no share.
     pub fn everybody(&self) -> impl Iterator<Item = (ReplicaId, &Slot, Option<Timestamp>)> {
         self.members.iter().map(|(id, entry)| (*id, &entry.slot, entry.gone))
     }
@@ -310,7 +319,7 @@ impl Roster {
         self.placeholders.values().filter(|placeholder| placeholder.counts_in(start)).count() as u64
     }
 
-    // Inputs.
+    // Inputs: the methods that report events, such as incoming messages, to the roster.
 
     /// Records that a valid frame arrived from `contact.from`.
     pub fn handle_contact(&mut self, contact: &Contact, now: Timestamp) {
@@ -350,7 +359,8 @@ impl Roster {
         self.clock_off = off;
     }
 
-    /// Returns how many replies to this replica's join were ignored because they named a first window too far ahead.
+    /// Returns how many acknowledgements of this replica's join were ignored because the peer said it would count this
+    /// replica as a member only from a window implausibly far in the future.
     pub const fn future_answers(&self) -> u64 {
         self.future_answers
     }
@@ -382,9 +392,10 @@ impl Roster {
         // unused (docs/decisions/0014).
         entry.counted_from = entry.counted_from.max(own.counts);
         if let Some(mine) = mine {
-            // The peer's entry for us names the first window in which it counts us. That never changes until we join,
-            // so an old message is as good as a new one. Reject a window too far ahead, unless it is our own earliest
-            // window (`floor`), which other peers may have raised and a joined peer may send back.
+            // The peer's entry for us names the first window in which it counts us as a member. That never changes
+            // until we join, so an old message is as good as a new one. Ignore a window implausibly far in the future,
+            // unless it is no later than the earliest one in which we may take a share (`floor`). Other peers may have
+            // moved `floor` that far, and a peer that has joined may send it back to us.
             let plausible = mine.counts <= latest_plausible_ack(now).max(self.floor);
             entry.ack_too_far_ahead = entry.ack.is_none() && !plausible;
             if plausible {
@@ -392,8 +403,9 @@ impl Roster {
             }
             self.future_answers += u64::from(entry.ack_too_far_ahead);
         }
-        // If the message names an implausibly late first window for us, treat it as unread, so that the peer resends
-        // it. Do not reply immediately, or the two replicas would exchange messages forever.
+        // If the peer says that it counts us as a member only from an implausibly late window, do not acknowledge its
+        // message, so that it resends it. Do not reply immediately either, or the two replicas would exchange messages
+        // forever.
         let is_new = message.revision > entry.received_revision && !entry.ack_too_far_ahead;
         if is_new {
             entry.received_revision = message.revision;
@@ -446,16 +458,17 @@ impl Roster {
 
     /// Announces this replica's departure without leaving yet. This cannot be undone.
     ///
-    /// It normally stops taking shares at the first window of which it has none yet. If all newer replicas begin later
-    /// than that, it continues until the first of them begins, so that the windows in between are not left unused.
+    /// Normally it then takes no share of any further window. But if all newer replicas get their first share only in a
+    /// later window, it keeps taking shares until the first of them does, so that the windows in between are not left
+    /// unused.
     pub fn retire(&mut self, now: Timestamp) {
         let successors = self.members.range(self.me..).filter(|(_, entry)| entry.gone.is_none());
         let succeeded = successors.map(|(_, entry)| entry.counted_from).min().filter(|_| self.first.is_some());
         self.end_at(self.unfrozen().max(succeeded.unwrap_or_default().min(safe_floor(now))));
     }
 
-    /// Leaves the fleet. This replica takes no new share, or none after the end that [`Roster::retire`] announced. This
-    /// cannot be undone.
+    /// Leaves the fleet, which cannot be undone. This replica takes no further shares, unless [`Roster::retire`] has
+    /// already announced when it will stop, in which case that time still applies.
     pub fn leave(&mut self) {
         self.end_at(self.unfrozen());
         self.leaving = true;
@@ -480,12 +493,13 @@ impl Roster {
         self.members.len() + 1 >= MAX_MEMBERS
     }
 
-    /// Adds a replica to the roster the first time that any message mentions it (`learn(j)` in docs/algorithm.md
+    /// Adds replica `id` to the roster the first time that any message mentions it (`learn(j)` in docs/algorithm.md
     /// section 1). Returns whether it is on the roster afterwards.
     ///
-    /// `floor` is the earliest window start at which it may take a share, and is set if the message came from that
-    /// replica itself. It takes no share before that or before the window that our acknowledgement names. So once we
-    /// have joined, we do not count it in earlier windows, where its share would go unused.
+    /// `floor` is the earliest window start at which `id` may take a share, and is set only if the message came from
+    /// `id` itself. That replica takes no share before `floor`, nor before the first window in which we tell it that we
+    /// count it. So if we have already joined, we do not count it as a member of earlier windows, where its share would
+    /// go unused.
     fn learn(&mut self, id: ReplicaId, slot: &Slot, floor: Option<Timestamp>, now: Timestamp) -> bool {
         let is_sender = floor.is_some();
         if id == self.me {
@@ -547,7 +561,8 @@ impl Roster {
             member.gone.into_iter().for_each(|gone| self.accept_own_gone(gone));
             return;
         }
-        // Pass no earliest window (`None`): only the sender reports one, for itself, and it was already added.
+        // Pass `None` as the earliest window in which this member may take a share. A message gives that only for its
+        // sender, which has already been added.
         if !self.learn(member.id, &member.slot, None, now) {
             return;
         }
@@ -563,14 +578,16 @@ impl Roster {
     }
 }
 
-/// Returns the earliest window start of which no replica that is dead by `now` can have taken a share. Its clock was at
-/// most `EPSILON` ahead, it took shares at most `MAX_LEAD` in advance, and our clock is at most `EPSILON` behind.
+/// Returns a time such that a replica that is dead by `now` cannot have taken a share of any window that starts then or
+/// later. Its clock was at most `EPSILON` ahead, it took shares at most `MAX_LEAD` in advance, and our clock is at most
+/// `EPSILON` behind.
 fn safe_floor(now: Timestamp) -> Timestamp {
     now.plus(MAX_LEAD + EPSILON * 2).next()
 }
 
-/// Returns the latest start that a correct peer can name for the first window in which it counts us. Its clock is at
-/// most twice `EPSILON` ahead of ours, and it takes shares at most `MAX_LEAD` in advance.
+/// A peer acknowledges our join by naming the first window in which it counts us as a member. Returns the latest window
+/// start that a correct peer can name: its clock is at most twice `EPSILON` ahead of ours, and it takes shares at most
+/// `MAX_LEAD` in advance.
 fn latest_plausible_ack(now: Timestamp) -> Timestamp {
     now.plus(MAX_LEAD + EPSILON * 2).next()
 }

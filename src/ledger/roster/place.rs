@@ -10,16 +10,18 @@ use crate::quota::{Key, StableHash, Timestamp, Window};
 pub struct Place {
     /// The number of replicas that share the window, including this one. At least 1.
     pub replicas: u64,
-    /// This replica's position in the window's order. The lowest ranks get the remainder of the division. `None` if it
-    /// gave up waiting for a peer, in which case its share is rounded down.
+    /// This replica's position among the replicas that share the window. If the limit does not divide evenly, the
+    /// lowest ranks get the remainder. `None` if this replica joined without waiting for some peer's reply, in which
+    /// case its share is rounded down.
     pub rank: Option<u64>,
 }
 
 impl Place {
     /// Returns this replica's share of `amount` (docs/algorithm.md section 2).
     ///
-    /// The shares stay within `amount` as long as all replicas with a share count each other as members (invariant A2).
-    /// Counting additional replicas can only lower a share, and without any the shares sum to exactly `amount`.
+    /// All replicas' shares sum to at most `amount`, as long as those that take a share count each other as members
+    /// (invariant A2). Also counting a replica that takes no share can only lower a share. If no such replica is
+    /// counted, the shares sum to exactly `amount`.
     pub fn share(self, amount: u64) -> u64 {
         match self.rank {
             Some(rank) => (amount + self.replicas - 1 - rank) / self.replicas,
@@ -37,8 +39,8 @@ impl Roster {
         Some(place)
     }
 
-    /// Returns whether this replica has fixed the members of any window that starts at or after `start`. If it left
-    /// now, it would remain a member of every window up to that one.
+    /// Returns whether this replica has taken a share of any window that starts at or after `start`, which fixes that
+    /// window's member list. Even if it left now, it would count as a member of every window up to that one.
     pub(crate) fn has_frozen(&self, start: Timestamp) -> bool {
         self.max_start >= Some(start)
     }
@@ -49,7 +51,8 @@ impl Roster {
         self.first.is_some_and(|first| window.start() < first)
     }
 
-    /// Returns what [`Roster::freeze`] would return, without fixing the window's members.
+    /// Returns the number of replicas that share a window and this replica's rank among them, or `None` if it is not
+    /// entitled to a share. Unlike [`Roster::freeze`], this does not make the window's members final.
     pub(crate) fn place(&self, key: &Key, window: Window, now: Timestamp) -> Option<Place> {
         let start = window.start();
         let entitled = self.first.is_some_and(|first| start >= first)
@@ -86,7 +89,8 @@ impl Roster {
         }
     }
 
-    /// Returns the earliest window start whose members are not yet fixed on this replica.
+    /// Returns the time just after the start of the latest window of which this replica has taken a share. Membership
+    /// changes can affect only windows that start at or after it.
     pub(super) fn unfrozen(&self) -> Timestamp {
         self.max_start.map_or(Timestamp::ZERO, Timestamp::next)
     }

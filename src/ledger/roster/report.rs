@@ -15,13 +15,13 @@ use crate::quota::Timestamp;
 pub enum RosterNote {
     /// This replica has joined the fleet.
     Joined {
-        /// It takes shares of windows that start at or after this time.
+        /// This replica takes shares of windows that start at or after this time.
         first: Timestamp,
     },
     /// This replica stopped waiting for unreachable peers and joined without their acknowledgement. Its shares are
     /// rounded down until they reply or are gone.
     GaveUp {
-        /// The replicas and addresses that it no longer waits for.
+        /// The ids and addresses of the peers that had not replied when this replica stopped waiting and joined.
         silent: Vec<String>,
     },
     /// A replica has left or is confirmed dead.
@@ -36,16 +36,16 @@ pub enum RosterNote {
     /// This replica's clock differs from the median of its peers by more than the 2 s tolerance, so it takes no further
     /// share.
     ClockOff {
-        /// Its clock minus the median, in milliseconds.
+        /// This replica's clock minus the median of its peers' clocks, in milliseconds.
         off_ms: i64,
     },
     /// This replica's clock agrees with its peers again.
     ClockRight,
     /// Two live replicas use the same node name.
     DuplicateNode {
-        /// The duplicated name.
+        /// The node name that two live replicas both use.
         node: Arc<str>,
-        /// The other replica that uses it.
+        /// The other live replica that has the same node name.
         replica: ReplicaId,
     },
     /// A discovery response does not contain this replica's own address.
@@ -94,19 +94,21 @@ impl fmt::Display for RosterNote {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Proof {
-    /// A peer reported it: the replica left, or the peer confirmed its death.
+    /// A peer reported that the replica has left, or that it has confirmed the replica's death.
     Told,
-    /// A later process has the same node name and has bound the same address exclusively.
+    /// The replica must have ended, because a later process has the same node name and has bound the same address
+    /// exclusively.
     SameSlot,
-    /// It was missing from the headless Service for `absent_for`.
+    /// The replica's address was missing from DNS (the headless Service) for the time set by `absent_for`.
     Absent,
-    /// The platform, such as Kubernetes, reported that it ended.
+    /// The platform, such as Kubernetes, reported that the replica's process ended.
     Platform,
     /// An operator ran `quotum forget`.
     Forgotten,
 }
 
-/// A platform's report that a process has ended. It must never match a running process.
+/// A report from the platform, such as Kubernetes, that identifies processes which have ended. It must never identify
+/// one that is still running, whose share would then be spent twice.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Gone {
@@ -116,7 +118,8 @@ pub enum Gone {
     Address {
         /// The gossip address of the ended processes.
         addr: SocketAddr,
-        /// The latest start time that the report covers, by the fleet's clock.
+        /// Processes at this address that started by this time, on the fleet's clock, have ended. A later one may be
+        /// running.
         started_by: Timestamp,
     },
 }
@@ -140,7 +143,7 @@ pub struct Blocked {
     pub who: String,
     /// A description of the problem.
     pub why: String,
-    /// The command or change that resolves it.
+    /// The command or change that resolves the problem.
     pub resolve: String,
 }
 
@@ -192,8 +195,8 @@ impl Blocked {
         }
     }
 
-    /// Adds to an unreachable-peer problem that the peer's gossip does arrive, but is dropped for this reason. The peer
-    /// is running and may spend its share, so the advice must not be `quotum forget`.
+    /// Extends the description of an unreachable peer to say that its gossip arrives but is dropped, for the reason
+    /// `why`. Also replaces the advice to run `quotum forget`, because the peer is running and may spend its share.
     pub(in crate::ledger) fn add_dropped_frames(&mut self, why: &str) {
         self.why = format!("{}. Gossip from that address arrives but is dropped: {why}", self.why);
         self.resolve = "use the same gossip key, cluster name and quotum release on both pods. A pod is running at \
@@ -240,7 +243,7 @@ impl Blocked {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ForgetError {
-    /// The target is this replica.
+    /// The replica to be forgotten is the one that received the `quotum forget` command.
     #[error("a running pod cannot forget itself. Stop the pod to make it leave the fleet")]
     Myself,
     /// The roster has no replica with that id, and is not waiting for that address.

@@ -1,10 +1,12 @@
-//! Outgoing roster messages. A small roster is sent whole, and a large one incrementally.
+//! Outgoing messages that carry the roster (the member list). A small roster is sent whole, and a large one
+//! incrementally. The roster's revision is a counter that grows with each change.
 //!
 //! Invariants:
 //!
-//! - A message carries a revision only if its receiver then knows all changes up to that revision.
-//! - A joining peer that has not been sent all departures yet is told to start no earlier than the latest one, because
-//!   the departed replicas had shares of earlier windows.
+//! - A message is labelled with a revision only if, after reading it, the receiver knows all changes up to that
+//!   revision.
+//! - A joining peer that has not yet been told of all departed replicas is told to take no share before the latest
+//!   departure, because those replicas had shares of earlier windows.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,8 +19,8 @@ use crate::quota::{StableHash, Timestamp};
 /// roster is always sent whole.
 const MAX_MEMBERS_PER_MESSAGE: usize = 64;
 
-/// Up to this many changes are sent to all peers immediately. Larger updates go to peers in turns, because most will
-/// learn them from another replica in the meantime.
+/// Up to this many changes to the member list are sent to all peers immediately. Larger updates go to the peers in
+/// turns, because most peers will learn them from another replica in the meantime.
 const MAX_BROADCAST_CHANGES: usize = 8;
 
 /// How long a departed replica stays in the roster hash (digest) that peers compare. It drops out well before it is
@@ -59,11 +61,11 @@ impl Roster {
         message
     }
 
-    /// Returns the next roster message for `to`.
+    /// Returns the next roster (member list) message for the peer `to`.
     ///
-    /// A small roster is sent whole. For a large one, the message holds the changes that `to` lacks, as far as the
-    /// message size and `budget`, the entries left to send in this tick, allow. Peers take turns to receive large
-    /// updates, and `turn` is whether it is this peer's. An unknown peer gets only our own entry.
+    /// A small roster is sent whole. Of a large one, only the changes that `to` lacks are sent, limited by the message
+    /// size and by `budget`, the number of entries that may still be sent in this tick. A large update is sent only if
+    /// `turn` is true, because peers take turns to receive those. An unknown peer gets only our own entry.
     pub(in crate::ledger) fn message_to(
         &mut self,
         to: Option<ReplicaId>,
@@ -86,7 +88,8 @@ impl Roster {
         self.build_message(revision, members)
     }
 
-    /// Returns whether [`Roster::message_to`] would contain anything that `to` has not acknowledged.
+    /// Returns whether [`Roster::message_to`] would contain any membership change that `to` has not acknowledged.
+    /// Always true if `to` is unknown or the roster is small enough to be sent whole.
     pub(in crate::ledger) fn has_changes_for(&self, to: ReplicaId, turn: bool, budget: usize) -> bool {
         let Some(entry) = self.members.get(&to).filter(|_| self.members.len() > MAX_MEMBERS_PER_MESSAGE) else {
             return true;
@@ -94,7 +97,8 @@ impl Roster {
         self.revision_after(to, entry, self.max_changes_for(to, entry, turn, budget)) > entry.acked_revision
     }
 
-    /// Returns the revision that a peer will have reached after it receives its next `max` changes.
+    /// Returns the revision (change counter) of our roster up to which peer `to` will know all changes, once it
+    /// receives the next `max` that it lacks.
     fn revision_after(&self, to: ReplicaId, entry: &Entry, max: usize) -> u64 {
         self.changes_for(to, entry).nth(max).map_or(self.revision, |(next, _)| next - 1)
     }
@@ -107,13 +111,15 @@ impl Roster {
 
     /// Returns the maximum number of changed members to send to a peer now.
     fn max_changes_for(&self, to: ReplicaId, entry: &Entry, turn: bool, budget: usize) -> usize {
-        // Send nothing to a peer that is gone. A large update waits until it is that peer's turn.
+        // Send nothing to a peer that has left or died. Replicas take turns to send a peer large updates, so delay one
+        // until it is our turn.
         let waits = entry.gone.is_some() || (!turn && self.changes_for(to, entry).nth(MAX_BROADCAST_CHANGES).is_some());
         if waits { 0 } else { MAX_MEMBERS_PER_MESSAGE.min(budget) }
     }
 
-    /// Returns the roster message for anti-entropy gossip. A small roster is sent whole. For a large one, it holds only
-    /// acknowledgements for peers that have not received our direct messages.
+    /// Returns the member list (roster) that the `chitchat` gossip library spreads to all peers. A small list is sent
+    /// whole. Of a large one, at most `max` entries are sent: those of peers that have not acknowledged us or our
+    /// latest changes, and of replicas that were declared gone without announcing it themselves.
     #[cfg(feature = "cluster")]
     pub(in crate::ledger) fn message_for_all(&mut self, max: usize) -> Arc<RosterMessage> {
         if self.members.len() <= MAX_MEMBERS_PER_MESSAGE {
@@ -159,8 +165,9 @@ impl Roster {
         }
     }
 
-    /// Advances the cutoff that leaves long-gone replicas out of digests. It moves in whole minutes, so that slightly
-    /// different clocks agree.
+    /// Advances the cutoff time for the hash of the member list (the digest), which omits replicas that were gone
+    /// before then. The cutoff moves in whole minutes, so that replicas with slightly different clocks compute the same
+    /// hash.
     pub(super) fn advance_digest_cutoff(&mut self, now: Timestamp) {
         let minute = Timestamp::from_unix_ms(now.unix_ms() / 60_000 * 60_000).minus(DIGEST_RETENTION);
         if minute != self.digest_cutoff {
@@ -188,13 +195,14 @@ impl Roster {
         }
     }
 
-    /// Returns the receiver's own roster entry, for a message that covers changes up to `revision`. The entry
-    /// acknowledges its join, by naming the first window in which we count it.
+    /// Returns the entry that describes peer `id` in a roster message to that same peer. It acknowledges the peer's
+    /// join by naming the first window in which we count it as a member. `revision` is the last roster revision that
+    /// the message covers.
     fn ack_entry(&self, id: ReplicaId, entry: &Entry, revision: u64) -> Member {
         let mut answer = member(id, entry);
         if revision < self.revision && !entry.joined {
-            // The peer has not been sent all departures yet, so it might not know every replica that shared earlier
-            // windows. Make it start no earlier than the latest departure.
+            // The joining peer has not been sent the whole roster yet, so it might not know of departed replicas that
+            // had shares of earlier windows. Make it take no share before the latest departure.
             answer.counts = answer.counts.max(self.latest_gone);
         }
         answer

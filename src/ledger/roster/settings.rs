@@ -20,8 +20,8 @@ pub enum Directory {
 /// Policy of a new replica when a listed replica never replies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum OnSilence {
-    /// Join without it after the timeout `patience`. If it is alive after all, usage can exceed the limit by one share
-    /// (limit / replicas).
+    /// Join the fleet without the silent replica after the timeout `patience`. If that replica is alive after all,
+    /// usage can exceed the limit by one share (limit / replicas).
     #[default]
     FairShare,
     /// Wait indefinitely, and report that the unreachable replica is blocking the join.
@@ -31,8 +31,8 @@ pub enum OnSilence {
 /// Whether replicas take a share of the window that is already in progress when the whole fleet starts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum FirstWindow {
-    /// Take a share once all listed replicas have replied. A cold start serves immediately, but restarting the whole
-    /// fleet within one window may spend the limit again.
+    /// Take a share of the window in progress once all replicas listed by discovery have replied. A new fleet serves
+    /// immediately, but if all replicas restart within one window, that window's limit may be spent again.
     #[default]
     Admit,
     /// Wait for the next window. A restart then never exceeds the limit, but requests are rejected for up to one
@@ -47,9 +47,9 @@ pub struct RosterSettings {
     pub directory: Directory,
     /// How long a replica must be missing from the headless Service to be declared dead.
     pub absent_for: Duration,
-    /// The policy for listed replicas that never reply.
+    /// What to do about replicas that discovery lists but that never reply.
     pub on_silence: OnSilence,
-    /// How long to wait for each replica before giving up, from when it was first contacted.
+    /// How long to wait for a replica's reply before giving up on it, counted from when it was first contacted.
     pub patience: Duration,
     /// Whether a fleet that has just started may spend the window already in progress, or waits for the next.
     pub first_window: FirstWindow,

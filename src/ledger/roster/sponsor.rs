@@ -1,11 +1,12 @@
 //! Sponsored joins: joining through a running member instead of waiting for DNS (docs/algorithm.md section 1).
 //!
-//! A DNS cache can hide a new pod from itself for longer than a whole rollout takes. The cached response does list the
-//! older pods, and a member's roster contains every replica that holds a share. So the newcomer may join once that
-//! member, its *sponsor*, and every replica in that roster have acknowledged it.
+//! A cached DNS response can omit a new pod for longer than a whole rollout takes. It does list the older pods, and
+//! each one's member list (roster) contains every replica that has a share. So the newcomer may join once one running
+//! member, its *sponsor*, and every replica in the sponsor's roster have acknowledged it.
 //!
-//! Until DNS lists the newcomer, a later replica can only find it through a sponsor. The newcomer therefore holds a
-//! *lease*: it takes a share of a window only if a listed sponsor was alive late enough to have taken one too.
+//! Until DNS lists the newcomer, a replica that starts later can find it only through a live sponsor. The newcomer
+//! therefore holds a *lease*: it takes a share of a window only if a sponsor that DNS lists has replied recently enough
+//! that it could have taken a share of that window too.
 
 use std::cell::LazyCell;
 use std::collections::BTreeSet;
@@ -18,8 +19,9 @@ use crate::ledger::message::{Member, RosterMessage};
 use crate::quota::{MAX_LEAD, Timestamp};
 
 impl Roster {
-    /// Returns whether this replica may join through a running member (a sponsor) before discovery lists it.
-    /// `on_silence: closed` trusts only discovery, and a static list is never stale.
+    /// Returns whether this replica may join through a running member (a sponsor) before discovery lists it. It may not
+    /// with `on_silence: closed`, which trusts only discovery, or with a static peer list, which is never stale and so
+    /// needs no sponsor.
     fn accepts_sponsors(&self) -> bool {
         self.settings.directory == Directory::Name && self.settings.on_silence == OnSilence::FairShare
     }
@@ -33,20 +35,23 @@ impl Roster {
         }
     }
 
-    /// Returns the addresses from stale discovery responses at which no replica is known.
+    /// Returns the addresses at which no replica is known, out of those in stale discovery responses (responses that
+    /// did not list this replica yet).
     pub(super) fn unknown_stale(&self) -> impl Iterator<Item = SocketAddr> {
         let known = LazyCell::new(|| self.members.values().map(|entry| entry.slot.addr).collect::<BTreeSet<_>>());
         self.stale.keys().copied().filter(move |address| !known.contains(address))
     }
 
-    /// Returns the addresses to which the roster is sent at every tick, because a reply from them is needed to join.
+    /// Returns the addresses from which this replica needs a reply before it can join. It sends them its member list at
+    /// every tick.
     pub fn awaited(&self) -> Vec<SocketAddr> {
         let seeks_sponsor = self.accepts_sponsors() && !self.has_looked() && !self.is_leaving();
         self.unresolved().chain(self.unknown_stale().filter(|_| seeks_sponsor)).collect()
     }
 
-    /// Returns the listed addresses at which no live replica is known. A member sends its roster to them. A process
-    /// there then learns of the member even if its own DNS response is stale, and a gossip key mismatch is noticed.
+    /// Returns the addresses from discovery (`listed`) at which no live replica is known. A replica that has joined
+    /// sends its member list to them. A process at such an address then learns of this replica even if its own DNS
+    /// response is stale, and mismatched gossip keys are detected.
     pub(in crate::ledger) fn unknown_listed(&self, listed: &[SocketAddr]) -> Vec<SocketAddr> {
         if self.settings.directory != Directory::Name || self.first.is_none() || self.own_gone.is_some() {
             return Vec::new();
@@ -75,22 +80,23 @@ impl Roster {
         }
     }
 
-    /// Returns the first window start from which a sponsor, a running member that we can join through, knows every
-    /// replica with a share. `None` if no sponsor can be relied on.
+    /// Returns the earliest window start at which this replica may take a share if it joins through a sponsor: a
+    /// running member that knows every replica with a share from then on. `None` if no sponsor can be relied on.
     pub(super) fn sponsored_from(&self) -> Option<Timestamp> {
         let from = self.members.values().filter_map(|entry| entry.sponsor).min()?;
-        // A replica that died without acknowledging us may have let another newcomer join. Only a member that outlived
-        // it knows of both newcomers, so its death must be reported by a member (scenario H2 in docs/algorithm.md
-        // section 7).
+        // While joining, we may not know of another new replica that joined through a member which then died without
+        // acknowledging us. Only a member that outlived the dead one knows of both new replicas, so wait until a member
+        // reports that death (scenario H2 in docs/algorithm.md section 7).
         let is_unreported = |entry: &Entry| entry.gone.is_some() && entry.ack.is_none() && !entry.reported_gone;
-        // The member that we join through may have given up on a listed address, which its roster does not show. So
-        // until discovery lists us, we must know a replica at every address it has listed.
+        // The member that we join through may have stopped waiting for an address in discovery, and its member list
+        // would not show that. So until discovery lists us, we may join only if we know a replica at every address that
+        // discovery has returned.
         let covers_listing = self.has_looked() || (!self.stale.is_empty() && self.unknown_stale().next().is_none());
         (covers_listing && !self.members.values().any(is_unreported)).then_some(from)
     }
 
-    /// Returns whether the roster accounts for a listed address that has not replied, so that joining need not wait for
-    /// the address itself: each replica known there is gone, or is already awaited by id.
+    /// Returns whether joining can stop waiting for a discovered address that has not replied. It can if replicas are
+    /// known at that address, and each is either gone or already being waited for under its own id.
     pub(super) fn explains(&self, address: SocketAddr) -> bool {
         let mut there = self.members.values().filter(|entry| entry.slot.addr == address).peekable();
         there.peek().is_some() && there.all(|entry| entry.gone.is_some() || entry.ack.is_none())
@@ -109,21 +115,28 @@ impl Roster {
         self.members.values().filter(|entry| entry.grants_lease)
     }
 
-    /// Returns the latest window start of which this replica may take a share, or `NEVER` if there is no restriction.
-    /// After joining through a member (a sponsor), it may go only as far as that member could have at its last reply. A
-    /// replica that starts after the sponsor's death, and cannot find us, takes shares only of later windows.
+    /// Returns the start of the last window in which this replica may take a share, or `NEVER` if there is no
+    /// restriction.
+    ///
+    /// The restriction applies after joining through a running member (a sponsor) before discovery lists this replica.
+    /// The last window is the latest in which a sponsor could have taken a share when it last replied. This is safe
+    /// because a replica that starts after the sponsor's death, and cannot find this one, takes shares only of later
+    /// windows.
     pub(super) fn lease(&self) -> Timestamp {
         self.lease_sponsors().map(|entry| entry.echo.plus(MAX_LEAD)).max().unwrap_or(Timestamp::NEVER)
     }
 
-    /// Ends the lease, under which this replica takes shares only while a member that it joined through (a sponsor)
-    /// keeps replying. It ends when a sponsor has replied after discovery listed this replica, when all sponsors are
-    /// gone, or when none has replied within the timeout `patience`.
+    /// Ends this replica's lease if it is due. A replica that joined through running members (sponsors) before
+    /// discovery listed it is under a lease: it takes shares only while a sponsor keeps replying.
+    ///
+    /// The lease ends when a sponsor has replied after discovery listed this replica, when all sponsors are gone, or
+    /// when none has replied within the timeout `patience`.
     pub(super) fn review_lease(&mut self, now: Timestamp) {
         let Some(echo) = self.lease_sponsors().map(|entry| entry.echo).max() else { return };
         if self.lease_sponsors().all(|entry| entry.gone.is_some()) {
-            // If all the members that we joined through crashed, their successors could not learn of us and may have
-            // shared windows without us, so join again.
+            // This replica joined through running members (sponsors) before discovery listed it. If they all crashed,
+            // replicas that started later could not learn of it and may have split windows without counting it. So join
+            // again.
             if !self.lease_sponsors().any(|entry| entry.announced_gone) {
                 self.join_again();
             }

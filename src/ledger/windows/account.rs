@@ -32,7 +32,7 @@ impl Usage {
 /// The result of merging a peer's gossiped usage and transfer counters (its row).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Merged {
-    /// The quota that became spendable here.
+    /// The quota that the peer newly transferred to this replica and that became spendable here.
     pub(crate) credit: u64,
     /// Transferred quota that was not credited, because the transfer was larger than the limit allows.
     pub(crate) rejected: u64,
@@ -54,8 +54,8 @@ pub(crate) struct Account {
     /// The number of release steps processed so far. A long window's quota is not available all at once but released in
     /// steps over time, and this replica may have had no share of some.
     pub(crate) released_steps: u32,
-    /// The quota that this replica owns, spent or not: shares + received - transferred + carried over. Negative only if
-    /// a token bucket's debt was moved on to the next time slice.
+    /// The quota that this replica owns in this window, spent or not: its shares + transfers received - transfers sent
+    /// + quota carried over. Negative only if a token bucket's overspending was charged to its next refill interval.
     rights: i64,
     /// The part of the spendable balance that this replica does not own. In `elastic` mode it is the allowed excess. In
     /// `sum` mode it is the fleet-wide ceiling minus the peers' known usage, and may be negative.
@@ -63,10 +63,11 @@ pub(crate) struct Account {
     /// The amount that all replicas together may use in `sum` mode, where replicas own no shares and check the fleet's
     /// known usage instead. `None` in other modes.
     ceiling: Option<u64>,
-    /// Unspent quota carried over from a token bucket's earlier time slices, minus what was deducted for their debts.
+    /// Unspent quota carried over from a token bucket's earlier refill intervals (time slices), minus any amount that
+    /// was overspent in them.
     pub(crate) carried: i64,
-    /// Usage that no longer counts against a token bucket, because the bucket was emptied when the replica joined a
-    /// fleet.
+    /// Usage in this time slice that is no longer deducted from a token bucket's unspent quota. It happened before the
+    /// replica joined a fleet, and joining discarded the quota that it was charged to.
     written_off: i64,
     /// Quota that is set aside on disk, so that a restarted process can recover it. It is not in any wallet, so
     /// requests cannot take it directly.
@@ -74,8 +75,8 @@ pub(crate) struct Account {
     /// The index of the persisted quota's record in the state store.
     pub(crate) store_index: Option<u32>,
     transfers: Transfers,
-    /// Upper bound on the quota that one replica can own in this window, based on the largest amount that any replica
-    /// has enforced in it.
+    /// Upper bound on the quota that one replica can own in this window. Replicas may be configured with different
+    /// limits, so it is based on the largest limit that any of them has enforced in the window.
     max_rights: u64,
     /// The running sum of `reserved - refunded` over peers.
     used_by_peers: i64,
@@ -83,7 +84,8 @@ pub(crate) struct Account {
     pub(crate) peers: VecMap<PeerRow>,
     /// The state of requests for quota transfers, to and from each peer.
     pub(crate) requests: VecMap<RequestState>,
-    /// The version and the usage counters that were last gossiped to peers.
+    /// The sequence number of this replica's latest usage report to peers for this window, and the counters in that
+    /// report.
     pub(crate) version: u64,
     pub(crate) published: Usage,
     given_changed: bool,
@@ -95,8 +97,8 @@ pub(crate) struct Account {
     pub(crate) reserved_at_tick: u64,
     /// Whether any replica has used this window.
     pub(crate) touched: bool,
-    /// Whether the window was opened after it ended, because requests just after the boundary are charged to it as
-    /// well.
+    /// Whether this replica first opened the window after it had ended. That happens because a request just after a
+    /// window boundary is also charged to the previous window.
     pub(crate) is_late: bool,
     /// Whether a request was rejected here, or waited for refunds, because the fleet had filled this window.
     pub(crate) was_full: bool,
@@ -142,8 +144,9 @@ impl Account {
         usage
     }
 
-    /// Credits this replica's share of the window, or of the next portion if its quota is released gradually. In
-    /// `elastic` mode, also credits the excess that it may spend on top.
+    /// Adds this replica's share to its spendable balance. The share is for the whole window, or for the next step if
+    /// the window's quota is released in steps. In `elastic` mode, also adds the amount by which a replica may
+    /// overspend its share.
     pub(crate) fn allocate(&mut self, share: u64, ring: &Wallets) {
         self.released_steps += 1;
         if self.ceiling.is_some() {
@@ -167,13 +170,14 @@ impl Account {
         if self.ceiling.is_some() { 0 } else { self.unspent(ring) }
     }
 
-    /// Returns the owned quota minus the amount spent, including what is set aside on disk for a restart.
+    /// Returns the unspent quota that this replica owns: what is in memory, plus what is set aside on disk for a
+    /// restart.
     fn unspent(&self, ring: &Wallets) -> i64 {
         self.in_wallet(ring) + self.persisted as i64
     }
 
-    /// Returns the wallets' balance minus `extra`, the part that this replica may spend but does not own. Quota set
-    /// aside on disk for a restart (`persisted`) is not in the wallets, so it is not included.
+    /// Returns the unspent quota that this replica owns and holds in memory: the spendable balance minus `extra`, which
+    /// it may spend but does not own. Quota set aside on disk for a restart (`persisted`) is not included.
     pub(crate) fn in_wallet(&self, ring: &Wallets) -> i64 {
         ring.balance(self.window.number()) - self.extra
     }
@@ -205,7 +209,7 @@ impl Account {
         ring.take_above(self.window.number(), amount, self.extra.max(0) as u64).is_ok()
     }
 
-    /// Makes quota spendable again after it was removed from the state store.
+    /// Returns `amount` to the spendable balance, once it is no longer saved in the state store for a restart.
     pub(crate) fn refill(&self, amount: u64, ring: &Wallets) {
         ring.credit(self.window.number(), amount);
     }
@@ -220,7 +224,8 @@ impl Account {
     /// order in which peers' updates arrived.
     pub(crate) fn follow(&mut self, ceiling: u64, ring: &Wallets) -> u64 {
         self.ceiling = Some(ceiling);
-        // A peer may report more than a wallet can hold. Usage beyond the largest possible limit makes no difference.
+        // Cap the peers' reported usage, which could overflow the balance. Usage beyond the largest possible limit
+        // makes no difference.
         let known = self.used_by_peers.clamp(0, Quota::MAX_AMOUNT as i64);
         let extra = ceiling as i64 - known;
         let change = extra - self.extra;
@@ -233,9 +238,9 @@ impl Account {
         change as u64
     }
 
-    /// Returns how much of this replica's own shares was used or transferred away in this time slice of a token bucket.
-    /// Usage counts first against quota received from peers. That cannot be carried over to later slices, because only
-    /// the sender knows when it expires.
+    /// Returns how much of this replica's own token bucket refills it used or transferred away in this time slice.
+    /// Quota received from peers counts as spent first. Received quota cannot be carried over to later slices, because
+    /// only the sender knows when it expires.
     pub(crate) fn own_use(&self, ring: &Wallets) -> i64 {
         let got = if self.mode.has_rights() { self.received() } else { 0 };
         let used = self.usage(ring).used() as i64;
@@ -268,8 +273,8 @@ impl Account {
         ring.charge(self.window.number(), amount);
     }
 
-    /// Adds quota that this replica owns, such as what a token bucket deducted from a later time slice to pay this
-    /// one's debt.
+    /// Adds `amount` to the quota that this replica owns and can spend in the window. For example, a token bucket pays
+    /// for an overspent time slice with quota that it deducts from a later one.
     pub(crate) fn cover(&mut self, amount: u64, ring: &Wallets) {
         self.rights += amount as i64;
         ring.credit(self.window.number(), amount);
@@ -346,15 +351,16 @@ impl Account {
         all.fold(0, |sum: u64, owned| sum.saturating_add(owned.min(0).unsigned_abs()))
     }
 
-    /// Returns the amount spent beyond the quota that this replica owns, as `(excess that the mode allows, the rest)`.
+    /// Returns how much this replica has spent beyond the quota that it owns, in two parts: what the enforcement mode
+    /// (such as `elastic`) permits, and what goes beyond that.
     pub(crate) fn overspent(&self, ring: &Wallets) -> (u64, u64) {
         let debt = self.owned(ring).min(0).unsigned_abs();
         let allowed = debt.min(self.extra.max(0) as u64);
         (allowed, debt - allowed)
     }
 
-    /// Returns this replica's part of the amount by which the fleet's known usage exceeds `limit`, in proportion to its
-    /// own usage. The result is split into the part within `bound`, the excess that the mode allows, and the rest.
+    /// Returns this replica's part of the fleet's known usage above `limit`, in proportion to its own usage, as
+    /// `(allowed, not allowed)`. The enforcement mode allows the fleet to exceed `limit` by up to `bound`.
     pub(crate) fn overshot(&self, limit: u64, bound: u64, ring: &Wallets) -> (u64, u64) {
         let own = u128::from(self.usage(ring).used());
         let all = u128::from(self.used(ring));
@@ -403,7 +409,8 @@ impl Account {
         peer.merge(incoming);
         changed |= *peer != before;
         let is_busy = (peer.reserved, peer.refunded) != (before.reserved, before.refunded);
-        // Saturate, because a faulty peer may report any number. The bound is far above any quota.
+        // Use saturating arithmetic, because a faulty peer may report any number. Real usage stays far below
+        // `i64::MAX`.
         self.used_by_peers = self.used_by_peers.saturating_add(grown(peer.reserved, before.reserved));
         self.used_by_peers = self.used_by_peers.saturating_sub(grown(peer.refunded, before.refunded));
         self.touched |= row.reserved > 0;
@@ -418,7 +425,8 @@ impl Account {
             }
         }
         if let Some(ceiling) = self.ceiling {
-            // `sum` mode has no transfers. The balance follows the peers' usage instead.
+            // `sum` mode has no transfers. Instead, recompute the balance as the fleet-wide ceiling minus all known
+            // usage.
             return Merged { credit: self.follow(ceiling, ring), rejected: 0, changed, is_busy };
         }
         let given = credit;
@@ -442,7 +450,8 @@ fn grown(now: u64, before: u64) -> i64 {
     (now - before).min(i64::MAX as u64) as i64
 }
 
-/// Returns the maximum amount of a quota that can be spendable at one instant.
+/// Returns the most of a quota that can be spendable at once: one window's amount, or for a token bucket, the sum of
+/// all refills that have not expired.
 fn most(quota: Quota) -> u64 {
     let slices = quota.slices();
     slices.amount.saturating_mul(slices.lifetime)

@@ -5,11 +5,13 @@
 
 use crate::quota::{Shape, Timestamp, Window};
 
-/// The periods for which this replica has taken a share of one limit that can still be spent.
+/// The periods for which this replica has already taken its share of one limit, so that none is taken twice. A period
+/// is kept as long as its quota can be spent.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AllocatedPeriods(Vec<Span>);
 
-/// Consecutive periods for which a share was taken, all with the same unit, window length and window kind.
+/// A continuous stretch of time for which this replica has taken its shares of a limit, all under quotas with the same
+/// unit, window length and window kind.
 #[derive(Clone, Copy, Debug)]
 struct Span {
     shape: Shape,
@@ -39,7 +41,7 @@ impl AllocatedPeriods {
         self.0.push(Span { shape, enforced, from: slice.start(), until: slice.end() });
     }
 
-    /// Sets whether local requests are checked against the quota with this window layout.
+    /// Sets whether local requests are checked against a quota. `shape` identifies the quota regardless of its amount.
     pub(in crate::ledger) fn set_enforced(&mut self, shape: Shape, enforced: bool) {
         self.0.iter_mut().filter(|span| span.shape == shape).for_each(|span| span.enforced = enforced);
     }

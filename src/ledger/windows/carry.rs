@@ -22,9 +22,11 @@ pub(crate) struct Carry {
     pub(in crate::ledger) next: u64,
     /// This replica's share of each time slice's refill, kept while it still affects the balance.
     shares: BTreeMap<u64, u64>,
-    /// How much of `shares` had been used or had expired by the end of the last time slice that was closed.
+    /// How much of this replica's refills (`shares`) had been used or had expired by the end of the last closed refill
+    /// interval.
     gone: i64,
-    /// The sum of the shares of past time slices that were never opened here. They are not yet spendable.
+    /// This replica's shares of token bucket refills from past time slices that it never opened, summed. They become
+    /// spendable when `advance` carries them into the current slice.
     loose: u64,
 }
 
@@ -35,8 +37,8 @@ impl Carry {
         Self { lifetime, next: first, shares: BTreeMap::new(), gone: 0, loose: 0 }
     }
 
-    /// Returns the time slices before `slice` whose refill this replica has not taken and could still spend. Expired
-    /// ones are skipped for good.
+    /// Returns the token bucket's refill intervals (slices) before `slice` of which this replica has not taken its
+    /// share, and whose quota has not expired. Expired ones are skipped permanently.
     pub(in crate::ledger) fn unallocated(&mut self, slice: u64) -> std::ops::Range<u64> {
         self.next = self.peek_unallocated(slice).start;
         self.next..slice
@@ -48,9 +50,9 @@ impl Carry {
         self.next.max((slice + 1).saturating_sub(self.lifetime))..slice
     }
 
-    /// Returns what [`Carry::advance`] would carry over from earlier time slices into the `current` one, which is still
-    /// unused. A negative value is debt. `late` is the sum of the earlier slices' shares that have not been taken yet,
-    /// and would be on its first use.
+    /// Returns how much of a token bucket's quota [`Carry::advance`] would carry over into the refill interval
+    /// `current`, which has not been used yet. A negative value is debt. `late` is the sum of this replica's shares of
+    /// earlier intervals that it has not taken yet, but would take when `current` is first used.
     pub(in crate::ledger) fn left_for(&self, current: u64, late: u64, open: &VecMap<Account>, ring: &Wallets) -> i64 {
         let first = open.keys().next().unwrap_or(current).min(current);
         let mut gone = self.gone.max(self.expired(first));
@@ -90,8 +92,8 @@ impl Carry {
         let mut gone = self.gone;
         for account in open.range_mut(..current) {
             let slice = account.window.number();
-            // Marking the past slice as having queued requests stops lock-free reservations from it, so the usage read
-            // below stays valid.
+            // Stop lock-free reservations from this past refill interval, by flagging it as having queued requests.
+            // Otherwise its usage could grow after it is read below.
             ring.set_queued(slice, true);
             gone = gone.max(self.expired(slice)) + account.own_use(ring);
         }
@@ -117,15 +119,16 @@ impl Carry {
         self.loose = 0;
     }
 
-    /// Adds the usage of a time slice that is closing to the total used or expired. Must be called for the oldest slice
-    /// first.
+    /// Closes a time slice of the token bucket, adding its usage to the running total of used or expired quota
+    /// (`gone`). Slices must be closed oldest first.
     pub(in crate::ledger) fn close(&mut self, slice: u64, account: &Account, ring: &Wallets) {
         self.drop_before(slice);
         self.gone = self.gone.max(self.expired(slice)) + account.own_use(ring);
         self.drop_before(slice + 1);
     }
 
-    /// Empties the bucket. For example, quota that a replica accumulated while running alone is not valid in a fleet.
+    /// Discards this replica's unspent quota in the token bucket. This is needed, for example, when it joins a fleet,
+    /// where quota that it accumulated while running alone is not valid.
     pub(in crate::ledger) fn forfeit(&mut self) {
         self.shares.clear();
         self.gone = 0;
@@ -138,7 +141,7 @@ impl Carry {
         self.shares.range(..=last).map(|(_, share)| *share as i64).sum()
     }
 
-    /// Forgets the shares that had expired before this slice.
+    /// Forgets this replica's shares of the token bucket's refills that have expired by time slice `slice`.
     fn drop_before(&mut self, slice: u64) {
         let expired = self.expired(slice);
         if expired > 0 {

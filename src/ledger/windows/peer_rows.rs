@@ -110,13 +110,14 @@ impl Transfers {
         self.0.range((from, ReplicaIndex(0))..=(from, ReplicaIndex(u16::MAX)))
     }
 
-    /// Returns the totals that `to` has received, one per sender.
+    /// Returns the total quota that each sender has transferred to the replica `to`.
     pub(crate) fn to(&self, to: ReplicaIndex) -> impl Iterator<Item = &Transfer> {
         self.0.values().filter(move |transfer| transfer.to == to)
     }
 }
 
-/// Merges like a version vector of `crdts`: the highest total wins.
+/// Merges a reported running total of transfers from one replica to another by keeping the higher total, like a version
+/// vector in the `crdts` crate.
 impl CmRDT for Transfers {
     type Op = Dot<(ReplicaIndex, ReplicaIndex)>;
     type Validation = Infallible;
@@ -162,12 +163,13 @@ impl RequestState {
         self.sent_ms = now_ms as u32;
     }
 
-    /// Records that the peer has replied.
+    /// Records that the peer has replied to our request for quota, so that no request is pending.
     pub(crate) const fn close(&mut self) {
         self.sent_ms = 0;
     }
 
-    /// Returns the milliseconds until the pending request times out after `patience_ms`, or 0 if none is pending.
+    /// Returns the milliseconds left until the pending request for a quota transfer times out, which is `patience_ms`
+    /// after it was sent. Returns 0 if none is pending.
     pub(crate) fn open_for_ms(&self, patience_ms: u64, now_ms: u64) -> u64 {
         let waited_ms = (now_ms as u32).wrapping_sub(self.sent_ms);
         if self.sent_ms == 0 { 0 } else { patience_ms.saturating_sub(u64::from(waited_ms)) }
@@ -187,8 +189,8 @@ mod tests {
             version,
             reserved,
             refunded,
-            // Derive the advisory fields from the version, because a real peer never sends different values under one
-            // version.
+            // Derive `spendable`, `demand` and `typical` from `version`, because two reports from a real peer that have
+            // the same version always agree on them.
             spendable: i64::from(version) - 3,
             demand: version * 7,
             typical: version,

@@ -1,20 +1,22 @@
 //! Guaranteed minimum shares for classes of callers, on one replica (docs/algorithm.md section 15).
 //!
 //! A class's *floor* is its unused guarantee: its guaranteed fraction of this replica's share, minus what it has taken.
-//! It does not depend on demand, and it is never lent to other classes. Each class has two entries, one for its
-//! heaviest callers (heavy hitters) and one for the rest. The floor belongs to the whole class, so it is stored in the
-//! first, which covers the other callers too.
+//! It does not depend on demand, and it is never lent to other classes.
+//!
+//! Each class has two entries, one for its heaviest callers (heavy hitters) and one for the rest. The heavy hitters'
+//! entry is sized for the whole class, so the floor is stored there.
 
 use super::{ClassShares, ClassState, ONE_MILLION, number};
 use crate::ledger::peers::index::ReplicaIndex;
 use crate::quota::ClassNo;
 
-/// The number of ticks in which a peer is told again which class of callers a transfer was for. This is more often than
-/// the transfer itself is resent.
+/// After a quota transfer, the receiving peer is told again on this many ticks which class of callers it was for. The
+/// transfer itself is resent fewer times.
 const REPEATS: u8 = 5;
 
 impl ClassShares {
-    /// Sets the guaranteed fraction of each class number, in millionths.
+    /// Sets the fraction of the limit that is guaranteed to each class of callers. `guarantees` is in millionths,
+    /// indexed by class number.
     pub(crate) fn set_guarantees(&mut self, guarantees: &[u64]) {
         if guarantees.iter().any(|guaranteed| *guaranteed > 0) && self.classes.len() < guarantees.len() {
             self.classes.resize(guarantees.len(), ClassState::default());
@@ -36,8 +38,9 @@ impl ClassShares {
         (0..self.classes.len() / 2).map(|index| self.floor(ClassNo::from_index(index), used)).collect()
     }
 
-    /// Carries unused guarantees forward in a window whose quota is released in steps. Each class starts this step with
-    /// what it had left in the `previous` one, plus its guaranteed fraction of the share `allocated` since.
+    /// Carries each class's unused guaranteed minimum into the next step of a window whose quota is released in steps.
+    /// A class starts this step with what it had left in the `previous` one, plus its guaranteed fraction of
+    /// `allocated`, the quota that this replica has been allocated since.
     pub(crate) fn continue_floors(&mut self, previous: Option<&Self>, allocated: Option<u64>, used: &[i64]) {
         // In `sum` mode all replicas spend from one balance, and class shares cover the whole window from its start, so
         // there is no new share to add.
@@ -51,9 +54,11 @@ impl ClassShares {
         });
     }
 
-    /// Refills each class's unused guarantee (its floor) for a new time slice of a token bucket. `earlier` has the
-    /// floors of an earlier slice. Each grows by the class's guaranteed fraction of `between`, the quota allocated
-    /// since then, up to that fraction of `alive`, the allocated quota that has not expired.
+    /// Tops up each class's unused guaranteed quota (its floor) for a new refill interval of a token bucket.
+    ///
+    /// `earlier` has each class's floor in an earlier interval, `between` is the quota allocated since then, and
+    /// `alive` is all allocated quota that has not expired. Each floor grows by the class's guaranteed fraction of
+    /// `between`, and is capped at that fraction of `alive`.
     pub(crate) fn refill_floors(&mut self, earlier: &[u64], between: u64, alive: u64) {
         self.carry(earlier, |stake, floor| {
             (floor as i64 + stake.guaranteed_of(between as i64)).min(stake.guaranteed_of(alive as i64))
@@ -65,12 +70,13 @@ impl ClassShares {
         self.is_refilled
     }
 
-    /// Adjusts `open`, the amount that a class may spend by its weight, so that it gets its own unused guarantee and
-    /// leaves those of other classes.
+    /// Returns how much a class may spend once the guaranteed minimums are taken into account. Starting from `open`,
+    /// the amount that its weight allows, the class leaves the other classes' unused guarantees untouched, but can
+    /// always spend its own.
     ///
-    /// `left` is the spendable balance, and may include the excess that `elastic` mode allows. `rights` is the part
-    /// that this replica owns. Other classes' guarantees must be covered by that part, because only it can be
-    /// transferred to peers.
+    /// `left` is the spendable balance, and may include the excess that `elastic` mode allows. `rights` is the part of
+    /// `left` that this replica owns. Other classes' guarantees must be covered by `rights`, because only owned quota
+    /// can be transferred to peers.
     pub(crate) fn within_floors(&self, class: ClassNo, open: u64, (left, rights): (u64, u64), used: &[i64]) -> u64 {
         let light = ClassNo::from_index(class.index());
         let own = self.floor(light, used);
@@ -87,8 +93,8 @@ impl ClassShares {
         }
     }
 
-    /// Returns the peers that must be told again in this tick which class a recent transfer was for, and counts that
-    /// repeat.
+    /// Returns the peers that must be told again in this tick which class of callers a recent quota transfer was for.
+    /// Lowers each one's number of remaining resends by one.
     pub(crate) fn take_repeats(&mut self) -> Vec<ReplicaIndex> {
         let peers = self.unconfirmed.keys().copied().collect();
         self.unconfirmed.retain(|_, left| {
@@ -98,8 +104,9 @@ impl ClassShares {
         peers
     }
 
-    /// Returns the fraction of the limit that is split by weight, and the weights that split it. A class whose
-    /// guarantee exceeds its weighted part gets the guarantee and takes no part in the split (water-filling).
+    /// Returns the fraction of the limit that classes split by weight, in millionths, and the total weight of those
+    /// classes. A class whose guaranteed minimum exceeds what its weight would give it gets that minimum instead, and
+    /// is left out of both results (water-filling).
     pub(super) fn split_by_weight(&self, mut weights: u64) -> (u64, u64) {
         let weight = |stake: &ClassState| if stake.is_active { u64::from(stake.term.weight) } else { 0 };
         let mut guaranteed: Vec<&ClassState> =

@@ -27,23 +27,27 @@ const SHORT_FOR: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub(crate) struct ClassShares {
     instalment: Window,
-    /// The amount allocated to all replicas together for this period.
+    /// The whole fleet's quota for the current window, or for the current step if quota is released in steps over time.
     amount: u64,
-    /// This replica's share, plus what leaving replicas handed off to it, minus what it handed off.
+    /// This replica's share of the quota being divided among classes, plus shares received from leaving replicas, minus
+    /// what it handed off when leaving.
     share: i64,
     /// Whether all replicas spend from one common balance instead of owning shares, as in `sum` mode. Peers' usage then
     /// counts against the local class shares too.
     is_common: bool,
     classes: Vec<ClassState>,
     reports: BTreeMap<ReplicaIndex, PeerReport>,
-    /// The cumulative transfers to each peer in this window.
+    /// For each peer, the running totals of what this replica's quota transfers to it in this window mean for each
+    /// class of callers.
     handed: BTreeMap<ReplicaIndex, ClassTransfer>,
     /// The class usage last sent to peers, and how many more times it is resent in case it was lost.
     last_sent: Vec<ClassUsage>,
     repeat: u8,
-    /// How many more times the transfers to each peer are resent. Empty if no class has a guarantee.
+    /// For each peer, how many more times it is told which class of callers a quota transfer was for, in case the
+    /// message was lost. Empty if no class has a guaranteed minimum.
     unconfirmed: BTreeMap<ReplicaIndex, u8>,
-    /// Whether the classes' unused guarantees have been carried over from a token bucket's earlier time slices.
+    /// For a token bucket: whether the part of each class's guaranteed minimum that it left unused in earlier time
+    /// slices has been carried over to this slice.
     is_refilled: bool,
 }
 
@@ -54,40 +58,44 @@ pub(crate) type SortKey = (bool, u64, bool);
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ClassDemand {
     pub(crate) weight: u32,
-    /// Its peak demand per window over the last few minutes. Zero means that the class is unknown, so nothing is
-    /// reserved for it.
+    /// The class's peak demand (usage plus rejected amounts) per window over the last few minutes. Zero means that no
+    /// recent demand is known, so no quota is set aside for the class in advance.
     pub(crate) asked: u64,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct ClassState {
     term: ClassDemand,
-    /// Whether the class has shown demand, so that its weight counts. This stays set even if all its usage is refunded,
-    /// because the other classes' shares must not grow again.
+    /// Whether the class has requested quota, so that its weight counts when quota is divided among classes. This stays
+    /// set even if all its usage is refunded, because the other classes' shares must not grow again.
     is_active: bool,
-    /// Its fraction of the limit, and the fraction of that which is lent to other classes. Both are in millionths.
+    /// The class's fraction of the limit (`part`), and how much of that part is lent to other classes (`lent`). Both
+    /// are in millionths.
     part: u64,
     lent: u64,
-    /// The guaranteed fraction of the limit, in millionths.
+    /// The fraction of the limit that is guaranteed to this class of callers, in millionths.
     guaranteed: u64,
-    /// The unused guarantee carried over from earlier periods: the previous steps of a gradually released window, or a
-    /// token bucket's earlier time slices.
+    /// The part of this class's guaranteed minimum that it left unused in earlier periods, carried over to this one.
+    /// Those periods are the previous steps of a gradually released window, or a token bucket's earlier time slices.
     carried: i64,
-    /// The class's local usage of the window when the period that these shares cover began.
+    /// How much the class had already used of the window on this replica when the current step began, if the window's
+    /// quota is released in steps. It is subtracted to get the usage within the step.
     before: i64,
-    /// Quota that peers transferred for this class and that it left unused. Once the class has been idle for a while,
-    /// that amount is recorded here (as a negative number), which frees it for other classes.
+    /// The total of quota that was received from peers for this class and released to other classes, because this class
+    /// stayed idle. It is stored as a negative number.
     forgiven: i64,
     /// The class's usage on peers, and its demand there (used plus rejected).
     used_by_peers: u64,
     asked_of_peers: u64,
     /// When a peer last reported that this class was short of quota.
     short_at_peers: Option<Timestamp>,
-    /// Net quota transferred to peers for this class. It counts against the class's share here instead of there.
+    /// Quota transferred to peers for this class, minus quota received for it. A transfer counts against the class's
+    /// share on the sending replica, not on the receiving one.
     moved: i64,
-    /// The total units of its requests that were rejected here.
+    /// The total amount, such as tokens, claimed by this class's requests that this replica rejected.
     rejected: u64,
-    /// The class's local usage at the last update, and when it last had a request here.
+    /// The class's usage on this replica when it was last checked. An increase shows that the class has had a request
+    /// since, and so is not idle.
     seen: i64,
     asked_at: Timestamp,
     short_at: Option<Timestamp>,
@@ -99,27 +107,29 @@ pub(crate) struct PeerReport {
     pub(crate) version: u64,
     pub(crate) at: Timestamp,
     pub(crate) uses: BTreeMap<ClassNo, ClassUsage>,
-    /// The peer's cumulative transfers to this replica in this window.
+    /// The running totals of what the peer's quota transfers to this replica in this window mean for each class of
+    /// callers.
     pub(crate) handed: ClassTransfer,
 }
 
 /// One caller class's usage and demand on one replica, as reported to peers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ClassUsage {
-    /// The class's usage on that replica in the current window, or in the current step if quota is released gradually.
+    /// The class's usage on the reporting replica in the current window. If the window's quota is released in steps
+    /// over time, this covers only the current step.
     pub(crate) used: u64,
-    /// Its demand on that replica: used plus rejected.
+    /// The class's demand on the reporting replica: the amount it used plus the amount that was rejected.
     pub(crate) asked: u64,
-    /// The amount that the class can currently take on that replica.
+    /// How much quota the class can currently spend on the reporting replica.
     pub(crate) can: u64,
     pub(crate) is_short: bool,
 }
 
-/// Class accounting that accompanies a quota transfer. A leaving replica passes on a part of its share, and how much of
-/// that part each class has already taken.
+/// The bookkeeping for caller classes that accompanies a quota transfer. A leaving replica passes on some of the amount
+/// that it divides among classes (`share`), and how much of that each class has already taken (`taken`).
 ///
-/// Quota that a peer requested for one class comes without a share. It lowers that class's taken amount at the
-/// receiver, so that the class can spend it, and raises it at the sender.
+/// When a peer requests quota for one class, `share` does not change. Instead, the class counts as having taken less at
+/// the receiver, so that it can spend the quota, and more at the sender.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ClassTransfer {
     pub(crate) share: u64,
@@ -127,9 +137,10 @@ pub(crate) struct ClassTransfer {
 }
 
 impl ClassShares {
-    /// Starts the class shares for the period `instalment`: a window, or one step of a gradually released one. The
-    /// fleet has `amount` for it, of which this replica has `share`. `terms` has each class's weight and demand, and
-    /// `used` its local usage so far.
+    /// Starts dividing quota among classes of callers for the period `instalment`: a window, or one step of a window
+    /// whose quota is released gradually. `amount` is the fleet's quota for that period, and `share` is this replica's
+    /// part of it. `terms` has each class's weight and demand, and `used` has each class's usage on this replica so
+    /// far.
     pub(crate) fn begin(instalment: Window, amount: u64, share: u64, terms: &[ClassDemand], used: &[i64]) -> Self {
         let classes = terms.iter().zip(used);
         let classes =
@@ -155,8 +166,8 @@ impl ClassShares {
         Self { is_common: true, ..self }
     }
 
-    /// Returns whether `uses` must be sent to peers, because it has changed or an earlier copy may have been lost.
-    /// Records it as sent.
+    /// Returns whether the per-class usage report `uses` must be sent to peers, because it has changed or an earlier
+    /// copy may have been lost. Records it as sent.
     pub(crate) fn is_due(&mut self, uses: Vec<ClassUsage>) -> bool {
         let is_new = self.last_sent != uses;
         self.repeat = if is_new { SENDS } else { self.repeat.saturating_sub(1) };
@@ -187,7 +198,8 @@ impl ClassShares {
         }
         let handed = if report.handed == ClassTransfer::default() { known.handed.clone() } else { report.handed };
         let before = std::mem::replace(known, PeerReport { handed: handed.clone(), ..report });
-        // Maintain running sums, because the slow path reads them and a fleet may have hundreds of peers.
+        // Update the totals over all peers by the difference from this peer's previous report. Admission under the lock
+        // (the slow path) reads these totals, and should not have to add up hundreds of reports.
         self.share += handed.share as i64 - before.handed.share as i64;
         for (index, stake) in self.classes.iter_mut().enumerate() {
             let class = number(index);
@@ -207,8 +219,9 @@ impl ClassShares {
         uses.get(&class).or_else(|| uses.get(&ClassNo::from_index(class.index()))).map(|usage| usage.can)
     }
 
-    /// Updates the class shares as time passes. A class that has used its share more slowly than time has passed lends
-    /// the difference to the others. All shares shrink if a class without earlier demand has appeared.
+    /// Updates each class's share of the limit as time passes. A class that falls behind an even pace of using its
+    /// share lends the difference to the others. All shares shrink when a class that had no demand starts sending
+    /// requests.
     pub(crate) fn age(&mut self, used: &[i64], now: Timestamp) {
         let mut weights = 0;
         for index in (0..self.classes.len()).step_by(2) {
@@ -222,8 +235,9 @@ impl ClassShares {
         let length_ms = self.instalment.length().as_millis().max(1);
         let passed = (now.since(self.instalment.start()).as_millis() * u128::from(ONE_MILLION) / length_ms) as u64;
         for index in 0..self.classes.len() {
-            // Each class has two entries: one for its heaviest callers (heavy hitters) and one for the rest. The former
-            // is sized for the whole class, and the rest have priority within it.
+            // Each class has two entries: one for its heaviest callers (heavy hitters) and one for its other callers.
+            // The heavy entry is sized from the usage and demand of the whole class. The other entry is sized from its
+            // own, and has priority within the class's share.
             let all = if number(index).is_heavy() { index - 1..=index } else { index..=index };
             let used_by_all: u128 = all.clone().map(|index| u128::from(self.used(number(index), used))).sum();
             let asked = all.map(|index| self.classes[index].term.asked).sum();
@@ -243,8 +257,11 @@ impl ClassShares {
         }
     }
 
-    /// Returns the fraction of the limit for the callers of entry `index`: 125% of their demand `asked`, capped at the
-    /// class's weighted share. The entry that covers a whole class gets at least its guarantee.
+    /// Returns the fraction of the limit, in millionths, to set aside for entry `index` of `classes`: 125% of the
+    /// demand `asked`, capped at the class's share by weight.
+    ///
+    /// Each class has two entries. The one for its heaviest callers is sized for the whole class, so it gets at least
+    /// the class's guarantee.
     fn part_for(&self, asked: u64, index: usize, (rest, weights): (u64, u64)) -> u64 {
         let ClassState { term, guaranteed, .. } = self.classes[index];
         let by_weight = (u64::from(term.weight) * rest).checked_div(weights).unwrap_or(0).max(guaranteed);
@@ -306,7 +323,8 @@ impl ClassShares {
         (weight == 0, (used as u64).checked_div(weight).unwrap_or(0), class.is_heavy())
     }
 
-    /// Returns this replica's report about a class. `can` is the amount that the class can take here.
+    /// Returns a class's usage and demand on this replica, for reporting to peers. `can` is the amount that the class
+    /// may reserve here now.
     pub(crate) fn own_use(&self, class: ClassNo, can: u64, used: &[i64], now: Timestamp) -> ClassUsage {
         let stake = self.classes.get(usize::from(class.0)).copied().unwrap_or_default();
         let used = used_here(&stake, class, used);
@@ -361,7 +379,8 @@ impl ClassShares {
         self.record_transfer(peer);
     }
 
-    /// Returns the running totals that tell a peer which classes this replica's transfers to it count against.
+    /// Returns the per-class running totals of this replica's quota transfers to `peer`. The peer uses them to
+    /// attribute the received quota to classes.
     pub(crate) fn handed_to(&self, peer: ReplicaIndex) -> ClassTransfer {
         self.handed.get(&peer).cloned().unwrap_or_default()
     }
@@ -455,7 +474,8 @@ mod tests {
         }
         assert_eq!(kept(&stakes, &[250, 0]), [249, 250]);
         assert_eq!(stakes.open_to(ClassNo::from_index(0), 750, &light(&[250, 0]), at(30)), 500);
-        // A lent share is not returned, even if the class then speeds up.
+        // The second class was idle, so part of its share was lent to the first. It does not get that part back when it
+        // starts to use quota.
         stakes.age(&light(&[250, 250]), at(31));
         assert_eq!(kept(&stakes, &[250, 250])[1], 0);
     }
