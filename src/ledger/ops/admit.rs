@@ -129,7 +129,7 @@ impl Ledger {
         }
     }
 
-    /// Rejects every queued request.
+    /// Rejects every request that is queued for `limit`.
     pub(in crate::ledger) fn expire_all(&mut self, limit: LimitNo, now: Timestamp) {
         while !self.queues.is_empty(limit) {
             self.reject_at(limit, 0, now);

@@ -67,8 +67,8 @@ impl Ledger {
         if credit > 0 {
             self.serve(limit, now);
         }
-        // Persist new quota, because a crash loses whatever is only in memory. It may come from a transfer, or from our
-        // share of a window that this message opened.
+        // A transfer, or our share of a window that this message opened, may have added quota. If there is a state
+        // store, move all but a small buffer to it, because a crash loses whatever is only in memory.
         if window.end() > now {
             self.sync_wallet(key, window.number(), 0);
         }

@@ -229,7 +229,8 @@ impl Fleet {
         self.peers.iter().any(|peer| peer.id == id && peer.contact == Some(id))
     }
 
-    /// Returns the peer that took over the shares of a departed or unreachable replica, if any.
+    /// Returns the replica, possibly this one, to which `id` handed its shares when it left. `None` if `id` is still
+    /// reachable, made no handoff, or its successor is unavailable.
     pub(crate) fn handoff_target_of(&self, id: ReplicaId) -> Option<ReplicaId> {
         self.peers.iter().find(|peer| peer.id == id)?.contact.filter(|contact| *contact != id)
     }

@@ -41,7 +41,8 @@ impl AllocatedPeriods {
         self.0.push(Span { shape, enforced, from: slice.start(), until: slice.end() });
     }
 
-    /// Sets whether local requests are checked against a quota. `shape` identifies the quota regardless of its amount.
+    /// Records, on the periods already taken under a quota, whether local requests are checked against it. This affects
+    /// only [`Self::is_free`], not admission. `shape` identifies the quota regardless of its amount.
     pub(in crate::ledger) fn set_enforced(&mut self, shape: Shape, enforced: bool) {
         self.0.iter_mut().filter(|span| span.shape == shape).for_each(|span| span.enforced = enforced);
     }

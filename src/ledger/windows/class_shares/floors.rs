@@ -33,7 +33,8 @@ impl ClassShares {
         self.classes.iter().any(|stake| stake.guaranteed > 0)
     }
 
-    /// Returns how much of its guaranteed minimum share each class has not used yet, by class index.
+    /// Returns, by class index, how much of each class's guaranteed part of this replica's share is left. Quota
+    /// transferred to peers for a class counts as used.
     pub(crate) fn floors(&self, used: &[i64]) -> Vec<u64> {
         (0..self.classes.len() / 2).map(|index| self.floor(ClassNo::from_index(index), used)).collect()
     }
