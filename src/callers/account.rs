@@ -83,8 +83,8 @@ pub(super) struct Account {
     pub(super) reports: Option<Box<Reports>>,
 }
 
-/// What this replica last told the caller's primary about its own usage, and what it last heard about the other
-/// replicas' usage.
+/// The latest usage figures exchanged with the caller's primary: this replica's own as sent, and those of the other
+/// replicas as received.
 #[derive(Debug, Default)]
 pub(super) struct Reports {
     /// The last report that this replica sent.

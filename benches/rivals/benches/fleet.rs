@@ -222,7 +222,7 @@ impl Pod {
     }
 }
 
-/// What a pod last heard of a peer's usage of one deployment: the number of reservations, and when that report arrived.
+/// A peer's latest usage report for one deployment: the number of reservations, and when the report arrived.
 #[derive(Clone, Copy, Default)]
 struct RowCopy {
     loads: u32,
@@ -237,7 +237,7 @@ struct Fleet {
     pods: Vec<Pod>,
     by_id: HashMap<ReplicaId, usize>,
     by_limit: HashMap<u64, usize>,
-    /// What each pod last heard of each peer's usage, indexed by observing pod, observed pod and account.
+    /// The latest usage report that each pod has from each peer, indexed by observing pod, observed pod and account.
     known: Vec<RowCopy>,
     stale: Ages,
     measuring: bool,

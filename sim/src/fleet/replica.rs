@@ -76,7 +76,7 @@ pub(super) struct Process {
     pub(super) drive: Drive,
 }
 
-/// What runs a process's gossip protocol: delivers its datagrams and fires its timers.
+/// The driver of a process's gossip protocol, which delivers its datagrams and fires its timers.
 #[derive(Debug)]
 pub(super) enum Drive {
     /// The simulator calls the protocol logic directly, one event at a time.

@@ -470,7 +470,7 @@ impl Shared {
     }
 }
 
-/// What this worker remembers of its earlier attempts to run the pod's limiter or connect to it.
+/// The results of this worker's earlier attempts to run the pod's limiter or connect to it.
 #[derive(Debug, Default)]
 struct History {
     was_guest: bool,

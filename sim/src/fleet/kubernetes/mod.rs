@@ -195,8 +195,8 @@ impl World {
         self.flush(replica);
     }
 
-    /// Tells every reachable pod that has run for `GOSSIP_DELAY` how long its peers have seen each replica missing from
-    /// discovery. In production, the gossip library chitchat carries these timers.
+    /// Sends the peers' timers of how long each replica has been missing from discovery to every reachable pod that has
+    /// run for `GOSSIP_DELAY`. In production, the gossip library chitchat carries these timers.
     fn share_absence_timers(&mut self) {
         let running = self.running_pods();
         for &(from_slot, from) in &running {
