@@ -38,7 +38,7 @@
 //! # }
 //! ```
 //!
-//! To limit each user, API key or team separately, see [`Limiter::callers`].
+//! To limit each user, API key or team separately, see [`Limiter::callers`]. For dollars, see [`Limiter::budgets`].
 //!
 //! # Features
 //!
@@ -94,6 +94,10 @@ pub use limiter::{
     Acquire, BuildError, Builder, Caller, CallerDenied, CallerPermit, Callers, CallersError, Clock, DEFAULT_CALLERS,
     Handle, Limiter, MAX_PAUSE, Permit, Policy, UnknownDeployment,
 };
+pub use limiter::{
+    Budget, BudgetAccount, BudgetAmount, BudgetDenied, BudgetError, BudgetPermit, BudgetReason, BudgetStanding, Budgets,
+};
+pub use quota::Usd;
 
 // The name of earlier releases.
 #[doc(hidden)]

@@ -310,6 +310,9 @@ fn check(id: &str, quotas: &[Quota], policy: &Policy) -> Result<(), BuildError> 
         return Err(BuildError::DuplicateQuota { deployment: id.to_owned(), quota: twice[0] });
     }
     for quota in quotas {
+        if quota.kind().is_for_callers_only() {
+            return Err(BuildError::Calendar { deployment: id.to_owned(), quota: *quota });
+        }
         let bucket = matches!(quota.kind(), WindowKind::Bucket { .. });
         if bucket && matches!(policy.mode, Mode::Sum { .. }) {
             return Err(BuildError::SumOfBucket { deployment: id.to_owned(), quota: *quota });

@@ -107,4 +107,17 @@ pub enum BuildError {
     /// The operating system's random number generator failed.
     #[error("cannot generate a replica id because the operating system's random number generator failed")]
     NoEntropy,
+    /// A deployment has a quota per calendar week, month or year, which only per-caller limits and budgets support.
+    #[error(
+        "deployment {deployment:?} cannot use the quota of {}, because a calendar {} is only for per-caller limits and \
+         budgets in dollars. Use a day or a fixed window",
+        quota.readable(), quota.kind().name()
+    )]
+    #[non_exhaustive]
+    Calendar {
+        /// The deployment's id.
+        deployment: String,
+        /// The unsupported quota.
+        quota: Quota,
+    },
 }

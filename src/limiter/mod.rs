@@ -6,6 +6,7 @@
 //! shared reference count. Everything else runs under one mutex around the [`Ledger`].
 
 mod acquire;
+mod budgets;
 mod builder;
 mod callers;
 mod error;
@@ -24,6 +25,9 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 pub use self::acquire::Acquire;
+pub use self::budgets::{
+    Budget, BudgetAccount, BudgetAmount, BudgetDenied, BudgetError, BudgetPermit, BudgetReason, BudgetStanding, Budgets,
+};
 pub use self::builder::Builder;
 #[cfg(feature = "tower")]
 pub(crate) use self::callers::InFlight;

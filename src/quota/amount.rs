@@ -8,8 +8,10 @@ use super::error::QuotaError;
 use super::hash::StableHash;
 use super::kind::WindowKind;
 use super::slices::Slices;
+use super::time::Timestamp;
 use super::unit::{MAX_AMOUNT, Unit};
-use super::window::{Grid, WindowLength};
+use super::usd::Usd;
+use super::window::{Grid, Window, WindowLength};
 use super::zone::Zone;
 
 /// An amount of one unit per window, such as 100,000 tokens per minute.
@@ -125,9 +127,20 @@ impl Quota {
     }
 
     /// Returns the intervals in which usage is counted: slices for a sliding window or a bucket, otherwise whole
-    /// windows.
+    /// windows. For a calendar week, month or year, these are the days that it consists of.
     pub fn grid(self) -> Grid {
         self.slices().grid
+    }
+
+    /// Returns the calendar period that contains `at`, or for other kinds the slice of [`Quota::grid`].
+    pub(crate) fn window_at(self, at: Timestamp) -> Window {
+        match self.kind {
+            WindowKind::Fixed => self.window.window_at(at),
+            WindowKind::Week { zone } => zone.week_at(at),
+            WindowKind::Month { zone } => zone.month_at(at),
+            WindowKind::Year { zone } => zone.year_at(at),
+            _ => self.grid().window_at(at),
+        }
     }
 
     /// Returns the largest request that can be admitted. This is the maximum that all replicas together can reserve in
@@ -136,15 +149,17 @@ impl Quota {
         self.slices().max_spendable()
     }
 
-    /// Returns the fixed-window or daily quota that enforces this quota as a per-caller limit. Returns `None` if its
-    /// window would be shorter than a second or longer than a day.
+    /// Returns the fixed-window or calendar quota that enforces this quota as a per-caller limit. Returns `None` if its
+    /// window would be shorter than a second or longer than [`WindowLength::MAX`].
     ///
     /// Per-caller accounts carry nothing over to the next window. A bucket therefore becomes a window with half the
     /// burst, which lasts as long as that half takes to refill. Half, because two windows' amounts can be spent around
     /// a boundary.
     pub(crate) fn for_callers(self) -> Option<Self> {
         let (amount, length) = match self.kind {
-            WindowKind::Day { .. } => return Some(self),
+            WindowKind::Day { .. } | WindowKind::Week { .. } | WindowKind::Month { .. } | WindowKind::Year { .. } => {
+                return Some(self);
+            }
             WindowKind::Fixed | WindowKind::Sliding { .. } => (self.slices().amount, self.slices().length()),
             WindowKind::Bucket { burst } => {
                 let half = burst.get() / 2;
@@ -153,7 +168,7 @@ impl Quota {
             }
         };
         let slice = Self::new(self.unit, amount, length).ok()?;
-        (WindowLength::SECOND..=WindowLength::DAY).contains(&slice.window).then_some(slice)
+        (slice.window >= WindowLength::SECOND).then_some(slice)
     }
 
     /// Returns how many slices of [`Quota::grid`] one window can overlap. This is 1 except for sliding windows.
@@ -165,16 +180,16 @@ impl Quota {
     }
 
     /// Returns how long past usage keeps counting against the quota: the window length for a sliding window, and the
-    /// time to refill completely for a bucket. Fixed and daily windows reset, so it is zero for them.
+    /// time to refill completely for a bucket. Fixed and calendar windows reset, so it is zero for them.
     pub(crate) fn lookback(self) -> Duration {
         match self.kind {
-            WindowKind::Fixed | WindowKind::Day { .. } => Duration::ZERO,
             WindowKind::Sliding { .. } => self.window.duration(),
             WindowKind::Bucket { burst } => {
                 let window_ms = u128::from(self.window.ms().get());
                 let refilled_ms = u128::from(burst.get()) * window_ms / u128::from(self.amount());
                 Duration::from_millis(u64::try_from(refilled_ms).unwrap_or(u64::MAX))
             }
+            _ => Duration::ZERO,
         }
     }
 
@@ -200,7 +215,7 @@ impl Quota {
         self.amount.get()
     }
 
-    /// Returns the length of a window.
+    /// Returns the length of a window. For a calendar kind, this is [`WindowKind::nominal_length`].
     pub const fn window(self) -> WindowLength {
         self.window
     }
@@ -237,7 +252,11 @@ impl Quota {
                 hash.write_u64(2);
                 hash.write_u64(burst.get());
             }
-            WindowKind::Day { zone } => {
+            // Their nominal lengths tell the calendar kinds apart.
+            WindowKind::Day { zone }
+            | WindowKind::Week { zone }
+            | WindowKind::Month { zone }
+            | WindowKind::Year { zone } => {
                 hash.write_u64(3);
                 hash.write(&zone.to_bytes());
             }
@@ -249,26 +268,36 @@ impl Quota {
     /// Describes the quota for messages, such as `3000 tokens per day`. The `Display` form is a value in `/status`, so
     /// it always gives the window in seconds.
     pub(crate) fn readable(self) -> String {
-        let (amount, unit, window) = (self.amount, self.unit, self.window.readable());
-        match self.kind {
-            WindowKind::Fixed => format!("{amount} {unit} per {window}"),
-            WindowKind::Sliding { .. } => format!("{amount} {unit} in any {window}"),
-            WindowKind::Bucket { burst } => format!("{amount} {unit} per {window} with a burst of {burst}"),
-            WindowKind::Day { zone: Zone::UTC } => format!("{amount} {unit} per day (UTC)"),
-            WindowKind::Day { zone } => format!("{amount} {unit} per day (time zone {zone})"),
+        format!("{} {} {}", self.amount, self.unit, self.readable_window(|burst| burst.to_string()))
+    }
+
+    /// Describes a quota that counts millionths of a dollar, such as `$200.00 per month (UTC)`.
+    pub(crate) fn readable_in_dollars(self) -> String {
+        let dollars = |micros| Usd::from_micros(micros).to_string();
+        format!("{} {}", dollars(self.amount()), self.readable_window(dollars))
+    }
+
+    fn readable_window(self, show: impl Fn(u64) -> String) -> String {
+        let (window, name) = (self.window.readable(), self.kind.name());
+        match (self.kind, self.kind.zone()) {
+            (_, Some(Zone::UTC)) => format!("per {name} (UTC)"),
+            (_, Some(zone)) => format!("per {name} (time zone {zone})"),
+            (WindowKind::Sliding { .. }, _) => format!("in any {window}"),
+            (WindowKind::Bucket { burst }, _) => format!("per {window} with a burst of {}", show(burst.get())),
+            _ => format!("per {window}"),
         }
     }
 }
 
 impl fmt::Display for Quota {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { unit, amount, window, .. } = self;
-        match self.kind {
-            WindowKind::Fixed => write!(f, "{amount} {unit} per {window:?}"),
-            WindowKind::Sliding { .. } => write!(f, "{amount} {unit} in any {window:?}"),
-            WindowKind::Bucket { burst } => write!(f, "{amount} {unit} per {window:?} with a burst of {burst}"),
-            WindowKind::Day { zone: Zone::UTC } => write!(f, "{amount} {unit} per day of UTC"),
-            WindowKind::Day { zone } => write!(f, "{amount} {unit} per day of {zone}"),
+        let Self { unit, amount, window, kind, .. } = self;
+        match (kind, kind.zone()) {
+            (_, Some(Zone::UTC)) => write!(f, "{amount} {unit} per {} of UTC", kind.name()),
+            (_, Some(zone)) => write!(f, "{amount} {unit} per {} of {zone}", kind.name()),
+            (WindowKind::Sliding { .. }, _) => write!(f, "{amount} {unit} in any {window:?}"),
+            (WindowKind::Bucket { burst }, _) => write!(f, "{amount} {unit} per {window:?} with a burst of {burst}"),
+            _ => write!(f, "{amount} {unit} per {window:?}"),
         }
     }
 }
@@ -305,6 +334,33 @@ impl QuotaAmount {
     pub fn per_day(self, zone: Zone) -> Quota {
         let quota = self.per(WindowLength::DAY.duration());
         quota.of_kind(WindowKind::Day { zone }).expect("the window is a day")
+    }
+
+    /// Returns a quota of this amount per calendar week in `zone`, for per-caller limits. Weeks start on Monday.
+    ///
+    /// # Panics
+    /// See [`QuotaAmount::per`].
+    pub fn per_week(self, zone: Zone) -> Quota {
+        let quota = self.per(WindowLength::WEEK.duration());
+        quota.of_kind(WindowKind::Week { zone }).expect("the window is a week")
+    }
+
+    /// Returns a quota of this amount per calendar month in `zone`, for per-caller limits.
+    ///
+    /// # Panics
+    /// See [`QuotaAmount::per`].
+    pub fn per_month(self, zone: Zone) -> Quota {
+        let quota = self.per(WindowLength::MONTH.duration());
+        quota.of_kind(WindowKind::Month { zone }).expect("the window is a month")
+    }
+
+    /// Returns a quota of this amount per calendar year in `zone`, for per-caller limits.
+    ///
+    /// # Panics
+    /// See [`QuotaAmount::per`].
+    pub fn per_year(self, zone: Zone) -> Quota {
+        let quota = self.per(WindowLength::YEAR.duration());
+        quota.of_kind(WindowKind::Year { zone }).expect("the window is a year")
     }
 
     /// Returns a quota of this amount per fixed window of the given length.

@@ -41,4 +41,16 @@ pub enum QuotaError {
         /// The smallest valid burst.
         least: u64,
     },
+    /// A calendar week, month or year was given a window other than [`WindowKind::nominal_length`].
+    #[error(
+        "a window of kind {} follows the calendar, so it cannot last {window:?}. Omit the window, or use another kind",
+        kind.name()
+    )]
+    #[non_exhaustive]
+    Calendar {
+        /// The kind of window.
+        kind: WindowKind,
+        /// The requested length.
+        window: Duration,
+    },
 }

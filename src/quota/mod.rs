@@ -17,6 +17,7 @@ mod number;
 mod slices;
 mod time;
 mod unit;
+mod usd;
 mod window;
 mod zone;
 
@@ -34,5 +35,7 @@ pub(crate) use self::number::{ClassNo, KeyNo, LimitNo};
 pub(crate) use self::slices::Slices;
 pub use self::time::{EPSILON, Timestamp};
 pub use self::unit::Unit;
+pub use self::usd::Usd;
+pub(crate) use self::usd::{budget_name, split_name};
 pub use self::window::{Grid, MAX_LEAD, Window, WindowId, WindowLength};
 pub use self::zone::{Day, Zone, ZoneError};

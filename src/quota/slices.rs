@@ -58,6 +58,13 @@ impl Slices {
             WindowKind::Fixed => whole(Grid::Even(window)),
             WindowKind::Day { .. } if window != WindowLength::DAY => return Err(QuotaError::Day(window.duration())),
             WindowKind::Day { zone } => whole(Grid::Days(zone)),
+            WindowKind::Week { zone } | WindowKind::Month { zone } | WindowKind::Year { zone } => {
+                if Some(window) != kind.nominal_length() {
+                    return Err(QuotaError::Calendar { kind, window: window.duration() });
+                }
+                // The ledger never allocates these. Per-caller limits count them in `Quota::window_at`.
+                whole(Grid::Days(zone))
+            }
             WindowKind::Sliding { parts } => {
                 let divides = parts != 0 && window.ms().get().is_multiple_of(u64::from(parts));
                 let slice = divides.then(|| WindowLength::from_ms(window.ms().get() / u64::from(parts))).flatten();

@@ -29,6 +29,12 @@ impl WindowLength {
     pub const HOUR: Self = Self(NonZeroU64::new(3_600_000).unwrap());
     /// One day of 24 hours.
     pub const DAY: Self = Self(NonZeroU64::new(86_400_000).unwrap());
+    /// Seven days, the nominal length of a calendar week.
+    pub const WEEK: Self = Self(NonZeroU64::new(7 * 86_400_000).unwrap());
+    /// 30 days, the nominal length of a calendar month.
+    pub const MONTH: Self = Self(NonZeroU64::new(30 * 86_400_000).unwrap());
+    /// 365 days, the nominal length of a calendar year.
+    pub const YEAR: Self = Self(NonZeroU64::new(365 * 86_400_000).unwrap());
 
     /// Returns the length, or `None` if it is under 1 ms, over 366 days or not a
     /// whole number of milliseconds.
@@ -157,6 +163,10 @@ pub struct Window {
 }
 
 impl Window {
+    pub(super) const fn numbered(number: u64, start: Timestamp, end: Timestamp) -> Self {
+        Self { number, start, end }
+    }
+
     /// Returns the window's index in its grid, counted from the Unix epoch.
     pub const fn number(self) -> u64 {
         self.number

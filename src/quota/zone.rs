@@ -4,6 +4,7 @@
 //! on every day, even if their time zone databases differ. Days are numbered consecutively and have no gaps, even
 //! across DST changes.
 
+mod calendar;
 mod posix;
 
 use std::cmp::Ordering;

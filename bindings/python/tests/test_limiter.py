@@ -293,8 +293,8 @@ def test_each_caller_has_limits_of_its_own():
     asyncio.run(_awaited(alice)).refund()
     bob.acquire(100)
     assert {standing.quota.unit: standing.used for standing in alice.standing()} == {"tokens": 10, "requests": 1}
-    with pytest.raises(ValueError, match="a second to a day"):
-        Limiter({}).callers("user", Quota("tokens", 5, window=90_000.0))
+    with pytest.raises(ValueError, match="a second to 366 days"):
+        Limiter({}).callers("user", Quota("tokens", 5, window=0.5))
 
 
 async def _awaited(caller: Caller) -> Permit:

@@ -80,7 +80,10 @@ pub(super) fn put_quota(quota: Quota, out: &mut Vec<u8>) {
         WindowKind::Fixed => KIND_FIXED,
         WindowKind::Sliding { .. } => KIND_SLIDING,
         WindowKind::Bucket { .. } => KIND_BUCKET,
-        WindowKind::Day { .. } => KIND_DAY,
+        // Weeks, months and years are never sent in this format. A receiver would reject them for their length.
+        WindowKind::Day { .. } | WindowKind::Week { .. } | WindowKind::Month { .. } | WindowKind::Year { .. } => {
+            KIND_DAY
+        }
     };
     out.push(quota.unit() as u8 | (kind << 4) | if quota.is_at_once() { FLAG_AT_ONCE } else { 0 });
     put_number(quota.amount(), out);
@@ -89,7 +92,10 @@ pub(super) fn put_quota(quota: Quota, out: &mut Vec<u8>) {
         WindowKind::Fixed => {}
         WindowKind::Sliding { parts } => out.push(parts),
         WindowKind::Bucket { burst } => put_number(burst.get(), out),
-        WindowKind::Day { zone } => out.extend_from_slice(&zone.to_bytes()),
+        WindowKind::Day { zone }
+        | WindowKind::Week { zone }
+        | WindowKind::Month { zone }
+        | WindowKind::Year { zone } => out.extend_from_slice(&zone.to_bytes()),
     }
 }
 

@@ -267,8 +267,8 @@ mod tests {
             ("keys:\n  - sha256: sk-secret".to_owned(), "callers.yaml:2:13: keys[0].sha256: is not a SHA-256"),
             ("keys:\n  - sk-secret: alice".to_owned(), "callers.yaml:2:5: keys[0]: unknown field, expected"),
             (
-                format!("callers:\n  - {{ each: key, limits: {} }}", limit("25h")),
-                "its window must last a second to a day",
+                format!("callers:\n  - {{ each: key, limits: {} }}", limit("500ms")),
+                "its window must last a second to 366 days",
             ),
             ("callers:\n  - each: key".to_owned(), "callers[0].limits: is missing"),
             (format!("keys:\n  - {{ sha256: {HASH}, usr: x }}"), "did you mean user?"),

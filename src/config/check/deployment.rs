@@ -466,6 +466,16 @@ fn quotas_and_buckets(
         let field = format!("{field}.limits[{i}]");
         let has_explicit_kind = names_kind(&limit.value);
         let Some(quota) = quota(check, limit.value, at, &field, profile) else { continue };
+        if quota.kind().is_for_callers_only() && field.starts_with("deployments") {
+            let message = format!(
+                "a deployment can have a limit per {} only in dollars (unit: usd). For {}, use kind: day, or a fixed \
+                 window such as 168h",
+                quota.kind().name(),
+                quota.unit()
+            );
+            check.problem(at, format!("{field}.kind"), message);
+            continue;
+        }
         buckets.extend(paired_bucket(quota).filter(|_| profile.pairs_buckets() && !has_explicit_kind));
         if quotas.iter().any(|other| same_window(*other, quota)) {
             let message =
@@ -526,7 +536,7 @@ fn quota(check: &mut Check<'_>, written: file::Limit, at: Location, field: &str,
             let window = check.written(window, path);
             check.parsed(Some(window), duration)
         }
-        (None, Some(WindowKind::Day { .. })) => Some(WindowLength::DAY.duration()),
+        (None, Some(kind)) if kind.zone().is_some() => kind.nominal_length().map(WindowLength::duration),
         // The kind is invalid, so we cannot tell whether a window is required.
         (None, None) => None,
         (None, Some(_)) => {
@@ -540,7 +550,7 @@ fn quota(check: &mut Check<'_>, written: file::Limit, at: Location, field: &str,
     let kind = kind?;
     let quota = Quota::new(unit, amount, window).and_then(|quota| quota.of_kind(kind)).map_err(|error| {
         let (at, part) = match error {
-            QuotaError::Window(_) | QuotaError::Day(_) => (window_at, "window"),
+            QuotaError::Window(_) | QuotaError::Day(_) | QuotaError::Calendar { .. } => (window_at, "window"),
             QuotaError::Parts(_) | QuotaError::Burst { .. } => (kind_at, "kind"),
             _ => (amount_at, "amount"),
         };

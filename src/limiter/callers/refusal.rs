@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::registry::MAX_LIMITS;
-use crate::quota::{Denied, Quota, WindowKind};
+use crate::quota::{Denied, Quota};
 
 /// A rejection by a per-caller limit. Nothing was charged. It identifies the limit and the quota, but never the caller.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -22,10 +22,10 @@ pub enum CallersError {
     /// The limit has no quotas, or too many.
     #[error("the limit for each {0} needs 1 to {MAX_LIMITS} quotas")]
     Quotas(String),
-    /// A quota's window or slice is shorter than a second or longer than a day.
+    /// A quota's window or slice is shorter than a second or longer than 366 days.
     #[error(
-        "the limit for each {template} cannot use the quota of {}: {} must last a second to a day",
-        quota.readable(), counted_in(*.quota)
+        "the limit for each {template} cannot use the quota of {}: {} must last a second to 366 days",
+        quota.readable(), quota.kind().counted_in()
     )]
     Window {
         /// The name of the per-caller limit.
@@ -44,12 +44,4 @@ pub enum CallersError {
         /// One of the two quotas.
         quota: Quota,
     },
-}
-
-const fn counted_in(quota: Quota) -> &'static str {
-    match quota.kind() {
-        WindowKind::Fixed | WindowKind::Day { .. } => "its window",
-        WindowKind::Sliding { .. } => "each of its parts",
-        WindowKind::Bucket { .. } => "refilling half of its burst",
-    }
 }

@@ -144,7 +144,7 @@ impl Callers {
         let mut tables = BTreeSet::new();
         for &quota in quotas {
             let Some(slice) = quota.for_callers() else { return Err(CallersError::Window { template, quota }) };
-            if !tables.insert((slice.unit(), slice.grid())) {
+            if !tables.insert((slice.unit(), slice.grid(), slice.window())) {
                 return Err(CallersError::Repeated { template, quota });
             }
         }

@@ -96,9 +96,9 @@ fn invalid_limits_have_specific_errors() {
     let minute = Quota::tokens(100).per_minute();
     let cases: [(&[Quota], &str); 5] = [
         (&[], "needs 1 to 4 quotas"),
-        (&[Quota::tokens(100).per(Duration::from_secs(86_401))], "its window must last a second to a day"),
+        (&[Quota::tokens(100).per(Duration::from_millis(999))], "its window must last a second to 366 days"),
         (&[minute, Quota::tokens(9).per_minute()], "two quotas with the same unit and window"),
-        (&[Quota::tokens(100).per_second().sliding()], "each of its parts must last a second to a day"),
+        (&[Quota::tokens(100).per_second().sliding()], "each of its parts must last a second to 366 days"),
         (&[Quota::tokens(6_000).per_minute().bucket(150)], "refilling half of its burst must last a second"),
     ];
     for (quotas, expected) in cases {

@@ -7,8 +7,9 @@ use serde_json::Value;
 
 use super::value::{quoted, whole};
 use crate::ledger::{WindowKind, Zone};
+use crate::quota::Usd;
 
-const KINDS: &str = "use fixed, sliding, { bucket: { burst: 5000 } } or day";
+const KINDS: &str = "use fixed, sliding, { bucket: { burst: 5000 } }, day, week, month or year";
 
 /// Parses a kind of window. `zone` resolves a time zone name.
 ///
@@ -18,6 +19,31 @@ pub fn kind<'a>(
     written: Option<&'a Value>,
     beside: impl IntoIterator<Item = (&'a str, &'a Value)>,
     zone: impl FnOnce(&str) -> Result<Zone, String>,
+) -> Result<WindowKind, String> {
+    parse(written, beside, zone, (whole, "a whole number of at least 1"))
+}
+
+/// Like [`kind`], but for a budget. A burst is written in dollars and returned in millionths of a dollar.
+///
+/// # Errors
+/// If the kind or an option is invalid. The message shows the correct form.
+pub fn budget_kind<'a>(
+    written: Option<&'a Value>,
+    beside: impl IntoIterator<Item = (&'a str, &'a Value)>,
+    zone: impl FnOnce(&str) -> Result<Zone, String>,
+) -> Result<WindowKind, String> {
+    let micros = |burst: &Value| {
+        let dollars = burst.as_f64().or_else(|| burst.as_str()?.trim().parse().ok())?;
+        Usd::from_dollars(dollars).map(Usd::micros)
+    };
+    parse(written, beside, zone, (micros, "a number of dollars above 0"))
+}
+
+fn parse<'a>(
+    written: Option<&'a Value>,
+    beside: impl IntoIterator<Item = (&'a str, &'a Value)>,
+    zone: impl FnOnce(&str) -> Result<Zone, String>,
+    (parse_burst, valid_burst): (impl Fn(&Value) -> Option<u64>, &str),
 ) -> Result<WindowKind, String> {
     let (name, inside) = match written {
         None => ("fixed", None),
@@ -47,17 +73,23 @@ pub fn kind<'a>(
             let burst = settings
                 .remove("burst")
                 .ok_or("a bucket needs its size (`burst`). Write { bucket: { burst: 5000 } }")?;
-            let wrong = format!("{} is not a burst size. Write a whole number of at least 1", quoted(burst));
-            WindowKind::Bucket { burst: whole(burst).and_then(|burst| burst.try_into().ok()).ok_or(wrong)? }
+            let wrong = format!("{} is not a burst size. Write {valid_burst}", quoted(burst));
+            WindowKind::Bucket { burst: parse_burst(burst).and_then(|burst| burst.try_into().ok()).ok_or(wrong)? }
         }
-        "day" => match settings.remove("time_zone") {
-            None => WindowKind::Day { zone: Zone::UTC },
-            Some(Value::String(text)) => WindowKind::Day { zone: zone(text)? },
-            Some(other) => {
-                return Err(format!("{} is not a time zone; write one like Europe/Berlin or '+02:00'", quoted(other)));
+        _ => {
+            let in_utc = WindowKind::calendar(name, Zone::UTC);
+            let in_utc = in_utc.ok_or_else(|| format!("`{name}` is not a kind of window; {KINDS}"))?;
+            match settings.remove("time_zone") {
+                None => in_utc,
+                Some(Value::String(text)) => WindowKind::calendar(name, zone(text)?).unwrap_or(in_utc),
+                Some(other) => {
+                    return Err(format!(
+                        "{} is not a time zone; write one like Europe/Berlin or '+02:00'",
+                        quoted(other)
+                    ));
+                }
             }
-        },
-        other => return Err(format!("`{other}` is not a kind of window; {KINDS}")),
+        }
     };
     match settings.keys().next() {
         Some(setting) => Err(format!("`{setting}` is not a setting of {name} windows")),

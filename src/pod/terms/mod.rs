@@ -14,7 +14,7 @@ use std::time::Duration;
 use serde_json::{Map, Value};
 
 pub use self::class::{ClassTerms, class};
-pub use self::kind::kind;
+pub use self::kind::{budget_kind, kind};
 pub use self::mode::mode;
 pub use self::priority::class_weights;
 pub use self::value::Problem;
@@ -151,7 +151,14 @@ impl Terms {
         let get = |name| map.get(name).filter(|value| !value.is_null());
         let beside: Vec<_> = ["parts", "burst"].into_iter().filter_map(|name| Some((name, get(name)?))).collect();
         if get("kind").is_some() || !beside.is_empty() {
-            self.kind = Some(kind(get("kind"), beside, |_| Err("these limits are per minute. Use tpd or rpd".into()))?);
+            let kind = kind(get("kind"), beside, |_| Err("these limits are per minute. Use tpd or rpd".into()))?;
+            if kind.is_for_callers_only() {
+                return Err(format!(
+                    "these limits are per minute, not per {}. Use fixed, sliding or bucket",
+                    kind.name()
+                ));
+            }
+            self.kind = Some(kind);
         }
         Ok(())
     }
