@@ -2,16 +2,27 @@
 //!
 //! Invariant: only the hash of an API key is stored.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
 use axum::http::HeaderName;
 
+use super::Deployment;
 use crate::Quota;
 
 /// The SHA-256 hash of an API key.
 pub type KeyHash = [u8; 32];
+
+/// One caller of a rule: a value for each of the rule's labels, in their order. The value of `key` is a [`KeyHash`].
+pub type LabelValues = Vec<Vec<u8>>;
+
+/// Number of bytes of an API key's hash that operators are shown: enough to find its line in the callers file.
+const KEY_HASH_BYTES_SHOWN: usize = 4;
+
+/// Maximum number of callers that one warning names.
+const MAX_NAMED: usize = 5;
 
 /// The contents of the callers file.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -30,25 +41,133 @@ impl Callers {
         let label_sets: BTreeSet<BTreeSet<&str>> = self.keys.values().map(|known| known.label_names()).collect();
         let in_use: BTreeSet<&str> = label_sets.iter().flatten().copied().collect();
         let in_use = Vec::from_iter(in_use).join(", ");
+        let mut possible = BTreeMap::new();
         let warning = |(i, template): (usize, &PerCallerRule)| {
             let matches = |labels: &BTreeSet<&str>| template.labels.iter().all(|label| labels.contains(label.as_str()));
-            (!label_sets.iter().any(matches)).then(|| {
+            if !label_sets.iter().any(matches) {
                 let labels = template.labels.join("` together with `");
-                format!(
+                return Some(format!(
                     "{file}: callers[{i}].each: no key has the label `{labels}`, so this rule has no effect. The \
                      labels in use are {in_use}."
-                )
-            })
+                ));
+            }
+            if template.only.is_empty() {
+                return None;
+            }
+            let labels = &template.labels;
+            let possible = possible.entry(labels.clone()).or_insert_with(|| Possible::new(self, labels));
+            let unknown = template.list(|values| !possible.contains(values))?;
+            Some(format!("{file}: callers[{i}].only: no key has {unknown}, so the rule has no effect there."))
+        };
+        let mut warnings: Vec<String> = self.rules.iter().enumerate().filter_map(warning).collect();
+        let has_own = |values: &LabelValues| self.keys.get(&values[0][..]).is_some_and(|key| key.has_limits());
+        for (i, rule) in self.rules.iter().enumerate().filter(|(_, rule)| rule.labels == [KEY]) {
+            warnings.extend(rule.list(has_own).map(|keys| {
+                format!("{file}: callers[{i}].only: {keys} has its own limits, which replace those of this rule.")
+            }));
+        }
+        warnings
+    }
+
+    /// Returns warnings about models in `only` that no request is charged to.
+    pub(crate) fn model_warnings(&self, path: &Path, deployments: &[Deployment]) -> Vec<String> {
+        if deployments.iter().any(|deployment| deployment.access.wildcard.is_some()) {
+            return Vec::new();
+        }
+        let models: BTreeSet<_> = deployments.iter().map(|it| it.charged_model(&it.model)).collect();
+        let warning = |(i, rule): (usize, &PerCallerRule)| {
+            let at = rule.labels.iter().position(|label| label == MODEL)?;
+            let unknown = rule.list(|values| !models.contains(&String::from_utf8_lossy(&values[at])))?;
+            Some(format!(
+                "{}: callers[{i}].only: no request is charged to {unknown}. Use the `model` of a deployment, not an \
+                 alias.",
+                path.display()
+            ))
         };
         self.rules.iter().enumerate().filter_map(warning).collect()
     }
 }
 
+/// The values that requests can have for some labels. `None` stands for any value.
+struct Possible<'a> {
+    patterns: BTreeSet<Vec<Option<&'a [u8]>>>,
+    /// For each kind of pattern, the positions that have a value.
+    masks: BTreeSet<Vec<bool>>,
+}
+
+impl<'a> Possible<'a> {
+    fn new(callers: &'a Callers, labels: &[String]) -> Self {
+        let pattern = |(hash, key): (&'a KeyHash, &'a Arc<KeyEntry>)| -> Option<Vec<Option<&'a [u8]>>> {
+            let value = |label: &String| match label.as_str() {
+                KEY => key.headers.is_empty().then_some(Some(&hash[..])),
+                label if label == MODEL || key.headers.contains_key(label) => Some(None),
+                label => key.labels.get(label).map(|value| Some(value.as_bytes())),
+            };
+            labels.iter().map(value).collect()
+        };
+        let patterns: BTreeSet<_> = callers.keys.iter().filter_map(pattern).collect();
+        let masks = patterns.iter().map(|pattern| pattern.iter().map(Option::is_some).collect()).collect();
+        Self { patterns, masks }
+    }
+
+    fn contains(&self, values: &LabelValues) -> bool {
+        self.masks.iter().any(|mask| {
+            let masked = values.iter().zip(mask).map(|(value, is_fixed)| is_fixed.then_some(&value[..]));
+            self.patterns.contains(&masked.collect::<Vec<_>>())
+        })
+    }
+}
+
+/// Returns a label's value for display. A key is shown as the start of its hash.
+pub(crate) fn shown_value<'a>(label: &str, value: &'a [u8]) -> Cow<'a, str> {
+    if label != KEY {
+        return String::from_utf8_lossy(value);
+    }
+    value.iter().take(KEY_HASH_BYTES_SHOWN).map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Describes a caller for a message, such as "model `gpt-4o` with team `search`".
+pub(crate) fn describe(labels: &[String], values: &[Vec<u8>]) -> String {
+    let part = |(label, value): (&String, &Vec<u8>)| format!("{label} `{}`", shown_value(label, value).escape_debug());
+    labels.iter().zip(values).map(part).collect::<Vec<_>>().join(" with ")
+}
+
+/// Parses the SHA-256 hash of an API key.
+pub(crate) fn parse_hash(text: &str) -> Option<KeyHash> {
+    // Accept both LiteLLM's plain hex digits and the output of sha256sum, which appends ` -`.
+    let digits = text.trim().trim_end_matches('-').trim();
+    let digits = digits.strip_prefix("sha256:").unwrap_or(digits);
+    if digits.len() != 64 || !digits.is_ascii() {
+        return None;
+    }
+    let mut hash = [0; 32];
+    for (byte, offset) in hash.iter_mut().zip((0..64).step_by(2)) {
+        *byte = u8::from_str_radix(&digits[offset..offset + 2], 16).ok()?;
+    }
+    Some(hash)
+}
+
 /// Limits that apply separately to each value of a label (each team), or to each combination of several labels.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PerCallerRule {
+    /// The labels, in alphabetical order.
     pub labels: Vec<String>,
+    /// The callers for which this rule replaces the general rule with the same labels. Empty in a general rule.
+    pub only: Vec<LabelValues>,
     pub quotas: Vec<Quota>,
+}
+
+impl PerCallerRule {
+    /// Describes the callers in `only` that `select` accepts, or returns `None` if there are none.
+    fn list(&self, select: impl Fn(&LabelValues) -> bool) -> Option<String> {
+        let mut selected = self.only.iter().filter(|values| select(values));
+        let named: Vec<String> = selected.by_ref().take(MAX_NAMED).map(|it| describe(&self.labels, it)).collect();
+        match selected.count() {
+            _ if named.is_empty() => None,
+            0 => Some(named.join(", ")),
+            more => Some(format!("{} and {more} more", named.join(", "))),
+        }
+    }
 }
 
 /// The labels and limits of one API key.
@@ -62,6 +181,11 @@ pub struct KeyEntry {
 }
 
 impl KeyEntry {
+    /// Returns whether the key has limits of its own.
+    pub(crate) fn has_limits(&self) -> bool {
+        !self.quotas.is_empty()
+    }
+
     /// Returns the labels that requests with this key can have.
     fn label_names(&self) -> BTreeSet<&str> {
         let own = self.labels.0.iter().map(|(name, _)| name).chain(self.headers.keys()).map(String::as_str);

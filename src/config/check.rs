@@ -27,6 +27,7 @@ mod envoy;
 mod failover;
 mod metrics;
 mod network;
+mod only;
 mod proxy;
 mod ratelimit;
 pub(super) mod rules;
@@ -75,7 +76,9 @@ pub(super) fn check(
     let gossip = check.gossip(file.gossip, flags);
     let is_open = file.proxy.open;
     let (network, warnings) = check.network(file.proxy.forward_proxy.take(), &litellm.variables, litellm.is_direct);
-    let proxy = check.proxy(file.proxy, litellm.credentials, network, flags);
+    let max_callers = check.pick(&None, "", "QUOTUM_MAX_CALLERS", file.node.max_callers, "node.max_callers");
+    let max_callers = check.parsed(max_callers, parse_max_callers).unwrap_or(crate::DEFAULT_CALLERS);
+    let proxy = check.proxy(file.proxy, litellm.credentials, network, max_callers, flags);
     let loopback_by_default = embedded_stub && check.problems.is_empty();
     let admin =
         check.pick(&flags.admin_listen, "--admin-listen", "QUOTUM_ADMIN_LISTEN", file.admin.listen, "admin.listen");
@@ -100,6 +103,7 @@ pub(super) fn check(
     }
     if let Some(path) = proxy.callers_file.as_ref().filter(|_| !check.is_offline()) {
         remarks.extend(proxy.callers.warnings(path));
+        remarks.extend(proxy.callers.model_warnings(path, &deployments));
     }
     check.unchecked.extend(litellm.unchecked);
     if !check.unchecked.is_empty() {
@@ -295,6 +299,12 @@ impl Check<'_> {
             }
         }
     }
+}
+
+fn parse_max_callers(text: &str) -> Result<usize, String> {
+    const MAX: usize = 100_000_000;
+    let number = text.trim().replace('_', "").parse().ok().filter(|number| (1..=MAX).contains(number));
+    number.ok_or_else(|| format!("`{text}` is not valid; it must lie between 1 and {MAX}. Write only digits"))
 }
 
 /// Parses the advertised address. Kubernetes gives a pod only its IP, so the port defaults to the listening port.

@@ -5,7 +5,7 @@
 use std::borrow::Cow;
 
 use serde::de::DeserializeOwned;
-use serde_saphyr::{DuplicateKeyPolicy, Error, Location};
+use serde_saphyr::{DuplicateKeyPolicy, Error, Location, Options};
 
 use super::{Deployment, FailoverSettings, Problem, location, yaml};
 
@@ -35,7 +35,15 @@ const FOREIGN_FIELDS: [(&str, &str); 13] = [
 
 /// Deserializes a file in one of quotum's own formats. On failure, returns as many errors as can be found.
 pub(super) fn parse<T: DeserializeOwned + Default>(text: &str, name: &str) -> Result<T, Vec<Problem>> {
-    let options = yaml::options(text, DuplicateKeyPolicy::Error);
+    parse_with(text, name, &yaml::options(text, DuplicateKeyPolicy::Error))
+}
+
+/// As [`parse`], with these parser options.
+pub(super) fn parse_with<T: DeserializeOwned + Default>(
+    text: &str,
+    name: &str,
+    options: &Options,
+) -> Result<T, Vec<Problem>> {
     let mut problems = Vec::new();
     let mut rest = Cow::from(text);
     while problems.len() < MAX_ERRORS {

@@ -43,6 +43,7 @@ pub(super) struct Node {
     pub(super) name: Text,
     pub(super) state_dir: Text,
     pub(super) clock_ahead: Text,
+    pub(super) max_callers: Text,
 }
 
 #[derive(Debug, Default, Deserialize)]

@@ -132,6 +132,8 @@ pub struct Proxy {
     pub callers: callers::Callers,
     /// The source of `callers`, which is reloaded when it changes.
     pub callers_file: Option<PathBuf>,
+    /// `node.max_callers`: how many callers each limit tracks in a window. Envoy's service uses it too.
+    pub max_callers: usize,
     /// `None` for plain HTTP.
     pub tls: Option<Tls>,
     /// Certificate authorities for upstreams, in addition to the public ones.

@@ -32,6 +32,7 @@ pub(crate) struct Service {
     pub(super) xds_state: ReloadState,
     loader: Loader,
     answers: ResponseOptions,
+    max_callers: usize,
     pub(crate) metrics: Metrics,
     /// `None` until the first rule set arrives, which may be empty.
     active: RwLock<Option<Arc<ActiveRules>>>,
@@ -92,6 +93,7 @@ impl Service {
             xds_state,
             loader,
             answers,
+            max_callers: crate::DEFAULT_CALLERS,
             metrics: Metrics::default(),
             active: RwLock::default(),
         })
@@ -112,12 +114,18 @@ impl Service {
         Self { metrics: Metrics::new(settings), ..self }
     }
 
+    /// Sets how many descriptors each domain tracks in a window. Call this before rules are loaded.
+    pub(crate) fn with_max_callers(self, max_callers: usize) -> Self {
+        Self { max_callers, ..self }
+    }
+
     /// Replaces the active rules. Usage that was already counted is kept.
     ///
     /// # Errors
     /// Same as [`Service::new`]. The previous rules then stay active.
     pub(crate) fn replace(&self, rules: Rules) -> Result<(), CallersError> {
-        let accounts = rules.0.keys().map(|domain| Ok((domain.clone(), accounts(&self.limiter, domain)?)));
+        let bounded = |accounts: Accounts| accounts.map(|callers| callers.at_most(self.max_callers));
+        let accounts = rules.0.keys().map(|domain| Ok((domain.clone(), bounded(accounts(&self.limiter, domain)?))));
         let accounts = accounts.collect::<Result<_, CallersError>>()?;
         *self.active.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(ActiveRules { rules, accounts }));
         Ok(())

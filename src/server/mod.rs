@@ -113,6 +113,7 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
         Some(rls) => {
             let service =
                 envoy::Service::new(pod.limiter.clone(), pod.telemetry.clone(), rls.response_options.clone())?;
+            let service = service.with_max_callers(config.proxy.max_callers);
             if rls.xds.is_none() {
                 // A rules directory that does not exist yet counts as an empty rule set.
                 service.replace(rls.rules.clone())?;

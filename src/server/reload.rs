@@ -239,6 +239,7 @@ fn needs_restart(running: &Config, read: &Config) -> Vec<&'static str> {
         ("node.name", running.node != read.node),
         ("node.state_dir", running.state_dir != read.state_dir),
         ("node.clock_ahead", running.clock_ahead != read.clock_ahead),
+        ("node.max_callers", p.max_callers != q.max_callers),
         ("gossip.cluster", a.cluster != b.cluster),
         ("gossip.listen", a.listen != b.listen),
         ("gossip.advertise", a.advertise != b.advertise),

@@ -2,22 +2,26 @@
 //!
 //! Invariant: only the hash of an API key is stored, and no message includes a value that could be a key.
 
-use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
 use serde::Deserialize;
 use serde::de::{Deserializer, Error, SeqAccess, Visitor};
-use serde_saphyr::{Location, Spanned};
+use serde_saphyr::{DuplicateKeyPolicy, Location, NonFiniteFloatPolicy, Spanned};
 
+use super::only::Only;
 use super::{Check, deployment};
 use crate::Quota;
-use crate::config::callers::{Callers, KEY, KeyEntry, KeyHash, MODEL, PerCallerRule, USER};
+use crate::config::callers::{
+    Callers, KEY, KeyEntry, KeyHash, LabelValues, MODEL, PerCallerRule, USER, describe, parse_hash,
+};
 use crate::config::file::{Limit, Text};
 use crate::config::secret_files::{self, FileError};
 use crate::config::tree::Tree;
-use crate::config::{Problem, diagnostics, summary};
+use crate::config::{Problem, diagnostics, summary, yaml};
 use crate::layer::parts::Profile;
 
 #[derive(Debug, Default, Deserialize)]
@@ -65,7 +69,14 @@ impl<'de> Visitor<'de> for RawKeys {
 #[serde(deny_unknown_fields, default)]
 struct RawRule {
     each: Option<Spanned<Tree>>,
+    #[serde(deserialize_with = "even_if_null")]
+    only: Option<Spanned<Tree>>,
     limits: Option<Spanned<Vec<Spanned<Limit>>>>,
+}
+
+/// Keeps a field that has no value. Otherwise, removing the last name from `only` would apply the rule to every caller.
+fn even_if_null<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Spanned<Tree>>, D::Error> {
+    Spanned::deserialize(deserializer).map(Some)
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -92,10 +103,12 @@ pub(crate) fn read(path: &Path, bytes: &[u8]) -> Result<Callers, FileError> {
 
 /// Parses the text of a callers file. Returns `None` if it is empty.
 pub(in crate::config) fn parse(text: &str, name: &str) -> Result<Option<Callers>, Vec<Problem>> {
-    let written: Option<RawCallers> = diagnostics::parse(text, name)
+    let mut options = yaml::options(text, DuplicateKeyPolicy::Error);
+    options.non_finite_float_policy = NonFiniteFloatPolicy::AsString;
+    let written: Option<RawCallers> = diagnostics::parse_with(text, name, &options)
         .map_err(|problems| problems.into_iter().map(without_unknown_name).collect::<Vec<_>>())?;
     let mut check = Check::new(name, None);
-    let callers = written.map(|written| callers(&mut check, written));
+    let callers = written.map(|written| callers(&mut check, written, text));
     if check.problems.is_empty() { Ok(callers) } else { Err(check.problems) }
 }
 
@@ -113,7 +126,7 @@ fn without_unknown_name(mut problem: Problem) -> Problem {
     problem
 }
 
-fn callers(check: &mut Check<'_>, written: RawCallers) -> Callers {
+fn callers(check: &mut Check<'_>, written: RawCallers, source: &str) -> Callers {
     let mut keys: BTreeMap<KeyHash, Arc<KeyEntry>> = BTreeMap::new();
     for (i, key) in written.keys.unwrap_or_default().0.into_iter().enumerate() {
         let at = key.referenced;
@@ -124,6 +137,9 @@ fn callers(check: &mut Check<'_>, written: RawCallers) -> Callers {
         }
     }
     let mut templates: Vec<PerCallerRule> = Vec::new();
+    let mut general = BTreeSet::new();
+    // For each set of labels, the rule that lists each caller.
+    let mut listed: BTreeMap<Vec<String>, BTreeMap<LabelValues, usize>> = BTreeMap::new();
     for (i, template) in written.callers.into_iter().flatten().enumerate() {
         let at = template.referenced;
         let field = format!("callers[{i}]");
@@ -141,13 +157,36 @@ fn callers(check: &mut Check<'_>, written: RawCallers) -> Callers {
             check.problem(at, path, "is not a label. Write key, user, team, or a list such as [user, model]");
             continue;
         };
-        named.sort();
-        named.dedup();
-        if templates.iter().any(|template| template.labels == named) {
-            check.problem(at, path, "appears twice. Merge the limits of both rules into one list");
-        } else {
-            templates.push(PerCallerRule { labels: named, quotas });
+        let mut seen = BTreeSet::new();
+        named.retain(|label| seen.insert(label.clone()));
+        let labels = Vec::from_iter(seen);
+        let mut only = Vec::new();
+        if let Some(written) = &template.value.only {
+            let field = format!("{field}.only");
+            let listed = listed.entry(labels.clone()).or_default();
+            for (values, at) in (Only { source, labels: &named, field: &field }).parse(check, written) {
+                match listed.entry(values) {
+                    Entry::Vacant(entry) => {
+                        only.push(entry.key().clone());
+                        entry.insert(i);
+                    }
+                    Entry::Occupied(entry) if *entry.get() == i => {}
+                    Entry::Occupied(entry) => {
+                        let (caller, other) = (describe(&labels, entry.key()), entry.get());
+                        let message =
+                            format!("{caller} appears twice: callers[{other}] lists it too. Keep it in one rule");
+                        check.problem(at, &field, message);
+                    }
+                }
+            }
+        } else if !general.insert(labels.clone()) {
+            check.problem(
+                at,
+                path,
+                "appears twice. Merge the limits of both rules into one list, or add `only` to one",
+            );
         }
+        templates.push(PerCallerRule { labels, only, quotas });
     }
     Callers { rules: templates, keys }
 }
@@ -220,20 +259,6 @@ fn quotas(
     quotas
 }
 
-fn parse_hash(text: &str) -> Option<KeyHash> {
-    // Accept both LiteLLM's plain hex digits and the output of sha256sum, which appends ` -`.
-    let digits = text.trim().trim_end_matches('-').trim();
-    let digits = digits.strip_prefix("sha256:").unwrap_or(digits);
-    if digits.len() != 64 || !digits.is_ascii() {
-        return None;
-    }
-    let mut hash = [0; 32];
-    for (byte, offset) in hash.iter_mut().zip((0..64).step_by(2)) {
-        *byte = u8::from_str_radix(&digits[offset..offset + 2], 16).ok()?;
-    }
-    Some(hash)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -258,6 +283,62 @@ mod tests {
         let [alice, gateway] = &callers.keys.values().collect::<Vec<_>>()[..] else { panic!("two keys") };
         assert_eq!(alice.labels, [("tier", "gold"), ("user", "alice")].map(|(a, b)| (a.into(), b.into())).into());
         assert_eq!(gateway.headers["user"], "x-user");
+    }
+
+    const LIMITS: &str = "limits: [{ unit: tokens, amount: 9, window: 60s }]";
+
+    fn rules(rules: &[&str]) -> Result<Callers, String> {
+        let rules: String = rules.iter().map(|rule| format!("  - {{ {rule}, {LIMITS} }}\n")).collect();
+        read(&format!("# é\ncallers:\n{rules}keys: [{{ sha256: {HASH}, user: alice, team: red }}]"))
+    }
+
+    #[test]
+    fn only_values_are_text_as_spelled() {
+        let only = |rule: &str| -> Vec<String> {
+            let values = rules(&[rule]).unwrap().rules.remove(0).only.into_iter();
+            values.map(|values| String::from_utf8(values.join(&b'/')).unwrap()).collect()
+        };
+        for value in ["alice", "123", "007", "1.10", "0x1F", "true", "No", "12e45678", "12345678901234567890123"] {
+            assert_eq!(only(&format!("each: user, only: {value}")), [value]);
+            assert_eq!(only(&format!("each: user, only: [é, {value}, '{value}']")), ["é", value]);
+        }
+        for form in ["{ team: 1, model: m }", "[{ model: m, team: 1 }]", "[[1, m]]"] {
+            assert_eq!(only(&format!("each: [team, model], only: {form}")), ["m/1"]);
+        }
+    }
+
+    #[test]
+    fn invalid_only_is_rejected() {
+        let key = format!("each: key, only: {HASH}");
+        for (written, said) in [
+            (&["each: user, only: []"][..], "callers[0].only: is empty"),
+            (&["each: user, only: "], "callers[0].only: is empty"),
+            (&["each: user, only: [[a, b]]"], "is not a value of `user`"),
+            (&["each: user, only: [a, b]", "each: [user], only: b"], "callers[1].only: user `b` appears twice"),
+            (&[&key, &key], "key `2bd806c9` appears twice: callers[0]"),
+            (&["each: key, only: sk-secret"], "is not a SHA-256 hash"),
+            (&["each: [team, model], only: [red, m]"], "Write [{ team: VALUE, model: VALUE }]"),
+            (&["each: [team, model], only: { team: red, user: m }"], "needs one value for each label"),
+            (&["each: user", "each: user, only: a", "each: user"], "callers[2].each: appears twice"),
+        ] {
+            let error = rules(written).unwrap_err();
+            assert!(error.contains(said) && !error.contains("sk-secret"), "{error}");
+        }
+    }
+
+    #[test]
+    fn only_values_that_no_key_can_have_cause_a_warning() {
+        let warnings = |rule: &str| rules(&[rule]).unwrap().warnings(Path::new("c")).concat();
+        assert!(warnings("each: user, only: [alice, alcie]").contains("only: no key has user `alcie`, so"));
+        assert!(warnings("each: [team, user], only: [[blue, alice]]").contains("team `blue` with user `alice`"));
+        assert_eq!(warnings("each: [team, model], only: [[red, any]]"), "");
+        assert_eq!(warnings(&format!("each: key, only: {HASH}")), "");
+        let file = |rule: &str, key: &str| {
+            let text = format!("callers: [{{ {rule}, {LIMITS} }}]\nkeys: [{{ sha256: {HASH}, {key} }}]");
+            read(&text).unwrap().warnings(Path::new("c")).concat()
+        };
+        assert_eq!(file("each: user, only: anyone", "gateway: { user: x-user }"), "");
+        assert!(file(&format!("each: key, only: {HASH}"), LIMITS).contains("key `2bd806c9` has its own limits"));
     }
 
     #[test]

@@ -22,6 +22,7 @@ impl Check<'_> {
         file: file::Proxy,
         fixed_credentials: Vec<Secret>,
         network: Network,
+        max_callers: usize,
         flags: &Flags,
     ) -> Proxy {
         let credentials = file.credentials_file.map(|text| self.written(text, "proxy.credentials_file"));
@@ -89,6 +90,7 @@ impl Check<'_> {
             credentials_file,
             callers,
             callers_file,
+            max_callers,
             tls,
             upstream_ca: upstream_ca.unwrap_or_default(),
             network,

@@ -12,19 +12,17 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use ring::digest::{SHA256, digest};
 
 use super::credentials::presented;
-use crate::config::callers::{self, CLASS, KEY, KeyHash, MODEL, USER};
+use crate::config::callers::{self, CLASS, KEY, KeyHash, LabelValues, MODEL, USER};
 use crate::layer::parts::{self, CallerLabels, CallerReservation, Demand, Payer, Rejected, Slots};
 use crate::telemetry::Telemetry;
 use crate::{Caller, CallersError, Claim, Limiter, Quota, Standing, Unit};
-
-/// Number of bytes of an API key's hash that operators are shown: enough to find its line in the callers file.
-const KEY_HASH_BYTES_SHOWN: usize = 4;
 
 /// The callers listed in the callers file, and their limits.
 pub(crate) struct Callers {
     limiter: Limiter,
     telemetry: Arc<Telemetry>,
     slots: Arc<Slots>,
+    max_callers: usize,
     known: RwLock<Arc<CallerTable>>,
 }
 
@@ -37,9 +35,21 @@ struct CallerTable {
     limits_tokens: bool,
 }
 
+/// All rules with the same labels.
 struct Template {
     labels: Vec<String>,
-    limits: Limits,
+    /// The limits of the rule without `only`.
+    general: Option<Arc<Limits>>,
+    only: BTreeMap<LabelValues, Arc<Limits>>,
+}
+
+impl Template {
+    /// Returns the limits of the caller with these label values, if any rule applies to it.
+    fn limits(&self, values: &[&[u8]]) -> Option<&Limits> {
+        let owned = || values.iter().map(|value| value.to_vec()).collect::<LabelValues>();
+        let listed = if self.only.is_empty() { None } else { self.only.get(&owned()) };
+        listed.or(self.general.as_ref()).map(Arc::as_ref)
+    }
 }
 
 /// A per-caller limit: quotas that apply separately to each matching caller.
@@ -84,9 +94,10 @@ impl Callers {
     pub(crate) fn new(
         limiter: Limiter,
         read: &callers::Callers,
+        max_callers: usize,
         telemetry: Arc<Telemetry>,
     ) -> Result<Self, CallersError> {
-        let callers = Self { limiter, telemetry, slots: Arc::default(), known: RwLock::default() };
+        let callers = Self { limiter, telemetry, slots: Arc::default(), max_callers, known: RwLock::default() };
         callers.replace(read)?;
         Ok(callers)
     }
@@ -96,14 +107,22 @@ impl Callers {
     /// # Errors
     /// If the limiter rejects one of the limits. Nothing is changed in that case.
     pub(crate) fn replace(&self, read: &callers::Callers) -> Result<(), CallersError> {
-        let mut templates = Vec::new();
-        for template in &read.rules {
-            let limits = self.limits(&template.labels.join(" x "), &template.quotas)?;
-            templates.push(Template { labels: template.labels.clone(), limits });
+        let mut templates: Vec<Template> = Vec::new();
+        for rule in &read.rules {
+            // Rules with the same labels share a name, so a caller that moves between them keeps its usage.
+            let limits = Arc::new(self.limits(&rule.labels.join(" x "), &rule.quotas)?);
+            let at = templates.iter().position(|template| template.labels == rule.labels).unwrap_or_else(|| {
+                templates.push(Template { labels: rule.labels.clone(), general: None, only: BTreeMap::new() });
+                templates.len() - 1
+            });
+            templates[at].only.extend(rule.only.iter().map(|values| (values.clone(), Arc::clone(&limits))));
+            if rule.only.is_empty() {
+                templates[at].general = Some(limits);
+            }
         }
         let mut keys = Vec::new();
         for (hash, known) in &read.keys {
-            let own = (!known.quotas.is_empty()).then(|| self.limits(KEY, &known.quotas)).transpose()?;
+            let own = known.has_limits().then(|| self.limits(KEY, &known.quotas)).transpose()?;
             keys.push((*hash, Key { known: known.clone(), own }));
         }
         let identity_headers = read.keys.values().flat_map(|known| known.headers.values().cloned()).collect();
@@ -116,7 +135,8 @@ impl Callers {
     }
 
     fn limits(&self, name: &str, quotas: &[Quota]) -> Result<Limits, CallersError> {
-        let callers = self.limiter.callers(name, quotas.iter().copied())?.with_fleet_figures();
+        let callers =
+            self.limiter.callers(name, quotas.iter().copied())?.at_most(self.max_callers).with_fleet_figures();
         Ok(Limits { each: name.into(), callers, slots: Arc::clone(&self.slots) })
     }
 
@@ -252,7 +272,7 @@ impl CallerTable {
         let templates = self.templates.iter().filter(|template| key.own.is_none() || template.labels != [KEY]);
         let each = templates.filter_map(|template| {
             let values: Vec<&[u8]> = template.labels.iter().map(&label).collect::<Option<_>>()?;
-            Some(template.limits.payer(&template.labels, &values, user))
+            Some(template.limits(&values)?.payer(&template.labels, &values, user))
         });
         let own = key.own.iter().map(|own| own.payer(&[KEY.to_owned()], &[&hash[..]], user));
         own.chain(each).collect()
@@ -275,11 +295,11 @@ impl Limits {
     /// set.
     fn payer(&self, labels: &[String], values: &[&[u8]], user: Option<&str>) -> Payer {
         let shown = labels.iter().zip(values).map(|(label, value)| {
-            if label != KEY {
-                return String::from_utf8_lossy(value);
+            let shown = callers::shown_value(label, value);
+            match user {
+                Some(user) if label == KEY => Cow::from(format!("{shown} ({user})")),
+                _ => shown,
             }
-            let digits: String = value.iter().take(KEY_HASH_BYTES_SHOWN).map(|byte| format!("{byte:02x}")).collect();
-            Cow::from(user.map_or(digits.clone(), |user| format!("{digits} ({user})")))
         });
         let who = shown.collect::<Vec<Cow<'_, str>>>().join(" x ");
         let shown = CallerLabels { each: Arc::clone(&self.each), who: who.into() };

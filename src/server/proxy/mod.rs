@@ -98,7 +98,7 @@ impl Proxy {
             requires_key: config.callers_file.is_some() || !credentials.is_empty(),
             addresses: Addresses::default(),
             credentials,
-            callers: Arc::new(Callers::new(limiter.clone(), &config.callers, telemetry.clone())?),
+            callers: Arc::new(Callers::new(limiter.clone(), &config.callers, config.max_callers, telemetry.clone())?),
             body_reader: BodyReader::new(config),
             bounds: config.bounds,
             cors_origins: config.cors_origins.clone(),

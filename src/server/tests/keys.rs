@@ -197,3 +197,44 @@ async fn unknown_conversation_still_costs_the_caller_a_request() {
     assert_eq!(bench.chat(body, &[AS_ALICE, ("x-stub-fault", "404")]).await.status, StatusCode::NOT_FOUND);
     assert_eq!(status(&bench, &[AS_ALICE]).await, 429);
 }
+
+/// Returns how many of five requests are admitted.
+async fn admitted(bench: &Bench, headers: &[(&str, &str)]) -> usize {
+    let mut admitted = 0;
+    for _ in 0..5 {
+        admitted += usize::from(status(bench, headers).await == 200);
+    }
+    admitted
+}
+
+fn rule(selects: &str, amount: u64, window: &str) -> String {
+    format!("{{ {selects}, limits: [{{ unit: requests, amount: {amount}, window: {window} }}] }}")
+}
+
+#[tokio::test]
+async fn only_replaces_all_limits_of_the_general_rule() {
+    let (general, listed) = (rule("each: user", 1, "60s"), rule("each: user, only: [alice, 7]", 3, "1h"));
+    let bench = bench(&format!("callers: [{listed}, {general}]")).await;
+    assert_eq!((admitted(&bench, &[AS_ALICE]).await, admitted(&bench, &[AS_BOB]).await), (3, 1));
+    assert_eq!(admitted(&bench, &[AS_GATEWAY, ("x-user", "7")]).await, 3);
+}
+
+#[tokio::test]
+async fn only_needs_no_general_rule() {
+    for selects in [format!("each: key, only: {ALICE}"), "each: [user, team], only: { team: red, user: alice }".into()]
+    {
+        let bench = bench(&format!("callers: [{}]", rule(&selects, 2, "60s"))).await;
+        assert_eq!((admitted(&bench, &[AS_ALICE]).await, admitted(&bench, &[AS_BOB]).await), (2, 5), "{selects}");
+    }
+}
+
+#[tokio::test]
+async fn moving_into_an_only_rule_keeps_the_usage() {
+    let general = rule("each: user", 2, "1h");
+    let bench = bench(&format!("callers: [{general}]")).await;
+    assert_eq!(admitted(&bench, &[AS_ALICE]).await, 2);
+    let listed = rule("each: user, only: alice", 3, "1h");
+    let text = format!("callers: [{general}, {listed}]\nkeys: [{{ sha256: {ALICE}, user: alice }}]");
+    bench.proxy.callers.replace(&config::read_callers(Path::new("callers.yaml"), text.as_bytes()).unwrap()).unwrap();
+    assert_eq!(admitted(&bench, &[AS_ALICE]).await, 1);
+}
