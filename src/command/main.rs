@@ -99,13 +99,14 @@ enum Command {
 }
 
 /// Manual pages embedded in the binary, because `docs/` is not installed with it.
-const PAGES: [(&str, &str); 17] = [
+const PAGES: [(&str, &str); 18] = [
     ("quickstart", include_str!("../../docs/quickstart.md")),
     ("how-it-works", include_str!("../../docs/how-it-works.md")),
     ("configuration", include_str!("../../docs/configuration.md")),
     ("cli", include_str!("../../docs/cli.md")),
     ("http-api", include_str!("../../docs/http-api.md")),
     ("caller-limits", include_str!("../../docs/caller-limits.md")),
+    ("budgets", include_str!("../../docs/budgets.md")),
     ("providers", include_str!("../../docs/providers.md")),
     ("routing", include_str!("../../docs/routing.md")),
     ("litellm-config", include_str!("../../docs/litellm-config.md")),
@@ -130,6 +131,7 @@ These variables have no flag. The config field that each one sets is in parenthe
   QUOTUM_STATE_DIR     Directory that preserves usage across restarts (node.state_dir) [default: none]
   QUOTUM_CLOCK_AHEAD   Maximum clock lead over the provider (node.clock_ahead) [default: each deployment's edge]
   QUOTUM_MAX_CALLERS   How many callers each per-caller limit tracks in a window (node.max_callers) [default: 100000]
+  QUOTUM_PRICES_FILE   Model prices in LiteLLM's format, for budgets (prices_file) [default: none]
   QUOTUM_FIRST_WINDOW  Whether a new fleet admits requests in its first window (gossip.first_window) [default: admit]
   QUOTUM_ABSENT_FOR    How long a pod must be missing to count as dead (gossip.absent_for) [default: 5m]
   QUOTUM_ON_SILENCE    What a new pod does if a peer never replies (gossip.on_silence) [default: fair_share]

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use axum::http::HeaderName;
 
 use super::Deployment;
-use crate::Quota;
+use crate::{Budget, Quota};
 
 /// The SHA-256 hash of an API key.
 pub type KeyHash = [u8; 32];
@@ -32,6 +32,23 @@ pub struct Callers {
 }
 
 impl Callers {
+    /// Returns whether any rule or key has a limit in dollars.
+    pub(crate) fn has_budgets(&self) -> bool {
+        self.rules.iter().any(|rule| !rule.budgets.is_empty()) || self.keys.values().any(|key| !key.budgets.is_empty())
+    }
+
+    /// Returns a line for each rule with dollar limits, and one for all keys with their own.
+    pub(crate) fn describe_budgets(&self) -> Vec<String> {
+        let line = |rule: &PerCallerRule| {
+            let only = rule.list(|_| true).map(|only| format!(" (only {only})")).unwrap_or_default();
+            let budgets: Vec<String> = rule.budgets.iter().map(ToString::to_string).collect();
+            format!("  each {}{only}: {}", rule.labels.join(" x "), budgets.join(", "))
+        };
+        let keys = self.keys.values().filter(|key| !key.budgets.is_empty()).count();
+        let keys = (keys > 0).then(|| format!("  keys with their own dollar limits: {keys}"));
+        self.rules.iter().filter(|rule| !rule.budgets.is_empty()).map(line).chain(keys).collect()
+    }
+
     /// Returns warnings about a valid file. They are not errors, because revoking a key must always take effect.
     pub(crate) fn warnings(&self, path: &Path) -> Vec<String> {
         let file = path.display();
@@ -155,6 +172,8 @@ pub struct PerCallerRule {
     /// The callers for which this rule replaces the general rule with the same labels. Empty in a general rule.
     pub only: Vec<LabelValues>,
     pub quotas: Vec<Quota>,
+    /// The limits in dollars.
+    pub budgets: Vec<Budget>,
 }
 
 impl PerCallerRule {
@@ -176,6 +195,8 @@ pub struct KeyEntry {
     pub labels: Labels,
     /// This key's own limits, which replace those of the `each: key` rule.
     pub quotas: Vec<Quota>,
+    /// Its own limits in dollars.
+    pub budgets: Vec<Budget>,
     /// For a gateway's key: the request header that supplies the value of each label.
     pub headers: BTreeMap<String, HeaderName>,
 }
@@ -183,7 +204,7 @@ pub struct KeyEntry {
 impl KeyEntry {
     /// Returns whether the key has limits of its own.
     pub(crate) fn has_limits(&self) -> bool {
-        !self.quotas.is_empty()
+        !self.quotas.is_empty() || !self.budgets.is_empty()
     }
 
     /// Returns the labels that requests with this key can have.

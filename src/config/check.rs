@@ -23,6 +23,7 @@ mod auth;
 pub(super) mod callers;
 mod classes;
 pub(super) mod deployment;
+mod dollars;
 mod envoy;
 mod failover;
 mod metrics;
@@ -46,8 +47,14 @@ pub(super) fn check(
     let mut check = Check::new(name, env);
     let litellm_at = file.litellm_config.as_ref().map_or(Location::UNKNOWN, |path| path.referenced);
     let names_litellm = file.litellm_config.is_some();
-    let litellm = file.litellm_config.and_then(|path| check.litellm(path)).or(litellm).unwrap_or_default();
+    let mut litellm = file.litellm_config.and_then(|path| check.litellm(path)).or(litellm).unwrap_or_default();
     let knows_all_models = !names_litellm || !litellm.deployments.is_empty();
+    let prices_file = check.pick(&None, "", "QUOTUM_PRICES_FILE", file.prices_file, "prices_file");
+    let prices_file = prices_file.or(litellm.money.prices_file.take());
+    if prices_file.is_none() {
+        litellm.disable_budgets(name);
+    }
+    check.price_fields = litellm.money.price_fields;
     check.problems.extend(litellm.problems);
     let names = failover::ModelNames::take(&mut check, &mut file.deployments);
     let (mut deployments, mut weights) = deployment::deployments(&mut check, file.deployments);
@@ -79,6 +86,7 @@ pub(super) fn check(
     let max_callers = check.pick(&None, "", "QUOTUM_MAX_CALLERS", file.node.max_callers, "node.max_callers");
     let max_callers = check.parsed(max_callers, parse_max_callers).unwrap_or(crate::DEFAULT_CALLERS);
     let proxy = check.proxy(file.proxy, litellm.credentials, network, max_callers, flags);
+    check.price(&mut deployments, prices_file.as_ref(), proxy.callers.has_budgets());
     let loopback_by_default = embedded_stub && check.problems.is_empty();
     let admin =
         check.pick(&flags.admin_listen, "--admin-listen", "QUOTUM_ADMIN_LISTEN", file.admin.listen, "admin.listen");

@@ -186,8 +186,9 @@ pub(super) fn describe_deployment(deployment: &Deployment) -> String {
     let address = format!("{}://{host}{}", upstream.scheme_str().unwrap_or_default(), upstream.path());
     let provider = access.provider.as_ref().map(|provider| format!(" ({provider})")).unwrap_or_default();
     let name = upstream_model.as_ref().map(|name| format!(" as {name}")).unwrap_or_default();
-    let limits: Vec<String> =
-        quotas.iter().filter(|quota| quota.amount() < crate::Quota::MAX_AMOUNT).map(ToString::to_string).collect();
+    let limits = quotas.iter().filter(|quota| quota.amount() < crate::Quota::MAX_AMOUNT).map(ToString::to_string);
+    let limits: Vec<String> = limits.chain(deployment.dollars.describe_budgets(id)).collect();
+    let price = deployment.dollars.describe_price();
     let limits = if limits.is_empty() { "no limit".to_owned() } else { limits.join(", ") };
     let key = match (&access.token, &access.aws, api_key) {
         (Some(source), ..) => format!(", {source}"),
@@ -206,7 +207,7 @@ pub(super) fn describe_deployment(deployment: &Deployment) -> String {
     let failover = failover(&deployment.failing);
     let guarantees = deployment.classes.guarantees();
     let guarantees: String = guarantees.map(|(class, percent)| format!(", {percent}% guaranteed to {class}")).collect();
-    format!("  {model}: {address}{provider}{name}{key}, {limits}{guarantees}{weight}{failover} [{id}]")
+    format!("  {model}: {address}{provider}{name}{key}, {limits}{guarantees}{weight}{price}{failover} [{id}]")
 }
 
 /// Returns the retry, cooldown and fallback settings that are not the default.

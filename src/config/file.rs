@@ -33,6 +33,7 @@ pub(super) struct File {
     pub(super) admin: Admin,
     pub(super) rls: Option<Rls>,
     pub(super) litellm_config: Option<Spanned<String>>,
+    pub(super) prices_file: Text,
     #[serde(deserialize_with = "or_default")]
     pub(super) deployments: Vec<Spanned<Deployment>>,
 }
@@ -155,6 +156,9 @@ pub(super) struct Deployment {
     pub(super) unlimited: Option<Spanned<bool>>,
     pub(super) tls: Option<Spanned<UpstreamTls>>,
     pub(super) limit_id: Text,
+    pub(super) budget_id: Text,
+    pub(super) price: Option<Spanned<Tree>>,
+    pub(super) base_model: Text,
     pub(super) classes: Option<Spanned<BTreeMap<String, Spanned<Tree>>>>,
     pub(super) class_from: Text,
     pub(super) mode: Option<Spanned<Tree>>,
@@ -198,7 +202,8 @@ pub(super) struct Timeouts {
 #[serde(deny_unknown_fields, default)]
 pub(super) struct Limit {
     pub(super) unit: Text,
-    pub(super) amount: Option<Spanned<i64>>,
+    /// A whole number, or a fraction in a dollar limit.
+    pub(super) amount: Text,
     pub(super) window: Text,
     pub(super) kind: Option<Spanned<Tree>>,
     /// Options of the window kind. They can also be nested inside `kind`.

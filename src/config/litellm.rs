@@ -6,6 +6,7 @@
 
 mod azure;
 mod bedrock;
+mod budgets;
 mod endpoint;
 mod identity;
 mod ignored;
@@ -95,6 +96,7 @@ pub(super) struct Read {
     /// Whether an entry has a limit of 0. Such a file is valid even if it has no other entry.
     pub(super) has_paused: bool,
     pub(super) network_warnings: Vec<String>,
+    pub(super) money: budgets::Money,
 }
 
 /// Top-level sections that only a LiteLLM file has.
@@ -205,10 +207,13 @@ struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
+    fn place(&self, at: Location) -> String {
+        if at.line() == 0 { self.name.to_owned() } else { format!("{}:{}:{}", self.name, at.line(), at.column()) }
+    }
+
     fn problem(&mut self, at: Location, field: impl Into<String>, message: impl Into<String>) {
-        let place =
-            if at.line() == 0 { self.name.to_owned() } else { format!("{}:{}:{}", self.name, at.line(), at.column()) };
-        let problem = Problem { place, field: field.into(), message: message.into(), unreadable: false };
+        let problem =
+            Problem { place: self.place(at), field: field.into(), message: message.into(), unreadable: false };
         // File-wide settings are read once per entry, so the same error can come up repeatedly.
         if !self.read.problems.contains(&problem) {
             self.read.problems.push(problem);
@@ -284,6 +289,7 @@ impl<'a> Reader<'a> {
         }
         self.spread_weights();
         self.names();
+        self.shared_budgets();
         self.read_master_key();
         self.note_settings();
         let remark = |what: &str, list: Vec<String>| {
@@ -302,6 +308,7 @@ impl<'a> Reader<'a> {
                 responses_only,
             ),
             remark("settings that are not read", ignored),
+            remark("budgets and prices that are not used", self.read.money.unusable.clone()),
         ];
         self.read.warnings = remarks.into_iter().flatten().collect();
     }
@@ -358,8 +365,10 @@ impl<'a> Reader<'a> {
             Some(base) => Tokenizer::of_model(base.split_once('/').map_or(&**base, |(_, model)| model)),
             None => tokenizer_of(&way.upstream_model, &way.base),
         };
+        let id = self.unique_id(entry, id)?;
         let deployment = Deployment {
-            id: self.unique_id(entry, id)?,
+            dollars: self.dollars(entry, &id, [base_model.as_ref(), Some(&named)]),
+            id,
             upstream_model: Some(way.upstream_model).filter(|upstream| *upstream != model),
             model,
             upstream: way.base,
@@ -568,22 +577,6 @@ fn offline_placeholder(variable: &str, field: &str) -> String {
         Some("custom_llm_provider") => "openai".to_owned(),
         Some("daily_reset_time") => "00:00".to_owned(),
         _ => variable.to_owned(),
-    }
-}
-
-/// Returns the name of an ignored setting for the warning, with a hint if there is one.
-fn describe_ignored(section: &str, name: &str) -> String {
-    match name {
-        "stream_timeout" => {
-            format!("{section}.{name} (use timeout, which applies to both streaming and non-streaming responses)")
-        }
-        "fallbacks" | "default_fallbacks" => format!("{section}.{name} (move it to router_settings)"),
-        "store_model_in_db" => format!("{section}.{name} (models in LiteLLM's database are not served)"),
-        "enable_tag_filtering" => format!("{section}.{name} (every request is treated as untagged)"),
-        "num_ctx" | "num_predict" | "num_gpu" | "num_thread" | "repeat_penalty" | "keep_alive" => {
-            format!("{section}.{name} (only Ollama's native API accepts it; set it in the model)")
-        }
-        _ => format!("{section}.{name}"),
     }
 }
 

@@ -8,6 +8,7 @@ mod access;
 pub mod callers;
 mod check;
 mod diagnostics;
+mod dollars;
 pub mod envoy;
 mod fallbacks;
 mod file;
@@ -249,6 +250,7 @@ pub struct Deployment {
     /// Deployments with a lower order are tried first.
     pub order: i32,
     pub failing: FailoverSettings,
+    pub(crate) dollars: dollars::Dollars,
 }
 
 impl Deployment {

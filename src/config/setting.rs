@@ -2,6 +2,7 @@
 //!
 //! Invariant: validation continues after an error, so that one run reports all of them.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ use crate::pod::settings;
 const MAX_NAME: usize = Slot::MAX_NODE;
 
 /// An unparsed setting: its text, its source (a file location, `flag` or `environment`) and its field name.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub(super) struct Setting {
     pub(super) text: String,
     pub(super) place: String,
@@ -39,7 +40,11 @@ pub(super) struct Check<'a> {
     pub(super) tls_files: TlsFiles,
     /// The files whose change reloads the configuration.
     pub(super) files: Vec<(PathBuf, Option<u64>)>,
+    pub(super) price_fields: PriceFields,
 }
+
+/// The place and the field where each deployment's price belongs, by deployment id.
+pub(super) type PriceFields = BTreeMap<String, (String, String)>;
 
 impl<'a> Check<'a> {
     pub(super) fn new(name: &'a str, env: Option<Environment<'a>>) -> Self {
@@ -51,6 +56,7 @@ impl<'a> Check<'a> {
             warnings: Vec::new(),
             tls_files: TlsFiles::default(),
             files: Vec::new(),
+            price_fields: PriceFields::new(),
         }
     }
 }

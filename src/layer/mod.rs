@@ -29,6 +29,7 @@ mod estimate;
 mod json_elide;
 mod observer;
 mod offload;
+mod price;
 mod provider;
 #[doc(hidden)]
 pub mod refusal;
@@ -79,6 +80,11 @@ pub mod parts {
     pub use super::estimate::slots::Slots;
     pub use super::json_elide::JsonElider;
     pub use super::offload::{LARGE, OffloadSlots, offload};
+    pub use super::price::blocked::{Blocked, Owner};
+    pub use super::price::details::{Details, Tier};
+    pub use super::price::file::{Listing, Prices, price_field};
+    pub use super::price::rates::{Part, Price, Rate};
+    pub use super::price::spend::{BudgetPayer, Spend};
     pub use super::provider::accounting::{Counted, Counting};
     pub use super::provider::limit_headers::LimitFormat;
     pub use super::provider::profile::{Profile, Shortage, is_paired_bucket, paired_bucket};

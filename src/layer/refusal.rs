@@ -78,6 +78,19 @@ impl Refusal {
         response
     }
 
+    /// Returns the 429 of a budget. Without `retry_after`, the budget is spent.
+    pub(super) fn over_budget(message: String, limit: &str, retry_after: Option<Duration>) -> Self {
+        let mut headers = Box::<HeaderMap>::default();
+        headers.insert(REFUSED_BY, HeaderValue::from_static("quotum"));
+        headers.extend(HeaderValue::from_str(limit).ok().map(|limit| (LIMIT, limit)));
+        let (status, code) = (StatusCode::TOO_MANY_REQUESTS, Some("rate_limit_exceeded"));
+        if let Some(after) = retry_after {
+            return Self { status, message, kind: "usd", param: None, code, headers }.retry_after(after);
+        }
+        headers.insert(SHOULD_RETRY, HeaderValue::from_static("false"));
+        Self { status, message, kind: "insufficient_quota", param: None, code: Some("insufficient_quota"), headers }
+    }
+
     fn retry_after(mut self, after: Duration) -> Self {
         // Round up, because a caller that retries slightly too early is rejected again.
         let ms = u64::try_from(after.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX).max(1);

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::choose::{Step, Steps};
 use super::deployment::Deployment;
 use crate::layer::Call;
-use crate::layer::parts::Prompts;
+use crate::layer::parts::{Blocked, BudgetPayer, Prompts, Spend};
 use crate::telemetry::Telemetry;
 use crate::{Acquire, Claim, Denied, Handle, Permit, Timestamp};
 
@@ -33,6 +33,17 @@ pub struct Request<'a> {
     pub sender: u64,
     /// The request's headers, if its sender is a gateway that may name a class in them.
     pub gateway_headers: Option<&'a HeaderMap>,
+}
+
+/// The parts of a request that budgets need.
+#[derive(Clone, Copy, Debug)]
+pub struct Bill<'a> {
+    /// The accounts of the caller's budgets.
+    pub payers: &'a [BudgetPayer],
+    /// The model name that selected the candidates: the requested one, or a fallback.
+    pub model: &'a str,
+    /// The endpoint, relative to the API's base URL.
+    pub path: &'a str,
 }
 
 /// Whether an upstream should get requests.
@@ -57,6 +68,19 @@ pub trait Candidate {
         request.class
     }
 
+    /// Returns the accounts of the deployment's own budgets.
+    fn budgets(&self) -> &[BudgetPayer] {
+        &[]
+    }
+
+    /// Prices a request. Returns `None` if no budget is charged for it.
+    ///
+    /// # Errors
+    /// If a budget applies and the request has no price.
+    fn quote(&self, _request: &Request<'_>, _bill: Bill<'_>) -> Result<Option<Box<Spend>>, Box<Blocked>> {
+        Ok(None)
+    }
+
     /// Returns the upstream's availability. Called before reserving.
     fn availability(&self, _request: &Request<'_>) -> Availability {
         Availability::Available
@@ -77,6 +101,8 @@ pub struct Granted<'a, C> {
     /// The handle of the request's class.
     pub handle: &'a Handle,
     pub permit: Permit<'static>,
+    /// The reservations in budgets, if any applies.
+    pub spend: Option<Box<Spend>>,
 }
 
 /// Why a deployment does not admit a request.
@@ -89,6 +115,8 @@ pub enum Rejection<'a> {
     Paused(Duration),
     /// See [`Availability::Unreachable`].
     Unreachable(Duration),
+    /// A budget of the deployment or the caller does not admit the request.
+    Budget(Box<Blocked>),
 }
 
 impl Rejection<'_> {
@@ -96,7 +124,13 @@ impl Rejection<'_> {
         match self {
             Self::Denied(_, _, denied) => denied.retry_after().unwrap_or(Duration::MAX),
             Self::Paused(left) | Self::Unreachable(left) => *left,
+            Self::Budget(blocked) => blocked.retry_after().unwrap_or(Duration::MAX),
         }
+    }
+
+    /// Returns whether a budget is spent, or needs a price that is missing.
+    fn is_out_of_budget(&self) -> bool {
+        matches!(self, Self::Budget(blocked) if blocked.retry_after().is_none())
     }
 }
 
@@ -116,6 +150,7 @@ enum WaitPolicy {
 #[derive(Debug)]
 pub struct Selector<'a, C, L, I: Iterator<Item = &'a C>> {
     request: Request<'a>,
+    bill: Option<Bill<'a>>,
     telemetry: Option<&'a Telemetry>,
     steps: Steps<L, I>,
     /// The first candidate in cooldown.
@@ -135,12 +170,23 @@ where
     /// Creates a selector. Decision and wait times are recorded in `telemetry`.
     pub fn new(levels: L, request: Request<'a>, telemetry: Option<&'a Telemetry>) -> Self {
         let (steps, rejections, waited) = (Steps::new(levels), Vec::new(), Duration::ZERO);
-        Self { request, telemetry, steps, last_resort: None, rejections, waited, is_sole_option: false }
+        Self { request, bill: None, telemetry, steps, last_resort: None, rejections, waited, is_sole_option: false }
     }
 
     /// Declares that there is one candidate and no fallback, so that [`Selector::next`] does all the waiting.
     pub fn sole_option(self, is_sole_option: bool) -> Self {
         Self { is_sole_option, ..self }
+    }
+
+    /// Makes each reservation include the budgets of the candidate and the caller.
+    pub fn with_budgets(self, bill: Bill<'a>) -> Self {
+        Self { bill: Some(bill), ..self }
+    }
+
+    /// Returns whether the rejection that expires first is that of a spent budget or a missing price, or `None` if
+    /// there was no rejection.
+    pub fn is_out_of_budget(&self) -> Option<bool> {
+        self.rejections.first().map(|(_, rejection, _)| rejection.is_out_of_budget())
     }
 
     /// Returns how long the request has waited so far.
@@ -163,15 +209,15 @@ where
                 Ok(granted) if self.enter(candidate) => return Some(granted),
                 // Dropping the permit refunds it.
                 Ok(_) => {}
-                Err((handle, claim, denied)) if self.steps.record_rejection(step, &denied) => {
-                    self.reject(candidate, Rejection::Denied(handle, claim, denied));
-                }
-                Err(_) => {}
+                Err(Rejection::Denied(_, _, denied)) if !self.steps.record_rejection(step, &denied) => {}
+                Err(rejection) => self.reject(candidate, rejection),
             }
         }
         // Use an upstream in cooldown only if no healthy one will have capacity later.
         let candidate = self.last_resort.take()?;
-        if self.rejections.first().is_some_and(|(_, soonest, _)| !matches!(soonest, Rejection::Unreachable(_))) {
+        let frees_up =
+            |soonest: &Rejection<'_>| !matches!(soonest, Rejection::Unreachable(_)) && !soonest.is_out_of_budget();
+        if self.rejections.first().is_some_and(|(_, soonest, _)| frees_up(soonest)) {
             return None;
         }
         self.again(candidate).await
@@ -222,16 +268,18 @@ where
 
     async fn reserve_or_reject(&mut self, candidate: &'a C, wait_policy: WaitPolicy) -> Option<Granted<'a, C>> {
         let reserved = self.reserve(candidate, wait_policy).await;
-        reserved
-            .map_err(|(handle, claim, denied)| self.reject(candidate, Rejection::Denied(handle, claim, denied)))
-            .ok()
+        reserved.map_err(|rejection| self.reject(candidate, rejection)).ok()
     }
 
-    async fn reserve(
-        &mut self,
-        candidate: &'a C,
-        wait_policy: WaitPolicy,
-    ) -> Result<Granted<'a, C>, (&'a Handle, Claim, Denied)> {
+    async fn reserve(&mut self, candidate: &'a C, wait_policy: WaitPolicy) -> Result<Granted<'a, C>, Rejection<'a>> {
+        // Budgets come first, so that a request never queues at a deployment that it cannot pay for.
+        let mut spend = None;
+        if let Some(bill) = self.bill
+            && let Some(quote) = candidate.quote(&self.request, bill).map_err(Rejection::Budget)?
+        {
+            // Boxed, so that this future does not enlarge the future of requests without budgets.
+            spend = Some(Box::pin(quote.reserve([bill.payers, candidate.budgets()])).await.map_err(Rejection::Budget)?);
+        }
         let (deployment, Request { call, prompts, caller, .. }) = (candidate.deployment(), self.request);
         let claim = deployment.meter.claim(call, prompts);
         let handle = deployment.handle_for(candidate.class(&self.request), caller, claim);
@@ -250,9 +298,9 @@ where
             };
             self.timed(acquire).await
         };
-        let permit = decision.map_err(|denied| (handle, claim, denied))?;
+        let permit = decision.map_err(|denied| Rejection::Denied(handle, claim, denied))?;
         self.clear_rejection(candidate);
-        Ok(Granted { candidate, handle, permit })
+        Ok(Granted { candidate, handle, permit, spend })
     }
 
     /// Awaits a reservation. Records its decision time if it completes immediately, and its queueing time otherwise.

@@ -275,6 +275,7 @@ fn stub_deployment(stub: SocketAddr) -> Deployment {
         weight: 1,
         order: 1,
         failing: FailoverSettings::default(),
+        dollars: Default::default(),
     }
 }
 

@@ -106,6 +106,10 @@ impl Reload {
             }
             let this = this.clone();
             let _ = tokio::task::spawn_blocking(move || this.check(forced)).await;
+            if forced {
+                // The callers file may have been waiting for a price.
+                files.reload().await;
+            }
         }
     }
 

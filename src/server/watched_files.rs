@@ -44,11 +44,20 @@ pub(super) fn files(
         let read = path.clone();
         // Warnings about the file at startup were already logged with the configuration's warnings.
         let logged = RefCell::new(config.proxy.callers.warnings(&path));
-        all.push(Reread::new(
+        let priced = callers.clone();
+        all.push(Reread::of(
             "callers file",
-            move || Ok(vec![secret_files::read(&read)?]),
-            move |found| {
-                let new = config::read_callers(&path, &found.concat())?;
+            // A file that was rejected for a missing price is tried again when that price has been added.
+            move || Ok((secret_files::read(&read)?, priced.unpriced())),
+            move |(found, unpriced)| {
+                let new = config::read_callers(&path, &found)?;
+                if let Some(id) = unpriced.filter(|_| new.has_budgets()) {
+                    let why = format!(
+                        "has a dollar limit, but the deployment `{id}` has no price. Give it a `price`, or set \
+                         prices_file"
+                    );
+                    return Err(FileError::unusable(&path, why));
+                }
                 callers.replace(&new).map_err(|error| FileError::unusable(&path, error.to_string()))?;
                 let before = logged.replace(new.warnings(&path));
                 for warning in logged.borrow().iter().filter(|warning| !before.contains(warning)) {

@@ -2,6 +2,7 @@
 
 mod harness;
 
+mod budgets;
 mod demo;
 mod dev;
 mod environment;

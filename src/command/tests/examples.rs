@@ -147,7 +147,7 @@ fn check_yaml(text: &str) -> Result<(), String> {
 fn check_callers_file(text: &str) -> Result<(), String> {
     let [callers, whole] = ["callers", "with"].map(|name| temp_path(name, text));
     let limits = json!([{"unit": "requests", "amount": 1, "window": "1s"}]);
-    let deployment = json!({"model": "m", "upstream": "http://127.0.0.1:1/v1", "limits": limits});
+    let deployment = json!({"price": {"input": 1, "output": 1}, "model": "m", "upstream": "http://127.0.0.1:1/v1", "limits": limits});
     fs::write(&callers, text).unwrap();
     fs::write(&whole, json!({"proxy": {"callers_file": callers}, "deployments": [deployment]}).to_string()).unwrap();
     let read = config::Source { path: Some(whole.clone()), ..config::Source::default() }.load();

@@ -278,7 +278,7 @@ fn documented_reload_behaviour_matches_code() {
     let mut listed = Names::new();
     for row in rows(&config_page(), "field") {
         let path = quoted(&row[0]).remove(0);
-        let is_deployments = path == "litellm_config" || path.starts_with("deployments");
+        let is_deployments = ["litellm_config", "prices_file"].contains(&&*path) || path.starts_with("deployments");
         assert_eq!(row[5], if is_deployments { "live" } else { "restart" }, "{path}");
         if !is_deployments && !is_bound(&path) && !path.starts_with("proxy.tls.") {
             listed.insert(path);
@@ -298,9 +298,15 @@ fn example_config_is_valid_and_has_every_field() {
     assert_eq!(checked.unwrap_or_else(|error| panic!("{error}")).deployments, 1);
     fn flat(value: &Value, path: &str, found: &mut Names) {
         match value {
-            // The keys of these maps are chosen by the user, so they are not fields.
+            // The keys of these maps are chosen by the user or listed on another page, so they are not fields.
             Value::Object(_)
-                if ["rls.domains", "deployments[].classes", "deployments[].retries_by_status"].contains(&path) =>
+                if [
+                    "rls.domains",
+                    "deployments[].classes",
+                    "deployments[].retries_by_status",
+                    "deployments[].price",
+                ]
+                .contains(&path) =>
             {
                 found.insert(path.to_owned());
             }
@@ -525,6 +531,7 @@ pub(crate) fn error_codes() -> Names {
     let mut codes = Names::new();
     for path in [
         "layer/refusal.rs",
+        "layer/price/blocked.rs",
         "server/proxy/mod.rs",
         "server/proxy/forward.rs",
         "server/proxy/resources.rs",

@@ -13,7 +13,7 @@ use serde::de::{Deserializer, Error, SeqAccess, Visitor};
 use serde_saphyr::{DuplicateKeyPolicy, Location, NonFiniteFloatPolicy, Spanned};
 
 use super::only::Only;
-use super::{Check, deployment};
+use super::{Check, deployment, dollars};
 use crate::Quota;
 use crate::config::callers::{
     Callers, KEY, KeyEntry, KeyHash, LabelValues, MODEL, PerCallerRule, USER, describe, parse_hash,
@@ -143,6 +143,7 @@ fn callers(check: &mut Check<'_>, written: RawCallers, source: &str) -> Callers 
     for (i, template) in written.callers.into_iter().flatten().enumerate() {
         let at = template.referenced;
         let field = format!("callers[{i}]");
+        let budgets = dollars::budgets(check, template.value.limits.as_ref(), &field);
         let quotas = quotas(check, template.value.limits, at, &field);
         let path = format!("{field}.each");
         let each = check.required(
@@ -186,7 +187,7 @@ fn callers(check: &mut Check<'_>, written: RawCallers, source: &str) -> Callers 
                 "appears twice. Merge the limits of both rules into one list, or add `only` to one",
             );
         }
-        templates.push(PerCallerRule { labels, only, quotas });
+        templates.push(PerCallerRule { labels, only, quotas, budgets });
     }
     Callers { rules: templates, keys }
 }
@@ -239,8 +240,9 @@ fn parse_key(check: &mut Check<'_>, written: RawKey, at: Location, field: &str) 
             check.problem(at, field, format!("`{reserved}` is a built-in label. Choose another name"));
         }
     }
+    let budgets = dollars::budgets(check, written.limits.as_ref(), field);
     let quotas = if written.limits.is_some() { quotas(check, written.limits, at, field) } else { Vec::new() };
-    Some((hash?, KeyEntry { labels: labels.into(), quotas, headers }))
+    Some((hash?, KeyEntry { labels: labels.into(), quotas, budgets, headers }))
 }
 
 fn quotas(

@@ -13,6 +13,7 @@ use crate::{Mode, Portion, Quota, Unit};
 use axum::http::{HeaderValue, Uri};
 use serde_saphyr::{Location, Spanned};
 
+use super::dollars;
 use crate::config::scalar::{duration, placeholder};
 use crate::config::setting::{Check, name};
 use crate::config::tree::{Tree, json_of, locate};
@@ -32,6 +33,7 @@ pub(super) fn deployments(
 ) -> (Vec<Deployment>, Vec<Option<u32>>) {
     let mut ids: BTreeMap<String, Location> = BTreeMap::new();
     let mut shared = SharedLimits::default();
+    let mut budgets = BTreeMap::new();
     let mut all = Vec::new();
     let mut weights = Vec::new();
     for (i, spanned) in written.into_iter().enumerate() {
@@ -40,7 +42,7 @@ pub(super) fn deployments(
         let limits_at = spanned.value.limits.as_ref().map_or(at, |limits| limits.referenced);
         let mode_at = spanned.value.mode.as_ref().map_or(at, |mode| mode.referenced);
         let weight = check.bounded_integer(spanned.value.weight.as_ref(), &format!("deployments[{i}].weight"), 0);
-        let Some(deployment) = deployment(check, spanned.value, at, &format!("deployments[{i}]")) else { continue };
+        let Some(mut deployment) = deployment(check, spanned.value, at, &format!("deployments[{i}]")) else { continue };
         if let Some(first) = ids.insert(deployment.id.clone(), id_at) {
             let first = check.place(first);
             check.problem(
@@ -53,7 +55,11 @@ pub(super) fn deployments(
             );
         }
         let (limits, mode) = shared.differences(&deployment);
-        for (message, at, name) in [(limits, limits_at, "limits"), (mode, mode_at, "mode")] {
+        let dollars = dollars::finish(&mut deployment, &mut budgets);
+        check.price_fields.insert(deployment.id.clone(), (check.place(at), format!("deployments[{i}].price")));
+        for (message, at, name) in
+            [(limits, limits_at, "limits"), (dollars, limits_at, "limits"), (mode, mode_at, "mode")]
+        {
             if let Some(message) = message {
                 check.problem(at, format!("deployments[{i}].{name}"), message);
             }
@@ -162,6 +168,7 @@ pub(in crate::config) fn deployment(
     field: &str,
 ) -> Option<Deployment> {
     let failing = super::failover::failover_settings(check, &mut written, field);
+    let dollars = dollars::of_deployment(check, &mut written, field);
     let path = format!("{field}.model");
     let model = check.required(written.model, at, &path, "the model name that callers use, such as gpt-4o");
     let model = model.map(|model| check.written(model, path));
@@ -198,6 +205,9 @@ pub(in crate::config) fn deployment(
         }
         None => quotas_and_buckets(check, written.limits, at, field, profile),
     };
+    if quotas.is_empty() && !dollars.budgets.is_empty() {
+        quotas.push(no_limit());
+    }
     let classes = super::classes::classes(check, written.classes, written.class_from, at, field);
     let mode_at = written.mode.as_ref().map(|mode| mode.referenced);
     let mode = mode(check, written.mode, field);
@@ -315,6 +325,7 @@ pub(in crate::config) fn deployment(
         weight: 1,
         order,
         failing,
+        dollars,
     })
 }
 
@@ -461,7 +472,7 @@ fn quotas_and_buckets(
     }
     let mut quotas: Vec<Quota> = Vec::new();
     let mut buckets = Vec::new();
-    for (i, limit) in written.value.into_iter().enumerate() {
+    for (i, limit) in written.value.into_iter().enumerate().filter(|(_, limit)| !dollars::is_budget(&limit.value)) {
         let at = limit.referenced;
         let field = format!("{field}.limits[{i}]");
         let has_explicit_kind = names_kind(&limit.value);
@@ -505,7 +516,7 @@ fn same_window(one: Quota, other: Quota) -> bool {
 /// Parses one limit. Without a `kind`, it gets the provider's default kind.
 fn quota(check: &mut Check<'_>, written: file::Limit, at: Location, field: &str, profile: &Profile) -> Option<Quota> {
     let names_kind = names_kind(&written);
-    let names: Vec<&str> = Unit::ALL.iter().map(|unit| unit.name()).collect();
+    let names: Vec<&str> = Unit::ALL.iter().map(|unit| unit.name()).chain(["usd"]).collect();
     let path = format!("{field}.unit");
     let unit = check.required(written.unit, at, &path, &format!("one of: {}", names.join(", ")));
     let unit = unit.map(|unit| check.written(unit, path));
@@ -516,12 +527,14 @@ fn quota(check: &mut Check<'_>, written: file::Limit, at: Location, field: &str,
     let amount = check.required(written.amount, at, &path, "the number of units allowed per window, at least 1");
     let amount_at = amount.as_ref().map_or(at, |amount| amount.referenced);
     let amount = amount.and_then(|amount| {
-        let positive = u64::try_from(amount.value).ok().filter(|amount| *amount > 0);
-        if positive.is_none() {
-            let message = format!("{} would let nothing through. A limit must be at least 1", amount.value);
-            check.problem(amount_at, path, message);
-        }
-        positive
+        // YAML also allows underscores and other bases.
+        let message = match amount.value.parse::<i64>().or_else(|_| serde_saphyr::from_str(&amount.value)) {
+            Ok(positive @ 1..) => return Some(positive.unsigned_abs()),
+            Ok(amount) => format!("{amount} would let nothing through. A limit must be at least 1"),
+            Err(_) => "is not a number. Write only digits, such as 100000".to_owned(),
+        };
+        check.problem(amount_at, path, message);
+        None
     });
     let kind_at = written.kind.as_ref().map_or(at, |kind| kind.referenced);
     let beside = [("parts", written.parts), ("burst", written.burst), ("time_zone", written.time_zone)];

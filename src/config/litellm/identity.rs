@@ -1,7 +1,8 @@
 //! Cloud identity settings of a LiteLLM entry, in LiteLLM's order of precedence.
 
+use super::section::describe_ignored;
 use super::section::{json_of, text_of};
-use super::{Entry, Reader, describe_ignored};
+use super::{Entry, Reader};
 use crate::config::identity::input::variable;
 use crate::config::identity::{AzureProof, SecretSource, aws, azure};
 use crate::config::tree::Tree;

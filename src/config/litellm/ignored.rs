@@ -1,7 +1,7 @@
 //! Detection of LiteLLM settings that quotum ignores, so that they can be reported.
 
-use super::section::Map;
-use super::{Entry, Reader, describe_ignored, identity, is_read, limits, own, provider, retries};
+use super::section::{Map, describe_ignored};
+use super::{Entry, Reader, budgets, identity, is_read, limits, own, provider, retries};
 
 /// Ignored `model_info` fields that affect routing, limits or access in LiteLLM, or appear to. Other names are not
 /// reported, because that section also accepts arbitrary descriptions of a model.
@@ -46,7 +46,7 @@ impl<'a> Reader<'a> {
             }
         }
         for (name, _) in entry.sections().into_iter().flat_map(Map::entries) {
-            if !is_read(name) && name != "ssl_verify" && !identity::is_param(name) {
+            if !is_read(name) && name != "ssl_verify" && !identity::is_param(name) && !budgets::is_param(name) {
                 self.ignored.insert(describe_ignored("litellm_params", name));
             }
         }
@@ -60,7 +60,14 @@ impl<'a> Reader<'a> {
         const READ: [(&str, &[&str]); 4] = [
             (
                 "router_settings",
-                &["timeout", "default_litellm_params", "model_group_alias", "retry_policy", "model_group_retry_policy"],
+                &[
+                    "timeout",
+                    "default_litellm_params",
+                    "model_group_alias",
+                    "retry_policy",
+                    "model_group_retry_policy",
+                    "provider_budget_config",
+                ],
             ),
             (
                 "litellm_settings",
@@ -78,6 +85,8 @@ impl<'a> Reader<'a> {
                     "enable_azure_ad_token_refresh",
                     "priority_reservation",
                     "priority_reservation_settings",
+                    "max_budget",
+                    "budget_duration",
                     "ssl_verify",
                     "ssl_certificate",
                     "aiohttp_trust_env",
@@ -97,7 +106,10 @@ impl<'a> Reader<'a> {
                         .map(|(name, _)| name)
                         .filter(|name| !known.contains(name))
                         .filter(|name| section == "general_settings" || !failover.contains(name))
-                        .filter(|name| section != "litellm_settings" || !is_provider_key(name));
+                        .filter(|name| section != "litellm_settings" || !is_provider_key(name))
+                        .filter(|name| {
+                            (section, *name) != ("litellm_settings", "timezone") || !self.read.money.reads_time_zone
+                        });
                     self.ignored.extend(names.map(|name| describe_ignored(section, name)));
                 }
                 None if ["model_list", "include", "credential_list", "quotum"].contains(&section) => {}

@@ -1,6 +1,7 @@
 //! The `quotum` section of a LiteLLM file, which LiteLLM ignores.
 //!
 //! `without` lists the protections that the operator agrees to run without, and `tokens` configures token sources.
+//! `budgets.rs` reads `prices_file`.
 
 use serde_saphyr::Spanned;
 
@@ -44,11 +45,11 @@ impl<'a> Reader<'a> {
     pub(super) fn own_section(&mut self) {
         let own = self.file.map("quotum");
         for (name, value) in own.entries() {
-            if !["without", "tokens"].contains(&name) {
+            if !["without", "tokens", "prices_file"].contains(&name) {
                 self.problem(
                     value.referenced,
                     format!("quotum.{name}"),
-                    "is not a known setting. Use `without` or `tokens`",
+                    "is not a known setting. Use `without` or `tokens`, or `prices_file` for budgets",
                 );
             }
         }

@@ -57,6 +57,11 @@ pub(super) fn by_url(base: &str) -> Option<Provider> {
     })
 }
 
+/// Returns the name of the provider whose default base URL this is.
+pub(in crate::config) fn name_by_url(base: &str) -> Option<&'static str> {
+    by_url(base).map(|provider| provider.name)
+}
+
 /// Endpoint paths that SDKs append to a base URL, and that users often copy along with it.
 const ENDPOINTS: [&str; 5] = ["/chat/completions", "/completions", "/embeddings", "/responses", "/messages"];
 

@@ -52,3 +52,19 @@ pub(super) fn text_of(tree: &Tree) -> Option<String> {
         Tree::Map(_) | Tree::List(_) | Tree::Flag(_) | Tree::Nothing => None,
     }
 }
+
+/// Returns the name of an ignored setting for the warning, with a hint if there is one.
+pub(super) fn describe_ignored(section: &str, name: &str) -> String {
+    match name {
+        "stream_timeout" => {
+            format!("{section}.{name} (use timeout, which applies to both streaming and non-streaming responses)")
+        }
+        "fallbacks" | "default_fallbacks" => format!("{section}.{name} (move it to router_settings)"),
+        "store_model_in_db" => format!("{section}.{name} (models in LiteLLM's database are not served)"),
+        "enable_tag_filtering" => format!("{section}.{name} (every request is treated as untagged)"),
+        "num_ctx" | "num_predict" | "num_gpu" | "num_thread" | "repeat_penalty" | "keep_alive" => {
+            format!("{section}.{name} (only Ollama's native API accepts it; set it in the model)")
+        }
+        _ => format!("{section}.{name}"),
+    }
+}

@@ -1,6 +1,7 @@
 //! Tests for parsing and validating config files.
 
 mod deployments;
+mod dollars;
 mod envoy;
 mod errors;
 mod gossip;

@@ -121,7 +121,9 @@ impl Form {
             }
             _ if charge.is_settled() => {}
             Self::Whole { buffer, failed } => {
-                charge.record_usage(dialect.report(buffer.text()));
+                let report = dialect.report(buffer.text());
+                charge.read_details(buffer.text(), report);
+                charge.record_usage(report);
                 if *failed {
                     charge.settle_failed();
                 } else {
@@ -244,8 +246,9 @@ impl<B> Metered<B> {
 }
 
 /// Records the usage in an event, and returns whether to forward the event to the caller.
-fn record_event(charge: &mut impl Settle, dialect: &dyn Dialect, hide_usage: bool, event: &[u8]) -> bool {
-    let event = dialect.event(event);
+fn record_event(charge: &mut impl Settle, dialect: &dyn Dialect, hide_usage: bool, json: &[u8]) -> bool {
+    let event = dialect.event(json);
+    charge.read_details(json, event.report);
     charge.streamed(event.text_bytes);
     charge.record_usage(event.report);
     if event.failed {

@@ -14,6 +14,7 @@ use crate::layer::estimate::in_flight::Load;
 use crate::layer::estimate::meter::{Meter, Metering, NOTHING, Unreported};
 use crate::layer::estimate::prompt_bound::Prompts;
 use crate::layer::observer::Observer;
+use crate::layer::price::spend::Spend;
 use crate::layer::provider::accounting::Counting;
 use crate::layer::tuning::{LONGEST_OUTPUT, TOKENS_PER_BYTE};
 use crate::{Claim, Mode, Permit, Unit};
@@ -29,6 +30,8 @@ pub struct Charge {
     permit: Option<Permit<'static>>,
     /// The reservations in per-caller limits.
     callers: Vec<CallerReservation>,
+    /// The reservations in budgets, if any applies.
+    spend: Option<Box<Spend>>,
     is_settled: bool,
     meter: Arc<Meter>,
     observer: Arc<dyn Observer>,
@@ -103,6 +106,7 @@ impl Charge {
             sizes: meter.sizes(prompts),
             permit: None,
             callers: Vec::new(),
+            spend: None,
             is_settled: false,
             reserved,
             meter,
@@ -127,15 +131,21 @@ impl Charge {
         self.callers = permits;
     }
 
+    /// Attaches the attempt's reservations in budgets. Dollars follow the same rules as their owner's tokens.
+    pub fn attach_spend(&mut self, spend: Option<Box<Spend>>) {
+        self.spend = spend;
+    }
+
     /// Detaches the per-caller reservations, so that the next attempt can reuse them.
     pub fn take_callers(&mut self) -> Vec<CallerReservation> {
         std::mem::take(&mut self.callers)
     }
 
-    /// Returns whether a request sent now would arrive within the windows that the deployment's permit was charged to.
+    /// Returns whether a request sent now would arrive within the windows of the deployment's limits and the budgets.
     #[cfg(feature = "server")]
     pub(crate) fn is_current(&self) -> bool {
-        self.is_settled || self.permit.as_ref().is_none_or(Permit::is_current)
+        let are_budgets_current = self.spend.as_deref().is_none_or(Spend::is_current);
+        self.is_settled || (self.permit.as_ref().is_none_or(Permit::is_current) && are_budgets_current)
     }
 
     /// Marks the charge as settled. Returns false if it already was.
@@ -162,6 +172,9 @@ impl Charge {
         // After a 5xx without usage, charge callers the prompt's upper bound. The deployment's estimate may be too low,
         // and a caller can provoke any number of failures.
         let is_unreported = self.failure == Some(Failure::Internal) && self.tally.prompt().is_none();
+        if let Some(spend) = self.spend.take() {
+            spend.settle_tokens(actual.amount(Unit::InputTokens), actual.amount(Unit::OutputTokens), is_unreported);
+        }
         for caller in self.callers.drain(..) {
             let bound = caller.max_usage(None, 0);
             let prompt = if is_unreported { bound.amount(Unit::InputTokens) } else { 0 };
@@ -176,6 +189,9 @@ impl Charge {
     fn charge_callers_their_bound(&mut self, seen: u64) {
         if self.is_settled || matches!(self.failure, Some(Failure::Error | Failure::Internal)) {
             return;
+        }
+        if let Some(spend) = &mut self.spend {
+            spend.settle_callers_at_bound(self.tally.prompt(), seen);
         }
         for caller in self.callers.drain(..) {
             let most = caller.max_usage(self.tally.prompt(), seen);
@@ -221,6 +237,15 @@ impl Charge {
         self.is_usage_final &= !self.had_text;
     }
 
+    /// Records what a response or an event says about its price. `report` is the usage in it.
+    pub fn read_details(&mut self, json: &[u8], report: Report) {
+        match &mut self.spend {
+            Some(spend) if report == Report::Lie => spend.distrust(),
+            Some(spend) => spend.read(json, report != Report::None),
+            None => {}
+        }
+    }
+
     /// Records a usage report from the response.
     pub fn told(&mut self, report: Report) {
         match report {
@@ -264,6 +289,9 @@ impl Charge {
     fn settle_usage(&mut self, usage: Usage) {
         if !self.mark_settled() {
             return;
+        }
+        if let Some(spend) = self.spend.take() {
+            spend.settle_usage(usage);
         }
         // Report only the deployment's estimate. Per-caller reservations would count the same request twice.
         if self.permit.is_some() && self.meter.counts() == Counting::default() {
@@ -328,6 +356,7 @@ impl Charge {
     pub fn refund(&mut self) {
         if self.mark_settled() {
             self.callers.clear();
+            self.spend = None;
             if let Some(permit) = self.permit.take() {
                 permit.refund();
             }

@@ -8,6 +8,7 @@ use crate::layer::dialect::Report;
 #[expect(missing_docs, reason = "they are documented on Charge")]
 pub trait Settle {
     fn streamed(&mut self, text_bytes: u64);
+    fn read_details(&mut self, _json: &[u8], _report: Report) {}
     fn record_usage(&mut self, report: Report);
     fn has_usage(&self) -> bool;
     fn is_settled(&self) -> bool;
@@ -20,6 +21,10 @@ pub trait Settle {
 impl Settle for Charge {
     fn streamed(&mut self, text_bytes: u64) {
         Self::streamed(self, text_bytes);
+    }
+
+    fn read_details(&mut self, json: &[u8], report: Report) {
+        Self::read_details(self, json, report);
     }
 
     fn record_usage(&mut self, report: Report) {

@@ -13,9 +13,10 @@ use ring::digest::{SHA256, digest};
 
 use super::credentials::presented;
 use crate::config::callers::{self, CLASS, KEY, KeyHash, LabelValues, MODEL, USER};
-use crate::layer::parts::{self, CallerLabels, CallerReservation, Demand, Payer, Rejected, Slots};
+use crate::layer::parts::{self, BudgetPayer, CallerLabels, CallerReservation, Demand, Owner, Payer, Rejected, Slots};
+use crate::server::routing::budgets;
 use crate::telemetry::Telemetry;
-use crate::{Caller, CallersError, Claim, Limiter, Quota, Standing, Unit};
+use crate::{Budget, Budgets, Caller, CallersError, Claim, Limiter, Quota, Standing, Unit};
 
 /// The callers listed in the callers file, and their limits.
 pub(crate) struct Callers {
@@ -24,6 +25,8 @@ pub(crate) struct Callers {
     slots: Arc<Slots>,
     max_callers: usize,
     known: RwLock<Arc<CallerTable>>,
+    /// The id of a deployment without a price, if there is one.
+    unpriced: RwLock<Option<String>>,
 }
 
 #[derive(Default)]
@@ -55,9 +58,15 @@ impl Template {
 /// A per-caller limit: quotas that apply separately to each matching caller.
 struct Limits {
     each: Arc<str>,
-    callers: crate::Callers,
+    /// The limits on tokens and requests, if there are any.
+    callers: Option<crate::Callers>,
+    /// The limits in dollars, if there are any.
+    budgets: Option<Budgets>,
     slots: Arc<Slots>,
 }
+
+/// The accounts that a request is charged to: those for tokens and requests, and those for dollars.
+type Payers = (Vec<Payer>, Vec<BudgetPayer>);
 
 struct Key {
     known: Arc<callers::KeyEntry>,
@@ -82,6 +91,8 @@ pub(in crate::server) struct CallerIdentity {
 pub(in crate::server) struct CallerReservations {
     pub(in crate::server) identity: CallerIdentity,
     payers: Vec<Payer>,
+    /// The accounts of the caller's budgets. Each attempt reserves in them once its deployment is known.
+    pub(in crate::server) budgets: Vec<BudgetPayer>,
     demand: Demand,
     pub(in crate::server) paid: Vec<CallerReservation>,
 }
@@ -97,7 +108,14 @@ impl Callers {
         max_callers: usize,
         telemetry: Arc<Telemetry>,
     ) -> Result<Self, CallersError> {
-        let callers = Self { limiter, telemetry, slots: Arc::default(), max_callers, known: RwLock::default() };
+        let callers = Self {
+            limiter,
+            telemetry,
+            slots: Arc::default(),
+            max_callers,
+            known: RwLock::default(),
+            unpriced: RwLock::default(),
+        };
         callers.replace(read)?;
         Ok(callers)
     }
@@ -110,7 +128,7 @@ impl Callers {
         let mut templates: Vec<Template> = Vec::new();
         for rule in &read.rules {
             // Rules with the same labels share a name, so a caller that moves between them keeps its usage.
-            let limits = Arc::new(self.limits(&rule.labels.join(" x "), &rule.quotas)?);
+            let limits = Arc::new(self.limits(&rule.labels.join(" x "), &rule.quotas, &rule.budgets)?);
             let at = templates.iter().position(|template| template.labels == rule.labels).unwrap_or_else(|| {
                 templates.push(Template { labels: rule.labels.clone(), general: None, only: BTreeMap::new() });
                 templates.len() - 1
@@ -122,22 +140,34 @@ impl Callers {
         }
         let mut keys = Vec::new();
         for (hash, known) in &read.keys {
-            let own = known.has_limits().then(|| self.limits(KEY, &known.quotas)).transpose()?;
+            let own = known.has_limits().then(|| self.limits(KEY, &known.quotas, &known.budgets)).transpose()?;
             keys.push((*hash, Key { known: known.clone(), own }));
         }
         let identity_headers = read.keys.values().flat_map(|known| known.headers.values().cloned()).collect();
         let own = read.keys.values().flat_map(|known| &known.quotas);
         let mut quotas = read.rules.iter().flat_map(|template| &template.quotas).chain(own);
-        let limits_tokens = quotas.any(|quota| matches!(quota.unit(), Unit::Tokens | Unit::InputTokens));
+        let limits_tokens =
+            read.has_budgets() || quotas.any(|quota| matches!(quota.unit(), Unit::Tokens | Unit::InputTokens));
         let known = CallerTable { templates, keys: keys.into_iter().collect(), identity_headers, limits_tokens };
         *self.known.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(known);
         Ok(())
     }
 
-    fn limits(&self, name: &str, quotas: &[Quota]) -> Result<Limits, CallersError> {
-        let callers =
-            self.limiter.callers(name, quotas.iter().copied())?.at_most(self.max_callers).with_fleet_figures();
-        Ok(Limits { each: name.into(), callers, slots: Arc::clone(&self.slots) })
+    fn limits(&self, name: &str, quotas: &[Quota], dollars: &[Budget]) -> Result<Limits, CallersError> {
+        let callers = (!quotas.is_empty()).then(|| self.limiter.callers(name, quotas.iter().copied())).transpose()?;
+        let callers = callers.map(|callers| callers.at_most(self.max_callers).with_fleet_figures());
+        let budgets = (!dollars.is_empty()).then(|| budgets::define(&self.limiter, name, dollars)).transpose()?;
+        let budgets = budgets.map(|budgets| budgets.at_most(self.max_callers));
+        Ok(Limits { each: name.into(), callers, budgets, slots: Arc::clone(&self.slots) })
+    }
+
+    /// Returns the id of a deployment without a price. While there is one, callers cannot get dollar limits.
+    pub(in crate::server) fn unpriced(&self) -> Option<String> {
+        self.unpriced.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(in crate::server) fn set_unpriced(&self, deployment: Option<String>) {
+        *self.unpriced.write().unwrap_or_else(PoisonError::into_inner) = deployment;
     }
 
     /// Returns whether a request carries an API key from the callers file.
@@ -168,13 +198,13 @@ impl Callers {
             self.telemetry.ignored_name();
         }
         let Some((hash, key)) = found else { return Ok(CallerReservations::default()) };
-        let payers = known.payers((hash, key), headers, model);
+        let (payers, budgets) = known.payers((hash, key), headers, model);
         let identity = key.identity(hash, headers);
         let mut paid = parts::reserve(&payers, &demand, &*self.telemetry).await;
         if let Err((rejected, _)) = &mut paid {
             Box::pin(rejected.denied.refresh(&callers_of(&payers), FLEET_USAGE_TIMEOUT)).await;
         }
-        Ok(CallerReservations { identity, payers, demand, paid: paid? })
+        Ok(CallerReservations { identity, payers, budgets, demand, paid: paid? })
     }
 
     /// Reserves again, for another attempt or in a new window. A reservation that is still held is refunded first.
@@ -255,7 +285,7 @@ impl CallerTable {
     }
 
     /// Returns the callers to charge for a request: one for each per-caller limit whose labels the request has.
-    fn payers(&self, (hash, key): (KeyHash, &Key), headers: &HeaderMap, model: &str) -> Vec<Payer> {
+    fn payers(&self, (hash, key): (KeyHash, &Key), headers: &HeaderMap, model: &str) -> Payers {
         let is_gateway = !key.known.headers.is_empty();
         let label = |name: &String| -> Option<&[u8]> {
             match name.as_str() {
@@ -270,12 +300,17 @@ impl CallerTable {
         };
         let user = key.known.labels.get(USER).map(String::as_str);
         let templates = self.templates.iter().filter(|template| key.own.is_none() || template.labels != [KEY]);
-        let each = templates.filter_map(|template| {
-            let values: Vec<&[u8]> = template.labels.iter().map(&label).collect::<Option<_>>()?;
-            Some(template.limits(&values)?.payer(&template.labels, &values, user))
-        });
-        let own = key.own.iter().map(|own| own.payer(&[KEY.to_owned()], &[&hash[..]], user));
-        own.chain(each).collect()
+        let mut payers = Payers::default();
+        if let Some(own) = &key.own {
+            own.add_payers(&[KEY.to_owned()], &[&hash[..]], user, &mut payers);
+        }
+        for template in templates {
+            let Some(values) = template.labels.iter().map(&label).collect::<Option<Vec<&[u8]>>>() else { continue };
+            if let Some(limits) = template.limits(&values) {
+                limits.add_payers(&template.labels, &values, user, &mut payers);
+            }
+        }
+        payers
     }
 }
 
@@ -291,9 +326,9 @@ impl Key {
 }
 
 impl Limits {
-    /// Returns the caller to charge for these label values. Its display name includes the API key's `user` label, if
+    /// Adds the accounts to charge for these label values. The display name includes the API key's `user` label, if
     /// set.
-    fn payer(&self, labels: &[String], values: &[&[u8]], user: Option<&str>) -> Payer {
+    fn add_payers(&self, labels: &[String], values: &[&[u8]], user: Option<&str>, (payers, budgets): &mut Payers) {
         let shown = labels.iter().zip(values).map(|(label, value)| {
             let shown = callers::shown_value(label, value);
             match user {
@@ -303,7 +338,12 @@ impl Limits {
         });
         let who = shown.collect::<Vec<Cow<'_, str>>>().join(" x ");
         let shown = CallerLabels { each: Arc::clone(&self.each), who: who.into() };
-        Payer { caller: self.callers.caller(values), slots: Arc::clone(&self.slots), shown }
+        if let Some(all) = &self.budgets {
+            budgets.push(BudgetPayer { account: all.caller(values), owner: Owner::Caller(shown.clone()) });
+        }
+        if let Some(all) = &self.callers {
+            payers.push(Payer { caller: all.caller(values), slots: Arc::clone(&self.slots), shown });
+        }
     }
 }
 

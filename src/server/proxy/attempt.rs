@@ -89,6 +89,7 @@ impl Proxy {
         let claim = granted.permit.claim();
         let mut charge =
             Charge::new(granted.permit, served.limits.meter.clone(), self.telemetry.clone(), (sent_call, prompts));
+        charge.attach_spend(granted.spend);
         let body = sent_call.body_for(served.model_for(call, model).as_deref());
         let prepared = served.upstream.prepare(to, &head.parts.headers, body).await;
         // Record this on connect, not on response: otherwise a slow or cancelled probe would keep the breaker open for

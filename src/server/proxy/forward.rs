@@ -14,7 +14,7 @@ use super::{Head, Proxy, unknown_model};
 use crate::layer::parts::refusal::{self, Refusal};
 use crate::layer::parts::{self, Charge, Demand, Metered, Prompt, Prompts};
 use crate::layer::{Call, Dialect};
-use crate::pod::selector::Request;
+use crate::pod::selector::{Bill, Request};
 use crate::server::auth::callers::CallerReservations;
 use crate::server::routing::backend::Backend;
 use crate::server::routing::failover::{AttemptOutcome, Failover};
@@ -42,7 +42,7 @@ enum Step {
     /// Try another deployment, a retry or a fallback. If none is left, return this result.
     FailOver,
     /// Like `FailOver`, but if another deployment's limit rejected the request, return that rejection instead. It tells
-    /// the caller when to retry, whereas a 401 would make it give up.
+    /// the caller when to retry, whereas a 401 would make it give up. A spent budget gives no such time.
     FailOverOrReject,
 }
 
@@ -69,7 +69,9 @@ impl Proxy {
         let all = || std::iter::once(routes).chain(overrides.fallbacks.iter().filter_map(|to| models.get(to)));
         let meters = || all().flat_map(Routes::all).map(|backend| &*backend.limits.meter);
         let for_callers = self.callers.limits_tokens();
-        let tokenizers = meters().map(|meter| if for_callers { meter.model_tokenizer() } else { meter.tokenizer() });
+        let tokenizers = all().flat_map(Routes::all).map(|Backend { limits, budgets, .. }| {
+            if for_callers || !budgets.is_empty() { limits.meter.model_tokenizer() } else { limits.meter.tokenizer() }
+        });
         let turns = || self.body_reader.turns(head.tenant);
         let prompts = &Prompts::count_outline(dialect, (call, prompt), to.bulk, tokenizers, turns).await;
         // Check the caller's own limits first: they are the most likely to reject, and do so without waiting.
@@ -86,7 +88,9 @@ impl Proxy {
         let (sender, has_fallbacks) = (self.sender(head, &identity), !overrides.fallbacks.is_empty());
         let request =
             Request { call, prompts, class, caller: Some(&identity.name), sender: sender.id, gateway_headers };
-        let mut failover = Failover::new(models, routes, &overrides.fallbacks, request, &self.telemetry);
+        let budgets = std::mem::take(&mut held.budgets);
+        let bill = Bill { payers: &budgets, model: &call.model, path: to.path };
+        let mut failover = Failover::new(models, routes, &overrides.fallbacks, (request, bill), &self.telemetry);
         let mut granted = failover.begin().await;
         // The deployment that just rejected `stream_options`, if any.
         let mut strict_route: Option<&Route<Backend>> = None;
@@ -130,7 +134,10 @@ impl Proxy {
                 drop(granted);
             } else if granted.is_some() || step == Step::RetryWithoutOptions {
                 continue;
-            } else if let Some(refusal) = (step == Step::FailOverOrReject).then(|| failover.refusal(family)).flatten() {
+            } else if step == Step::FailOverOrReject
+                && !failover.is_out_of_budget()
+                && let Some(refusal) = failover.refusal(family)
+            {
                 return Err(refusal);
             }
             // Refund the caller's reservation if the request never reached an upstream.

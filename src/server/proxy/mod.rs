@@ -35,6 +35,7 @@ use super::auth::sender::{Addresses, Sender};
 use super::downstream::budget::Tenant;
 use super::downstream::request_body::{BodyReader, Ticket};
 use super::routing::backend::Backend;
+use super::routing::budgets;
 use super::routing::models::Models;
 use super::routing::weighted::Priority;
 use super::start_error::StartError;
@@ -50,7 +51,7 @@ use crate::layer::{
     Other,
 };
 use crate::telemetry::Telemetry;
-use crate::{Limiter, UnknownDeployment};
+use crate::{BudgetAccount, Limiter};
 
 /// How long browsers may cache a CORS preflight response.
 const CORS_MAX_AGE: Duration = Duration::from_secs(3_600);
@@ -121,7 +122,7 @@ impl Proxy {
         deployments: &[Arc<Deployment>],
         limiter: &Limiter,
         mut client: impl FnMut(&Deployment) -> Client,
-    ) -> Result<(), UnknownDeployment> {
+    ) -> Result<(), StartError> {
         let before = self.models();
         let previous: BTreeMap<&str, &Backend> =
             before.all().map(|backend| (backend.configured.id.as_str(), backend)).collect();
@@ -133,13 +134,29 @@ impl Proxy {
             let token = deployment.access.token.as_ref().map(|source| tokens.get(source, &client, &self.telemetry));
             let handle = limiter.handle(&deployment.id)?;
             let upstream = Upstream::new(deployment.clone(), client, token);
-            let backend =
-                Backend::new(deployment.clone(), handle, upstream, previous.get(deployment.id.as_str()).copied());
+            let budgets = budgets::payers(limiter, deployment)?;
+            let backend = Backend::new(
+                deployment.clone(),
+                handle,
+                budgets,
+                upstream,
+                previous.get(deployment.id.as_str()).copied(),
+            );
             all.push((Box::new(backend), priority));
         }
         let models = Models::new(all);
         *self.models.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(models);
+        let unpriced = deployments.iter().find(|deployment| deployment.dollars.lacks_price());
+        self.callers.set_unpriced(unpriced.map(|deployment| deployment.id.clone()));
         Ok(())
+    }
+
+    /// Returns the account of each deployment budget, by its id.
+    #[cfg_attr(not(test), allow(dead_code, reason = "for the admin endpoints"))]
+    pub(crate) fn deployment_budgets(&self) -> BTreeMap<String, BudgetAccount> {
+        let models = self.models();
+        let pairs = models.all().flat_map(|backend| backend.configured.dollars.budgets.iter().zip(&backend.budgets));
+        pairs.map(|(budget, payer)| (budget.id.clone(), payer.account.clone())).collect()
     }
 
     pub(super) fn models(&self) -> Arc<Models> {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use axum::http::{Response, StatusCode};
 
 use crate::config::Deployment;
-use crate::layer::parts::{LimitFormat, Shortage};
+use crate::layer::parts::{BudgetPayer, LimitFormat, Shortage};
 use crate::layer::{Call, Metering};
 use crate::ledger::UsageSnapshot;
 use crate::pod::deployment;
@@ -22,6 +22,8 @@ use crate::{Claim, Handle};
 pub(in crate::server) struct Backend {
     pub(in crate::server) configured: Arc<Deployment>,
     pub(in crate::server) limits: deployment::Deployment,
+    /// The accounts of the deployment's budgets.
+    pub(in crate::server) budgets: Vec<BudgetPayer>,
     pub(in crate::server) upstream: Upstream,
     supports_stream_options: AtomicBool,
 }
@@ -31,6 +33,7 @@ impl Backend {
     pub(in crate::server) fn new(
         configured: Arc<Deployment>,
         handle: Handle,
+        budgets: Vec<BudgetPayer>,
         upstream: Upstream,
         previous: Option<&Self>,
     ) -> Self {
@@ -46,7 +49,7 @@ impl Backend {
         };
         let limits = deployment::Deployment::new(handle, settings, previous.map(|previous| &previous.limits));
         let supports_stream_options = AtomicBool::new(configured.stream_options);
-        Self { configured, limits, upstream, supports_stream_options }
+        Self { configured, limits, budgets, upstream, supports_stream_options }
     }
 
     /// Returns the upstream's name for the model if it differs from the one in the request. `routed` is the model name

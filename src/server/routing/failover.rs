@@ -13,7 +13,7 @@ use super::select::{self, Granted, RouteSelector};
 use super::weighted::{Route, Routes};
 use crate::layer::Family;
 use crate::layer::parts::refusal::Refusal;
-use crate::pod::selector::Request;
+use crate::pod::selector::{Bill, Request};
 use crate::server::upstream::error::Failure;
 use crate::telemetry::Telemetry;
 
@@ -69,17 +69,17 @@ impl AttemptOutcome {
 pub(in crate::server) struct Failover<'a> {
     models: &'a Models,
     request: Request<'a>,
+    /// Its model is the one that `routes` belongs to.
+    bill: Bill<'a>,
     telemetry: &'a Telemetry,
     routes: &'a Routes<Backend>,
     search: RouteSelector<'a>,
     /// The selector for the requested model, saved while fallbacks are tried. If they all reject the request, the
-    /// caller gets this model's rejection.
-    first: Option<(&'a Routes<Backend>, Box<RouteSelector<'a>>)>,
+    /// caller gets this model's rejection. If its budgets are spent, a fallback that is only full takes its place.
+    first: Option<(&'a Routes<Backend>, &'a str, Box<RouteSelector<'a>>)>,
     /// Number of retries so far for the current model.
     retried: u32,
     fallbacks: std::slice::Iter<'a, String>,
-    /// The model name that `routes` belongs to.
-    model: &'a str,
 }
 
 impl<'a> Failover<'a> {
@@ -87,23 +87,15 @@ impl<'a> Failover<'a> {
         models: &'a Models,
         routes: &'a Routes<Backend>,
         fallbacks: &'a [String],
-        request: Request<'a>,
+        (request, bill): (Request<'a>, Bill<'a>),
         telemetry: &'a Telemetry,
     ) -> Self {
         let fallbacks = fallbacks.iter();
         let is_sole_option = fallbacks.len() == 0 && routes.all().nth(1).is_none();
-        let search = RouteSelector::new(routes.levels(), request, Some(telemetry)).sole_option(is_sole_option);
-        Self {
-            models,
-            request,
-            telemetry,
-            routes,
-            search,
-            first: None,
-            retried: 0,
-            fallbacks,
-            model: &request.call.model,
-        }
+        let search = RouteSelector::new(routes.levels(), request, Some(telemetry))
+            .with_budgets(bill)
+            .sole_option(is_sole_option);
+        Self { models, request, bill, telemetry, routes, search, first: None, retried: 0, fallbacks }
     }
 
     /// Reserves at the first deployment that admits the request. If none does, waits at one that will soon have
@@ -120,8 +112,9 @@ impl<'a> Failover<'a> {
         if let Some(granted) = self.fall_back().await {
             return Some(granted);
         }
-        if let Some((routes, search)) = self.first.take() {
-            (self.routes, self.search, self.model) = (routes, *search, &self.request.call.model);
+        let prefers_current = self.prefers_current();
+        if let Some((routes, model, search)) = self.first.take().filter(|_| !prefers_current) {
+            (self.routes, self.search, self.bill.model) = (routes, *search, model);
         }
         self.search.wait().await
     }
@@ -178,7 +171,8 @@ impl<'a> Failover<'a> {
                 .map_or(wait, |retry_after| retry_after.max(wait)),
         )
         .await;
-        self.search = RouteSelector::new(self.routes.levels(), self.request, Some(self.telemetry));
+        self.search =
+            RouteSelector::new(self.routes.levels(), self.request, Some(self.telemetry)).with_budgets(self.bill);
         self.search.next().await
     }
 
@@ -187,24 +181,39 @@ impl<'a> Failover<'a> {
         loop {
             let model = self.fallbacks.next()?;
             let Some(routes) = self.models.get(model) else { continue };
-            let search = RouteSelector::new(routes.levels(), self.request, Some(self.telemetry));
+            let (bill, is_first) = (Bill { model, ..self.bill }, self.first.is_none() || self.prefers_current());
+            let search = RouteSelector::new(routes.levels(), self.request, Some(self.telemetry)).with_budgets(bill);
             let before = std::mem::replace(&mut self.search, search);
-            self.first.get_or_insert((self.routes, Box::new(before)));
-            (self.routes, self.retried, self.model) = (routes, 0, model);
+            if is_first {
+                self.first = Some((self.routes, self.bill.model, Box::new(before)));
+            }
+            (self.routes, self.retried, self.bill) = (routes, 0, bill);
             if let Some(granted) = self.search.next().await {
                 return Some(granted);
             }
         }
     }
 
+    /// Returns whether the saved model is out of budget, while the current one may admit the request later.
+    fn prefers_current(&self) -> bool {
+        self.first.as_ref().is_some_and(|(.., first)| first.is_out_of_budget() == Some(true))
+            && self.search.is_out_of_budget() == Some(false)
+    }
+
+    /// Returns whether [`Failover::refusal`] would report a spent budget or a missing price.
+    pub(in crate::server) fn is_out_of_budget(&self) -> bool {
+        let first = self.first.as_ref().and_then(|(.., first)| first.is_out_of_budget());
+        !self.prefers_current() && first.or(self.search.is_out_of_budget()) == Some(true)
+    }
+
     /// Returns the model that is being tried: the requested one or a fallback.
     pub(in crate::server) fn model(&self) -> &'a str {
-        self.model
+        self.bill.model
     }
 
     /// Returns how long the request has waited for rights.
     pub(in crate::server) fn waited(&self) -> Duration {
-        self.search.waited() + self.first.as_ref().map_or(Duration::ZERO, |(_, search)| search.waited())
+        self.search.waited() + self.first.as_ref().map_or(Duration::ZERO, |(.., search)| search.waited())
     }
 
     /// Returns the error response for a request that no deployment admitted, and counts it. `None` if there was no
@@ -212,7 +221,9 @@ impl<'a> Failover<'a> {
     pub(in crate::server) fn refusal(&mut self, family: Family) -> Option<Refusal> {
         let refusal =
             |search: &mut RouteSelector<'a>| select::refusal(search, &self.request.call.model, family, self.telemetry);
-        self.first.as_mut().and_then(|(_, search)| refusal(search)).or_else(|| refusal(&mut self.search))
+        let prefers_current = self.prefers_current();
+        let first = self.first.as_mut().filter(|_| !prefers_current);
+        first.and_then(|(.., search)| refusal(search)).or_else(|| refusal(&mut self.search))
     }
 }
 

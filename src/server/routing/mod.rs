@@ -1,6 +1,7 @@
 //! Choice of the deployment that serves a request: weights, failover and circuit breakers.
 
 pub(super) mod backend;
+pub(super) mod budgets;
 pub(super) mod failover;
 pub(super) mod health;
 pub(super) mod models;

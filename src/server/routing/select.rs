@@ -3,10 +3,11 @@
 use super::backend::Backend;
 use super::weighted::{Level, RoundRobin, Route};
 use crate::config::ClassFrom;
-use crate::layer::Family;
 use crate::layer::parts::refusal::{self, Refusal};
+use crate::layer::parts::{Blocked, BudgetPayer, Owner, Spend};
+use crate::layer::{Family, Observer};
 use crate::pod::deployment::Deployment;
-use crate::pod::selector::{self, Availability, Candidate, Rejection, Request, Selector};
+use crate::pod::selector::{self, Availability, Bill, Candidate, Rejection, Request, Selector};
 use crate::telemetry::Telemetry;
 
 /// The selector over the deployments of one model.
@@ -26,6 +27,14 @@ impl Candidate for Route<Backend> {
             ClassFrom::Key => request.class,
             ClassFrom::Header(name) => request.gateway_headers?.get(name)?.to_str().ok(),
         }
+    }
+
+    fn budgets(&self) -> &[BudgetPayer] {
+        &self.to.budgets
+    }
+
+    fn quote(&self, request: &Request<'_>, bill: Bill<'_>) -> Result<Option<Box<Spend>>, Box<Blocked>> {
+        self.to.quote(request, bill)
     }
 
     fn availability(&self, request: &Request<'_>) -> Availability {
@@ -56,6 +65,14 @@ pub(in crate::server) fn refusal(
     let mut refusal = match rejection {
         Rejection::Denied(_, claim, denied) => {
             refusal::denied_in_flight(&denied, (model, id), claim, route.to.limits.meter.refundable())
+        }
+        Rejection::Budget(blocked) => {
+            match &*blocked {
+                Blocked::Denied(Owner::Caller(labels), _) => telemetry.refused_to(&labels.each, &labels.who),
+                Blocked::Denied(..) => telemetry.refused(id, "budget"),
+                _ => telemetry.refused(id, "not_priced"),
+            }
+            blocked.refusal(model)
         }
         Rejection::Paused(left) => {
             telemetry.refused(id, "upstream_paused");

@@ -3,6 +3,7 @@
 
 mod admin;
 mod attempts;
+mod budgets;
 mod caller_bounds;
 mod callers;
 mod charging;

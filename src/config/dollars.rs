@@ -1,0 +1,92 @@
+//! A deployment's budgets and prices.
+//!
+//! Invariant: a model without a price is never treated as free.
+
+use std::sync::Arc;
+
+use crate::Budget;
+use crate::layer::parts::{Listing, Part, Price, Prices};
+
+/// Dollar limits that all deployments with the same id share.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct SharedBudget {
+    pub(crate) id: String,
+    pub(crate) limits: Vec<Budget>,
+}
+
+/// The budgets and the prices of one deployment.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Dollars {
+    /// Its own budget, and in a LiteLLM file also those of its provider and of the whole proxy.
+    pub(crate) budgets: Vec<SharedBudget>,
+    /// The prices written on the deployment.
+    pub(super) own: Option<Arc<Price>>,
+    /// Whether the prices file completes `own`, as in LiteLLM.
+    pub(super) inherits: bool,
+    /// The names to look up in the prices file before the upstream's name for the model.
+    pub(super) names: Vec<String>,
+    pub(super) pricing: Pricing,
+}
+
+/// The result of looking up a deployment's price.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) enum Pricing {
+    /// There is none. No dollar limit may apply to the deployment.
+    #[default]
+    Missing,
+    Found(Listing),
+    /// The deployment has a wildcard or was created from one, so each request's model is looked up for this provider.
+    PerRequest(Arc<Prices>, Option<String>),
+}
+
+impl Dollars {
+    /// Looks up the price for the model that the upstream knows as `model`.
+    pub(super) fn look_up(&self, prices: &Prices, provider: Option<&str>, model: &str) -> Option<Listing> {
+        let mut names = self.names.iter().map(String::as_str).chain([model]);
+        let listed = names.find_map(|name| prices.find(provider, name));
+        let own = match (&self.own, listed) {
+            (None, _) => return listed.cloned(),
+            (Some(own), Some(Listing::Tokens(listed))) if self.inherits => Arc::new(own.over(listed)),
+            (Some(own), Some(Listing::Tokens(listed))) => Arc::new((**own).clone().with_limits_of(listed)),
+            (Some(own), _) => Arc::clone(own),
+        };
+        let is_complete = own.has(Part::Input) && (own.has(Part::Output) || is_for_embeddings(model));
+        if is_complete { Some(Listing::Tokens(own)) } else { listed.cloned() }
+    }
+
+    /// Returns the token prices for a request. `model` returns the upstream's name for the requested model.
+    pub(crate) fn price(&self, model: impl FnOnce() -> String) -> Option<Arc<Price>> {
+        let listing = match &self.pricing {
+            Pricing::Missing => None,
+            Pricing::Found(listing) => Some(listing.clone()),
+            Pricing::PerRequest(prices, provider) => self.look_up(prices, provider.as_deref(), &model()),
+        };
+        if let Some(Listing::Tokens(price)) = listing { Some(price) } else { None }
+    }
+
+    /// Returns whether a dollar limit on this deployment is a configuration error.
+    pub(crate) fn lacks_price(&self) -> bool {
+        matches!(self.pricing, Pricing::Missing)
+    }
+
+    /// Describes each budget for `check-config`. The id is omitted if it is the deployment's own.
+    pub(super) fn describe_budgets<'a>(&'a self, deployment: &'a str) -> impl Iterator<Item = String> + 'a {
+        self.budgets.iter().flat_map(move |SharedBudget { id, limits }| {
+            let name = if id == deployment { String::new() } else { format!(" (budget {id})") };
+            limits.iter().map(move |limit| format!("{limit}{name}"))
+        })
+    }
+
+    /// Describes the price for `check-config`, if there is one.
+    pub(super) fn describe_price(&self) -> String {
+        match &self.pricing {
+            Pricing::Found(Listing::Tokens(price)) => format!(", costs {price}"),
+            _ => String::new(),
+        }
+    }
+}
+
+/// Returns whether a model's name marks it as an embedding model, which needs no output price.
+pub(super) fn is_for_embeddings(model: &str) -> bool {
+    model.to_ascii_lowercase().contains("embed")
+}

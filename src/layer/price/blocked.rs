@@ -1,0 +1,93 @@
+//! Rejections by budgets, and their error responses.
+//!
+//! Invariant: a client is told not to retry only if no refund and no recovery of a pod can make room for its request.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::StatusCode;
+
+use crate::layer::refusal::Refusal;
+use crate::layer::response::caller_charge::CallerLabels;
+use crate::{BudgetDenied, BudgetReason, Denied, Obstacle};
+
+/// Retry delay while requests in flight or other pods hold the rest of a budget.
+const RETRY: Duration = Duration::from_secs(1);
+
+/// Whose budget an account is.
+#[derive(Clone, Debug)]
+pub enum Owner {
+    /// One caller's.
+    Caller(CallerLabels),
+    /// That of the deployments with one budget id.
+    Deployment {
+        /// The budget id.
+        id: Arc<str>,
+        /// Whether this deployment only counts its costs, and rejects nothing.
+        is_observed: bool,
+    },
+}
+
+/// Why budgets keep a request from a deployment.
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum Blocked {
+    /// The model has no token prices.
+    UnpricedModel,
+    /// The cost of the endpoint's requests does not follow from their tokens.
+    UnpricedEndpoint,
+    /// A budget has too little left.
+    Denied(Owner, BudgetDenied),
+}
+
+impl Blocked {
+    /// Returns when a retry may succeed, or `None` if the budget is spent or the request has no price.
+    pub fn retry_after(&self) -> Option<Duration> {
+        let Self::Denied(_, denied) = self else { return None };
+        let (after, resets_in) = (denied.retry_after()?, denied.standing().resets_in);
+        if matches!(denied.inner.denied, Denied::Unreachable { why: Obstacle::TooManyCallers, .. }) {
+            return Some(after);
+        }
+        // A budget gives a retry time before the end of its window only if refunds can make room.
+        (denied.reason() == BudgetReason::Unavailable || after < resets_in || resets_in <= RETRY).then_some(RETRY)
+    }
+
+    /// Returns the error response for a request to `model`.
+    pub fn refusal(&self, model: &str) -> Refusal {
+        let (owner, denied) = match self {
+            Self::UnpricedModel => {
+                return unpriced(&format!("the model `{model}` has no price for its tokens. Use another model"));
+            }
+            Self::UnpricedEndpoint => {
+                return unpriced("the cost of this endpoint cannot be computed from tokens. Use another endpoint");
+            }
+            Self::Denied(owner, denied) => (owner, denied),
+        };
+        let (label, key, name) = match owner {
+            Owner::Caller(labels) => ("limit for each", "each", &labels.each),
+            Owner::Deployment { id, .. } => ("budget", "budget", id),
+        };
+        let (standing, retry_after) = (denied.standing(), self.retry_after());
+        let cause = match denied.reason() {
+            BudgetReason::Spent if retry_after.is_some() => format!(
+                "requests in flight have reserved the rest of the budget of {}. Please try again in 1s.",
+                standing.budget
+            ),
+            BudgetReason::Spent | BudgetReason::TooLarge if standing.used < standing.limit => {
+                let advice = "A request reserves the most that it can cost, so a lower max_tokens may still fit.";
+                format!("{}. {advice}", denied.explanation())
+            }
+            _ => format!("{}.", denied.explanation()),
+        };
+        let problem = if retry_after.is_some() { "Rate limit reached" } else { "Budget exceeded" };
+        let (amount, window) = (standing.budget.amount().dollars(), standing.budget.window());
+        let limit = format!("usd={amount};window={window:?};{key}={name}");
+        Refusal::over_budget(format!("{problem} for {model} ({label} {name}): {cause}"), &limit, retry_after)
+    }
+}
+
+fn unpriced(problem: &str) -> Refusal {
+    let message =
+        format!("A budget in dollars applies to this request, but {problem}, or ask the proxy's operator for a price.");
+    Refusal::invalid(StatusCode::BAD_REQUEST, message, Some("model"), Some("model_not_priced"))
+}

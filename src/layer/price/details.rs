@@ -1,0 +1,121 @@
+//! The parts of a request and its response that affect the cost but not the token count.
+//!
+//! They are read only for requests that a budget applies to. A value that is missing or malformed counts as absent, so
+//! that its tokens are charged at the ordinary rate.
+
+use serde::Deserialize;
+use serde_json::Value;
+use serde_json::value::RawValue;
+
+/// A provider's service tier.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "the variants are the providers' names")]
+pub enum Tier {
+    #[default]
+    Standard,
+    Flex,
+    Balanced,
+    Priority,
+    Ultrafast,
+}
+
+impl Tier {
+    /// Parses a `service_tier`. Returns `None` for `auto`, which leaves the choice to the provider.
+    pub fn of(name: &str) -> Option<Self> {
+        match name.to_ascii_lowercase().as_str() {
+            "auto" => None,
+            "flex" => Some(Self::Flex),
+            "balanced" => Some(Self::Balanced),
+            "priority" | "fast" => Some(Self::Priority),
+            "ultrafast" => Some(Self::Ultrafast),
+            _ => Some(Self::Standard),
+        }
+    }
+}
+
+/// The service options of a request, and how many of its tokens are of each specially priced kind.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Details {
+    pub(super) tier: Option<Tier>,
+    pub(super) is_fast: bool,
+    pub(super) is_us_only: bool,
+    pub(super) cached: u64,
+    /// All tokens written to the cache, including those of the next two fields.
+    pub(super) written: u64,
+    pub(super) written_1h: u64,
+    pub(super) written_12h: u64,
+    pub(super) audio_input: u64,
+    pub(super) image_input: u64,
+    pub(super) reasoning: u64,
+    pub(super) audio_output: u64,
+    pub(super) image_output: u64,
+}
+
+/// A request, a response or an event of a stream.
+#[derive(Deserialize)]
+struct Document<'a> {
+    service_tier: Option<Value>,
+    speed: Option<Value>,
+    inference_geo: Option<Value>,
+    usage: Option<Value>,
+    /// Events of OpenAI's Responses API and of Anthropic's API wrap the response in these.
+    #[serde(borrow)]
+    response: Option<&'a RawValue>,
+    #[serde(borrow)]
+    message: Option<&'a RawValue>,
+}
+
+impl Details {
+    /// Reads the options in a request's body.
+    pub fn read_request(&mut self, body: &[u8]) {
+        if let Ok(request) = serde_json::from_slice::<Document<'_>>(body) {
+            self.options([&request.service_tier, &request.speed, &request.inference_geo].map(Option::as_ref));
+        }
+    }
+
+    /// Reads a response, or one event of a stream. Its values replace the earlier ones.
+    pub fn read_response(&mut self, json: &[u8]) {
+        let Ok(outer) = serde_json::from_slice::<Document<'_>>(json) else { return };
+        let inner = outer.response.or(outer.message).and_then(|inner| serde_json::from_str(inner.get()).ok());
+        for Document { service_tier, usage, .. } in [Some(outer), inner].into_iter().flatten() {
+            self.options([service_tier.as_ref(), None, None]);
+            if let Some(usage) = usage {
+                self.options(["service_tier", "speed", "inference_geo"].map(|name| usage.get(name)));
+                self.tokens(&usage);
+            }
+        }
+    }
+
+    fn options(&mut self, options: [Option<&Value>; 3]) {
+        let [tier, speed, region] = options.map(|option| option?.as_str());
+        self.tier = tier.and_then(Tier::of).or(self.tier);
+        self.is_fast = speed.map_or(self.is_fast, |speed| speed == "fast");
+        self.is_us_only = region.map_or(self.is_us_only, |region| region.eq_ignore_ascii_case("us"));
+    }
+
+    fn tokens(&mut self, usage: &Value) {
+        let details = |names: [&str; 2]| names.iter().find_map(|name| usage.get(name).filter(|it| it.is_object()));
+        let input = details(["prompt_tokens_details", "input_tokens_details"]).unwrap_or(&Value::Null);
+        let output = details(["completion_tokens_details", "output_tokens_details"]).unwrap_or(&Value::Null);
+        let by_time = usage.get("cache_creation").unwrap_or(&input["cache_creation_token_details"]);
+        let set = |count: &mut u64, values: &[&Value]| {
+            *count = values.iter().filter_map(|value| value.as_u64()).max().unwrap_or(*count);
+        };
+        set(
+            &mut self.cached,
+            &[&input["cached_tokens"], &usage["cache_read_input_tokens"], &usage["prompt_cache_hit_tokens"]],
+        );
+        set(
+            &mut self.written,
+            &[&input["cache_write_tokens"], &input["cache_creation_tokens"], &usage["cache_creation_input_tokens"]],
+        );
+        set(&mut self.written_1h, &[&by_time["ephemeral_1h_input_tokens"]]);
+        set(&mut self.written_12h, &[&by_time["ephemeral_12h_input_tokens"]]);
+        set(&mut self.audio_input, &[&input["audio_tokens"]]);
+        set(&mut self.image_input, &[&input["image_tokens"]]);
+        set(&mut self.reasoning, &[&output["reasoning_tokens"]]);
+        set(&mut self.audio_output, &[&output["audio_tokens"]]);
+        set(&mut self.image_output, &[&output["image_tokens"]]);
+    }
+}

@@ -1,0 +1,169 @@
+//! Prices in the format of LiteLLM's `model_prices_and_context_window.json`, and the lookup of a model in them.
+//!
+//! Invariant: an entry that cannot be understood has no price. It is never free.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+use serde_json::value::RawValue;
+use serde_json::{Map, Value};
+
+use super::details::Tier;
+use super::rates::{Part, Price, Rate};
+
+/// The start of the field names of each part. A name may continue with a threshold and a tier.
+const FIELDS: [(&str, Part); 11] = [
+    ("input_cost_per_token", Part::Input),
+    ("cache_read_input_token_cost", Part::CachedInput),
+    ("cache_creation_input_token_cost", Part::CacheWrite),
+    ("cache_creation_input_token_cost_above_1hr", Part::CacheWrite1h),
+    ("cache_creation_input_token_cost_above_12hr", Part::CacheWrite12h),
+    ("input_cost_per_audio_token", Part::AudioInput),
+    ("input_cost_per_image_token", Part::ImageInput),
+    ("output_cost_per_token", Part::Output),
+    ("output_cost_per_reasoning_token", Part::Reasoning),
+    ("output_cost_per_audio_token", Part::AudioOutput),
+    ("output_cost_per_image_token", Part::ImageOutput),
+];
+
+/// The values of `mode` whose usage is priced by tokens.
+const TOKEN_MODES: [&str; 5] = ["chat", "completion", "responses", "embedding", "moderation"];
+
+/// Prefixes of Bedrock's cross-region inference profiles.
+const BEDROCK_REGIONS: [&str; 7] = ["us", "eu", "apac", "jp", "au", "global", "us-gov"];
+
+/// Parses the name of a price field: its part, the prompt length above which it applies, and its tier.
+pub fn price_field(name: &str) -> Option<(Part, u64, Tier)> {
+    let tiered = name.rsplit_once('_').and_then(|(rest, tier)| Some((rest, Tier::of(tier)?)));
+    let (name, tier) = tiered.filter(|(_, tier)| *tier != Tier::Standard).unwrap_or((name, Tier::Standard));
+    let (name, above) = match name.strip_suffix("_tokens").and_then(|name| name.rsplit_once("_above_")) {
+        Some((name, above)) => (name, above.replace('k', "000").parse().ok()?),
+        None => (name, 0),
+    };
+    FIELDS.iter().find(|(known, _)| *known == name).map(|(_, part)| (*part, above, tier))
+}
+
+/// What a prices file says about a model.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Listing {
+    /// It is priced by tokens.
+    Tokens(Arc<Price>),
+    /// It is priced in another way, such as by images or seconds.
+    Other,
+}
+
+/// The contents of a prices file.
+#[derive(Default, PartialEq, Eq)]
+pub struct Prices {
+    /// The provider and the listing of each model, by its name in lower case.
+    models: BTreeMap<String, (String, Listing)>,
+}
+
+impl Prices {
+    /// Parses a prices file. Unknown fields and entries without a valid price are skipped.
+    ///
+    /// # Errors
+    /// If the text is not a JSON object, or has no price at all.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let entries: BTreeMap<String, &RawValue> = serde_json::from_str(text).map_err(|error| {
+            let (line, column) = (error.line(), error.column());
+            format!("is not a JSON object (line {line}, column {column}). Use the format of LiteLLM's price file")
+        })?;
+        let mut models = BTreeMap::new();
+        for (name, entry) in entries.into_iter().filter(|(name, _)| name != "sample_spec") {
+            let Ok(entry) = serde_json::from_str::<Map<String, Value>>(entry.get()) else { continue };
+            let Some(listing) = listing(&entry) else { continue };
+            let provider = entry.get("litellm_provider").and_then(Value::as_str).unwrap_or_default();
+            let aliases = entry.get("aliases").and_then(Value::as_array).into_iter().flatten();
+            for alias in aliases.filter_map(Value::as_str) {
+                models.entry(alias.to_lowercase()).or_insert_with(|| (provider.to_owned(), listing.clone()));
+            }
+            models.insert(name.to_lowercase(), (provider.to_owned(), listing));
+        }
+        if models.is_empty() {
+            return Err("has no prices. Give each model an input_cost_per_token and an output_cost_per_token".into());
+        }
+        Ok(Self { models })
+    }
+
+    /// Looks up a model with and without its provider's prefix, and then without its date or version.
+    pub fn find(&self, provider: Option<&str>, model: &str) -> Option<&Listing> {
+        let model = model.to_lowercase();
+        let bare = provider.and_then(|provider| model.strip_prefix(provider)?.strip_prefix('/')).unwrap_or(&model);
+        let bare = bare.strip_prefix("responses/").unwrap_or(bare);
+        let get = |name: &str| {
+            let prefixed = provider.and_then(|provider| self.models.get(&format!("{provider}/{name}")));
+            let is_same = |listed: &str| provider.is_none_or(|provider| serves(provider, listed));
+            let plain = || self.models.get(name).filter(|(listed, _)| name.starts_with(listed) || is_same(listed));
+            prefixed.or_else(plain).map(|(_, listing)| listing)
+        };
+        get(bare).or_else(|| get(without_version(provider.unwrap_or_default(), bare)?))
+    }
+}
+
+impl fmt::Debug for Prices {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Prices({} models)", self.models.len())
+    }
+}
+
+/// Returns whether the price that is listed for one provider applies to a deployment of `provider`.
+fn serves(provider: &str, listed: &str) -> bool {
+    let is_variant = listed.contains(provider) || provider.contains(listed);
+    is_variant
+        || (provider.starts_with("azure") && listed == "openai")
+        || ["litellm_proxy", "github"].contains(&provider)
+}
+
+/// Returns the name of the model that this one is a snapshot, a fine-tuned version or a regional profile of.
+fn without_version<'a>(provider: &str, model: &'a str) -> Option<&'a str> {
+    if model.starts_with("ft:") {
+        return model.rsplitn(4, ':').nth(3);
+    }
+    if let Some((_, rest)) = model.split_once('.').filter(|(region, _)| BEDROCK_REGIONS.contains(region)) {
+        return Some(rest);
+    }
+    let has_versions = provider.starts_with("vertex_ai") || provider == "gemini";
+    let shapes = ["-0000-00-00", "-00000000", "@00000000"].into_iter().chain(has_versions.then_some("-000"));
+    shapes.into_iter().find_map(|shape| {
+        let (rest, end) = model.split_at_checked(model.len().checked_sub(shape.len())?)?;
+        end.bytes().map(|byte| if byte.is_ascii_digit() { b'0' } else { byte }).eq(shape.bytes()).then_some(rest)
+    })
+}
+
+/// Reads a number, which may be quoted.
+fn number(value: &Value) -> Option<f64> {
+    value.as_f64().or_else(|| value.as_str()?.trim().parse().ok())
+}
+
+fn listing(entry: &Map<String, Value>) -> Option<Listing> {
+    let mode = entry.get("mode").and_then(Value::as_str);
+    if mode.is_some_and(|mode| !TOKEN_MODES.contains(&mode)) {
+        return Some(Listing::Other);
+    }
+    let mut price = Price::default();
+    let ranges = entry.get("tiered_pricing").and_then(Value::as_array).into_iter().flatten();
+    let ranges = ranges.filter_map(|range| Some((range.as_object()?, number(&range["range"][0])? as u64)));
+    for (fields, start) in [(entry, 0)].into_iter().chain(ranges) {
+        for (name, value) in fields.iter().filter(|(_, value)| !value.is_null()) {
+            if let Some((part, above, tier)) = price_field(name) {
+                price.set(part, above.max(start), tier, Rate::per_token(number(value)?)?);
+            }
+        }
+    }
+    // Some entries have token prices of zero beside the prices that really apply.
+    let charges = |(name, value): (&String, &Value)| name.contains("cost_per_") && number(value) > Some(0.0);
+    if price.is_free() && entry.iter().any(charges) {
+        return Some(Listing::Other);
+    }
+    let surcharge = |name: &str| {
+        let factor = number(entry.get("provider_specific_entry")?.get(name)?)?;
+        (factor >= 1.0).then(|| (factor * 1_000.0).round() as u64)
+    };
+    (price.fast, price.us_only) = (surcharge("fast"), surcharge("us"));
+    price.max_output = entry.get("max_output_tokens").and_then(Value::as_u64).filter(|tokens| *tokens > 0);
+    let has_output = price.has(Part::Output) || matches!(mode, Some("embedding" | "moderation"));
+    (price.has(Part::Input) && has_output).then(|| Listing::Tokens(Arc::new(price)))
+}

@@ -1,0 +1,223 @@
+//! The prices of one model, and the cost of a request.
+//!
+//! Invariant: costs are computed in integers, and rounded up to a millionth of a dollar once per request.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use super::details::{Details, Tier};
+use crate::Usd;
+use crate::layer::dialect::Usage;
+
+/// Units of a [`Rate`] in one dollar.
+const PER_DOLLAR: u64 = 1_000_000_000_000_000;
+
+/// Units of a [`Rate`] in a millionth of a dollar.
+const PER_MICRO: u64 = PER_DOLLAR / 1_000_000;
+
+/// A surcharge factor of 1, in thousandths.
+const NO_SURCHARGE: u64 = 1_000;
+
+/// The price of one token, in units of 10^-15 dollars.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Rate(u64);
+
+impl Rate {
+    /// Returns `None` unless the price lies between zero and a dollar per token.
+    pub fn per_token(dollars: f64) -> Option<Self> {
+        let units = (dollars * PER_DOLLAR as f64).round() as u64;
+        (0.0..=1.0).contains(&dollars).then_some(Self(units.max(u64::from(dollars > 0.0))))
+    }
+
+    /// As [`Rate::per_token`], for a price per million tokens.
+    pub fn per_million(dollars: f64) -> Option<Self> {
+        Self::per_token(dollars / 1e6)
+    }
+}
+
+/// Shows the price of a million tokens.
+impl fmt::Display for Rate {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let fraction = format!("{:09}", self.0 % PER_MICRO);
+        write!(f, "${}.{:0<2}", self.0 / PER_MICRO, fraction.trim_end_matches('0'))
+    }
+}
+
+/// A kind of token that can have its own price.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "the names describe the tokens")]
+pub enum Part {
+    Input,
+    CachedInput,
+    /// Written to the cache for the default time, which is five minutes at Anthropic.
+    CacheWrite,
+    CacheWrite1h,
+    CacheWrite12h,
+    AudioInput,
+    ImageInput,
+    Output,
+    Reasoning,
+    AudioOutput,
+    ImageOutput,
+}
+
+impl Part {
+    /// Returns the part whose price applies if this one has none.
+    const fn fallback(self) -> Option<Self> {
+        match self {
+            Self::Input | Self::Output => None,
+            Self::CacheWrite1h | Self::CacheWrite12h => Some(Self::CacheWrite),
+            Self::CachedInput | Self::CacheWrite | Self::AudioInput | Self::ImageInput => Some(Self::Input),
+            Self::Reasoning | Self::AudioOutput | Self::ImageOutput => Some(Self::Output),
+        }
+    }
+
+    const fn is_output(self) -> bool {
+        matches!(self, Self::Output | Self::Reasoning | Self::AudioOutput | Self::ImageOutput)
+    }
+
+    const fn is_cache(self) -> bool {
+        matches!(self, Self::CachedInput | Self::CacheWrite | Self::CacheWrite1h | Self::CacheWrite12h)
+    }
+}
+
+/// The prices of one model.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Price {
+    /// The rates by part, by the prompt length above which they apply, and by tier.
+    rates: BTreeMap<(Part, u64, Tier), Rate>,
+    /// Factors on the whole cost in thousandths: for Anthropic's fast mode, and for inference in the US only.
+    pub(super) fast: Option<u64>,
+    pub(super) us_only: Option<u64>,
+    /// The most tokens that the model generates for one choice.
+    pub(super) max_output: Option<u64>,
+}
+
+impl Price {
+    /// Sets the rate of a part, in one tier and for prompts of more than `above` tokens.
+    pub fn set(&mut self, part: Part, above: u64, tier: Tier, rate: Rate) {
+        self.rates.insert((part, above, tier), rate);
+    }
+
+    /// Returns whether the part has a rate that applies to every request.
+    pub fn has(&self, part: Part) -> bool {
+        self.rates.contains_key(&(part, 0, Tier::Standard))
+    }
+
+    /// Returns whether no rate is set.
+    pub fn is_empty(&self) -> bool {
+        self.rates.is_empty()
+    }
+
+    /// Returns whether every rate is zero.
+    pub fn is_free(&self) -> bool {
+        self.rates.values().all(|rate| rate.0 == 0)
+    }
+
+    /// Takes the model's maximum output from its entry in the prices file.
+    #[must_use]
+    pub fn with_limits_of(self, listed: &Self) -> Self {
+        Self { max_output: listed.max_output, ..self }
+    }
+
+    /// Completes the prices of a LiteLLM deployment from the model's entry in the prices file. If the deployment sets
+    /// both input and output, it inherits only the cache prices, and none if it is free.
+    #[must_use]
+    pub fn over(&self, listed: &Self) -> Self {
+        let is_complete = self.has(Part::Input) && self.has(Part::Output);
+        let inherits = |part: Part| !self.has(part) && (!is_complete || part.is_cache() && !self.is_free());
+        let inherited = listed.rates.iter().filter(|((part, ..), _)| inherits(*part));
+        Self { rates: inherited.chain(&self.rates).map(|(key, rate)| (*key, *rate)).collect(), ..*listed }
+    }
+
+    /// Returns the rate of the highest threshold that the prompt exceeds, and at that threshold the tier's own.
+    fn rate(&self, part: Part, tier: Tier, prompt: u64) -> Rate {
+        let has_own = |part| self.rates.contains_key(&(part, 0, tier));
+        // A tier's output price also covers reasoning, unless the tier has a price for that.
+        if part == Part::Reasoning && tier != Tier::Standard && has_own(Part::Output) && !has_own(part) {
+            return self.rate(Part::Output, tier, prompt);
+        }
+        let applying = self.rates.range((part, 0, Tier::Standard)..(part, prompt.max(1), Tier::Standard));
+        match applying.rev().find(|((.., of), _)| [tier, Tier::Standard].contains(of)) {
+            Some((_, rate)) => *rate,
+            None => part.fallback().map_or_else(Rate::default, |part| self.rate(part, tier, prompt)),
+        }
+    }
+
+    /// Returns the cost of the usage that a response reports.
+    pub fn cost_of(&self, usage: Usage, details: &Details) -> Usd {
+        // Some providers count reasoning only in the total.
+        let output = usage.completion.max(usage.total.saturating_sub(usage.prompt));
+        self.cost(usage.prompt, output, &Details { cached: details.cached.max(usage.cached), ..*details })
+    }
+
+    /// Returns the cost of a request. `prompt` and `output` include all kinds of tokens that `details` lists.
+    pub fn cost(&self, prompt: u64, output: u64, details: &Details) -> Usd {
+        let tier = details.tier.unwrap_or_default();
+        let sum = |total: u64, parts: &[(Part, u64)]| {
+            let mut left = total;
+            let of_part = |(part, tokens): &(Part, u64)| {
+                let tokens = left.min(*tokens);
+                left -= tokens;
+                u128::from(tokens) * u128::from(self.rate(*part, tier, prompt).0)
+            };
+            parts.iter().map(of_part).sum::<u128>()
+        };
+        let written = details.written.saturating_sub(details.written_1h).saturating_sub(details.written_12h);
+        let inputs = [
+            (Part::CachedInput, details.cached),
+            (Part::CacheWrite12h, details.written_12h),
+            (Part::CacheWrite1h, details.written_1h),
+            (Part::CacheWrite, written),
+            (Part::AudioInput, details.audio_input),
+            (Part::ImageInput, details.image_input),
+            (Part::Input, prompt),
+        ];
+        let outputs = [
+            (Part::AudioOutput, details.audio_output),
+            (Part::ImageOutput, details.image_output),
+            (Part::Reasoning, details.reasoning),
+            (Part::Output, output),
+        ];
+        self.rounded(sum(prompt, &inputs) + sum(output, &outputs), details.is_fast, details.is_us_only)
+    }
+
+    /// Returns the most that a request can cost, given upper bounds of its tokens and the options that it asks for.
+    pub(super) fn upper_bound(&self, prompt: u64, output: u64, asked: &Details) -> Usd {
+        // An account can make priority its default tier. Any tier can fall back to the standard one.
+        let tiers = [asked.tier.unwrap_or(Tier::Priority), Tier::Standard];
+        let highest = |is_output: bool| {
+            let applies = |(part, above, tier): &(Part, u64, Tier)| {
+                part.is_output() == is_output && *above < prompt.max(1) && tiers.contains(tier)
+            };
+            u128::from(self.rates.iter().filter(|(key, _)| applies(key)).map(|(_, rate)| rate.0).max().unwrap_or(0))
+        };
+        // An account can also make US-only inference its default.
+        self.rounded(u128::from(prompt) * highest(false) + u128::from(output) * highest(true), asked.is_fast, true)
+    }
+
+    fn rounded(&self, units: u128, is_fast: bool, is_us_only: bool) -> Usd {
+        let factors = [self.fast.filter(|_| is_fast), self.us_only.filter(|_| is_us_only)];
+        let scaled = factors.iter().fold(units, |units, by| units.saturating_mul(by.unwrap_or(NO_SURCHARGE).into()));
+        let micros = scaled.div_ceil(u128::from(PER_MICRO * NO_SURCHARGE * NO_SURCHARGE));
+        Usd::from_micros(u64::try_from(micros).unwrap_or(u64::MAX))
+    }
+}
+
+/// Shows the standard rates.
+impl fmt::Display for Price {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let parts = [
+            (Part::Input, "input"),
+            (Part::CachedInput, "cached input"),
+            (Part::CacheWrite, "cache write"),
+            (Part::CacheWrite1h, "1h cache write"),
+            (Part::Output, "output"),
+        ];
+        let parts = parts.into_iter().filter(|(part, _)| self.has(*part));
+        let rates: Vec<_> =
+            parts.map(|(part, name)| format!("{} {name}", self.rate(part, Tier::Standard, 0))).collect();
+        write!(f, "{} per million tokens", rates.join(", "))
+    }
+}

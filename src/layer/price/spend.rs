@@ -1,0 +1,174 @@
+//! All-or-nothing reservation of one attempt in its budgets, and its settlement (docs/decisions/0064).
+//!
+//! Invariant: a request with `max_tokens` reserves at least what it can cost, except for content stored at the upstream.
+
+use std::sync::Arc;
+
+use super::blocked::{Blocked, Owner};
+use super::details::Details;
+use super::rates::Price;
+use crate::layer::dialect::{Call, Usage};
+use crate::layer::estimate::meter::{Meter, Reserve};
+use crate::layer::estimate::prompt_bound::Prompts;
+use crate::layer::tuning::{FIRST_OUTPUT, FIRST_OUTPUT_DIVISOR, SMALL_REQUEST_DIVISOR};
+use crate::limiter::InFlight;
+use crate::{BudgetAccount, BudgetDenied, BudgetPermit, BudgetReason, BudgetStanding, Usd};
+
+/// An account that a request's cost is charged to.
+#[derive(Clone, Debug)]
+pub struct BudgetPayer {
+    /// The account of all budgets of one owner.
+    pub account: BudgetAccount,
+    /// Whose budgets they are.
+    pub owner: Owner,
+}
+
+/// The price and the size of a request at one deployment, and its reservations. Dropping it refunds them.
+#[derive(Debug)]
+pub struct Spend {
+    price: Arc<Price>,
+    /// The options that the request asks for.
+    asked: Details,
+    /// The options and the kinds of tokens that the response has reported so far.
+    reported: Details,
+    has_read: bool,
+    /// The upper bound of the prompt's tokens.
+    prompt: u64,
+    /// Output tokens per choice: `max_tokens`, or else the deployment's `default_max_tokens`.
+    cap: u64,
+    choices: u64,
+    is_capped: bool,
+    /// Whether the deployment has `reserve: bound`.
+    is_strict: bool,
+    held: Vec<Held>,
+}
+
+#[derive(Debug)]
+enum Held {
+    /// The guard follows the permit, so that the request is in flight until its refund has been made.
+    Reserved {
+        permit: BudgetPermit,
+        _in_flight: Option<InFlight>,
+        is_callers: bool,
+    },
+    Observed(BudgetAccount),
+}
+
+impl Held {
+    fn settle(self, cost: Usd) {
+        match self {
+            Self::Reserved { permit, _in_flight, .. } => permit.settle(cost),
+            Self::Observed(account) => account.charge(cost),
+        }
+    }
+}
+
+impl Spend {
+    /// Describes a request without reserving anything.
+    pub fn new(price: Arc<Price>, asked: Details, meter: &Meter, (call, prompts): (&Call, &Prompts)) -> Self {
+        let default_cap = meter.terms().default_max_tokens.min(price.max_output.unwrap_or(u64::MAX));
+        Self {
+            price,
+            asked,
+            reported: asked,
+            has_read: false,
+            prompt: meter.prompt_bound(prompts),
+            cap: call.cap.unwrap_or(default_cap),
+            choices: call.choices,
+            is_capped: call.cap.is_some(),
+            is_strict: meter.terms().reserve == Reserve::Bound,
+            held: Vec::new(),
+        }
+    }
+
+    /// Reserves in the budgets of all payers.
+    ///
+    /// # Errors
+    /// The budget that rejected the request. Nothing is charged.
+    pub async fn reserve(mut self: Box<Self>, payers: [&[BudgetPayer]; 2]) -> Result<Box<Self>, Box<Blocked>> {
+        for BudgetPayer { account, owner } in payers.into_iter().flatten() {
+            if matches!(owner, Owner::Deployment { is_observed: true, .. }) {
+                self.held.push(Held::Observed(account.clone()));
+                continue;
+            }
+            let permit = self.acquire(account).await.map_err(|denied| Blocked::Denied(owner.clone(), denied))?;
+            let (_in_flight, is_callers) = (permit.0.in_flight(), matches!(owner, Owner::Caller(_)));
+            self.held.push(Held::Reserved { permit, _in_flight, is_callers });
+        }
+        Ok(self)
+    }
+
+    /// Reserves the upper bound. Without `max_tokens`, that is the model's longest output, which would exceed small
+    /// budgets. Such a request reserves at most 5% of the budget, but at least `default_max_tokens`. If that does not
+    /// fit, it reserves all that is left, so that no other request runs beside it.
+    async fn acquire(&self, account: &BudgetAccount) -> Result<BudgetPermit, BudgetDenied> {
+        let bound = |cap: u64| self.price.upper_bound(self.prompt, cap.saturating_mul(self.choices), &self.asked);
+        let most = bound(if self.is_capped { self.cap } else { self.price.max_output.unwrap_or(self.cap) });
+        if self.is_capped || self.is_strict {
+            return account.acquire(most).await;
+        }
+        let smallest = account.0.quotas().filter_map(crate::Quota::for_callers).map(|slice| slice.amount()).min();
+        let part = |divisor: u64| Usd::from_micros(smallest.unwrap_or(0) / divisor);
+        let wanted = part(SMALL_REQUEST_DIVISOR).max(bound(self.cap)).min(most);
+        let least = part(FIRST_OUTPUT_DIVISOR).min(bound(FIRST_OUTPUT)).max(bound(1)).min(wanted);
+        let mut tried = wanted;
+        loop {
+            let denied = match account.acquire(tried).await {
+                Err(denied) if tried > least && denied.reason() != BudgetReason::Unavailable => denied,
+                decided => return decided,
+            };
+            let left = account.standings().iter().chain([&denied.standing()]).map(BudgetStanding::remaining).min();
+            // The rejecting budget has less than `tried` left, so this ends.
+            tried = left.unwrap_or_default().min(Usd::from_micros(tried.micros() - 1)).max(least);
+        }
+    }
+
+    /// Returns whether none of the windows that the reservations were charged to has ended.
+    #[cfg(feature = "server")]
+    pub(in crate::layer) fn is_current(&self) -> bool {
+        self.held.iter().all(|held| !matches!(held, Held::Reserved { permit, .. } if !permit.0.is_current()))
+    }
+
+    /// Reads a response or an event. Of a stream, only the first event and those with usage are parsed.
+    pub(in crate::layer) fn read(&mut self, json: &[u8], has_usage: bool) {
+        if !std::mem::replace(&mut self.has_read, true) || has_usage {
+            self.reported.read_response(json);
+        }
+    }
+
+    /// Forgets what the response has reported, because its usage is implausible.
+    pub(in crate::layer) fn distrust(&mut self) {
+        self.reported = self.asked;
+    }
+
+    /// Charges all budgets the cost of the reported usage.
+    pub(in crate::layer) fn settle_usage(self, usage: Usage) {
+        let cost = self.price.cost_of(usage, &self.reported);
+        self.held.into_iter().for_each(|held| held.settle(cost));
+    }
+
+    /// Charges all budgets for tokens that were not reported. With `bounds_callers`, callers are charged at least the
+    /// prompt's upper bound.
+    pub(in crate::layer) fn settle_tokens(self, prompt: u64, output: u64, bounds_callers: bool) {
+        for held in self.held {
+            let is_bounded = bounds_callers && matches!(held, Held::Reserved { is_callers: true, .. });
+            let prompt = if is_bounded { prompt.max(self.prompt) } else { prompt };
+            held.settle(self.price.cost(prompt, output, &self.reported));
+        }
+    }
+
+    /// Charges the callers' budgets for the most that the upstream may have used. `prompt` is its prompt count, if
+    /// reported. `seen` is the output observed so far, which matters only without `max_tokens`.
+    pub(in crate::layer) fn settle_callers_at_bound(&mut self, prompt: Option<u64>, seen: u64) {
+        let most =
+            self.price.cost(prompt.unwrap_or(self.prompt), self.cap.saturating_mul(self.choices), &self.reported);
+        let observed = self.price.cost(prompt.unwrap_or(self.prompt), seen, &self.reported);
+        for held in self.held.extract_if(.., |held| matches!(held, Held::Reserved { is_callers: true, .. })) {
+            let cost = match &held {
+                Held::Reserved { permit, .. } if !self.is_capped => most.min(permit.reserved()).max(observed),
+                _ => most,
+            };
+            held.settle(cost);
+        }
+    }
+}
