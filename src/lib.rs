@@ -80,6 +80,7 @@ pub mod stub;
 #[cfg(feature = "telemetry")]
 #[doc(hidden)]
 pub mod telemetry;
+mod usage;
 mod wallet;
 
 #[cfg(feature = "pod")]

@@ -5,10 +5,14 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The modules without I/O, and what each may import besides the standard library (see ARCHITECTURE.md).
-const PURE: [(&str, &[&str]); 4] = [
+const PURE: [(&str, &[&str]); 5] = [
     ("src/quota", &["crate::quota::", "thiserror::"]),
     ("src/wallet", &["crate::wallet::", "crate::quota::"]),
-    ("src/ledger", &["crate::ledger::", "crate::wallet::", "crate::quota::", "crdts::", "thiserror::"]),
+    ("src/usage", &["crate::usage::", "crate::quota::"]),
+    (
+        "src/ledger",
+        &["crate::ledger::", "crate::usage::", "crate::wallet::", "crate::quota::", "crdts::", "thiserror::"],
+    ),
     ("src/callers", &["crate::callers::", "crate::ledger::", "crate::wallet::", "crate::quota::"]),
 ];
 
@@ -28,9 +32,10 @@ const LEDGER_COMPONENTS: [(&str, &str); 10] = [
 
 /// The top-level modules, lowest layer first. Each may import only those before it. `command` is a separate crate that
 /// imports the library.
-const LAYERS: [&str; 14] = [
+const LAYERS: [&str; 15] = [
     "quota",
     "wallet",
+    "usage",
     "ledger",
     "callers",
     "limiter",

@@ -10,7 +10,7 @@
 //! Every chitchat key is fixed, ASCII and never deleted. A key that starts with a non-ASCII character panics every
 //! peer, and tombstone collection wipes a peer's map (docs/decisions/0001-chitchat-0.11.md).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::future::Future;
 use std::net::SocketAddr;
@@ -134,6 +134,8 @@ pub(crate) struct PeerValues {
     /// The newest wire version that each known replica can read. Always complete, not a delta, because a replica may
     /// become a peer some time after chitchat discovers it.
     pub(crate) versions: BTreeMap<ReplicaId, u8>,
+    /// The replicas in `versions` whose release does not replicate usage.
+    pub(crate) earlier_releases: BTreeSet<ReplicaId>,
 }
 
 /// Output of the chitchat gossip library that the gossip loop must handle: a message to send, a stop or a restart.
@@ -332,7 +334,14 @@ impl Membership {
     }
 
     fn metadata(&self) -> Vec<(String, String)> {
-        vec![("node".into(), self.identity.slot.node.to_string()), (WIRE.into(), self.identity.wire.to_string())]
+        // Peers receive the values in this order, so one that has the wire version also has the announcement before it.
+        let Identity { slot, wire, .. } = &self.identity;
+        let usage = (*wire >= wire::ADDITIONS).then(|| (USAGE.into(), "1".into()));
+        [("node".into(), slot.node.to_string())]
+            .into_iter()
+            .chain(usage)
+            .chain([(WIRE.into(), wire.to_string())])
+            .collect()
     }
 }
 
@@ -430,6 +439,7 @@ fn collect(chitchat: &Chitchat, us: &Identity, read: &mut BTreeMap<ChitchatId, u
             // A replica can appear once per restart of its chitchat, each time announcing its wire version. If those
             // disagree, one is false. Use the lowest, so that a false one can only make us write an older format.
             peer_values.versions.entry(from).and_modify(|known| *known = version.min(*known)).or_insert(version);
+            peer_values.earlier_releases.extend(state.get(USAGE).is_none().then_some(from));
         }
         let before = read.get(id).copied().unwrap_or(0);
         latest_versions.insert(id.clone(), state.max_version());
@@ -538,6 +548,9 @@ impl Socket for Channel {
 }
 
 const WIRE: &str = "wire";
+
+/// Announces that a replica replicates the usage of long per-caller windows.
+const USAGE: &str = "usage";
 
 const ROSTER: &str = "roster";
 

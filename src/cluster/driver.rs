@@ -272,7 +272,10 @@ impl<N: Net> GossipLoop<N> {
         let learned = limiter.learned().into_iter().filter(|(.., own)| *own);
         self.parts.membership.set_learned(learned.map(|(limit, unit, learned, _)| (limit, unit, learned)).collect());
         let incoming = self.parts.membership.exchange(&roster, &rows, &limiter.own_pauses(), &peers);
-        limiter.with_ledger(|ledger, _| ledger.handle_versions(self.parts.outbox.newest(), &incoming.versions));
+        limiter.with_ledger(|ledger, _| {
+            ledger.handle_earlier_releases(&incoming.earlier_releases);
+            ledger.handle_versions(self.parts.outbox.newest(), &incoming.versions);
+        });
         self.parts.outbox.set_versions(incoming.versions);
         incoming.pauses.into_iter().for_each(|(limit, until)| limiter.receive_pause(limit, until));
         incoming.learned.into_iter().for_each(|(limit, unit, learned)| limiter.receive_learned(limit, unit, learned));

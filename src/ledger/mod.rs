@@ -29,7 +29,6 @@
 
 mod collections;
 mod limits;
-mod long_windows;
 mod message;
 mod note;
 mod ops;
@@ -77,8 +76,10 @@ pub use crate::quota::{
 };
 
 use self::limits::Limits;
+pub(crate) use self::limits::long::LongQuota;
+#[doc(hidden)]
+pub use self::limits::long::{LongLimit, LongWindows};
 pub use self::limits::{Counters, MAX_QUOTAS, Switch};
-use self::long_windows::LongWindows;
 use self::peers::caller_mailbox::CallerMailbox;
 use self::peers::config::PeerConfigs;
 pub use self::peers::config::{Configuration, MAX_TOLD};
@@ -86,6 +87,7 @@ pub use self::peers::config::{Configuration, MAX_TOLD};
 use self::peers::index::{ReplicaIndex, ReplicaIndices};
 use self::peers::liveness::Peers;
 use self::peers::outbox::SendQueue;
+use self::peers::usage_support::UsageSupport;
 use self::persist::Checkpoint;
 use self::queue::WaitQueues;
 pub(crate) use self::queue::{Admission, AdmissionRequest, Ticket, WaitPolicy};
@@ -101,6 +103,7 @@ pub use self::{
     queue::estimate::UsageEstimate as Outlook,
 };
 use crate::quota::LimitNo;
+use crate::usage::Replica;
 use crate::wallet::Counter;
 
 /// One replica's record of quota, usage and fleet membership. See the [module's docs](self).
@@ -124,7 +127,13 @@ pub struct Ledger {
     queues: WaitQueues,
     outbox: SendQueue,
     mailbox: CallerMailbox,
-    long_windows: LongWindows,
+    /// The usage of per-caller windows that are longer than a minute.
+    usage: Replica,
+    usage_support: UsageSupport,
+    /// The quotas with such windows that have been defined here, with the names of their limits.
+    long_quotas: BTreeMap<LongQuota, Arc<str>>,
+    /// Whether this replica has checked if the fleet started without any usage, which it logs.
+    has_checked_usage: bool,
     notes: Notes,
 }
 
@@ -155,7 +164,10 @@ impl Ledger {
             queues: WaitQueues::none(),
             outbox: SendQueue::new(),
             mailbox: CallerMailbox::default(),
-            long_windows: LongWindows::default(),
+            usage: Replica::new(me.bits(), now),
+            usage_support: UsageSupport::default(),
+            long_quotas: BTreeMap::new(),
+            has_checked_usage: false,
             notes: Notes::default(),
         }
     }
@@ -185,6 +197,9 @@ impl Ledger {
         if from == self.roster.me() {
             return;
         }
+        if let Some(bytes) = message.to_usage() {
+            return self.receive_usage(from, &bytes, now);
+        }
         match message {
             Message::Row(row) => self.handle_row(from, &row, now),
             Message::Request(request) => self.handle_request(from, &request, None, now),
@@ -192,7 +207,8 @@ impl Ledger {
             Message::Shares(shares) => self.receive_class_report(from, &shares, now),
             Message::Roster(message) => self.handle_roster(&message, now),
             Message::Digest(digest) => self.roster.handle_digest(from, digest),
-            Message::Totals(totals) => self.hear_totals(from, totals, now),
+            Message::Totals(update) if LongQuota::is_long(update.key.quota) => self.decline_long_window(from, &update),
+            Message::Totals(update) => self.mailbox.receive(from, update),
             Message::Seat(seat) => self.receive_assignment(from, seat),
             Message::Heir(of) => self.receive_takeovers(from, &of),
             Message::Pause(..) => {}
@@ -262,6 +278,7 @@ impl Ledger {
     /// Rejects queued requests that have timed out, and asks peers for quota again for the others.
     pub fn handle_timeout(&mut self, now: Timestamp) {
         let now = self.time.advance(now);
+        self.usage.handle_timeout(now);
         for limit in self.queues.limits() {
             self.serve(limit, now);
             self.expire(limit, now);
@@ -303,12 +320,13 @@ impl Ledger {
         self.queues.is_driven = true;
         self.time.interval = interval;
         self.actors.rename_me(me);
-        self.long_windows.reset();
+        self.usage.attach(me.bits());
         for key in self.limits.active.clone() {
             self.discard_persisted(key);
             self.limits.keys[key].forfeit_rights();
         }
         self.on_roster_change(now);
+        self.update_usage_view(now);
         Ok(())
     }
 
@@ -319,11 +337,18 @@ impl Ledger {
         self.queues.is_driven = true;
     }
 
+    /// Returns whether a background loop calls [`Ledger::handle_timeout`], so that requests may wait.
+    pub(crate) const fn is_driven(&self) -> bool {
+        self.queues.is_driven
+    }
+
     /// Rejects all queued requests and disables queuing.
     pub fn detach(&mut self, now: Timestamp) {
         let now = self.time.advance(now);
         self.attached = false;
         self.queues.is_driven = false;
+        self.usage.end_waiting();
+        self.update_usage_view(now);
         for limit in self.queues.limits() {
             self.expire_all(limit, now);
         }
@@ -372,6 +397,7 @@ impl Ledger {
         if self.roster.peers().any(|(id, _)| self.is_reachable(id, now)) {
             self.schedule_departure(now);
             self.announce(now);
+            self.update_usage_view(now);
         }
     }
 
@@ -389,6 +415,7 @@ impl Ledger {
         self.hand_off_callers(now);
         self.publish_rows();
         self.announce(now);
+        self.update_usage_view(now);
     }
 
     /// Marks a replica as dead on an operator's instruction. `target` is its id, or a discovered address that has never
@@ -412,12 +439,12 @@ impl Ledger {
 
     /// Returns the next message to send.
     pub fn poll_transmit(&mut self) -> Option<Transmit> {
-        self.outbox.next()
+        self.outbox.next().or_else(|| self.poll_usage_transmit())
     }
 
     /// Returns whether any messages are waiting to be sent.
     pub fn has_transmits(&self) -> bool {
-        !self.outbox.is_empty()
+        !self.outbox.is_empty() || self.usage.has_transmits()
     }
 
     /// Returns the next event to log.
@@ -427,7 +454,8 @@ impl Ledger {
 
     /// Returns when [`Ledger::handle_timeout`] must be called next, apart from regular ticks.
     pub fn poll_timeout(&self) -> Option<Timestamp> {
-        self.queues.limits().into_iter().filter_map(|limit| self.next_deadline(limit)).chain(self.mailbox.due()).min()
+        let queues = self.queues.limits().into_iter().filter_map(|limit| self.next_deadline(limit));
+        queues.chain(self.mailbox.due()).chain(self.usage.poll_timeout()).min()
     }
 
     /// Returns the next queued request that has been admitted or rejected, or needs a fresh usage estimate.

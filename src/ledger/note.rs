@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::message::ReplicaId;
 use super::roster::RosterNote;
-use crate::quota::{Quota, Unit, Window};
+use crate::quota::{Quota, Unit, Window, split_name};
 
 /// Counts of gossip messages that were ignored, by reason.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -90,8 +90,7 @@ pub enum Note {
     /// The state file was damaged. This replica takes no share of started windows that are missing from the file,
     /// because the previous process may have spent it.
     StateDamaged,
-    /// No running replica had a share of the current window of a long per-caller limit, such as a daily one. Its usage
-    /// so far is therefore unknown and restarts from zero.
+    /// The fleet has started without any stored usage, so a per-caller window longer than a minute counts from zero.
     #[non_exhaustive]
     CallersRecounted {
         /// The name of the per-caller limit.
@@ -123,13 +122,17 @@ impl fmt::Display for Note {
                  that have already started. Wait for the next windows, or delete quotum.state and restart to \
                  reset their usage to zero",
             ),
-            Self::CallersRecounted { limit, unit, window } => write!(
-                f,
-                "no running pod has a share of the current {} s window of the per-caller limit {limit:?} \
-                 ({unit}), so usage counts from zero. Callers that used quota before a restart can use their \
-                 full limit again in this window",
-                window.length().as_secs()
-            ),
+            Self::CallersRecounted { limit, unit, window } => {
+                let (limit, is_budget) = split_name(limit);
+                write!(
+                    f,
+                    "no pod has any usage of the current {} s window of the limit {limit:?} ({}), so it counts from \
+                     zero. This is expected at the first start. To keep usage when all pods restart, set \
+                     node.state_dir on a persistent volume",
+                    window.length().as_secs(),
+                    if is_budget { "usd" } else { unit.name() }
+                )
+            }
             Self::Uncovered { limit, unit, amount, window } => write!(
                 f,
                 "responses used {amount} {unit} more than the quota left for {limit} in the window that starts \

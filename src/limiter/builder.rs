@@ -184,6 +184,7 @@ impl Builder {
         let core = Core {
             ledger,
             waiters: BTreeMap::new(),
+            usage_waiters: BTreeMap::new(),
             known: BTreeMap::new(),
             pauses: BTreeMap::new(),
             driver: None,

@@ -38,8 +38,8 @@ pub use self::permit::Permit;
 pub use self::policy::Policy;
 pub use self::shared::{Clock, Handle, Limiter};
 use crate::ledger::{
-    ClassStatus, ForgetError, JoinedBefore, Learned, Ledger, LimitId, ReplicaId, RosterSettings, Slot, Status,
-    Timestamp, Unit,
+    ClassStatus, ForgetError, JoinedBefore, Learned, Ledger, LimitId, LongWindows, ReplicaId, RosterSettings, Slot,
+    Status, Timestamp, Unit,
 };
 
 impl Limiter {
@@ -78,6 +78,13 @@ impl Limiter {
     pub fn status(&self) -> Status {
         let now = self.now();
         self.inner.lock().ledger.status(now)
+    }
+
+    /// Returns the state of the per-caller windows that are longer than a minute, or `None` if the fleet has none.
+    #[doc(hidden)]
+    pub fn long_windows(&self) -> Option<LongWindows> {
+        let now = self.now();
+        self.inner.lock().ledger.long_windows(now)
     }
 
     /// Returns each class's usage of a deployment's limit, as seen by this replica.

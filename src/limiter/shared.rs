@@ -11,6 +11,7 @@ use super::pause::Pause;
 use super::policy::Policy;
 use crate::ledger::{Admission, Ledger, LimitId, Ticket, Timestamp};
 use crate::quota::{ClassNo, LimitNo};
+use crate::usage;
 use crate::wallet::{BoundaryGuard, Counter, HeavyHitters};
 
 /// A source of wall-clock time.
@@ -53,6 +54,8 @@ pub(super) struct Inner {
 pub(super) struct Core {
     pub(super) ledger: Ledger,
     pub(super) waiters: BTreeMap<Ticket, Waiter>,
+    /// The requests that wait for a long per-caller window.
+    pub(super) usage_waiters: BTreeMap<usage::Ticket, UsageWaiter>,
     pub(super) known: Known,
     /// The pause state of each limit. An entry is kept while any deployment uses it.
     pub(super) pauses: BTreeMap<LimitId, Arc<Pause>>,
@@ -65,6 +68,11 @@ pub(super) struct Core {
 pub(super) enum Waiter {
     Waiting(Waker),
     Decided(Admission),
+}
+
+pub(super) enum UsageWaiter {
+    Waiting(Waker),
+    Decided(Result<(), usage::Rejection>),
 }
 
 pub(super) enum ClockSource {
@@ -166,6 +174,12 @@ impl Core {
             if let (Admission::Queued(_), Waiter::Waiting(waker)) = (&admission, &*waiter) {
                 wake.push(waker.clone());
             } else if let Waiter::Waiting(waker) = std::mem::replace(waiter, Waiter::Decided(admission)) {
+                wake.push(waker);
+            }
+        }
+        while let Some((ticket, decision)) = self.ledger.usage_mut().poll_decision() {
+            let Some(waiter) = self.usage_waiters.get_mut(&ticket) else { continue };
+            if let UsageWaiter::Waiting(waker) = std::mem::replace(waiter, UsageWaiter::Decided(decision)) {
                 wake.push(waker);
             }
         }

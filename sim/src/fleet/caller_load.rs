@@ -139,31 +139,6 @@ impl World {
         if !self.reserved.first_windows.contains_key(&replica) {
             self.reserved.first_windows.extend(limiter.status().joined.map(|first| (replica, first)));
         }
-        for quota in self.plan.callers.clone() {
-            let start = quota.grid().window_at(limiter.now()).start();
-            let key = Key { limit: LimitId::of(NAME), quota };
-            let Some(basis) = limiter.with_ledger(|ledger, _| ledger.recounted_from(&key, start)) else { continue };
-            let window = (quota.unit(), quota.grid(), start);
-            let recounts = self.reserved.recounts.entry(window).or_default();
-            if !recounts.insert(basis) {
-                continue;
-            }
-            let before = recounts.range(..basis).next_back().copied().unwrap_or(start);
-            self.reach("a long window counts from zero");
-            let holder = self.replicas.iter().position(|other| {
-                let joined = other.process.as_ref().and_then(|process| process.limiter.status().joined);
-                let holds = |first| first <= before || self.reserved.has_inherited(other.id, window, before);
-                other.leaving.is_none() && other.wire >= 3 && joined.is_some_and(holds)
-            });
-            if let Some(holder) = holder {
-                self.oracle.violated(self.at, "never more than a caller's limit", || {
-                    format!(
-                        "the count of {quota} in the window from {start:?} restarted at {basis:?}, but replica \
-                         {holder} still has the old count"
-                    )
-                });
-            }
-        }
     }
 
     /// Runs one tick of a replica's callers: settles finished requests, starts new ones and polls the waiting ones.

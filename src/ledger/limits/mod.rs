@@ -5,6 +5,7 @@
 
 pub(super) mod classes;
 mod held;
+pub(in crate::ledger) mod long;
 mod overlap;
 pub(super) mod provider;
 mod state;

@@ -12,7 +12,7 @@ use crate::quota::{Key, MAX_LEAD, Timestamp};
 
 /// How long a new replica waits to learn its peers' protocol versions, and which departed replicas' per-caller quota
 /// they took over, before it reports ready anyway. Gossip normally delivers both within a second or two.
-const STARTUP_WAIT: Duration = Duration::from_secs(10);
+pub(super) const STARTUP_WAIT: Duration = Duration::from_secs(10);
 
 /// Delay between two batches of callers that a leaving replica hands off to a peer.
 const HANDOFF_INTERVAL: Duration = Duration::from_millis(5);
@@ -28,8 +28,6 @@ pub(crate) struct CallerWork {
     pub(crate) hands_off: bool,
     /// Whether this replica should request callers' quota in advance, for windows that are about to start.
     pub(crate) prefetches: bool,
-    /// Whether the limiter's snapshot of the fleet's members ([`Fleet`]) is out of date.
-    pub(crate) is_stale: bool,
 }
 
 /// How often a replica announces again the list of departed replicas whose per-caller quota it took over, so that newly
@@ -41,6 +39,7 @@ impl Ledger {
     /// per-caller limits gets no share of them and is never asked for their quota.
     pub fn handle_versions(&mut self, own: u8, others: &BTreeMap<ReplicaId, u8>) {
         self.mailbox.set_versions(own, others);
+        self.usage_support.assume(others.keys().map(|id| (*id, self.mailbox.is_supported_by(*id) == Some(true))));
     }
 
     /// Returns whether this replica has just started and still lacks what it needs to serve per-caller limits: which
@@ -49,9 +48,6 @@ impl Ledger {
     pub(in crate::ledger) fn awaits_peer_details(&self, now: Timestamp) -> bool {
         if now.since(self.roster.me().started()) >= STARTUP_WAIT || !self.mailbox.has_caller_limits() {
             return false;
-        }
-        if self.awaits_long_window(now) {
-            return true;
         }
         let mut peers = self.roster.peers().map(|(id, _)| id).filter(|id| self.is_reachable(*id, now));
         peers.any(|id| match self.mailbox.is_supported_by(id) {
@@ -65,9 +61,7 @@ impl Ledger {
     pub(crate) fn fleet(&mut self, start: Timestamp, now: Timestamp) -> Fleet {
         let now = self.time.advance(now);
         let takes_part = self.mailbox.takes_part();
-        self.review_long_windows(now);
         let mut fleet = self.freeze_for_callers(start.min(now.plus(MAX_LEAD)), now);
-        fleet.set_bases(self.long_windows.bases());
         fleet.set_contacts(
             |id| match self.mailbox.is_supported_by(id) {
                 Some(false) => None,
@@ -115,7 +109,6 @@ impl Ledger {
             self.mailbox.set_handed_over(true); // Give up, because a handoff never switches to another peer.
             return;
         }
-        self.hand_off_long_windows(target);
         let seats = leaving.seats.iter().map(|given| Arc::clone(&given.seat));
         seats.for_each(|seat| self.outbox.send(Target::Replica(target), Message::Seat(seat)));
         self.mailbox.schedule_wakeup(Some(now));
@@ -165,9 +158,8 @@ impl Ledger {
 
     /// Registers the window boundaries of a per-caller limit, so that this replica knows when the current windows began
     /// when it joins the fleet.
-    pub(crate) fn register_caller_windows(&mut self, key: Key, name: &str) {
+    pub(crate) fn register_caller_windows(&mut self, key: Key) {
         self.mailbox.register_window(key.quota.grid());
-        self.long_windows.configure(key, name);
     }
 
     /// Returns and clears what the limiter has to do for per-caller limits, such as handling peers' updates and expired
@@ -176,8 +168,7 @@ impl Ledger {
         let is_due = self.mailbox.take_due(now);
         let hands_off = is_due && self.roster.is_leaving() && !self.mailbox.has_handed_over();
         let prefetches = self.mailbox.take_tick() && self.attached && !self.roster.is_leaving();
-        let is_stale = std::mem::take(&mut self.long_windows.has_changed);
-        CallerWork { received: self.mailbox.take_received(), is_due, hands_off, prefetches, is_stale }
+        CallerWork { received: self.mailbox.take_received(), is_due, hands_off, prefetches }
     }
 
     /// Records whether the peer that takes over from this leaving replica has received every caller's quota. If not,

@@ -85,6 +85,7 @@ impl Ledger {
     pub(in crate::ledger) fn handle_roster(&mut self, message: &RosterMessage, now: Timestamp) {
         let known = self.roster.knows(message.from);
         let read = self.roster.received_revision_of(message.from);
+        let revision = self.roster.revision();
         let owed = self.roster.handle_message(message, now);
         self.roster.record_activity(message.from, now);
         if !known && let Some(contact) = self.peers.get(message.from).and_then(|peer| peer.contact) {
@@ -97,6 +98,9 @@ impl Ledger {
         let is_asked = has_read || !message.members.iter().any(|member| member.id == me);
         if owed && (is_asked || self.has_roster_update_for(message.from, now)) {
             self.send_roster(message.from, now);
+        }
+        if self.roster.revision() != revision {
+            self.update_usage_view(now);
         }
     }
 }

@@ -222,6 +222,7 @@ impl Ledger {
             self.rebalance_standalone(key, now);
             self.close_old(key, now);
         }
+        self.tick_usage(now);
     }
 
     /// Closes the windows of a quota that can receive no more settlements.

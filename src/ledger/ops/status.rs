@@ -253,6 +253,7 @@ impl Ledger {
         }
         blocked.extend(self.roster.fenced(self.time.now));
         blocked.extend(self.one_way_failure(clock));
+        blocked.extend(self.usage_blocked(self.time.now));
         let behind = self.time.behind(clock);
         blocked.extend((behind > 2 * EPSILON).then(|| Blocked::clock_stepped_back(self.roster.me(), behind)));
         for block in &mut blocked {
@@ -309,6 +310,7 @@ impl Ledger {
             && !self.roster.is_declared_gone()
             && !self.roster.is_isolated(now)
             && !self.awaits_peer_details(now)
+            && !self.awaits_usage(now)
             && (self.roster.first().is_some()
                 || (self.roster.has_looked() && self.roster.peers().any(|(id, _)| self.is_reachable(id, now))))
     }

@@ -114,7 +114,7 @@ impl Ledger {
                         self.hand_off_callers(now);
                     }
                     self.announce_takeovers(now);
-                    self.review_long_windows(now);
+                    self.tick_usage(now);
                     let delayed = self.mailbox.tick();
                     self.send_caller_updates(delayed, None);
                     self.relay(now);

@@ -256,7 +256,7 @@ impl Ledger {
     /// Returns whether this replica has finished leaving: it has transferred all its quota and the reachable peers have
     /// acknowledged its departure, or no peer is reachable.
     pub fn has_left(&self, now: Timestamp) -> bool {
-        if !self.roster.is_leaving() {
+        if !self.roster.is_leaving() || !self.has_passed_on_usage(now) {
             return false;
         }
         if !self.roster.peers().any(|(id, _)| self.is_reachable(id, now)) {

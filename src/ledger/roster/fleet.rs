@@ -278,28 +278,9 @@ impl Roster {
         }
     }
 
-    /// Returns whether this replica has a share of its own in per-caller windows that begin at `start`.
-    pub(in crate::ledger) fn has_seat_at(&self, start: Timestamp) -> bool {
-        self.first.is_some_and(|first| first.max(self.forgotten) <= start)
-            && self.own_gone.is_none_or(|end| start < end)
-    }
-
-    /// Returns the running peers that have joined and are members of windows that begin at `start`.
-    pub(in crate::ledger) fn peers_seated_at(&self, start: Timestamp) -> impl Iterator<Item = ReplicaId> {
-        let seated =
-            self.members.iter().filter(move |(_, it)| it.joined && it.gone.is_none() && it.counted_from <= start);
-        seated.map(|(id, _)| *id)
-    }
-
-    /// Returns the earliest window start from which the replicas that share a window are exactly those running now.
-    /// `None` if this replica takes no shares, or might not know all the others.
-    pub(in crate::ledger) fn unchanged_from(&self, now: Timestamp) -> Option<Timestamp> {
-        let takes = self.own_gone.is_none() && self.clock_off.is_none() && !self.is_fenced(now);
-        let knows_all = self.given_up_ids.is_empty() && self.unresolved().next().is_none();
-        let first = self.first.filter(|_| takes && knows_all)?;
-        let members = self.members.values().map(|entry| entry.gone.unwrap_or(entry.counted_from));
-        let dismissed = self.placeholders.values().filter_map(|placeholder| placeholder.gone);
-        members.chain(dismissed).chain([first, self.forgotten, self.ranked_from]).max()
+    /// Returns whether this replica has joined, and has heard from every replica that discovery or a peer has named.
+    pub(in crate::ledger) fn knows_all(&self) -> bool {
+        self.first.is_some() && self.given_up_ids.is_empty() && self.unresolved().next().is_none()
     }
 }
 

@@ -36,7 +36,6 @@ use crate::quota::{EPSILON, MAX_LEAD, StableHash, Timestamp};
 pub use self::absence::Absence;
 pub(crate) use self::fleet::Fleet;
 pub(crate) use self::fleet::Seats;
-pub(in crate::ledger) use self::fleet::{Basis, WindowKey};
 pub(crate) use self::handoff::{Holders, Leaving, Shared};
 pub use self::place::Place;
 pub use self::report::{Blocked, ForgetError, Gone, Proof, RosterNote};

@@ -135,10 +135,7 @@ impl Inner {
 
     /// Processes per-caller updates from peers, and any timeouts, handoffs and prefetches that are due.
     pub(in crate::limiter) fn work_for_callers(&self, work: CallerWork) {
-        let CallerWork { received: heard, is_due, hands_off: hands_over, prefetches: asks_ahead, is_stale } = work;
-        if is_stale {
-            *self.callers.fleet.write().unwrap_or_else(PoisonError::into_inner) = None;
-        }
+        let CallerWork { received: heard, is_due, hands_off: hands_over, prefetches: asks_ahead } = work;
         if is_due {
             self.with_all_shards(|shard, fleet, now| shard.accounts.handle_timeout(fleet, now));
         }

@@ -7,19 +7,18 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
 
+use super::long;
 use super::permit::{CallerPermit, Starts, UNCHARGED};
 use super::registry::Table;
-use super::template::{Caller, CallerLimit, Callers};
-use crate::callers::Accounts;
-use crate::ledger::Fleet;
-use crate::quota::{CallerId, Claim, Timestamp, Unit};
+use super::template::{Accounts, Caller, CallerLimit, CallerQuota, Callers};
+use crate::quota::{CallerId, Claim, Unit};
 
 impl Callers {
     /// Exchanges usage reports with peers, so that quota status and rejections show fleet-wide usage.
     #[doc(hidden)]
     #[must_use]
     pub fn with_fleet_figures(self) -> Self {
-        self.0.limits.iter().for_each(|limited| limited.table.report_usage());
+        self.0.limits.iter().filter_map(CallerQuota::table).for_each(|table| table.report_usage());
         self
     }
 }
@@ -28,7 +27,9 @@ impl Caller {
     /// Exchanges usage with the caller's primary replica if the local copy is stale.
     fn refresh(&self) {
         for limited in &self.of.limits {
-            self.of.inner.with_shard(&limited.table, self.id, |part, fleet, now| {
+            // Every pod has the usage of a long window.
+            let Some(table) = limited.table() else { continue };
+            self.of.inner.with_shard(table, self.id, |part, fleet, now| {
                 part.accounts.refresh((self.id, limited.amount), fleet, now);
             });
         }
@@ -39,8 +40,8 @@ impl Caller {
     /// # Cancel safety
     /// The future holds no quota. It is never woken if a reply is lost, so use it with a timeout.
     async fn replies(&self) {
-        for limited in &self.of.limits {
-            let mut reader = UsageWaiter { table: &limited.table, caller: self.id, number: None };
+        for table in self.of.limits.iter().filter_map(CallerQuota::table) {
+            let mut reader = UsageWaiter { table, caller: self.id, number: None };
             poll_fn(|cx| {
                 let now = self.of.inner.now_for_callers();
                 let mut part = reader.table.shard(self.id);
@@ -111,29 +112,49 @@ pub(crate) struct InFlight {
 impl CallerPermit {
     /// Reports the reservation to the fleet as in flight until the returned guard is dropped.
     pub(crate) fn in_flight(&self) -> Option<InFlight> {
+        self.in_flight_in(self.starts)
+    }
+
+    /// Like [`CallerPermit::in_flight`], for the windows that are longer than a minute.
+    pub(super) fn in_flight_in_long_windows(&self) -> Option<InFlight> {
+        let is_long =
+            |index: usize| self.of.as_ref().and_then(|of| of.limits.get(index)).is_some_and(|it| it.table().is_none());
+        self.in_flight_in(std::array::from_fn(|index| if is_long(index) { self.starts[index] } else { UNCHARGED }))
+    }
+
+    fn in_flight_in(&self, starts: Starts) -> Option<InFlight> {
         let of = Arc::clone(self.of.as_ref()?);
-        let request = InFlight { of, caller: self.caller, claim: self.claim(), starts: self.starts };
-        request.record(Accounts::begin_request);
+        let request = InFlight { of, caller: self.caller, claim: self.claim(), starts };
+        request.record(true);
         Some(request)
     }
 }
 
 impl InFlight {
-    fn record(&self, step: fn(&mut Accounts, (CallerId, Timestamp), u64, &Fleet)) {
+    fn record(&self, has_started: bool) {
         for (limited, start) in self.of.limits.iter().zip(self.starts).filter(|(_, start)| *start != UNCHARGED) {
             // Request counts are never refunded once the request is sent, so they are not reported as in flight.
             let unit = limited.quota.unit();
             let amount = if unit == Unit::Requests { 0 } else { self.claim.amount(unit) };
-            self.of.inner.with_shard(&limited.table, self.caller, |part, fleet, _| {
-                step(&mut part.accounts, (self.caller, start), amount, fleet);
-            });
+            match &limited.accounts {
+                Accounts::Short(table) => {
+                    self.of.inner.with_shard(table, self.caller, |part, fleet, _| match has_started {
+                        true => part.accounts.begin_request((self.caller, start), amount, fleet),
+                        false => part.accounts.end_request((self.caller, start), amount, fleet),
+                    })
+                }
+                Accounts::Long(_) if amount == 0 => {}
+                Accounts::Long(quota) => self.of.inner.with_usage(|core, _| {
+                    core.ledger.usage_mut().track(long::account(quota, self.caller, start), amount, has_started);
+                }),
+            }
         }
     }
 }
 
 impl Drop for InFlight {
     fn drop(&mut self) {
-        self.record(Accounts::end_request);
+        self.record(false);
     }
 }
 

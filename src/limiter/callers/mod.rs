@@ -1,13 +1,14 @@
 //! Per-caller limits. A limit is defined once, and each caller's handle is derived from its label values.
 //!
 //! This module hashes those values into a caller id and reserves across a caller's quotas. [`crate::callers`] obtains
-//! the rights from peers.
+//! the rights for windows of up to a minute from peers, and [`crate::usage`] counts the longer ones.
 //!
 //! Invariants: a request is charged to all of a caller's quotas or to none. Label values leave this module only as a
 //! hash.
 
 mod drive;
 mod figures;
+mod long;
 mod outside;
 mod permit;
 mod refusal;

@@ -2,14 +2,15 @@
 
 use std::sync::atomic::Ordering;
 
-use super::template::Caller;
+use super::long;
+use super::template::{Accounts, Caller};
 use crate::limiter::shared::Limiter;
 use crate::quota::Claim;
 
 impl Limiter {
     /// Returns the total amount passed to [`Caller::give_back`] since startup that did not match any charge.
     pub fn unplaced(&self) -> u64 {
-        self.inner.callers.unplaced.load(Ordering::Relaxed)
+        self.inner.callers.unplaced.load(Ordering::Relaxed).saturating_add(self.inner.lock().ledger.usage().unplaced())
     }
 }
 
@@ -22,9 +23,15 @@ impl Caller {
     pub fn charge(&self, claim: Claim) {
         for limited in &self.of.limits {
             let (caller, amount) = ((self.id, limited.amount), claim.amount(limited.quota.unit()));
-            self.of.inner.with_shard(&limited.table, self.id, |part, fleet, now| {
-                part.accounts.charge(caller, amount, fleet, now);
-            });
+            match &limited.accounts {
+                Accounts::Short(table) => self.of.inner.with_shard(table, self.id, |part, fleet, now| {
+                    part.accounts.charge(caller, amount, fleet, now);
+                }),
+                Accounts::Long(_) if amount == 0 => {}
+                Accounts::Long(quota) => self.of.inner.with_usage(|core, now| {
+                    core.ledger.usage_mut().charge(long::account(quota, self.id, now), limited.amount, amount, now);
+                }),
+            }
         }
     }
 
@@ -33,9 +40,15 @@ impl Caller {
     pub fn give_back(&self, claim: Claim) {
         for limited in &self.of.limits {
             let (caller, amount) = ((self.id, limited.amount), claim.amount(limited.quota.unit()));
-            self.of.inner.with_shard(&limited.table, self.id, |part, fleet, now| {
-                part.accounts.give_back(caller, amount, fleet, now);
-            });
+            match &limited.accounts {
+                Accounts::Short(table) => self.of.inner.with_shard(table, self.id, |part, fleet, now| {
+                    part.accounts.give_back(caller, amount, fleet, now);
+                }),
+                Accounts::Long(_) if amount == 0 => {}
+                Accounts::Long(quota) => self.of.inner.with_usage(|core, now| {
+                    core.ledger.usage_mut().give_back(long::account(quota, self.id, now), limited.amount, amount, now);
+                }),
+            }
         }
     }
 }

@@ -7,8 +7,9 @@
 use std::fmt;
 use std::sync::Arc;
 
+use super::long;
 use super::registry::MAX_LIMITS;
-use super::template::{CallerLimit, CallerQuota};
+use super::template::{Accounts, CallerLimit, CallerQuota};
 use crate::callers::Charge;
 use crate::quota::{CallerId, Claim, Quota, Timestamp, Unit};
 
@@ -81,7 +82,7 @@ impl CallerPermit {
     pub(crate) fn is_current(&self) -> bool {
         let Some(of) = &self.of else { return true };
         let now = of.inner.now_for_callers();
-        of.limits.iter().zip(self.starts).all(|(limited, start)| limited.table.grid.window_at(now).start() <= start)
+        of.limits.iter().zip(self.starts).all(|(limited, start)| limited.window_at(now).start() <= start)
     }
 
     /// Returns each quota with the start of the window in which it was charged.
@@ -128,11 +129,17 @@ pub(super) fn give_back(
     start: Timestamp,
     (reserved, used): (u64, u64),
 ) {
-    let CallerQuota { table, wallet: till, .. } = &of.limits[index];
+    let CallerQuota { accounts, amount, wallet: till, .. } = &of.limits[index];
     let is_done =
         reserved == used || (reserved > used && till.as_ref().is_some_and(|till| till.put(start, reserved - used)));
-    if !is_done {
-        let charge = Charge { caller, start, reserved, used };
-        of.inner.with_shard(table, caller, |part, fleet, now| part.accounts.settle(charge, fleet, now));
+    match accounts {
+        _ if is_done => {}
+        Accounts::Short(table) => {
+            let charge = Charge { caller, start, reserved, used };
+            of.inner.with_shard(table, caller, |part, fleet, now| part.accounts.settle(charge, fleet, now));
+        }
+        Accounts::Long(quota) => of.inner.with_usage(|core, now| {
+            core.ledger.usage_mut().settle(long::account(quota, caller, start), *amount, (reserved, used), now);
+        }),
     }
 }

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError, RwLock};
 use std::task::Waker;
 
 use crate::callers::{Accounts, RejectReason, Ticket};
-use crate::ledger::{CallerUpdate, Fleet, Holders, ReplicaId};
+use crate::ledger::{CallerUpdate, Fleet, ReplicaId};
 use crate::quota::{CallerId, Grid, Key, LimitId, Timestamp, Unit};
 
 /// The default number of callers that a per-caller limit can track in each window. See
@@ -65,11 +65,6 @@ impl Table {
     #[inline]
     pub(super) fn shard(&self, caller: CallerId) -> MutexGuard<'_, Shard> {
         lock(&self.shards[(caller.bits() >> 64) as usize % SHARDS])
-    }
-
-    /// Returns whether its windows last longer than a minute.
-    pub(super) fn is_long(&self) -> bool {
-        Holders::of(self.key.quota.window()) == Holders::All
     }
 
     pub(super) fn report_usage(&self) {

@@ -7,12 +7,15 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use super::long;
 use super::permit::{CallerPermit, Starts, UNCHARGED, give_back};
 use super::refusal::CallerDenied;
-use super::registry::{MAX_LIMITS, Waiter};
-use super::template::{Caller, CallerLimit, CallerQuota};
+use super::registry::{MAX_LIMITS, Table, Waiter};
+use super::template::{Accounts, Caller, CallerLimit, CallerQuota};
 use crate::callers::{Admission, Figures, RejectReason, Request, Ticket, Usage};
+use crate::ledger::LongQuota;
 use crate::quota::{Claim, Denied, Obstacle, Quota, Standing, Timestamp};
+use crate::usage::{self, Rejection};
 
 /// How long a request waits for the replica that holds its caller's rights. It is long because no other replica can
 /// reply instead. With one of 30 replicas paused for 100 ms per second, a wait of 20 ms rejects 0.4% of all requests,
@@ -25,6 +28,9 @@ const RETRY: Duration = Duration::from_secs(1);
 impl Caller {
     /// Reserves in all of the caller's quotas without waiting. If this replica holds too little, the call fails and
     /// requests more from a peer, so a retry may succeed.
+    ///
+    /// In a window longer than a minute, the reservation reaches the other replicas within a gossip interval. If this
+    /// replica crashes before that, the caller can use the amount again. [`Caller::acquire`] prevents that.
     ///
     /// # Errors
     /// Returns the reason for the rejection and when to retry. Nothing is charged.
@@ -68,7 +74,15 @@ impl Caller {
             if starts[index] != UNCHARGED {
                 continue;
             }
-            match self.reserve(limited, claim, None, now) {
+            let admission = match &limited.accounts {
+                Accounts::Short(table) => self.reserve(limited, table, claim, None, now),
+                Accounts::Long(quota) => {
+                    let request = self.long_request(limited, quota, claim, false);
+                    let admitted = Admission::Admitted(request.key.period.start);
+                    self.of.inner.reserve_long(request).map_or_else(|why| Admission::Denied(reason(why)), |_| admitted)
+                }
+            };
+            match admission {
                 Admission::Admitted(start) => starts[index] = start,
                 Admission::Denied(reason) => {
                     CallerPermit::new(of, self.id, claim, starts).refund();
@@ -82,6 +96,9 @@ impl Caller {
 
     /// Reserves in all of the caller's quotas, waiting up to 250 ms for the replica that holds the caller's rights.
     ///
+    /// In a window longer than a minute, it waits up to 1 s for a loan if this replica's share is too small. It then
+    /// waits until a second replica has the reservation, which normally takes one round trip.
+    ///
     /// # Errors
     /// Returns the reason for the rejection and when to retry. Nothing is charged.
     ///
@@ -91,10 +108,46 @@ impl Caller {
         let of = self.for_request();
         let mut permit = CallerPermit::new(of, self.id, claim, [UNCHARGED; MAX_LIMITS]);
         for (index, limited) in self.of.limits.iter().enumerate() {
-            let start = Reserving { caller: self, of, index, claim, parked: None }.await;
+            let start = match &limited.accounts {
+                Accounts::Short(table) => Reserving { caller: self, of, table, index, claim, parked: None }.await,
+                // Boxed, so that it does not enlarge the future of a request that has only short windows.
+                Accounts::Long(quota) => Box::pin(self.acquire_long(limited, quota, claim)).await,
+            };
             permit.hold(index, start.map_err(|reason| self.denied(limited, claim, reason))?);
         }
+        if let Some(limited) = self.of.limits.iter().find(|limited| limited.table().is_none())
+            && let Err(why) = Box::pin(self.back_up(&permit)).await
+        {
+            drop(permit);
+            return Err(self.denied(limited, claim, reason(why)));
+        }
         Ok(permit)
+    }
+
+    fn long_request(&self, limited: &CallerQuota, quota: &LongQuota, claim: Claim, may_wait: bool) -> usage::Request {
+        let key = long::account(quota, self.id, self.of.inner.now_for_callers());
+        usage::Request { key, limit: limited.amount, cost: claim.amount(limited.quota.unit()), may_wait }
+    }
+
+    /// Reserves in a long window, and returns its start.
+    async fn acquire_long(
+        &self,
+        limited: &CallerQuota,
+        quota: &LongQuota,
+        claim: Claim,
+    ) -> Result<Timestamp, RejectReason> {
+        let request = self.long_request(limited, quota, claim, true);
+        if let Some(decision) = self.of.inner.reserve_long(request).map_err(reason)? {
+            decision.await.map_err(reason)?;
+        }
+        Ok(request.key.period.start)
+    }
+
+    /// Waits until a permit's reservations in long windows would survive a crash of this replica.
+    async fn back_up(&self, permit: &CallerPermit) -> Result<(), Rejection> {
+        let Some(decision) = self.of.inner.await_backup() else { return Ok(()) };
+        let _in_flight = permit.in_flight_in_long_windows();
+        decision.await
     }
 
     /// Returns the caller's quotas.
@@ -103,7 +156,7 @@ impl Caller {
     }
 
     /// Returns the status of each of the caller's quotas, as seen by this replica. Usage that peers have not reported
-    /// yet still appears in `margin_reachable`. Unreachable quota counts as `used`.
+    /// yet still appears in `margin_reachable`. In a window of up to a minute, unreachable quota counts as `used`.
     pub fn standings(&self) -> Vec<Standing> {
         self.of.limits.iter().map(|limited| self.standing(limited, false).0).collect()
     }
@@ -112,12 +165,21 @@ impl Caller {
     fn standing(&self, limited: &CallerQuota, was_exhausted: bool) -> (Standing, Usage) {
         let now = self.of.inner.now_for_callers();
         let quota = limited.quota;
-        let window = limited.table.grid.window_at(now);
+        let window = limited.window_at(now);
         let limit = limited.amount;
-        let fleet = self.of.inner.fleet(window.start(), now);
-        // A caller without an account has used nothing.
-        let new = Figures { fleet: Usage { left: limit, ..Usage::default() }, here: limit, owed: 0 };
-        let figures = limited.table.shard(self.id).accounts.figures(self.id, was_exhausted, &fleet, now).unwrap_or(new);
+        let (figures, unreachable) = match &limited.accounts {
+            Accounts::Short(table) => {
+                let fleet = self.of.inner.fleet(window.start(), now);
+                // A caller without an account has used nothing.
+                let new = Figures { fleet: Usage { left: limit, ..Usage::default() }, here: limit, owed: 0 };
+                (table.shard(self.id).accounts.figures(self.id, was_exhausted, &fleet, now).unwrap_or(new), 0)
+            }
+            Accounts::Long(quota) => {
+                let seen = self.of.inner.lock().ledger.usage().figures(&long::account(quota, self.id, now), limit, now);
+                let fleet = Usage { used: seen.used, left: limit.saturating_sub(seen.used), in_flight: seen.in_flight };
+                (Figures { fleet, here: seen.available, owed: seen.used.saturating_sub(limit) }, seen.unreachable)
+            }
+        };
         let spendable = figures.here.min(limit);
         let left = figures.fleet.left.min(limit);
         let standing = Standing {
@@ -127,8 +189,8 @@ impl Caller {
             limit,
             vested: limit,
             used: limit - left,
-            margin_reachable: left.saturating_sub(spendable),
-            margin_unreachable: 0,
+            margin_reachable: left.saturating_sub(spendable).saturating_sub(unreachable),
+            margin_unreachable: unreachable,
             spendable,
             debt: figures.owed,
             resets_in: window.end().since(now),
@@ -136,27 +198,33 @@ impl Caller {
         (standing, figures.fleet)
     }
 
-    /// Reserves in one quota. The request may be queued only if `waker` is given.
+    /// Reserves in one short window. The request may be queued only if `waker` is given.
     #[inline]
-    fn reserve(&self, limited: &CallerQuota, claim: Claim, waker: Option<&Waker>, now: Timestamp) -> Admission {
+    fn reserve(
+        &self,
+        limited: &CallerQuota,
+        table: &Table,
+        claim: Claim,
+        waker: Option<&Waker>,
+        now: Timestamp,
+    ) -> Admission {
         let amount = claim.amount(limited.quota.unit());
         if let Some(start) = limited.take_from_wallet(claim, now) {
             return Admission::Admitted(start);
         }
-        let taken =
-            limited.table.shard(self.id).accounts.take((self.id, limited.amount), amount, limited.wallet.as_ref(), now);
-        taken.map_or_else(|| self.admit(limited, amount, waker), Admission::Admitted)
+        let taken = table.shard(self.id).accounts.take((self.id, limited.amount), amount, limited.wallet.as_ref(), now);
+        taken.map_or_else(|| self.admit(limited, table, amount, waker), Admission::Admitted)
     }
 
     /// The slow path, which opens the caller's account or requests the missing rights from a peer.
     #[inline(never)]
-    fn admit(&self, limited: &CallerQuota, amount: u64, waker: Option<&Waker>) -> Admission {
+    fn admit(&self, limited: &CallerQuota, table: &Table, amount: u64, waker: Option<&Waker>) -> Admission {
         let caller = self.id;
         let limit = limited.amount;
         if amount > limit {
             return Admission::Denied(RejectReason::Exhausted);
         }
-        self.of.inner.with_shard(&limited.table, caller, |shard, fleet, now| {
+        self.of.inner.with_shard(table, caller, |shard, fleet, now| {
             // Read this under the shard lock. A stopping cluster loop rejects all waiters under that lock, so none is
             // missed.
             let is_driven = self.of.inner.callers.is_driven.load(Ordering::Relaxed);
@@ -175,28 +243,32 @@ impl Caller {
         let (standing, usage) =
             self.standing(limited, reason == RejectReason::Exhausted && requested <= limited.amount);
         let used = usage.used.min(standing.used);
-        let standing = Box::new(Standing { used, margin_unreachable: standing.used - used, ..standing });
+        let margin_unreachable = standing.margin_unreachable + standing.used - used;
+        let standing = Box::new(Standing { used, margin_unreachable, ..standing });
         let retry_after = standing.resets_in;
-        let (inner, start) = (&self.of.inner, standing.window_start);
-        // Until it is known which replicas hold shares of a long window, the limit cannot be reported as exhausted.
-        let is_pending = || {
-            limited.table.is_long() && inner.fleet(start, inner.now_for_callers()).is_pending(&limited.table.key, start)
-        };
         let denied = match reason {
             RejectReason::Exhausted if requested > standing.limit => Denied::TooLarge { standing, requested },
-            RejectReason::Exhausted if !is_pending() => {
+            RejectReason::Exhausted => {
                 let settled = usage.used.saturating_sub(usage.in_flight).min(used);
                 let may_fit_soon = settled.saturating_add(requested.max(1)) <= standing.limit;
                 let retry_after = if may_fit_soon { retry_after.min(RETRY) } else { retry_after };
                 Denied::Exhausted { standing, retry_after }
             }
-            RejectReason::Exhausted | RejectReason::Unanswered => {
+            RejectReason::Unanswered => {
                 let retry_after = retry_after.min(RETRY);
                 Denied::Unreachable { standing, retry_after, why: Obstacle::PeersSilent }
             }
             RejectReason::TooMany => Denied::Unreachable { standing, retry_after, why: Obstacle::TooManyCallers },
         };
         CallerDenied { template: Arc::clone(&self.of.name), denied }
+    }
+}
+
+const fn reason(why: Rejection) -> RejectReason {
+    match why {
+        Rejection::Exhausted => RejectReason::Exhausted,
+        Rejection::Unavailable => RejectReason::Unanswered,
+        Rejection::TooMany => RejectReason::TooMany,
     }
 }
 
@@ -209,10 +281,11 @@ impl CallerQuota {
     }
 }
 
-/// A future that reserves in one of a caller's quotas. It resolves to the start of the charged window.
+/// A future that reserves in one of a caller's short windows. It resolves to the start of the charged window.
 struct Reserving<'a> {
     caller: &'a Caller,
     of: &'a CallerLimit,
+    table: &'a Table,
     index: usize,
     claim: Claim,
     parked: Option<Ticket>,
@@ -230,7 +303,7 @@ impl Future for Reserving<'_> {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Some(ticket) = self.parked else {
             let now = self.caller.of.inner.now_for_callers();
-            return match self.caller.reserve(self.limited(), self.claim, Some(cx.waker()), now) {
+            return match self.caller.reserve(self.limited(), self.table, self.claim, Some(cx.waker()), now) {
                 Admission::Admitted(start) => Poll::Ready(Ok(start)),
                 Admission::Denied(reason) => Poll::Ready(Err(reason)),
                 Admission::Queued(ticket) => {
@@ -239,7 +312,7 @@ impl Future for Reserving<'_> {
                 }
             };
         };
-        let mut shard = self.limited().table.shard(self.caller.id);
+        let mut shard = self.table.shard(self.caller.id);
         match shard.waiters.remove(&ticket) {
             Some(Waiter::Decided(decision)) => {
                 drop(shard);
@@ -257,7 +330,7 @@ impl Future for Reserving<'_> {
 impl Drop for Reserving<'_> {
     fn drop(&mut self) {
         let Some(ticket) = self.parked else { return };
-        let mut shard = self.limited().table.shard(self.caller.id);
+        let mut shard = self.table.shard(self.caller.id);
         shard.accounts.cancel(self.caller.id, ticket);
         let decided = shard.waiters.remove(&ticket);
         drop(shard);

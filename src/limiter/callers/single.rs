@@ -23,8 +23,8 @@ impl Caller {
     /// Returns a handle for the same caller, restricted to the quota with the same unit and windows as `quota`.
     pub(crate) fn only(&self, quota: Quota) -> Option<Self> {
         let slice = quota.for_callers()?;
-        let is_match =
-            |limited: &&CallerQuota| limited.quota.unit() == slice.unit() && limited.table.grid == slice.grid();
+        let shape = |slice: Quota| (slice.unit(), slice.grid(), slice.window());
+        let is_match = |limited: &&CallerQuota| limited.quota.for_callers().map(shape) == Some(shape(slice));
         self.of.limits.iter().find(is_match).map(|limited| single(self.id, &self.of, limited))
     }
 }

@@ -6,9 +6,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use super::refusal::CallersError;
-use super::registry::{MAX_LIMITS, Table};
+use super::registry::{DEFAULT_CALLERS, MAX_LIMITS, Table};
+use crate::ledger::LongQuota;
 use crate::limiter::shared::{Inner, Limiter};
-use crate::quota::{CallerId, Key, LimitId, Quota};
+use crate::quota::{CallerId, Key, LimitId, Quota, Timestamp, Window};
 use crate::wallet::CallerWallet;
 
 /// A per-caller limit, such as "20,000 tokens per minute for each API key". Create one with [`Limiter::callers`].
@@ -44,7 +45,10 @@ impl Caller {
     #[inline]
     fn ensure_wallets(&self) -> &Arc<CallerLimit> {
         self.with_wallets.get_or_init(|| {
-            self.of.with(|limited| CallerQuota { wallet: Some(Arc::new(CallerWallet::new())), ..limited })
+            self.of.with(|limited| CallerQuota {
+                wallet: limited.table().map(|_| Arc::new(CallerWallet::new())),
+                ..limited
+            })
         })
     }
 }
@@ -75,26 +79,55 @@ impl CallerLimit {
     }
 }
 
-/// One quota of a per-caller limit, and the table that holds its accounts.
+/// One quota of a per-caller limit.
 #[derive(Clone)]
 pub(super) struct CallerQuota {
-    pub(super) table: Arc<Table>,
+    pub(super) accounts: Accounts,
     pub(super) quota: Quota,
-    /// The amount allowed in each of the table's windows.
+    /// The amount allowed in each of the windows in which the quota is counted.
     pub(super) amount: u64,
     /// The lock-free wallet of one caller's reused handle.
     pub(super) wallet: Option<Arc<CallerWallet>>,
+}
+
+/// Where a quota's accounts are kept, which depends on the length of its windows.
+#[derive(Clone)]
+pub(super) enum Accounts {
+    Short(Arc<Table>),
+    Long(LongQuota),
+}
+
+impl CallerQuota {
+    /// Returns the table of a quota whose windows last a minute or less.
+    pub(super) const fn table(&self) -> Option<&Arc<Table>> {
+        match &self.accounts {
+            Accounts::Short(table) => Some(table),
+            Accounts::Long(_) => None,
+        }
+    }
+
+    /// Returns the window in which usage at this time is counted.
+    pub(super) fn window_at(&self, at: Timestamp) -> Window {
+        match &self.accounts {
+            Accounts::Short(table) => table.grid.window_at(at),
+            Accounts::Long(quota) => quota.slice().window_at(at),
+        }
+    }
 }
 
 impl Limiter {
     /// Defines a per-caller limit. Each caller gets its own copy of `quotas`, enforced across all replicas.
     ///
     /// Replicas identify the limit by `name`, and each quota by its unit and window. You can call this again with
-    /// different amounts, for example to give one caller a custom limit. A higher amount applies immediately, and a
-    /// lower one from the next window (docs/algorithm.md section 14 has one exception).
+    /// different amounts, for example to give one caller a custom limit. A higher amount applies immediately. A lower
+    /// one applies immediately in a window longer than a minute, and otherwise from the next window (docs/algorithm.md
+    /// section 14 has one exception).
     ///
-    /// Call this before the limiter joins a cluster. Otherwise callers may be rejected until the next window starts. A
-    /// window longer than a minute counts from zero if no running replica has a share of it.
+    /// Call this before the limiter joins a cluster. Otherwise callers may be rejected until the next short window
+    /// starts.
+    ///
+    /// The usage of a window longer than a minute is copied to all replicas, and stored if there is a
+    /// [state directory](crate::Builder::state_dir). So it survives as long as one replica or its directory does.
     ///
     /// All window kinds are supported. However, long windows are not released gradually, and a bucket admits only half
     /// of its burst at a time.
@@ -118,17 +151,26 @@ impl Limiter {
     /// Returns an error if the quotas are not valid for a per-caller limit.
     pub fn callers(&self, name: &str, quotas: impl IntoIterator<Item = Quota>) -> Result<Callers, CallersError> {
         let mut quotas: Vec<Quota> = quotas.into_iter().collect();
-        quotas.sort_unstable_by_key(|quota| (quota.unit(), quota.window()));
+        quotas.sort_unstable_by_key(|quota| (quota.unit(), quota.window(), quota.kind()));
         Callers::check(name, &quotas)?;
         let limit = LimitId::of(name);
-        let limits = quotas.iter().filter_map(|quota| {
-            let slice = quota.for_callers()?;
-            let table = self.inner.callers.table(Key { limit, quota: slice }, true)?;
-            Some(CallerQuota { table, quota: *quota, amount: slice.amount(), wallet: None })
+        let slices: Vec<Quota> = quotas.iter().filter_map(|quota| quota.for_callers()).collect();
+        let limits = quotas.iter().zip(&slices).enumerate().filter_map(|(index, (quota, slice))| {
+            let alike = slices[..index].iter().filter(|it| (it.unit(), it.window()) == (slice.unit(), slice.window()));
+            let accounts = match LongQuota::new(limit, *slice, alike.count() as u8) {
+                Some(long) => Accounts::Long(long),
+                None => Accounts::Short(self.inner.callers.table(Key { limit, quota: *slice }, true)?),
+            };
+            Some(CallerQuota { accounts, quota: *quota, amount: slice.amount(), wallet: None })
         });
         let limits: Box<[CallerQuota]> = limits.collect();
-        self.with_ledger(|ledger, _| {
-            limits.iter().for_each(|limited| ledger.register_caller_windows(limited.table.key, name))
+        self.with_ledger(|ledger, now| {
+            for limited in &limits {
+                match &limited.accounts {
+                    Accounts::Short(table) => ledger.register_caller_windows(table.key),
+                    Accounts::Long(long) => ledger.define_long_quota(*long, name, DEFAULT_CALLERS, now),
+                }
+            }
         });
         Ok(Callers(Arc::new(CallerLimit { inner: Arc::clone(&self.inner), name: name.into(), limits })))
     }
@@ -163,7 +205,14 @@ impl Callers {
     /// of each window.
     #[must_use]
     pub fn at_most(self, callers: usize) -> Self {
-        self.0.limits.iter().for_each(|limited| limited.table.set_max_callers(callers));
+        for limited in &self.0.limits {
+            match &limited.accounts {
+                Accounts::Short(table) => table.set_max_callers(callers),
+                Accounts::Long(long) => {
+                    self.0.inner.lock().ledger.usage_mut().set_max_callers(long.limit.bits(), callers)
+                }
+            }
+        }
         self
     }
 

@@ -1,0 +1,68 @@
+//! The per-caller quotas whose windows are longer than a minute. [`crate::usage`] counts them.
+
+use std::sync::Arc;
+
+use crate::quota::{LimitId, Quota, Timestamp, WindowLength};
+use crate::usage::Period;
+
+/// One such quota, without its amount.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct LongQuota {
+    pub(crate) limit: LimitId,
+    /// The windows in which it is counted.
+    slice: Quota,
+    /// Distinguishes the quotas of one limit whose windows can coincide, such as a calendar day and 24 hours.
+    number: u8,
+}
+
+impl LongQuota {
+    /// Returns `None` if the windows of `slice` last a minute or less.
+    pub(crate) fn new(limit: LimitId, slice: Quota, number: u8) -> Option<Self> {
+        Self::is_long(slice).then_some(Self { limit, slice: slice.with_amount(1), number })
+    }
+
+    pub(crate) fn is_long(slice: Quota) -> bool {
+        slice.window() > WindowLength::MINUTE
+    }
+
+    pub(crate) const fn slice(&self) -> Quota {
+        self.slice
+    }
+
+    /// Returns the name of the window that contains `at`. It is stored and sent, so it must never change.
+    pub(crate) fn period_at(&self, at: Timestamp) -> Period {
+        let window = self.slice.window_at(at);
+        let unit = self.slice.unit() as u8 | self.number << 4;
+        Period { limit: self.limit.bits(), unit, start: window.start(), end: window.end() }
+    }
+}
+
+/// The state of the per-caller windows that are longer than a minute, as one pod sees it.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct LongWindows {
+    /// Since when the fleet has counted. Usage before that was lost in a restart of all pods, if there was any.
+    pub counted_since: Timestamp,
+    /// The number of accounts, each of which is one caller in one window of one quota.
+    pub accounts: usize,
+    /// Whether this pod has a share. Without one it borrows from its peers for every request.
+    pub has_share: bool,
+    /// The quotas that have been defined on this pod.
+    pub limits: Vec<LongLimit>,
+}
+
+/// The number of callers in the current window of one quota.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct LongLimit {
+    /// The name of the per-caller limit or budget.
+    pub name: Arc<str>,
+    /// The name of the unit, which is `usd` for a budget.
+    pub unit: &'static str,
+    /// The nominal length of a window.
+    pub window: WindowLength,
+    /// The number of callers that have used the quota, on any pod.
+    pub callers: usize,
+    /// The number of callers from which new ones are rejected.
+    pub max_callers: usize,
+}

@@ -1,0 +1,179 @@
+//! The ledger's part in replicated usage ([`crate::usage`]): it supplies the members, the ticks and the transport.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::callers::STARTUP_WAIT;
+use crate::ledger::Ledger;
+use crate::ledger::limits::long::{LongLimit, LongQuota, LongWindows};
+use crate::ledger::message::caller_update::{CallerOp, CallerUpdate};
+use crate::ledger::message::{Message, ReplicaId, Target, Transmit};
+use crate::ledger::note::Note;
+use crate::ledger::roster::Blocked;
+use crate::quota::{Timestamp, split_name};
+use crate::usage::{self, PeerView, Replica, View};
+
+impl Ledger {
+    pub(crate) const fn usage(&self) -> &Replica {
+        &self.usage
+    }
+
+    pub(crate) const fn usage_mut(&mut self) -> &mut Replica {
+        &mut self.usage
+    }
+
+    /// Registers a long per-caller quota. `max_callers` applies unless the limit already has a maximum.
+    pub(crate) fn define_long_quota(&mut self, quota: LongQuota, name: &str, max_callers: usize, now: Timestamp) {
+        self.long_quotas.entry(quota).or_insert_with(|| name.into());
+        if self.usage.max_callers(quota.limit.bits()).is_none() {
+            self.usage.set_max_callers(quota.limit.bits(), max_callers);
+        }
+        if self.usage.awake_since().is_none() {
+            let now = self.time.advance(now);
+            self.usage.wake(now);
+            self.update_usage_view(now);
+        }
+    }
+
+    /// Records the peers whose gossip metadata shows that their release does not replicate usage. Call it before
+    /// [`Ledger::handle_versions`], which otherwise assumes that peers run the same release.
+    #[doc(hidden)]
+    pub fn handle_earlier_releases(&mut self, peers: &BTreeSet<ReplicaId>) {
+        self.usage_support.set_unsupported(peers);
+    }
+
+    /// Returns the state of the long per-caller windows, or `None` if the fleet has none.
+    pub(crate) fn long_windows(&self, now: Timestamp) -> Option<LongWindows> {
+        let limits = self.long_quotas.iter().map(|(quota, name)| {
+            let (name, is_budget) = split_name(name);
+            LongLimit {
+                name: name.into(),
+                unit: if is_budget { "usd" } else { quota.slice().unit().name() },
+                window: quota.slice().window(),
+                callers: self.usage.callers(&quota.period_at(now)),
+                max_callers: self.usage.max_callers(quota.limit.bits()).unwrap_or(usize::MAX),
+            }
+        });
+        Some(LongWindows {
+            counted_since: self.usage.awake_since().and(self.usage.counted_since())?,
+            accounts: self.usage.accounts(),
+            has_share: self.usage.is_active(),
+            limits: limits.collect(),
+        })
+    }
+
+    /// Passes the roster's members and their reachability to the usage replica.
+    pub(in crate::ledger) fn update_usage_view(&mut self, now: Timestamp) {
+        if self.usage.awake_since().is_none() {
+            return;
+        }
+        let takes_part = self.mailbox.takes_part();
+        let peers = self.roster.everybody().filter(|(id, _, gone)| {
+            let runs = gone.is_none() || self.peers.was_seen_recently(*id, self.time);
+            runs && takes_part && self.usage_support.of(*id) != Some(false)
+        });
+        let peers = peers.map(|(id, _, gone)| PeerView {
+            id: id.bits(),
+            is_leaving: gone.is_some(),
+            is_reachable: self.attached && self.usage_support.of(id).is_some() && self.is_reachable(id, now),
+        });
+        let peers: Vec<PeerView> = peers.collect();
+        let reachable = peers.iter().filter(|peer| peer.is_reachable);
+        let round_trips = reachable.filter_map(|peer| Some(self.peers.get(ReplicaId::from_bits(peer.id))?.rtt_ms));
+        let view = View {
+            round_trip: Duration::from_millis(round_trips.max().unwrap_or(0)).min(self.time.interval),
+            peers,
+            is_complete: (takes_part || !self.attached) && self.roster.knows_all(),
+            is_retired: self.roster.end().is_some(),
+            is_suspended: self.roster.is_clock_off() || self.roster.is_fenced(now),
+        };
+        self.usage.set_view(view, now);
+    }
+
+    /// Runs the periodic work of the usage replica, and warns once if the fleet has started without any usage.
+    pub(in crate::ledger) fn tick_usage(&mut self, now: Timestamp) {
+        self.usage_support.retain(|id| self.roster.knows(id));
+        if self.usage.accounts() > 0 {
+            self.usage.wake(now); // Peers may need the rows from this pod's log.
+        }
+        let Some(awake_since) = self.usage.awake_since() else { return };
+        self.update_usage_view(now);
+        self.usage.handle_tick(now);
+        let is_due = self.usage.is_active() && !self.long_quotas.is_empty();
+        if is_due
+            && !std::mem::replace(&mut self.has_checked_usage, true)
+            && self.usage.counted_since() >= Some(awake_since)
+        {
+            for (quota, name) in &self.long_quotas {
+                let (unit, window) = (quota.slice().unit(), quota.slice().window_at(now));
+                self.notes.add(Note::CallersRecounted { limit: name.clone(), unit, window });
+            }
+        }
+    }
+
+    /// Handles a peer's encoded usage message. Every pod stores all usage, even that of limits that it lacks.
+    pub(in crate::ledger) fn receive_usage(&mut self, from: ReplicaId, bytes: &[u8], now: Timestamp) {
+        let Some(message) = usage::Message::decode(bytes).filter(|_| self.roster.knows(from)) else { return };
+        if !self.usage.reaches(from.bits()) {
+            self.usage_support.set_supported(from);
+            self.usage.wake(now);
+            self.update_usage_view(now);
+        }
+        self.usage.handle_message(from.bits(), message, now);
+    }
+
+    pub(in crate::ledger) fn poll_usage_transmit(&mut self) -> Option<Transmit> {
+        let (to, message) = self.usage.poll_transmit()?;
+        Some(Transmit {
+            to: Target::Replica(ReplicaId::from_bits(to)),
+            message: Message::from_usage(&message.encode()),
+        })
+    }
+
+    /// Replies to a pod of an earlier release, which moves rights for a long window, so that it does not wait for a
+    /// timeout. This replica has no rights to give, and discards those that it is handed.
+    pub(in crate::ledger) fn decline_long_window(&mut self, from: ReplicaId, update: &CallerUpdate) {
+        let say = match update.say {
+            CallerOp::Ask { .. } => CallerOp::Give { left: 0, denied: 1, alone: false },
+            CallerOp::Recall => CallerOp::Return { left: 0 },
+            CallerOp::HandedOver { callers, .. } => CallerOp::Received { callers },
+            _ => return,
+        };
+        let reply = CallerUpdate { given: 0, had: update.given, owed: 0, say, ..*update };
+        self.outbox.send(Target::Replica(from), Message::Totals(reply));
+    }
+
+    /// Returns whether this replica has just started, and is about to get its share of the long windows.
+    pub(in crate::ledger) fn awaits_usage(&self, now: Timestamp) -> bool {
+        let started = self.roster.me().started();
+        let is_needed = self.usage.awake_since().is_some_and(|since| since.since(started) < STARTUP_WAIT);
+        is_needed && self.lacks_usage_share() && (now.since(started) < STARTUP_WAIT || self.usage.is_loading())
+    }
+
+    /// Returns the problem to show if this replica has been without a share of the long windows for long.
+    pub(in crate::ledger) fn usage_blocked(&self, now: Timestamp) -> Option<Blocked> {
+        let is_overdue = self.usage.awake_since().is_some_and(|since| now.since(since) >= STARTUP_WAIT);
+        (is_overdue && self.lacks_usage_share() && !self.usage.is_loading()).then(|| Blocked {
+            who: self.roster.me().to_string(),
+            why:
+                "this pod has no share of budgets and of per-caller windows longer than a minute, because some pod is \
+                  unreachable and may have usage that the others lack. It can only borrow from pods that have a share"
+                    .into(),
+            resolve: "restore the network to the unreachable pod. If you are sure that it is dead, run quotum forget \
+                      with its id or address"
+                .into(),
+        })
+    }
+
+    /// Returns whether the peers of this leaving replica have its usage. One whose release is not known yet may be the
+    /// only one that stays.
+    pub(in crate::ledger) fn has_passed_on_usage(&self, now: Timestamp) -> bool {
+        let is_new = |id: ReplicaId| self.usage_support.of(id).is_none() && self.is_reachable(id, now);
+        self.usage.has_left() && (self.usage.accounts() == 0 || !self.roster.peers().any(|(id, _)| is_new(id)))
+    }
+
+    fn lacks_usage_share(&self) -> bool {
+        let is_member = self.attached && self.mailbox.takes_part() && self.roster.end().is_none();
+        is_member && !self.long_quotas.is_empty() && !self.usage.is_active()
+    }
+}

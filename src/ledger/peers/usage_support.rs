@@ -1,0 +1,36 @@
+//! Which peers run a release that replicates usage ([`crate::usage`]).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::ledger::message::ReplicaId;
+
+/// What is known about each peer's support.
+#[derive(Debug, Default)]
+pub(in crate::ledger) struct UsageSupport {
+    known: BTreeMap<ReplicaId, bool>,
+}
+
+impl UsageSupport {
+    /// Returns `None` until the peer's gossip metadata or one of its usage messages has arrived.
+    pub(in crate::ledger) fn of(&self, id: ReplicaId) -> Option<bool> {
+        self.known.get(&id).copied()
+    }
+
+    pub(in crate::ledger) fn set_supported(&mut self, id: ReplicaId) {
+        self.known.insert(id, true);
+    }
+
+    /// Records peers whose metadata lacks the announcement, unless they have sent a usage message.
+    pub(in crate::ledger) fn set_unsupported(&mut self, ids: &BTreeSet<ReplicaId>) {
+        ids.iter().for_each(|id| _ = self.known.entry(*id).or_insert(false));
+    }
+
+    /// Records, for the peers about which nothing else is known, whether their wire version allows it.
+    pub(in crate::ledger) fn assume(&mut self, peers: impl Iterator<Item = (ReplicaId, bool)>) {
+        peers.for_each(|(id, is_supported)| _ = self.known.entry(id).or_insert(is_supported));
+    }
+
+    pub(in crate::ledger) fn retain(&mut self, is_known: impl Fn(ReplicaId) -> bool) {
+        self.known.retain(|id, _| is_known(*id));
+    }
+}

@@ -1,0 +1,96 @@
+//! Reservations in per-caller windows longer than a minute, which [`crate::usage`] counts.
+//!
+//! These take the limiter's lock. They have no lock-free wallet, because a pod's share changes with every peer's usage.
+
+use std::future::Future;
+use std::pin::Pin;
+use std::task::{Context, Poll, Waker};
+
+use crate::ledger::LongQuota;
+use crate::limiter::shared::{Core, Inner, UsageWaiter};
+use crate::quota::{CallerId, Timestamp};
+use crate::usage::{AccountKey, Outcome, Rejection, Request, Ticket};
+
+/// Returns the name of a caller's account in the window that contains `at`.
+pub(super) fn account(quota: &LongQuota, caller: CallerId, at: Timestamp) -> AccountKey {
+    AccountKey { caller: [(caller.bits() >> 64) as u64, caller.bits() as u64], period: quota.period_at(at) }
+}
+
+impl Inner {
+    /// Runs `act` under the limiter's lock, then wakes the cluster loop and the requests that were decided.
+    pub(super) fn with_usage<R>(&self, act: impl FnOnce(&mut Core, Timestamp) -> R) -> R {
+        let now = self.now_for_callers();
+        let mut core = self.lock();
+        let due = |core: &Core| core.ledger.usage().poll_timeout().unwrap_or(Timestamp::NEVER);
+        let before = due(&core);
+        let result = act(&mut core, now);
+        core.parked |= due(&core) < before;
+        let wake = core.take_served();
+        drop(core);
+        wake.into_iter().for_each(Waker::wake);
+        result
+    }
+
+    /// Reserves from an account. Returns a future if the request has to wait for a loan.
+    pub(super) fn reserve_long(&self, request: Request) -> Result<Option<Decision<'_>>, Rejection> {
+        self.with_usage(|core, now| {
+            let may_wait = request.may_wait && core.ledger.is_driven();
+            match core.ledger.usage_mut().reserve(Request { may_wait, ..request }, now) {
+                Outcome::Admitted => Ok(None),
+                Outcome::Denied(why) => Err(why),
+                Outcome::Queued(ticket) => Ok(Some(Decision::new(self, core, ticket, Some(request)))),
+            }
+        })
+    }
+
+    /// Starts to wait until the reservations so far are on a second pod and in the log. `None` if there is no need to.
+    pub(super) fn await_backup(&self) -> Option<Decision<'_>> {
+        self.with_usage(|core, now| {
+            let ticket = core.ledger.is_driven().then(|| core.ledger.usage_mut().await_backup(now))??;
+            Some(Decision::new(self, core, ticket, None))
+        })
+    }
+}
+
+/// A future for the result of a request that waits. Dropping it cancels or refunds the reservation, if it is one.
+pub(super) struct Decision<'a> {
+    inner: &'a Inner,
+    /// `None` once the result has been returned.
+    ticket: Option<Ticket>,
+    request: Option<Request>,
+}
+
+impl<'a> Decision<'a> {
+    fn new(inner: &'a Inner, core: &mut Core, ticket: Ticket, request: Option<Request>) -> Self {
+        core.usage_waiters.insert(ticket, UsageWaiter::Waiting(Waker::noop().clone()));
+        Self { inner, ticket: Some(ticket), request }
+    }
+}
+
+impl Future for Decision<'_> {
+    type Output = Result<(), Rejection>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let Some(ticket) = self.ticket else { return Poll::Pending };
+        let mut core = self.inner.lock();
+        if let Some(UsageWaiter::Decided(decision)) = core.usage_waiters.remove(&ticket) {
+            self.ticket = None;
+            return Poll::Ready(decision);
+        }
+        core.usage_waiters.insert(ticket, UsageWaiter::Waiting(cx.waker().clone()));
+        Poll::Pending
+    }
+}
+
+impl Drop for Decision<'_> {
+    fn drop(&mut self) {
+        let Some(ticket) = self.ticket else { return };
+        self.inner.with_usage(|core, now| match (core.usage_waiters.remove(&ticket), self.request) {
+            (Some(UsageWaiter::Decided(Ok(()))), Some(Request { key, limit, cost, .. })) => {
+                core.ledger.usage_mut().settle(key, limit, (cost, 0), now);
+            }
+            (_, Some(request)) => core.ledger.usage_mut().cancel(request.key, ticket),
+            (_, None) => {}
+        });
+    }
+}

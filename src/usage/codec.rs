@@ -1,0 +1,246 @@
+//! The encoding of usage messages. It is the content of wire addition 39 (`cluster/wire.rs`).
+//!
+//! Numbers are unsigned LEB128 unless a width is given. Fixed widths are little-endian. A reader skips a message of an
+//! unknown kind, unknown flags, and any bytes after the known fields.
+//!
+//! ```text
+//! message = 0 status | 1 updates | 2 ack | 3 ask | 4 reply | 5 received | 6 pull | 7 page
+//! status  = version echo digest:8 writer flags       1 wants reply, 2 active, 4 settled, 8 counts dead, 16 counts you
+//! updates = from to count (key row (0 | 1 count row*))*
+//! ack     = from to backup count (key row)*
+//! ask     = id key limit want
+//! reply   = ask key row (0 | 1 number oldest amount) credit in_flight busy
+//! pull    = id prefix:8 depth hash:8 (0 | 1 key writer)
+//! page    = id next count (key writer charged refunded)*
+//! row     = writer charged refunded unproposed
+//! key     = caller:16 index [limit:8 unit start end]
+//! writer  = index [id:8]
+//! ```
+//!
+//! A message spells out each window and each writer once. `index` counts the distinct ones in order of appearance, and
+//! the fields follow only if it is a new one.
+
+use super::key::{AccountKey, Period, Record, Writer};
+use super::message::{Loan, Message, Next, Range, Reply, Span, Status, Update};
+use super::rule::Row;
+use crate::quota::Timestamp;
+
+impl Message {
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let mut out = Encoder::default();
+        match self {
+            Self::Status(status) => {
+                let Status { wants_reply, is_active, is_settled, counts_dead, counts_you, .. } = *status;
+                let flags = [wants_reply, is_active, is_settled, counts_dead, counts_you];
+                out.numbers([0, status.version, status.echo]).word(status.digest).writer(status.writer);
+                out.numbers([flags.iter().rev().fold(0, |bits, flag| bits << 1 | u64::from(*flag))]);
+            }
+            Self::Updates { span, updates } => {
+                out.numbers([1, span.from, span.to, updates.len() as u64]);
+                for Update { key, row, proposal } in updates {
+                    out.key(key).row(row).numbers([proposal.is_some().into()]);
+                    if let Some(included) = proposal {
+                        included.iter().fold(out.numbers([included.len() as u64]), Encoder::row);
+                    }
+                }
+            }
+            Self::Ack { span, is_backup, objections } => {
+                out.numbers([2, span.from, span.to, (*is_backup).into(), objections.len() as u64]);
+                objections.iter().fold(&mut out, |out, (key, row)| out.key(key).row(row));
+            }
+            Self::Ask { id, key, limit, want } => _ = out.numbers([3, *id]).key(key).numbers([*limit, *want]),
+            Self::Reply(reply) => {
+                out.numbers([4, reply.ask]).key(&reply.key).row(&reply.row).numbers([reply.loan.is_some().into()]);
+                if let Some(Loan { number, oldest, amount }) = reply.loan {
+                    out.numbers([number, oldest, amount]);
+                }
+                out.numbers([reply.credit, reply.in_flight, reply.is_busy.into()]);
+            }
+            Self::Received { number } => _ = out.numbers([5, *number]),
+            Self::Pull { id, range, hash } => {
+                out.numbers([6, *id]).word(range.prefix).numbers([range.depth.into()]).word(*hash);
+                out.numbers([range.after.is_some().into()]);
+                if let Some((key, writer)) = &range.after {
+                    out.key(key).writer(*writer);
+                }
+            }
+            Self::Page { id, next, records } => {
+                out.numbers([7, *id, *next as u64, records.len() as u64]);
+                for record in records {
+                    out.key(&record.key).writer(record.writer).numbers([record.charged, record.refunded]);
+                }
+            }
+        }
+        out.bytes
+    }
+
+    /// Returns `None` if the bytes are malformed, or a kind of message that this release does not know.
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        let input = &mut Decoder { bytes, periods: Vec::new(), writers: Vec::new() };
+        Some(match input.number()? {
+            0 => Self::Status(input.status()?),
+            1 => Self::Updates { span: input.span()?, updates: input.list(Decoder::update)? },
+            2 => Self::Ack {
+                span: input.span()?,
+                is_backup: input.flag()?,
+                objections: input.list(|input| Some((input.key()?, input.row()?)))?,
+            },
+            3 => Self::Ask { id: input.number()?, key: input.key()?, limit: input.number()?, want: input.number()? },
+            4 => Self::Reply(input.reply()?),
+            5 => Self::Received { number: input.number()? },
+            6 => {
+                let (id, prefix) = (input.number()?, input.word()?);
+                let depth = u8::try_from(input.number()?).ok().filter(|depth| *depth <= Range::MAX_DEPTH)?;
+                let hash = input.word()?;
+                let after = if input.flag()? { Some((input.key()?, input.writer()?)) } else { None };
+                Self::Pull { id, range: Range { prefix, depth, after }, hash }
+            }
+            7 => Self::Page {
+                id: input.number()?,
+                next: *[Next::Nothing, Next::More, Next::Parts].get(usize::try_from(input.number()?).ok()?)?,
+                records: input.list(Decoder::record)?,
+            },
+            _ => return None,
+        })
+    }
+}
+
+#[derive(Default)]
+struct Encoder {
+    bytes: Vec<u8>,
+    periods: Vec<Period>,
+    writers: Vec<Writer>,
+}
+
+impl Encoder {
+    fn numbers<const N: usize>(&mut self, numbers: [u64; N]) -> &mut Self {
+        for mut number in numbers {
+            while number >= 0x80 {
+                self.bytes.push(number as u8 | 0x80);
+                number >>= 7;
+            }
+            self.bytes.push(number as u8);
+        }
+        self
+    }
+
+    fn word(&mut self, word: u64) -> &mut Self {
+        self.bytes.extend_from_slice(&word.to_le_bytes());
+        self
+    }
+
+    fn key(&mut self, AccountKey { caller, period }: &AccountKey) -> &mut Self {
+        let (index, is_new) = index_in(&mut self.periods, *period);
+        self.word(caller[0]).word(caller[1]).numbers([index]);
+        if is_new {
+            self.word(period.limit).numbers([period.unit.into(), period.start.unix_ms(), period.end.unix_ms()]);
+        }
+        self
+    }
+
+    fn writer(&mut self, writer: Writer) -> &mut Self {
+        let (index, is_new) = index_in(&mut self.writers, writer);
+        self.numbers([index]);
+        if is_new { self.word(writer) } else { self }
+    }
+
+    fn row(&mut self, row: &Row) -> &mut Self {
+        self.writer(row.writer).numbers([row.charged, row.refunded, row.unproposed])
+    }
+}
+
+/// Returns the index of a value, and whether it had to be added.
+fn index_in<T: PartialEq>(seen: &mut Vec<T>, value: T) -> (u64, bool) {
+    let known = seen.iter().position(|other| *other == value);
+    let index = known.unwrap_or(seen.len());
+    seen.extend(known.is_none().then_some(value));
+    (index as u64, known.is_none())
+}
+
+struct Decoder<'a> {
+    bytes: &'a [u8],
+    periods: Vec<Period>,
+    writers: Vec<Writer>,
+}
+
+impl Decoder<'_> {
+    fn number(&mut self) -> Option<u64> {
+        let length = 1 + self.bytes.iter().take(10).position(|byte| byte & 0x80 == 0)?;
+        let (digits, rest) = self.bytes.split_at(length);
+        self.bytes = rest;
+        digits.iter().rev().fold(0, |number, digit| number << 7 | u128::from(digit & 0x7f)).try_into().ok()
+    }
+
+    fn word(&mut self) -> Option<u64> {
+        let (word, rest) = self.bytes.split_first_chunk()?;
+        self.bytes = rest;
+        Some(u64::from_le_bytes(*word))
+    }
+
+    fn flag(&mut self) -> Option<bool> {
+        Some(self.number()? & 1 == 1)
+    }
+
+    fn time(&mut self) -> Option<Timestamp> {
+        self.number().map(Timestamp::from_unix_ms)
+    }
+
+    /// Reads a count and that many items. Every item takes input, so a forged count allocates nothing.
+    fn list<T>(&mut self, item: impl Fn(&mut Self) -> Option<T>) -> Option<Vec<T>> {
+        (0..self.number()?).map(|_| item(self)).collect()
+    }
+
+    fn key(&mut self) -> Option<AccountKey> {
+        let (caller, index) = ([self.word()?, self.word()?], usize::try_from(self.number()?).ok()?);
+        if index == self.periods.len() {
+            let (limit, unit) = (self.word()?, self.number()?.try_into().ok()?);
+            let period = Period { limit, unit, start: self.time()?, end: self.time()? };
+            self.periods.push(period);
+        }
+        Some(AccountKey { caller, period: *self.periods.get(index)? })
+    }
+
+    fn writer(&mut self) -> Option<Writer> {
+        let index = usize::try_from(self.number()?).ok()?;
+        if index == self.writers.len() {
+            let writer = self.word()?;
+            self.writers.push(writer);
+        }
+        self.writers.get(index).copied()
+    }
+
+    fn row(&mut self) -> Option<Row> {
+        let (writer, charged, refunded) = (self.writer()?, self.number()?, self.number()?);
+        Some(Row { writer, charged, refunded, unproposed: self.number()? })
+    }
+
+    fn record(&mut self) -> Option<Record> {
+        Some(Record { key: self.key()?, writer: self.writer()?, charged: self.number()?, refunded: self.number()? })
+    }
+
+    fn span(&mut self) -> Option<Span> {
+        Some(Span { from: self.number()?, to: self.number()? })
+    }
+
+    fn update(&mut self) -> Option<Update> {
+        let (key, row) = (self.key()?, self.row()?);
+        Some(Update { key, row, proposal: if self.flag()? { Some(self.list(Self::row)?) } else { None } })
+    }
+
+    fn status(&mut self) -> Option<Status> {
+        let (version, echo, digest, writer) = (self.number()?, self.number()?, self.word()?, self.writer()?);
+        let flags = self.number()?;
+        let [wants_reply, is_active, is_settled, counts_dead, counts_you] =
+            std::array::from_fn(|bit| flags >> bit & 1 == 1);
+        Some(Status { version, echo, wants_reply, digest, writer, is_active, is_settled, counts_dead, counts_you })
+    }
+
+    fn reply(&mut self) -> Option<Reply> {
+        let (ask, key, row) = (self.number()?, self.key()?, self.row()?);
+        let loan = match self.flag()? {
+            true => Some(Loan { number: self.number()?, oldest: self.number()?, amount: self.number()? }),
+            false => None,
+        };
+        Some(Reply { ask, key, row, loan, credit: self.number()?, in_flight: self.number()?, is_busy: self.flag()? })
+    }
+}

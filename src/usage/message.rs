@@ -1,0 +1,148 @@
+//! The messages that pods exchange about usage. Any of them may be lost, duplicated or reordered.
+
+use super::key::{AccountKey, Record, Writer};
+use super::rule::Row;
+
+/// A message from one pod to another.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Message {
+    Status(Status),
+    /// The sender's rows of the accounts in a part of its stream of changes.
+    Updates {
+        span: Span,
+        updates: Vec<Update>,
+    },
+    /// The reply to `Updates`. It accepts every proposal in them, except for the accounts in `objections`.
+    Ack {
+        span: Span,
+        is_backup: bool,
+        objections: Vec<(AccountKey, Row)>,
+    },
+    /// A request for a loan of up to `want`, and for the receiver's row.
+    Ask {
+        id: u64,
+        key: AccountKey,
+        limit: u64,
+        want: u64,
+    },
+    Reply(Reply),
+    /// Acknowledges the loan with this number.
+    Received {
+        number: u64,
+    },
+    /// A request for the rows in a range, unless their hash equals `hash`.
+    Pull {
+        id: u64,
+        range: Range,
+        hash: u64,
+    },
+    /// The reply to `Pull`.
+    Page {
+        id: u64,
+        next: Next,
+        records: Vec<Record>,
+    },
+}
+
+/// A pod's view of the members.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Status {
+    /// Grows whenever another field changes, except for `echo` and `wants_reply`.
+    pub(super) version: u64,
+    /// The latest version of the receiver's status that the sender has seen.
+    pub(super) echo: u64,
+    pub(super) wants_reply: bool,
+    /// A hash of the running members.
+    pub(super) digest: u64,
+    pub(super) writer: Writer,
+    /// The sender has a share.
+    pub(super) is_active: bool,
+    /// The sender's pending usage fits in its share among these members.
+    pub(super) is_settled: bool,
+    /// The sender still counts a dead member, because it may lack that member's last rows.
+    pub(super) counts_dead: bool,
+    /// The sender counts the receiver as a member.
+    pub(super) counts_you: bool,
+}
+
+/// The positions in a stream after `from`, up to and including `to`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Span {
+    pub(super) from: u64,
+    pub(super) to: u64,
+}
+
+impl Span {
+    pub(super) const fn contains(self, position: u64) -> bool {
+        self.from < position && position <= self.to
+    }
+}
+
+/// The sender's row of one account.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Update {
+    pub(super) key: AccountKey,
+    pub(super) row: Row,
+    /// Set if this is a proposal. It holds the rows of the pods that objected to earlier ones.
+    pub(super) proposal: Option<Vec<Row>>,
+}
+
+/// The reply to `Ask`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Reply {
+    pub(super) ask: u64,
+    pub(super) key: AccountKey,
+    pub(super) row: Row,
+    pub(super) loan: Option<Loan>,
+    /// The credit that the sender still has.
+    pub(super) credit: u64,
+    /// What the sender's requests in flight have reserved.
+    pub(super) in_flight: u64,
+    /// The sender is borrowing too, or has no share yet, so it may be able to lend more in a moment.
+    pub(super) is_busy: bool,
+}
+
+/// Quota that the sender has charged to its row, for the receiver to spend.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Loan {
+    pub(super) number: u64,
+    /// The receiver has acknowledged all loans before this one.
+    pub(super) oldest: u64,
+    pub(super) amount: u64,
+}
+
+/// The accounts whose caller hash starts with the first `depth` hex digits of `prefix`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Range {
+    pub(super) prefix: u64,
+    pub(super) depth: u8,
+    /// If set, only the rows after this one.
+    pub(super) after: Option<(AccountKey, Writer)>,
+}
+
+impl Range {
+    pub(super) const MAX_DEPTH: u8 = 16;
+
+    /// Returns the lowest and the highest caller hash in the range.
+    pub(super) fn bounds(&self) -> (u64, u64) {
+        let free = u64::MAX.checked_shr(4 * u32::from(self.depth)).unwrap_or(0);
+        (self.prefix & !free, self.prefix | free)
+    }
+
+    /// Returns the 16 ranges that make up this one, or nothing at the maximum depth.
+    pub(super) fn parts(&self) -> impl Iterator<Item = Self> + use<> {
+        let (low, depth) = (self.bounds().0, self.depth + 1);
+        let digits = 0..if depth <= Self::MAX_DEPTH { 16 } else { 0 };
+        digits.map(move |digit| Self { prefix: low | digit << (64 - 4 * u32::from(depth)), depth, after: None })
+    }
+}
+
+/// What the receiver of a `Page` must request next.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Next {
+    Nothing = 0,
+    /// The rows after the last one in the page.
+    More = 1,
+    /// Each part of the range.
+    Parts = 2,
+}

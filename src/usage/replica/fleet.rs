@@ -1,0 +1,185 @@
+//! Joining and leaving: applying the roster's view, exchanging statuses, and pulling peers' rows.
+
+use super::Replica;
+use crate::quota::Timestamp;
+use crate::usage::key::{AccountKey, Period, PodId, Record, Writer};
+use crate::usage::members::{Members, NO_WRITER, Peer, View};
+use crate::usage::message::{Message, Next, Status};
+
+/// The number of pull requests without a reply, over all peers. Their replies fit in the socket's buffer.
+const MAX_PULLS: usize = 16;
+
+/// The account that holds the time since which the fleet has counted. Its one row has `u64::MAX` minus that time, so
+/// the earliest time wins a merge, and the time is replicated and stored like any usage.
+const COUNTED_SINCE: AccountKey = AccountKey {
+    caller: [0, 0],
+    period: Period { limit: 0, unit: u8::MAX, start: Timestamp::ZERO, end: Timestamp::NEVER },
+};
+
+impl Replica {
+    /// Starts the protocol. Call [`Replica::set_view`] next.
+    pub(crate) fn wake(&mut self, now: Timestamp) {
+        self.advance(now);
+        if self.awake_since.is_none() {
+            self.awake_since = Some(self.now);
+            let charged = u64::MAX - self.now.unix_ms();
+            self.restore(Record { key: COUNTED_SINCE, writer: NO_WRITER, charged, refunded: 0 }, now);
+        }
+    }
+
+    pub(crate) const fn awake_since(&self) -> Option<Timestamp> {
+        self.awake_since
+    }
+
+    /// Returns since when the fleet has counted usage. Anything earlier is lost.
+    pub(crate) fn counted_since(&self) -> Option<Timestamp> {
+        let row = self.table.get(&COUNTED_SINCE)?.get(NO_WRITER);
+        Some(Timestamp::from_unix_ms(u64::MAX - row.charged))
+    }
+
+    pub(crate) fn accounts(&self) -> usize {
+        self.table.len() - usize::from(self.table.get(&COUNTED_SINCE).is_some())
+    }
+
+    /// Returns whether this pod has a share.
+    pub(crate) const fn is_active(&self) -> bool {
+        self.members.is_active()
+    }
+
+    /// Returns whether this pod has no share yet, and is fetching rows from a reachable peer.
+    pub(crate) fn is_loading(&self) -> bool {
+        !self.is_active() && self.members.others().any(|peer| peer.is_reachable && peer.pull.is_under_way())
+    }
+
+    /// Returns whether the latest view had this peer as reachable.
+    pub(crate) fn reaches(&self, id: PodId) -> bool {
+        self.members.peers.get(&id).is_some_and(|peer| peer.is_reachable)
+    }
+
+    /// Returns whether this retired pod can exit: all reachable peers have its rows and loans, and it has no credit.
+    pub(crate) fn has_left(&self) -> bool {
+        let has_all = |peer: &Peer| {
+            let has_removed = !peer.is_staying() || peer.status.is_some_and(|status| !status.counts_you);
+            has_removed && peer.cursor.acked >= self.stream.end && peer.loans.lent.is_empty()
+        };
+        let mut reachable = self.members.peers.values().filter(|peer| peer.is_reachable).peekable();
+        reachable.peek().is_none() || (self.changed.is_empty() && self.parked.is_empty() && reachable.all(has_all))
+    }
+
+    /// Turns a standalone pod into one that has yet to join a fleet. What it has counted stays counted.
+    pub(crate) fn attach(&mut self, me: PodId) {
+        self.forget_pending(self.members.writer());
+        self.members = Members::new(me);
+    }
+
+    /// Applies the roster's view of the fleet.
+    pub(crate) fn set_view(&mut self, view: View, now: Timestamp) {
+        self.advance(now);
+        let has_changed = View { round_trip: view.round_trip, ..self.members.view.clone() } != view;
+        if view.peers.is_empty() {
+            self.stream.copied = self.stream.end;
+            self.changed.clear();
+        }
+        if self.members.apply(view, self.stream.copied, self.last_id + 1) {
+            let writer = self.members.writer();
+            let has_pending = |key: &&AccountKey| self.read(key, |rows, own| own.pending(rows, writer) > 0);
+            self.unsettled = self.open.keys().filter(has_pending).copied().collect();
+        }
+        self.review(has_changed);
+    }
+
+    pub(super) fn receive_status(&mut self, from: PodId, status: Status) {
+        if self.members.receive(from, status) {
+            let rows = self.members.peers.get_mut(&from).map(|peer| std::mem::take(&mut peer.unproposed));
+            self.count_fully(rows.into_iter().flatten());
+        }
+        self.review(false);
+    }
+
+    pub(super) fn receive_page(&mut self, from: PodId, id: u64, next: Next, records: &[Record]) {
+        records.iter().for_each(|record| self.restore(*record, self.now));
+        let Some(peer) = self.members.peers.get_mut(&from) else { return };
+        peer.pull.receive(id, next, records.last());
+        if peer.pull.is_done() { self.review(false) } else { self.send_pulls() }
+    }
+
+    /// Tells the peers if this pod's pending usage has come to fit its share.
+    pub(super) fn announce_settled(&mut self) {
+        if self.unsettled.is_empty() != self.members.is_settled() {
+            self.review(false);
+        }
+    }
+
+    /// Repeats the statuses and pull requests that have had no reply.
+    pub(super) fn resend_to_members(&mut self) {
+        let (timeout, now) = (self.retry_delay(), self.now);
+        self.members.peers.values_mut().for_each(|peer| peer.pull.expire(timeout, now));
+        self.announce_settled();
+        self.send_statuses(true);
+        self.send_pulls();
+    }
+
+    pub(super) fn send_statuses(&mut self, resends: bool) {
+        let statuses = self.members.take_statuses(resends).into_iter();
+        self.outbox.extend(statuses.map(|(to, status)| (to, Message::Status(status))));
+    }
+
+    /// Takes the next steps after anything about the members has changed.
+    fn review(&mut self, has_view_changed: bool) {
+        let summary = |members: &Members| (members.is_active(), members.is_healthy, members.others().count());
+        let (before, version) = (summary(&self.members), self.members.view_version());
+        let rows = self.members.remove_gone();
+        self.count_fully(rows);
+        if self.members.has_lost_writer() {
+            self.forget_pending(self.members.writer());
+            self.members.drop_writer();
+        }
+        self.members.review(self.unsettled.is_empty(), self.table.writers());
+        if version != self.members.view_version() {
+            for key in std::mem::take(&mut self.proposals).into_values() {
+                self.withdraw(key);
+                self.parked.insert(key);
+            }
+        }
+        self.send_statuses(false);
+        self.send_pulls();
+        if has_view_changed || before != summary(&self.members) || version != self.members.view_version() {
+            self.resume_parked();
+            let waiting = self.timers.iter().filter(|(_, key)| self.open.get(key).is_some_and(|it| it.round.is_some()));
+            waiting.map(|(_, key)| *key).collect::<Vec<_>>().into_iter().for_each(|key| self.service(key));
+            if !self.barriers.is_empty() {
+                self.resend_updates();
+                self.release_barriers();
+            }
+        }
+    }
+
+    /// Requests ranges from one peer after another, so that the later peers' ranges mostly match already.
+    fn send_pulls(&mut self) {
+        let reachable = self.members.peers.values().filter(|peer| peer.is_reachable);
+        let mut room = MAX_PULLS.saturating_sub(reachable.map(|peer| peer.pull.in_flight()).sum());
+        for (to, peer) in self.members.peers.iter_mut().filter(|(_, peer)| peer.is_reachable) {
+            while room > 0
+                && let Some(request) = peer.pull.request(self.last_id + 1, &self.table, self.now)
+            {
+                (self.last_id, room) = (self.last_id + 1, room - 1);
+                self.outbox.push_back((*to, request));
+            }
+        }
+    }
+
+    fn count_fully(&mut self, rows: impl IntoIterator<Item = (AccountKey, Writer)>) {
+        for (key, writer) in rows {
+            self.table.edit((key, writer), false, |rows| rows.count_fully(writer));
+        }
+    }
+
+    /// Makes the rows of this pod's writer id ordinary usage, before the pod changes to another id.
+    fn forget_pending(&mut self, writer: Writer) {
+        for key in self.open.keys().copied().collect::<Vec<_>>() {
+            self.count_fully([(key, writer)]);
+            self.confirm(key);
+            self.parked.insert(key);
+        }
+    }
+}

@@ -1,0 +1,51 @@
+//! The interface to the usage log, which stores rows on disk.
+
+use super::Replica;
+use crate::quota::Timestamp;
+use crate::usage::journal::Journal;
+use crate::usage::key::Record;
+use crate::usage::message::Range;
+use crate::usage::rule::Row;
+use crate::usage::table::record;
+
+impl Replica {
+    /// Starts to list changed rows for [`Replica::take_records`]. Call it after restoring the stored rows.
+    pub(crate) fn enable_log(&mut self) {
+        self.table.journal.get_or_insert_with(Journal::default);
+    }
+
+    /// Merges a stored row, or one that a peer has copied from its table.
+    pub(crate) fn restore(&mut self, Record { key, writer, charged, refunded }: Record, now: Timestamp) {
+        self.advance(now);
+        // The same row may have arrived from its writer, with the part that is unproposed.
+        let known = self.table.row(&key, writer);
+        if charged > known.charged || refunded > known.refunded {
+            self.merge(key, Row { writer, charged, refunded, unproposed: 0 }, false);
+        }
+    }
+
+    /// Returns whether a row that a request of this pod depends on has yet to be taken for writing.
+    pub(crate) fn has_urgent_records(&self) -> bool {
+        self.table.journal.as_ref().is_some_and(Journal::has_urgent)
+    }
+
+    /// Takes the changed rows that requests depend on, and up to `max` others. Also returns the number to pass to
+    /// [`Replica::handle_logged`].
+    pub(crate) fn take_records(&mut self, max: usize) -> (Vec<Record>, u64) {
+        let (rows, batch) = self.table.journal.as_mut().map(|journal| journal.take(max)).unwrap_or_default();
+        let records = rows.into_iter().map(|(key, writer)| record(key, &self.table.row(&key, writer)));
+        (records.filter(|record| record.charged > 0 || record.refunded > 0).collect(), batch)
+    }
+
+    /// Records that a batch and all before it have been written, or cannot be.
+    pub(crate) fn handle_logged(&mut self, batch: u64) {
+        self.table.journal.iter_mut().for_each(|journal| journal.set_written(batch));
+        self.release_barriers();
+    }
+
+    /// Returns up to `max` rows in order, starting after `last`, or at the first row.
+    pub(crate) fn records_after(&self, last: Option<&Record>, max: usize) -> Vec<Record> {
+        let range = Range { after: last.map(|last| (last.key, last.writer)), ..Range::default() };
+        self.table.records(range).take(max).collect()
+    }
+}

@@ -1,0 +1,461 @@
+//! A fleet of replicas with a simulated network and roster, and tests of single situations.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::quota::{Timestamp, mix};
+use crate::usage::key::PodId;
+use crate::usage::{AccountKey, Message, Outcome, PeerView, Period, Record, Rejection, Replica, Request, Ticket, View};
+
+const START: Timestamp = Timestamp::from_unix_ms(1_800_000_000_000);
+const DAY: Duration = Duration::from_secs(86_400);
+
+pub(super) fn account(caller: u64) -> AccountKey {
+    let period = Period { limit: 7, unit: 0, start: START, end: START.plus(DAY) };
+    AccountKey { caller: [mix(caller + 1), mix(!caller)], period }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Life {
+    Running,
+    Leaving,
+    /// It has stopped, and the roster does not know.
+    Crashed,
+    Dead,
+}
+
+pub(super) struct Pod {
+    pub(super) replica: Replica,
+    pub(super) life: Life,
+    /// The requests that wait for quota (`false`) or for their backup (`true`).
+    waiting: BTreeMap<Ticket, (Request, bool)>,
+    /// The requests that were admitted and have not been settled.
+    pub(super) admitted: Vec<Request>,
+    rejected: Vec<Rejection>,
+}
+
+impl Pod {
+    pub(super) fn runs(&self) -> bool {
+        matches!(self.life, Life::Running | Life::Leaving)
+    }
+}
+
+pub(super) struct Fleet {
+    pub(super) now: Timestamp,
+    pub(super) pods: Vec<Pod>,
+    pub(super) network: Vec<(usize, usize, Vec<u8>)>,
+    pub(super) cut: BTreeSet<(usize, usize)>,
+    /// What the clients have been granted, less their refunds.
+    pub(super) reserved: BTreeMap<AccountKey, u64>,
+    pub(super) bytes: usize,
+}
+
+const fn id(pod: usize) -> PodId {
+    pod as PodId + 1
+}
+
+impl Fleet {
+    pub(super) fn new(pods: usize) -> Self {
+        let (network, cut, reserved) = Default::default();
+        let mut fleet = Self { now: START, pods: Vec::new(), network, cut, reserved, bytes: 0 };
+        (0..pods).for_each(|_| _ = fleet.start(&[]));
+        fleet.run(2);
+        fleet
+    }
+
+    pub(super) fn start(&mut self, log: &[Record]) -> usize {
+        let mut replica = Replica::new(id(self.pods.len()), self.now);
+        log.iter().for_each(|record| replica.restore(*record, self.now));
+        replica.wake(self.now);
+        let (waiting, admitted, rejected) = Default::default();
+        self.pods.push(Pod { replica, life: Life::Running, waiting, admitted, rejected });
+        self.pods.len() - 1
+    }
+
+    pub(super) fn running(&self) -> Vec<usize> {
+        (0..self.pods.len()).filter(|pod| self.pods[*pod].runs()).collect()
+    }
+
+    /// Brings one pod's roster up to date.
+    pub(super) fn look(&mut self, pod: usize) {
+        let listed = self.pods.iter().enumerate().filter(|(other, it)| *other != pod && it.life != Life::Dead);
+        let peers = listed.map(|(other, it)| PeerView {
+            id: id(other),
+            is_leaving: it.life == Life::Leaving,
+            is_reachable: it.runs() && !self.cut.contains(&(pod, other)) && !self.cut.contains(&(other, pod)),
+        });
+        let is_retired = self.pods[pod].life == Life::Leaving;
+        let view = View { peers: peers.collect(), is_complete: true, is_retired, ..View::default() };
+        self.pods[pod].replica.set_view(view, self.now);
+        self.drain(pod);
+    }
+
+    pub(super) fn leave(&mut self, pod: usize) {
+        self.pods[pod].life = Life::Leaving;
+        self.look(pod);
+    }
+
+    pub(super) fn isolate(&mut self, side: &[usize]) {
+        for (a, b) in side.iter().flat_map(|a| (0..64).filter(|b| !side.contains(b)).map(|b| (*a, b))) {
+            self.cut.extend([(a, b), (b, a)]);
+        }
+    }
+
+    /// Collects a pod's decisions and messages.
+    pub(super) fn drain(&mut self, pod: usize) {
+        while let Some((ticket, decision)) = self.pods[pod].replica.poll_decision() {
+            let (request, is_reserved) = self.pods[pod].waiting.remove(&ticket).unwrap();
+            match decision {
+                Ok(()) if is_reserved => self.grant(pod, request),
+                Ok(()) => self.back_up(pod, request),
+                Err(why) => {
+                    let me = &mut self.pods[pod];
+                    me.rejected.push(why);
+                    me.replica.settle(request.key, request.limit, (request.cost * u64::from(is_reserved), 0), self.now);
+                }
+            }
+        }
+        while let Some((to, message)) = self.pods[pod].replica.poll_transmit() {
+            let bytes = message.encode();
+            self.bytes += bytes.len();
+            self.network.push((pod, to as usize - 1, bytes));
+        }
+    }
+
+    fn back_up(&mut self, pod: usize, request: Request) {
+        match self.pods[pod].replica.await_backup(self.now) {
+            Some(ticket) => _ = self.pods[pod].waiting.insert(ticket, (request, true)),
+            None => self.grant(pod, request),
+        }
+    }
+
+    fn grant(&mut self, pod: usize, request: Request) {
+        let reserved = self.reserved.entry(request.key).or_default();
+        *reserved += request.cost;
+        assert!(*reserved <= request.limit, "{reserved} reserved of {}", request.limit);
+        self.pods[pod].admitted.push(request);
+    }
+
+    pub(super) fn send(&mut self, pod: usize, request: Request) {
+        match self.pods[pod].replica.reserve(request, self.now) {
+            Outcome::Admitted if request.may_wait => self.back_up(pod, request),
+            Outcome::Admitted => self.grant(pod, request),
+            Outcome::Queued(ticket) => _ = self.pods[pod].waiting.insert(ticket, (request, false)),
+            Outcome::Denied(why) => self.pods[pod].rejected.push(why),
+        }
+        self.drain(pod);
+    }
+
+    pub(super) fn settle(&mut self, pod: usize, request: Request, used: u64) {
+        *self.reserved.get_mut(&request.key).unwrap() -= request.cost - used;
+        self.pods[pod].replica.settle(request.key, request.limit, (request.cost, used), self.now);
+        self.drain(pod);
+    }
+
+    pub(super) fn deliver(&mut self, (from, to, bytes): (usize, usize, Vec<u8>)) {
+        if self.pods[to].runs() && !self.cut.contains(&(from, to)) {
+            self.pods[to].replica.handle_message(id(from), Message::decode(&bytes).unwrap(), self.now);
+            self.drain(to);
+        }
+    }
+
+    /// Delivers messages until there are none. Returns the number of one-way trips.
+    pub(super) fn quiesce(&mut self) -> usize {
+        let mut trips = 0;
+        while !self.network.is_empty() {
+            std::mem::take(&mut self.network).into_iter().for_each(|message| self.deliver(message));
+            trips += 1;
+            assert!(trips < 10_000, "the pods never stop sending");
+        }
+        trips
+    }
+
+    pub(super) fn pass(&mut self, ms: u64) {
+        self.now = self.now.plus(Duration::from_millis(ms));
+        for pod in self.running() {
+            if self.pods[pod].replica.poll_timeout().is_some_and(|at| at <= self.now) {
+                self.pods[pod].replica.handle_timeout(self.now);
+                assert!(self.pods[pod].replica.poll_timeout().is_none_or(|at| at > self.now), "the driver would spin");
+                self.drain(pod);
+            }
+        }
+    }
+
+    pub(super) fn tick(&mut self, pod: usize) {
+        self.pods[pod].replica.handle_tick(self.now);
+        self.drain(pod);
+    }
+
+    pub(super) fn run(&mut self, ticks: usize) {
+        for _ in 0..ticks {
+            self.pass(100);
+            self.running().into_iter().for_each(|pod| self.look(pod));
+            self.running().into_iter().for_each(|pod| self.tick(pod));
+            self.quiesce();
+            for pod in self.pods.iter_mut().filter(|pod| pod.life == Life::Leaving && pod.replica.has_left()) {
+                pod.life = Life::Dead;
+            }
+        }
+    }
+
+    /// Sends a request and waits for its result.
+    pub(super) fn acquire(&mut self, pod: usize, key: AccountKey, limit: u64, cost: u64) -> Result<(), Rejection> {
+        self.pods[pod].rejected.clear();
+        self.send(pod, Request { key, limit, cost, may_wait: true });
+        self.quiesce();
+        while !self.pods[pod].waiting.is_empty() {
+            self.pass(10);
+            self.quiesce();
+        }
+        self.pods[pod].rejected.pop().map_or(Ok(()), Err)
+    }
+
+    /// Sends requests for one unit to these pods in turn until all reject one. Returns how many were admitted.
+    pub(super) fn spend(&mut self, pods: &[usize], key: AccountKey, limit: u64) -> u64 {
+        let mut round = || pods.iter().filter(|pod| self.acquire(**pod, key, limit, 1).is_ok()).count() as u64;
+        std::iter::from_fn(|| Some(round()).filter(|admitted| *admitted > 0)).sum()
+    }
+
+    pub(super) fn log(&self, pod: usize) -> Vec<Record> {
+        self.pods[pod].replica.records_after(None, usize::MAX)
+    }
+
+    fn used(&self, pod: usize, key: AccountKey) -> u64 {
+        self.pods[pod].replica.figures(&key, 1, self.now).used
+    }
+
+    fn replace(&mut self, pod: usize) -> usize {
+        let new = self.start(&[]);
+        self.run(2);
+        self.leave(pod);
+        self.run(3);
+        assert_eq!(self.pods[pod].life, Life::Dead);
+        new
+    }
+}
+
+#[test]
+fn any_pod_can_spend_the_whole_limit() {
+    let mut fleet = Fleet::new(5);
+    assert_eq!(fleet.spend(&[3], account(1), 103), 103);
+    assert_eq!(fleet.acquire(0, account(1), 103, 1), Err(Rejection::Exhausted));
+    assert_eq!(fleet.acquire(2, account(2), 103, 103), Ok(()));
+    assert_eq!(fleet.spend(&[0, 1, 2, 3, 4], account(3), 2), 2);
+    assert_eq!(fleet.spend(&[0, 1], account(1), 120), 17, "a raised limit keeps the usage");
+    assert_eq!(fleet.spend(&[0, 1], account(2), 50), 0);
+}
+
+#[test]
+fn request_that_cannot_wait_uses_the_share_at_once_and_borrows_for_its_retry() {
+    let mut fleet = Fleet::new(3);
+    let request = |cost| Request { key: account(cost), limit: 90, cost, may_wait: false };
+    assert_eq!(fleet.pods[0].replica.reserve(request(30), fleet.now), Outcome::Admitted);
+    assert_eq!(fleet.pods[0].replica.reserve(request(80), fleet.now), Outcome::Denied(Rejection::Unavailable));
+    fleet.run(3);
+    assert_eq!(fleet.pods[0].replica.reserve(request(80), fleet.now), Outcome::Admitted);
+    assert_eq!(fleet.pods[0].replica.reserve(request(70), fleet.now), Outcome::Denied(Rejection::Unavailable));
+    fleet.run(12);
+    assert_eq!(fleet.used(1, account(70)), 0, "a loan that is not used is returned");
+}
+
+#[test]
+fn parallel_requests_get_exactly_the_limit() {
+    for (pods, limit) in [(2, 50), (3, 50), (5, 50), (10, 50), (5, 3), (5, 199)] {
+        let mut fleet = Fleet::new(pods);
+        (0..200).for_each(|turn| {
+            fleet.send(turn % pods, Request { key: account(1), limit: limit * 7, cost: 7, may_wait: true })
+        });
+        fleet.quiesce();
+        for _ in 0..10 {
+            fleet.pass(10);
+            fleet.quiesce();
+        }
+        assert_eq!(fleet.reserved[&account(1)], limit * 7, "{pods} pods");
+        assert!(fleet.pods.iter().all(|pod| pod.waiting.is_empty()));
+    }
+}
+
+#[test]
+fn request_within_the_share_takes_one_round_trip_to_one_peer() {
+    let mut fleet = Fleet::new(10);
+    fleet.send(4, Request { key: account(1), limit: 1_000_000, cost: 100, may_wait: true });
+    assert_eq!((fleet.network.len(), fleet.pods[4].admitted.len()), (1, 0));
+    assert_eq!((fleet.quiesce(), fleet.pods[4].admitted.len()), (2, 1));
+    fleet.run(2);
+    let before = fleet.bytes;
+    fleet.run(20);
+    assert_eq!((fleet.used(9, account(1)), fleet.bytes), (100, before), "an idle fleet sends nothing");
+}
+
+#[test]
+fn each_side_of_a_partition_gets_its_shares_however_much_is_refunded() {
+    let mut fleet = Fleet::new(5);
+    assert_eq!(fleet.acquire(0, account(1), 150, 50), Ok(()));
+    fleet.run(2);
+    fleet.isolate(&[0, 1]);
+    fleet.run(1);
+    for _ in 0..20 {
+        assert_eq!(fleet.acquire(2, account(1), 150, 55), Ok(()));
+        let request = fleet.pods[2].admitted.pop().unwrap();
+        fleet.settle(2, request, 0);
+    }
+    assert_eq!(fleet.acquire(1, account(1), 150, 41), Err(Rejection::Unavailable));
+    assert_eq!((fleet.spend(&[0], account(1), 150), fleet.spend(&[2, 3, 4], account(1), 150)), (40, 60));
+    assert_eq!(fleet.spend(&[0, 1], account(2), 150), 60);
+    fleet.cut.clear();
+    fleet.run(12);
+    assert_eq!((fleet.spend(&[4], account(1), 150), fleet.spend(&[4], account(2), 150)), (0, 90));
+}
+
+#[test]
+fn crash_costs_a_share_until_the_pod_is_confirmed_dead() {
+    let mut fleet = Fleet::new(3);
+    // So small a part of the limit is sent to only one peer before the next tick.
+    assert_eq!(fleet.acquire(0, account(1), 903, 3), Ok(()));
+    fleet.pods[0].life = Life::Crashed;
+    fleet.run(1);
+    assert_eq!(fleet.spend(&[1, 2], account(2), 30), 20);
+    fleet.pods[0].life = Life::Dead;
+    fleet.run(12);
+    assert_eq!((fleet.spend(&[1, 2], account(1), 903), fleet.spend(&[1, 2], account(2), 30)), (900, 10));
+}
+
+#[test]
+fn rollouts_keep_the_usage_and_reuse_rows() {
+    let mut fleet = Fleet::new(3);
+    for _ in 0..10 {
+        for pod in fleet.running() {
+            let new = fleet.replace(pod);
+            assert_eq!(fleet.acquire(new, account(1), 3_000, 10), Ok(()));
+        }
+    }
+    let pods = fleet.running();
+    assert!(fleet.log(pods[0]).iter().filter(|record| record.key == account(1)).count() <= 4);
+    assert_eq!(fleet.acquire(pods[0], account(1), 3_000, 2_701), Err(Rejection::Exhausted));
+    assert_eq!(fleet.acquire(pods[0], account(1), 3_000, 2_700), Ok(()));
+}
+
+#[test]
+fn newcomer_has_no_share_while_a_member_is_unreachable_but_can_borrow() {
+    let mut fleet = Fleet::new(3);
+    fleet.isolate(&[0]);
+    fleet.run(1);
+    assert_eq!(fleet.spend(&[0], account(1), 120), 40);
+    let new = fleet.start(&[]);
+    fleet.run(5);
+    assert!(!fleet.pods[new].replica.is_active());
+    assert_eq!(fleet.spend(&[new], account(1), 120), 60);
+    fleet.cut.clear();
+    fleet.run(12);
+    assert!(fleet.pods[new].replica.is_active());
+    assert_eq!(fleet.spend(&[new], account(1), 120), 20);
+}
+
+#[test]
+fn newcomer_fetches_each_row_about_once() {
+    let mut fleet = Fleet::new(1);
+    (0..5_000).for_each(|caller| assert_eq!(fleet.acquire(0, account(caller), 10, 1), Ok(())));
+    let mut join = || {
+        let (before, new) = (fleet.bytes, fleet.start(&[]));
+        fleet.run(1);
+        assert!(fleet.pods[new].replica.is_active());
+        assert_eq!(fleet.log(new), fleet.log(0));
+        fleet.bytes - before
+    };
+    let (first, _, _, fourth) = (join(), join(), join(), join());
+    assert!(first < 5_000 * 30 && fourth < first * 3 / 2, "{first} and {fourth} bytes");
+}
+
+#[test]
+fn one_log_restores_the_fleet_and_a_late_one_is_added() {
+    let mut old = Fleet::new(3);
+    (0..3).for_each(|pod| assert_eq!(old.acquire(pod, account(1), 100, 10), Ok(())));
+    old.run(1);
+    let mut fleet = Fleet::new(0);
+    fleet.pass(5_000);
+    for _ in 0..3 {
+        let pod = fleet.start(&[]);
+        fleet.pods[pod].life = Life::Dead;
+    }
+    let early = [fleet.start(&[]), fleet.start(&[])];
+    fleet.run(2);
+    assert_eq!(fleet.acquire(early[0], account(1), 100, 5), Ok(()));
+    assert!(fleet.pods[early[0]].replica.counted_since() > Some(START));
+    fleet.start(&old.log(2));
+    fleet.run(2);
+    assert_eq!(fleet.spend(&early, account(1), 100), 65);
+    assert_eq!(fleet.pods[early[1]].replica.counted_since(), Some(START));
+}
+
+#[test]
+fn refunds_without_a_permit_never_make_the_usage_negative() {
+    let mut fleet = Fleet::new(3);
+    let (key, limit, now) = (account(1), 100_000, fleet.now);
+    fleet.pods[0].replica.charge(key, limit, 100, now);
+    fleet.pods[1].replica.give_back(key, limit, 90, now);
+    fleet.drain(1);
+    fleet.quiesce();
+    assert_eq!(fleet.used(1, key), 10, "the charge had not been sent yet");
+    fleet.run(2);
+    (0..3).for_each(|pod| fleet.pods[pod].replica.give_back(key, limit, 10, now));
+    fleet.run(12);
+    assert!(
+        fleet.log(0).iter().filter(|it| it.key == key).map(|it| it.charged as i64 - it.refunded as i64).sum::<i64>()
+            >= 0
+    );
+    for _ in 0..2 {
+        fleet.pods[0].replica.charge(account(2), 30, u64::MAX, now);
+    }
+    for _ in 0..3 {
+        fleet.pods[0].replica.give_back(account(2), 30, u64::MAX, now);
+    }
+    fleet.run(12);
+    assert_eq!(fleet.spend(&[0, 1, 2], account(2), 30), 30);
+}
+
+#[test]
+fn flood_of_charges_over_the_limit_does_not_keep_a_newcomer_waiting() {
+    let mut fleet = Fleet::new(3);
+    fleet.isolate(&[0]);
+    fleet.run(1);
+    assert_eq!(fleet.spend(&[0, 1, 2], account(1), 30), 30);
+    fleet.cut.clear();
+    let new = fleet.start(&[]);
+    fleet.running().into_iter().for_each(|pod| fleet.look(pod));
+    for _ in 0..40 {
+        (0..3).for_each(|pod| fleet.pods[pod].replica.charge(account(1), 30, 5, fleet.now));
+        std::mem::take(&mut fleet.network).into_iter().for_each(|message| fleet.deliver(message));
+    }
+    assert!(fleet.pods[new].replica.is_active());
+}
+
+#[test]
+fn accounts_are_bounded_and_expire() {
+    let mut fleet = Fleet::new(2);
+    fleet.pods[0].replica.set_max_callers(7, 3);
+    (0..3).for_each(|caller| assert_eq!(fleet.acquire(1, account(caller), 10, 1), Ok(())));
+    assert_eq!(fleet.acquire(0, account(3), 10, 1), Err(Rejection::TooMany));
+    assert_eq!(fleet.acquire(0, account(2), 10, 1), Ok(()));
+    let log = fleet.log(0);
+    fleet.pass(25 * 3_600_000);
+    fleet.run(1);
+    let late = fleet.start(&log);
+    fleet.run(2);
+    assert_eq!([0, 1, late].map(|pod| fleet.pods[pod].replica.accounts()), [0; 3]);
+}
+
+#[test]
+fn request_waits_for_the_log_but_not_for_long() {
+    let mut fleet = Fleet::new(1);
+    fleet.pods[0].replica.enable_log();
+    let request = Request { key: account(1), limit: 10, cost: 1, may_wait: true };
+    fleet.send(0, request);
+    let (records, batch) = fleet.pods[0].replica.take_records(0);
+    fleet.send(0, request);
+    assert_eq!((records.len(), records[0].charged, fleet.pods[0].admitted.len()), (1, 1, 0));
+    fleet.pods[0].replica.handle_logged(batch);
+    fleet.drain(0);
+    assert_eq!(fleet.pods[0].admitted.len(), 1);
+    fleet.pass(10);
+    assert_eq!(fleet.pods[0].admitted.len(), 2);
+}

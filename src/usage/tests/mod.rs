@@ -1,0 +1,4 @@
+mod codec;
+mod fleet;
+mod model;
+mod schedules;

@@ -1,0 +1,101 @@
+//! Random schedules of requests and faults. Each pod learns of joins, departures and cuts at its own time.
+
+use super::fleet::{Fleet, Life, account};
+use crate::quota::mix;
+use crate::usage::Request;
+
+struct Random(u64);
+
+impl Random {
+    fn below(&mut self, bound: usize) -> usize {
+        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        (mix(self.0) % bound as u64) as usize
+    }
+
+    fn pick<T: Copy>(&mut self, all: &[T]) -> T {
+        all[self.below(all.len())]
+    }
+}
+
+/// Runs one schedule. [`Fleet`] checks the limit at every admission. Without a crash, nothing may be lost either.
+fn run(seed: u64) {
+    let random = &mut Random(mix(seed));
+    let mut fleet = Fleet::new(2 + random.below(4));
+    let limit = random.pick(&[3, 10, 40, 200]);
+    // A crash is covered only if requests wait for their backup, and the pod has one.
+    let mut crashes = random.below(2);
+    let (is_lossless, has_cuts) = (crashes == 0, crashes == 0 && random.below(3) > 0);
+    let (loss, faults) = (random.pick(&[0, 5, 30]), random.pick(&[0, 1, 4]));
+    for _ in 0..random.pick(&[300, 1_500]) {
+        let running = fleet.running();
+        let staying: Vec<usize> =
+            running.iter().copied().filter(|pod| fleet.pods[*pod].life == Life::Running).collect();
+        let pod = random.pick(&running);
+        match random.below(100) {
+            0..55 if !fleet.network.is_empty() => {
+                let reach = random.pick(&[2, fleet.network.len()]).min(fleet.network.len());
+                let message = fleet.network.remove(random.below(reach));
+                if random.below(20) == 0 {
+                    fleet.network.push(message.clone());
+                }
+                if random.below(100) >= loss {
+                    fleet.deliver(message);
+                }
+            }
+            55..65 => {
+                let most = limit / random.pick(&[1, 4, 20]);
+                let cost = 1 + random.below(most.max(1) as usize) as u64;
+                let may_wait = !is_lossless || random.below(3) > 0;
+                fleet.send(pod, Request { key: account(random.below(2) as u64), limit, cost, may_wait });
+            }
+            65..73 if !fleet.pods[pod].admitted.is_empty() => {
+                let request = fleet.pods[pod].admitted.remove(0);
+                let used = random.pick(&[0, 0, 0, request.cost / 3, request.cost]);
+                fleet.settle(pod, request, used);
+            }
+            73..80 => fleet.pass(random.pick(&[1, 10, 40])),
+            80..84 => fleet.tick(pod),
+            84..92 => fleet.look(pod),
+            92 => _ = fleet.quiesce(),
+            93.. if random.below(14) < faults => match random.below(7) {
+                0 if fleet.pods.len() < 9 => _ = fleet.start(&[]),
+                1 if staying.len() > 1 + crashes && staying.contains(&pod) && fleet.cut.is_empty() => fleet.leave(pod),
+                2 if has_cuts => _ = fleet.cut.insert((pod, random.pick(&running))),
+                3 if has_cuts => fleet.isolate(&[pod, random.pick(&running)]),
+                4 => fleet.cut.clear(),
+                5 if crashes > 0 && staying.len() > 1 && staying.len() == running.len() => {
+                    (fleet.pods[pod].life, crashes) = (Life::Crashed, 0);
+                }
+                _ => fleet.pods.iter_mut().filter(|it| it.life == Life::Crashed).for_each(|it| it.life = Life::Dead),
+            },
+            _ => {}
+        }
+    }
+    fleet.cut.clear();
+    fleet.pods.iter_mut().filter(|pod| pod.life == Life::Crashed).for_each(|pod| pod.life = Life::Dead);
+    // Leaving pods finish their requests before they exit.
+    for _ in 0..12 {
+        fleet.running().into_iter().for_each(|pod| fleet.look(pod));
+        fleet.running().into_iter().for_each(|pod| fleet.tick(pod));
+        fleet.quiesce();
+        fleet.pass(100);
+    }
+    fleet.run(25);
+    let running = fleet.running();
+    for pod in &running {
+        assert!(fleet.pods[*pod].life == Life::Running && fleet.pods[*pod].replica.is_active());
+        assert_eq!(fleet.log(*pod), fleet.log(running[0]));
+        assert!(fleet.pods[*pod].replica.is_idle());
+    }
+    for key in [account(0), account(1)] {
+        fleet.spend(&running, key, limit);
+        assert!(fleet.reserved.get(&key) == Some(&limit) || !is_lossless, "{:?} of {limit}", fleet.reserved.get(&key));
+    }
+}
+
+proptest::proptest! {
+    #[test]
+    fn limit_holds_and_nothing_is_lost(seed: u64) {
+        run(seed);
+    }
+}
