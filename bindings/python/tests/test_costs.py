@@ -1,11 +1,13 @@
 """The costs in tests/prices/responses.json are those that LiteLLM computes. A Rust test compares quotum with them."""
 
 import json
+import os
 from pathlib import Path
 
-import pytest
+os.environ["LITELLM_LOCAL_MODEL_COST_MAP"] = "True"
 
-litellm = pytest.importorskip("litellm")
+import litellm
+import pytest
 
 FIXTURES = Path(__file__).parents[3] / "tests" / "prices"
 SAMPLES = json.loads((FIXTURES / "responses.json").read_text())
