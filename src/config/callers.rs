@@ -37,6 +37,26 @@ impl Callers {
         self.rules.iter().any(|rule| !rule.budgets.is_empty()) || self.keys.values().any(|key| !key.budgets.is_empty())
     }
 
+    /// Returns a test for whether a caller's dollar limit can apply to a deployment. A rule for some models covers their
+    /// deployments and fallbacks.
+    pub(crate) fn budgets_apply<'a, I>(&self, deployments: I) -> impl Fn(&Deployment) -> bool + use<I>
+    where
+        I: Iterator<Item = &'a Deployment>,
+    {
+        let mut covers_all = self.keys.values().any(|key| !key.budgets.is_empty());
+        let mut listed = BTreeSet::new();
+        for rule in self.rules.iter().filter(|rule| !rule.budgets.is_empty()) {
+            match rule.labels.iter().position(|label| label == MODEL).filter(|_| !rule.only.is_empty()) {
+                Some(at) => listed.extend(rule.only.iter().map(|values| &values[at][..])),
+                None => covers_all = true,
+            }
+        }
+        let covered = deployments.filter(|it| listed.contains(it.charged_model(&it.model).as_bytes()));
+        let models: BTreeSet<String> =
+            covered.flat_map(|it| it.failing.fallbacks.iter().chain([&it.model])).cloned().collect();
+        move |deployment| covers_all || models.contains(&deployment.model)
+    }
+
     /// Returns a line for each rule with dollar limits, and one for all keys with their own.
     pub(crate) fn describe_budgets(&self) -> Vec<String> {
         let line = |rule: &PerCallerRule| {

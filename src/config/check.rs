@@ -86,7 +86,7 @@ pub(super) fn check(
     let max_callers = check.pick(&None, "", "QUOTUM_MAX_CALLERS", file.node.max_callers, "node.max_callers");
     let max_callers = check.parsed(max_callers, parse_max_callers).unwrap_or(crate::DEFAULT_CALLERS);
     let proxy = check.proxy(file.proxy, litellm.credentials, network, max_callers, flags);
-    check.price(&mut deployments, prices_file.as_ref(), proxy.callers.has_budgets());
+    check.price(&mut deployments, prices_file.as_ref(), &proxy.callers);
     let loopback_by_default = embedded_stub && check.problems.is_empty();
     let admin =
         check.pick(&flags.admin_listen, "--admin-listen", "QUOTUM_ADMIN_LISTEN", file.admin.listen, "admin.listen");

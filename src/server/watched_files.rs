@@ -48,10 +48,19 @@ pub(super) fn files(
         all.push(Reread::of(
             "callers file",
             // A file that was rejected for a missing price is tried again when that price has been added.
-            move || Ok((secret_files::read(&read)?, priced.unpriced())),
-            move |(found, unpriced)| {
+            move || {
+                let deployments = priced.deployments();
+                let unpriced = deployments.iter().filter(|it| it.dollars.lacks_price()).map(|it| it.id.clone());
+                let file = secret_files::read(&read)?;
+                let may_have_budgets = file.windows(3).any(|word| word.eq_ignore_ascii_case(b"usd"));
+                Ok((file, Vec::from_iter(unpriced.filter(|_| may_have_budgets))))
+            },
+            move |(found, _)| {
                 let new = config::read_callers(&path, &found)?;
-                if let Some(id) = unpriced.filter(|_| new.has_budgets()) {
+                let deployments = callers.deployments();
+                let is_limited = new.budgets_apply(deployments.iter().map(|deployment| &**deployment));
+                if let Some(unpriced) = deployments.iter().find(|it| it.dollars.lacks_price() && is_limited(it)) {
+                    let id = &unpriced.id;
                     let why = format!(
                         "has a dollar limit, but the deployment `{id}` has no price. Give it a `price`, or set \
                          prices_file"

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use serde_saphyr::{Location, Spanned};
 
+use crate::config::callers::Callers;
 use crate::config::dollars::{Dollars, Pricing, SharedBudget, is_for_embeddings};
 use crate::config::litellm::provider;
 use crate::config::scalar::duration;
@@ -208,13 +209,15 @@ impl Check<'_> {
     }
 
     /// Looks up the price of every deployment, and reports the missing ones that a dollar limit needs.
-    pub(super) fn price(&mut self, all: &mut [Deployment], file: Option<&Setting>, callers_have_budgets: bool) {
+    pub(super) fn price(&mut self, all: &mut [Deployment], file: Option<&Setting>, callers: &Callers) {
+        let limits_callers = callers.budgets_apply(all.iter());
+        let limits_callers: Vec<bool> = all.iter().map(limits_callers).collect();
         let prices = file.map_or(Some(Prices::default()), |file| self.prices(file));
         // Offline, the environment may still name a prices file.
         let reports = prices.is_some() && !self.is_offline();
         let prices = Arc::new(prices.unwrap_or_default());
         let (fields, mut not_by_tokens) = (std::mem::take(&mut self.price_fields), Vec::new());
-        for deployment in all {
+        for (deployment, limits_callers) in all.iter_mut().zip(limits_callers) {
             let provider = file.and_then(|_| provider_of(deployment));
             let Deployment { id, model, upstream_model, access, dollars, .. } = deployment;
             let upstream_model = upstream_model.as_ref().unwrap_or(model);
@@ -228,7 +231,7 @@ impl Check<'_> {
                 _ if written.is_some() => Pricing::Missing,
                 _ => Pricing::PerRequest(Arc::clone(&prices), provider),
             };
-            let is_limited = callers_have_budgets || !dollars.budgets.is_empty();
+            let is_limited = limits_callers || !dollars.budgets.is_empty();
             let Some((place, field)) = written.filter(|_| reports && is_limited) else { continue };
             if dollars.pricing == Pricing::Found(Listing::Other) {
                 not_by_tokens.push(model.clone());

@@ -58,6 +58,16 @@ fn invalid_dollar_settings_are_reported() {
     }
 }
 
+#[test]
+fn a_budget_for_one_model_needs_prices_only_for_it_and_its_fallbacks() {
+    let rule = "callers: [{ each: [user, model], only: [[alice, m]], limits: [{ unit: usd, amount: 1, kind: day }] }]";
+    let callers = read_callers(Path::new("callers.yaml"), rule.as_bytes()).unwrap();
+    let other = |model| format!("  - {{ model: {model}, upstream: 'http://127.0.0.1:1/v1', unlimited: true }}\n");
+    let config = read(&[own("unlimited: true, fallbacks: [f]"), other("f"), other("g")].concat()).unwrap();
+    let all = || config.deployments.iter().map(|deployment| &**deployment);
+    assert_eq!(all().map(callers.budgets_apply(all())).collect::<Vec<_>>(), [true, true, false]);
+}
+
 const LITELLM: &str = "
 model_list:
   - { model_name: a, litellm_params: { model: openai/sample-gpt, api_key: k, max_budget: 10, budget_duration: 1d }, model_info: { id: a } }

@@ -12,6 +12,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use ring::digest::{SHA256, digest};
 
 use super::credentials::presented;
+use crate::config::Deployment;
 use crate::config::callers::{self, CLASS, KEY, KeyHash, LabelValues, MODEL, USER};
 use crate::layer::parts::{self, BudgetPayer, CallerLabels, CallerReservation, Demand, Owner, Payer, Rejected, Slots};
 use crate::server::routing::budgets;
@@ -25,8 +26,7 @@ pub(crate) struct Callers {
     slots: Arc<Slots>,
     max_callers: usize,
     known: RwLock<Arc<CallerTable>>,
-    /// The id of a deployment without a price, if there is one.
-    unpriced: RwLock<Option<String>>,
+    deployments: RwLock<Arc<[Arc<Deployment>]>>,
 }
 
 #[derive(Default)]
@@ -114,7 +114,7 @@ impl Callers {
             slots: Arc::default(),
             max_callers,
             known: RwLock::default(),
-            unpriced: RwLock::default(),
+            deployments: RwLock::default(),
         };
         callers.replace(read)?;
         Ok(callers)
@@ -161,13 +161,19 @@ impl Callers {
         Ok(Limits { each: name.into(), callers, budgets, slots: Arc::clone(&self.slots) })
     }
 
-    /// Returns the id of a deployment without a price. While there is one, callers cannot get dollar limits.
-    pub(in crate::server) fn unpriced(&self) -> Option<String> {
-        self.unpriced.read().unwrap_or_else(PoisonError::into_inner).clone()
+    /// Returns the deployments, whose prices a new callers file is checked against.
+    pub(in crate::server) fn deployments(&self) -> Arc<[Arc<Deployment>]> {
+        Arc::clone(&self.deployments.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    pub(in crate::server) fn set_unpriced(&self, deployment: Option<String>) {
-        *self.unpriced.write().unwrap_or_else(PoisonError::into_inner) = deployment;
+    pub(in crate::server) fn set_deployments(&self, deployments: &[Arc<Deployment>]) {
+        *self.deployments.write().unwrap_or_else(PoisonError::into_inner) = deployments.into();
+    }
+
+    /// Returns whether a dollar limit applies to a request that names no model.
+    pub(in crate::server) fn has_budget(&self, headers: &HeaderMap) -> bool {
+        let known = self.known();
+        known.find(headers).is_some_and(|found| !known.payers(found, headers, "").1.is_empty())
     }
 
     /// Returns whether a request carries an API key from the callers file.

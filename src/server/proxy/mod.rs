@@ -146,8 +146,7 @@ impl Proxy {
         }
         let models = Models::new(all);
         *self.models.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(models);
-        let unpriced = deployments.iter().find(|deployment| deployment.dollars.lacks_price());
-        self.callers.set_unpriced(unpriced.map(|deployment| deployment.id.clone()));
+        self.callers.set_deployments(deployments);
         Ok(())
     }
 

@@ -79,6 +79,11 @@ impl StoredResource {
     }
 }
 
+/// Returns whether a request to this path (without its prefix) creates a batch.
+pub(in crate::server) fn creates_batch(below: &str) -> bool {
+    BATCHES.contains(&below)
+}
+
 /// Returns whether a path (without its prefix) starts work that cannot be metered.
 pub(in crate::server) fn is_uncharged(below: &str) -> bool {
     let mut rests = BATCHES.iter().chain(&UNMETERED).filter_map(|kind| below.strip_prefix(kind));

@@ -16,10 +16,10 @@ use tower_http::timeout::TimeoutBody;
 use super::forward::{failure_response, strip_response_headers};
 use super::parse;
 use super::path::ApiPath;
-use super::resource_ids::StoredResource;
+use super::resource_ids::{self, StoredResource};
 use super::{Proxy, other, unknown_model};
 use crate::layer::parts::refusal::Refusal;
-use crate::layer::parts::{self, Bulk};
+use crate::layer::parts::{self, Blocked, Bulk};
 use crate::layer::{Estimate as _, Family};
 use crate::server::downstream::buffer::Buffer;
 use crate::server::downstream::request_body::Ticket;
@@ -87,6 +87,15 @@ impl Proxy {
                 (vec![account_for_new(&models, address.model.map(String::from).or(model), to)?], None)
             }
         };
+        // A batch can use any model of its account, and no response reports its cost.
+        let has_budget = |account: &&Backend| {
+            models.all().any(|other| !other.budgets.is_empty() && other.upstream.is_same_account(&account.upstream))
+        };
+        if resource_ids::creates_batch(to.path)
+            && (self.callers.has_budget(&head.headers) || candidates.iter().any(has_budget))
+        {
+            return Err(Blocked::UnpricedEndpoint.refusal(""));
+        }
         candidates.sort_by_key(|backend| {
             (known.as_ref() != Some(&backend.configured.id), backend.upstream.family() != family)
         });

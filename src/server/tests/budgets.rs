@@ -240,3 +240,28 @@ async fn a_free_model_stays_available_when_the_budget_is_spent() {
     }
     assert_eq!(bench.spent_by_alice().await, 1_000);
 }
+
+#[tokio::test]
+async fn a_response_without_usage_is_not_free() {
+    let base = upstream(Router::new().route("/v1/chat/completions", post(async || r#"{"choices": []}"#))).await;
+    let fields = format!("price: {{ input: 1, output: 10 }}, {}", budget(1.0));
+    let bench = serving(&[deployment("a", "m", &fields).replace("STUB", &base)]).await;
+    bench.give_users(&budget(1.0));
+    bench.chat(hello(), &[AS_ALICE]).await;
+    assert_eq!((bench.spent("a"), bench.spent_by_alice().await), (PROMPT + 1_000, PROMPT + 1_000));
+}
+
+#[tokio::test]
+async fn batches_cannot_bypass_a_budget() {
+    let base = upstream(Router::new().route("/v1/batches", post(async || "{}"))).await;
+    for (limits, headers, status) in [
+        (budget(1.0), &[][..], 400),
+        ("unlimited: true".into(), &[AS_ALICE], 400),
+        ("unlimited: true".into(), &[], 200),
+    ] {
+        let deployment = deployment("a", "m", &format!("{OUTPUT_ONLY}, {limits}")).replace("STUB", &base);
+        let bench = Bench::of(&format!("proxy: {{ uncharged: true }}\ndeployments:\n{deployment}")).await;
+        bench.give_users(&budget(1.0));
+        assert_eq!(bench.send(request("POST", "/v1/batches", headers, "{}")).await.status(), status, "{limits}");
+    }
+}
