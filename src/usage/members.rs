@@ -150,6 +150,14 @@ impl Members {
         self.peers.values().filter(|peer| peer.is_member())
     }
 
+    /// Returns whether some shares are out of reach for longer than a moment: a member is unreachable, or no pod has
+    /// a share or is about to get one.
+    pub(super) fn is_held_back(&self) -> bool {
+        let has_prospect = self.view.is_complete && (!self.view.is_retired || self.others().any(Peer::stays));
+        let has_shares = self.own.is_active || self.others().any(|peer| peer.stays() && peer.is_active());
+        self.others().any(|peer| peer.is_staying() && !peer.is_reachable) || !(has_shares || has_prospect)
+    }
+
     /// Returns this pod's place among the members for an account.
     pub(super) fn place(&self, key: &AccountKey) -> Place {
         let mine = key.position_of(self.me);

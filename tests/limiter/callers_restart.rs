@@ -6,7 +6,6 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::task::Poll;
-use std::time::Duration;
 
 use quotum::ledger::{Directory, FirstWindow, Note, RosterSettings, Zone};
 use quotum::{Claim, Denied, Limiter, Quota};
@@ -142,16 +141,9 @@ fn warnings(limiter: &Limiter) -> usize {
 }
 
 #[test]
-fn cold_start_with_wait_serves_a_daily_limit_within_seconds() {
+fn cold_start_with_wait_serves_a_daily_limit_at_once() {
     let mut pods = Pods::new(FirstWindow::Wait, &[("key", day())], None);
     pods.seconds(1);
-    let early = pods.request(0, "key", "alice").unwrap_err();
-    assert!(
-        matches!(early, Denied::Unreachable { retry_after, .. } if retry_after <= Duration::from_secs(1)),
-        "{early}"
-    );
-    assert!(!pods.limiter(0).with_ledger(|ledger, now| ledger.is_ready(now)));
-    pods.seconds(5);
     assert!(pods.limiter(0).with_ledger(|ledger, now| ledger.is_ready(now)));
     assert_eq!((pods.spend("key", "alice"), pods.warnings()), (LIMIT, 3));
     assert!(matches!(pods.request(0, "key", "alice"), Err(Denied::Exhausted { .. })));
@@ -192,7 +184,7 @@ fn daily_limit_added_by_a_rolling_update_is_fully_usable() {
 }
 
 #[test]
-fn rolling_updates_keep_a_recounted_day_exact() {
+fn rolling_updates_keep_a_day_exact() {
     let mut pods = Pods::new(FirstWindow::Wait, &[("key", day())], None);
     pods.seconds(6);
     assert_eq!((pods.send(12, "key", "alice"), pods.spend("key", "bob")), (12, LIMIT));
@@ -203,7 +195,7 @@ fn rolling_updates_keep_a_recounted_day_exact() {
 }
 
 #[test]
-fn a_day_is_not_recounted_while_one_holder_runs_even_if_it_is_cut_off() {
+fn new_pods_admit_nothing_while_the_only_pod_with_the_usage_is_cut_off() {
     let mut pods = Pods::new(FirstWindow::Wait, &[("key", day())], None);
     pods.seconds(6);
     assert_eq!(pods.spend("key", "alice"), LIMIT);
@@ -212,18 +204,20 @@ fn a_day_is_not_recounted_while_one_holder_runs_even_if_it_is_cut_off() {
     pods.fleet.cut.extend([(a, holder), (holder, a), (b, holder), (holder, b)]);
     pods.seconds(60);
     assert_eq!(pods.spend("key", "alice"), 0);
+    assert!(pods.limiter(0).status().blocked.iter().any(|blocked| blocked.why.contains("no share of budgets")));
     pods.fleet.cut.clear();
     pods.seconds(20);
-    assert_eq!((pods.spend("key", "alice"), pods.spend("key", "bob")), (0, LIMIT / 3));
+    assert_eq!((pods.spend("key", "alice"), pods.spend("key", "bob")), (0, LIMIT));
     pods.warnings();
 
     pods.restart(&[2]);
     pods.seconds(10);
-    assert_eq!((pods.spend("key", "carol"), pods.warnings()), (LIMIT, 3), "the last holder has crashed");
+    let left = ["alice", "bob", "carol"].map(|caller| pods.spend("key", caller));
+    assert_eq!((left, pods.warnings()), ([0, 0, LIMIT], 0), "the last of the original pods has crashed");
 }
 
 #[test]
-fn a_day_is_not_recounted_while_its_last_holder_hands_off() {
+fn crashes_and_a_delayed_departure_lose_nothing_of_a_day() {
     let mut pods = Pods::new(FirstWindow::Wait, &[("key", day())], None);
     pods.seconds(6);
     assert_eq!(pods.spend("key", "alice"), LIMIT);
@@ -233,8 +227,8 @@ fn a_day_is_not_recounted_while_its_last_holder_hands_off() {
     pods.seconds(20);
     pods.warnings();
     pods.leave(2);
-    // For ten seconds, drop all of the leaving pod's messages except its member list, so that its handoff of the
-    // callers' usage is delayed.
+    // For ten seconds, drop all of the leaving pod's messages except its member list, so that its peers cannot
+    // fetch its usage.
     for _ in 0..100 {
         pods.fleet.pass(100);
         pods.fleet.tick_all();
@@ -248,7 +242,7 @@ fn a_day_is_not_recounted_while_its_last_holder_hands_off() {
     pods.seconds(30);
     pods.restart(&[2]);
     pods.seconds(20);
-    assert_eq!((pods.spend("key", "alice"), pods.spend("key", "bob"), pods.warnings()), (0, LIMIT / 3, 0));
+    assert_eq!((pods.spend("key", "alice"), pods.spend("key", "bob"), pods.warnings()), (0, LIMIT, 0));
 }
 
 #[test]

@@ -6,7 +6,6 @@
 use super::{Replica, Urgency};
 use crate::usage::key::{AccountKey, PodId};
 use crate::usage::loans::Lent;
-use crate::usage::members::Peer;
 use crate::usage::message::{Message, Reply};
 use crate::usage::open::{Open, Purpose, Rejection, Round, Totals, Waiter};
 use crate::usage::rule::clamp;
@@ -89,10 +88,7 @@ impl Replica {
         if !self.members.peers.is_empty() {
             self.open.entry(key).or_default().survey.set(round.totals, self.now);
         }
-        // Otherwise the missing quota is in a proposal or with a pod that is just leaving, and returns in a moment.
-        let is_held_back = self.members.others().any(|peer| !peer.is_reachable && peer.is_staying())
-            || !(self.members.is_active() || self.members.others().any(Peer::stays));
-        let is_dry = round.want > 0 && !round.has_loan && is_held_back;
+        let is_dry = round.want > 0 && !round.has_loan && self.members.is_held_back();
         waiters.retain(|waiter| {
             let fits = waiter.purpose != Purpose::Refund && i128::from(waiter.cost) <= self.left(&key, waiter.limit);
             if !fits || is_dry {
@@ -172,9 +168,9 @@ impl Replica {
     fn send_reply(&mut self, to: PodId, number: u64, (ask, key): (u64, AccountKey)) {
         let loan = self.members.peers.get(&to).and_then(|peer| peer.loans.message(number));
         let open = self.open.get(&key);
-        let is_joining = !self.members.is_active() && self.members.others().all(|peer| peer.is_reachable);
-        let is_busy = (is_joining && !self.members.view.is_retired && self.members.view.is_complete)
-            || (open.is_some_and(Open::is_borrowing) && key.position_of(self.members.me) < key.position_of(to));
+        let is_joining = !self.members.is_active() && !self.members.view.is_retired && !self.members.is_held_back();
+        let ranks_first = key.position_of(self.members.me) < key.position_of(to);
+        let is_busy = is_joining || (ranks_first && open.is_some_and(Open::is_borrowing));
         let (credit, in_flight) = open.map_or((0, 0), |open| (open.own.credit, open.in_flight));
         let row = self.table.row(&key, self.members.writer());
         self.outbox.push_back((to, Message::Reply(Reply { ask, key, row, loan, credit, in_flight, is_busy })));
