@@ -5,6 +5,8 @@ mod fleet;
 
 mod azure;
 mod blockers;
+mod budgets;
+mod calendar;
 mod callers_restart;
 mod classes;
 mod clocks;

@@ -58,7 +58,7 @@ pub struct Budgets(pub(crate) Callers);
 
 impl Budgets {
     /// Validates a list of budgets, as [`Limiter::budgets`] does.
-    #[allow(dead_code, reason = "only the configuration parser needs it")]
+    #[cfg_attr(not(feature = "server"), allow(dead_code, reason = "only the configuration parser needs it"))]
     pub(crate) fn check(name: &str, budgets: &[Budget]) -> Result<(), BudgetError> {
         let quotas: Vec<Quota> = budgets.iter().map(|budget| budget.quota()).collect();
         Callers::check(name, &quotas).map_err(|error| in_dollars(name, &error))

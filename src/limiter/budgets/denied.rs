@@ -21,6 +21,8 @@ pub struct BudgetStanding {
     pub limit: Usd,
     /// The amount spent or reserved across the fleet, as far as this replica knows.
     pub used: Usd,
+    /// The amount that this replica can spend without contacting a peer.
+    pub spendable: Usd,
     /// The time until the window ends.
     pub resets_in: Duration,
 }
@@ -33,6 +35,7 @@ impl BudgetStanding {
             window_end: standing.window_end,
             limit: Usd::from_micros(standing.limit),
             used: Usd::from_micros(standing.used),
+            spendable: Usd::from_micros(standing.spendable),
             resets_in: standing.resets_in,
         }
     }

@@ -38,3 +38,37 @@ impl Zone {
         Window::numbered(number.unsigned_abs(), start, timestamp(self.start_of(next)))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::quota::Quota;
+
+    proptest! {
+        /// `tests/limiter/calendar.rs` compares the dates with jiff. This covers the ends of the range of time.
+        #[test]
+        fn periods_are_whole_days_without_gaps(
+            zone in prop_oneof![
+                (-89_999..=89_999).prop_map(|offset| Zone::offset(offset).unwrap()),
+                Just(Zone::parse_posix("<-04>4<-03>,M9.1.6/24,M4.1.6/24").unwrap()),
+                Just(Zone::parse_posix("<+13>-13<+14>,M1.1.1/0,M12.5.0/24").unwrap()),
+            ],
+            ms in prop_oneof![0..40_000_000_000_u64, 0..5_000_000_000_000_u64, any::<u64>(), Just(u64::MAX - 1)],
+        ) {
+            let (amount, at) = (Quota::tokens(1), Timestamp::from_unix_ms(ms));
+            for quota in [amount.per_week(zone), amount.per_month(zone), amount.per_year(zone)] {
+                let window = quota.window_at(at);
+                prop_assert!(window.start() <= at && at < window.end(), "{quota}: {window:?}");
+                prop_assert_eq!(zone.day_at(window.start()).start, window.start());
+                prop_assert_eq!(quota.window_at(window.start()), window);
+                if window.end() < Timestamp::NEVER {
+                    let next = quota.window_at(window.end());
+                    prop_assert_eq!((next.number(), next.start()), (window.number() + 1, window.end()));
+                    prop_assert_eq!(quota.window_at(Timestamp::from_unix_ms(window.end().unix_ms() - 1)), window);
+                }
+            }
+        }
+    }
+}
