@@ -92,26 +92,27 @@ pub enum Period {
     Minute = 2,
     Hour = 3,
     Day = 4,
+    Month = 5,
+    Year = 6,
+    Week = 7,
 }
 
 /// The supported units, for error messages.
-pub const UNITS: &str = "second, minute, hour or day";
+pub const UNITS: &str = "second, minute, hour, day, week, month or year";
 
 /// The protocol's unit names, indexed by number.
 const NAMES: [&str; 8] = ["unknown", "second", "minute", "hour", "day", "month", "year", "week"];
 
 impl Period {
-    pub const ALL: [Self; 4] = [Self::Second, Self::Minute, Self::Hour, Self::Day];
+    /// All periods, in the order of their numbers.
+    pub const ALL: [Self; 7] = [Self::Second, Self::Minute, Self::Hour, Self::Day, Self::Month, Self::Year, Self::Week];
 
     /// Returns the window of a rule whose unit has this number.
     pub(crate) fn of_rule(number: i32) -> Result<Self, String> {
-        Self::numbered(number).map_err(|_| match number {
-            5..=7 => format!("a limit per {} is not supported. Use {UNITS}", NAMES[number as usize]),
-            _ => format!("not a known unit. Use {UNITS}"),
-        })
+        Self::numbered(number).map_err(|_| format!("not a known unit. Use {UNITS}"))
     }
 
-    /// Returns the protocol's number for a unit name, even if the unit is unsupported.
+    /// Returns the protocol's number for a unit name.
     pub fn number_of(name: &str) -> Option<i32> {
         NAMES.iter().position(|known| known.eq_ignore_ascii_case(name)).map(|number| number as i32)
     }
@@ -119,22 +120,22 @@ impl Period {
     /// Returns the window with this number.
     ///
     /// # Errors
-    /// If the unit is unknown or longer than a day.
+    /// If the unit is unknown.
     pub fn numbered(number: i32) -> Result<Self, String> {
         let held = Self::ALL.into_iter().find(|period| *period as i32 == number);
-        held.ok_or_else(|| match number {
-            5..=7 => format!("a limit per {} is not supported. Use {UNITS}", NAMES[number as usize]),
-            _ => format!("is not a known unit. Use {UNITS}"),
-        })
+        held.ok_or_else(|| format!("is not a known unit. Use {UNITS}"))
     }
 
-    /// Returns the window length.
+    /// Returns the window length. As in the reference service, months and years do not follow the calendar.
     pub const fn length(self) -> Duration {
         Duration::from_secs(match self {
             Self::Second => 1,
             Self::Minute => 60,
             Self::Hour => 3_600,
             Self::Day => 86_400,
+            Self::Week => 7 * 86_400,
+            Self::Month => 30 * 86_400,
+            Self::Year => 365 * 86_400,
         })
     }
 

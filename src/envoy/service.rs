@@ -44,7 +44,7 @@ struct ActiveRules {
     accounts: BTreeMap<String, Accounts>,
 }
 
-/// The accounts of a domain, with one set for each period (second, minute, hour, day).
+/// The accounts of a domain, with one set for each of [`Period::ALL`].
 type Accounts = [Callers; Period::ALL.len()];
 
 /// An error returned instead of a decision. Envoy then acts according to its `failure_mode_deny` setting.
@@ -83,7 +83,7 @@ impl Service {
         telemetry: Arc<Telemetry>,
         answers: ResponseOptions,
     ) -> Result<Self, CallersError> {
-        // Register all four window lengths with the ledger up front. Domains added later use the same lengths.
+        // Register all window lengths with the ledger up front. Domains added later use the same lengths.
         accounts(&limiter, "")?;
         let xds_state = telemetry.reload_states().add();
         let loader = Loader::new(telemetry.clone());
@@ -353,9 +353,9 @@ impl ActiveRules {
 /// Returns the accounts of a domain.
 fn accounts(limiter: &Limiter, domain: &str) -> Result<Accounts, CallersError> {
     let name = format!("rate limit service, {domain}");
-    let [second, minute, hour, day] =
+    let [second, minute, hour, day, month, year, week] =
         Period::ALL.map(|period| limiter.callers(&name, [Quota::requests(1).per(period.length())]));
-    Ok([second?, minute?, hour?, day?].map(Callers::with_fleet_figures))
+    Ok([second?, minute?, hour?, day?, month?, year?, week?].map(Callers::with_fleet_figures))
 }
 
 fn is_over(status: &Status) -> bool {

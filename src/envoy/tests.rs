@@ -37,6 +37,9 @@ descriptors:
   - { key: shadow, shadow_mode: true, rate_limit: { unit: minute, requests_per_unit: 1 } }
   - { key: quota, quota_mode: true, metadata: { model: { of: x } }, rate_limit: { unit: minute, requests_per_unit: 1 } }
   - { key: none, rate_limit: { unit: minute, requests_per_unit: 0 } }
+  - { key: WEEK, rate_limit: { unit: week, requests_per_unit: 5 } }
+  - { key: MONTH, rate_limit: { unit: month, requests_per_unit: 5 } }
+  - { key: YEAR, rate_limit: { unit: Year, requests_per_unit: 5 } }
 ";
 
 #[derive(Clone, Default)]
@@ -240,9 +243,39 @@ async fn rule_matching_follows_reference_service() {
     let own = |per: &str, amount: u32| json!({ "limit": { "requestsPerUnit": amount, "unit": per }, "hitsAddend": 3 });
     let results = pod.each(&[of("tenant", "o", own("MINUTE", 4)), of("other", "o", own("SECOND", 2))]).await;
     assert_eq!(results, [(true, 1), (false, 0)]);
-    let (status, why) = pod.ask(json!({ "domain": "d", "descriptors": [of("tenant", "o", own("WEEK", 4))] })).await;
-    assert!(status == 400 && why.as_str().unwrap().contains("per week is not supported"), "{why}");
+    let (status, why) = pod.ask(json!({ "domain": "d", "descriptors": [of("tenant", "o", own("UNKNOWN", 4))] })).await;
+    assert!(status == 400 && why.as_str().unwrap().contains("is not a known unit"), "{why}");
     assert_eq!(pod.each(&[of("none", "x", hits(0)), of("none", "x", one)]).await, [(true, 0), (false, 0)]);
+}
+
+#[tokio::test]
+async fn weeks_months_and_years_are_fixed_windows_from_the_epoch() {
+    for (unit, number, days) in [("WEEK", 7, 7), ("MONTH", 5, 30), ("YEAR", 6, 365)] {
+        let headers = Some(["Limit", "Remaining", "Reset"].map(str::to_owned));
+        let pod = Pod::new(ResponseOptions { headers, ..ResponseOptions::default() });
+        let left = days * 86_400 - NOW / 1_000 % (days * 86_400);
+        let rule = of(unit, "t", hits(3));
+        let own = of("other", "t", json!({ "limit": { "requestsPerUnit": 5, "unit": unit }, "hitsAddend": 3 }));
+        let both = [rule, own];
+        for descriptor in &both {
+            let (_, response) = pod.ask(json!({ "domain": "d", "descriptors": [descriptor] })).await;
+            let (limit, reset) = (json!({ "requestsPerUnit": 5, "unit": unit }), format!("{left}s"));
+            let status =
+                json!({ "code": "OK", "currentLimit": limit, "limitRemaining": 2, "durationUntilReset": reset });
+            assert_eq!(response["statuses"], json!([status]));
+            assert_eq!(response["responseHeadersToAdd"][2], json!({ "key": "Reset", "value": left.to_string() }));
+        }
+        let entries = vec![Entry { key: unit.into(), value: "u".into() }];
+        let descriptors = vec![Descriptor { entries, ..Descriptor::default() }];
+        let request = super::message::Request { domain: "d".into(), descriptors, hits_addend: 1 };
+        let status = pod.service.should_rate_limit(&request).await.unwrap().statuses.remove(0);
+        assert_eq!(status.current_limit.unwrap().unit, number, "the protocol's number of {unit}");
+
+        pod.clock.0.store(left * 1_000 - 1, Ordering::Relaxed);
+        assert_eq!(pod.each(&both).await, [(false, 0), (false, 0)], "the last millisecond of the {unit}");
+        pod.clock.0.store(left * 1_000, Ordering::Relaxed);
+        assert_eq!(pod.each(&both).await, [(true, 2), (true, 2)], "the next {unit}");
+    }
 }
 
 #[tokio::test]

@@ -214,9 +214,9 @@ mod tests {
         let server = "http://control-plane.invalid".parse().unwrap();
         let from =
             Xds { server, node: "n".into(), pair: None, authority: None, name: None, client: Default::default() };
-        let rejected = "xds resource \"first\": descriptors[0].rate_limit.unit: a limit per year is not supported. \
-                        Use second, minute, hour or day. The rule for [\"tenant\"] in domain \"d\" is skipped.";
-        for (rules, expected) in [(answer("1", 6, 5), Some(rejected)), (answer("2", 2, 5), None)] {
+        let rejected = "xds resource \"first\": descriptors[0].rate_limit.unit: not a known unit. Use second, minute, \
+                        hour, day, week, month or year. The rule for [\"tenant\"] in domain \"d\" is skipped.";
+        for (rules, expected) in [(answer("1", 9, 5), Some(rejected)), (answer("2", 2, 5), None)] {
             let (sender, _requests) = mpsc::unbounded_channel();
             session(&service, (&from, false), control_plane(vec![rules], sender), &mut String::new()).await.unwrap();
             assert_eq!(telemetry.reload_states().summary().as_deref(), expected);
@@ -236,7 +236,7 @@ mod tests {
             client: Default::default(),
         };
         let (received, mut requests) = mpsc::unbounded_channel();
-        let responses = vec![answer("1", 2, 5), answer("2", 6, 5), answer("3", 3, 7)];
+        let responses = vec![answer("1", 2, 5), answer("2", 9, 5), answer("3", 3, 7)];
         let mut version = String::new();
         session(&service, (&from, false), control_plane(responses, received), &mut version).await.unwrap();
         assert_eq!(version, "3");
@@ -275,12 +275,15 @@ mod tests {
         // Each case has the resources, the expected limits of domains a and b, and the expected number of problems.
         for (resources, limits, problems) in [
             (vec![resource("a", 2, 1), resource("b", 2, 2)], [Some(1), Some(2)], 0),
-            (vec![resource("a", 2, 3), resource("b", 5, 4)], [Some(3), Some(2)], 1),
+            (vec![resource("a", 2, 3), resource("b", 8, 4)], [Some(3), Some(2)], 1),
             // The last version of b that could be decoded still has its invalid rule.
             (vec![garbage, resource("a", 2, 5), truncated], [Some(5), Some(2)], 3),
             (vec![resource("a", 2, 6), resource("a", 2, 7)], [Some(6), None], 1),
-            (vec![resource("a", 7, 8), resource("b", 6, 8)], [Some(6), None], 2),
+            (vec![resource("a", 0, 8), resource("b", 9, 8)], [Some(6), None], 2),
             (vec![resource("b", 2, 8)], [None, Some(8)], 0),
+            // A week, a month and a year.
+            (vec![resource("a", 7, 9), resource("b", 5, 10)], [Some(9), Some(10)], 0),
+            (vec![resource("a", 6, 11)], [Some(11), None], 0),
         ] {
             let (sender, _requests) = mpsc::unbounded_channel();
             let snapshot = DiscoveryResponse { resources, ..answer("1", 2, 1) };

@@ -16,7 +16,7 @@ from shell import Failure, wait_for
 
 # The liveness probe restarts a container after three failures, 10 s apart.
 BEYOND_LIVENESS = 40
-MONTHLY = {"monthly": ("all", "month", 1000)}
+INVALID = {"invalid": ("all", "invalid", 1000)}
 
 
 def fetch(pod: Pod, port: int, path: str, body: str | None = None) -> str:
@@ -77,11 +77,11 @@ class Steps:
             self.publish(self.policy(200, 5))
             time.sleep(WINDOW + 5)
             self.judge.expect(self.plane.count("connected") == 3, "a pod lost its connection to the control plane")
-        with step("a monthly rule in another domain, and higher limits"):
-            self.publish(self.policy(220, 6) | {"other": MONTHLY})
+        with step("an invalid rule in another domain, and higher limits"):
+            self.publish(self.policy(220, 6) | {"other": INVALID})
             time.sleep(15)
-        with step("a monthly rule in the same domain, and higher limits"):
-            self.publish({domain: MONTHLY | routes for domain, routes in self.policy(240, 7).items()})
+        with step("an invalid rule in the same domain, and higher limits"):
+            self.publish({domain: INVALID | routes for domain, routes in self.policy(240, 7).items()})
             time.sleep(15)
         metrics = "".join(fetch(pod, 19001, "/metrics") for pod in self.namespace.pods())
         self.judge.expect("\nratelimit_service_rate_limit_total_hits{" in metrics, "port 19001 does not serve total_hits")

@@ -117,7 +117,7 @@ fn an_invalid_rule_keeps_its_last_version_and_affects_nothing_else() {
     rules("hour", 1);
     let pod = Pod::start(&folder, &[]);
     for hits in [2, 3] {
-        rules("month", hits);
+        rules("fortnight", hits);
         pod.reload("a", hits);
         assert_eq!(limits(&pod), [Some(1), Some(hits)]);
     }
@@ -125,14 +125,14 @@ fn an_invalid_rule_keeps_its_last_version_and_affects_nothing_else() {
     pod.assert_skipped(1);
     let admin = format!("http://{}", pod.addresses["admin"].as_str().unwrap());
     let shown = run(&mut quotum(&folder, &["status", "--admin", &admin])).1;
-    assert!(shown.contains("config/a.yaml:7:") && shown.contains("per month") && shown.contains("keeps"), "{shown}");
+    assert!(shown.contains("config/a.yaml:7:") && shown.contains("known unit") && shown.contains("keeps"), "{shown}");
     assert!(![shown, pod.admin("/status"), pod.admin("/metrics"), folder.read("log")].concat().contains("SECRET"));
 
     // Deleting a rule discards its last valid version, so a later invalid rule does not bring it back.
     write(&folder, "config/a.yaml", domain("a", 4));
     pod.reload("a", 4);
     assert_eq!((limits(&pod), pod.refused()), ([None, None], String::new()));
-    rules("year", 5);
+    rules("decade", 5);
     pod.reload("a", 5);
     assert_eq!(limits(&pod), [None, Some(5)]);
     drop(pod);
@@ -150,7 +150,7 @@ fn an_invalid_rule_keeps_its_last_version_and_affects_nothing_else() {
 fn every_kind_of_invalid_rule_is_isolated() {
     let hour = limit("hour", 9);
     let cases = [
-        (format!("key: x, {}", limit("week", 9)), "per week is not supported"),
+        (format!("key: x, {}", limit("unknown", 9)), "not a known unit"),
         (format!("key: x, {}", limit("SECRET", 9)), "not a known unit"),
         ("key: x, rate_limit: { requests_per_unit: 9 }".into(), "rate_limit.unit: is missing"),
         ("key: x, rate_limit: { unit: hour, requests_per_unit: -1 }".into(), "between 0 and 4294967295"),
@@ -351,7 +351,7 @@ fn check_config_detects_the_kind_of_file() {
     let (code, printed) = run(&mut quotum(&folder, &["check-config", "quotum.yaml"]));
     let expected = ["callers file with 1 key", "domain a: 1 limit", "directory of rule files with 1 domain"];
     assert!(code == 0 && expected.iter().all(|text| printed.contains(text)), "{printed}");
-    write(&folder, "rules/team/b", domain("b", 1).replace("hour", "month"));
+    write(&folder, "rules/team/b", domain("b", 1).replace("hour", "fortnight"));
     for name in ["quotum.yaml", "rules"] {
         let (code, printed) = run(&mut quotum(&folder, &["check-config", name]));
         assert!(code == 64 && printed.starts_with("rules/team/b:3:"), "{printed}");

@@ -17,7 +17,7 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 SERVICE = "envoy.service.discovery.v3.AggregatedDiscoveryService"
 TYPE = b"type.googleapis.com/ratelimit.config.ratelimit.v3.RateLimitConfig"
 NODE = b"envoy-ratelimit"
-UNITS = {"minute": 2, "month": 5}
+UNITS = {"minute": 2, "invalid": 99}
 
 
 def varint(number: int) -> bytes:
