@@ -277,8 +277,8 @@ impl Ledger {
 
     /// Rejects queued requests that have timed out, and asks peers for quota again for the others.
     pub fn handle_timeout(&mut self, now: Timestamp) {
-        let now = self.time.advance(now);
         self.usage.handle_timeout(now);
+        let now = self.time.advance(now);
         for limit in self.queues.limits() {
             self.serve(limit, now);
             self.expire(limit, now);

@@ -11,6 +11,7 @@
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
+mod clock;
 mod codec;
 mod journal;
 mod key;

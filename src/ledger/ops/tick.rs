@@ -119,7 +119,7 @@ impl Ledger {
                     self.send_caller_updates(delayed, None);
                     self.relay(now);
                     self.announce(now);
-                    self.handle_timeout(now);
+                    self.handle_timeout(self.time.clock);
                     return None;
                 }
             };

@@ -30,7 +30,7 @@ impl Ledger {
         }
         if self.usage.awake_since().is_none() {
             let now = self.time.advance(now);
-            self.usage.wake(now);
+            self.usage.wake(self.time.clock);
             self.update_usage_view(now);
         }
     }
@@ -87,18 +87,18 @@ impl Ledger {
             is_retired: self.roster.end().is_some(),
             is_suspended: self.roster.is_clock_off() || self.roster.is_fenced(now),
         };
-        self.usage.set_view(view, now);
+        self.usage.set_view(view, self.time.clock);
     }
 
     /// Runs the periodic work of the usage replica, and warns once if the fleet has started without any usage.
     pub(in crate::ledger) fn tick_usage(&mut self, now: Timestamp) {
         self.usage_support.retain(|id| self.roster.knows(id));
         if self.usage.accounts() > 0 {
-            self.usage.wake(now); // Peers may need the rows from this pod's log.
+            self.usage.wake(self.time.clock); // Peers may need the rows from this pod's log.
         }
         let Some(awake_since) = self.usage.awake_since() else { return };
         self.update_usage_view(now);
-        self.usage.handle_tick(now);
+        self.usage.handle_tick(self.time.clock);
         let is_due = self.usage.is_active() && !self.long_quotas.is_empty();
         if is_due
             && !std::mem::replace(&mut self.has_checked_usage, true)
@@ -116,10 +116,10 @@ impl Ledger {
         let Some(message) = usage::Message::decode(bytes).filter(|_| self.roster.knows(from)) else { return };
         if !self.usage.reaches(from.bits()) {
             self.usage_support.set_supported(from);
-            self.usage.wake(now);
+            self.usage.wake(self.time.clock);
             self.update_usage_view(now);
         }
-        self.usage.handle_message(from.bits(), message, now);
+        self.usage.handle_message(from.bits(), message, self.time.clock);
     }
 
     pub(in crate::ledger) fn poll_usage_transmit(&mut self) -> Option<Transmit> {

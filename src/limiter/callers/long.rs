@@ -17,10 +17,10 @@ pub(super) fn account(quota: &LongQuota, caller: CallerId, at: Timestamp) -> Acc
 }
 
 impl Inner {
-    /// Runs `act` under the limiter's lock, then wakes the cluster loop and the requests that were decided.
+    /// Runs `act` with the clock's reading under the limiter's lock, then wakes the cluster loop and the requests that were decided.
     pub(super) fn with_usage<R>(&self, act: impl FnOnce(&mut Core, Timestamp) -> R) -> R {
-        let now = self.now_for_callers();
         let mut core = self.lock();
+        let now = self.clock.now();
         let due = |core: &Core| core.ledger.usage().poll_timeout().unwrap_or(Timestamp::NEVER);
         let before = due(&core);
         let result = act(&mut core, now);

@@ -29,7 +29,12 @@ impl Caller {
                 }),
                 Accounts::Long(_) if amount == 0 => {}
                 Accounts::Long(quota) => self.of.inner.with_usage(|core, now| {
-                    core.ledger.usage_mut().charge(long::account(quota, self.id, now), limited.amount, amount, now);
+                    core.ledger.usage_mut().charge(
+                        long::account(quota, self.id, self.of.inner.now_for_callers()),
+                        limited.amount,
+                        amount,
+                        now,
+                    );
                 }),
             }
         }
@@ -46,7 +51,12 @@ impl Caller {
                 }),
                 Accounts::Long(_) if amount == 0 => {}
                 Accounts::Long(quota) => self.of.inner.with_usage(|core, now| {
-                    core.ledger.usage_mut().give_back(long::account(quota, self.id, now), limited.amount, amount, now);
+                    core.ledger.usage_mut().give_back(
+                        long::account(quota, self.id, self.of.inner.now_for_callers()),
+                        limited.amount,
+                        amount,
+                        now,
+                    );
                 }),
             }
         }

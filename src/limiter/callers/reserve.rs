@@ -175,7 +175,8 @@ impl Caller {
                 (table.shard(self.id).accounts.figures(self.id, was_exhausted, &fleet, now).unwrap_or(new), 0)
             }
             Accounts::Long(quota) => {
-                let seen = self.of.inner.lock().ledger.usage().figures(&long::account(quota, self.id, now), limit, now);
+                let (key, clock) = (long::account(quota, self.id, now), self.of.inner.clock.now());
+                let seen = self.of.inner.lock().ledger.usage().figures(&key, limit, clock);
                 let fleet = Usage { used: seen.used, left: limit.saturating_sub(seen.used), in_flight: seen.in_flight };
                 (Figures { fleet, here: seen.available, owed: seen.used.saturating_sub(limit) }, seen.unreachable)
             }

@@ -13,7 +13,7 @@ const MAX_AMOUNT: u64 = 1 << 42;
 /// the pods together leave at most 1/32 of what is left unreported.
 const RESOLUTION: u64 = 32;
 
-/// Creating an account checks this many for expiry, so that memory is freed even if there are no ticks.
+/// A pod without peers checks this many accounts for expiry when it creates one, because it may have no ticks.
 const SWEPT_PER_ACCOUNT: usize = 8;
 
 impl Replica {
@@ -73,7 +73,7 @@ impl Replica {
         if used >= reserved {
             return self.charge(key, limit, used - reserved, now);
         }
-        if key.period.expires() <= self.now {
+        if self.is_expired(&key) {
             return;
         }
         // In a partition, a refund that raised everybody's share would be partly lost to the other side.
@@ -90,7 +90,7 @@ impl Replica {
     /// Charges usage that has already happened, whether or not it fits.
     pub(crate) fn charge(&mut self, key: AccountKey, limit: u64, amount: u64, now: Timestamp) {
         self.advance(now);
-        if amount > 0 && self.now < key.period.expires() && self.has_room(&key) {
+        if amount > 0 && !self.is_expired(&key) && self.has_room(&key) {
             let was_within = self.left(&key, limit) >= 0;
             self.write(key, |rows, own, writer| own.charge(rows, writer, amount.min(MAX_AMOUNT)));
             if was_within {
@@ -126,10 +126,10 @@ impl Replica {
         let (left, available) = self.read(key, |rows, own| (own.left(rows, limit), own.available(rows, place, limit)));
         let members = 1 + self.members.others().count() as u64;
         let unreachable = self.members.others().filter(|peer| !peer.is_reachable).count() as u64;
-        let in_flight = self
-            .open
-            .get(key)
-            .map_or(0, |open| open.in_flight.saturating_add(open.survey.get(now).map_or(0, |totals| totals.in_flight)));
+        let in_flight = self.open.get(key).map_or(0, |open| {
+            open.in_flight
+                .saturating_add(open.survey.get(self.clock.steady_at(now)).map_or(0, |totals| totals.in_flight))
+        });
         let unreachable = (clamp(left) / members * unreachable).min(clamp(left) - available);
         Figures { used: clamp(i128::from(limit) - left), available, unreachable, in_flight }
     }
@@ -199,7 +199,9 @@ impl Replica {
         if self.table.get(key).is_some() {
             return true;
         }
-        self.sweep(SWEPT_PER_ACCOUNT);
+        if self.members.peers.is_empty() {
+            self.sweep(SWEPT_PER_ACCOUNT);
+        }
         self.max_callers(key.period.limit).is_none_or(|max| self.table.count(&key.period) < max)
     }
 }

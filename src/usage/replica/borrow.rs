@@ -142,8 +142,7 @@ impl Replica {
     /// so that they do not each hold a part that is too small.
     pub(super) fn lend(&mut self, to: PodId, ask: u64, key: AccountKey, (limit, want): (u64, u64)) {
         let yields = key.position_of(to) < key.position_of(self.members.me);
-        let may_lend =
-            (yields || !self.open.get(&key).is_some_and(Open::is_borrowing)) && self.now < key.period.expires();
+        let may_lend = (yields || !self.open.get(&key).is_some_and(Open::is_borrowing)) && !self.is_expired(&key);
         let amount = if may_lend { want.min(self.available(&key, limit)) } else { 0 };
         let number = self.next_id();
         if amount > 0
@@ -182,7 +181,7 @@ impl Replica {
         let Some(peer) = self.members.peers.get_mut(&from) else { return };
         let lent = loan.map_or(0, |loan| peer.loans.receive(ask, loan));
         self.outbox.extend(loan.map(|loan| (from, Message::Received { number: loan.number })));
-        if key.period.expires() <= self.now {
+        if self.is_expired(&key) {
             return;
         }
         let open = self.open.entry(key).or_default();

@@ -21,8 +21,8 @@ impl Replica {
     pub(crate) fn wake(&mut self, now: Timestamp) {
         self.advance(now);
         if self.awake_since.is_none() {
-            self.awake_since = Some(self.now);
-            let charged = u64::MAX - self.now.unix_ms();
+            self.awake_since = Some(now);
+            let charged = u64::MAX - now.unix_ms();
             self.restore(Record { key: COUNTED_SINCE, writer: NO_WRITER, charged, refunded: 0 }, now);
         }
     }
@@ -97,7 +97,7 @@ impl Replica {
     }
 
     pub(super) fn receive_page(&mut self, from: PodId, id: u64, next: Next, records: &[Record]) {
-        records.iter().for_each(|record| self.restore(*record, self.now));
+        records.iter().for_each(|record| self.restore(*record, self.clock.wall));
         let Some(peer) = self.members.peers.get_mut(&from) else { return };
         peer.pull.receive(id, next, records.last());
         if peer.pull.is_done() { self.review(false) } else { self.send_pulls() }

@@ -2,7 +2,7 @@
 //!
 //! Call [`Replica::set_view`] when the roster changes and at every tick, [`Replica::handle_message`] for each message,
 //! [`Replica::handle_tick`] at every gossip interval, and [`Replica::handle_timeout`] when [`Replica::poll_timeout`]
-//! says so. After any of these and after any request, drain [`Replica::poll_transmit`] and [`Replica::poll_decision`].
+//! says so. Pass the wall clock's readings as they are. After any of these and after any request, drain [`Replica::poll_transmit`] and [`Replica::poll_decision`].
 
 mod admit;
 mod backup;
@@ -14,6 +14,7 @@ mod replicate;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use super::clock::Clock;
 use super::key::{AccountKey, PodId};
 use super::members::{Members, State};
 use super::message::Message;
@@ -85,8 +86,11 @@ struct Barrier {
 /// One pod's copy of all accounts, and its part in the protocol.
 #[derive(Debug)]
 pub(crate) struct Replica {
-    /// The latest time seen. It never decreases.
+    clock: Clock,
+    /// The steady time of `clock`, by which timeouts run.
     now: Timestamp,
+    /// The latest wall-clock time at which accounts were deleted. What had expired by then stays expired.
+    swept_at: Timestamp,
     /// When this pod first needed the protocol. Until then it sends nothing.
     awake_since: Option<Timestamp>,
     members: Members,
@@ -118,7 +122,9 @@ pub(crate) struct Replica {
 impl Replica {
     pub(crate) fn new(me: PodId, now: Timestamp) -> Self {
         Self {
+            clock: Clock::default(),
             now,
+            swept_at: Timestamp::ZERO,
             awake_since: None,
             members: Members::new(me),
             table: Table::default(),
@@ -188,7 +194,13 @@ impl Replica {
 
     /// Returns when [`Replica::handle_timeout`] must next be called.
     pub(crate) fn poll_timeout(&self) -> Option<Timestamp> {
-        self.timers.first().map(|(at, _)| *at).into_iter().chain(self.barrier_deadline()).min()
+        self.timers
+            .first()
+            .map(|(at, _)| *at)
+            .into_iter()
+            .chain(self.barrier_deadline())
+            .min()
+            .map(|at| self.clock.wall_at(at))
     }
 
     pub(crate) fn has_transmits(&self) -> bool {
@@ -217,7 +229,16 @@ impl Replica {
     }
 
     fn advance(&mut self, now: Timestamp) {
-        self.now = self.now.max(now);
+        self.now = self.clock.advance(now);
+    }
+
+    /// Returns the time by which windows expire. A pod whose clock may be wrong lets no more of them expire.
+    fn expiry_time(&self) -> Timestamp {
+        if self.members.view.is_suspended { self.swept_at } else { self.swept_at.max(self.clock.wall) }
+    }
+
+    fn is_expired(&self, key: &AccountKey) -> bool {
+        key.period.expires() <= self.expiry_time()
     }
 
     const fn next_id(&mut self) -> u64 {
@@ -253,7 +274,7 @@ impl Replica {
 
     /// Merges a copy of a row. `is_urgent` says whether a request of this pod depends on it.
     fn merge(&mut self, key: AccountKey, row: Row, is_urgent: bool) {
-        if key.period.expires() <= self.now {
+        if self.is_expired(&key) {
             return;
         }
         if row.writer != self.members.writer() || !self.members.is_active() {
@@ -317,7 +338,8 @@ impl Replica {
 
     /// Deletes the expired accounts among the next `max`.
     fn sweep(&mut self, max: usize) {
-        for key in self.table.sweep(max, self.now) {
+        for key in self.table.sweep(max, self.expiry_time()) {
+            self.swept_at = self.expiry_time();
             self.reject_waiters(key);
             self.close(key);
             self.changed.remove(&key);

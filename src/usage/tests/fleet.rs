@@ -445,6 +445,28 @@ fn accounts_are_bounded_and_expire() {
 }
 
 #[test]
+fn lost_message_is_repeated_after_the_clock_has_stepped_back() {
+    let mut fleet = Fleet::new(2);
+    fleet.now = fleet.now.minus(Duration::from_secs(600));
+    fleet.send(0, Request { key: account(1), limit: 10, cost: 1, may_wait: true });
+    fleet.network.clear();
+    fleet.pass(10);
+    fleet.quiesce();
+    assert_eq!(fleet.pods[0].admitted.len(), 1);
+}
+
+#[test]
+fn pod_that_knows_its_clock_is_wrong_deletes_nothing() {
+    let mut fleet = Fleet::new(1);
+    assert_eq!(fleet.acquire(0, account(1), 10, 4), Ok(()));
+    let (replica, later) = (&mut fleet.pods[0].replica, fleet.now.plus(DAY * 400));
+    replica.set_view(View { is_complete: true, is_suspended: true, ..View::default() }, later);
+    replica.handle_tick(later);
+    fleet.run(1);
+    assert_eq!(fleet.spend(&[0], account(1), 10), 6);
+}
+
+#[test]
 fn request_waits_for_the_log_but_not_for_long() {
     let mut fleet = Fleet::new(1);
     fleet.pods[0].replica.enable_log();
