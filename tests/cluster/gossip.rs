@@ -117,7 +117,7 @@ fn config(seeds: Seeds, listen: SocketAddr, node: usize) -> ClusterConfig {
 }
 
 /// Starts replicas that have each other as static seeds, and waits until each has its share.
-async fn fleet(size: usize) -> Vec<(Limiter, Cluster)> {
+pub(crate) async fn fleet(size: usize) -> Vec<(Limiter, Cluster)> {
     let sockets: Vec<_> = (0..size).map(|_| bind_socket(Ipv4Addr::LOCALHOST)).collect();
     let addrs: Vec<_> = sockets.iter().map(|(_, addr)| *addr).collect();
     let mut fleet = Vec::new();
@@ -133,7 +133,7 @@ async fn fleet(size: usize) -> Vec<(Limiter, Cluster)> {
     fleet
 }
 
-async fn until(what: &str, condition: impl Fn() -> bool) {
+pub(crate) async fn until(what: &str, condition: impl Fn() -> bool) {
     let mut polls = tokio::time::interval(Duration::from_millis(5));
     let met = async {
         while !condition() {
@@ -143,7 +143,7 @@ async fn until(what: &str, condition: impl Fn() -> bool) {
     within(what, met).await;
 }
 
-async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
+pub(crate) async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
     match tokio::time::timeout(TIMEOUT, future).await {
         Ok(done) => done,
         Err(_) => panic!("timed out waiting until {what}"),

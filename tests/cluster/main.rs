@@ -2,6 +2,7 @@
 
 mod loopback;
 
+mod budgets;
 mod gossip;
 #[cfg(feature = "kube")]
 mod kube;
