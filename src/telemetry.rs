@@ -2,12 +2,14 @@
 //!
 //! Invariant: labels contain only ids, addresses and reasons, never credentials or prompt text.
 
+mod budgets;
 mod callers;
 mod classes;
 mod classic;
 mod history;
 mod learned;
 mod reloads;
+mod scraped;
 mod status;
 mod upstreams;
 
@@ -24,16 +26,23 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
+#[cfg(feature = "server")]
+pub(crate) use self::budgets::window_name;
+pub use self::budgets::{AccountUsage, Adjusted, BudgetReport, CallerFill, LimitUsage};
 pub use self::callers::{BusyCallers, CallerStatus, CallerUsage, CallersStatus};
 pub use self::classes::{Class, ClassQuota};
 pub use self::classic::classic;
 pub use self::history::{History, Hour};
 pub use self::learned::LearnedLimit;
 pub use self::reloads::{ReloadState, ReloadStates};
+pub use self::scraped::Traffic;
+use self::scraped::{
+    Labels, Seconds, callers, classes, counters, failing_credentials, labels, limits, peers, rejected_files, traffic,
+    upstream_limits,
+};
 pub use self::status::*;
 pub use self::upstreams::{FailingUpstream, FailingUpstreams};
 use crate::layer::Observer;
-use crate::layer::parts::is_paired_bucket;
 use crate::{Claim, Status, Unit};
 
 /// The latency of one in this many decisions is recorded.
@@ -68,23 +77,9 @@ pub struct Telemetry {
     callers: BusyCallers,
     classes: Mutex<Vec<(String, Vec<Class>)>>,
     learned: Mutex<BTreeMap<String, Vec<LearnedLimit>>>,
+    budgets: Mutex<(Vec<AccountUsage>, Vec<CallerFill>)>,
     unplaced: AtomicU64,
     history: History,
-}
-
-/// Gossip traffic since startup on one channel: direct messages or chitchat.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Traffic {
-    /// The label: `"direct"` or `"chitchat"`.
-    pub way: &'static str,
-    /// Datagrams sent.
-    pub sent: u64,
-    /// Bytes sent, without IP and UDP headers.
-    pub sent_bytes: u64,
-    /// Datagrams received that passed authentication.
-    pub received: u64,
-    /// Bytes of those datagrams, without IP and UDP headers.
-    pub received_bytes: u64,
 }
 
 impl Default for Telemetry {
@@ -122,6 +117,7 @@ impl Default for Telemetry {
             callers: BusyCallers::default(),
             classes: Mutex::default(),
             learned: Mutex::default(),
+            budgets: Mutex::default(),
             unplaced: AtomicU64::new(0),
             history: History::default(),
         }
@@ -217,6 +213,11 @@ impl Telemetry {
         *self.learned.lock().unwrap_or_else(PoisonError::into_inner) = learned;
     }
 
+    /// Sets the usage of deployments' budgets, and how many callers each long limit tracks.
+    pub fn set_budgets(&self, budgets: Vec<AccountUsage>, fills: Vec<CallerFill>) {
+        *self.budgets.lock().unwrap_or_else(PoisonError::into_inner) = (budgets, fills);
+    }
+
     /// Returns the usage statistics for per-caller limits.
     pub fn callers(&self) -> &BusyCallers {
         &self.callers
@@ -300,6 +301,8 @@ impl Telemetry {
         upstream_limits(&mut registry, &self.learned.lock().unwrap_or_else(PoisonError::into_inner));
         callers(&mut registry, &self.callers.list());
         classes(&mut registry, &self.classes.lock().unwrap_or_else(PoisonError::into_inner));
+        let (budgets, fills) = self.budgets.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        budgets::register(&mut registry, &budgets, &fills);
         let unplaced: Counter = Counter::default();
         unplaced.inc_by(self.unplaced.load(Ordering::Relaxed));
         registry.register(
@@ -356,232 +359,6 @@ impl Observer for Telemetry {
 struct ResponseLabels {
     deployment: String,
     outcome: &'static str,
-}
-
-type Labels = Vec<(String, String)>;
-type Seconds = Family<Labels, Gauge<f64, AtomicU64>>;
-
-fn rejected_files(registry: &mut Registry, states: &ReloadStates) {
-    let rejections = states.rejections();
-    let any: Gauge = Gauge::default();
-    any.set(i64::from(!rejections.is_empty()));
-    registry.register("config_refused", "1 while a configuration file is rejected as invalid or unreadable", any);
-    let rules: Gauge = Gauge::default();
-    rules.set(rejections.iter().map(|rejection| rejection.rules as i64).sum());
-    registry.register("rules_skipped", "Rate limit rules that were not applied because they are invalid", rules);
-    let files = gauges(registry, "file_refused", "1 for each file that is rejected as invalid or unreadable");
-    for rejection in &rejections {
-        files.get_or_create(&labels(&[("file", &rejection.file)])).set(1);
-    }
-}
-
-fn failing_credentials(registry: &mut Registry, states: &ReloadStates) {
-    let failing: Gauge = Gauge::default();
-    failing.set(states.rejections().len() as i64);
-    registry.register("credentials_failing", "Upstream identities whose latest credential refresh failed", failing);
-}
-
-fn labels(pairs: &[(&str, &str)]) -> Labels {
-    pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
-}
-
-fn gauges(registry: &mut Registry, name: &str, help: &str) -> Family<Labels, Gauge> {
-    let family = Family::<Labels, Gauge>::default();
-    registry.register(name, help, family.clone());
-    family
-}
-
-fn counters(registry: &mut Registry, name: &str, help: &str) -> Family<Labels, Counter> {
-    let family = Family::<Labels, Counter>::default();
-    registry.register(name, help, family.clone());
-    family
-}
-
-fn gauge_value(units: u64) -> i64 {
-    i64::try_from(units).unwrap_or(i64::MAX)
-}
-
-fn limits(registry: &mut Registry, status: &Status) -> Family<Labels, Counter> {
-    let limit = gauges(
-        registry,
-        "limit",
-        "Units (tokens or requests) allowed per window for all pods. For a sliding window, per slice. For a \
-         bucket, the most available at once",
-    );
-    let used = gauges(
-        registry,
-        "used",
-        "Units reserved and not refunded in the current window by all pods, as far as this pod knows",
-    );
-    let margin = gauges(
-        registry,
-        "margin",
-        "Units of the current window that this pod cannot spend right now, mostly because peers hold them",
-    );
-    let spendable = gauges(registry, "spendable", "Units that this pod can spend without requesting quota from a peer");
-    let unreachable = gauges(registry, "rights_unreachable", "Units of the current window held by unreachable pods");
-    let bound = gauges(
-        registry,
-        "overshoot_bound",
-        "Maximum number of units by which reservations can exceed the limit in the current window",
-    );
-    let help = "Estimated number of units by which reservations exceed the limit in the current window (not a bound)";
-    let expected = gauges(registry, "overshoot_expected", help);
-    let admitted = counters(registry, "admitted", "Units reserved by this pod");
-    let refunded = counters(registry, "refunded", "Units reserved and later refunded by this pod");
-    let help = "Units that this pod spent over the limit, within what the mode allows";
-    let overshoot = counters(registry, "overshoot", help);
-    let help = "Units used that no pod had quota left to cover, beyond what the mode allows";
-    let uncovered = counters(registry, "uncovered", help);
-    let refused = counters(registry, "refused", "Requests rejected by this pod, by reason");
-    let mismatch =
-        gauges(registry, "config_mismatch", "1 for each peer that has a different limit configured for the deployment");
-    for status in &status.limits {
-        let name = status.name.as_str();
-        for (standing, counts, over) in &status.quotas {
-            // Skip a bucket that is paired with a fixed window. It has the same labels and would double the counters.
-            if is_paired_bucket(standing.quota, status.quotas.iter().map(|(other, ..)| other.quota)) {
-                continue;
-            }
-            let window = format!("{:?}", standing.quota.window());
-            let unit = standing.quota.unit().name();
-            let set = labels(&[("deployment", name), ("unit", unit), ("window", &window)]);
-            limit.get_or_create(&set).set(gauge_value(standing.limit));
-            used.get_or_create(&set).set(gauge_value(standing.used));
-            spendable.get_or_create(&set).set(gauge_value(standing.spendable));
-            unreachable.get_or_create(&set).set(gauge_value(standing.margin_unreachable));
-            admitted.get_or_create(&set).inc_by(counts.admitted);
-            refunded.get_or_create(&set).inc_by(counts.refunded);
-            overshoot.get_or_create(&set).inc_by(counts.overshoot);
-            uncovered.get_or_create(&set).inc_by(counts.uncovered);
-            // `observe` mode has no overshoot bound.
-            if let Some(over) = over {
-                bound.get_or_create(&set).set(gauge_value(over.bound));
-                expected.get_or_create(&set).set(gauge_value(over.expected));
-            }
-            for (reachable, units) in [("true", standing.margin_reachable), ("false", standing.margin_unreachable)] {
-                let mut set = set.clone();
-                set.push(("reachable".into(), reachable.into()));
-                margin.get_or_create(&set).set(gauge_value(units));
-            }
-        }
-        for (reason, count) in &status.refused {
-            refused.get_or_create(&labels(&[("deployment", name), ("reason", reason)])).inc_by(*count);
-        }
-        for other in &status.mismatches {
-            mismatch.get_or_create(&labels(&[("deployment", name), ("peer", &other.peer.to_string())])).set(1);
-        }
-    }
-    refused
-}
-
-fn traffic(registry: &mut Registry, traffic: &[Traffic]) {
-    let sent = counters(registry, "gossip_sent", "Gossip datagrams sent");
-    let sent_bytes = counters(registry, "gossip_sent_bytes", "Bytes of gossip sent, without IP and UDP headers");
-    let received = counters(registry, "gossip_received", "Gossip datagrams received that passed authentication");
-    let received_bytes = counters(
-        registry,
-        "gossip_received_bytes",
-        "Bytes of authenticated gossip received, without IP and UDP headers",
-    );
-    for way in traffic {
-        let set = labels(&[("way", way.way)]);
-        sent.get_or_create(&set).inc_by(way.sent);
-        sent_bytes.get_or_create(&set).inc_by(way.sent_bytes);
-        received.get_or_create(&set).inc_by(way.received);
-        received_bytes.get_or_create(&set).inc_by(way.received_bytes);
-    }
-}
-
-/// Registers totals for each kind of caller. Individual callers get no series, because there may be a million.
-fn callers(registry: &mut Registry, callers: &[CallersStatus]) {
-    let requests =
-        counters(registry, "caller_requests", "Requests subject to per-caller limits, by kind of caller and outcome");
-    let tokens = counters(registry, "caller_tokens", "Tokens charged to per-caller limits, by kind of caller");
-    for kind in callers {
-        for (outcome, count) in [("admitted", kind.total.requests), ("refused", kind.total.refused)] {
-            requests.get_or_create(&labels(&[("each", &kind.each), ("outcome", outcome)])).inc_by(count);
-        }
-        tokens.get_or_create(&labels(&[("each", &kind.each)])).inc_by(kind.total.tokens);
-    }
-}
-
-/// Registers the limits learned from upstream responses. `learned` is keyed by limit id.
-fn upstream_limits(registry: &mut Registry, learned: &BTreeMap<String, Vec<LearnedLimit>>) {
-    let limit =
-        gauges(registry, "upstream_limit", "Units per minute that the upstream allows, as reported in its responses");
-    let others = gauges(
-        registry,
-        "upstream_used_by_others",
-        "Units per minute of the upstream's limit used by clients outside this fleet",
-    );
-    for (name, learned) in learned.iter().flat_map(|(name, all)| all.iter().map(move |learned| (name, learned))) {
-        let set = labels(&[("deployment", name), ("unit", &learned.unit)]);
-        limit.get_or_create(&set).set(gauge_value(learned.limit));
-        others.get_or_create(&set).set(gauge_value(learned.used_by_others));
-    }
-}
-
-fn classes(registry: &mut Registry, limits: &[(String, Vec<Class>)]) {
-    if limits.is_empty() {
-        return;
-    }
-    let used = gauges(
-        registry,
-        "class_used",
-        "Units used by a caller class in the current window on all pods, as far as this pod knows",
-    );
-    let help = "Units held for a caller class at the start of the window (its class share)";
-    let stake = gauges(registry, "class_stake", help);
-    let lent = gauges(
-        registry,
-        "class_lent_percent",
-        "Percentage of a class's share that went unused and is lent to other classes",
-    );
-    let waiting = gauges(registry, "class_waiting", "Requests of a caller class currently queued on this pod");
-    let refused = counters(registry, "class_refused", "Requests of a caller class rejected by this pod");
-    for (limit, class) in limits.iter().flat_map(|(limit, classes)| classes.iter().map(move |class| (limit, class))) {
-        let set = labels(&[("deployment", limit), ("class", &class.name)]);
-        waiting.get_or_create(&set).set(gauge_value(class.waiting as u64));
-        refused.get_or_create(&set).inc_by(class.refused_total);
-        for quota in &class.quotas {
-            let set = labels(&[("deployment", limit), ("class", &class.name), ("unit", &quota.unit)]);
-            used.get_or_create(&set).set(gauge_value(quota.used));
-            stake.get_or_create(&set).set(gauge_value(quota.stake));
-            lent.get_or_create(&set).set(gauge_value(quota.lent_percent));
-        }
-    }
-}
-
-fn peers(registry: &mut Registry, status: &Status) {
-    let count = gauges(registry, "peers", "Number of peers, by whether they are reachable");
-    let staleness = Seconds::default();
-    registry.register("staleness_seconds", "Time since the last update from a peer", staleness.clone());
-    let skew = Seconds::default();
-    registry.register("clock_skew_seconds", "A peer's clock minus this pod's clock", skew.clone());
-    let blocked = gauges(
-        registry,
-        "roster_blocked",
-        "1 for each replica that keeps this pod from getting all or part of its share of the limits",
-    );
-    for reachable in [true, false] {
-        let among = status.peers.iter().filter(|peer| peer.reachable == reachable && peer.gone.is_none()).count();
-        count
-            .get_or_create(&labels(&[("reachable", if reachable { "true" } else { "false" })]))
-            .set(gauge_value(among as u64));
-    }
-    for peer in status.peers.iter().filter(|peer| peer.gone.is_none()) {
-        let set = labels(&[("peer", &peer.id.to_string())]);
-        if let Some(age) = peer.staleness {
-            staleness.get_or_create(&set).set(age.as_secs_f64());
-        }
-        if let Some(ms) = peer.skew_ms {
-            skew.get_or_create(&set).set(ms as f64 / 1_000.0);
-        }
-    }
-    for block in &status.blocked {
-        blocked.get_or_create(&labels(&[("replica", &block.who)])).set(1);
-    }
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use anyhow::Context;
+use axum::body::Bytes;
 use axum::http::Method;
 use quotum::pod::terminal;
 use serde_json::{Value, json};
@@ -44,18 +45,22 @@ pub(crate) async fn show_status(admin: &str, as_json: bool, watch: bool) -> anyh
 
 /// Declares a replica dead. The pod at `admin` must still have it on its roster.
 pub(crate) async fn forget(replica: &str, admin: &str) -> anyhow::Result<()> {
-    let admin = base_url(admin);
-    let url = format!("{admin}/forget");
-    let body = json!({"replica": replica}).to_string();
-    let (status, response) = with_timeout(&admin, Client::new().fetch(Method::POST, &url, body.into())).await?;
+    let response = request(admin, Method::POST, "/forget", json!({"replica": replica}).to_string()).await?;
     let response: Value = serde_json::from_slice(&response).unwrap_or_default();
-    if !status.is_success() {
-        anyhow::bail!(
-            "{status}: {}",
-            terminal::line(response["error"]["message"].as_str().unwrap_or("no reason given"))
-        );
-    }
     Ok(print(format_args!("{} was declared dead", terminal::line(response["forgotten"].as_str().unwrap_or(replica))))?)
+}
+
+/// Sends a request to a pod's admin port and returns the response body. A status other than 2xx is an error.
+pub(crate) async fn request(admin: &str, method: Method, path: &str, body: String) -> anyhow::Result<Bytes> {
+    let admin = base_url(admin);
+    let url = format!("{admin}{path}");
+    let (status, response) = with_timeout(&admin, Client::new().fetch(method, &url, body.into())).await?;
+    if !status.is_success() {
+        let response: Value = serde_json::from_slice(&response).unwrap_or_default();
+        let fallback = "no reason given. Check that --admin is the admin port of `quotum serve` in this release";
+        anyhow::bail!("{status}: {}", terminal::line(response["error"]["message"].as_str().unwrap_or(fallback)));
+    }
+    Ok(response)
 }
 
 /// Returns the base URL of a pod's admin endpoints. A bare `host:port` gets `http://`.

@@ -1,4 +1,4 @@
-//! A minimal plain-HTTP client for the `status`, `forget`, `dev` and `demo` commands, for use on a trusted network.
+//! A minimal plain-HTTP client for the commands that call a pod, for use on a trusted network.
 
 use std::time::Duration;
 
@@ -46,6 +46,8 @@ impl Client {
         *request.uri_mut() = url.parse().with_context(|| format!("{url} is not a URL"))?;
         *request.headers_mut() = headers;
         request.headers_mut().insert(header::CONTENT_TYPE, header::HeaderValue::from_static("application/json"));
+        // A query may contain an API key that was typed instead of its hash.
+        let url = url.split('?').next().unwrap_or(url);
         self.0.request(request).await.with_context(|| format!("the request to {url} failed"))
     }
 

@@ -4,6 +4,7 @@
 //! failures of the environment.
 
 mod admin;
+mod budget;
 mod children;
 mod client;
 mod demo;
@@ -79,6 +80,9 @@ enum Command {
         #[arg(long)]
         watch: bool,
     },
+    /// Show or correct the usage of callers, and of deployments' budgets.
+    #[command(after_help = help::BUDGET)]
+    Budget(budget::Options),
     /// Print the help for a command, or a page of the manual.
     #[command(after_help = help::HELP)]
     Help {
@@ -167,6 +171,17 @@ Each problem is printed to standard error as one line with the file, line, colum
 fails the check, although a pod would skip it and start.
 
 Exit codes: 0 valid; 64 invalid flags or configuration; 69 the only problem is a referenced file that cannot be read.";
+
+    pub(crate) const BUDGET: &str = "\
+Examples:
+  quotum budget                                        List budgets, and the callers closest to their limits
+  quotum budget user=alice                             Show one caller
+  quotum budget user=alice --unit usd --subtract 12.50 Refund part of the caller's usage
+  quotum budget --deployment openai --reset            Count the budget's current window from zero
+
+A change applies to the current window, on all pods. Callers and changes need a loopback connection to the pod.
+
+Exit codes: 0 success; 64 invalid flags; 1 the pod is unreachable, rejected the request, or did not confirm the change.";
 
     pub(crate) const HELP: &str = "Exit codes: 0 success; 64 unknown command or page.";
 
@@ -290,6 +305,7 @@ async fn run(command: Command) -> ExitCode {
         Command::Dev(options) => dev::run(options).await,
         Command::CheckConfig { file, offline } => check_config(&file, offline),
         Command::Status { admin, json, watch } => to_exit_code(admin::show_status(&admin, json, watch).await),
+        Command::Budget(options) => to_exit_code(budget::run(options).await),
         Command::Help { topic } => help(topic.as_deref()),
         Command::Forget { replica, admin } => to_exit_code(admin::forget(&replica, &admin).await),
     }

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use quotum::pod::terminal;
 use quotum::telemetry::{
-    CallerUsage, CallersStatus, Class, ClassQuota, LearnedLimit, Limit, Peer, PodStatus, QuotaStatus, ShownMode,
+    CallerUsage, CallersStatus, Class, ClassQuota, LearnedLimit, Limit, LimitUsage, Peer, PodStatus, QuotaStatus,
+    ShownMode,
 };
 use serde_json::Value;
 
@@ -65,7 +66,35 @@ fn write_status(status: &PodStatus, lines: &mut String) -> Result {
             writeln!(lines, "  {who} has another limit: {}. Give all pods the same configuration.", other.theirs)?;
         }
     }
+    for budget in &status.budgets {
+        writeln!(lines, "\nbudget of {}", budget.name)?;
+        for usage in &budget.limits {
+            let (used, resets_in) = (format_amount(usage.used, &usage.unit), format_duration(usage.resets_in_ms));
+            writeln!(lines, "  {}% of {} used ({used}), resets in {resets_in}", percent(usage), usage.quota)?;
+        }
+    }
+    if let Some(since) = status.counted_since_unix_ms {
+        writeln!(lines, "\nbudgets and long per-caller limits have been counted since {}", format_time(since))?;
+    }
     status.callers.iter().try_for_each(|kind| show_callers(kind, &only, lines))
+}
+
+/// Returns the percentage of a limit that is used, rounded down.
+pub(crate) fn percent(usage: &LimitUsage) -> u64 {
+    // The small addition keeps floating-point error from rounding an exact percentage down.
+    (usage.used * 100.0 / usage.limit + 1e-9) as u64
+}
+
+/// Formats an amount: `20,000`, or in dollars `$1,200.50`. Only amounts below a dollar show fractions of a cent.
+pub(crate) fn format_amount(amount: f64, unit: &str) -> String {
+    match unit {
+        "usd" if amount < 1.0 => quotum::Usd::from_micros((amount * 1e6).round() as u64).to_string(),
+        "usd" => {
+            let cents = (amount * 100.0).round() as u64;
+            format!("${}.{:02}", grouped(cents / 100), cents % 100)
+        }
+        _ => grouped(amount as u64),
+    }
 }
 
 fn show_callers(kind: &CallersStatus, only: &str, lines: &mut String) -> Result {
@@ -200,6 +229,10 @@ fn show_class(class: &Class, only: &str, lines: &mut String) -> Result {
 }
 
 fn show_quota(quota: &QuotaStatus, all_reachable: bool, lines: &mut String) -> Result {
+    // This placeholder stands in for the quota of a deployment that is unlimited, or has only a budget.
+    if quota.limit == quotum::Quota::MAX_AMOUNT {
+        return writeln!(lines, "  no limit on tokens or requests");
+    }
     let percent = u128::from(quota.used) * 100 / u128::from(quota.limit.max(1));
     let limit = grouped(quota.limit);
     let unit = quota.unit.replace('_', " ");
@@ -224,7 +257,7 @@ fn grouped(number: u64) -> String {
 }
 
 /// Formats a duration in milliseconds, with a decimal only below 10 s.
-fn format_duration(ms: u64) -> String {
+pub(crate) fn format_duration(ms: u64) -> String {
     let seconds = Duration::from_millis(ms).as_secs();
     match seconds {
         0..10 => format!("{}.{} s", seconds, ms % 1_000 / 100),
@@ -236,7 +269,7 @@ fn format_duration(ms: u64) -> String {
 }
 
 /// Formats a Unix time in milliseconds as UTC.
-fn format_time(unix_ms: u64) -> String {
+pub(crate) fn format_time(unix_ms: u64) -> String {
     let at = i64::try_from(unix_ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
     at.map_or_else(|| "an unknown time".into(), |at| at.strftime("%F %T UTC").to_string())
 }

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::charge::Reservation;
 use super::json;
 use super::loader::{Loader, Provider};
-use super::message::{Code, CurrentLimit, Descriptor, Header, RateLimitResponse, Request, Status};
+use super::message::{Code, CurrentLimit, Descriptor, Entry, Header, RateLimitResponse, Request, Status};
 use super::metrics::{Charged, Metrics};
 use crate::config::envoy::{Health, ResponseOptions};
 use crate::config::rules::merge::Document;
@@ -135,6 +135,20 @@ impl Service {
     pub(crate) fn has_rules(&self) -> bool {
         let known = self.active.read().unwrap_or_else(PoisonError::into_inner);
         known.as_ref().is_some_and(|known| !known.rules.0.is_empty())
+    }
+
+    /// Returns the domains that have rules.
+    pub(crate) fn domains(&self) -> Vec<String> {
+        let known = self.active.read().unwrap_or_else(PoisonError::into_inner);
+        known.iter().flat_map(|known| known.accounts.keys().cloned()).collect()
+    }
+
+    /// Returns the account that a descriptor with these entries is charged to, if its rule counts anything.
+    pub(crate) fn account(&self, domain: &str, entries: &[(String, String)]) -> Option<Caller> {
+        let known = self.active.read().unwrap_or_else(PoisonError::into_inner).clone()?;
+        let entries = entries.iter().cloned().map(|(key, value)| Entry { key, value }).collect();
+        let found = known.limit_of(domain, &Descriptor { entries, ..Descriptor::default() }).ok()??;
+        known.counted(domain, found).filter(|counted| counted.rate.hits > 0).map(|counted| counted.caller)
     }
 
     /// Returns whether the rules meet the health check's requirement.

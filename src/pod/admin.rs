@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, ClusterStats};
 use crate::layer::parts::refusal;
-use crate::telemetry::{self, Class, LearnedLimit, PodStatus, Telemetry, Traffic};
+use crate::telemetry::{self, AccountUsage, Class, LearnedLimit, PodStatus, Telemetry, Traffic};
 use crate::{Handle, Limiter, Status};
 
 /// Maximum body size of `POST /forget`.
@@ -52,6 +52,11 @@ pub trait AdminPod: Send + Sync {
     /// Returns whether these headers authorize a request that does not come from loopback.
     fn trusts(&self, _headers: &HeaderMap) -> bool {
         false
+    }
+
+    /// Returns the usage of the deployments' budgets.
+    fn budgets(&self) -> Vec<AccountUsage> {
+        Vec::new()
     }
 
     /// Adds the status fields that are specific to this kind of pod.
@@ -122,6 +127,9 @@ pub fn status(pod: &dyn AdminPod) -> PodStatus {
     shown.credentials_failing = pod.telemetry().credential_states().summary();
     shown.upstreams = pod.telemetry().failing().list();
     shown.callers = pod.telemetry().callers().list();
+    shown.budgets = pod.budgets();
+    let long = limiter.long_windows().filter(|long| !long.limits.is_empty());
+    shown.counted_since_unix_ms = long.map(|long| long.counted_since.unix_ms());
     shown.decision_ns = Some(pod.telemetry().decisions());
     pod.complete(&mut shown);
     shown
@@ -135,6 +143,8 @@ pub fn metrics(pod: &dyn AdminPod) -> String {
     if let Some(cluster) = &cluster {
         telemetry.set_discovery_fallback(cluster.fallback().is_some());
     }
+    let long_limits = limiter.long_windows().map(|long| long.limits).unwrap_or_default();
+    telemetry.set_budgets(pod.budgets(), long_limits.iter().map(Into::into).collect());
     telemetry.unplaced(limiter.unplaced());
     telemetry.learned(LearnedLimit::all(&limiter, deployments_by_limit(&limiter).into_keys()));
     let shared =
@@ -242,7 +252,7 @@ async fn show_status(State(pod): State<Arc<dyn AdminPod>>, request: Request) -> 
 }
 
 /// Returns whether a request comes from loopback or carries a credential that the pod accepts.
-fn is_trusted(pod: &dyn AdminPod, request: &Request) -> bool {
+pub(crate) fn is_trusted(pod: &dyn AdminPod, request: &Request) -> bool {
     let caller =
         request.extensions().get::<ConnectInfo<SocketAddr>>().map(|ConnectInfo(addr)| addr.ip().to_canonical());
     caller.is_some_and(|ip| ip.is_loopback()) || pod.trusts(request.headers())
@@ -285,11 +295,13 @@ async fn unknown() -> Response<Body> {
     text(
         StatusCode::NOT_FOUND,
         "text/plain",
-        "Not found. The admin endpoints are /, /livez, /readyz, /metrics, /status, /history and POST /forget\n".into(),
+        "Not found. The admin endpoints are /, /livez, /readyz, /metrics, /status, /history and POST /forget. \
+         `quotum serve` also has /budgets.\n"
+            .into(),
     )
 }
 
-fn text(status: StatusCode, content_type: &'static str, body: String) -> Response<Body> {
+pub(crate) fn text(status: StatusCode, content_type: &'static str, body: String) -> Response<Body> {
     let mut response = Response::new(Body::from(body));
     *response.status_mut() = status;
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));

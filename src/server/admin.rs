@@ -8,10 +8,11 @@ use axum::Router;
 use axum::http::HeaderMap;
 
 use super::auth::credentials::Credentials;
+use super::budgets::endpoint::{self, Sources};
 use crate::Limiter;
 use crate::cluster::Cluster;
 use crate::pod::admin::{self, AdminPod};
-use crate::telemetry::Telemetry;
+use crate::telemetry::{AccountUsage, Telemetry};
 
 /// How often to poll whether the pod has become ready.
 const READINESS_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -25,6 +26,7 @@ pub(crate) struct Admin {
     credentials: Arc<Credentials>,
     telemetry: Arc<Telemetry>,
     draining: AtomicBool,
+    pub(super) sources: Arc<Sources>,
 }
 
 impl Admin {
@@ -40,6 +42,7 @@ impl Admin {
             credentials,
             telemetry,
             draining: AtomicBool::new(false),
+            sources: Arc::default(),
         })
     }
 
@@ -63,7 +66,7 @@ impl Admin {
 
     /// Returns the router for the admin port.
     pub(crate) fn router(self: Arc<Self>) -> Router {
-        admin::router(self)
+        endpoint::router(self.clone(), self.sources.clone()).merge(admin::router(self))
     }
 }
 
@@ -82,6 +85,10 @@ impl AdminPod for Admin {
 
     fn is_draining(&self) -> bool {
         self.draining.load(Ordering::Relaxed)
+    }
+
+    fn budgets(&self) -> Vec<AccountUsage> {
+        self.sources.deployment_usage()
     }
 
     fn trusts(&self, headers: &HeaderMap) -> bool {

@@ -83,6 +83,7 @@ impl Pod {
             |deployment| clients.get(deployment, client),
         )?;
         let admin = Admin::new(limiter.clone(), cluster.clone(), credentials.clone(), telemetry.clone());
+        admin.sources.proxy.get_or_init(|| proxy.clone());
         let bounds = config.proxy.bounds;
         let linger = config.proxy.linger;
         let drain = config.proxy.drain.unwrap_or(Duration::MAX);

@@ -5,6 +5,7 @@
 
 mod admin;
 mod auth;
+mod budgets;
 mod downstream;
 mod fd_limit;
 pub mod lifecycle;
@@ -118,7 +119,7 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
                 // A rules directory that does not exist yet counts as an empty rule set.
                 service.replace(rls.rules.clone())?;
             }
-            Some(Arc::new(service.with_metrics(rls.metrics.clone())))
+            Some(admin.sources.envoy.get_or_init(|| Arc::new(service.with_metrics(rls.metrics.clone()))).clone())
         }
         None => None,
     };

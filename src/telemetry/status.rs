@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::budgets::AccountUsage;
 use super::callers::CallersStatus;
 use super::classes::Class;
 use super::learned::LearnedLimit;
@@ -62,6 +63,12 @@ pub struct PodStatus {
     pub upstreams: Vec<FailingUpstream>,
     /// Usage of per-caller limits on this pod.
     pub callers: Vec<CallersStatus>,
+    /// Deployments' budgets.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub budgets: Vec<AccountUsage>,
+    /// Since when the fleet has counted usage of windows longer than a minute. Absent without such limits.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub counted_since_unix_ms: Option<u64>,
     /// Latency of admission decisions.
     pub decision_ns: Option<Decisions>,
     /// The Python worker processes that share this pod. Absent for `quotum serve`.
@@ -365,6 +372,8 @@ impl From<&Status> for PodStatus {
             gossip: None,
             upstreams: Vec::new(),
             callers: Vec::new(),
+            budgets: Vec::new(),
+            counted_since_unix_ms: None,
             decision_ns: None,
             pod: None,
         }

@@ -35,6 +35,34 @@ tests:
       - { expr: 'ALERTS{alertstate="firing"}', eval_time: 22m30s, exp_samples: [] }
       - { expr: 'ALERTS{alertstate="firing"}', eval_time: 60m, exp_samples: [] }
 
+  - name: a budget is nearly spent until its window ends, but not because of brief reservations
+    interval: 15s
+    input_series:
+      - { series: 'quotum_budget_limit_dollars{namespace="prod",pod="a",budget="openai",window="month"}', values: "2000x100" }
+      - { series: 'quotum_budget_used_dollars{namespace="prod",pod="a",budget="openai",window="month"}', values: "1790x19 1810x39 0x40" }
+      # A new pod has not received the usage yet.
+      - { series: 'quotum_budget_limit_dollars{namespace="prod",pod="b",budget="openai",window="month"}', values: "2000x100" }
+      - { series: 'quotum_budget_used_dollars{namespace="prod",pod="b",budget="openai",window="month"}', values: "0x100" }
+      - { series: 'quotum_budget_limit_dollars{namespace="prod",pod="a",budget="azure",window="day"}', values: "10x100" }
+      - { series: 'quotum_budget_used_dollars{namespace="prod",pod="a",budget="azure",window="day"}', values: "5x33 9.9x8 6x57" }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertstate="firing"}', eval_time: 9m, exp_samples: [] }
+      - expr: count by (alertname, budget) (ALERTS{alertstate="firing"})
+        eval_time: 10m15s
+        exp_samples: [{ labels: '{alertname="QuotumBudgetNearlySpent", budget="openai"}', value: 1 }]
+      - { expr: 'ALERTS{alertstate="firing"}', eval_time: 16m, exp_samples: [] }
+
+  - name: a limit approaches the maximum number of callers
+    interval: 15s
+    input_series:
+      - { series: 'quotum_callers_fill_ratio{namespace="prod",pod="a",each="user",unit="usd",window="month"}', values: "0.8x19 0.92x40" }
+      - { series: 'quotum_callers_fill_ratio{namespace="prod",pod="a",each="team",unit="usd",window="month"}', values: "0.1x60" }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertstate="firing"}', eval_time: 9m, exp_samples: [] }
+      - expr: count by (alertname, each) (ALERTS{alertstate="firing"})
+        eval_time: 10m15s
+        exp_samples: [{ labels: '{alertname="QuotumTooManyCallers", each="user"}', value: 1 }]
+
   - name: a network that is cut is a partition after a crash would have been proven
     interval: 15s
     input_series:

@@ -10,6 +10,7 @@ mod fleet;
 mod guaranteed_share;
 mod identity;
 mod networks;
+mod operators;
 mod pages;
 mod ratelimit_metrics;
 mod ratelimit_settings;

@@ -108,6 +108,29 @@ spec:
               Limits are still enforced, but a crashed pod is confirmed dead only after it has been missing
               from DNS for absent_for (5 min). Run quotum status to see when the failure began and why.
               See docs/operating.md, QuotumDiscoveryFellBack.
+        - alert: QuotumBudgetNearlySpent
+          expr: >-
+            round(100 * max by (namespace, budget, window) (quotum_budget_used_dollars / quotum_budget_limit_dollars), 0.1)
+            >= 90
+          for: 5m
+          labels:
+            severity: warning
+          annotations:
+            summary: "{{ $value }}% of the budget of {{ $labels.budget }} ({{ $labels.window }}) is spent"
+            description: >-
+              When it is spent, requests fail over or get 429 until the window ends. Run quotum budget to see
+              what is left, and raise the amount if the spend is expected.
+              See docs/operating.md, QuotumBudgetNearlySpent.
+        - alert: QuotumTooManyCallers
+          expr: max by (namespace, each) (quotum_callers_fill_ratio) >= 0.9
+          for: 5m
+          labels:
+            severity: warning
+          annotations:
+            summary: "The limit for each {{ $labels.each }} tracks over 90% of the maximum number of callers"
+            description: >-
+              At the maximum, new callers are rejected until the window ends. Raise node.max_callers.
+              See docs/operating.md, QuotumTooManyCallers.
         - alert: QuotumUpstreamFailing
           expr: >-
             sum by (namespace, deployment)

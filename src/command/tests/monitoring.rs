@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use quotum::ledger::{Blocked, Mismatch, PeerStatus};
-use quotum::telemetry::{Class, ClassQuota, LearnedLimit, Telemetry, Traffic};
+use quotum::telemetry::{CallerFill, Class, ClassQuota, LearnedLimit, Telemetry, Traffic};
 use quotum::{Limiter, Quota};
 use serde_json::Value;
 
@@ -55,6 +55,8 @@ pub(crate) fn every_metric() -> BTreeMap<String, BTreeSet<String>> {
     telemetry.set_classes(vec![("a".into(), vec![class])]);
     let learned = LearnedLimit { unit: "tokens".into(), limit: 9, used_by_others: 3 };
     telemetry.learned([("a".into(), vec![learned])].into());
+    let budget = serde_json::from_str(r#"{"name": "a", "limits": [{}]}"#).unwrap();
+    telemetry.set_budgets(vec![budget], vec![CallerFill::default()]);
     quotum::layer::Observer::unreported(&telemetry, "none");
     quotum::layer::Observer::refused_to(&telemetry, "key", "2bd806c9");
     let paused = [("a".to_owned(), Duration::from_secs(1))].into();

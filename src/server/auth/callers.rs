@@ -3,6 +3,8 @@
 //! Invariants: a caller's identity comes from its API key, and identity headers are trusted only with a gateway's key.
 //! A request reserves from all of its caller's limits or from none.
 
+mod directory;
+
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;

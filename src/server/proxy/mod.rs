@@ -151,7 +151,6 @@ impl Proxy {
     }
 
     /// Returns the account of each deployment budget, by its id.
-    #[cfg_attr(not(test), allow(dead_code, reason = "for the admin endpoints"))]
     pub(crate) fn deployment_budgets(&self) -> BTreeMap<String, BudgetAccount> {
         let models = self.models();
         let pairs = models.all().flat_map(|backend| backend.configured.dollars.budgets.iter().zip(&backend.budgets));

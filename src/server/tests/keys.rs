@@ -238,3 +238,34 @@ async fn moving_into_an_only_rule_keeps_the_usage() {
     bench.proxy.callers.replace(&config::read_callers(Path::new("callers.yaml"), text.as_bytes()).unwrap()).unwrap();
     assert_eq!(admitted(&bench, &[AS_ALICE]).await, 1);
 }
+
+#[tokio::test]
+async fn budgets_show_and_adjust_callers_only_for_trusted_clients() {
+    let extra = Extra { has_callers_file: true, credentials: &["operator"], ..Extra::default() };
+    let bench = Bench::with(extra).await;
+    let text = format!("callers: [{}]\nkeys: [{{ sha256: {ALICE}, user: alice }}]", rule("each: user", 2, "60s"));
+    bench.proxy.callers.replace(&config::read_callers(Path::new("callers.yaml"), text.as_bytes()).unwrap()).unwrap();
+    let (near, far) = ("127.0.0.1:9", "192.0.2.1:9");
+    let operator = ("x-api-key", "operator");
+    for (from, headers, is_trusted) in
+        [(near, &[][..], true), (far, &[operator], true), (far, &[], false), (far, &[AS_ALICE], false)]
+    {
+        let send = async |method: &str, query: &str| {
+            let mut request = super::request(method, &format!("/budgets{query}"), headers, r#"{"set": 1}"#);
+            request.extensions_mut().insert(axum::extract::ConnectInfo(from.parse::<std::net::SocketAddr>().unwrap()));
+            TestResponse::of(tower::ServiceExt::oneshot(bench.admin.clone(), request).await.unwrap()).await
+        };
+        let listed = send("GET", "").await.json();
+        assert_eq!((listed.to_string().contains("alice"), listed["callers_hidden"] == false), (is_trusted, is_trusted));
+        for (method, query, status) in [
+            ("GET", "?each=user", 200),
+            ("GET", "?each=user&value=alice", 200),
+            ("GET", "?each=user&value=alcie", 404),
+            ("POST", "?each=user&value=alice", 200),
+            ("POST", "?deployment=x", 404),
+        ] {
+            assert_eq!(send(method, query).await.status, if is_trusted { status } else { 401 }, "{method} {query}");
+        }
+    }
+    assert_eq!(admitted(&bench, &[AS_ALICE]).await, 1);
+}

@@ -140,6 +140,7 @@ impl Bench {
         let admin = Admin::new(limiter.clone(), None, credentials, telemetry.clone());
         let bounds = config.proxy.bounds;
         let proxy = proxy.unwrap();
+        admin.sources.proxy.get_or_init(|| proxy.clone());
         Self { router: proxy.clone().router(), proxy, admin: admin.router(), limiter, stub, bounds, telemetry }
     }
 

@@ -1,0 +1,180 @@
+//! The `budget` command, which shows and corrects usage through a pod's `/budgets` endpoint.
+
+use anyhow::Context;
+use axum::http::Method;
+use clap::{ArgGroup, Args};
+use quotum::pod::terminal;
+use quotum::telemetry::{AccountUsage, Adjusted, BudgetReport};
+use serde_json::json;
+
+use crate::show::{format_amount, format_duration, format_time, percent};
+use crate::{admin, print};
+
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("change").requires("target")), group(ArgGroup::new("target")))]
+pub(crate) struct Options {
+    /// The caller, such as `user=alice`, `team=search model=gpt-4o` or `key=2bd806c9`. A label alone lists its callers.
+    #[arg(value_name = "LABEL=VALUE", group = "target")]
+    caller: Vec<String>,
+    /// Select a deployment's budget, by `budget_id`, deployment id or model.
+    #[arg(long, value_name = "ID", group = "target")]
+    deployment: Option<String>,
+    /// Select a descriptor in this domain of Envoy's rate limit service. The LABEL=VALUE pairs are its entries.
+    #[arg(long, requires = "caller", conflicts_with = "deployment")]
+    domain: Option<String>,
+    /// Add this amount to the usage.
+    #[arg(long, value_name = "AMOUNT", group = "change", value_parser = amount, allow_negative_numbers = true)]
+    add: Option<Amount>,
+    /// Subtract this amount from the usage, which stops at zero.
+    #[arg(long, value_name = "AMOUNT", group = "change", value_parser = amount, allow_negative_numbers = true)]
+    subtract: Option<Amount>,
+    /// Set the usage to this amount.
+    #[arg(long, value_name = "AMOUNT", group = "change", value_parser = amount, allow_negative_numbers = true)]
+    set: Option<Amount>,
+    /// Set the usage to zero.
+    #[arg(long, group = "change")]
+    reset: bool,
+    /// Unit of the limit to change, such as `usd` or `tokens`. Needed if there are several limits.
+    #[arg(long, requires = "change")]
+    unit: Option<String>,
+    /// Window of the limit to change, such as `month` or `1h`. Needed if several limits have the unit.
+    #[arg(long, requires = "change")]
+    window: Option<String>,
+    /// URL or host:port of the pod's admin port.
+    #[arg(long, default_value = "http://127.0.0.1:9090")]
+    admin: String,
+    /// Print the pod's /budgets response as JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Amount {
+    number: f64,
+    has_dollar_sign: bool,
+}
+
+fn amount(text: &str) -> Result<Amount, &'static str> {
+    let dollars = text.strip_prefix('$');
+    let number = dollars.unwrap_or(text).parse().ok().filter(|number: &f64| number.is_finite() && *number >= 0.0);
+    let number = number.ok_or("write a number that is not negative and has no commas, such as 20000 or 12.50")?;
+    Ok(Amount { number, has_dollar_sign: dollars.is_some() })
+}
+
+impl Options {
+    fn query(&self) -> String {
+        let mut query = form_urlencoded::Serializer::new(String::new());
+        query.extend_pairs(self.deployment.iter().map(|id| ("deployment", id)));
+        query.extend_pairs(self.domain.iter().map(|domain| ("domain", domain)));
+        for part in &self.caller {
+            match part.split_once('=') {
+                Some((label, value)) => query.append_pair("each", label).append_pair("value", value),
+                None => query.append_pair("each", part),
+            };
+        }
+        query.finish()
+    }
+
+    /// Returns the body of the `POST`, or `None` if no change is requested.
+    fn change(&self) -> anyhow::Result<Option<String>> {
+        let zero = self.reset.then_some(Amount { number: 0.0, has_dollar_sign: false });
+        let changes = [("add", self.add), ("subtract", self.subtract), ("set", self.set.or(zero))];
+        let Some((name, amount)) = changes.into_iter().find_map(|(name, amount)| Some((name, amount?))) else {
+            return Ok(None);
+        };
+        anyhow::ensure!(self.caller.iter().all(|part| part.contains('=')), "name the caller as in user=alice");
+        let unit = self.unit.as_deref().or(amount.has_dollar_sign.then_some("usd"));
+        let is_usd = unit.is_some_and(|unit| unit.eq_ignore_ascii_case("usd"));
+        anyhow::ensure!(is_usd || !amount.has_dollar_sign, "the amount is in dollars, but --unit is not usd");
+        Ok(Some(json!({name: amount.number, "unit": unit, "window": self.window}).to_string()))
+    }
+}
+
+/// Shows usage, after changing it if that is requested.
+pub(crate) async fn run(options: Options) -> anyhow::Result<()> {
+    let change = options.change()?;
+    let method = if change.is_some() { Method::POST } else { Method::GET };
+    let path = format!("/budgets?{}", options.query());
+    let response = admin::request(&options.admin, method, &path, change.unwrap_or_default()).await?;
+    let report: BudgetReport = serde_json::from_slice(&response)
+        .context("the response is not from quotum. Check that --admin is a pod's admin port")?;
+    let text = if options.json { terminal::json(String::from_utf8_lossy(&response).trim_end()) } else { show(&report) };
+    print(format_args!("{text}"))?;
+    anyhow::ensure!(
+        report.adjusted.is_none_or(|adjusted| adjusted.confirmed),
+        "the change was sent, but the pod does not show it. It may be waiting for another pod, or the limit already \
+         tracks node.max_callers callers. Check the usage before you repeat the change"
+    );
+    Ok(())
+}
+
+fn show(report: &BudgetReport) -> String {
+    let mut parts = Vec::from_iter(report.adjusted.as_ref().map(show_change));
+    for (title, accounts) in [("DEPLOYMENT", &report.deployments), ("CALLER", &report.callers)] {
+        parts.extend((!accounts.is_empty()).then(|| table(title, accounts)));
+    }
+    if report.callers_omitted > 0 {
+        parts.push(format!("{} more callers with lower usage are not shown.", report.callers_omitted));
+    }
+    if report.callers_hidden {
+        parts.push("Callers are not shown, because this is not a loopback connection. Run this on the pod.".into());
+    }
+    if parts.is_empty() {
+        parts
+            .push("The configuration names no such caller or budget. To look one up, name it as in user=alice.".into());
+    }
+    parts.join("\n\n")
+}
+
+fn show_change(Adjusted { unit, window, before, change, .. }: &Adjusted) -> String {
+    let [from, to] = [*before, before + change].map(|amount| format_amount(amount, unit));
+    let limit = terminal::line(&format!("{unit}, {window}"));
+    if *change == 0.0 {
+        format!("Usage ({limit}) is already {from}.")
+    } else {
+        format!("Changed usage ({limit}) from {from} to {to}.")
+    }
+}
+
+/// Formats one row for each limit of each account. Figures are aligned to the right.
+fn table(title: &str, accounts: &[AccountUsage]) -> String {
+    const FIGURES: std::ops::Range<usize> = 3..7;
+    let mut rows = vec![[title, "UNIT", "WINDOW", "USED", "LIMIT", "USE", "REMAINING", "RESETS"].map(str::to_owned)];
+    for (account, usage) in accounts.iter().flat_map(|it| it.limits.iter().map(move |usage| (it, usage))) {
+        let [name, unit, window] = [&account.name, &usage.unit, &usage.window].map(|text| terminal::line(text));
+        let [used, limit, remaining] = [usage.used, usage.limit, usage.remaining].map(|it| format_amount(it, &unit));
+        let resets = format!("in {} ({})", format_duration(usage.resets_in_ms), format_time(usage.resets_at_unix_ms));
+        rows.push([name, unit, window, used, limit, format!("{}%", percent(usage)), remaining, resets]);
+    }
+    let widths: [usize; 8] = std::array::from_fn(|i| rows.iter().map(|row| row[i].chars().count()).max().unwrap_or(0));
+    let cell = |(i, text): (usize, &String)| {
+        let width = widths[i].min(60);
+        if FIGURES.contains(&i) { format!("{text:>width$}") } else { format!("{text:<width$}") }
+    };
+    let line =
+        |row: &[String; 8]| row.iter().enumerate().map(cell).collect::<Vec<_>>().join("  ").trim_end().to_owned();
+    rows.iter().map(line).collect::<Vec<_>>().join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn table_shows_dollars_and_escapes_names() {
+        let limit = |unit: &str, limit: f64, used: f64| {
+            json!({"unit": unit, "window": "month", "limit": limit, "used": used, "remaining": limit - used,
+                   "resets_in_ms": 259_200_000, "resets_at_unix_ms": 1_798_761_600_000u64})
+        };
+        let limits = [limit("usd", 2000.0, 12.5), limit("tokens", 50_000.0, 49_999.0)];
+        let report = serde_json::from_value(json!({"callers": [{"name": "user=a\n\x1b", "limits": limits}]})).unwrap();
+        assert_eq!(
+            show(&report).lines().collect::<Vec<_>>(),
+            [
+                r"CALLER          UNIT    WINDOW    USED      LIMIT  USE  REMAINING  RESETS",
+                r"user=a\n\u{1b}  usd     month   $12.50  $2,000.00   0%  $1,987.50  in 3 days (2027-01-01 00:00:00 UTC)",
+                r"user=a\n\u{1b}  tokens  month   49,999     50,000  99%          1  in 3 days (2027-01-01 00:00:00 UTC)",
+            ]
+        );
+    }
+}

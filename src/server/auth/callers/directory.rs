@@ -1,0 +1,171 @@
+//! Lookup of callers by name instead of by request, for `/budgets`.
+//!
+//! Invariant: no message repeats a value that was given for `key`, because it may be the API key itself.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{CallerTable, Callers, Key, Limits};
+use crate::config::callers::{KEY, KeyHash, LabelValues, MODEL, USER, describe, shown_value};
+use crate::server::budgets::account::{Account, Counter, fullness};
+use crate::server::budgets::request::{Problem, choices};
+use crate::telemetry::AccountUsage;
+
+/// The shortest prefix of a hash that selects a key, in hex digits.
+const MIN_PREFIX: usize = 4;
+
+impl Callers {
+    /// Returns the account of the caller with these labels and values.
+    pub(in crate::server) fn account(&self, mut pairs: Vec<(String, String)>) -> Result<Account, Problem> {
+        let known = self.known();
+        pairs.sort();
+        let labels: Vec<String> = pairs.iter().map(|(label, _)| label.clone()).collect();
+        known.check_rule(&labels)?;
+        let value = |(label, value): (String, String)| if label == KEY { known.hash(&value) } else { Ok(value.into()) };
+        let values: LabelValues = pairs.into_iter().map(value).collect::<Result<_, _>>()?;
+        let unknown = |problem: &str| {
+            let named = known.named(&labels).into_keys().map(|values| known.shown(&labels, &values).name);
+            Problem::unknown(format!("{problem} {}. {}", describe(&labels, &values), choices(named)))
+        };
+        let limits = known.limits(&labels, &values).ok_or_else(|| unknown("No limit applies to"))?;
+        let account = Account::new(known.shown(&labels, &values), limits.counters(&values));
+        // A caller whose keys were revoked may still have usage. Any other name that no key can have is a typo.
+        let can_have = |(hash, key): (&KeyHash, &Key)| {
+            let has = |(label, value): (&String, &Vec<u8>)| {
+                label == MODEL || key.known.headers.contains_key(label) || key.value(hash, label) == Some(value)
+            };
+            labels.iter().zip(&values).all(has)
+        };
+        let is_listed = known.templates.iter().any(|it| it.labels == labels && it.only.contains_key(&values));
+        if is_listed || account.fullness() > (0, 0) || known.keys.iter().any(can_have) {
+            Ok(account)
+        } else {
+            Err(unknown("No key has"))
+        }
+    }
+
+    /// Returns up to `max` callers that the file names, those closest to a limit first, and the number of others.
+    /// `labels` restricts them to the rules with those labels.
+    pub(in crate::server) fn fullest(
+        &self,
+        labels: Option<&[String]>,
+        max: usize,
+    ) -> Result<(Vec<Account>, usize), Problem> {
+        let known = self.known();
+        let mut rules = known.rules();
+        if let Some(labels) = labels {
+            let mut labels = labels.to_vec();
+            labels.sort();
+            known.check_rule(&labels)?;
+            rules = [labels].into();
+        }
+        let mut all = Vec::new();
+        for labels in &rules {
+            for (values, limits) in known.named(labels) {
+                let counters = limits.counters(&values);
+                all.push((Reverse(fullness(counters.iter().map(|counter| &counter.caller))), labels, values, limits));
+            }
+        }
+        all.sort_by_key(|(fullness, ..)| *fullness);
+        let first = all.iter().take(max);
+        let first = first.map(|(_, labels, values, it)| Account::new(known.shown(labels, values), it.counters(values)));
+        Ok((first.collect(), all.len().saturating_sub(max)))
+    }
+}
+
+impl CallerTable {
+    /// Returns the labels of each rule. Keys with their own limits count as a rule for `key`.
+    fn rules(&self) -> BTreeSet<Vec<String>> {
+        let own = self.keys.values().any(|key| key.own.is_some()).then(|| vec![KEY.to_owned()]);
+        self.templates.iter().map(|template| template.labels.clone()).chain(own).collect()
+    }
+
+    fn check_rule(&self, labels: &[String]) -> Result<(), Problem> {
+        let rules = self.rules();
+        if rules.contains(labels) {
+            return Ok(());
+        }
+        let choices = choices(rules.iter().map(|labels| labels.join(" with ")));
+        Err(Problem::unknown(format!(
+            "No rule in the callers file has these labels. A caller is a label with a value, as in user=alice. {choices}"
+        )))
+    }
+
+    /// Returns the key that is among a caller's values, if any.
+    fn key(&self, labels: &[String], values: &LabelValues) -> Option<&Key> {
+        self.keys.get(&values[labels.iter().position(|label| label == KEY)?][..])
+    }
+
+    /// Returns the limits that requests of this caller are charged to.
+    fn limits(&self, labels: &[String], values: &LabelValues) -> Option<&Limits> {
+        match self.key(labels, values) {
+            Some(Key { own: Some(own), .. }) if labels == [KEY] => Some(own),
+            Some(key) if !key.known.headers.is_empty() => None,
+            _ => {
+                let template = self.templates.iter().find(|template| template.labels == labels)?;
+                template.limits(&values.iter().map(Vec::as_slice).collect::<Vec<_>>())
+            }
+        }
+    }
+
+    /// Returns the limited callers with these labels that the file names, in a key's entry or in `only`.
+    fn named(&self, labels: &[String]) -> BTreeMap<LabelValues, &Limits> {
+        let of_key = |(hash, key): (&KeyHash, &Key)| -> Option<LabelValues> {
+            labels.iter().map(|label| key.value(hash, label).map(<[u8]>::to_vec)).collect()
+        };
+        let listed = self.templates.iter().filter(|it| it.labels == labels).flat_map(|it| it.only.keys().cloned());
+        let all = self.keys.iter().filter_map(of_key).chain(listed);
+        all.filter_map(|values| self.limits(labels, &values).map(|limits| (values, limits))).collect()
+    }
+
+    fn shown(&self, labels: &[String], values: &LabelValues) -> AccountUsage {
+        let value: Vec<String> = labels.iter().zip(values).map(|(label, it)| shown_value(label, it).into()).collect();
+        let mut parts: Vec<String> = labels.iter().zip(&value).map(|(label, it)| format!("{label}={it}")).collect();
+        parts.extend(self.key(labels, values).and_then(|key| key.known.labels.get(USER)).map(|it| format!("({it})")));
+        AccountUsage { name: parts.join(" "), each: labels.to_vec(), value, ..AccountUsage::default() }
+    }
+
+    /// Returns the hash of the one key whose hash starts with `given`.
+    fn hash(&self, given: &str) -> Result<Vec<u8>, Problem> {
+        // `quotum status` shows the key's user after the prefix, and sha256sum appends a dash.
+        let prefix = given.split_whitespace().next().unwrap_or_default().to_ascii_lowercase();
+        let prefix = prefix.strip_prefix("sha256:").unwrap_or(&prefix);
+        let digits: Option<Vec<u32>> = prefix.chars().map(|digit| digit.to_digit(16)).collect();
+        let Some(digits) = digits.filter(|digits| (MIN_PREFIX..=64).contains(&digits.len())) else {
+            return Err(Problem::invalid(format!(
+                "A key is named by its SHA-256 hash, not by the key itself. Use at least the first {MIN_PREFIX} digits \
+                 of its `sha256` in the callers file."
+            )));
+        };
+        let matches = |hash: &&KeyHash| {
+            hash.iter().flat_map(|byte| [byte >> 4, byte & 15]).zip(&digits).all(|(own, it)| u32::from(own) == *it)
+        };
+        let found: Vec<&KeyHash> = self.keys.keys().filter(matches).collect();
+        match found[..] {
+            [hash] => Ok(hash.to_vec()),
+            [] => {
+                let all = self.keys.keys().map(|hash| self.shown(&[KEY.to_owned()], &vec![hash.to_vec()]).name);
+                Err(Problem::unknown(format!("No key in the callers file has this hash. {}", choices(all))))
+            }
+            _ => {
+                let hex = |hash: &&KeyHash| hash.iter().take(8).map(|byte| format!("{byte:02x}")).collect::<String>();
+                let choices = choices(found.iter().map(hex));
+                Err(Problem::invalid(format!("The hashes of several keys start with these digits. {choices}")))
+            }
+        }
+    }
+}
+
+impl Key {
+    /// Returns the value that the key's entry gives a label.
+    fn value<'a>(&'a self, hash: &'a KeyHash, label: &str) -> Option<&'a [u8]> {
+        if label == KEY { Some(hash) } else { self.known.labels.get(label).map(String::as_bytes) }
+    }
+}
+
+impl Limits {
+    fn counters(&self, values: &LabelValues) -> Vec<Counter> {
+        let dollars = self.budgets.iter().map(|all| Counter { caller: all.caller(values).0, is_usd: true });
+        dollars.chain(self.callers.iter().map(|all| Counter { caller: all.caller(values), is_usd: false })).collect()
+    }
+}

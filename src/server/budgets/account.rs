@@ -1,0 +1,206 @@
+//! The limits of one caller or deployment, as operators read and adjust them.
+//!
+//! Invariant: an adjustment changes exactly one limit, and never takes its usage below zero.
+
+use std::time::Duration;
+
+use super::request::{Adjustment, Change, Problem};
+use crate::pod::duration;
+use crate::quota::WindowLength;
+use crate::telemetry::{self, AccountUsage, Adjusted, LimitUsage, window_name};
+use crate::{Caller, Claim, Quota, Standing, Usd};
+
+/// How long to wait for the fleet-wide usage of windows that pods do not replicate.
+const REFRESH_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// After an adjustment, usage is read up to this many times, [`CONFIRM_INTERVAL`] apart, until it shows the change.
+const CONFIRM_ATTEMPTS: u32 = 40;
+const CONFIRM_INTERVAL: Duration = Duration::from_millis(25);
+
+/// A caller's handle, and whether it counts millionths of a dollar.
+pub(in crate::server) struct Counter {
+    pub(in crate::server) caller: Caller,
+    pub(in crate::server) is_usd: bool,
+}
+
+/// One caller, descriptor or deployment's budget.
+pub(in crate::server) struct Account {
+    /// Its names, without `limits`.
+    shown: AccountUsage,
+    limits: Vec<Limit>,
+}
+
+/// One limit of an account.
+struct Limit {
+    /// A handle that is restricted to `quota`.
+    caller: Caller,
+    quota: Quota,
+    is_usd: bool,
+    window: String,
+}
+
+/// Returns the usage in a window, including what exceeds the limit.
+fn used(standing: &Standing) -> u64 {
+    if standing.remaining() == 0 { standing.used.saturating_add(standing.debt) } else { standing.used }
+}
+
+/// Returns a sort key: the highest fraction used of any window longer than a minute, then of any window.
+pub(in crate::server) fn fullness<'a>(callers: impl IntoIterator<Item = &'a Caller>) -> (u64, u64) {
+    callers.into_iter().flat_map(Caller::standings).fold((0, 0), |(long, any), standing| {
+        // The bits of non-negative floats sort like their values.
+        let fraction = (used(&standing) as f64 / standing.limit.max(1) as f64).to_bits();
+        let is_long = standing.window_end.since(standing.window_start) > WindowLength::MINUTE.duration();
+        (if is_long { long.max(fraction) } else { long }, any.max(fraction))
+    })
+}
+
+impl Account {
+    pub(in crate::server) fn new(shown: AccountUsage, counters: impl IntoIterator<Item = Counter>) -> Self {
+        let mut limits: Vec<Limit> = Vec::new();
+        for Counter { caller, is_usd } in counters {
+            for (quota, caller) in caller.quotas().filter_map(|quota| Some((quota, caller.only(quota)?))) {
+                let mut limit = Limit { caller, quota, is_usd, window: window_name(quota) };
+                // Two days or months can differ only in their time zones.
+                let is_same = |other: &&Limit| other.unit() == limit.unit() && window_name(other.quota) == limit.window;
+                if let earlier @ 1.. = limits.iter().filter(is_same).count() {
+                    limit.window = format!("{}-{}", limit.window, earlier + 1);
+                }
+                limits.push(limit);
+            }
+        }
+        Self { shown, limits }
+    }
+
+    pub(in crate::server) fn name(&self) -> &str {
+        &self.shown.name
+    }
+
+    /// Returns the ids of the deployments that share this budget.
+    pub(super) fn deployments(&self) -> &[String] {
+        &self.shown.deployments
+    }
+
+    pub(in crate::server) fn fullness(&self) -> (u64, u64) {
+        fullness(self.limits.iter().map(|limit| &limit.caller))
+    }
+
+    /// Fetches the fleet-wide usage of these accounts, where this pod's copy is stale.
+    pub(super) async fn refresh(accounts: &[Self]) {
+        let callers: Vec<&Caller> = accounts.iter().flat_map(|it| &it.limits).map(|limit| &limit.caller).collect();
+        Caller::refresh_all(&callers, REFRESH_TIMEOUT).await;
+    }
+
+    pub(in crate::server) fn usage(&self) -> AccountUsage {
+        AccountUsage { limits: self.limits.iter().filter_map(Limit::usage).collect(), ..self.shown.clone() }
+    }
+
+    /// Changes the usage of the limit that `adjustment` selects.
+    pub(super) async fn adjust(&self, adjustment: &Adjustment) -> Result<Adjusted, Problem> {
+        let limit = self.select(adjustment)?;
+        let before = limit.used();
+        let after = match adjustment.change {
+            Change::Add(amount) => before.saturating_add(limit.units(amount)?),
+            Change::Subtract(amount) => before.saturating_sub(limit.units(amount)?),
+            Change::Set(amount) => limit.units(amount)?,
+        };
+        let claim = Claim::NOTHING.with(limit.quota.unit(), after.abs_diff(before));
+        if after > before {
+            limit.caller.charge(claim);
+        } else if after < before {
+            limit.caller.give_back(claim);
+        }
+        let change = limit.amount(after.abs_diff(before));
+        Ok(Adjusted {
+            unit: limit.unit().to_owned(),
+            window: limit.window.clone(),
+            before: limit.amount(before),
+            change: if after < before { -change } else { change },
+            confirmed: limit.confirm(before, after).await,
+        })
+    }
+
+    fn select(&self, Adjustment { unit, window, .. }: &Adjustment) -> Result<&Limit, Problem> {
+        let of_unit = || self.limits.iter().filter(|limit| unit.as_ref().is_none_or(|unit| limit.unit() == unit));
+        let mut found: Vec<&Limit> = of_unit().filter(|it| window.as_ref().is_none_or(|w| it.window == *w)).collect();
+        if found.is_empty() {
+            let length = window.as_deref().and_then(|window| duration(window).ok());
+            found.extend(of_unit().filter(|limit| Some(limit.quota.window().duration()) == length));
+        }
+        let choices = |limits: &mut dyn Iterator<Item = &Limit>| {
+            let choice = |it: &Limit| format!("unit {} and window {} ({})", it.unit(), it.window, it.describe());
+            limits.map(choice).collect::<Vec<_>>().join("; ")
+        };
+        match found[..] {
+            [limit] => Ok(limit),
+            [] => Err(Problem::unknown(format!(
+                "{} has no such limit. Choose one of: {}.",
+                self.name(),
+                choices(&mut self.limits.iter())
+            ))),
+            _ => Err(Problem::invalid(format!(
+                "{} has several limits. Choose one of: {}.",
+                self.name(),
+                choices(&mut found.iter().copied())
+            ))),
+        }
+    }
+}
+
+impl Limit {
+    fn unit(&self) -> &'static str {
+        if self.is_usd { "usd" } else { self.quota.unit().name() }
+    }
+
+    fn describe(&self) -> String {
+        if self.is_usd { self.quota.readable_in_dollars() } else { self.quota.readable() }
+    }
+
+    /// Converts counted units to the amount that operators see.
+    fn amount(&self, units: u64) -> f64 {
+        if self.is_usd { Usd::from_micros(units).dollars() } else { units as f64 }
+    }
+
+    /// Converts an operator's amount, which is not negative, to counted units.
+    fn units(&self, amount: f64) -> Result<u64, Problem> {
+        let max = self.amount(Quota::MAX_AMOUNT);
+        if amount > max {
+            return Err(Problem::invalid(format!("The amount is too large. The maximum is {max}.")));
+        }
+        let units = match self.is_usd {
+            true => Usd::from_dollars(amount).map(Usd::micros),
+            false => (amount.fract() == 0.0).then_some(amount as u64),
+        };
+        units.ok_or_else(|| Problem::invalid(format!("{amount} is not a whole number of {}.", self.unit())))
+    }
+
+    fn used(&self) -> u64 {
+        self.caller.standings().first().map_or(0, used)
+    }
+
+    fn usage(&self) -> Option<LimitUsage> {
+        let standing = self.caller.standings().pop()?;
+        Some(LimitUsage {
+            quota: self.describe(),
+            unit: self.unit().to_owned(),
+            window: self.window.clone(),
+            limit: self.amount(standing.limit),
+            used: self.amount(used(&standing)),
+            remaining: self.amount(standing.remaining()),
+            window_start_unix_ms: standing.window_start.unix_ms(),
+            resets_at_unix_ms: standing.window_end.unix_ms(),
+            resets_in_ms: telemetry::ms(standing.resets_in),
+        })
+    }
+
+    /// Waits until the usage has moved from `before` towards `after`, because another pod may apply the change.
+    async fn confirm(&self, before: u64, after: u64) -> bool {
+        for _ in 0..CONFIRM_ATTEMPTS {
+            if after == before || self.used().cmp(&before) == after.cmp(&before) {
+                return true;
+            }
+            tokio::time::sleep(CONFIRM_INTERVAL).await;
+            Caller::refresh_all(&[&self.caller], CONFIRM_INTERVAL).await;
+        }
+        false
+    }
+}
