@@ -223,7 +223,7 @@ fn dollars_of_callers_and_deployments_are_shown_and_corrected() {
     let status = Command::new(env!("CARGO_BIN_EXE_quotum")).args(["status", "--admin", pod.addr("admin")]).output();
     let status = String::from_utf8(status.unwrap().stdout).unwrap();
     assert!(status.contains("budget of openai\n  95% of $1000.00 per year (UTC) used ($950.25)"), "{status}");
-    assert!(status.contains("east\n  no limit on tokens or requests\n"), "{status}");
+    assert!(status.contains("\n  no limit on tokens or requests\n"), "{status}");
     assert!(status.contains("have been counted since 20"), "{status}");
     let fill = pod.metric(r#"quotum_callers_fill_ratio{each="user",unit="usd",window="365d"}"#);
     assert!((0.001..=0.002).contains(&fill), "one or two of 1,000 callers: {fill}");

@@ -79,9 +79,11 @@ impl Replica {
         // In a partition, a refund that raised everybody's share would be partly lost to the other side.
         let keeps = !self.members.is_healthy && !self.members.view.is_retired;
         self.write(key, |rows, own, writer| {
-            let refund = if keeps { own.pending(rows, writer).min(reserved - used) } else { reserved - used };
+            // An operator's reset may already have refunded the reservation. Usage must not become negative.
+            let unused = (reserved - used).min(clamp(-own.left(rows, 0)));
+            let refund = if keeps { own.pending(rows, writer).min(unused) } else { unused };
             own.refund(rows, writer, refund);
-            own.credit = own.credit.saturating_add(reserved - used - refund);
+            own.credit = own.credit.saturating_add(unused - refund);
         });
         self.report(&key, limit, reserved - used);
         self.service(key);

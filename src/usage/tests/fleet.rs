@@ -414,6 +414,20 @@ fn refunds_without_a_permit_never_make_the_usage_negative() {
 }
 
 #[test]
+fn settling_after_a_reset_does_not_make_the_usage_negative() {
+    let mut fleet = Fleet::new(2);
+    let (key, limit) = (account(1), 30);
+    assert_eq!(fleet.acquire(0, key, limit, 10), Ok(()));
+    fleet.run(2);
+    fleet.pods[1].replica.give_back(key, limit, 10, fleet.now);
+    fleet.reserved.clear();
+    fleet.run(30);
+    fleet.pods[0].replica.settle(key, limit, (10, 1), fleet.now);
+    fleet.run(2);
+    assert_eq!(fleet.spend(&[0, 1], key, limit), limit);
+}
+
+#[test]
 fn flood_of_charges_over_the_limit_does_not_keep_a_newcomer_waiting() {
     let mut fleet = Fleet::new(3);
     fleet.isolate(&[0]);
