@@ -239,7 +239,8 @@ pub fn over_upstreams_limit(model: &str) -> Refusal {
 /// Describes a quota for the 429 message: its window and, if lower than the quota, the most that can be used at once.
 fn describe_quota(quota: &Quota, at_once: u64) -> String {
     if at_once == quota.amount() {
-        return format!("{} per {}", quota.unit(), quota.window().readable());
+        let window = quota.kind().zone().map_or_else(|| quota.window().readable(), |_| quota.kind().name().into());
+        return format!("{} per {window}", quota.unit());
     }
     format!("{} ({}, of which at most {at_once} at once)", quota.unit(), quota.readable())
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::message::ReplicaId;
 use super::roster::RosterNote;
-use crate::quota::{Quota, Unit, Window, split_name};
+use crate::quota::{Quota, Unit, Window};
 
 /// Counts of gossip messages that were ignored, by reason.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -90,7 +90,8 @@ pub enum Note {
     /// The state file was damaged. This replica takes no share of started windows that are missing from the file,
     /// because the previous process may have spent it.
     StateDamaged,
-    /// The fleet has started without any stored usage, so a per-caller window longer than a minute counts from zero.
+    /// The fleet has started without any stored usage, so all per-caller windows longer than a minute count from zero.
+    /// The fields describe one of them.
     #[non_exhaustive]
     CallersRecounted {
         /// The name of the per-caller limit.
@@ -122,17 +123,11 @@ impl fmt::Display for Note {
                  that have already started. Wait for the next windows, or delete quotum.state and restart to \
                  reset their usage to zero",
             ),
-            Self::CallersRecounted { limit, unit, window } => {
-                let (limit, is_budget) = split_name(limit);
-                write!(
-                    f,
-                    "no pod has any usage of the current {} s window of the limit {limit:?} ({}), so it counts from \
-                     zero. This is expected at the first start. To keep usage when all pods restart, set \
-                     node.state_dir on a persistent volume",
-                    window.length().as_secs(),
-                    if is_budget { "usd" } else { unit.name() }
-                )
-            }
+            Self::CallersRecounted { .. } => f.write_str(
+                "no pod has any stored usage, so every budget and per-caller window longer than a minute counts from \
+                 zero. This is expected at the first start. To keep usage when all pods restart, put node.state_dir on \
+                 a persistent volume",
+            ),
             Self::Uncovered { limit, unit, amount, window } => write!(
                 f,
                 "responses used {amount} {unit} more than the quota left for {limit} in the window that starts \

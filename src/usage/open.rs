@@ -78,8 +78,16 @@ pub(super) enum Purpose {
     Reserve(Ticket),
     /// Borrow for a request that was rejected because it could not wait.
     Prefetch,
-    /// Refund more than the usage that this pod knows of.
+    /// Refund, without a permit, more than the usage that this pod knows of.
     Refund,
+    /// The same for the unused part of a reservation.
+    Settle,
+}
+
+impl Waiter {
+    pub(super) const fn is_refund(&self) -> bool {
+        matches!(self.purpose, Purpose::Refund | Purpose::Settle)
+    }
 }
 
 /// Requests for loans that were sent together.

@@ -114,6 +114,10 @@ impl Own {
         self.proposed.saturating_add(rows.get(writer).unproposed)
     }
 
+    pub(super) const fn has_proposed(&self) -> bool {
+        self.proposed > 0
+    }
+
     /// Returns what the fleet has left, as far as this pod knows. It is negative if usage exceeds the limit.
     pub(super) fn left(&self, rows: &Rows, limit: u64) -> i128 {
         i128::from(limit) + i128::from(self.credit) - rows.used()

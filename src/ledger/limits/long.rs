@@ -11,14 +11,19 @@ pub(crate) struct LongQuota {
     pub(crate) limit: LimitId,
     /// The windows in which it is counted.
     slice: Quota,
-    /// Distinguishes the quotas of one limit whose windows can coincide, such as a calendar day and 24 hours.
+    /// Distinguishes the quotas of one limit whose windows coincide, such as a calendar day and 24 hours.
     number: u8,
 }
 
 impl LongQuota {
-    /// Returns `None` if the windows of `slice` last a minute or less.
-    pub(crate) fn new(limit: LimitId, slice: Quota, number: u8) -> Option<Self> {
-        Self::is_long(slice).then_some(Self { limit, slice: slice.with_amount(1), number })
+    /// Returns `None` if the windows of `slice` last a minute or less. `earlier` are the limit's quotas before this one.
+    pub(crate) fn new(limit: LimitId, slice: Quota, earlier: &[Quota]) -> Option<Self> {
+        // Two time zones may agree in winter or in summer only. The instants are in January and July of 2026.
+        let instants = [1_768_435_200_000, 1_784_073_600_000].map(Timestamp::from_unix_ms);
+        let span = |quota: Quota, at| (quota.unit(), quota.window_at(at).start(), quota.window_at(at).end());
+        let coinciding =
+            earlier.iter().filter(|other| instants.iter().any(|at| span(**other, *at) == span(slice, *at)));
+        Self::is_long(slice).then(|| Self { limit, slice: slice.with_amount(1), number: coinciding.count() as u8 })
     }
 
     pub(crate) fn is_long(slice: Quota) -> bool {

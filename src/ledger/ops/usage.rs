@@ -99,15 +99,13 @@ impl Ledger {
         let Some(awake_since) = self.usage.awake_since() else { return };
         self.update_usage_view(now);
         self.usage.handle_tick(self.time.clock);
-        let is_due = self.usage.is_active() && !self.long_quotas.is_empty();
-        if is_due
+        if self.usage.is_active()
+            && let Some((quota, name)) = self.long_quotas.last_key_value()
             && !std::mem::replace(&mut self.has_checked_usage, true)
             && self.usage.counted_since() >= Some(awake_since)
         {
-            for (quota, name) in &self.long_quotas {
-                let (unit, window) = (quota.slice().unit(), quota.slice().window_at(now));
-                self.notes.add(Note::CallersRecounted { limit: name.clone(), unit, window });
-            }
+            let (unit, window) = (quota.slice().unit(), quota.slice().window_at(now));
+            self.notes.add(Note::CallersRecounted { limit: name.clone(), unit, window });
         }
     }
 

@@ -156,8 +156,7 @@ impl Limiter {
         let limit = LimitId::of(name);
         let slices: Vec<Quota> = quotas.iter().filter_map(|quota| quota.for_callers()).collect();
         let limits = quotas.iter().zip(&slices).enumerate().filter_map(|(index, (quota, slice))| {
-            let alike = slices[..index].iter().filter(|it| (it.unit(), it.window()) == (slice.unit(), slice.window()));
-            let accounts = match LongQuota::new(limit, *slice, alike.count() as u8) {
+            let accounts = match LongQuota::new(limit, *slice, &slices[..index]) {
                 Some(long) => Accounts::Long(long),
                 None => Accounts::Short(self.inner.callers.table(Key { limit, quota: *slice }, true)?),
             };

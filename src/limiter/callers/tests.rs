@@ -91,6 +91,20 @@ fn callers_beyond_capacity_are_rejected() {
 }
 
 #[test]
+fn long_quotas_with_the_same_windows_count_separately_and_keep_their_usage() {
+    let (limiter, _) = limiter();
+    let (amount, zone) = (Quota::requests(10), Zone::UTC);
+    let used = |quotas: &[Quota]| {
+        let alice = limiter.callers("user", quotas.iter().copied()).unwrap().caller(["alice"]);
+        alice.try_acquire(Claim::tokens(1)).unwrap().start();
+        alice.standings().iter().map(|standing| standing.used).collect::<Vec<_>>()
+    };
+    assert_eq!(used(&[amount.per_day(zone), amount.per(Duration::from_secs(86_400))]), [1, 1]);
+    assert_eq!(used(&[amount.per_month(zone)]), [1]);
+    assert_eq!(used(&[amount.per_month(zone), amount.per(Duration::from_secs(30 * 86_400))]), [1, 2]);
+}
+
+#[test]
 fn invalid_limits_have_specific_errors() {
     let (limiter, _) = limiter();
     let minute = Quota::tokens(100).per_minute();

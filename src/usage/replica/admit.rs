@@ -76,17 +76,27 @@ impl Replica {
         if self.is_expired(&key) {
             return;
         }
+        let unused = reserved - used;
+        if self.members.is_healthy && i128::from(unused) > self.used(&key) {
+            // An operator's reset may have refunded the reservation already, or this pod may lack a peer's latest row.
+            let waiter = Waiter { purpose: Purpose::Settle, limit, cost: unused, until: self.now.plus(MAX_WAIT) };
+            self.open.entry(key).or_default().waiters.push(waiter);
+        } else {
+            self.refund_unused(key, limit, unused);
+        }
+        self.service(key);
+    }
+
+    /// Refunds the unused part of a reservation.
+    pub(super) fn refund_unused(&mut self, key: AccountKey, limit: u64, unused: u64) {
         // In a partition, a refund that raised everybody's share would be partly lost to the other side.
         let keeps = !self.members.is_healthy && !self.members.view.is_retired;
         self.write(key, |rows, own, writer| {
-            // An operator's reset may already have refunded the reservation. Usage must not become negative.
-            let unused = (reserved - used).min(clamp(-own.left(rows, 0)));
             let refund = if keeps { own.pending(rows, writer).min(unused) } else { unused };
             own.refund(rows, writer, refund);
             own.credit = own.credit.saturating_add(unused - refund);
         });
-        self.report(&key, limit, reserved - used);
-        self.service(key);
+        self.report(&key, limit, unused);
     }
 
     /// Charges usage that has already happened, whether or not it fits.
@@ -142,6 +152,11 @@ impl Replica {
         self.read(key, |rows, own| own.left(rows, limit)) + i128::from(survey.credit)
     }
 
+    /// Returns the fleet's usage, as far as this pod knows.
+    pub(super) fn used(&self, key: &AccountKey) -> i128 {
+        self.read(key, |rows, own| -own.left(rows, 0))
+    }
+
     pub(super) fn available(&self, key: &AccountKey, limit: u64) -> u64 {
         self.read(key, |rows, own| own.available(rows, self.members.spending_place(key), limit))
     }
@@ -166,7 +181,7 @@ impl Replica {
 
     /// Refunds as much of a waiting refund as the account has used.
     pub(super) fn refund_unmatched(&mut self, key: AccountKey, Waiter { limit, cost, .. }: Waiter) {
-        let refund = cost.min(clamp(self.read(&key, |rows, own| -own.left(rows, 0))));
+        let refund = cost.min(clamp(self.used(&key)));
         self.unplaced = self.unplaced.saturating_add(cost - refund);
         if refund > 0 {
             self.write(key, |rows, own, writer| own.refund(rows, writer, refund));

@@ -66,9 +66,8 @@ impl Replica {
                 open.own.credit += cost;
                 open.kept.set(cost, self.now);
             }
-            Purpose::Refund if i128::from(cost) <= self.read(&key, |rows, own| -own.left(rows, 0)) => {
-                self.refund_unmatched(key, waiter);
-            }
+            Purpose::Refund if i128::from(cost) <= self.used(&key) => self.refund_unmatched(key, waiter),
+            Purpose::Settle if i128::from(cost) <= self.used(&key) => self.refund_unused(key, limit, cost),
             _ if self.now >= waiter.until => self.give_up(key, waiter, Rejection::Unavailable),
             _ => return false,
         }
@@ -80,6 +79,11 @@ impl Replica {
             Purpose::Reserve(ticket) => self.decisions.push_back((ticket, Err(why))),
             Purpose::Prefetch => {}
             Purpose::Refund => self.refund_unmatched(key, waiter),
+            // Only the replies of all members prove that the usage is gone.
+            Purpose::Settle if why == Rejection::Exhausted && self.members.is_healthy => {
+                self.refund_unused(key, waiter.limit, waiter.cost.min(clamp(self.used(&key))));
+            }
+            Purpose::Settle => self.refund_unused(key, waiter.limit, waiter.cost),
         }
     }
 
@@ -90,7 +94,7 @@ impl Replica {
         }
         let is_dry = round.want > 0 && !round.has_loan && self.members.is_held_back();
         waiters.retain(|waiter| {
-            let fits = waiter.purpose != Purpose::Refund && i128::from(waiter.cost) <= self.left(&key, waiter.limit);
+            let fits = !waiter.is_refund() && i128::from(waiter.cost) <= self.left(&key, waiter.limit);
             if !fits || is_dry {
                 self.give_up(key, *waiter, if fits { Rejection::Unavailable } else { Rejection::Exhausted });
             }
@@ -102,7 +106,7 @@ impl Replica {
     fn want(&self, key: &AccountKey, waiters: &[Waiter]) -> u64 {
         let limit = largest_limit(waiters);
         let spent = i128::from(limit) - self.left(key, limit);
-        let needed = waiters.iter().filter(|waiter| waiter.purpose != Purpose::Refund).fold(0, |sum: u64, waiter| {
+        let needed = waiters.iter().filter(|waiter| !waiter.is_refund()).fold(0, |sum: u64, waiter| {
             let more = sum.saturating_add(waiter.cost);
             if spent + i128::from(more) <= waiter.limit.into() { more } else { sum }
         });
@@ -120,9 +124,9 @@ impl Replica {
         let awaited: Vec<PodId> = peers.iter().zip(0..enough).map(|((_, (_, id)), _)| *id).collect();
         self.outbox.extend(awaited.iter().map(|to| (*to, Message::Ask { id, key, limit, want })));
         let backoff = match before {
-            Some(before) if self.now >= before.retry_at => before.backoff * 2,
-            Some(before) => before.backoff,
-            None => self.retry_delay(),
+            Some(before) if !before.has_loan && self.now >= before.retry_at => before.backoff * 2,
+            Some(before) if !before.has_loan => before.backoff,
+            _ => self.retry_delay(),
         };
         let (is_full, retry_at) = (awaited.len() == peers.len(), self.now.plus(backoff));
         Round {
@@ -150,6 +154,7 @@ impl Replica {
             && let Some(peer) = self.members.peers.get_mut(&to)
         {
             peer.loans.lent.insert(number, Lent { ask, key, amount });
+            self.lending.insert(key);
         }
         self.send_reply(to, number, (ask, key));
         self.service(key);

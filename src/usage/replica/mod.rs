@@ -103,6 +103,9 @@ pub(crate) struct Replica {
     parked: BTreeSet<AccountKey>,
     /// The accounts with pending usage that was checked against a share among fewer members.
     unsettled: BTreeSet<AccountKey>,
+    /// The accounts from which this pod has lent since the last tick. They propose nothing new until the next one: a
+    /// proposal shrinks the other shares before it enlarges this one, so the borrower would never get all that is left.
+    lending: BTreeSet<AccountKey>,
     /// The accounts with an open proposal, by its position in the stream.
     proposals: BTreeMap<u64, AccountKey>,
     timers: BTreeSet<(Timestamp, AccountKey)>,
@@ -133,6 +136,7 @@ impl Replica {
             changed: BTreeSet::new(),
             parked: BTreeSet::new(),
             unsettled: BTreeSet::new(),
+            lending: BTreeSet::new(),
             proposals: BTreeMap::new(),
             timers: BTreeSet::new(),
             stream: Stream::default(),
@@ -172,6 +176,7 @@ impl Replica {
     pub(crate) fn handle_tick(&mut self, now: Timestamp) {
         self.advance(now);
         self.sweep(ACCOUNTS_PER_TICK);
+        std::mem::take(&mut self.lending).into_iter().for_each(|key| self.service(key));
         self.resume_parked();
         self.resend_updates();
         self.resend_loans();

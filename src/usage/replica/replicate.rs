@@ -25,16 +25,20 @@ impl Replica {
         let writer = self.members.writer();
         for key in std::mem::take(&mut self.changed) {
             let position = self.stream.push(key);
-            let is_needed = self.read(&key, |rows, own| own.pending(rows, writer) > 0);
+            let raises = !self.lending.contains(&key) || self.unsettled.contains(&key);
+            let is_needed =
+                self.read(&key, |rows, own| own.has_proposed() || (raises && own.pending(rows, writer) > 0));
             let Some(open) = self.open.get_mut(&key).filter(|open| is_needed && open.proposal.is_none()) else {
                 continue;
             };
-            if self.members.is_healthy {
-                open.proposal = Some(position);
-                self.proposals.insert(position, key);
-                self.propose(key);
-            } else {
+            if !self.members.is_healthy {
                 self.parked.insert(key);
+                continue;
+            }
+            open.proposal = Some(position);
+            self.proposals.insert(position, key);
+            if raises {
+                self.propose(key);
             }
         }
     }

@@ -28,10 +28,10 @@ pub(super) struct Pod {
     pub(super) replica: Replica,
     pub(super) life: Life,
     /// The requests that wait for quota (`false`) or for their backup (`true`).
-    waiting: BTreeMap<Ticket, (Request, bool)>,
+    pub(super) waiting: BTreeMap<Ticket, (Request, bool)>,
     /// The requests that were admitted and have not been settled.
     pub(super) admitted: Vec<Request>,
-    rejected: Vec<Rejection>,
+    pub(super) rejected: Vec<Rejection>,
 }
 
 impl Pod {

@@ -165,7 +165,10 @@ impl Model {
             let agree = state.pods[..LAST].iter().all(|other| other.counts_last == me.counts_last);
             let may_propose = agree || self.change == Change::Join || self.bug == Bug::ProposesBeforeAllHaveRemoved;
             if events.proposals > 0 && may_propose && me.proposal.is_none() && me.own.pending(&me.rows, writer) > 0 {
-                step(&|next| next.propose(pod));
+                step(&|next| next.propose(pod, true));
+                if me.own.has_proposed() && !me.is_unsettled {
+                    step(&|next| next.propose(pod, false));
+                }
             }
             for message in &state.network {
                 step(&|next| self.deliver(next, pod, message));
@@ -248,10 +251,13 @@ impl Model {
 }
 
 impl State {
-    fn propose(&mut self, pod: usize) {
+    /// Proposes all pending usage, or without `raises` only what has been proposed before.
+    fn propose(&mut self, pod: usize, raises: bool) {
         self.events.proposals -= 1;
         let (id, me) = (self.events.proposals, &mut self.pods[pod]);
-        me.own.propose(&mut me.rows, pod as u64);
+        if raises {
+            me.own.propose(&mut me.rows, pod as u64);
+        }
         let members = if me.counts_last { 0b111 } else { 0b011 };
         me.proposal = Some((id, members & !(1 << pod)));
         self.network.insert(Message::Proposal { id, row: me.rows.get(pod as u64), included: me.objections.clone() });

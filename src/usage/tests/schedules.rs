@@ -2,7 +2,7 @@
 
 use super::fleet::{Fleet, Life, account};
 use crate::quota::mix;
-use crate::usage::Request;
+use crate::usage::{Rejection, Request};
 
 struct Random(u64);
 
@@ -93,7 +93,41 @@ fn run(seed: u64) {
     }
 }
 
+/// Sends a burst of four times the limit, and delivers the messages in any order. Returns what the fleet reserved in the
+/// end, and whether it had rejected a request as unavailable.
+fn burst(seed: u64, cost: u64) -> (u64, bool) {
+    let random = &mut Random(mix(seed));
+    let pods = 2 + random.below(5);
+    let mut fleet = Fleet::new(pods);
+    let (mut unsent, slowness) = (200, random.pick(&[0, 1, 10]));
+    while unsent > 0 || fleet.pods.iter().any(|pod| !pod.waiting.is_empty()) {
+        match random.below(1_000) {
+            step if step < slowness || (unsent == 0 && fleet.network.is_empty()) => {
+                fleet.pass(5);
+                if fleet.now.unix_ms().is_multiple_of(100) {
+                    (0..pods).for_each(|pod| fleet.tick(pod));
+                }
+            }
+            500.. if unsent > 0 => {
+                fleet.send(random.below(pods), Request { key: account(1), limit: 50 * cost, cost, may_wait: true });
+                unsent -= 1;
+            }
+            _ if fleet.network.is_empty() => {}
+            _ => {
+                let message = fleet.network.remove(random.below(fleet.network.len().min(8)));
+                fleet.deliver(message);
+            }
+        }
+    }
+    (fleet.reserved[&account(1)], fleet.pods.iter().any(|pod| pod.rejected.contains(&Rejection::Unavailable)))
+}
+
 proptest::proptest! {
+    #[test]
+    fn burst_gets_exactly_the_limit(seed: u64, cost in proptest::sample::select(&[1, 7, 1_000_000][..])) {
+        proptest::prop_assert_eq!(burst(seed, cost), (50 * cost, false));
+    }
+
     #[test]
     fn limit_holds_and_nothing_is_lost(seed: u64) {
         run(seed);
