@@ -1,6 +1,6 @@
 # An example autoscaler, which `kubectl apply -k deploy/` does not include. More pods add CPU and connections,
 # but do not change any limit. Scaling down is slow on purpose, because each pod drains before it exits.
-# It uses autoscaling/v1, which every cluster supports.
+# It uses autoscaling/v1, which every cluster supports. With persistent volumes, change the target's kind to StatefulSet.
 apiVersion: autoscaling/v1
 kind: HorizontalPodAutoscaler
 metadata:

@@ -11,6 +11,9 @@ resources:
 #  - kubernetes/rbac.yaml
 #patches:
 #  - path: kubernetes/deployment.yaml
+# For a persistent volume per pod, uncomment the next two lines (docs/kubernetes.md).
+#components:
+#  - persistent
 configMapGenerator:
   - name: quotum
     files:

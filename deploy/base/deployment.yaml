@@ -155,4 +155,4 @@ spec:
         - name: state
           emptyDir:
             medium: Memory
-            sizeLimit: 16Mi
+            sizeLimit: 64Mi

@@ -56,6 +56,17 @@ resources:
   limits:
     memory: 512Mi
 
+# The size of the state directory, an in-memory emptyDir that counts towards the memory limit. Not used with
+# persistence.enabled. docs/kubernetes.md explains how to size both.
+stateSizeLimit: 64Mi
+
+# A persistent volume for each pod, so that long per-caller limits and budgets survive the loss of all pods.
+# The pods then form a StatefulSet. Read docs/kubernetes.md before you change this in an existing release.
+persistence:
+  enabled: false
+  size: 1Gi
+  storageClass: "" # Default: the cluster's default class.
+
 service:
   type: ClusterIP
   annotations: {}

@@ -49,4 +49,4 @@ spec:
         - name: quotum-state
           emptyDir:
             medium: Memory
-            sizeLimit: 16Mi
+            sizeLimit: 64Mi

@@ -128,4 +128,4 @@ spec:
         - name: state
           emptyDir:
             medium: Memory
-            sizeLimit: 16Mi
+            sizeLimit: 64Mi

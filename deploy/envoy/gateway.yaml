@@ -90,7 +90,7 @@ data:
               - name: state
                 emptyDir:
                   medium: Memory
-                  sizeLimit: 16Mi
+                  sizeLimit: 64Mi
 ---
 # Peer discovery. It also lists pods that are not ready, because a pod needs its peers to become ready.
 apiVersion: v1

@@ -12,9 +12,11 @@ resources:
   - services.yaml
   - poddisruptionbudget.yaml
   - networkpolicy.yaml
-# To discover pods through the API server as well, uncomment the next two lines (docs/kubernetes.md).
+# Uncomment `components` and the ones that you want (docs/kubernetes.md). `kubernetes` discovers pods through the
+# API server as well, and `../persistent` gives each pod a persistent volume.
 #components:
 #  - kubernetes
+#  - ../persistent
 configMapGenerator:
   - name: ratelimit-rules
     files:

@@ -164,7 +164,7 @@ spec:
           secretName: quotum-tls
       - emptyDir:
           medium: Memory
-          sizeLimit: 16Mi
+          sizeLimit: 64Mi
         name: state
 ---
 apiVersion: networking.k8s.io/v1

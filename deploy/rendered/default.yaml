@@ -159,7 +159,7 @@ spec:
           secretName: quotum-proxy
       - emptyDir:
           medium: Memory
-          sizeLimit: 16Mi
+          sizeLimit: 64Mi
         name: state
 ---
 apiVersion: networking.k8s.io/v1

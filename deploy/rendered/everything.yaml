@@ -208,7 +208,7 @@ spec:
           secretName: quotum-proxy
       - emptyDir:
           medium: Memory
-          sizeLimit: 16Mi
+          sizeLimit: 64Mi
         name: state
       - name: tls
         secret:

@@ -157,7 +157,7 @@ spec:
           secretName: our-proxy
       - emptyDir:
           medium: Memory
-          sizeLimit: 16Mi
+          sizeLimit: 64Mi
         name: state
 ---
 apiVersion: v1

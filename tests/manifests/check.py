@@ -69,6 +69,8 @@ CASES = {
         "lingerSeconds": 10,
         "drainSeconds": 285,
     },
+    "persistent": NEEDED
+    | {"persistence": {"enabled": True, "size": "2Gi", "storageClass": "fast"}, "autoscaling": {"enabled": True}},
     "embedded": {"embedded": {"enabled": True}, "gossip": {"key": KEY}},
     "callers-and-tls": {
         "gossip": {"key": KEY},
@@ -96,6 +98,10 @@ REFUSED = {
     "certificate": CASES["callers-and-tls"] | {"tls": {"certificate": "tls.crt", "key": "tls.key"}},
     "both set": CASES["callers-and-tls"] | {"callers": {"file": CALLERS, "existingSecret": "ours"}},
     "set together": CASES["callers-and-tls"] | {"tls": {"key": "example", "existingSecret": "ours"}},
+    "size": NEEDED | {"persistence": {"enabled": True, "size": "1GB"}},
+    "stateSizeLimit": NEEDED | {"stateSizeLimit": "64m"},
+    "without persistence.enabled": NEEDED | {"persistence": {"storageClass": "fast"}},
+    "in your own pods": CASES["embedded"] | {"persistence": {"enabled": True}},
     "embedded.enabled": CASES["embedded"] | {"callers": {"file": CALLERS}},
 }
 
@@ -131,8 +137,39 @@ def in_order(documents):
     return sorted(documents, key=identity)
 
 
+def workload(documents):
+    (found,) = (document for document in documents if document["kind"] in ("Deployment", "StatefulSet"))
+    return found
+
+
 def pod(documents):
-    return next(document["spec"]["template"] for document in documents if document["kind"] == "Deployment")
+    return workload(documents)["spec"]["template"]
+
+
+def volume_problems(documents):
+    """Lists the reasons why these pods would not each get their own writable volume back after a full restart."""
+    found, spec = workload(documents), pod(documents)["spec"]
+    if found["kind"] != "StatefulSet":
+        return ["the workload is not a StatefulSet"]
+    (container,) = spec["containers"]
+    (claim,) = found["spec"]["volumeClaimTemplates"]
+    folder = next(variable["value"] for variable in container["env"] if variable["name"] == "QUOTUM_STATE_DIR")
+    mount = {"name": claim["metadata"]["name"], "mountPath": folder}
+    headless = [each["metadata"]["name"] for each in documents if each.get("spec", {}).get("clusterIP") == "None"]
+    targets = [each["spec"]["scaleTargetRef"] for each in documents if each["kind"] == "HorizontalPodAutoscaler"]
+    (budget,) = (each["spec"] for each in documents if each["kind"] == "PodDisruptionBudget")
+    rules = {
+        "the claim is not mounted at the state directory": mount in container["volumeMounts"],
+        "a volume has the claim's name": all(volume["name"] != mount["name"] for volume in spec["volumes"]),
+        "the pods start in order": found["spec"]["podManagementPolicy"] == "Parallel",
+        "serviceName is not the headless Service": [found["spec"]["serviceName"]] == headless,
+        "the volume is not writable": spec["securityContext"]["fsGroup"] == spec["securityContext"]["runAsGroup"],
+        "the autoscaler has another target": all((each["kind"], each["name"]) == identity(found) for each in targets),
+        "the disruption budget selects other pods": budget["selector"] == found["spec"]["selector"],
+    }
+    for release in RELEASES:
+        kubernetes_validate.validate(found, release, strict=True)
+    return [problem for problem, holds in rules.items() if not holds]
 
 
 def without_checksum(documents):
@@ -141,9 +178,11 @@ def without_checksum(documents):
     return documents
 
 
-def uncommented(folder):
-    """The folder's kustomization with its optional lines enabled."""
+def uncommented(folder, persistent=False):
+    """The folder's kustomization with its optional lines enabled, and persistent volumes only on request."""
     text = (DEPLOY / folder / "kustomization.yaml").read_text()
+    if not persistent:
+        text = re.sub(r"^#  - .*persistent\n", "", text, flags=re.MULTILINE)
     return {"kustomization.yaml": re.sub(r"^#(  - |patches:|components:)", r"\1", text, flags=re.MULTILINE)}
 
 
@@ -246,6 +285,10 @@ def main():
                 except kubernetes_validate.ValidationError as error:
                     problems.append(f"deploy/envoy/{file}: {identity(document)} in {release}: {error.message}")
 
+    problems += [f"persistence.enabled: {problem}" for problem in volume_problems(render(CASES["persistent"]))]
+    sized = pod(render(NEEDED | {"stateSizeLimit": "256Mi"}))["spec"]["volumes"][-1]
+    check(sized["emptyDir"]["sizeLimit"] == "256Mi", "stateSizeLimit is not applied")
+
     example = yaml.safe_load((DEPLOY / "hpa.yaml").read_text())
     scaled = [document for document in render(CASES["everything"]) if document["kind"] == example["kind"]]
     check(*same("deploy/hpa.yaml", [example], scaled))
@@ -267,6 +310,11 @@ def main():
         check(*same("deploy/embedded/kubernetes", asked, render(CASES["embedded"] | {"discovery": "kubernetes"})))
         asked = kustomized("envoy", files | uncommented("envoy"))
         check(("ServiceAccount", pod(asked)["spec"]["serviceAccountName"]) in map(identity, asked), "deploy/envoy/kubernetes")
+        asked = kustomized(".", files | uncommented(".", persistent=True))
+        of_chart = render(NEEDED | {"discovery": "kubernetes", "persistence": {"enabled": True}})
+        check(*same("deploy/persistent", asked, without_checksum(of_chart)))
+        asked = kustomized("envoy", files | uncommented("envoy", persistent=True))
+        problems += [f"deploy/envoy with deploy/persistent: {problem}" for problem in volume_problems(asked)]
     if problems:
         sys.exit("\n".join(problems))
     print(f"helm {helm_python.helm_sdk_version()}: {len(CASES)} cases are as committed and valid in {RELEASES};")

@@ -2,6 +2,11 @@
 {{- .Release.Name | trunc 48 | trimSuffix "-" -}}
 {{- end -}}
 
+{{/* The kind of the workload. Only a StatefulSet gives each pod a volume that outlives it. */}}
+{{- define "quotum.kind" -}}
+{{- if (.Values.persistence).enabled -}}StatefulSet{{- else -}}Deployment{{- end -}}
+{{- end -}}
+
 {{- define "quotum.labels" -}}
 app.kubernetes.io/name: quotum
 app.kubernetes.io/instance: {{ .Release.Name }}

@@ -1,4 +1,5 @@
 {{- if not .Values.embedded.enabled }}
+{{- $persistence := .Values.persistence | default dict }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -12,7 +13,7 @@ metadata:
 automountServiceAccountToken: false
 ---
 apiVersion: apps/v1
-kind: Deployment
+kind: {{ include "quotum.kind" . }}
 metadata:
   name: {{ include "quotum.name" . }}
   labels:
@@ -22,11 +23,28 @@ spec:
   replicas: {{ .Values.replicas }}
   {{- end }}
   minReadySeconds: 10
+  {{- if $persistence.enabled }}
+  serviceName: {{ include "quotum.name" . }}-headless
+  # After a full restart, all pods start together and merge their logs. In order, the first would serve from its own log alone.
+  podManagementPolicy: Parallel
+  volumeClaimTemplates:
+    - metadata:
+        name: state
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with $persistence.storageClass }}
+        storageClassName: {{ . | quote }}
+        {{- end }}
+        resources:
+          requests:
+            storage: {{ $persistence.size | default "1Gi" }}
+  {{- else }}
   strategy:
     type: RollingUpdate
     rollingUpdate:
       maxSurge: 1
       maxUnavailable: 0
+  {{- end }}
   selector:
     matchLabels:
       {{- include "quotum.selector" . | nindent 6 }}
@@ -184,11 +202,13 @@ spec:
             secretName: {{ include (printf "quotum.secret.%s" .) $ }}
             defaultMode: 288 # 0440
         {{- end }}
+        {{- if not $persistence.enabled }}
         # In memory, so that writes never wait for a disk. It lasts as long as the pod.
         - name: state
           emptyDir:
             medium: Memory
-            sizeLimit: 16Mi
+            sizeLimit: {{ .Values.stateSizeLimit | default "64Mi" }}
+        {{- end }}
         {{- with .Values.volumes }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
@@ -217,7 +237,7 @@ metadata:
 spec:
   scaleTargetRef:
     apiVersion: apps/v1
-    kind: Deployment
+    kind: {{ include "quotum.kind" . }}
     name: {{ include "quotum.name" . }}
   minReplicas: {{ .Values.autoscaling.minReplicas }}
   maxReplicas: {{ .Values.autoscaling.maxReplicas }}

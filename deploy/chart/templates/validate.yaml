@@ -1,8 +1,14 @@
-{{- /* Rejects callers and TLS values that would have no effect. Renders nothing. */ -}}
+{{- /* Rejects values that would have no effect. Renders nothing. */ -}}
 {{- $callers := include "quotum.has.callers" . -}}
 {{- $tls := include "quotum.has.tls" . -}}
 {{- if and .Values.embedded.enabled (or $callers $tls) -}}
 {{- fail "callers and tls configure the proxy, which embedded.enabled does not install. Remove them." -}}
+{{- end -}}
+{{- if and .Values.embedded.enabled (.Values.persistence).enabled -}}
+{{- fail "persistence gives volumes to the proxy's pods, which embedded.enabled does not install. Mount a volume at QUOTUM_STATE_DIR in your own pods instead." -}}
+{{- end -}}
+{{- if and (.Values.persistence).storageClass (not (.Values.persistence).enabled) -}}
+{{- fail "persistence.storageClass has no effect without persistence.enabled. Set that too, or remove the class." -}}
 {{- end -}}
 {{- if and (.Values.callers).file (.Values.callers).existingSecret -}}
 {{- fail "callers.file and callers.existingSecret are both set. Remove one." -}}
