@@ -93,12 +93,16 @@ pub use ledger::{
 };
 pub use limiter::{
     Acquire, BuildError, Builder, Caller, CallerDenied, CallerPermit, Callers, CallersError, Clock, DEFAULT_CALLERS,
-    Handle, Limiter, MAX_PAUSE, Permit, Policy, UnknownDeployment,
+    Handle, Limiter, MAX_PAUSE, Permit, Policy, UnknownDeployment, UsageLogStatus,
 };
 pub use limiter::{
     Budget, BudgetAccount, BudgetAmount, BudgetDenied, BudgetError, BudgetPermit, BudgetReason, BudgetStanding, Budgets,
 };
 pub use quota::Usd;
+
+// For the targets in fuzz/.
+#[doc(hidden)]
+pub use limiter::usage_log::fuzz::{usage_log as fuzz_usage_log, usage_message as fuzz_usage_message};
 
 // The name of earlier releases.
 #[doc(hidden)]

@@ -12,6 +12,7 @@ mod reloads;
 mod scraped;
 mod status;
 mod upstreams;
+mod usage_log;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -79,6 +80,7 @@ pub struct Telemetry {
     learned: Mutex<BTreeMap<String, Vec<LearnedLimit>>>,
     budgets: Mutex<(Vec<AccountUsage>, Vec<CallerFill>)>,
     unplaced: AtomicU64,
+    pub(crate) usage_log: Mutex<crate::UsageLogStatus>,
     history: History,
 }
 
@@ -119,6 +121,7 @@ impl Default for Telemetry {
             learned: Mutex::default(),
             budgets: Mutex::default(),
             unplaced: AtomicU64::new(0),
+            usage_log: Mutex::default(),
             history: History::default(),
         }
     }
@@ -311,6 +314,7 @@ impl Telemetry {
             unplaced,
         );
         peers(&mut registry, status);
+        usage_log::register(&mut registry, &self.usage_log.lock().unwrap_or_else(PoisonError::into_inner));
         if let Some(fallback) = *self.fallback.lock().unwrap_or_else(PoisonError::into_inner) {
             let help = "1 while the Kubernetes API is unavailable and peers are discovered through DNS only";
             let gauge: Gauge = Gauge::default();

@@ -130,3 +130,13 @@ fn any_persisted_state_grants_at_most_the_limit() {
 fn provider_limit_never_raises_the_configured_limit() {
     replay_and_mutate("provider", decoders::provider);
 }
+
+#[test]
+fn any_usage_log_is_read_and_can_be_continued() {
+    replay_and_mutate("usage_log", decoders::usage_log);
+}
+
+#[test]
+fn any_usage_message_is_decoded_or_rejected() {
+    replay_and_mutate("usage_message", decoders::usage_message);
+}

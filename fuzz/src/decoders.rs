@@ -269,3 +269,13 @@ pub fn state(bytes: &[u8]) {
     }
     assert!(taken <= LIMIT, "{taken}");
 }
+
+/// Reads a `usage.log`, continues it and rewrites it.
+pub fn usage_log(bytes: &[u8]) {
+    quotum::fuzz_usage_log(bytes);
+}
+
+/// Decodes a peer's messages about the usage of long windows, and passes them to a pod.
+pub fn usage_message(bytes: &[u8]) {
+    quotum::fuzz_usage_message(bytes);
+}

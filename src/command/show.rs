@@ -154,6 +154,15 @@ fn write_problems(status: &PodStatus, lines: &mut String) -> Result {
     for problem in status.credentials_failing.iter().flat_map(|problems| problems.lines()) {
         writeln!(lines, "credential refresh failed: {problem}")?;
     }
+    if let Some(log) = &status.usage_log {
+        if let Some(problem) = &log.failing {
+            writeln!(lines, "usage not saved: {problem}.")?;
+        }
+        if log.damaged_blocks > 0 {
+            let blocks = log.damaged_blocks;
+            writeln!(lines, "usage.log was damaged at startup (blocks skipped: {blocks}). Check the disk.")?;
+        }
+    }
     if let Some(refused) = &status.config_refused {
         for problem in refused.lines() {
             writeln!(lines, "config rejected: {problem}")?;

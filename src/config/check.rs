@@ -32,6 +32,7 @@ mod only;
 mod proxy;
 mod ratelimit;
 pub(super) mod rules;
+mod state;
 
 /// Returns the configuration, or all of its errors.
 ///
@@ -112,6 +113,9 @@ pub(super) fn check(
     if let Some(path) = proxy.callers_file.as_ref().filter(|_| !check.is_offline()) {
         remarks.extend(proxy.callers.warnings(path));
         remarks.extend(proxy.callers.model_warnings(path, &deployments));
+    }
+    if state_dir.is_none() {
+        remarks.extend(state::warning(name, &proxy.callers, &deployments, rls.as_ref().map(|rls| &rls.rules)));
     }
     check.unchecked.extend(litellm.unchecked);
     if !check.unchecked.is_empty() {

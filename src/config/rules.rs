@@ -198,12 +198,21 @@ impl Level {
         }
     }
 
+    fn rules(&self) -> impl Iterator<Item = &Rule> {
+        self.0.values().flat_map(|values| {
+            values.exact.values().chain(values.wildcards.iter().map(|(_, rule)| rule)).chain(&values.any)
+        })
+    }
+
     /// Returns the number of limits at this level and below.
     pub(crate) fn limits(&self) -> usize {
-        let rules = self.0.values().flat_map(|values| {
-            values.exact.values().chain(values.wildcards.iter().map(|(_, rule)| rule)).chain(&values.any)
-        });
-        rules.map(|rule| usize::from(rule.limit.is_some()) + rule.next.limits()).sum()
+        self.rules().map(|rule| usize::from(rule.limit.is_some()) + rule.next.limits()).sum()
+    }
+
+    /// Returns the longest window of the limits at this level and below, or zero if there are none.
+    pub(crate) fn longest_window(&self) -> Duration {
+        let own = self.rules().filter_map(|rule| Some(rule.limit.as_ref()?.rate?.per.length()));
+        own.chain(self.rules().map(|rule| rule.next.longest_window())).max().unwrap_or_default()
     }
 }
 

@@ -134,6 +134,8 @@ pub struct Ledger {
     long_quotas: BTreeMap<LongQuota, Arc<str>>,
     /// Whether this replica has checked if the fleet started without any usage, which it logs.
     has_checked_usage: bool,
+    /// Whether the state store has been given up, so that the limiter must close its usage log too.
+    is_state_closed: bool,
     notes: Notes,
 }
 
@@ -168,6 +170,7 @@ impl Ledger {
             usage_support: UsageSupport::default(),
             long_quotas: BTreeMap::new(),
             has_checked_usage: false,
+            is_state_closed: false,
             notes: Notes::default(),
         }
     }

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use super::callers::Registry;
@@ -14,6 +14,7 @@ use super::error::BuildError;
 use super::policy::Policy;
 use super::shared::{Clock, ClockSource, Core, Inner, Limiter};
 use super::state::StateFile;
+use super::usage_log::UsageLog;
 use crate::ledger::{Class, DEFAULT_CLASS, Ledger, MAX_CLASSES, Mode, Quota, ReplicaId, WindowKind};
 use crate::quota::Guarantee;
 
@@ -147,12 +148,14 @@ impl Builder {
     /// process resumes with that quota instead of taking a new share of those windows. A crash loses at most one eighth
     /// of the unspent quota.
     ///
-    /// The directory must outlive the process and must not be shared with another one. Prefer an in-memory file system
-    /// (`tmpfs`), because the state is written a few dozen times per active window. The state is ignored after a
-    /// reboot.
+    /// That quota is written a few dozen times per active window, and is ignored after a reboot. Only limits in
+    /// [`Mode::Strict`] and [`Mode::Elastic`] are persisted. Buckets are not, because they refill within seconds.
     ///
-    /// Only limits in [`Mode::Strict`] and [`Mode::Elastic`] are persisted. Buckets are not, because they refill within
-    /// seconds.
+    /// The usage of budgets and of per-caller windows longer than a minute is stored here too, and stays valid after a
+    /// reboot. Background threads write it. [`Limiter::detach`] and dropping the limiter with all its handles wait up
+    /// to 2 s for them. [`Limiter::usage_log`] reports problems.
+    ///
+    /// The directory must outlive the process and must not be shared with another one.
     #[must_use]
     pub fn state_dir(mut self, dir: impl Into<PathBuf>) -> Self {
         self.state = Some(dir.into());
@@ -177,14 +180,17 @@ impl Builder {
             None => getrandom::u64().map_err(|_| BuildError::NoEntropy)?,
         };
         let mut ledger = Ledger::new(ReplicaId::new(now, u128::from(seed)), &node, seed, now);
+        let mut locked = None;
         if let Some(dir) = state {
             let (file, saved, boot) = StateFile::open(&dir, now)?;
+            locked = Some((file.share_lock(&dir)?, dir));
             ledger.keep(saved, boot, Box::new(file), now);
         }
         let core = Core {
             ledger,
             waiters: BTreeMap::new(),
             usage_waiters: BTreeMap::new(),
+            usage_log: None,
             known: BTreeMap::new(),
             pauses: BTreeMap::new(),
             driver: None,
@@ -192,7 +198,15 @@ impl Builder {
         };
         core.check_capacity(&deployments)?;
         let clock_ahead_ms = clock_ahead.map_or(u64::MAX, |max| max.as_millis().try_into().unwrap_or(u64::MAX));
-        let inner = Arc::new(Inner { clock, clock_ahead_ms, core: Mutex::new(core), callers: Registry::default() });
+        let core = Arc::new(Mutex::new(core));
+        let usage_log = locked.map(|(lock, dir)| {
+            let rows = Box::new(Arc::downgrade(&core));
+            let mut core = core.lock().unwrap_or_else(PoisonError::into_inner);
+            let log = UsageLog::open(&dir, lock, core.ledger.usage_mut(), rows, now);
+            core.usage_log = log.writer();
+            log
+        });
+        let inner = Arc::new(Inner { clock, clock_ahead_ms, core, usage_log, callers: Registry::default() });
         let handles = Arc::new(inner.lock().apply(&inner, deployments));
         Ok(Limiter { inner, handles })
     }

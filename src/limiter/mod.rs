@@ -19,6 +19,7 @@ mod reconfigure;
 pub(crate) mod rejections;
 mod shared;
 mod state;
+pub(crate) mod usage_log;
 
 use std::fmt;
 use std::task::{Context, Poll, Waker};
@@ -37,6 +38,8 @@ pub use self::pause::MAX_PAUSE;
 pub use self::permit::Permit;
 pub use self::policy::Policy;
 pub use self::shared::{Clock, Handle, Limiter};
+use self::usage_log::UsageLog;
+pub use self::usage_log::UsageLogStatus;
 use crate::ledger::{
     ClassStatus, ForgetError, JoinedBefore, Learned, Ledger, LimitId, LongWindows, ReplicaId, RosterSettings, Slot,
     Status, Timestamp, Unit,
@@ -128,8 +131,12 @@ impl Limiter {
         let result = act(&mut core.ledger, now);
         let work = core.ledger.take_work(now);
         let wake = core.take_served();
+        let is_state_closed = core.ledger.take_state_closed();
         drop(core);
         wake.into_iter().for_each(Waker::wake);
+        if is_state_closed {
+            self.inner.usage_log.iter().for_each(UsageLog::close);
+        }
         self.inner.work_for_callers(work);
         result
     }
@@ -151,10 +158,12 @@ impl Limiter {
         Ok(())
     }
 
-    /// Stops requests from waiting for peers. Call this when the cluster loop stops driving the ledger.
+    /// Stops requests from waiting for peers. Call this when the cluster loop stops driving the ledger. With a state
+    /// directory, it blocks for up to 2 s until the usage so far is on disk.
     pub fn detach(&self) {
         self.with_ledger(|ledger, now| ledger.detach(now));
         self.inner.disable_waiting();
+        self.flush_usage_log();
     }
 
     /// Returns the active pauses that upstreams requested from this replica directly, by limit. They are gossiped to

@@ -9,6 +9,7 @@ use std::task::Waker;
 use super::callers::Registry;
 use super::pause::Pause;
 use super::policy::Policy;
+use super::usage_log::{UsageLog, Writer};
 use crate::ledger::{Admission, Ledger, LimitId, Ticket, Timestamp};
 use crate::quota::{ClassNo, LimitNo};
 use crate::usage;
@@ -47,7 +48,10 @@ pub(super) struct Inner {
     pub(super) clock: ClockSource,
     /// How far `clock` may be ahead of the upstreams' clocks.
     pub(super) clock_ahead_ms: u64,
-    pub(super) core: Mutex<Core>,
+    /// Declared before `core`, because dropping it writes the rows that are left there.
+    pub(super) usage_log: Option<UsageLog>,
+    /// The log's writer has a weak reference to it.
+    pub(super) core: Arc<Mutex<Core>>,
     pub(super) callers: Registry,
 }
 
@@ -56,6 +60,8 @@ pub(super) struct Core {
     pub(super) waiters: BTreeMap<Ticket, Waiter>,
     /// The requests that wait for a long per-caller window.
     pub(super) usage_waiters: BTreeMap<usage::Ticket, UsageWaiter>,
+    /// Set if changed usage is written to the state directory.
+    pub(super) usage_log: Option<Arc<Writer>>,
     pub(super) known: Known,
     /// The pause state of each limit. An entry is kept while any deployment uses it.
     pub(super) pauses: BTreeMap<LimitId, Arc<Pause>>,
@@ -183,6 +189,7 @@ impl Core {
                 wake.push(waker);
             }
         }
+        wake.extend(self.usage_log_waker());
         if self.ledger.take_switched() {
             self.follow_switches();
         }

@@ -57,6 +57,13 @@ impl StateFile {
         });
         Ok((Self(file), saved, boot))
     }
+
+    /// Returns a second handle, which keeps `folder` locked even if this one is dropped after a failed write.
+    pub(super) fn share_lock(&self, folder: &Path) -> Result<File, BuildError> {
+        self.0
+            .try_clone()
+            .map_err(|error| BuildError::State { folder: folder.display().to_string(), why: error.to_string() })
+    }
 }
 
 /// Opens and locks the file, creating it if needed. Also returns whether it was created.

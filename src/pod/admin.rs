@@ -125,6 +125,7 @@ pub fn status(pod: &dyn AdminPod) -> PodStatus {
     }
     shown.config_refused = pod.telemetry().reload_states().summary();
     shown.credentials_failing = pod.telemetry().credential_states().summary();
+    shown.usage_log = limiter.usage_log();
     shown.upstreams = pod.telemetry().failing().list();
     shown.callers = pod.telemetry().callers().list();
     shown.budgets = pod.budgets();
@@ -145,6 +146,8 @@ pub fn metrics(pod: &dyn AdminPod) -> String {
     }
     let long_limits = limiter.long_windows().map(|long| long.limits).unwrap_or_default();
     telemetry.set_budgets(pod.budgets(), long_limits.iter().map(Into::into).collect());
+    *telemetry.usage_log.lock().unwrap_or_else(std::sync::PoisonError::into_inner) =
+        limiter.usage_log().unwrap_or_default();
     telemetry.unplaced(limiter.unplaced());
     telemetry.learned(LearnedLimit::all(&limiter, deployments_by_limit(&limiter).into_keys()));
     let shared =

@@ -175,7 +175,7 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
             tokio::spawn(envoy::follow(rls, from, merges, move || xds_tls_config(&secured, &state)));
         }
     }
-    let alone = cluster.is_none().then(|| pod.limiter.clone());
+    let (limiter, is_alone) = (pod.limiter.clone(), cluster.is_none());
     let reload = reload::Reload::new(pod, config, source, Box::new(client));
     tokio::spawn(files.clone().watch(|| true));
     tokio::spawn(reload.watch(files, hangup));
@@ -194,10 +194,11 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
         }
         () = serving.leave() => {}
     }
-    if let Some(limiter) = alone {
+    if is_alone {
         // Persist the unused rights, or the restarted process would lose them. In a cluster, leaving does this.
         limiter.with_ledger(|ledger, _| ledger.close_state());
     }
+    limiter.flush_usage_log();
     stop_admin.send_replace(true);
     admin_task.abort();
     tracing::info!(event = "left", "shutdown complete");

@@ -55,6 +55,8 @@ pub struct PodStatus {
     pub config_refused: Option<String>,
     /// The upstream identities whose latest credential refresh failed, one line with the cause for each.
     pub credentials_failing: Option<String>,
+    /// The state of `usage.log`, or `None` without a state directory.
+    pub usage_log: Option<crate::UsageLogStatus>,
     /// Set while the configured peer discovery is failing and a fallback is in use.
     pub discovery_fallback: Option<Fallback>,
     /// Gossip traffic counters since startup.
@@ -368,6 +370,7 @@ impl From<&Status> for PodStatus {
             },
             config_refused: None,
             credentials_failing: None,
+            usage_log: None,
             discovery_fallback: None,
             gossip: None,
             upstreams: Vec::new(),

@@ -26,6 +26,10 @@ impl Journal {
         !self.urgent.is_empty()
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.urgent.is_empty() && self.others.is_empty()
+    }
+
     /// Returns the batch that will contain all urgent rows so far.
     pub(super) fn awaited_batch(&self) -> u64 {
         self.taken + u64::from(self.has_urgent())

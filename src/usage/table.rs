@@ -20,6 +20,8 @@ pub(super) struct Table {
     hashes: Vec<u64>,
     /// The number of accounts in each window.
     counts: BTreeMap<Period, usize>,
+    /// The number of rows in all accounts.
+    pub(super) rows: usize,
     /// Every writer that has had a row.
     writers: BTreeSet<Writer>,
     /// The time at which the first of the windows expires.
@@ -74,6 +76,7 @@ impl Table {
             *self.counts.entry(key.period).or_default() += 1;
             self.expires = self.expires.into_iter().chain([key.period.expires()]).min();
         }
+        self.rows += usize::from(before.charged == 0 && before.refunded == 0);
         self.writers.insert(writer);
         self.add_hash(&key, after.hash().wrapping_sub(before.hash()));
         if let Some(journal) = &mut self.journal {
@@ -112,6 +115,7 @@ impl Table {
         for key in &expired {
             let rows = self.accounts.remove(key).unwrap_or_default();
             rows.iter().for_each(|row| self.add_hash(key, record(*key, row).hash().wrapping_neg()));
+            self.rows -= rows.iter().count();
             self.counts.entry(key.period).and_modify(|count| *count -= 1);
             if self.count(&key.period) == 0 {
                 self.counts.remove(&key.period);

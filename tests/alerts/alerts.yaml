@@ -215,6 +215,21 @@ tests:
           - { labels: '{alertname="QuotumUpstreamFailing", deployment="down"}', value: 1 }
           - { labels: '{alertname="QuotumUpstreamFailing", deployment="gone"}', value: 1 }
 
+  - name: a usage log that fails for long, and damage for half an hour after the start
+    interval: 15s
+    input_series:
+      - { series: 'quotum_usage_log_failing{namespace="prod",pod="full"}', values: "1x40 0x120" }
+      - { series: 'quotum_usage_log_failing{namespace="prod",pod="brief"}', values: "0x16 1x4 0x140" }
+      - { series: 'quotum_usage_log_damaged_blocks_total{namespace="prod",pod="damaged"}', values: "2x160" }
+      - { series: 'quotum_usage_log_damaged_blocks_total{namespace="prod",pod="full"}', values: "0x160" }
+    promql_expr_test:
+      - expr: count by (alertname, pod) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - { labels: '{alertname="QuotumUsageLogFailing", pod="full"}', value: 1 }
+          - { labels: '{alertname="QuotumUsageLogDamaged", pod="damaged"}', value: 1 }
+      - { expr: 'ALERTS{alertstate="firing"}', eval_time: 35m, exp_samples: [] }
+
   - name: a refused configuration, from the first refusal on and until it is mended
     interval: 15s
     input_series:

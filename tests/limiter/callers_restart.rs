@@ -246,7 +246,7 @@ fn crashes_and_a_delayed_departure_lose_nothing_of_a_day() {
 }
 
 #[test]
-fn after_all_pods_are_killed_the_day_counts_from_zero_and_the_minute_does_not() {
+fn after_all_pods_are_killed_the_day_and_the_minute_keep_their_usage() {
     let folder = Folder::new("killed");
     let mut pods = Pods::new(FirstWindow::Admit, &[("day", day()), ("minute", minute())], Some(&folder));
     pods.seconds(1);
@@ -254,14 +254,14 @@ fn after_all_pods_are_killed_the_day_counts_from_zero_and_the_minute_does_not() 
     pods.restart(&[0, 1, 2]);
     pods.seconds(2);
     assert_eq!(pods.spend("minute", "alice"), 0);
-    assert_eq!((pods.spend("day", "bob"), pods.warnings()), (LIMIT, 3));
+    assert_eq!((pods.spend("day", "alice"), pods.spend("day", "bob"), pods.warnings()), (LIMIT - 5, LIMIT, 0));
     assert_eq!(pods.fleet.drain_all(100), 9_000, "the deployment was not used before");
     pods.fleet.run_until(START + 61_000);
     assert_eq!(pods.spend("minute", "alice"), LIMIT);
 }
 
 #[test]
-fn single_pod_restart_resets_the_day_but_not_the_minute() {
+fn single_pod_restart_keeps_the_day_and_the_minute() {
     let folder = Folder::new("single");
     let clock = ManualClock::default();
     let run_process = |at_ms: u64| {
@@ -274,6 +274,6 @@ fn single_pod_restart_resets_the_day_but_not_the_minute() {
         (spend(minute()), spend(day()), warnings(&limiter))
     };
     assert_eq!(run_process(START + 1_000), (LIMIT, LIMIT, 0));
-    assert_eq!(run_process(START + 9_000), (0, LIMIT, 1));
-    assert_eq!(run_process(START + 61_000), (LIMIT, LIMIT, 1));
+    assert_eq!(run_process(START + 9_000), (0, 0, 0));
+    assert_eq!(run_process(START + 61_000), (LIMIT, 0, 0));
 }

@@ -21,6 +21,7 @@ mod reload;
 mod reserve;
 mod roster;
 mod state;
+mod usage_log;
 #[cfg(feature = "tower")]
 mod waits;
 mod windows;

@@ -17,3 +17,4 @@ mod ratelimit_settings;
 mod rejected_reloads;
 mod rule_files;
 mod server;
+mod usage_log;

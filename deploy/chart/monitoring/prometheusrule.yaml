@@ -131,6 +131,29 @@ spec:
             description: >-
               At the maximum, new callers are rejected until the window ends. Raise node.max_callers.
               See docs/operating.md, QuotumTooManyCallers.
+        - alert: QuotumUsageLogFailing
+          expr: max by (namespace, pod) (quotum_usage_log_failing) > 0
+          for: 2m
+          labels:
+            severity: warning
+          annotations:
+            summary: "{{ $labels.pod }} cannot save usage to its state directory"
+            description: >-
+              Limits are still enforced, but recent usage is lost if all pods stop. Run quotum status to
+              see the cause, which is usually a full volume.
+              See docs/operating.md, QuotumUsageLogFailing.
+        - alert: QuotumUsageLogDamaged
+          expr: >-
+            max by (namespace, pod) (quotum_usage_log_damaged_blocks_total) > 0
+            unless max by (namespace, pod) (quotum_usage_log_damaged_blocks_total offset 30m) > 0
+          labels:
+            severity: warning
+          annotations:
+            summary: "{{ $labels.pod }} found its usage.log damaged at startup"
+            description: >-
+              The pod restored the intact records and rewrote the file. Usage was lost only if no other
+              pod had it. Check the disk.
+              See docs/operating.md, QuotumUsageLogDamaged.
         - alert: QuotumUpstreamFailing
           expr: >-
             sum by (namespace, deployment)

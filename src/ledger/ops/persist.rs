@@ -20,7 +20,7 @@ impl Ledger {
         let mut checkpoint = Checkpoint::new(saved, boot, to, now);
         self.roster.resume_after(checkpoint.frozen());
         let is_written = checkpoint.begin();
-        self.checkpoint = Some(checkpoint);
+        self.is_state_closed |= self.checkpoint.replace(checkpoint).is_some();
         if !is_written {
             self.stop_persisting();
         }
@@ -31,6 +31,12 @@ impl Ledger {
     pub fn close_state(&mut self) {
         self.persist_all();
         self.checkpoint = None;
+        self.is_state_closed = true;
+    }
+
+    /// Returns whether the state store has been closed or replaced since the last call.
+    pub(crate) fn take_state_closed(&mut self) -> bool {
+        std::mem::take(&mut self.is_state_closed)
     }
 
     /// Records in the state file that this process may have spent its share of any window that starts at or before

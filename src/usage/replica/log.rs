@@ -29,6 +29,21 @@ impl Replica {
         self.table.journal.as_ref().is_some_and(Journal::has_urgent)
     }
 
+    /// Returns whether a request is waiting for its row to be copied or written.
+    pub(crate) fn has_barriers(&self) -> bool {
+        !self.barriers.is_empty()
+    }
+
+    /// Returns whether any changed row has yet to be taken for writing.
+    pub(crate) fn has_records(&self) -> bool {
+        self.table.journal.as_ref().is_some_and(|journal| !journal.is_empty())
+    }
+
+    /// Returns the number of rows in all accounts.
+    pub(crate) const fn rows(&self) -> usize {
+        self.table.rows
+    }
+
     /// Takes the changed rows that requests depend on, and up to `max` others. Also returns the number to pass to
     /// [`Replica::handle_logged`].
     pub(crate) fn take_records(&mut self, max: usize) -> (Vec<Record>, u64) {

@@ -1,0 +1,150 @@
+//! Real pods keep the usage of long per-caller limits in `usage.log` when all of them restart.
+
+use std::fs;
+use std::process::Command;
+
+use serde_json::json;
+
+use crate::harness::fleet::{Fleet, LIMIT, Running};
+use crate::harness::{Folder, until};
+
+/// The requests that each user may send.
+const REQUESTS: usize = 12;
+
+/// Returns a callers file with a daily limit for each user and a monthly one for each team.
+fn callers(folder: &Folder) -> String {
+    // A zone in which it is now about noon, so that neither window ends during the test.
+    let hour = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() / 3_600 % 24;
+    let zone = format!("Etc/GMT{:+}", hour as i64 - 12);
+    let limit = |kind| json!([{"unit": "requests", "amount": REQUESTS, "kind": kind, "time_zone": zone}]);
+    // The SHA-256 hash of the API key `gateway`.
+    let key = "4ea5ee68fea05586106890ded5733820bb77d919cda27bc4b8139b7cd33b8889";
+    let callers = json!({
+        "callers": [{"each": "user", "limits": limit("day")}, {"each": "team", "limits": limit("month")}],
+        "keys": [{"sha256": key, "gateway": {"user": "x-user", "team": "x-team"}}],
+    });
+    folder.write("callers.yaml", &callers.to_string())
+}
+
+fn start(folder: &Folder, pods: usize) -> Fleet {
+    let settings = format!("node: {{ state_dir: '{{state}}' }}\nproxy: {{ callers_file: {} }}\n", callers(folder));
+    Fleet::start_with(&vec![1_000 * LIMIT; pods], &settings)
+}
+
+/// Stops all pods with this signal, runs `meanwhile`, and starts them again.
+fn restart(fleet: &mut Fleet, signal: &str, meanwhile: impl FnOnce(&Fleet)) {
+    let count = fleet.pods.len();
+    fleet.pods.iter().for_each(|pod| pod.signal(signal));
+    fleet.pods.drain(..).for_each(|mut pod| _ = pod.wait_for_exit());
+    meanwhile(fleet);
+    fleet.pods = (0..count).map(|slot| fleet.run(slot).unwrap_or_else(|_| panic!("{}", fleet.log(slot)))).collect();
+    for pod in &fleet.pods {
+        fleet.until_it_reaches(pod, count - 1);
+        until("the pod is ready", || pod.status()["ready"] == true);
+    }
+}
+
+/// Sends a request until it is admitted or the caller's limit is used up. Returns whether it was admitted.
+fn admits(pod: &Running, user: &str, team: &str) -> bool {
+    let mut response = String::new();
+    until("the request is admitted or finally rejected", || {
+        response = pod.chat(&format!("authorization: Bearer gateway\r\nx-user: {user}\r\nx-team: {team}\r\n"));
+        response.starts_with("HTTP/1.1 200") || response.contains(&format!("Limit {REQUESTS}, Used {REQUESTS},"))
+    });
+    response.starts_with("HTTP/1.1 200")
+}
+
+/// Sends up to `count` requests to the pods in turn, and returns how many were admitted before the first rejection.
+fn send(fleet: &Fleet, count: usize, user: &str, team: &str) -> usize {
+    fleet.pods.iter().cycle().take(count).take_while(|pod| admits(pod, user, team)).count()
+}
+
+/// Returns what is left of the day of `alice` and of the month of `red`.
+fn left(fleet: &Fleet) -> [usize; 2] {
+    [send(fleet, 99, "alice", "blue"), send(fleet, 99, "bob", "red")]
+}
+
+fn log_path(fleet: &Fleet, pod: usize) -> String {
+    fleet.folder.path(&format!("state-{pod}/usage.log"))
+}
+
+#[test]
+fn a_day_and_a_month_survive_an_orderly_restart_and_a_kill_of_all_pods() {
+    let folder = Folder::new();
+    let mut fleet = start(&folder, 3);
+    for signal in ["TERM", "KILL"] {
+        assert_eq!(send(&fleet, 4, "alice", "red"), 4);
+        restart(&mut fleet, signal, |_| {});
+    }
+    assert_eq!(left(&fleet), [REQUESTS - 8; 2]);
+    assert_eq!(send(&fleet, 99, "carol", "green"), REQUESTS);
+    assert!(!fleet.log(0).contains("usage_log_"), "{}", fleet.log(0));
+}
+
+#[test]
+fn one_pods_file_restores_the_fleet() {
+    let folder = Folder::new();
+    let mut fleet = start(&folder, 3);
+    assert_eq!(send(&fleet, 7, "alice", "red"), 7);
+    until("the last pod has the usage", || {
+        let response = fleet.pods[2].chat("authorization: Bearer gateway\r\nx-user: alice\r\nx-team: red\r\n");
+        response.starts_with("HTTP/1.1 200")
+    });
+    restart(&mut fleet, "TERM", |fleet| {
+        (0..2).for_each(|pod| fs::remove_dir_all(fleet.folder.path(&format!("state-{pod}"))).unwrap());
+    });
+    assert_eq!(left(&fleet), [REQUESTS - 8; 2]);
+}
+
+#[test]
+fn damage_and_a_newer_version_appear_in_the_log_the_status_and_the_metrics() {
+    let folder = Folder::new();
+    let mut fleet = start(&folder, 1);
+    let shown = |fleet: &Fleet| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_quotum"));
+        let output = command.env_clear().args(["status", "--admin", fleet.pods[0].addr("admin")]).output().unwrap();
+        String::from_utf8(output.stdout).unwrap()
+    };
+    assert_eq!(send(&fleet, 5, "alice", "red"), 5);
+    restart(&mut fleet, "KILL", |fleet| {
+        let mut bytes = fs::read(log_path(fleet, 0)).unwrap();
+        bytes[0] ^= 1;
+        fs::write(log_path(fleet, 0), bytes).unwrap();
+    });
+    assert_eq!(left(&fleet), [REQUESTS - 5; 2]);
+    assert!(fleet.log(0).contains("usage_log_damaged") && shown(&fleet).contains("usage.log was damaged"));
+    assert_eq!(fleet.pods[0].status()["usage_log"]["damaged_blocks"], 1);
+    assert_eq!(fleet.pods[0].metric("quotum_usage_log_damaged_blocks_total"), 1.0);
+    assert_eq!(fleet.pods[0].metric("quotum_usage_log_failing"), 0.0);
+
+    restart(&mut fleet, "TERM", |fleet| fs::write(log_path(fleet, 0), b"QUOTUMUL\x07\x00").unwrap());
+    assert_eq!(left(&fleet), [REQUESTS; 2]);
+    assert!(fleet.log(0).contains("usage_log_unusable") && shown(&fleet).contains("version 7"));
+    assert_eq!(fleet.pods[0].metric("quotum_usage_log_failing"), 1.0);
+    assert_eq!(fs::read(log_path(&fleet, 0)).unwrap(), b"QUOTUMUL\x07\x00");
+}
+
+#[test]
+fn check_config_warns_about_a_limit_longer_than_a_day_without_a_state_directory() {
+    let folder = Folder::new();
+    let warns = |config: serde_json::Value| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_quotum"));
+        let path = folder.write("quotum.yaml", &config.to_string());
+        let output = command.env_clear().args(["check-config", &path]).output().unwrap();
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert!(output.status.success(), "{text}");
+        text.contains("Set node.state_dir")
+    };
+    let deployments = |kind| {
+        let limits =
+            json!([{"unit": "requests", "amount": 9, "window": "7d"}, {"unit": "usd", "amount": 9, "kind": kind}]);
+        json!([{"model": "m", "upstream": "http://127.0.0.1:1/v1", "price": {"input": 1, "output": 1}, "limits": limits}])
+    };
+    let proxy = json!({"callers_file": callers(&folder)});
+    assert!(!warns(json!({"deployments": deployments("day")})));
+    assert!(warns(json!({"deployments": deployments("week")})));
+    assert!(warns(json!({"deployments": deployments("day"), "proxy": proxy})));
+    assert!(!warns(
+        json!({"deployments": deployments("week"), "proxy": proxy, "node": {"state_dir": folder.path("state")}})
+    ));
+}
