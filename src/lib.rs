@@ -51,7 +51,7 @@
 //!
 //! # Non-goals
 //!
-//! - Billing or a durable record of usage.
+//! - Billing, or a record of usage after its window has ended.
 //! - Exactly-once accounting across a crash. A crashed pod's unspent quota is lost until the window ends.
 //! - Enforcing limits against an attacker who has the gossip key.
 

@@ -367,6 +367,21 @@ spec:
       for: 5m
       labels:
         severity: warning
+    - alert: QuotumUsageLogFailing
+      annotations:
+        description: Limits are still enforced, but recent usage is lost if all pods stop. Run quotum status to see the cause, which is usually a full volume. See docs/operating.md, QuotumUsageLogFailing.
+        summary: '{{ $labels.pod }} cannot save usage to its state directory'
+      expr: max by (namespace, pod) (quotum_usage_log_failing) > 0
+      for: 2m
+      labels:
+        severity: warning
+    - alert: QuotumUsageLogDamaged
+      annotations:
+        description: The pod restored the intact records and rewrote the file. Usage was lost only if no other pod had it. Check the disk. See docs/operating.md, QuotumUsageLogDamaged.
+        summary: '{{ $labels.pod }} found its usage.log damaged at startup'
+      expr: max by (namespace, pod) (quotum_usage_log_damaged_blocks_total) > 0 unless max by (namespace, pod) (quotum_usage_log_damaged_blocks_total offset 30m) > 0
+      labels:
+        severity: warning
     - alert: QuotumUpstreamFailing
       annotations:
         description: The upstream returns 5xx, times out, is unreachable or rejects the API key. The dashboard's Upstreams panel shows which. See docs/operating.md, QuotumUpstreamFailing.
