@@ -8,6 +8,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import budget
 import gateway
 import scenarios
 from fleets import Embedded, Envoy, Fleet, LiteLLM, Options, Proxy, SecuredProxy
@@ -61,15 +62,16 @@ LONG: dict[str, Case] = {
 }
 
 CASES = DEFAULT | LONG
-GATEWAY = gateway.SCENARIOS  # They have their own load and verdicts.
-NAMES = [*CASES, *GATEWAY]
-GROUPS = {"default": [*DEFAULT], "long": [*GATEWAY, *LONG]}
+# These scenarios have their own load and verdicts.
+SEPARATE = dict.fromkeys(budget.SCENARIOS, budget.play) | dict.fromkeys(gateway.SCENARIOS, gateway.play)
+NAMES = [*CASES, *SEPARATE]
+GROUPS = {"default": [*DEFAULT], "long": [*SEPARATE, *LONG]}
 
 
 def play(name: str, cluster: Cluster, out: Path, utilisation: bool) -> list[str]:
     """Runs one scenario and returns its problems."""
-    if name in GATEWAY:
-        return gateway.play(name, cluster, out)
+    if name in SEPARATE:
+        return SEPARATE[name](name, cluster, out)
     kind, scenario, options = CASES[name]
     began = time.monotonic()
     namespace, traffic = Namespace(name, cluster, out / name), Traffic(options.window)
@@ -105,7 +107,7 @@ def main() -> int:
     out = arguments.folder / "out"
     images = Images(arguments.quotum, arguments.wheel, arguments.folder, arguments.state)
     # Before any traffic starts, because building holds the GIL and would delay the load and the upstream's timestamps.
-    for image in {"pause", *("quotum" if name in GATEWAY else CASES[name][0].image for name in names)}:
+    for image in {"pause", *("quotum" if name in SEPARATE else CASES[name][0].image for name in names)}:
         images.build(image)
     cluster = Cluster(arguments.state, images)
     report("cluster", f"ready; logs go to {out}")

@@ -79,7 +79,8 @@ class Namespace:
         while not self._closed.wait(1):
             with contextlib.suppress(FileNotFoundError):
                 for log in self.cluster.state.glob(f"n*/log/pods/{self.name}_*/*/*.log"):
-                    kept = self.folder / "logs" / f"{log.parts[-3].split('_')[1]}.{log.name}"
+                    _, pod, uid = log.parts[-3].split("_")  # A StatefulSet reuses the names of its pods.
+                    kept = self.folder / "logs" / f"{pod}.{uid[:8]}.{log.name}"
                     if not kept.exists():
                         os.link(log, kept)
 
