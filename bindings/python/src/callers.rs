@@ -2,14 +2,16 @@
 
 use std::sync::{Arc, Mutex};
 
-use pyo3::exceptions::PyValueError;
+use pyo3::exceptions::{PyTypeError, PyValueError};
 use pyo3::prelude::*;
+use quotum::Unit;
 
 use crate::limiter::{Limiter, Route};
-use crate::permit::{Permit, claim};
+use crate::permit::{NO_TOKENS, Permit, cost};
+use crate::pod::account::{Account, Accounts, Cost};
 use crate::pod::direct::{Source, Target, Template};
 use crate::process::{PerProcess, lock};
-use crate::quota::Standing;
+use crate::quota::{Quota, Standing};
 use crate::request::{Location, Request};
 
 /// A per-caller limit: the quotas that apply separately to each caller.
@@ -18,7 +20,7 @@ use crate::request::{Location, Request};
 pub(crate) struct Callers {
     limiter: Py<Limiter>,
     template: Template,
-    handle: Cached<quotum::Callers>,
+    handle: Cached<Accounts>,
 }
 
 /// One caller (such as a user or team) of a per-caller limit. It reserves from that caller's own quotas.
@@ -27,7 +29,7 @@ pub(crate) struct Callers {
 pub(crate) struct Caller {
     callers: Py<Callers>,
     values: Vec<String>,
-    handle: Cached<Arc<quotum::Caller>>,
+    handle: Cached<Arc<Account>>,
 }
 
 /// A cached handle, with the id of the limiter that it came from. The handle is looked up again when that limiter is
@@ -69,7 +71,7 @@ impl Callers {
 #[pymethods]
 impl Caller {
     /// Reserves from this pod's local quota. Never waits.
-    #[pyo3(signature = (tokens = None, *, input_tokens = None, output_tokens = None, requests = 1))]
+    #[pyo3(signature = (tokens = None, *, input_tokens = None, output_tokens = None, requests = 1, usd = None))]
     fn try_acquire(
         &self,
         py: Python<'_>,
@@ -77,12 +79,14 @@ impl Caller {
         input_tokens: Option<u64>,
         output_tokens: Option<u64>,
         requests: u64,
+        usd: Option<f64>,
     ) -> PyResult<Permit> {
-        self.request(true)?.acquire(py, claim(tokens, input_tokens, output_tokens, requests)?, false)
+        let cost = self.cost([tokens, input_tokens, output_tokens], requests, usd)?;
+        self.request(true)?.acquire(py, cost, false)
     }
 
     /// Reserves from the caller's quota. If this pod has too little of it, waits for a transfer from another pod.
-    #[pyo3(signature = (tokens = None, *, input_tokens = None, output_tokens = None, requests = 1))]
+    #[pyo3(signature = (tokens = None, *, input_tokens = None, output_tokens = None, requests = 1, usd = None))]
     fn acquire(
         &self,
         py: Python<'_>,
@@ -90,12 +94,14 @@ impl Caller {
         input_tokens: Option<u64>,
         output_tokens: Option<u64>,
         requests: u64,
+        usd: Option<f64>,
     ) -> PyResult<Permit> {
-        self.request(true)?.acquire(py, claim(tokens, input_tokens, output_tokens, requests)?, true)
+        let cost = self.cost([tokens, input_tokens, output_tokens], requests, usd)?;
+        self.request(true)?.acquire(py, cost, true)
     }
 
     /// As `acquire`, awaited in asyncio.
-    #[pyo3(signature = (tokens = None, *, input_tokens = None, output_tokens = None, requests = 1))]
+    #[pyo3(signature = (tokens = None, *, input_tokens = None, output_tokens = None, requests = 1, usd = None))]
     fn acquire_async<'py>(
         &self,
         py: Python<'py>,
@@ -103,8 +109,10 @@ impl Caller {
         input_tokens: Option<u64>,
         output_tokens: Option<u64>,
         requests: u64,
+        usd: Option<f64>,
     ) -> PyResult<Bound<'py, PyAny>> {
-        self.request(true)?.acquire_async(py, claim(tokens, input_tokens, output_tokens, requests)?)
+        let cost = self.cost([tokens, input_tokens, output_tokens], requests, usd)?;
+        self.request(true)?.acquire_async(py, cost)
     }
 
     /// Returns the status of each of the caller's quotas in the current window.
@@ -123,6 +131,21 @@ impl Caller {
 }
 
 impl Caller {
+    /// Builds the cost of a request. An amount that one of the caller's limits counts must not be missing.
+    fn cost(&self, tokens: [Option<u64>; 3], requests: u64, usd: Option<f64>) -> PyResult<Cost> {
+        let Template { each, quotas, .. } = &self.callers.get().template;
+        if usd.is_none() && quotas.iter().any(|quota| quota.budget().is_some()) {
+            return Err(PyTypeError::new_err(format!(
+                "missing cost: each {each} has a budget in dollars. Pass usd= with the most that the request can cost"
+            )));
+        }
+        let cost = cost(tokens, requests, usd)?;
+        if !cost.has_tokens && quotas.iter().filter_map(Quota::count).any(|quota| quota.unit() != Unit::Requests) {
+            return Err(PyTypeError::new_err(NO_TOKENS));
+        }
+        Ok(cost)
+    }
+
     fn request(&self, reserves: bool) -> PyResult<Request> {
         let Callers { limiter, template, handle } = self.callers.get();
         let (route, has_peers) = limiter.get().route(reserves)?;

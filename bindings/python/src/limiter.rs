@@ -20,12 +20,12 @@ use quotum::pod::environment;
 use crate::background;
 use crate::callers::Callers;
 use crate::exchange::Gate;
-use crate::permit::{Permit, claim};
+use crate::permit::{Permit, cost};
 use crate::pod::direct::{Deployment, Limits, Source, Target, Template, class_handle};
 use crate::pod::metered::Deployments;
 use crate::pod::{LEAVE_TIMEOUT, Member, Membership, Mode};
 use crate::process::{PerProcess, lock};
-use crate::quota::{Quota, Standing, seconds};
+use crate::quota::{Limit, Quota, Standing, seconds};
 use crate::request::{Location, Request};
 use crate::settings::{self, JoinArguments, Settings};
 
@@ -279,7 +279,7 @@ impl Limiter {
     ) -> PyResult<Permit> {
         self.request(deployment, priority, true)?.acquire(
             py,
-            claim(tokens, input_tokens, output_tokens, requests)?,
+            cost([tokens, input_tokens, output_tokens], requests, None)?,
             false,
         )
     }
@@ -299,7 +299,7 @@ impl Limiter {
     ) -> PyResult<Permit> {
         self.request(deployment, priority, true)?.acquire(
             py,
-            claim(tokens, input_tokens, output_tokens, requests)?,
+            cost([tokens, input_tokens, output_tokens], requests, None)?,
             true,
         )
     }
@@ -318,7 +318,7 @@ impl Limiter {
         priority: Option<&str>,
     ) -> PyResult<Bound<'py, PyAny>> {
         self.request(deployment, priority, true)?
-            .acquire_async(py, claim(tokens, input_tokens, output_tokens, requests)?)
+            .acquire_async(py, cost([tokens, input_tokens, output_tokens], requests, None)?)
     }
 
     /// Returns a copy of an OpenAI or Anthropic client whose requests are estimated, reserved and settled.
@@ -507,7 +507,7 @@ fn quotas_of(id: &str, value: &Bound<'_, PyAny>) -> PyResult<Vec<Quota>> {
                 quotum::Quota::new(unit, amount.extract()?, Duration::from_secs(60))
             };
             let quota = quota.map_err(|error| PyValueError::new_err(format!("{name} of {id:?}: {error}")))?;
-            quotas.push(Quota { quota });
+            quotas.push(Quota(Limit::Count(quota)));
         }
         return Ok(quotas);
     }

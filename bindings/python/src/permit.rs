@@ -5,14 +5,18 @@
 
 use std::sync::Mutex;
 
-use pyo3::exceptions::PyRuntimeError;
+use pyo3::exceptions::{PyRuntimeError, PyTypeError};
 use pyo3::prelude::*;
-use quotum::{Claim, Unit};
+use quotum::{Claim, Unit, Usd};
 
 use crate::background;
 use crate::pod::Remote;
+use crate::pod::account::Cost;
 use crate::pod::direct::{End, Held};
 use crate::process::{PerProcess, lock};
+use crate::quota::dollars;
+
+pub(crate) const NO_TOKENS: &str = "missing token count. Pass tokens=, or input_tokens= and output_tokens=";
 
 /// A reservation. Settle it with the actual usage, or refund it. An unsettled permit stays charged.
 #[pyclass(name = "Permit", module = "quotum", frozen)]
@@ -20,7 +24,7 @@ use crate::process::{PerProcess, lock};
 pub(crate) struct Permit {
     held: Mutex<Option<PerProcess<Reservation>>>,
     deployment: String,
-    claim: Claim,
+    cost: Cost,
     waited: f64,
 }
 
@@ -44,11 +48,11 @@ impl Reservation {
 pub(crate) struct Reserved {
     pub(crate) reservation: Reservation,
     pub(crate) name: String,
-    pub(crate) claim: Claim,
+    pub(crate) cost: Cost,
 }
 
 impl From<Reserved> for Permit {
-    fn from(Reserved { mut reservation, name, claim }: Reserved) -> Self {
+    fn from(Reserved { mut reservation, name, cost }: Reserved) -> Self {
         let waited = match &mut reservation {
             Reservation::Local(held) => {
                 held.start();
@@ -60,7 +64,7 @@ impl From<Reserved> for Permit {
             }
         };
         let held = Mutex::new(Some(PerProcess::new(reservation)));
-        Self { held, deployment: name, claim, waited: waited.as_secs_f64() }
+        Self { held, deployment: name, cost, waited: waited.as_secs_f64() }
     }
 }
 
@@ -94,17 +98,26 @@ impl Permit {
 #[pymethods]
 impl Permit {
     /// Replaces the estimate with the actual usage.
-    #[pyo3(signature = (tokens = None, *, input_tokens = None, output_tokens = None))]
+    #[pyo3(signature = (tokens = None, *, input_tokens = None, output_tokens = None, usd = None))]
     fn settle(
         &self,
         py: Python<'_>,
         tokens: Option<u64>,
         input_tokens: Option<u64>,
         output_tokens: Option<u64>,
+        usd: Option<f64>,
     ) -> PyResult<()> {
-        let requests = self.claim.amount(Unit::Requests);
-        let actual = claim(tokens, input_tokens, output_tokens, requests)?;
-        self.end(py, End::Settle(actual.into()))
+        if usd.is_some() != self.cost.usd().is_some() {
+            return Err(PyTypeError::new_err(match usd {
+                Some(_) => "this permit reserved no dollars. Remove usd=, or pass it to a caller's acquire() too",
+                None => "missing cost: this permit reserved dollars. Pass usd= with what the request cost",
+            }));
+        }
+        let actual = cost([tokens, input_tokens, output_tokens], self.cost.claim().amount(Unit::Requests), usd)?;
+        if self.cost.has_tokens && !actual.has_tokens {
+            return Err(PyTypeError::new_err(NO_TOKENS));
+        }
+        self.end(py, End::Settle(actual))
     }
 
     /// Refunds the whole reservation. Use it if the request never reached the upstream.
@@ -119,7 +132,12 @@ impl Permit {
 
     #[getter]
     fn tokens(&self) -> u64 {
-        self.claim.amount(Unit::Tokens)
+        self.cost.claim().amount(Unit::Tokens)
+    }
+
+    #[getter]
+    fn usd(&self) -> Option<f64> {
+        self.cost.usd().map(Usd::dollars)
     }
 
     #[getter]
@@ -154,28 +172,21 @@ impl Permit {
 
     fn __repr__(&self) -> String {
         let state = if self.settled() { "settled" } else { "open" };
-        format!("<quotum.Permit {} tokens of {:?}, {state}>", self.tokens(), self.deployment)
+        let tokens = self.cost.has_tokens.then(|| format!("{} tokens", self.tokens()));
+        let amounts: Vec<String> = tokens.into_iter().chain(self.cost.usd().map(|usd| usd.to_string())).collect();
+        format!("<quotum.Permit {} of {:?}, {state}>", amounts.join(" and "), self.deployment)
     }
 }
 
-/// Builds a claim from Python's keyword arguments.
-pub(crate) fn claim(
-    tokens: Option<u64>,
-    input_tokens: Option<u64>,
-    output_tokens: Option<u64>,
-    requests: u64,
-) -> PyResult<Claim> {
-    let claim = match (tokens, input_tokens, output_tokens) {
-        (None, None, None) => {
-            return Err(pyo3::exceptions::PyTypeError::new_err(
-                "missing token count. Pass tokens=, or input_tokens= and output_tokens=",
-            ));
-        }
-        (Some(tokens), None, None) => Claim::tokens(tokens),
-        (tokens, input, output) => {
-            let claim = Claim::prompt_and_output(input.unwrap_or(0), output.unwrap_or(0));
-            tokens.map_or(claim, |tokens| claim.with(Unit::Tokens, tokens))
-        }
-    };
-    Ok(claim.with(Unit::Requests, requests))
+/// Builds a cost from Python's keyword arguments. `counts` are the total, input and output tokens.
+pub(crate) fn cost(counts: [Option<u64>; 3], requests: u64, usd: Option<f64>) -> PyResult<Cost> {
+    let has_tokens = counts.iter().any(Option::is_some);
+    if !has_tokens && usd.is_none() {
+        return Err(PyTypeError::new_err(NO_TOKENS));
+    }
+    let [tokens, input, output] = counts;
+    let claim = Claim::prompt_and_output(input.unwrap_or(0), output.unwrap_or(0));
+    let claim = tokens.map_or(claim, |tokens| claim.with(Unit::Tokens, tokens));
+    let usd = usd.map(|usd| dollars("usd", usd)).transpose()?;
+    Ok(Cost::new(claim.with(Unit::Requests, requests), has_tokens, usd))
 }

@@ -2,24 +2,82 @@
 //!
 //! Invariant: a quota that the library would reject raises `ValueError` when it is constructed.
 
+use std::fmt;
 use std::time::Duration;
 
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
-use quotum::Unit;
 use quotum::ledger::{WindowKind, WindowLength, Zone};
 use quotum::pod::zone;
+use quotum::{Budget, BudgetStanding, Unit, Usd};
 use serde::{Deserialize, Serialize};
+
+/// The unit of budgets.
+pub(crate) const USD: &str = "usd";
 
 /// An amount of a unit per window.
 #[pyclass(name = "Quota", module = "quotum", frozen, eq)]
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(into = "Arguments", try_from = "Arguments")]
-pub(crate) struct Quota {
-    pub(crate) quota: quotum::Quota,
+pub(crate) struct Quota(pub(crate) Limit);
+
+/// The library's type for a [`Quota`].
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Limit {
+    Count(quotum::Quota),
+    Dollars(Budget),
 }
 
-/// The constructor arguments of a quota. Worker processes send quotas to one another in this form.
+/// An amount as Python sees it: an `int` of tokens or requests, or a `float` of dollars.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize, IntoPyObject)]
+pub(crate) enum Amount {
+    Count(u64),
+    Dollars(f64),
+}
+
+impl From<Usd> for Amount {
+    fn from(amount: Usd) -> Self {
+        Self::Dollars(amount.dollars())
+    }
+}
+
+impl Quota {
+    /// Returns the quota, unless it is in dollars.
+    pub(crate) const fn count(&self) -> Option<quotum::Quota> {
+        match self.0 {
+            Limit::Count(quota) => Some(quota),
+            Limit::Dollars(_) => None,
+        }
+    }
+
+    /// Returns the budget, if the quota is in dollars.
+    pub(crate) const fn budget(&self) -> Option<Budget> {
+        match self.0 {
+            Limit::Count(_) => None,
+            Limit::Dollars(budget) => Some(budget),
+        }
+    }
+
+    /// Returns the unit, window and kind, which identify a quota whatever its amount.
+    pub(crate) const fn shape(&self) -> (&'static str, WindowLength, WindowKind) {
+        match self.0 {
+            Limit::Count(quota) => (quota.unit().name(), quota.window(), quota.kind()),
+            Limit::Dollars(budget) => (USD, budget.window(), budget.kind()),
+        }
+    }
+}
+
+impl fmt::Display for Quota {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0 {
+            Limit::Count(quota) => quota.fmt(f),
+            Limit::Dollars(budget) => budget.fmt(f),
+        }
+    }
+}
+
+/// The constructor arguments of a quota. Worker processes send quotas to one another in this form. The
+/// amount and burst of a budget are in millionths of a dollar.
 #[derive(Serialize, Deserialize)]
 struct Arguments {
     unit: String,
@@ -28,7 +86,7 @@ struct Arguments {
     kind: String,
     parts: Option<u8>,
     burst: Option<u64>,
-    /// The time zone of a daily quota, encoded by [`Zone::to_bytes`].
+    /// The time zone of a calendar quota, encoded by [`Zone::to_bytes`].
     zone: Option<Vec<u8>>,
     at_once: bool,
 }
@@ -39,55 +97,60 @@ impl TryFrom<Arguments> for Quota {
     fn try_from(
         Arguments { unit, amount, window, kind, parts, burst, zone, at_once }: Arguments,
     ) -> Result<Self, String> {
-        let names = || Unit::ALL.map(Unit::name).join(", ");
-        let unit = Unit::from_name(&unit).ok_or_else(|| format!("{unit:?} is not a unit; use one of: {}", names()))?;
-        let kind = match (kind.as_str(), zone) {
-            ("day", _) if parts.is_some() || burst.is_some() => {
-                return Err("kind=\"day\" does not take parts or burst. Remove them, or use another kind.".to_owned());
+        if unit != USD && Unit::from_name(&unit).is_none() {
+            return Err(format!("{unit:?} is not a unit; use one of: {}, {USD}", Unit::ALL.map(Unit::name).join(", ")));
+        }
+        let decode = |bytes: Vec<u8>| bytes.try_into().ok().and_then(|bytes| Zone::from_bytes(&bytes));
+        let zone = zone.map(|bytes| decode(bytes).ok_or("The time zone cannot be decoded.")).transpose()?;
+        let kind = match WindowKind::calendar(&kind, zone.unwrap_or(Zone::UTC)) {
+            Some(_) if parts.is_some() || burst.is_some() => {
+                return Err(format!("kind={kind:?} does not take parts or burst. Remove them, or use another kind."));
             }
-            ("day", None) => WindowKind::Day { zone: Zone::UTC },
-            ("day", Some(bytes)) => {
-                let zone = bytes.try_into().ok().and_then(|bytes| Zone::from_bytes(&bytes));
-                WindowKind::Day { zone: zone.ok_or("The time zone cannot be decoded.")? }
-            }
-            ("fixed" | "sliding" | "bucket", None) => kind_of(&kind, parts, burst)?,
-            (_, Some(_)) => return Err("time_zone applies only to daily limits. Add kind=\"day\".".to_owned()),
-            (_, None) => {
+            Some(calendar) => calendar,
+            None if !["fixed", "sliding", "bucket"].contains(&kind.as_str()) => {
                 return Err(format!(
-                    "{kind:?} is not a kind of window; use \"fixed\", \"sliding\", \"day\", or \"bucket\" with burst="
+                    "{kind:?} is not a kind of window; use \"fixed\", \"sliding\", \"day\", \"week\", \"month\", \
+                     \"year\", or \"bucket\" with burst="
                 ));
             }
+            None if zone.is_some() => {
+                return Err("time_zone applies only to calendar windows. Add kind=\"day\", \"week\", \"month\" or \
+                            \"year\"."
+                    .to_owned());
+            }
+            None => kind_of(&kind, parts, burst)?,
+        };
+        let Some(unit) = Unit::from_name(&unit) else {
+            let budget = Budget::new(Usd::from_micros(amount), window, kind);
+            return Ok(Self(Limit::Dollars(budget.map_err(|error| error.to_string())?)));
         };
         let quota = quotum::Quota::new(unit, amount, window).map(|quota| if at_once { quota.at_once() } else { quota });
         let quota = quota.and_then(|quota| quota.of_kind(kind));
-        Ok(Self { quota: quota.map_err(|error| error.to_string())? })
+        Ok(Self(Limit::Count(quota.map_err(|error| error.to_string())?)))
     }
 }
 
 impl From<Quota> for Arguments {
-    fn from(Quota { quota }: Quota) -> Self {
-        let mut zone = None;
-        let (kind, parts, burst) = match quota.kind() {
-            WindowKind::Fixed => ("fixed", None, None),
-            WindowKind::Sliding { parts } => ("sliding", Some(parts), None),
-            WindowKind::Bucket { burst } => ("bucket", None, Some(burst.get())),
-            WindowKind::Day { zone: of_day } => {
-                zone = Some(of_day.to_bytes().to_vec());
-                ("day", None, None)
-            }
-            // Python cannot create any other window kind. If one appears, deserializing this name fails.
-            _ => ("unsupported", None, None),
+    fn from(quota: Quota) -> Self {
+        let (unit, window, kind) = quota.shape();
+        let (parts, burst) = match kind {
+            WindowKind::Sliding { parts } => (Some(parts), None),
+            WindowKind::Bucket { burst } => (None, Some(burst.get())),
+            _ => (None, None),
         };
-        let (unit, window) = (quota.unit().name().to_owned(), quota.window().duration());
+        let (amount, at_once) = match quota.0 {
+            Limit::Count(quota) => (quota.amount(), quota.is_at_once()),
+            Limit::Dollars(budget) => (budget.amount().micros(), false),
+        };
         Self {
-            unit,
-            amount: quota.amount(),
-            window,
-            kind: kind.to_owned(),
+            unit: unit.to_owned(),
+            amount,
+            window: window.duration(),
+            kind: kind.name().to_owned(),
             parts,
             burst,
-            zone,
-            at_once: quota.is_at_once(),
+            zone: kind.zone().map(|zone| zone.to_bytes().to_vec()),
+            at_once,
         }
     }
 }
@@ -102,15 +165,20 @@ impl Quota {
     #[expect(clippy::too_many_arguments, reason = "they are keywords in Python")]
     fn new(
         unit: &str,
-        amount: u64,
+        amount: &Bound<'_, PyAny>,
         window: Option<f64>,
         kind: &str,
         parts: Option<u8>,
-        burst: Option<u64>,
+        burst: Option<&Bound<'_, PyAny>>,
         time_zone: Option<&str>,
         at_once: bool,
     ) -> PyResult<Self> {
-        let usual = if kind == "day" { WindowLength::DAY } else { WindowLength::MINUTE };
+        let number = |name: &str, value: &Bound<'_, PyAny>| -> PyResult<u64> {
+            if unit == USD { Ok(dollars(name, value.extract()?)?.micros()) } else { value.extract() }
+        };
+        let (amount, burst) = (number("amount", amount)?, burst.map(|burst| number("burst", burst)).transpose()?);
+        let usual = WindowKind::calendar(kind, Zone::UTC).and_then(WindowKind::nominal_length);
+        let usual = usual.unwrap_or(WindowLength::MINUTE);
         let window = window.map_or(Ok(usual.duration()), |window| seconds("window", window))?;
         let zone = time_zone.map(zone::parse).transpose();
         let zone = zone.map_err(|error| PyValueError::new_err(format!("time_zone: {error}")))?;
@@ -122,21 +190,24 @@ impl Quota {
 
     #[getter]
     fn unit(&self) -> &'static str {
-        self.quota.unit().name()
+        self.shape().0
     }
 
     #[getter]
-    fn amount(&self) -> u64 {
-        self.quota.amount()
+    fn amount(&self) -> Amount {
+        match self.0 {
+            Limit::Count(quota) => Amount::Count(quota.amount()),
+            Limit::Dollars(budget) => budget.amount().into(),
+        }
     }
 
     #[getter]
     fn window(&self) -> f64 {
-        self.quota.window().duration().as_secs_f64()
+        self.shape().1.duration().as_secs_f64()
     }
 
     fn __repr__(&self) -> String {
-        format!("<quotum.Quota {}>", self.quota)
+        format!("<quotum.Quota {self}>")
     }
 }
 
@@ -164,6 +235,14 @@ pub(crate) fn seconds(name: &str, value: f64) -> PyResult<Duration> {
         .map_err(|_| PyValueError::new_err(format!("{name}={value} is not a number of seconds")))
 }
 
+/// Converts the argument `name` from dollars, rounding up to a millionth.
+pub(crate) fn dollars(name: &str, value: f64) -> PyResult<Usd> {
+    Usd::from_dollars(value).ok_or_else(|| {
+        let most = Budget::MAX_AMOUNT;
+        PyValueError::new_err(format!("{name}={value:?} is not an amount of dollars. Use a number from $0 to {most}"))
+    })
+}
+
 /// The status of one quota in the current window, as seen by this pod.
 #[pyclass(name = "Standing", module = "quotum", frozen)]
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -171,30 +250,45 @@ pub(crate) struct Standing {
     #[pyo3(get)]
     quota: Quota,
     #[pyo3(get)]
-    limit: u64,
+    limit: Amount,
     #[pyo3(get)]
-    used: u64,
+    used: Amount,
     #[pyo3(get)]
-    remaining: u64,
+    remaining: Amount,
     #[pyo3(get)]
-    margin: u64,
+    margin: Amount,
     #[pyo3(get)]
-    spendable: u64,
+    spendable: Amount,
     #[pyo3(get)]
-    vested: u64,
+    vested: Amount,
     resets_in: Duration,
 }
 
 impl From<quotum::Standing> for Standing {
     fn from(standing: quotum::Standing) -> Self {
         Self {
-            quota: Quota { quota: standing.quota },
-            limit: standing.limit,
-            used: standing.used,
-            remaining: standing.remaining(),
-            margin: standing.margin_reachable + standing.margin_unreachable,
-            spendable: standing.spendable,
-            vested: standing.vested,
+            quota: Quota(Limit::Count(standing.quota)),
+            limit: Amount::Count(standing.limit),
+            used: Amount::Count(standing.used),
+            remaining: Amount::Count(standing.remaining()),
+            margin: Amount::Count(standing.margin_reachable + standing.margin_unreachable),
+            spendable: Amount::Count(standing.spendable),
+            vested: Amount::Count(standing.vested),
+            resets_in: standing.resets_in,
+        }
+    }
+}
+
+impl From<BudgetStanding> for Standing {
+    fn from(standing: BudgetStanding) -> Self {
+        Self {
+            quota: Quota(Limit::Dollars(standing.budget)),
+            limit: standing.limit.into(),
+            used: standing.used.into(),
+            remaining: standing.remaining().into(),
+            margin: Usd::from_micros(standing.remaining().micros().saturating_sub(standing.spendable.micros())).into(),
+            spendable: standing.spendable.into(),
+            vested: standing.limit.into(),
             resets_in: standing.resets_in,
         }
     }
@@ -208,7 +302,11 @@ impl Standing {
     }
 
     fn __repr__(&self) -> String {
-        let Self { quota: Quota { quota }, used, spendable, resets_in, .. } = self;
+        let Self { quota, resets_in, .. } = self;
+        let [used, spendable] = [self.used, self.spendable].map(|amount| match amount {
+            Amount::Count(count) => count.to_string(),
+            Amount::Dollars(dollars) => Usd::from_dollars(dollars).unwrap_or_default().to_string(),
+        });
         format!("<quotum.Standing {quota}: {used} used, {spendable} spendable here, resets in {resets_in:?}>")
     }
 }

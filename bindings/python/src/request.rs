@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use pyo3::prelude::*;
 use pyo3::types::IntoPyDict;
-use quotum::Claim;
 
 use crate::background;
 use crate::denied::denied;
 use crate::permit::{Permit, Reservation, Reserved};
 use crate::pod::Member;
+use crate::pod::account::Cost;
 use crate::pod::direct::{Call, Source, Target};
 use crate::quota::Standing;
 
@@ -29,26 +29,26 @@ pub(crate) struct Request {
 }
 
 impl Request {
-    /// Reserves `claim`. With `waits`, it blocks for a quota transfer from peers if this pod has too little.
-    pub(crate) fn acquire(self, py: Python<'_>, claim: Claim, waits: bool) -> PyResult<Permit> {
+    /// Reserves `cost`. With `waits`, it blocks for a quota transfer from peers if this pod has too little.
+    pub(crate) fn acquire(self, py: Python<'_>, cost: Cost, waits: bool) -> PyResult<Permit> {
         let waits = waits && self.has_peers;
         let reserved = match &self.location {
             Location::Local(source) if !waits => {
-                let held = py.detach(|| source.try_acquire(claim)).map_err(|refusal| denied(*refusal))?;
-                Reserved { reservation: Reservation::Local(held), name: self.name, claim }
+                let held = py.detach(|| source.try_acquire(cost)).map_err(|refusal| denied(*refusal))?;
+                Reserved { reservation: Reservation::Local(held), name: self.name, cost }
             }
-            _ => background::wait(py, self.reserve(claim, waits))??,
+            _ => background::wait(py, self.reserve(cost, waits))??,
         };
         Ok(reserved.into())
     }
 
-    pub(crate) fn acquire_async(self, py: Python<'_>, claim: Claim) -> PyResult<Bound<'_, PyAny>> {
+    pub(crate) fn acquire_async(self, py: Python<'_>, cost: Cost) -> PyResult<Bound<'_, PyAny>> {
         let waits = self.has_peers;
         let keywords = [("loop", py.import("asyncio")?.call_method0("get_running_loop")?)].into_py_dict(py)?;
         let waiting = py.import("quotum._acquiring")?.call_method("Acquiring", (), Some(&keywords))?;
         match self.location {
-            Location::Local(_) if !waits => background::resolve(waiting, self.acquire(py, claim, false)),
-            _ => background::resolve_later(waiting, self.reserve(claim, waits)),
+            Location::Local(_) if !waits => background::resolve(waiting, self.acquire(py, cost, false)),
+            _ => background::resolve_later(waiting, self.reserve(cost, waits)),
         }
     }
 
@@ -59,15 +59,15 @@ impl Request {
         }
     }
 
-    async fn reserve(self, claim: Claim, waits: bool) -> PyResult<Reserved> {
+    async fn reserve(self, cost: Cost, waits: bool) -> PyResult<Reserved> {
         let reservation = match self.location {
             Location::Local(source) => {
-                Reservation::Local(source.acquire(claim).await.map_err(|refusal| denied(*refusal))?)
+                Reservation::Local(source.acquire(cost).await.map_err(|refusal| denied(*refusal))?)
             }
             Location::Remote(member, target) => {
-                Reservation::Remote(member.reserve(Call::Reserve { target, claim: claim.into(), waits }).await?)
+                Reservation::Remote(member.reserve(Call::Reserve { target, cost, waits }).await?)
             }
         };
-        Ok(Reserved { reservation, name: self.name, claim })
+        Ok(Reserved { reservation, name: self.name, cost })
     }
 }

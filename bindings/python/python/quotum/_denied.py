@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 
 class Denied(Exception):
     """A refusal: a decision, not a failure. Nothing was charged.
 
     `retry_after` is in seconds; None means never: the request is larger than the whole limit.
+    `remaining` is a float of dollars if `unit` is "usd", and otherwise an int.
     """
 
     def __init__(
@@ -18,7 +21,7 @@ class Denied(Exception):
         retry_after: float | None = None,
         limit: str = "",
         unit: str = "",
-        remaining: int = 0,
+        remaining: int | Any = 0,
     ) -> None:
         super().__init__(message)
         self.deployment = deployment

@@ -5,14 +5,16 @@ from __future__ import annotations
 from collections.abc import Awaitable, Iterable, Mapping
 from os import PathLike
 from types import TracebackType
-from typing import Literal, TypedDict, TypeVar, final
+from typing import Any, Literal, TypeAlias, TypedDict, TypeVar, final
 
 from ._acquiring import Acquiring
 
 __all__ = ["Caller", "Callers", "Limiter", "Permit", "Quota", "Standing"]
 
 _Client = TypeVar("_Client")
-_Unit = Literal["tokens", "requests", "input_tokens", "output_tokens"]
+_Unit = Literal["tokens", "requests", "input_tokens", "output_tokens", "usd"]
+# An int, or a float if the unit is "usd". With `Any`, code that counts tokens can still treat it as an int.
+_Amount: TypeAlias = int | Any
 
 class _Limits(TypedDict, total=False):
     tpm: int
@@ -37,24 +39,27 @@ class Quota:
     1 to 12, default 4), "bucket" (refilled continuously, at most `burst` at once) or "day" (calendar days in
     `time_zone`, such as "Europe/Berlin"; UTC by default). `window` is in seconds; a day needs none. A window of 20
     minutes or more is released gradually, unless `at_once` is set. Raises ValueError for what cannot be kept.
+
+    Per-caller limits can also have the calendar kinds "week" (from Monday), "month" and "year", and the unit "usd".
+    Then `amount` and `burst` are dollars, and the window must be longer than a minute.
     """
 
     def __init__(
         self,
         unit: _Unit,
-        amount: int,
+        amount: float,
         window: float = 60.0,
-        kind: Literal["fixed", "sliding", "bucket", "day"] = "fixed",
+        kind: Literal["fixed", "sliding", "bucket", "day", "week", "month", "year"] = "fixed",
         *,
         parts: int | None = None,
-        burst: int | None = None,
+        burst: float | None = None,
         time_zone: str | None = None,
         at_once: bool = False,
     ) -> None: ...
     @property
     def unit(self) -> _Unit: ...
     @property
-    def amount(self) -> int: ...
+    def amount(self) -> _Amount: ...
     @property
     def window(self) -> float:
         """Seconds."""
@@ -66,22 +71,22 @@ class Standing:
     @property
     def quota(self) -> Quota: ...
     @property
-    def limit(self) -> int:
+    def limit(self) -> _Amount:
         """What the window lets through, over all replicas."""
     @property
-    def used(self) -> int:
+    def used(self) -> _Amount:
         """Reserved and not refunded, over all replicas, as known here."""
     @property
-    def remaining(self) -> int:
+    def remaining(self) -> _Amount:
         """limit - used: what the fleet can still spend, as far as this replica knows."""
     @property
-    def margin(self) -> int:
+    def margin(self) -> _Amount:
         """What cannot be spent here now: peers hold it, or it is out of reach."""
     @property
-    def spendable(self) -> int:
+    def spendable(self) -> _Amount:
         """What this replica may spend without asking anybody."""
     @property
-    def vested(self) -> int:
+    def vested(self) -> _Amount:
         """What the window lets through by now; windows longer than ten minutes do so in instalments."""
     @property
     def resets_in(self) -> float:
@@ -101,14 +106,25 @@ class Permit:
     def tokens(self) -> int:
         """What was reserved."""
     @property
+    def usd(self) -> float | None:
+        """The dollars that were reserved, or None if the request had no cost."""
+    @property
     def waited(self) -> float:
         """Seconds for which the request was parked."""
     @property
     def settled(self) -> bool: ...
     def settle(
-        self, tokens: int | None = None, *, input_tokens: int | None = None, output_tokens: int | None = None
+        self,
+        tokens: int | None = None,
+        *,
+        input_tokens: int | None = None,
+        output_tokens: int | None = None,
+        usd: float | None = None,
     ) -> None:
-        """Replace the estimate by what was used. RuntimeError if it is settled already."""
+        """Replace the estimate by what was used. RuntimeError if it is settled already.
+
+        Pass `usd` exactly if the permit reserved dollars.
+        """
     def refund(self) -> None:
         """Give everything back: the request never reached the upstream."""
     def __enter__(self) -> Permit: ...
@@ -129,7 +145,10 @@ class Callers:
 
 @final
 class Caller:
-    """One caller. What it reserves is a `Permit` whose `deployment` says `each user`, and never who it was."""
+    """One caller. What it reserves is a `Permit` whose `deployment` says `each user`, and never who it was.
+
+    If the caller has a budget, every reservation needs `usd`: the most that the request can cost, in dollars.
+    """
 
     def try_acquire(
         self,
@@ -138,6 +157,7 @@ class Caller:
         input_tokens: int | None = None,
         output_tokens: int | None = None,
         requests: int = 1,
+        usd: float | None = None,
     ) -> Permit:
         """Reserve if this replica has the caller's rights; never waits for other pods. Raises Denied."""
     def acquire(
@@ -147,6 +167,7 @@ class Caller:
         input_tokens: int | None = None,
         output_tokens: int | None = None,
         requests: int = 1,
+        usd: float | None = None,
     ) -> Permit:
         """Reserve, and wait for the replica that has the caller's rights, without the GIL. Raises Denied."""
     def acquire_async(
@@ -156,6 +177,7 @@ class Caller:
         input_tokens: int | None = None,
         output_tokens: int | None = None,
         requests: int = 1,
+        usd: float | None = None,
     ) -> Acquiring:
         """As `acquire`, for `await` or `async with`. Cancelled, it holds nothing."""
     def standing(self) -> list[Standing]:
@@ -239,8 +261,9 @@ class Limiter:
     def callers(self, each: str, limits: _Limits | Quota | Iterable[Quota], *, at_most: int | None = None) -> Callers:
         """Give each caller of a kind these limits, over all replicas: `each` names the kind, as "user and model".
 
-        Windows of every kind, from a second to a day. There is room for `at_most` callers a window (100,000). Ask
-        for it before `join`. Raises ValueError for limits that cannot be kept.
+        Windows of every kind, from a second to 366 days, and budgets such as `Quota("usd", 200, kind="month")`.
+        There is room for `at_most` callers a window (100,000). Call it before `join`.
+        Raises ValueError for limits that cannot be kept.
         """
     def standing(self, deployment: str) -> list[Standing]:
         """Where each quota of the deployment stands in the running window."""

@@ -11,9 +11,10 @@ use std::time::Duration;
 
 use quotum::layer::Observer;
 use quotum::layer::parts::{Charge, Receipt};
-use quotum::{Builder, Claim, Handle, Limiter, Policy, Unit};
+use quotum::{Builder, Handle, Limiter, Policy};
 use serde::{Deserialize, Serialize};
 
+use super::account::{Account, AccountPermit, Accounts, Cost};
 use super::message::{Mode, Refusal, Reply};
 use super::metered::{Deployments, Estimate};
 use crate::process::lock;
@@ -61,7 +62,13 @@ impl Limits {
         self.deployments.iter().try_fold(builder, |builder, (id, deployment)| {
             let Deployment { quotas, mode, wait, edge, classes, guarantees } = deployment;
             let policy = Policy { mode: mode.parse()?, wait: *wait, edge: *edge, limit_id: None };
-            let builder = builder.deployment_with(id, quotas.iter().map(|quota| quota.quota), policy);
+            if let Some(budget) = quotas.iter().find_map(Quota::budget) {
+                return Err(format!(
+                    "deployment {id:?} cannot have the budget of {budget}, because dollars are only for per-caller \
+                     limits. Pass it to Limiter.callers()"
+                ));
+            }
+            let builder = builder.deployment_with(id, quotas.iter().filter_map(Quota::count), policy);
             let builder =
                 guarantees.iter().fold(builder, |builder, (class, percent)| builder.guarantee(id, class, *percent));
             let weights = classes.iter().map(|(class, weight)| (class, *weight));
@@ -75,7 +82,7 @@ impl Limits {
 
     /// Adds a per-caller limit, unless an existing one differs only in its amounts. Returns whether it was added.
     pub(crate) fn add_template(&mut self, template: &Template) -> bool {
-        let shape = |Quota { quota }: &Quota| (quota.unit(), quota.window(), quota.kind());
+        let shape = Quota::shape;
         let is_same = |known: &Template| {
             known.each == template.each && known.quotas.iter().map(shape).eq(template.quotas.iter().map(shape))
         };
@@ -91,9 +98,8 @@ impl Limits {
 }
 
 impl Template {
-    pub(crate) fn find(&self, limiter: &Limiter) -> Result<quotum::Callers, String> {
-        let callers = limiter.callers(&self.each, self.quotas.iter().map(|quota| quota.quota));
-        Ok(self.at_most.into_iter().fold(callers.map_err(|error| error.to_string())?, quotum::Callers::at_most))
+    pub(crate) fn find(&self, limiter: &Limiter) -> Result<Accounts, String> {
+        Accounts::new(limiter, &self.each, &self.quotas, self.at_most)
     }
 }
 
@@ -109,7 +115,7 @@ pub(crate) enum Target {
 #[derive(Debug)]
 pub(crate) enum Source {
     Deployment(String, Handle),
-    Caller(Arc<quotum::Caller>),
+    Caller(Arc<Account>),
 }
 
 impl Target {
@@ -119,7 +125,7 @@ impl Target {
                 let handle = limiter.handle(&id).map_err(|error| error.to_string())?;
                 Ok(Source::Deployment(id, class_handle(handle, class.as_deref())))
             }
-            Self::Caller(template, values) => Ok(Source::Caller(Arc::new(template.find(limiter)?.caller(values)))),
+            Self::Caller(template, values) => Ok(Source::Caller(Arc::new(template.find(limiter)?.caller(&values)))),
         }
     }
 }
@@ -130,26 +136,25 @@ pub(crate) fn class_handle(handle: Handle, class: Option<&str>) -> Handle {
 }
 
 impl Source {
-    pub(crate) fn try_acquire(&self, claim: Claim) -> Result<Held, Box<Refusal>> {
+    pub(crate) fn try_acquire(&self, cost: Cost) -> Result<Held, Box<Refusal>> {
         match self {
-            Self::Deployment(id, handle) => Held::of_deployment(id, handle.try_acquire(claim)),
-            Self::Caller(caller) => Held::of_caller(caller.try_acquire(claim)),
+            Self::Deployment(id, handle) => Held::of_deployment(id, handle.try_acquire(cost.claim())),
+            Self::Caller(account) => account.try_acquire(cost).map(Held::Caller),
         }
     }
 
-    pub(crate) async fn acquire(&self, claim: Claim) -> Result<Held, Box<Refusal>> {
+    pub(crate) async fn acquire(&self, cost: Cost) -> Result<Held, Box<Refusal>> {
         match self {
-            Self::Deployment(id, handle) => Held::of_deployment(id, handle.acquire(claim).await),
-            Self::Caller(caller) => Held::of_caller(caller.acquire(claim).await),
+            Self::Deployment(id, handle) => Held::of_deployment(id, handle.acquire(cost.claim()).await),
+            Self::Caller(account) => account.acquire(cost).await.map(Held::Caller),
         }
     }
 
     pub(crate) fn standings(&self) -> Vec<Standing> {
-        let standings = match self {
-            Self::Deployment(_, handle) => handle.standings(),
-            Self::Caller(caller) => caller.standings(),
-        };
-        standings.into_iter().map(Standing::from).collect()
+        match self {
+            Self::Deployment(_, handle) => handle.standings().into_iter().map(Standing::from).collect(),
+            Self::Caller(account) => account.standings(),
+        }
     }
 }
 
@@ -157,7 +162,7 @@ impl Source {
 #[derive(Debug)]
 pub(crate) enum Held {
     Deployment(quotum::Permit<'static>),
-    Caller(quotum::CallerPermit),
+    Caller(AccountPermit),
     /// The reservation for an HTTP request of a client from `Limiter.wrap`.
     Request(Box<Charge>),
 }
@@ -165,10 +170,6 @@ pub(crate) enum Held {
 impl Held {
     fn of_deployment(id: &str, decision: Result<quotum::Permit<'_>, quotum::Denied>) -> Result<Self, Box<Refusal>> {
         decision.map(|permit| Self::Deployment(permit.into_owned())).map_err(|denied| Refusal::of(id, &denied).into())
-    }
-
-    fn of_caller(decision: Result<quotum::CallerPermit, quotum::CallerDenied>) -> Result<Self, Box<Refusal>> {
-        decision.map(Self::Caller).map_err(|denied| Refusal::of_caller(&denied).into())
     }
 
     pub(crate) fn start(&mut self) {
@@ -188,8 +189,8 @@ impl Held {
 
     pub(crate) fn end(self, end: End) {
         match (self, end) {
-            (Self::Deployment(permit), End::Settle(actual)) => permit.settle_claim(actual.into()),
-            (Self::Caller(permit), End::Settle(actual)) => permit.settle_claim(actual.into()),
+            (Self::Deployment(permit), End::Settle(actual)) => permit.settle_claim(actual.claim()),
+            (Self::Caller(permit), End::Settle(actual)) => permit.settle(actual),
             (Self::Deployment(permit), End::Refund) => permit.refund(),
             (Self::Caller(permit), End::Refund) => permit.refund(),
             (Self::Request(charge), End::Read(receipt)) => receipt.apply(*charge),
@@ -199,26 +200,10 @@ impl Held {
     }
 }
 
-/// A claim's amount in each unit, in the order of [`Unit::ALL`], as sent to the worker that runs the limiter.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) struct Amounts([u64; 4]);
-
-impl From<Claim> for Amounts {
-    fn from(claim: Claim) -> Self {
-        Self(Unit::ALL.map(|unit| claim.amount(unit)))
-    }
-}
-
-impl From<Amounts> for Claim {
-    fn from(Amounts(amounts): Amounts) -> Self {
-        Unit::ALL.into_iter().zip(amounts).fold(Self::tokens(0), |claim, (unit, amount)| claim.with(unit, amount))
-    }
-}
-
 /// The outcome that closes a reservation.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) enum End {
-    Settle(Amounts),
+    Settle(Cost),
     /// Settle with the usage that a client from `Limiter.wrap` read from its response.
     Read(Receipt),
     Refund,
@@ -233,7 +218,7 @@ pub(crate) enum Call {
     Declare(Limits),
     Reserve {
         target: Target,
-        claim: Amounts,
+        cost: Cost,
         waits: bool,
     },
     /// Estimates and reserves the tokens for an HTTP request of a client from `Limiter.wrap`.
@@ -285,13 +270,13 @@ impl Permits {
         &self,
         limiter: Limiter,
         target: Target,
-        claim: Claim,
+        cost: Cost,
         waits: bool,
         worker: u64,
     ) -> Reply {
         let decision = match target.find(&limiter) {
-            Ok(source) if waits => source.acquire(claim).await,
-            Ok(source) => source.try_acquire(claim),
+            Ok(source) if waits => source.acquire(cost).await,
+            Ok(source) => source.try_acquire(cost),
             Err(why) => return Reply::Wrong(why),
         };
         decision.map_or_else(|refusal| Reply::Refused(*refusal), |held| self.keep(held, None, worker))

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::direct::{Call, End};
-use crate::quota::Standing;
+use crate::quota::{Amount, Standing, USD};
 
 /// A deployment and its limits, as configured in LiteLLM.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -275,7 +275,7 @@ pub(crate) struct Refusal {
     pub(crate) retry_after: Option<f64>,
     pub(crate) limit: String,
     pub(crate) unit: String,
-    pub(crate) remaining: u64,
+    pub(crate) remaining: Amount,
 }
 
 impl Refusal {
@@ -287,7 +287,7 @@ impl Refusal {
             retry_after: denied.retry_after().map(|after| after.as_secs_f64()),
             limit: denied.by().to_string(),
             unit: denied.by().unit().name().to_owned(),
-            remaining: denied.standing().remaining(),
+            remaining: Amount::Count(denied.standing().remaining()),
         }
     }
 
@@ -295,6 +295,24 @@ impl Refusal {
     pub(crate) fn of_caller(refused: &quotum::CallerDenied) -> Self {
         let named = Self::of(&format!("each {}", refused.template), &refused.denied);
         Self { message: refused.to_string(), ..named }
+    }
+
+    /// A rejection by a caller's budget, with amounts in dollars.
+    pub(crate) fn of_budget(denied: &quotum::BudgetDenied) -> Self {
+        let reason = match denied.reason() {
+            quotum::BudgetReason::Spent => "exhausted",
+            quotum::BudgetReason::TooLarge => "too_large",
+            _ => "unreachable",
+        };
+        Self {
+            deployment: format!("each {}", denied.name()),
+            message: denied.to_string(),
+            reason: reason.to_owned(),
+            retry_after: denied.retry_after().map(|after| after.as_secs_f64()),
+            limit: denied.standing().budget.to_string(),
+            unit: USD.to_owned(),
+            remaining: denied.standing().remaining().into(),
+        }
     }
 
     /// A rejection because the remaining quota is unknown. The client should retry after `wait`.
@@ -311,7 +329,7 @@ impl Refusal {
             retry_after: Some(1.0),
             limit: String::new(),
             unit: String::new(),
-            remaining: 0,
+            remaining: Amount::Count(0),
         }
     }
 }

@@ -7,6 +7,7 @@
 //! process at a time and releases it however that process exits. The next owner therefore knows that the previous one
 //! is dead, and can replace it in the fleet under the same node name and address.
 
+pub(crate) mod account;
 mod admin;
 mod book;
 mod context;
@@ -270,10 +271,10 @@ impl Shared {
             WorkerRequest::Direct(Call::Declare(limits)) => {
                 book.declare_direct(limits).map_or_else(Reply::Wrong, |()| Reply::Done)
             }
-            WorkerRequest::Direct(Call::Reserve { target, claim, waits }) => {
+            WorkerRequest::Direct(Call::Reserve { target, cost, waits }) => {
                 match matches!(target, Target::Caller(..)).then(|| book.callers_blocked()).flatten() {
                     Some(refusal) => Reply::Refused(refusal),
-                    None => book.permits().reserve(book.limiter(), target, claim.into(), waits, worker).await,
+                    None => book.permits().reserve(book.limiter(), target, cost, waits, worker).await,
                 }
             }
             WorkerRequest::Direct(Call::Meter(estimate)) => {
