@@ -100,7 +100,7 @@ impl Spend {
 
     /// Reserves the upper bound. Without `max_tokens`, that is the model's longest output, which would exceed small
     /// budgets. Such a request reserves at most 5% of the budget, but at least `default_max_tokens`. If that does not
-    /// fit, it reserves all that is left, so that no other request runs beside it.
+    /// fit, it reserves nearly all that is left, so that no other request runs beside it.
     async fn acquire(&self, account: &BudgetAccount) -> Result<BudgetPermit, BudgetDenied> {
         let bound = |cap: u64| self.price.upper_bound(self.prompt, cap.saturating_mul(self.choices), &self.asked);
         let most = bound(if self.is_capped { self.cap } else { self.price.max_output.unwrap_or(self.cap) });
@@ -111,15 +111,19 @@ impl Spend {
         let part = |divisor: u64| Usd::from_micros(smallest.unwrap_or(0) / divisor);
         let wanted = part(SMALL_REQUEST_DIVISOR).max(bound(self.cap)).min(most);
         let least = part(FIRST_OUTPUT_DIVISOR).min(bound(FIRST_OUTPUT)).max(bound(1)).min(wanted);
-        let mut tried = wanted;
+        // Too little stays behind for a similar request. Collecting the very last units from peers would be slow.
+        let rest = |left: Usd| Usd::from_micros((left.micros() + 1).saturating_sub(least.micros())).max(least);
+        let (mut tried, mut was_unavailable) = (wanted, false);
         loop {
             let denied = match account.acquire(tried).await {
-                Err(denied) if tried > least && denied.reason() != BudgetReason::Unavailable => denied,
+                Err(denied) if tried > least && !was_unavailable => denied,
                 decided => return decided,
             };
+            // Other pods may hold the rest back, so make one more attempt with half.
+            was_unavailable = denied.reason() == BudgetReason::Unavailable;
             let left = account.standings().iter().chain([&denied.standing()]).map(BudgetStanding::remaining).min();
-            // The rejecting budget has less than `tried` left, so this ends.
-            tried = left.unwrap_or_default().min(Usd::from_micros(tried.micros() - 1)).max(least);
+            let below = if was_unavailable { tried.micros() / 2 } else { tried.micros() - 1 };
+            tried = rest(left.unwrap_or_default()).min(Usd::from_micros(below)).max(least);
         }
     }
 
