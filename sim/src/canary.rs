@@ -90,6 +90,15 @@ pub(crate) enum Canary {
     CallerGiftWithoutDebit,
     CallerGiftCountedAgain,
     CallersNotListed,
+    ObjectionsRemoved,
+    RowsNotStored,
+    NoSecondCopy,
+    LoanCreditedTwice,
+    LoanDropped,
+    PullAnsweredEmpty,
+    AgreementClaimed,
+    WriterShared,
+    RefundRepeated,
     FragmentDropped,
     WrongKey,
     PayloadDamaged,
@@ -264,6 +273,31 @@ impl Canary {
             "a leaving replica does not send its handoff target the callers that it allocated shares to",
             "swarm-callers",
         ),
+        // Bugs in the replication of usage, which counts per-caller windows longer than a minute.
+        (
+            Self::ObjectionsRemoved,
+            "objections-removed",
+            "a pod accepts every proposal, even if its own usage no longer fits its share",
+            "budgets",
+        ),
+        (Self::RowsNotStored, "rows-not-stored", "a pod acknowledges a peer's usage without storing it", "budgets"),
+        (Self::NoSecondCopy, "no-second-copy", "acquire returns before a second pod has the reservation", "budgets"),
+        (Self::LoanCreditedTwice, "loan-credited-twice", "a loan is credited twice", "budgets"),
+        (Self::LoanDropped, "loan-dropped", "a loan is acknowledged but not credited", "budgets"),
+        (
+            Self::PullAnsweredEmpty,
+            "pull-answered-empty",
+            "a new pod or a survivor is told that it already has all usage",
+            "budgets",
+        ),
+        (
+            Self::AgreementClaimed,
+            "agreement-claimed",
+            "a status claims the receiver's members, and hides usage that is not settled",
+            "budgets",
+        ),
+        (Self::WriterShared, "writer-shared", "a pod stores all peers' usage under one writer id", "budgets"),
+        (Self::RefundRepeated, "refund-repeated", "a budget's refund is applied twice", "budgets"),
         // Bugs for the simulation of whole pods. Most are injected by decrypting, altering and re-encrypting a gossip
         // datagram between two pods.
         (

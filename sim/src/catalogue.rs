@@ -2,6 +2,7 @@
 //!
 //! Invariant: every guarantee in docs/guarantees.md is tested by a scenario.
 
+mod budgets;
 mod callers;
 mod changes;
 mod classes;
@@ -41,6 +42,7 @@ pub(crate) fn scenarios() -> impl Iterator<Item = &'static Scenario> {
     SCENARIOS
         .iter()
         .chain(callers::SCENARIOS)
+        .chain(budgets::SCENARIOS)
         .chain(classes::SCENARIOS)
         .chain(changes::SCENARIOS)
         .chain(state::SCENARIOS)
@@ -359,6 +361,7 @@ fn base_plan(seed: u64, rng: &mut Rng, slots: usize, window_s: u64) -> Plan {
         exclusive: true,
         persists_state: false,
         callers: Vec::new(),
+        budgets: None,
         classes: Vec::new(),
         delisted_after: 2 * SECOND,
         directory_lag: 0,

@@ -16,6 +16,7 @@
 //! `oracle`, `canary` and `report` do not depend on the layer.
 
 mod agree;
+mod budgets;
 mod canary;
 mod catalogue;
 mod central;

@@ -191,6 +191,12 @@ impl Summary {
         self.over_limit_sum / self.over_limit_count.max(1) as f64
     }
 
+    /// Returns a line for each allowance and check of budgets, with the number of seeds in which it applied.
+    pub(crate) fn budget_lines(&self) -> impl Iterator<Item = String> + '_ {
+        let cases = self.reached.iter().filter(|(what, _)| what.starts_with("budget:"));
+        cases.map(|(what, seeds)| format!("{seeds:>27} seeds  {what}"))
+    }
+
     /// Returns a human-readable summary line.
     pub(crate) fn line(&self, scenario: &Scenario) -> String {
         let number = |value: Option<f64>| value.map_or("-".to_owned(), |value| format!("{value:.4}"));

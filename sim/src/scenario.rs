@@ -10,6 +10,7 @@ use quotum::ledger::{Directory, FirstWindow, OnSilence, RosterSettings, WindowKi
 use quotum::{Mode, Quota};
 
 use crate::Micros;
+use crate::budgets::Budgets;
 use crate::changes::Limits;
 use crate::fault::Scheduled;
 use crate::tenants::Script;
@@ -130,8 +131,10 @@ pub(crate) struct Plan {
     pub(crate) exclusive: bool,
     /// Whether a restarted process resumes from the state that the previous process at its address saved.
     pub(crate) persists_state: bool,
-    /// Per-caller limits, if any.
+    /// Per-caller limits with windows of up to a minute, if any.
     pub(crate) callers: Vec<Quota>,
+    /// A per-caller limit with a longer window and its requests, if any.
+    pub(crate) budgets: Option<Budgets>,
     /// The classes that share the deployment's limits, if any, with their weights.
     pub(crate) classes: Vec<(&'static str, u32)>,
     /// How long the headless Service keeps listing a dead pod.

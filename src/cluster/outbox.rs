@@ -118,7 +118,7 @@ impl Outbox {
     }
 
     /// Raises a peer's wire version after it has sent a message that only exists from `version` on.
-    pub(crate) fn raise_version(&mut self, from: ReplicaId, version: u8) {
+    pub fn raise_version(&mut self, from: ReplicaId, version: u8) {
         if let Some(peer) = self.peers.get_mut(&from) {
             peer.version = peer.version.max(version).min(self.newest);
         }

@@ -56,6 +56,8 @@ use self::note::Notes;
 pub use self::note::{Ignored, Note};
 pub(crate) use self::ops::callers::CallerWork;
 pub use self::ops::fair_share::{ClassPart, ClassStatus};
+#[doc(hidden)]
+pub use self::ops::memory_log::MemoryLog;
 pub use self::ops::status::{LimitStatus, Mismatch, Overshoot, PeerStatus, Status};
 pub use self::ops::tick::Tick;
 pub use self::persist::StateStore;

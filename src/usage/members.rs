@@ -186,6 +186,7 @@ impl Members {
     /// request. Returns whether a member was added.
     pub(super) fn apply(&mut self, view: View, position: u64, next_id: u64) -> bool {
         let mut has_grown = false;
+        let missing = self.missing();
         for seen in &view.peers {
             let peer = self.peers.entry(seen.id).or_insert_with(|| {
                 has_grown = true;
@@ -214,7 +215,19 @@ impl Members {
             is_listed || peer.is_member()
         });
         self.view = view;
+        if self.missing() != missing && !self.missing().is_empty() {
+            // A missing member may have crashed. Its last rows may be on only one peer, which could crash too.
+            for peer in self.peers.values_mut().filter(|peer| peer.stays() && peer.pull.is_done()) {
+                peer.pull = Pull::new(peer.pull.view);
+            }
+        }
         has_grown
+    }
+
+    /// Returns the members that were reachable once, and are not now.
+    fn missing(&self) -> Vec<PodId> {
+        let is_missing = |peer: &Peer| peer.is_member() && !peer.is_reachable && peer.status.is_some();
+        self.peers.iter().filter(|(_, peer)| is_missing(peer)).map(|(id, _)| *id).collect()
     }
 
     /// Stores a peer's status, unless it is out of date. Returns whether the peer's writer id has changed.

@@ -5,9 +5,9 @@
 use std::time::Duration;
 
 use quotum::Quota;
-use quotum::ledger::Zone;
 
-use super::{EPOCH_MS, SECOND, pods, swarm_faults};
+use super::budgets::with_budgets;
+use super::{pods, swarm_faults};
 use crate::rng::Rng;
 use crate::scenario::{Plan, Requires, Scenario};
 
@@ -33,23 +33,17 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
 ];
 
-/// The window of a per-caller limit is the deployment's window, capped at this length, times a factor from `LONGER`.
+/// The short window of a per-caller limit is the deployment's window times a factor from `LONGER`, up to this length.
 /// The longer windows make replicas join and leave in mid-window.
-const MAX_BASE_WINDOW: Duration = Duration::from_secs(60);
+const MAX_WINDOW: Duration = Duration::from_secs(60);
 const LONGER: [u32; 4] = [1, 1, 3, 10];
 
 fn with_callers(mut plan: Plan, seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "limits of callers");
-    let window = plan.quotas[0].window().duration().min(MAX_BASE_WINDOW) * rng.pick(&LONGER);
+    let window = (plan.quotas[0].window().duration() * rng.pick(&LONGER)).min(MAX_WINDOW);
     plan.callers = vec![Quota::tokens(rng.pick(&[1, 2, 7, 100, 20_000])).per(window)];
     if rng.chance(0.5) {
         plan.callers.push(Quota::requests(rng.between(1, 60)).per(window));
     }
-    if rng.chance(0.1) {
-        // A daily limit in a time zone whose midnight falls within the run.
-        let midnight_s = EPOCH_MS / 1_000 + (plan.phase + rng.below(plan.end)) / SECOND;
-        let zone = Zone::offset(-((midnight_s % 86_400) as i32)).expect("the offset is less than a day");
-        plan.callers.push(Quota::requests(rng.between(1, 200)).per_day(zone));
-    }
-    plan
+    with_budgets(plan)
 }

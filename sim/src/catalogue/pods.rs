@@ -9,6 +9,7 @@ use std::time::Duration;
 use quotum::cluster::wire::{OLDEST_WIRE_VERSION, WIRE_VERSION};
 use quotum::ledger::Directory;
 
+use super::budgets::with_budgets;
 use super::{SECOND, base_plan, set_load};
 use crate::Micros;
 use crate::fault::{Fault, Scheduled};
@@ -391,7 +392,7 @@ fn upgrade(seed: u64) -> Plan {
     plan.storm = 42 * SECOND;
     plan.end = plan.storm + 14 * SECOND + QUIET;
     plan.recovers = true;
-    pods(plan)
+    with_budgets(pods(plan))
 }
 
 fn chitchat(seed: u64) -> Plan {

@@ -4,6 +4,7 @@
 
 use quotum::ledger::{Directory, FirstWindow};
 
+use super::budgets::with_budgets;
 use super::{SECOND, first_window_admit, swarm_amounts};
 use crate::fault::{Fault, Scheduled};
 use crate::rng::Rng;
@@ -53,5 +54,5 @@ fn storm(seed: u64) -> Plan {
         let down = rng.between(100_000, 3 * SECOND);
         plan.faults.push(Scheduled { at, until: at + 1, fault: Fault::AllDie { down } });
     }
-    plan
+    with_budgets(plan)
 }

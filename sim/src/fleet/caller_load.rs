@@ -1,15 +1,13 @@
-//! Workload and checks for per-caller limits. It runs alongside the clients of the deployment.
+//! Workload and checks for per-caller windows of up to a minute. It runs alongside the deployment's clients.
 //!
 //! Invariant: the totals here are computed only from permits, and a dead replica's reservations stay in them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::future::Future;
-use std::ops::Range;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
-use quotum::ledger::{CallerOp, Grid, Key, LimitId, Message, ReplicaId, Target, Transmit};
 use quotum::{Caller, CallerDenied, CallerPermit, Claim, Limiter, Quota, Timestamp, Unit};
 
 use super::world::World;
@@ -36,79 +34,20 @@ pub(super) struct CallerLoad {
     held: Vec<(usize, CallerPermit, Micros)>,
 }
 
-/// Fleet-wide record of what each caller has reserved, and of the callers' quota that leaving replicas handed to peers.
+/// Fleet-wide record of what each caller has reserved.
 #[derive(Debug)]
 pub(super) struct CallerReservations {
     rng: Rng,
     /// The amount reserved, by caller, quota and window start.
     sums: BTreeMap<(usize, Quota, Timestamp), u64>,
-    /// The times at which the callers' usage in a window longer than a minute was reset to zero, because no running
-    /// replica knew it. Each reset allows the full limit again.
-    recounts: BTreeMap<WindowName, BTreeSet<Timestamp>>,
-    /// For each replica that has joined, the start of the first window in which it has a share.
-    first_windows: BTreeMap<usize, Timestamp>,
-    /// The windows (a range of start times) for which a leaving replica passes its shares of callers' limits to a peer.
-    /// Keyed by that replica and the number of the share assignment, the message that describes those shares.
-    assignments: BTreeMap<(ReplicaId, u8), Range<Timestamp>>,
-    /// For each leaving replica and window, which of its `assignments` it has passed to a peer, as a bit set of their
-    /// numbers.
-    handed_off: BTreeMap<(ReplicaId, WindowName), u64>,
-    /// For each leaving replica and window, the peer that confirmed taking over its callers' quota.
-    targets: BTreeMap<(ReplicaId, WindowName), ReplicaId>,
 }
-
-type WindowName = (Unit, Grid, Timestamp);
 
 /// The name of the callers' limits.
 const NAME: &str = "user";
 
 impl CallerReservations {
     pub(super) fn new(seed: u64) -> Self {
-        Self {
-            rng: Rng::stream(seed, "callers"),
-            sums: BTreeMap::new(),
-            recounts: BTreeMap::new(),
-            first_windows: BTreeMap::new(),
-            assignments: BTreeMap::new(),
-            handed_off: BTreeMap::new(),
-            targets: BTreeMap::new(),
-        }
-    }
-
-    /// Records the handoffs in a replica's outgoing messages. In a handoff, a leaving replica passes its callers' quota
-    /// to a peer. Returns whether one of the messages is that peer's confirmation.
-    pub(super) fn note_handoffs(&mut self, from: ReplicaId, transmits: &[Transmit]) -> bool {
-        let mut confirms = false;
-        for Transmit { to, message } in transmits {
-            match (to, message) {
-                (_, Message::Seat(seat)) => _ = self.assignments.insert((from, seat.number), seat.first..seat.end),
-                (Target::Replica(to), Message::Totals(totals)) => {
-                    let window = (totals.key.quota.unit(), totals.key.quota.grid(), totals.window.start());
-                    match totals.say {
-                        CallerOp::HandedOver { seats, .. } => {
-                            *self.handed_off.entry((from, window)).or_default() |= seats
-                        }
-                        CallerOp::Received { callers } if callers < u64::MAX => {
-                            self.targets.insert((*to, window), from);
-                            confirms = true;
-                        }
-                        _ => {}
-                    }
-                }
-                _ => {}
-            }
-        }
-        confirms
-    }
-
-    /// Returns whether replica `id` knows the callers' usage in `window` since the time `basis` because it took over
-    /// from a leaving replica that had shares at that time.
-    fn has_inherited(&self, id: ReplicaId, window: WindowName, basis: Timestamp) -> bool {
-        self.assignments.iter().any(|((from, number), starts)| {
-            starts.contains(&basis)
-                && self.targets.get(&(*from, window)) == Some(&id)
-                && self.handed_off.get(&(*from, window)).is_some_and(|seats| seats & (1 << number) != 0)
-        })
+        Self { rng: Rng::stream(seed, "callers"), sums: BTreeMap::new() }
     }
 }
 
@@ -131,20 +70,9 @@ impl fmt::Debug for CallerLoad {
 }
 
 impl World {
-    /// Records each time a replica resets the callers' usage in a window longer than a minute to zero. That is allowed
-    /// only if no running replica still knows the earlier usage, which this checks.
-    fn check_recounts(&mut self, replica: usize) {
-        let process = self.replicas[replica].process.as_ref().filter(|_| !self.plan.callers.is_empty());
-        let Some(limiter) = process.map(|process| process.limiter.clone()) else { return };
-        if !self.reserved.first_windows.contains_key(&replica) {
-            self.reserved.first_windows.extend(limiter.status().joined.map(|first| (replica, first)));
-        }
-    }
-
     /// Runs one tick of a replica's callers: settles finished requests, starts new ones and polls the waiting ones.
     pub(super) fn serve_callers(&mut self, replica: usize) {
         self.set_clock(replica);
-        self.check_recounts(replica);
         let serves = self.replicas[replica].serves();
         let slot = self.replicas[replica].slot;
         let Some(process) = &mut self.replicas[replica].process else { return };
@@ -153,7 +81,6 @@ impl World {
             return;
         }
         let (at, rng, reserved) = (self.at, &mut self.reserved.rng, &mut self.reserved.sums);
-        let (recounts, firsts) = (&self.reserved.recounts, &self.reserved.first_windows);
         let mut reached = Vec::new();
         while let Some(index) = held.iter().position(|(_, _, ends)| *ends <= at) {
             let (caller, mut permit, _) = held.swap_remove(index);
@@ -197,9 +124,7 @@ impl World {
             for (quota, start) in permit.charged() {
                 let sum = reserved.entry((*caller, quota, start)).or_default();
                 *sum += permit.claim().amount(quota.unit());
-                let again = recounts.get(&(quota.unit(), quota.grid(), start)).map_or(0, BTreeSet::len);
-                let times = (again + usize::from(firsts.values().any(|first| *first <= start))).max(1);
-                if *sum > quota.amount() * times as u64 {
+                if *sum > quota.amount() {
                     over = Some(format!("caller {caller}: {sum} reserved of {quota} in the window from {start:?}"));
                 }
             }

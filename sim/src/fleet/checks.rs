@@ -294,7 +294,7 @@ impl World {
     }
 
     /// Returns whether a dead replica has not been confirmed dead yet, or a listed address has no running replica.
-    fn is_any_replica_missing(&self) -> bool {
+    pub(super) fn is_any_replica_missing(&self) -> bool {
         let empty_slot =
             !self.plan.uses_headless_service() && (0..self.slots.len()).any(|slot| self.at_slot(slot).is_none());
         empty_slot
@@ -309,7 +309,7 @@ impl World {
 
     /// Returns whether a replica may refuse to take a share because its clock looks wrong: its offset from the fleet's
     /// median is near or above the tolerated skew of 2 s.
-    fn is_clock_off(&self, number: usize) -> bool {
+    pub(super) fn is_clock_off(&self, number: usize) -> bool {
         let alive = self.replicas.iter().filter(|replica| replica.is_alive());
         let mut clocks: Vec<u64> = alive.map(|replica| replica.local_ms(self.at, self.plan.phase)).collect();
         clocks.sort_unstable();

@@ -96,6 +96,7 @@ impl World {
             }
             Fault::ForgetAlive { slot } => {
                 let Some(victim) = self.at_slot(slot) else { return };
+                self.end_budget_member(victim);
                 let id = self.replicas[victim].id.to_string();
                 for replica in (0..self.replicas.len()).filter(|replica| *replica != victim) {
                     self.with(replica, |ledger, now| {
@@ -149,6 +150,7 @@ impl World {
     }
 
     fn pause(&mut self, slot: usize, paused: bool) {
+        self.at_slot(slot).into_iter().for_each(|replica| self.disturb_pod(replica, self.at));
         for replica in self.replicas.iter_mut().filter(|replica| replica.slot == slot) {
             replica.paused = paused;
             replica.resumed_at = self.at;
@@ -163,6 +165,7 @@ impl World {
         if let Some(replica) = self.at_slot(slot) {
             let offset = &mut self.replicas[replica].offset_ms;
             *offset = (*offset + ms).clamp(-range, range);
+            self.disturb_pod(replica, self.at + ms.unsigned_abs() * 1_000);
         }
     }
 

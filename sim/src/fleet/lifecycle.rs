@@ -120,6 +120,7 @@ impl World {
             self.restore_state(number, &limiter);
         }
         let askers = CallerLoad::new(&limiter, &self.plan.callers);
+        let budget_load = self.budget_load(self.replicas[number].slot, &limiter);
         let keys = self.keys(number);
         let drive = match &mut self.pods {
             None => {
@@ -150,6 +151,7 @@ impl World {
             flights: Default::default(),
             woken: Woken::default(),
             caller_load: askers,
+            budget_load,
             drive,
         }
     }
@@ -190,6 +192,7 @@ impl World {
     pub(super) fn flush(&mut self, replica: usize) {
         self.set_clock(replica);
         self.serve_woken(replica);
+        self.serve_budget_requests(replica);
         if self.pods.is_none() {
             self.drain(replica);
         }
@@ -229,7 +232,7 @@ impl World {
     pub(super) fn finish_leaving(&mut self, replica: usize) {
         let Some(since) = self.replicas[replica].leaving else { return };
         let Some(process) = &self.replicas[replica].process else { return };
-        let idle = process.flights.is_empty() && process.queued.is_empty();
+        let idle = process.flights.is_empty() && process.queued.is_empty() && process.budget_load.is_idle();
         let done = idle
             && match &process.drive {
                 Drive::Simulated(_) => process.limiter.with_ledger(|ledger, now| ledger.has_left(now)),
@@ -237,6 +240,7 @@ impl World {
             };
         if done || self.at >= since + self.plan.drain {
             self.replicas[replica].left_gracefully = done;
+            self.write_usage_log(replica, usize::MAX);
             self.reach(if done { "left gracefully" } else { "cut off while it left" });
             self.die(replica);
         }
@@ -244,6 +248,7 @@ impl World {
 
     /// Ends a process. Its unspent quota is lost, and its reservations stay charged.
     pub(super) fn die(&mut self, replica: usize) {
+        self.end_budget_member(replica);
         let left_behind = self.rights_of(replica);
         self.note_charges(replica);
         let incarnation = &mut self.replicas[replica];

@@ -6,6 +6,7 @@
 //!
 //! Invariant: every random choice comes from a stream derived from the seed.
 
+mod budgets;
 mod caller_load;
 mod checks;
 mod clients;

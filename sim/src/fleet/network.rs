@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use quotum::cluster::wire::{OLDEST_WIRE_VERSION, WIRE_VERSION};
 use quotum::ledger::{Contact, ReplicaId};
 
+use super::budgets::MAX_DELAY;
 use super::queue::Event;
 use super::world::World;
 use crate::Micros;
@@ -75,7 +76,7 @@ impl World {
         let Some(to_slot) = super::faults::slot_of(datagram.to) else { return };
         let loss = self.plan.network.loss.max(self.links.loss);
         if self.links.is_cut(datagram.from_slot, to_slot, self.at) || (loss > 0.0 && self.network_rng.chance(loss)) {
-            return;
+            return self.disturb_link(datagram.from_slot, to_slot, self.at);
         }
         self.forge(&datagram);
         if self.links.duplicate > 0.0 && self.network_rng.chance(self.links.duplicate) {
@@ -87,6 +88,9 @@ impl World {
             self.remember(&datagram);
         }
         let delay = self.delay();
+        if delay > MAX_DELAY {
+            self.disturb_link(datagram.from_slot, to_slot, self.at + delay);
+        }
         self.queue.push(self.at + delay, Event::Datagram(Box::new(datagram)));
     }
 
@@ -203,10 +207,14 @@ impl World {
         {
             datagram.delayed = true;
             let at = self.at + by;
+            self.disturb_link(datagram.from_slot, slot, at);
             self.queue.push(at, Event::Datagram(Box::new(datagram)));
             return;
         }
         self.note_version(replica, &datagram);
+        if !datagram.repeated {
+            self.note_arrival(datagram.from_slot, replica);
+        }
         match &mut self.pods {
             Some(pods) => pods.deliver(datagram),
             None => self.receive_datagram(replica, datagram),

@@ -6,6 +6,7 @@ use std::cmp::Ordering;
 use std::collections::BinaryHeap;
 use std::net::SocketAddr;
 
+use super::budgets::Step;
 use super::kubernetes::Action;
 use super::network::Datagram;
 use crate::Micros;
@@ -69,6 +70,8 @@ pub(super) enum Event {
     Delist {
         addr: SocketAddr,
     },
+    /// An action of the clients of a budget.
+    Budget(Box<Step>),
     /// An action of the Kubernetes cluster.
     Kubernetes(Action),
     /// One more replica is killed and restarted shortly before the end of the run, to test that its usage is not

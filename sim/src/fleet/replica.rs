@@ -14,6 +14,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use quotum::ledger::ReplicaId;
 use quotum::{Clock, Denied, Handle, Limiter, Permit, Timestamp};
 
+use super::budgets::BudgetLoad;
 use super::caller_load::CallerLoad;
 use super::events::LoopState;
 use super::pods::Pod;
@@ -73,6 +74,7 @@ pub(super) struct Process {
     pub(super) flights: BTreeMap<u64, Flight>,
     pub(super) woken: Woken,
     pub(super) caller_load: CallerLoad,
+    pub(super) budget_load: BudgetLoad,
     pub(super) drive: Drive,
 }
 

@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use quotum::ledger::ReplicaId;
 use quotum::{Mode, Quota};
 
+use super::budgets::BudgetRun;
 use super::caller_load::CallerReservations;
 use super::directory::Registry;
 use super::events::Boundary;
@@ -121,6 +122,7 @@ pub(super) struct World {
     pub(super) network_rng: Rng,
     pub(super) pods_rng: Rng,
     pub(super) reserved: CallerReservations,
+    pub(super) budget: BudgetRun,
     pub(super) next_permit: u64,
     /// Requests for a quota transfer that were granted, as (granting replica, requester, sequence number). Used to
     /// detect a second grant.
@@ -173,6 +175,7 @@ impl World {
             network_rng,
             pods_rng: Rng::stream(plan.seed, "pods"),
             reserved: CallerReservations::new(plan.seed),
+            budget: BudgetRun::new(&plan),
             next_permit: 0,
             granted: BTreeSet::new(),
             deaths: BTreeSet::new(),
@@ -206,6 +209,7 @@ impl World {
         if self.kubernetes.is_some() {
             self.schedule(0, Action::Reconcile);
         }
+        self.schedule_budgets();
         let first = self.arrivals.next(1.0);
         self.queue.push(first.at, Event::Arrival(Box::new(first)));
         self.queue.push(self.check_every(), Event::Check);
@@ -228,9 +232,11 @@ impl World {
             Event::Reconfigure { slot, version } => self.reconfigure(slot, version),
             Event::Delist { addr } => self.delist(addr),
             Event::Kubernetes(action) => self.run_action(action),
+            Event::Budget(step) => self.run_budget_step(*step),
             Event::Finale => self.kill_last_replica(),
             Event::Check => {
                 self.check();
+                self.observe_budgets();
                 self.queue.push(self.at + self.check_every(), Event::Check);
             }
         }

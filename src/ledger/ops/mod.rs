@@ -7,6 +7,7 @@ pub(super) mod callers;
 pub(super) mod fair_share;
 pub(super) mod forecast;
 pub(super) mod guarantees;
+pub(super) mod memory_log;
 pub(super) mod mismatch;
 pub(super) mod persist;
 pub(super) mod provider;

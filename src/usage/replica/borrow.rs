@@ -123,6 +123,14 @@ impl Replica {
         let enough = if before.is_none() && want > 0 { want.div_ceil(share.max(1)) } else { u64::MAX };
         let awaited: Vec<PodId> = peers.iter().zip(0..enough).map(|((_, (_, id)), _)| *id).collect();
         self.outbox.extend(awaited.iter().map(|to| (*to, Message::Ask { id, key, limit, want })));
+        if want > 0 && awaited.len() == peers.len() {
+            // Confirmed loans shrink this pod's share too. Unless it takes that share now, a request for all that is
+            // left would get only a fraction of what it lacks in each round.
+            let available = self.available(&key, limit);
+            if self.spend(key, limit, available) {
+                self.open.entry(key).or_default().own.credit += available;
+            }
+        }
         let backoff = match before {
             Some(before) if !before.has_loan && self.now >= before.retry_at => before.backoff * 2,
             Some(before) if !before.has_loan => before.backoff,

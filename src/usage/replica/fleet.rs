@@ -63,7 +63,9 @@ impl Replica {
             has_removed && peer.cursor.acked >= self.stream.end && peer.loans.lent.is_empty()
         };
         let mut reachable = self.members.peers.values().filter(|peer| peer.is_reachable).peekable();
-        reachable.peek().is_none() || (self.changed.is_empty() && self.parked.is_empty() && reachable.all(has_all))
+        let has_no_loans = || self.open.values().all(|open| open.own.credit == 0 && open.waiters.is_empty());
+        let is_idle = self.changed.is_empty() && self.parked.is_empty();
+        reachable.peek().is_none() || (is_idle && reachable.all(has_all) && has_no_loans())
     }
 
     /// Turns a standalone pod into one that has yet to join a fleet. What it has counted stays counted.
@@ -76,6 +78,10 @@ impl Replica {
     pub(crate) fn set_view(&mut self, view: View, now: Timestamp) {
         self.advance(now);
         let has_changed = View { round_trip: view.round_trip, ..self.members.view.clone() } != view;
+        if view.is_retired && !self.members.view.is_retired {
+            // Return the credit that is kept for a retry.
+            self.parked.extend(self.open.iter().filter(|(_, open)| open.own.credit > 0).map(|(key, _)| *key));
+        }
         if view.peers.is_empty() {
             self.stream.copied = self.stream.end;
             self.changed.clear();

@@ -321,6 +321,47 @@ fn crash_costs_a_share_until_the_pod_is_confirmed_dead() {
 }
 
 #[test]
+fn reservation_survives_a_later_crash_of_the_pod_that_had_its_copy() {
+    for second in [1, 2] {
+        let mut fleet = Fleet::new(3);
+        assert_eq!(fleet.acquire(0, account(1), 903, 3), Ok(()));
+        for pod in [0, second] {
+            fleet.pods[pod].life = Life::Crashed;
+            fleet.run(2);
+        }
+        (fleet.pods[0].life, fleet.pods[second].life) = (Life::Dead, Life::Dead);
+        fleet.run(2);
+        assert_eq!(fleet.used(3 - second, account(1)), 3);
+    }
+}
+
+#[test]
+fn request_for_all_that_is_left_is_served_if_loans_arrive_one_after_another() {
+    const LIMIT: u64 = 1 << 40;
+    let mut fleet = Fleet::new(3);
+    fleet.send(0, Request { key: account(1), limit: LIMIT, cost: LIMIT, may_wait: true });
+    // The first loan is confirmed before the second pod gets the request for one.
+    let late = fleet.network.remove(0);
+    fleet.quiesce();
+    fleet.deliver(late);
+    for _ in 0..5 {
+        fleet.quiesce();
+        fleet.pass(10);
+    }
+    assert_eq!(fleet.reserved.get(&account(1)), Some(&LIMIT));
+}
+
+#[test]
+fn leaving_pod_returns_the_loan_that_it_keeps_for_a_retry() {
+    let mut fleet = Fleet::new(3);
+    fleet.send(0, Request { key: account(1), limit: 90, cost: 50, may_wait: false });
+    fleet.run(1);
+    fleet.leave(0);
+    fleet.run(3);
+    assert_eq!((fleet.pods[0].life, fleet.used(1, account(1))), (Life::Dead, 0));
+}
+
+#[test]
 fn rollouts_keep_the_usage_and_reuse_rows() {
     let mut fleet = Fleet::new(3);
     for _ in 0..10 {

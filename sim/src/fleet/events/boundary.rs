@@ -9,6 +9,7 @@ use std::sync::Arc;
 use quotum::Timestamp;
 use quotum::ledger::{CallerId, CallerOp, Message, ReplicaId, RosterMessage, Row, Transmit, WindowId};
 
+use super::usage_bugs::UsageBugs;
 use crate::canary::Canary;
 use crate::fleet::world::World;
 
@@ -22,11 +23,18 @@ pub(in crate::fleet) struct Boundary {
     /// The same inflated totals for transfers of a per-caller limit's quota, by receiver, sender, window and caller.
     caller_added: BTreeMap<(usize, ReplicaId, WindowId, CallerId), u64>,
     numbers: u64,
+    usage: UsageBugs,
 }
 
 impl Boundary {
-    pub(in crate::fleet) const fn new(canary: Option<Canary>) -> Self {
-        Self { canary, added: BTreeMap::new(), caller_added: BTreeMap::new(), numbers: 1 << 40 }
+    pub(in crate::fleet) fn new(canary: Option<Canary>) -> Self {
+        Self {
+            canary,
+            added: BTreeMap::new(),
+            caller_added: BTreeMap::new(),
+            numbers: 1 << 40,
+            usage: UsageBugs::default(),
+        }
     }
 }
 
@@ -37,7 +45,7 @@ impl World {
         if transmits.iter().any(|transmit| matches!(&transmit.message, Message::Row(row) if !row.given.is_empty())) {
             self.reach("rights transferred");
         }
-        if self.reserved.note_handoffs(self.replicas[replica].id, &transmits) {
+        if transmits.iter().any(|transmit| confirms_handoff(&transmit.message)) {
             self.reach("handoff of callers");
         }
         let Some(canary) = self.boundary.canary else { return transmits };
@@ -83,7 +91,7 @@ impl World {
                     *sum += totals.given;
                     totals.given = *sum;
                 }
-                _ => {}
+                _ => self.boundary.usage.corrupt(canary, (from, me), message),
             }
         }
         messages
@@ -137,6 +145,11 @@ impl Boundary {
             _ => {}
         }
     }
+}
+
+/// Returns whether a message confirms that a peer has taken over a leaving replica's quota of per-caller limits.
+fn confirms_handoff(message: &Message) -> bool {
+    matches!(message, Message::Totals(totals) if matches!(totals.say, CallerOp::Received { callers } if callers < u64::MAX))
 }
 
 /// Alters an outgoing message as the planted bug requires.

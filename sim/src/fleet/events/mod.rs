@@ -6,6 +6,7 @@
 //! event, each replica's outgoing messages, wake-ups and deadlines have been collected.
 
 mod boundary;
+mod usage_bugs;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -82,6 +83,7 @@ impl World {
         }
         self.refresh_peers(replica);
         self.with(replica, Ledger::handle_tick);
+        self.write_usage_log(replica, usize::MAX);
         self.serve_callers(replica);
         self.flush(replica);
         let parcels = match &mut self.replicas[replica].process {
@@ -129,8 +131,13 @@ impl World {
         if repeated && before.is_some() {
             self.reach("replayed request");
         }
+        let has_usage = messages.iter().any(|message| message.to_usage().is_some());
         if let Some(loop_state) = self.loop_state(replica) {
             loop_state.outbox.heard(contact.from, contact.sent_at);
+            if has_usage {
+                // As in the production loop, the reply need not wait until the peer has announced its version.
+                loop_state.outbox.raise_version(contact.from, super::budgets::WIRE_VERSION);
+            }
         }
         self.with(replica, |ledger, now| {
             ledger.handle_contact(contact, now);
@@ -357,7 +364,12 @@ fn describe(message: &Message) -> String {
         Message::Digest(digest) => format!("digest {digest:016x}"),
         Message::Totals(totals) => format!("{totals:?}"),
         Message::Seat(seat) => format!("{seat:?}"),
-        Message::Heir(of) => format!("handoff target of {of:?}"),
+        Message::Heir(of) => match message.to_usage() {
+            Some(bytes) => {
+                format!("usage {}", bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat())
+            }
+            None => format!("handoff target of {of:?}"),
+        },
         Message::Pause(limit, until) => format!("{limit:?} pauses until {until:?}"),
         Message::Roster(roster) => {
             let members: Vec<String> = roster

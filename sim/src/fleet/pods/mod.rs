@@ -294,6 +294,7 @@ impl World {
         self.collect_outcomes();
         for replica in alive {
             self.serve_woken(replica);
+            self.serve_budget_requests(replica);
             if self.at % (self.plan.interval.as_micros() as Micros) < step_of(&self.plan) {
                 self.serve_callers(replica);
             }

@@ -1,0 +1,299 @@
+//! The oracle for budgets: what each caller has reserved, and what the faults so far allow above or below the limit.
+//! docs/simulation.md lists the allowances.
+//!
+//! Invariant: an allowance arises only when a pod is gone, and only from requests that the fault can have affected.
+
+use std::collections::BTreeMap;
+
+use super::copies::{Copies, EVERYTHING};
+use crate::Micros;
+use crate::fault::Fault;
+use crate::fleet::world::World;
+use crate::scenario::Promise;
+
+/// A caller, and the number of a window.
+pub(super) type AccountName = (usize, usize);
+
+/// The time after a crash by which all peers have the rows that only one of them had.
+const SECOND_CRASH: Micros = 1_000_000;
+
+/// How long a fleet without faults takes to return unused loans and to confirm all usage.
+const SETTLING: Micros = 2_200_000;
+
+/// How long a request asks for loans, and how often it can do so in that time if it gets no replies.
+const MAX_WAIT: Micros = 1_000_000;
+const MAX_ROUNDS: u64 = 7;
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Account {
+    /// Reservations minus refunds.
+    pub(super) reserved: u64,
+    /// How far `reserved` may exceed the limit.
+    pub(super) may_exceed: u64,
+    /// How much of the limit may have become unusable.
+    pub(super) may_lose: u64,
+}
+
+/// One request, whether or not it was admitted.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Attempt {
+    pub(super) account: AccountName,
+    pub(super) replica: usize,
+    pub(super) cost: u64,
+    /// When it was admitted or rejected, and when it was last settled or decided. `Micros::MAX` while it waits.
+    pub(super) decided: Micros,
+    pub(super) changed: Micros,
+    /// Its reservation minus its refund.
+    pub(super) reserved: u64,
+    /// It came from `acquire` while a peer was reachable, so a second pod must have it.
+    pub(super) is_copied: bool,
+    /// The part of `may_exceed` that is due to it.
+    pub(super) excused: u64,
+}
+
+/// A pod that has ended, was declared gone, or was cut off while it left.
+#[derive(Clone, Copy, Debug)]
+struct Gone {
+    at: Micros,
+    /// It left gracefully, and a pod that stays has all of its rows.
+    has_passed_on: bool,
+    /// All of its links worked until then.
+    was_connected: bool,
+    /// Its log returns before any pod can take over its share.
+    has_log: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Oracle {
+    pub(super) copies: Copies,
+    pub(super) accounts: BTreeMap<AccountName, Account>,
+    pub(super) attempts: Vec<Attempt>,
+    gone: BTreeMap<usize, Gone>,
+    /// Since when all pods have had shares and working links, with all deaths confirmed.
+    healthy_since: Option<Micros>,
+    /// The requests that ended before this time have left no loans or unreported refunds.
+    settled_until: Micros,
+    /// The amount that applies to the whole fleet.
+    pub(super) limit: u64,
+}
+
+impl Oracle {
+    pub(super) fn new(copies: Copies, limit: u64) -> Self {
+        let (accounts, gone) = (BTreeMap::new(), BTreeMap::new());
+        Self { copies, accounts, attempts: Vec::new(), gone, healthy_since: None, settled_until: 0, limit }
+    }
+
+    pub(super) fn is_gone(&self, replica: usize) -> bool {
+        self.gone.contains_key(&replica)
+    }
+}
+
+impl World {
+    /// Returns the running pods that replicate usage and are not gone.
+    pub(super) fn budget_members(&self) -> Vec<usize> {
+        let is_member = |number: &usize| {
+            let replica = &self.replicas[*number];
+            replica.is_alive() && replica.wire >= super::WIRE_VERSION && !self.budget.oracle.is_gone(*number)
+        };
+        (0..self.replicas.len()).filter(is_member).collect()
+    }
+
+    /// Updates the copies that must exist, and the health of the fleet.
+    pub(in crate::fleet) fn observe_budgets(&mut self) {
+        if self.plan.budgets.is_none() {
+            return;
+        }
+        let (at, members) = (self.at, self.budget_members());
+        for &member in &members {
+            if self.replicas[member].paused {
+                self.disturb_pod(member, at + 200_000);
+            }
+        }
+        self.budget.oracle.copies.advance(&members, at);
+        self.note_spread_rows(&members);
+        self.note_health(&members);
+        for member in members {
+            // Its peers stop waiting for a leaving pod that they cannot hear.
+            if self.replicas[member].leaving.is_some() && self.budget.oracle.copies.is_disturbed(member, at) {
+                self.note_gone(member);
+            }
+        }
+    }
+
+    /// Records that the peers of a pod that crashed over a second ago have exchanged its last rows.
+    fn note_spread_rows(&mut self, members: &[usize]) {
+        let Oracle { gone, copies, .. } = &mut self.budget.oracle;
+        let is_recent = |gone: &Gone| (gone.at + SECOND_CRASH..gone.at + 3 * SECOND_CRASH).contains(&self.at);
+        for (writer, gone) in gone.iter().filter(|(_, gone)| gone.was_connected && is_recent(gone)) {
+            let peers: Vec<usize> = members.iter().copied().filter(|it| self.replicas[*it].born <= gone.at).collect();
+            if copies.all_work(&peers, self.at) {
+                peers.iter().for_each(|peer| copies.raise(*peer, *writer, EVERYTHING));
+            }
+        }
+    }
+
+    fn note_health(&mut self, members: &[usize]) {
+        let oracle = &self.budget.oracle;
+        let was_healthy = oracle.healthy_since.is_some_and(|since| self.last_change < since);
+        let is_healthy = oracle.copies.all_work(members, self.at)
+            && members.iter().all(|member| self.replicas[*member].serves())
+            && (was_healthy || (members.iter().all(|it| self.has_budget_share(*it)) && !self.is_any_replica_missing()));
+        let oracle = &mut self.budget.oracle;
+        oracle.healthy_since = is_healthy.then(|| oracle.healthy_since.filter(|_| was_healthy).unwrap_or(self.at));
+        let Some(since) = oracle.healthy_since.filter(|since| since + SETTLING <= self.at) else { return };
+        oracle.settled_until = self.at - SETTLING;
+        for (writer, holder) in oracle.gone.keys().flat_map(|writer| members.iter().map(move |it| (writer, it))) {
+            oracle.copies.raise(*holder, *writer, EVERYTHING);
+        }
+        let change = self.plan.budgets.as_ref().and_then(|budgets| budgets.change);
+        if let Some(change) = change.filter(|change| change.amount < oracle.limit)
+            && self.budget.changed_at.is_some_and(|changed| changed.max(since) + SETTLING <= self.at)
+        {
+            oracle.limit = change.amount;
+            self.reach("budget: a lower amount took effect");
+        }
+    }
+
+    pub(super) fn has_budget_share(&self, replica: usize) -> bool {
+        let process = self.replicas[replica].process.as_ref();
+        process.and_then(|process| process.limiter.long_windows()).is_some_and(|windows| windows.has_share)
+    }
+
+    /// Records that a process is about to end, or that an operator has declared it gone.
+    pub(in crate::fleet) fn end_budget_member(&mut self, replica: usize) {
+        self.observe_budgets();
+        if self.plan.budgets.is_some() && self.budget_members().contains(&replica) {
+            self.note_gone(replica);
+        }
+    }
+
+    fn note_gone(&mut self, replica: usize) {
+        let at = self.at;
+        let survivors: Vec<usize> = self.budget_members().into_iter().filter(|other| *other != replica).collect();
+        let oracle = &mut self.budget.oracle;
+        let mut has_passed_on = false;
+        for &peer in survivors.iter().filter(|peer| self.replicas[**peer].leaving.is_none()) {
+            if self.replicas[replica].left_gracefully && oracle.copies.works(replica, peer, at) {
+                oracle.copies.pass_on(replica, peer);
+                has_passed_on = true;
+            }
+        }
+        let was_connected = survivors.iter().all(|peer| oracle.copies.works(replica, *peer, at));
+        let (plan, is_disturbed) = (&self.plan, oracle.copies.is_disturbed(replica, at));
+        // With a static list, only a restart at the same address confirms a crash. An earlier release ignores the log.
+        let logs_return = plan.persists_state && !plan.uses_headless_service() && plan.releases.is_empty();
+        let is_awaited = plan.promise == Promise::Zero && !(is_disturbed && self.replicas[replica].leaving.is_some());
+        let has_log = logs_return && is_awaited;
+        self.reached
+            .extend((has_log && survivors.is_empty()).then_some("budget: all pods stopped, and all logs return"));
+        oracle.gone.insert(replica, Gone { at, has_passed_on, was_connected, has_log });
+        if !self.replicas[replica].left_gracefully || is_disturbed {
+            self.allow_losses(replica);
+        }
+        for writer in self.budget.oracle.gone.keys().copied().collect::<Vec<_>>() {
+            self.allow_excess(writer, &survivors);
+        }
+    }
+
+    /// Allows the loss of the loans and refunds that a pod may have held when it crashed. A request can borrow its cost
+    /// from every peer at once, and again whenever their replies are late.
+    fn allow_losses(&mut self, replica: usize) {
+        // A pod that is alone can still lose a reservation that is in its log, but was not returned yet.
+        let peers = (self.by_addr.len() as u64 - 1).max(self.plan.persists_state.into());
+        let Oracle { attempts, accounts, settled_until, copies, .. } = &mut self.budget.oracle;
+        for attempt in attempts.iter_mut().filter(|attempt| attempt.changed >= *settled_until) {
+            let is_repeated =
+                copies.is_disturbed(attempt.replica, attempt.decided.min(self.at).saturating_sub(MAX_WAIT));
+            let rounds = if is_repeated { MAX_ROUNDS } else { 1 };
+            accounts.entry(attempt.account).or_default().may_lose += attempt.cost * peers * rounds;
+            if attempt.replica == replica {
+                attempt.changed = attempt.changed.min(self.at);
+            }
+        }
+    }
+
+    /// Allows the reservations of a pod that is gone to be made again, as far as no survivor need have them.
+    fn allow_excess(&mut self, writer: usize, survivors: &[usize]) {
+        let Oracle { attempts, accounts, gone, copies, .. } = &mut self.budget.oracle;
+        let (horizon, end) = (copies.horizon(survivors, writer), gone[&writer]);
+        if horizon == EVERYTHING || end.has_log {
+            return;
+        }
+        let since = horizon.max(self.replicas[writer].born);
+        // These pods may have had the only other copy of its rows.
+        let is_holder =
+            |pod: usize| pod != writer && gone.get(&pod).is_some_and(|it| !it.has_passed_on && it.at >= since);
+        let has_lost_copy = survivors.is_empty() || gone.keys().any(|pod| is_holder(*pod));
+        let why = match () {
+            () if survivors.is_empty() => "budget: allowance because all pods are gone",
+            () if !end.was_connected => "budget: allowance for a pod that was cut off",
+            () if has_lost_copy => "budget: allowance for two crashes",
+            () => "budget: allowance for try_acquire before a crash",
+        };
+        for attempt in attempts.iter_mut().filter(|attempt| attempt.decided >= since) {
+            let excused = if attempt.replica == writer && (has_lost_copy || !attempt.is_copied) {
+                attempt.reserved
+            } else if is_holder(attempt.replica) && self.replicas[attempt.replica].born <= end.at {
+                attempt.cost // It may have been a loan, which is charged to the lender's row.
+            } else {
+                0
+            };
+            let account = accounts.entry(attempt.account).or_default();
+            let more = excused.saturating_sub(attempt.excused).min(account.reserved.saturating_sub(account.may_exceed));
+            if more > 0 {
+                (attempt.excused, account.may_exceed) = (attempt.excused + more, account.may_exceed + more);
+                self.reached.insert(why);
+            }
+        }
+    }
+
+    /// Records an admission, and checks it against the limit.
+    pub(super) fn check_admission(&mut self, number: usize, has_waited: bool) {
+        let (at, Attempt { replica, account: name, cost, .. }) = (self.at, self.budget.oracle.attempts[number]);
+        let stays = |peer: &usize| *peer != replica && self.replicas[*peer].leaving.is_none();
+        let has_peer = self
+            .budget_members()
+            .iter()
+            .filter(|it| stays(it))
+            .any(|it| self.budget.oracle.copies.works(replica, *it, at));
+        // Groups that discovery hides from each other can each use the limit.
+        let lies = self.plan.faults.iter().any(|scheduled| scheduled.fault == Fault::LyingDirectory);
+        let groups = if lies { self.plan.slots as u64 } else { 1 };
+        let oracle = &mut self.budget.oracle;
+        let excused = if oracle.is_gone(replica) { cost } else { 0 };
+        let attempt = &mut oracle.attempts[number];
+        (attempt.reserved, attempt.is_copied, attempt.excused) = (cost, has_waited && has_peer, excused);
+        let account = oracle.accounts.entry(name).or_default();
+        (account.reserved, account.may_exceed) = (account.reserved + cost, account.may_exceed + excused);
+        let (Account { reserved, may_exceed, .. }, limit) = (*account, oracle.limit);
+        self.reached.extend(lies.then_some("budget: allowance for incomplete discovery"));
+        self.reached.extend((excused > 0).then_some("budget: allowance for a live pod that counts as gone"));
+        self.reached.extend((reserved > limit).then_some("budget: over the limit, as allowed"));
+        if reserved > limit * groups + may_exceed {
+            self.oracle.violated(at, "never more than a budget", || {
+                let (caller, window) = name;
+                format!("caller {caller} has reserved {reserved} of {limit} in window {window}; faults allow {may_exceed} more")
+            });
+        }
+    }
+
+    /// Checks that all pods have shares, and that the final sequential requests have used all that was left.
+    pub(super) fn check_nothing_is_lost(&mut self, amount: u64, window: usize) {
+        let at = self.at;
+        if let Some(replica) = self.budget_members().into_iter().find(|member| !self.has_budget_share(*member)) {
+            self.oracle.violated(at, "every pod gets a share of a budget", || format!("replica {replica} has none"));
+        }
+        self.reach("budget: all that was left was used");
+        let accounts = &self.budget.oracle.accounts;
+        if accounts.values().all(|account| account.may_lose == 0) {
+            self.reached.insert("budget: no loss allowed");
+        }
+        for ((caller, _), Account { reserved, may_lose, .. }) in accounts.iter().filter(|(name, _)| name.1 == window) {
+            if reserved + may_lose < amount {
+                self.oracle.violated(at, "no budget is lost", || {
+                    format!("caller {caller} could reserve only {reserved} of {amount}; crashes explain {may_lose}")
+                });
+            }
+        }
+    }
+}
