@@ -11,16 +11,8 @@ const CITING_FOLDERS: [&str; 3] = ["src/", "deploy/", "sim/"];
 /// Phrases that the writing rules in CONTRIBUTING.md ban.
 const BANNED_PHRASES: [&str; 3] = ["must not know", "see the file's docs", "see the [file's docs]"];
 
-/// Files that may contain the banned phrases: those that list them, and the handoff code.
-const MAY_USE_BANNED_PHRASES: [&str; 7] = [
-    "CONTRIBUTING.md",
-    "tests/docs.rs",
-    "src/callers/accounts/handoff.rs",
-    "src/cluster/wire/seat.rs",
-    "src/ledger/long_windows.rs",
-    "src/ledger/ops/recount.rs",
-    "src/ledger/roster/handoff.rs",
-];
+/// The files that list the banned phrases, and so may contain them.
+const MAY_USE_BANNED_PHRASES: [&str; 2] = ["CONTRIBUTING.md", "tests/docs.rs"];
 
 static REPOSITORY: LazyLock<Repository> = LazyLock::new(Repository::read);
 

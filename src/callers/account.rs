@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::report::Usage;
-use crate::ledger::{CallerOp, Holders, ReplicaId};
+use crate::ledger::{CallerOp, ReplicaId};
 use crate::quota::{Timestamp, Window};
 use crate::wallet::CallerWallet;
 
@@ -387,7 +387,7 @@ impl Account {
     }
 
     /// Transfers rights to a waiting peer, if there are enough for its request. Returns the message to send.
-    pub(super) fn serve(&mut self, index: usize, waits_here: bool, holders: Holders) -> Option<CallerOp> {
+    pub(super) fn serve(&mut self, index: usize, waits_here: bool) -> Option<CallerOp> {
         let free = self.free();
         let need = self.others[index].need;
         let want = self.others[index].want;
@@ -397,16 +397,13 @@ impl Account {
         let others =
             self.others.iter().enumerate().filter(|(at, other)| other.has_requested && *at != index).count() as u64;
         let requesters = others + u64::from(waits_here || self.used > 0) + u64::from(self.was_shared);
-        let transfer = match requesters {
-            0 if holders == Holders::Two => free,
-            // In a long window, keep half of the surplus, so that a crash of either replica does not lose all of it.
-            0 => need + (free - need).div_ceil(2),
-            _ => {
-                let wanted = want.min(free);
-                let more = (free - wanted) / (SURPLUS_DIVISOR * (requesters + 1));
-                // Add nothing if the extra would not cover another request of this size, because it would sit unused.
-                wanted + if more >= want { more } else { 0 }
-            }
+        let transfer = if requesters == 0 {
+            free
+        } else {
+            let wanted = want.min(free);
+            let more = (free - wanted) / (SURPLUS_DIVISOR * (requesters + 1));
+            // Add nothing if the extra would not cover another request of this size, because it would sit unused.
+            wanted + if more >= want { more } else { 0 }
         };
         self.transfer(index, transfer);
         Some(CallerOp::Give { left: self.known(), denied: 0, alone: requesters == 0 })

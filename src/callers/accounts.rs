@@ -20,7 +20,7 @@ use super::queue::{Queue, QueuedRequest, Ticket};
 use super::report;
 use super::shares::Shares;
 use super::table::{AccountKey, AccountTable};
-use crate::ledger::{CallerOp, CallerUpdate, Fleet, Holders, ReplicaId, Shared};
+use crate::ledger::{CallerOp, CallerUpdate, Fleet, ReplicaId};
 use crate::quota::{CallerId, EPSILON, Key, Timestamp, Window, WindowId};
 use crate::wallet::CallerWallet;
 
@@ -109,7 +109,7 @@ impl Accounts {
             accounts: AccountTable::default(),
             waiting: BTreeMap::new(),
             last_prefetched: Timestamp::ZERO,
-            shares: Shares::of(key, part),
+            shares: Shares::new(part),
             outbox: Vec::new(),
             deferred: Vec::new(),
             decided: Vec::new(),
@@ -264,9 +264,9 @@ impl Accounts {
         }
         match totals.say {
             CallerOp::HandedOver { callers, seats } => {
-                return self.hear_handed_over(from, name, (callers, seats), fleet);
+                return self.receive_handoff_summary(from, start, (callers, seats), fleet);
             }
-            CallerOp::Received { callers } => return self.hear_received(start, callers),
+            CallerOp::Received { callers } => return self.receive_handoff_ack(start, callers),
             _ => {}
         }
         if !self.open(name, totals.key.quota.amount(), fleet) {
@@ -287,8 +287,7 @@ impl Accounts {
             CallerOp::Ask { need, want } => {
                 // If the peer is repeating its request, repeat ours too, unless the peer is our own primary. While one
                 // of two replicas leaves, each can consider the other the primary, and they would retry forever.
-                let basis = fleet.basis(&self.key, start);
-                again = account.others[index].need > 0 && fleet.primary(name.caller, basis) != from;
+                again = account.others[index].need > 0 && fleet.primary(name.caller, start) != from;
                 account.wait_for(index, need.saturating_sub(unacknowledged), want.saturating_sub(unacknowledged));
                 if unacknowledged >= need {
                     // An earlier transfer covers this request, but was lost or is still in flight. Resend the totals
@@ -300,14 +299,8 @@ impl Accounts {
             CallerOp::Recall => {
                 (account.is_shared, account.is_collected) = (true, true);
                 let waits = self.waiting.get(&name).is_some_and(|queue| !queue.requests.is_empty());
-                let transfer = match self.shares.holders {
-                    _ if waits => 0,
-                    Holders::Two => u64::MAX,
-                    Holders::All => account.free().div_ceil(2),
-                };
-                account.transfer(index, transfer);
-                let left = if waits { 0 } else { account.free() };
-                self.send(name, index, CallerOp::Return { left }, fleet);
+                account.transfer(index, if waits { 0 } else { u64::MAX });
+                self.send(name, index, CallerOp::Return { left: 0 }, fleet);
             }
             CallerOp::Give { left, denied: least, alone } => {
                 account.others[index].requested_at = None;
@@ -476,9 +469,7 @@ impl Accounts {
         });
         let mut say = Vec::new();
         for index in 0..account.others.len() {
-            say.extend(
-                account.serve(index, !queue.requests.is_empty(), self.shares.holders).map(|transfer| (index, transfer)),
-            );
+            say.extend(account.serve(index, !queue.requests.is_empty()).map(|transfer| (index, transfer)));
         }
         let mut refused = denied.is_some_and(|denied| queue.reject(account, denied, decided, &mut say));
         let parked = queue.requests.iter().map(|parked| parked.amount);
@@ -486,9 +477,7 @@ impl Accounts {
             denied.is_some() && queue.requests.is_empty() && account.others.iter().all(|other| other.need == 0);
         let mut waits = false;
         if let Some((need, want)) = account.missing_rights(parked).filter(|_| !is_hopeless) {
-            let at_basis = AccountKey { start: fleet.basis(&self.key, name.start), ..name };
-            waits =
-                request_rights(account, at_basis, (need, want), (again, now), (fleet, self.shares.holders), &mut say);
+            waits = request_rights(account, name, (need, want), (again, now), fleet, &mut say);
             if !waits {
                 refused |= queue.reject(account, (1, RejectReason::Exhausted), decided, &mut say);
             }
@@ -507,7 +496,7 @@ impl Accounts {
 
     /// Returns unused rights to the caller's primary, up to the given amount.
     fn return_rights(&mut self, name: AccountKey, max: u64, fleet: &Fleet) {
-        let primary = fleet.primary(name.caller, fleet.basis(&self.key, name.start));
+        let primary = fleet.primary(name.caller, name.start);
         let Some(account) = self.accounts.get_mut(name) else { return };
         if primary == fleet.me() || account.free() == 0 || max == 0 {
             return;
@@ -532,14 +521,13 @@ impl Accounts {
 }
 
 /// Requests the missing quota from the caller's primary or, on the primary, recalls spare quota from peers. Returns
-/// whether a reply is expected. `name.start` is the instant at which the window's members are determined, which can be
-/// later than its start (the *basis* in docs/algorithm.md section 14).
+/// whether a reply is expected.
 fn request_rights(
     account: &mut Account,
     name: AccountKey,
     (need, want): (u64, u64),
     (again, now): (bool, Timestamp),
-    (fleet, holders): (&Fleet, Holders),
+    fleet: &Fleet,
     say: &mut Vec<(usize, CallerOp)>,
 ) -> bool {
     let primary = fleet.primary(name.caller, name.start);
@@ -550,8 +538,7 @@ fn request_rights(
         }
         return true;
     }
-    let limit = Shared { caller: name.caller, start: name.start, amount: account.limit, holders };
-    fleet.holders(limit).into_iter().for_each(|holder| account.expect_share_at(holder));
+    fleet.holders(name.caller, name.start).into_iter().for_each(|holder| account.expect_share_at(holder));
     // A replica that has left passed its quota to a successor, its handoff target. Recall it from there.
     let left: Vec<usize> = (0..account.others.len()).filter(|index| account.others[*index].may_hold_rights).collect();
     for index in left {

@@ -1,5 +1,7 @@
 //! Per-caller limits: a separate quota for each caller, enforced exactly across all replicas.
 //!
+//! This module handles windows of one second to one minute. [`crate::usage`] handles longer ones.
+//!
 //! A caller's limit is allocated to two replicas instead of all, because most callers send fewer requests per window
 //! than there are pods. Rendezvous hashing orders the replicas for each caller, and the first reachable one is its
 //! *primary*. A replica that is short of rights requests them from the primary. The primary transfers all it has to a

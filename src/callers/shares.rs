@@ -8,17 +8,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::account::Account;
-use crate::ledger::{Fleet, Holders, Leaving, ReplicaId, Shared};
-use crate::quota::{CallerId, Key, Timestamp};
+use crate::ledger::{Fleet, Leaving, ReplicaId, Shared};
+use crate::quota::{CallerId, Timestamp};
 
 /// Computes this replica's share of each caller's limit, and tracks handoffs.
 #[derive(Debug)]
 pub(super) struct Shares {
-    key: Key,
     /// A placeholder caller id, used in handoff messages that concern all callers of this shard.
     pub(super) part: CallerId,
-    /// How many replicas start a window with a share of each caller's limit: two, or all.
-    pub(super) holders: Holders,
     /// This replica is leaving and has listed its callers for its successor, so it takes no more shares.
     pub(super) is_closed: bool,
     /// The windows that this leaving replica has handed to its successor without an acknowledgement yet, by start time.
@@ -32,8 +29,8 @@ pub(super) struct Shares {
 pub(super) struct Handed {
     pub(super) callers: u64,
     pub(super) seats: u64,
-    pub(super) again: Timestamp,
-    pub(super) pause: Duration,
+    pub(super) retry_at: Timestamp,
+    pub(super) backoff: Duration,
 }
 
 /// A record that a leaving replica has handed all its callers of one window to this replica.
@@ -45,19 +42,17 @@ pub(super) struct Received {
 }
 
 impl Shares {
-    pub(super) fn of(key: Key, part: CallerId) -> Self {
-        let holders = Holders::of(key.quota.window());
-        Self { key, part, holders, is_closed: false, handed: BTreeMap::new(), received: Vec::new() }
+    pub(super) const fn new(part: CallerId) -> Self {
+        Self { part, is_closed: false, handed: BTreeMap::new(), received: Vec::new() }
     }
 
     /// Returns how much of a caller's limit this replica starts the window with: its own share, plus those that it took
     /// over from replicas that have left.
     pub(super) fn share(&self, account: &Account, (caller, start): (CallerId, Timestamp), fleet: &Fleet) -> u64 {
-        let limit =
-            Shared { caller, start: fleet.basis(&self.key, start), amount: account.limit, holders: self.holders };
         if self.is_closed {
             return 0;
         }
+        let limit = Shared { caller, start, amount: account.limit };
         let received = self.received.iter().filter(|left| left.start == start && !account.is_handed_over(left.from));
         let left: u64 = received.map(|left| fleet.share_of((left.from, left.seats), limit)).sum();
         fleet.share(limit) + left
@@ -67,8 +62,9 @@ impl Shares {
     /// entitles its holder to allocate one replica's share of callers' limits. The mask has this replica's own seat,
     /// and those that it fully received from replicas that left earlier.
     pub(super) fn seats(&self, start: Timestamp, leaving: &Leaving) -> u64 {
-        let given = leaving.seats.iter().filter(|given| given.before.is_none_or(|seat| self.has_received(seat, start)));
-        given.fold(0, |set, given| set | (1 << given.seat.number))
+        let assignments = leaving.assignments.iter();
+        let complete = assignments.filter(|it| it.inherited_from.is_none_or(|seat| self.has_received(seat, start)));
+        complete.fold(0, |set, assignment| set | (1 << assignment.seat.number))
     }
 
     /// Returns whether this replica has fully taken over seat `number` from the leaving replica `from`, for the window

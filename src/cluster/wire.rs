@@ -97,10 +97,10 @@ impl Writer {
                 self.write_addition(TAG_TOTALS, &totals::fields(totals, self.previous_update), out);
                 self.previous_update = Some((totals.key, totals.window));
             }
-            Message::Seat(seat) => self.write_addition(TAG_SEAT, &seat::seat(seat), out),
+            Message::Seat(seat) => self.write_addition(TAG_SEAT, &seat::encode_assignment(seat), out),
             Message::Heir(of) => match message.to_usage() {
                 Some(bytes) => self.write_addition(TAG_USAGE, &bytes, out),
-                None => self.write_addition(TAG_HEIR, &seat::heir(of), out),
+                None => self.write_addition(TAG_HEIR, &seat::encode_takeovers(of), out),
             },
             Message::RequestFor(class, request) => {
                 put_request(request, out);
@@ -190,11 +190,11 @@ pub fn decode(version: u8, sender: ReplicaId, payload: &[u8]) -> Result<Vec<Mess
                         Some(totals) => Message::Totals(totals),
                         None => continue,
                     },
-                    TAG_SEAT => match fields.seat()? {
+                    TAG_SEAT => match fields.assignment()? {
                         Some(seat) => Message::Seat(Arc::new(seat)),
                         None => continue,
                     },
-                    TAG_HEIR => Message::Heir(fields.heir()?),
+                    TAG_HEIR => Message::Heir(fields.takeovers()?),
                     TAG_CLASS => {
                         let class = ClassId::from_bits(u32::from_be_bytes(fields.array()?));
                         if let Some(Message::Request(request)) =

@@ -70,7 +70,7 @@ pub use self::roster::{
     Absence, Blocked, Directory, FirstWindow, ForgetError, Gone, MAX_MEMBERS, OnSilence, Place, Proof, Roster,
     RosterNote, RosterSettings,
 };
-pub(crate) use self::roster::{Fleet, Holders, Leaving, Shared};
+pub(crate) use self::roster::{Fleet, Leaving, Shared};
 pub use crate::quota::{
     CallerId, Claim, Class, ClassId, DEFAULT_CLASS, Day, Denied, EPSILON, Grid, Key, LimitId, MAX_CLASSES, MAX_LEAD,
     Margin, Mode, Obstacle, Portion, PortionError, Quota, QuotaAmount, QuotaError, Standing, Timestamp, Unit, Window,

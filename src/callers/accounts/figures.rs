@@ -48,7 +48,7 @@ impl Accounts {
         let Left { here, elsewhere, owed } = self.left(caller, now)?;
         let name = self.current_key(caller, now);
         let account = self.accounts.get(name)?;
-        let reported = || account.fleet_usage(name.start, self.shared(name, account, fleet), fleet);
+        let reported = || account.fleet_usage(name.start, shared_limit(name, account), fleet);
         // Fallback for when there are no usage reports: all quota that is not known to be left counts as used. That
         // includes quota transferred to peers, and shares that the primary could not recall.
         let left = here.saturating_add(if was_exhausted { account.left } else { elsewhere });
@@ -145,7 +145,7 @@ impl Accounts {
         if in_use.peek().is_none() {
             return;
         }
-        let reports = account.sum_reports(None, self.shared(name, account, fleet), fleet);
+        let reports = account.sum_reports(None, shared_limit(name, account), fleet);
         let total = account.own_usage(name.start).plus(reports).used;
         let outdated = in_use.filter(|(_, other)| {
             let elsewhere = total.saturating_sub(other.usage.map_or(0, |usage| usage.used));
@@ -161,7 +161,7 @@ impl Accounts {
         let (to, own) = (account.others[index].id, account.own_usage(name.start));
         let key = Key { quota: self.key.quota.with_amount(account.limit), ..self.key };
         let usage = match kind {
-            Kind::Summary => own.plus(account.sum_reports(Some(index), self.shared(name, account, fleet), fleet)),
+            Kind::Summary => own.plus(account.sum_reports(Some(index), shared_limit(name, account), fleet)),
             _ => Usage { used: own.used.saturating_add(account.inherited(Some(index))), ..own },
         };
         match self.accounts.get_mut(name) {
@@ -178,7 +178,7 @@ impl Accounts {
         if !self.reports_usage {
             return;
         }
-        let primary = fleet.usage_primary(name.caller, fleet.basis(&self.key, name.start));
+        let primary = fleet.usage_primary(name.caller, name.start);
         if primary == fleet.me() {
             return self.correct_summaries(name, fleet);
         }
@@ -215,9 +215,8 @@ impl Accounts {
     fn current_key(&self, caller: CallerId, now: Timestamp) -> AccountKey {
         AccountKey { start: self.window_at(self.now.max(now)).start(), caller }
     }
+}
 
-    fn shared(&self, name: AccountKey, account: &Account, fleet: &Fleet) -> Shared {
-        let start = fleet.basis(&self.key, name.start);
-        Shared { caller: name.caller, start, amount: account.limit, holders: self.shares.holders }
-    }
+const fn shared_limit(name: AccountKey, account: &Account) -> Shared {
+    Shared { caller: name.caller, start: name.start, amount: account.limit }
 }

@@ -1,7 +1,7 @@
-//! Handing callers over to an heir, and being one.
+//! The handoff of callers' accounts from a leaving replica to one peer, its handoff target. Both sides are here.
 //!
-//! Knows which callers were listed and how many have come. Must not know who counts. The invariant it keeps: the list is made in the
-//! step in which this replica ceases to deal.
+//! Invariant: the leaving replica lists its callers and stops allocating shares in the same step. The target can
+//! therefore allocate the leaver's share to every caller that is not on the list (docs/algorithm.md section 14).
 
 use super::Accounts;
 use crate::callers::queue::INITIAL_BACKOFF;
@@ -11,43 +11,38 @@ use crate::ledger::{CallerOp, CallerUpdate, Fleet, Leaving, ReplicaId};
 use crate::quota::{EPSILON, Timestamp, WindowId};
 
 impl Accounts {
-    /// Deals as for windows of another length.
-    #[cfg(test)]
-    pub(crate) const fn hold_by(&mut self, holders: crate::ledger::Holders) {
-        self.shares.holders = holders;
-    }
-
-    /// Tells the heir what callers have here, as far as there is `room` for them. Returns whether it has received everything.
-    pub(crate) fn hand_over(&mut self, fleet: &Fleet, room: &mut usize, now: Timestamp) -> bool {
+    /// Sends callers' remaining quota to the handoff target, and resends it with exponential backoff until it is
+    /// acknowledged. Deducts the messages from `budget`, and starts no further window once that is used up. Returns
+    /// whether the target has received everything.
+    pub(crate) fn hand_over(&mut self, fleet: &Fleet, budget: &mut usize, now: Timestamp) -> bool {
         let now = self.advance(now);
         let Some(leaving) = fleet.leaving() else { return true };
         if !self.shares.is_closed {
-            if *room == 0 {
+            if *budget == 0 {
                 return false;
             }
-            self.list(leaving, fleet, now);
+            self.begin_handoff(leaving, fleet, now);
         }
         let grid = self.key.quota.grid();
         self.shares.handed.retain(|start, _| now < grid.window_at(*start).end());
-        let due = self.shares.handed.iter().filter(|(_, handed)| now >= handed.again).map(|(start, _)| *start);
+        let due = self.shares.handed.iter().filter(|(_, handed)| now >= handed.retry_at).map(|(start, _)| *start);
         for start in due.collect::<Vec<_>>() {
-            if *room == 0 {
+            if *budget == 0 {
                 return false;
             }
-            *room = room.saturating_sub(self.tell_heir(start, leaving.heir, fleet, now));
+            *budget = budget.saturating_sub(self.send_handoff(start, leaving.target, fleet, now));
         }
         self.shares.handed.is_empty()
     }
 
-    /// Lists the callers of the running window and of the next. From now on this replica deals nothing.
-    fn list(&mut self, leaving: &Leaving, fleet: &Fleet, now: Timestamp) {
-        let running = self.window_at(now);
-        // Of the next one it has rights only if they were dealt or asked for already; else the heir would not hear of it yet.
-        let is_dealt = leaving.seats.iter().any(|given| given.seat.end > running.end());
-        for start in [running.start()]
-            .into_iter()
-            .chain((is_dealt || self.accounts.len(running.end()) > 0).then(|| running.end()))
-        {
+    /// Marks the callers of the current and the next window for the handoff, and stops allocating shares.
+    fn begin_handoff(&mut self, leaving: &Leaving, fleet: &Fleet, now: Timestamp) {
+        let current = self.window_at(now);
+        // Include the next window only if this replica has a share of it or accounts in it. Otherwise that window may
+        // not have opened yet, and the target would ignore messages about it.
+        let has_next_share = leaving.assignments.iter().any(|assignment| assignment.seat.end > current.end());
+        let next = (has_next_share || self.accounts.len(current.end()) > 0).then(|| current.end());
+        for start in [current.start()].into_iter().chain(next) {
             let seats = self.shares.seats(start, leaving);
             let callers = self.accounts.callers(start, |_| true);
             for caller in &callers {
@@ -55,40 +50,42 @@ impl Accounts {
                 account.drain_wallet(start);
                 account.allocate(self.shares.share(account, (*caller, start), fleet));
                 account.is_shared = true;
-                let place = account.index_of(leaving.heir);
-                account.others[place].is_handed_over = true;
+                let index = account.index_of(leaving.target);
+                account.others[index].is_handed_over = true;
             }
             let callers = callers.len() as u64;
-            self.shares.handed.insert(start, Handed { callers, seats, again: now, pause: INITIAL_BACKOFF });
+            self.shares.handed.insert(start, Handed { callers, seats, retry_at: now, backoff: INITIAL_BACKOFF });
         }
         self.shares.is_closed = true;
     }
 
-    /// Tells the heir of all callers that were listed in a window, with what was refunded since. Returns how many they are.
-    fn tell_heir(&mut self, start: Timestamp, heir: ReplicaId, fleet: &Fleet, now: Timestamp) -> usize {
-        let listed = self.accounts.callers(start, |account| account.is_handed_over(heir));
-        for caller in &listed {
-            let name = AccountKey { start, caller: *caller };
-            let Some(account) = self.accounts.get_mut(name) else { continue };
-            let place = account.index_of(heir);
-            account.transfer(place, u64::MAX);
-            self.send(name, place, CallerOp::HandOver, fleet);
+    /// Sends the target the remaining quota of each marked caller of a window, including refunds since the last
+    /// attempt, and then a summary with the number of callers. Returns that number, plus one for the summary.
+    fn send_handoff(&mut self, start: Timestamp, target: ReplicaId, fleet: &Fleet, now: Timestamp) -> usize {
+        let marked = self.accounts.callers(start, |account| account.is_handed_over(target));
+        for caller in &marked {
+            let key = AccountKey { start, caller: *caller };
+            let Some(account) = self.accounts.get_mut(key) else { continue };
+            let index = account.index_of(target);
+            account.transfer(index, u64::MAX);
+            self.send(key, index, CallerOp::HandOver, fleet);
         }
         if let Some(handed) = self.shares.handed.get_mut(&start) {
-            handed.pause *= 2;
-            handed.again = now.plus(handed.pause);
-            let say = CallerOp::HandedOver { callers: handed.callers, seats: handed.seats };
-            self.say_of_all(start, heir, say);
+            handed.backoff *= 2;
+            handed.retry_at = now.plus(handed.backoff);
+            let summary = CallerOp::HandedOver { callers: handed.callers, seats: handed.seats };
+            self.send_for_shard(start, target, summary);
         }
-        listed.len() + 1
+        marked.len() + 1
     }
 
-    /// Counts what a leaving replica has handed over of a window. Once all of it has come, and it is known who counted, the others'
-    /// shares are this replica's.
-    pub(super) fn hear_handed_over(
+    /// Handles a leaving replica's summary of one window, and replies with the number of its callers that have arrived.
+    /// Once all have, this replica allocates the leaver's share to any other caller. The summary is ignored until the
+    /// share assignments in the bit mask `seats` have arrived, and if this replica is leaving too.
+    pub(super) fn receive_handoff_summary(
         &mut self,
         from: ReplicaId,
-        AccountKey { start, .. }: AccountKey,
+        start: Timestamp,
         (callers, seats): (u64, u64),
         fleet: &Fleet,
     ) {
@@ -96,26 +93,26 @@ impl Accounts {
         if self.shares.is_closed || seats & !known != 0 {
             return;
         }
-        let came = self.accounts.callers(start, |account| account.is_handed_over(from)).len() as u64;
+        let arrived = self.accounts.callers(start, |account| account.is_handed_over(from)).len() as u64;
         let received = Received { from, start, seats };
-        if came == callers && !self.shares.received.contains(&received) {
+        if arrived == callers && !self.shares.received.contains(&received) {
             let grid = self.key.quota.grid();
             self.shares.received.retain(|old| self.now < grid.window_at(old.start).end().plus(EPSILON));
             self.shares.received.push(received);
         }
-        self.say_of_all(start, from, CallerOp::Received { callers: came });
+        self.send_for_shard(start, from, CallerOp::Received { callers: arrived });
     }
 
-    /// Takes the heir's word for how many callers have come.
-    pub(super) fn hear_received(&mut self, start: Timestamp, callers: u64) {
+    /// Ends the handoff of a window if the target reports that all of its callers have arrived.
+    pub(super) fn receive_handoff_ack(&mut self, start: Timestamp, callers: u64) {
         if self.shares.handed.get(&start).is_some_and(|handed| handed.callers == callers) {
             self.shares.handed.remove(&start);
         }
     }
 
-    /// Tells another replica something of all callers that can be here.
-    fn say_of_all(&mut self, start: Timestamp, to: ReplicaId, say: CallerOp) {
+    /// Sends a message that concerns this whole shard instead of one caller.
+    fn send_for_shard(&mut self, start: Timestamp, to: ReplicaId, op: CallerOp) {
         let (key, caller, window) = (self.key, self.shares.part, WindowId::starting(start));
-        self.outbox.push((to, CallerUpdate { key, window, caller, given: 0, had: 0, owed: 0, say }));
+        self.outbox.push((to, CallerUpdate { key, window, caller, given: 0, had: 0, owed: 0, say: op }));
     }
 }

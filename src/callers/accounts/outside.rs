@@ -5,7 +5,7 @@
 
 use super::{Accounts, Charge};
 use crate::callers::table::AccountKey;
-use crate::ledger::{CallerOp, Fleet, Shared};
+use crate::ledger::{CallerOp, Fleet};
 use crate::quota::{CallerId, Timestamp};
 
 /// A flag in the bitmask of peers that a forwarded refund has visited (`asked`). It means that the peer had no matching
@@ -76,7 +76,7 @@ impl Accounts {
     /// Forwards a refund that could not be applied here to the caller's primary. The primary tries the peers that had
     /// rights, one after another. Any amount that none of them can apply is counted as never charged.
     fn forward_refund(&mut self, name: AccountKey, mut rest: u64, from: Option<(usize, u64)>, fleet: &Fleet) {
-        let primary = fleet.primary(name.caller, fleet.basis(&self.key, name.start));
+        let primary = fleet.primary(name.caller, name.start);
         let Some(account) = self.accounts.get_mut(name).filter(|_| rest > 0) else { return };
         let mut forwards = Vec::new();
         if primary != fleet.me() {
@@ -89,11 +89,9 @@ impl Accounts {
             }
         } else {
             let asked = from.map_or(0, |(index, asked)| asked & !RETURNED | bit(index));
-            let AccountKey { caller, start } = name;
-            let start = fleet.basis(&self.key, start);
-            let holders = fleet.holders(Shared { caller, start, amount: account.limit, holders: self.shares.holders });
+            let holders = fleet.holders(name.caller, name.start);
             holders.iter().for_each(|holder| account.expect_share_at(*holder));
-            let share = account.limit.div_ceil(holders.len().max(2) as u64);
+            let share = account.limit.div_ceil(2);
             let others = account.others.iter().enumerate().filter(|(index, _)| bit(*index) & !asked != 0);
             let others = others.map(|(index, other)| {
                 let allocated = if holders.contains(&other.id) { share } else { 0 };

@@ -7,7 +7,7 @@
 use super::{Accounts, request_rights};
 use crate::callers::account::Account;
 use crate::callers::table::AccountKey;
-use crate::ledger::{Fleet, Holders};
+use crate::ledger::Fleet;
 use crate::quota::{CallerId, Timestamp, Window};
 
 /// For the work budget of prefetching, scanning this many accounts counts as much as requesting one caller's quota.
@@ -21,9 +21,7 @@ impl Accounts {
         // Peers accept messages about a window only from a short lead time before its start. Let a quarter of that lead
         // time pass first, for peers whose clocks are behind.
         let is_due = now >= next.opens().plus(self.key.quota.window().lead() / 4) && now < next.start();
-        // Windows longer than a minute are not prefetched. One wait per window is negligible there, and with all of a
-        // caller's quota on this replica, a crash would lose it for the whole window.
-        if !is_due || *budget == 0 || self.last_prefetched >= next.start() || self.shares.holders == Holders::All {
+        if !is_due || *budget == 0 || self.last_prefetched >= next.start() {
             return Vec::new();
         }
         self.last_prefetched = next.start();
@@ -53,7 +51,7 @@ impl Accounts {
             let missing = account.shortfall(limit);
             let mut say = Vec::new();
             if missing > 0 {
-                request_rights(account, name, (missing, missing), (false, self.now), (fleet, Holders::Two), &mut say);
+                request_rights(account, name, (missing, missing), (false, self.now), fleet, &mut say);
             }
             say.into_iter().for_each(|(index, say)| self.send(name, index, say, fleet));
         }

@@ -38,19 +38,14 @@ impl World {
     }
 }
 
-fn holders() -> impl Strategy<Value = Holders> {
-    prop_oneof![Just(Holders::Two), Just(Holders::All)]
-}
-
 proptest! {
     #[test]
     fn small_limits_are_shown_exactly(
         limit in 1u64..60,
         replicas in 1usize..6,
-        holders in holders(),
         requests in proptest::collection::vec((any::<prop::sample::Index>(), 1u64..9), 1..40),
     ) {
-        let mut world = World::held_by(replicas, limit, holders).reporting();
+        let mut world = World::new(replicas, limit).reporting();
         for (replica, amount) in requests {
             let (amount, before) = (amount.min(limit), world.reserved());
             let figures = world.serve(replica.index(replicas), amount);
@@ -65,10 +60,9 @@ proptest! {
     #[test]
     fn remaining_quota_is_never_far_overstated(
         replicas in 2usize..6,
-        holders in holders(),
         requests in proptest::collection::vec((any::<prop::sample::Index>(), prop_oneof![1u64..5, 1u64..3_000]), 1..80),
     ) {
-        let mut world = World::held_by(replicas, 10_000, holders).reporting();
+        let mut world = World::new(replicas, 10_000).reporting();
         for (replica, amount) in requests {
             let (left, truth) = (world.serve(replica.index(replicas), amount).left, 10_000 - world.reserved());
             prop_assert!(left <= truth + 10_000 / 10, "{} for {}", left, truth);
@@ -77,8 +71,8 @@ proptest! {
 
     #[test]
     #[ignore = "study: random schedules"]
-    fn large_limits_are_shown_within_a_sixteenth_and_end_at_zero(replicas in 2usize..6, holders in holders()) {
-        let mut world = World::held_by(replicas, 1_000, holders).reporting();
+    fn large_limits_are_shown_within_a_sixteenth_and_end_at_zero(replicas in 2usize..6) {
+        let mut world = World::new(replicas, 1_000).reporting();
         for turn in 0..1_000 {
             let (left, truth) = (world.serve(turn % replicas, 1).left, 1_000 - world.reserved());
             prop_assert!(left.abs_diff(truth) <= 1_000 / 16 && (truth > 0 || left == 0), "{} for {}", left, truth);
@@ -88,11 +82,11 @@ proptest! {
 
 #[test]
 fn share_of_unreachable_replica_is_neither_used_nor_left() {
-    let mut world = World::held_by(3, 90, Holders::All).reporting();
+    let mut world = World::new(3, 90).reporting();
     let order = world.order(7);
     world.end(order[1]);
-    world.serve(order[2], 60);
-    assert_eq!(world.serve(order[0], 1), Usage { used: 60, left: 0, in_flight: 0 });
+    world.serve(order[2], 45);
+    assert_eq!(world.serve(order[0], 1), Usage { used: 45, left: 0, in_flight: 0 });
 }
 
 #[test]
@@ -110,7 +104,7 @@ fn overuse_lowers_remaining_quota_before_it_is_covered() {
 #[test]
 fn usage_is_counted_once_after_any_replica_has_left() {
     for leaver in 0..3 {
-        let mut world = World::held_by(3, 90, Holders::All).reporting();
+        let mut world = World::new(3, 90).reporting();
         for replica in 0..3 {
             world.serve(replica, 20);
         }
@@ -138,7 +132,7 @@ fn reservations_in_flight_on_another_replica_are_known_until_they_are_settled() 
 
 #[test]
 fn a_replica_without_recent_requests_gets_no_summaries() {
-    let mut world = World::held_by(3, 900, Holders::All).reporting();
+    let mut world = World::new(3, 900).reporting();
     let order = world.order(7);
     let sent = [0, 300].map(|ms| {
         world.serve(order[1], 1);

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{Accounts, Admission, Charge, RejectReason, Request, Ticket};
-use crate::ledger::{CallerUpdate, Fleet, Holders, Leaving, ReplicaId, Seats};
+use crate::ledger::{CallerUpdate, Fleet, Leaving, ReplicaId, Seats};
 use crate::quota::{CallerId, Key, LimitId, Quota, Timestamp, WindowLength};
 use crate::wallet::CallerWallet;
 
@@ -62,16 +62,10 @@ struct World {
     /// external refunds exceeded the charges.
     used: BTreeMap<(Timestamp, CallerId), i64>,
     decided: Vec<Result<(), RejectReason>>,
-    /// Which replicas have shares: two, as for a one-minute window, or all, as for a one-hour window.
-    holders: Holders,
 }
 
 impl World {
     fn new(replicas: usize, limit: u64) -> Self {
-        Self::held_by(replicas, limit, Holders::Two)
-    }
-
-    fn held_by(replicas: usize, limit: u64, holders: Holders) -> Self {
         let (at, mail, cut, held, decided) = (BEGIN, Vec::new(), Vec::new(), Vec::new(), Vec::new());
         let (parked, tills, used) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         let mut world = Self {
@@ -85,7 +79,6 @@ impl World {
             held,
             used,
             decided,
-            holders,
         };
         (0..replicas).for_each(|_| world.join(Timestamp::ZERO, 0));
         world
@@ -94,8 +87,7 @@ impl World {
     fn join(&mut self, first: Timestamp, ahead: i64) {
         let id = ReplicaId::from_bits(self.replicas.len() as u128 + 1);
         let quota = Quota::tokens(self.limit).per(Duration::from_millis(WINDOW));
-        let mut accounts = Accounts::new(Key { limit: LimitId::of("test"), quota }, 100, CallerId::from_bits(0));
-        accounts.hold_by(self.holders);
+        let accounts = Accounts::new(Key { limit: LimitId::of("test"), quota }, 100, CallerId::from_bits(0));
         let (leaving, seats) = (None, Arc::default());
         self.replicas.push(Replica { id, accounts, ahead, first, end: NEVER, lives: true, leaving, seats });
     }
@@ -255,7 +247,7 @@ impl World {
         }
         let (id, heir_id) = (self.replicas[replica].id, self.replicas[heir].id);
         let leaving = self.fleet(replica).leave_to(heir_id, Timestamp::ZERO);
-        let seats = leaving.seats.iter().map(|given| (given.seat.number, Arc::clone(&given.seat))).collect();
+        let seats = leaving.assignments.iter().map(|it| (it.seat.number, Arc::clone(&it.seat))).collect();
         Arc::make_mut(&mut self.replicas[heir].seats).insert(id, seats);
         self.replicas[replica].leaving = Some(Arc::new(leaving));
     }
@@ -427,30 +419,6 @@ fn new_callers_have_their_limit_after_all_replicas_were_replaced() {
                 }
             }
         }
-    }
-}
-
-/// One replica crashes after a third of the limit was used, either spread out or on one replica. At most a third of the
-/// limit is lost.
-#[test]
-fn a_crash_in_a_long_window_costs_a_part_of_each_limit() {
-    for (crashed, is_spread) in (0..3).flat_map(|crashed| [(crashed, true), (crashed, false)]) {
-        let mut world = World::held_by(3, 90, Holders::All);
-        let order = world.order(7);
-        let spend = |world: &mut World, most: usize, at: &[usize]| {
-            let before = world.held.len();
-            for turn in 0..most {
-                world.request(at[turn % at.len()], 7, 1, WAIT);
-                world.deliver_all();
-            }
-            world.held.len() - before
-        };
-        let at: &[usize] = if is_spread { &order } else { &order[2..] };
-        assert_eq!(spend(&mut world, 30, at), 30);
-        world.end(order[crashed]);
-        let others: Vec<usize> = order.iter().copied().filter(|other| *other != order[crashed]).collect();
-        let left = spend(&mut world, 90, &others);
-        assert!((30..=60).contains(&left), "{left} of 60, {crashed} {is_spread}");
     }
 }
 

@@ -41,10 +41,6 @@ fn new_caller() -> World {
     World::new(3, LIMIT)
 }
 
-fn long_window() -> World {
-    World::held_by(3, LIMIT, Holders::All)
-}
-
 /// Returns a fleet in which a window has just begun, and the advance request for its quota is still in flight.
 fn prefetch_in_flight() -> World {
     let mut world = new_caller();
@@ -133,7 +129,7 @@ fn search(beginning: InitialState, planted: &[Step]) -> Result<usize, Vec<Step>>
 #[test]
 #[ignore = "study: exhaustive model check"]
 fn rights_never_exceed_the_limit_in_any_order() {
-    let beginnings: [InitialState; 4] = [new_caller, long_window, prefetch_in_flight, handing_over];
+    let beginnings: [InitialState; 3] = [new_caller, prefetch_in_flight, handing_over];
     for beginning in beginnings {
         let states = search(beginning, &[]).unwrap();
         println!("{states} states in {DEPTH} steps");
@@ -145,16 +141,4 @@ fn rights_never_exceed_the_limit_in_any_order() {
 #[ignore = "study: exhaustive model check"]
 fn dropping_an_account_early_is_detected() {
     assert!(search(new_caller, &[0, 1, 2].map(Step::Forget)).is_err());
-}
-
-#[test]
-#[ignore = "study: exhaustive model check"]
-fn disagreement_on_the_number_of_holders_is_detected() {
-    let differing = || {
-        let mut world = new_caller();
-        let last = world.order(CALLER)[2];
-        world.replicas[last].accounts.hold_by(Holders::All);
-        world
-    };
-    assert!(search(differing, &[]).is_err());
 }

@@ -43,8 +43,8 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-fn play(limit: u64, replicas: usize, holders: Holders, steps: Vec<Step>) {
-    let mut world = World::held_by(replicas, limit, holders);
+fn play(limit: u64, replicas: usize, steps: Vec<Step>) {
+    let mut world = World::new(replicas, limit);
     for step in steps {
         let (all, mail) = (world.replicas.len(), world.messages.len().max(1));
         match step {
@@ -103,10 +103,9 @@ proptest! {
     fn never_more_than_the_limit_is_reserved(
         limit in 1u64..13,
         replicas in 1usize..5,
-        holders in prop_oneof![Just(Holders::Two), Just(Holders::All)],
         steps in proptest::collection::vec(step(), 0..400),
     ) {
-        play(limit, replicas, holders, steps);
+        play(limit, replicas, steps);
     }
 }
 
@@ -116,10 +115,9 @@ proptest! {
     fn whole_limit_is_usable_without_faults(
         limit in 1u64..60,
         replicas in 1usize..6,
-        holders in prop_oneof![Just(Holders::Two), Just(Holders::All)],
         requests in proptest::collection::vec((any::<prop::sample::Index>(), 1u64..20), 1..40),
     ) {
-        let mut world = World::held_by(replicas, limit, holders);
+        let mut world = World::new(replicas, limit);
         let mut used = 0;
         for (replica, amount) in requests {
             let amount = amount.min(limit);

@@ -1,6 +1,7 @@
-//! What a leaving replica tells its heir, and an heir tells everybody, as bytes.
+//! Wire format of the two messages about a handoff of per-caller limits.
 //!
-//! Knows the fields of these additions. Must not know how additions are told apart.
+//! `seat` is a share assignment, which a leaving replica sends to its handoff target. `heir` lists the departed
+//! replicas whose shares the sender has taken over.
 //!
 //! ```text
 //! seat = number:1 replica:16 first end count (replica:16 from until)*
@@ -10,10 +11,10 @@
 use super::fields::{Reader, WireError, put_number, put_replica, put_time};
 use crate::ledger::{Counted, MAX_MEMBERS, ReplicaId, Seat};
 
-/// The fewest bytes of one who counted.
-const MIN_COUNTED: usize = 16 + 1 + 1;
+/// The minimum encoded size of one member: its id and two timestamps.
+const MIN_MEMBER_BYTES: usize = 16 + 1 + 1;
 
-pub(super) fn seat(seat: &Seat) -> Vec<u8> {
+pub(super) fn encode_assignment(seat: &Seat) -> Vec<u8> {
     let mut out = vec![seat.number];
     put_replica(seat.replica, &mut out);
     put_time(seat.first, &mut out);
@@ -27,19 +28,19 @@ pub(super) fn seat(seat: &Seat) -> Vec<u8> {
     out
 }
 
-pub(super) fn heir(of: &[ReplicaId]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(2 + 16 * of.len());
-    put_number(of.len() as u64, &mut out);
-    of.iter().for_each(|id| put_replica(*id, &mut out));
+pub(super) fn encode_takeovers(departed: &[ReplicaId]) -> Vec<u8> {
+    let mut out = Vec::with_capacity(2 + 16 * departed.len());
+    put_number(departed.len() as u64, &mut out);
+    departed.iter().for_each(|id| put_replica(*id, &mut out));
     out
 }
 
 impl Reader<'_> {
-    /// Reads a seat. `None` if its number is one that only a later release gives.
-    pub(super) fn seat(&mut self) -> Result<Option<Seat>, WireError> {
+    /// Reads a share assignment. Returns `None` if its number is out of range, which a later release may allow.
+    pub(super) fn assignment(&mut self) -> Result<Option<Seat>, WireError> {
         let number = self.byte()?;
         let (replica, first, end) = (self.replica()?, self.timestamp()?, self.timestamp()?);
-        let count = self.count(MAX_MEMBERS, MIN_COUNTED)?;
+        let count = self.count(MAX_MEMBERS, MIN_MEMBER_BYTES)?;
         let mut others = Vec::with_capacity(count);
         for _ in 0..count {
             others.push(Counted { replica: self.replica()?, from: self.timestamp()?, until: self.timestamp()? });
@@ -47,8 +48,8 @@ impl Reader<'_> {
         Ok((number < Seat::MOST).then_some(Seat { number, replica, first, end, others }))
     }
 
-    /// Reads whose heir the sender is.
-    pub(super) fn heir(&mut self) -> Result<Vec<ReplicaId>, WireError> {
+    /// Reads the ids of the departed replicas whose shares the sender has taken over.
+    pub(super) fn takeovers(&mut self) -> Result<Vec<ReplicaId>, WireError> {
         let count = self.count(MAX_MEMBERS, 16)?;
         (0..count).map(|_| self.replica()).collect()
     }

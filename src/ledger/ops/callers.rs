@@ -1,4 +1,4 @@
-//! The ledger's part in per-caller limits: membership, handoff and message delivery.
+//! The ledger's part in per-caller windows of up to a minute: membership, handoff and message delivery.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -61,26 +61,21 @@ impl Ledger {
     pub(crate) fn fleet(&mut self, start: Timestamp, now: Timestamp) -> Fleet {
         let now = self.time.advance(now);
         let takes_part = self.mailbox.takes_part();
-        let mut fleet = self.freeze_for_callers(start.min(now.plus(MAX_LEAD)), now);
+        let mut fleet = self.roster.fleet(start.min(now.plus(MAX_LEAD)), takes_part, now);
+        // The snapshot fixes the members of these windows. Persist that before any share of them can be spent, so that
+        // a restarted process does not take the same shares again.
+        self.store_frozen(fleet.frozen(), now);
         fleet.set_contacts(
             |id| match self.mailbox.is_supported_by(id) {
                 Some(false) => None,
                 reads => {
-                    let has_heir = self.roster.is_gone(id) && self.mailbox.handoff_targets().contains_key(&id);
-                    Some(takes_part && reads.is_some() && self.is_reachable(id, now) && !has_heir)
+                    let has_handed_off = self.roster.is_gone(id) && self.mailbox.handoff_targets().contains_key(&id);
+                    Some(takes_part && reads.is_some() && self.is_reachable(id, now) && !has_handed_off)
                 }
             },
             self.mailbox.handoff_targets(),
         );
         fleet.inherit(Arc::clone(self.mailbox.seats()), self.mailbox.leaving().cloned());
-        fleet
-    }
-
-    /// Makes the member list final for windows that start no later than `start`, and returns it. This is persisted
-    /// before any share of those windows can be spent, so that a restarted process does not take the same shares again.
-    pub(in crate::ledger) fn freeze_for_callers(&mut self, start: Timestamp, now: Timestamp) -> Fleet {
-        let fleet = self.roster.fleet(start, self.mailbox.takes_part(), now);
-        self.store_frozen(fleet.frozen(), now);
         fleet
     }
 
@@ -104,12 +99,12 @@ impl Ledger {
             self.mailbox.leave(fleet.leave_to(target, oldest));
         }
         let Some(leaving) = self.mailbox.leaving().cloned() else { return };
-        let target = leaving.heir;
+        let target = leaving.target;
         if !self.is_reachable(target, now) {
             self.mailbox.set_handed_over(true); // Give up, because a handoff never switches to another peer.
             return;
         }
-        let seats = leaving.seats.iter().map(|given| Arc::clone(&given.seat));
+        let seats = leaving.assignments.iter().map(|assignment| Arc::clone(&assignment.seat));
         seats.for_each(|seat| self.outbox.send(Target::Replica(target), Message::Seat(seat)));
         self.mailbox.schedule_wakeup(Some(now));
     }
@@ -156,10 +151,10 @@ impl Ledger {
         }
     }
 
-    /// Registers the window boundaries of a per-caller limit, so that this replica knows when the current windows began
+    /// Registers the window length of a per-caller limit, so that this replica knows when the current windows began
     /// when it joins the fleet.
     pub(crate) fn register_caller_windows(&mut self, key: Key) {
-        self.mailbox.register_window(key.quota.grid());
+        self.mailbox.register_window(key.quota.window());
     }
 
     /// Returns and clears what the limiter has to do for per-caller limits, such as handling peers' updates and expired

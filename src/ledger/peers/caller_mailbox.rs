@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::ledger::message::caller_update::CallerUpdate;
 use crate::ledger::message::{ReplicaId, Seat};
 use crate::ledger::roster::{Leaving, Seats};
-use crate::quota::{EPSILON, Grid, Timestamp, WindowLength};
+use crate::quota::{EPSILON, Timestamp, WindowLength};
 
 /// The first wire version that supports [`CallerUpdate`].
 const MIN_WIRE_VERSION: u8 = 3;
@@ -18,15 +18,9 @@ const MIN_WIRE_VERSION: u8 = 3;
 /// Maximum number of queued incoming messages. The limiter reads them as soon as the frame is handled.
 const MAX_INBOX: usize = 1 << 16;
 
-/// Maximum number of departed replicas whose shares of per-caller limits this replica takes over: enough for a fleet of
-/// 300 that is replaced 13 times a day.
-const MAX_LEAVERS: usize = 4_096;
-
-/// Maximum number of distinct window layouts (lengths and time zones). It is bounded because peers can add to them.
-const MAX_GRIDS: usize = 4_096;
-
-/// The longest that a calendar day can last: 24 hours, plus up to two when daylight saving time ends.
-const LONGEST_DAY: Duration = Duration::from_secs(26 * 3_600);
+/// Maximum number of departed replicas whose shares of per-caller limits this replica holds at a time. It holds each
+/// for about a minute, so this allows a fleet of 300 to be replaced three times in that period.
+const MAX_LEAVERS: usize = 1_024;
 
 /// Incoming and delayed outgoing messages about per-caller limits. Also tracks handoffs, in which a leaving replica
 /// passes its per-caller quota to a peer.
@@ -43,9 +37,8 @@ pub(in crate::ledger) struct CallerMailbox {
     due: Option<Timestamp>,
     /// Whether the ledger's periodic tick has run since the limiter last processed its per-caller limits.
     has_ticked: bool,
-    /// The distinct ways in which per-caller limits divide time into windows: a fixed length, or the days of a time
-    /// zone.
-    windows: Vec<Grid>,
+    /// The window lengths of the per-caller limits, up to a minute. [`crate::usage`] counts the longer windows.
+    windows: BTreeSet<WindowLength>,
     /// The member lists received from leaving peers. From each, this replica computes one departed replica's shares of
     /// per-caller limits, and takes them over.
     seats: Arc<Seats>,
@@ -80,30 +73,24 @@ impl CallerMailbox {
         self.reads.get(&id).copied()
     }
 
-    /// Records the length and alignment of the windows that a per-caller limit uses.
-    pub(in crate::ledger) fn register_window(&mut self, window: Grid) {
-        if !self.windows.contains(&window) && self.windows.len() < MAX_GRIDS {
-            self.windows.push(window);
-        }
+    /// Records the window length of a per-caller limit.
+    pub(in crate::ledger) fn register_window(&mut self, length: WindowLength) {
+        self.windows.insert(length);
     }
 
-    /// Returns whether any per-caller limit is registered.
-    pub(in crate::ledger) const fn has_caller_limits(&self) -> bool {
+    /// Returns whether any per-caller limit with windows of up to a minute is registered.
+    pub(in crate::ledger) fn has_caller_limits(&self) -> bool {
         !self.windows.is_empty()
     }
 
-    /// Returns the start of the current window, for each window length or time zone that a per-caller limit uses.
+    /// Returns the start of the current window, for each window length that a per-caller limit uses.
     pub(in crate::ledger) fn current_starts(&self, now: Timestamp) -> impl Iterator<Item = Timestamp> {
         self.windows.iter().map(move |window| window.window_at(now).start())
     }
 
     /// Returns the longest window of any per-caller limit.
     pub(in crate::ledger) fn longest(&self) -> Duration {
-        let lengths = self.windows.iter().map(|grid| match grid {
-            Grid::Even(length) => length.duration(),
-            Grid::Days(_) => LONGEST_DAY,
-        });
-        lengths.max().unwrap_or_default()
+        self.windows.last().map_or(Duration::ZERO, |length| length.duration())
     }
 
     /// Stores a share assignment (the entitlement to one replica's shares of per-caller limits) that a leaving peer
@@ -124,10 +111,7 @@ impl CallerMailbox {
         let windows = &self.windows;
         let lasts = |seat: &Arc<Seat>| {
             let last = Timestamp::from_unix_ms(seat.end.unix_ms().saturating_sub(1));
-            windows
-                .iter()
-                .chain([&Grid::Even(WindowLength::MINUTE)])
-                .any(|window| now < window.window_at(last).end().plus(EPSILON))
+            windows.iter().chain([&WindowLength::MINUTE]).any(|window| now < window.window_at(last).end().plus(EPSILON))
         };
         if self.seats.values().any(|seats| !seats.values().any(lasts)) {
             Arc::make_mut(&mut self.seats).retain(|_, seats| seats.values().any(lasts));
@@ -140,9 +124,9 @@ impl CallerMailbox {
         &self.seats
     }
 
-    /// Records that `heir` took over the per-caller quota of the departed replica `of`.
-    pub(in crate::ledger) fn set_handoff_target(&mut self, of: ReplicaId, heir: ReplicaId) {
-        self.handoff_targets.insert(of, heir);
+    /// Records that `target` took over the per-caller quota of the departed replica `of`.
+    pub(in crate::ledger) fn set_handoff_target(&mut self, of: ReplicaId, target: ReplicaId) {
+        self.handoff_targets.insert(of, target);
     }
 
     /// Returns, for each departed replica, the replica that took over its per-caller quota.
@@ -181,7 +165,7 @@ impl CallerMailbox {
 
     /// Returns whether a peer has received all of this leaving replica's per-caller quota, or there are no per-caller
     /// limits.
-    pub(in crate::ledger) const fn has_handed_over(&self) -> bool {
+    pub(in crate::ledger) fn has_handed_over(&self) -> bool {
         self.has_handed_over || !self.has_caller_limits()
     }
 

@@ -68,7 +68,6 @@ impl Roster {
             digest_cutoff: Timestamp::ZERO,
             changes: BTreeMap::new(),
             latest_gone: Timestamp::ZERO,
-            forgotten: Timestamp::ZERO,
             message: None,
             notes: Vec::new(),
             ..self.clone()

@@ -213,8 +213,7 @@ impl Roster {
             return;
         }
         let forgotten = self.members.iter().filter(|(_, entry)| expired(entry));
-        let watermark = forgotten.clone().map(|(id, _)| id.started().next()).max();
-        self.forgotten = forgotten.filter_map(|(_, entry)| entry.gone).fold(self.forgotten, Timestamp::max);
+        let watermark = forgotten.map(|(id, _)| id.started().next()).max();
         self.members.retain(|_, entry| !expired(entry));
         let members = &self.members;
         self.changes.retain(|_, id| members.contains_key(id));

@@ -9,29 +9,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::handoff::{Given, Leaving, Shared, place, share};
+use super::handoff::{Assignment, HOLDERS, Leaving, Shared, rendezvous_score, share};
 use super::{Roster, hash_of};
 use crate::ledger::message::{Counted, ReplicaId, Seat};
-use crate::quota::{CallerId, Grid, Key, LimitId, Timestamp, Unit};
-
-/// Identifies one window of a per-caller limit, regardless of the limit's amount.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::ledger) struct WindowKey(LimitId, Unit, Grid, Timestamp);
-
-impl WindowKey {
-    pub(in crate::ledger) fn of(key: &Key, start: Timestamp) -> Self {
-        Self(key.limit, key.quota.unit(), key.quota.grid(), start)
-    }
-}
-
-/// Which replicas split a long window of a per-caller limit: those that were members at time `at`. That is the window's
-/// start, or a later time if all replicas with a share have gone and the running ones split the window again.
-/// `is_pending` is set while the replicas are still agreeing on that time.
-#[derive(Clone, Copy, Debug)]
-pub(in crate::ledger) struct Basis {
-    pub(in crate::ledger) at: Timestamp,
-    pub(in crate::ledger) is_pending: bool,
-}
+use crate::quota::{CallerId, Timestamp};
 
 /// A snapshot of the fleet's members and their reachability, used to divide per-caller limits.
 #[derive(Clone, Debug)]
@@ -60,10 +41,6 @@ pub(crate) struct Fleet {
     /// Set if this replica is leaving: the peer that takes over its shares of callers' limits, and the data that the
     /// peer needs to do so.
     leaving: Option<Arc<Leaving>>,
-    /// The long windows of per-caller limits, such as days, in which every replica that had a share has left or died,
-    /// so that the running replicas split the limit again. Each entry says which instant's members split it, and
-    /// whether that is agreed yet.
-    bases: BTreeMap<WindowKey, Basis>,
 }
 
 /// What this replica needs to take over departed replicas' shares of per-caller limits. Each entry holds the member
@@ -92,22 +69,6 @@ impl Fleet {
         self.frozen
     }
 
-    pub(in crate::ledger) fn set_bases(&mut self, bases: BTreeMap<WindowKey, Basis>) {
-        self.bases = bases;
-    }
-
-    /// Returns the time at which a replica must have been a member to have a share of a window. That is the window's
-    /// start, or a later time if the window was split again after all replicas with a share had gone. Pass this time to
-    /// the other methods as the window's start.
-    pub(crate) fn basis(&self, key: &Key, start: Timestamp) -> Timestamp {
-        self.bases.get(&WindowKey::of(key, start)).map_or(start, |basis| basis.at)
-    }
-
-    /// Returns whether it is still undecided which replicas have shares of a window.
-    pub(crate) fn is_pending(&self, key: &Key, start: Timestamp) -> bool {
-        self.bases.get(&WindowKey::of(key, start)).is_some_and(|basis| basis.is_pending)
-    }
-
     /// Sets which replica to ask for each peer's per-caller quota: the peer itself if it is reachable, otherwise the
     /// replica that took over its shares when it left (`handoff_targets`).
     ///
@@ -120,10 +81,10 @@ impl Fleet {
         let (me, stays) = (self.me, self.end == Timestamp::NEVER);
         self.peers.retain_mut(|peer| {
             let Some(is_reachable) = reachable(peer.id) else { return false };
-            let heir = handoff_targets
+            let target = handoff_targets
                 .get(&peer.id)
-                .filter(|heir| if **heir == me { stays } else { reachable(**heir) == Some(true) });
-            peer.contact = if is_reachable { Some(peer.id) } else { heir.copied() };
+                .filter(|target| if **target == me { stays } else { reachable(**target) == Some(true) });
+            peer.contact = if is_reachable { Some(peer.id) } else { target.copied() };
             true
         });
     }
@@ -160,8 +121,9 @@ impl Fleet {
         if start < self.first || start >= self.end || start > self.frozen {
             return 0;
         }
-        let mine = (place(self.hash, caller), self.me);
-        let before = self.counted(start).filter(|peer| (place(peer.hash, caller), peer.id) < mine).count() as u64;
+        let mine = (rendezvous_score(self.hash, caller), self.me);
+        let before =
+            self.counted(start).filter(|peer| (rendezvous_score(peer.hash, caller), peer.id) < mine).count() as u64;
         let silent = self.unanswered.iter().filter(|gone| **gone > start).count() as u64;
         let unsure = (silent + self.given_up).max(u64::from(start < self.ranked_from));
         share(limit, 1 + self.counted(start).count() as u64 + silent, before + unsure)
@@ -189,16 +151,17 @@ impl Fleet {
     /// caller's rendezvous order is unreachable, because the others reported their usage to it.
     pub(crate) fn other_shares(&self, limit: Shared) -> impl Iterator<Item = (ReplicaId, ReplicaId, u64)> {
         let Shared { caller, start, .. } = limit;
-        let mut order: Vec<_> = self.counted(start).map(|it| (place(it.hash, caller), it.id, it.contact)).collect();
+        let mut order: Vec<_> =
+            self.counted(start).map(|it| (rendezvous_score(it.hash, caller), it.id, it.contact)).collect();
         if !order.is_empty() && (self.first..self.end).contains(&start) {
-            order.push((place(self.hash, caller), self.me, Some(self.me)));
+            order.push((rendezvous_score(self.hash, caller), self.me, Some(self.me)));
         }
         order.sort_unstable();
         if order.first().is_some_and(|(.., contact)| contact.is_none()) {
             order.clear();
         }
         let (me, replicas) = (self.me, order.len() as u64);
-        order.into_iter().zip(0..limit.holders.of_replicas(replicas)).filter_map(move |((_, id, contact), rank)| {
+        order.into_iter().zip(0..HOLDERS).filter_map(move |((_, id, contact), rank)| {
             Some((id, contact.filter(|contact| *contact != me)?, share(limit, replicas, rank)))
         })
     }
@@ -207,20 +170,24 @@ impl Fleet {
         // Skip replicas that have announced their departure. They still return the quota they hold, but requests for
         // more go to the peers that take over their shares.
         let staying = self.counted(start).filter(|peer| peer.gone == Timestamp::NEVER || peer.contact != Some(peer.id));
-        let answering = staying.filter_map(|peer| Some((place(peer.hash, caller), peer.id, peer.contact?)));
-        let me = (with_me && self.end == Timestamp::NEVER).then_some((place(self.hash, caller), self.me, self.me));
+        let answering = staying.filter_map(|peer| Some((rendezvous_score(peer.hash, caller), peer.id, peer.contact?)));
+        let me = (with_me && self.end == Timestamp::NEVER).then_some((
+            rendezvous_score(self.hash, caller),
+            self.me,
+            self.me,
+        ));
         answering.chain(me).min().map_or(self.me, |(.., contact)| contact)
     }
 
     /// Returns the other replicas that may have a share of a caller's limit, assuming that this one is the primary.
-    pub(crate) fn holders(&self, Shared { caller, start, holders, .. }: Shared) -> Vec<ReplicaId> {
-        let others =
-            self.counted(start).map(|peer| (place(peer.hash, caller), peer.id, peer.contact.unwrap_or(peer.id)));
+    pub(crate) fn holders(&self, caller: CallerId, start: Timestamp) -> Vec<ReplicaId> {
+        let others = self
+            .counted(start)
+            .map(|peer| (rendezvous_score(peer.hash, caller), peer.id, peer.contact.unwrap_or(peer.id)));
         let mut others: Vec<_> = others.collect();
         others.sort_unstable();
         let own = u64::from((self.first..self.end).contains(&start));
-        let most = holders.of_replicas(others.len() as u64 + own) - own;
-        let holders = others.into_iter().take(most as usize).map(|(.., contact)| contact);
+        let holders = others.into_iter().take((HOLDERS - own) as usize).map(|(.., contact)| contact);
         holders.filter(|id| *id != self.me).collect()
     }
 
@@ -246,9 +213,7 @@ impl Roster {
     /// limits.
     pub(in crate::ledger) fn fleet(&mut self, start: Timestamp, takes_part: bool, now: Timestamp) -> Fleet {
         let takes = takes_part && self.clock_off.is_none() && !self.is_fenced(now);
-        // Take no share of old windows whose members included a replica that has since been removed from the roster,
-        // because we no longer know how they were split.
-        let first = self.first.filter(|_| takes).map_or(Timestamp::NEVER, |first| first.max(self.forgotten));
+        let first = self.first.filter(|_| takes).unwrap_or(Timestamp::NEVER);
         let end = self.own_gone.unwrap_or(Timestamp::NEVER);
         let start = start.min(self.lease());
         if first <= start && start < end {
@@ -274,7 +239,6 @@ impl Roster {
             allocates: takes,
             seats: Arc::default(),
             leaving: None,
-            bases: BTreeMap::new(),
         }
     }
 
@@ -285,15 +249,18 @@ impl Roster {
 }
 
 impl Fleet {
-    /// Builds the handoff that this leaving replica sends to the peer `heir`. It lets `heir` take over this replica's
+    /// Builds the handoff that this leaving replica sends to the peer `target`, so that it can take over this replica's
     /// shares of per-caller limits, including those inherited from replicas that left earlier.
-    pub(crate) fn leave_to(&self, heir: ReplicaId, oldest: Timestamp) -> Leaving {
+    pub(crate) fn leave_to(&self, target: ReplicaId, oldest: Timestamp) -> Leaving {
         let own = self.seat(oldest).map(|seat| (seat, None));
         let left = self.seats.iter().flat_map(|(from, seats)| seats.iter().map(move |seat| (from, seat)));
         let left = left.map(|(from, (number, seat))| (Seat::clone(seat), Some((*from, *number))));
         let seats = own.into_iter().chain(left).zip(0..Seat::MOST);
-        let seats = seats.map(|((seat, before), number)| Given { seat: Arc::new(Seat { number, ..seat }), before });
-        Leaving { heir, seats: seats.collect() }
+        let seats = seats.map(|((seat, inherited_from), number)| Assignment {
+            seat: Arc::new(Seat { number, ..seat }),
+            inherited_from,
+        });
+        Leaving { target, assignments: seats.collect() }
     }
 
     /// Returns the member list that a peer needs to compute this replica's shares of per-caller limits after this
@@ -342,7 +309,6 @@ impl Fleet {
             allocates: true,
             seats: Arc::default(),
             leaving: None,
-            bases: BTreeMap::new(),
         }
     }
 }
@@ -350,7 +316,6 @@ impl Fleet {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ledger::roster::handoff::Holders;
 
     const NEVER: Timestamp = Timestamp::NEVER;
 
@@ -359,7 +324,7 @@ mod tests {
     }
 
     fn limit(caller: CallerId, start: Timestamp, amount: u64) -> Shared {
-        Shared { caller, start, amount, holders: Holders::Two }
+        Shared { caller, start, amount }
     }
 
     /// For every set of replicas that take a share, the shares sum to at most the limit, whichever additional replicas
@@ -380,10 +345,8 @@ mod tests {
                     };
                     rosters.map(share).max().unwrap()
                 };
-                for (amount, among) in
-                    [1, 2, 7, 10].into_iter().flat_map(|amount| [(amount, Holders::Two), (amount, Holders::All)])
-                {
-                    let limit = Shared { holders: among, ..limit(caller, Timestamp::ZERO, amount) };
+                for amount in [1, 2, 7, 10] {
+                    let limit = limit(caller, Timestamp::ZERO, amount);
                     let all: u64 = (0..replicas).filter(|me| has(holders, *me)).map(|me| largest(me, limit)).sum();
                     assert_eq!(all, amount, "holders {holders:b}");
                 }

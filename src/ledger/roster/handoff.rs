@@ -1,95 +1,77 @@
-//! The share of a caller's limit that belongs to a place among those who count, also after its replica has left.
+//! The formula for a replica's share of a caller's limit, and the data with which a peer applies it after a handoff.
 //!
-//! Knows the rule. Must not know which callers have had their share. The invariant it keeps: the shares of one limit sum up to that
-//! limit at most, also where an heir deals some of them.
+//! Invariant: the shares of one limit sum to at most that limit, including those that a handoff target allocates in
+//! place of a replica that has left (docs/algorithm.md section 14).
 
 use std::sync::Arc;
 
 use super::hash_of;
 use crate::ledger::message::{ReplicaId, Seat};
-use crate::quota::{CallerId, Timestamp, WindowLength, mix};
+use crate::quota::{CallerId, Timestamp, mix};
 
-/// How many replicas take a share of a caller's limit. Every replica of every release must have the same number for windows of
-/// one length: 10 with one holder beside 12 with two gives 16.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Holders {
-    /// Most callers ask for less in a minute than there are replicas.
-    Two,
-    /// What a replica holds as it crashes is lost until the window ends. In an hour or a day that may be a part of each limit, and
-    /// not all of some.
-    All,
-}
+/// How many replicas take a share of a caller's limit. Every release must use the same number, or the shares could sum
+/// to more than the limit.
+pub(super) const HOLDERS: u64 = 2;
 
-impl Holders {
-    /// Returns how many hold a limit with such windows.
-    pub(crate) fn of(window: WindowLength) -> Self {
-        if window > WindowLength::MINUTE { Self::All } else { Self::Two }
-    }
-
-    pub(super) fn of_replicas(self, replicas: u64) -> u64 {
-        match self {
-            Self::Two => replicas.min(2),
-            Self::All => replicas,
-        }
-    }
-}
-
-/// A caller's limit in one window, which replicas share.
+/// One caller's limit in one window, which is split into shares.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Shared {
     pub(crate) caller: CallerId,
+    /// The start of the window.
     pub(crate) start: Timestamp,
     pub(crate) amount: u64,
-    pub(crate) holders: Holders,
 }
 
-/// What a replica hands over as it leaves, and to whom: fixed once, or two heirs could deal the same share.
+/// What a leaving replica hands off, and to which peer. It never changes once it is decided, because two targets could
+/// otherwise allocate the same share.
 #[derive(Debug)]
 pub(crate) struct Leaving {
-    pub(crate) heir: ReplicaId,
-    pub(crate) seats: Vec<Given>,
+    pub(crate) target: ReplicaId,
+    /// Indexed by [`Seat::number`].
+    pub(crate) assignments: Vec<Assignment>,
 }
 
-/// A seat that is handed over; its place in the list is its number.
+/// A share assignment that a leaving replica hands off. It lets the target compute one replica's shares.
 #[derive(Debug)]
-pub(crate) struct Given {
+pub(crate) struct Assignment {
     pub(crate) seat: Arc<Seat>,
-    /// Who handed it over before, and which number it had there. `None`: it is this replica's own.
-    pub(crate) before: Option<(ReplicaId, u8)>,
+    /// The replica that handed it to this one, and the number that it had in that handoff. `None` for this replica's
+    /// own assignment.
+    pub(crate) inherited_from: Option<(ReplicaId, u8)>,
 }
 
 impl Seat {
-    /// Returns the share of a caller's limit that belongs to this seat.
+    /// Returns the share of a caller's limit that the departed replica would have taken.
     pub(crate) fn share(&self, limit: Shared) -> u64 {
         let Shared { caller, start, .. } = limit;
         if start < self.first || start >= self.end {
             return 0;
         }
-        let mine = order(self.replica, caller);
-        let (mut others, mut before) = (0, 0);
+        let own_key = sort_key(self.replica, caller);
+        let (mut others, mut rank) = (0, 0);
         for other in self.others.iter().filter(|other| other.from <= start && start < other.until) {
             others += 1;
-            before += u64::from(order(other.replica, caller) < mine);
+            rank += u64::from(sort_key(other.replica, caller) < own_key);
         }
-        share(limit, 1 + others, before)
+        share(limit, 1 + others, rank)
     }
 }
 
-fn order(id: ReplicaId, caller: CallerId) -> (u64, ReplicaId) {
-    (place(hash_of(id).finish(), caller), id)
+fn sort_key(id: ReplicaId, caller: CallerId) -> (u64, ReplicaId) {
+    (rendezvous_score(hash_of(id).finish(), caller), id)
 }
 
-/// Returns the share of who has this place among so many replicas.
+/// Returns the share of the replica at position `rank` (from 0) in the caller's rendezvous order of `replicas` members.
 ///
-/// To count one more raises `replicas` by one and the place by nought or one, and no share grows by
-/// that; so the shares sum up to at most `amount`, whichever others each replica counts.
-pub(super) fn share(Shared { amount, holders, .. }: Shared, replicas: u64, place: u64) -> u64 {
-    let holders = holders.of_replicas(replicas);
-    if place < holders { (amount + holders - 1 - place) / holders } else { 0 }
+/// Counting one more member raises `replicas` by 1 and `rank` by 0 or 1, and neither raises a share. So the shares sum
+/// to at most `amount`, even if replicas count different additional members.
+pub(super) fn share(Shared { amount, .. }: Shared, replicas: u64, rank: u64) -> u64 {
+    let holders = replicas.min(HOLDERS);
+    if rank < holders { (amount + holders - 1 - rank) / holders } else { 0 }
 }
 
-/// A replica's place in a caller's order, the same in every window, unit and amount: so a caller's
-/// home stays.
-pub(super) fn place(hash: u64, caller: CallerId) -> u64 {
-    mix(hash ^ caller.bits() as u64)
+/// Returns the value by which rendezvous hashing orders replicas for a caller, lowest first. It does not depend on the
+/// window, unit or amount, so a caller keeps its primary.
+pub(super) fn rendezvous_score(replica_hash: u64, caller: CallerId) -> u64 {
+    mix(replica_hash ^ caller.bits() as u64)
 }

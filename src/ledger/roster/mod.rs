@@ -36,7 +36,7 @@ use crate::quota::{EPSILON, MAX_LEAD, StableHash, Timestamp};
 pub use self::absence::Absence;
 pub(crate) use self::fleet::Fleet;
 pub(crate) use self::fleet::Seats;
-pub(crate) use self::handoff::{Holders, Leaving, Shared};
+pub(crate) use self::handoff::{Leaving, Shared};
 pub use self::place::Place;
 pub use self::report::{Blocked, ForgetError, Gone, Proof, RosterNote};
 pub use self::settings::{Directory, FirstWindow, MAX_MEMBERS, OnSilence, RosterSettings};
@@ -177,9 +177,6 @@ pub struct Roster {
     /// The latest time from which any departed or dead member takes no more shares: the maximum of the members' `gone`
     /// fields.
     latest_gone: Timestamp,
-    /// The latest departure time (`gone`) of any replica whose entry has been deleted from the member list. For windows
-    /// that start before this time, the members are no longer known.
-    forgotten: Timestamp,
     message: Option<Arc<RosterMessage>>,
     /// Cached hash of the roster. Cleared on every change.
     digest: Option<u64>,
@@ -220,7 +217,6 @@ impl Roster {
             own_revision: 1,
             changes: BTreeMap::new(),
             latest_gone: Timestamp::ZERO,
-            forgotten: Timestamp::ZERO,
             message: None,
             digest: None,
             digest_cutoff: Timestamp::ZERO,
