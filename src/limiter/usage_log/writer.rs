@@ -90,6 +90,8 @@ struct Control {
 struct SyncState {
     synced_at: Instant,
     is_folder_synced: bool,
+    /// The file had damaged blocks at startup, and has not been rewritten yet.
+    is_damaged: bool,
 }
 
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -244,9 +246,9 @@ impl Writer {
     }
 
     fn keep_syncing(&self) {
-        let mut state = SyncState { synced_at: Instant::now(), is_folder_synced: false };
+        let is_damaged = self.status().damaged_blocks > 0;
+        let mut state = SyncState { synced_at: Instant::now(), is_folder_synced: false, is_damaged };
         let (mut retry_at, mut retry_delay) = (Instant::now(), SYNC_EVERY);
-        let mut is_damaged = self.status().damaged_blocks > 0;
         loop {
             let is_idle = |control: &mut Control| !control.is_closed && control.synced == control.appended;
             let waited = self.progress.wait_timeout_while(lock(&self.control), SYNC_EVERY, is_idle);
@@ -260,12 +262,12 @@ impl Writer {
             self.sync(&mut state);
             let has_failed = lock(&self.control).health.has_failed();
             let is_due = match is_flushing {
-                true => has_failed || is_damaged,
-                false => Instant::now() >= retry_at && (has_failed || is_damaged || self.is_mostly_obsolete()),
+                true => has_failed || state.is_damaged,
+                false => Instant::now() >= retry_at && (has_failed || state.is_damaged || self.is_mostly_obsolete()),
             };
             if is_due {
                 match self.rewrite(&mut state) {
-                    Ok(()) => (is_damaged, retry_delay) = (false, SYNC_EVERY),
+                    Ok(()) => (state.is_damaged, retry_delay) = (false, SYNC_EVERY),
                     Err(error) => {
                         self.fail(&error);
                         (retry_at, retry_delay) = (Instant::now() + retry_delay, MAX_RETRY_DELAY.min(retry_delay * 2));
@@ -369,7 +371,7 @@ impl Writer {
         check(&mut self.files())
     }
 
-    /// Keeps syncing the current file on schedule, and completes flushes with it if it has every row.
+    /// Keeps syncing the current file on schedule, and completes flushes with it if it is intact and has every row.
     fn sync_during_rewrite(&self, state: &mut SyncState) {
         let control = lock(&self.control);
         let (appended, is_flushing) = (control.appended, control.appended > control.synced);
@@ -377,7 +379,7 @@ impl Writer {
         if is_flushing || state.synced_at.elapsed() >= SYNC_EVERY {
             self.sync(state);
             let has_failed = lock(&self.control).health.has_failed();
-            if !has_failed {
+            if !has_failed && !state.is_damaged {
                 self.finish_flush(appended);
             }
         }
