@@ -94,7 +94,7 @@ pub(crate) struct Reply {
     pub(super) key: AccountKey,
     pub(super) row: Row,
     pub(super) loan: Option<Loan>,
-    /// The credit that the sender still has.
+    /// The credit that the sender still has, plus its other loans that may not have arrived.
     pub(super) credit: u64,
     /// What the sender's requests in flight have reserved.
     pub(super) in_flight: u64,

@@ -6,6 +6,10 @@ use super::key::PodId;
 use super::rule::{Own, Row};
 use crate::quota::Timestamp;
 
+/// How long after a request for a loan a pod proposes nothing new, and how long a series of requests can delay that.
+const PAUSE: Duration = Duration::from_millis(100);
+const MAX_PAUSE: Duration = Duration::from_secs(1);
+
 /// Identifies a request that is waiting.
 pub(crate) type Ticket = u64;
 
@@ -26,6 +30,8 @@ pub(super) struct Open {
     pub(super) own: Own,
     /// The position in the stream of this pod's open proposal.
     pub(super) proposal: Option<u64>,
+    /// A peer has objected to the open proposal. It is repeated once all have replied.
+    pub(super) is_objected: bool,
     /// The rows with which peers have objected since the last confirmation. Proposals include them.
     pub(super) objections: Vec<Row>,
     /// What this pod's requests in flight have reserved.
@@ -39,6 +45,9 @@ pub(super) struct Open {
     pub(super) kept: Temporary<u64>,
     /// Recent refunds that had no permit. Another pod may have refunded the same usage at the same time.
     pub(super) unmatched: Temporary<u64>,
+    /// When this pod stopped proposing new usage, and when it resumes. A proposal shrinks the other shares before it
+    /// enlarges this one, so with proposals under way a borrower cannot collect all that is left.
+    pub(super) pause: Option<(Timestamp, Timestamp)>,
     /// When this account is next due in the queue of timers.
     pub(super) timer: Option<Timestamp>,
 }
@@ -118,9 +127,20 @@ impl Open {
         self.round.as_ref().is_some_and(|round| round.want > 0)
     }
 
+    /// Stops new proposals, because some pod is borrowing.
+    pub(super) fn pause_proposals(&mut self, now: Timestamp) {
+        let since = self.pause.map_or(now, |(since, _)| since);
+        self.pause = Some((since, now.plus(PAUSE).min(since.plus(MAX_PAUSE))));
+    }
+
+    pub(super) fn paused_until(&self, now: Timestamp) -> Option<Timestamp> {
+        self.pause.map(|(_, until)| until).filter(|until| now < *until)
+    }
+
     /// Returns the next time at which something expires or must be retried.
     pub(super) fn next_deadline(&self, now: Timestamp) -> Option<Timestamp> {
-        let temporary = [self.survey.until(now), self.kept.until(now), self.unmatched.until(now)];
+        let temporary =
+            [self.survey.until(now), self.kept.until(now), self.unmatched.until(now), self.paused_until(now)];
         let retry = self.round.as_ref().map(|round| round.retry_at);
         self.waiters.iter().map(|waiter| waiter.until).chain(retry).chain(temporary.into_iter().flatten()).min()
     }

@@ -7,7 +7,7 @@ use super::{Replica, Urgency};
 use crate::usage::key::{AccountKey, PodId};
 use crate::usage::loans::Lent;
 use crate::usage::message::{Message, Reply};
-use crate::usage::open::{Open, Purpose, Rejection, Round, Totals, Waiter};
+use crate::usage::open::{Open, Purpose, Rejection, Round, Temporary, Totals, Waiter};
 use crate::usage::rule::clamp;
 
 impl Replica {
@@ -131,6 +131,12 @@ impl Replica {
                 self.open.entry(key).or_default().own.credit += available;
             }
         }
+        if want > 0 {
+            let open = self.open.entry(key).or_default();
+            open.pause_proposals(self.now);
+            // The loans will show in the lenders' rows before they arrive, so the figures no longer prove a shortage.
+            open.survey = Temporary::default();
+        }
         let backoff = match before {
             Some(before) if !before.has_loan && self.now >= before.retry_at => before.backoff * 2,
             Some(before) if !before.has_loan => before.backoff,
@@ -162,7 +168,9 @@ impl Replica {
             && let Some(peer) = self.members.peers.get_mut(&to)
         {
             peer.loans.lent.insert(number, Lent { ask, key, amount });
-            self.lending.insert(key);
+        }
+        if let Some(open) = self.open.get_mut(&key).filter(|_| want > 0) {
+            open.pause_proposals(self.now);
         }
         self.send_reply(to, number, (ask, key));
         self.service(key);
@@ -184,7 +192,9 @@ impl Replica {
         let ranks_first = key.position_of(self.members.me) < key.position_of(to);
         let is_busy = is_joining || (ranks_first && open.is_some_and(Open::is_borrowing));
         let (credit, in_flight) = open.map_or((0, 0), |open| (open.own.credit, open.in_flight));
-        let row = self.table.row(&key, self.members.writer());
+        let lent = self.members.peers.values().flat_map(|peer| &peer.loans.lent);
+        let in_transit = lent.filter(|(other, lent)| lent.key == key && **other != number).map(|(_, lent)| lent.amount);
+        let (credit, row) = (in_transit.fold(credit, u64::saturating_add), self.table.row(&key, self.members.writer()));
         self.outbox.push_back((to, Message::Reply(Reply { ask, key, row, loan, credit, in_flight, is_busy })));
     }
 

@@ -90,6 +90,7 @@ impl Replica {
             let writer = self.members.writer();
             let has_pending = |key: &&AccountKey| self.read(key, |rows, own| own.pending(rows, writer) > 0);
             self.unsettled = self.open.keys().filter(has_pending).copied().collect();
+            self.parked.extend(&self.unsettled);
         }
         self.review(has_changed);
     }

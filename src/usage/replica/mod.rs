@@ -103,9 +103,6 @@ pub(crate) struct Replica {
     parked: BTreeSet<AccountKey>,
     /// The accounts with pending usage that was checked against a share among fewer members.
     unsettled: BTreeSet<AccountKey>,
-    /// The accounts from which this pod has lent since the last tick. They propose nothing new until the next one: a
-    /// proposal shrinks the other shares before it enlarges this one, so the borrower would never get all that is left.
-    lending: BTreeSet<AccountKey>,
     /// The accounts with an open proposal, by its position in the stream.
     proposals: BTreeMap<u64, AccountKey>,
     timers: BTreeSet<(Timestamp, AccountKey)>,
@@ -136,7 +133,6 @@ impl Replica {
             changed: BTreeSet::new(),
             parked: BTreeSet::new(),
             unsettled: BTreeSet::new(),
-            lending: BTreeSet::new(),
             proposals: BTreeMap::new(),
             timers: BTreeSet::new(),
             stream: Stream::default(),
@@ -176,7 +172,6 @@ impl Replica {
     pub(crate) fn handle_tick(&mut self, now: Timestamp) {
         self.advance(now);
         self.sweep(ACCOUNTS_PER_TICK);
-        std::mem::take(&mut self.lending).into_iter().for_each(|key| self.service(key));
         self.resume_parked();
         self.resend_updates();
         self.resend_loans();
@@ -315,9 +310,11 @@ impl Replica {
         if pending == 0 {
             self.confirm(key);
         }
+        let has_more = pending > 0 && self.may_propose_more(&key);
         let Some(open) = self.open.get_mut(&key) else { return };
         // A pod without a share needs no confirmation, because its peers count all of its usage.
-        let needs_proposal = pending > 0 && open.proposal.is_none() && !self.members.view.is_retired;
+        let needs_proposal =
+            (has_more || open.own.has_proposed()) && open.proposal.is_none() && !self.members.view.is_retired;
         if self.members.is_healthy {
             self.changed.extend(needs_proposal.then_some(key));
         } else if needs_proposal || open.own.credit > 0 {

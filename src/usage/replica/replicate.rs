@@ -25,7 +25,7 @@ impl Replica {
         let writer = self.members.writer();
         for key in std::mem::take(&mut self.changed) {
             let position = self.stream.push(key);
-            let raises = !self.lending.contains(&key) || self.unsettled.contains(&key);
+            let raises = self.may_propose_more(&key);
             let is_needed =
                 self.read(&key, |rows, own| own.has_proposed() || (raises && own.pending(rows, writer) > 0));
             let Some(open) = self.open.get_mut(&key).filter(|open| is_needed && open.proposal.is_none()) else {
@@ -35,12 +35,17 @@ impl Replica {
                 self.parked.insert(key);
                 continue;
             }
-            open.proposal = Some(position);
+            (open.proposal, open.is_objected) = (Some(position), false);
             self.proposals.insert(position, key);
             if raises {
                 self.propose(key);
             }
         }
+    }
+
+    /// Returns whether usage that has not been proposed yet may be. A joining pod does not wait for a pause to end.
+    pub(super) fn may_propose_more(&self, key: &AccountKey) -> bool {
+        self.unsettled.contains(key) || self.open.get(key).is_none_or(|open| open.paused_until(self.now).is_none())
     }
 
     /// Sends the changes that may not wait for the next tick.
@@ -148,8 +153,7 @@ impl Replica {
             if let Some(open) = self.open.get_mut(&key).filter(|open| applies(open)) {
                 open.objections.retain(|old| old.writer != row.writer);
                 open.objections.push(row);
-                self.withdraw(key);
-                self.hurry(Urgency::Everybody);
+                open.is_objected = open.proposal.is_some();
             }
             self.service(key);
         }
@@ -163,9 +167,14 @@ impl Replica {
         self.send_new(from);
         let accepted = self.members.others().map(|peer| peer.cursor.acked).min().unwrap_or(0);
         while let Some((_, &key)) = self.proposals.first_key_value().filter(|(position, _)| **position <= accepted) {
-            self.confirm(key);
+            let is_objected = self.open.get(&key).is_some_and(|open| open.is_objected);
+            if is_objected {
+                self.withdraw(key)
+            } else {
+                self.confirm(key)
+            }
             self.service(key);
-            if self.open.get(&key).is_some_and(|open| !open.waiters.is_empty()) || self.unsettled.contains(&key) {
+            if is_objected || self.open.get(&key).is_some_and(|open| !open.waiters.is_empty()) {
                 self.hurry(Urgency::Everybody);
             }
         }
@@ -189,6 +198,7 @@ impl Replica {
         let writer = self.members.writer();
         if let Some(open) = self.open.get_mut(&key) {
             self.table.edit((key, writer), false, |rows| open.own.propose(rows, writer));
+            open.pause = open.pause.filter(|(_, until)| self.now < *until);
         }
     }
 

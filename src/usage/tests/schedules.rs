@@ -122,7 +122,44 @@ fn burst(seed: u64, cost: u64) -> (u64, bool) {
     (fleet.reserved[&account(1)], fleet.pods.iter().any(|pod| pod.rejected.contains(&Rejection::Unavailable)))
 }
 
+/// Lets one pod reserve half of what is left, several times, and then all of it. Messages take up to 4 ms, and the pods
+/// tick at different times. Returns how long the slowest request took, in ms.
+fn reserve_everything(seed: u64) -> u64 {
+    let random = &mut Random(mix(seed));
+    let (pods, limit) = (3 + random.below(8), 1 << 30);
+    let mut fleet = Fleet::new(pods);
+    let phases: Vec<u64> = (0..pods).map(|_| random.below(100) as u64).collect();
+    let halves = 1 + random.below(12);
+    let waits = (1..=halves).chain([halves]).map(|shift| {
+        fleet.send(0, Request { key: account(1), limit, cost: limit >> shift, may_wait: true });
+        let began = fleet.now;
+        while !fleet.pods[0].waiting.is_empty() {
+            fleet.pass(1);
+            (0..pods)
+                .filter(|pod| fleet.now.unix_ms() % 100 == phases[*pod])
+                .collect::<Vec<_>>()
+                .into_iter()
+                .for_each(|pod| fleet.tick(pod));
+            let is_due = fleet.now.unix_ms().is_multiple_of(4);
+            let (due, later) =
+                std::mem::take(&mut fleet.network).into_iter().partition(|_| is_due || random.below(3) == 0);
+            fleet.network = later;
+            Vec::into_iter(due).for_each(|message| fleet.deliver(message));
+        }
+        fleet.now.since(began).as_millis() as u64
+    });
+    let slowest = waits.max().unwrap();
+    assert_eq!(fleet.reserved[&account(1)], limit);
+    slowest
+}
+
 proptest::proptest! {
+    #[test]
+    fn request_for_all_that_is_left_is_served_in_a_few_rounds(seed: u64) {
+        let slowest = reserve_everything(seed);
+        proptest::prop_assert!(slowest <= 200, "{slowest} ms");
+    }
+
     #[test]
     fn burst_gets_exactly_the_limit(seed: u64, cost in proptest::sample::select(&[1, 7, 1_000_000][..])) {
         proptest::prop_assert_eq!(burst(seed, cost), (50 * cost, false));
