@@ -200,7 +200,7 @@ impl Callers {
     }
 
     /// Sets the maximum number of callers tracked per window. The default is
-    /// [`DEFAULT_CALLERS`](crate::DEFAULT_CALLERS). Each caller takes about 200 bytes, and twice that for two seconds
+    /// [`DEFAULT_CALLERS`]. Each caller takes about 200 bytes, and twice that for two seconds
     /// of each window.
     #[must_use]
     pub fn at_most(self, callers: usize) -> Self {
