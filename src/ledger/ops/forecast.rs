@@ -71,7 +71,11 @@ impl Ledger {
         let starts = 1 + end.since(next.start()).as_millis() / length.as_millis().max(1);
         let replicas = self.replicas_in(None, next).max(1);
         let amount = self.scale_to_provider(key, state.key.quota, state.slices.amount, next.start(), now);
-        let new = u128::from(amount / replicas) * starts;
+        let new = match amount / replicas {
+            // Only some replicas get a share of so small a limit, and the others fetch it from them.
+            0 => (u128::from(amount) * starts).div_ceil(u128::from(replicas)),
+            share => u128::from(share) * starts,
+        };
         new.min(u128::from(state.slices.max_spendable())) as u64
     }
 

@@ -11,6 +11,7 @@ use crate::ledger::Ledger;
 use crate::ledger::message::{Message, ReplicaId, RequestKind, RightsRequest, Target};
 use crate::ledger::peers::index::ReplicaIndex;
 use crate::ledger::queue::AdmissionRequest;
+use crate::ledger::roster::Roster;
 use crate::ledger::tuning::{MAX_RETRY_INTERVAL_MS, MAX_TRANSFER_WAIT};
 use crate::quota::{ClassId, ClassNo, Key, KeyNo, LimitNo, Shape, Timestamp, Window};
 
@@ -47,6 +48,8 @@ struct Donor {
     hint: u64,
     /// The rate at which this peer's own clients request quota, in units per second.
     demand: u64,
+    /// Whether the peer may have nothing: it has not reported, and the limit is too small to give each replica a share.
+    is_doubtful: bool,
 }
 
 impl Ledger {
@@ -297,7 +300,8 @@ impl Ledger {
     }
 
     /// Returns those of `peers` that have quota to transfer. A peer that has not reported on this window is assumed to
-    /// have an even share, because it takes its share when it receives our request.
+    /// have an even share, because it takes its share when it receives our request. If that rounds down to zero, it is
+    /// assumed to have one unit, because some peers do. Its reply corrects the assumption.
     fn donors<'a>(
         &'a self,
         key: KeyNo,
@@ -323,8 +327,9 @@ impl Ledger {
         peers.iter().filter(move |_| escrow).filter_map(move |(actor, id)| {
             while rows.next_if(|row| row.peer < *actor).is_some() {}
             let row = rows.next_if(|row| row.peer == *actor);
-            let hint =
-                row.map_or_else(|| if self.roster.is_gone(*id) { 0 } else { *even }, |row| row.spendable.max(0) as u64);
+            let assumed = || if self.roster.is_gone(*id) { 0 } else { (*even).max(1) };
+            let hint = row.map_or_else(assumed, |row| row.spendable.max(0) as u64);
+            let is_doubtful = row.is_none() && *even == 0;
             let can = class_shares.and_then(|class_shares| class_shares.can_take_at(*actor, class?));
             let hint = can.map_or(hint, |can| can.min(hint));
             let demand = row.map_or(0, |row| u64::from(row.demand));
@@ -332,7 +337,7 @@ impl Ledger {
             // amount does not matter.
             let other = others.get(&(*id, own.quota.unit())).and_then(|other| other.quota);
             let is_same = other.is_none_or(|quota| Shape::of(&Key { quota, ..own }) == Shape::of(&own));
-            (hint > 0 && is_same).then_some(Donor { actor: *actor, id: *id, hint, demand })
+            (hint > 0 && is_same).then_some(Donor { actor: *actor, id: *id, hint, demand, is_doubtful })
         })
     }
 
@@ -361,21 +366,22 @@ impl Ledger {
         peers: &[Reachable],
         now: Timestamp,
     ) {
-        let mut donors: Vec<(u64, ReplicaIndex, ReplicaId)> = self
+        let mut donors: Vec<Donor> = self
             .donors(key, window, Some(wanted.class).filter(|_| wanted.kind != RequestKind::Debt), peers)
             .filter(|donor| !self.has_outstanding_request(key, window, donor.actor, donor.id, now))
-            .map(|donor| (donor.hint, donor.actor, donor.id))
             .collect();
-        let plenty: Vec<_> =
-            donors.iter().filter(|(hint, ..)| *hint >= wanted.need.saturating_mul(2)).copied().collect();
+        let plenty: Vec<_> = donors.iter().filter(|donor| donor.hint >= wanted.need.saturating_mul(2)).collect();
         if plenty.len() >= 2 {
-            let (_, actor, id) = plenty[self.random.below(plenty.len() as u64) as usize];
+            let Donor { actor, id, .. } = *plenty[self.random.below(plenty.len() as u64) as usize];
             self.send_request(key, window, actor, id, wanted, now);
             return;
         }
-        donors.sort_unstable_by_key(|(hint, actor, _)| (std::cmp::Reverse(*hint), *actor));
+        // Ask doubtful peers last, and in order of rank, because the lowest ranks are the ones that get a share.
+        let own = self.limits.keys[key].key;
+        let rank = |donor: &Donor| donor.is_doubtful.then(|| Roster::rank_order(donor.id, &own, window));
+        donors.sort_by_cached_key(|donor| (std::cmp::Reverse(donor.hint), rank(donor), donor.actor));
         let mut rest = wanted.need;
-        for (hint, actor, id) in donors.into_iter().take(MAX_DONORS) {
+        for Donor { hint, actor, id, .. } in donors.into_iter().take(MAX_DONORS) {
             let need = rest.min(hint);
             let want = wanted.want - (wanted.need - need);
             self.send_request(key, window, actor, id, RequestParams { need, want, ..wanted }, now);

@@ -3,6 +3,7 @@
 //! Taking a share *freezes* the window. Invariant: the members of a frozen window never change on this replica.
 
 use super::{Roster, hash_of};
+use crate::ledger::message::ReplicaId;
 use crate::quota::{Key, StableHash, Timestamp, Window};
 
 /// The number of replicas that share a window, and this replica's rank among them.
@@ -78,6 +79,11 @@ impl Roster {
         replicas += silent;
         let ranked = silent == 0 && self.given_up_ids.is_empty() && start >= self.ranked_from;
         Some(Place { replicas, rank: ranked.then_some(rank) })
+    }
+
+    /// Returns a value that sorts replicas by their rank in a window.
+    pub(crate) fn rank_order(id: ReplicaId, key: &Key, window: Window) -> u64 {
+        order(hash_of(id), key, window)
     }
 
     /// After a restart, rules out shares of windows that start at or before `frozen`, because the previous process took
