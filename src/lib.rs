@@ -39,6 +39,7 @@
 //! ```
 //!
 //! To limit each user, API key or team separately, see [`Limiter::callers`]. For dollars, see [`Limiter::budgets`].
+//! For requests in flight, see [`Limiter::slots`].
 //!
 //! # Features
 //!
@@ -74,6 +75,7 @@ mod quota;
 #[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod server;
+mod slots;
 #[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod stub;
@@ -94,6 +96,9 @@ pub use ledger::{
 pub use limiter::{
     Acquire, BuildError, Builder, Caller, CallerDenied, CallerPermit, Callers, CallersError, Clock, DEFAULT_CALLERS,
     Handle, Limiter, MAX_PAUSE, Permit, Policy, UnknownDeployment, UsageLogStatus,
+};
+pub use limiter::{
+    AcquireSlot, CallerSlots, MAX_PARALLEL_REQUESTS, Slot, SlotDenied, SlotReason, SlotStatus, Slots, SlotsError,
 };
 pub use limiter::{
     Budget, BudgetAccount, BudgetAmount, BudgetDenied, BudgetError, BudgetPermit, BudgetReason, BudgetStanding, Budgets,

@@ -5,13 +5,22 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The modules without I/O, and what each may import besides the standard library (see ARCHITECTURE.md).
-const PURE: [(&str, &[&str]); 5] = [
+const PURE: [(&str, &[&str]); 6] = [
     ("src/quota", &["crate::quota::", "thiserror::"]),
     ("src/wallet", &["crate::wallet::", "crate::quota::"]),
+    ("src/slots", &["crate::slots::", "crate::quota::"]),
     ("src/usage", &["crate::usage::", "crate::quota::"]),
     (
         "src/ledger",
-        &["crate::ledger::", "crate::usage::", "crate::wallet::", "crate::quota::", "crdts::", "thiserror::"],
+        &[
+            "crate::ledger::",
+            "crate::usage::",
+            "crate::slots::",
+            "crate::wallet::",
+            "crate::quota::",
+            "crdts::",
+            "thiserror::",
+        ],
     ),
     ("src/callers", &["crate::callers::", "crate::ledger::", "crate::wallet::", "crate::quota::"]),
 ];
@@ -32,10 +41,11 @@ const LEDGER_COMPONENTS: [(&str, &str); 10] = [
 
 /// The top-level modules, lowest layer first. Each may import only those before it. `command` is a separate crate that
 /// imports the library.
-const LAYERS: [&str; 15] = [
+const LAYERS: [&str; 16] = [
     "quota",
     "wallet",
     "usage",
+    "slots",
     "ledger",
     "callers",
     "limiter",

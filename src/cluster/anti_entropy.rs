@@ -549,7 +549,7 @@ impl Socket for Channel {
 
 const WIRE: &str = "wire";
 
-/// Announces that a replica replicates the usage of long per-caller windows.
+/// Announces that a replica has the protocols for long per-caller windows and for slots.
 const USAGE: &str = "usage";
 
 const ROSTER: &str = "roster";

@@ -330,8 +330,9 @@ impl Cluster {
     /// departure. Returns when everything is transferred and every reachable peer has acknowledged the departure. The
     /// port is then closed.
     ///
-    /// This does not wait for requests in flight, and their later refunds are lost until the window ends. If there are
-    /// any, call [`Cluster::hand_over`], wait for them, and then call this. Use a timeout, because peers may not reply.
+    /// This waits until every [`Slot`](crate::Slot) has been dropped, because peers count slots only while this pod is
+    /// a member. It does not wait for other requests in flight, and their later refunds are lost until the window ends. If
+    /// there are any, call [`Cluster::hand_over`], wait for them, and then call this. Use a timeout, because peers may not reply.
     ///
     /// # Cancel safety
     /// If cancelled, the pod continues to leave until the [`Cluster`] is dropped. Another call waits for the same

@@ -27,7 +27,7 @@
 //!            32 digest:8
 //!            33 totals (see totals.rs) | 34 seat, 35 heir (see seat.rs)
 //!            36 class:4 of the request before it | 37 shares (see shares.rs)
-//!            38 limit:8 until | 39 usage (see src/usage/codec.rs)
+//!            38 limit:8 until | 39 usage (see src/usage/codec.rs) | 40 slots (see src/slots/message.rs)
 //! ```
 //!
 //! A row for a quota of 100,000 tokens per minute takes 55 bytes in version 1. In version 2 it takes 39 if it is the
@@ -98,9 +98,10 @@ impl Writer {
                 self.previous_update = Some((totals.key, totals.window));
             }
             Message::Seat(seat) => self.write_addition(TAG_SEAT, &seat::encode_assignment(seat), out),
-            Message::Heir(of) => match message.to_usage() {
-                Some(bytes) => self.write_addition(TAG_USAGE, &bytes, out),
-                None => self.write_addition(TAG_HEIR, &seat::encode_takeovers(of), out),
+            Message::Heir(of) => match (message.to_usage(), message.to_slots()) {
+                (Some(bytes), _) => self.write_addition(TAG_USAGE, &bytes, out),
+                (_, Some(bytes)) => self.write_addition(TAG_SLOTS, &bytes, out),
+                _ => self.write_addition(TAG_HEIR, &seat::encode_takeovers(of), out),
             },
             Message::RequestFor(class, request) => {
                 put_request(request, out);
@@ -210,6 +211,7 @@ pub fn decode(version: u8, sender: ReplicaId, payload: &[u8]) -> Result<Vec<Mess
                     },
                     TAG_PAUSE => Message::Pause(fields.limit()?, fields.timestamp()?),
                     TAG_USAGE => Message::from_usage(fields.0),
+                    TAG_SLOTS => Message::from_slots(fields.0),
                     _ => continue,
                 }
             }
@@ -236,6 +238,7 @@ const TAG_CLASS: u8 = 36;
 const TAG_SHARES: u8 = 37;
 const TAG_PAUSE: u8 = 38;
 const TAG_USAGE: u8 = 39;
+const TAG_SLOTS: u8 = 40;
 
 /// The first version in which usage records (rows) omit fields that the receiver can infer.
 const SHORT_ROWS: u8 = 2;

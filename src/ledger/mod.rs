@@ -89,7 +89,7 @@ pub use self::peers::config::{Configuration, MAX_TOLD};
 use self::peers::index::{ReplicaIndex, ReplicaIndices};
 use self::peers::liveness::Peers;
 use self::peers::outbox::SendQueue;
-use self::peers::usage_support::UsageSupport;
+use self::peers::support::PeerSupport;
 use self::persist::Checkpoint;
 use self::queue::WaitQueues;
 pub(crate) use self::queue::{Admission, AdmissionRequest, Ticket, WaitPolicy};
@@ -105,6 +105,7 @@ pub use self::{
     queue::estimate::UsageEstimate as Outlook,
 };
 use crate::quota::LimitNo;
+use crate::slots::Replica as SlotsReplica;
 use crate::usage::Replica;
 use crate::wallet::Counter;
 
@@ -131,7 +132,11 @@ pub struct Ledger {
     mailbox: CallerMailbox,
     /// The usage of per-caller windows that are longer than a minute.
     usage: Replica,
-    usage_support: UsageSupport,
+    /// The limits on requests in flight.
+    slots: SlotsReplica,
+    /// When `slots` last got the view of the fleet. `None` while neither this replica nor a peer has such a limit.
+    slots_viewed_at: Option<Timestamp>,
+    support: PeerSupport,
     /// The quotas with such windows that have been defined here, with the names of their limits.
     long_quotas: BTreeMap<LongQuota, Arc<str>>,
     /// Whether this replica has checked if the fleet started without any usage, which it logs.
@@ -169,7 +174,9 @@ impl Ledger {
             outbox: SendQueue::new(),
             mailbox: CallerMailbox::default(),
             usage: Replica::new(me.bits(), now),
-            usage_support: UsageSupport::default(),
+            slots: SlotsReplica::new(me.bits()),
+            slots_viewed_at: None,
+            support: PeerSupport::default(),
             long_quotas: BTreeMap::new(),
             has_checked_usage: false,
             is_state_closed: false,
@@ -204,6 +211,9 @@ impl Ledger {
         }
         if let Some(bytes) = message.to_usage() {
             return self.receive_usage(from, &bytes, now);
+        }
+        if let Some(bytes) = message.to_slots() {
+            return self.receive_slots(from, &bytes, now);
         }
         match message {
             Message::Row(row) => self.handle_row(from, &row, now),
@@ -283,6 +293,7 @@ impl Ledger {
     /// Rejects queued requests that have timed out, and asks peers for quota again for the others.
     pub fn handle_timeout(&mut self, now: Timestamp) {
         self.usage.handle_timeout(now);
+        self.expire_slots(now);
         let now = self.time.advance(now);
         for limit in self.queues.limits() {
             self.serve(limit, now);
@@ -326,12 +337,13 @@ impl Ledger {
         self.time.interval = interval;
         self.actors.rename_me(me);
         self.usage.attach(me.bits());
+        self.slots.attach(me.bits());
         for key in self.limits.active.clone() {
             self.discard_persisted(key);
             self.limits.keys[key].forfeit_rights();
         }
         self.on_roster_change(now);
-        self.update_usage_view(now);
+        self.update_views(now);
         Ok(())
     }
 
@@ -353,7 +365,8 @@ impl Ledger {
         self.attached = false;
         self.queues.is_driven = false;
         self.usage.end_waiting();
-        self.update_usage_view(now);
+        self.slots.end_waiting();
+        self.update_views(now);
         for limit in self.queues.limits() {
             self.expire_all(limit, now);
         }
@@ -402,7 +415,7 @@ impl Ledger {
         if self.roster.peers().any(|(id, _)| self.is_reachable(id, now)) {
             self.schedule_departure(now);
             self.announce(now);
-            self.update_usage_view(now);
+            self.update_views(now);
         }
     }
 
@@ -420,7 +433,7 @@ impl Ledger {
         self.hand_off_callers(now);
         self.publish_rows();
         self.announce(now);
-        self.update_usage_view(now);
+        self.update_views(now);
     }
 
     /// Marks a replica as dead on an operator's instruction. `target` is its id, or a discovered address that has never
@@ -444,12 +457,12 @@ impl Ledger {
 
     /// Returns the next message to send.
     pub fn poll_transmit(&mut self) -> Option<Transmit> {
-        self.outbox.next().or_else(|| self.poll_usage_transmit())
+        self.outbox.next().or_else(|| self.poll_slots_transmit()).or_else(|| self.poll_usage_transmit())
     }
 
     /// Returns whether any messages are waiting to be sent.
     pub fn has_transmits(&self) -> bool {
-        !self.outbox.is_empty() || self.usage.has_transmits()
+        !self.outbox.is_empty() || self.usage.has_transmits() || self.slots.has_transmits()
     }
 
     /// Returns the next event to log.
@@ -460,7 +473,7 @@ impl Ledger {
     /// Returns when [`Ledger::handle_timeout`] must be called next, apart from regular ticks.
     pub fn poll_timeout(&self) -> Option<Timestamp> {
         let queues = self.queues.limits().into_iter().filter_map(|limit| self.next_deadline(limit));
-        queues.chain(self.mailbox.due()).chain(self.usage.poll_timeout()).min()
+        queues.chain(self.mailbox.due()).chain(self.usage.poll_timeout()).chain(self.slots.poll_timeout()).min()
     }
 
     /// Returns the next queued request that has been admitted or rejected, or needs a fresh usage estimate.
@@ -488,6 +501,12 @@ impl Ledger {
         for note in self.roster.take_notes() {
             self.notes.add(Note::Roster(note));
         }
+    }
+
+    /// Passes the members and their reachability to the protocols that keep their own view of the fleet.
+    fn update_views(&mut self, now: Timestamp) {
+        self.update_usage_view(now);
+        self.update_slots_view(now);
     }
 
     /// Returns the 16-bit index that stands for a replica's id in this ledger, assigning one if needed. `None` if all

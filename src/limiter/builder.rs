@@ -13,6 +13,7 @@ use super::callers::Registry;
 use super::error::BuildError;
 use super::policy::Policy;
 use super::shared::{Clock, ClockSource, Core, Inner, Limiter};
+use super::slots::SlotsError;
 use super::state::StateFile;
 use super::usage_log::UsageLog;
 use crate::ledger::{Class, DEFAULT_CLASS, Ledger, MAX_CLASSES, Mode, Quota, ReplicaId, WindowKind};
@@ -24,6 +25,7 @@ pub struct Builder {
     deployments: Vec<(String, Vec<Quota>, Policy)>,
     classes: BTreeMap<String, Vec<Class>>,
     guarantees: BTreeMap<String, BTreeMap<String, f64>>,
+    max_parallel_requests: BTreeMap<String, u32>,
     clock: Option<Box<dyn Clock>>,
     seed: Option<u64>,
     node: String,
@@ -111,6 +113,18 @@ impl Builder {
         self
     }
 
+    /// Limits a deployment's requests in flight across the fleet, to a number from 1 to 1,000,000. Each request must
+    /// hold one of its [slots](Limiter::slots).
+    ///
+    /// Such a deployment needs no quota, and is added with the default [`Policy`] if you do not add it yourself.
+    /// Deployments that share a limit also share its slots, so you only need to set this on one. [`Mode::Observe`]
+    /// counts requests without rejecting them, and all other modes are strict.
+    #[must_use]
+    pub fn max_parallel_requests(mut self, deployment: impl Into<String>, limit: u32) -> Self {
+        self.max_parallel_requests.insert(deployment.into(), limit);
+        self
+    }
+
     /// Uses `clock` instead of the system clock.
     #[must_use]
     pub fn clock(mut self, clock: impl Clock) -> Self {
@@ -190,6 +204,8 @@ impl Builder {
             ledger,
             waiters: BTreeMap::new(),
             usage_waiters: BTreeMap::new(),
+            slot_waiters: BTreeMap::new(),
+            slot_limits: BTreeMap::new(),
             usage_log: None,
             known: BTreeMap::new(),
             pauses: BTreeMap::new(),
@@ -212,13 +228,18 @@ impl Builder {
     }
 
     /// Validates the whole configuration before anything is built or changed.
-    pub(super) fn validate(self) -> Result<BTreeMap<String, ValidDeployment>, BuildError> {
+    pub(super) fn validate(mut self) -> Result<BTreeMap<String, ValidDeployment>, BuildError> {
+        let slots = self.validate_slots()?;
         let mut deployments = BTreeMap::new();
         let mut limits: BTreeMap<String, (String, Vec<Quota>, Mode)> = BTreeMap::new();
         for (id, mut quotas, policy) in self.deployments {
             quotas.sort_unstable();
-            check(&id, &quotas, &policy)?;
             let limit = policy.limit_id.clone().unwrap_or_else(|| id.clone());
+            let max_parallel_requests = slots.get(&limit).map(|(_, slots)| *slots);
+            if quotas.is_empty() && max_parallel_requests.is_none() {
+                return Err(BuildError::NoQuota(id));
+            }
+            check(&id, &quotas, &policy)?;
             let known = limits.entry(limit.clone());
             let (first, theirs, mode) = known.or_insert_with(|| (id.clone(), quotas.clone(), policy.mode));
             if *theirs != quotas {
@@ -228,7 +249,14 @@ impl Builder {
                 let modes = (*mode, policy.mode);
                 return Err(BuildError::SharedMode { limit, first: first.clone(), second: id, modes });
             }
-            let settled = ValidDeployment { limit, quotas, policy, classes: Vec::new(), guarantees: Vec::new() };
+            let settled = ValidDeployment {
+                limit,
+                quotas,
+                policy,
+                max_parallel_requests,
+                classes: Vec::new(),
+                guarantees: Vec::new(),
+            };
             if deployments.insert(id.clone(), settled).is_some() {
                 return Err(BuildError::DuplicateDeployment(id));
             }
@@ -263,6 +291,30 @@ impl Builder {
         }
         Ok(deployments)
     }
+
+    /// Adds the deployments that only have `max_parallel_requests`. Returns, by the name of each limit that has slots,
+    /// the deployment that sets them and their number.
+    fn validate_slots(&mut self) -> Result<BTreeMap<String, (String, u32)>, BuildError> {
+        let names = self.deployments.iter().map(|(id, _, policy)| (id.clone(), policy.limit_id.clone()));
+        let names: BTreeMap<String, Option<String>> = names.collect();
+        let mut limits = BTreeMap::new();
+        for (id, slots) in std::mem::take(&mut self.max_parallel_requests) {
+            let invalid = |why| BuildError::Slots { deployment: id.clone(), why };
+            SlotsError::check(slots).map_err(|error| invalid(error.to_string()))?;
+            let limit = names.get(&id).cloned().flatten().unwrap_or_else(|| id.clone());
+            let (first, theirs) = limits.entry(limit).or_insert_with(|| (id.clone(), slots));
+            if *theirs != slots {
+                return Err(invalid(format!(
+                    "max_parallel_requests is {slots}, but it shares its limit with {first:?}, which has {theirs}. Give \
+                     both the same value"
+                )));
+            }
+            if !names.contains_key(&id) {
+                self.deployments.push((id, Vec::new(), Policy::default()));
+            }
+        }
+        Ok(limits)
+    }
 }
 
 /// A validated deployment configuration.
@@ -271,6 +323,7 @@ pub(super) struct ValidDeployment {
     pub(super) limit: String,
     pub(super) quotas: Vec<Quota>,
     pub(super) policy: Policy,
+    pub(super) max_parallel_requests: Option<u32>,
     pub(super) classes: Vec<Class>,
     pub(super) guarantees: Vec<Guarantee>,
 }
@@ -318,9 +371,6 @@ fn guarantees(percents: BTreeMap<String, f64>, classes: &[Class]) -> Result<Vec<
 }
 
 fn check(id: &str, quotas: &[Quota], policy: &Policy) -> Result<(), BuildError> {
-    if quotas.is_empty() {
-        return Err(BuildError::NoQuota(id.to_owned()));
-    }
     if let Some(twice) = quotas.windows(2).find(|pair| pair[0] == pair[1]) {
         return Err(BuildError::DuplicateQuota { deployment: id.to_owned(), quota: twice[0] });
     }

@@ -120,4 +120,13 @@ pub enum BuildError {
         /// The unsupported quota.
         quota: Quota,
     },
+    /// A deployment's limit on requests in flight is invalid.
+    #[error("invalid limit for deployment {deployment:?}: {why}")]
+    #[non_exhaustive]
+    Slots {
+        /// The deployment's id.
+        deployment: String,
+        /// A description of the problem.
+        why: String,
+    },
 }

@@ -18,6 +18,7 @@ mod reconfigure;
 #[cfg(feature = "tower")]
 pub(crate) mod rejections;
 mod shared;
+mod slots;
 mod state;
 pub(crate) mod usage_log;
 
@@ -38,11 +39,14 @@ pub use self::pause::MAX_PAUSE;
 pub use self::permit::Permit;
 pub use self::policy::Policy;
 pub use self::shared::{Clock, Handle, Limiter};
+pub use self::slots::{
+    AcquireSlot, CallerSlots, MAX_PARALLEL_REQUESTS, Slot, SlotDenied, SlotReason, SlotStatus, Slots, SlotsError,
+};
 use self::usage_log::UsageLog;
 pub use self::usage_log::UsageLogStatus;
 use crate::ledger::{
-    ClassStatus, ForgetError, JoinedBefore, Learned, Ledger, LimitId, LongWindows, ReplicaId, RosterSettings, Slot,
-    Status, Timestamp, Unit,
+    ClassStatus, ForgetError, JoinedBefore, Learned, Ledger, LimitId, LongWindows, ReplicaId, RosterSettings, Status,
+    Timestamp, Unit,
 };
 
 impl Limiter {
@@ -149,7 +153,7 @@ impl Limiter {
     pub fn attach(
         &self,
         me: ReplicaId,
-        slot: Slot,
+        slot: crate::ledger::Slot,
         settings: RosterSettings,
         interval: Duration,
     ) -> Result<(), JoinedBefore> {

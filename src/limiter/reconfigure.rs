@@ -28,7 +28,7 @@ impl Limiter {
     ///
     /// Changes take effect as follows. [`LimitStatus::switches`] lists those that are pending.
     ///
-    /// - A changed policy applies immediately.
+    /// - A changed policy or `max_parallel_requests` applies immediately. Requests in flight keep their slots.
     /// - A changed quota applies from the first window that this replica cannot have used yet, which starts up to one
     ///   window plus 2 s later. The old quota is enforced until then, so a rolling reconfiguration of the fleet never
     ///   exceeds the larger of the two limits.
@@ -98,6 +98,8 @@ impl Core {
             }
         }
         self.ledger.configure_only(&limits.values().map(|(limit, _)| *limit).collect::<Vec<_>>());
+        let slots = deployments.values().map(|it| (it.limit.as_str(), it.max_parallel_requests, it.policy.mode));
+        self.configure_slots(slots, now);
         let mut handles = Handles::default();
         for (id, deployment) in deployments {
             let (name, (limit, counters)) = limits.get_key_value(deployment.limit.as_str()).expect("configured above");
@@ -110,6 +112,7 @@ impl Core {
             let pause = self.pauses.entry(LimitId::of(&name)).or_insert_with(|| Arc::new(Pause::new(&name)));
             let pause = Arc::clone(pause);
             let next = Deployment::new(inner, id.clone(), name, limit, counters, deployment.policy, pause);
+            let next = Deployment { max_parallel_requests: deployment.max_parallel_requests, ..next };
             handles.insert(id, self.replace_all(next));
         }
         self.follow_switches();
@@ -181,6 +184,7 @@ impl Deployment {
             Self::new(inner, self.id.clone(), self.name.clone(), self.limit, counters, self.policy.clone(), pause);
         Self {
             class: self.class,
+            max_parallel_requests: self.max_parallel_requests,
             classes: Arc::clone(&self.classes),
             heavy_hitters: self.heavy_hitters.clone(),
             ..same
@@ -193,6 +197,7 @@ impl Deployment {
         self.limit == next.limit
             && Arc::ptr_eq(&self.counters, &next.counters)
             && self.policy == next.policy
+            && self.max_parallel_requests == next.max_parallel_requests
             && self.heavy_hitter_deployment() == next.heavy_hitter_deployment()
             && same_classes.eq(next.classes.iter().map(|(name, of)| (name, Arc::as_ptr(&of.deployment))))
     }

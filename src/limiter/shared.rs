@@ -12,8 +12,8 @@ use super::policy::Policy;
 use super::usage_log::{UsageLog, Writer};
 use crate::ledger::{Admission, Ledger, LimitId, Ticket, Timestamp};
 use crate::quota::{ClassNo, LimitNo};
-use crate::usage;
 use crate::wallet::{BoundaryGuard, Counter, HeavyHitters};
+use crate::{slots, usage};
 
 /// A source of wall-clock time.
 ///
@@ -59,7 +59,11 @@ pub(super) struct Core {
     pub(super) ledger: Ledger,
     pub(super) waiters: BTreeMap<Ticket, Waiter>,
     /// The requests that wait for a long per-caller window.
-    pub(super) usage_waiters: BTreeMap<usage::Ticket, UsageWaiter>,
+    pub(super) usage_waiters: BTreeMap<usage::Ticket, Waiting<usage::Rejection>>,
+    /// The requests that wait for a slot.
+    pub(super) slot_waiters: BTreeMap<slots::RequestId, Waiting<slots::Rejection>>,
+    /// The limits on requests in flight, by whether they are per caller, and by name.
+    pub(super) slot_limits: BTreeMap<(bool, Arc<str>), SlotRecord>,
     /// Set if changed usage is written to the state directory.
     pub(super) usage_log: Option<Arc<Writer>>,
     pub(super) known: Known,
@@ -76,9 +80,37 @@ pub(super) enum Waiter {
     Decided(Admission),
 }
 
-pub(super) enum UsageWaiter {
-    Waiting(Waker),
-    Decided(Result<(), usage::Rejection>),
+/// A request that waits for a long window or a slot.
+pub(super) enum Waiting<E> {
+    Parked(Waker),
+    Decided(Result<(), E>),
+}
+
+impl<E> Waiting<E> {
+    /// Stores the decision, and returns the waker to call.
+    fn decide(&mut self, decision: Result<(), E>) -> Option<Waker> {
+        match std::mem::replace(self, Self::Decided(decision)) {
+            Self::Parked(waker) => Some(waker),
+            Self::Decided(_) => None,
+        }
+    }
+}
+
+/// One definition of a per-caller limit on requests in flight.
+pub(super) struct CallerSlotLimit {
+    pub(super) inner: Arc<Inner>,
+    pub(super) name: Arc<str>,
+    pub(super) limit: u32,
+}
+
+/// What the status needs to know about a limit on requests in flight.
+#[derive(Default)]
+pub(super) struct SlotRecord {
+    /// The number of slots of a deployment.
+    pub(super) configured: Option<u32>,
+    /// The number of slots in each definition of a per-caller limit. A definition counts while it has handles.
+    pub(super) limits: Vec<(u32, Weak<CallerSlotLimit>)>,
+    pub(super) rejected: u64,
 }
 
 pub(super) enum ClockSource {
@@ -119,6 +151,7 @@ pub(super) struct Deployment {
     /// load checks both.
     pub(super) fast_path_margin_ms: AtomicU64,
     pub(super) policy: Policy,
+    pub(super) max_parallel_requests: Option<u32>,
     /// Shared by all deployments of a limit, because the upstream counts them together.
     pub(super) pause: Arc<Pause>,
     /// This deployment's handle for each class, by class name.
@@ -156,6 +189,7 @@ impl Deployment {
             edge,
             fast_path_margin_ms,
             policy,
+            max_parallel_requests: None,
             pause,
             classes,
             heavy_hitters,
@@ -184,10 +218,10 @@ impl Core {
             }
         }
         while let Some((ticket, decision)) = self.ledger.usage_mut().poll_decision() {
-            let Some(waiter) = self.usage_waiters.get_mut(&ticket) else { continue };
-            if let UsageWaiter::Waiting(waker) = std::mem::replace(waiter, UsageWaiter::Decided(decision)) {
-                wake.push(waker);
-            }
+            wake.extend(self.usage_waiters.get_mut(&ticket).and_then(|waiter| waiter.decide(decision)));
+        }
+        while let Some((id, decision)) = self.ledger.poll_slot() {
+            wake.extend(self.slot_waiters.get_mut(&id).and_then(|waiter| waiter.decide(decision)));
         }
         wake.extend(self.usage_log_waker());
         if self.ledger.take_switched() {

@@ -11,7 +11,6 @@
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-mod clock;
 mod codec;
 mod journal;
 mod key;

@@ -5,7 +5,7 @@
 //! number and gets at most one reply.
 
 pub(super) mod caller_update;
-mod usage;
+mod envelope;
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -298,7 +298,7 @@ pub enum Message {
     /// The departed replicas whose per-caller quota the sender took over (wire version 3 and later). By including its
     /// own id, the sender asks the receiver to reply with its list.
     ///
-    /// This variant also carries the encoded messages about long per-caller windows. Pass it on unchanged.
+    /// This variant also carries the encoded messages about long per-caller windows and slots. Pass it on unchanged.
     Heir(Vec<ReplicaId>),
     /// The time until which a limit's upstream wants no requests (wire version 3 and later). The limiter handles it,
     /// and the ledger ignores it.

@@ -39,7 +39,7 @@ impl Ledger {
     /// per-caller limits gets no share of them and is never asked for their quota.
     pub fn handle_versions(&mut self, own: u8, others: &BTreeMap<ReplicaId, u8>) {
         self.mailbox.set_versions(own, others);
-        self.usage_support.assume(others.keys().map(|id| (*id, self.mailbox.is_supported_by(*id) == Some(true))));
+        self.support.assume(others.keys().map(|id| (*id, self.mailbox.is_supported_by(*id) == Some(true))));
     }
 
     /// Returns whether this replica has just started and still lacks what it needs to serve per-caller limits: which

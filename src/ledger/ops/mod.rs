@@ -15,6 +15,7 @@ pub(super) mod receive;
 pub(super) mod relay;
 pub(super) mod rollover;
 pub(super) mod send;
+pub(super) mod slots;
 pub(super) mod standing;
 pub(super) mod status;
 pub(super) mod sum_mode;

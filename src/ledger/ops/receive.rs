@@ -100,7 +100,7 @@ impl Ledger {
             self.send_roster(message.from, now);
         }
         if self.roster.revision() != revision {
-            self.update_usage_view(now);
+            self.update_views(now);
         }
     }
 }

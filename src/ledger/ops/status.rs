@@ -311,6 +311,7 @@ impl Ledger {
             && !self.roster.is_isolated(now)
             && !self.awaits_peer_details(now)
             && !self.awaits_usage(now)
+            && !self.awaits_slots(now)
             && (self.roster.first().is_some()
                 || (self.roster.has_looked() && self.roster.peers().any(|(id, _)| self.is_reachable(id, now))))
     }

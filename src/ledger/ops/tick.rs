@@ -115,6 +115,7 @@ impl Ledger {
                     }
                     self.announce_takeovers(now);
                     self.tick_usage(now);
+                    self.tick_slots(now);
                     let delayed = self.mailbox.tick();
                     self.send_caller_updates(delayed, None);
                     self.relay(now);

@@ -275,6 +275,7 @@ impl Ledger {
         handed_over
             && !self.awaits_last_share(now)
             && self.mailbox.has_handed_over()
+            && self.has_released_slots()
             && self.roster.all_acked(|id| self.is_reachable(id, now))
     }
 

@@ -39,7 +39,7 @@ impl Ledger {
     /// [`Ledger::handle_versions`], which otherwise assumes that peers run the same release.
     #[doc(hidden)]
     pub fn handle_earlier_releases(&mut self, peers: &BTreeSet<ReplicaId>) {
-        self.usage_support.set_unsupported(peers);
+        self.support.set_unsupported(peers);
     }
 
     /// Returns the state of the long per-caller windows, or `None` if the fleet has none.
@@ -70,12 +70,12 @@ impl Ledger {
         let takes_part = self.mailbox.takes_part();
         let peers = self.roster.everybody().filter(|(id, _, gone)| {
             let runs = gone.is_none() || self.peers.was_seen_recently(*id, self.time);
-            runs && takes_part && self.usage_support.of(*id) != Some(false)
+            runs && takes_part && self.support.of(*id) != Some(false)
         });
         let peers = peers.map(|(id, _, gone)| PeerView {
             id: id.bits(),
             is_leaving: gone.is_some(),
-            is_reachable: self.attached && self.usage_support.of(id).is_some() && self.is_reachable(id, now),
+            is_reachable: self.attached && self.support.of(id).is_some() && self.is_reachable(id, now),
         });
         let peers: Vec<PeerView> = peers.collect();
         let reachable = peers.iter().filter(|peer| peer.is_reachable);
@@ -92,7 +92,7 @@ impl Ledger {
 
     /// Runs the periodic work of the usage replica, and warns once if the fleet has started without any usage.
     pub(in crate::ledger) fn tick_usage(&mut self, now: Timestamp) {
-        self.usage_support.retain(|id| self.roster.knows(id));
+        self.support.retain(|id| self.roster.knows(id));
         if self.usage.accounts() > 0 {
             self.usage.wake(self.time.clock); // Peers may need the rows from this pod's log.
         }
@@ -113,7 +113,7 @@ impl Ledger {
     pub(in crate::ledger) fn receive_usage(&mut self, from: ReplicaId, bytes: &[u8], now: Timestamp) {
         let Some(message) = usage::Message::decode(bytes).filter(|_| self.roster.knows(from)) else { return };
         if !self.usage.reaches(from.bits()) {
-            self.usage_support.set_supported(from);
+            self.support.set_supported(from);
             self.usage.wake(self.time.clock);
             self.update_usage_view(now);
         }
@@ -166,7 +166,7 @@ impl Ledger {
     /// Returns whether the peers of this leaving replica have its usage. One whose release is not known yet may be the
     /// only one that stays.
     pub(in crate::ledger) fn has_passed_on_usage(&self, now: Timestamp) -> bool {
-        let is_new = |id: ReplicaId| self.usage_support.of(id).is_none() && self.is_reachable(id, now);
+        let is_new = |id: ReplicaId| self.support.of(id).is_none() && self.is_reachable(id, now);
         self.usage.has_left() && (self.usage.accounts() == 0 || !self.roster.peers().any(|(id, _)| is_new(id)))
     }
 

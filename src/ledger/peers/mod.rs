@@ -6,4 +6,4 @@ pub(super) mod config;
 pub(super) mod index;
 pub(super) mod liveness;
 pub(super) mod outbox;
-pub(super) mod usage_support;
+pub(super) mod support;

@@ -242,6 +242,11 @@ impl Roster {
         }
     }
 
+    /// Returns whether a peer has itself reported that it has joined.
+    pub(in crate::ledger) fn has_joined(&self, id: ReplicaId) -> bool {
+        self.members.get(&id).is_some_and(|entry| entry.joined)
+    }
+
     /// Returns whether this replica has joined, and has heard from every replica that discovery or a peer has named.
     pub(in crate::ledger) fn knows_all(&self) -> bool {
         self.first.is_some() && self.given_up_ids.is_empty() && self.unresolved().next().is_none()

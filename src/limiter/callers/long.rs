@@ -7,7 +7,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
 use crate::ledger::LongQuota;
-use crate::limiter::shared::{Core, Inner, UsageWaiter};
+use crate::limiter::shared::{Core, Inner, Waiting};
 use crate::quota::{CallerId, Timestamp};
 use crate::usage::{AccountKey, Outcome, Rejection, Request, Ticket};
 
@@ -62,7 +62,7 @@ pub(super) struct Decision<'a> {
 
 impl<'a> Decision<'a> {
     fn new(inner: &'a Inner, core: &mut Core, ticket: Ticket, request: Option<Request>) -> Self {
-        core.usage_waiters.insert(ticket, UsageWaiter::Waiting(Waker::noop().clone()));
+        core.usage_waiters.insert(ticket, Waiting::Parked(Waker::noop().clone()));
         Self { inner, ticket: Some(ticket), request }
     }
 }
@@ -73,11 +73,11 @@ impl Future for Decision<'_> {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Some(ticket) = self.ticket else { return Poll::Pending };
         let mut core = self.inner.lock();
-        if let Some(UsageWaiter::Decided(decision)) = core.usage_waiters.remove(&ticket) {
+        if let Some(Waiting::Decided(decision)) = core.usage_waiters.remove(&ticket) {
             self.ticket = None;
             return Poll::Ready(decision);
         }
-        core.usage_waiters.insert(ticket, UsageWaiter::Waiting(cx.waker().clone()));
+        core.usage_waiters.insert(ticket, Waiting::Parked(cx.waker().clone()));
         Poll::Pending
     }
 }
@@ -86,7 +86,7 @@ impl Drop for Decision<'_> {
     fn drop(&mut self) {
         let Some(ticket) = self.ticket else { return };
         self.inner.with_usage(|core, now| match (core.usage_waiters.remove(&ticket), self.request) {
-            (Some(UsageWaiter::Decided(Ok(()))), Some(Request { key, limit, cost, .. })) => {
+            (Some(Waiting::Decided(Ok(()))), Some(Request { key, limit, cost, .. })) => {
                 core.ledger.usage_mut().settle(key, limit, (cost, 0), now);
             }
             (_, Some(request)) => core.ledger.usage_mut().cancel(request.key, ticket),

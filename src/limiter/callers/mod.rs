@@ -26,4 +26,5 @@ pub use self::permit::CallerPermit;
 pub use self::refusal::{CallerDenied, CallersError};
 pub use self::registry::DEFAULT_CALLERS;
 pub(super) use self::registry::Registry;
+pub(super) use self::template::caller_id;
 pub use self::template::{Caller, Callers};

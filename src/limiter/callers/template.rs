@@ -237,7 +237,7 @@ impl fmt::Debug for Caller {
 }
 
 /// Hashes a caller's values into its id. Each value is length-prefixed, so `["ab", "c"]` differs from `["a", "bc"]`.
-fn caller_id<V: AsRef<[u8]>>(template: &str, values: impl IntoIterator<Item = V>) -> CallerId {
+pub(in crate::limiter) fn caller_id<V: AsRef<[u8]>>(template: &str, values: impl IntoIterator<Item = V>) -> CallerId {
     let mut text = IdHasher { short: [0; SHORT], length: 0, long: None };
     text.add(template.as_bytes());
     values.into_iter().for_each(|value| text.add(value.as_ref()));

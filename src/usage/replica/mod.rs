@@ -14,7 +14,6 @@ mod replicate;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use super::clock::Clock;
 use super::key::{AccountKey, PodId};
 use super::members::{Members, State};
 use super::message::Message;
@@ -23,7 +22,7 @@ use super::pull;
 use super::rule::{Own, Row, Rows};
 use super::stream::Stream;
 use super::table::Table;
-use crate::quota::Timestamp;
+use crate::quota::{SteadyClock, Timestamp};
 
 /// How long a request waits for peers. It exceeds the 0.6 s after which a silent peer counts as unreachable.
 const MAX_WAIT: Duration = Duration::from_secs(1);
@@ -86,7 +85,7 @@ struct Barrier {
 /// One pod's copy of all accounts, and its part in the protocol.
 #[derive(Debug)]
 pub(crate) struct Replica {
-    clock: Clock,
+    clock: SteadyClock,
     /// The steady time of `clock`, by which timeouts run.
     now: Timestamp,
     /// The latest wall-clock time at which accounts were deleted. What had expired by then stays expired.
@@ -122,7 +121,7 @@ pub(crate) struct Replica {
 impl Replica {
     pub(crate) fn new(me: PodId, now: Timestamp) -> Self {
         Self {
-            clock: Clock::default(),
+            clock: SteadyClock::default(),
             now,
             swept_at: Timestamp::ZERO,
             awake_since: None,

@@ -1,4 +1,4 @@
-//! Which peers run a release that replicates usage ([`crate::usage`]).
+//! Which peers run a release that has the protocols for long windows ([`crate::usage`]) and slots ([`crate::slots`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,12 +6,12 @@ use crate::ledger::message::ReplicaId;
 
 /// What is known about each peer's support.
 #[derive(Debug, Default)]
-pub(in crate::ledger) struct UsageSupport {
+pub(in crate::ledger) struct PeerSupport {
     known: BTreeMap<ReplicaId, bool>,
 }
 
-impl UsageSupport {
-    /// Returns `None` until the peer's gossip metadata or one of its usage messages has arrived.
+impl PeerSupport {
+    /// Returns `None` until the peer's gossip metadata or one of its messages of these protocols has arrived.
     pub(in crate::ledger) fn of(&self, id: ReplicaId) -> Option<bool> {
         self.known.get(&id).copied()
     }
@@ -20,7 +20,7 @@ impl UsageSupport {
         self.known.insert(id, true);
     }
 
-    /// Records peers whose metadata lacks the announcement, unless they have sent a usage message.
+    /// Records peers whose metadata lacks the announcement, unless they have sent such a message.
     pub(in crate::ledger) fn set_unsupported(&mut self, ids: &BTreeSet<ReplicaId>) {
         ids.iter().for_each(|id| _ = self.known.entry(*id).or_insert(false));
     }

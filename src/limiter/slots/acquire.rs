@@ -1,0 +1,138 @@
+//! A slot, and the future that waits for one.
+//!
+//! Invariant: a dropped slot or future holds no slot.
+
+use std::fmt;
+use std::future::Future;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use super::error::SlotDenied;
+use super::registry::Source;
+use crate::limiter::shared::Waiting;
+use crate::slots::{Outcome, Rejection, RequestId};
+
+/// The right to have one request in flight. Dropping it releases the slot.
+///
+/// Drop it when the upstream's response has ended, and before you send the last byte to your caller. The caller's next
+/// request may reach another replica immediately.
+#[must_use = "the slot is released when it is dropped"]
+pub struct Slot(Source);
+
+impl Slot {
+    pub(super) fn of(source: &Source, decision: Result<(), Rejection>) -> Result<Self, SlotDenied> {
+        decision.map(|()| Self(source.clone())).map_err(|why| SlotDenied::new(source.limit().slots, why))
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        self.0.inner().with_slots(|core, now| core.ledger.use_slots(now).release(self.0.key(), now));
+    }
+}
+
+impl fmt::Debug for Slot {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Slot").field("of", self.0.name()).finish()
+    }
+}
+
+/// The future returned by [`Slots::acquire`](crate::Slots::acquire).
+///
+/// # Panics
+/// Panics if polled after it has completed.
+#[must_use = "futures do nothing unless polled"]
+pub struct AcquireSlot {
+    source: Source,
+    wait: Duration,
+    is_tentative: bool,
+    state: State,
+}
+
+enum State {
+    New,
+    Queued(RequestId),
+    Done,
+}
+
+impl AcquireSlot {
+    pub(super) const fn new(source: Source, wait: Duration) -> Self {
+        Self { source, wait, is_tentative: false, state: State::New }
+    }
+
+    /// Sets how long the request may queue for a slot. With zero, it only waits for the peers' replies.
+    pub const fn wait(mut self, wait: Duration) -> Self {
+        self.wait = wait;
+        self
+    }
+
+    /// Use this if you will try another deployment after a rejection. The rejection is not counted in the metrics (see
+    /// [`Slots::count_rejection`](crate::Slots::count_rejection)).
+    pub const fn tentative(mut self) -> Self {
+        self.is_tentative = true;
+        self
+    }
+}
+
+impl Future for AcquireSlot {
+    type Output = Result<Slot, SlotDenied>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        assert!(!matches!(self.state, State::Done), "AcquireSlot was polled after it completed");
+        let (first, Self { source, wait, state, .. }) = (self.source.clone(), &mut *self);
+        let outcome = first.inner().with_slots(|core, now| {
+            let outcome = match *state {
+                State::Queued(id) => match core.slot_waiters.remove(&id) {
+                    Some(Waiting::Decided(decision)) => Outcome::Decided(decision),
+                    _ => Outcome::Queued(id),
+                },
+                _ => {
+                    // Reconfiguration takes the same lock, so the limit cannot change before it is applied.
+                    *source = source.current();
+                    let wait = core.ledger.is_driven().then_some(*wait);
+                    core.ledger.use_slots(now).acquire(source.key(), source.limit(), wait, now)
+                }
+            };
+            if let Outcome::Queued(id) = outcome {
+                core.slot_waiters.insert(id, Waiting::Parked(cx.waker().clone()));
+            }
+            outcome
+        });
+        match outcome {
+            Outcome::Queued(id) => {
+                self.state = State::Queued(id);
+                Poll::Pending
+            }
+            Outcome::Decided(decision) => {
+                self.state = State::Done;
+                if decision.is_err() && !self.is_tentative {
+                    self.source.count_rejection();
+                }
+                Poll::Ready(Slot::of(&self.source, decision))
+            }
+        }
+    }
+}
+
+impl Drop for AcquireSlot {
+    fn drop(&mut self) {
+        let State::Queued(id) = self.state else { return };
+        self.source.inner().with_slots(|core, now| {
+            let slots = core.ledger.use_slots(now);
+            let decision = match core.slot_waiters.remove(&id) {
+                Some(Waiting::Decided(decision)) => Some(decision),
+                _ => slots.cancel(id, now),
+            };
+            if decision == Some(Ok(())) {
+                slots.release(self.source.key(), now);
+            }
+        });
+    }
+}
+
+impl fmt::Debug for AcquireSlot {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("AcquireSlot").field("of", self.source.name()).field("wait", &self.wait).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,166 @@
+//! The limits on requests in flight that a limiter has, and their status.
+
+use std::sync::{Arc, Weak};
+use std::task::Waker;
+
+use super::error::MAX_PARALLEL_REQUESTS;
+use crate::ledger::{LimitId, Mode, Timestamp};
+use crate::limiter::shared::{CallerSlotLimit, Core, Handle, Inner, Limiter, SlotRecord};
+use crate::slots::{Key, Limit};
+
+/// The state of a limit on requests in flight. For a per-caller limit, the counts are sums over all callers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SlotStatus {
+    /// The deployment's `limit_id` or id, or the name of the per-caller limit.
+    pub name: Arc<str>,
+    /// Whether each caller has its own slots.
+    pub is_per_caller: bool,
+    /// The number of slots. If callers have different numbers, this is the largest.
+    pub limit: u32,
+    /// The requests that have a slot on this replica.
+    pub in_flight: u64,
+    /// The requests that wait for a slot on this replica.
+    pub waiting: u64,
+    /// The requests that have a slot on any replica, as of the last gossip interval.
+    pub fleet_in_flight: u64,
+    /// The requests that wait for a slot on any replica.
+    pub fleet_waiting: u64,
+    /// The requests on this replica that may be over the limit, because it was lowered, because it is only observed, or
+    /// because unreachable replicas may be using their shares.
+    pub uncovered: u64,
+    /// The requests that this replica has rejected since it started.
+    pub rejected: u64,
+}
+
+impl Limiter {
+    /// Returns the state of every limit on requests in flight: those of deployments, and then the per-caller ones.
+    pub fn slot_limits(&self) -> Vec<SlotStatus> {
+        let now = self.now();
+        let core = self.inner.lock();
+        let limits = core.slot_limits.iter().filter_map(|((is_per_caller, name), record)| {
+            let limit =
+                record.limits.iter().filter(|(_, users)| users.strong_count() > 0).map(|(limit, _)| *limit).max();
+            let limit = record.configured.or(limit)?;
+            let key = |caller| Key { limit: LimitId::of(name).bits(), caller };
+            let keys = if *is_per_caller { key(1)..=key(u64::MAX) } else { key(0)..=key(0) };
+            let figures = core.ledger.slots().figures(keys, now);
+            Some(SlotStatus {
+                name: Arc::clone(name),
+                is_per_caller: *is_per_caller,
+                limit,
+                in_flight: figures.running,
+                waiting: figures.waiting,
+                fleet_in_flight: figures.fleet_running,
+                fleet_waiting: figures.fleet_waiting,
+                uncovered: figures.uncovered,
+                rejected: record.rejected,
+            })
+        });
+        limits.collect()
+    }
+}
+
+/// The limit that a slot belongs to.
+#[derive(Clone)]
+pub(super) enum Source {
+    Deployment(Handle),
+    Caller { of: Arc<CallerSlotLimit>, caller: u64, is_enforced: bool },
+}
+
+impl Source {
+    pub(super) fn inner(&self) -> &Inner {
+        match self {
+            Self::Deployment(handle) => &handle.deployment.inner,
+            Self::Caller { of, .. } => &of.inner,
+        }
+    }
+
+    pub(super) fn name(&self) -> &Arc<str> {
+        match self {
+            Self::Deployment(handle) => &handle.deployment.name,
+            Self::Caller { of, .. } => &of.name,
+        }
+    }
+
+    /// Returns the same source with the deployment's current configuration, which may have another `limit_id`.
+    pub(super) fn current(&self) -> Self {
+        match self {
+            Self::Deployment(handle) => Self::Deployment(handle.current().clone()),
+            Self::Caller { .. } => self.clone(),
+        }
+    }
+
+    pub(super) fn key(&self) -> Key {
+        let caller = match self {
+            Self::Deployment(_) => 0,
+            Self::Caller { caller, .. } => *caller,
+        };
+        Key { limit: LimitId::of(self.name()).bits(), caller }
+    }
+
+    pub(super) fn limit(&self) -> Limit {
+        match self {
+            Self::Deployment(handle) => {
+                limit_of(handle.deployment.max_parallel_requests, handle.deployment.policy.mode)
+            }
+            Self::Caller { of, is_enforced, .. } => Limit { slots: of.limit, is_enforced: *is_enforced },
+        }
+    }
+
+    pub(super) fn count_rejection(&self) {
+        let key = (matches!(self, Self::Caller { .. }), Arc::clone(self.name()));
+        self.inner().lock().slot_limits.entry(key).and_modify(|record| record.rejected += 1);
+    }
+}
+
+fn limit_of(slots: Option<u32>, mode: Mode) -> Limit {
+    Limit { slots: slots.unwrap_or(MAX_PARALLEL_REQUESTS), is_enforced: slots.is_some() && mode != Mode::Observe }
+}
+
+impl Core {
+    /// Installs the limits of all deployments, each given as its limit's name, its number of slots and its mode.
+    pub(in crate::limiter) fn configure_slots<'a>(
+        &mut self,
+        limits: impl Iterator<Item = (&'a str, Option<u32>, Mode)> + Clone,
+        now: Timestamp,
+    ) {
+        self.slot_limits.values_mut().for_each(|record| record.configured = None);
+        for (name, slots, _) in limits.clone().filter(|(_, slots, _)| slots.is_some()) {
+            self.slot_limits.entry((false, name.into())).or_default().configured = slots;
+        }
+        if !self.slot_limits.is_empty() {
+            let key = |name| Key { limit: LimitId::of(name).bits(), caller: 0 };
+            let limits = limits.map(|(name, slots, mode)| (key(name), limit_of(slots, mode))).collect();
+            self.ledger.use_slots(now).configure(&limits, now);
+        }
+        self.slot_limits.retain(|_, record| record.configured.is_some() || !record.limits.is_empty());
+    }
+
+    pub(super) fn define_caller_slots(&mut self, definition: &Arc<CallerSlotLimit>) {
+        let record: &mut SlotRecord = self.slot_limits.entry((true, Arc::clone(&definition.name))).or_default();
+        // Prune only when the list is full, so that many definitions take linear time in total.
+        if record.limits.len() == record.limits.capacity() {
+            record.limits.retain(|(_, users): &(_, Weak<_>)| users.strong_count() > 0);
+            record.limits.reserve(record.limits.len());
+        }
+        record.limits.push((definition.limit, Arc::downgrade(definition)));
+    }
+}
+
+impl Inner {
+    /// Runs `act` with the clock's reading under the limiter's lock, then wakes the cluster loop and the requests that
+    /// were decided.
+    pub(super) fn with_slots<R>(&self, act: impl FnOnce(&mut Core, Timestamp) -> R) -> R {
+        let mut core = self.lock();
+        let now = self.clock.now();
+        let due = |core: &Core| core.ledger.slots().poll_timeout().unwrap_or(Timestamp::NEVER);
+        let before = due(&core);
+        let result = act(&mut core, now);
+        core.parked |= due(&core) < before;
+        let wake = core.take_served();
+        drop(core);
+        wake.into_iter().for_each(Waker::wake);
+        result
+    }
+}

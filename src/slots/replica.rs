@@ -1,0 +1,388 @@
+//! A replica's own requests: acquiring and releasing slots, and deciding the requests that wait.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use super::message::{Change, Entry, Id, Key, Ticket};
+use super::peers::{Peers, Taken};
+use super::semaphore::Semaphore;
+use crate::quota::{SteadyClock, Timestamp};
+
+/// The maximum number of waiting requests per semaphore on one replica.
+const MAX_WAITING: u32 = 5_000;
+
+/// How long a request waits for peers to see its ticket, even if it may not queue. It is longer than a dead peer stays
+/// live, so that a crash delays such requests but does not reject them.
+const REPLY_WAIT: Duration = Duration::from_secs(3);
+
+/// How long a replica keeps an extra spare after a request that could not wait was rejected. It is longer than the
+/// `retry-after` of that rejection.
+const EXTRA_SPARE_FOR: Duration = Duration::from_secs(2);
+
+/// Tickets follow the clock at this rate, so that requests on different replicas are served in order of arrival.
+const TICKETS_PER_MS: u64 = 1_024;
+
+/// Identifies a request that waits.
+pub(crate) type RequestId = u64;
+
+/// The limit of one semaphore.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Limit {
+    pub(crate) slots: u32,
+    /// If false, requests are counted but never rejected.
+    pub(crate) is_enforced: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Rejection {
+    Full,
+    QueueFull,
+    /// The replica is starting or leaving, or its peers have not replied.
+    Unavailable,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    Decided(Result<(), Rejection>),
+    Queued(RequestId),
+}
+
+/// The numbers of requests in one or more semaphores.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Figures {
+    pub(crate) running: u64,
+    pub(crate) waiting: u64,
+    pub(crate) fleet_running: u64,
+    pub(crate) fleet_waiting: u64,
+    /// This replica's requests for which the limit has no room, if silent peers use their shares.
+    pub(crate) uncovered: u64,
+}
+
+/// A request that waits, or a ticket for spares.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Request {
+    pub(super) key: Key,
+    /// `None` until the replica is ready.
+    ticket: Option<Ticket>,
+    /// When it stops queueing. After that has passed, it equals `deadline`.
+    due: Timestamp,
+    /// When it is rejected, even if peers have not replied.
+    deadline: Timestamp,
+    is_expired: bool,
+}
+
+/// One replica's part in all semaphores.
+#[derive(Debug, Default)]
+pub(crate) struct Replica {
+    pub(super) clock: SteadyClock,
+    pub(super) now: Timestamp,
+    pub(super) peers: Peers,
+    pub(super) semaphores: BTreeMap<Key, Semaphore>,
+    /// The latest ticket that this replica has taken or seen.
+    pub(super) latest: Ticket,
+    pub(super) requests: BTreeMap<RequestId, Request>,
+    pub(super) tickets: BTreeMap<Ticket, RequestId>,
+    pub(super) timers: BTreeSet<(Timestamp, RequestId)>,
+    next_request: RequestId,
+    decisions: VecDeque<(RequestId, Result<(), Rejection>)>,
+    /// Whether this replica knows the slots that its peers hold, or has waited long enough for them.
+    pub(super) is_ready: bool,
+    pub(super) discovered_at: Option<Timestamp>,
+    pub(super) is_leaving: bool,
+    pub(super) is_closed: bool,
+    pub(super) round_trip: Duration,
+    /// When the replica next asks for its share as spares.
+    pub(super) refill_at: Timestamp,
+}
+
+impl Replica {
+    /// Creates a standalone replica.
+    pub(crate) fn new(me: Id) -> Self {
+        Self { peers: Peers { me, has_share: true, all: BTreeMap::new() }, is_ready: true, ..Self::default() }
+    }
+
+    /// Sets the limits of the deployments. Requests that wait get the new limit, and start if it is not enforced.
+    pub(crate) fn configure(&mut self, limits: &BTreeMap<Key, Limit>, now: Timestamp) {
+        self.advance(now);
+        self.semaphores.values_mut().for_each(|semaphore| semaphore.keeps_share = false);
+        for (key, limit) in limits {
+            let semaphore = self.semaphores.entry(*key).or_default();
+            (semaphore.limit, semaphore.keeps_share) = (limit.slots, limit.is_enforced);
+        }
+        for id in self.requests_where(|request| limits.get(&request.key).is_some_and(|limit| !limit.is_enforced)) {
+            self.decide(id, Ok(()));
+        }
+        self.refill_at = self.now;
+        self.serve_all();
+    }
+
+    /// Acquires a slot. The request queues for up to `wait`. With `None` it is decided at once, so in a fleet it needs
+    /// a spare.
+    pub(crate) fn acquire(&mut self, key: Key, limit: Limit, wait: Option<Duration>, now: Timestamp) -> Outcome {
+        let now = self.advance(now);
+        if self.is_leaving && limit.is_enforced {
+            return Outcome::Decided(Err(Rejection::Unavailable));
+        }
+        self.semaphores.entry(key).or_default().limit = limit.slots;
+        self.serve(key);
+        let semaphore = self.semaphores.entry(key).or_default();
+        semaphore.limit = limit.slots;
+        if semaphore.own.running < semaphore.own.held || !limit.is_enforced {
+            semaphore.own.running = semaphore.own.running.saturating_add(1);
+            semaphore.own.held = semaphore.own.held.max(semaphore.own.running);
+            return Outcome::Decided(Ok(()));
+        }
+        if semaphore.waiting >= MAX_WAITING {
+            return Outcome::Decided(Err(Rejection::QueueFull));
+        }
+        if wait.is_none() && (!self.is_ready || self.peers.live().next().is_some()) {
+            semaphore.extra_spare_until = now.plus(EXTRA_SPARE_FOR);
+            let rejection = self.rejection(key);
+            self.request_spares(key, 1);
+            return Outcome::Decided(Err(rejection));
+        }
+        semaphore.waiting += 1;
+        let id = self.add_request(key, wait.unwrap_or_default());
+        if self.is_ready {
+            self.take_ticket(id, 1, false);
+            self.serve(key);
+        }
+        if wait.is_none() {
+            self.decide(id, Err(Rejection::Full));
+        }
+        self.take_decision(id).map_or(Outcome::Queued(id), Outcome::Decided)
+    }
+
+    /// Releases the slot of a request that has ended.
+    pub(crate) fn release(&mut self, key: Key, now: Timestamp) {
+        self.advance(now);
+        if let Some(semaphore) = self.semaphores.get_mut(&key) {
+            semaphore.own.running = semaphore.own.running.saturating_sub(1);
+        }
+        self.serve(key);
+        self.close_if_done();
+    }
+
+    /// Removes a request that has not been decided. Returns its decision instead, if that has not been polled yet.
+    pub(crate) fn cancel(&mut self, id: RequestId, now: Timestamp) -> Option<Result<(), Rejection>> {
+        self.advance(now);
+        if let Some((key, _)) = self.remove_request(id, false) {
+            self.serve(key);
+        }
+        self.take_decision(id)
+    }
+
+    /// Rejects all requests that wait.
+    pub(crate) fn end_waiting(&mut self) {
+        for id in self.requests_where(|_| true) {
+            self.decide(id, Err(Rejection::Unavailable));
+        }
+    }
+
+    /// Returns the next request that has been decided after it was queued.
+    pub(crate) fn poll_decision(&mut self) -> Option<(RequestId, Result<(), Rejection>)> {
+        self.decisions.pop_front()
+    }
+
+    /// Returns the sums over the semaphores in a range.
+    pub(crate) fn figures(&self, keys: RangeInclusive<Key>, now: Timestamp) -> Figures {
+        let mut figures = Figures::default();
+        for (key, semaphore) in self.semaphores.range(keys.clone()) {
+            let running = u64::from(semaphore.own.running);
+            figures.running += running;
+            figures.waiting += u64::from(semaphore.waiting);
+            figures.fleet_waiting += semaphore.queued_requests().max(semaphore.waiting as usize) as u64;
+            let Taken { held, spares } = self.peers.taken(*key, semaphore.limit, self.clock.steady_at(now));
+            figures.uncovered += (held - spares + running).saturating_sub(semaphore.limit.into()).min(running);
+        }
+        let peers = self.peers.all.values().filter(|peer| peer.state.is_remembered());
+        let holdings = peers.flat_map(|peer| peer.holdings.range(keys.clone()));
+        figures.fleet_running = figures.running + holdings.map(|(_, holding)| u64::from(holding.running)).sum::<u64>();
+        figures
+    }
+
+    pub(super) fn advance(&mut self, now: Timestamp) -> Timestamp {
+        self.now = self.clock.advance(now);
+        self.now
+    }
+
+    /// Returns a ticket that is later than all that this replica has taken or seen.
+    pub(super) fn next_ticket(&mut self) -> Ticket {
+        self.latest = self.latest.saturating_add(1).max(self.now.unix_ms().saturating_mul(TICKETS_PER_MS));
+        self.latest
+    }
+
+    pub(super) fn requests_where(&self, is_wanted: impl Fn(&Request) -> bool) -> Vec<RequestId> {
+        self.requests.iter().filter(|(_, request)| is_wanted(request)).map(|(id, _)| *id).collect()
+    }
+
+    fn take_decision(&mut self, id: RequestId) -> Option<Result<(), Rejection>> {
+        let index = self.decisions.iter().rposition(|(decided, _)| *decided == id)?;
+        self.decisions.remove(index).map(|(_, decision)| decision)
+    }
+
+    fn add_request(&mut self, key: Key, wait: Duration) -> RequestId {
+        let (id, deadline, is_expired) = (self.next_request, self.now.plus(wait.max(REPLY_WAIT)), wait.is_zero());
+        let due = if is_expired { deadline } else { self.now.plus(wait) };
+        self.next_request += 1;
+        self.requests.insert(id, Request { key, ticket: None, due, deadline, is_expired });
+        self.timers.insert((due, id));
+        id
+    }
+
+    /// Adds a request to its queue, and sends the ticket to all live peers.
+    pub(super) fn take_ticket(&mut self, id: RequestId, count: u32, is_spare: bool) {
+        let ticket = self.next_ticket();
+        let Some(request) = self.requests.get_mut(&id).filter(|request| request.ticket.is_none()) else { return };
+        let (key, semaphore) = (request.key, self.semaphores.entry(request.key).or_default());
+        let entry = Entry { count, limit: semaphore.limit, is_spare };
+        request.ticket = Some(ticket);
+        semaphore.enqueue(ticket, self.peers.me, entry);
+        semaphore.expired.extend(request.is_expired.then_some(ticket));
+        if is_spare {
+            semaphore.spare_ticket = Some(ticket);
+        }
+        self.tickets.insert(ticket, id);
+        self.broadcast(Change::Wait { key, ticket, entry }, true);
+    }
+
+    pub(super) fn request_spares(&mut self, key: Key, count: u32) {
+        let is_idle = self.semaphores.get(&key).is_some_and(|it| it.spare_ticket.is_none() && it.waiting == 0);
+        if is_idle && count > 0 && self.is_ready && !self.is_leaving {
+            let id = self.add_request(key, Duration::ZERO);
+            self.take_ticket(id, count, true);
+        }
+    }
+
+    /// Handles the requests whose time to queue, or to wait for peers, has passed.
+    pub(super) fn expire(&mut self) {
+        while let Some(&(due, id)) = self.timers.first().filter(|(due, _)| *due <= self.now) {
+            self.timers.remove(&(due, id));
+            let Some(request) = self.requests.get_mut(&id) else { continue };
+            let key = request.key;
+            if request.deadline <= self.now {
+                self.decide(id, Err(self.rejection(key)));
+            } else {
+                (request.due, request.is_expired) = (request.deadline, true);
+                self.timers.insert((request.due, id));
+                self.semaphores.entry(key).or_default().expired.extend(request.ticket);
+            }
+            self.serve(key);
+        }
+    }
+
+    /// Returns why a request that was not started is rejected.
+    fn rejection(&self, key: Key) -> Rejection {
+        let is_full = self.semaphores.get(&key).is_some_and(|semaphore| {
+            let Taken { held, spares } = self.peers.taken(key, semaphore.limit, self.now);
+            held - spares + u64::from(semaphore.own.running) >= semaphore.limit.into()
+                || semaphore.free(held - spares).is_none()
+        });
+        if is_full { Rejection::Full } else { Rejection::Unavailable }
+    }
+
+    /// Starts or rejects a request, unless it has been decided already.
+    fn decide(&mut self, id: RequestId, decision: Result<(), Rejection>) {
+        if let Some((_, false)) = self.remove_request(id, decision.is_ok()) {
+            self.decisions.push_back((id, decision));
+        }
+    }
+
+    /// Removes a request from its queue, and gives it its slots if it starts. Returns its semaphore, and whether it was
+    /// for spares.
+    fn remove_request(&mut self, id: RequestId, starts: bool) -> Option<(Key, bool)> {
+        let Request { key, ticket, due, .. } = self.requests.remove(&id)?;
+        let (ticket, semaphore) = (ticket.unwrap_or(0), self.semaphores.get_mut(&key)?);
+        self.timers.remove(&(due, id));
+        self.tickets.remove(&ticket);
+        semaphore.expired.remove(&ticket);
+        let (count, is_spare) =
+            semaphore.dequeue(ticket, self.peers.me).map_or((1, false), |it| (it.count, it.is_spare));
+        if is_spare {
+            semaphore.spare_ticket = None;
+        } else {
+            semaphore.waiting -= 1;
+        }
+        if starts {
+            semaphore.own.held += count;
+            semaphore.own.running += u32::from(!is_spare);
+        }
+        // No peer waits for the news that a ticket has started, because it counted those slots already.
+        let is_urgent = semaphore.own.held < semaphore.published.held + count && semaphore.is_awaited();
+        self.publish(key, ticket, is_urgent);
+        Some((key, is_spare))
+    }
+
+    pub(super) fn serve_all(&mut self) {
+        for key in self.semaphores.keys().copied().collect::<Vec<_>>() {
+            self.serve(key);
+        }
+    }
+
+    /// Brings a semaphore up to date after any change.
+    pub(super) fn serve(&mut self, key: Key) {
+        let Some(semaphore) = self.semaphores.get(&key) else { return };
+        if semaphore.own.held > 0 || semaphore.waiting > 0 || semaphore.spare_ticket.is_some() {
+            let taken = self.peers.taken(key, semaphore.limit, self.now);
+            self.release_spares(key, taken);
+            while self.decide_tickets(key, taken) {
+                self.release_spares(key, taken);
+            }
+        }
+        let Some(semaphore) = self.semaphores.get(&key) else { return };
+        if semaphore.own != semaphore.published && semaphore.is_awaited() {
+            let is_urgent = semaphore.own.held < semaphore.published.held;
+            self.publish(key, 0, is_urgent);
+        } else if semaphore.is_unused() {
+            self.semaphores.remove(&key);
+        }
+    }
+
+    /// Releases all spares if a ticket needs them, and otherwise those that the replica should not keep.
+    fn release_spares(&mut self, key: Key, taken: Taken) {
+        let Some(semaphore) = self.semaphores.get_mut(&key) else { return };
+        let is_short = semaphore.free(taken.held).is_none() || !self.is_ready || self.is_leaving;
+        let running = semaphore.own.running;
+        if semaphore.own.held > running {
+            let share = if semaphore.keeps_share { self.peers.idle_share(key, semaphore.limit) } else { 0 };
+            let wanted = share.max(running + u32::from(self.now < semaphore.extra_spare_until));
+            let allowed = if is_short { 0 } else { self.peers.max_held(key, semaphore.limit, self.now) };
+            semaphore.own.held = semaphore.own.held.min(wanted).min(allowed).max(running);
+        }
+        let in_the_way =
+            semaphore.spare_ticket.filter(|ticket| is_short && !semaphore.is_newest(*ticket, self.peers.me));
+        if let Some(id) = in_the_way.and_then(|ticket| self.tickets.get(&ticket)) {
+            self.decide(*id, Err(Rejection::Full));
+        }
+    }
+
+    /// Starts the tickets that fit and that all live peers have seen, and rejects the expired ones that certainly do
+    /// not fit. Returns whether it decided any.
+    fn decide_tickets(&mut self, key: Key, taken: Taken) -> bool {
+        let Some(semaphore) = self.semaphores.get(&key).filter(|it| it.waiting > 0 || it.spare_ticket.is_some()) else {
+            return false;
+        };
+        let (me, seen) = (self.peers.me, self.peers.seen());
+        let mut room = self.peers.max_held(key, semaphore.limit, self.now).saturating_sub(semaphore.own.held);
+        let (mut decided, mut last_fitting) = (Vec::new(), 0);
+        for (ticket, _) in semaphore.fitting(taken.held).filter(|(_, id)| *id == me) {
+            last_fitting = ticket;
+            let left = semaphore.entry(ticket, me).and_then(|entry| room.checked_sub(entry.count));
+            if let Some(left) = left.filter(|_| ticket <= seen) {
+                room = left;
+                decided.push((ticket, Ok(())));
+            }
+        }
+        // Reject one at a time, because the removal of a ticket for spares can make room for the next one.
+        let is_certain = taken.spares == 0 && !semaphore.has_spare_tickets_of_peers();
+        let unfit = semaphore.expired.range(last_fitting + 1..).next().filter(|ticket| **ticket <= seen && is_certain);
+        decided.extend(unfit.map(|ticket| (*ticket, Err(Rejection::Full))));
+        for (ticket, decision) in &decided {
+            if let Some(id) = self.tickets.get(ticket) {
+                self.decide(*id, *decision);
+            }
+        }
+        !decided.is_empty()
+    }
+}

@@ -1,0 +1,304 @@
+//! A replica's exchange with its peers: sending its own changes, applying theirs, and following the view.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::message::{Change, Holding, Id, Key, Message, Ticket};
+use super::peers::{Peer, REMEMBERED_FOR, State, View};
+use super::replica::Replica;
+use crate::quota::Timestamp;
+
+/// The minimum time before changes are sent again. A peer that is busy needs a few milliseconds to reply.
+const MIN_RESEND_AFTER: Duration = Duration::from_millis(20);
+
+/// How often a replica asks for the free part of its share as spares.
+const REFILL_EVERY: Duration = Duration::from_secs(1);
+
+impl Replica {
+    /// Makes a standalone replica part of a fleet. Its running requests keep their slots.
+    pub(crate) fn attach(&mut self, me: Id) {
+        self.end_waiting();
+        (self.peers.me, self.is_ready, self.discovered_at) = (me, false, None);
+    }
+
+    /// Returns whether this replica can start requests.
+    pub(crate) const fn is_ready(&self) -> bool {
+        self.is_ready
+    }
+
+    pub(crate) fn is_live(&self, id: Id) -> bool {
+        self.peers.all.get(&id).is_some_and(|peer| matches!(peer.state, State::Live | State::Closed))
+    }
+
+    /// Returns whether this leaving replica has released its last slot, and its live peers know that.
+    pub(crate) fn has_left(&self) -> bool {
+        self.is_closed && self.peers.live().all(|peer| peer.stream.is_acknowledged())
+    }
+
+    /// Updates the members and their reachability. Call it at every tick, and before any other method after a pause.
+    pub(crate) fn set_view(&mut self, view: &View, now: Timestamp) {
+        let now = self.advance(now);
+        let (digest, had_share) = (self.peers.digest(), self.peers.has_share);
+        (self.peers.has_share, self.round_trip) = (view.has_share, view.round_trip);
+        self.discovered_at = self.discovered_at.or(view.is_discovered.then_some(now));
+        let mut has_changed = had_share != view.has_share;
+        let mut missing: BTreeSet<Id> = self.peers.all.keys().copied().collect();
+        for member in &view.peers {
+            missing.remove(&member.id);
+            self.peers.all.entry(member.id).or_insert_with(|| Peer { reached_at: now, ..Peer::default() });
+            has_changed |= self.update_peer(member.id, member.has_share, member.is_reachable);
+        }
+        for id in missing {
+            has_changed |= self.update_peer(id, false, false);
+            if self.peers.all.get(&id).is_some_and(|peer| !peer.state.is_remembered()) {
+                self.peers.all.remove(&id);
+            }
+        }
+        if view.is_leaving && !std::mem::replace(&mut self.is_leaving, true) {
+            self.end_waiting();
+            has_changed = true;
+        }
+        if has_changed {
+            self.announce_view(digest);
+            self.serve_all();
+        }
+        self.check_readiness();
+        self.close_if_done();
+    }
+
+    /// Applies a peer's message. The peer must be in the view.
+    pub(crate) fn handle_message(&mut self, from: Id, message: &Message, now: Timestamp) {
+        let (now, seen_before) = (self.advance(now), self.peers.seen());
+        let Some(peer) = self.peers.all.get_mut(&from) else { return };
+        let (changes, latest) = (peer.stream.receive(message, now), peer.latest);
+        let (mut keys, mut affects_all) = (BTreeSet::new(), false);
+        for change in changes {
+            self.apply(from, *change);
+            match change {
+                Change::Wait { key, .. } | Change::Update { key, .. } => _ = keys.insert(*key),
+                Change::Seen(_) => {}
+                _ => affects_all = true,
+            }
+        }
+        if affects_all {
+            self.serve_all();
+        } else {
+            let (seen, tickets) = (self.peers.seen(), self.tickets.range(seen_before.saturating_add(1)..));
+            let newly_seen = tickets.take_while(|(ticket, _)| **ticket <= seen);
+            keys.extend(newly_seen.filter_map(|(_, id)| Some(self.requests.get(id)?.key)));
+            keys.into_iter().for_each(|key| self.serve(key));
+        }
+        // After `serve`, so that the peer learns which spares this replica has released before it decides.
+        if let Some(peer) = self.peers.all.get_mut(&from).filter(|it| it.state == State::Live && it.latest > latest) {
+            peer.stream.push(Change::Seen(peer.latest));
+            peer.stream.flush();
+        }
+        self.check_readiness();
+    }
+
+    /// Runs the periodic work. Call it at every gossip interval, after [`Replica::set_view`].
+    pub(crate) fn handle_tick(&mut self, now: Timestamp) {
+        self.handle_timeout(now);
+        self.serve_all();
+        self.publish_changed();
+        self.refill_spares();
+        let stuck = self.peers.all.iter().filter(|(_, peer)| peer.stream.stuck_for(self.now) >= REMEMBERED_FOR);
+        for id in stuck.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.send_snapshot(id);
+        }
+        self.peers.live_streams().for_each(|stream| stream.flush());
+    }
+
+    /// Expires requests, and repeats changes that have not been acknowledged.
+    pub(crate) fn handle_timeout(&mut self, now: Timestamp) {
+        let (now, timeout) = (self.advance(now), self.resend_after());
+        self.expire();
+        let overdue = self.peers.live_streams().filter(|stream| stream.resend_at(timeout).is_some_and(|at| at <= now));
+        overdue.for_each(|stream| stream.resend());
+    }
+
+    /// Returns when [`Replica::handle_timeout`] must be called next.
+    pub(crate) fn poll_timeout(&self) -> Option<Timestamp> {
+        let resends = self.peers.live().filter_map(|peer| peer.stream.resend_at(self.resend_after()));
+        resends.chain(self.timers.first().map(|(due, _)| *due)).min().map(|due| self.clock.wall_at(due))
+    }
+
+    pub(crate) fn has_transmits(&self) -> bool {
+        self.peers.all.values().any(|peer| peer.stream.has_transmit())
+    }
+
+    /// Returns the next message to send, and its recipient.
+    pub(crate) fn poll_transmit(&mut self) -> Option<(Id, Message)> {
+        self.peers.all.iter_mut().find_map(|(id, peer)| Some((*id, peer.stream.poll_transmit(self.now)?)))
+    }
+
+    /// Queues a change for all live peers.
+    pub(super) fn broadcast(&mut self, change: Change, is_urgent: bool) {
+        for stream in self.peers.live_streams() {
+            stream.push(change);
+            if is_urgent {
+                stream.flush();
+            }
+        }
+    }
+
+    /// Queues this replica's slots in a semaphore for all live peers, together with the end of `ticket` unless it is 0.
+    pub(super) fn publish(&mut self, key: Key, ticket: Ticket, is_urgent: bool) {
+        let Some(semaphore) = self.semaphores.get_mut(&key) else { return };
+        let holding = semaphore.own;
+        semaphore.published = holding;
+        self.broadcast(Change::Update { key, ticket, holding }, is_urgent);
+    }
+
+    fn publish_changed(&mut self) {
+        let changed = self.semaphores.iter().filter(|(_, semaphore)| semaphore.own != semaphore.published);
+        for key in changed.map(|(key, _)| *key).collect::<Vec<_>>() {
+            self.publish(key, 0, false);
+        }
+    }
+
+    /// Tells the peers of a leaving replica to stop waiting for it, once its last request has ended.
+    pub(super) fn close_if_done(&mut self) {
+        if self.is_leaving && !self.is_closed && self.semaphores.values().all(|semaphore| semaphore.own.running == 0) {
+            self.is_closed = true;
+            self.broadcast(Change::Close, true);
+        }
+    }
+
+    fn resend_after(&self) -> Duration {
+        MIN_RESEND_AFTER.max(2 * self.round_trip)
+    }
+
+    /// Returns whether the peer's state or its right to a share has changed.
+    fn update_peer(&mut self, id: Id, has_share: bool, is_reachable: bool) -> bool {
+        let Some(peer) = self.peers.all.get_mut(&id) else { return false };
+        // Check the silence so far first. After a pause of this process, the peer may have forgotten this replica.
+        let states = [peer.next_state(false, self.now), peer.next_state(is_reachable, self.now)];
+        let has_changed = std::mem::replace(&mut peer.has_share, has_share) != has_share || states != [peer.state; 2];
+        if is_reachable {
+            peer.reached_at = self.now;
+        }
+        states.into_iter().for_each(|state| self.set_state(id, state));
+        has_changed
+    }
+
+    fn set_state(&mut self, id: Id, state: State) {
+        let Some(peer) = self.peers.all.get_mut(&id).filter(|peer| peer.state != state) else { return };
+        let was_remembered = std::mem::replace(&mut peer.state, state).is_remembered();
+        peer.stream.restart(0);
+        if was_remembered != state.is_remembered() {
+            for (ticket, (key, entry)) in &peer.tickets {
+                let semaphore = self.semaphores.entry(*key).or_default();
+                if was_remembered {
+                    semaphore.dequeue(*ticket, id);
+                } else {
+                    semaphore.enqueue(*ticket, id, *entry);
+                }
+            }
+        }
+        if state == State::Live {
+            self.send_snapshot(id);
+        }
+    }
+
+    /// Restarts the stream to a live peer with this replica's whole state.
+    fn send_snapshot(&mut self, id: Id) {
+        self.publish_changed();
+        let (snapshot, digest, me) = (self.next_ticket(), self.peers.digest(), self.peers.me);
+        let Some(peer) = self.peers.all.get_mut(&id) else { return };
+        let holdings = self.semaphores.iter().filter(|(_, semaphore)| semaphore.own.held > 0);
+        let holdings = holdings.map(|(key, it)| Change::Update { key: *key, ticket: 0, holding: it.own });
+        let tickets = self.tickets.iter().filter_map(|(ticket, id)| {
+            let key = self.requests.get(id)?.key;
+            Some(Change::Wait { key, ticket: *ticket, entry: self.semaphores.get(&key)?.entry(*ticket, me)? })
+        });
+        let end = [Change::View(digest), Change::Seen(peer.latest), Change::Synced(snapshot)];
+        let changes = [Change::Reset].into_iter().chain(holdings).chain(tickets).chain(end);
+        // Starting at a ticket keeps the sequence numbers growing, even if the peer has been removed in between.
+        peer.stream.restart(snapshot);
+        changes.chain(self.is_closed.then_some(Change::Close)).for_each(|change| peer.stream.push(change));
+        peer.stream.flush();
+        peer.snapshot = snapshot;
+    }
+
+    /// Sends the digest of the view to all live peers, if it differs from `before`.
+    fn announce_view(&mut self, before: u64) {
+        let digest = self.peers.digest();
+        if digest != before {
+            self.broadcast(Change::View(digest), true);
+        }
+    }
+
+    fn apply(&mut self, from: Id, change: Change) {
+        let Some(peer) = self.peers.all.get_mut(&from) else { return };
+        let is_queued = peer.state.is_remembered();
+        let mut dequeue = |ticket: Ticket, key: Key| {
+            self.semaphores.get_mut(&key).and_then(|semaphore| semaphore.dequeue(ticket, from));
+        };
+        match change {
+            Change::Reset => {
+                std::mem::take(&mut peer.tickets).into_iter().for_each(|(ticket, (key, _))| dequeue(ticket, key));
+                peer.holdings.clear();
+                peer.is_complete = false;
+            }
+            Change::Wait { key, ticket, entry } => {
+                if let Some((key, _)) = peer.tickets.insert(ticket, (key, entry)) {
+                    dequeue(ticket, key);
+                }
+                if is_queued {
+                    self.semaphores.entry(key).or_default().enqueue(ticket, from, entry);
+                }
+                peer.latest = peer.latest.max(ticket);
+            }
+            Change::Update { key, ticket, holding } => {
+                if let Some((key, _)) = peer.tickets.remove(&ticket) {
+                    dequeue(ticket, key);
+                }
+                if holding == Holding::default() {
+                    peer.holdings.remove(&key);
+                } else {
+                    peer.holdings.insert(key, holding);
+                }
+            }
+            Change::Synced(ticket) => (peer.is_complete, peer.latest) = (true, peer.latest.max(ticket)),
+            Change::Seen(ticket) => peer.seen = peer.seen.max(ticket),
+            Change::View(digest) => peer.digest = digest,
+            Change::Close => {
+                let digest = self.peers.digest();
+                self.set_state(from, State::Closed);
+                return self.announce_view(digest);
+            }
+            Change::Unknown => {}
+        }
+        self.latest = self.latest.max(peer.latest);
+    }
+
+    fn check_readiness(&mut self) {
+        let Some(since) = self.discovered_at.filter(|_| !self.is_ready) else { return };
+        if self.peers.are_all_known() || self.now.since(since) >= REMEMBERED_FOR {
+            self.is_ready = true;
+            for id in self.requests_where(|_| true) {
+                self.take_ticket(id, 1, false);
+            }
+            self.serve_all();
+            self.refill_at = self.now;
+            self.refill_spares();
+        }
+    }
+
+    /// Asks for the part of this replica's share that is free, in each deployment's semaphore.
+    fn refill_spares(&mut self) {
+        if self.now < self.refill_at || self.peers.live().next().is_none() {
+            return;
+        }
+        self.refill_at = self.now.plus(REFILL_EVERY);
+        let lacking = self.semaphores.iter().filter(|(_, semaphore)| semaphore.keeps_share).filter_map(|(key, it)| {
+            let share = self.peers.idle_share(*key, it.limit).min(self.peers.max_held(*key, it.limit, self.now));
+            let free = it.free(self.peers.taken(*key, it.limit, self.now).held)?;
+            Some((*key, free.min(share.saturating_sub(it.own.held).into()) as u32))
+        });
+        for (key, count) in lacking.collect::<Vec<_>>() {
+            self.request_spares(key, count);
+        }
+    }
+}
