@@ -86,9 +86,9 @@ enum Command {
     /// Print the help for a command, or a page of the manual.
     #[command(after_help = help::HELP)]
     Help {
-        /// A command, or one of: quickstart, how-it-works, configuration, cli, http-api, caller-limits, providers,
-        /// routing, litellm-config, cloud-identity, envoy, envoy-settings, networks, operating, metrics,
-        /// troubleshooting, performance.
+        /// A command, or one of: quickstart, how-it-works, configuration, cli, http-api, caller-limits, budgets,
+        /// concurrency, providers, routing, litellm-config, cloud-identity, envoy, envoy-settings, networks, operating,
+        /// metrics, troubleshooting, performance.
         topic: Option<String>,
     },
     /// Declare a replica permanently dead, so that the other pods can take over its share of the limits.
@@ -103,7 +103,7 @@ enum Command {
 }
 
 /// Manual pages embedded in the binary, because `docs/` is not installed with it.
-const PAGES: [(&str, &str); 18] = [
+const PAGES: [(&str, &str); 19] = [
     ("quickstart", include_str!("../../docs/quickstart.md")),
     ("how-it-works", include_str!("../../docs/how-it-works.md")),
     ("configuration", include_str!("../../docs/configuration.md")),
@@ -111,6 +111,7 @@ const PAGES: [(&str, &str); 18] = [
     ("http-api", include_str!("../../docs/http-api.md")),
     ("caller-limits", include_str!("../../docs/caller-limits.md")),
     ("budgets", include_str!("../../docs/budgets.md")),
+    ("concurrency", include_str!("../../docs/concurrency.md")),
     ("providers", include_str!("../../docs/providers.md")),
     ("routing", include_str!("../../docs/routing.md")),
     ("litellm-config", include_str!("../../docs/litellm-config.md")),

@@ -7,6 +7,9 @@
 //! settles it with the reported usage when the body ends, fails or is dropped. If no usage is reported, the reservation
 //! stays charged ([`Unreported`]). `quotum serve` is built from the same components.
 //!
+//! If the deployment has [`max_parallel_requests`](crate::Builder::max_parallel_requests), a request first waits for a
+//! slot, and holds it until the service's response ends.
+//!
 //! ```
 //! use quotum::layer::{LimitLayer, Metering, OpenAiChat};
 //! use quotum::{Limiter, Quota};
@@ -58,7 +61,7 @@ use self::estimate::prompt_bound::Prompts;
 pub use self::response::body::{BoxError, Metered};
 use self::response::charge::Charge;
 use self::response::format;
-use crate::Handle;
+use crate::{Handle, Slot};
 pub use dialect::{
     AnthropicMessages, BadRequest, Call, Dialect, Estimate, Event, Family, OpenAiChat, OpenAiCompletions,
     OpenAiEmbeddings, OpenAiResponses, Other, ReadUsage, Report, Tally, Usage,
@@ -234,7 +237,7 @@ impl Shared {
         A: Body<Data = Bytes> + Unpin,
     {
         let (mut parts, body) = request.into_parts();
-        let (call, mut charge) = match self.reserve(&parts.headers, body).await {
+        let (slot, call, mut charge) = match self.reserve(&parts.headers, body).await {
             Ok(reserved) => reserved,
             Err(refusal) => {
                 let mut response = refusal.response::<Full<Bytes>>(self.dialect.family()).map(Either::Right);
@@ -256,12 +259,13 @@ impl Shared {
         let (mut parts, body) = answer.into_parts();
         let form = format::form(parts.status, &mut parts.headers, &mut charge, &call);
         self.set_standings(&mut parts.headers);
-        let metered = Metered::new(body, charge, self.dialect.clone(), form, self.idle);
+        let metered =
+            Metered::new(body, charge, self.dialect.clone(), form, self.idle).holding(slot.into_iter().collect());
         Ok(Response::from_parts(parts, Either::Left(metered)))
     }
 
-    /// Parses a request and reserves quota for it.
-    async fn reserve<B>(&self, headers: &HeaderMap, body: B) -> Result<(Call, Charge), Refusal>
+    /// Parses a request, and acquires a slot and quota for it.
+    async fn reserve<B>(&self, headers: &HeaderMap, body: B) -> Result<(Option<Slot>, Call, Charge), Refusal>
     where
         B: Body<Data = Bytes>,
         B::Error: Into<BoxError>,
@@ -269,12 +273,17 @@ impl Shared {
         let (call, prompt) = dialect::read(&*self.dialect, self.read(headers, body).await?)
             .map_err(|bad| Refusal::invalid(StatusCode::BAD_REQUEST, bad.message, bad.param, None))?;
         let prompts = Prompts::count(&self.dialect, (&call, prompt), [self.meter.tokenizer()]).await;
+        let mut slot = None;
+        if let Some(slots) = self.handle.slots().filter(|_| !prompts.are_only_counted()) {
+            let acquired = Box::pin(slots.acquire()).await;
+            slot = Some(acquired.map_err(|denied| refusal::no_slot(&denied, &call.model, self.handle.deployment()))?);
+        }
         let claim = self.meter.claim(&call, &prompts);
         match self.handle.acquire(claim).await {
             Ok(permit) => {
                 let charge =
                     Charge::new(permit.into_owned(), self.meter.clone(), self.observer.clone(), (&call, &prompts));
-                Ok((call, charge))
+                Ok((slot, call, charge))
             }
             Err(denied) => Err(refusal::denied(&denied, &call.model, self.handle.deployment(), claim)),
         }

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use crate::{Claim, Denied, Quota, Standing, Unit};
+use crate::{Claim, Denied, Quota, SlotDenied, SlotReason, Standing, Unit};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
 use serde_json::json;
@@ -221,6 +221,32 @@ fn rate_limit_error(denied: &Denied, model: &str, (limit_scope, name): (Scope, &
     // Without this header, OpenAI's SDKs retry after every 429.
     refusal.headers.insert(SHOULD_RETRY, HeaderValue::from_static("false"));
     refusal
+}
+
+/// Returns the 429 for a request that found no free slot at a deployment.
+pub fn no_slot(denied: &SlotDenied, model: &str, deployment: &str) -> Refusal {
+    slot_error(denied, model, ("deployment", "deployment"), deployment)
+}
+
+/// Returns the 429 for a caller that has its maximum number of requests in flight. `each` names the per-caller limit.
+pub fn no_caller_slot(denied: &SlotDenied, model: &str, each: &str) -> Refusal {
+    slot_error(denied, model, ("limit for each", "each"), each)
+}
+
+fn slot_error(denied: &SlotDenied, model: &str, (label, header_key): (&str, &str), name: &str) -> Refusal {
+    let (limit, after) = (denied.limit, denied.retry_after());
+    let cause = match denied.reason {
+        SlotReason::Full => "",
+        SlotReason::QueueFull => "; too many requests are already queued",
+        _ => "; this pod is starting or stopping, or its peers did not reply",
+    };
+    let message = format!(
+        "Rate limit reached for {model} ({label} {name}) on parallel requests: Limit {limit}{cause}. Please try again \
+         in {}.",
+        go_duration(after)
+    );
+    let limit = format!("parallel_requests={limit};{header_key}={name}");
+    Refusal { kind: "requests", ..Refusal::over_budget(message, &limit, Some(after)) }
 }
 
 /// Returns the 429 for a request that is larger than the upstream's own limit.

@@ -3,6 +3,8 @@
 //! A request first tries the deployments in order, then waits at the full ones, and is finally rejected. A rejection is
 //! counted once, and names the deployment that will have capacity first.
 
+mod slots;
+
 use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
@@ -15,7 +17,7 @@ use super::deployment::Deployment;
 use crate::layer::Call;
 use crate::layer::parts::{Blocked, BudgetPayer, Prompts, Spend};
 use crate::telemetry::Telemetry;
-use crate::{Acquire, Claim, Denied, Handle, Permit, Timestamp};
+use crate::{Acquire, Claim, Denied, Handle, Permit, Slot, SlotDenied, Slots, Timestamp};
 
 /// Rejections that end within this time of one another keep their order, because the clock can tick between them.
 const TIE: Duration = Duration::from_millis(20);
@@ -103,6 +105,8 @@ pub struct Granted<'a, C> {
     pub permit: Permit<'static>,
     /// The reservations in budgets, if any applies.
     pub spend: Option<Box<Spend>>,
+    /// The deployment's slot, if it limits requests in flight. Keep it until the upstream request has ended.
+    pub slot: Option<Slot>,
 }
 
 /// Why a deployment does not admit a request.
@@ -117,6 +121,8 @@ pub enum Rejection<'a> {
     Unreachable(Duration),
     /// A budget of the deployment or the caller does not admit the request.
     Budget(Box<Blocked>),
+    /// The deployment has its maximum number of requests in flight.
+    NoSlot(Slots, SlotDenied),
 }
 
 impl Rejection<'_> {
@@ -125,6 +131,7 @@ impl Rejection<'_> {
             Self::Denied(_, _, denied) => denied.retry_after().unwrap_or(Duration::MAX),
             Self::Paused(left) | Self::Unreachable(left) => *left,
             Self::Budget(blocked) => blocked.retry_after().unwrap_or(Duration::MAX),
+            Self::NoSlot(_, denied) => denied.retry_after(),
         }
     }
 
@@ -205,7 +212,13 @@ where
             if !self.check_availability(candidate, candidate.availability(&self.request)) {
                 continue;
             }
-            match self.reserve(candidate, wait_policy).await {
+            let reserved = if self.needs_slot(candidate) {
+                // Boxed, so that this future does not enlarge the future of requests without slots.
+                Box::pin(self.reserve_with_slot(candidate, wait_policy)).await
+            } else {
+                self.reserve(candidate, wait_policy).await
+            };
+            match reserved {
                 Ok(granted) if self.enter(candidate) => return Some(granted),
                 // Dropping the permit refunds it.
                 Ok(_) => {}
@@ -214,20 +227,37 @@ where
             }
         }
         // Use an upstream in cooldown only if no healthy one will have capacity later.
-        let candidate = self.last_resort.take()?;
         let frees_up =
             |soonest: &Rejection<'_>| !matches!(soonest, Rejection::Unreachable(_)) && !soonest.is_out_of_budget();
-        if self.rejections.first().is_some_and(|(_, soonest, _)| frees_up(soonest)) {
-            return None;
+        if let Some(candidate) = self.last_resort.take()
+            && !self.rejections.first().is_some_and(|(_, soonest, _)| frees_up(soonest))
+            && let Some(granted) = self.again(candidate).await
+        {
+            return Some(granted);
         }
-        self.again(candidate).await
+        if self.is_sole_option && self.involves_slots() {
+            return Box::pin(self.wait_with_slots()).await;
+        }
+        None
     }
 
     /// Waits at the full candidates after [`Selector::next`] has returned `None`, starting with the one that frees up
     /// first. Further candidates are tried while their `burst_wait` allows, so that a burst fills all of them.
+    /// Candidates without a free slot are waited for first, all at once.
     pub async fn wait(&mut self) -> Option<Granted<'a, C>> {
-        let Some((_, Rejection::Denied(_, _, soonest), _)) = self.rejections.first() else { return None };
-        if self.is_sole_option || matches!(soonest, Denied::TooLarge { .. }) {
+        if self.is_sole_option {
+            None
+        } else if self.involves_slots() {
+            Box::pin(self.wait_with_slots()).await
+        } else {
+            self.wait_for_quota().await
+        }
+    }
+
+    async fn wait_for_quota(&mut self) -> Option<Granted<'a, C>> {
+        let soonest = self.rejections.iter().find(|(_, rejection, _)| !matches!(rejection, Rejection::NoSlot(..)));
+        let Some((_, Rejection::Denied(_, _, soonest), _)) = soonest else { return None };
+        if matches!(soonest, Denied::TooLarge { .. }) {
             return None;
         }
         let full = self.rejections.iter().filter(|(_, rejection, _)| matches!(rejection, Rejection::Denied(..)));
@@ -237,13 +267,15 @@ where
             if turn > 0 && self.waited.saturating_add(deployment.handle.policy().wait) >= deployment.burst_wait {
                 continue;
             }
-            if let Some(granted) = self.wait_at(candidate).await
+            if let Some(granted) = self.reserve_or_reject(candidate, WaitPolicy::Full).await
                 && self.enter(candidate)
             {
                 return Some(granted);
             }
         }
-        None
+        // If every candidate that had capacity is in cooldown, use one of them.
+        let candidate = self.last_resort.take().filter(|_| self.rejections.is_empty())?;
+        self.again(candidate).await
     }
 
     /// Reserves at one candidate regardless of its health, waiting only for quota from peers.
@@ -251,8 +283,12 @@ where
         self.reserve_or_reject(candidate, WaitPolicy::Peers).await
     }
 
-    /// Reserves at one candidate regardless of its health, waiting as long as its settings allow.
+    /// Reserves at a candidate that [`Selector::again`] found full, waiting as long as its settings allow. If it has no
+    /// slots, its health is ignored.
     pub async fn wait_at(&mut self, candidate: &'a C) -> Option<Granted<'a, C>> {
+        if self.needs_slot(candidate) {
+            return Box::pin(self.wait_with_slots()).await;
+        }
         self.reserve_or_reject(candidate, WaitPolicy::Full).await
     }
 
@@ -260,17 +296,24 @@ where
     /// metrics.
     pub fn rejection(&mut self) -> Option<(&'a C, Rejection<'a>)> {
         let (candidate, rejection, _) = self.rejections.drain(..).next()?;
-        if let Rejection::Denied(handle, _, denied) = &rejection {
-            handle.count_refusal(denied);
+        match &rejection {
+            Rejection::Denied(handle, _, denied) => handle.count_refusal(denied),
+            Rejection::NoSlot(slots, _) => slots.count_rejection(),
+            _ => {}
         }
         Some((candidate, rejection))
     }
 
     async fn reserve_or_reject(&mut self, candidate: &'a C, wait_policy: WaitPolicy) -> Option<Granted<'a, C>> {
-        let reserved = self.reserve(candidate, wait_policy).await;
+        let reserved = match wait_policy {
+            _ if !self.needs_slot(candidate) => self.reserve(candidate, wait_policy).await,
+            WaitPolicy::Full => Box::pin(self.reserve_before_slot(candidate)).await,
+            _ => Box::pin(self.reserve_with_slot(candidate, wait_policy)).await,
+        };
         reserved.map_err(|rejection| self.reject(candidate, rejection)).ok()
     }
 
+    /// Reserves in the candidate's budgets and limits, without a slot.
     async fn reserve(&mut self, candidate: &'a C, wait_policy: WaitPolicy) -> Result<Granted<'a, C>, Rejection<'a>> {
         // Budgets come first, so that a request never queues at a deployment that it cannot pay for.
         let mut spend = None;
@@ -300,7 +343,7 @@ where
         };
         let permit = decision.map_err(|denied| Rejection::Denied(handle, claim, denied))?;
         self.clear_rejection(candidate);
-        Ok(Granted { candidate, handle, permit, spend })
+        Ok(Granted { candidate, handle, permit, spend, slot: None })
     }
 
     /// Awaits a reservation. Records its decision time if it completes immediately, and its queueing time otherwise.

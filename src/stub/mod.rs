@@ -21,8 +21,11 @@
 //! - malformed responses: `garbage`, `gzip` (a false `Content-Encoding`) and `html` (a wrong `Content-Type`)
 //! - broken streams: `error-event` (ends with an error event), `cut` (disconnects halfway) and `stall` (stops halfway)
 //! - `hang`: never responds
+//! - `linger`: sends a whole stream, but does not end the response
 //!
 //! The query parameter `fault` has the same effect as `x-stub-fault`, so that one of several upstream URLs can fail.
+//!
+//! `GET /_ledger` returns the records. `GET /_open` returns the number of open requests, and its peak.
 
 mod limits;
 mod response;
@@ -92,6 +95,9 @@ struct Ledger {
     records: VecDeque<Record>,
     /// The sequence number of the oldest record in `records`.
     first: u64,
+    /// The number of requests whose response has not ended, and its maximum so far.
+    open: u64,
+    peak_open: u64,
 }
 
 /// A fake LLM provider.
@@ -180,6 +186,7 @@ impl Stub {
             .route(Shape::Messages.path(), shaped(Shape::Messages))
             .route("/v1/models", get(models))
             .route("/_ledger", get(ledger))
+            .route("/_open", get(open_requests))
             .with_state(self)
     }
 
@@ -221,7 +228,8 @@ impl Stub {
             service_us: None,
             status: status.as_u16(),
         };
-        let open = OpenRecord { number: self.open(record), stub: self.clone(), arrived, streamed: 0, charge };
+        let number = self.open(record);
+        let open = OpenRecord { number, stub: self.clone(), arrived, streamed: 0, charge, is_open: true };
         let first_byte = millis(&headers, "x-stub-first-byte-ms").unwrap_or(self.behaviour.first_byte);
         let rest = millis(&headers, "x-stub-body-ms").unwrap_or(self.behaviour.body);
         if fault == "hang" {
@@ -258,6 +266,8 @@ impl Stub {
             ledger.first += 1;
         }
         ledger.records.push_back(record);
+        ledger.open += 1;
+        ledger.peak_open = ledger.peak_open.max(ledger.open);
         ledger.first + ledger.records.len() as u64 - 1
     }
 
@@ -279,9 +289,17 @@ struct OpenRecord {
     streamed: u64,
     /// The amount charged to the stub's rate limit when the request arrived.
     charge: Option<Charge>,
+    is_open: bool,
 }
 
 impl OpenRecord {
+    /// Stops counting the request as open.
+    fn end(&mut self) {
+        if std::mem::take(&mut self.is_open) {
+            self.stub.ledger.lock().unwrap_or_else(PoisonError::into_inner).open -= 1;
+        }
+    }
+
     fn close(mut self, completion_tokens: u64) {
         self.streamed = completion_tokens;
     }
@@ -289,6 +307,7 @@ impl OpenRecord {
 
 impl Drop for OpenRecord {
     fn drop(&mut self) {
+        self.end();
         let service_us = u64::try_from(self.arrived.elapsed().as_micros()).unwrap_or(u64::MAX);
         let completion_tokens = self.streamed;
         let now_ms = (self.stub.clock)();
@@ -315,6 +334,7 @@ fn streamed(
     let content_type = stub_response.content_type();
     let cut = fault == "cut";
     let stall = fault == "stall";
+    let linger = fault == "linger";
     tokio::spawn(async move {
         let last = u32::try_from(chunks.len().saturating_sub(1).max(1)).unwrap_or(u32::MAX);
         let stop = if cut || stall { chunks.len() / 2 } else { chunks.len() };
@@ -328,8 +348,9 @@ fn streamed(
                 () = sleep_until(at) => {}
             }
             open.streamed += chunk.tokens;
-            if chunk.last {
+            if chunk.last && !linger {
                 // Complete the record before the client can see the end of the response.
+                open.end();
                 let streamed = open.streamed;
                 let service_us = u64::try_from(open.arrived.elapsed().as_micros()).unwrap_or(u64::MAX);
                 open.stub.amend(open.number, |record| {
@@ -341,7 +362,7 @@ fn streamed(
                 return;
             }
         }
-        if stall {
+        if stall || linger {
             // Stall until the client disconnects.
             return tx.closed().await;
         }
@@ -413,6 +434,11 @@ async fn ledger(State(stub): State<Arc<Stub>>) -> Response<Body> {
         })
         .collect();
     json_response(StatusCode::OK, &Value::Array(records))
+}
+
+async fn open_requests(State(stub): State<Arc<Stub>>) -> Response<Body> {
+    let ledger = stub.ledger.lock().unwrap_or_else(PoisonError::into_inner);
+    json_response(StatusCode::OK, &json!({"open": ledger.open, "peak": ledger.peak_open}))
 }
 
 fn json_response(status: StatusCode, value: &Value) -> Response<Body> {

@@ -1,6 +1,7 @@
 //! Response body wrapper that holds the request's reservation and settles it.
 //!
-//! Invariant: the reservation is settled as soon as the usage is known, and at the latest when the body is dropped.
+//! Invariants: the reservation is settled as soon as the usage is known, and at the latest when the body is dropped.
+//! Slots are released after the inner body is dropped, and before the caller can see the end of the response.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -12,9 +13,11 @@ use http_body::{Body, Frame, SizeHint};
 use tokio::time::{Instant, Sleep};
 
 use super::charge::Charge;
+use super::held_slots::{self, HeldSlots};
 use super::memory_limit::Allowance;
 use super::settle::Settle;
 use super::sse::Events;
+use crate::Slot;
 use crate::layer::dialect::Dialect;
 use crate::layer::json_elide::{JsonElider, without_bulk};
 
@@ -45,6 +48,8 @@ pub enum Form {
         events: Events,
         /// Whether to drop the usage-only event, because the caller did not request it.
         hide_usage: bool,
+        /// Whether an event has arrived at which clients stop reading.
+        is_over: bool,
     },
     /// Not parsed, because the body is compressed although compression was not requested.
     Unreadable,
@@ -92,7 +97,7 @@ impl Form {
 
     /// Returns the parser for a streaming response.
     pub fn stream(hide_usage: bool) -> Self {
-        Self::Stream { events: Events::default(), hide_usage }
+        Self::Stream { events: Events::default(), hide_usage, is_over: false }
     }
 
     /// Parses a chunk of the response, and returns the part to forward to the caller.
@@ -104,8 +109,8 @@ impl Form {
                 }
                 bytes
             }
-            Self::Stream { events, hide_usage } => {
-                events.push(bytes, |event| record_event(charge, dialect, *hide_usage, event))
+            Self::Stream { events, hide_usage, is_over } => {
+                events.push(bytes, |event| record_event(charge, dialect, (*hide_usage, is_over), event))
             }
             Self::Unreadable => bytes,
         }
@@ -115,8 +120,8 @@ impl Form {
     pub(in crate::layer) fn ended(&mut self, charge: &mut impl Settle, dialect: &dyn Dialect) -> Bytes {
         let mut rest = Bytes::new();
         match self {
-            Self::Stream { events, hide_usage } => {
-                rest = events.rest(|event| record_event(charge, dialect, *hide_usage, event));
+            Self::Stream { events, hide_usage, is_over } => {
+                rest = events.rest(|event| record_event(charge, dialect, (*hide_usage, is_over), event));
                 charge.settle();
             }
             _ if charge.is_settled() => {}
@@ -143,8 +148,11 @@ impl Form {
 /// at the latest when the body ends, fails or is dropped.
 #[derive(Debug)]
 pub struct Metered<B> {
-    inner: B,
+    /// `None` once it has been dropped in order to release the slots.
+    inner: Option<B>,
     charge: Charge,
+    /// Follows `inner` and `charge`, so that it is dropped after them.
+    slots: Option<Box<HeldSlots>>,
     dialect: Arc<dyn Dialect>,
     form: Form,
     idle_timeout: IdleTimeout,
@@ -201,12 +209,31 @@ impl<B: Body<Data = Bytes>> Metered<B> {
         if is_stream {
             charge.stream();
         }
-        let mut this = Self { inner, charge, dialect, form, idle_timeout: IdleTimeout::new(idle), end: End::NotYet };
-        if !is_stream && this.inner.is_end_stream() {
+        let (inner, idle_timeout) = (Some(inner), IdleTimeout::new(idle));
+        let mut this = Self { inner, charge, slots: None, dialect, form, idle_timeout, end: End::NotYet };
+        if this.is_complete() {
             // An empty body is never read, so it is settled here.
             this.ended();
         }
         this
+    }
+
+    /// Keeps the request's slots until the inner body ends, fails or is dropped.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn holding(mut self, slots: Vec<Slot>) -> Self {
+        if !slots.is_empty() && !self.is_complete() {
+            self.slots = Some(Box::new(HeldSlots::new(slots)));
+        }
+        self
+    }
+
+    /// Returns whether a non-streaming response has been read in full.
+    fn is_complete(&self) -> bool {
+        // Over HTTP/2 the end may follow in a frame of its own, but the caller relies on `content-length`.
+        let is_read =
+            |inner: &B| inner.is_end_stream() || (self.slots.is_some() && inner.size_hint().exact() == Some(0));
+        !matches!(self.form, Form::Stream { .. }) && self.inner.as_ref().is_none_or(is_read)
     }
 }
 
@@ -217,6 +244,27 @@ impl<B> Metered<B> {
 
     fn ended(&mut self) -> Bytes {
         self.form.ended(&mut self.charge, &*self.dialect)
+    }
+
+    /// If the request holds slots, closes the inner body and then releases them. Returns `last`, preceded by any bytes
+    /// that were withheld.
+    fn release(&mut self, last: Bytes) -> Bytes {
+        let Some(slots) = self.slots.take() else { return last };
+        self.inner = None;
+        slots.release(last)
+    }
+
+    /// Returns whether the last event of a stream has arrived while the request still holds slots.
+    fn is_finishing(&self) -> bool {
+        self.slots.is_some() && matches!(self.form, Form::Stream { is_over: true, .. })
+    }
+
+    /// Settles a complete response, releases its slots and returns its last frame.
+    fn finish(&mut self) -> Option<Result<Frame<Bytes>, BoxError>> {
+        let rest = self.ended();
+        let rest = self.release(rest);
+        self.end = End::Done;
+        (!rest.is_empty()).then(|| Ok(Frame::data(rest)))
     }
 
     /// Settles a response that was cut off. For a stream, returns an error event for the caller. The body fails after a
@@ -239,6 +287,7 @@ impl<B> Metered<B> {
                 None
             }
         };
+        self.release(Bytes::new());
         self.end = End::Failing(why);
         self.idle_timeout = IdleTimeout::new(FLUSH_DELAY);
         error_event
@@ -246,8 +295,14 @@ impl<B> Metered<B> {
 }
 
 /// Records the usage in an event, and returns whether to forward the event to the caller.
-fn record_event(charge: &mut impl Settle, dialect: &dyn Dialect, hide_usage: bool, json: &[u8]) -> bool {
+fn record_event(
+    charge: &mut impl Settle,
+    dialect: &dyn Dialect,
+    (hide_usage, is_over): (bool, &mut bool),
+    json: &[u8],
+) -> bool {
     let event = dialect.event(json);
+    *is_over |= held_slots::ends_stream(dialect, &event, json);
     charge.read_details(json, event.report);
     charge.streamed(event.text_bytes);
     charge.record_usage(event.report);
@@ -279,25 +334,33 @@ where
                 }
                 End::Done => return Poll::Ready(None),
             }
-            let why = match Pin::new(&mut this.inner).poll_frame(cx) {
+            let polled = this.inner.as_mut().map_or(Poll::Ready(None), |inner| Pin::new(inner).poll_frame(cx));
+            let why = match polled {
                 Poll::Ready(Some(Ok(frame))) => {
                     this.idle_timeout.reset();
                     let Ok(bytes) = frame.into_data() else { continue };
-                    let passed = this.read(bytes);
-                    if !matches!(this.form, Form::Stream { .. }) && this.inner.is_end_stream() {
-                        // Settle before sending the last byte, so that the refund is available to the caller's next
-                        // request.
+                    let mut passed = this.read(bytes);
+                    if this.is_complete() {
+                        // Settle before sending the last byte, so that the refund and the slots are available to the
+                        // caller's next request.
                         this.ended();
+                        passed = this.release(passed);
+                    } else if this.is_finishing() {
+                        if this.slots.as_mut().is_some_and(|slots| slots.withhold(&passed)) {
+                            continue;
+                        }
+                        return Poll::Ready(this.finish());
                     }
                     if passed.is_empty() {
                         continue;
                     }
                     return Poll::Ready(Some(Ok(Frame::data(passed))));
                 }
-                Poll::Ready(None) => {
-                    let rest = this.ended();
-                    this.end = End::Done;
-                    return Poll::Ready((!rest.is_empty()).then(|| Ok(Frame::data(rest))));
+                Poll::Ready(None) => return Poll::Ready(this.finish()),
+                Poll::Ready(Some(Err(_))) if this.is_finishing() => return Poll::Ready(this.finish()),
+                Poll::Pending if this.is_finishing() => {
+                    ready!(this.slots.as_mut().map_or(Poll::Ready(()), |slots| slots.poll_grace(cx)));
+                    return Poll::Ready(this.finish());
                 }
                 Poll::Ready(Some(Err(_))) => "the connection to the upstream failed before the response was complete",
                 Poll::Pending => {
@@ -314,16 +377,16 @@ where
     fn is_end_stream(&self) -> bool {
         match self.form {
             Form::Whole { .. } | Form::Unreadable => {
-                self.end == End::Done || (self.end == End::NotYet && self.inner.is_end_stream())
+                self.end == End::Done || (self.end == End::NotYet && self.inner.as_ref().is_none_or(B::is_end_stream))
             }
             Form::Stream { .. } => self.end == End::Done,
         }
     }
 
     fn size_hint(&self) -> SizeHint {
-        match self.form {
-            Form::Whole { .. } | Form::Unreadable => self.inner.size_hint(),
-            Form::Stream { .. } => SizeHint::default(),
+        match (&self.form, &self.inner) {
+            (Form::Whole { .. } | Form::Unreadable, Some(inner)) => inner.size_hint(),
+            _ => SizeHint::default(),
         }
     }
 }

@@ -4,6 +4,7 @@ pub(super) mod body;
 pub(super) mod caller_charge;
 pub(super) mod charge;
 pub(super) mod format;
+mod held_slots;
 pub(super) mod memory_limit;
 pub(super) mod reader;
 pub(super) mod settle;

@@ -8,7 +8,6 @@ use std::time::Duration;
 use axum::http::{Response, StatusCode};
 
 use super::{Head, Proxy};
-use crate::MAX_PAUSE;
 use crate::config::FailoverSettings;
 use crate::layer::Call;
 use crate::layer::parts::refusal::{self, Refusal};
@@ -24,6 +23,7 @@ use crate::server::upstream::Target;
 use crate::server::upstream::error::Failure;
 use crate::server::upstream::rejection::{self, PeekedBody, RejectionCause};
 use crate::server::upstream::retry_after;
+use crate::{MAX_PAUSE, Slot};
 
 /// An upstream's response.
 pub(in crate::server) type UpstreamResponse = Response<PeekedBody>;
@@ -33,6 +33,9 @@ const COOLDOWN: Duration = Duration::from_secs(5);
 
 /// Number of consecutive failures tolerated by default. Any upstream has one or two occasionally.
 const MAX_CONSECUTIVE_FAILURES: u32 = 2;
+
+/// How long an error response may take to arrive in full while its request holds a slot. Failover waits for it.
+const ERROR_BODY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The request data that an attempt needs, whichever deployment it goes to.
 #[derive(Clone, Copy)]
@@ -60,6 +63,8 @@ pub(in crate::server) struct Attempt {
     pub(in crate::server) pause: Option<Duration>,
     /// How many retries the configuration allows after this result.
     pub(in crate::server) retries: u32,
+    /// The deployment's slot, if the upstream request is still open. It follows `sent`, so that it is dropped later.
+    pub(in crate::server) slot: Option<Slot>,
 }
 
 impl Attempt {
@@ -121,6 +126,10 @@ impl Proxy {
             Ok(answer) if served.should_read_body(answer.status()) => {
                 rejection::read(answer, served.upstream.idle()).await
             }
+            // Finish an error response now, so that its slot is free before a backoff or another attempt.
+            Ok(answer) if granted.slot.is_some() && answer.status().as_u16() >= 400 => {
+                (rejection::read(answer, served.upstream.idle().min(ERROR_BODY_TIMEOUT)).await.0, String::new())
+            }
             sent => (sent.map(rejection::unread), String::new()),
         };
         let status = sent.as_ref().map(Response::status);
@@ -153,7 +162,10 @@ impl Proxy {
             }
         }
         let retries = own_retries.unwrap_or_else(|| retries(&served.configured.failing, &sent));
-        let mut attempt = Attempt { charge, sent, why, outcome, pause, retries };
+        // An unused slot is released on return, so that the next request sees the updated health and the refund.
+        let is_open = sent.as_ref().is_ok_and(|response| response.body().is_open());
+        let slot = if is_open { granted.slot } else { None };
+        let mut attempt = Attempt { charge, sent, why, outcome, pause, retries, slot };
         if attempt.was_free() {
             held.paid = attempt.charge.take_callers();
             attempt.charge.refund();

@@ -11,6 +11,7 @@ use http_body::Body as _;
 use super::attempt::{Attempt, Outgoing, UpstreamResponse};
 use super::overrides::Overrides;
 use super::{Head, Proxy, unknown_model};
+use crate::Slot;
 use crate::layer::parts::refusal::{self, Refusal};
 use crate::layer::parts::{self, Charge, Demand, Metered, Prompt, Prompts};
 use crate::layer::{Call, Dialect};
@@ -153,20 +154,22 @@ impl Proxy {
     /// Returns the caller's response for the last attempt.
     fn respond(
         &self,
-        Attempt { mut charge, sent, why, .. }: Attempt,
+        Attempt { mut charge, sent, why, slot, .. }: Attempt,
         dialect: &Arc<dyn Dialect>,
         call: &Call,
         backend: &Backend,
         held: &CallerReservations,
     ) -> Response<Body> {
         let family = dialect.family();
+        let slots: Vec<Slot> = slot.into_iter().collect();
         let mut response = match sent {
-            Ok(_) if why == Some(RejectionCause::ExceedsUpstreamLimit) => {
+            Ok(upstream_response) if why == Some(RejectionCause::ExceedsUpstreamLimit) => {
+                drop(upstream_response);
                 refusal::over_upstreams_limit(&call.model).response(family)
             }
             Ok(upstream_response) => {
                 match into_metered_response(upstream_response, charge, dialect.clone(), call, backend) {
-                    Ok(upstream_response) => self.outcomes.watched(&backend.configured, upstream_response),
+                    Ok(metered) => self.outcomes.watched(&backend.configured, metered.map(|body| body.holding(slots))),
                     Err(refusal) => refusal.response(family),
                 }
             }

@@ -3,6 +3,7 @@
 //! Invariants: a request that may have been executed is sent again only if the configuration enables retries or
 //! fallbacks, and every attempt has its own reservation.
 
+use std::mem::swap;
 use std::time::Duration;
 
 use axum::http::StatusCode;
@@ -76,10 +77,20 @@ pub(in crate::server) struct Failover<'a> {
     search: RouteSelector<'a>,
     /// The selector for the requested model, saved while fallbacks are tried. If they all reject the request, the
     /// caller gets this model's rejection. If its budgets are spent, a fallback that is only full takes its place.
-    first: Option<(&'a Routes<Backend>, &'a str, Box<RouteSelector<'a>>)>,
+    first: Option<Box<Saved<'a>>>,
+    /// The earliest fallback that had no free slot. The request queues there if `first` has no slot to wait for.
+    busy: Option<Box<Saved<'a>>>,
     /// Number of retries so far for the current model.
     retried: u32,
     fallbacks: std::slice::Iter<'a, String>,
+}
+
+/// The failover state of a model that is not being tried at the moment.
+struct Saved<'a> {
+    routes: &'a Routes<Backend>,
+    model: &'a str,
+    search: RouteSelector<'a>,
+    retried: u32,
 }
 
 impl<'a> Failover<'a> {
@@ -95,7 +106,7 @@ impl<'a> Failover<'a> {
         let search = RouteSelector::new(routes.levels(), request, Some(telemetry))
             .with_budgets(bill)
             .sole_option(is_sole_option);
-        Self { models, request, bill, telemetry, routes, search, first: None, retried: 0, fallbacks }
+        Self { models, request, bill, telemetry, routes, search, first: None, busy: None, retried: 0, fallbacks }
     }
 
     /// Reserves at the first deployment that admits the request. If none does, waits at one that will soon have
@@ -113,10 +124,31 @@ impl<'a> Failover<'a> {
             return Some(granted);
         }
         let prefers_current = self.prefers_current();
-        if let Some((routes, model, search)) = self.first.take().filter(|_| !prefers_current) {
-            (self.routes, self.search, self.bill.model) = (routes, *search, model);
+        if let Some(first) = self.first.take().filter(|_| !prefers_current) {
+            let last = self.switch_to(first);
+            self.keep_if_busy(last);
         }
-        self.search.wait().await
+        if let Some(granted) = self.search.wait().await {
+            return Some(granted);
+        }
+        let busy = self.busy.take().filter(|_| !self.search.lacks_slot())?;
+        self.first = Some(self.switch_to(busy));
+        self.search.wait_for_slot().await
+    }
+
+    /// Makes `other` the model that is being tried, and returns the previous one.
+    fn switch_to(&mut self, mut other: Box<Saved<'a>>) -> Box<Saved<'a>> {
+        swap(&mut self.routes, &mut other.routes);
+        swap(&mut self.bill.model, &mut other.model);
+        swap(&mut self.search, &mut other.search);
+        swap(&mut self.retried, &mut other.retried);
+        other
+    }
+
+    fn keep_if_busy(&mut self, fallback: Box<Saved<'a>>) {
+        if self.busy.is_none() && fallback.search.lacks_slot() {
+            self.busy = Some(fallback);
+        }
     }
 
     /// Reserves for the next attempt after a failure, or returns `None` if there is nothing left to try. `retries` is
@@ -137,13 +169,27 @@ impl<'a> Failover<'a> {
             if let Some(granted) = self.retry(retry_after).await {
                 return Some(granted);
             }
+        } else if !outcome.is_unexecuted() {
+            // The request may only go on to a further fallback, not to a deployment that it has passed over.
+            self.busy = None;
+            self.search.forget_slots();
+            self.first.iter_mut().for_each(|first| first.search.forget_slots());
         }
-        self.fall_back().await
+        if let Some(granted) = self.fall_back().await {
+            return Some(granted);
+        }
+        if let Some(earlier) = self.first.take_if(|first| first.search.lacks_slot()).or_else(|| self.busy.take()) {
+            self.switch_to(earlier);
+        }
+        self.search.wait_for_slot().await
     }
 
-    /// Reserves again at the same deployment.
+    /// Reserves again at the same deployment, and queues if its slot has gone to another request.
     pub(in crate::server) async fn again(&mut self, route: &'a Route<Backend>) -> Option<Granted<'a>> {
-        self.search.again(route).await
+        match self.search.again(route).await {
+            Some(granted) => Some(granted),
+            None => self.search.wait_for_slot().await,
+        }
     }
 
     /// Reserves again after the window ended before sending, or after the upstream rejected a field that the proxy
@@ -183,11 +229,12 @@ impl<'a> Failover<'a> {
             let Some(routes) = self.models.get(model) else { continue };
             let (bill, is_first) = (Bill { model, ..self.bill }, self.first.is_none() || self.prefers_current());
             let search = RouteSelector::new(routes.levels(), self.request, Some(self.telemetry)).with_budgets(bill);
-            let before = std::mem::replace(&mut self.search, search);
+            let before = self.switch_to(Box::new(Saved { routes, model, search, retried: 0 }));
             if is_first {
-                self.first = Some((self.routes, self.bill.model, Box::new(before)));
+                self.first = Some(before);
+            } else {
+                self.keep_if_busy(before);
             }
-            (self.routes, self.retried, self.bill) = (routes, 0, bill);
             if let Some(granted) = self.search.next().await {
                 return Some(granted);
             }
@@ -196,13 +243,13 @@ impl<'a> Failover<'a> {
 
     /// Returns whether the saved model is out of budget, while the current one may admit the request later.
     fn prefers_current(&self) -> bool {
-        self.first.as_ref().is_some_and(|(.., first)| first.is_out_of_budget() == Some(true))
+        self.first.as_ref().is_some_and(|first| first.search.is_out_of_budget() == Some(true))
             && self.search.is_out_of_budget() == Some(false)
     }
 
     /// Returns whether [`Failover::refusal`] would report a spent budget or a missing price.
     pub(in crate::server) fn is_out_of_budget(&self) -> bool {
-        let first = self.first.as_ref().and_then(|(.., first)| first.is_out_of_budget());
+        let first = self.first.as_ref().and_then(|first| first.search.is_out_of_budget());
         !self.prefers_current() && first.or(self.search.is_out_of_budget()) == Some(true)
     }
 
@@ -213,7 +260,7 @@ impl<'a> Failover<'a> {
 
     /// Returns how long the request has waited for rights.
     pub(in crate::server) fn waited(&self) -> Duration {
-        self.search.waited() + self.first.as_ref().map_or(Duration::ZERO, |(.., search)| search.waited())
+        self.search.waited() + self.first.as_ref().map_or(Duration::ZERO, |first| first.search.waited())
     }
 
     /// Returns the error response for a request that no deployment admitted, and counts it. `None` if there was no
@@ -223,7 +270,7 @@ impl<'a> Failover<'a> {
             |search: &mut RouteSelector<'a>| select::refusal(search, &self.request.call.model, family, self.telemetry);
         let prefers_current = self.prefers_current();
         let first = self.first.as_mut().filter(|_| !prefers_current);
-        first.and_then(|(.., search)| refusal(search)).or_else(|| refusal(&mut self.search))
+        first.and_then(|first| refusal(&mut first.search)).or_else(|| refusal(&mut self.search))
     }
 }
 

@@ -74,6 +74,7 @@ pub(in crate::server) fn refusal(
             }
             blocked.refusal(model)
         }
+        Rejection::NoSlot(_, denied) => refusal::no_slot(&denied, model, id),
         Rejection::Paused(left) => {
             telemetry.refused(id, "upstream_paused");
             refusal::upstream_backoff(model, id, left)

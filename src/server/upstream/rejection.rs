@@ -62,7 +62,15 @@ impl RejectionCause {
 /// An upstream response body whose first bytes may have been buffered for inspection.
 pub(in crate::server) struct PeekedBody {
     prefix: Option<Bytes>,
-    rest: ResponseBody,
+    /// `None` if the whole body is buffered.
+    rest: Option<ResponseBody>,
+}
+
+impl PeekedBody {
+    /// Returns whether the upstream has not finished this response yet, as far as is known.
+    pub(in crate::server) fn is_open(&self) -> bool {
+        self.rest.is_some()
+    }
 }
 
 impl HttpBody for PeekedBody {
@@ -70,18 +78,19 @@ impl HttpBody for PeekedBody {
     type Error = BoxError;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        match self.prefix.take() {
-            Some(prefix) => Poll::Ready(Some(Ok(Frame::data(prefix)))),
-            None => Pin::new(&mut self.rest).poll_frame(cx),
+        match (self.prefix.take(), &mut self.rest) {
+            (Some(prefix), _) => Poll::Ready(Some(Ok(Frame::data(prefix)))),
+            (None, Some(rest)) => Pin::new(rest).poll_frame(cx),
+            (None, None) => Poll::Ready(None),
         }
     }
 
     fn is_end_stream(&self) -> bool {
-        self.prefix.is_none() && self.rest.is_end_stream()
+        self.prefix.is_none() && self.rest.as_ref().is_none_or(HttpBody::is_end_stream)
     }
 
     fn size_hint(&self) -> SizeHint {
-        let rest = self.rest.size_hint();
+        let rest = self.rest.as_ref().map_or(SizeHint::with_exact(0), HttpBody::size_hint);
         let prefix = self.prefix.as_ref().map_or(0, |prefix| prefix.len() as u64);
         rest.exact().map_or_else(SizeHint::new, |rest| SizeHint::with_exact(prefix + rest))
     }
@@ -92,7 +101,7 @@ const MAX_INSPECTED: usize = 256 << 10;
 
 /// Wraps a response without buffering any of its body.
 pub(in crate::server) fn unread(response: Response<ResponseBody>) -> Response<PeekedBody> {
-    response.map(|rest| PeekedBody { prefix: None, rest })
+    response.map(|rest| PeekedBody { prefix: None, rest: Some(rest) })
 }
 
 /// Buffers an error body, or the start of a long one. Returns the intact response and the buffered text.
@@ -113,6 +122,7 @@ pub(in crate::server) async fn read(
     match tokio::time::timeout(within, reading).await {
         Ok(Ok(())) => {
             let text = String::from_utf8_lossy(&prefix).into_owned();
+            let rest = (prefix.len() >= MAX_INSPECTED).then_some(rest);
             let prefix = Some(prefix.freeze()).filter(|prefix| !prefix.is_empty());
             (Ok(Response::from_parts(head, PeekedBody { prefix, rest })), text)
         }
