@@ -137,6 +137,7 @@ These variables have no flag. The config field that each one sets is in parenthe
   QUOTUM_CLOCK_AHEAD   Maximum clock lead over the provider (node.clock_ahead) [default: each deployment's edge]
   QUOTUM_MAX_CALLERS   How many callers each per-caller limit tracks in a window (node.max_callers) [default: 100000]
   QUOTUM_PRICES_FILE   Model prices in LiteLLM's format, for budgets (prices_file) [default: none]
+  QUOTUM_PARALLEL      Set to fleet to apply LiteLLM's max_parallel_requests across all pods [default: not enforced]
   QUOTUM_FIRST_WINDOW  Whether a new fleet admits requests in its first window (gossip.first_window) [default: admit]
   QUOTUM_ABSENT_FOR    How long a pod must be missing to count as dead (gossip.absent_for) [default: 5m]
   QUOTUM_ON_SILENCE    What a new pod does if a peer never replies (gossip.on_silence) [default: fair_share]

@@ -32,6 +32,7 @@ mod only;
 mod proxy;
 mod ratelimit;
 pub(super) mod rules;
+mod slots;
 mod state;
 
 /// Returns the configuration, or all of its errors.
@@ -56,7 +57,12 @@ pub(super) fn check(
         litellm.disable_budgets(name);
     }
     check.price_fields = litellm.money.price_fields;
+    check.slot_fields = litellm.parallel.fields;
     check.problems.extend(litellm.problems);
+    if let Some(Err(settings::EnvError { variable, problem })) = env.map(settings::parallel) {
+        let setting = Setting { text: String::new(), place: "environment".into(), field: variable.into() };
+        check.reject(&setting, problem);
+    }
     let names = failover::ModelNames::take(&mut check, &mut file.deployments);
     let (mut deployments, mut weights) = deployment::deployments(&mut check, file.deployments);
     let own_ids: BTreeSet<String> = deployments.iter().map(|deployment| deployment.id.clone()).collect();
@@ -71,6 +77,7 @@ pub(super) fn check(
         deployments.push(deployment);
     }
     weights.extend(litellm.weights);
+    slots::share(&mut check, &mut deployments);
     deployment::fill_weights(&mut deployments, &weights);
     names.apply(&mut check, &mut deployments, knows_all_models);
     deployment::share_paired_buckets(&mut deployments);

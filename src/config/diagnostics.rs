@@ -17,7 +17,11 @@ const MAX_ERRORS: usize = 20;
 const LARGE_FILE_BYTES: usize = 1 << 20;
 
 /// Field names that other programs use, each with quotum's equivalent.
-const FOREIGN_FIELDS: [(&str, &str); 13] = [
+const FOREIGN_FIELDS: [(&str, &str); 17] = [
+    ("concurrency", "max_parallel_requests"),
+    ("max_concurrency", "max_parallel_requests"),
+    ("max_concurrent_requests", "max_parallel_requests"),
+    ("parallel_requests", "max_parallel_requests"),
     ("num_retries", "retries"),
     ("max_retries", "retries"),
     ("allowed_fails", "allowed_failures"),
@@ -187,6 +191,7 @@ pub(super) fn describe_deployment(deployment: &Deployment) -> String {
     let provider = access.provider.as_ref().map(|provider| format!(" ({provider})")).unwrap_or_default();
     let name = upstream_model.as_ref().map(|name| format!(" as {name}")).unwrap_or_default();
     let limits = quotas.iter().filter(|quota| quota.amount() < crate::Quota::MAX_AMOUNT).map(ToString::to_string);
+    let limits = limits.chain(deployment.max_parallel_requests.map(describe_slots));
     let limits: Vec<String> = limits.chain(deployment.dollars.describe_budgets(id)).collect();
     let price = deployment.dollars.describe_price();
     let limits = if limits.is_empty() { "no limit".to_owned() } else { limits.join(", ") };
@@ -208,6 +213,10 @@ pub(super) fn describe_deployment(deployment: &Deployment) -> String {
     let guarantees = deployment.classes.guarantees();
     let guarantees: String = guarantees.map(|(class, percent)| format!(", {percent}% guaranteed to {class}")).collect();
     format!("  {model}: {address}{provider}{name}{key}, {limits}{guarantees}{weight}{price}{failover} [{id}]")
+}
+
+pub(super) fn describe_slots(limit: u32) -> String {
+    format!("max_parallel_requests {limit} across all pods")
 }
 
 /// Returns the retry, cooldown and fallback settings that are not the default.

@@ -153,6 +153,7 @@ pub(super) struct Deployment {
     #[serde(deserialize_with = "or_default")]
     pub(super) timeouts: Timeouts,
     pub(super) limits: Option<Spanned<Vec<Spanned<Limit>>>>,
+    pub(super) max_parallel_requests: Option<Spanned<Tree>>,
     pub(super) unlimited: Option<Spanned<bool>>,
     pub(super) tls: Option<Spanned<UpstreamTls>>,
     pub(super) limit_id: Text,

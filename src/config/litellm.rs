@@ -15,6 +15,7 @@ mod limits;
 mod names;
 mod network;
 mod own;
+mod parallel;
 pub(super) mod provider;
 mod retries;
 mod section;
@@ -97,6 +98,7 @@ pub(super) struct Read {
     pub(super) has_paused: bool,
     pub(super) network_warnings: Vec<String>,
     pub(super) money: budgets::Money,
+    pub(super) parallel: parallel::Parallel,
 }
 
 /// Top-level sections that only a LiteLLM file has.
@@ -225,8 +227,8 @@ impl<'a> Reader<'a> {
         let name = self.name;
         self.own_section();
         self.read_fallbacks();
+        self.read_parallel_variable();
         let mut skipped = Vec::new();
-        let mut unlimited = Vec::new();
         let mut anthropic_only = Vec::new();
         let mut responses_only = Vec::new();
         let mut last = None;
@@ -241,9 +243,6 @@ impl<'a> Reader<'a> {
             self.note_ignored(&entry);
             match self.entry(&entry) {
                 Ok((deployments, weight)) => {
-                    if deployments[0].quotas == [limits::no_limit()] {
-                        unlimited.push(deployments[0].model.clone());
-                    }
                     let path = deployments[0].upstream.path();
                     if path.ends_with("/anthropic/v1") || path.ends_with(CLAUDE_ON_VERTEX) {
                         anthropic_only.push(deployments[0].model.clone());
@@ -287,6 +286,7 @@ impl<'a> Reader<'a> {
             let message = format!("no entry can be served: {}", skipped.join("; "));
             self.problem(file.at, "model_list", message);
         }
+        let unlimited = self.unlimited_models();
         self.spread_weights();
         self.names();
         self.shared_budgets();
@@ -295,7 +295,6 @@ impl<'a> Reader<'a> {
         let remark = |what: &str, list: Vec<String>| {
             (!list.is_empty()).then(|| format!("{}: {what}: {}", self.name, list.join(", ")))
         };
-        unlimited.dedup();
         anthropic_only.dedup();
         responses_only.dedup();
         let ignored: Vec<String> = std::mem::take(&mut self.ignored).into_iter().collect();
@@ -307,6 +306,7 @@ impl<'a> Reader<'a> {
                 "models that LiteLLM calls through /v1/responses alone, and that are not translated here",
                 responses_only,
             ),
+            self.parallel_warning(),
             remark("settings that are not read", ignored),
             remark("budgets and prices that are not used", self.read.money.unusable.clone()),
         ];
@@ -378,6 +378,7 @@ impl<'a> Reader<'a> {
             tls: self.upstream_tls(entry),
             classes: self.classes(&quotas),
             quotas,
+            max_parallel_requests: None,
             limit_id: None,
             mode: Mode::Strict,
             wait: WAIT,
@@ -398,6 +399,7 @@ impl<'a> Reader<'a> {
             failing,
         };
         let mut deployment = self.with_terms(entry, deployment, base_model.as_deref());
+        deployment.max_parallel_requests = self.max_parallel_requests(entry, &deployment);
         let daily = self.daily(entry);
         if !daily.is_empty() {
             deployment.quotas.retain(|quota| *quota != limits::no_limit());

@@ -223,6 +223,8 @@ pub struct Deployment {
     pub tls: Option<Arc<UpstreamTls>>,
     pub timeouts: Timeouts,
     pub quotas: Vec<Quota>,
+    /// The maximum number of requests in flight across all pods.
+    pub max_parallel_requests: Option<u32>,
     pub limit_id: Option<String>,
     /// The classes of callers that share its limit.
     pub classes: Classes,
@@ -260,6 +262,11 @@ impl Deployment {
         of_pattern.map_or_else(|| self.access.alias_of.as_deref().unwrap_or(requested).into(), Cow::from)
     }
 
+    /// Returns the name of its limit, which other deployments may share.
+    fn limit_name(&self) -> &str {
+        self.limit_id.as_ref().unwrap_or(&self.id)
+    }
+
     /// Returns a copy of this deployment of `model` that is served as `alias`. Both share one limit.
     fn under_alias(&self, alias: &str, model: &str) -> Self {
         let alias_of = Some(self.charged_model(model).into_owned());
@@ -268,7 +275,7 @@ impl Deployment {
             id: format!("{}/{alias}", self.id),
             model: alias.to_owned(),
             upstream_model: Some(self.upstream_model.as_ref().unwrap_or(&self.model).clone()),
-            limit_id: Some(self.limit_id.as_ref().unwrap_or(&self.id).clone()),
+            limit_id: Some(self.limit_name().to_owned()),
             ..self.clone()
         }
     }

@@ -40,11 +40,14 @@ pub(super) struct Check<'a> {
     pub(super) tls_files: TlsFiles,
     /// The files whose change reloads the configuration.
     pub(super) files: Vec<(PathBuf, Option<u64>)>,
-    pub(super) price_fields: PriceFields,
+    /// Where each deployment's price belongs.
+    pub(super) price_fields: FieldsById,
+    /// Where each deployment's `max_parallel_requests` is set.
+    pub(super) slot_fields: FieldsById,
 }
 
-/// The place and the field where each deployment's price belongs, by deployment id.
-pub(super) type PriceFields = BTreeMap<String, (String, String)>;
+/// The place and the field of a setting, by deployment id.
+pub(super) type FieldsById = BTreeMap<String, (String, String)>;
 
 impl<'a> Check<'a> {
     pub(super) fn new(name: &'a str, env: Option<Environment<'a>>) -> Self {
@@ -56,7 +59,8 @@ impl<'a> Check<'a> {
             warnings: Vec::new(),
             tls_files: TlsFiles::default(),
             files: Vec::new(),
-            price_fields: PriceFields::new(),
+            price_fields: FieldsById::new(),
+            slot_fields: FieldsById::new(),
         }
     }
 }

@@ -15,6 +15,9 @@ use crate::{Builder, Limiter};
 
 const DAY: Duration = Duration::from_secs(86_400);
 
+/// The variable that makes LiteLLM's own `max_parallel_requests` fleet-wide.
+pub const PARALLEL: &str = "QUOTUM_PARALLEL";
+
 /// An environment variable whose value cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{variable}: {problem}")]
@@ -97,6 +100,16 @@ pub fn cluster(env: Environment<'_>) -> Result<(ClusterConfig, Option<PathBuf>),
 /// If `QUOTUM_ADMIN_LISTEN` is not an address.
 pub fn admin(env: Environment<'_>) -> Result<Option<SocketAddr>, EnvError> {
     read(env, "QUOTUM_ADMIN_LISTEN", address)
+}
+
+/// Returns whether LiteLLM's own `max_parallel_requests` applies to the whole fleet.
+///
+/// # Errors
+/// If `QUOTUM_PARALLEL` is set to anything but `fleet`.
+pub fn parallel(env: Environment<'_>) -> Result<bool, EnvError> {
+    let advice = "Set it to fleet to apply LiteLLM's max_parallel_requests across all pods, or unset it";
+    let parse = |text: &str| choice(text, &[("fleet", true)]).map_err(|problem| format!("{problem}. {advice}"));
+    read(env, PARALLEL, parse).map(Option::unwrap_or_default)
 }
 
 fn read<T, E: fmt::Display>(

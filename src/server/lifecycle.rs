@@ -183,6 +183,8 @@ pub fn builder(deployments: &[Arc<Deployment>]) -> Builder {
     deployments.iter().fold(Limiter::builder(), |builder, deployment| {
         let quotas = deployment.quotas.iter().copied();
         let builder = builder.deployment_with(&deployment.id, quotas, policy(deployment));
+        let slots = deployment.max_parallel_requests.into_iter();
+        let builder = slots.fold(builder, |builder, limit| builder.max_parallel_requests(&deployment.id, limit));
         let guarantees = deployment.classes.guarantees();
         let builder =
             guarantees.fold(builder, |builder, (class, percent)| builder.guarantee(&deployment.id, class, percent));

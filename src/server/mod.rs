@@ -259,6 +259,7 @@ fn stub_deployment(stub: SocketAddr) -> Deployment {
         tls: None,
         timeouts: Timeouts::default(),
         quotas: vec![Quota::tokens(60_000).per_minute(), Quota::requests(600).per_minute()],
+        max_parallel_requests: None,
         limit_id: None,
         classes: Classes::default(),
         mode: Mode::Strict,

@@ -13,7 +13,7 @@ use crate::{Mode, Portion, Quota, Unit};
 use axum::http::{HeaderValue, Uri};
 use serde_saphyr::{Location, Spanned};
 
-use super::dollars;
+use super::{dollars, slots};
 use crate::config::scalar::{duration, placeholder};
 use crate::config::setting::{Check, name};
 use crate::config::tree::{Tree, json_of, locate};
@@ -42,6 +42,7 @@ pub(super) fn deployments(
         let limits_at = spanned.value.limits.as_ref().map_or(at, |limits| limits.referenced);
         let mode_at = spanned.value.mode.as_ref().map_or(at, |mode| mode.referenced);
         let weight = check.bounded_integer(spanned.value.weight.as_ref(), &format!("deployments[{i}].weight"), 0);
+        let slots_at = spanned.value.max_parallel_requests.as_ref().map(|limit| check.place(limit.referenced));
         let Some(mut deployment) = deployment(check, spanned.value, at, &format!("deployments[{i}]")) else { continue };
         if let Some(first) = ids.insert(deployment.id.clone(), id_at) {
             let first = check.place(first);
@@ -57,6 +58,9 @@ pub(super) fn deployments(
         let (limits, mode) = shared.differences(&deployment);
         let dollars = dollars::finish(&mut deployment, &mut budgets);
         check.price_fields.insert(deployment.id.clone(), (check.place(at), format!("deployments[{i}].price")));
+        if let Some(place) = slots_at {
+            check.slot_fields.insert(deployment.id.clone(), (place, slots::path(&format!("deployments[{i}]"))));
+        }
         for (message, at, name) in
             [(limits, limits_at, "limits"), (dollars, limits_at, "limits"), (mode, mode_at, "mode")]
         {
@@ -81,10 +85,10 @@ impl SharedLimits {
         let mut quotas = deployment.quotas.clone();
         quotas.retain(|quota| !is_paired_bucket(*quota, deployment.quotas.iter().copied()));
         quotas.sort();
-        let limit = deployment.limit_id.as_ref().unwrap_or(&deployment.id);
+        let limit = deployment.limit_name();
         let (sharer, shared, mode, classes) = self
             .0
-            .entry(limit.clone())
+            .entry(limit.to_owned())
             .or_insert_with(|| (deployment.id.clone(), quotas.clone(), deployment.mode, deployment.classes.clone()));
         let limits = (*shared != quotas).then(|| {
             format!(
@@ -116,7 +120,7 @@ impl SharedLimits {
 /// that shares the limit, even those without a `provider`. If any of them has an `edge` that is too long for the
 /// bucket, removes it from all.
 pub(super) fn share_paired_buckets(all: &mut [Deployment]) {
-    let limit = |deployment: &Deployment| deployment.limit_id.as_ref().unwrap_or(&deployment.id).clone();
+    let limit = |deployment: &Deployment| deployment.limit_name().to_owned();
     let mut limits: BTreeMap<String, (BTreeSet<Quota>, Duration)> = BTreeMap::new();
     for deployment in &*all {
         let (buckets, edge) = limits.entry(limit(deployment)).or_default();
@@ -144,8 +148,11 @@ pub(in crate::config) fn fill_weights(all: &mut [Deployment], written: &[Option<
             group.iter().for_each(|index| weights[*index] = written[*index].unwrap_or(1));
             continue;
         }
-        let rates: Option<Vec<f64>> =
-            Unit::ALL.into_iter().find_map(|unit| group.iter().map(|index| rate(&all[*index], unit)).collect());
+        let members = || group.iter().map(|index| &all[*index]);
+        let slots = |one: &Deployment| one.max_parallel_requests.filter(|_| one.quotas == [no_limit()]).map(f64::from);
+        let rates: Option<Vec<f64>> = members().map(slots).collect();
+        let rates =
+            rates.or_else(|| Unit::ALL.into_iter().find_map(|unit| members().map(|one| rate(one, unit)).collect()));
         let Some(rates) = rates else { continue };
         let max_rate = rates.iter().copied().fold(0.0, f64::max);
         for (index, rate) in group.iter().zip(rates) {
@@ -192,6 +199,7 @@ pub(in crate::config) fn deployment(
     let timeouts = timeouts(check, written.timeouts, field);
     let profiles = Profile::all().each_ref().map(|profile| (profile.name, profile));
     let profile = check.choice(written.provider, &format!("{field}.provider"), &profiles);
+    let max_parallel_requests = slots::limit(check, written.max_parallel_requests.as_ref(), field);
     let (mut quotas, paired_buckets) = match written.unlimited.filter(|unlimited| unlimited.value) {
         Some(unlimited) => {
             if written.limits.is_some() {
@@ -203,12 +211,22 @@ pub(in crate::config) fn deployment(
             }
             (vec![no_limit()], Vec::new())
         }
+        None if written.max_parallel_requests.is_some() && is_empty(written.limits.as_ref()) => {
+            (vec![no_limit()], Vec::new())
+        }
         None => quotas_and_buckets(check, written.limits, at, field, profile),
     };
     if quotas.is_empty() && !dollars.budgets.is_empty() {
         quotas.push(no_limit());
     }
     let classes = super::classes::classes(check, written.classes, written.class_from, at, field);
+    if max_parallel_requests.is_some() && !classes.weights.is_empty() && quotas == [no_limit()] {
+        check.warnings.push(format!(
+            "{}: {field}.classes has no effect, because classes do not divide max_parallel_requests. Add `limits`, or \
+             set max_parallel_requests in the callers file.",
+            check.place(at)
+        ));
+    }
     let mode_at = written.mode.as_ref().map(|mode| mode.referenced);
     let mode = mode(check, written.mode, field);
     let bucket = quotas.iter().any(|quota| matches!(quota.kind(), WindowKind::Bucket { .. }));
@@ -307,6 +325,7 @@ pub(in crate::config) fn deployment(
         timeouts,
         tls,
         quotas,
+        max_parallel_requests,
         limit_id,
         classes,
         mode,
@@ -453,6 +472,11 @@ pub(in crate::config) fn quotas(
     quotas_and_buckets(check, written, at, field, profile).0
 }
 
+/// Returns whether `limits` is missing or an empty list.
+pub(super) fn is_empty(limits: Option<&Spanned<Vec<Spanned<file::Limit>>>>) -> bool {
+    limits.is_none_or(|limits| limits.value.is_empty())
+}
+
 /// Returns the configured limits, and the token buckets that the provider enforces alongside them.
 fn quotas_and_buckets(
     check: &mut Check<'_>,
@@ -464,7 +488,8 @@ fn quotas_and_buckets(
     const EXAMPLE: &str = "at least one limit: { unit: tokens, amount: 100000, window: 60s }";
     let path = format!("{field}.limits");
     let or_none = if field.starts_with("deployments") { ", or `unlimited: true`" } else { "" };
-    let Some(written) = check.required(written, at, &path, &format!("{EXAMPLE}{or_none}")) else {
+    let hint = format!("{EXAMPLE}{or_none}, or max_parallel_requests");
+    let Some(written) = check.required(written, at, &path, &hint) else {
         return Default::default();
     };
     if written.value.is_empty() {

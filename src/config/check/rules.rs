@@ -205,6 +205,10 @@ impl Parser<'_> {
                 }
             } else if [FILE_FIELDS, RULE_FIELDS, LIMIT_FIELDS].iter().any(|level| level.contains(&name)) {
                 self.warn(at, &fields.path(name), "has no effect at this level. Check its indentation");
+            } else if name == "max_parallel_requests" {
+                let message = "is not supported by the rate limit service, because Envoy does not report when a \
+                               request ends. Remove it, and set it in quotum's proxy instead";
+                self.problem(at, &fields.path(name), message);
             } else if unknown < 3 {
                 unknown += 1;
                 // Quote an unknown name only if it resembles a known one. Otherwise it may be a misplaced secret.

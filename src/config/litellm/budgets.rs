@@ -10,7 +10,7 @@ use serde_saphyr::Spanned;
 use super::section::{Map, text_of};
 use super::{Entry, Read, Reader};
 use crate::config::dollars::{Dollars, SharedBudget};
-use crate::config::setting::{PriceFields, Setting};
+use crate::config::setting::{FieldsById, Setting};
 use crate::config::tree::Tree;
 use crate::config::{Deployment, zone};
 use crate::layer::parts::{Price, Rate, price_field};
@@ -29,7 +29,7 @@ const DAY: u64 = 86_400;
 #[derive(Debug, Default)]
 pub(in crate::config) struct Money {
     pub(in crate::config) prices_file: Option<Setting>,
-    pub(in crate::config) price_fields: PriceFields,
+    pub(in crate::config) price_fields: FieldsById,
     /// The fields that define budgets.
     budget_fields: Vec<String>,
     /// The fields whose values cannot be used, each with the reason.

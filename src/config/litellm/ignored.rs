@@ -1,7 +1,7 @@
 //! Detection of LiteLLM settings that quotum ignores, so that they can be reported.
 
 use super::section::{Map, describe_ignored};
-use super::{Entry, Reader, budgets, identity, is_read, limits, own, provider, retries};
+use super::{Entry, Reader, budgets, identity, is_read, limits, own, parallel, provider, retries};
 
 /// Ignored `model_info` fields that affect routing, limits or access in LiteLLM, or appear to. Other names are not
 /// reported, because that section also accepts arbitrary descriptions of a model.
@@ -45,7 +45,8 @@ impl<'a> Reader<'a> {
                 self.ignored.insert(name.to_owned());
             }
         }
-        for (name, _) in entry.sections().into_iter().flat_map(Map::entries) {
+        let params = entry.params.entries().filter(|(name, _)| *name != parallel::FIELD);
+        for (name, _) in params.chain(entry.credential.entries()).chain(entry.defaults.entries()) {
             if !is_read(name) && name != "ssl_verify" && !identity::is_param(name) && !budgets::is_param(name) {
                 self.ignored.insert(describe_ignored("litellm_params", name));
             }
@@ -67,6 +68,7 @@ impl<'a> Reader<'a> {
                     "retry_policy",
                     "model_group_retry_policy",
                     "provider_budget_config",
+                    parallel::ROUTER_FIELD,
                 ],
             ),
             (

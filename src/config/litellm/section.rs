@@ -60,6 +60,14 @@ pub(super) fn describe_ignored(section: &str, name: &str) -> String {
             format!("{section}.{name} (use timeout, which applies to both streaming and non-streaming responses)")
         }
         "fallbacks" | "default_fallbacks" => format!("{section}.{name} (move it to router_settings)"),
+        "max_parallel_requests" if section == "general_settings" => {
+            format!("{section}.{name} (for a limit per API key, set it in proxy.callers_file)")
+        }
+        "max_parallel_requests" if section == "litellm_params" => format!(
+            "{section}.{name} (LiteLLM reads it only from the entry itself; use \
+             router_settings.default_max_parallel_requests)"
+        ),
+        "max_parallel_requests" => format!("{section}.{name} (move it to model_info.quotum)"),
         "store_model_in_db" => format!("{section}.{name} (models in LiteLLM's database are not served)"),
         "enable_tag_filtering" => format!("{section}.{name} (every request is treated as untagged)"),
         "num_ctx" | "num_predict" | "num_gpu" | "num_thread" | "repeat_penalty" | "keep_alive" => {

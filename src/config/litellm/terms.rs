@@ -52,6 +52,7 @@ impl<'a> Reader<'a> {
         let metering = terms.metering(known.tokenizer);
         Deployment {
             quotas,
+            max_parallel_requests: terms.max_parallel_requests(),
             mode: policy.mode,
             wait: policy.wait,
             burst_wait: terms.burst_wait(),
@@ -102,7 +103,7 @@ impl<'a> Reader<'a> {
 
     /// Returns a value as JSON with each `os.environ/NAME` resolved, as LiteLLM passes it to the callback. A variable
     /// that is unset, or unavailable offline, becomes `null`.
-    fn resolved(&mut self, written: &Spanned<Tree>, field: &str) -> Value {
+    pub(super) fn resolved(&mut self, written: &Spanned<Tree>, field: &str) -> Value {
         match &written.value {
             Tree::Map(entries) => entries
                 .iter()

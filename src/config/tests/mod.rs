@@ -8,6 +8,7 @@ mod gossip;
 mod offline;
 mod providers;
 mod sizes;
+mod slots;
 
 use super::*;
 

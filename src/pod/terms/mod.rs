@@ -1,11 +1,12 @@
 //! Parser for `model_info.quotum`, the quotum settings ("terms") of a LiteLLM deployment.
 //!
 //! The input is JSON, because the proxy gets it from YAML and the LiteLLM callback from Python. quotum's own config
-//! file reuses the parsers for `kind` and `mode`.
+//! file reuses the parsers for `kind`, `mode` and `max_parallel_requests`.
 
 mod class;
 mod kind;
 mod mode;
+mod parallel;
 mod priority;
 mod value;
 
@@ -16,6 +17,7 @@ use serde_json::{Map, Value};
 pub use self::class::{ClassTerms, class};
 pub use self::kind::{budget_kind, kind};
 pub use self::mode::mode;
+pub use self::parallel::{PARALLEL_ADVICE, ParallelLimit, ParallelSetting, max_parallel_requests};
 pub use self::priority::class_weights;
 pub use self::value::Problem;
 use self::value::{choice, duration, number, quoted, text, whole};
@@ -26,7 +28,7 @@ use crate::ledger::WindowKind;
 use crate::{Mode, Policy, Portion, Quota, Unit};
 
 const NAMES: &str = "kind, parts, burst, mode, weights, provider, reserve, default_max_tokens, tokenizer, edge, wait, \
-                     burst_wait, limit_id, unreported";
+                     burst_wait, limit_id, unreported, max_parallel_requests";
 
 /// The largest weight of an output token.
 const MAX_OUTPUT_WEIGHT: u64 = 1_000_000;
@@ -45,6 +47,7 @@ pub struct Terms {
     tokenizer: Option<Tokenizer>,
     unreported: Option<Unreported>,
     limit_id: Option<String>,
+    max_parallel_requests: Option<u32>,
     output_weight: Option<u64>,
     cached_input_weight: Option<f64>,
 }
@@ -111,6 +114,7 @@ impl Terms {
                 self.unreported = Some(choice(value, &choices)?);
             }
             "limit_id" => self.limit_id = Some(text(value)?),
+            "max_parallel_requests" => self.max_parallel_requests = Some(max_parallel_requests(value)?),
             "weights" => {
                 let weights = value.as_object();
                 for (name, weight) in
@@ -171,6 +175,11 @@ impl Terms {
     /// Returns the name of the limit that this deployment shares with others.
     pub fn limit_id(&self) -> Option<&str> {
         self.limit_id.as_deref()
+    }
+
+    /// Returns the fleet-wide limit on requests in flight. [`ParallelLimit::choose`] combines it with LiteLLM's.
+    pub const fn max_parallel_requests(&self) -> Option<u32> {
+        self.max_parallel_requests
     }
 
     /// Returns the boundary guard (`edge`), if it was set explicitly.
