@@ -10,6 +10,7 @@ use std::sync::Arc;
 use axum::http::HeaderName;
 
 use super::Deployment;
+use super::diagnostics::describe_slots;
 use crate::{Budget, Quota};
 
 /// The SHA-256 hash of an API key.
@@ -60,13 +61,20 @@ impl Callers {
     /// Returns a line for each rule with dollar limits, and one for all keys with their own.
     pub(crate) fn describe_budgets(&self) -> Vec<String> {
         let line = |rule: &PerCallerRule| {
-            let only = rule.list(|_| true).map(|only| format!(" (only {only})")).unwrap_or_default();
             let budgets: Vec<String> = rule.budgets.iter().map(ToString::to_string).collect();
-            format!("  each {}{only}: {}", rule.labels.join(" x "), budgets.join(", "))
+            rule.describe(&budgets.join(", "))
         };
         let keys = self.keys.values().filter(|key| !key.budgets.is_empty()).count();
         let keys = (keys > 0).then(|| format!("  keys with their own dollar limits: {keys}"));
         self.rules.iter().filter(|rule| !rule.budgets.is_empty()).map(line).chain(keys).collect()
+    }
+
+    /// Returns a line for each rule with `max_parallel_requests`, and one for all keys with their own.
+    pub(crate) fn describe_slots(&self) -> Vec<String> {
+        let line = |rule: &PerCallerRule| Some(rule.describe(&describe_slots(rule.max_parallel_requests?)));
+        let keys = self.keys.values().filter(|key| key.max_parallel_requests.is_some()).count();
+        let keys = (keys > 0).then(|| format!("  keys with their own max_parallel_requests: {keys}"));
+        self.rules.iter().filter_map(line).chain(keys).collect()
     }
 
     /// Returns warnings about a valid file. They are not errors, because revoking a key must always take effect.
@@ -97,10 +105,17 @@ impl Callers {
             Some(format!("{file}: callers[{i}].only: no key has {unknown}, so the rule has no effect there."))
         };
         let mut warnings: Vec<String> = self.rules.iter().enumerate().filter_map(warning).collect();
-        let has_own = |values: &LabelValues| self.keys.get(&values[0][..]).is_some_and(|key| key.has_limits());
+        let key = |values: &LabelValues| self.keys.get(&values[0][..]);
         for (i, rule) in self.rules.iter().enumerate().filter(|(_, rule)| rule.labels == [KEY]) {
+            let has_own = |values: &LabelValues| rule.has_limits() && key(values).is_some_and(|key| key.has_limits());
             warnings.extend(rule.list(has_own).map(|keys| {
                 format!("{file}: callers[{i}].only: {keys} has its own limits, which replace those of this rule.")
+            }));
+            let has_own = |values: &LabelValues| {
+                rule.max_parallel_requests.and(key(values)).is_some_and(|key| key.max_parallel_requests.is_some())
+            };
+            warnings.extend(rule.list(has_own).map(|keys| {
+                format!("{file}: callers[{i}].only: {keys} has its own max_parallel_requests, which replaces this one.")
             }));
         }
         warnings
@@ -189,14 +204,27 @@ pub(crate) fn parse_hash(text: &str) -> Option<KeyHash> {
 pub struct PerCallerRule {
     /// The labels, in alphabetical order.
     pub labels: Vec<String>,
-    /// The callers for which this rule replaces the general rule with the same labels. Empty in a general rule.
+    /// The callers for which this rule's fields replace those of the general rule with the same labels. Empty in a
+    /// general rule.
     pub only: Vec<LabelValues>,
     pub quotas: Vec<Quota>,
     /// The limits in dollars.
     pub budgets: Vec<Budget>,
+    pub max_parallel_requests: Option<u32>,
 }
 
 impl PerCallerRule {
+    /// Returns whether the rule has `limits`.
+    pub(crate) fn has_limits(&self) -> bool {
+        !self.quotas.is_empty() || !self.budgets.is_empty()
+    }
+
+    /// Returns the line of `check-config` that shows this rule with these limits.
+    fn describe(&self, limits: &str) -> String {
+        let only = self.list(|_| true).map(|only| format!(" (only {only})")).unwrap_or_default();
+        format!("  each {}{only}: {limits}", self.labels.join(" x "))
+    }
+
     /// Describes the callers in `only` that `select` accepts, or returns `None` if there are none.
     fn list(&self, select: impl Fn(&LabelValues) -> bool) -> Option<String> {
         let mut selected = self.only.iter().filter(|values| select(values));
@@ -217,12 +245,14 @@ pub struct KeyEntry {
     pub quotas: Vec<Quota>,
     /// Its own limits in dollars.
     pub budgets: Vec<Budget>,
+    /// Replaces the `max_parallel_requests` of the `each: key` rule.
+    pub max_parallel_requests: Option<u32>,
     /// For a gateway's key: the request header that supplies the value of each label.
     pub headers: BTreeMap<String, HeaderName>,
 }
 
 impl KeyEntry {
-    /// Returns whether the key has limits of its own.
+    /// Returns whether the key has `limits` of its own.
     pub(crate) fn has_limits(&self) -> bool {
         !self.quotas.is_empty() || !self.budgets.is_empty()
     }

@@ -120,6 +120,13 @@ pub(super) fn check(
     if let Some(path) = proxy.callers_file.as_ref().filter(|_| !check.is_offline()) {
         remarks.extend(proxy.callers.warnings(path));
         remarks.extend(proxy.callers.model_warnings(path, &deployments));
+        if rls.is_some() && deployments.is_empty() && !proxy.callers.describe_slots().is_empty() {
+            remarks.push(format!(
+                "{}: max_parallel_requests has no effect, because the rate limit service does not support it and \
+                 this pod has no deployments.",
+                path.display()
+            ));
+        }
     }
     if state_dir.is_none() {
         remarks.extend(state::warning(name, &proxy.callers, &deployments, rls.as_ref().map(|rls| &rls.rules)));

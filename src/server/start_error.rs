@@ -1,7 +1,7 @@
 //! Startup errors and their exit codes.
 
 use crate::cluster::JoinError;
-use crate::{BuildError, CallersError, UnknownDeployment};
+use crate::{BuildError, CallersError, SlotsError, UnknownDeployment};
 
 /// An error that prevents a pod from starting.
 #[derive(Debug, thiserror::Error)]
@@ -21,6 +21,9 @@ pub enum StartError {
     /// The limiter rejected a per-caller limit.
     #[error(transparent)]
     Callers(#[from] CallersError),
+    /// The limiter rejected a per-caller limit on requests in flight.
+    #[error(transparent)]
+    Slots(#[from] SlotsError),
     /// TLS cannot be set up.
     #[error("TLS cannot be set up: {0}")]
     Tls(#[from] rustls::Error),
@@ -44,7 +47,7 @@ impl StartError {
             Self::Listen { .. } | Self::Platform(_) | Self::Join(JoinError::Bind { .. }) => 69,
             Self::Build(BuildError::State { .. }) => 69,
             Self::Build(BuildError::NoEntropy) | Self::Join(JoinError::Randomness(_)) => 1,
-            Self::Build(_) | Self::Join(_) | Self::Callers(_) => 64,
+            Self::Build(_) | Self::Join(_) | Self::Callers(_) | Self::Slots(_) => 64,
             Self::Unknown(_) | Self::Tls(_) | Self::Io(_) => 1,
         }
     }

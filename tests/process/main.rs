@@ -17,4 +17,5 @@ mod ratelimit_settings;
 mod rejected_reloads;
 mod rule_files;
 mod server;
+mod slot_settings;
 mod usage_log;

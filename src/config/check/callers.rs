@@ -13,7 +13,7 @@ use serde::de::{Deserializer, Error, SeqAccess, Visitor};
 use serde_saphyr::{DuplicateKeyPolicy, Location, NonFiniteFloatPolicy, Spanned};
 
 use super::only::Only;
-use super::{Check, deployment, dollars};
+use super::{Check, deployment, dollars, slots};
 use crate::Quota;
 use crate::config::callers::{
     Callers, KEY, KeyEntry, KeyHash, LabelValues, MODEL, PerCallerRule, USER, describe, parse_hash,
@@ -72,6 +72,7 @@ struct RawRule {
     #[serde(deserialize_with = "even_if_null")]
     only: Option<Spanned<Tree>>,
     limits: Option<Spanned<Vec<Spanned<Limit>>>>,
+    max_parallel_requests: Option<Spanned<Tree>>,
 }
 
 /// Keeps a field that has no value. Otherwise, removing the last name from `only` would apply the rule to every caller.
@@ -87,6 +88,7 @@ struct RawKey {
     team: Text,
     labels: BTreeMap<String, String>,
     limits: Option<Spanned<Vec<Spanned<Limit>>>>,
+    max_parallel_requests: Option<Spanned<Tree>>,
     gateway: BTreeMap<String, Spanned<String>>,
 }
 
@@ -144,7 +146,10 @@ fn callers(check: &mut Check<'_>, written: RawCallers, source: &str) -> Callers 
         let at = template.referenced;
         let field = format!("callers[{i}]");
         let budgets = dollars::budgets(check, template.value.limits.as_ref(), &field);
-        let quotas = quotas(check, template.value.limits, at, &field);
+        let slots = template.value.max_parallel_requests.as_ref();
+        let max_parallel_requests = slots::limit(check, slots, &field);
+        let has_only_slots = slots.is_some() && template.value.limits.is_none();
+        let quotas = if has_only_slots { Vec::new() } else { quotas(check, template.value.limits, at, &field) };
         let path = format!("{field}.each");
         let each = check.required(
             template.value.each,
@@ -187,7 +192,7 @@ fn callers(check: &mut Check<'_>, written: RawCallers, source: &str) -> Callers 
                 "appears twice. Merge the limits of both rules into one list, or add `only` to one",
             );
         }
-        templates.push(PerCallerRule { labels, only, quotas, budgets });
+        templates.push(PerCallerRule { labels, only, quotas, budgets, max_parallel_requests });
     }
     Callers { rules: templates, keys }
 }
@@ -242,7 +247,8 @@ fn parse_key(check: &mut Check<'_>, written: RawKey, at: Location, field: &str) 
     }
     let budgets = dollars::budgets(check, written.limits.as_ref(), field);
     let quotas = if written.limits.is_some() { quotas(check, written.limits, at, field) } else { Vec::new() };
-    Some((hash?, KeyEntry { labels: labels.into(), quotas, budgets, headers }))
+    let max_parallel_requests = slots::limit(check, written.max_parallel_requests.as_ref(), field);
+    Some((hash?, KeyEntry { labels: labels.into(), quotas, budgets, max_parallel_requests, headers }))
 }
 
 fn quotas(
@@ -344,6 +350,24 @@ mod tests {
     }
 
     #[test]
+    fn max_parallel_requests_needs_no_limits_and_is_summarized() {
+        let callers = read(&format!(
+            "callers:\n  - {{ each: team, max_parallel_requests: 8 }}\n\
+             \x20 - {{ each: key, only: {HASH}, max_parallel_requests: 2 }}\n\
+             keys: [{{ sha256: {HASH}, team: red, max_parallel_requests: 3, {LIMITS} }}]"
+        ))
+        .unwrap();
+        let lines = [
+            "  each team: max_parallel_requests 8 across all pods",
+            "  each key (only key `2bd806c9`): max_parallel_requests 2 across all pods",
+            "  keys with their own max_parallel_requests: 1",
+        ];
+        assert_eq!(callers.describe_slots(), lines);
+        let warning = "c: callers[1].only: key `2bd806c9` has its own max_parallel_requests, which replaces this one.";
+        assert_eq!(callers.warnings(Path::new("c")), [warning]);
+    }
+
+    #[test]
     fn errors_give_the_line_and_never_the_key() {
         let limit = |window: &str| format!("[{{ unit: tokens, amount: 9, window: {window} }}]");
         for (text, said) in [
@@ -354,6 +378,14 @@ mod tests {
                 "its window must last a second to 366 days",
             ),
             ("callers:\n  - each: key".to_owned(), "callers[0].limits: is missing"),
+            (
+                "callers:\n  - { each: key, max_parallel_requests: 0 }".to_owned(),
+                "callers.yaml:2:41: callers[0].max_parallel_requests: 0 is out of range",
+            ),
+            (
+                format!("keys:\n  - {{ sha256: {HASH}, max_parallel_requests: sk-secret }}"),
+                "keys[0].max_parallel_requests: is not a number",
+            ),
             (format!("keys:\n  - {{ sha256: {HASH}, usr: x }}"), "did you mean user?"),
         ] {
             let error = read(&text).unwrap_err();

@@ -211,7 +211,9 @@ pub(in crate::config) fn deployment(
             }
             (vec![no_limit()], Vec::new())
         }
-        None if written.max_parallel_requests.is_some() && is_empty(written.limits.as_ref()) => {
+        None if written.max_parallel_requests.is_some()
+            && written.limits.as_ref().is_none_or(|it| it.value.is_empty()) =>
+        {
             (vec![no_limit()], Vec::new())
         }
         None => quotas_and_buckets(check, written.limits, at, field, profile),
@@ -470,11 +472,6 @@ pub(in crate::config) fn quotas(
     profile: &Profile,
 ) -> Vec<Quota> {
     quotas_and_buckets(check, written, at, field, profile).0
-}
-
-/// Returns whether `limits` is missing or an empty list.
-pub(super) fn is_empty(limits: Option<&Spanned<Vec<Spanned<file::Limit>>>>) -> bool {
-    limits.is_none_or(|limits| limits.value.is_empty())
 }
 
 /// Returns the configured limits, and the token buckets that the provider enforces alongside them.

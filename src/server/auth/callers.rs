@@ -4,6 +4,7 @@
 //! A request reserves from all of its caller's limits or from none.
 
 mod directory;
+mod slots;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashSet};
@@ -13,13 +14,16 @@ use std::sync::{Arc, PoisonError, RwLock};
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use ring::digest::{SHA256, digest};
 
+use self::slots::{CallerSlotDenied, SlotRules};
 use super::credentials::presented;
 use crate::config::Deployment;
 use crate::config::callers::{self, CLASS, KEY, KeyHash, LabelValues, MODEL, USER};
+use crate::layer::Observer;
 use crate::layer::parts::{self, BudgetPayer, CallerLabels, CallerReservation, Demand, Owner, Payer, Rejected, Slots};
 use crate::server::routing::budgets;
+use crate::server::start_error::StartError;
 use crate::telemetry::Telemetry;
-use crate::{Budget, Budgets, Caller, CallersError, Claim, Limiter, Quota, Standing, Unit};
+use crate::{Budget, Budgets, Caller, CallersError, Claim, Limiter, Quota, Slot, Standing, Unit};
 
 /// The callers listed in the callers file, and their limits.
 pub(crate) struct Callers {
@@ -33,24 +37,42 @@ pub(crate) struct Callers {
 
 #[derive(Default)]
 struct CallerTable {
-    templates: Vec<Template>,
+    templates: Vec<Template<Limits>>,
+    slot_rules: SlotRules,
     keys: BTreeMap<KeyHash, Key>,
     /// All headers that any gateway uses to identify the end user of a request.
     identity_headers: HashSet<HeaderName>,
     limits_tokens: bool,
 }
 
-/// All rules with the same labels.
-struct Template {
+/// All rules with the same labels that set one kind of limit.
+struct Template<T> {
     labels: Vec<String>,
     /// The limits of the rule without `only`.
-    general: Option<Arc<Limits>>,
-    only: BTreeMap<LabelValues, Arc<Limits>>,
+    general: Option<Arc<T>>,
+    only: BTreeMap<LabelValues, Arc<T>>,
 }
 
-impl Template {
+impl<T> Template<T> {
+    /// Returns the template with these labels, and adds it to `all` if it is new.
+    fn of<'a>(all: &'a mut Vec<Self>, labels: &[String]) -> &'a mut Self {
+        let at = all.iter().position(|template| template.labels == labels).unwrap_or_else(|| {
+            all.push(Self { labels: labels.to_vec(), general: None, only: BTreeMap::new() });
+            all.len() - 1
+        });
+        &mut all[at]
+    }
+
+    /// Sets the limits of the callers in `only`, or the general limits if it is empty.
+    fn add(&mut self, only: &[LabelValues], limits: Arc<T>) {
+        self.only.extend(only.iter().map(|values| (values.clone(), Arc::clone(&limits))));
+        if only.is_empty() {
+            self.general = Some(limits);
+        }
+    }
+
     /// Returns the limits of the caller with these label values, if any rule applies to it.
-    fn limits(&self, values: &[&[u8]]) -> Option<&Limits> {
+    fn limits(&self, values: &[&[u8]]) -> Option<&T> {
         let owned = || values.iter().map(|value| value.to_vec()).collect::<LabelValues>();
         let listed = if self.only.is_empty() { None } else { self.only.get(&owned()) };
         listed.or(self.general.as_ref()).map(Arc::as_ref)
@@ -109,7 +131,7 @@ impl Callers {
         read: &callers::Callers,
         max_callers: usize,
         telemetry: Arc<Telemetry>,
-    ) -> Result<Self, CallersError> {
+    ) -> Result<Self, StartError> {
         let callers = Self {
             limiter,
             telemetry,
@@ -126,19 +148,12 @@ impl Callers {
     ///
     /// # Errors
     /// If the limiter rejects one of the limits. Nothing is changed in that case.
-    pub(crate) fn replace(&self, read: &callers::Callers) -> Result<(), CallersError> {
-        let mut templates: Vec<Template> = Vec::new();
-        for rule in &read.rules {
+    pub(crate) fn replace(&self, read: &callers::Callers) -> Result<(), StartError> {
+        let mut templates = Vec::new();
+        for rule in read.rules.iter().filter(|rule| rule.has_limits()) {
             // Rules with the same labels share a name, so a caller that moves between them keeps its usage.
             let limits = Arc::new(self.limits(&rule.labels.join(" x "), &rule.quotas, &rule.budgets)?);
-            let at = templates.iter().position(|template| template.labels == rule.labels).unwrap_or_else(|| {
-                templates.push(Template { labels: rule.labels.clone(), general: None, only: BTreeMap::new() });
-                templates.len() - 1
-            });
-            templates[at].only.extend(rule.only.iter().map(|values| (values.clone(), Arc::clone(&limits))));
-            if rule.only.is_empty() {
-                templates[at].general = Some(limits);
-            }
+            Template::of(&mut templates, &rule.labels).add(&rule.only, limits);
         }
         let mut keys = Vec::new();
         for (hash, known) in &read.keys {
@@ -150,7 +165,8 @@ impl Callers {
         let mut quotas = read.rules.iter().flat_map(|template| &template.quotas).chain(own);
         let limits_tokens =
             read.has_budgets() || quotas.any(|quota| matches!(quota.unit(), Unit::Tokens | Unit::InputTokens));
-        let known = CallerTable { templates, keys: keys.into_iter().collect(), identity_headers, limits_tokens };
+        let (slot_rules, keys) = (SlotRules::new(&self.limiter, read)?, keys.into_iter().collect());
+        let known = CallerTable { templates, slot_rules, keys, identity_headers, limits_tokens };
         *self.known.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(known);
         Ok(())
     }
@@ -188,6 +204,23 @@ impl Callers {
         let known = self.known();
         let (hash, key) = known.find(headers)?;
         Some((hash, key.known.headers.get(USER).and_then(|header| headers.get(header))))
+    }
+
+    /// Acquires a slot in every limit on requests in flight that applies to the request's caller. It does not queue.
+    ///
+    /// # Errors
+    /// The limit that has no free slot. No slot is kept.
+    pub(in crate::server) async fn acquire_slots(
+        &self,
+        headers: &HeaderMap,
+        model: &str,
+    ) -> Result<Vec<Slot>, CallerSlotDenied> {
+        let known = self.known();
+        let found = if known.slot_rules.is_empty() { None } else { known.find(headers) };
+        let Some((hash, key)) = found else { return Ok(Vec::new()) };
+        // Boxed, so that this future does not enlarge the future of requests without such limits.
+        let acquired = Box::pin(known.slot_rules.acquire((&hash, key), headers, model)).await;
+        acquired.inspect_err(|CallerSlotDenied { caller, .. }| self.telemetry.refused_to(&caller.each, &caller.who))
     }
 
     /// Reserves from every limit that applies to the request's caller.
@@ -239,7 +272,9 @@ impl Callers {
 
     /// Returns whether callers have limits that depend on the requested model.
     pub(in crate::server) fn limits_models(&self) -> bool {
-        self.known().templates.iter().any(|template| template.labels.iter().any(|label| label == MODEL))
+        let known = self.known();
+        known.slot_rules.has_label(MODEL)
+            || known.templates.iter().any(|template| template.labels.iter().any(|label| label == MODEL))
     }
 
     fn known(&self) -> Arc<CallerTable> {
@@ -294,18 +329,6 @@ impl CallerTable {
 
     /// Returns the callers to charge for a request: one for each per-caller limit whose labels the request has.
     fn payers(&self, (hash, key): (KeyHash, &Key), headers: &HeaderMap, model: &str) -> Payers {
-        let is_gateway = !key.known.headers.is_empty();
-        let label = |name: &String| -> Option<&[u8]> {
-            match name.as_str() {
-                MODEL => Some(model.as_bytes()),
-                // A gateway's requests are charged to the users that it names, not to its own key.
-                KEY => (!is_gateway).then_some(&hash[..]),
-                name => {
-                    let named = key.known.headers.get(name).and_then(|header| headers.get(header));
-                    named.map(|value| value.as_bytes()).or_else(|| key.known.labels.get(name).map(String::as_bytes))
-                }
-            }
-        };
         let user = key.known.labels.get(USER).map(String::as_str);
         let templates = self.templates.iter().filter(|template| key.own.is_none() || template.labels != [KEY]);
         let mut payers = Payers::default();
@@ -313,7 +336,7 @@ impl CallerTable {
             own.add_payers(&[KEY.to_owned()], &[&hash[..]], user, &mut payers);
         }
         for template in templates {
-            let Some(values) = template.labels.iter().map(&label).collect::<Option<Vec<&[u8]>>>() else { continue };
+            let Some(values) = key.values(&hash, &template.labels, headers, model) else { continue };
             if let Some(limits) = template.limits(&values) {
                 limits.add_payers(&template.labels, &values, user, &mut payers);
             }
@@ -323,6 +346,26 @@ impl CallerTable {
 }
 
 impl Key {
+    /// Returns a request's values for these labels, or `None` if it lacks one of them.
+    fn values<'a>(
+        &'a self,
+        hash: &'a KeyHash,
+        labels: &[String],
+        headers: &'a HeaderMap,
+        model: &'a str,
+    ) -> Option<Vec<&'a [u8]>> {
+        let value = |name: &String| match name.as_str() {
+            MODEL => Some(model.as_bytes()),
+            // A gateway's requests are charged to the users that it names, not to its own key.
+            KEY => self.known.headers.is_empty().then_some(&hash[..]),
+            name => {
+                let named = self.known.headers.get(name).and_then(|header| headers.get(header));
+                named.map(HeaderValue::as_bytes).or_else(|| self.known.labels.get(name).map(String::as_bytes))
+            }
+        };
+        labels.iter().map(value).collect()
+    }
+
     fn identity(&self, hash: KeyHash, headers: &HeaderMap) -> CallerIdentity {
         let named = self.known.headers.get(CLASS).and_then(|header| headers.get(header));
         let named = named.and_then(|value| value.to_str().ok());
@@ -333,19 +376,22 @@ impl Key {
     }
 }
 
+/// Returns a caller's name for operators. It includes the API key's `user` label, if set.
+fn display_name(labels: &[String], values: &[&[u8]], user: Option<&str>) -> String {
+    let shown = labels.iter().zip(values).map(|(label, value)| {
+        let shown = callers::shown_value(label, value);
+        match user {
+            Some(user) if label == KEY => Cow::from(format!("{shown} ({user})")),
+            _ => shown,
+        }
+    });
+    shown.collect::<Vec<Cow<'_, str>>>().join(" x ")
+}
+
 impl Limits {
-    /// Adds the accounts to charge for these label values. The display name includes the API key's `user` label, if
-    /// set.
+    /// Adds the accounts to charge for these label values.
     fn add_payers(&self, labels: &[String], values: &[&[u8]], user: Option<&str>, (payers, budgets): &mut Payers) {
-        let shown = labels.iter().zip(values).map(|(label, value)| {
-            let shown = callers::shown_value(label, value);
-            match user {
-                Some(user) if label == KEY => Cow::from(format!("{shown} ({user})")),
-                _ => shown,
-            }
-        });
-        let who = shown.collect::<Vec<Cow<'_, str>>>().join(" x ");
-        let shown = CallerLabels { each: Arc::clone(&self.each), who: who.into() };
+        let shown = CallerLabels { each: Arc::clone(&self.each), who: display_name(labels, values, user).into() };
         if let Some(all) = &self.budgets {
             budgets.push(BudgetPayer { account: all.caller(values), owner: Owner::Caller(shown.clone()) });
         }

@@ -78,7 +78,12 @@ impl Proxy {
         // Check the caller's own limits first: they are the most likely to reject, and do so without waiting.
         let demand = Demand::new((call, prompts), meters());
         let model = routes.all().next().map(|backend| backend.configured.charged_model(&call.model));
-        let held = self.callers.reserve(headers, model.as_deref().unwrap_or(&call.model), demand).await;
+        let model = model.as_deref().unwrap_or(&call.model);
+        let caller_slots =
+            if prompts.are_only_counted() { Ok(Vec::new()) } else { self.callers.acquire_slots(headers, model).await };
+        let caller_slots =
+            caller_slots.map_err(|full| refusal::no_caller_slot(&full.denied, &call.model, &full.caller.each))?;
+        let held = self.callers.reserve(headers, model, demand).await;
         let mut held = held.map_err(|(denied, claim)| refusal::denied_caller(&denied, &call.model, claim, family))?;
         let identity = std::mem::take(&mut held.identity);
         // Check the key again: if it was revoked while the body was uploading, the request would have no limits.
@@ -144,7 +149,7 @@ impl Proxy {
             // Refund the caller's reservation if the request never reached an upstream.
             held.paid.clear();
             held.refresh().await;
-            let mut response = self.respond(attempt, dialect, call, &route.to, &held);
+            let mut response = self.respond(attempt, dialect, call, &route.to, (&held, caller_slots));
             refusal::set_wait(response.headers_mut(), failover.waited());
             return Ok(response);
         }
@@ -158,10 +163,10 @@ impl Proxy {
         dialect: &Arc<dyn Dialect>,
         call: &Call,
         backend: &Backend,
-        held: &CallerReservations,
+        (held, caller_slots): (&CallerReservations, Vec<Slot>),
     ) -> Response<Body> {
         let family = dialect.family();
-        let slots: Vec<Slot> = slot.into_iter().collect();
+        let slots: Vec<Slot> = slot.into_iter().chain(caller_slots).collect();
         let mut response = match sent {
             Ok(upstream_response) if why == Some(RejectionCause::ExceedsUpstreamLimit) => {
                 drop(upstream_response);

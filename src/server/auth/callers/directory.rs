@@ -87,7 +87,8 @@ impl CallerTable {
         }
         let choices = choices(rules.iter().map(|labels| labels.join(" with ")));
         Err(Problem::unknown(format!(
-            "No rule in the callers file has these labels. A caller is a label with a value, as in user=alice. {choices}"
+            "No rule in the callers file has `limits` for these labels. A caller is a label with a value, as in \
+             user=alice. {choices}"
         )))
     }
 

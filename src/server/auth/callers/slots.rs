@@ -1,0 +1,83 @@
+//! Per-caller limits on requests in flight (`max_parallel_requests` in the callers file).
+//!
+//! Invariant: a request holds a slot in every limit that applies to it, or in none.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use axum::http::HeaderMap;
+
+use super::{Key, Template, display_name};
+use crate::config::callers::{self, KEY, KeyHash, USER};
+use crate::layer::parts::CallerLabels;
+use crate::{CallerSlots, Limiter, Slot, SlotDenied, SlotsError};
+
+/// The `max_parallel_requests` of all rules and keys.
+#[derive(Default)]
+pub(super) struct SlotRules {
+    /// The rule for `key` is first, so that a key over its own limit does not take its team's slots even briefly.
+    templates: Vec<Template<CallerSlots>>,
+}
+
+/// A rejection by a per-caller limit on requests in flight.
+#[derive(Debug)]
+pub(in crate::server) struct CallerSlotDenied {
+    pub(in crate::server) denied: SlotDenied,
+    pub(in crate::server) caller: CallerLabels,
+}
+
+impl SlotRules {
+    pub(super) fn new(limiter: &Limiter, read: &callers::Callers) -> Result<Self, SlotsError> {
+        let mut templates = Vec::new();
+        for rule in &read.rules {
+            // Rules with the same labels share a name, so a caller that moves between them keeps its slots.
+            if let Some(limit) = rule.max_parallel_requests {
+                let slots = Arc::new(limiter.caller_slots(&rule.labels.join(" x "), limit)?);
+                Template::of(&mut templates, &rule.labels).add(&rule.only, slots);
+            }
+        }
+        // A key's own value works like a rule with `only`, and replaces one that lists the key.
+        let mut keys: BTreeMap<u32, Vec<callers::LabelValues>> = BTreeMap::new();
+        for (hash, key) in &read.keys {
+            if let Some(limit) = key.max_parallel_requests {
+                keys.entry(limit).or_default().push(vec![hash.to_vec()]);
+            }
+        }
+        for (limit, only) in keys {
+            Template::of(&mut templates, &[KEY.to_owned()]).add(&only, Arc::new(limiter.caller_slots(KEY, limit)?));
+        }
+        templates.sort_by_key(|template| template.labels != [KEY]);
+        Ok(Self { templates })
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.templates.is_empty()
+    }
+
+    pub(super) fn has_label(&self, label: &str) -> bool {
+        self.templates.iter().any(|template| template.labels.iter().any(|own| own == label))
+    }
+
+    /// Acquires a slot in every limit whose labels the request has.
+    pub(super) async fn acquire(
+        &self,
+        (hash, key): (&KeyHash, &Key),
+        headers: &HeaderMap,
+        model: &str,
+    ) -> Result<Vec<Slot>, CallerSlotDenied> {
+        let mut held = Vec::new();
+        for template in &self.templates {
+            let labels = &template.labels;
+            // A gateway's key has no `key` label, but its own value applies.
+            let is_own = *labels == [KEY] && key.known.max_parallel_requests.is_some();
+            let values = if is_own { Some(vec![&hash[..]]) } else { key.values(hash, labels, headers, model) };
+            let Some(values) = values else { continue };
+            let Some(slots) = template.limits(&values) else { continue };
+            held.push(slots.caller(&values).acquire().await.map_err(|denied| {
+                let who = display_name(labels, &values, key.known.labels.get(USER).map(String::as_str));
+                CallerSlotDenied { denied, caller: CallerLabels { each: labels.join(" x ").into(), who: who.into() } }
+            })?);
+        }
+        Ok(held)
+    }
+}
