@@ -108,6 +108,8 @@ pub use quota::Usd;
 // For the targets in fuzz/.
 #[doc(hidden)]
 pub use limiter::usage_log::fuzz::{usage_log as fuzz_usage_log, usage_message as fuzz_usage_message};
+#[doc(hidden)]
+pub use slots::slots_message as fuzz_slots_message;
 
 // The name of earlier releases.
 #[doc(hidden)]

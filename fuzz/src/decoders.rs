@@ -279,3 +279,8 @@ pub fn usage_log(bytes: &[u8]) {
 pub fn usage_message(bytes: &[u8]) {
     quotum::fuzz_usage_message(bytes);
 }
+
+/// Decodes a peer's messages about slots, and passes them to a pod.
+pub fn slots_message(bytes: &[u8]) {
+    quotum::fuzz_slots_message(bytes);
+}

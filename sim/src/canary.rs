@@ -99,6 +99,11 @@ pub(crate) enum Canary {
     AgreementClaimed,
     WriterShared,
     RefundRepeated,
+    TicketNotQueued,
+    SlotsNotInSnapshot,
+    LeavesBeforeDraining,
+    SlotKeptLocally,
+    SlotLeaked,
     FragmentDropped,
     WrongKey,
     PayloadDamaged,
@@ -298,6 +303,12 @@ impl Canary {
         ),
         (Self::WriterShared, "writer-shared", "a pod stores all peers' usage under one writer id", "budgets"),
         (Self::RefundRepeated, "refund-repeated", "a budget's refund is applied twice", "budgets"),
+        // Bugs in limits on requests in flight.
+        (Self::TicketNotQueued, "ticket-not-queued", "a pod acknowledges a peer's ticket without queueing it", "slots"),
+        (Self::SlotsNotInSnapshot, "slots-not-in-snapshot", "a new pod is not told of running requests", "slots"),
+        (Self::LeavesBeforeDraining, "leaves-before-draining", "a pod leaves while it has requests running", "slots"),
+        (Self::SlotKeptLocally, "slot-kept-locally", "a freed slot goes to the same pod's next request", "slots"),
+        (Self::SlotLeaked, "slot-leaked", "a request whose client hangs up keeps its slot", "slots"),
         // Bugs for the simulation of whole pods. Most are injected by decrypting, altering and re-encrypting a gossip
         // datagram between two pods.
         (

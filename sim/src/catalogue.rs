@@ -8,6 +8,7 @@ mod changes;
 mod classes;
 mod efficiency;
 mod http;
+mod in_flight;
 mod kinds;
 mod kubernetes;
 mod pods;
@@ -43,6 +44,7 @@ pub(crate) fn scenarios() -> impl Iterator<Item = &'static Scenario> {
         .iter()
         .chain(callers::SCENARIOS)
         .chain(budgets::SCENARIOS)
+        .chain(in_flight::SCENARIOS)
         .chain(classes::SCENARIOS)
         .chain(changes::SCENARIOS)
         .chain(state::SCENARIOS)
@@ -362,6 +364,7 @@ fn base_plan(seed: u64, rng: &mut Rng, slots: usize, window_s: u64) -> Plan {
         persists_state: false,
         callers: Vec::new(),
         budgets: None,
+        in_flight: None,
         classes: Vec::new(),
         delisted_after: 2 * SECOND,
         directory_lag: 0,

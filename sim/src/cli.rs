@@ -172,7 +172,7 @@ fn sweep(options: &Options) -> ExitCode {
             println!("{}", summary.json(scenario));
         } else {
             println!("{}", summary.line(scenario));
-            summary.budget_lines().for_each(|line| println!("{line}"));
+            summary.case_lines().for_each(|line| println!("{line}"));
         }
         swept.push((scenario, summary));
     }

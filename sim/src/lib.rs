@@ -26,6 +26,7 @@ mod corpus;
 mod entropy;
 mod fault;
 mod fleet;
+mod in_flight;
 mod oracle;
 mod page;
 mod process;

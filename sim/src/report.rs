@@ -191,9 +191,9 @@ impl Summary {
         self.over_limit_sum / self.over_limit_count.max(1) as f64
     }
 
-    /// Returns a line for each allowance and check of budgets, with the number of seeds in which it applied.
-    pub(crate) fn budget_lines(&self) -> impl Iterator<Item = String> + '_ {
-        let cases = self.reached.iter().filter(|(what, _)| what.starts_with("budget:"));
+    /// Returns a line for each allowance and check of budgets and slots, with the number of seeds in which it applied.
+    pub(crate) fn case_lines(&self) -> impl Iterator<Item = String> + '_ {
+        let cases = self.reached.iter().filter(|(what, _)| what.starts_with("budget:") || what.starts_with("slots:"));
         cases.map(|(what, seeds)| format!("{seeds:>27} seeds  {what}"))
     }
 

@@ -13,6 +13,7 @@ use crate::Micros;
 use crate::budgets::Budgets;
 use crate::changes::Limits;
 use crate::fault::Scheduled;
+use crate::in_flight::InFlight;
 use crate::tenants::Script;
 use crate::workload::Workload;
 
@@ -135,6 +136,8 @@ pub(crate) struct Plan {
     pub(crate) callers: Vec<Quota>,
     /// A per-caller limit with a longer window and its requests, if any.
     pub(crate) budgets: Option<Budgets>,
+    /// Limits on requests in flight, and their requests.
+    pub(crate) in_flight: Option<InFlight>,
     /// The classes that share the deployment's limits, if any, with their weights.
     pub(crate) classes: Vec<(&'static str, u32)>,
     /// How long the headless Service keeps listing a dead pod.

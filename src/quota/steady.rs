@@ -9,7 +9,7 @@ use super::time::Timestamp;
 const MIN_STEP: Duration = Duration::from_secs(1);
 
 /// Derives a time that never decreases from readings of the wall clock.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, Hash)]
 pub(crate) struct SteadyClock {
     /// The latest reading.
     pub(crate) wall: Timestamp,

@@ -18,7 +18,7 @@ pub(super) type Id = u128;
 pub(super) type Ticket = u64;
 
 /// Identifies one semaphore.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Key {
     pub(crate) limit: u64,
     /// A hash of the caller's values, or 0 for a deployment.
@@ -26,7 +26,7 @@ pub(crate) struct Key {
 }
 
 /// What a ticket asks for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Entry {
     pub(super) count: u32,
     /// The limit on the ticket's replica.
@@ -36,7 +36,7 @@ pub(super) struct Entry {
 }
 
 /// A replica's slots in one semaphore.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Holding {
     /// Its running requests plus its spares.
     pub(super) held: u32,
@@ -44,7 +44,7 @@ pub(super) struct Holding {
 }
 
 /// One change of the sender's state.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Change {
     /// Discard what you know about the sender. A snapshot follows, which ends with `Synced`.
     Reset,
@@ -65,7 +65,7 @@ pub(super) enum Change {
 }
 
 /// A part of the stream of changes from one replica to another, with an acknowledgement for the opposite stream.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Message {
     /// The sequence number of the next change that the sender expects.
     pub(super) received: u64,

@@ -13,6 +13,7 @@
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
+mod fuzz;
 mod message;
 mod peers;
 mod replica;
@@ -22,6 +23,7 @@ mod stream;
 #[cfg(test)]
 mod tests;
 
+pub use self::fuzz::slots_message;
 pub(crate) use self::message::{Key, Message};
 pub(crate) use self::peers::{PeerView, View};
 pub(crate) use self::replica::{Limit, Outcome, Rejection, Replica, RequestId};

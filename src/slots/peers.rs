@@ -41,7 +41,7 @@ pub(crate) struct PeerView {
     pub(crate) is_reachable: bool,
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) enum State {
     /// It has not been reachable yet. It waits for this replica before it starts a request, so it does not count.
     #[default]
@@ -67,6 +67,7 @@ impl State {
 }
 
 #[derive(Debug, Default)]
+#[cfg_attr(test, derive(Clone, Hash))]
 pub(super) struct Peer {
     pub(super) state: State,
     pub(super) has_share: bool,
@@ -113,6 +114,7 @@ pub(super) struct Taken {
 }
 
 #[derive(Debug, Default)]
+#[cfg_attr(test, derive(Clone, Hash))]
 pub(super) struct Peers {
     pub(super) me: Id,
     pub(super) has_share: bool,
@@ -203,5 +205,5 @@ fn share(order: &[(u64, Id)], id: Id, limit: u32) -> u32 {
 }
 
 const fn hash(id: Id) -> u64 {
-    mix(mix(id as u64) ^ (id >> 64) as u64)
+    mix(mix(!id as u64) ^ (id >> 64) as u64)
 }

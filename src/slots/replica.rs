@@ -34,7 +34,7 @@ pub(crate) struct Limit {
     pub(crate) is_enforced: bool,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Rejection {
     Full,
     QueueFull,
@@ -60,7 +60,7 @@ pub(crate) struct Figures {
 }
 
 /// A request that waits, or a ticket for spares.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Hash)]
 pub(super) struct Request {
     pub(super) key: Key,
     /// `None` until the replica is ready.
@@ -74,6 +74,7 @@ pub(super) struct Request {
 
 /// One replica's part in all semaphores.
 #[derive(Debug, Default)]
+#[cfg_attr(test, derive(Clone, Hash))]
 pub(crate) struct Replica {
     pub(super) clock: SteadyClock,
     pub(super) now: Timestamp,
@@ -365,7 +366,7 @@ impl Replica {
         };
         let (me, seen) = (self.peers.me, self.peers.seen());
         let mut room = self.peers.max_held(key, semaphore.limit, self.now).saturating_sub(semaphore.own.held);
-        let (mut decided, mut last_fitting) = (Vec::new(), 0);
+        let (mut decided, mut last_fitting) = (Vec::new(), 0_u64);
         for (ticket, _) in semaphore.fitting(taken.held).filter(|(_, id)| *id == me) {
             last_fitting = ticket;
             let left = semaphore.entry(ticket, me).and_then(|entry| room.checked_sub(entry.count));
@@ -376,7 +377,11 @@ impl Replica {
         }
         // Reject one at a time, because the removal of a ticket for spares can make room for the next one.
         let is_certain = taken.spares == 0 && !semaphore.has_spare_tickets_of_peers();
-        let unfit = semaphore.expired.range(last_fitting + 1..).next().filter(|ticket| **ticket <= seen && is_certain);
+        let unfit = semaphore
+            .expired
+            .range(last_fitting.saturating_add(1)..)
+            .next()
+            .filter(|ticket| **ticket <= seen && is_certain);
         decided.extend(unfit.map(|ticket| (*ticket, Err(Rejection::Full))));
         for (ticket, decision) in &decided {
             if let Some(id) = self.tickets.get(ticket) {

@@ -6,6 +6,7 @@ use super::message::{Entry, Holding, Id, Ticket};
 use crate::quota::Timestamp;
 
 #[derive(Debug, Default)]
+#[cfg_attr(test, derive(Clone, Hash))]
 pub(super) struct Semaphore {
     /// The limit on this replica. It is 0 if only peers use the semaphore.
     pub(super) limit: u32,

@@ -13,6 +13,7 @@ const WINDOW: usize = 16 * Message::MAX_CHANGES;
 
 /// Both directions of the connection to one peer.
 #[derive(Debug, Default)]
+#[cfg_attr(test, derive(Clone, Hash))]
 pub(super) struct Stream {
     /// The changes that the peer has not acknowledged.
     queue: VecDeque<Change>,

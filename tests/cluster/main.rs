@@ -7,4 +7,5 @@ mod gossip;
 #[cfg(feature = "kube")]
 mod kube;
 mod lifecycle;
+mod slots;
 mod traffic;

@@ -159,7 +159,9 @@ class Envoys(WithPods):
         self.pods[1].set_paused(False)
         new("all go on", 0.6)
         self.offer(tenants, LIMIT, "/hourly")
-        self.assertLessEqual(max(self.upstream.seen.values()), LIMIT)
+        # The probe's limit is per minute, and this test may run into the next minute.
+        over = {tenant: seen for tenant, seen in self.upstream.seen.items() if seen > LIMIT and tenant != "probe"}
+        self.assertEqual(over, {})
 
     def test_estimates_are_refunded_and_late_charges_apply_on_all_pods(self) -> None:
         enter_a_minute(20)

@@ -20,6 +20,7 @@ mod reload;
 #[cfg(feature = "tower")]
 mod reserve;
 mod roster;
+mod slots;
 mod small_limits;
 mod state;
 mod usage_log;

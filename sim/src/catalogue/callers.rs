@@ -7,6 +7,7 @@ use std::time::Duration;
 use quotum::Quota;
 
 use super::budgets::with_budgets;
+use super::in_flight::with_slots;
 use super::{pods, swarm_faults};
 use crate::rng::Rng;
 use crate::scenario::{Plan, Requires, Scenario};
@@ -45,5 +46,5 @@ fn with_callers(mut plan: Plan, seed: u64) -> Plan {
     if rng.chance(0.5) {
         plan.callers.push(Quota::requests(rng.between(1, 60)).per(window));
     }
-    with_budgets(plan)
+    with_slots(with_budgets(plan))
 }

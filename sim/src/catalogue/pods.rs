@@ -10,6 +10,7 @@ use quotum::cluster::wire::{OLDEST_WIRE_VERSION, WIRE_VERSION};
 use quotum::ledger::Directory;
 
 use super::budgets::with_budgets;
+use super::in_flight::with_slots;
 use super::{SECOND, base_plan, set_load};
 use crate::Micros;
 use crate::fault::{Fault, Scheduled};
@@ -392,7 +393,7 @@ fn upgrade(seed: u64) -> Plan {
     plan.storm = 42 * SECOND;
     plan.end = plan.storm + 14 * SECOND + QUIET;
     plan.recovers = true;
-    with_budgets(pods(plan))
+    with_slots(with_budgets(pods(plan)))
 }
 
 fn chitchat(seed: u64) -> Plan {

@@ -13,6 +13,7 @@ use quotum::{Limiter, Timestamp};
 
 use super::caller_load::CallerLoad;
 use super::events::LoopState;
+use super::in_flight::SlotLoad;
 use super::pods;
 use super::queue::Event;
 use super::replica::{Drive, Process, Replica, SharedClock, Woken};
@@ -121,6 +122,7 @@ impl World {
         }
         let askers = CallerLoad::new(&limiter, &self.plan.callers);
         let budget_load = self.budget_load(self.replicas[number].slot, &limiter);
+        let slot_load = SlotLoad::new(&limiter, &self.plan);
         let keys = self.keys(number);
         let drive = match &mut self.pods {
             None => {
@@ -152,6 +154,7 @@ impl World {
             woken: Woken::default(),
             caller_load: askers,
             budget_load,
+            slot_load,
             drive,
         }
     }
@@ -193,6 +196,7 @@ impl World {
         self.set_clock(replica);
         self.serve_woken(replica);
         self.serve_budget_requests(replica);
+        self.serve_slot_requests(replica);
         if self.pods.is_none() {
             self.drain(replica);
         }
@@ -232,7 +236,10 @@ impl World {
     pub(super) fn finish_leaving(&mut self, replica: usize) {
         let Some(since) = self.replicas[replica].leaving else { return };
         let Some(process) = &self.replicas[replica].process else { return };
-        let idle = process.flights.is_empty() && process.queued.is_empty() && process.budget_load.is_idle();
+        let idle = process.flights.is_empty()
+            && process.queued.is_empty()
+            && process.budget_load.is_idle()
+            && process.slot_load.is_idle();
         let done = idle
             && match &process.drive {
                 Drive::Simulated(_) => process.limiter.with_ledger(|ledger, now| ledger.has_left(now)),
@@ -249,6 +256,7 @@ impl World {
     /// Ends a process. Its unspent quota is lost, and its reservations stay charged.
     pub(super) fn die(&mut self, replica: usize) {
         self.end_budget_member(replica);
+        self.measure_slots();
         let left_behind = self.rights_of(replica);
         self.note_charges(replica);
         let incarnation = &mut self.replicas[replica];

@@ -39,6 +39,9 @@ impl World {
         if self.options.canary == Some(Canary::NoGuardAtStarts) {
             builder = builder.clock_ahead(Duration::ZERO);
         }
+        if let Some(script) = &self.plan.in_flight {
+            builder = builder.max_parallel_requests(DEPLOYMENT, script.limit);
+        }
         if self.plan.unknown || !self.plan.sets.is_empty() {
             let builder = builder.deployment(deployment_name(false), [Quota::requests(1).per_second()]);
             if quotas.is_empty() {

@@ -13,6 +13,7 @@ mod clients;
 mod directory;
 mod events;
 mod faults;
+mod in_flight;
 mod kubernetes;
 mod lifecycle;
 mod limits;

@@ -7,6 +7,7 @@ use std::collections::BinaryHeap;
 use std::net::SocketAddr;
 
 use super::budgets::Step;
+use super::in_flight;
 use super::kubernetes::Action;
 use super::network::Datagram;
 use crate::Micros;
@@ -72,6 +73,8 @@ pub(super) enum Event {
     },
     /// An action of the clients of a budget.
     Budget(Box<Step>),
+    /// An action of the clients of limits on requests in flight.
+    Slots(Box<in_flight::Step>),
     /// An action of the Kubernetes cluster.
     Kubernetes(Action),
     /// One more replica is killed and restarted shortly before the end of the run, to test that its usage is not

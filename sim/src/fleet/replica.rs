@@ -17,6 +17,7 @@ use quotum::{Clock, Denied, Handle, Limiter, Permit, Timestamp};
 use super::budgets::BudgetLoad;
 use super::caller_load::CallerLoad;
 use super::events::LoopState;
+use super::in_flight::SlotLoad;
 use super::pods::Pod;
 use crate::Micros;
 use crate::workload::Request;
@@ -75,6 +76,7 @@ pub(super) struct Process {
     pub(super) woken: Woken,
     pub(super) caller_load: CallerLoad,
     pub(super) budget_load: BudgetLoad,
+    pub(super) slot_load: SlotLoad,
     pub(super) drive: Drive,
 }
 

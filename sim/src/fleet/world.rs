@@ -13,6 +13,7 @@ use super::budgets::BudgetRun;
 use super::caller_load::CallerReservations;
 use super::directory::Registry;
 use super::events::Boundary;
+use super::in_flight::SlotOracle;
 use super::kubernetes::{Action, Cluster};
 use super::measure::Measure;
 use super::network::Links;
@@ -123,6 +124,7 @@ pub(super) struct World {
     pub(super) pods_rng: Rng,
     pub(super) reserved: CallerReservations,
     pub(super) budget: BudgetRun,
+    pub(super) slot_oracle: SlotOracle,
     pub(super) next_permit: u64,
     /// Requests for a quota transfer that were granted, as (granting replica, requester, sequence number). Used to
     /// detect a second grant.
@@ -176,6 +178,7 @@ impl World {
             pods_rng: Rng::stream(plan.seed, "pods"),
             reserved: CallerReservations::new(plan.seed),
             budget: BudgetRun::new(&plan),
+            slot_oracle: SlotOracle::new(&plan),
             next_permit: 0,
             granted: BTreeSet::new(),
             deaths: BTreeSet::new(),
@@ -210,6 +213,7 @@ impl World {
             self.schedule(0, Action::Reconcile);
         }
         self.schedule_budgets();
+        self.schedule_slots();
         let first = self.arrivals.next(1.0);
         self.queue.push(first.at, Event::Arrival(Box::new(first)));
         self.queue.push(self.check_every(), Event::Check);
@@ -233,10 +237,12 @@ impl World {
             Event::Delist { addr } => self.delist(addr),
             Event::Kubernetes(action) => self.run_action(action),
             Event::Budget(step) => self.run_budget_step(*step),
+            Event::Slots(step) => self.run_slots_step(*step),
             Event::Finale => self.kill_last_replica(),
             Event::Check => {
                 self.check();
                 self.observe_budgets();
+                self.observe_slots();
                 self.queue.push(self.at + self.check_every(), Event::Check);
             }
         }
@@ -254,7 +260,8 @@ impl World {
         if self.plan.mode != Mode::Strict && self.oracle.figures.overshoot_max > 0 {
             self.reach("over the limit, as the mode allows");
         }
-        let (mut efficiency, mut efficiency_of_components) = (self.check_utilization(), None);
+        let (mut efficiency, mut efficiency_of_components) =
+            (self.check_utilization().or(self.slot_efficiency()), None);
         if let Some(measure) = self.measure.take() {
             for (window, mine, central) in measure.windows(&self.oracle) {
                 self.line(None, || format!("window {window}: {mine} admitted, {central} by a central counter"));

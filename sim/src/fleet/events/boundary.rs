@@ -9,6 +9,7 @@ use std::sync::Arc;
 use quotum::Timestamp;
 use quotum::ledger::{CallerId, CallerOp, Message, ReplicaId, RosterMessage, Row, Transmit, WindowId};
 
+use super::slot_bugs;
 use super::usage_bugs::UsageBugs;
 use crate::canary::Canary;
 use crate::fleet::world::World;
@@ -91,7 +92,11 @@ impl World {
                     *sum += totals.given;
                     totals.given = *sum;
                 }
-                _ => self.boundary.usage.corrupt(canary, (from, me), message),
+                _ => {
+                    let is_leaving = self.by_id.get(&from).is_some_and(|it| self.replicas[*it].leaving.is_some());
+                    slot_bugs::corrupt(canary, is_leaving, message);
+                    self.boundary.usage.corrupt(canary, (from, me), message);
+                }
             }
         }
         messages

@@ -6,6 +6,7 @@
 //! event, each replica's outgoing messages, wake-ups and deadlines have been collected.
 
 mod boundary;
+mod slot_bugs;
 mod usage_bugs;
 
 use std::collections::BTreeMap;
@@ -131,10 +132,10 @@ impl World {
         if repeated && before.is_some() {
             self.reach("replayed request");
         }
-        let has_usage = messages.iter().any(|message| message.to_usage().is_some());
+        let is_recent_release = messages.iter().any(|it| it.to_usage().is_some() || it.to_slots().is_some());
         if let Some(loop_state) = self.loop_state(replica) {
             loop_state.outbox.heard(contact.from, contact.sent_at);
-            if has_usage {
+            if is_recent_release {
                 // As in the production loop, the reply need not wait until the peer has announced its version.
                 loop_state.outbox.raise_version(contact.from, super::budgets::WIRE_VERSION);
             }
@@ -347,6 +348,10 @@ impl World {
 /// The time from a replica's start until its peers know which gossip protocol version it supports.
 const ANNOUNCED_AFTER: Micros = 1_000_000;
 
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat()
+}
+
 fn describe(message: &Message) -> String {
     match message {
         Message::Row(row) => format!(
@@ -364,11 +369,10 @@ fn describe(message: &Message) -> String {
         Message::Digest(digest) => format!("digest {digest:016x}"),
         Message::Totals(totals) => format!("{totals:?}"),
         Message::Seat(seat) => format!("{seat:?}"),
-        Message::Heir(of) => match message.to_usage() {
-            Some(bytes) => {
-                format!("usage {}", bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat())
-            }
-            None => format!("handoff target of {of:?}"),
+        Message::Heir(of) => match (message.to_usage(), message.to_slots()) {
+            (Some(bytes), _) => format!("usage {}", hex(&bytes)),
+            (_, Some(bytes)) => format!("slots {}", hex(&bytes)),
+            _ => format!("handoff target of {of:?}"),
         },
         Message::Pause(limit, until) => format!("{limit:?} pauses until {until:?}"),
         Message::Roster(roster) => {

@@ -295,6 +295,7 @@ impl World {
         for replica in alive {
             self.serve_woken(replica);
             self.serve_budget_requests(replica);
+            self.serve_slot_requests(replica);
             if self.at % (self.plan.interval.as_micros() as Micros) < step_of(&self.plan) {
                 self.serve_callers(replica);
             }

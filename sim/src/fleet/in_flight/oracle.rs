@@ -1,0 +1,153 @@
+//! Checks limits on requests in flight from the outside, by counting the requests that clients have open.
+//!
+//! Invariant: an excess is excused only by the plan's faults, never by what a replica believes.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use crate::Micros;
+use crate::fault::{Fault, Scheduled};
+use crate::fleet::world::World;
+use crate::in_flight::{CALLERS, Call};
+use crate::scenario::{Plan, Promise};
+
+/// The shortest outage after which replicas may go over a limit. They wait for 5 s, but the check of reachability adds
+/// to an outage at both ends.
+const LONG_OUTAGE: Micros = 4_000_000;
+
+/// How long replicas may take to get in contact again after an outage.
+const RECOVERY: Micros = 2_000_000;
+
+/// How long an excess may go unreported. The replicas' clocks decide whose share a slot is, and differ by up to 4 s.
+const REPORT_WITHIN: Micros = 5_000_000;
+
+/// A request may overtake one on another pod that arrived up to this much earlier.
+const ORDER_TOLERANCE: Micros = 500_000;
+
+#[derive(Debug, Default)]
+pub(in crate::fleet) struct SlotOracle {
+    requests: u64,
+    pub(super) is_probing: bool,
+    /// The periods in which a request may start although that exceeds the limit.
+    pub(super) outages: Vec<Range<Micros>>,
+    /// Since when the replicas report less than the excess, for the deployment (`false`) and for callers.
+    unreported_since: BTreeMap<bool, Micros>,
+    /// The time up to which `busy` has been summed, and the slot time used in the measured period.
+    measured_until: Micros,
+    busy: Micros,
+}
+
+impl SlotOracle {
+    pub(in crate::fleet) fn new(plan: &Plan) -> Self {
+        let mut periods: Vec<Range<Micros>> = plan.faults.iter().filter_map(outage).collect();
+        periods.sort_by_key(|period| period.start);
+        // Outages with less than `RECOVERY` in between act like one.
+        periods.dedup_by(|next, earlier| {
+            let joins = next.start <= earlier.end + RECOVERY;
+            earlier.end = earlier.end.max(if joins { next.end } else { 0 });
+            joins
+        });
+        let long = periods.into_iter().filter(|period| period.end - period.start >= LONG_OUTAGE);
+        Self { outages: long.map(|it| it.start + LONG_OUTAGE..it.end + RECOVERY).collect(), ..Self::default() }
+    }
+
+    pub(super) const fn next_number(&mut self) -> u64 {
+        self.requests += 1;
+        self.requests
+    }
+}
+
+/// Returns the period in which a fault can make a running replica seem unreachable.
+fn outage(scheduled: &Scheduled) -> Option<Range<Micros>> {
+    let Scheduled { at, until, .. } = *scheduled;
+    match scheduled.fault {
+        Fault::OneWay { .. } | Fault::Split { .. } | Fault::Flap { .. } | Fault::Pause { .. } => Some(at..until),
+        Fault::Loss(probability) if probability > 0.3 => Some(at..until),
+        Fault::Delay(by) | Fault::Reorder(by) | Fault::Slow { by, .. } if by > 200_000 => Some(at..until + by),
+        Fault::ClockStep { ms, .. } => Some(at.saturating_sub(ms.unsigned_abs() * 1_000)..at),
+        _ => None,
+    }
+}
+
+impl World {
+    /// Returns the requests that are open, of one caller or of the deployment.
+    pub(super) fn running(&self, caller: Option<usize>) -> impl Iterator<Item = &Call> {
+        let processes = self.replicas.iter().filter_map(|replica| replica.process.as_ref());
+        let calls = processes.flat_map(|process| process.slot_load.running.values().map(|(call, _)| call));
+        calls.filter(move |call| call.caller == caller)
+    }
+
+    pub(super) fn limit_of(&self, caller: Option<usize>) -> usize {
+        self.plan.in_flight.as_ref().map_or(0, |it| if caller.is_some() { it.caller_limit } else { it.limit }) as usize
+    }
+
+    /// Checks the limit and the order of the queue, after a request has started.
+    pub(super) fn check_start(&mut self, replica: usize, call: Call) {
+        let (running, limit) = (self.running(call.caller).count(), self.limit_of(call.caller));
+        if call.caller.is_none() {
+            // The slot time up to now was used without this request.
+            self.add_slot_time(running - 1);
+        }
+        if running == limit {
+            self.reach("slots: all were in use");
+        } else if running > limit && self.slot_oracle.outages.iter().any(|outage| outage.contains(&self.at)) {
+            self.reach("slots: over the limit in a long outage");
+        } else if running > limit && self.plan.promise == Promise::Zero {
+            self.oracle.violated(self.at, "requests in flight are within the limit", || {
+                format!("replica {replica} starts {call:?} as number {running} of {limit}")
+            });
+        }
+        // Without faults, only a request that waits for its peers' replies can be overtaken, and only briefly.
+        let is_earlier = |other: &Call| other.caller == call.caller && other.at + ORDER_TOLERANCE < call.at;
+        let processes = self.replicas.iter().filter_map(|replica| replica.process.as_ref());
+        let overtaken = processes.flat_map(|it| it.slot_load.waiting.values()).find(|(other, _)| is_earlier(other));
+        if let Some((other, _)) = overtaken.filter(|(it, _)| self.plan.faults.is_empty() && it.at > 2 * RECOVERY) {
+            let detail = format!("{call:?} starts before {other:?}");
+            self.oracle.violated(self.at, "the oldest request gets the next slot", || detail);
+        }
+    }
+
+    /// Checks that the replicas report at least the excess as uncovered.
+    pub(in crate::fleet) fn observe_slots(&mut self) {
+        if self.plan.in_flight.is_none() || self.plan.promise != Promise::Zero {
+            return;
+        }
+        for is_per_caller in [false, true] {
+            let keys = if is_per_caller { (0..CALLERS).map(Some).collect() } else { vec![None] };
+            let excess: usize =
+                keys.iter().map(|key| self.running(*key).count().saturating_sub(self.limit_of(*key))).sum();
+            let limiters = self.replicas.iter().filter_map(|it| it.process.as_ref().filter(|_| excess > 0));
+            let limits = limiters.flat_map(|process| process.limiter.slot_limits());
+            let reported: u64 = limits.filter(|it| it.is_per_caller == is_per_caller).map(|it| it.uncovered).sum();
+            if reported >= excess as u64 {
+                self.slot_oracle.unreported_since.remove(&is_per_caller);
+            } else if *self.slot_oracle.unreported_since.entry(is_per_caller).or_insert(self.at) + REPORT_WITHIN
+                < self.at
+            {
+                self.oracle.violated(self.at, "an excess of requests in flight is reported", || {
+                    format!("{excess} requests are over the limit, and {reported} are reported as uncovered")
+                });
+            }
+        }
+    }
+
+    /// Adds the deployment's slot time up to now. Call it before a request ends.
+    pub(in crate::fleet) fn measure_slots(&mut self) {
+        self.add_slot_time(self.running(None).count());
+    }
+
+    fn add_slot_time(&mut self, running: usize) {
+        let Some(period) = self.plan.in_flight.as_ref().and_then(|script| script.measured.as_ref()) else { return };
+        let (from, to) = (self.slot_oracle.measured_until.max(period.start), self.at.min(period.end));
+        self.slot_oracle.busy += to.saturating_sub(from) * running as Micros;
+        self.slot_oracle.measured_until = self.at;
+    }
+
+    /// Returns the fraction of the deployment's slot time that was used, if the plan measures it.
+    pub(in crate::fleet) fn slot_efficiency(&mut self) -> Option<f64> {
+        self.measure_slots();
+        let script = self.plan.in_flight.as_ref()?;
+        let period = script.measured.as_ref()?;
+        Some(self.slot_oracle.busy as f64 / ((period.end - period.start) * Micros::from(script.limit)) as f64)
+    }
+}

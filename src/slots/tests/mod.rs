@@ -1,0 +1,271 @@
+//! Tests of the protocol, on replicas that are connected by an in-memory network.
+
+mod model;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use super::message::{Change, Entry, Holding, Id, Key, Message};
+use super::peers::{PeerView, View};
+use super::replica::{Limit, Outcome, Rejection, Replica, RequestId};
+use crate::quota::Timestamp;
+
+const DEPLOYMENT: Key = Key { limit: 7, caller: 0 };
+const ALICE: Key = Key { limit: 7, caller: 9 };
+const TICK: Duration = Duration::from_millis(100);
+const LONG: Option<Duration> = Some(Duration::from_secs(600));
+const NO_QUEUE: Option<Duration> = Some(Duration::ZERO);
+
+const fn limit(slots: u32) -> Limit {
+    Limit { slots, is_enforced: true }
+}
+
+#[derive(Clone, Hash)]
+struct Fleet {
+    now: Timestamp,
+    replicas: Vec<Replica>,
+    /// Messages by sender and recipient.
+    links: BTreeMap<(usize, usize), VecDeque<Message>>,
+    /// Pairs that cannot reach each other, lower index first.
+    cut: Vec<(usize, usize)>,
+}
+
+impl Fleet {
+    /// Starts replicas whose deployment has this many slots, and waits until they have their spares.
+    fn new(size: usize, slots: u32) -> Self {
+        let now = Timestamp::from_unix_ms(1_800_000_000_000);
+        let mut fleet = Self { now, replicas: Vec::new(), links: BTreeMap::new(), cut: Vec::new() };
+        (0..size).for_each(|_| fleet.add(slots));
+        fleet.run(15);
+        fleet
+    }
+
+    fn add(&mut self, slots: u32) {
+        let mut replica = Replica::new(0);
+        replica.attach(self.replicas.len() as Id);
+        replica.configure(&[(DEPLOYMENT, limit(slots))].into(), self.now);
+        self.replicas.push(replica);
+    }
+
+    fn is_cut(&self, a: usize, b: usize) -> bool {
+        self.cut.contains(&(a.min(b), a.max(b)))
+    }
+
+    fn isolate(&mut self, replica: usize) {
+        self.cut.extend((0..self.replicas.len()).map(|other| (replica.min(other), replica.max(other))));
+    }
+
+    fn collect(&mut self) {
+        for from in 0..self.replicas.len() {
+            while let Some((to, message)) = self.replicas[from].poll_transmit() {
+                if !self.is_cut(from, to as usize) {
+                    self.links.entry((from, to as usize)).or_default().push_back(message);
+                }
+            }
+        }
+    }
+
+    /// Delivers messages until there are none. Returns their number.
+    fn deliver(&mut self) -> usize {
+        let mut count = 0;
+        self.collect();
+        while let Some(((from, to), messages)) = self.links.pop_first() {
+            for message in messages {
+                count += 1;
+                self.replicas[to].handle_message(from as Id, &Message::decode(&message.encode()).unwrap(), self.now);
+            }
+            self.collect();
+        }
+        count
+    }
+
+    /// Runs this many ticks. Returns the number of messages.
+    fn run(&mut self, ticks: usize) -> usize {
+        let tick = |_| {
+            self.now = self.now.plus(TICK);
+            for me in 0..self.replicas.len() {
+                let peers = (0..self.replicas.len()).filter(|other| *other != me);
+                let peers =
+                    peers.map(|it| PeerView { id: it as Id, has_share: true, is_reachable: !self.is_cut(me, it) });
+                let view = View { peers: peers.collect(), is_discovered: true, has_share: true, ..View::default() };
+                self.replicas[me].set_view(&view, self.now);
+                self.replicas[me].handle_tick(self.now);
+            }
+            self.deliver()
+        };
+        (0..ticks).map(tick).sum()
+    }
+
+    fn acquire(&mut self, replica: usize, key: Key, slots: u32, wait: Option<Duration>) -> Outcome {
+        self.replicas[replica].acquire(key, limit(slots), wait, self.now)
+    }
+
+    /// Requests a slot without queueing, and returns the decision that needs no timer.
+    fn probe(&mut self, replica: usize, key: Key, slots: u32) -> Option<Result<(), Rejection>> {
+        match self.acquire(replica, key, slots, NO_QUEUE) {
+            Outcome::Decided(decision) => Some(decision),
+            Outcome::Queued(id) => {
+                self.deliver();
+                self.replicas[replica].cancel(id, self.now)
+            }
+        }
+    }
+
+    /// Takes slots of the deployment until there are none. Returns their number.
+    fn fill(&mut self, replica: usize, slots: u32) -> usize {
+        std::iter::from_fn(|| self.probe(replica, DEPLOYMENT, slots)?.ok()).count()
+    }
+
+    fn release(&mut self, replica: usize, key: Key) {
+        self.replicas[replica].release(key, self.now);
+    }
+
+    fn started(&mut self) -> Vec<(usize, RequestId)> {
+        let replicas = self.replicas.iter_mut().enumerate();
+        let decisions = replicas.flat_map(|(at, it)| std::iter::from_fn(move || Some((at, it.poll_decision()?))));
+        decisions.filter(|(_, (_, decision))| decision.is_ok()).map(|(at, (id, _))| (at, id)).collect()
+    }
+}
+
+#[test]
+fn idle_fleet_sends_nothing_and_has_its_shares_as_spares() {
+    let mut fleet = Fleet::new(3, 8);
+    assert_eq!(fleet.run(300), 0);
+    let mut spares = [0, 1, 2].map(|replica| {
+        (0..8).take_while(|_| fleet.acquire(replica, DEPLOYMENT, 8, None) == Outcome::Decided(Ok(()))).count()
+    });
+    spares.sort_unstable();
+    assert_eq!(spares, [2, 3, 3]);
+}
+
+#[test]
+fn one_replica_can_use_all_slots() {
+    for (size, slots) in [(3, 8), (10, 1), (10, 64)] {
+        assert_eq!(Fleet::new(size, slots).fill(size - 1, slots), slots as usize);
+    }
+}
+
+#[test]
+fn rejected_try_gets_a_spare_for_its_retry() {
+    for replica in 0..3 {
+        let mut fleet = Fleet::new(3, 1);
+        if fleet.acquire(replica, DEPLOYMENT, 1, None) != Outcome::Decided(Ok(())) {
+            fleet.run(10);
+            assert_eq!(fleet.acquire(replica, DEPLOYMENT, 1, None), Outcome::Decided(Ok(())));
+        }
+    }
+}
+
+#[test]
+fn requests_start_in_order_of_arrival_without_waiting_for_a_tick() {
+    let mut fleet = Fleet::new(3, 1);
+    assert_eq!(fleet.fill(0, 1), 1);
+    let arrivals = [0, 0, 2, 0, 1, 2, 1].map(|replica| {
+        let Outcome::Queued(id) = fleet.acquire(replica, DEPLOYMENT, 1, LONG) else { panic!("the limit is full") };
+        fleet.deliver();
+        (replica, id)
+    });
+    let mut holder = 0;
+    for next in arrivals {
+        fleet.release(holder, DEPLOYMENT);
+        fleet.deliver();
+        assert_eq!(fleet.started(), [next]);
+        holder = next.0;
+    }
+}
+
+#[test]
+fn sequential_caller_is_never_rejected_and_leaves_no_state() {
+    let mut fleet = Fleet::new(3, 1);
+    for turn in 0..100 {
+        assert_eq!(fleet.probe(turn % 3, ALICE, 1), Some(Ok(())));
+        assert_eq!(fleet.probe((turn + 2) % 3, ALICE, 1), Some(Err(Rejection::Full)));
+        fleet.release(turn % 3, ALICE);
+    }
+    fleet.run(2);
+    for replica in &fleet.replicas {
+        assert!(replica.semaphores.keys().eq([&DEPLOYMENT]) && replica.requests.is_empty());
+        assert!(replica.peers.all.values().all(|peer| !peer.holdings.contains_key(&ALICE) && peer.tickets.is_empty()));
+    }
+}
+
+#[test]
+fn new_replica_counts_requests_that_are_running() {
+    let mut fleet = Fleet::new(2, 6);
+    assert_eq!(fleet.fill(0, 6), 6);
+    fleet.add(6);
+    assert!(matches!(fleet.acquire(2, DEPLOYMENT, 6, LONG), Outcome::Queued(_)));
+    fleet.run(100);
+    assert_eq!(fleet.started(), []);
+    fleet.release(0, DEPLOYMENT);
+    fleet.deliver();
+    assert_eq!(fleet.started().len(), 1);
+}
+
+#[test]
+fn dead_replica_costs_its_slots_for_five_seconds_and_then_its_share() {
+    let mut fleet = Fleet::new(3, 9);
+    assert_eq!(fleet.fill(0, 9), 9);
+    fleet.isolate(0);
+    fleet.run(48);
+    assert_eq!(fleet.fill(1, 9), 0);
+    fleet.run(3);
+    assert_eq!(fleet.fill(1, 9), 6);
+    // Had it only been cut off, it would report what it runs beyond its share.
+    assert_eq!(fleet.replicas[0].figures(DEPLOYMENT..=DEPLOYMENT, fleet.now).uncovered, 6);
+    (0..6).for_each(|_| fleet.release(0, DEPLOYMENT));
+    assert_eq!(fleet.fill(0, 9), 0);
+}
+
+#[test]
+fn dead_replica_does_not_block_a_single_slot_for_long() {
+    for dead in 0..3 {
+        let (mut fleet, other) = (Fleet::new(3, 1), (dead + 1) % 3);
+        fleet.isolate(dead);
+        let mut is_free = |_: &usize| {
+            fleet.run(80);
+            fleet.fill(other, 1) == 1 && (fleet.release(other, DEPLOYMENT), true).1
+        };
+        let free = (0..60).filter(&mut is_free).count();
+        assert!((30..=50).contains(&free), "{free} of 60 turns");
+    }
+}
+
+#[test]
+fn replicas_that_cannot_reach_each_other_do_not_both_borrow_from_a_third() {
+    let mut fleet = Fleet::new(3, 9);
+    fleet.cut.push((0, 1));
+    fleet.run(60);
+    assert_eq!([0, 1, 2].map(|replica| fleet.fill(replica, 9)), [3, 3, 3]);
+}
+
+#[test]
+fn queue_is_bounded_and_reaches_a_new_replica() {
+    let mut fleet = Fleet::new(2, 1);
+    assert_eq!(fleet.fill(0, 1), 1);
+    let queued = (0..6_000).filter(|_| matches!(fleet.acquire(0, DEPLOYMENT, 1, LONG), Outcome::Queued(_))).count();
+    assert_eq!(fleet.acquire(0, DEPLOYMENT, 1, LONG), Outcome::Decided(Err(Rejection::QueueFull)));
+    fleet.add(1);
+    fleet.run(2);
+    assert_eq!((queued, fleet.replicas[2].figures(DEPLOYMENT..=DEPLOYMENT, fleet.now).fleet_waiting), (5_000, 5_000));
+}
+
+#[test]
+fn encoding_is_stable() {
+    let (entry, holding) = (Entry { count: 1, limit: 4, is_spare: true }, Holding { held: 3, running: 2 });
+    let changes = vec![
+        Change::Reset,
+        Change::Wait { key: ALICE, ticket: 5, entry },
+        Change::Update { key: ALICE, ticket: 5, holding },
+        Change::Synced(6),
+        Change::Seen(7),
+        Change::View(8),
+        Change::Close,
+    ];
+    let bytes = Message { received: 1, first: 2, changes }.encode();
+    let expected = "01000000000000000200000000000000 0100 \
+        2201 070000000000000009000000000000000500000000000000 010000000400000001 \
+        2102 070000000000000009000000000000000500000000000000 0300000002000000 \
+        09030600000000000000 09040700000000000000 09050800000000000000 0106";
+    assert_eq!(bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat(), expected.replace(' ', ""));
+}
