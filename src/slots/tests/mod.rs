@@ -190,6 +190,16 @@ fn sequential_caller_is_never_rejected_and_leaves_no_state() {
 }
 
 #[test]
+fn request_without_a_spare_costs_three_messages_per_peer() {
+    let mut fleet = Fleet::new(10, 1);
+    fleet.acquire(0, ALICE, 1, NO_QUEUE);
+    assert_eq!((fleet.deliver(), fleet.started().len()), (3 * 9, 1));
+    fleet.release(0, ALICE);
+    assert_eq!(fleet.deliver(), 0, "no peer waits, so the release goes out with the next tick");
+    assert_eq!(fleet.run(1), 2 * 9);
+}
+
+#[test]
 fn new_replica_counts_requests_that_are_running() {
     let mut fleet = Fleet::new(2, 6);
     assert_eq!(fleet.fill(0, 6), 6);

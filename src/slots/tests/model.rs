@@ -21,6 +21,7 @@ enum Client {
 
 #[derive(Clone, Copy)]
 struct Setup {
+    replicas: usize,
     key: Key,
     slots: u32,
     queues: bool,
@@ -30,7 +31,7 @@ struct Setup {
 
 /// Explores every state. Returns their number, or the first violated property.
 fn explore(setup: Setup) -> Result<usize, &'static str> {
-    let mut pending = vec![(Fleet::new(3, setup.slots), [Client::New; 3])];
+    let mut pending = vec![(Fleet::new(setup.replicas, setup.slots), [Client::New; 3])];
     let mut seen = BTreeSet::new();
     while let Some((mut fleet, mut clients)) = pending.pop() {
         fleet.collect();
@@ -67,7 +68,7 @@ fn explore(setup: Setup) -> Result<usize, &'static str> {
             next.replicas[to].handle_message(from as Id, &message, next.now);
             pending.push((next, clients));
         }
-        for replica in 0..3 {
+        for replica in 0..setup.replicas {
             let (mut next, mut clients) = (fleet.clone(), clients);
             clients[replica] = match clients[replica] {
                 Client::New => {
@@ -95,17 +96,27 @@ const fn decided(is_started: bool) -> Client {
     if is_started { Client::Running } else { Client::Rejected }
 }
 
+/// Checks deployments, which have spares, and callers. Returns the number of states.
+fn check(replicas: usize) -> usize {
+    let setups = [(DEPLOYMENT, 2, true), (DEPLOYMENT, 1, false), (ALICE, 2, false), (ALICE, 1, true)];
+    let states =
+        |(key, slots, queues)| explore(Setup { replicas, key, slots, queues, ignores_tickets: false }).unwrap();
+    setups.map(states).iter().sum()
+}
+
 #[test]
-#[ignore = "study: explores every order of events"]
-fn limit_holds_and_no_request_waits_in_vain_in_any_order() {
-    for (key, slots, queues) in [(DEPLOYMENT, 2, true), (DEPLOYMENT, 1, false), (ALICE, 2, false), (ALICE, 1, true)] {
-        let states = explore(Setup { key, slots, queues, ignores_tickets: false }).unwrap();
-        println!("{key:?} with {slots} slots: {states} states");
-        assert!(states > 100);
-    }
+fn rule_holds_for_two_replicas() {
+    assert!(check(2) > 100);
+}
+
+#[test]
+#[ignore = "takes a minute in a release build"]
+fn rule_holds_in_long_runs() {
+    assert!(check(3) > 500_000);
 }
 
 #[test]
 fn model_finds_a_planted_bug() {
-    assert_eq!(explore(Setup { key: ALICE, slots: 1, queues: true, ignores_tickets: true }), Err("over the limit"));
+    let setup = Setup { replicas: 2, key: ALICE, slots: 1, queues: true, ignores_tickets: true };
+    assert_eq!(explore(setup), Err("over the limit"));
 }
