@@ -6,6 +6,7 @@ use clap::{ArgGroup, Args};
 use quotum::pod::terminal;
 use quotum::telemetry::{AccountUsage, Adjusted, BudgetReport};
 use serde_json::json;
+use unicode_width::UnicodeWidthStr;
 
 use crate::show::{format_amount, format_duration, format_time, percent};
 use crate::{admin, print};
@@ -146,10 +147,10 @@ fn table(title: &str, accounts: &[AccountUsage]) -> String {
         let resets = format!("in {} ({})", format_duration(usage.resets_in_ms), format_time(usage.resets_at_unix_ms));
         rows.push([name, unit, window, used, limit, format!("{}%", percent(usage)), remaining, resets]);
     }
-    let widths: [usize; 8] = std::array::from_fn(|i| rows.iter().map(|row| row[i].chars().count()).max().unwrap_or(0));
+    let widths: [usize; 8] = std::array::from_fn(|i| rows.iter().map(|row| row[i].width()).max().unwrap_or(0));
     let cell = |(i, text): (usize, &String)| {
-        let width = widths[i].min(60);
-        if FIGURES.contains(&i) { format!("{text:>width$}") } else { format!("{text:<width$}") }
+        let padding = " ".repeat(widths[i].min(60).saturating_sub(text.width()));
+        if FIGURES.contains(&i) { format!("{padding}{text}") } else { format!("{text}{padding}") }
     };
     let line =
         |row: &[String; 8]| row.iter().enumerate().map(cell).collect::<Vec<_>>().join("  ").trim_end().to_owned();
@@ -159,6 +160,13 @@ fn table(title: &str, accounts: &[AccountUsage]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn wide_characters_keep_the_columns_aligned() {
+        let callers = ["user=山田", "user=abcd"].map(|name| json!({"name": name, "limits": [{"unit": "usd"}]}));
+        let table = show(&serde_json::from_value(json!({"callers": callers})).unwrap());
+        assert!(table.contains("\nuser=山田  usd") && table.contains("\nuser=abcd  usd"), "{table}");
+    }
 
     #[test]
     fn table_shows_dollars_and_escapes_names() {

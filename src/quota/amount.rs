@@ -281,7 +281,7 @@ impl Quota {
         let (window, name) = (self.window.readable(), self.kind.name());
         match (self.kind, self.kind.zone()) {
             (_, Some(Zone::UTC)) => format!("per {name} (UTC)"),
-            (_, Some(zone)) => format!("per {name} (time zone {zone})"),
+            (_, Some(zone)) => format!("per {name} (time zone {})", zone.readable()),
             (WindowKind::Sliding { .. }, _) => format!("in any {window}"),
             (WindowKind::Bucket { burst }, _) => format!("per {window} with a burst of {}", show(burst.get())),
             _ => format!("per {window}"),

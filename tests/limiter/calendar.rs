@@ -81,6 +81,7 @@ fn a_monthly_limit_lasts_until_local_midnight_at_the_end_of_the_month() {
         assert!(matches!(denied.denied, Denied::Exhausted { .. }), "{denied}");
         assert_eq!(denied.denied.retry_after(), Some(Duration::from_secs(60)));
         assert!(denied.to_string().contains("100 tokens per month (time zone "), "{denied}");
+        assert!(denied.to_string().contains("(time zone UTC+1/UTC+2)"), "{denied}");
         assert!(users.caller(["bob"]).try_acquire(Claim::tokens(100)).is_ok());
     }
 }

@@ -184,6 +184,20 @@ impl fmt::Display for Zone {
     }
 }
 
+impl Zone {
+    /// Describes the zone for messages: `UTC+5:30`, or `UTC+1/UTC+2` with daylight saving time. The POSIX form is hard
+    /// to read, and has the opposite sign.
+    pub(crate) fn readable(self) -> String {
+        let offset = |offset| match split(offset) {
+            (0, 0, _) => "UTC".to_owned(),
+            (hours, 0, _) => format!("UTC{}{hours}", sign(offset)),
+            (hours, minutes, _) => format!("UTC{}{hours}:{minutes:02}", sign(offset)),
+        };
+        let daylight = self.daylight.map(|daylight| format!("/{}", offset(daylight.offset)));
+        offset(self.standard) + &daylight.unwrap_or_default()
+    }
+}
+
 impl fmt::Debug for Zone {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
