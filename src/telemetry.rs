@@ -10,6 +10,7 @@ mod history;
 mod learned;
 mod reloads;
 mod scraped;
+mod slots;
 mod status;
 mod upstreams;
 mod usage_log;
@@ -41,10 +42,11 @@ use self::scraped::{
     Labels, Seconds, callers, classes, counters, failing_credentials, labels, limits, peers, rejected_files, traffic,
     upstream_limits,
 };
+pub use self::slots::{CallerSlotUsage, SlotUsage};
 pub use self::status::*;
 pub use self::upstreams::{FailingUpstream, FailingUpstreams};
 use crate::layer::Observer;
-use crate::{Claim, Status, Unit};
+use crate::{Claim, SlotStatus, Status, Unit};
 
 /// The latency of one in this many decisions is recorded.
 const DECISION_SAMPLE: u64 = 4;
@@ -79,6 +81,7 @@ pub struct Telemetry {
     classes: Mutex<Vec<(String, Vec<Class>)>>,
     learned: Mutex<BTreeMap<String, Vec<LearnedLimit>>>,
     budgets: Mutex<(Vec<AccountUsage>, Vec<CallerFill>)>,
+    slots: Mutex<Vec<SlotStatus>>,
     unplaced: AtomicU64,
     pub(crate) usage_log: Mutex<crate::UsageLogStatus>,
     history: History,
@@ -120,6 +123,7 @@ impl Default for Telemetry {
             classes: Mutex::default(),
             learned: Mutex::default(),
             budgets: Mutex::default(),
+            slots: Mutex::default(),
             unplaced: AtomicU64::new(0),
             usage_log: Mutex::default(),
             history: History::default(),
@@ -221,6 +225,11 @@ impl Telemetry {
         *self.budgets.lock().unwrap_or_else(PoisonError::into_inner) = (budgets, fills);
     }
 
+    /// Sets the state of the limits on requests in flight.
+    pub fn set_slots(&self, slots: Vec<SlotStatus>) {
+        *self.slots.lock().unwrap_or_else(PoisonError::into_inner) = slots;
+    }
+
     /// Returns the usage statistics for per-caller limits.
     pub fn callers(&self) -> &BusyCallers {
         &self.callers
@@ -292,6 +301,7 @@ impl Telemetry {
         for ((deployment, reason), count) in self.refused.lock().unwrap_or_else(PoisonError::into_inner).iter() {
             refused.get_or_create(&labels(&[("deployment", deployment), ("reason", reason)])).inc_by(*count);
         }
+        slots::register(&mut registry, &self.slots.lock().unwrap_or_else(PoisonError::into_inner), &refused);
         let paused = Seconds::default();
         registry.register(
             "upstream_paused_seconds",

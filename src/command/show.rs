@@ -8,7 +8,7 @@ use std::time::Duration;
 use quotum::pod::terminal;
 use quotum::telemetry::{
     CallerUsage, CallersStatus, Class, ClassQuota, LearnedLimit, Limit, LimitUsage, Peer, PodStatus, QuotaStatus,
-    ShownMode,
+    ShownMode, SlotUsage,
 };
 use serde_json::Value;
 
@@ -67,7 +67,11 @@ fn write_status(status: &PodStatus, lines: &mut String) -> Result {
         }
     }
     for budget in &status.budgets {
-        writeln!(lines, "\nbudget of {}", budget.name)?;
+        write!(lines, "\nbudget of {}", budget.name)?;
+        if budget.deployments.len() > 1 {
+            write!(lines, " (for {})", budget.deployments.join(", "))?;
+        }
+        writeln!(lines)?;
         for usage in &budget.limits {
             let (used, resets_in) = (format_amount(usage.used, &usage.unit), format_duration(usage.resets_in_ms));
             writeln!(lines, "  {}% of {} used ({used}), resets in {resets_in}", percent(usage), usage.quota)?;
@@ -76,7 +80,25 @@ fn write_status(status: &PodStatus, lines: &mut String) -> Result {
     if let Some(since) = status.counted_since_unix_ms {
         writeln!(lines, "\nbudgets and long per-caller limits have been counted since {}", format_time(since))?;
     }
+    for kind in &status.caller_slots {
+        let SlotUsage { limit, fleet_in_flight, refused_total, .. } = kind.usage;
+        let [limit, all, refused] = [limit.into(), fleet_in_flight, refused_total].map(grouped);
+        writeln!(lines, "\nrequests in flight per {} (up to {limit} each)", kind.each)?;
+        writeln!(lines, "  {all} in flight in total; {refused} rejected by this pod")?;
+    }
     status.callers.iter().try_for_each(|kind| show_callers(kind, &only, lines))
+}
+
+fn show_slots(slots: SlotUsage, has_peers: bool, lines: &mut String) -> Result {
+    let [limit, all, queued] = [slots.limit.into(), slots.fleet_in_flight, slots.fleet_waiting].map(grouped);
+    write!(lines, "  {all} of {limit} requests in flight, {queued} queued")?;
+    if has_peers {
+        write!(lines, " (this pod: {} in flight, {} queued)", grouped(slots.in_flight), grouped(slots.waiting))?;
+    }
+    if slots.uncovered > 0 {
+        write!(lines, "; {} on this pod may be over the limit", grouped(slots.uncovered))?;
+    }
+    writeln!(lines)
 }
 
 /// Returns the percentage of a limit that is used, rounded down.
@@ -86,11 +108,12 @@ pub(crate) fn percent(usage: &LimitUsage) -> u64 {
 }
 
 /// Formats an amount: `20,000`, or in dollars `$1,200.50`. Only amounts below a dollar show fractions of a cent.
+/// Others are rounded down, so that a budget never looks spent or untouched when it is not.
 pub(crate) fn format_amount(amount: f64, unit: &str) -> String {
     match unit {
         "usd" if amount < 1.0 => quotum::Usd::from_micros((amount * 1e6).round() as u64).to_string(),
         "usd" => {
-            let cents = (amount * 100.0).round() as u64;
+            let cents = (amount * 1e6).round() as u64 / 10_000;
             format!("${}.{:02}", grouped(cents / 100), cents % 100)
         }
         _ => grouped(amount as u64),
@@ -196,8 +219,16 @@ fn show_limit(limit: &Limit, all_reachable: bool, only: &str, lines: &mut String
         ShownMode::Other(_) => " (in a mode unknown to this version of quotum)",
     };
     writeln!(lines, "\n{}{mode}{refused}{}", limit.limit_id, paused.unwrap_or_default())?;
+    if let Some(slots) = limit.slots {
+        show_slots(slots, !only.is_empty(), lines)?;
+    }
     for quota in &limit.quotas {
-        show_quota(quota, all_reachable, lines)?;
+        // This placeholder stands in for the quota of a deployment that is unlimited, or has only a budget or slots.
+        if quota.limit < quotum::Quota::MAX_AMOUNT {
+            show_quota(quota, all_reachable, lines)?;
+        } else if limit.slots.is_none() {
+            writeln!(lines, "  no limit on tokens or requests")?;
+        }
     }
     if let Some(percent) = limit.underused_percent {
         let advice = "Consider `reserve: learned` or a lower `max_tokens`.";
@@ -238,10 +269,6 @@ fn show_class(class: &Class, only: &str, lines: &mut String) -> Result {
 }
 
 fn show_quota(quota: &QuotaStatus, all_reachable: bool, lines: &mut String) -> Result {
-    // This placeholder stands in for the quota of a deployment that is unlimited, or has only a budget.
-    if quota.limit == quotum::Quota::MAX_AMOUNT {
-        return writeln!(lines, "  no limit on tokens or requests");
-    }
     let percent = u128::from(quota.used) * 100 / u128::from(quota.limit.max(1));
     let limit = grouped(quota.limit);
     let unit = quota.unit.replace('_', " ");
@@ -342,6 +369,39 @@ mod tests {
              73% of 100,000 tokens used, resets in 12 s (100000 tokens per 60s)\n  \
              pod-b has another limit: 5 tokens per 60s. Give all pods the same configuration."
         );
+    }
+
+    #[test]
+    fn status_shows_requests_in_flight() {
+        let slots = serde_json::json!({
+            "each": "a\nb", "limit": 4, "in_flight": 2, "waiting": 3, "fleet_in_flight": 5, "fleet_waiting": 1200,
+            "uncovered": 1, "refused_total": 7
+        });
+        let status = serde_json::json!({
+            "peers": [{}],
+            "limits": [{"limit_id": "llama", "slots": slots, "quotas": [{"limit": quotum::Quota::MAX_AMOUNT}]}],
+            "caller_slots": [slots]
+        });
+        assert_eq!(
+            show(&serde_json::from_value(status).unwrap()).lines().skip(2).collect::<Vec<_>>(),
+            [
+                "llama",
+                "  5 of 4 requests in flight, 1,200 queued (this pod: 2 in flight, 3 queued); 1 on this pod may be over \
+                 the limit",
+                "",
+                r"requests in flight per a\nb (up to 4 each)",
+                "  5 in flight in total; 7 rejected by this pod"
+            ]
+        );
+    }
+
+    #[test]
+    fn a_nearly_spent_budget_does_not_look_spent() {
+        let usage = serde_json::json!({"quota": "$2000.00 per day", "unit": "usd", "limit": 2000, "used": 1999.996});
+        let status = serde_json::json!({"budgets": [{"name": "openai", "deployments": ["a", "b"], "limits": [usage]}]});
+        let lines = show(&serde_json::from_value(status).unwrap());
+        assert!(lines.contains("budget of openai (for a, b)\n  99% of $2000.00 per day used ($1,999.99)"), "{lines}");
+        assert_eq!(format_amount(1.15, "usd"), "$1.15");
     }
 
     #[test]

@@ -108,6 +108,7 @@ pub fn status(pod: &dyn AdminPod) -> PodStatus {
     let mut shown = PodStatus::from(&limiter.status());
     shown.ready &= !pod.is_draining();
     shown.leaving |= pod.is_draining();
+    shown.add_slots(&limiter.slot_limits());
     let pauses = pauses(&limiter);
     let deployments_by_limit = deployments_by_limit(&limiter);
     let mut learned = LearnedLimit::all(&limiter, deployments_by_limit.keys().copied());
@@ -148,6 +149,7 @@ pub fn metrics(pod: &dyn AdminPod) -> String {
     telemetry.set_budgets(pod.budgets(), long_limits.iter().map(Into::into).collect());
     *telemetry.usage_log.lock().unwrap_or_else(std::sync::PoisonError::into_inner) =
         limiter.usage_log().unwrap_or_default();
+    telemetry.set_slots(limiter.slot_limits());
     telemetry.unplaced(limiter.unplaced());
     telemetry.learned(LearnedLimit::all(&limiter, deployments_by_limit(&limiter).into_keys()));
     let shared =

@@ -57,7 +57,7 @@ pub(super) fn labels(pairs: &[(&str, &str)]) -> Labels {
     pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
 }
 
-fn gauges(registry: &mut Registry, name: &str, help: &str) -> Family<Labels, Gauge> {
+pub(super) fn gauges(registry: &mut Registry, name: &str, help: &str) -> Family<Labels, Gauge> {
     let family = Family::<Labels, Gauge>::default();
     registry.register(name, help, family.clone());
     family
@@ -69,7 +69,7 @@ pub(super) fn counters(registry: &mut Registry, name: &str, help: &str) -> Famil
     family
 }
 
-fn gauge_value(units: u64) -> i64 {
+pub(super) fn gauge_value(units: u64) -> i64 {
     i64::try_from(units).unwrap_or(i64::MAX)
 }
 

@@ -10,10 +10,10 @@ use super::budgets::AccountUsage;
 use super::callers::CallersStatus;
 use super::classes::Class;
 use super::learned::LearnedLimit;
+use super::slots::{CallerSlotUsage, REASON, SlotUsage};
 use super::upstreams::FailingUpstream;
-use crate::Mode;
-use crate::Status;
 use crate::ledger::{Blocked, Counters, LimitStatus, Overshoot, PeerStatus};
+use crate::{Mode, SlotStatus, Status};
 
 /// The state of the cluster as seen by one pod. Timestamps are Unix milliseconds, and durations are milliseconds.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -65,6 +65,9 @@ pub struct PodStatus {
     pub upstreams: Vec<FailingUpstream>,
     /// Usage of per-caller limits on this pod.
     pub callers: Vec<CallersStatus>,
+    /// Per-caller limits on requests in flight.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub caller_slots: Vec<CallerSlotUsage>,
     /// Deployments' budgets.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub budgets: Vec<AccountUsage>,
@@ -120,6 +123,9 @@ pub struct Limit {
     pub mode: ShownMode,
     /// Each of its quotas.
     pub quotas: Vec<QuotaStatus>,
+    /// Its limit on requests in flight, if it has one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub slots: Option<SlotUsage>,
     /// Changes that take effect at a later window start.
     pub switches: Vec<Switch>,
     /// Requests currently queued for quota.
@@ -339,6 +345,23 @@ impl From<crate::cluster::ClusterStats> for Gossip {
     }
 }
 
+impl PodStatus {
+    /// Adds the limits on requests in flight.
+    pub fn add_slots(&mut self, slots: &[SlotStatus]) {
+        let (callers, deployments): (Vec<_>, Vec<_>) = slots.iter().partition(|status| status.is_per_caller);
+        let callers = callers.into_iter().map(|it| CallerSlotUsage { each: it.name.to_string(), usage: it.into() });
+        self.caller_slots = callers.collect();
+        let deployments: BTreeMap<_, _> = deployments.into_iter().map(|it| (&*it.name, it)).collect();
+        for limit in &mut self.limits {
+            let Some(status) = deployments.get(limit.limit_id.as_str()).copied() else { continue };
+            limit.slots = Some(status.into());
+            if status.rejected > 0 {
+                limit.refused.insert(REASON.to_owned(), status.rejected);
+            }
+        }
+    }
+}
+
 impl From<&Status> for PodStatus {
     /// Converts the limiter's status. The caller fills in the fields for configuration, gossip and decision latency.
     fn from(status: &Status) -> Self {
@@ -375,6 +398,7 @@ impl From<&Status> for PodStatus {
             gossip: None,
             upstreams: Vec::new(),
             callers: Vec::new(),
+            caller_slots: Vec::new(),
             budgets: Vec::new(),
             counted_since_unix_ms: None,
             decision_ns: None,
@@ -414,6 +438,7 @@ impl From<&LimitStatus> for Limit {
             limit_id: limit.name.clone(),
             mode: limit.mode.into(),
             quotas: limit.quotas.iter().map(QuotaStatus::from).collect(),
+            slots: None,
             switches: switches.collect(),
             parked: limit.parked,
             refused: limit.refused.iter().map(|(reason, count)| ((*reason).to_owned(), *count)).collect(),

@@ -17,5 +17,6 @@ mod ratelimit_settings;
 mod rejected_reloads;
 mod rule_files;
 mod server;
+mod slot_monitoring;
 mod slot_settings;
 mod usage_log;

@@ -26,7 +26,8 @@ fn metrics_in(text: &str) -> BTreeSet<String> {
 /// Returns the name and labels of every metric, by rendering `/metrics` for a pod on which each one has a sample.
 pub(crate) fn every_metric() -> BTreeMap<String, BTreeSet<String>> {
     let quota = Quota::tokens(1_000).per_minute();
-    let limiter = Limiter::builder().deployment("a", [quota]).build().unwrap();
+    let limiter = Limiter::builder().deployment("a", [quota]).max_parallel_requests("a", 4).build().unwrap();
+    let _per_key = limiter.caller_slots("key", 2).unwrap();
     let mut status = limiter.status();
     let id = status.replica;
     status.peers.push(PeerStatus {
@@ -56,6 +57,7 @@ pub(crate) fn every_metric() -> BTreeMap<String, BTreeSet<String>> {
     let learned = LearnedLimit { unit: "tokens".into(), limit: 9, used_by_others: 3 };
     telemetry.learned([("a".into(), vec![learned])].into());
     let budget = serde_json::from_str(r#"{"name": "a", "limits": [{}]}"#).unwrap();
+    telemetry.set_slots(limiter.slot_limits());
     telemetry.set_budgets(vec![budget], vec![CallerFill::default()]);
     quotum::layer::Observer::unreported(&telemetry, "none");
     quotum::layer::Observer::refused_to(&telemetry, "key", "2bd806c9");
@@ -180,6 +182,9 @@ fn dashboard_and_alerts_use_existing_metrics() {
         "config_refused",
         "discovery_fallback",
         "upstream_responses_total",
+        "in_flight",
+        "in_flight_limit",
+        "in_flight_waiting",
     ] {
         assert!(shown.contains(&format!("quotum_{name}")), "{name}");
     }
