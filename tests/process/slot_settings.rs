@@ -231,10 +231,20 @@ fn counting_tokens_and_retrieving_a_resource_take_no_slot() {
 
 #[test]
 fn one_slot_holds_across_pods_and_never_rejects_sequential_requests() {
+    send_round_robin_with_one_slot(90);
+}
+
+#[test]
+#[ignore = "slow: every request waits for a round trip between unoptimised pods"]
+fn one_slot_rejects_none_of_a_thousand_sequential_requests() {
+    send_round_robin_with_one_slot(1_000);
+}
+
+fn send_round_robin_with_one_slot(requests: usize) {
     let folder = Folder::new();
     let callers = folder.write("callers.yaml", &format!("keys: [{{ sha256: {ALICE}, max_parallel_requests: 1 }}]"));
     let fleet = Fleet::start_with(&[1_000_000; 3], &format!("proxy: {{ callers_file: '{callers}' }}\n"));
-    for (number, pod) in fleet.pods.iter().cycle().take(1_000).enumerate() {
+    for (number, pod) in fleet.pods.iter().cycle().take(requests).enumerate() {
         let response = pod.chat(AS_ALICE);
         assert!(response.starts_with("HTTP/1.1 200"), "request {number}: {response}");
     }
