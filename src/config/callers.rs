@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
-use axum::http::HeaderName;
+use axum::http::{HeaderMap, HeaderName, HeaderValue};
 
 use super::Deployment;
 use super::diagnostics::describe_slots;
@@ -178,6 +178,18 @@ pub(crate) fn shown_value<'a>(label: &str, value: &'a [u8]) -> Cow<'a, str> {
     value.iter().take(KEY_HASH_BYTES_SHOWN).map(|byte| format!("{byte:02x}")).collect()
 }
 
+/// Returns a caller's name for operators. It includes the API key's `user` label, if set.
+pub(crate) fn display_name(labels: &[String], values: &[&[u8]], user: Option<&str>) -> String {
+    let shown = labels.iter().zip(values).map(|(label, value)| {
+        let shown = shown_value(label, value);
+        match user {
+            Some(user) if label == KEY => Cow::from(format!("{shown} ({user})")),
+            _ => shown,
+        }
+    });
+    shown.collect::<Vec<Cow<'_, str>>>().join(" x ")
+}
+
 /// Describes a caller for a message, such as "model `gpt-4o` with team `search`".
 pub(crate) fn describe(labels: &[String], values: &[Vec<u8>]) -> String {
     let part = |(label, value): (&String, &Vec<u8>)| format!("{label} `{}`", shown_value(label, value).escape_debug());
@@ -255,6 +267,26 @@ impl KeyEntry {
     /// Returns whether the key has `limits` of its own.
     pub(crate) fn has_limits(&self) -> bool {
         !self.quotas.is_empty() || !self.budgets.is_empty()
+    }
+
+    /// Returns a request's values for these labels, or `None` if it lacks one of them.
+    pub(crate) fn values<'a>(
+        &'a self,
+        hash: &'a KeyHash,
+        labels: &[String],
+        headers: &'a HeaderMap,
+        model: &'a str,
+    ) -> Option<Vec<&'a [u8]>> {
+        let value = |name: &String| match name.as_str() {
+            MODEL => Some(model.as_bytes()),
+            // A gateway's requests are charged to the users that it names, not to its own key.
+            KEY => self.headers.is_empty().then_some(&hash[..]),
+            name => {
+                let named = self.headers.get(name).and_then(|header| headers.get(header));
+                named.map(HeaderValue::as_bytes).or_else(|| self.labels.get(name).map(String::as_bytes))
+            }
+        };
+        labels.iter().map(value).collect()
     }
 
     /// Returns the labels that requests with this key can have.

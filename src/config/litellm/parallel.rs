@@ -97,8 +97,10 @@ impl<'a> Reader<'a> {
         };
         let settings: Vec<String> = self.read.parallel.unenforced.iter().map(describe).collect();
         let verb = if settings.len() == 1 { "is" } else { "are" };
-        (!settings.is_empty())
-            .then(|| format!("{}: {} {verb} not enforced. {PARALLEL_ADVICE}", self.name, settings.join(" and ")))
+        let unless = if self.is_offline { " unless the pod has QUOTUM_PARALLEL=fleet" } else { "" };
+        (!settings.is_empty()).then(|| {
+            format!("{}: {} {verb} not enforced{unless}. {PARALLEL_ADVICE}", self.name, settings.join(" and "))
+        })
     }
 
     /// Returns the models of the deployments that have neither a quota nor a limit on requests in flight.

@@ -5,8 +5,8 @@
 
 mod directory;
 mod slots;
+mod template;
 
-use std::borrow::Cow;
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -15,9 +15,10 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use ring::digest::{SHA256, digest};
 
 use self::slots::{CallerSlotDenied, SlotRules};
+use self::template::Template;
 use super::credentials::presented;
 use crate::config::Deployment;
-use crate::config::callers::{self, CLASS, KEY, KeyHash, LabelValues, MODEL, USER};
+use crate::config::callers::{self, CLASS, KEY, KeyHash, MODEL, USER};
 use crate::layer::Observer;
 use crate::layer::parts::{self, BudgetPayer, CallerLabels, CallerReservation, Demand, Owner, Payer, Rejected, Slots};
 use crate::server::routing::budgets;
@@ -43,40 +44,6 @@ struct CallerTable {
     /// All headers that any gateway uses to identify the end user of a request.
     identity_headers: HashSet<HeaderName>,
     limits_tokens: bool,
-}
-
-/// All rules with the same labels that set one kind of limit.
-struct Template<T> {
-    labels: Vec<String>,
-    /// The limits of the rule without `only`.
-    general: Option<Arc<T>>,
-    only: BTreeMap<LabelValues, Arc<T>>,
-}
-
-impl<T> Template<T> {
-    /// Returns the template with these labels, and adds it to `all` if it is new.
-    fn of<'a>(all: &'a mut Vec<Self>, labels: &[String]) -> &'a mut Self {
-        let at = all.iter().position(|template| template.labels == labels).unwrap_or_else(|| {
-            all.push(Self { labels: labels.to_vec(), general: None, only: BTreeMap::new() });
-            all.len() - 1
-        });
-        &mut all[at]
-    }
-
-    /// Sets the limits of the callers in `only`, or the general limits if it is empty.
-    fn add(&mut self, only: &[LabelValues], limits: Arc<T>) {
-        self.only.extend(only.iter().map(|values| (values.clone(), Arc::clone(&limits))));
-        if only.is_empty() {
-            self.general = Some(limits);
-        }
-    }
-
-    /// Returns the limits of the caller with these label values, if any rule applies to it.
-    fn limits(&self, values: &[&[u8]]) -> Option<&T> {
-        let owned = || values.iter().map(|value| value.to_vec()).collect::<LabelValues>();
-        let listed = if self.only.is_empty() { None } else { self.only.get(&owned()) };
-        listed.or(self.general.as_ref()).map(Arc::as_ref)
-    }
 }
 
 /// A per-caller limit: quotas that apply separately to each matching caller.
@@ -219,7 +186,7 @@ impl Callers {
         let found = if known.slot_rules.is_empty() { None } else { known.find(headers) };
         let Some((hash, key)) = found else { return Ok(Vec::new()) };
         // Boxed, so that this future does not enlarge the future of requests without such limits.
-        let acquired = Box::pin(known.slot_rules.acquire((&hash, key), headers, model)).await;
+        let acquired = Box::pin(known.slot_rules.acquire((&hash, &key.known), headers, model)).await;
         acquired.inspect_err(|CallerSlotDenied { caller, .. }| self.telemetry.refused_to(&caller.each, &caller.who))
     }
 
@@ -336,7 +303,7 @@ impl CallerTable {
             own.add_payers(&[KEY.to_owned()], &[&hash[..]], user, &mut payers);
         }
         for template in templates {
-            let Some(values) = key.values(&hash, &template.labels, headers, model) else { continue };
+            let Some(values) = key.known.values(&hash, &template.labels, headers, model) else { continue };
             if let Some(limits) = template.limits(&values) {
                 limits.add_payers(&template.labels, &values, user, &mut payers);
             }
@@ -346,26 +313,6 @@ impl CallerTable {
 }
 
 impl Key {
-    /// Returns a request's values for these labels, or `None` if it lacks one of them.
-    fn values<'a>(
-        &'a self,
-        hash: &'a KeyHash,
-        labels: &[String],
-        headers: &'a HeaderMap,
-        model: &'a str,
-    ) -> Option<Vec<&'a [u8]>> {
-        let value = |name: &String| match name.as_str() {
-            MODEL => Some(model.as_bytes()),
-            // A gateway's requests are charged to the users that it names, not to its own key.
-            KEY => self.known.headers.is_empty().then_some(&hash[..]),
-            name => {
-                let named = self.known.headers.get(name).and_then(|header| headers.get(header));
-                named.map(HeaderValue::as_bytes).or_else(|| self.known.labels.get(name).map(String::as_bytes))
-            }
-        };
-        labels.iter().map(value).collect()
-    }
-
     fn identity(&self, hash: KeyHash, headers: &HeaderMap) -> CallerIdentity {
         let named = self.known.headers.get(CLASS).and_then(|header| headers.get(header));
         let named = named.and_then(|value| value.to_str().ok());
@@ -376,22 +323,11 @@ impl Key {
     }
 }
 
-/// Returns a caller's name for operators. It includes the API key's `user` label, if set.
-fn display_name(labels: &[String], values: &[&[u8]], user: Option<&str>) -> String {
-    let shown = labels.iter().zip(values).map(|(label, value)| {
-        let shown = callers::shown_value(label, value);
-        match user {
-            Some(user) if label == KEY => Cow::from(format!("{shown} ({user})")),
-            _ => shown,
-        }
-    });
-    shown.collect::<Vec<Cow<'_, str>>>().join(" x ")
-}
-
 impl Limits {
     /// Adds the accounts to charge for these label values.
     fn add_payers(&self, labels: &[String], values: &[&[u8]], user: Option<&str>, (payers, budgets): &mut Payers) {
-        let shown = CallerLabels { each: Arc::clone(&self.each), who: display_name(labels, values, user).into() };
+        let shown =
+            CallerLabels { each: Arc::clone(&self.each), who: callers::display_name(labels, values, user).into() };
         if let Some(all) = &self.budgets {
             budgets.push(BudgetPayer { account: all.caller(values), owner: Owner::Caller(shown.clone()) });
         }

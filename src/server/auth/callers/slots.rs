@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use axum::http::HeaderMap;
 
-use super::{Key, Template, display_name};
-use crate::config::callers::{self, KEY, KeyHash, USER};
+use super::template::Template;
+use crate::config::callers::{self, KEY, KeyEntry, KeyHash, USER, display_name};
 use crate::layer::parts::CallerLabels;
 use crate::{CallerSlots, Limiter, Slot, SlotDenied, SlotsError};
 
@@ -61,7 +61,7 @@ impl SlotRules {
     /// Acquires a slot in every limit whose labels the request has.
     pub(super) async fn acquire(
         &self,
-        (hash, key): (&KeyHash, &Key),
+        (hash, key): (&KeyHash, &KeyEntry),
         headers: &HeaderMap,
         model: &str,
     ) -> Result<Vec<Slot>, CallerSlotDenied> {
@@ -69,12 +69,12 @@ impl SlotRules {
         for template in &self.templates {
             let labels = &template.labels;
             // A gateway's key has no `key` label, but its own value applies.
-            let is_own = *labels == [KEY] && key.known.max_parallel_requests.is_some();
+            let is_own = *labels == [KEY] && key.max_parallel_requests.is_some();
             let values = if is_own { Some(vec![&hash[..]]) } else { key.values(hash, labels, headers, model) };
             let Some(values) = values else { continue };
             let Some(slots) = template.limits(&values) else { continue };
             held.push(slots.caller(&values).acquire().await.map_err(|denied| {
-                let who = display_name(labels, &values, key.known.labels.get(USER).map(String::as_str));
+                let who = display_name(labels, &values, key.labels.get(USER).map(String::as_str));
                 CallerSlotDenied { denied, caller: CallerLabels { each: labels.join(" x ").into(), who: who.into() } }
             })?);
         }
