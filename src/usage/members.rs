@@ -224,6 +224,22 @@ impl Members {
         has_grown
     }
 
+    /// Returns the writer ids of the members that `view` is the first to show as dead. If one of them never sent its
+    /// id, it may have had any of `writers` that no other pod claims.
+    pub(super) fn writers_of_dead(&self, view: &View, writers: &BTreeSet<Writer>) -> Vec<Writer> {
+        let is_listed = |id: &PodId| view.peers.binary_search_by_key(id, |seen| seen.id).is_ok();
+        let is_claimed = |writer: &Writer| {
+            let claims = self.peers.iter().filter(|(id, _)| is_listed(id)).filter_map(|(_, peer)| peer.status);
+            claims.map(|status| status.writer).chain([self.own.writer, NO_WRITER]).any(|other| other == *writer)
+        };
+        let running = self.peers.iter().filter(|(_, peer)| matches!(peer.state, State::Staying | State::Leaving));
+        let possible = running.filter(|(id, _)| !is_listed(id)).flat_map(|(_, peer)| match peer.status {
+            Some(status) => vec![status.writer],
+            None => writers.iter().copied().collect(),
+        });
+        possible.filter(|writer| !is_claimed(writer)).collect()
+    }
+
     /// Returns the members that were reachable once, and are not now.
     fn missing(&self) -> Vec<PodId> {
         let is_missing = |peer: &Peer| peer.is_member() && !peer.is_reachable && peer.status.is_some();
@@ -276,12 +292,12 @@ impl Members {
     }
 
     /// Updates this pod's status, takes its share when it may, and starts the pulls that are needed. `writers` are the
-    /// ids that have rows.
-    pub(super) fn review(&mut self, is_settled: bool, writers: &BTreeSet<Writer>) {
+    /// ids that have rows and may be reused.
+    pub(super) fn review(&mut self, is_settled: bool, writers: impl Iterator<Item = Writer>) {
         if !self.own.is_active && self.may_activate() {
             let version = self.view_version;
             if !std::mem::replace(&mut self.is_writer_chosen, true) {
-                self.set_writer(self.free_writer(writers));
+                self.set_writer(self.free_writer(&writers.collect()));
             }
             // The peers must first confirm a new writer id.
             let is_active = version == self.view_version || self.others().next().is_none();
@@ -330,7 +346,7 @@ impl Members {
         knows_all && self.all_agree() && self.others().all(is_ready)
     }
 
-    /// Returns the id of a writer that is gone, or else the fresh one. Reusing ids keeps the number of rows in an
+    /// Returns the id of a writer that has left, or else the fresh one. Reusing ids keeps the number of rows in an
     /// account near the number of pods, however often they are replaced.
     fn free_writer(&self, writers: &BTreeSet<Writer>) -> Writer {
         let statuses = self.peers.iter().filter_map(|(id, peer)| Some((*id, peer.status?)));

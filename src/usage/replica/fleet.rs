@@ -9,9 +9,11 @@ use crate::usage::message::{Message, Next, Status};
 /// The number of pull requests without a reply, over all peers. Their replies fit in the socket's buffer.
 const MAX_PULLS: usize = 16;
 
-/// The account that holds the time since which the fleet has counted. Its one row has `u64::MAX` minus that time, so
-/// the earliest time wins a merge, and the time is replicated and stored like any usage.
-const COUNTED_SINCE: AccountKey = AccountKey {
+/// The account for facts about the fleet, which are replicated and stored like any usage.
+///
+/// The row of `NO_WRITER` has `u64::MAX` minus the time since which the fleet has counted, so the earliest time wins a
+/// merge. A row of any other writer means that its id must not be reused.
+const FLEET: AccountKey = AccountKey {
     caller: [0, 0],
     period: Period { limit: 0, unit: u8::MAX, start: Timestamp::ZERO, end: Timestamp::NEVER },
 };
@@ -23,7 +25,7 @@ impl Replica {
         if self.awake_since.is_none() {
             self.awake_since = Some(now);
             let charged = u64::MAX - now.unix_ms();
-            self.restore(Record { key: COUNTED_SINCE, writer: NO_WRITER, charged, refunded: 0 }, now);
+            self.restore(Record { key: FLEET, writer: NO_WRITER, charged, refunded: 0 }, now);
         }
     }
 
@@ -33,12 +35,12 @@ impl Replica {
 
     /// Returns since when the fleet has counted usage. Anything earlier is lost.
     pub(crate) fn counted_since(&self) -> Option<Timestamp> {
-        let row = self.table.get(&COUNTED_SINCE)?.get(NO_WRITER);
+        let row = self.table.get(&FLEET)?.get(NO_WRITER);
         Some(Timestamp::from_unix_ms(u64::MAX - row.charged))
     }
 
     pub(crate) fn accounts(&self) -> usize {
-        self.table.len() - usize::from(self.table.get(&COUNTED_SINCE).is_some())
+        self.table.len() - usize::from(self.table.get(&FLEET).is_some())
     }
 
     /// Returns whether this pod has a share.
@@ -85,6 +87,11 @@ impl Replica {
         if view.peers.is_empty() {
             self.stream.copied = self.stream.end;
             self.changed.clear();
+        }
+        // A dead pod may have written more than its peers know, and those rows can return from a partition or a log.
+        // Merged by maximum with a successor's rows, its refunds would cancel the successor's usage.
+        for writer in self.members.writers_of_dead(&view, self.table.writers()) {
+            self.restore(Record { key: FLEET, writer, charged: 1, refunded: 0 }, now);
         }
         if self.members.apply(view, self.stream.copied, self.last_id + 1) {
             let writer = self.members.writer();
@@ -141,7 +148,8 @@ impl Replica {
             self.forget_pending(self.members.writer());
             self.members.drop_writer();
         }
-        self.members.review(self.unsettled.is_empty(), self.table.writers());
+        let reusable = self.table.writers().iter().copied().filter(|it| self.table.row(&FLEET, *it).charged == 0);
+        self.members.review(self.unsettled.is_empty(), reusable);
         if version != self.members.view_version() {
             for key in std::mem::take(&mut self.proposals).into_values() {
                 self.withdraw(key);

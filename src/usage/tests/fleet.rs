@@ -377,6 +377,26 @@ fn rollouts_keep_the_usage_and_reuse_rows() {
 }
 
 #[test]
+fn refunds_of_a_pod_that_was_declared_dead_do_not_cancel_its_successors_usage() {
+    let mut fleet = Fleet::new(2);
+    assert_eq!(fleet.acquire(0, account(1), 100, 2), Ok(()));
+    fleet.isolate(&[0]);
+    fleet.run(1);
+    let request = Request { key: account(1), limit: 100, cost: 30, may_wait: true };
+    assert_eq!(fleet.acquire(0, request.key, 100, 30), Ok(()));
+    fleet.settle(0, request, 0);
+    let log = fleet.log(0);
+    fleet.pods[0].life = Life::Dead;
+    fleet.run(2);
+    let new = fleet.start(&[]);
+    fleet.run(2);
+    assert_eq!(fleet.acquire(new, account(1), 100, 40), Ok(()));
+    fleet.start(&log);
+    fleet.run(2);
+    assert_eq!(fleet.spend(&[1], account(1), 100), 58);
+}
+
+#[test]
 fn newcomer_has_no_share_while_a_member_is_unreachable_but_can_borrow() {
     let mut fleet = Fleet::new(3);
     fleet.isolate(&[0]);
