@@ -52,7 +52,7 @@ pub(super) enum Change {
     Wait { key: Key, ticket: Ticket, entry: Entry },
     /// The sender's slots have changed. `ticket`, unless it is 0, has left the queue in the same step.
     Update { key: Key, ticket: Ticket, holding: Holding },
-    /// The snapshot is complete. Reply with `Seen` for this ticket, which is in no queue.
+    /// The sender's state is complete up to here. Reply with `Seen` for this ticket, which is in no queue.
     Synced(Ticket),
     /// The sender has seen all the receiver's tickets up to this one.
     Seen(Ticket),

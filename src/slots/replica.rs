@@ -84,6 +84,8 @@ pub(crate) struct Replica {
     pub(super) latest: Ticket,
     pub(super) requests: BTreeMap<RequestId, Request>,
     pub(super) tickets: BTreeMap<Ticket, RequestId>,
+    /// The semaphores to serve once all peers have seen these tickets, which are in no queue.
+    pub(super) rechecks: BTreeMap<Ticket, Key>,
     pub(super) timers: BTreeSet<(Timestamp, RequestId)>,
     next_request: RequestId,
     decisions: VecDeque<(RequestId, Result<(), Rejection>)>,
@@ -240,7 +242,7 @@ impl Replica {
         let entry = Entry { count, limit: semaphore.limit, is_spare };
         request.ticket = Some(ticket);
         semaphore.enqueue(ticket, self.peers.me, entry);
-        semaphore.expired.extend(request.is_expired.then_some(ticket));
+        semaphore.expired.extend(request.is_expired.then_some((ticket, ticket)));
         if is_spare {
             semaphore.spare_ticket = Some(ticket);
         }
@@ -267,7 +269,7 @@ impl Replica {
             } else {
                 (request.due, request.is_expired) = (request.deadline, true);
                 self.timers.insert((request.due, id));
-                self.semaphores.entry(key).or_default().expired.extend(request.ticket);
+                self.semaphores.entry(key).or_default().expired.extend(request.ticket.zip(request.ticket));
             }
             self.serve(key);
         }
@@ -377,12 +379,9 @@ impl Replica {
         }
         // Reject one at a time, because the removal of a ticket for spares can make room for the next one.
         let is_certain = taken.spares == 0 && !semaphore.has_spare_tickets_of_peers();
-        let unfit = semaphore
-            .expired
-            .range(last_fitting.saturating_add(1)..)
-            .next()
-            .filter(|ticket| **ticket <= seen && is_certain);
-        decided.extend(unfit.map(|ticket| (*ticket, Err(Rejection::Full))));
+        let unfit = semaphore.expired.range(last_fitting.saturating_add(1)..).next();
+        let unfit = unfit.filter(|(_, awaited)| **awaited <= seen && is_certain);
+        decided.extend(unfit.map(|(ticket, _)| (*ticket, Err(Rejection::Full))));
         for (ticket, decision) in &decided {
             if let Some(id) = self.tickets.get(ticket) {
                 self.decide(*id, *decision);

@@ -71,19 +71,27 @@ impl Replica {
         let (now, seen_before) = (self.advance(now), self.peers.seen());
         let Some(peer) = self.peers.all.get_mut(&from) else { return };
         let (changes, latest) = (peer.stream.receive(message, now), peer.latest);
-        let (mut keys, mut affects_all) = (BTreeSet::new(), false);
+        let (mut keys, mut affects_all) = (BTreeSet::new(), !peer.is_complete && !changes.is_empty());
         for change in changes {
             self.apply(from, *change);
             match change {
-                Change::Wait { key, .. } | Change::Update { key, .. } => _ = keys.insert(*key),
-                Change::Seen(_) => {}
+                Change::Wait { key, ticket, .. } => {
+                    keys.insert(*key);
+                    self.recheck_after(*key, *ticket);
+                }
+                Change::Update { key, .. } => _ = keys.insert(*key),
+                Change::Seen(_) | Change::Synced(_) => {}
                 _ => affects_all = true,
             }
+        }
+        let seen = self.peers.seen();
+        while let Some(recheck) = self.rechecks.first_entry().filter(|recheck| *recheck.key() <= seen) {
+            keys.insert(recheck.remove());
         }
         if affects_all {
             self.serve_all();
         } else {
-            let (seen, tickets) = (self.peers.seen(), self.tickets.range(seen_before.saturating_add(1)..));
+            let tickets = self.tickets.range(seen_before.saturating_add(1)..);
             let newly_seen = tickets.take_while(|(ticket, _)| **ticket <= seen);
             keys.extend(newly_seen.filter_map(|(_, id)| Some(self.requests.get(id)?.key)));
             keys.into_iter().for_each(|key| self.serve(key));
@@ -271,6 +279,18 @@ impl Replica {
             Change::Unknown => {}
         }
         self.latest = self.latest.max(peer.latest);
+    }
+
+    /// Asks the peers again before it rejects any request that a peer's `ticket` has overtaken. That ticket's client
+    /// may have just finished a request on a replica that has replied already, and would be counted twice.
+    fn recheck_after(&mut self, key: Key, ticket: Ticket) {
+        if self.semaphores.get(&key).is_some_and(|semaphore| semaphore.expired.range(ticket..).next().is_some()) {
+            let recheck = self.next_ticket();
+            let overtaken = self.semaphores.entry(key).or_default().expired.range_mut(ticket..);
+            overtaken.for_each(|(_, awaited)| *awaited = recheck);
+            self.rechecks.insert(recheck, key);
+            self.broadcast(Change::Synced(recheck), true);
+        }
     }
 
     fn check_readiness(&mut self) {

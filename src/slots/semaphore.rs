@@ -1,6 +1,6 @@
 //! One semaphore on one replica: its own slots, the fleet's queue of tickets, and the rule for starting a request.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use super::message::{Entry, Holding, Id, Ticket};
 use crate::quota::Timestamp;
@@ -21,8 +21,9 @@ pub(super) struct Semaphore {
     pub(super) spare_ticket: Option<Ticket>,
     /// The number of this replica's requests that wait, with or without a ticket.
     pub(super) waiting: u32,
-    /// This replica's tickets that leave the queue as soon as it is certain that they do not fit.
-    pub(super) expired: BTreeSet<Ticket>,
+    /// This replica's tickets that leave the queue as soon as it is certain that they do not fit, each with the
+    /// ticket that peers must have seen by then.
+    pub(super) expired: BTreeMap<Ticket, Ticket>,
     queue: BTreeMap<(Ticket, Id), Entry>,
     /// The slots that all tickets ask for.
     queued: u64,

@@ -79,6 +79,13 @@ impl Fleet {
         count
     }
 
+    fn deliver_link(&mut self, from: usize, to: usize) {
+        self.collect();
+        for message in self.links.remove(&(from, to)).unwrap_or_default() {
+            self.replicas[to].handle_message(from as Id, &message, self.now);
+        }
+    }
+
     /// Runs this many ticks. Returns the number of messages.
     fn run(&mut self, ticks: usize) -> usize {
         let tick = |_| {
@@ -187,6 +194,23 @@ fn sequential_caller_is_never_rejected_and_leaves_no_state() {
         assert!(replica.semaphores.keys().eq([&DEPLOYMENT]) && replica.requests.is_empty());
         assert!(replica.peers.all.values().all(|peer| !peer.holdings.contains_key(&ALICE) && peer.tickets.is_empty()));
     }
+}
+
+#[test]
+fn request_is_not_rejected_because_another_is_counted_on_two_replicas() {
+    let mut fleet = Fleet::new(3, 1);
+    assert_eq!(fleet.probe(0, ALICE, 2), Some(Ok(())));
+    fleet.now = fleet.now.plus(TICK);
+    fleet.acquire(2, ALICE, 2, NO_QUEUE);
+    fleet.deliver_link(2, 0);
+    fleet.deliver_link(0, 2);
+    // The first client's response ends. Its next request gets an older ticket, on a replica whose clock is behind.
+    fleet.release(0, ALICE);
+    fleet.replicas[1].acquire(ALICE, limit(2), NO_QUEUE, fleet.now.minus(TICK));
+    fleet.deliver_link(2, 1);
+    fleet.deliver_link(1, 2);
+    fleet.deliver();
+    assert_eq!(fleet.started().len(), 2);
 }
 
 #[test]
