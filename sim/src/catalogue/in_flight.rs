@@ -105,8 +105,11 @@ fn saturated(seed: u64) -> Plan {
     plan
 }
 
-/// Adds limits on requests in flight, and their requests.
+/// Adds limits on requests in flight, and their requests, unless the plan removes the deployment at times.
 pub(super) fn with_slots(mut plan: Plan) -> Plan {
+    if plan.unknown || !plan.sets.is_empty() {
+        return plan;
+    }
     let rng = &mut Rng::stream(plan.seed, "requests in flight");
     // A plan that checks recovery may kill one more pod in its last 3 s.
     let probe_at = plan.end - PROBE - if plan.recovers { 3 * SECOND } else { 100_000 };
