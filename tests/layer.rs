@@ -4,18 +4,21 @@
 #![allow(missing_docs)]
 
 use std::convert::Infallible;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use axum::body::{Body, Bytes, to_bytes};
 use axum::http::{HeaderMap, Request, Response, StatusCode, header};
+use http_body::Frame;
 use http_body_util::BodyExt;
 use quotum::layer::{
     AnthropicMessages, BadRequest, Call, Dialect, Estimate, Event, LimitLayer, Metering, OpenAiChat, ReadUsage, Report,
     Reserve, Usage,
 };
-use quotum::{Handle, Limiter, Quota};
+use quotum::{Handle, Limiter, Quota, Slots};
 use tower::{Layer, Service, ServiceExt};
 
 #[allow(dead_code)] // The example's `main` is not called here.
@@ -49,8 +52,8 @@ impl Service<Request<Body>> for Model {
     type Error = Infallible;
     type Future = std::future::Ready<Result<Response<Body>, Infallible>>;
 
-    fn poll_ready(&mut self, _: &mut std::task::Context<'_>) -> std::task::Poll<Result<(), Infallible>> {
-        std::task::Poll::Ready(Ok(()))
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
@@ -201,4 +204,67 @@ async fn the_example_runs() {
     let lines = axum_layer::run().await.unwrap();
     assert!(lines[0].starts_with("max_tokens 500: 200 OK"), "{lines:?}");
     assert!(lines[1].starts_with("max_tokens 995: 429 Too Many Requests"), "{lines:?}");
+}
+
+/// A response body that never ends after its chunks, and that checks on drop that its request still has its slot.
+struct Lingering {
+    chunks: std::slice::Iter<'static, &'static str>,
+    slots: Slots,
+}
+
+impl http_body::Body for Lingering {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        let frame = self.chunks.next().map(|chunk| Frame::data(Bytes::from_static(chunk.as_bytes())));
+        frame.map_or(Poll::Pending, |frame| Poll::Ready(Some(Ok(frame))))
+    }
+}
+
+impl Drop for Lingering {
+    fn drop(&mut self) {
+        assert!(self.slots.try_acquire().is_err(), "the slot was released while the response was open");
+    }
+}
+
+fn with_one_slot() -> (LimitLayer, Slots) {
+    let limiter = Limiter::builder().max_parallel_requests("d", 1).build().unwrap();
+    (LimitLayer::new(OpenAiChat, limiter.handle("d").unwrap()), limiter.slots("d").unwrap())
+}
+
+#[tokio::test]
+async fn slot_is_held_until_the_response_ends() {
+    let ((limit, _), model) = (with_one_slot(), Model::new("application/json", &NON_STREAMING));
+    let (_, _, mut first) = send(&limit, &model, CHAT).await;
+    let (status, headers, _) = send(&limit, &model, CHAT).await;
+    assert_eq!(status, StatusCode::TOO_MANY_REQUESTS);
+    assert_eq!(headers["x-quotum-limit"], "parallel_requests=1;deployment=d");
+    while first.frame().await.is_some() {}
+    assert_eq!(send(&limit, &model, CHAT).await.0, StatusCode::OK);
+    assert_eq!(model.requests.load(Ordering::Relaxed), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn slot_is_released_after_the_inner_body_is_dropped_and_before_the_last_event() {
+    // The stream is complete, stalls, or is abandoned by the caller.
+    for (events, frames, last) in [(&EVENTS[..], 3, "[DONE]"), (&EVENTS[..2], 3, "error"), (&EVENTS[..], 1, "abc")] {
+        let (limit, slots) = with_one_slot();
+        let own = slots.clone();
+        let service = tower::service_fn(move |_: Request<Body>| {
+            let body = Lingering { chunks: events.iter(), slots: own.clone() };
+            std::future::ready(Response::builder().header(header::CONTENT_TYPE, "text/event-stream").body(body))
+        });
+        let request = Request::post("/").body(Body::from(STREAM)).unwrap();
+        let mut body = limit.layer(service).oneshot(request).await.unwrap().into_body();
+        let mut chunk = Bytes::new();
+        for _ in 0..frames {
+            assert!(slots.try_acquire().is_err());
+            chunk = body.frame().await.unwrap().unwrap().into_data().unwrap();
+        }
+        assert!(String::from_utf8_lossy(&chunk).contains(last), "{chunk:?}");
+        assert_eq!(slots.try_acquire().is_ok(), frames > 1);
+        drop(body);
+        assert!(slots.try_acquire().is_ok());
+    }
 }

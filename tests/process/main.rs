@@ -19,4 +19,5 @@ mod rule_files;
 mod server;
 mod slot_monitoring;
 mod slot_settings;
+mod slots;
 mod usage_log;

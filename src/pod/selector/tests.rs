@@ -6,7 +6,7 @@ use super::*;
 use crate::layer::Metering;
 use crate::layer::parts::{Counting, Profile};
 use crate::pod::deployment::Settings;
-use crate::{Clock, Limiter, Policy, Quota, Timestamp};
+use crate::{Builder, Clock, Limiter, Policy, Quota, Timestamp};
 
 /// A clock that follows tokio's paused time, starting 30 s into a minute.
 struct Virtual(Instant);
@@ -37,8 +37,16 @@ impl Upstream {
     }
 
     fn with(name: &str, availability: Availability, window: Duration, wait: Duration) -> Self {
+        Self::build(Limiter::builder(), name, availability, window, wait)
+    }
+
+    fn with_slot(name: &str, window: Duration, wait: Duration) -> Self {
+        Self::build(Limiter::builder().max_parallel_requests(name, 1), name, Available, window, wait)
+    }
+
+    fn build(builder: Builder, name: &str, availability: Availability, window: Duration, wait: Duration) -> Self {
         let quotas = vec![Quota::new(crate::Unit::Requests, 1, window).unwrap()];
-        let builder = Limiter::builder().deployment_with(name, quotas.clone(), Policy { wait, ..Policy::default() });
+        let builder = builder.deployment_with(name, quotas.clone(), Policy { wait, ..Policy::default() });
         let limiter = builder.clock(Virtual(Instant::now())).build().unwrap();
         limiter.with_ledger(|ledger, _| ledger.drive());
         tokio::spawn(crate::pod::alone::drive(limiter.clone()));
@@ -225,4 +233,61 @@ async fn tied_rejections_keep_their_order_as_time_passes() {
         tokio::time::advance(secs(1)).await;
     }
     assert_eq!(selector.rejection().unwrap().0.deployment.handle.deployment(), "a");
+}
+
+#[tokio::test(start_paused = true)]
+async fn request_waits_for_quota_without_a_slot_and_then_queues_for_one() {
+    let upstreams = [Upstream::with_slot("a", secs(10), secs(40)).full()];
+    let (slots, begun) = (upstreams[0].limiter.slots("a").unwrap(), Instant::now());
+    let other_request = async {
+        tokio::time::sleep(secs(5)).await;
+        let slot = slots.try_acquire().expect("the waiting request should not hold the slot");
+        tokio::time::sleep(secs(10)).await;
+        assert_eq!(upstreams[0].used(), 0, "the queued request should not hold quota");
+        drop(slot);
+    };
+    assert_eq!(tokio::join!(select(&upstreams, 1), other_request).0, "a");
+    assert_eq!(begun.elapsed().as_secs(), 15);
+}
+
+#[tokio::test(start_paused = true)]
+async fn waits_for_a_slot_and_for_quota_share_one_deadline() {
+    // The slot is free after 25 s, and the next window starts after 30 s.
+    for (wait, expected, seconds) in [(40, "a", 30), (28, "a is full", 28)] {
+        let upstreams = [Upstream::with_slot("a", secs(60), secs(wait)).full()];
+        let (slot, begun) = (upstreams[0].limiter.slots("a").unwrap().try_acquire().unwrap(), Instant::now());
+        let other_request = async {
+            tokio::time::sleep(secs(25)).await;
+            drop(slot);
+        };
+        assert_eq!(tokio::join!(select(&upstreams, 1), other_request).0, expected);
+        assert_eq!(begun.elapsed().as_secs(), seconds);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn queued_request_moves_to_a_candidate_whose_window_has_ended() {
+    let upstreams =
+        [Upstream::with_slot("a", secs(60), secs(40)), Upstream::with("b", Available, secs(10), secs(0)).full()];
+    let (_slot, begun) = (upstreams[0].limiter.slots("a").unwrap().try_acquire().unwrap(), Instant::now());
+    assert_eq!(select(&upstreams, 2).await, "b");
+    assert_eq!((begun.elapsed().as_secs(), upstreams[0].limiter.slot_limits()[0].waiting), (10, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn request_queues_for_the_whole_wait_despite_an_unreachable_candidate() {
+    let upstreams = [Upstream::new("a", Unreachable(Duration::ZERO)), Upstream::with_slot("b", secs(60), secs(20))];
+    let (_slot, begun) = (upstreams[1].limiter.slots("b").unwrap().try_acquire().unwrap(), Instant::now());
+    assert!(select(&upstreams, 2).await.starts_with("b is NoSlot"));
+    assert_eq!((begun.elapsed().as_secs(), upstreams[1].limiter.slot_limits()[0].rejected), (20, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn request_queues_at_a_last_resort_in_cooldown() {
+    let cooling = |upstream| [Upstream { availability: Cooldown, on_entry: [Cooldown; 2], ..upstream }];
+    let upstreams = cooling(Upstream::with_slot("a", secs(60), secs(40)));
+    let slot = upstreams[0].limiter.slots("a").unwrap().try_acquire().unwrap();
+    assert_eq!(tokio::join!(biased; select(&upstreams, 1), async { drop(slot) }).0, "a");
+    // Now the window's one request is used up.
+    assert_eq!(select(&upstreams, 1).await, "a");
 }

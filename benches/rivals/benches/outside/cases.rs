@@ -35,7 +35,8 @@ pub(crate) enum Expects {
     Over,
 }
 
-const LISTED: Kind = Kind { pods: 3, slots: 3, seeds: Seeds::List, first_window_waits: false, loss: 0, mixed: false };
+const LISTED: Kind =
+    Kind { pods: 3, slots: 3, seeds: Seeds::List, first_window_waits: false, loss: 0, mixed: false, parallel: None };
 
 pub(crate) const CASES: [Case; 13] = [
     Case {

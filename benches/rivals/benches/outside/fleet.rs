@@ -43,6 +43,16 @@ pub(crate) const EDGE_MS: u64 = 250;
 /// The timeout for every wait, far above the expected durations.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
+/// A readiness probe slower than this means that the machine stalled.
+pub(crate) const STALLED_MS: u64 = 250;
+
+/// How long a pod keeps serving after SIGTERM (its `linger`). If a readiness probe takes longer, the balancer may have
+/// noticed a shutdown too late, so failed requests are excused.
+pub(crate) const LINGER_MS: u64 = 1_000;
+
+/// The timeout for a request, and for a pod that drains. Both may include a queue and a stream of 40 s each.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(100);
+
 /// The interval and timeout of the balancer's readiness probes.
 const PROBE_EVERY: Duration = Duration::from_millis(50);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -62,6 +72,15 @@ pub(crate) struct Kind {
     pub(crate) loss: u32,
     /// Whether pods of the first release take part.
     pub(crate) mixed: bool,
+    /// A limit on requests in flight, which replaces the token limit.
+    pub(crate) parallel: Option<Parallel>,
+}
+
+/// A deployment's `max_parallel_requests` and `wait`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Parallel {
+    pub(crate) limit: u32,
+    pub(crate) wait: Duration,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -221,15 +240,17 @@ impl Fleet {
             own.advertise,
             key.display()
         );
+        let limit = match self.kind.parallel {
+            Some(Parallel { limit, wait }) => format!("max_parallel_requests: {limit}\n    wait: {}s", wait.as_secs()),
+            None => format!("limits: [{{ unit: tokens, amount: {LIMIT}, window: {}ms }}]", self.window_ms()),
+        };
         Ok(format!(
             "node: {{ name: {}-{slot} }}\n{}proxy: {{ listen: '{ip}:0', open: true, linger: 1s }}\n\
              admin: {{ listen: '{ip}:0' }}\ndeployments:\n  - id: m\n    model: m\n    upstream: http://{}/v1\n    \
-             reserve: bound\n    edge: {EDGE_MS}ms\n    limits:\n      \
-             - {{ unit: tokens, amount: {LIMIT}, window: {}ms }}\n",
+             reserve: bound\n    edge: {EDGE_MS}ms\n    {limit}\n",
             self.name,
             if self.kind.seeds == Seeds::Nowhere { "" } else { &gossip },
             self.stub_at,
-            self.site.window.as_millis()
         ))
     }
 
@@ -313,6 +334,34 @@ impl Fleet {
         (stop, loading)
     }
 
+    /// Returns a client that sends one stream after another, with these lengths in ms.
+    pub(crate) fn stream_in_turn<L: Iterator<Item = u64>>(
+        &self,
+        client: u64,
+        lengths: L,
+        outcomes: Arc<Mutex<Outcomes>>,
+    ) -> impl Future<Output = ()> + use<L> {
+        let members = Arc::clone(&self.members);
+        async move {
+            for (number, lasts_ms) in (client << 32..).zip(lengths) {
+                let mut ask = ask(true, MIN_OUTPUT);
+                ask.headers.push(("x-stub-body-ms", lasts_ms.to_string()));
+                let is_served = match pick_pod(&members, number) {
+                    Some(member) => exchange(&member, &ask, &outcomes).await,
+                    None => false,
+                };
+                if !is_served {
+                    tokio::time::sleep(PROBE_EVERY).await;
+                }
+            }
+        }
+    }
+
+    /// Returns the stub's number of open requests, and its peak.
+    pub(crate) async fn open_requests(&self) -> Result<Value, Failure> {
+        get(&Callers::new(self.stub_at), "/_open").await
+    }
+
     /// Returns the stub's records once all its responses have ended.
     pub(crate) async fn records(&self) -> Result<Vec<Value>, Failure> {
         let stub = Callers::new(self.stub_at);
@@ -373,7 +422,7 @@ impl Pod {
         let code = loop {
             match self.process.ended()? {
                 Some(code) => break code,
-                None if begun.elapsed() > TIMEOUT => return Err("a pod did not exit in time".into()),
+                None if begun.elapsed() > REQUEST_TIMEOUT => return Err("a pod did not exit in time".into()),
                 None => tokio::time::sleep(Duration::from_millis(5)).await,
             }
         };
@@ -441,10 +490,18 @@ async fn probe_readiness(member: Arc<Member>, admin: SocketAddr) {
 async fn request(member: Arc<Member>, outcomes: Arc<Mutex<Outcomes>>, number: u64) {
     let lot = mix(number);
     let ask = ask(lot & 1 == 1, MIN_OUTPUT + (lot >> 1) % (MAX_TOKENS - MIN_OUTPUT + 1));
-    let response = tokio::time::timeout(TIMEOUT, member.proxy.ask(&ask)).await;
+    exchange(&member, &ask, &outcomes).await;
+}
+
+/// Sends a request and records its outcome. Returns whether it was served.
+async fn exchange(member: &Member, ask: &Ask, outcomes: &Mutex<Outcomes>) -> bool {
+    let response = tokio::time::timeout(REQUEST_TIMEOUT, member.proxy.ask(ask)).await;
     let mut outcomes = outcomes.lock().unwrap_or_else(PoisonError::into_inner);
     match response {
-        Ok(Ok(response)) if response.status() == 200 => outcomes.served += 1,
+        Ok(Ok(response)) if response.status() == 200 => {
+            outcomes.served += 1;
+            return true;
+        }
         Ok(Ok(response)) if response.headers().get("x-quotum-refused-by").is_some_and(|by| by == "quotum") => {
             outcomes.rejected += 1;
         }
@@ -454,6 +511,7 @@ async fn request(member: Arc<Member>, outcomes: Arc<Mutex<Outcomes>>, number: u6
         Ok(Err(error)) => outcomes.failed.push(error.to_string()),
         Err(_) => outcomes.failed.push("no response".into()),
     }
+    false
 }
 
 fn ask(stream: bool, completion: u64) -> Ask {
@@ -494,7 +552,7 @@ pub(crate) fn unix_ms() -> u64 {
 }
 
 /// SplitMix64 (Steele, Lea, Flood 2014).
-const fn mix(number: u64) -> u64 {
+pub(crate) const fn mix(number: u64) -> u64 {
     let mut value = number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

@@ -10,6 +10,8 @@
 //! - No window exceeds the limit in any case.
 //! - In graceful cases, no request fails and every window under load uses 98% of the limit.
 //!
+//! The cases named `slots-*` run alongside the others and check `max_parallel_requests` instead (see `slots.rs`).
+//!
 //! If the machine allows it, every pod has a network namespace, and a link is cut with a neighbour entry for a
 //! nonexistent MAC address. Otherwise, or with `--relay`, gossip goes through a relay that drops datagrams, and cases
 //! that need DNS are skipped. The table shows which method was used.
@@ -24,6 +26,7 @@ mod cases;
 mod fleet;
 mod net;
 mod oracle;
+mod slots;
 
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -32,7 +35,7 @@ use std::time::Duration;
 use quotum_bench::{Failure, Folder, quotum};
 
 use cases::{CASES, Case, Expects};
-use fleet::{EDGE_MS, Environment, Fleet, LIMIT, Outcomes, Seeds};
+use fleet::{EDGE_MS, Environment, Fleet, LIMIT, LINGER_MS, Outcomes, STALLED_MS, Seeds};
 use net::HostNetwork;
 
 /// The window length in a full run and with `--quick`.
@@ -44,13 +47,6 @@ const AT_A_TIME: usize = 5;
 
 /// The fraction of the limit that each window must use in cases where pods only stop gracefully.
 const MIN_UTILIZATION: f64 = 0.98;
-
-/// A readiness probe slower than this means that the machine stalled.
-const STALLED_MS: u64 = 250;
-
-/// How long a pod keeps serving after SIGTERM (its `linger`). If a readiness probe takes longer, the balancer may have
-/// noticed a shutdown too late, so failed requests are excused.
-const LINGER_MS: u64 = 1_000;
 
 /// The command-line options.
 struct Options {
@@ -64,8 +60,8 @@ fn main() -> ExitCode {
     let is = |flag: &str| arguments.iter().any(|argument| argument == flag);
     let names = arguments.iter().filter(|argument| !argument.starts_with('-')).cloned().collect();
     let options = Options { quick: is("--quick"), relay: is("--relay"), names };
-    if let Some(unknown) = options.names.iter().find(|name| !CASES.iter().any(|case| case.name == **name)) {
-        let known: Vec<&str> = CASES.iter().map(|case| case.name).collect();
+    let known: Vec<&str> = CASES.iter().map(|case| case.name).chain(slots::CASES.map(|(name, _)| name)).collect();
+    if let Some(unknown) = options.names.iter().find(|name| !known.contains(&name.as_str())) {
         eprintln!("outside: unknown case {unknown}. The cases are: {}", known.join(", "));
         return ExitCode::from(2);
     }
@@ -110,6 +106,15 @@ async fn run(options: &Options, namespaces: bool) -> Result<Vec<String>, Failure
         true => case.quick || !options.quick,
         false => options.names.iter().any(|name| name == case.name),
     };
+    // These cases mostly wait, so they do not count towards `AT_A_TIME`.
+    let mut slot_cases = Vec::new();
+    for (number, (name, description)) in (CASES.len() as u8..).zip(slots::CASES) {
+        if options.names.is_empty() || options.names.iter().any(|chosen| chosen == name) {
+            let run = slots::run(Arc::clone(&site), number, name, options.quick);
+            let run = async move { run.await.map_err(|error| Failure::from(format!("{name}: {error}"))) };
+            slot_cases.push((tokio::task::spawn_local(run), format!("- {name}: {description}")));
+        }
+    }
     let mut wrong = Vec::new();
     let mut running = tokio::task::JoinSet::new();
     for (number, case) in CASES.iter().filter(chosen).enumerate() {
@@ -131,6 +136,19 @@ async fn run(options: &Options, namespaces: bool) -> Result<Vec<String>, Failure
     }
     println!();
     CASES.iter().filter(chosen).for_each(|case| println!("- {}: {}", case.name, case.description));
+    if !slot_cases.is_empty() {
+        println!(
+            "\nThree pods share {} slots. The stub counts its open requests.\n\n\
+             | case | seconds | most open requests | slot time used, % | served / rejected / failed \
+             | slowest probe, ms | |\n|---|---:|---:|---:|---:|---:|---|",
+            slots::LIMIT
+        );
+        for (running, _) in &mut slot_cases {
+            note(Some(running.await), &mut wrong)?;
+        }
+        println!();
+        slot_cases.iter().for_each(|(_, description)| println!("{description}"));
+    }
     Ok(wrong)
 }
 
