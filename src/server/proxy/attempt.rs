@@ -38,7 +38,6 @@ const MAX_CONSECUTIVE_FAILURES: u32 = 2;
 const ERROR_BODY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The request data that an attempt needs, whichever deployment it goes to.
-#[derive(Clone, Copy)]
 pub(in crate::server) struct Outgoing<'a> {
     pub(in crate::server) head: &'a Head,
     pub(in crate::server) call: &'a Call,
@@ -82,11 +81,13 @@ impl Proxy {
     /// If the caller's window ended and its limit rejects the request in the new window.
     pub(in crate::server) async fn attempt(
         &self,
-        Outgoing { head, call, prompts, to, model, retries: own_retries, has_fallbacks, sender }: Outgoing<'_>,
+        outgoing: &Outgoing<'_>,
         granted: Granted<'_>,
         held: &mut CallerReservations,
         without_options: bool,
     ) -> Result<Option<Attempt>, Refusal> {
+        // Borrowed, because copies would enlarge the future of every request.
+        let Outgoing { head, call, prompts, to, model, retries: own_retries, has_fallbacks, sender } = outgoing;
         let (route, served) = (granted.candidate, &*granted.candidate.to);
         let plain =
             (without_options || !served.supports_stream_options()).then(|| call.without_stream_options()).flatten();
@@ -96,7 +97,7 @@ impl Proxy {
             Charge::new(granted.permit, served.limits.meter.clone(), self.telemetry.clone(), (sent_call, prompts));
         charge.attach_spend(granted.spend);
         let body = sent_call.body_for(served.model_for(call, model).as_deref());
-        let prepared = served.upstream.prepare(to, &head.parts.headers, body).await;
+        let prepared = served.upstream.prepare(*to, &head.parts.headers, body).await;
         // Record this on connect, not on response: otherwise a slow or cancelled probe would keep the breaker open for
         // every caller.
         if prepared.is_ok() {
@@ -153,12 +154,12 @@ impl Proxy {
             // limit.
             let only_counts = prompts.are_only_counted();
             let response = sent.as_ref().ok().filter(|_| !only_counts);
-            let shortage = response.and_then(|response| served.learn(sender, mark, (response, &text), claim));
+            let shortage = response.and_then(|response| served.learn(*sender, mark, (response, &text), claim));
             match &sent {
                 Err(Failure::Unprocessed) => {}
                 Err(_) if !charge.was_written() => route.health.unreachable(),
                 Ok(_) if only_counts && status == Ok(StatusCode::TOO_MANY_REQUESTS) => route.health.responded(),
-                sent => pause = record(route, (sender, epoch), sent.as_ref().ok(), outcome, shortage),
+                sent => pause = record(route, (*sender, epoch), sent.as_ref().ok(), outcome, shortage),
             }
         }
         let retries = own_retries.unwrap_or_else(|| retries(&served.configured.failing, &sent));
@@ -172,7 +173,7 @@ impl Proxy {
         } else if outcome.is_unexecuted() || outcome == AttemptOutcome::Rejected {
             // The upstream may have counted the request.
             attempt.charge.settle_rejected();
-        } else if outcome == AttemptOutcome::Failed && (retries > 0 || has_fallbacks) {
+        } else if outcome == AttemptOutcome::Failed && (retries > 0 || *has_fallbacks) {
             // Tokens that may have been used stay charged. The rest is refunded, so that the next attempt can reserve
             // it.
             attempt.charge.settle_failed();

@@ -107,7 +107,7 @@ impl Proxy {
             let without_options = strict_route.is_some_and(|strict| std::ptr::eq(strict, route));
             let (model, retries) = (failover.model(), overrides.retries);
             let outgoing = Outgoing { head, call, prompts, to, model, retries, has_fallbacks, sender };
-            let Some(attempt) = self.attempt(outgoing, current, &mut held, without_options).await? else {
+            let Some(attempt) = self.attempt(&outgoing, current, &mut held, without_options).await? else {
                 renewals += 1;
                 if renewals > MAX_RENEWALS {
                     return Err(failure_response(&Failure::Slow));
