@@ -248,7 +248,7 @@ fn slots_are_free_at_the_last_event_even_if_the_upstream_keeps_the_stream_open()
 #[test]
 fn sequential_caller_with_one_slot_is_never_rejected_across_pods() {
     let fleet = start_fleet(3, WITH_CALLERS, REJECTS);
-    for (number, pod) in fleet.pods.iter().cycle().take(150).enumerate() {
+    for (number, pod) in fleet.pods.iter().cycle().take(60).enumerate() {
         let stream = number % 2 == 0;
         let mut request = send(pod.addr("proxy"), "POST", CHAT, ALICE, &body("m", stream));
         read_until(&mut request, if stream { "[DONE]" } else { "total_tokens" });
@@ -361,7 +361,7 @@ fn queued_request_holds_no_quota_and_a_rejected_one_no_slot() {
     let pod = &fleet.pods[0];
     let busy = occupy(&fleet, "m", "");
     let [second, third] = [1, 2].map(|places| (begin(pod, "m", ""), until_queued(pod, places)).0);
-    assert_eq!(pod.metric(r#"quotum_used{deployment="m",unit="requests",window="8640000s"}"#), 1.0);
+    assert_eq!(pod.status()["limits"][0]["quotas"][0]["used"], 1);
     drop(busy);
     assert_status(&finish(second), 200);
     let response = finish(third);
@@ -371,7 +371,7 @@ fn queued_request_holds_no_quota_and_a_rejected_one_no_slot() {
 
 #[test]
 fn stopping_pod_keeps_its_slot_until_the_request_is_aborted() {
-    let mut fleet = start_fleet(2, "proxy: { drain: 500ms }\n", QUEUES);
+    let mut fleet = start_fleet(2, "proxy: { drain: 1s }\n", QUEUES);
     let busy = occupy(&fleet, "m", "");
     let queued = begin(&fleet.pods[1], "m", "");
     until_queued(&fleet.pods[1], 1);

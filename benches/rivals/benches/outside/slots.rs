@@ -35,13 +35,13 @@ pub(crate) async fn run(
     name: &'static str,
     quick: bool,
 ) -> Result<(String, Vec<String>), Failure> {
-    let longest = Duration::from_secs(if quick { 2 } else { 40 });
+    let longest = Duration::from_secs(if quick { 4 } else { 40 });
     let seeds = if name == "slots-strangers" { Seeds::Nowhere } else { Seeds::List };
     let parallel = Some(Parallel { limit: LIMIT, wait: longest });
     let kind = Kind { pods: 3, slots: 3, seeds, first_window_waits: false, loss: 0, mixed: false, parallel };
     let mut fleet = Fleet::start(site, number, name, kind).await?;
     let (outcomes, mut clients) = (Arc::new(Mutex::new(Outcomes::default())), JoinSet::new());
-    // Streams last from 1 to 40 s, or from 50 ms to 2 s.
+    // Streams last from 1 to 40 s, or from 0.1 to 4 s.
     let (min_ms, max_ms) = (longest.as_millis() as u64 / 40, longest.as_millis() as u64);
     for client in 0..CLIENTS {
         let lengths = (0..).map(move |turn| min_ms + mix(turn * CLIENTS + client) % (max_ms - min_ms + 1));
@@ -50,7 +50,7 @@ pub(crate) async fn run(
     until_full(&fleet).await?;
     let from = unix_ms();
     match name {
-        "slots-steady" => sleep(longest * if quick { 6 } else { 3 }).await,
+        "slots-steady" => sleep(longest * 3).await,
         "slots-rolling" => rolling(&mut fleet).await?,
         "slots-killed" => killed(&mut fleet, longest).await?,
         _ => sleep(Duration::from_secs(2)).await,
