@@ -3,7 +3,9 @@
 //! Invariants: no thread starts before first use, and a forked child starts its own runtime. A result that has lost its
 //! waiter is dropped, which refunds any reservation in it.
 
+use std::pin::Pin;
 use std::sync::{Arc, Mutex, Once, PoisonError};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use pyo3::BoundObject;
@@ -12,6 +14,7 @@ use pyo3::gc::{PyTraverseError, PyVisit};
 use pyo3::prelude::*;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot;
+use tokio::task::AbortHandle;
 use tracing_subscriber::field::MakeExt;
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::fmt::format::debug_fn;
@@ -75,6 +78,19 @@ pub(crate) fn stop() {
     }
 }
 
+/// A decision that may have to wait.
+pub(crate) type Pending<T> = Pin<Box<dyn Future<Output = PyResult<T>> + Send>>;
+
+/// Polls a decision once on the calling thread. Most complete immediately, which avoids a switch to the background
+/// thread.
+pub(crate) fn poll_once<T: Send>(py: Python<'_>, pending: &mut Pending<T>) -> PyResult<Poll<PyResult<T>>> {
+    let runtime = runtime()?;
+    Ok(py.detach(|| {
+        let _entered = runtime.enter();
+        pending.as_mut().poll(&mut Context::from_waker(Waker::noop()))
+    }))
+}
+
 /// Blocks on a future with the GIL released. Ctrl-C cancels the future.
 pub(crate) fn wait<T: Send + 'static>(py: Python<'_>, future: impl Future<Output = T> + Send + 'static) -> PyResult<T> {
     let runtime = runtime()?;
@@ -99,7 +115,7 @@ pub(crate) fn wait<T: Send + 'static>(py: Python<'_>, future: impl Future<Output
 
 /// Runs `future` in the background and returns an asyncio future for its result on the running event loop.
 ///
-/// If the asyncio future is cancelled, the result is dropped.
+/// If the asyncio future is cancelled, `future` or its result is dropped.
 pub(crate) fn awaitable<'py, T>(
     py: Python<'py>,
     future: impl Future<Output = PyResult<T>> + Send + 'static,
@@ -124,7 +140,7 @@ where
 {
     let event_loop = waiting.call_method0("get_loop")?.unbind();
     let shared = waiting.clone().unbind();
-    runtime()?.spawn(async move {
+    let task = runtime()?.spawn(async move {
         let result = future.await;
         // Taking the GIL fails if the interpreter is shutting down. The result is then dropped.
         Python::try_attach(|py| {
@@ -139,7 +155,19 @@ where
             }
         });
     });
+    waiting.call_method1("add_done_callback", (Abort(task.abort_handle()),))?;
     Ok(waiting)
+}
+
+/// The done callback of an asyncio future. It takes a cancelled request out of the queue.
+#[pyclass(frozen)]
+struct Abort(AbortHandle);
+
+#[pymethods]
+impl Abort {
+    fn __call__(&self, _future: &Bound<'_, PyAny>) {
+        self.0.abort();
+    }
 }
 
 /// Returns an already completed asyncio future.

@@ -10,9 +10,11 @@ use crate::limiter::{Limiter, Route};
 use crate::permit::{NO_TOKENS, Permit, cost};
 use crate::pod::account::{Account, Accounts, Cost};
 use crate::pod::direct::{Source, Target, Template};
+use crate::pod::slots::SlotTarget;
 use crate::process::{PerProcess, lock};
 use crate::quota::{Quota, Standing};
 use crate::request::{Location, Request};
+use crate::slot::{self, no_slots};
 
 /// A per-caller limit: the quotas that apply separately to each caller.
 #[pyclass(name = "Callers", module = "quotum", frozen)]
@@ -113,6 +115,15 @@ impl Caller {
     ) -> PyResult<Bound<'py, PyAny>> {
         let cost = self.cost([tokens, input_tokens, output_tokens], requests, usd)?;
         self.request(true)?.acquire_async(py, cost)
+    }
+
+    /// Returns a context manager that holds one of the caller's slots.
+    #[pyo3(signature = (*, wait = None))]
+    fn slot<'py>(&self, py: Python<'py>, wait: Option<f64>) -> PyResult<Bound<'py, PyAny>> {
+        let Callers { limiter, template: Template { each, max_parallel_requests, .. }, .. } = self.callers.get();
+        let limit = max_parallel_requests.ok_or_else(|| no_slots(&format!("each {each}")))?;
+        let target = SlotTarget::Caller { each: each.clone(), limit, values: self.values.clone() };
+        slot::context_manager(limiter.bind(py), target, wait)
     }
 
     /// Returns the status of each of the caller's quotas in the current window.

@@ -1,9 +1,8 @@
 //! The native side of `Limiter.wrap`, which rate-limits an OpenAI or Anthropic client. It follows one HTTP request of
 //! such a client from its estimate to its settlement.
 
-use std::pin::Pin;
 use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll, Waker};
+use std::task::Poll;
 
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use bytes::Bytes;
@@ -19,12 +18,13 @@ use quotum::layer::{
 use crate::background;
 use crate::limiter::{Limiter, Metering};
 use crate::permit::Reservation;
-use crate::pod::direct::{self, End};
+use crate::pod::direct::End;
 use crate::pod::metered::Estimate;
 use crate::pod::{Request, not_reserved};
 use crate::process::{PerProcess, lock};
+use crate::slot::AnySlot;
 
-type Reserving = Pin<Box<dyn Future<Output = PyResult<Exchange>> + Send>>;
+type Reserving = background::Pending<Exchange>;
 
 /// The limiter and settings with which one client from `Limiter.wrap` reserves quota for its requests.
 #[pyclass(name = "Gate", module = "quotum", frozen)]
@@ -49,7 +49,7 @@ impl Gate {
         model: Option<&str>,
     ) -> PyResult<Exchange> {
         let mut reserving = self.reserving(endpoint, content_type, body, model)?;
-        match poll_once(py, &mut reserving)? {
+        match background::poll_once(py, &mut reserving)? {
             Poll::Ready(exchange) => exchange,
             Poll::Pending => background::wait(py, reserving)?,
         }
@@ -65,7 +65,7 @@ impl Gate {
         model: Option<&str>,
     ) -> PyResult<Bound<'py, PyAny>> {
         let mut reserving = self.reserving(endpoint, content_type, body, model)?;
-        match poll_once(py, &mut reserving)? {
+        match background::poll_once(py, &mut reserving)? {
             Poll::Ready(exchange) => background::ready(py, exchange),
             Poll::Pending => background::awaitable(py, reserving),
         }
@@ -92,31 +92,22 @@ impl Gate {
             let prompts = Prompts::count(&dialect, (&call, prompt), [tokenizer]).await;
             let request = Request { prompts, cap: call.cap, choices: call.choices, class, ..Request::default() };
             let estimate = Estimate { deployment, reserve, tokenizer, request };
-            let (until, reservation) = match metering {
+            let (until, reservation, slot) = match metering {
                 Metering::Local(limiter, deployments) => {
                     let reserved = deployments.reserve(&limiter, estimate, Arc::new(())).await;
-                    let (held, until) = reserved.map_err(|reply| not_reserved(*reply))?;
-                    (until, Reservation::Local(held))
+                    let (held, until, slot) = reserved.map_err(|reply| not_reserved(*reply))?;
+                    (until, Reservation::Local(held), slot.map(AnySlot::Local))
                 }
                 Metering::Pod(member) => {
-                    let remote = member.reserve(direct::Call::Meter(estimate)).await?;
-                    (remote.until.unwrap_or(f64::MAX), Reservation::Remote(remote))
+                    let (remote, slot) = member.meter(estimate).await?;
+                    (remote.until.unwrap_or(f64::MAX), Reservation::Remote(remote), slot.map(AnySlot::Pod))
                 }
             };
-            let state = State { reservation: Some(PerProcess::new(reservation)), is_sent: false, reader: None };
+            let (reservation, slot) = (Some(PerProcess::new(reservation)), slot.map(PerProcess::new));
+            let state = State { reservation, slot, is_sent: false, reader: None };
             Ok(Exchange { dialect, call, until, state: Mutex::new(state) })
         }))
     }
-}
-
-/// Polls a reservation once on the calling thread. Most complete immediately, which avoids a switch to the background
-/// thread.
-fn poll_once(py: Python<'_>, reserving: &mut Reserving) -> PyResult<Poll<PyResult<Exchange>>> {
-    let runtime = background::runtime()?;
-    Ok(py.detach(|| {
-        let _entered = runtime.enter();
-        reserving.as_mut().poll(&mut Context::from_waker(Waker::noop()))
-    }))
 }
 
 /// Parses a request body in the endpoint's API format. A body that does not parse gets a generic estimate instead of an
@@ -157,6 +148,8 @@ pub(crate) struct Exchange {
 #[derive(Debug)]
 struct State {
     reservation: Option<PerProcess<Reservation>>,
+    /// Held until `close`, because the reservation may be settled while the response is still arriving.
+    slot: Option<PerProcess<AnySlot>>,
     is_sent: bool,
     reader: Option<Reader>,
 }
@@ -181,6 +174,7 @@ impl State {
     fn close(&mut self) {
         let receipt = self.reader.take().map_or_else(Receipt::default, Reader::abandon);
         self.end(if self.is_sent { End::Read(receipt) } else { End::Refund });
+        self.slot = None;
     }
 }
 
@@ -227,7 +221,7 @@ impl Exchange {
         PyBytes::new(py, &py.detach(|| lock(&self.state).read(Reader::end)))
     }
 
-    /// Settles with the usage seen so far, unless already settled.
+    /// Settles with the usage seen so far, unless already settled, and releases the request's slot.
     fn close(&self, py: Python<'_>) {
         py.detach(|| lock(&self.state).close());
     }

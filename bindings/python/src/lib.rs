@@ -9,12 +9,14 @@ mod classes;
 mod denied;
 mod exchange;
 mod limiter;
+mod limits;
 mod permit;
 mod pod;
 mod process;
 mod quota;
 mod request;
 mod settings;
+mod slot;
 
 use pyo3::prelude::*;
 
@@ -30,6 +32,8 @@ fn _quotum(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<pod::Pod>()?;
     module.add_class::<quota::Quota>()?;
     module.add_class::<quota::Standing>()?;
+    module.add_class::<slot::HeldSlot>()?;
+    module.add_class::<slot::SlotSource>()?;
     module.add_function(wrap_pyfunction!(background::stop, module)?)?;
     module.add_function(wrap_pyfunction!(pod::leave_all, module)?)?;
     Ok(())

@@ -9,32 +9,27 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use pyo3::exceptions::{PyKeyError, PyRuntimeError, PyTypeError, PyValueError};
+use pyo3::exceptions::{PyKeyError, PyRuntimeError, PyValueError};
 use pyo3::prelude::*;
-use pyo3::types::{PyDict, PyString};
-use quotum::Unit;
+use pyo3::types::PyDict;
 use quotum::layer::Reserve;
-use quotum::ledger::{DEFAULT_CLASS, WindowKind, WindowLength, Zone};
+use quotum::ledger::DEFAULT_CLASS;
 use quotum::pod::environment;
 
 use crate::background;
 use crate::callers::Callers;
 use crate::exchange::Gate;
+use crate::limits::{self, Parsed};
 use crate::permit::{Permit, cost};
 use crate::pod::direct::{Deployment, Limits, Source, Target, Template, class_handle};
 use crate::pod::metered::Deployments;
+use crate::pod::slots::SlotTarget;
 use crate::pod::{LEAVE_TIMEOUT, Member, Membership, Mode};
 use crate::process::{PerProcess, lock};
-use crate::quota::{Limit, Quota, Standing, seconds};
+use crate::quota::{Standing, seconds};
 use crate::request::{Location, Request};
 use crate::settings::{self, JoinArguments, Settings};
-
-/// LiteLLM's names of limits, all of them per minute.
-pub(crate) const LIMITS: [(&str, Unit); 4] =
-    [("tpm", Unit::Tokens), ("rpm", Unit::Requests), ("itpm", Unit::InputTokens), ("otpm", Unit::OutputTokens)];
-
-/// The names of limits per calendar day.
-const DAILY_LIMITS: [(&str, Unit); 2] = [("tpd", Unit::Tokens), ("rpd", Unit::Requests)];
+use crate::slot::{self, no_slots};
 
 /// A `wait` longer than this means that requests should queue for quota, which works only after `join()`.
 const QUEUES_ABOVE: Duration = Duration::from_millis(250);
@@ -72,7 +67,7 @@ pub(crate) enum Route {
     Remote(Arc<Member>),
 }
 
-/// Where the requests of a client from `Limiter.wrap` are reserved.
+/// Where slots are acquired, and where the requests of a client from `Limiter.wrap` are reserved.
 pub(crate) enum Metering {
     Local(quotum::Limiter, Arc<Deployments>),
     /// At the worker that runs the pod's limiter, which may be this process.
@@ -154,6 +149,14 @@ impl Limiter {
 
     pub(crate) fn has_deployment(&self, id: &str) -> bool {
         lock(&self.state).limits.deployments.contains_key(id)
+    }
+
+    fn check_deployment(&self, id: &str) -> PyResult<()> {
+        if self.has_deployment(id) {
+            return Ok(());
+        }
+        let known = self.deployments();
+        Err(PyKeyError::new_err(format!("The limiter has no deployment {id:?}. Use one of {known:?}.")))
     }
 
     /// Returns an error if `class` is not one of the priority classes passed to `Limiter`. All deployments have the
@@ -245,11 +248,11 @@ impl Limiter {
         let mut limits = Limits::default();
         for (id, quotas) in deployments {
             let id: String = id.extract()?;
-            let quotas = quotas_of(&id, &quotas)?;
-            limits.deployments.insert(
-                id,
-                Deployment { quotas, mode, wait, edge, classes: classes.clone(), guarantees: guarantees.clone() },
-            );
+            let Parsed { quotas, max_parallel_requests } = limits::parse(&id, &quotas)?;
+            let (classes, guarantees) = (classes.clone(), guarantees.clone());
+            limits
+                .deployments
+                .insert(id, Deployment { quotas, max_parallel_requests, mode, wait, edge, classes, guarantees });
         }
         // Build a throwaway limiter so that invalid arguments raise here.
         build(&limits)?;
@@ -321,6 +324,16 @@ impl Limiter {
             .acquire_async(py, cost([tokens, input_tokens, output_tokens], requests, None)?)
     }
 
+    /// Returns a context manager that holds one of a deployment's slots.
+    #[pyo3(signature = (deployment, *, wait = None))]
+    fn slot<'py>(slf: &Bound<'py, Self>, deployment: String, wait: Option<f64>) -> PyResult<Bound<'py, PyAny>> {
+        slf.get().check_deployment(&deployment)?;
+        if lock(&slf.get().state).limits.deployments[&deployment].max_parallel_requests.is_none() {
+            return Err(no_slots(&format!("deployment {deployment:?}")));
+        }
+        slot::context_manager(slf, SlotTarget::Deployment(deployment), wait)
+    }
+
     /// Returns a copy of an OpenAI or Anthropic client whose requests are estimated, reserved and settled.
     #[pyo3(signature = (client, deployment = None, *, priority = None, reserve = "auto", stream_options = true))]
     fn wrap<'py>(
@@ -333,10 +346,7 @@ impl Limiter {
     ) -> PyResult<Bound<'py, PyAny>> {
         let this = slf.get();
         this.check_class(priority.as_deref())?;
-        if let Some(id) = deployment.as_ref().filter(|id| !this.has_deployment(id)) {
-            let known = this.deployments();
-            return Err(PyKeyError::new_err(format!("The limiter has no deployment {id:?}. Use one of {known:?}.")));
-        }
+        deployment.iter().try_for_each(|id| this.check_deployment(id))?;
         let reserve = serde_json::from_value::<Reserve>(reserve.into())
             .map_err(|error| PyValueError::new_err(format!("reserve: {error}")))?;
         let gate = Gate { limiter: slf.clone().unbind(), deployment, class: priority, reserve };
@@ -352,7 +362,8 @@ impl Limiter {
         limits: &Bound<'_, PyAny>,
         at_most: Option<usize>,
     ) -> PyResult<Callers> {
-        let template = Template { quotas: quotas_of(&each, limits)?, each, at_most };
+        let Parsed { quotas, max_parallel_requests } = limits::parse(&each, limits)?;
+        let template = Template { each, quotas, max_parallel_requests, at_most };
         let state = &mut *lock(&slf.get().state);
         let member = state.joined.as_ref().and_then(|joined| joined.member.get());
         let running = member.and_then(|member| member.owned()).map(|(limiter, _)| limiter);
@@ -485,42 +496,6 @@ impl Limiter {
     fn __repr__(&self) -> String {
         format!("<quotum.Limiter of {:?}>", self.deployments())
     }
-}
-
-fn quotas_of(id: &str, value: &Bound<'_, PyAny>) -> PyResult<Vec<Quota>> {
-    if let Ok(limits) = value.cast::<PyDict>() {
-        let mut quotas = Vec::new();
-        for (name, amount) in limits {
-            let name: String = name.extract()?;
-            let (_, unit) =
-                LIMITS.into_iter().chain(DAILY_LIMITS).find(|(limit, _)| *limit == name).ok_or_else(|| {
-                    PyValueError::new_err(format!(
-                        "{name:?} of {id:?} is not a limit. Use tpm, rpm, itpm, otpm, tpd, rpd, or a list of \
-                         Quota objects"
-                    ))
-                })?;
-            let quota = if DAILY_LIMITS.iter().any(|(limit, _)| *limit == name) {
-                // As in LiteLLM, the whole daily quota is available from the start of the day.
-                let quota = quotum::Quota::new(unit, amount.extract()?, WindowLength::DAY.duration());
-                quota.and_then(|quota| quota.at_once().of_kind(WindowKind::Day { zone: Zone::UTC }))
-            } else {
-                quotum::Quota::new(unit, amount.extract()?, Duration::from_secs(60))
-            };
-            let quota = quota.map_err(|error| PyValueError::new_err(format!("{name} of {id:?}: {error}")))?;
-            quotas.push(Quota(Limit::Count(quota)));
-        }
-        return Ok(quotas);
-    }
-    if value.is_instance_of::<PyString>() {
-        return Err(PyTypeError::new_err(format!(
-            "the limits of {id:?} must not be a string. Use a dict such as {{\"tpm\": 100_000}}"
-        )));
-    }
-    if let Ok(quota) = value.cast::<Quota>() {
-        return Ok(vec![*quota.get()]);
-    }
-    let quotas = value.try_iter()?.map(|quota| Ok(*quota?.cast::<Quota>().map_err(PyErr::from)?.get()));
-    quotas.collect()
 }
 
 /// Parses the `mode` argument: `"strict"`, `"observe"` or `{"elastic": 0.05}`.

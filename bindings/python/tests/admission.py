@@ -45,7 +45,7 @@ class Run:
     problem: str = ""
     # For each request, the deployment that served it, `full: ID`, `too large: ID`, or `not served`.
     outcomes: list[str] = field(default_factory=list)
-    # The mode, quotas and classes of each limit.
+    # The mode, quotas, classes and slots of each limit.
     limits: dict[str, Any] = field(default_factory=dict)
     # The tokens charged to all daily limits while each request was at the upstream, including its own reservation.
     charged: list[int] = field(default_factory=list)
@@ -94,11 +94,12 @@ def limits_of(status: Status) -> dict[str, Any]:
         # The proxy represents a deployment without limits by the largest possible limit.
         quotas = sorted((quota["quota"], quota["version"]) for quota in limit["quotas"] if quota["limit"] < 10**9)
         classes = sorted(limit.get("classes", []), key=lambda one: one["name"])
-        is_daily = limit["quotas"][0]["window_ms"] == DAY_MS
+        is_daily = any(quota["window_ms"] == DAY_MS for quota in limit["quotas"][:1])
         weights = {one["name"]: one["weight"] for one in classes}
         used = {one["name"]: one["quotas"][0]["used"] for one in classes if is_daily}
-        if quotas:
+        if quotas or "slots" in limit:
             found[limit["limit_id"]] = {"mode": limit["mode"], "quotas": quotas, "classes": weights, "used": used}
+            found[limit["limit_id"]]["slots"] = limit.get("slots", {}).get("limit")
     return found
 
 

@@ -53,11 +53,16 @@ class Handler(BaseHTTPRequestHandler):
         pass
 
 
+def environment() -> dict[str, str]:
+    """Returns the only variables that the proxy inherits from the test."""
+    return {name: value for name, value in os.environ.items() if name == "QUOTUM_PARALLEL"}
+
+
 def check_config(folder: Path, config: dict[str, Any]) -> tuple[int, str]:
     """Returns the exit code and the output of `quotum check-config`."""
     (folder / "c.yaml").write_text(json.dumps(config))
     command = [os.environ["QUOTUM"], "check-config", "c.yaml"]
-    done = subprocess.run(command, cwd=folder, env={}, capture_output=True, text=True, timeout=60)
+    done = subprocess.run(command, cwd=folder, env=environment(), capture_output=True, text=True, timeout=60)
     return done.returncode, done.stdout + done.stderr
 
 
@@ -75,7 +80,7 @@ def start(folder: Path, config: dict[str, Any]) -> Iterator[dict[str, str]]:
     command = [os.environ["QUOTUM"], "serve", "--config=c.yaml", "--proxy-listen=127.0.0.1:0", "--admin-listen=127.0.0.1:0"]
     with (
         (folder / "log").open("w") as log,
-        subprocess.Popen(command, cwd=folder, env={}, stdout=subprocess.PIPE, stderr=log) as process,
+        subprocess.Popen(command, cwd=folder, env=environment(), stdout=subprocess.PIPE, stderr=log) as process,
     ):
         try:
             assert process.stdout is not None

@@ -28,6 +28,8 @@ class Case:
     charged: list | None = None
     settings: dict = field(default_factory=dict)
     router: dict = field(default_factory=dict)
+    # The value of QUOTUM_PARALLEL.
+    parallel: str = ""
 
 
 def entry(name, terms=None, *, group="m", info=None, day_ends_in=12, **params):
@@ -207,7 +209,42 @@ SELECTION = {
     ),
 }
 
-CASES = dict(TERMS + PRIORITIES) | SELECTION
+
+def slots(limit, terms=None, default=None, parallel="", problem="", **params):
+    """Two requests, one after the other. `limit` is the fleet-wide limit on requests in flight that results."""
+    router = {"default_max_parallel_requests": default} if default else {}
+    shows = f"'slots': {limit}" if limit or "tpm" in params else "{}"
+    outcomes = ["a"] * (1 if problem else 2)
+    case = Case([entry("a", terms, **params)], outcomes, shows=shows, router=router, parallel=parallel, problem=problem)
+    return f"slots {terms} {default} {parallel} {params}", case
+
+
+SLOTS = [
+    slots(1, {"max_parallel_requests": 1, "wait": 0}),
+    slots(1, {"max_parallel_requests": "os.environ/ONE"}, tpm=600_000),
+    slots(None, max_parallel_requests=3, default=5, tpm=600_000),
+    slots(3, max_parallel_requests=3, default=5, parallel="fleet"),
+    slots(5, default=5, parallel="fleet", tpm=600_000),
+    slots(8, {"max_parallel_requests": 8}, max_parallel_requests=3, parallel="fleet"),
+    slots(None, parallel="fleet", tpm=600_000),
+    slots(None, {"max_parallel_requests": 0}, problem="max_parallel_requests: 0 is out of range"),
+    slots(None, max_parallel_requests=2_000_000, parallel="fleet", problem="max_parallel_requests: 2000000 is out of range"),
+    (
+        "slots under one limit_id",
+        Case(
+            [entry("a", {"limit_id": "one"}, order=1), entry("b", {"limit_id": "one", "max_parallel_requests": 2}, order=2)],
+            shows="'slots': 2",
+        ),
+    ),
+    (
+        "different slots under one limit_id",
+        Case(
+            [entry(name, {"limit_id": "one", "max_parallel_requests": len(name)}) for name in ["a", "bb"]], problem="same value"
+        ),
+    ),
+]
+
+CASES = dict(TERMS + PRIORITIES + SLOTS) | SELECTION
 
 
 @pytest.fixture(scope="module")
@@ -218,7 +255,8 @@ def upstream():
 
 
 @pytest.mark.parametrize("case", CASES.values(), ids=CASES)
-def test_the_proxy_and_the_callback_agree(case, upstream, tmp_path):
+def test_the_proxy_and_the_callback_agree(case, upstream, tmp_path, monkeypatch):
+    monkeypatch.setenv("QUOTUM_PARALLEL", case.parallel)
     for one in case.entries:
         one["litellm_params"]["api_base"] = f"http://127.0.0.1:{upstream.server_port}/{one['model_info']['id']}/v1"
     config = {

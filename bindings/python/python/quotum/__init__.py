@@ -6,8 +6,9 @@ from importlib.metadata import version as _version
 from . import _quotum
 from ._denied import Denied
 from ._quotum import Caller, Callers, Limiter, Permit, Quota, Standing
+from ._slot import Slot
 
-__all__ = ["Caller", "Callers", "Denied", "Limiter", "Permit", "Quota", "Standing"]
+__all__ = ["Caller", "Callers", "Denied", "Limiter", "Permit", "Quota", "Slot", "Standing"]
 
 __version__ = _version("quotum")
 

@@ -7,6 +7,7 @@ maps them to quotum's counters, and counts tokens as LiteLLM does. A limit that 
 from __future__ import annotations
 
 import asyncio
+import functools
 import json
 import logging
 from collections.abc import Mapping, Sequence
@@ -15,7 +16,7 @@ from typing import Any, Literal, NamedTuple
 import httpx
 import litellm
 
-from . import _callers, _private
+from . import _callers, _in_flight, _parallel, _private
 from ._callers import Payer
 from ._quotum import Pod
 
@@ -104,13 +105,18 @@ Limits = dict[Counting, list[Payer]]
 class CallerLimits:
     """Finds the limits of requests, and remembers which per-pod limits it has logged."""
 
-    def __init__(self) -> None:
+    def __init__(self, pod: Pod) -> None:
+        self._pod = pod
         self._logged: set[str] = set()
 
     async def find(self, auth: Any, request: Mapping[str, Any], call_type: str, falls_back: bool) -> Limits:
-        """Returns the limits to enforce for a request, grouped by how they count tokens."""
+        """Returns the limits to enforce for a request, grouped by how they count tokens.
+
+        It also takes the slot of the request's key, which comes before all other limits. Raises Denied if none is free.
+        """
         model = str(request.get("model") or "")
         self._log_unseen(auth, call_type)
+        await self._take_slot(auth, call_type)
         if call_type == "acreate_batch":
             self._per_pod("the caller limits of batches, including tpd_limit and batch_enqueued_token_limit")
             return {}
@@ -134,6 +140,16 @@ class CallerLimits:
                 _add(limits.setdefault(found[0], []), found[1])
         return limits
 
+    async def _take_slot(self, auth: Any, call_type: str) -> None:
+        key, limit = getattr(auth, "api_key", None), self.parallel_limit(auth)
+        if limit and call_type != TOOL_CALL and _parallel.takes_slot(call_type):
+            await _in_flight.hold_for_caller(str(key), auth, functools.partial(self._pod.caller_slot, "key", [str(key)], limit))
+
+    def parallel_limit(self, auth: Any) -> int | None:
+        """Returns the `max_parallel_requests` of a request's key, if it applies to the fleet."""
+        is_shared = self._pod.shares_parallel and getattr(auth, "api_key", None)
+        return _callers.amount_of(getattr(auth, "max_parallel_requests", None)) if is_shared else None
+
     def _log_unseen(self, auth: Any, call_type: str) -> None:
         """Logs the limits for which LiteLLM's limiter returns no descriptor."""
         if call_type in _CHECKED_LATER:
@@ -147,8 +163,10 @@ class CallerLimits:
 
     def _limit(self, descriptor: Mapping[str, Any], auth: Any, model: str) -> tuple[Counting, Payer] | None:
         kind, amounts = str(descriptor["key"]), descriptor.get("rate_limit") or {}
-        if amounts.get("max_parallel_requests") is not None:
-            self._per_pod("max_parallel_requests")
+        if amounts.get("max_parallel_requests") is not None and not self._pod.shares_parallel:
+            self._per_pod("max_parallel_requests", advice=" Set QUOTUM_PARALLEL=fleet to make it a total for all pods.")
+        elif amounts.get("max_parallel_requests") is not None and kind != "api_key":
+            self._per_pod(f"max_parallel_requests of the kind {kind}")
         tpm, rpm = (_callers.amount_of(amounts.get(unit)) for unit in ("tokens_per_unit", "requests_per_unit"))
         if not tpm and not rpm:
             return None
@@ -173,10 +191,11 @@ class CallerLimits:
         cached = kind == "model_per_team" and _private.counts_cached_tokens(auth, model, values[-1])
         return Counting(one_way or _private.token_rate_limit_type(), cached), payer
 
-    def _per_pod(self, what: str, level: int = logging.WARNING) -> None:
+    def _per_pod(self, what: str, level: int = logging.WARNING, advice: str = "") -> None:
         if what not in self._logged:
             self._logged.add(what)
-            _log.log(level, "Not shared between pods: %s. Without Redis, LiteLLM counts this separately on each pod.", what)
+            message = "Not shared between pods: %s. Without Redis, LiteLLM counts this separately on each pod.%s"
+            _log.log(level, message, what, advice)
 
 
 def _split(value: str, auth: Any, field: str | None) -> list[str]:

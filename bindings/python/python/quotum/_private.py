@@ -30,22 +30,27 @@ __all__ = [
     "carried",
     "carry",
     "counts_cached_tokens",
+    "default_parallel",
     "deployment",
     "deployments",
     "end_in_order",
     "falls_back",
     "filters_later",
     "has_hung_up",
+    "install_middleware",
     "is_from_cache",
     "limiter_has",
     "limits_fallbacks",
     "limits_sessions",
     "log_entry",
     "may_serve",
+    "parallel_counter",
     "picks_by_weight",
+    "release_key_slot",
     "route",
     "router",
     "steering",
+    "stream_reader",
     "token_rate_limit_type",
     "try_all",
 ]
@@ -362,6 +367,73 @@ limits_sessions = _Question(
     "the log does not mention that each pod enforces the limits of sessions separately",
     lambda auth: False,
     _limits_sessions,
+)
+
+
+default_parallel = _Question(
+    "default_max_parallel_requests is enforced by each process separately",
+    lambda router: None,
+    lambda router: router.settings().default_max_parallel_requests,  # 1.109 and later
+    lambda router: getattr(router, "default_max_parallel_requests", None),
+)
+
+# The object in which LiteLLM counts a deployment's requests in flight in this process, or None if it has no limit.
+parallel_counter = _Question(
+    "LiteLLM's own max_parallel_requests may reject a request that has a fleet-wide slot",
+    lambda router, deployment: None,
+    lambda router, deployment: router.registry().client(deployment, client_type="max_parallel_requests"),  # 1.109 and later
+    lambda router, deployment: router._get_client(deployment=deployment, kwargs={}, client_type="max_parallel_requests"),
+)
+
+_no_key_release = _Question("LiteLLM may briefly count a key's finished stream against max_parallel_requests", lambda: None)
+
+
+async def release_key_slot(auth: Any) -> None:
+    """Ends the current request in LiteLLM's own count for its key, which may otherwise happen after the last byte."""
+    try:
+        await sys.modules["litellm.proxy.proxy_server"].proxy_logging_obj.arelease_max_parallel_requests_on_disconnect(auth)
+    except Exception as error:
+        _no_key_release.give_up([type(error).__name__])
+
+
+# The sets in which LiteLLM keeps the tasks that go on reading a stream after its client has disconnected.
+_STREAM_READERS = (
+    ("litellm.llms.anthropic.pass_through.messages.streaming_iterator", "_UPSTREAM_PUMP_TASKS"),  # up to 1.108
+    ("litellm.llms.anthropic.messages.native.streaming_iterator", "_UPSTREAM_PUMP_TASKS"),
+    ("litellm.proxy.common_request_processing", "_DETACHED_STREAM_DRAINS"),
+)
+
+
+def _stream_reader(call_id: Any) -> Any:
+    for task in (task for module, name in _STREAM_READERS for task in getattr(sys.modules.get(module), name, ())):
+        for argument in inspect.getcoroutinelocals(task.get_coro()).values():
+            log = getattr(argument, "litellm_logging_obj", None) or getattr(argument, "logging_obj", None)
+            if log is not None and log.litellm_call_id == call_id:
+                return task
+    return None
+
+
+# The task that still reads the upstream's stream of a call, or None.
+stream_reader = _Question(
+    "a stream's slot is released when its client disconnects, even if LiteLLM goes on reading it",
+    lambda call_id: None,
+    _stream_reader,
+)
+
+
+def _install_middleware(middleware: Any) -> None:
+    proxy_server = sys.modules.get("litellm.proxy.proxy_server")
+    # `add_middleware` is refused once the server has started. Without a stack, no server runs in this process.
+    stack = None if proxy_server is None else proxy_server.app.middleware_stack
+    if proxy_server is not None and stack is not None and not isinstance(stack, middleware):
+        proxy_server.app.middleware_stack = middleware(stack)
+
+
+# Wraps the running proxy's ASGI application in a middleware class.
+install_middleware = _Question(
+    "a stream may keep its slot (max_parallel_requests) for some time after its end",
+    lambda middleware: None,
+    _install_middleware,
 )
 
 

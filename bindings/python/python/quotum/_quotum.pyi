@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from asyncio import Future
 from collections.abc import Awaitable, Iterable, Mapping
 from os import PathLike
 from types import TracebackType
 from typing import Any, Literal, TypeAlias, TypedDict, TypeVar, final
 
 from ._acquiring import Acquiring
+from ._slot import Slot
 
 __all__ = ["Caller", "Callers", "Limiter", "Permit", "Quota", "Standing"]
 
@@ -23,6 +25,7 @@ class _Limits(TypedDict, total=False):
     otpm: int
     tpd: int
     rpd: int
+    max_parallel_requests: int
 
 class _Class(TypedDict, total=False):
     weight: int
@@ -180,6 +183,11 @@ class Caller:
         usd: float | None = None,
     ) -> Acquiring:
         """As `acquire`, for `await` or `async with`. Cancelled, it holds nothing."""
+    def slot(self, *, wait: float | None = None) -> Slot:
+        """Hold one of the caller's `max_parallel_requests` slots for a `with` or `async with` block.
+
+        Entering raises Denied if all are in use. It queues only if `wait` is given, in seconds.
+        """
     def standing(self) -> list[Standing]:
         """Where each of the caller's limits stands in the running window."""
     def standings(self) -> list[Standing]:
@@ -194,6 +202,8 @@ class Limiter:
     long `acquire` waits for rights from peers, `edge` how close to a border between two windows a reservation must fit
     into both, in seconds. Raises ValueError for limits that cannot be kept.
 
+    `{"max_parallel_requests": 8}` limits requests in flight, alone or with quotas. `slot` and `wrap` enforce it.
+
     `classes` maps names to weights, by which they share each deployment. A request names its class with `priority`.
     A weight reserves a share only for a class with recent traffic. `{"weight": 9, "guaranteed": "50%"}` also gives a
     class a fixed share that is never lent to others.
@@ -204,7 +214,7 @@ class Limiter:
 
     def __init__(
         self,
-        deployments: Mapping[str, _Limits | Quota | Iterable[Quota]],
+        deployments: Mapping[str, _Limits | Quota | Iterable[_Limits | Quota]],
         *,
         mode: Literal["strict", "observe"] | _Elastic | None = None,
         wait: float = 0.02,
@@ -258,7 +268,14 @@ class Limiter:
         priority: str | None = None,
     ) -> Acquiring:
         """As `acquire`, for `await` or `async with`. Cancelled, it holds nothing."""
-    def callers(self, each: str, limits: _Limits | Quota | Iterable[Quota], *, at_most: int | None = None) -> Callers:
+    def slot(self, deployment: str, *, wait: float | None = None) -> Slot:
+        """Hold one of the deployment's `max_parallel_requests` slots for a `with` or `async with` block.
+
+        Entering queues for up to `wait` seconds, by default the limiter's, and then raises Denied.
+        """
+    def callers(
+        self, each: str, limits: _Limits | Quota | Iterable[_Limits | Quota], *, at_most: int | None = None
+    ) -> Callers:
         """Give each caller of a kind these limits, over all replicas: `each` names the kind, as "user and model".
 
         Windows of every kind, from a second to 366 days, and budgets such as `Quota("usd", 200, kind="month")`.
@@ -334,6 +351,19 @@ class Exchange:
     def end(self) -> bytes: ...
     def close(self) -> None: ...
 
+@final
+class SlotSource:
+    """The limit from which a `Slot` acquires. Internal."""
+
+    def acquire(self) -> HeldSlot: ...
+    def acquire_async(self) -> Future[HeldSlot]: ...
+
+@final
+class HeldSlot:
+    """An acquired slot, which is released at the latest when it is garbage-collected. Internal."""
+
+    def release(self) -> None: ...
+
 def leave_all() -> None:
     """Make every limiter of this process leave, for a process that ends."""
 
@@ -354,7 +384,11 @@ class Pod:
         priority: str | None = None,
         caller: str | None = None,
         waits: bool = False,
-    ) -> Awaitable[tuple[int, str, float]]: ...
+    ) -> Future[tuple[int, str, float] | tuple[int, str, float, HeldSlot]]: ...
+    @property
+    def shares_parallel(self) -> bool: ...
+    def parallel_limit(self, values: str) -> tuple[int | None, str | None]: ...
+    def caller_slot(self, each: str, values: list[str], limit: int) -> Future[HeldSlot]: ...
     def pay(self, payers: str, api: str, body: str, deployments: list[str] | None = None) -> Awaitable[int]: ...
     @staticmethod
     def usage(response: str) -> tuple[int, int, int, int] | None: ...
@@ -366,7 +400,7 @@ class Pod:
         priority: str | None = None,
         caller: str | None = None,
         waits: bool = False,
-    ) -> Awaitable[list[str]]: ...
+    ) -> Future[list[str]]: ...
     def used(self, id: int, prompt: int, completion: int, total: int, cached: int = 0) -> None: ...
     def answered(self, id: int, answer: str) -> bool: ...
     def told(self, id: int, headers: dict[str, str], refusal: str | None = None) -> None: ...

@@ -280,11 +280,14 @@ class _SyncBody(_Body):
                 yield self._exchange.read(chunk)
             yield self._exchange.end()
         finally:
-            self._exchange.close()
+            self.close()
 
     def close(self) -> None:
-        self._exchange.close()
-        self._response.close()
+        # The connection is closed first, because closing the exchange releases the request's slot.
+        try:
+            self._response.close()
+        finally:
+            self._exchange.close()
         self._copy_elapsed()
 
 
@@ -295,9 +298,11 @@ class _AsyncBody(_Body):
                 yield self._exchange.read(chunk)
             yield self._exchange.end()
         finally:
-            self._exchange.close()
+            await self.aclose()
 
     async def aclose(self) -> None:
-        self._exchange.close()
-        await self._response.aclose()
+        try:
+            await self._response.aclose()
+        finally:
+            self._exchange.close()
         self._copy_elapsed()

@@ -33,9 +33,9 @@ import litellm
 import openai.resources  # noqa: F401
 from litellm.integrations.custom_logger import CustomLogger
 
-from . import _callers, _caller_limits, _private
+from . import _callers, _caller_limits, _in_flight, _parallel, _private
 from ._denied import Denied
-from ._quotum import Pod
+from ._quotum import HeldSlot, Pod
 
 __all__ = ["handler"]
 
@@ -44,6 +44,8 @@ _log = logging.getLogger("quotum")
 _LIMITS = ("tpm", "rpm", "itpm", "otpm")
 # Per day; LiteLLM looks for them in litellm_params alone.
 _DAILY = ("tpd", "rpd")
+# The position of `max_parallel_requests` in the result of `_limits`.
+_SLOTS = len(_LIMITS + _DAILY)
 
 # What decides how much a request may use.
 _FIELDS = (
@@ -72,13 +74,15 @@ _LOOK_AGAIN = 1.0
 class _Attempt:
     """One reservation, until when its request must leave, and how far that has come."""
 
-    __slots__ = ("deployment", "number", "sent", "until")
+    __slots__ = ("deployment", "hold", "number", "sent", "until")
 
-    def __init__(self, number: int, deployment: str, until: float) -> None:
+    def __init__(self, number: int, deployment: str, until: float, slot: HeldSlot | None = None) -> None:
         self.number = number
         self.deployment = deployment
         self.until = until
         self.sent = False
+        # The deployment's slot, if it limits requests in flight. It outlives the reservation if another call comes between.
+        self.hold = None if slot is None else _in_flight.Hold(slot)
 
     def is_late(self) -> bool:
         """Whether a request that leaves now may arrive in a window in which it is not charged."""
@@ -92,6 +96,8 @@ _asked: contextvars.ContextVar[tuple[str, str, int] | None] = contextvars.Contex
 _asker: contextvars.ContextVar[tuple[str | None, str | None]] = contextvars.ContextVar("quotum_asker", default=(None, None))
 # Whether the request waits for answers to end if no deployment has room. One with fallbacks goes on to them instead.
 _waits: contextvars.ContextVar[bool] = contextvars.ContextVar("quotum_waits", default=False)
+# Whether the request runs a model, as opposed to reading a stored resource, for example.
+_takes_slot: contextvars.ContextVar[bool] = contextvars.ContextVar("quotum_takes_slot", default=True)
 # The rejection of this request's first attempt, and the ids of the deployments that it covers.
 _rejected: contextvars.ContextVar[tuple[Denied, set[Any]] | None] = contextvars.ContextVar("quotum_rejected", default=None)
 # What the request holds of its caller's limits, through all of its attempts.
@@ -117,7 +123,9 @@ class Callback(CustomLogger):
         if where not in ("fleet", "pod"):
             raise ValueError(f"QUOTUM_CALLERS: {where!r} is not valid. Use `fleet` to share key, user and team limits across pods, or `pod` to enforce them on each pod separately.")
         self._holds_callers = where == "fleet"
-        self._caller_limits = _caller_limits.CallerLimits()
+        self._caller_limits = _caller_limits.CallerLimits(self.pod)
+        self._parallel = _parallel.ParallelLimits(self.pod)
+        _private.install_middleware(_in_flight.Middleware)
         # What is said once.
         self._is_passed_on = False
         self._is_unlimited = False
@@ -157,12 +165,15 @@ class Callback(CustomLogger):
         """Tells the pod which deployments there are, with limits in LiteLLM's three places."""
         # Of two with one name, the later is the one that a request is about.
         by_name = {self._name(deployment): deployment for deployment in deployments}
-        limits = {name: _limits(deployment) for name, deployment in by_name.items()}
+        # The server may have started after this module was imported.
+        _private.install_middleware(_in_flight.Middleware)
+        self._parallel.load(by_name.values())
+        limits = {name: _limits(deployment, self._parallel) for name, deployment in by_name.items()}
         self._paused = (self._paused - limits.keys()) | {name for name in limits if _is_paused(limits[name])}
         for name, its in limits.items():
             if its[-1] and not _is_limited(its) and self._limits.get(name) != its:
                 model = by_name[name].get("model_name")
-                _log.warning("A deployment of %s has model_info.quotum but no limit, so it has no effect. Set tpm or rpm.", model)
+                _log.warning("A deployment of %s has model_info.quotum but no limit, so it has no effect. Set tpm, rpm or max_parallel_requests.", model)
         try:
             limited = [name for name in by_name if _is_limited(limits[name]) and name not in self._paused]
             declared = [_declared(name, by_name[name], limits[name]) for name in limited]
@@ -182,11 +193,13 @@ class Callback(CustomLogger):
     def _limited(self, deployments: Iterable[Mapping[str, Any]]) -> list[str]:
         """Returns the names of those that have limits, once the pod knows all of them as they are."""
         names = []
+        self._parallel.refresh()
         for deployment in deployments:
             name = self._name(deployment)
-            limits = _limits(deployment)
+            limits = _limits(deployment, self._parallel)
             if self._limits.get(name) != limits:
                 self._declare([*_model_list(), deployment])
+                limits = self._limits[name]
             if _is_limited(limits):
                 names.append(name)
         return names
@@ -226,6 +239,7 @@ class Callback(CustomLogger):
             _caller_limits.end(self.pod, _held(await self._pay(user_api_key_dict, data, call_type, False)), "rejected")
             return
         _paying.set(None)
+        _takes_slot.set(_parallel.takes_slot(str(call_type)))
         _asker.set(_callers.asker(user_api_key_dict) if self._holds_callers else (None, None))
         router = _private.router()
         falls_back = router is not None and _private.falls_back(router, data)
@@ -241,6 +255,8 @@ class Callback(CustomLogger):
             return None
         model = str(data.get("model") or "")
         try:
+            if not self._is_declared and self._caller_limits.parallel_limit(who):
+                self._declare(_model_list())
             limits = await self._caller_limits.find(who, data, call_type, falls_back)
             if not limits:
                 return None
@@ -273,6 +289,7 @@ class Callback(CustomLogger):
             # already tried them all, and its rejection names the deployment that has room first.
             raise _refusal(model, rejected[0])
         _rejected.set(None)
+        _in_flight.supersede(request_kwargs or {})
         # Here, because a rejection in a later hook would put the deployment into LiteLLM's cooldown.
         await self._pay_for_retry(model)
         try:
@@ -317,12 +334,14 @@ class Callback(CustomLogger):
             if not deployments:
                 raise _limit_of_0(limited[0])
         api, body = _body(model, kwargs, messages)
+        for deployment in deployments:
+            self._parallel.lift_own_count(deployment)
         router, waits = _private.router(), _waits.get()
         if router is None or not _private.picks_by_weight(router, model, kwargs):
             # It must not wait at a deployment that LiteLLM drops afterwards.
             waits = waits and (len(deployments) == 1 or not _private.filters_later(router, kwargs))
             by_name = {self._name(deployment): deployment for deployment in deployments}
-            room = await self.pod.room([list(by_name)], api, body, *_asker.get(), waits)
+            room = await self.pod.room([list(by_name)], self._api(by_name, api), body, *_asker.get(), waits)
             if room:
                 _asked.set((api, body, len(room)))
                 return [by_name[name] for name in room]
@@ -332,8 +351,7 @@ class Callback(CustomLogger):
             return deployments
         by_name = {self._name(deployment): deployment for level in levels for deployment in level}
         names = [[self._name(deployment) for deployment in level] for level in levels]
-        attempt = _Attempt(*await self.pod.reserve(names, api, body, *_asker.get(), waits))
-        _attempt.set(attempt)
+        attempt = await self._admit(names, api, body, waits)
         return [by_name[attempt.deployment]]
 
     async def async_pre_call_check(self, deployment: dict[str, Any], parent_otel_span: Any) -> None:
@@ -344,7 +362,8 @@ class Callback(CustomLogger):
         try:
             attempt, name = _attempt.get(), self._name(deployment)
             if self._limited([deployment]) and (attempt is None or attempt.deployment != name):
-                await self._reserve(name, asked[0], asked[1], _waits.get() and asked[2] == 1)
+                # Losing a race for the last slot is normal under load, and must not start a cooldown.
+                await self._reserve(name, asked[0], asked[1], _waits.get() and (asked[2] == 1 or self._has_slots([name])))
         except Denied as denied:
             # Another deployment had room a moment ago: LiteLLM may try again.
             raise _refusal(model, denied, retry=asked[2] > 1) from None
@@ -370,7 +389,11 @@ class Callback(CustomLogger):
             if name is None:
                 # It goes where nothing is limited; what was reserved elsewhere is not used.
                 self._supersede()
+                _in_flight.supersede(kwargs)
                 return
+            if attempt is not None and attempt.hold is not None and attempt.hold.is_released():
+                # This is a further round of a call whose earlier round has ended, or another call came between.
+                attempt = None
             if attempt is not None and attempt.sent and attempt.deployment == name:
                 # A call inside of the call: one reservation is enough.
                 return
@@ -378,8 +401,11 @@ class Callback(CustomLogger):
                 # The request names its deployment, or something after the filter picked another one,
                 # or it lay so long that the upstream may count it in a window in which it is not charged.
                 api, body = _body(model, kwargs, kwargs.get("messages"))
+                _in_flight.supersede(kwargs)
                 attempt = await self._reserve(name, api, body, _waits.get())
             attempt.sent = True
+            if attempt.hold is not None:
+                attempt.hold.send(kwargs)
             _private.carry(kwargs, _STASH, attempt.number)
             _private.carry(kwargs, _LEARNS, self._learns(attempt))
         except Denied as denied:
@@ -398,12 +424,33 @@ class Callback(CustomLogger):
 
     async def _reserve(self, name: str, api: str, body: str, waits: bool) -> _Attempt:
         self._check()
+        before = _attempt.get()
+        if before is not None and before.hold is not None and not before.sent:
+            # The request must not queue behind its own unused slot.
+            before.hold.release()
         self._supersede()
         if name in self._paused:
             raise _limit_of_0(name)
-        attempt = _Attempt(*await self.pod.reserve([[name]], api, body, *_asker.get(), waits))
+        return await self._admit([[name]], api, body, waits)
+
+    async def _admit(self, levels: list[list[str]], api: str, body: str, waits: bool) -> _Attempt:
+        names = [name for level in levels for name in level]
+        waiting = self.pod.reserve(levels, self._api(names, api), body, *_asker.get(), waits)
+        attempt = _Attempt(*await (_in_flight.unless_disconnected(waiting, self._discard) if self._has_slots(names) else waiting))
         _attempt.set(attempt)
         return attempt
+
+    def _discard(self, granted: tuple[Any, ...]) -> None:
+        self.pod.ended(granted[0], "unsent")
+        for slot in granted[3:]:
+            slot.release()
+
+    def _has_slots(self, names: Iterable[str]) -> bool:
+        return any(self._limits[name][_SLOTS] is not None for name in names if name in self._limits)
+
+    def _api(self, names: Iterable[str], api: str) -> str:
+        """Returns the API to reserve for. A request for `no model` takes no slot."""
+        return "no model" if not _takes_slot.get() and self._has_slots(names) else api
 
     def _supersede(self) -> None:
         """A new attempt of the same request ends the one before, if nobody said how it ended."""
@@ -421,7 +468,7 @@ class Callback(CustomLogger):
         if deployment is None:
             # The router has it no more, or never had: what the call itself carries counts.
             deployment = {"model_name": kwargs.get("model"), "litellm_params": kwargs, "model_info": kwargs["model_info"]}
-            if not _is_limited(_limits(deployment)):
+            if not _is_limited(_limits(deployment, self._parallel)):
                 return None
         return self._name(deployment) if self._limited([deployment]) else None
 
@@ -444,6 +491,7 @@ class Callback(CustomLogger):
 
     async def async_post_call_success_deployment_hook(self, request_data: Any, response: Any, call_type: Any) -> None:
         attempt = _attempt.get()
+        _in_flight.finish(request_data, response)
         try:
             usage = response.get("usage") if isinstance(response, Mapping) else getattr(response, "usage", None)
             if attempt is not None and _private.is_from_cache(response):
@@ -457,6 +505,7 @@ class Callback(CustomLogger):
             _log.exception("Cannot read the token usage of a response.")
 
     async def async_log_success_event(self, kwargs: Any, response_obj: Any, start_time: Any, end_time: Any) -> None:
+        _in_flight.logged(kwargs)
         number, logged = _private.carried(kwargs, _STASH), kwargs.get("standard_logging_object") or {}
         if number is None:
             name = self._names.get(str(logged.get("model_id")))
@@ -485,6 +534,9 @@ class Callback(CustomLogger):
         except Exception:
             _log.exception("Cannot read the token usage of a response. Its full reservation stays charged.")
 
+    async def async_log_failure_event(self, kwargs: Any, response_obj: Any, start_time: Any, end_time: Any) -> None:
+        _in_flight.logged(kwargs)
+
     def _learns(self, attempt: _Attempt) -> bool:
         """Whether the deployment names its provider."""
         terms = self._limits.get(attempt.deployment, (None,))[-1]
@@ -511,6 +563,7 @@ class Callback(CustomLogger):
         self, request_data: Any, exception: Exception, call_type: Any, fallback_depth: int | None = None
     ) -> None:
         attempt, payment = _attempt.get(), _paying.get()
+        _in_flight.finish(request_data)
         is_ours = "x-quotum-refused-by" in (getattr(exception, "headers", None) or ())
         if payment is not None and not is_ours and _outcome(exception) != "unsent":
             payment.has_failed = True
@@ -581,16 +634,16 @@ def _model_list() -> list[Any]:
     return _private.deployments(router) if router is not None else []
 
 
-def _limits(deployment: Mapping[str, Any]) -> tuple[Any, ...]:
-    """Returns the limits, from where LiteLLM looks for them, in its order; when a day begins; and the terms."""
+def _limits(deployment: Mapping[str, Any], parallel: _parallel.ParallelLimits) -> tuple[Any, ...]:
+    """Returns the limits, from where LiteLLM looks for them, in its order; the slots; when a day begins; and the terms."""
     about, params = deployment.get("model_info") or {}, deployment.get("litellm_params") or {}
     places = (deployment, params, about)
     amounts = (next((place[limit] for place in places if place.get(limit) is not None), None) for limit in _LIMITS)
-    return (*amounts, *(params.get(limit) for limit in _DAILY), params.get("daily_reset_time"), about.get("quotum"))
+    return (*amounts, *(params.get(limit) for limit in _DAILY), parallel.of(deployment), params.get("daily_reset_time"), about.get("quotum"))
 
 
 def _is_limited(limits: Sequence[Any]) -> bool:
-    return any(amount is not None for amount in limits[: len(_LIMITS + _DAILY)])
+    return any(amount is not None for amount in limits[: _SLOTS + 1])
 
 
 def _is_paused(limits: Sequence[Any]) -> bool:
@@ -603,11 +656,13 @@ def _limit_of_0(name: str) -> Denied:
 
 def _declared(name: str, deployment: Mapping[str, Any], limits: Sequence[Any]) -> dict[str, Any]:
     """Returns a deployment as the pod is told of it."""
-    *amounts, reset, terms = limits
+    *amounts, slots, reset, terms = limits
+    if isinstance(slots, str):
+        raise ValueError(f"deployment {json.dumps(name)}: {slots}")
     written = {limit: _amount(name, limit, amount) for limit, amount in zip(_LIMITS + _DAILY, amounts) if amount is not None}
     if reset is not None:
         written["day_begins"] = _seconds(name, reset)
-    return {"id": name, **written, "model": _model(deployment), "model_ids": _model_ids(deployment), "terms": terms or {}}
+    return {"id": name, **written, "max_parallel_requests": slots, "model": _model(deployment), "model_ids": _model_ids(deployment), "terms": terms or {}}
 
 
 def _seconds(name: str, reset: Any) -> int:
@@ -750,7 +805,10 @@ def _refusal(model: str, denied: Denied, retry: bool = False) -> litellm.RateLim
             message=message, llm_provider="", model=model, response=response, num_retries=0
         )
     headers = {"x-quotum-refused-by": "quotum", "x-quotum-reason": denied.reason}
-    if denied.limit:
+    if denied.unit == "parallel_requests":
+        scope = "each=key" if denied.deployment == "each key" else f"deployment={denied.deployment}"
+        headers["x-quotum-limit"] = f"{denied.limit};{scope}"
+    elif denied.limit:
         headers["x-quotum-limit"] = f"{denied.deployment}: {denied.limit}"
     if denied.retry_after is not None:
         headers["retry-after"] = str(max(1, math.ceil(denied.retry_after)))

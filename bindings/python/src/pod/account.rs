@@ -34,7 +34,7 @@ impl Cost {
 }
 
 /// The library's handles for one per-caller limit of Python.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Accounts {
     quotas: Option<Callers>,
     budgets: Option<Budgets>,

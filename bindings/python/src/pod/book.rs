@@ -22,6 +22,7 @@ use super::OWNER_WORKER;
 use super::context::{Candidate, ReservationContext};
 use super::direct::{Limits, Permits};
 use super::message::{Counts, Declared, Outcome, Payer, Refusal, Reply, Request};
+use super::slots::{SlotTable, SlotTarget};
 
 /// How long an unsettled reservation is tracked before it is forgotten and left charged. Longer than any request takes.
 const RESERVATION_TTL: Duration = Duration::from_secs(3_600);
@@ -38,6 +39,7 @@ pub(crate) struct Book {
     /// A random nonzero id, by which cached handles detect that the limiter was replaced.
     id: u64,
     permits: Permits,
+    slot_table: SlotTable,
     /// Placeholder for all deployments without limits. It has a private limiter, so peers and metrics never see it.
     unlimited: Arc<Deployment>,
     configured: RwLock<Configured>,
@@ -114,6 +116,7 @@ impl Book {
         Ok(Self {
             id: first | 1,
             permits: Permits::new(first),
+            slot_table: SlotTable::new(first),
             unlimited: Arc::new(unlimited()?),
             configured: RwLock::new(served),
             open,
@@ -131,6 +134,10 @@ impl Book {
 
     pub(super) fn permits(&self) -> &Permits {
         &self.permits
+    }
+
+    pub(super) fn slot_table(&self) -> &SlotTable {
+        &self.slot_table
     }
 
     /// Adds or updates the limits that a worker's Python `Limiter` was created with.
@@ -221,12 +228,15 @@ impl Book {
     fn granted(&self, granted: Granted<'_, Candidate<'_>>, request: &Request, worker: u64) -> Reply {
         let deployment = granted.candidate.id.to_owned();
         if Arc::ptr_eq(&granted.candidate.deployment, &self.unlimited) {
-            return Reply::Granted { id: 0, deployment, until: f64::MAX };
+            return Reply::Granted { id: 0, deployment, until: f64::MAX, slot: None };
         }
         let asked = ReservationContext::new(&granted, request);
         let until = asked.until(granted.permit.reserved_at());
         match self.insert_reservation(asked.charge(granted.permit, &self.observer), Some(asked), worker) {
-            Some(id) => Reply::Granted { id, deployment, until },
+            Some(id) => {
+                let slot = granted.slot.map(|slot| self.slot_table.hold(slot, worker));
+                Reply::Granted { id, deployment, until, slot }
+            }
             None => Reply::Wrong(WORKER_EXITED.to_owned()),
         }
     }
@@ -442,6 +452,9 @@ fn unlimited() -> Result<Deployment, String> {
 pub(super) fn refusal(rejection: Option<(&Candidate<'_>, Rejection<'_>)>) -> Reply {
     match rejection {
         Some((candidate, Rejection::Denied(_, _, denied))) => Reply::Refused(Refusal::of(candidate.id, &denied)),
+        Some((candidate, Rejection::NoSlot(_, denied))) => {
+            Reply::Refused(Refusal::of_slot(&SlotTarget::Deployment(candidate.id.to_owned()), &denied))
+        }
         // Deployments are never skipped as unavailable here, so the only other case is an empty list of them.
         _ => Reply::Wrong("the request names no deployment".to_owned()),
     }

@@ -11,7 +11,7 @@ use quotum::pod::terms::{Terms, class_weights};
 use quotum::{Builder, Handle, Quota, Unit};
 
 use super::message::Declared;
-use crate::limiter::LIMITS;
+use crate::limits::LIMITS;
 
 /// The default `edge`: a request reserved this close to a window's end is also charged to the next window. It is longer
 /// than the proxy's, because after its last hook LiteLLM still connects and writes, which takes tens of milliseconds
@@ -26,6 +26,8 @@ impl Declared {
         let quotas = self.quotas(&terms)?;
         let policy = terms.policy(&quotas, EDGE).map_err(|problem| self.error_message(problem))?;
         let builder = builder.deployment_with(&self.id, quotas, policy);
+        let slots = self.max_parallel_requests.into_iter();
+        let builder = slots.fold(builder, |builder, limit| builder.max_parallel_requests(&self.id, limit));
         Ok(match classes.is_empty() {
             true => builder,
             false => builder.classes(&self.id, classes.iter().map(|(class, weight)| (class, *weight))),

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::account::{Account, AccountPermit, Accounts, Cost};
 use super::message::{Mode, Refusal, Reply};
 use super::metered::{Deployments, Estimate};
+use super::slots::SlotTable;
 use crate::process::lock;
 use crate::quota::{Quota, Standing};
 
@@ -32,6 +33,8 @@ pub(crate) struct Limits {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Deployment {
     pub(crate) quotas: Vec<Quota>,
+    #[serde(default)]
+    pub(crate) max_parallel_requests: Option<u32>,
     pub(crate) mode: Mode,
     pub(crate) wait: Duration,
     pub(crate) edge: Duration,
@@ -47,6 +50,8 @@ pub(crate) struct Deployment {
 pub(crate) struct Template {
     pub(crate) each: String,
     pub(crate) quotas: Vec<Quota>,
+    #[serde(default)]
+    pub(crate) max_parallel_requests: Option<u32>,
     pub(crate) at_most: Option<usize>,
 }
 
@@ -60,7 +65,7 @@ impl Limits {
 
     fn add_to(&self, builder: Builder) -> Result<Builder, String> {
         self.deployments.iter().try_fold(builder, |builder, (id, deployment)| {
-            let Deployment { quotas, mode, wait, edge, classes, guarantees } = deployment;
+            let Deployment { quotas, max_parallel_requests, mode, wait, edge, classes, guarantees } = deployment;
             let policy = Policy { mode: mode.parse()?, wait: *wait, edge: *edge, limit_id: None };
             if let Some(budget) = quotas.iter().find_map(Quota::budget) {
                 return Err(format!(
@@ -69,6 +74,8 @@ impl Limits {
                 ));
             }
             let builder = builder.deployment_with(id, quotas.iter().filter_map(Quota::count), policy);
+            let builder =
+                max_parallel_requests.iter().fold(builder, |builder, n| builder.max_parallel_requests(id, *n));
             let builder =
                 guarantees.iter().fold(builder, |builder, (class, percent)| builder.guarantee(id, class, *percent));
             let weights = classes.iter().map(|(class, weight)| (class, *weight));
@@ -99,6 +106,12 @@ impl Limits {
 
 impl Template {
     pub(crate) fn find(&self, limiter: &Limiter) -> Result<Accounts, String> {
+        if let Some(limit) = self.max_parallel_requests {
+            limiter.caller_slots(&self.each, limit).map_err(|error| error.to_string())?;
+        }
+        if self.quotas.is_empty() && self.max_parallel_requests.is_some() {
+            return Ok(Accounts::default());
+        }
         Accounts::new(limiter, &self.each, &self.quotas, self.at_most)
     }
 }
@@ -279,7 +292,7 @@ impl Permits {
             Ok(source) => source.try_acquire(cost),
             Err(why) => return Reply::Wrong(why),
         };
-        decision.map_or_else(|refusal| Reply::Refused(*refusal), |held| self.keep(held, None, worker))
+        decision.map_or_else(|refusal| Reply::Refused(*refusal), |held| self.keep(held, None, None, worker))
     }
 
     pub(super) async fn meter(
@@ -287,21 +300,22 @@ impl Permits {
         limiter: Limiter,
         estimate: Estimate,
         observer: Arc<dyn Observer>,
+        slots: &SlotTable,
         worker: u64,
     ) -> Reply {
         match self.wrapped.reserve(&limiter, estimate, observer).await {
-            Ok((held, until)) => self.keep(held, Some(until), worker),
+            Ok((held, until, slot)) => self.keep(held, Some(until), slot.map(|slot| slots.hold(slot, worker)), worker),
             Err(reply) => *reply,
         }
     }
 
-    fn keep(&self, mut held: Held, until: Option<f64>, worker: u64) -> Reply {
+    fn keep(&self, mut held: Held, until: Option<f64>, slot: Option<u64>, worker: u64) -> Reply {
         // The worker may send its request as soon as it has the reply, so from here on the reservation stays charged if
         // it is dropped.
         held.start();
         let (id, waited) = (self.next.fetch_add(1, Ordering::Relaxed), held.waited());
         lock(&self.open).insert(id, (held, worker));
-        Reply::Reserved { id, waited, until }
+        Reply::Reserved { id, waited, until, slot }
     }
 
     pub(super) fn end(&self, id: u64, end: End) {

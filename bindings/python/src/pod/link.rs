@@ -2,7 +2,7 @@
 //! replies to requests.
 //!
 //! Invariants: every request gets a reply, or fails because the owner is gone. A reservation in a reply that is never
-//! read is refunded.
+//! read is refunded, and a slot in it is released.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -36,9 +36,24 @@ struct ReplyGuard {
 
 impl Drop for ReplyGuard {
     fn drop(&mut self) {
-        let unread = self.reply.take().and_then(|reply| reply.refund_request());
-        if let (Some(body), Some(requests)) = (unread, self.requests.upgrade()) {
+        let (Some(unread), Some(requests)) = (self.reply.take(), self.requests.upgrade()) else { return };
+        for body in [unread.refund_request(), unread.release_request()].into_iter().flatten() {
             let _ = requests.send(Numbered { number: self.number, body });
+        }
+    }
+}
+
+/// Withdraws a request if its requester stops waiting before the reply arrives.
+struct CancelGuard<'a> {
+    link: &'a Link,
+    number: u64,
+}
+
+impl Drop for CancelGuard<'_> {
+    fn drop(&mut self) {
+        let waiting = self.link.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        if waiting.as_ref().is_some_and(|waiting| waiting.contains_key(&self.number)) {
+            let _ = self.link.requests.send(Numbered { number: self.number, body: WorkerRequest::Cancel });
         }
     }
 }
@@ -95,6 +110,7 @@ impl Link {
             waiting.insert(number, waiter);
         }
         self.requests.send(Numbered { number, body: ask }).ok()?;
+        let _cancel = CancelGuard { link: self, number };
         reply.await.ok()?.reply.take()
     }
 

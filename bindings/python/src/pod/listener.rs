@@ -1,15 +1,16 @@
 //! The server side of the pod's Unix socket, run by the owner (the worker that runs the pod's limiter).
 //!
 //! Invariants: only processes of the same user are accepted. When a worker disconnects, its open reservations stay
-//! charged.
+//! charged and its slots are released.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{UnixListener, UnixStream};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
 use super::book::Book;
@@ -58,28 +59,44 @@ async fn read_requests(
     book.add_worker(worker);
     let mut lines = BufReader::new(reader).lines();
     let mut waiting = JoinSet::new();
+    // Dropping a waiting request's entry cancels it.
+    let mut cancels = BTreeMap::new();
     while let Ok(Some(line)) = lines.next_line().await {
-        while waiting.try_join_next().is_some() {}
+        while let Some(Ok(number)) = waiting.try_join_next() {
+            cancels.remove(&number);
+        }
         // An unparsable message comes from another version. Disconnect, so that the worker does not assume it was
         // handled.
         let Ok(Numbered { number, body }) = serde_json::from_str::<Numbered<WorkerRequest>>(&line) else { break };
+        if matches!(body, WorkerRequest::Cancel) {
+            cancels.remove(&number);
+            continue;
+        }
         let may_wait = matches!(
             body,
             WorkerRequest::Reserve(_)
                 | WorkerRequest::Pay { .. }
                 | WorkerRequest::Room(_)
                 | WorkerRequest::Late { .. }
+                | WorkerRequest::AcquireSlot { .. }
                 | WorkerRequest::Direct(Call::Reserve { waits: true, .. } | Call::Meter(_))
         );
         let shared = shared.clone();
         let book = book.clone();
         let replies = replies.clone();
+        let (cancel, cancelled) = oneshot::channel::<()>();
         let respond = async move {
-            let body = shared.handle_request(&book, body, worker).await;
+            let body = tokio::select! {
+                biased;
+                body = shared.handle_request(&book, body, worker) => body,
+                _ = cancelled => Reply::Done,
+            };
             // Sending fails only if the worker has disconnected.
             let _ = replies.send(Numbered { number, body }).await;
+            number
         };
         if may_wait {
+            cancels.insert(number, cancel);
             waiting.spawn(respond);
         } else {
             // Handle requests that never wait in order, so that new limits take effect before the reservations sent
@@ -89,8 +106,9 @@ async fn read_requests(
     }
     book.abandon(worker);
     shared.workers.fetch_sub(1, Ordering::Relaxed);
-    while waiting.join_next().await.is_some() {}
+    waiting.shutdown().await;
     book.permits().abandon(worker);
+    book.slot_table().abandon(worker);
 }
 
 async fn write(mut writer: OwnedWriteHalf, mut replies: mpsc::Receiver<Numbered<Reply>>) {

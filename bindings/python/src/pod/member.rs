@@ -12,7 +12,9 @@ use quotum::ledger::LimitId;
 
 use super::direct::{Call, End, Limits, Target};
 use super::message::{Reply, WorkerRequest};
+use super::metered::Estimate;
 use super::scratch::Server;
+use super::slots::{Lease, SlotTarget};
 use super::{Failure, Role, Shared, fleet_identity};
 use crate::denied::denied;
 use crate::process::lock;
@@ -114,10 +116,28 @@ impl Member {
     }
 
     pub(crate) async fn reserve(self: Arc<Self>, call: Call) -> PyResult<Remote> {
+        self.remote(call).await.map(|(remote, _)| remote)
+    }
+
+    /// Reserves for a request of a client from `Limiter.wrap`. Also returns its slot, if the deployment has slots.
+    pub(crate) async fn meter(self: Arc<Self>, estimate: Estimate) -> PyResult<(Remote, Option<Lease>)> {
+        let target = SlotTarget::Deployment(estimate.deployment.clone());
+        let (remote, slot) = self.remote(Call::Meter(estimate)).await?;
+        let lease = slot.map(|id| Lease::new(&remote.member.shared, id, target));
+        Ok((remote, lease))
+    }
+
+    async fn remote(self: Arc<Self>, call: Call) -> PyResult<(Remote, Option<u64>)> {
         match self.shared.request(WorkerRequest::Direct(call)).await {
-            Reply::Reserved { id, waited, until } => Ok(Remote { member: self, id, waited, until, end: End::Refund }),
+            Reply::Reserved { id, waited, until, slot } => {
+                Ok((Remote { member: self, id, waited, until, end: End::Refund }, slot))
+            }
             other => Err(not_reserved(other)),
         }
+    }
+
+    pub(crate) async fn slot(&self, target: SlotTarget, wait: Option<Duration>) -> Result<Lease, Box<Reply>> {
+        self.shared.slot(target, wait).await
     }
 
     pub(crate) async fn standings(self: Arc<Self>, target: Target) -> PyResult<Vec<Standing>> {

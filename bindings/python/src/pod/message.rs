@@ -11,7 +11,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::direct::{Call, End};
+use super::slots::SlotTarget;
 use crate::quota::{Amount, Standing, USD};
+
+/// The unit of a limit on requests in flight, as rejections report it.
+const PARALLEL_REQUESTS: &str = "parallel_requests";
 
 /// A deployment and its limits, as configured in LiteLLM.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -31,6 +35,9 @@ pub(crate) struct Declared {
     pub(crate) tpd: Option<u64>,
     #[serde(default)]
     pub(crate) rpd: Option<u64>,
+    /// The fleet-wide limit on requests in flight, from whichever setting applies.
+    #[serde(default)]
+    pub(crate) max_parallel_requests: Option<u32>,
     /// When a day begins, in seconds after midnight UTC.
     #[serde(default)]
     pub(crate) day_begins: i32,
@@ -213,6 +220,21 @@ pub(crate) enum WorkerRequest {
         headers: BTreeMap<String, String>,
         refusal: Option<String>,
     },
+    /// Acquires a slot by itself. `wait` overrides how long the request may queue.
+    AcquireSlot {
+        target: SlotTarget,
+        wait: Option<Duration>,
+    },
+    ReleaseSlot {
+        id: u64,
+    },
+    /// Reports a running request whose slot was granted by an earlier owner.
+    ReclaimSlot {
+        id: u64,
+        target: SlotTarget,
+    },
+    /// Withdraws the request with the same sequence number, if it is still waiting. That request gets the only reply.
+    Cancel,
     Metrics,
     Status,
     Ready,
@@ -230,6 +252,11 @@ pub(crate) enum Reply {
         id: u64,
         deployment: String,
         until: f64,
+        /// The id of the request's slot, if the deployment limits requests in flight.
+        slot: Option<u64>,
+    },
+    Slot {
+        id: u64,
     },
     /// Reserved against per-caller limits.
     Paid {
@@ -241,6 +268,8 @@ pub(crate) enum Reply {
         waited: Duration,
         /// The deadline (Unix seconds) for sending the request. Set only for a client from `Limiter.wrap`.
         until: Option<f64>,
+        /// As in `Granted`. Set only for a client from `Limiter.wrap`.
+        slot: Option<u64>,
     },
     Standings(Vec<Standing>),
     Ready(bool),
@@ -260,6 +289,16 @@ impl Reply {
                 Some(WorkerRequest::Settle { id, outcome: Outcome::Unsent })
             }
             Self::Reserved { id, .. } => Some(WorkerRequest::Direct(Call::End { id, end: End::Refund })),
+            _ => None,
+        }
+    }
+
+    /// Returns the request that releases this reply's slot, if it has one.
+    pub(crate) fn release_request(&self) -> Option<WorkerRequest> {
+        match *self {
+            Self::Granted { slot: Some(id), .. } | Self::Reserved { slot: Some(id), .. } | Self::Slot { id } => {
+                Some(WorkerRequest::ReleaseSlot { id })
+            }
             _ => None,
         }
     }
@@ -312,6 +351,28 @@ impl Refusal {
             limit: denied.standing().budget.to_string(),
             unit: USD.to_owned(),
             remaining: denied.standing().remaining().into(),
+        }
+    }
+
+    /// A rejection by a limit on requests in flight. It does not identify a caller.
+    pub(crate) fn of_slot(target: &SlotTarget, denied: &quotum::SlotDenied) -> Self {
+        let (deployment, subject) = match target {
+            SlotTarget::Deployment(id) => (id.clone(), format!("deployment {id:?}")),
+            SlotTarget::Caller { each, .. } => (format!("each {each}"), format!("each {each}")),
+        };
+        let reason = match denied.reason {
+            quotum::SlotReason::Full => "exhausted",
+            quotum::SlotReason::QueueFull => "queue_full",
+            _ => "unreachable",
+        };
+        Self {
+            deployment,
+            message: format!("{subject}: {denied}"),
+            reason: reason.to_owned(),
+            retry_after: Some(denied.retry_after().as_secs_f64()),
+            limit: format!("{PARALLEL_REQUESTS}={}", denied.limit),
+            unit: PARALLEL_REQUESTS.to_owned(),
+            remaining: Amount::Count(0),
         }
     }
 

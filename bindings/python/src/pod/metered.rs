@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use quotum::Limiter;
 use quotum::layer::parts::{Counting, Profile};
 use quotum::layer::{Metering, Observer, Reserve, Tokenizer};
 use quotum::pod::deployment::{Deployment, Settings};
 use quotum::pod::selector::Selector;
+use quotum::{Limiter, Slot};
 use serde::{Deserialize, Serialize};
 
 use super::book::refusal;
@@ -35,7 +35,8 @@ type Variants = Vec<(Metering, Arc<Deployment>)>;
 pub(crate) struct Deployments(Mutex<BTreeMap<String, Variants>>);
 
 impl Deployments {
-    /// Reserves for a request. Also returns the Unix time after which it must be reserved again before it is sent.
+    /// Reserves for a request. Also returns the Unix time after which it must be reserved again before it is sent,
+    /// and its slot if the deployment limits requests in flight.
     ///
     /// # Errors
     /// The reply to a request that is not admitted.
@@ -44,7 +45,7 @@ impl Deployments {
         limiter: &Limiter,
         estimate: Estimate,
         observer: Arc<dyn Observer>,
-    ) -> Result<(Held, f64), Box<Reply>> {
+    ) -> Result<(Held, f64, Option<Slot>), Box<Reply>> {
         let Estimate { deployment: id, reserve, tokenizer, request } = estimate;
         let metering = Metering { reserve, tokenizer, ..Metering::default() };
         let deployment = self.find(limiter, &id, metering).map_err(Reply::Wrong)?;
@@ -53,7 +54,7 @@ impl Deployments {
         let Some(granted) = selector.next().await else { return Err(refusal(selector.rejection()).into()) };
         let asked = ReservationContext::new(&granted, &request);
         let until = asked.until(granted.permit.reserved_at());
-        Ok((Held::Request(Box::new(asked.charge(granted.permit, &observer))), until))
+        Ok((Held::Request(Box::new(asked.charge(granted.permit, &observer))), until, granted.slot))
     }
 
     fn find(&self, limiter: &Limiter, id: &str, metering: Metering) -> Result<Arc<Deployment>, String> {

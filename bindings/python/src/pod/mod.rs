@@ -20,7 +20,9 @@ mod message;
 pub(crate) mod metered;
 mod python;
 mod scratch;
+pub(crate) mod slots;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net as std_unix;
@@ -49,6 +51,7 @@ use self::direct::{Call, Limits, Target};
 use self::link::Link;
 use self::message::{Declared, WorkerRequest};
 use self::scratch::{Scratch, Server};
+use self::slots::{DRAIN_TIMEOUT, ROUND_TRIP, SlotTarget};
 use crate::background;
 use crate::process::lock;
 use crate::settings::{self, Settings};
@@ -100,6 +103,8 @@ struct Shared {
     declared: Mutex<Vec<Declared>>,
     /// The limits of a Python `Limiter`. If set, `declared` (LiteLLM's deployments) stays empty.
     direct: Option<Mutex<Limits>>,
+    /// The slots that this worker holds, by id.
+    leases: Mutex<BTreeMap<u64, SlotTarget>>,
     settings: Settings,
     /// A hash of the settings that identify the pod on this machine. Workers with the same value share one limiter.
     identity: u64,
@@ -134,6 +139,7 @@ impl Shared {
             role: watch::Sender::new(Role::Disconnected("the worker is still starting".into())),
             declared: Mutex::default(),
             direct: direct.map(Mutex::new),
+            leases: Mutex::default(),
             settings,
             identity: LimitId::of(identity).bits(),
             cluster: Mutex::default(),
@@ -162,6 +168,8 @@ impl Shared {
     /// Starts to leave the pod. The future returns whether the other pods acknowledged that in time.
     fn leave(&self, within: Duration) -> impl Future<Output = bool> + use<> {
         self.request_stop(within);
+        let drains = matches!(self.role(), Role::Owner(book) if !book.slot_table().of_guests().is_empty());
+        let within = within.saturating_add(if drains { DRAIN_TIMEOUT } else { Duration::ZERO });
         let mut left = self.left.subscribe();
         async move {
             let left = timeout(within.saturating_add(OWNER_TIMEOUT), left.wait_for(Option::is_some)).await;
@@ -220,6 +228,9 @@ impl Shared {
 
     /// Returns the reply timeout for a request, allowing for a wait at each candidate deployment.
     fn reply_timeout(&self, ask: &WorkerRequest) -> Duration {
+        if let WorkerRequest::AcquireSlot { wait: Some(wait), .. } = ask {
+            return REPLY_TIMEOUT.saturating_add(*wait);
+        }
         if let Some(limits) = &self.direct {
             return REPLY_TIMEOUT.saturating_add(lock(limits).longest_wait());
         }
@@ -227,7 +238,9 @@ impl Shared {
         let declared = self.declared.lock().unwrap_or_else(PoisonError::into_inner);
         let waits = declared.iter().map(|one| one.burst_wait);
         let longest = if request.waits { waits.max().unwrap_or_default() } else { Duration::ZERO };
-        let fetches = STEP_WAIT * request.levels.iter().flatten().count() as u32;
+        let has_slots = declared.iter().any(|one| one.max_parallel_requests.is_some());
+        let step = if has_slots { STEP_WAIT + ROUND_TRIP } else { STEP_WAIT };
+        let fetches = step * request.levels.iter().flatten().count() as u32;
         (REPLY_TIMEOUT + fetches).saturating_add(longest)
     }
 
@@ -245,6 +258,14 @@ impl Shared {
 
     /// Handles a worker's request in the owner, the one worker process that runs the pod's limiter.
     async fn handle_request(self: &Arc<Self>, book: &Arc<Book>, ask: WorkerRequest, worker: u64) -> Reply {
+        let slots = book.slot_table();
+        let needs_slot = || match &ask {
+            WorkerRequest::Reserve(_) | WorkerRequest::Direct(Call::Meter(_)) => {
+                !book.limiter().slot_limits().is_empty()
+            }
+            other => matches!(other, WorkerRequest::AcquireSlot { .. }),
+        };
+        slots.opened(needs_slot).await;
         match ask {
             WorkerRequest::Reserve(request) => book.reserve(request, worker).await,
             WorkerRequest::Pay { request, payers } => book.reserve_for_callers(request, payers, worker).await,
@@ -265,6 +286,22 @@ impl Shared {
                 Ok(()) => Reply::Done,
                 Err(why) => Reply::Wrong(why),
             },
+            WorkerRequest::AcquireSlot { target, wait } => {
+                match target.acquire(&book.limiter(), &slots.callers, wait).await {
+                    Ok(slot) => Reply::Slot { id: slots.hold(slot, worker) },
+                    Err(reply) => *reply,
+                }
+            }
+            WorkerRequest::ReleaseSlot { id } => {
+                slots.release(id);
+                Reply::Done
+            }
+            WorkerRequest::ReclaimSlot { id, target } => {
+                slots.reclaim(&book.limiter(), id, &target, worker);
+                Reply::Done
+            }
+            // The listener handles it.
+            WorkerRequest::Cancel => Reply::Done,
             WorkerRequest::Metrics => Reply::Text(Owner::new(self, book).metrics()),
             WorkerRequest::Status => Reply::Text(Owner::new(self, book).status()),
             WorkerRequest::Ready => Reply::Ready(book.limiter().status().ready),
@@ -278,7 +315,7 @@ impl Shared {
                 }
             }
             WorkerRequest::Direct(Call::Meter(estimate)) => {
-                book.permits().meter(book.limiter(), estimate, self.telemetry.clone(), worker).await
+                book.permits().meter(book.limiter(), estimate, self.telemetry.clone(), slots, worker).await
             }
             WorkerRequest::Direct(Call::End { id, end }) => {
                 book.permits().end(id, end);
@@ -297,7 +334,7 @@ impl Shared {
     }
 
     fn set_role(&self, seat: Role) {
-        self.role.send_replace(seat);
+        self.switch_owner(seat);
         self.report_first(Ok(()));
     }
 
@@ -402,7 +439,21 @@ impl Shared {
                 }
             })?;
         }
-        self.until_stopped(self.serve(&listener, &book)).await;
+        if history.was_guest {
+            book.slot_table().expect_reclaims();
+        }
+        let stopped = async {
+            self.until_stopped(std::future::pending::<()>()).await;
+            // Without peers, no slot is granted until the next owner has the other workers' slots back.
+            if self.cluster().is_some() {
+                book.slot_table().drain().await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = stopped => {}
+            () = self.serve(&listener, &book) => {}
+        }
         let cluster = lock(&self.cluster).take();
         let within = self.stop.borrow().unwrap_or_default();
         let in_time = match cluster {

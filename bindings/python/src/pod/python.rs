@@ -3,7 +3,6 @@
 //! Invariant: a decision that needs no waiting is made immediately on the calling thread.
 
 use std::collections::BTreeMap;
-use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -13,17 +12,22 @@ use pyo3::prelude::*;
 use pyo3::types::{PyInt, PyTuple};
 use quotum::layer::parts::Prompts;
 use quotum::layer::{
-    AnthropicMessages, Dialect, OpenAiChat, OpenAiCompletions, OpenAiEmbeddings, OpenAiResponses, ReadUsage, Report,
-    Tokenizer,
+    AnthropicMessages, Dialect, OpenAiChat, OpenAiCompletions, OpenAiEmbeddings, OpenAiResponses, Other, ReadUsage,
+    Report, Tokenizer,
 };
+use quotum::pod::environment;
+use quotum::pod::terms::{PARALLEL_ADVICE, ParallelLimit, max_parallel_requests};
+use serde_json::Value;
 
 use super::book::Book;
 use super::message::{self, Outcome, Payer, Reply, Request, WorkerRequest};
+use super::slots::{Lease, SlotTarget};
 use super::{LEFT, Role, Shared, fleet_identity};
-use crate::background;
+use crate::background::{self, Pending};
 use crate::denied::denied;
 use crate::process::lock;
 use crate::settings::{self, JoinArguments, Settings};
+use crate::slot::{AnySlot, HeldSlot};
 
 /// This worker's handle to its pod's limiter.
 #[pyclass(name = "Pod", module = "quotum", frozen)]
@@ -32,6 +36,9 @@ pub(crate) struct Pod {
     shared: Arc<Shared>,
     /// The id of the process in which the background task was started, to detect use after a fork.
     started: Mutex<Option<u32>>,
+    /// Whether LiteLLM's own `max_parallel_requests` applies to the whole fleet.
+    #[pyo3(get)]
+    shares_parallel: bool,
 }
 
 #[pymethods]
@@ -41,7 +48,46 @@ impl Pod {
     fn new() -> PyResult<Self> {
         let settings = Settings::read(&JoinArguments::default()).map_err(PyValueError::new_err)?;
         let identity = fleet_identity(&settings.config);
-        Ok(Self { shared: Shared::new(settings, &identity, None), started: Mutex::default() })
+        let shares_parallel =
+            quotum::pod::settings::parallel(&environment).map_err(|error| PyValueError::new_err(error.to_string()))?;
+        Ok(Self { shared: Shared::new(settings, &identity, None), started: Mutex::default(), shares_parallel })
+    }
+
+    /// Chooses a deployment's limit on requests in flight from a JSON list of three values: those of
+    /// `model_info.quotum`, `litellm_params` and the router. Returns the fleet-wide limit, and a warning if LiteLLM's
+    /// value stays per process.
+    fn parallel_limit(&self, values: &str) -> PyResult<(Option<u32>, Option<String>)> {
+        let [own, params, default]: [Value; 3] =
+            serde_json::from_str(values).map_err(|error| PyValueError::new_err(error.to_string()))?;
+        let own = (!own.is_null()).then(|| max_parallel_requests(&own)).transpose();
+        let own = own.map_err(|problem| PyValueError::new_err(format!("max_parallel_requests: {problem}")))?;
+        match ParallelLimit::choose(own, &params, &default, self.shares_parallel) {
+            Ok(ParallelLimit::PerProcess(setting)) => Ok((
+                None,
+                Some(format!("LiteLLM counts {} separately in each process. {PARALLEL_ADVICE}", setting.field())),
+            )),
+            Ok(limit) => Ok((limit.enforced(), None)),
+            Err((setting, problem)) => Err(PyValueError::new_err(format!("{}: {problem}", setting.field()))),
+        }
+    }
+
+    /// Returns an awaitable of a slot of one caller, or raises `Denied`. A higher `limit` than the maximum is lowered.
+    fn caller_slot<'py>(
+        &self,
+        py: Python<'py>,
+        each: String,
+        values: Vec<String>,
+        limit: u64,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let limit = limit.min(quotum::MAX_PARALLEL_REQUESTS.into()) as u32;
+        let shared = self.shared.clone();
+        decide(
+            py,
+            Box::pin(async move {
+                let lease = shared.slot(SlotTarget::Caller { each, limit, values }, None).await;
+                lease.map(|lease| HeldSlot::from(AnySlot::Pod(lease))).map_err(|reply| super::not_reserved(*reply))
+            }),
+        )
     }
 
     /// Sets the deployments and their limits, given as a JSON list. The first call also starts the pod's limiter, or
@@ -88,7 +134,8 @@ impl Pod {
     }
 
     /// Reserves at the first of these deployments that has capacity. Returns an awaitable of `(id, deployment, until)`,
-    /// or raises `Denied`. A request that is not sent by `until` (Unix time) must be reserved again.
+    /// or raises `Denied`. A request that is not sent by `until` (Unix time) must be reserved again. If the deployment
+    /// limits requests in flight, the tuple has the request's slot as a fourth item.
     ///
     /// `priority` is the caller's class, and `caller` identifies it within that class. With `waits`, the request queues
     /// for refunds from in-flight requests if no deployment has capacity.
@@ -252,19 +299,14 @@ impl Pod {
         let shared = self.shared.clone();
         let dialect = dialect(api);
         let body = bytes::Bytes::copy_from_slice(body.as_bytes());
-        let mut pending: Pin<Box<dyn Future<Output = PyResult<ReplyValue>> + Send>> = Box::pin(async move {
+        let pending: Pending<ReplyValue> = Box::pin(async move {
             let reply = match request(levels, &dialect, body, shared.tokenizers()).await {
                 Ok(request) => shared.request(ask(request)).await,
                 Err(why) => Reply::Wrong(why),
             };
             reply_value(&shared, reply)
         });
-        let runtime = background::runtime()?;
-        let _entered = runtime.enter();
-        match pending.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready(reply_value) => background::ready(py, reply_value),
-            Poll::Pending => background::awaitable(py, pending),
-        }
+        decide(py, pending)
     }
 
     fn settle(&self, id: u64, outcome: Outcome) {
@@ -280,6 +322,19 @@ impl Pod {
                 "unexpected reply from the worker that runs this pod's limiter: {other:?}"
             ))),
         }
+    }
+}
+
+/// Returns an asyncio future for a decision, which is already complete unless the decision has to wait.
+fn decide<T>(py: Python<'_>, mut pending: Pending<T>) -> PyResult<Bound<'_, PyAny>>
+where
+    T: for<'a> IntoPyObject<'a> + Send + 'static,
+{
+    let runtime = background::runtime()?;
+    let _entered = runtime.enter();
+    match pending.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(value) => background::ready(py, value),
+        Poll::Pending => background::awaitable(py, pending),
     }
 }
 
@@ -308,6 +363,7 @@ struct Granted {
     id: u64,
     deployment: String,
     until: f64,
+    slot: Option<Lease>,
 }
 
 impl Drop for Granted {
@@ -324,7 +380,11 @@ impl<'py> IntoPyObject<'py> for Granted {
     type Error = PyErr;
 
     fn into_pyobject(mut self, py: Python<'py>) -> PyResult<Bound<'py, PyTuple>> {
-        let object = (self.id, self.deployment.as_str(), self.until).into_pyobject(py)?;
+        let (id, deployment, until) = (self.id, self.deployment.as_str(), self.until);
+        let object = match self.slot.take() {
+            Some(lease) => (id, deployment, until, HeldSlot::from(AnySlot::Pod(lease))).into_pyobject(py)?,
+            None => (id, deployment, until).into_pyobject(py)?,
+        };
         self.id = 0;
         Ok(object)
     }
@@ -347,11 +407,13 @@ impl<'py> IntoPyObject<'py> for Paid {
 
 fn reply_value(shared: &Arc<Shared>, reply: Reply) -> PyResult<ReplyValue> {
     match reply {
-        Reply::Granted { id, deployment, until } => {
-            Ok(ReplyValue::Granted(Granted { shared: shared.clone(), id, deployment, until }))
+        Reply::Granted { id, deployment, until, slot } => {
+            let slot = slot.map(|id| Lease::new(shared, id, SlotTarget::Deployment(deployment.clone())));
+            Ok(ReplyValue::Granted(Granted { shared: shared.clone(), id, deployment, until, slot }))
         }
         Reply::Paid { id } => {
-            let granted = Granted { shared: shared.clone(), id, deployment: String::new(), until: f64::MAX };
+            let granted =
+                Granted { shared: shared.clone(), id, deployment: String::new(), until: f64::MAX, slot: None };
             Ok(ReplyValue::Paid(Paid(granted)))
         }
         Reply::Room(room) => Ok(ReplyValue::Room(room)),
@@ -369,6 +431,8 @@ fn dialect(api: &str) -> Arc<dyn Dialect> {
         "embeddings" => Arc::new(OpenAiEmbeddings),
         "responses" => Arc::new(OpenAiResponses),
         "messages" => Arc::new(AnthropicMessages),
+        // Like a request that only counts tokens, it needs neither tokens nor a slot.
+        "no model" => Arc::new(Other::new("/responses/input_tokens", "application/json")),
         _ => Arc::new(OpenAiChat),
     }
 }

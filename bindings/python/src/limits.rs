@@ -1,0 +1,87 @@
+//! Parser for the limits that Python passes for a deployment or a kind of caller.
+
+use std::time::Duration;
+
+use pyo3::exceptions::{PyTypeError, PyValueError};
+use pyo3::prelude::*;
+use pyo3::types::{PyBool, PyDict, PyString};
+use quotum::ledger::{WindowKind, WindowLength, Zone};
+use quotum::{MAX_PARALLEL_REQUESTS, Unit};
+
+use crate::quota::{Limit, Quota};
+
+/// LiteLLM's names of limits, all of them per minute.
+pub(crate) const LIMITS: [(&str, Unit); 4] =
+    [("tpm", Unit::Tokens), ("rpm", Unit::Requests), ("itpm", Unit::InputTokens), ("otpm", Unit::OutputTokens)];
+
+/// The names of limits per calendar day.
+const DAILY_LIMITS: [(&str, Unit); 2] = [("tpd", Unit::Tokens), ("rpd", Unit::Requests)];
+
+const PARALLEL: &str = "max_parallel_requests";
+
+#[derive(Debug, Default)]
+pub(crate) struct Parsed {
+    pub(crate) quotas: Vec<Quota>,
+    pub(crate) max_parallel_requests: Option<u32>,
+}
+
+/// Parses a dict of limits, a `Quota`, or an iterable of both. `id` names their owner in errors.
+pub(crate) fn parse(id: &str, value: &Bound<'_, PyAny>) -> PyResult<Parsed> {
+    if value.is_instance_of::<PyString>() {
+        return Err(PyTypeError::new_err(format!(
+            "the limits of {id:?} must not be a string. Use a dict such as {{\"tpm\": 100_000}}"
+        )));
+    }
+    let mut parsed = Parsed::default();
+    if value.is_instance_of::<PyDict>() || value.is_instance_of::<Quota>() {
+        parsed.add(id, value)?;
+    } else {
+        value.try_iter()?.try_for_each(|item| parsed.add(id, &item?))?;
+    }
+    Ok(parsed)
+}
+
+impl Parsed {
+    fn add(&mut self, id: &str, item: &Bound<'_, PyAny>) -> PyResult<()> {
+        let Ok(limits) = item.cast::<PyDict>() else {
+            self.quotas.push(*item.cast::<Quota>().map_err(PyErr::from)?.get());
+            return Ok(());
+        };
+        for (name, amount) in limits {
+            let name: String = name.extract()?;
+            if name != PARALLEL {
+                self.quotas.push(quota(id, &name, &amount)?);
+            } else if self.max_parallel_requests.replace(slots(id, &amount)?).is_some() {
+                return Err(PyValueError::new_err(format!("{PARALLEL} of {id:?} is set twice. Remove one value")));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn slots(id: &str, amount: &Bound<'_, PyAny>) -> PyResult<u32> {
+    let limit = amount.extract().ok().filter(|_| !amount.is_instance_of::<PyBool>());
+    limit.filter(|limit| (1..=MAX_PARALLEL_REQUESTS).contains(limit)).ok_or_else(|| {
+        PyValueError::new_err(format!(
+            "{PARALLEL} of {id:?} is {amount:?}. Use an int from 1 to {MAX_PARALLEL_REQUESTS}, or omit it for no limit"
+        ))
+    })
+}
+
+fn quota(id: &str, name: &str, amount: &Bound<'_, PyAny>) -> PyResult<Quota> {
+    let (_, unit) = LIMITS.into_iter().chain(DAILY_LIMITS).find(|(limit, _)| *limit == name).ok_or_else(|| {
+        PyValueError::new_err(format!(
+            "{name:?} of {id:?} is not a limit. Use tpm, rpm, itpm, otpm, tpd, rpd, {PARALLEL}, or a list of Quota \
+             objects"
+        ))
+    })?;
+    let quota = if DAILY_LIMITS.iter().any(|(limit, _)| *limit == name) {
+        // As in LiteLLM, the whole daily quota is available from the start of the day.
+        let quota = quotum::Quota::new(unit, amount.extract()?, WindowLength::DAY.duration());
+        quota.and_then(|quota| quota.at_once().of_kind(WindowKind::Day { zone: Zone::UTC }))
+    } else {
+        quotum::Quota::new(unit, amount.extract()?, Duration::from_secs(60))
+    };
+    let quota = quota.map_err(|error| PyValueError::new_err(format!("{name} of {id:?}: {error}")))?;
+    Ok(Quota(Limit::Count(quota)))
+}
