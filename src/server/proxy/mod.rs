@@ -190,24 +190,27 @@ impl Proxy {
     }
 
     /// Handles one request in the given API dialect, returning the upstream's response or a rejection.
-    async fn handle(
+    fn handle(
         self: Arc<Self>,
         dialect: Arc<dyn Dialect>,
         from: Option<IpAddr>,
         request: Request,
-    ) -> Response<Body> {
+    ) -> impl Future<Output = Response<Body>> {
+        // Split outside the future, which would otherwise store the request twice.
         let (parts, mut body) = request.into_parts();
         let head = Head { tenant: self.tenant(&parts.headers, from), parts, from };
-        let ticket = self.body_reader.ticket(head.tenant);
-        let refusal = tokio::select! {
-            biased;
-            served = self.serve(&dialect, &head, &ticket, &mut body) => match served {
-                Ok(response) => return response,
-                Err(refusal) => refusal,
-            },
-            refusal = ticket.evicted() => refusal,
-        };
-        self.body_reader.reject(&head.parts, body, refusal, dialect.family()).await
+        async move {
+            let ticket = self.body_reader.ticket(head.tenant);
+            let refusal = tokio::select! {
+                biased;
+                served = self.serve(&dialect, &head, &ticket, &mut body) => match served {
+                    Ok(response) => return response,
+                    Err(refusal) => refusal,
+                },
+                refusal = ticket.evicted() => refusal,
+            };
+            self.body_reader.reject(&head.parts, body, refusal, dialect.family()).await
+        }
     }
 
     /// Returns the tenant whose share of memory and upload slots a request uses.
