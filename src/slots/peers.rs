@@ -111,6 +111,8 @@ pub(super) struct Taken {
     pub(super) held: u64,
     /// The part of `held` that live peers hold as spares. They release them when they see a ticket that does not fit.
     pub(super) spares: u64,
+    /// The part of `held` that is only the share of a peer that may be back in a moment.
+    pub(super) doubtful: u64,
 }
 
 #[derive(Debug, Default)]
@@ -161,7 +163,9 @@ impl Peers {
             let holding = peer.holdings.get(&key).filter(|_| peer.state.is_remembered()).copied().unwrap_or_default();
             if peer.state.is_silent() {
                 let order = order.get_or_insert_with(|| self.order(key, now.unix_ms() / TURN_MS));
-                taken.held += u64::from(holding.held.max(share(order, *id, limit)));
+                let unused = u64::from(share(order, *id, limit).saturating_sub(holding.held));
+                taken.held += u64::from(holding.held) + unused;
+                taken.doubtful += if peer.state.is_remembered() { unused } else { 0 };
             } else {
                 taken.held += u64::from(holding.held);
                 taken.spares += u64::from(holding.held.saturating_sub(holding.running));

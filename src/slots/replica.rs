@@ -196,7 +196,7 @@ impl Replica {
             figures.running += running;
             figures.waiting += u64::from(semaphore.waiting);
             figures.fleet_waiting += semaphore.queued_requests().max(semaphore.waiting as usize) as u64;
-            let Taken { held, spares } = self.peers.taken(*key, semaphore.limit, self.clock.steady_at(now));
+            let Taken { held, spares, .. } = self.peers.taken(*key, semaphore.limit, self.clock.steady_at(now));
             figures.uncovered += (held - spares + running).saturating_sub(semaphore.limit.into()).min(running);
         }
         let peers = self.peers.all.values().filter(|peer| peer.state.is_remembered());
@@ -278,7 +278,7 @@ impl Replica {
     /// Returns why a request that was not started is rejected.
     fn rejection(&self, key: Key) -> Rejection {
         let is_full = self.semaphores.get(&key).is_some_and(|semaphore| {
-            let Taken { held, spares } = self.peers.taken(key, semaphore.limit, self.now);
+            let Taken { held, spares, .. } = self.peers.taken(key, semaphore.limit, self.now);
             held - spares + u64::from(semaphore.own.running) >= semaphore.limit.into()
                 || semaphore.free(held - spares).is_none()
         });
@@ -378,7 +378,8 @@ impl Replica {
             }
         }
         // Reject one at a time, because the removal of a ticket for spares can make room for the next one.
-        let is_certain = taken.spares == 0 && !semaphore.has_spare_tickets_of_peers();
+        let may_return = taken.doubtful > 0 && semaphore.free(taken.held - taken.doubtful).is_some();
+        let is_certain = taken.spares == 0 && !semaphore.has_spare_tickets_of_peers() && !may_return;
         let unfit = semaphore.expired.range(last_fitting.saturating_add(1)..).next();
         let unfit = unfit.filter(|(_, awaited)| **awaited <= seen && is_certain);
         decided.extend(unfit.map(|(ticket, _)| (*ticket, Err(Rejection::Full))));

@@ -214,6 +214,19 @@ fn request_is_not_rejected_because_another_is_counted_on_two_replicas() {
 }
 
 #[test]
+fn brief_outage_delays_a_request_but_does_not_reject_it() {
+    for stalled in 1..3 {
+        let mut fleet = Fleet::new(3, 1);
+        fleet.isolate(stalled);
+        (1..=20).for_each(|caller| _ = fleet.acquire(0, Key { caller, ..ALICE }, 1, NO_QUEUE));
+        fleet.run(25);
+        fleet.cut.clear();
+        fleet.run(1);
+        assert_eq!(fleet.started().len(), 20);
+    }
+}
+
+#[test]
 fn request_without_a_spare_costs_three_messages_per_peer() {
     let mut fleet = Fleet::new(10, 1);
     fleet.acquire(0, ALICE, 1, NO_QUEUE);
