@@ -144,8 +144,7 @@ def test_a_running_request_keeps_others_out_until_it_is_cancelled(start, request
             assert rejected.value.headers["x-quotum-limit"] == f"parallel_requests=1;{scope}"
         assert await proxy.serve(KEY, call_type="aget_responses") == [2]
         running.cancel()
-        await asyncio.wait([running])
-        assert proxy.count() == 0
+        await proxy.until("in_flight", 0)
 
     asyncio.run(main(start()))
 
