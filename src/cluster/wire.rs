@@ -27,7 +27,7 @@
 //!            32 digest:8
 //!            33 totals (see totals.rs) | 34 seat, 35 heir (see seat.rs)
 //!            36 class:4 of the request before it | 37 shares (see shares.rs)
-//!            38 limit:8 until | 39 usage (see src/usage/codec.rs) | 40 slots (see src/slots/message.rs)
+//!            38 limit:8 until | 39 usage (see src/usage/codec.rs) | 42 slots (see src/slots/message.rs)
 //! ```
 //!
 //! A row for a quota of 100,000 tokens per minute takes 55 bytes in version 1. In version 2 it takes 39 if it is the
@@ -238,7 +238,8 @@ const TAG_CLASS: u8 = 36;
 const TAG_SHARES: u8 = 37;
 const TAG_PAUSE: u8 = 38;
 const TAG_USAGE: u8 = 39;
-const TAG_SLOTS: u8 = 40;
+/// Tags 40 and 41 stay unused, because tests use them as unknown additions.
+const TAG_SLOTS: u8 = 42;
 
 /// The first version in which usage records (rows) omit fields that the receiver can infer.
 const SHORT_ROWS: u8 = 2;

@@ -1,4 +1,4 @@
-//! The messages about slots, and their encoding. It is the content of wire addition 40 (`cluster/wire.rs`).
+//! The messages about slots, and their encoding. It is the content of wire addition 42 (`cluster/wire.rs`).
 //!
 //! Numbers are little-endian, with the width in bytes after the colon. A reader skips a change of an unknown kind, and
 //! any bytes of a change after the known fields.
