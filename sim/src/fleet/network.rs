@@ -5,7 +5,7 @@
 
 use std::net::SocketAddr;
 
-use quotum::cluster::wire::{OLDEST_WIRE_VERSION, WIRE_VERSION};
+use quotum::cluster::wire::{self, OLDEST_WIRE_VERSION, WIRE_VERSION};
 use quotum::ledger::{Contact, ReplicaId};
 
 use super::budgets::MAX_DELAY;
@@ -135,10 +135,15 @@ impl World {
                 }
                 // Without encryption, a corrupted payload that still decodes would act like a message from a key
                 // holder. Truncate the payload instead, so that the decoder must reject it.
-                Bytes::Open { payload, .. } => {
+                Bytes::Open { payload, version, contact, .. } => {
                     let cut = flip as usize % payload.len().max(1);
                     payload.truncate(cut);
                     payload.push(0xee);
+                    // A message about slots ends with a fixed-width number, which that byte may have completed.
+                    let decoded = wire::decode(*version, contact.from, &payload[1..]);
+                    if decoded.is_ok_and(|messages| messages.last().is_some_and(|last| last.to_slots().is_some())) {
+                        payload.push(0xee);
+                    }
                 }
             }
             let delay = self.delay();
