@@ -29,6 +29,10 @@ use crate::scenario::{Layer, Plan, Promise};
 /// The oldest wire version that can carry usage.
 pub(super) const WIRE_VERSION: u8 = 3;
 
+/// After this many requests, the final ones double their cost when they are admitted. If early rejections had reduced
+/// the cost to 1, spending a large limit would otherwise exhaust the memory.
+const MANY_REQUESTS: usize = 20_000;
+
 /// The name of the limit.
 const NAME: &str = "budget";
 
@@ -216,7 +220,8 @@ impl World {
         self.line(Some(replica), || format!("budget request {number} of caller {}: {result:?}", spend.caller));
         if self.budget.is_probing {
             // Halve the cost after a rejection. Keep trying the last unit, in case a loan was in transit.
-            let cost = if result.is_ok() { spend.cost } else { spend.cost.div_ceil(2) };
+            let factor = if number > MANY_REQUESTS { 2 } else { 1 };
+            let cost = if result.is_ok() { spend.cost * factor } else { spend.cost.div_ceil(2) };
             let pause = if result.is_err() && spend.cost == 1 { PROBE / 3 } else { 0 };
             self.after(pause, Step::Request(Spend { cost, used: cost, ..spend }));
         }
