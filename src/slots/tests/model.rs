@@ -110,7 +110,7 @@ fn rule_holds_for_two_replicas() {
 }
 
 #[test]
-#[ignore = "takes a minute in a release build"]
+#[ignore = "too slow for a debug build"]
 fn rule_holds_in_long_runs() {
     assert!(check(3) > 500_000);
 }
