@@ -103,7 +103,7 @@ pub(super) struct CallerSlotLimit {
     pub(super) limit: u32,
 }
 
-/// What the status needs to know about a limit on requests in flight.
+/// The configured size and rejection count of a limit on requests in flight, for the status.
 #[derive(Default)]
 pub(super) struct SlotRecord {
     /// The number of slots of a deployment.

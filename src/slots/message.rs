@@ -25,7 +25,7 @@ pub(crate) struct Key {
     pub(crate) caller: u64,
 }
 
-/// What a ticket asks for.
+/// The slots that a ticket requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Entry {
     pub(super) count: u32,

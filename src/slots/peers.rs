@@ -1,4 +1,4 @@
-//! What a replica knows about its peers, and how many slots it must leave to them.
+//! The state of each peer, and the number of slots that a replica must leave to its peers.
 //!
 //! A *live* peer sees every ticket, and counts with the slots that it holds. Any other peer may be running requests
 //! that this replica cannot see, so it counts with at least its *share* of the limit.
