@@ -16,6 +16,7 @@ mod state;
 mod storm;
 pub(crate) mod studies;
 mod tenants;
+mod waste;
 
 use std::time::Duration;
 
@@ -46,6 +47,7 @@ pub(crate) fn scenarios() -> impl Iterator<Item = &'static Scenario> {
         .chain(budgets::SCENARIOS)
         .chain(in_flight::SCENARIOS)
         .chain(classes::SCENARIOS)
+        .chain(waste::SCENARIOS)
         .chain(changes::SCENARIOS)
         .chain(state::SCENARIOS)
         .chain(kubernetes::SCENARIOS)
@@ -385,6 +387,7 @@ fn base_plan(seed: u64, rng: &mut Rng, slots: usize, window_s: u64) -> Plan {
             retries: 0.0,
             impatient: 0.0,
         },
+        traffic: None,
         calm_load: 1.0,
         faults: Vec::new(),
         promise: Promise::Zero,

@@ -38,6 +38,8 @@ mod runner;
 mod scenario;
 mod tenants;
 mod trace;
+mod traffic;
+mod waste;
 mod workload;
 
 pub use self::cli::main;

@@ -12,10 +12,11 @@ use std::thread;
 use crate::canary::Canary;
 use crate::catalogue::scenarios;
 use crate::entropy;
-use crate::fleet::{Outcome, RunOptions, run};
+use crate::fleet::{Outcome, RunOptions};
 use crate::oracle::Violation;
 use crate::process;
 use crate::scenario::{Layer, Plan, Scenario};
+use crate::waste::run;
 
 /// Returns the scenario with this name.
 pub(crate) fn scenario(name: &str) -> Option<&'static Scenario> {

@@ -15,6 +15,7 @@ use crate::changes::Limits;
 use crate::fault::Scheduled;
 use crate::in_flight::InFlight;
 use crate::tenants::Script;
+use crate::traffic::Traffic;
 use crate::workload::Workload;
 
 /// A named kind of simulation run. `draw` generates one concrete plan for each seed.
@@ -151,6 +152,9 @@ pub(crate) struct Plan {
     pub(crate) drift_ppm: u64,
     pub(crate) network: Network,
     pub(crate) workload: Workload,
+    /// Requests that take the proxy's admission path, if any. They replace all of `workload` but its shape, and the
+    /// fleet must serve as much of them as one pod does.
+    pub(crate) traffic: Option<Traffic>,
     /// The request rate after the faults have stopped, as a multiple of the rate before.
     pub(crate) calm_load: f64,
     pub(crate) faults: Vec<Scheduled>,

@@ -88,6 +88,23 @@ pub(crate) enum End {
 }
 
 impl Request {
+    /// Returns a request of which only the total tokens matter.
+    pub(crate) const fn of_tokens(reserved: u64, used: u64) -> Self {
+        Self {
+            number: 0,
+            at: 0,
+            position: 0.0,
+            prompt: 0,
+            reserved_output: reserved,
+            output: used,
+            hold: 0,
+            transit: 0,
+            end: End::Settled,
+            retries: 0,
+            leaves_after: None,
+        }
+    }
+
     pub(crate) const fn reserved(&self) -> u64 {
         self.prompt + self.reserved_output
     }

@@ -114,6 +114,7 @@ impl World {
                 return;
             }
             for ticket in woken {
+                self.poll_job(replica, ticket);
                 let Some(process) = &mut self.replicas[replica].process else { return };
                 let Some(mut waiting) = process.queued.remove(&ticket) else { continue };
                 match waiting.poll() {

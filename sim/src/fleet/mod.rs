@@ -18,6 +18,7 @@ mod kubernetes;
 mod lifecycle;
 mod limits;
 mod measure;
+mod metered;
 mod network;
 mod pods;
 mod queue;

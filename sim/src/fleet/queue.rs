@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use super::budgets::Step;
 use super::in_flight;
 use super::kubernetes::Action;
+use super::metered;
 use super::network::Datagram;
 use crate::Micros;
 use crate::workload::Request;
@@ -75,6 +76,8 @@ pub(super) enum Event {
     Budget(Box<Step>),
     /// An action of the clients of limits on requests in flight.
     Slots(Box<in_flight::Step>),
+    /// An action of the clients whose requests take the proxy's admission path.
+    Metered(Box<metered::Step>),
     /// An action of the Kubernetes cluster.
     Kubernetes(Action),
     /// One more replica is killed and restarted shortly before the end of the run, to test that its usage is not

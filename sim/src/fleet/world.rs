@@ -16,6 +16,7 @@ use super::events::Boundary;
 use super::in_flight::SlotOracle;
 use super::kubernetes::{Action, Cluster};
 use super::measure::Measure;
+use super::metered::{MeteredClients, Served};
 use super::network::Links;
 use super::pods::Pods;
 use super::queue::{Event, Queue};
@@ -52,6 +53,7 @@ pub(crate) struct Outcome {
     pub(crate) efficiency_of_components: Option<f64>,
     /// The wait times of requests that were admitted after queueing.
     pub(crate) waits: Vec<Micros>,
+    pub(crate) served: Served,
     pub(crate) lines: Vec<Line>,
 }
 
@@ -117,6 +119,7 @@ pub(super) struct World {
     pub(super) pods: Option<Box<Pods>>,
     pub(super) boundary: Boundary,
     pub(super) arrivals: Arrivals,
+    pub(super) metered: MeteredClients,
     pub(super) measure: Option<Measure>,
     pub(super) waits: Vec<Micros>,
     pub(super) weights: Vec<f64>,
@@ -171,6 +174,7 @@ impl World {
             pods: (plan.layer == Layer::Turmoil).then(|| Box::new(Pods::new(&plan, options.canary))),
             boundary: Boundary::new(options.canary),
             arrivals: Arrivals::new(plan.workload.clone(), plan.seed),
+            metered: MeteredClients::default(),
             waits: Vec::new(),
             measure: plan.measure_from.map(|from| Measure::new(&plan, from)),
             weights: zipf_weights(plan.slots + 64),
@@ -214,8 +218,12 @@ impl World {
         }
         self.schedule_budgets();
         self.schedule_slots();
-        let first = self.arrivals.next(1.0);
-        self.queue.push(first.at, Event::Arrival(Box::new(first)));
+        if let Some(traffic) = self.plan.traffic {
+            self.start_metered(&traffic);
+        } else {
+            let first = self.arrivals.next(1.0);
+            self.queue.push(first.at, Event::Arrival(Box::new(first)));
+        }
         self.queue.push(self.check_every(), Event::Check);
     }
 
@@ -238,6 +246,7 @@ impl World {
             Event::Kubernetes(action) => self.run_action(action),
             Event::Budget(step) => self.run_budget_step(*step),
             Event::Slots(step) => self.run_slots_step(*step),
+            Event::Metered(step) => self.run_metered_step(*step),
             Event::Finale => self.kill_last_replica(),
             Event::Check => {
                 self.check();
@@ -278,6 +287,7 @@ impl World {
             efficiency,
             efficiency_of_components,
             waits: self.waits,
+            served: self.metered.served,
             lines: self.trace.into_lines(),
         }
     }
