@@ -19,6 +19,7 @@ use crate::report::{Summary, failure, replay_command};
 use crate::resume::Progress;
 use crate::runner::{in_parallel, run_plan, run_seed, scenario, shrink};
 use crate::scenario::{Layer, Scenario};
+use crate::waste;
 
 /// Runs the command with these arguments.
 pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
@@ -256,7 +257,8 @@ fn sweep_one(scenario: &Scenario, options: &Options, mut summary: Summary) -> Su
 
 /// Reports a failure. The first few are reported in full, and later ones in one line.
 fn report_failure(scenario: &Scenario, seed: u64, violation: &Violation, number: u64, options: &Options) {
-    if number > 3 && options.report.is_none() {
+    // Waste accumulates over a whole run, so the last events of the trace would not explain it.
+    if (number > 3 || violation.invariant == waste::INVARIANT) && options.report.is_none() {
         eprintln!("VIOLATED: {}: {}; {}", violation.invariant, violation.text, replay_command(scenario, seed));
         return;
     }

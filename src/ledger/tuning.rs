@@ -45,3 +45,10 @@ pub(super) const MAX_BURST_AGE_MS: u64 = 20_000;
 /// How long no request may have arrived at a full limit before new requests count as a new burst, and so may wait
 /// longer for refunds. Tuned on a job that sends a burst every minute.
 pub(super) const BURST_RESET_AFTER: Duration = Duration::from_secs(20);
+
+/// Divisor of a replica's share: a used-up limit gets a new burst once more than 25% of it will be refunded. Tuned on
+/// steady chats, and checked on a burst after an overload (`tests/limiter/traffic.rs`).
+pub(super) const NEW_BURST_DIVISOR: u64 = 4;
+
+/// Quota is scarce if it covers fewer than this many requests per replica. Workloads: the simulator's `tight` and `waste`.
+pub(super) const SCARCE_REQUESTS: u64 = 4;

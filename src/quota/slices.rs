@@ -170,14 +170,14 @@ impl Slices {
         if self.step_period(slice, later).start() <= now { later } else { index.min(self.release_steps - 1) }
     }
 
-    /// Returns when `amount` is expected to fit on top of `used`. That is when a later release step, or for a bucket a
-    /// later slice, has added enough.
+    /// Returns when the slices after `slice` have added `missing` to a bucket.
+    pub(crate) fn refilled_at(&self, slice: Window, missing: u64) -> Timestamp {
+        let slices = missing.div_ceil(self.amount).max(1) - 1;
+        slice.end().plus(self.length() * slices.min(MAX_LIFETIME) as u32)
+    }
+
+    /// Returns when `amount` is expected to fit on top of `used`: at a later release step, or else in the next slice.
     pub(crate) fn covered_at(&self, slice: Window, used: u64, amount: u64, now: Timestamp) -> Timestamp {
-        if self.lifetime > 1 {
-            let missing = amount.saturating_sub(self.max_spendable().saturating_sub(used));
-            let slices = missing.div_ceil(self.amount).max(1) - 1;
-            return slice.end().plus(self.length() * slices.min(MAX_LIFETIME) as u32);
-        }
         (1..self.release_steps)
             .map(|index| (self.released(index + 1), self.step_period(slice, index).start()))
             .find(|(vested, start)| *start > now && *vested >= used.saturating_add(amount))

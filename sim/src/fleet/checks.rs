@@ -171,6 +171,12 @@ impl World {
         // because that also happens when one of a token bucket's time slices ends.
         let after = self.transfers_of(replica);
         let given = after.into_iter().filter(|(place, given)| given > before.get(place).unwrap_or(&0));
+        // Unspent quota of a token bucket's ended slices returns to its senders without a request.
+        let now = Timestamp::from_unix_ms(self.replicas[replica].latest_ms);
+        let given = given.filter(|((key, window), _)| {
+            !matches!(key.quota.kind(), WindowKind::Bucket { .. })
+                || key.quota.grid().window_at(window.start()).end() > now
+        });
         let given: BTreeSet<_> = given.map(|((key, window), _)| (key.limit, key.quota.unit(), window)).collect();
         if given.is_empty() {
             return;

@@ -9,12 +9,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
+use quotum::layer::parts::refusal::{self, Refusal};
 use quotum::layer::parts::{Charge, Counted, Prompts};
 use quotum::layer::{Call, Metering, Usage};
 use quotum::pod::choose::BURST_WAIT;
 use quotum::pod::deployment::{Deployment, Settings};
 use quotum::pod::selector::{self, Candidate, Rejection, Selector};
-use quotum::{Denied, Handle, Permit, Unit};
+use quotum::{Handle, Permit, Unit};
 
 use super::queue::Event;
 use super::world::World;
@@ -51,7 +52,7 @@ pub(crate) struct Served {
     pub(crate) largest_request: u64,
 }
 
-type Admission = Pin<Box<dyn Future<Output = Result<Permit<'static>, Denied>>>>;
+type Admission = Pin<Box<dyn Future<Output = Result<Permit<'static>, Refusal>>>>;
 
 /// The clients' state, and each pod's meter.
 #[derive(Default)]
@@ -93,13 +94,13 @@ impl Backend {
         Self(Deployment::new(handle.clone(), settings, None))
     }
 
-    async fn admit(self: Rc<Self>, parsed: (Call, Prompts), class: Option<&str>) -> Result<Permit<'static>, Denied> {
+    async fn admit(self: Rc<Self>, parsed: (Call, Prompts), class: Option<&str>) -> Result<Permit<'static>, Refusal> {
         let (call, prompts) = &parsed;
         let request = selector::Request { call, prompts, class, caller: None, sender: 0, gateway_headers: None };
         let mut selector = Selector::new([[&*self]].into_iter(), request, None).sole_option(true);
         match (selector.next().await, selector.rejection()) {
             (Some(granted), _) => Ok(granted.permit),
-            (_, Some((_, Rejection::Denied(_, _, denied)))) => Err(denied),
+            (_, Some((_, Rejection::Denied(_, claim, denied)))) => Err(refusal::denied(&denied, "model", "sim", claim)),
             _ => unreachable!("only the deployment's limits can reject a request"),
         }
     }
@@ -173,7 +174,7 @@ impl World {
         match admission.as_mut().poll(&mut Context::from_waker(&Waker::from(process.woken.waker(ticket)))) {
             Poll::Pending => _ = self.metered.waiting.insert(ticket, (job, admission)),
             Poll::Ready(Ok(permit)) => self.start_job(&traffic, replica, ticket, &job, permit),
-            Poll::Ready(Err(denied)) => self.retry_job(&traffic, replica, job, &denied),
+            Poll::Ready(Err(refusal)) => self.retry_job(&traffic, replica, job, &refusal),
         }
     }
 
@@ -197,14 +198,15 @@ impl World {
         self.schedule_metered(traffic.duration(job.tokens), Step::End(ticket));
     }
 
-    fn retry_job(&mut self, traffic: &Traffic, replica: usize, mut job: Job, denied: &Denied) {
+    fn retry_job(&mut self, traffic: &Traffic, replica: usize, mut job: Job, refusal: &Refusal) {
         self.oracle.figures.rejected += 1;
         self.reach("refused");
-        self.line(Some(replica), || format!("rejects request {}: {denied}", job.number));
-        match denied.retry_after().filter(|_| job.retries > 0) {
-            Some(retry_after) => {
+        self.line(Some(replica), || format!("rejects request {}: {refusal:?}", job.number));
+        let retry_after_ms = refusal.headers.get("retry-after-ms").and_then(|ms| ms.to_str().ok()?.parse::<u64>().ok());
+        match retry_after_ms.filter(|_| job.retries > 0) {
+            Some(ms) => {
                 let own_delay = traffic.retry_delay.map(|delay| job.rng.between(delay * 3 / 4, delay));
-                let delay = own_delay.unwrap_or(retry_after.as_micros() as Micros) + job.rng.between(500, 5_000);
+                let delay = own_delay.unwrap_or(ms * 1_000) + job.rng.between(500, 5_000);
                 self.schedule_metered(delay, Step::Retry(Job { retries: job.retries - 1, ..job }));
             }
             None => self.continue_worker(traffic, traffic.response_time),

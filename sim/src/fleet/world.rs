@@ -292,8 +292,12 @@ impl World {
         }
     }
 
-    /// Returns the interval between invariant checks. It is longer if the gossip interval is 1 s or more.
+    /// Returns the interval between invariant checks. It is longer in runs of many windows, and if the gossip
+    /// interval is 1 s or more.
     fn check_every(&self) -> Micros {
+        if self.plan.traffic.is_some() {
+            return self.plan.window() / 10;
+        }
         if self.plan.interval.as_millis() < 1_000 { CHECK_EVERY } else { self.plan.interval.as_micros() as Micros }
     }
 

@@ -87,6 +87,8 @@ pub(crate) struct KeyState {
     pub(crate) class_windows: Option<Box<ClassWindows>>,
     /// Totals over all windows that have closed.
     pub(crate) closed: Counters,
+    /// What the fleet reserved and refunded in closed windows, with exponentially less weight on older ones.
+    settled: [f32; 2],
 }
 
 impl KeyState {
@@ -114,6 +116,7 @@ impl KeyState {
             held_back: None,
             class_windows: None,
             closed: Counters::default(),
+            settled: [0.0; 2],
         }
     }
 
@@ -272,10 +275,18 @@ impl KeyState {
         }
     }
 
-    /// Records a queued or rejected request as demand of its class in the current window.
-    pub(crate) fn record_unmet_request(&mut self, class: ClassNo, claim: &Claim, is_rejected: bool, now: Timestamp) {
+    /// Records a queued or rejected request as demand of its class in the current window. `is_short` is whether the
+    /// whole fleet has little left for the class.
+    pub(crate) fn record_unmet_request(
+        &mut self,
+        class: ClassNo,
+        claim: &Claim,
+        is_rejected: bool,
+        is_short: bool,
+        now: Timestamp,
+    ) {
         let amount = self.claimed(claim);
-        let is_short = amount <= self.typical.saturating_mul(OVERSIZE_FACTOR);
+        let is_short = is_short && amount <= self.typical.saturating_mul(OVERSIZE_FACTOR);
         if let Some(class_shares) = self.class_shares_mut(self.window_at(now).number()) {
             class_shares.record_demand(class, if is_rejected { amount } else { 0 }, is_short, now);
         }
@@ -294,10 +305,19 @@ impl KeyState {
         if let Some(class_windows) = &mut self.class_windows {
             class_windows.close(account.window.number());
         }
+        let own = account.usage(&self.ring);
+        let rows = account.peers.values().map(|row| [row.reserved, row.refunded]).chain([[own.reserved, own.refunded]]);
+        let earlier = self.settled.map(|sum| sum - sum / (2 * self.slices.lifetime) as f32);
+        self.settled = rows.fold(earlier, |sum, row| [sum[0] + row[0] as f32, sum[1] + row[1] as f32]);
         let usage = account.close(&self.ring);
         self.closed.admitted += usage.reserved;
         self.closed.refunded += usage.refunded;
         self.closed.overshoot += overshoot;
+    }
+
+    /// Returns the fraction of its reservations that the fleet refunded in recently closed windows.
+    pub(crate) fn refund_ratio(&self) -> f64 {
+        f64::from(self.settled[1] / self.settled[0].max(1.0))
     }
 
     /// Counts usage for which no quota was left in its window.

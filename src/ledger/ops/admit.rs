@@ -211,7 +211,7 @@ impl Ledger {
 
     /// Chooses how a request that does not fit yet should wait. `None` means that it is rejected immediately.
     fn choose_wait(
-        &self,
+        &mut self,
         limit: LimitNo,
         request: &AdmissionRequest,
         shortfall: Option<Shortfall>,
@@ -236,6 +236,12 @@ impl Ledger {
             && matches!(request.outside_burst().policy, WaitPolicy::Only | WaitPolicy::Last)
         {
             return Some(Wait::Boundary(request.wait.max(remaining)));
+        }
+        if let Some(Shortfall { key, window }) = shortfall {
+            let unreported_for = window.start().plus(self.carry_over_delay(key)).since(now);
+            if window.start() <= now && !unreported_for.is_zero() {
+                return Some(Wait::Peers(self.transfer_wait(request, now).max(unreported_for).min(request.wait)));
+            }
         }
         let is_hopeless = shortfall.is_some_and(|shortfall| self.is_hopeless(shortfall.key, request, now));
         (self.attached && !is_hopeless).then(|| Wait::Peers(self.transfer_wait(request, now)))

@@ -8,24 +8,40 @@ use std::collections::BTreeMap;
 use crate::ledger::Ledger;
 use crate::ledger::queue::estimate::UsageEstimate;
 use crate::ledger::queue::{AdmissionRequest, Ticket};
-use crate::ledger::tuning::MAX_BURST_AGE_MS;
+use crate::ledger::tuning::{MAX_BURST_AGE_MS, NEW_BURST_DIVISOR};
 use crate::quota::{Claim, ClassNo, KeyNo, LimitNo, Timestamp};
 
 impl Ledger {
     /// Returns whether a request is part of a burst and the limit will probably have capacity for it. Bursts are
     /// tracked per class.
-    pub(in crate::ledger) fn joins_burst(&self, limit: LimitNo, request: &AdmissionRequest, now: Timestamp) -> bool {
-        let state = &self.limits[limit];
-        let first_rejected = state.saturated.get(&request.class).and_then(|saturation| saturation.first_rejected(now));
-        request.burst().is_some()
-            && first_rejected.is_none_or(|first| now.since(first) <= request.wait)
+    pub(in crate::ledger) fn joins_burst(
+        &mut self,
+        limit: LimitNo,
+        request: &AdmissionRequest,
+        now: Timestamp,
+    ) -> bool {
+        if request.burst().is_none() {
+            return false;
+        }
+        let is_refundable = self.limits.in_force(limit, now).any(|key| self.is_largely_refundable(key, request, now));
+        let saturation = self.limits[limit].saturated.entry(request.class).or_default();
+        saturation.record_cause(is_refundable);
+        saturation.first_rejected(now).is_none_or(|first| now.since(first) <= request.wait)
             && self
                 .queues
                 .waited_ms(limit, request.class, self.time.clock)
                 .is_none_or(|ms| u64::from(ms) < MAX_BURST_AGE_MS)
-            && self.queues.has_room_in_burst(limit, request.class, state.classes.configured().count())
+            && self.queues.has_room_in_burst(limit, request.class, self.limits[limit].classes.configured().count())
             && self.limits.in_force(limit, now).any(|key| self.burst_refunds(key, request, now) > 0)
             && self.will_have_capacity(limit, request, self.queues.expected_usage(limit, request.class), now)
+    }
+
+    /// Returns whether requests in flight will refund a large part of this replica's share.
+    fn is_largely_refundable(&self, key: KeyNo, request: &AdmissionRequest, now: Timestamp) -> bool {
+        let state = &self.limits.keys[key];
+        let refunds = state.claimed(&request.expected_refunds()).max(self.burst_refunds(key, request, now));
+        let share = state.slices.max_spendable() / (self.roster.peers().count() as u64 + 1);
+        refunds > share / NEW_BURST_DIVISOR
     }
 
     /// Returns whether this replica refuses to transfer quota to peers because a burst of its own requests is queued,
@@ -33,8 +49,12 @@ impl Ledger {
     ///
     /// Once that age reaches [`MAX_BURST_AGE_MS`], it transfers again to peers whose requests have waited longer.
     /// Otherwise leftover quota that is too small for a request would stay unused until the wait ends.
-    pub(in crate::ledger) fn keeps_for_burst(&self, limit: LimitNo, class: ClassNo, waited_ms: u32) -> bool {
-        u64::from(waited_ms) < MAX_BURST_AGE_MS && self.queues.awaits_local_refunds(limit, class)
+    /// The quota of shorter windows and slices is never kept, because it would expire first.
+    pub(in crate::ledger) fn keeps_for_burst(&self, key: KeyNo, class: ClassNo, waited_ms: u32) -> bool {
+        let state = &self.limits.keys[key];
+        u64::from(waited_ms) < MAX_BURST_AGE_MS
+            && state.slices.length().as_millis() > MAX_BURST_AGE_MS.into()
+            && self.queues.awaits_local_refunds(state.limit, class)
     }
 
     /// Updates the usage estimate of a request that was queued during a burst of traffic. Returns whether the request

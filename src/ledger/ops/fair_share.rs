@@ -8,6 +8,7 @@ use crate::ledger::limits::KeyState;
 use crate::ledger::message::{ClassShare, Message, ReplicaId, Shares, Target};
 use crate::ledger::peers::index::ReplicaIndex;
 use crate::ledger::queue::AdmissionRequest;
+use crate::ledger::tuning::SCARCE_REQUESTS;
 use crate::ledger::windows::class_shares::{ClassShares, ClassUsage, PeerReport, SortKey};
 use crate::quota::{ClassId, ClassNo, KeyNo, LimitId, LimitNo, Quota, Timestamp, Unit, Window};
 
@@ -173,8 +174,15 @@ impl Ledger {
         if self.limits[limit].classes.len() == 0 {
             return;
         }
+        // A class for which peers have plenty of quota is not short of it, and must not hold up the other classes.
+        let lacks_quota = |key: KeyNo| {
+            let unit = self.limits.keys[key].key.quota.unit();
+            let wanted = self.queues.amount(limit, request.class, unit).saturating_add(request.claim.amount(unit));
+            self.obtainable(key, request.class, now) / SCARCE_REQUESTS < wanted
+        };
+        let is_short = is_rejected || self.limits.in_force(limit, now).any(lacks_quota);
         for key in self.limits[limit].keys.clone() {
-            self.limits.keys[key].record_unmet_request(request.class, &request.claim, is_rejected, now);
+            self.limits.keys[key].record_unmet_request(request.class, &request.claim, is_rejected, is_short, now);
         }
     }
 

@@ -7,8 +7,10 @@ use std::time::Duration;
 
 use crate::ledger::Ledger;
 use crate::ledger::queue::{AdmissionRequest, WaitPolicy};
-use crate::ledger::tuning::{BURST_REFUND_RATIO, FIRST_REFUND_RATIO, MAX_TRANSFER_WAIT, MIN_TRANSFER_WAIT};
-use crate::quota::{KeyNo, LimitNo, Timestamp, Unit};
+use crate::ledger::tuning::{
+    BURST_REFUND_RATIO, FIRST_REFUND_RATIO, MAX_TRANSFER_WAIT, MIN_TRANSFER_WAIT, SCARCE_REQUESTS,
+};
+use crate::quota::{Claim, KeyNo, LimitNo, Timestamp, Unit};
 
 impl Ledger {
     /// Returns whether a request will probably fit before its wait ends.
@@ -24,8 +26,11 @@ impl Ledger {
             && self.limits.in_force(limit, now).all(|key| {
                 let unit = self.limits.keys[key].key.quota.unit();
                 let ahead = self.queues.amount(limit, request.class, unit);
-                self.expected_supply(key, request, ahead, back.map(|back| back.amount(unit)), now)
-                    >= ahead.saturating_add(request.claim.amount(unit))
+                let wanted = ahead.saturating_add(request.claim.amount(unit));
+                let supply = self.expected_supply(key, request, ahead, back.map(|back| back.amount(unit)), now);
+                // Peers serve the fleet's oldest request first, so the head of a queue can count on their quota too.
+                supply >= wanted
+                    || ahead == 0 && supply.saturating_add(self.supply_of_peers(key, request, now)) >= wanted
             })
     }
 
@@ -58,6 +63,41 @@ impl Ledger {
             false => self.allocated_within(key, request.wait, now),
         };
         balance.saturating_add(state.part_of_free(request.class, coming, now))
+    }
+
+    /// Returns whether one replica's share of a window or slice covers only a few such claims.
+    fn is_large(&self, key: KeyNo, claim: &Claim) -> bool {
+        let state = &self.limits.keys[key];
+        state.claimed(claim) * SCARCE_REQUESTS > state.slices.amount / (self.roster.peers().count() as u64 + 1)
+    }
+
+    /// Estimates how much of a quota the reachable peers will have for a request within its maximum wait. It is 0 for
+    /// a request that is small beside a share: the local forecast then loses little, and fewer waits end in a rejection.
+    fn supply_of_peers(&self, key: KeyNo, request: &AdmissionRequest, now: Timestamp) -> u64 {
+        if !self.is_large(key, &request.claim) {
+            return 0;
+        }
+        let (state, peers) = (&self.limits.keys[key], self.reachable(now));
+        let balance = self.reachable_rights(key, state.window_at(now), Some(request.class), &peers);
+        let shares = self.allocated_within(key, request.wait, now).saturating_mul(peers.len() as u64);
+        let coming = shares.saturating_add(self.refunds_of_peers(key, request.wait, now));
+        balance.saturating_add(state.part_of_free(request.class, coming, now))
+    }
+
+    /// Estimates what peers will still refund. They do not report what they have in flight, so this assumes that the
+    /// fleet refunds as large a fraction of its reservations as it did in earlier windows. It expects nothing of peers that
+    /// have been idle for longer than `wait`.
+    fn refunds_of_peers(&self, key: KeyNo, wait: Duration, now: Timestamp) -> u64 {
+        let state = &self.limits.keys[key];
+        if now.since(self.limits[state.limit].peers_busy) > wait {
+            return 0;
+        }
+        let current = state.window_at(now).number();
+        let refundable = state.open.range((current + 1).saturating_sub(state.slices.lifetime)..=current);
+        let rows = refundable.iter().flat_map(|account| account.peers.values());
+        let (reserved, refunded) =
+            rows.fold((0.0, 0.0), |sum, row| (sum.0 + row.reserved as f64, sum.1 + row.refunded as f64));
+        (reserved * state.refund_ratio() - refunded) as u64
     }
 
     /// Estimates the new quota that this replica gets from windows that start within the next `wait`.

@@ -2,6 +2,7 @@
 //! Only these modules coordinate the ledger's separate parts, such as its limits, queues and member list.
 
 pub(super) mod admit;
+pub(super) mod buckets;
 pub(super) mod bursts;
 pub(super) mod callers;
 pub(super) mod fair_share;

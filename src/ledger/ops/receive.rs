@@ -65,6 +65,7 @@ impl Ledger {
             self.record_mismatch(row, now); // Only the amount differs, so the peer's transfers are still valid.
         }
         if credit > 0 {
+            self.carry_over(key, now);
             self.serve(limit, now);
         }
         // A transfer, or our share of a window that this message opened, may have added quota. If there is a state

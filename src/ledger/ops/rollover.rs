@@ -200,20 +200,6 @@ impl Ledger {
         scans
     }
 
-    /// Carries a token bucket's unused quota forward. A bucket is accounted as a series of short windows (slices), and
-    /// what is left in ended ones moves to the current one.
-    pub(in crate::ledger) fn carry_over(&mut self, key: KeyNo, now: Timestamp) {
-        let state = &mut self.limits.keys[key];
-        let current = state.window_at(now).number();
-        if let Some(carry) = state.carry.as_mut().filter(|_| state.ring.is_in_force(now)) {
-            carry.advance(current, &mut state.open, &state.ring);
-            state.refill_floors(current);
-            if state.owned(current) < 0 {
-                self.limits.indebted.insert((key, current));
-            }
-        }
-    }
-
     /// Closes old windows in a ledger that gets no periodic ticks. Usage above the limit is only counted when a window
     /// closes.
     pub fn close_all_old(&mut self, now: Timestamp) {

@@ -6,7 +6,6 @@ use super::admit::{Shortfall, required};
 use crate::ledger::Ledger;
 use crate::ledger::queue::AdmissionRequest;
 use crate::quota::{ClassNo, Denied, KeyNo, LimitNo, Obstacle, Standing, Timestamp, Window};
-use crate::wallet::BoundaryGuard;
 
 impl Ledger {
     /// Returns a quota's status in the window that contains `now`, or in its first window if it has not taken effect
@@ -103,12 +102,16 @@ impl Ledger {
     /// Returns whether a request is not worth queuing because it needs more than twice what this replica and its
     /// reachable peers can spend (docs/algorithm.md section 8).
     pub(in crate::ledger) fn is_hopeless(&self, key: KeyNo, request: &AdmissionRequest, now: Timestamp) -> bool {
+        let amount = required(&request.claim, self.limits.keys[key].key.quota.unit());
+        self.obtainable(key, request.class, now) < amount.div_ceil(2)
+    }
+
+    /// Returns what a class may spend of the current window on this replica and its reachable peers.
+    pub(in crate::ledger) fn obtainable(&self, key: KeyNo, class: ClassNo, now: Timestamp) -> u64 {
         let state = &self.limits.keys[key];
         let window = state.window_at(now);
-        let own = state.available_to(request.class, window.number(), now);
-        let amount = required(&request.claim, state.key.quota.unit());
-        let reachable = self.reachable_rights(key, window, Some(request.class), &self.reachable(now));
-        own.saturating_add(reachable) < amount.div_ceil(2)
+        let own = state.available_to(class, window.number(), now);
+        own.saturating_add(self.reachable_rights(key, window, Some(class), &self.reachable(now)))
     }
 
     /// Builds the rejection for a request. It names the quota in `shortfall`, or the first active quota if that is
@@ -133,7 +136,7 @@ impl Ledger {
         }
         let amount = required(&request.claim, self.limits.keys[key].key.quota.unit());
         let standing = self.class_quota_status(key, request.class, now);
-        let retry_after = self.retry_after(key, &standing, amount, request.edge, now);
+        let retry_after = self.retry_after(key, &standing, request, now);
         let standing = Box::new(standing);
         match self.obstacle(key, &standing, amount, now) {
             Some(why) => Denied::Unreachable { standing, retry_after, why },
@@ -168,26 +171,24 @@ impl Ledger {
     }
 
     /// Returns the time until the request is expected to fit, plus random jitter (docs/algorithm.md section 6).
-    fn retry_after(
-        &mut self,
-        key: KeyNo,
-        standing: &Standing,
-        amount: u64,
-        edge: BoundaryGuard,
-        now: Timestamp,
-    ) -> Duration {
+    fn retry_after(&mut self, key: KeyNo, standing: &Standing, request: &AdmissionRequest, now: Timestamp) -> Duration {
         let state = &self.limits.keys[key];
         let slices = standing.quota.slices();
         let window = slices.length();
+        let (amount, current) = (required(&request.claim, standing.quota.unit()), state.window_at(now));
         let earliest = if standing.spendable + standing.margin_reachable >= amount {
             // Peers have enough quota, and a transfer takes only a few round trips.
             Duration::from_millis(100).min(window)
+        } else if slices.lifetime > 1 {
+            // A bucket's recent usage does not show its level, because the oldest refills are spent first.
+            let at_peers = self.reachable_rights(key, current, None, &self.reachable(now));
+            let level = state.balance(current.number()).saturating_add_unsigned(at_peers);
+            slices.refilled_at(current, amount.saturating_add_signed(-level)).since(now)
         } else {
-            let current = state.window_at(now);
             let covered = slices.covered_at(current, standing.used, amount, now);
             // For a short time after this window ends, requests are charged to both it and the next window (the
             // boundary guard). This window has too little quota for the request, so add that time to the wait.
-            let guarded_ms = if slices.guarded && covered >= current.end() { edge.early_ms } else { 0 };
+            let guarded_ms = if slices.guarded && covered >= current.end() { request.edge.early_ms } else { 0 };
             covered.plus(Duration::from_millis(guarded_ms)).since(now)
         };
         // All rejected callers would retry at the same moment. Spread them over the time that their backlog needs at

@@ -12,7 +12,7 @@ use crate::ledger::message::{Message, ReplicaId, RequestKind, RightsRequest, Tar
 use crate::ledger::peers::index::ReplicaIndex;
 use crate::ledger::queue::AdmissionRequest;
 use crate::ledger::roster::Roster;
-use crate::ledger::tuning::{MAX_RETRY_INTERVAL_MS, MAX_TRANSFER_WAIT};
+use crate::ledger::tuning::{MAX_RETRY_INTERVAL_MS, MAX_TRANSFER_WAIT, SCARCE_REQUESTS};
 use crate::quota::{ClassId, ClassNo, Key, KeyNo, LimitNo, Shape, Timestamp, Window};
 
 /// Maximum number of peers over which one request for quota is split.
@@ -196,6 +196,7 @@ impl Ledger {
             return;
         }
         exchange.last_replied = request.seq;
+        self.carry_over(key, now);
         let class = self.class_of(key, class);
         self.init_class_shares(key, window.number());
         let amount = self.amount_to_grant(key, window, class, from, request, now);
@@ -354,7 +355,7 @@ impl Ledger {
             (sum, count) = (sum.saturating_add(typical), count + u64::from(typical > 0));
         }
         let typical = sum / count.max(1);
-        own.saturating_add(rights) < typical.saturating_mul(4 * (peers as u64 + 1))
+        own.saturating_add(rights) < typical.saturating_mul(SCARCE_REQUESTS * (peers as u64 + 1))
     }
 
     /// Asks peers for quota. If at least two peers each report twice the needed amount or more, asks one of them at
@@ -478,7 +479,7 @@ impl Ledger {
             if state.ring.has_classes() { owned.min(state.available_to(class, window.number(), now)) } else { owned };
         if let Some(own) = self.queues.waited_ms(state.limit, class, self.time.clock) {
             let older = (request.waiting_ms, std::cmp::Reverse(from)) > (own, std::cmp::Reverse(self.roster.me()));
-            if request.kind != RequestKind::Parked || !older || self.keeps_for_burst(state.limit, class, own) {
+            if request.kind != RequestKind::Parked || !older || self.keeps_for_burst(key, class, own) {
                 return 0;
             }
         }

@@ -33,11 +33,21 @@ pub(crate) struct Saturation {
     /// The arrival time of the latest request that was rejected, or was queued for refunds during a burst of traffic.
     last_arrival: Option<Timestamp>,
     first_rejected: Option<Timestamp>,
+    /// Whether the limit was last found full of finished requests' usage, rather than of requests in flight.
+    is_used_up: bool,
 }
 
 impl Saturation {
     pub(in crate::ledger) fn record_arrival(&mut self, now: Timestamp) {
-        *self = Self { last_arrival: Some(now), first_rejected: self.first_rejected(now) };
+        *self = Self { last_arrival: Some(now), first_rejected: self.first_rejected(now), ..*self };
+    }
+
+    /// Records what fills the limit. If it was used up and much of it is now refundable, it has recovered in
+    /// between and then filled quickly. That is a new burst, however recent the overload was.
+    pub(in crate::ledger) fn record_cause(&mut self, is_refundable: bool) {
+        if std::mem::replace(&mut self.is_used_up, !is_refundable) && is_refundable {
+            self.first_rejected = None;
+        }
     }
 
     /// Records a rejection. `in_burst` means that the request had been queued during a burst of traffic. It then

@@ -5,6 +5,8 @@
 //! sender has debited is credited once, and the rights of all replicas together never exceed the sum of the shares
 //! (docs/algorithm.md section 9).
 
+use std::collections::BTreeMap;
+
 use crdts::{CmRDT, CvRDT, Dot};
 
 use super::peer_rows::{PeerRow, RequestState, Transfers};
@@ -69,6 +71,10 @@ pub(crate) struct Account {
     /// Usage in this time slice that is no longer deducted from a token bucket's unspent quota. It happened before the
     /// replica joined a fleet, and joining discarded the quota that it was charged to.
     written_off: i64,
+    /// In an ended slice of a token bucket, the value of [`Account::own_use`] at the latest carry-over.
+    pub(crate) deducted: u64,
+    /// When unspent quota of this ended slice of a token bucket last went back to peers.
+    pub(crate) returned_at: Timestamp,
     /// Quota that is set aside on disk, so that a restarted process can recover it. It is not in any wallet, so
     /// requests cannot take it directly.
     pub(crate) persisted: u64,
@@ -118,6 +124,8 @@ impl Account {
             ceiling: None,
             carried: 0,
             written_off: 0,
+            deducted: 0,
+            returned_at: Timestamp::ZERO,
             persisted: 0,
             store_index: None,
             transfers: Transfers::default(),
@@ -247,10 +255,45 @@ impl Account {
         (used + self.given() as i64 - got as i64 - self.written_off).max(0)
     }
 
+    /// Returns how much of an ended slice of a token bucket should go back to the peers that paid for it.
+    ///
+    /// That is all received quota that was neither used nor passed on. Late refunds also go to those peers until this
+    /// replica pays an even part of the slice's usage. Otherwise its own quota would expire unused while theirs runs
+    /// out. Returning this amount never raises [`Account::own_use`] above what the carry-over has already deducted.
+    pub(crate) fn returnable(&self, ring: &Wallets) -> u64 {
+        let received = self.received();
+        if received == 0 {
+            return 0;
+        }
+        let usage = self.usage(ring);
+        let own_part = self.deducted.min(self.even_part(ring));
+        received.saturating_add(own_part).saturating_sub(usage.used() + self.given()).min(usage.owned.max(0) as u64)
+    }
+
+    /// Returns the peers that paid more than an even part of a slice's usage from their own quota, and how much more.
+    pub(crate) fn overpaid(&self, ring: &Wallets) -> Vec<(ReplicaIndex, u64)> {
+        let mut sent = BTreeMap::<ReplicaIndex, i128>::new();
+        for transfer in self.transfers.all() {
+            *sent.entry(transfer.from).or_default() += i128::from(transfer.total);
+            *sent.entry(transfer.to).or_default() -= i128::from(transfer.total);
+        }
+        let even = i128::from(self.even_part(ring));
+        let overpaid = |row: &PeerRow| {
+            let paid = i128::from(row.reserved) - i128::from(row.refunded) + sent.get(&row.peer).unwrap_or(&0);
+            Some((row.peer, u64::try_from(paid - even).ok()?))
+        };
+        self.peers.values().filter_map(overpaid).collect()
+    }
+
+    /// Returns the fleet's usage divided by the number of replicas that have reported on this window.
+    fn even_part(&self, ring: &Wallets) -> u64 {
+        self.used(ring) / (self.peers.values().count() as u64 + 1)
+    }
+
     /// Removes up to `amount` of unspent quota from this past time slice of a token bucket, to carry it over to the
     /// current one. Returns the amount removed.
     pub(crate) fn carry_out(&mut self, amount: u64, ring: &Wallets) -> u64 {
-        let amount = amount.min(self.owned(ring).max(0) as u64);
+        let amount = amount.min((self.owned(ring).max(0) as u64).saturating_sub(self.returnable(ring)));
         if amount == 0 || ring.take_above(self.window.number(), amount, self.extra.max(0) as u64).is_err() {
             return 0;
         }
@@ -340,7 +383,7 @@ impl Account {
         let owned = (balance - self.extra).max(0);
         self.rights -= owned;
         self.extra -= balance - owned;
-        self.carried = 0;
+        (self.carried, self.deducted) = (0, 0);
         self.written_off += self.own_use(ring);
     }
 
@@ -381,7 +424,7 @@ impl Account {
 
     /// Returns the total that this replica has received from peers.
     pub(crate) fn received(&self) -> u64 {
-        self.transfers.to(ReplicaIndex::ME).map(|gift| gift.total).sum()
+        self.transfers.to(ReplicaIndex::ME).map(|gift| gift.total).fold(0, u64::saturating_add)
     }
 
     pub(crate) fn given_to(&self, to: ReplicaIndex) -> u64 {

@@ -95,7 +95,8 @@ impl Carry {
             // Stop lock-free reservations from this past refill interval, by flagging it as having queued requests.
             // Otherwise its usage could grow after it is read below.
             ring.set_queued(slice, true);
-            gone = gone.max(self.expired(slice)) + account.own_use(ring);
+            account.deducted = account.own_use(ring) as u64;
+            gone = gone.max(self.expired(slice)) + account.deducted as i64;
         }
         gone = gone.max(self.expired(current));
         let allocated: u64 = self.shares.range(..current).map(|(_, share)| share).sum();

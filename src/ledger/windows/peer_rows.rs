@@ -110,6 +110,10 @@ impl Transfers {
         self.0.range((from, ReplicaIndex(0))..=(from, ReplicaIndex(u16::MAX)))
     }
 
+    pub(crate) fn all(&self) -> impl Iterator<Item = &Transfer> {
+        self.0.values()
+    }
+
     /// Returns the total quota that each sender has transferred to the replica `to`.
     pub(crate) fn to(&self, to: ReplicaIndex) -> impl Iterator<Item = &Transfer> {
         self.0.values().filter(move |transfer| transfer.to == to)

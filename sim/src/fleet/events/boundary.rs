@@ -73,6 +73,10 @@ impl World {
                 self.replicas.iter().filter(|other| !other.is_alive()).map(|other| other.id).collect();
             messages.retain(|message| !matches!(message, Message::Row(row) if dead.contains(&row.replica)));
         }
+        if canary == Canary::ReturnsLost {
+            let has_ended = |row: &Row| row.key.quota.grid().window_at(row.window.start()).end().unix_ms() <= local;
+            messages.retain(|message| !matches!(message, Message::Row(row) if has_ended(row)));
+        }
         let first = self.replicas.iter().map(|other| other.id).find(|id| *id != me);
         if canary == Canary::CarriedAndKept {
             let repeated_in_next_slice: Vec<Message> =
