@@ -273,7 +273,7 @@ impl Shared {
     {
         let (call, prompt) = dialect::read(&*self.dialect, self.read(headers, body).await?)
             .map_err(|bad| Refusal::invalid(StatusCode::BAD_REQUEST, bad.message, bad.param, None))?;
-        let prompts = Prompts::count(&self.dialect, (&call, prompt), [self.meter.tokenizer()]).await;
+        let prompts = Prompts::count(&self.dialect, (&call, prompt), [self.meter.tokenizer_for(&call)]).await;
         let mut slot = None;
         if let Some(slots) = self.handle.slots().filter(|_| !prompts.are_only_counted()) {
             let acquired = Box::pin(slots.acquire()).await;

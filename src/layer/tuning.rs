@@ -3,8 +3,8 @@
 //! The workloads are in `tests/limiter/reserve.rs` and `tests/limiter/waits.rs` (docs/decisions/0028 and 0037). Add a
 //! constant only with a workload that it was not tuned on.
 
-/// Divisor of the limit: with `reserve: auto`, a request of at most 5% reserves its upper bound, because reserving less
-/// would gain little. Workload: responses of 50 to 250 tokens with `max_tokens` of 300, under a limit of 10,000.
+/// Divisor of the limit: `reserve: auto` never reserves an upper bound of more than 5%. Workload: responses of 50 to 250
+/// tokens with `max_tokens` of 300, under a limit of 10,000.
 pub(super) const SMALL_REQUEST_DIVISOR: u64 = 20;
 
 /// Divisor of the limit: with no usage history, a large request's output is estimated at no more than 2% of the limit.
@@ -12,7 +12,7 @@ pub(super) const SMALL_REQUEST_DIVISOR: u64 = 20;
 pub(super) const FIRST_OUTPUT_DIVISOR: u64 = 50;
 
 /// Maximum output estimate with no usage history, in tokens. Workload: chats with a median output of 130 tokens, most
-/// of which stay below this.
+/// of which stay below this. A `max_tokens` up to this is reserved in full, because an estimate would gain little.
 pub(super) const FIRST_OUTPUT: u64 = 500;
 
 /// Divisor of the limit: input stored at the upstream is estimated at no more than a third of the limit. Workload: one
@@ -34,7 +34,7 @@ pub(super) const LONGEST_OUTPUT: u64 = 128_000;
 /// Number of responses in the usage history. Workload: 8% of responses are 80 times as long as the others.
 pub(super) const HISTORY: usize = 1_000;
 
-/// Minimum number of responses before their 90th percentile is used. Not tuned on a workload.
+/// Minimum number of responses before small requests reserve a learned output. Not tuned on a workload.
 pub(super) const MIN_HISTORY: usize = 20;
 
 /// Number of responses between updates of the percentile, to amortize the cost. Not tuned on a workload.

@@ -5,6 +5,7 @@ mod fleet;
 
 mod azure;
 mod blockers;
+mod buckets;
 mod budgets;
 mod calendar;
 mod callers_restart;
@@ -23,6 +24,8 @@ mod roster;
 mod slots;
 mod small_limits;
 mod state;
+#[cfg(feature = "tower")]
+mod traffic;
 mod usage_log;
 #[cfg(feature = "tower")]
 mod waits;

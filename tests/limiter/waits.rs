@@ -256,14 +256,14 @@ fn underused(simulation: &Simulation) -> Option<u8> {
 
 #[test]
 #[ignore = "study: statistics over long simulated load"]
-fn steady_load_of_slow_responses_uses_little_of_a_limit_unless_reservations_are_learned() {
+fn steady_load_of_slow_responses_fills_a_limit_unless_bounds_are_reserved() {
     let workloads: [(&str, RequestGenerator, Latency, f64); 3] = [
         ("100 tokens in 21 s", |rng| far_below_max_tokens(rng, 100.0), |_| 21_000.0, 0.2),
         ("500 tokens in 11 s", |rng| far_below_max_tokens(rng, 500.0), duration_ms, 0.65),
         ("1,000 tokens in 21 s", |rng| far_below_max_tokens(rng, 1_000.0), duration_ms, 0.7),
     ];
     for (name, generate, latency, max) in workloads {
-        let [auto, learned] = [Reserve::Auto, Reserve::Learned].map(|reserve| {
+        let [auto, learned, bound] = [Reserve::Auto, Reserve::Learned, Reserve::Bound].map(|reserve| {
             let mut simulation = Simulation::new(3, 100_000, Tokenizer::Bytes, latency);
             simulation.set_reserve(reserve);
             simulation.run_until(MINUTE + WINDOW_MS);
@@ -275,7 +275,8 @@ fn steady_load_of_slow_responses_uses_little_of_a_limit_unless_reservations_are_
             assert!(advice.map_or(used > 0.45, |percent| (f64::from(percent) / 100.0 - used).abs() < 0.05), "{name}");
             used
         });
-        assert!(auto < max && (0.7..=1.02).contains(&learned), "{name}: {auto}, {learned}");
+        assert!((0.95..=1.02).contains(&auto), "{name}: {auto}");
+        assert!(bound < max && (0.7..=1.02).contains(&learned), "{name}: {bound}, {learned}");
     }
 }
 
@@ -476,6 +477,7 @@ fn sustained_load_is_not_treated_as_a_burst() {
     // Reservations keep the limit full, but responses use little of it.
     let generate: RequestGenerator = |rng| Request { max_tokens: Some(4_096), ..even(rng) };
     let mut simulation = Simulation::new(1, 100_000, Tokenizer::Bytes, |_| 20_000.0);
+    simulation.set_reserve(Reserve::Bound);
     simulation.offer(100_000, 2 * WINDOW_MS, 1, generate);
     (simulation.served, simulation.rejected) = (Vec::new(), Vec::new());
     simulation.offer(150_000, 3 * WINDOW_MS, 1, generate);

@@ -44,6 +44,8 @@ pub(in crate::layer) struct UsageHistory {
     /// The 90th percentile of the outputs, or zero until there are enough samples.
     long_output: AtomicU64,
     output: AtomicU64,
+    /// The number of responses behind `output`, or zero until the history is established.
+    established: AtomicU64,
     /// Tokens per unit of size for each content kind, stored as the bits of an `f64`.
     densities: [AtomicU64; KINDS.len()],
 }
@@ -52,6 +54,7 @@ pub(in crate::layer) struct UsageHistory {
 struct Samples {
     ring: Vec<(Used, Option<Sample>)>,
     seen: u64,
+    is_established: bool,
     outputs: CubeWeighted,
     prompts: [CubeWeighted; KINDS.len()],
     /// Unweighted sums of outputs, prompts and prompt bounds.
@@ -130,6 +133,7 @@ impl UsageHistory {
             guess,
             long_output: AtomicU64::new(0),
             output: guess.into(),
+            established: AtomicU64::new(0),
             densities: FIRST_DENSITIES.map(|density| density.to_bits().into()),
         }
     }
@@ -156,6 +160,21 @@ impl UsageHistory {
     /// Returns the expected output tokens per choice.
     pub(in crate::layer) fn output(&self) -> u64 {
         self.output.load(Ordering::Relaxed)
+    }
+
+    /// Records that a request has arrived, which establishes a history of at least [`MIN_HISTORY`] outputs. Responses
+    /// alone do not: those that end while a new pod's first burst is queued are the shortest of that burst.
+    pub(in crate::layer) fn record_arrival(&self) {
+        if self.established().is_none() && self.long_output().is_some() {
+            let mut samples = self.lock();
+            samples.is_established = true;
+            self.update_estimates(&samples);
+        }
+    }
+
+    /// Returns the number of known outputs, once the history is established.
+    pub(in crate::layer) fn established(&self) -> Option<u64> {
+        Some(self.established.load(Ordering::Relaxed)).filter(|outputs| *outputs > 0)
     }
 
     /// Returns the expected tokens per unit of size for each kind of prompt content.
@@ -206,7 +225,13 @@ impl UsageHistory {
         if let Some(long_output) = samples.long_output() {
             self.long_output.store(long_output, Ordering::Relaxed);
         }
-        let output = samples.outputs.with(samples.prior_weight(), self.guess as f64, 1.0).unwrap_or(0.0);
+        let mut prior_weight = samples.prior_weight();
+        if samples.is_established {
+            let outputs = samples.ring.iter().filter(|(used, _)| used.output.is_some()).count();
+            self.established.store(outputs.max(1) as u64, Ordering::Relaxed);
+            prior_weight = 0.0;
+        }
+        let output = samples.outputs.with(prior_weight, self.guess as f64, 1.0).unwrap_or(0.0);
         // Subtract an epsilon, so that rounding errors do not raise the estimate when all outputs are equal.
         self.output.store(((output - 1e-6).ceil() as u64).max(1), Ordering::Relaxed);
         self.update_densities(samples);

@@ -10,7 +10,7 @@ use super::history::{UsageHistory, Used};
 use super::in_flight::{InFlightLoad, Load};
 use super::prompt_bound::Prompts;
 use crate::layer::dialect::prompt_size::{FIRST_DENSITIES, KINDS, Kind, Sizes};
-use crate::layer::dialect::{Call, ImageTokens};
+use crate::layer::dialect::{Call, ImageTokens, Prompt};
 use crate::layer::provider::accounting::Counting;
 use crate::layer::tokenizer::Tokenizer;
 use crate::layer::tuning::{
@@ -25,9 +25,9 @@ pub(in crate::layer) const NOTHING: Claim = Claim::tokens(0).with(Unit::Requests
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Reserve {
-    /// Acts as [`Reserve::Bound`] if the request sets `max_tokens` and as [`Reserve::Learned`] otherwise, provided that
-    /// the result is at most 5% of each limit. A larger request reserves its expected usage, based on this deployment's
-    /// history. Output token limits always use the expected usage.
+    /// The request's expected usage, based on this deployment's history. An upper bound of at most 5% of each limit is
+    /// reserved instead if `max_tokens` is at most 500, or while fewer than 20 responses are known. Output token limits
+    /// always use the expected usage.
     #[default]
     Auto,
     /// The request's `max_tokens`, or else [`Metering::default_max_tokens`].
@@ -159,6 +159,17 @@ impl Meter {
         }
     }
 
+    /// Returns the tokenizer that a request's reservation needs. Expected usage is learned per byte, so a count matters
+    /// only for an upper bound, for a request that takes much of a limit, or if the provider never refunds.
+    pub fn tokenizer_for(&self, call: &Call) -> Tokenizer {
+        let prompt = Prompt::text(call.prompt).sizes().expected(&self.history.densities());
+        let is_refunded = self.counting.on_arrival(0, 0).is_none();
+        match self.always_estimates(call) && is_refunded && self.is_small(&Claim::prompt_and_output(prompt, 0)) {
+            true => Tokenizer::Bytes,
+            false => self.tokenizer(),
+        }
+    }
+
     /// Returns the model's tokenizer regardless of the deployment's limits. Per-caller token limits need it.
     pub const fn model_tokenizer(&self) -> Tokenizer {
         self.metering.tokenizer
@@ -171,6 +182,7 @@ impl Meter {
 
     /// Returns the claim that is reserved for a request.
     pub fn claim(&self, call: &Call, prompts: &Prompts) -> Claim {
+        self.history.record_arrival();
         self.claim_by(call, prompts, self.history.long_output())
     }
 
@@ -202,8 +214,7 @@ impl Meter {
     /// [`Acquire::wait_in_burst`](crate::Acquire::wait_in_burst).
     pub fn outlook(&self, call: &Call, prompts: &Prompts) -> UsageEstimate {
         let (mean, in_flight) = (self.history.mean(), self.flight.sum());
-        let max_output = self.metering.default_max_tokens.max(self.history.long_output().unwrap_or(0));
-        let long_output = self.history.long_output_behind(in_flight.choices, max_output);
+        let long_output = self.history.long_output_behind(in_flight.choices, self.assumed_max_tokens());
         let claim = self.claim_by(call, prompts, long_output);
         let likely = |Load { reserved, bound, choices }| {
             let used =
@@ -234,7 +245,18 @@ impl Meter {
         let expected = self.expected(call, prompt, max_output);
         // Output limits count generated tokens rather than `max_tokens`, so reserve the expected output.
         let output = expected.amount(Unit::OutputTokens);
-        if self.is_small(&claim) { claim.with(Unit::OutputTokens, output) } else { expected }
+        if !self.always_estimates(call) && self.is_small(&claim) {
+            claim.with(Unit::OutputTokens, output)
+        } else {
+            expected
+        }
+    }
+
+    /// Returns whether a request reserves its expected usage however small its upper bound is.
+    fn always_estimates(&self, call: &Call) -> bool {
+        self.metering.reserve == Reserve::Auto
+            && self.history.established().is_some()
+            && call.cap.is_none_or(|cap| cap > FIRST_OUTPUT)
     }
 
     /// Returns whether a reservation is at most 5% of every total and input token limit.
@@ -248,10 +270,30 @@ impl Meter {
     /// Returns the claim for a request's expected usage, based on this deployment's history.
     fn expected(&self, call: &Call, prompt: PromptTokens, max_output: Option<u64>) -> Claim {
         let prompt = clamp_if_may_fit(prompt.expected, prompt.least, self.capacity(&[Unit::Tokens, Unit::InputTokens]));
-        let output = self.history.output().saturating_mul(call.choices).min(max_output.unwrap_or(u64::MAX));
+        let output = self.expected_output(call).saturating_mul(call.choices).min(max_output.unwrap_or(u64::MAX));
         let claim = self.counting.claim(prompt, self.fitting(prompt, output));
         let held = self.counting.held(prompt, max_output.unwrap_or(0)).min(self.capacity(&[Unit::Tokens]));
         claim.with(Unit::Tokens, claim.amount(Unit::Tokens).max(held))
+    }
+
+    /// Returns the output tokens to reserve for each choice.
+    ///
+    /// Short responses end first, so the typical output is raised in proportion to the responses that have not ended.
+    /// One long response is added to the known ones, because a short history may have missed those.
+    fn expected_output(&self, call: &Call) -> u64 {
+        let Some(known) = self.history.established() else { return self.history.output() };
+        // Without `max_tokens`, a single very long response must not raise every reservation to its length.
+        let max_tokens = call.cap.unwrap_or_else(|| self.assumed_max_tokens());
+        let (typical, known) = (self.history.output().min(max_tokens) as f64, known as f64);
+        let long = self.capacity(&[Unit::Tokens, Unit::OutputTokens]) / FIRST_OUTPUT_DIVISOR;
+        let long = (long.min(max_tokens) as f64).max(typical);
+        let raised = (typical * (1.0 + self.flight.sum().choices as f64 / known)).min(long);
+        ((known * raised + long) / (known + 1.0)).round() as u64
+    }
+
+    /// Returns the most that is reserved per choice for a request without `max_tokens`.
+    fn assumed_max_tokens(&self) -> u64 {
+        self.metering.default_max_tokens.max(self.history.long_output().unwrap_or(0))
     }
 
     fn prompt(&self, prompts: &Prompts) -> PromptTokens {
@@ -312,181 +354,4 @@ fn clamp_if_may_fit(expected: u64, least: u64, capacity: u64) -> u64 {
 }
 
 #[cfg(test)]
-mod tests {
-    use bytes::Bytes;
-
-    use super::*;
-    use crate::Margin;
-    use crate::layer::provider::accounting::Counted;
-
-    fn meter(reserve: Reserve) -> Meter {
-        meter_in(Mode::Strict, reserve)
-    }
-
-    fn meter_in(mode: Mode, reserve: Reserve) -> Meter {
-        metered(mode, reserve, [Quota::tokens(1_000).per_minute()])
-    }
-
-    fn metered<const N: usize>(mode: Mode, reserve: Reserve, quotas: [Quota; N]) -> Meter {
-        Meter::new(Metering { reserve, ..Metering::default() }, mode, quotas.into())
-    }
-
-    fn call(prompt: u64, cap: Option<u64>, choices: u64) -> Call {
-        Call { model: "m".into(), prompt, cap, choices, body: Bytes::new(), hide_usage: false }
-    }
-
-    fn claim(meter: &Meter, call: &Call) -> Claim {
-        meter.claim(call, &Prompts::new(call))
-    }
-
-    fn output(meter: &Meter, call: &Call) -> u64 {
-        claim(meter, call).amount(Unit::OutputTokens)
-    }
-
-    fn learn(meter: &Meter, count: usize, output: u64) {
-        let sizes = Sizes { tokens: 0, of: [400, 0, 0, 0] };
-        (0..count).for_each(|_| meter.learn(Used { bound: 400, prompt: 100, output: Some(output) }, &sizes));
-    }
-
-    #[test]
-    fn max_tokens_bounds_each_choice() {
-        assert_eq!(output(&meter(Reserve::Bound), &call(10, Some(50), 3)), 150);
-        assert_eq!(output(&meter(Reserve::Bound), &call(10, None, 1)), 4_096);
-    }
-
-    #[test]
-    fn small_request_reserves_its_bound_and_large_one_an_estimate() {
-        let meter = metered(Mode::Strict, Reserve::Auto, [Quota::tokens(10_000).per_minute()]);
-        // Exactly 5% of the limit, then one token more.
-        assert_eq!(claim(&meter, &call(200, Some(300), 1)).amount(Unit::Tokens), 500);
-        assert_eq!(claim(&meter, &call(201, Some(300), 1)).amount(Unit::Tokens), 61 + 200);
-        learn(&meter, 1_008, 150);
-        assert_eq!(claim(&meter, &call(200, Some(300), 1)).amount(Unit::Tokens), 500);
-        assert_eq!(claim(&meter, &call(204, Some(300), 1)).amount(Unit::Tokens), 51 + 150);
-        // Never more than the bound.
-        assert_eq!(claim(&meter, &call(2_000, Some(10), 2)).amount(Unit::Tokens), 500 + 20);
-    }
-
-    #[test]
-    fn many_requests_without_max_tokens_fit_a_small_limit() {
-        for limit in [1_000, 4_000, 50_000, 80_000, 1_000_000] {
-            let meter = metered(Mode::Strict, Reserve::Auto, [Quota::tokens(limit).per_minute()]);
-            assert!(30 * claim(&meter, &call(limit / 200, None, 1)).amount(Unit::Tokens) <= limit, "{limit}");
-        }
-    }
-
-    #[test]
-    fn default_output_applies_until_twenty_responses_are_known() {
-        let meter = metered(Mode::Strict, Reserve::Auto, [Quota::tokens(100_000).per_minute()]);
-        let tokens = |bytes: u64| claim(&meter, &call(bytes, None, 1)).amount(Unit::Tokens);
-        // Exactly 5% of the limit, then one token more.
-        assert_eq!([904, 905].map(tokens), [904 + 4_096, 272 + 500]);
-        learn(&meter, 19, 400);
-        assert_eq!(tokens(200), 200 + 4_096);
-        learn(&meter, 1, 400);
-        assert_eq!(tokens(200), 200 + 400);
-    }
-
-    #[test]
-    fn queued_request_estimate_depends_on_finished_responses() {
-        let meter = metered(Mode::Strict, Reserve::Auto, [Quota::tokens(1_000_000).per_minute()]);
-        let output = |cap| {
-            let call = call(200, cap, 1);
-            meter.outlook(&call, &Prompts::new(&call)).claim.amount(Unit::Tokens) - 200
-        };
-        assert_eq!(output(None), 4_096);
-        learn(&meter, 5, 100);
-        // The factor of 2 adds 100, reduced by 5% because the output of 100 is 5% of half of 4,096.
-        assert_eq!(output(None), 195);
-        learn(&meter, 15, 100);
-        assert_eq!(output(None), 100);
-        for (choices, expected) in [(60, 385), (10_000, 4_096)] {
-            meter.flight.begin(Load { reserved: NOTHING, bound: 0, choices });
-            assert_eq!((output(None), output(Some(3_000))), (expected, 3_000));
-        }
-    }
-
-    #[test]
-    fn expected_refunds_survive_reload_and_follow_provider_accounting() {
-        let (before, call) = (meter(Reserve::Bound), call(100, Some(300), 1));
-        let load = Load { reserved: claim(&before, &call), bound: 100, choices: 1 };
-        let back = |counted| {
-            let meter = meter(Reserve::Bound).counting(Counting { counted, output: 1 }).after(Some(&before));
-            meter.outlook(&call, &Prompts::new(&call)).back
-        };
-        before.flight.begin(load);
-        assert_eq!(back(Counted::Used), Claim::prompt_and_output(100 - 20, 300 - 16).with(Unit::Requests, 0));
-        assert_eq!(back(Counted::Asked).amount(Unit::Tokens), 0);
-        before.flight.end(load);
-        assert_eq!(back(Counted::Used), NOTHING);
-    }
-
-    #[test]
-    fn output_limit_reserves_expected_output() {
-        let quotas = [Quota::tokens(10_000_000).per_minute(), Quota::output_tokens(8_000).per_minute()];
-        let meter = metered(Mode::Strict, Reserve::Auto, quotas);
-        let claim = claim(&meter, &call(1_000, Some(32_000), 1));
-        assert_eq!((claim.amount(Unit::Tokens), claim.amount(Unit::OutputTokens)), (33_000, 160));
-        let bound = metered(Mode::Strict, Reserve::Bound, quotas);
-        assert_eq!(output(&bound, &call(1_000, Some(32_000), 1)), 32_000);
-    }
-
-    #[test]
-    fn claim_follows_provider_accounting() {
-        let counted = |counted: Counted, output: u64, cap: Option<u64>| {
-            let meter = metered(Mode::Strict, Reserve::Bound, [Quota::tokens(10_000).per_minute()]);
-            claim(&meter.counting(Counting { counted, output }), &call(1_000, cap, 2)).amount(Unit::Tokens)
-        };
-        // A prompt is expected to have 0.3 tokens for each byte.
-        assert_eq!(counted(Counted::Asked, 1, Some(50)), 300 + 2 * 50);
-        assert_eq!(counted(Counted::Larger, 1, Some(50)), 300);
-        assert_eq!(counted(Counted::Larger, 1, Some(500)), 1_000);
-        assert_eq!(counted(Counted::Asked, 1, None), 300);
-        assert_eq!(counted(Counted::Used, 5, Some(50)), 1_000 + 2 * 50 * 5);
-    }
-
-    #[test]
-    fn held_max_tokens_is_reserved_without_output_weight() {
-        let meter = metered(Mode::Strict, Reserve::Auto, [Quota::tokens(200_000).per_minute()]);
-        let meter = meter.counting(Counting { counted: Counted::Held, output: 5 });
-        let tokens = |bytes, cap| claim(&meter, &call(bytes, Some(cap), 1)).amount(Unit::Tokens);
-        assert_eq!([tokens(90_000, 32_000), tokens(90_000, 1_000)], [27_000 + 32_000, 27_000 + 5 * 500]);
-        assert_eq!(tokens(1_000, 1_000), 1_000 + 5 * 1_000);
-    }
-
-    #[test]
-    fn estimate_fits_with_weighted_output() {
-        let meter = meter(Reserve::Learned).counting(Counting { output: 5, ..Counting::default() });
-        assert_eq!(claim(&meter, &call(100, None, 1)).amount(Unit::Tokens), 100 + 5 * 180);
-    }
-
-    #[test]
-    fn prompt_is_rejected_only_if_unlikely_to_fit() {
-        let meter = metered(Mode::Strict, Reserve::Auto, [Quota::tokens(100_000).per_minute()]);
-        let tokens = |bytes: u64| claim(&meter, &call(bytes, Some(32_000), 1)).amount(Unit::Tokens);
-        assert_eq!(tokens(87_000), 26_100 + 500);
-        assert_eq!(tokens(390_000), 100_000);
-        assert!(tokens(450_000) > 100_000);
-    }
-
-    #[test]
-    fn estimate_never_makes_a_request_too_large() {
-        assert_eq!(output(&meter(Reserve::Learned), &call(100, None, 2)), 900);
-        let sum = Mode::Sum { margin: Margin::Fixed(Portion::percent(10)) };
-        assert_eq!(output(&meter_in(sum, Reserve::Learned), &call(100, None, 1)), 800);
-        // `Reserve::Bound` is never clamped, because it must remain an upper bound.
-        assert_eq!(output(&meter(Reserve::Bound), &call(100, None, 1)), 4_096);
-    }
-
-    #[test]
-    fn learned_output_is_between_one_and_max_tokens() {
-        let meter = meter(Reserve::Learned);
-        learn(&meter, 20, 100);
-        assert_eq!(output(&meter, &call(0, Some(500), 1)), 100);
-        assert_eq!(output(&meter, &call(0, Some(500), 3)), 300);
-        assert_eq!(output(&meter, &call(0, Some(50), 3)), 150);
-        let nothing = self::meter(Reserve::Learned);
-        learn(&nothing, 20, 0);
-        assert_eq!(output(&nothing, &call(0, None, 1)), 1, "the output estimate is at least one token");
-    }
-}
+mod tests;

@@ -76,7 +76,11 @@ impl Proxy {
         let meters = || all().flat_map(Routes::all).map(|backend| &*backend.limits.meter);
         let for_callers = self.callers.limits_tokens();
         let tokenizers = all().flat_map(Routes::all).map(|Backend { limits, budgets, .. }| {
-            if for_callers || !budgets.is_empty() { limits.meter.model_tokenizer() } else { limits.meter.tokenizer() }
+            if for_callers || !budgets.is_empty() {
+                limits.meter.model_tokenizer()
+            } else {
+                limits.meter.tokenizer_for(call)
+            }
         });
         let turns = || self.body_reader.turns(head.tenant);
         let prompts = &Prompts::count_outline(dialect, (call, prompt), to.bulk, tokenizers, turns).await;

@@ -45,6 +45,13 @@ pub fn chat(rng: &mut Rng, median: f64) -> Request {
     Request { bytes: text * rng.between(3.0, 5.0) + 20.0, max_tokens: Some(4_096), prompt: text + 8.0, output }
 }
 
+/// Returns a request without `max_tokens`. Prompts and outputs have the medians (1,020 and 129) and 99th percentiles
+/// (4,142 and 601) of the conversations in the Azure LLM Inference Dataset 2023 (Microsoft, CC BY 4.0).
+pub fn conversation(rng: &mut Rng) -> Request {
+    let (prompt, output) = (rng.log_normal(1_020.0, 0.602), rng.log_normal(129.0, 0.661));
+    Request { bytes: prompt * rng.between(3.6, 4.4), max_tokens: None, prompt, output }
+}
+
 pub fn agent(rng: &mut Rng) -> Request {
     let prompt = rng.between(15_000.0, 30_000.0);
     let output = if rng.fraction() < 0.9 { rng.log_normal(150.0, 0.7) } else { rng.log_normal(3_000.0, 0.7) };

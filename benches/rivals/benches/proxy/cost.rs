@@ -21,7 +21,7 @@ pub(crate) const HEADER: &str = "\
 /// The goal for a request over HTTPS, as a multiple of nginx's CPU time.
 const MAX_CPU_RATIO: f64 = 2.0;
 
-/// The tokens in a non-streaming response.
+/// The default number of tokens in a non-streaming response.
 const WHOLE_TOKENS: u64 = 300;
 
 /// Used for jitter: the fractional parts of its multiples are evenly spread and never repeat.
@@ -33,6 +33,8 @@ pub(crate) struct Workload {
     stream: bool,
     prompt_kb: usize,
     pub(crate) per_second: f64,
+    /// The `max_tokens` and the length of a non-streaming response.
+    pub(crate) tokens: u64,
 }
 
 impl Workload {
@@ -40,8 +42,15 @@ impl Workload {
     /// queue.
     pub(crate) fn all() -> Vec<Self> {
         let shapes = [(false, 2, 1_000.0), (false, 200, 50.0), (true, 2, 100.0), (true, 200, 50.0)];
-        let over =
-            |scheme| shapes.map(|(stream, prompt_kb, per_second)| Self { scheme, stream, prompt_kb, per_second });
+        let over = |scheme| {
+            shapes.map(|(stream, prompt_kb, per_second)| Self {
+                scheme,
+                stream,
+                prompt_kb,
+                per_second,
+                tokens: WHOLE_TOKENS,
+            })
+        };
         Scheme::ALL.into_iter().flat_map(over).collect()
     }
 
@@ -67,7 +76,7 @@ struct Series {
 impl Series {
     /// Creates the series and runs one unmeasured period of load, which opens connections and loads the tokenizer.
     async fn warm_up(contender: Contender, workload: Workload, extent: &Extent) -> Result<Self, Failure> {
-        let tokens = if workload.stream { extent.events } else { WHOLE_TOKENS };
+        let tokens = if workload.stream { extent.events } else { workload.tokens };
         let requests = chat::requests(&contender.model, workload.prompt_kb * 1_000, workload.stream, tokens);
         let mut series = Self { contender, workload, requests, turns: Vec::new() };
         series.run_turn(extent.turn).await?;

@@ -28,6 +28,7 @@ Runs the cases whose name contains a FILTER, or all of them (about 5 minutes).
   --list             print the names of the cases
   --quick            check in seconds that every case runs; the figures mean nothing
   --rate N           send N requests per second instead of the case's own rate
+  --tokens N         the max_tokens and length of a non-streaming response, instead of 300
   --profile SECONDS  run one case against quotum alone, and print its process id for a profiler
   --model NAME       the model for --profile; gpt-4o includes the tokenizer
 
@@ -106,6 +107,7 @@ struct Options {
     list: bool,
     quick: bool,
     rate: Option<u16>,
+    tokens: Option<u16>,
     profile: Option<u16>,
     model: Option<String>,
 }
@@ -126,6 +128,7 @@ impl Options {
                 "--quick" => options.quick = true,
                 "--memory" => options.filters.push("memory".to_owned()),
                 "--rate" => options.rate = Some(number(value())?),
+                "--tokens" => options.tokens = Some(number(value())?),
                 "--profile" => options.profile = Some(number(value())?),
                 "--model" => options.model = Some(value().ok_or("--model needs a name.")?),
                 unknown if unknown.starts_with('-') => return Err(format!("Unknown option {unknown}.\n{USAGE}").into()),
@@ -145,8 +148,9 @@ impl Options {
         }
         cases.retain(|case| self.filters.is_empty() || self.filters.iter().any(|it| case.name().contains(it)));
         for case in &mut cases {
-            if let (Case::Cost(workload), Some(rate)) = (case, self.rate) {
-                workload.per_second = rate.into();
+            if let Case::Cost(workload) = case {
+                workload.per_second = self.rate.map_or(workload.per_second, f64::from);
+                workload.tokens = self.tokens.map_or(workload.tokens, u64::from);
             }
         }
         Ok(cases)

@@ -195,9 +195,10 @@ impl Shared {
         self.declared.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Returns the tokenizer of each declared deployment.
-    fn tokenizers(&self) -> Vec<Tokenizer> {
-        self.declared.lock().unwrap_or_else(PoisonError::into_inner).iter().map(|one| one.tokenizer).collect()
+    /// Returns the tokenizer of each declared deployment whose id is wanted.
+    fn tokenizers(&self, is_wanted: impl Fn(&String) -> bool) -> Vec<Tokenizer> {
+        let declared = self.declared.lock().unwrap_or_else(PoisonError::into_inner);
+        declared.iter().filter(|one| is_wanted(&one.id)).map(|one| one.tokenizer).collect()
     }
 
     /// Sends a request to the worker that runs the pod's limiter, which may be this one. Waits briefly if no worker

@@ -123,7 +123,7 @@ impl Pod {
                 let runtime = background::runtime()?;
                 // Preload the tokenizers, because loading a vocabulary is too slow for the request path.
                 shared
-                    .tokenizers()
+                    .tokenizers(|_| true)
                     .into_iter()
                     .for_each(|tokenizer| drop(runtime.spawn_blocking(move || tokenizer.load())));
                 shared.start(None)?;
@@ -300,7 +300,8 @@ impl Pod {
         let dialect = dialect(api);
         let body = bytes::Bytes::copy_from_slice(body.as_bytes());
         let pending: Pending<ReplyValue> = Box::pin(async move {
-            let reply = match request(levels, &dialect, body, shared.tokenizers()).await {
+            let tokenizers = shared.tokenizers(|id| levels.iter().any(|level| level.contains(id)));
+            let reply = match request(levels, &dialect, body, tokenizers).await {
                 Ok(request) => shared.request(ask(request)).await,
                 Err(why) => Reply::Wrong(why),
             };
