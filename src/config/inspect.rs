@@ -51,7 +51,7 @@ pub fn check_path(path: &Path, offline: bool) -> Result<Vec<String>, ConfigError
     }
     let text = secret_files::text(path, bytes).map_err(|error| file_error(path, error))?;
     let config = understood(&text, &name, env, &Flags::default())?;
-    let mut named = Vec::new();
+    let mut named = super::capacity::of_deployments(&config);
     if !offline {
         named.extend(config.proxy.callers.describe_budgets());
         named.extend(config.proxy.callers.describe_slots());
@@ -110,7 +110,11 @@ fn describe_callers(path: &Path, callers: &Callers) -> Vec<String> {
         number => format!(", {}", count(number, "issuer")),
     };
     let summary = format!("{}: fine, callers file with {keys}{issuers} and {rules}", path.display());
-    callers.issuers.iter().map(Issuer::describe).chain([summary]).collect()
+    super::capacity::of_callers(callers)
+        .into_iter()
+        .chain(callers.issuers.iter().map(Issuer::describe))
+        .chain([summary])
+        .collect()
 }
 
 fn count(number: usize, noun: &str) -> String {

@@ -6,6 +6,7 @@
 
 mod access;
 pub mod callers;
+mod capacity;
 mod check;
 mod diagnostics;
 mod dollars;

@@ -4,6 +4,7 @@ mod harness;
 
 mod api_keys;
 mod budgets;
+mod capacity;
 mod client_paths;
 mod demo;
 mod dev;
