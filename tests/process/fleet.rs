@@ -382,7 +382,8 @@ fn gossip_key_is_rotated_while_serving_and_never_exposed() {
     let steps = [format!("{old}\n{new}\n"), format!("{new}\n{old}\n"), format!("{new}\n")];
     let reload_count = |number: usize| fleet.log(number).matches("the key file changed").count();
     for (step, keys) in (1..).zip(&steps) {
-        fleet.folder.write("key", keys);
+        // Renamed into place, because a pod that read the file half written would report a second change.
+        std::fs::rename(fleet.folder.write("next-key", keys), fleet.folder.path("key")).unwrap();
         for (number, pod) in fleet.pods.iter().enumerate() {
             // Pods that have not been signalled yet may reload the file by polling, so any order must work.
             pod.signal("HUP");
