@@ -444,7 +444,8 @@ fn check_determinism() -> Result<(), String> {
 
 /// Runs the regression seeds in `seeds.toml` and returns the number of violations.
 fn run_corpus(options: &Options) -> Result<u64, String> {
-    let entries = corpus::entries()?;
+    let mut entries = corpus::entries()?;
+    entries.retain(|entry| options.scenario == "all" || options.scenario == entry.scenario);
     let mut violations = 0;
     let work = |number: usize| {
         let entry: &corpus::Entry = &entries[number];

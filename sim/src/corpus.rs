@@ -1,4 +1,4 @@
-//! Regression seeds from `seeds.toml`: seeds that once failed. Every sweep runs them first.
+//! Regression seeds from `seeds.toml`: seeds that once failed. A sweep first runs those of its scenarios.
 //!
 //! Invariant: a malformed entry is an error and is never skipped.
 
