@@ -211,3 +211,16 @@ fn share(order: &[(u64, Id)], id: Id, limit: u32) -> u32 {
 const fn hash(id: Id) -> u64 {
     mix(mix(!id as u64) ^ (id >> 64) as u64)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Pods of all releases must agree on these values. They were computed by an independent implementation.
+    #[test]
+    fn ranks_are_stable() {
+        let peers = Peers { me: 1 << 64 | 2, has_share: true, all: BTreeMap::new() };
+        assert_eq!(peers.order(Key { limit: 3, caller: 4 }, 40_000 / TURN_MS), [(0xd570_10a3_9697_c7e0, peers.me)]);
+        assert_eq!([7, 8, 9].map(|id| share(&[(0, 7), (1, 8), (2, 9)], id, 10)), [4, 3, 3]);
+    }
+}

@@ -72,3 +72,15 @@ impl Record {
 pub(super) const fn fold(pod: PodId) -> u64 {
     mix(mix(pod as u64) ^ (pod >> 64) as u64)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Pods of all releases must agree on these values. They were computed by an independent implementation.
+    #[test]
+    fn ranks_are_stable() {
+        let key = AccountKey { caller: [3, 4], ..AccountKey::first_at(0) };
+        assert_eq!(key.position_of(1 << 64 | 2).0, 0x8861_bdc6_4856_a1d9);
+    }
+}

@@ -19,7 +19,7 @@ from pathlib import Path
 
 import tomllib
 
-RELEASE = "df80a07"
+RELEASE = "a891636e"
 ROOT = Path(__file__).resolve().parents[2]
 EXCEPTIONS = Path(__file__).with_name("exceptions.toml")
 # Two read the repository's files. `corpus` fuzzes internal parsers, which a later release may remove.
@@ -98,7 +98,7 @@ def judge(command: list[str], folder: Path, excepted: list[str]) -> list[str]:
     for test in excepted:
         if test not in known:
             problems.append(f"the exception {test} names no test. Correct or remove it.")
-        elif run("--exact", test, capture=True).returncode == 0:
+        elif run("--exact", test, "--include-ignored", capture=True).returncode == 0:
             problems.append(f"the excepted test {test} passes. Remove its exception.")
     if run("--quiet", "--exact", *(f"--skip={test}" for test in excepted)).returncode != 0:
         problems.append("a test failed (see above). Fix the code, or add an exception if the test expects a wrong result.")

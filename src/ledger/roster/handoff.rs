@@ -75,3 +75,17 @@ pub(super) fn share(Shared { amount, .. }: Shared, replicas: u64, rank: u64) -> 
 pub(super) fn rendezvous_score(replica_hash: u64, caller: CallerId) -> u64 {
     mix(replica_hash ^ caller.bits() as u64)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Pods of all releases must agree on these values. They were computed by an independent implementation.
+    #[test]
+    fn ranks_are_stable() {
+        let caller = CallerId::from_bits(3 << 64 | 4);
+        assert_eq!(sort_key(ReplicaId::from_bits(1 << 64 | 2), caller).0, 0xc790_3231_9f06_7c3e);
+        let limit = Shared { caller, start: Timestamp::ZERO, amount: 11 };
+        assert_eq!([0, 1, 2].map(|rank| share(limit, 3, rank)), [6, 5, 0]);
+    }
+}

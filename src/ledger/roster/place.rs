@@ -110,3 +110,18 @@ fn order(mut hash: StableHash, key: &Key, window: Window) -> u64 {
     hash.write_u64(window.start().unix_ms());
     hash.finish()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::quota::{LimitId, Quota, WindowLength};
+
+    /// Pods of all releases must agree on these values. They were computed by an independent implementation.
+    #[test]
+    fn ranks_are_stable() {
+        let key = Key { limit: LimitId::from_bits(3), quota: Quota::requests(10).per_minute() };
+        let window = WindowLength::MINUTE.window_at(Timestamp::from_unix_ms(60_000));
+        assert_eq!(Roster::rank_order(ReplicaId::from_bits(1 << 64 | 2), &key, window), 0xd234_35b1_88d3_8773);
+        assert_eq!([0, 1, 2].map(|rank| Place { replicas: 3, rank: Some(rank) }.share(10)), [4, 3, 3]);
+    }
+}

@@ -27,6 +27,7 @@ mod prompts;
 mod providers;
 mod provisioned;
 mod refusals;
+mod released_log;
 mod routing;
 mod stored_resources;
 mod tls_and_credentials;
@@ -128,7 +129,8 @@ impl Bench {
         if extra.has_callers_file {
             config.proxy.callers_file = Some("callers.yaml".into());
         }
-        let limiter = super::lifecycle::builder(&config.deployments).clock(clock).build().unwrap();
+        let limiter = super::lifecycle::builder(&config.deployments).clock(clock);
+        let limiter = config.state_dir.iter().fold(limiter, crate::Builder::state_dir).build().unwrap();
         let telemetry = Arc::new(Telemetry::new());
         let secrets: Vec<_> = extra.credentials.iter().map(|text| crate::config::Secret::new(*text)).collect();
         let credentials = Arc::new(Credentials::new(&secrets));

@@ -7,7 +7,26 @@ callers:
     limits: [{ unit: tokens, amount: 100000, kind: day, time_zone: Europe/Berlin }]
   - each: tier
     limits: [{ unit: tokens, amount: 60000, window: 60s, kind: bucket, burst: 30000 }]
+  - each: user
+    only: [alice]
+    max_parallel_requests: 4
+    limits: [{ unit: usd, amount: 200, kind: month, time_zone: Asia/Tokyo }, { unit: tokens, amount: 9000, kind: week, mode: observe }]
+  - { each: team, mode: observe, limits: [{ unit: requests, amount: 9000, kind: year }] }
+issuers:
+  - issuer: https://login.example.invalid/realms/acme
+    audiences: [quotum]
+    claims: { user: sub, team: groups, class: [app, tier] }
+    require: { groups: ai-users }
+    teams: [research]
+    shared_names: true
+    jwks_uri: https://login.example.invalid/keys
 keys:
+  - sha256: 81b637d8fcd2c6da6359e6963113a1170de795e4b725b84d1e0b4cfd9ec58ce9
+    name: bob
+    expires: 2099-01-01
+    models: [m]
+    mode: observe
+    max_parallel_requests: 2
   - sha256: 2bd806c97f0e00af1a1fc3328fa763a9269723c8db8fac4f93af71db186d6e90
     user: alice
     team: research

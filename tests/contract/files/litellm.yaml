@@ -22,6 +22,8 @@ model_list:
         burst_wait: 30
         limit_id: shared
         unreported: counted
+        max_parallel_requests: 8
+        weights: { output: 5, cached_input: 0.1 }
   - model_name: b
     litellm_params: { model: openai/gpt-4o, api_key: k, tpm: 100000 }
     model_info: { quotum: { kind: bucket, burst: 50000 } }
