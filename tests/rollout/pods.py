@@ -1,0 +1,94 @@
+"""Three `quotum serve` processes on loopback, which keep their addresses and state directories when they are replaced."""
+
+import contextlib
+import http.client
+import json
+import socket
+import subprocess
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from upstream import OUTPUT_TOKENS
+
+PODS = range(3)
+GATEWAY_KEY = "gateway"
+# Longer than two one-minute windows.
+TIMEOUT_SECONDS = 150
+
+
+def until(what: str, is_done: Callable[[], bool]) -> None:
+    deadline = time.monotonic() + TIMEOUT_SECONDS
+    while not is_done():
+        if time.monotonic() > deadline:
+            raise AssertionError(f"timed out waiting until {what}")
+        time.sleep(0.1)
+
+
+def status_of(address: str, path: str, body: str | None = None, headers: dict[str, str] | None = None) -> int | None:
+    """Returns the status of a response, or None if the pod is not listening."""
+    try:
+        with contextlib.closing(http.client.HTTPConnection(address, timeout=TIMEOUT_SECONDS)) as connection:
+            connection.request("POST" if body else "GET", path, body, headers or {})
+            response = connection.getresponse()
+            response.read()
+            return response.status
+    except (OSError, http.client.HTTPException):
+        return None
+
+
+def free_address(host: str, kind: socket.SocketKind) -> str:
+    with socket.socket(socket.AF_INET, kind) as probe:
+        probe.bind((host, 0))
+        return f"{host}:{probe.getsockname()[1]}"
+
+
+class Fleet:
+    def __init__(self, folder: Path, deployments: list[dict[str, object]], callers: dict[str, object]) -> None:
+        self.folder = folder
+        self.processes: dict[int, subprocess.Popen[bytes]] = {}
+        # Each listener has its own loopback address, so that no other test takes its port while its pod restarts.
+        self.proxies = [free_address(f"127.58.1.{pod + 1}", socket.SOCK_STREAM) for pod in PODS]
+        self.admins = [free_address(f"127.58.2.{pod + 1}", socket.SOCK_STREAM) for pod in PODS]
+        seeds = [free_address(f"127.58.3.{pod + 1}", socket.SOCK_DGRAM) for pod in PODS]
+        (folder / "callers.yaml").write_text(json.dumps(callers))
+        for pod in PODS:
+            config = {
+                "node": {"name": f"pod-{pod}", "state_dir": str(folder / f"state-{pod}")},
+                "gossip": {"listen": seeds[pod], "seeds": seeds},
+                "proxy": {"listen": self.proxies[pod], "callers_file": str(folder / "callers.yaml")},
+                "admin": {"listen": self.admins[pod]},
+                "deployments": deployments,
+            }
+            (folder / f"{pod}.yaml").write_text(json.dumps(config))
+
+    def replace(self, pods: list[int], binary: str) -> None:
+        """Stops these pods in order, starts them with this binary, and waits until they are ready."""
+        for pod in filter(self.processes.__contains__, pods):
+            self.processes[pod].terminate()
+            code = self.processes[pod].wait(TIMEOUT_SECONDS)
+            assert code == 0, f"pod {pod} exited with {code}"
+        for pod in pods:
+            with open(self.folder / f"{pod}.log", "a") as log:
+                command = [binary, "serve", "--config", str(self.folder / f"{pod}.yaml")]
+                self.processes[pod] = subprocess.Popen(command, env={}, stdout=log, stderr=log)
+        until("the pods are ready", lambda: all(map(self.is_ready, pods)))
+
+    def is_ready(self, pod: int) -> bool:
+        assert self.processes[pod].poll() is None, f"pod {pod} has exited"
+        return status_of(self.admins[pod], "/readyz") == 200
+
+    def send(self, pod: int, model: str, account: str, headers: dict[str, str]) -> int | None:
+        """Sends a request that the upstream records under `account`."""
+        message = {"role": "user", "content": f"{account} {time.time()}"}
+        body = json.dumps({"model": model, "max_tokens": OUTPUT_TOKENS, "messages": [message]})
+        headers = {"authorization": f"Bearer {GATEWAY_KEY}", "content-type": "application/json", **headers}
+        return status_of(self.proxies[pod], "/v1/chat/completions", body, headers)
+
+    def logs(self) -> str:
+        return "".join(f"--- {path.name}\n{path.read_text()[-6000:]}" for path in sorted(self.folder.glob("*.log")))
+
+    def close(self) -> None:
+        for process in self.processes.values():
+            process.kill()
+            process.wait()

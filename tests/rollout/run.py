@@ -1,0 +1,178 @@
+#!/usr/bin/env python3
+"""An upgrade and a rollback of three real pods under load, for every kind of limit, judged by the upstream's count.
+
+Usage: tests/rollout/run.py RELEASED_QUOTUM CURRENT_QUOTUM
+
+The pods are replaced one at a time, and then all at once, so that only their state directories carry the usage. No limit may
+ever be exceeded, and every limit must be usable after each step.
+"""
+
+import hashlib
+import itertools
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+from pods import GATEWAY_KEY, PODS, Fleet, until
+from upstream import (
+    OUTPUT_TOKENS,
+    Arrival,
+    Upstream,
+    most_above_refill,
+    most_in_any_interval,
+    most_in_fixed_window,
+    most_in_flight,
+)
+
+STEPS = 9
+
+
+@dataclass
+class Limit:
+    name: str
+    settings: dict[str, object]
+    # The upstream's measure of the requests, and its highest allowed value.
+    measure: Callable[[list[Arrival]], float]
+    allowed: int
+    # The value that the measure must reach after each step.
+    required: float
+    # The pods that get its requests. A single one has to fetch the quota of the others.
+    pods: tuple[int, ...] = tuple(PODS)
+
+
+def windowed(name: str, count: int, seconds: int, required: int, pods: tuple[int, ...] = tuple(PODS)) -> Limit:
+    limits = [{"unit": "requests", "amount": count, "window": f"{seconds}s"}]
+    return Limit(name, {"limits": limits}, partial(most_in_fixed_window, seconds=seconds), count, required, pods)
+
+
+SLIDING = {"unit": "requests", "amount": 10, "window": "4s", "kind": "sliding"}
+# One request needs a third of the bucket, which is more than one pod can hold.
+BUCKET = {
+    "unit": "output_tokens",
+    "amount": 3 * OUTPUT_TOKENS,
+    "window": "3s",
+    "kind": {"bucket": {"burst": 3 * OUTPUT_TOKENS}},
+}
+# A request costs one cent.
+PRICE = {"input": 0, "output": 10_000 / OUTPUT_TOKENS}
+BUDGET = {"unit": "usd", "amount": 0.06, "kind": "day"}
+
+OF_DEPLOYMENTS = [
+    windowed("fixed", 6, 2, required=6),
+    windowed("fixed-at-one-pod", 6, 2, required=6, pods=(1,)),
+    # These two are used up early, and must stay so.
+    windowed("ten-minutes", 6, 600, required=0),
+    Limit("dollars", {"limits": [BUDGET]}, partial(most_in_fixed_window, seconds=86_400), 6, required=0),
+    Limit("sliding", {"limits": [SLIDING]}, partial(most_in_any_interval, seconds=4), 10, required=6),
+    # Pods of a891636e lose the quota that a rejected request has collected, so this need not be usable beside them.
+    Limit("bucket", {"limits": [BUCKET], "reserve": "bound"}, partial(most_above_refill, per_second=1), 3, required=0),
+    Limit("slots", {"max_parallel_requests": 2}, most_in_flight, 2, required=2),
+]
+# Each step adds a user to each of these. Earlier users keep sending.
+OF_CALLERS = [
+    windowed("minute", 6, 60, required=6),
+    windowed("hour", 6, 3_600, required=6),
+    Limit("budget", {"limits": [BUDGET]}, partial(most_in_fixed_window, seconds=86_400), 6, required=6),
+    Limit("caller-slots", {"max_parallel_requests": 2}, most_in_flight, 2, required=2),
+]
+
+
+def accounts(limit: Limit, steps: int) -> list[str]:
+    """Returns a limit's accounts after this many steps: its deployment, or its users, of which the last is the newest."""
+    has_users = limit in OF_CALLERS and "limits" in limit.settings
+    return [f"{limit.name}-{step}" for step in range(steps)] if has_users else [limit.name]
+
+
+class Rollout:
+    def __init__(self, folder: Path) -> None:
+        self.upstream, self.steps, self.stopped = Upstream(), 0, threading.Event()
+        # The (account, pod) pairs with a rejection since the latest step, and all statuses that pods have returned.
+        self.rejected: set[tuple[str, int]] = set()
+        self.statuses: set[int | None] = set()
+        common = {"upstream": f"http://127.0.0.1:{self.upstream.server_port}/v1", "price": PRICE, "wait": "200ms"}
+        deployments = [{"model": limit.name, **common, **limit.settings} for limit in OF_DEPLOYMENTS]
+        rules = [{"each": "user", "only": accounts(limit, STEPS), **limit.settings} for limit in OF_CALLERS]
+        key = {"sha256": hashlib.sha256(GATEWAY_KEY.encode()).hexdigest(), "gateway": {"user": "x-user"}}
+        deployments.append({"model": "open", "unlimited": True, **common})
+        self.fleet = Fleet(folder, deployments, {"callers": rules, "keys": [key]})
+
+    def client(self, limit: Limit, pod: int) -> None:
+        """Keeps sending to one pod. Every second request is for the limit's newest account."""
+        for turn in itertools.count():
+            known, rejected = accounts(limit, max(self.steps, 1)), self.rejected
+            account = known[turn // 2 % len(known) if turn % 2 else -1]
+            status = self.fleet.send(pod, "open" if limit in OF_CALLERS else limit.name, account, {"x-user": account})
+            self.statuses.add(status)
+            if status == 429:
+                rejected.add((account, pod))
+            if self.stopped.wait(0 if status == 200 else 0.25):
+                return
+
+    def step(self, title: str, pods: list[int], binary: str) -> None:
+        self.fleet.replace(pods, binary)
+        since, self.rejected = time.time(), set()
+        self.steps += 1
+        for limit in OF_DEPLOYMENTS + OF_CALLERS if self.steps == 1 else []:
+            for pod in limit.pods:
+                threading.Thread(target=self.client, args=(limit, pod), daemon=True).start()
+        for limit in OF_DEPLOYMENTS + OF_CALLERS:
+            # After all pods have restarted, callers lose the rest of their minute (docs/guarantees.md).
+            if limit.name != "minute" or len(pods) == 1:
+                until(f"{limit.name} is fully used after: {title}", partial(self.is_used, limit, since))
+            if "limits" in limit.settings:
+                until(f"every pod rejects {limit.name} after: {title}", partial(self.is_rejected, limit))
+        self.check_limits()
+        print(f"{title}: every limit holds and is usable", flush=True)
+
+    def is_used(self, limit: Limit, since: float) -> bool:
+        arrivals = self.upstream.of(accounts(limit, self.steps)[-1], since)
+        # A new user's requests are simply counted, because its long window may end in between.
+        return (len(arrivals) if accounts(limit, 1) != [limit.name] else limit.measure(arrivals)) >= limit.required
+
+    def is_rejected(self, limit: Limit) -> bool:
+        return all(pair in self.rejected for pair in itertools.product(accounts(limit, self.steps), limit.pods))
+
+    def check_limits(self) -> None:
+        for limit in OF_DEPLOYMENTS + OF_CALLERS:
+            for account in accounts(limit, self.steps):
+                measured = limit.measure(self.upstream.of(account))
+                assert measured <= limit.allowed, (
+                    f"the upstream counts {measured} for {account}, but the limit is {limit.allowed}"
+                )
+        assert self.statuses <= {200, 429, None}, f"pods responded with {self.statuses}"
+
+    def run(self, released: str, current: str) -> None:
+        self.step("three released pods start", list(PODS), released)
+        for verb, binary in [("upgraded", current), ("rolled back", released)]:
+            for pod in PODS:
+                self.step(f"pod {pod} is {verb}", [pod], binary)
+        self.step("all pods are upgraded at once", list(PODS), current)
+        self.step("all pods are rolled back at once", list(PODS), released)
+        for limit in OF_DEPLOYMENTS + OF_CALLERS:
+            served = [self.upstream.of(account) for account in accounts(limit, self.steps)]
+            total, most = sum(map(len, served)), max(map(limit.measure, served))
+            print(f"{limit.name:18}{total:5} requests, at most {most:.2g} of {limit.allowed}")
+            assert any(served), f"no request of {limit.name} was served"
+
+
+def main(arguments: list[str]) -> None:
+    if len(arguments) != 2:
+        sys.exit(__doc__)
+    with tempfile.TemporaryDirectory() as folder:
+        rollout = Rollout(Path(folder))
+        try:
+            rollout.run(*arguments)
+        except AssertionError as error:
+            sys.exit(f"{rollout.fleet.logs()}\nFAILED: {error}")
+        finally:
+            rollout.stopped.set()
+            rollout.fleet.close()
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])
