@@ -140,26 +140,27 @@ impl Reload {
         let refused = applied.as_ref().err().map(ToString::to_string);
         let is_known = refused.is_some() && refused == state.refused;
         state.refused = refused;
+        // The log line comes last, so that the status and the metrics already agree with it.
         match applied {
             Err(_) if is_known && !forced => {}
             Ok(changes) => {
                 let changes = changes.unwrap_or_else(|| "nothing changed".into());
-                tracing::info!(event = "config_changed", file = name, "configuration reloaded: {changes}");
                 self.telemetry.reloaded("changed");
                 self.result.accept();
+                tracing::info!(event = "config_changed", file = name, "configuration reloaded: {changes}");
             }
             Err(error) => {
-                tracing::error!(
-                    event = "config_refused",
-                    file = name,
-                    "configuration reload rejected; keeping the previous configuration: {error}"
-                );
                 self.telemetry.reloaded("refused");
                 let shown = match error.downcast_ref::<ConfigError>() {
                     Some(error) => summary::of(&error.problems),
                     None => format!("{name}: {error}"),
                 };
                 self.result.reject(&name, shown);
+                tracing::error!(
+                    event = "config_refused",
+                    file = name,
+                    "configuration reload rejected; keeping the previous configuration: {error}"
+                );
             }
         }
     }
