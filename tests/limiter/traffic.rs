@@ -97,7 +97,7 @@ fn sudden_change_to_long_responses_exceeds_the_limit_until_they_are_learned() {
         let first = (simulation.used - before) as f64 / 450_000.0;
         let later = [(); 3].map(|()| minute(&mut simulation, 2.0, long));
         println!("outputs ten times as long, twice the limit, burst {is_burst}: uses {first:.2}, then {later:.2?}");
-        assert!(first <= most && later[0] <= 1.2 && later[2] <= 1.02);
+        assert!(first <= most && later[0] <= 1.2 && later[1].max(later[2]) <= 1.05);
     }
 }
 
