@@ -42,6 +42,11 @@ class Surface:
         self.includes_hidden = hidden
         self.paths: dict[int, list[str]] = defaultdict(list)
         self.walk(crate["root"], self.item(crate["root"])["name"], ())
+        if not hidden:
+            # A renamed item stays recorded under its old name, although that name is now hidden.
+            all_paths = Surface(crate, recorded_paths, hidden=True).paths
+            for number, paths in self.paths.items():
+                paths.extend(recorded_paths.intersection(all_paths[number]).difference(paths))
         for paths in self.paths.values():
             paths.sort(key=lambda path: (path not in recorded_paths, path.count("::"), path))
 
