@@ -1,4 +1,4 @@
-//! What `check-config` says about limits that admit less than their amount suggests.
+//! The output of `check-config` for limits that admit less than their amount suggests.
 
 use std::process::Command;
 

@@ -87,7 +87,7 @@ pub(crate) struct KeyState {
     pub(crate) class_windows: Option<Box<ClassWindows>>,
     /// Totals over all windows that have closed.
     pub(crate) closed: Counters,
-    /// What the fleet reserved and refunded in closed windows, with exponentially less weight on older ones.
+    /// Exponentially decaying sums of the fleet's reservations and refunds in closed windows, in that order.
     settled: [f32; 2],
 }
 
