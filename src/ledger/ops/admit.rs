@@ -237,6 +237,7 @@ impl Ledger {
         {
             return Some(Wait::Boundary(request.wait.max(remaining)));
         }
+        // Just after a token bucket's slice starts, peers may hold more than they have reported.
         if let Some(Shortfall { key, window }) = shortfall {
             let unreported_for = window.start().plus(self.carry_over_delay(key)).since(now);
             if window.start() <= now && !unreported_for.is_zero() {

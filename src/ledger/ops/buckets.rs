@@ -13,7 +13,7 @@ use crate::quota::{KeyNo, Timestamp, Window};
 const CARRY_OVER_TICKS: u32 = 3;
 
 impl Ledger {
-    /// Moves what is left in a token bucket's ended slices to the current one, or back to the peers that sent it.
+    /// Moves what is left in a token bucket's ended slices to the current one, or back to the peers that paid for it.
     pub(in crate::ledger) fn carry_over(&mut self, key: KeyNo, now: Timestamp) {
         let state = &self.limits.keys[key];
         if state.carry.is_none() || !state.ring.is_in_force(now) {
