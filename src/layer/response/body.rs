@@ -142,6 +142,18 @@ impl Form {
         }
         rest
     }
+
+    /// Settles the charge of a response that the upstream cut off.
+    pub(in crate::layer) fn broke(&self, charge: &mut impl Settle, dialect: &dyn Dialect) {
+        match self {
+            Self::Stream { .. } => {}
+            // On an unknown path the body may not be text, and a partial image must not be charged as text.
+            Self::Whole { buffer, .. } if !dialect.is_known() => charge.streamed(without_bulk(buffer.text())),
+            Self::Whole { buffer, .. } => charge.streamed(buffer.bytes),
+            Self::Unreadable => return charge.settle_unreadable(),
+        }
+        charge.settle_failed();
+    }
 }
 
 /// A response body that holds its request's reservation. The reservation is settled as soon as the usage is known, and
@@ -269,23 +281,8 @@ impl<B> Metered<B> {
     /// Settles a response that was cut off. For a stream, returns an error event for the caller. The body fails after a
     /// short delay, so that hyper writes the headers first.
     fn abort(&mut self, why: &'static str) -> Option<Bytes> {
-        let error_event = match &self.form {
-            Form::Stream { .. } => {
-                self.charge.settle_failed();
-                Some(self.dialect.cut(why).into())
-            }
-            Form::Whole { buffer, .. } => {
-                // On an unknown path the body may not be text, and a partial image must not be charged as text.
-                let received = if self.dialect.is_known() { buffer.bytes } else { without_bulk(buffer.text()) };
-                self.charge.streamed(received);
-                self.charge.settle_failed();
-                None
-            }
-            Form::Unreadable => {
-                self.charge.settle_unreadable();
-                None
-            }
-        };
+        self.form.broke(&mut self.charge, &*self.dialect);
+        let error_event = matches!(self.form, Form::Stream { .. }).then(|| self.dialect.cut(why).into());
         self.release(Bytes::new());
         self.end = End::Failing(why);
         self.idle_timeout = IdleTimeout::new(FLUSH_DELAY);

@@ -10,3 +10,6 @@ pub(super) mod reader;
 pub(super) mod settle;
 pub(super) mod settlement;
 pub(super) mod sse;
+
+#[cfg(test)]
+mod tests;

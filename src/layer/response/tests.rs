@@ -1,0 +1,183 @@
+//! The charges for every combination of settings, response and ending, compared with `charges.txt`.
+//!
+//! After an intended change, run the test with `QUOTUM_RECORD=1` and review the difference in that file.
+
+use std::fmt::Write;
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+use http::{HeaderMap, StatusCode, header};
+
+use self::Reply::{Body, Events, Nothing, Unsent};
+use crate::layer::parts::*;
+use crate::layer::{AnthropicMessages, Call, Dialect, Metering, OpenAiChat, OpenAiResponses, Reserve, Unreported};
+use crate::ledger::Zone;
+use crate::{Budget, Clock, Limiter, Quota, Timestamp, Unit};
+
+const USAGE: &str = r#"{"choices":[],"usage":{"prompt_tokens":70,"completion_tokens":40,"total_tokens":110,"prompt_tokens_details":{"cached_tokens":50}}}"#;
+const TEXT: &str = r#"{"choices":[{"delta":{"content":"0123456789"},"message":{"content":"0123456789"}}]}"#;
+const RUNNING: &str = r#"{"choices":[{"delta":{"content":"abc"}}],"usage":{"prompt_tokens":70,"completion_tokens":1}}"#;
+const IMPLAUSIBLE: &str = r#"{"choices":[],"usage":{"prompt_tokens":70,"completion_tokens":99999999999}}"#;
+const ERROR: &str = r#"{"error":{"message":"no"}}"#;
+const START: &str = r#"{"type":"message_start","message":{"usage":{"input_tokens":20,"cache_read_input_tokens":50,"output_tokens":1}}}"#;
+const QUEUED: &str = r#"{"object":"response","status":"queued","background":true,"output":[],"usage":null}"#;
+
+#[derive(Clone, Copy)]
+enum Reply {
+    Unsent,
+    Nothing,
+    /// A status, a content encoding and a body.
+    Body(u16, &'static str, &'static str),
+    Events(&'static [&'static str]),
+}
+
+const REPLIES: [(&str, &dyn Dialect, Reply); 21] = [
+    ("not sent", &OpenAiChat, Unsent),
+    ("no response", &OpenAiChat, Nothing),
+    ("usage", &OpenAiChat, Body(200, "identity", USAGE)),
+    ("no usage", &OpenAiChat, Body(200, "identity", TEXT)),
+    ("implausible usage", &OpenAiChat, Body(200, "identity", IMPLAUSIBLE)),
+    ("background", &OpenAiResponses, Body(200, "identity", QUEUED)),
+    ("gzip", &OpenAiChat, Body(200, "gzip", "")),
+    ("400", &OpenAiChat, Body(400, "identity", ERROR)),
+    ("408", &OpenAiChat, Body(408, "identity", ERROR)),
+    ("429", &OpenAiChat, Body(429, "identity", ERROR)),
+    ("500", &OpenAiChat, Body(500, "identity", ERROR)),
+    ("500 with usage", &OpenAiChat, Body(500, "identity", USAGE)),
+    ("500 in gzip", &OpenAiChat, Body(500, "gzip", "")),
+    ("504", &OpenAiChat, Body(504, "identity", ERROR)),
+    ("529", &OpenAiChat, Body(529, "identity", ERROR)),
+    ("stream with usage", &OpenAiChat, Events(&[TEXT, USAGE])),
+    ("stream without usage", &OpenAiChat, Events(&[TEXT])),
+    ("long stream", &OpenAiChat, Events(&[TEXT; 250])),
+    ("stream with running usage", &OpenAiChat, Events(&[RUNNING])),
+    ("stream with prompt usage", &AnthropicMessages, Events(&[START])),
+    ("stream with error", &OpenAiChat, Events(&[ERROR])),
+];
+
+/// The columns of the table. Those that name a provider use its profile.
+const SETTINGS: [&str; 7] = ["default", "no max_tokens", "bound", "counted", "cancellable", "azure", "bedrock"];
+
+struct StoppedClock;
+
+impl Clock for StoppedClock {
+    fn now(&self) -> Timestamp {
+        Timestamp::from_unix_ms(1_700_000_010_000)
+    }
+}
+
+impl AttemptObserver for OnceLock<Settlement> {
+    fn first_token(&self) {}
+
+    fn settled(&self, settlement: Settlement) {
+        self.set(settlement).unwrap();
+    }
+}
+
+/// Runs one request. Returns its outcome, and its cell of the table.
+async fn run(settings: &str, dialect: &dyn Dialect, reply: Reply, ending: &str) -> (Outcome, String) {
+    let quotas = [Quota::tokens(50_000).per_minute()];
+    let limiter = Limiter::builder().clock(StoppedClock).deployment("d", quotas).build().unwrap();
+    let (handle, profile) = (limiter.handle("d").unwrap(), Profile::named(settings).unwrap_or(Profile::none()));
+    let metering = Metering {
+        reserve: if settings == "bound" { Reserve::Bound } else { Reserve::Auto },
+        unreported: if settings == "counted" { Unreported::Counted } else { Unreported::Reserved },
+        cached_input: profile.cached_input,
+        ..Metering::default()
+    };
+    let meter = Arc::new(Meter::of(&handle, metering).counting(profile.counting));
+    let cap = (settings != "no max_tokens").then_some(3_000);
+    let call = Call { model: "m".into(), prompt: 300, cap, choices: 1, body: Bytes::new(), hide_usage: false };
+    let request = (&call, &Prompts::new(&call));
+
+    let shown = CallerLabels { each: "user".into(), who: "a".into() };
+    let caller = limiter.callers("user", quotas).unwrap().caller(["a"]);
+    let payers = [Payer { caller, slots: Arc::default(), shown: shown.clone() }];
+    let budgets = limiter.budgets("all", [Budget::usd(1).per_day(Zone::UTC)]).unwrap();
+    let budgets = [("d", Owner::Deployment("d".into())), ("a", Owner::Caller(shown))]
+        .map(|(name, owner)| BudgetPayer { account: budgets.caller([name]), owner, is_observed: false });
+    let mut price = Price::default();
+    for (part, dollars) in [(Part::Input, 1.0), (Part::CachedInput, 0.1), (Part::Output, 2.0)] {
+        price.set(part, 0, Tier::Standard, Rate::per_million(dollars).unwrap());
+    }
+    let spend = Box::new(Spend::new(Arc::new(price), Details::default(), &meter, request));
+
+    let permit = handle.try_acquire(meter.claim(request.0, request.1)).unwrap().into_owned();
+    let (mut charge, settlement) =
+        (Charge::new(permit, meter.clone(), Arc::new(()), request), Arc::new(OnceLock::new()));
+    charge.attach_callers(reserve(&payers, &Demand::new(request, [&*meter]), &()).await.unwrap());
+    charge.attach_spend(Some(spend.reserve([&budgets, &[]]).await.unwrap()));
+    charge.attach_observer(settlement.clone());
+    if settings == "cancellable" {
+        charge.allow_cancellation();
+    }
+    play(charge, &call, dialect, reply, ending);
+
+    let settlement: Settlement = *settlement.get().unwrap();
+    let [deployment, caller] = [handle.standings(), payers[0].caller.standings()].map(|standings| standings[0].used);
+    let [total, of_caller] = budgets.map(|payer| payer.account.standings()[0].used);
+    assert_eq!((settlement.charged, settlement.charged_to_caller.unwrap_or(0)), (deployment, caller));
+    let cost = settlement.cost.unwrap();
+    assert_eq!((cost.total, cost.caller.unwrap_or_default()), (total, of_caller));
+    assert_eq!(meter.refundable().amount(Unit::Tokens), 0, "the request is still counted as in flight");
+    (settlement.outcome, format!("{deployment} {caller} {} {}", total.micros(), of_caller.micros()))
+}
+
+fn play(mut charge: Charge, call: &Call, dialect: &dyn Dialect, reply: Reply, ending: &str) {
+    if !matches!(reply, Unsent) {
+        charge.start();
+    }
+    let (status, (name, value), body) = match reply {
+        Unsent | Nothing if ending == "dropped" => return,
+        Unsent | Nothing => {
+            charge.responded(None);
+            return charge.settle_without_response();
+        }
+        Body(status, encoding, body) => (status, (header::CONTENT_ENCODING, encoding), body.to_owned()),
+        Events(all) => {
+            (200, (header::CONTENT_TYPE, "text/event-stream"), all.iter().map(|it| format!("data: {it}\n\n")).collect())
+        }
+    };
+    let mut headers = HeaderMap::from_iter([(name, value.parse().unwrap())]);
+    charge.responded(Some(status));
+    let mut form = form(StatusCode::from_u16(status).unwrap(), &mut headers, &mut charge, call);
+    if matches!(reply, Events(_)) {
+        charge.stream();
+    }
+    form.read(&mut charge, dialect, body.into());
+    match ending {
+        "complete" => drop(form.ended(&mut charge, dialect)),
+        "broken" => form.broke(&mut charge, dialect),
+        _ => {}
+    }
+}
+
+#[tokio::test]
+async fn charges_match_the_recorded_table() {
+    let mut table = format!(
+        "A prompt of 300 bytes with max_tokens 3000, at $1, $0.10 (cached) and $2 (output) per million tokens.\n\
+         Each cell: tokens of the deployment and of the caller, then millionths of a dollar of both.\n\n{:36}{}outcome\n",
+        "",
+        SETTINGS.map(|name| format!("{name:23}")).concat()
+    );
+    for (name, dialect, reply) in REPLIES {
+        for ending in &["complete", "broken", "dropped"][usize::from(matches!(reply, Unsent | Nothing))..] {
+            write!(table, "{name:26}{ending:10}").unwrap();
+            let mut outcomes = Vec::new();
+            for settings in SETTINGS {
+                let (outcome, cell) = run(settings, dialect, reply, ending).await;
+                write!(table, "{cell:23}").unwrap();
+                outcomes.push(format!("{outcome:?}"));
+            }
+            outcomes.dedup();
+            writeln!(table, "{}", outcomes.join(" ")).unwrap();
+        }
+    }
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/src/layer/response/charges.txt");
+    if std::env::var_os("QUOTUM_RECORD").is_some() {
+        std::fs::write(path, &table).unwrap();
+    }
+    let recorded = std::fs::read_to_string(path).unwrap();
+    table.lines().zip(recorded.lines()).for_each(|(now, before)| assert_eq!(now, before));
+    assert_eq!(table.len(), recorded.len());
+}
