@@ -61,6 +61,7 @@ use self::estimate::prompt_bound::Prompts;
 pub use self::response::body::{BoxError, Metered};
 use self::response::charge::Charge;
 use self::response::format;
+use self::response::settle::Settle;
 use crate::{Handle, Slot};
 pub use dialect::{
     AnthropicMessages, BadRequest, Call, Dialect, Estimate, Event, Family, OpenAiChat, OpenAiCompletions,
@@ -97,6 +98,7 @@ pub mod parts {
     pub use super::response::caller_charge::{CallerLabels, CallerReservation, Payer, observe, reserve};
     pub use super::response::charge::Charge;
     pub use super::response::format::{encoding, form, media_type};
+    pub use super::response::observation::{Ending, Observation};
     pub use super::response::reader::{Reader, Receipt};
     pub use super::response::settle::Settle;
     pub use super::response::settlement::{AttemptObserver, Cost, Outcome, Settlement, TokenCounts};
@@ -253,7 +255,7 @@ impl Shared {
         let answer = match service.call(Request::from_parts(parts, B::from(call.body.clone()))).await {
             Ok(answer) => answer,
             Err(error) => {
-                charge.settle_without_response();
+                charge.finish(parts::Ending::Failed);
                 return Err(error);
             }
         };

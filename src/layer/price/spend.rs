@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::blocked::{Blocked, Owner};
 use super::details::Details;
 use super::rates::Price;
-use crate::layer::dialect::{Call, Usage};
+use crate::layer::dialect::{Call, Report, Usage};
 use crate::layer::estimate::meter::{Meter, Reserve};
 use crate::layer::estimate::prompt_bound::Prompts;
 use crate::layer::response::settlement::Cost;
@@ -26,9 +26,26 @@ pub struct BudgetPayer {
     pub is_observed: bool,
 }
 
-/// The price and the size of a request at one deployment, and its reservations. Dropping it refunds them.
+/// A request's price at one deployment, and its reservations. Dropping it refunds them.
 #[derive(Debug)]
 pub struct Spend {
+    pub(in crate::layer) quote: Quote,
+    held: Vec<Held>,
+}
+
+/// The dollars that an attempt is charged.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::layer) struct Dollars {
+    /// The charge to the deployment's budgets.
+    pub(in crate::layer) total: Usd,
+    /// A caller's budget is charged what it reserved, lowered to `caller_max` and then raised to `caller_min`.
+    pub(in crate::layer) caller_min: Usd,
+    pub(in crate::layer) caller_max: Usd,
+}
+
+/// The price and the size of a request at one deployment.
+#[derive(Debug)]
+pub(in crate::layer) struct Quote {
     price: Arc<Price>,
     /// The options that the request asks for.
     asked: Details,
@@ -36,16 +53,13 @@ pub struct Spend {
     reported: Details,
     has_read: bool,
     /// The upper bound of the prompt's tokens.
-    prompt: u64,
+    pub(in crate::layer) prompt: u64,
     /// Output tokens per choice: `max_tokens`, or else the deployment's `default_max_tokens`.
     cap: u64,
     choices: u64,
-    is_capped: bool,
+    pub(in crate::layer) is_capped: bool,
     /// Whether the deployment has `reserve: bound`.
     is_strict: bool,
-    held: Vec<Held>,
-    /// The largest amount charged to one of the caller's budgets so far.
-    caller_cost: Option<Usd>,
 }
 
 #[derive(Debug)]
@@ -73,8 +87,9 @@ impl Held {
     }
 
     /// Charges the account, and returns the amount if the account is a caller's.
-    fn settle(self, cost: Usd) -> Option<Usd> {
+    fn settle(self, Dollars { total, caller_min, caller_max }: Dollars) -> Option<Usd> {
         let is_callers = self.is_callers();
+        let cost = if is_callers { self.amount().min(caller_max).max(caller_min) } else { total };
         match self {
             Self::Reserved { permit, _in_flight, .. } => permit.settle(cost),
             Self::Exceeded(payer, _) => payer.account.charge(cost),
@@ -87,7 +102,7 @@ impl Spend {
     /// Describes a request without reserving anything.
     pub fn new(price: Arc<Price>, asked: Details, meter: &Meter, (call, prompts): (&Call, &Prompts)) -> Self {
         let default_cap = meter.terms().default_max_tokens.min(price.max_output.unwrap_or(u64::MAX));
-        Self {
+        let quote = Quote {
             price,
             asked,
             reported: asked,
@@ -97,9 +112,8 @@ impl Spend {
             choices: call.choices,
             is_capped: call.cap.is_some(),
             is_strict: meter.terms().reserve == Reserve::Bound,
-            held: Vec::new(),
-            caller_cost: None,
-        }
+        };
+        Self { quote, held: Vec::new() }
     }
 
     /// Reserves in the budgets of all payers.
@@ -109,7 +123,7 @@ impl Spend {
     pub async fn reserve(mut self: Box<Self>, payers: [&[BudgetPayer]; 2]) -> Result<Box<Self>, Box<Blocked>> {
         for payer in payers.into_iter().flatten() {
             let is_callers = matches!(payer.owner, Owner::Caller(_));
-            let held = match self.acquire(&payer.account).await {
+            let held = match self.quote.acquire(&payer.account).await {
                 Ok(permit) => Held::Reserved { _in_flight: permit.0.in_flight(), permit, is_callers },
                 Err(denied) if payer.is_observed => Held::Exceeded(payer.clone(), denied),
                 Err(denied) => return Err(Blocked::Denied(payer.owner.clone(), denied).into()),
@@ -127,6 +141,19 @@ impl Spend {
         })
     }
 
+    /// Returns whether none of the windows that the reservations were charged to has ended.
+    #[cfg(feature = "server")]
+    pub(in crate::layer) fn is_current(&self) -> bool {
+        self.held.iter().all(|held| !matches!(held, Held::Reserved { permit, .. } if !permit.0.is_current()))
+    }
+
+    /// Replaces all reservations.
+    pub(in crate::layer) fn settle(self, dollars: Dollars) -> Cost {
+        Cost { total: dollars.total, caller: self.held.into_iter().filter_map(|held| held.settle(dollars)).max() }
+    }
+}
+
+impl Quote {
     /// Reserves the upper bound. Without `max_tokens`, that is the model's longest output, which would exceed small
     /// budgets. Such a request reserves at most 5% of the budget, but at least `default_max_tokens`. If that does not
     /// fit, it reserves nearly all that is left, so that no other request runs beside it.
@@ -156,22 +183,14 @@ impl Spend {
         }
     }
 
-    /// Returns whether none of the windows that the reservations were charged to has ended.
-    #[cfg(feature = "server")]
-    pub(in crate::layer) fn is_current(&self) -> bool {
-        self.held.iter().all(|held| !matches!(held, Held::Reserved { permit, .. } if !permit.0.is_current()))
-    }
-
     /// Reads a response or an event. Of a stream, only the first event and those with usage are parsed.
-    pub(in crate::layer) fn read(&mut self, json: &[u8], has_usage: bool) {
-        if !std::mem::replace(&mut self.has_read, true) || has_usage {
+    pub(in crate::layer) fn read(&mut self, json: &[u8], report: Report) {
+        if report == Report::Lie {
+            // One implausible report invalidates the earlier ones too.
+            self.reported = self.asked;
+        } else if !std::mem::replace(&mut self.has_read, true) || report != Report::None {
             self.reported.read_response(json);
         }
-    }
-
-    /// Forgets what the response has reported, because its usage is implausible.
-    pub(in crate::layer) fn distrust(&mut self) {
-        self.reported = self.asked;
     }
 
     /// Returns the prompt tokens that were priced as read from the cache, and as written to it.
@@ -179,34 +198,18 @@ impl Spend {
         (self.reported.cached, self.reported.written)
     }
 
-    /// Charges all budgets the cost of the reported usage.
-    pub(in crate::layer) fn settle_usage(self, usage: Usage) -> Cost {
-        let total = self.price.cost_of(usage, &self.reported);
-        let caller = self.held.into_iter().map(|held| held.settle(total)).fold(self.caller_cost, Ord::max);
-        Cost { total, caller }
+    /// Returns the cost of the reported usage.
+    pub(in crate::layer) fn cost_of(&self, usage: Usage) -> Usd {
+        self.price.cost_of(usage, &self.reported)
     }
 
-    /// Charges all budgets for tokens that were not reported. With `bounds_callers`, callers are charged at least the
-    /// prompt's upper bound.
-    pub(in crate::layer) fn settle_tokens(self, prompt: u64, output: u64, bounds_callers: bool) -> Cost {
-        let mut caller = self.caller_cost;
-        for held in self.held {
-            let is_bounded = bounds_callers && held.is_callers();
-            let prompt = if is_bounded { prompt.max(self.prompt) } else { prompt };
-            caller = caller.max(held.settle(self.price.cost(prompt, output, &self.reported)));
-        }
-        Cost { total: self.price.cost(prompt, output, &self.reported), caller }
+    /// Returns the cost of tokens that were not reported.
+    pub(in crate::layer) fn cost(&self, prompt: u64, output: u64) -> Usd {
+        self.price.cost(prompt, output, &self.reported)
     }
 
-    /// Charges the callers' budgets for the most that the upstream may have used. `prompt` is its prompt count, if
-    /// reported. `seen` is the output observed so far, which matters only without `max_tokens`.
-    pub(in crate::layer) fn settle_callers_at_bound(&mut self, prompt: Option<u64>, seen: u64) {
-        let most =
-            self.price.cost(prompt.unwrap_or(self.prompt), self.cap.saturating_mul(self.choices), &self.reported);
-        let observed = self.price.cost(prompt.unwrap_or(self.prompt), seen, &self.reported);
-        for held in self.held.extract_if(.., |held| held.is_callers()) {
-            let cost = if self.is_capped { most } else { most.min(held.amount()).max(observed) };
-            self.caller_cost = self.caller_cost.max(held.settle(cost));
-        }
+    /// Returns the maximum output tokens across all choices.
+    pub(in crate::layer) fn max_output(&self) -> u64 {
+        self.cap.saturating_mul(self.choices)
     }
 }

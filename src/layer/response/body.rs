@@ -15,10 +15,11 @@ use tokio::time::{Instant, Sleep};
 use super::charge::Charge;
 use super::held_slots::{self, HeldSlots};
 use super::memory_limit::Allowance;
+use super::observation::Ending;
 use super::settle::Settle;
 use super::sse::Events;
 use crate::Slot;
-use crate::layer::dialect::Dialect;
+use crate::layer::dialect::{Dialect, Report};
 use crate::layer::json_elide::{JsonElider, without_bulk};
 
 /// The error of a response body that failed.
@@ -122,37 +123,35 @@ impl Form {
         match self {
             Self::Stream { events, hide_usage, is_over } => {
                 rest = events.rest(|event| record_event(charge, dialect, (*hide_usage, is_over), event));
-                charge.settle();
+                charge.finish(Ending::Complete);
             }
             _ if charge.is_settled() => {}
             Self::Whole { buffer, failed } => {
                 let report = dialect.report(buffer.text());
                 charge.read_details(buffer.text(), report);
-                charge.record_usage(report);
-                if *failed {
-                    charge.settle_failed();
-                } else {
-                    if !charge.has_usage() {
-                        charge.streamed(buffer.text_bytes(dialect));
-                    }
-                    charge.settle();
+                let seen = charge.observation();
+                seen.received(0, report);
+                if !*failed && seen.tally.usage().is_none() {
+                    seen.received(buffer.text_bytes(dialect), Report::None);
                 }
+                charge.finish(if *failed { Ending::Failed } else { Ending::Complete });
             }
-            Self::Unreadable => charge.settle_unreadable(),
+            Self::Unreadable => charge.finish(Ending::Unreadable),
         }
         rest
     }
 
     /// Settles the charge of a response that the upstream cut off.
     pub(in crate::layer) fn broke(&self, charge: &mut impl Settle, dialect: &dyn Dialect) {
-        match self {
-            Self::Stream { .. } => {}
+        let unread_bytes = match self {
+            Self::Stream { .. } => 0,
             // On an unknown path the body may not be text, and a partial image must not be charged as text.
-            Self::Whole { buffer, .. } if !dialect.is_known() => charge.streamed(without_bulk(buffer.text())),
-            Self::Whole { buffer, .. } => charge.streamed(buffer.bytes),
-            Self::Unreadable => return charge.settle_unreadable(),
-        }
-        charge.settle_failed();
+            Self::Whole { buffer, .. } if !dialect.is_known() => without_bulk(buffer.text()),
+            Self::Whole { buffer, .. } => buffer.bytes,
+            Self::Unreadable => return charge.finish(Ending::Unreadable),
+        };
+        charge.observation().received(unread_bytes, Report::None);
+        charge.finish(Ending::Failed);
     }
 }
 
@@ -216,11 +215,7 @@ enum End {
 impl<B: Body<Data = Bytes>> Metered<B> {
     /// Wraps a body together with its request's reservation.
     #[doc(hidden)]
-    pub fn new(inner: B, mut charge: Charge, dialect: Arc<dyn Dialect>, form: Form, idle: Duration) -> Self {
-        let is_stream = matches!(form, Form::Stream { .. });
-        if is_stream {
-            charge.stream();
-        }
+    pub fn new(inner: B, charge: Charge, dialect: Arc<dyn Dialect>, form: Form, idle: Duration) -> Self {
         let (inner, idle_timeout) = (Some(inner), IdleTimeout::new(idle));
         let mut this = Self { inner, charge, slots: None, dialect, form, idle_timeout, end: End::NotYet };
         if this.is_complete() {
@@ -300,16 +295,15 @@ fn record_event(
     let event = dialect.event(json);
     *is_over |= held_slots::ends_stream(dialect, &event, json);
     charge.read_details(json, event.report);
-    charge.streamed(event.text_bytes);
+    charge.observation().received(event.text_bytes, event.report);
     if event.text_bytes > 0 && !has_only_role(event.text_bytes, json) {
         charge.generating();
     }
-    charge.record_usage(event.report);
     if event.failed {
-        charge.settle_failed();
+        charge.finish(Ending::Failed);
     } else if event.last {
         // Settle before sending the last event, so that the refund is available to the caller's next request.
-        charge.settle();
+        charge.finish(Ending::Complete);
     }
     !(event.only_usage && hide_usage)
 }
@@ -427,7 +421,7 @@ mod tests {
         let mut body = Metered::new(inner, charge, Arc::new(OpenAiChat), Form::whole(false), Duration::MAX);
         // hyper drops a body as soon as it has written `content-length` bytes.
         http_body_util::BodyExt::frame(&mut body).await.unwrap().unwrap();
-        assert!(body.charge.is_settled() && body.charge.has_usage());
+        assert!(body.charge.is_settled() && body.charge.observation().tally.usage().is_some());
     }
 
     #[test]

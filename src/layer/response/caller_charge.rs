@@ -46,7 +46,7 @@ pub struct CallerReservation {
     _in_flight: Option<InFlight>,
     /// `None` if the payer has no token limits.
     ticket: Option<Ticket>,
-    demand: Demand,
+    pub(super) demand: Demand,
     /// `None` if another reservation of the request reports this caller's usage.
     shown: Option<CallerLabels>,
 }
@@ -238,12 +238,5 @@ impl CallerReservation {
             (Held::Permit(permit) | Held::Observed(permit), None) => permit.settle_claim(actual),
             (Held::Exceeded(caller, _), _) => caller.charge(actual),
         }
-    }
-
-    /// Returns the maximum that the upstream may have used. `prompt` is the upstream's prompt token count, if reported.
-    /// `seen` is the output observed so far, which matters only without `max_tokens`.
-    pub(in crate::layer) fn max_usage(&self, prompt: Option<u64>, seen: u64) -> Claim {
-        let output = if self.demand.is_capped { self.demand.output() } else { self.demand.output().max(seen) };
-        Claim::prompt_and_output(prompt.unwrap_or(self.demand.prompt), output)
     }
 }

@@ -5,6 +5,7 @@
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 
 use super::body::Form;
+use super::observation::{Ending, Head};
 use super::settle::Settle;
 use crate::layer::dialect::Call;
 
@@ -12,14 +13,16 @@ use crate::layer::dialect::Call;
 ///
 /// Removes `content-length` from a stream, because dropping an event changes the length.
 pub fn form(status: StatusCode, headers: &mut HeaderMap, charge: &mut impl Settle, call: &Call) -> Form {
+    charge.observation().responded(Some(status.as_u16()));
     let may_have_worked = matches!(status, StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS);
     if status.is_client_error() && !may_have_worked {
-        charge.settle_rejected();
+        charge.finish(Ending::Rejected);
     }
     if encoding(headers).is_some() {
         Form::Unreadable
     } else if status.is_success() && is_event_stream(headers, call) {
         headers.remove(header::CONTENT_LENGTH);
+        charge.observation().head = Head::Stream;
         Form::stream(call.hide_usage)
     } else {
         Form::whole(!status.is_success())

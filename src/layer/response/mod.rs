@@ -1,11 +1,13 @@
 //! Reading usage from a response, and settling the reservation with it.
 
+mod amounts;
 pub(super) mod body;
 pub(super) mod caller_charge;
 pub(super) mod charge;
 pub(super) mod format;
 mod held_slots;
 pub(super) mod memory_limit;
+pub(super) mod observation;
 pub(super) mod reader;
 pub(super) mod settle;
 pub(super) mod settlement;

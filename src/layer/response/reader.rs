@@ -11,8 +11,9 @@ use serde::{Deserialize, Serialize};
 use super::body::Form;
 use super::charge::Charge;
 use super::format;
+use super::observation::{Ending, Observation};
 use super::settle::Settle;
-use crate::layer::dialect::{Call, Dialect, Report, Tally};
+use crate::layer::dialect::{Call, Dialect};
 
 /// Reads a response as [`Metered`](crate::layer::Metered) does, and records the result in a [`Receipt`].
 pub struct Reader {
@@ -21,21 +22,12 @@ pub struct Reader {
     receipt: Receipt,
 }
 
-/// A response's reported usage and outcome. The default leaves the whole reservation charged.
+/// A response's usage and ending. The default is that of a request abandoned before its response.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct Receipt {
-    streamed: u64,
-    tally: Tally,
-    lied: bool,
-    ending: Option<Ending>,
-}
-
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-enum Ending {
-    Complete,
-    Failed,
-    Rejected,
-    Unreadable,
+    seen: Observation,
+    /// The ending, and what the response had shown by then.
+    settled: Option<(Ending, Observation)>,
 }
 
 impl Reader {
@@ -43,7 +35,7 @@ impl Reader {
     pub fn new(dialect: Arc<dyn Dialect>, call: &Call, status: StatusCode, mut headers: HeaderMap) -> Self {
         let mut receipt = Receipt::default();
         if status == StatusCode::TOO_MANY_REQUESTS {
-            receipt.settle_rejected();
+            receipt.finish(Ending::Rejected);
         }
         let form = format::form(status, &mut headers, &mut receipt, call);
         Self { dialect, form, receipt }
@@ -69,7 +61,7 @@ impl Reader {
     /// Closing a stream stops the upstream. A non-streaming response has already been generated, so it stays charged.
     pub fn abandon(mut self) -> Receipt {
         if matches!(self.form, Form::Stream { .. } | Form::Whole { failed: true, .. }) {
-            self.receipt.settle_failed();
+            self.receipt.finish(Ending::Failed);
         }
         self.receipt
     }
@@ -85,58 +77,22 @@ impl Receipt {
     /// Settles the charge of a request that was sent, according to this receipt.
     pub fn apply(self, mut charge: Charge) {
         charge.start();
-        charge.streamed(self.streamed);
-        if self.lied {
-            charge.told(Report::Lie);
-        }
-        charge.told(Report::Told(self.tally));
-        match self.ending {
-            Some(Ending::Complete) => charge.settle(),
-            Some(Ending::Failed) => charge.settle_failed(),
-            Some(Ending::Rejected) => charge.settle_rejected(),
-            Some(Ending::Unreadable) => charge.settle_unreadable(),
-            None => {}
-        }
+        let (ending, seen) = self.settled.unwrap_or((Ending::Abandoned, self.seen));
+        *charge.observation() = seen;
+        charge.finish(ending);
     }
 }
 
 impl Settle for Receipt {
-    fn streamed(&mut self, text_bytes: u64) {
-        if !self.is_settled() {
-            self.streamed = self.streamed.saturating_add(text_bytes);
-        }
+    fn observation(&mut self) -> &mut Observation {
+        &mut self.seen
     }
 
-    fn record_usage(&mut self, report: Report) {
-        match report {
-            _ if self.is_settled() => {}
-            Report::None => {}
-            Report::Told(tally) => self.tally = self.tally.then(tally),
-            Report::Lie => (self.tally, self.lied) = (Tally::default(), true),
-        }
-    }
-
-    fn has_usage(&self) -> bool {
-        self.tally.usage().is_some()
+    fn finish(&mut self, ending: Ending) {
+        self.settled.get_or_insert((ending, self.seen));
     }
 
     fn is_settled(&self) -> bool {
-        self.ending.is_some()
-    }
-
-    fn settle(&mut self) {
-        self.ending.get_or_insert(Ending::Complete);
-    }
-
-    fn settle_failed(&mut self) {
-        self.ending.get_or_insert(Ending::Failed);
-    }
-
-    fn settle_rejected(&mut self) {
-        self.ending.get_or_insert(Ending::Rejected);
-    }
-
-    fn settle_unreadable(&mut self) {
-        self.ending.get_or_insert(Ending::Unreadable);
+        self.settled.is_some()
     }
 }

@@ -130,8 +130,8 @@ fn play(mut charge: Charge, call: &Call, dialect: &dyn Dialect, reply: Reply, en
     let (status, (name, value), body) = match reply {
         Unsent | Nothing if ending == "dropped" => return,
         Unsent | Nothing => {
-            charge.responded(None);
-            return charge.settle_without_response();
+            charge.observation().responded(None);
+            return charge.finish(if matches!(reply, Unsent) { Ending::Unsent } else { Ending::Failed });
         }
         Body(status, encoding, body) => (status, (header::CONTENT_ENCODING, encoding), body.to_owned()),
         Events(all) => {
@@ -139,11 +139,7 @@ fn play(mut charge: Charge, call: &Call, dialect: &dyn Dialect, reply: Reply, en
         }
     };
     let mut headers = HeaderMap::from_iter([(name, value.parse().unwrap())]);
-    charge.responded(Some(status));
     let mut form = form(StatusCode::from_u16(status).unwrap(), &mut headers, &mut charge, call);
-    if matches!(reply, Events(_)) {
-        charge.stream();
-    }
     form.read(&mut charge, dialect, body.into());
     match ending {
         "complete" => drop(form.ended(&mut charge, dialect)),

@@ -11,7 +11,7 @@ use super::{Head, Proxy};
 use crate::config::FailoverSettings;
 use crate::layer::Call;
 use crate::layer::parts::refusal::{self, Refusal};
-use crate::layer::parts::{Charge, Prompts, Shortage};
+use crate::layer::parts::{Charge, Ending, Prompts, Settle, Shortage};
 use crate::server::auth::callers::CallerReservations;
 use crate::server::auth::sender::Sender;
 use crate::server::records::trace::Trace;
@@ -146,7 +146,7 @@ impl Proxy {
             sent => (sent.map(rejection::unread), String::new()),
         };
         let status = sent.as_ref().map(Response::status);
-        charge.responded(status.ok().map(|status| status.as_u16()));
+        charge.observation().responded(status.ok().map(|status| status.as_u16()));
         match (trace, &sent) {
             (Some(trace), Ok(response)) => trace.set_upstream_status(response.status(), Some(response.headers())),
             (Some(trace), Err(failure)) => trace.set_upstream_status(failure.status(), None),
@@ -186,14 +186,14 @@ impl Proxy {
         let mut attempt = Attempt { charge, sent, why, outcome, pause, retries, slot };
         if attempt.was_free() {
             held.paid = attempt.charge.take_callers();
-            attempt.charge.refund();
+            attempt.charge.finish(Ending::Unsent);
         } else if outcome.is_unexecuted() || outcome == AttemptOutcome::Rejected {
             // The upstream may have counted the request.
-            attempt.charge.settle_rejected();
+            attempt.charge.finish(Ending::Rejected);
         } else if outcome == AttemptOutcome::Failed && (retries > 0 || *has_fallbacks) {
             // Tokens that may have been used stay charged. The rest is refunded, so that the next attempt can reserve
             // it.
-            attempt.charge.settle_failed();
+            attempt.charge.finish(Ending::Failed);
         }
         Ok(Some(attempt))
     }

@@ -14,7 +14,7 @@ use super::unsupported::unknown_model;
 use super::{Head, Proxy};
 use crate::Slot;
 use crate::layer::parts::refusal::{self, Refusal};
-use crate::layer::parts::{self, Charge, Demand, Metered, Prompt, Prompts};
+use crate::layer::parts::{self, Charge, Demand, Ending, Metered, Prompt, Prompts, Settle};
 use crate::layer::{Call, Dialect};
 use crate::pod::selector::{Bill, Request};
 use crate::server::auth::callers::CallerReservations;
@@ -189,7 +189,7 @@ impl Proxy {
                 }
             }
             Err(failure) => {
-                charge.settle_without_response();
+                charge.finish(Ending::Failed);
                 drop(charge);
                 failure_response(&failure).response(family)
             }
@@ -214,14 +214,14 @@ fn into_metered_response(
     let status = head.status;
     if status.is_redirection() {
         // The caller's SDK would follow the redirect and bypass every limit.
-        charge.settle_failed();
+        charge.finish(Ending::Failed);
         let message = "The upstream returned a redirect, which quotum does not follow or forward. Check the \
                        upstream URL in the proxy's configuration.";
         return Err(Refusal::upstream(StatusCode::BAD_GATEWAY, message, "upstream_redirect"));
     }
     if status.is_informational() {
         // The proxy never requests a protocol upgrade.
-        charge.settle_failed();
+        charge.finish(Ending::Failed);
         let message = "The upstream responded with an unexpected protocol upgrade.";
         return Err(Refusal::upstream(StatusCode::BAD_GATEWAY, message, "upstream_cut"));
     }

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
-use quotum::layer::parts::{self, Charge, Demand, Slots};
+use quotum::layer::parts::{self, Charge, Demand, Ending, Settle, Slots};
 use quotum::layer::{Observer, Report, Usage};
 use quotum::ledger::{UsageSnapshot, WindowLength};
 use quotum::pod::deployment::Deployment;
@@ -387,12 +387,12 @@ impl Book {
             }
             Outcome::Unreported => charge.settle(),
             Outcome::UnreportedText { bytes } => {
-                charge.streamed(bytes);
+                charge.observation().received(bytes, Report::None);
                 charge.settle();
             }
-            Outcome::Rejected => charge.settle_rejected(),
-            Outcome::Failed => charge.settle_failed(),
-            Outcome::Unsent => charge.settle_without_response(),
+            Outcome::Rejected => charge.finish(Ending::Rejected),
+            Outcome::Failed => charge.finish(Ending::Failed),
+            Outcome::Unsent => charge.finish(Ending::Unsent),
             Outcome::Abandoned => drop(charge),
         }
     }

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quotum::layer::Observer;
-use quotum::layer::parts::{Charge, Receipt};
+use quotum::layer::parts::{Charge, Ending, Receipt, Settle};
 use quotum::{Builder, Handle, Limiter, Policy};
 use serde::{Deserialize, Serialize};
 
@@ -207,7 +207,7 @@ impl Held {
             (Self::Deployment(permit), End::Refund) => permit.refund(),
             (Self::Caller(permit), End::Refund) => permit.refund(),
             (Self::Request(charge), End::Read(receipt)) => receipt.apply(*charge),
-            (Self::Request(mut charge), End::Refund) => charge.refund(),
+            (Self::Request(mut charge), End::Refund) => charge.finish(Ending::Unsent),
             (mut held, _) => held.start(),
         }
     }

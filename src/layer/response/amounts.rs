@@ -1,0 +1,180 @@
+//! The rules for what an attempt is charged, as one pure function. docs/guarantees.md states them for users, and
+//! `charges.txt` lists their results.
+//!
+//! Invariant: tokens that may have been used are refunded only if the upstream reports that they were not.
+
+use self::CallerRule::{Bound, PromptBound, Same};
+use self::Used::{Assumed, Reported};
+use super::observation::{Ending, Head, Observation};
+use super::settlement::{Outcome, TokenCounts};
+use crate::layer::dialect::Usage;
+use crate::layer::estimate::demand::Demand;
+use crate::layer::estimate::meter::{Metering, Unreported};
+use crate::layer::price::spend::{Dollars, Quote};
+use crate::layer::provider::accounting::Counting;
+use crate::layer::tuning::{LONGEST_OUTPUT, TOKENS_PER_BYTE};
+use crate::{Claim, Unit};
+
+/// What an attempt reserved, and the settings that apply to it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Reservation<'a> {
+    pub(super) claim: Claim,
+    /// Maximum output tokens across all choices, if the request sets `max_tokens`.
+    pub(super) max_output: Option<u64>,
+    pub(super) choices: u64,
+    pub(super) metering: &'a Metering,
+    pub(super) counting: Counting,
+    /// Whether the upstream stops generating when its connection closes before the response starts.
+    pub(super) is_cancellable: bool,
+    /// The request's upper bound in its caller's limits.
+    pub(super) demand: Demand,
+    /// `None` if no price is known.
+    pub(super) quote: Option<&'a Quote>,
+}
+
+/// What an attempt is charged.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Amounts {
+    pub(super) outcome: Outcome,
+    /// The reported usage, if the amounts are based on it.
+    pub(super) usage: Option<Usage>,
+    pub(super) tokens: TokenCounts,
+    pub(super) deployment: Claim,
+    pub(super) caller: Claim,
+    /// Zero if no price is known.
+    pub(super) dollars: Dollars,
+}
+
+/// The tokens that the upstream is taken to have used.
+#[derive(Clone, Copy)]
+enum Used {
+    Reported(Usage),
+    Assumed(Claim),
+}
+
+/// What the caller is charged.
+#[derive(Clone, Copy)]
+enum CallerRule {
+    /// The tokens that the upstream used.
+    Same,
+    /// The same, but at least the upper bound of the prompt.
+    PromptBound,
+    /// The request's upper bound. Without `max_tokens`, it includes at least this output.
+    Bound(u64),
+}
+
+/// Returns what an attempt is charged, or `None` if everything is refunded.
+pub(super) fn amounts(reserved: &Reservation<'_>, seen: &Observation, ending: Ending) -> Option<Amounts> {
+    let is_stream = seen.head == Head::Stream;
+    let stops_upstream = is_stream || (reserved.is_cancellable && seen.head == Head::Pending);
+    let ending = if ending == Ending::Abandoned && stops_upstream { Ending::Failed } else { ending };
+
+    let default_output = reserved.metering.default_max_tokens.saturating_mul(reserved.choices);
+    let max_output = reserved.max_output.unwrap_or(default_output);
+    let received =
+        if seen.is_in_background() { max_output } else { seen.text_bytes.min(reserved.max_output.unwrap_or(u64::MAX)) };
+    let prompt = seen.tally.prompt().unwrap_or(reserved.claim.amount(Unit::InputTokens));
+    let prompt_and_received = Assumed(Claim::prompt_and_output(prompt, received));
+    let as_tokens = |bytes: u64| (bytes as f64 * TOKENS_PER_BYTE) as u64;
+
+    // The text received is only a lower bound, because it excludes reasoning and text in socket buffers. So without
+    // final usage, a caller is charged its upper bound.
+    let (outcome, used, rule) = match (ending, seen.tally.usage()) {
+        (Ending::Unsent, _) => return None,
+        (Ending::Rejected, _) => (Outcome::Failed, Assumed(Claim::tokens(0)), Same),
+        (Ending::Complete, Some(usage)) => (Outcome::Reported, Reported(usage), Same),
+        (Ending::Complete, None) if reserved.metering.unreported == Unreported::Counted => {
+            (Outcome::Unreported, prompt_and_received, Same)
+        }
+        (Ending::Complete, None) => {
+            let output = as_tokens(seen.text_bytes).min(max_output);
+            (Outcome::Unreported, reserved.at_least(output), Bound(as_tokens(received)))
+        }
+        (Ending::Unreadable, _) => (Outcome::Unreported, reserved.at_least(0), Bound(0)),
+        (Ending::Failed, Some(usage)) if seen.is_usage_final && (usage.completion > 0 || !is_stream) => {
+            (Outcome::Reported, Reported(usage), Same)
+        }
+        (Ending::Failed, Some(usage)) => (Outcome::Cut, Reported(usage), Bound(usage.completion)),
+        (Ending::Failed, None) => (Outcome::Cut, prompt_and_received, Bound(received)),
+        (Ending::Abandoned, _) if seen.head.is_failure() => (Outcome::Failed, reserved.at_least(0), Bound(0)),
+        // The upstream does not stop, and may generate the maximum output.
+        (Ending::Abandoned, _) => {
+            let output = max_output.min(LONGEST_OUTPUT.saturating_mul(reserved.choices));
+            (Outcome::Cut, reserved.at_least(output), Bound(0))
+        }
+    };
+    let rule = match seen.head {
+        // The deployment's estimate of the prompt may be too low, and a caller can provoke any number of failures.
+        Head::ServerError if seen.tally.prompt().is_none() => PromptBound,
+        Head::ServerError | Head::Declined => Same,
+        _ => rule,
+    };
+    let (usage, claim) = match used {
+        Reported(usage) => (Some(usage), reserved.with_cache_discount(usage)),
+        Assumed(claim) => (None, claim),
+    };
+    let tokens = reserved.token_counts(seen, used);
+    Some(Amounts {
+        outcome: if seen.head.is_failure() { Outcome::Failed } else { outcome },
+        usage,
+        tokens,
+        deployment: reserved.counting.settled(reserved.claim, claim),
+        caller: reserved.caller_claim(seen, claim, rule),
+        dollars: reserved.quote.map(|quote| dollars(quote, seen, usage, tokens, rule)).unwrap_or_default(),
+    })
+}
+
+/// Prices the tokens that the deployment and the caller are charged.
+fn dollars(quote: &Quote, seen: &Observation, usage: Option<Usage>, tokens: TokenCounts, rule: CallerRule) -> Dollars {
+    let total = usage.map_or_else(|| quote.cost(tokens.input, tokens.output), |usage| quote.cost_of(usage));
+    let [caller_min, caller_max] = match rule {
+        PromptBound if usage.is_none() => [quote.cost(tokens.input.max(quote.prompt), tokens.output); 2],
+        Same | PromptBound => [total; 2],
+        Bound(output) => {
+            let (prompt, most) = (seen.tally.prompt().unwrap_or(quote.prompt), quote.max_output());
+            [if quote.is_capped { most } else { output }, most].map(|output| quote.cost(prompt, output))
+        }
+    };
+    Dollars { total, caller_min, caller_max }
+}
+
+impl Reservation<'_> {
+    /// Returns the whole reservation, or its prompt plus `output` if that is more.
+    fn at_least(&self, output: u64) -> Used {
+        let min = Claim::prompt_and_output(self.claim.amount(Unit::InputTokens), output).with(Unit::Requests, 0);
+        Assumed(self.counting.unweighted(self.claim).zip_with(min, u64::max))
+    }
+
+    fn with_cache_discount(&self, usage: Usage) -> Claim {
+        let free = self.metering.cached_input.map_or(0, |weight| usage.cached - weight.of(usage.cached));
+        Claim::prompt_and_output(usage.prompt - free, usage.completion).with(Unit::Tokens, usage.total - free)
+    }
+
+    fn caller_claim(&self, seen: &Observation, used: Claim, rule: CallerRule) -> Claim {
+        let Demand { prompt, is_capped, .. } = self.demand;
+        let used = match rule {
+            Same => used,
+            PromptBound => used.zip_with(Claim::prompt_and_output(prompt, 0), u64::max),
+            Bound(output) => {
+                let output = self.demand.output().max(if is_capped { 0 } else { output });
+                return Claim::prompt_and_output(seen.tally.prompt().unwrap_or(prompt), output);
+            }
+        };
+        // Some providers count `max_tokens` regardless of actual usage. Charge the caller the same, up to its bound.
+        let on_arrival = self.counting.settled(self.claim, Claim::tokens(0)).amount(Unit::Tokens);
+        let min = on_arrival.min(prompt.saturating_add(self.demand.output()));
+        used.with(Unit::Tokens, used.amount(Unit::Tokens).max(min))
+    }
+
+    fn token_counts(&self, seen: &Observation, used: Used) -> TokenCounts {
+        let [input, output] = match used {
+            // Some providers count reasoning only in the total.
+            Reported(usage) => [usage.prompt, usage.total.saturating_sub(usage.prompt)],
+            Assumed(claim) => [Unit::InputTokens, Unit::OutputTokens].map(|unit| claim.amount(unit)),
+        };
+        // A price is computed from more fields of the usage than the limits need.
+        let (tally, priced) = (seen.tally.cache_use(), self.quote.map_or((0, 0), Quote::cache_use));
+        let cached_input = tally.0.max(priced.0).min(input);
+        TokenCounts { input, cached_input, cache_write: tally.1.max(priced.1).min(input - cached_input), output }
+    }
+}
