@@ -68,6 +68,8 @@ mod envoy;
 pub mod layer;
 pub mod ledger;
 mod limiter;
+#[cfg(any(feature = "cluster", feature = "tower"))]
+mod log_throttle;
 #[cfg(feature = "pod")]
 #[doc(hidden)]
 pub mod pod;

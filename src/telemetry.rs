@@ -2,6 +2,7 @@
 //!
 //! Invariant: labels contain only ids, addresses and reasons, never credentials or prompt text.
 
+mod admission;
 mod budgets;
 mod callers;
 mod classes;
@@ -42,7 +43,7 @@ pub use self::history::{History, Hour};
 pub use self::issuers::{IssuerState, IssuerStatus, Issuers};
 pub use self::learned::LearnedLimit;
 pub use self::reloads::{ReloadState, ReloadStates};
-pub use self::requests::{RecordMetrics, RequestMetrics, Series};
+pub use self::requests::{CLIENT_LEFT, RecordMetrics, RequestMetrics, Series};
 pub use self::scraped::Traffic;
 use self::scraped::{
     Labels, Seconds, callers, classes, counters, failing_credentials, labels, limits, peers, rejected_files, traffic,
@@ -50,7 +51,7 @@ use self::scraped::{
 };
 pub use self::slots::{CallerSlotUsage, SlotUsage};
 pub use self::status::*;
-pub use self::upstreams::{FailingUpstream, FailingUpstreams};
+pub use self::upstreams::{FailingUpstream, FailingUpstreams, UpstreamOutcome};
 use crate::layer::Observer;
 use crate::{Claim, SlotStatus, Status, Unit};
 
@@ -154,17 +155,6 @@ impl Telemetry {
         &self.requests
     }
 
-    /// Records how long a request was queued before it was admitted or rejected.
-    pub fn waited(&self, wait: Duration) {
-        self.waits.observe(wait.as_secs_f64());
-    }
-
-    /// Counts a request that was rejected for a reason other than a limit, such as a paused upstream.
-    pub fn refused(&self, deployment: &str, why: &'static str) {
-        let mut refused = self.refused.lock().unwrap_or_else(PoisonError::into_inner);
-        *refused.entry((deployment.to_owned(), why)).or_default() += 1;
-    }
-
     /// Counts a configuration reload. `result` is `changed` or `refused`.
     pub fn reloaded(&self, result: &'static str) {
         self.reloads.get_or_create(&labels(&[("result", result)])).inc();
@@ -205,11 +195,6 @@ impl Telemetry {
     /// Counts a request whose caller identity header was ignored, because only a gateway may set it.
     pub fn ignored_name(&self) {
         self.ignored_names.inc();
-    }
-
-    /// Counts a request that reserves again because its window ended before it could be sent.
-    pub fn late(&self) {
-        self.late.inc();
     }
 
     /// Counts a request sent to an upstream. docs/metrics.md lists the values of `outcome`.
@@ -265,21 +250,6 @@ impl Telemetry {
     /// Returns how much of each limit was used in the last hour.
     pub fn history(&self) -> &History {
         &self.history
-    }
-
-    /// Records the latency of an admission decision that did not have to wait.
-    pub fn decided(&self, took: Duration) {
-        let number = self.decisions.fetch_add(1, Ordering::Relaxed);
-        if !number.is_multiple_of(DECISION_SAMPLE) {
-            return;
-        }
-        let ns = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
-        let mut ring = self.decision_ns.lock().unwrap_or_else(PoisonError::into_inner);
-        let index = usize::try_from(number / DECISION_SAMPLE).unwrap_or(0) % DECISIONS;
-        match ring.get_mut(index) {
-            Some(oldest) => *oldest = ns,
-            None => ring.push(ns),
-        }
     }
 
     /// Returns the p50 and p99 of decision latency in nanoseconds, and the number of samples.

@@ -41,7 +41,7 @@ const LEDGER_COMPONENTS: [(&str, &str); 10] = [
 
 /// The top-level modules, lowest layer first. Each may import only those before it. `command` is a separate crate that
 /// imports the library.
-const LAYERS: [&str; 16] = [
+const LAYERS: [&str; 17] = [
     "quota",
     "wallet",
     "usage",
@@ -49,6 +49,7 @@ const LAYERS: [&str; 16] = [
     "ledger",
     "callers",
     "limiter",
+    "log_throttle",
     "layer",
     "cluster",
     "telemetry",

@@ -23,13 +23,13 @@ use super::fragment::{self, Kind};
 use super::frame::{Frames, KeyRing, MAX_DATAGRAM, Nonce, Rejected};
 use super::inbox::{Content, Inbox};
 use super::log_persistent::{ProblemKind, ProblemLog};
-use super::log_throttle::LogThrottle;
 use super::outbox::{Outbox, Parcel};
 use super::socket::{Datagrams, Net};
 use super::stats::Shared;
 use super::wire::ADDITIONS;
 use crate::ledger::{Contact, Directory, Message, Target, Tick};
 use crate::limiter::Limiter;
+use crate::log_throttle::LogThrottle;
 
 /// Maximum number of datagrams processed between two checks of the clock. At 10 us each, they delay a tick by less than
 /// a millisecond.

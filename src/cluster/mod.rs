@@ -17,7 +17,6 @@ pub mod fragment;
 pub mod frame;
 pub mod inbox;
 mod log_persistent;
-pub(crate) mod log_throttle;
 pub mod outbox;
 mod shards;
 pub mod socket;

@@ -28,7 +28,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::Mode;
-use crate::pod::choose::{BURST_WAIT, WAIT};
+use crate::layer::admission::choose::{BURST_WAIT, WAIT};
 use serde_saphyr::{Location, Spanned};
 
 use self::section::{Map, text_of};

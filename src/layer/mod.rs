@@ -26,6 +26,8 @@
 //! Two small traits, [`Estimate`] and [`ReadUsage`], estimate a request and read a response's usage. Each built-in API
 //! dialect implements both, and you can implement them for your own.
 
+#[doc(hidden)]
+pub mod admission;
 mod date;
 mod dialect;
 mod estimate;

@@ -46,7 +46,6 @@ pub struct Refusal {
 
 impl Refusal {
     /// Returns whether one of quotum's own limits caused the rejection.
-    #[cfg(feature = "server")]
     pub(crate) fn is_by_limit(&self) -> bool {
         self.headers.get(REFUSED_BY).is_some_and(|by| by == "quotum")
     }

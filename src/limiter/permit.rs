@@ -79,7 +79,7 @@ impl Permit<'_> {
     }
 
     /// Returns whether a request sent now would arrive in a window that this permit was charged to.
-    #[cfg(feature = "server")]
+    #[cfg(feature = "tower")]
     pub(crate) fn is_current(&self) -> bool {
         let (deployment, now) = (&self.handle.deployment, self.handle.now());
         deployment.counters.iter().all(|counter| {

@@ -5,13 +5,10 @@
 
 pub mod admin;
 pub mod alone;
-pub mod choose;
-pub mod deployment;
 mod duration;
 pub mod file;
 pub mod kubernetes;
 pub mod reread;
-pub mod selector;
 pub mod settings;
 pub mod terminal;
 pub mod terms;

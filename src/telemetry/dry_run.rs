@@ -10,6 +10,7 @@ use prometheus_client::registry::Registry;
 use serde::{Deserialize, Serialize};
 
 use super::scraped::{counters, labels};
+use crate::layer::parts::Owner;
 use crate::{Mode, Status};
 
 /// The `limit` of a deployment's limits on tokens and requests, which are counted together.
@@ -69,7 +70,6 @@ impl DryRun {
     pub(crate) const NO_PRICE: &str = "usd, no price";
 
     /// Returns the name of a limit, such as `tokens per day`. It has no amount, because each key can have its own.
-    #[cfg(feature = "server")]
     pub(crate) fn name(unit: &str, quota: crate::Quota) -> String {
         format!("{unit} per {}", super::budgets::window_name(quota))
     }
@@ -89,6 +89,14 @@ impl DryRun {
             }
             *callers.entry(who).or_default() += 1;
         });
+    }
+
+    /// Counts a request that a limit of this caller or deployment would have rejected.
+    pub(crate) fn count(&self, owner: &Owner, limit: &str) {
+        match owner {
+            Owner::Caller(caller) => self.count_caller(&caller.each, &caller.who, limit),
+            Owner::Deployment(id) => self.count_deployment(id, limit),
+        }
     }
 
     fn update(&self, limit: [&str; 3], update_callers: impl FnOnce(&mut BTreeMap<String, u64>)) {

@@ -17,6 +17,9 @@ use super::scraped::{Labels, labels};
 use crate::Usd;
 use crate::layer::parts::TokenCounts;
 
+/// The status of a request whose client disconnected before the end of the response, as in nginx.
+pub const CLIENT_LEFT: u16 = 499;
+
 /// Maximum number of teams with their own series: this many that the callers file lists, and this many others.
 const MAX_TEAMS: usize = 100;
 

@@ -1,4 +1,4 @@
-//! The list of failing upstreams in `/status`.
+//! The outcomes of upstream requests, and the list of failing upstreams in `/status`.
 //!
 //! Invariant: an upstream whose latest request succeeded is not listed.
 
@@ -56,5 +56,58 @@ impl FailingUpstreams {
     /// Returns all failing upstreams.
     pub fn list(&self) -> Vec<FailingUpstream> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
+    }
+}
+
+/// The outcome of an upstream request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum UpstreamOutcome {
+    /// A successful response, streamed to its end or until the caller disconnected.
+    Ok,
+    /// The request was invalid: any 4xx that is not listed below.
+    ClientError,
+    /// The deployment's API key was rejected: 401 or 403.
+    Denied,
+    /// The upstream is overloaded: 429, 529, or a request that it did not process, such as a refused HTTP/2 stream.
+    Throttled,
+    /// Every 5xx except 529.
+    ServerError,
+    /// A redirect or a protocol upgrade.
+    Unusable,
+    /// The response did not start in time.
+    Timeout,
+    /// The connection failed, or the response stalled for too long.
+    Cut,
+    /// No connection could be made.
+    Unreachable,
+}
+
+impl UpstreamOutcome {
+    /// Classifies a response status.
+    pub fn of(status: u16) -> Self {
+        match status {
+            401 | 403 => Self::Denied,
+            429 | 529 => Self::Throttled,
+            200..=299 => Self::Ok,
+            400..=499 => Self::ClientError,
+            500..=599 => Self::ServerError,
+            _ => Self::Unusable,
+        }
+    }
+
+    /// Returns the value of the label `outcome`.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Ok => "ok",
+            Self::ClientError => "client_error",
+            Self::Denied => "denied",
+            Self::Throttled => "throttled",
+            Self::ServerError => "server_error",
+            Self::Unusable => "unusable",
+            Self::Timeout => "timeout",
+            Self::Cut => "cut",
+            Self::Unreachable => "unreachable",
+        }
     }
 }

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use quotum::layer::admission::choose::WAIT;
 use quotum::layer::parts::{Counted, Profile, paired_bucket};
 use quotum::layer::{Reserve, Tokenizer};
 use quotum::ledger::{FirstWindow, WindowKind};
-use quotum::pod::choose::WAIT;
 use quotum::{Margin, Mode, Portion, Quota};
 
 use super::{SECOND, base_plan};

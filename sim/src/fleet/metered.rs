@@ -9,12 +9,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
+use quotum::layer::admission::choose::BURST_WAIT;
+use quotum::layer::admission::deployment::{Deployment, Settings};
+use quotum::layer::admission::selector::{self, Candidate, Rejection, Selector};
 use quotum::layer::parts::refusal::{self, Refusal};
 use quotum::layer::parts::{Charge, Counted, Prompts};
 use quotum::layer::{Call, Metering, Usage};
-use quotum::pod::choose::BURST_WAIT;
-use quotum::pod::deployment::{Deployment, Settings};
-use quotum::pod::selector::{self, Candidate, Rejection, Selector};
 use quotum::{Handle, Permit, Unit};
 
 use super::queue::Event;

@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
 use std::time::Duration;
 
+use crate::layer::admission::choose::{BURST_WAIT, WAIT};
 use crate::layer::parts::{Counting, Profile, is_paired_bucket, paired_bucket};
 use crate::ledger::{LimitId, QuotaError, WindowKind, WindowLength};
-use crate::pod::choose::{BURST_WAIT, WAIT};
 use crate::{Mode, Portion, Quota, Unit};
 use axum::http::{HeaderValue, Uri};
 use serde_saphyr::{Location, Spanned};

@@ -142,7 +142,6 @@ impl Spend {
     }
 
     /// Returns whether none of the windows that the reservations were charged to has ended.
-    #[cfg(feature = "server")]
     pub(in crate::layer) fn is_current(&self) -> bool {
         self.held.iter().all(|held| !matches!(held, Held::Reserved { permit, .. } if !permit.0.is_current()))
     }

@@ -223,7 +223,6 @@ impl CallerReservation {
     }
 
     /// Returns whether all enforced windows that the reservation was charged to are still current.
-    #[cfg(feature = "server")]
     pub(crate) fn is_current(&self) -> bool {
         !matches!(&self.held, Held::Permit(permit) if !permit.is_current())
     }

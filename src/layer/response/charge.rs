@@ -113,7 +113,6 @@ impl Charge {
     }
 
     /// Returns whether a request sent now would arrive within the windows of the deployment's limits and the budgets.
-    #[cfg(feature = "server")]
     pub(crate) fn is_current(&self) -> bool {
         self.open.as_ref().is_none_or(|Open { permit, spend, .. }| {
             permit.as_ref().is_none_or(Permit::is_current) && spend.as_deref().is_none_or(Spend::is_current)

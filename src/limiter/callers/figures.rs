@@ -58,7 +58,7 @@ impl Caller {
     }
 
     /// Refreshes the quota status of these callers. Waits only if a query is needed, and at most for `timeout`.
-    #[cfg(feature = "server")]
+    #[cfg(feature = "tower")]
     pub(crate) async fn refresh_all(callers: &[&Self], timeout: std::time::Duration) {
         for caller in callers {
             caller.refresh();
@@ -73,7 +73,7 @@ impl Caller {
     }
 }
 
-#[cfg(feature = "server")]
+#[cfg(feature = "tower")]
 impl super::refusal::CallerDenied {
     /// Refreshes the quota status in a `TooLarge` rejection, which is decided without querying any peer.
     pub(crate) async fn refresh(&mut self, callers: &[&Caller], timeout: std::time::Duration) {

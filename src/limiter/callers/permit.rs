@@ -78,7 +78,7 @@ impl CallerPermit {
     }
 
     /// Returns whether all windows that the permit was charged to are still current.
-    #[cfg(feature = "server")]
+    #[cfg(feature = "tower")]
     pub(crate) fn is_current(&self) -> bool {
         let Some(of) = &self.of else { return true };
         let now = of.inner.now_for_callers();

@@ -21,7 +21,7 @@ pub use self::parallel::{PARALLEL_ADVICE, ParallelLimit, ParallelSetting, max_pa
 pub use self::priority::class_weights;
 pub use self::value::Problem;
 use self::value::{choice, duration, number, quoted, text, whole};
-use super::choose::{BURST_WAIT, WAIT};
+use crate::layer::admission::choose::{BURST_WAIT, WAIT};
 use crate::layer::parts::{Counting, Profile, paired_bucket};
 use crate::layer::{Metering, Reserve, Tokenizer, Unreported};
 use crate::ledger::WindowKind;

@@ -1,7 +1,6 @@
-//! Identification of callers by API key or JWT, and reservation against their per-caller limits.
+//! Identification of callers by API key or JWT, and the per-caller limits that apply to them.
 //!
-//! Invariants: a caller's identity comes from its credential, and identity headers are trusted only with a gateway's
-//! key. A request reserves from all of its caller's limits or from none.
+//! Invariant: a caller's identity comes from its credential. Identity headers are trusted only with a gateway's key.
 
 mod directory;
 mod recent;
@@ -16,7 +15,7 @@ use axum::http::{HeaderMap, HeaderName};
 use ring::digest::{SHA256, digest};
 
 use self::recent::{Recent, RecentByKind};
-use self::slots::{CallerSlotDenied, SlotRules};
+use self::slots::SlotRules;
 use self::template::Template;
 use super::credentials::{invalid_key, presented};
 use super::identity::Identity;
@@ -24,13 +23,13 @@ use super::jwt::Verifier;
 use crate::config::callers::{self, KEY, KeyEntry, KeyHash, MODEL, Observed, USER};
 use crate::config::issuers::Issuer;
 use crate::config::{self, Deployment};
-use crate::layer::Observer;
+use crate::layer::admission::callers::Payers;
 use crate::layer::parts::refusal::Refusal;
-use crate::layer::parts::{self, BudgetPayer, CallerLabels, CallerReservation, Demand, Owner, Payer, Rejected, Slots};
+use crate::layer::parts::{BudgetPayer, CallerLabels, Owner, Payer, Slots};
 use crate::server::routing::budgets;
 use crate::server::start_error::StartError;
-use crate::telemetry::{DryRun, Telemetry};
-use crate::{Budget, Budgets, Caller, CallersError, Claim, Limiter, Quota, Slot, Standing, Unit};
+use crate::telemetry::Telemetry;
+use crate::{Budget, Budgets, CallersError, Limiter, Quota, Unit};
 
 /// The callers listed in the callers file, and their limits.
 pub(crate) struct Callers {
@@ -76,14 +75,6 @@ struct Accounts {
     slots: Arc<Slots>,
 }
 
-/// The accounts that a request is charged to.
-#[derive(Default)]
-struct Payers {
-    enforced: Vec<Payer>,
-    observed: Vec<Payer>,
-    budgets: Vec<BudgetPayer>,
-}
-
 struct Key {
     known: Arc<KeyEntry>,
     /// Limits set on this API key itself. They replace the `each: key` limit.
@@ -94,17 +85,6 @@ struct Key {
 pub(in crate::server) struct Authenticated {
     pub(in crate::server) identity: Identity,
     table: Arc<CallerTable>,
-}
-
-/// A request's reservations against its caller's limits.
-#[derive(Debug, Default)]
-pub(in crate::server) struct CallerReservations {
-    payers: Vec<Payer>,
-    observed: Vec<Payer>,
-    /// The accounts of the caller's budgets. Each attempt reserves in them once its deployment is known.
-    pub(in crate::server) budgets: Vec<BudgetPayer>,
-    demand: Demand,
-    pub(in crate::server) paid: Vec<CallerReservation>,
 }
 
 impl Callers {
@@ -229,35 +209,8 @@ impl Callers {
             && Arc::ptr_eq(&caller.table, &self.known.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Acquires a slot in every limit on requests in flight that applies to the request's caller. It does not queue.
-    ///
-    /// # Errors
-    /// The limit that has no free slot. No slot is kept.
-    pub(in crate::server) async fn acquire_slots(
-        &self,
-        caller: Option<&Authenticated>,
-        headers: &HeaderMap,
-        model: &str,
-    ) -> Result<Vec<Slot>, CallerSlotDenied> {
-        let limited = caller.filter(|caller| !caller.table.slot_rules.is_empty());
-        let Some(Authenticated { identity, table }) = limited else { return Ok(Vec::new()) };
-        // Boxed, so that this future does not enlarge the future of requests without such limits.
-        let (key, dry_run) = ((&identity.hash, &*identity.entry), self.telemetry.dry_run());
-        let acquired = Box::pin(table.slot_rules.acquire(key, headers, model, dry_run)).await;
-        acquired.inspect_err(|CallerSlotDenied { caller, .. }| self.telemetry.refused_to(&caller.each, &caller.who))
-    }
-
-    /// Reserves from every limit that applies to the request's caller.
-    ///
-    /// # Errors
-    /// The limit that rejected the request, and the claim made on it. Nothing is charged.
-    pub(in crate::server) async fn reserve(
-        &self,
-        caller: Option<&Authenticated>,
-        headers: &HeaderMap,
-        model: &str,
-        demand: Demand,
-    ) -> Result<CallerReservations, (Rejected, Claim)> {
+    /// Returns the limits that apply to the request's caller.
+    pub(in crate::server) fn payers(&self, caller: Option<&Authenticated>, headers: &HeaderMap, model: &str) -> Payers {
         let is_untrusted = match caller {
             Some(caller) => caller.table.has_untrusted_identity(Some(&caller.identity), headers),
             None => self.known().has_untrusted_identity(None, headers),
@@ -265,41 +218,15 @@ impl Callers {
         if is_untrusted {
             self.telemetry.ignored_name();
         }
-        let Some(Authenticated { identity, table }) = caller else { return Ok(CallerReservations::default()) };
-        let Payers { enforced: payers, observed, budgets } = table.payers(identity, headers, model);
-        let mut paid = parts::reserve(&payers, &demand, &*self.telemetry).await;
-        if let Err((rejected, _)) = &mut paid {
-            Box::pin(rejected.denied.refresh(&callers_of(&payers), FLEET_USAGE_TIMEOUT)).await;
-        }
-        let mut held = CallerReservations { payers, observed, budgets, demand, paid: paid? };
-        if !held.observed.is_empty() {
-            for (caller, quota) in Box::pin(parts::observe(&held.observed, &demand, &mut held.paid)).await {
-                let limit = DryRun::name(quota.unit().name(), quota);
-                self.telemetry.dry_run().count_caller(&caller.each, &caller.who, &limit);
-            }
-        }
-        Ok(held)
+        let Some(Authenticated { identity, table }) = caller else { return Payers::default() };
+        let slots = table.slot_rules.of((&identity.hash, &identity.entry), headers, model);
+        Payers { slots, ..table.payers(identity, headers, model) }
     }
 
     /// Counts a request that some limit rejected, for each caller that it would have been charged to.
     pub(in crate::server) fn count_rejection(&self, caller: Option<&Authenticated>, headers: &HeaderMap, model: &str) {
         let Some(Authenticated { identity, table }) = caller else { return };
-        let Payers { enforced, observed, .. } = table.payers(identity, headers, model);
-        let only_observed = observed.iter().filter(|payer| enforced.iter().all(|other| other.shown != payer.shown));
-        for Payer { shown, .. } in enforced.iter().chain(only_observed) {
-            self.telemetry.refused_by_any(&shown.each, &shown.who);
-        }
-    }
-
-    /// Reserves again, for another attempt or in a new window. A reservation that is still held is refunded first.
-    ///
-    /// # Errors
-    /// As [`Callers::reserve`].
-    pub(in crate::server) async fn renew(&self, held: &mut CallerReservations) -> Result<(), (Rejected, Claim)> {
-        held.paid.clear();
-        held.paid = parts::reserve(&held.payers, &held.demand, &*self.telemetry).await?;
-        parts::observe(&held.observed, &held.demand, &mut held.paid).await;
-        Ok(())
+        table.payers(identity, headers, model).count_rejection(&*self.telemetry);
     }
 
     /// Returns the number of callers, or `usize::MAX` if there is an issuer, or if the only API key belongs to a gateway
@@ -325,37 +252,10 @@ impl Callers {
     }
 }
 
-/// How long a response may be delayed to fetch its caller's fleet-wide usage.
-const FLEET_USAGE_TIMEOUT: std::time::Duration = std::time::Duration::from_millis(50);
-
-fn callers_of(payers: &[Payer]) -> Vec<&Caller> {
-    payers.iter().map(|payer| &payer.caller).collect()
-}
-
 impl Authenticated {
     /// Returns the dollar limits that apply to a request that names no model.
     pub(in crate::server) fn budgets(&self, headers: &HeaderMap) -> Vec<BudgetPayer> {
         self.table.payers(&self.identity, headers, "").budgets
-    }
-}
-
-impl CallerReservations {
-    /// Returns whether none of the windows that the caller was charged for has ended.
-    pub(in crate::server) fn is_current(&self) -> bool {
-        self.paid.iter().all(CallerReservation::is_current)
-    }
-
-    /// Fetches the caller's fleet-wide usage, so that [`CallerReservations::standings`] is up to date.
-    pub(in crate::server) async fn refresh(&self) {
-        if !self.payers.is_empty() {
-            // Boxed, so that this future does not enlarge the future of requests without caller limits.
-            Box::pin(Caller::refresh_all(&callers_of(&self.payers), FLEET_USAGE_TIMEOUT)).await;
-        }
-    }
-
-    /// Returns the quota status of each of the caller's limits.
-    pub(in crate::server) fn standings(&self) -> Vec<Standing> {
-        self.payers.iter().flat_map(|payer| payer.caller.standings()).collect()
     }
 }
 

@@ -17,8 +17,8 @@ pub use super::socket::Stream;
 
 use super::connection::{self, Endpoints, ListenerConfig, stopped};
 use super::socket::try_write;
-use crate::cluster::log_throttle::LogThrottle;
 use crate::config::Listen;
+use crate::log_throttle::LogThrottle;
 
 /// Delay before retrying after `accept` fails, usually because the process has run out of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);

@@ -10,9 +10,9 @@ use axum::http::{Response, StatusCode};
 use super::{Head, Proxy};
 use crate::config::FailoverSettings;
 use crate::layer::Call;
-use crate::layer::parts::refusal::{self, Refusal};
+use crate::layer::admission::callers::CallerAdmission;
+use crate::layer::parts::refusal::Refusal;
 use crate::layer::parts::{Charge, Ending, Prompts, Settle, Shortage};
-use crate::server::auth::callers::CallerReservations;
 use crate::server::auth::sender::Sender;
 use crate::server::records::trace::Trace;
 use crate::server::routing::backend::Backend;
@@ -86,7 +86,7 @@ impl Proxy {
         &self,
         outgoing: &Outgoing<'_>,
         granted: Granted<'_>,
-        held: &mut CallerReservations,
+        held: &mut CallerAdmission<'_>,
         without_options: bool,
     ) -> Result<Option<Attempt>, Refusal> {
         // Borrowed, because copies would enlarge the future of every request.
@@ -110,19 +110,11 @@ impl Proxy {
             route.health.connected();
         }
         // Last check before sending: a reservation whose window ended while connecting does not cover the request.
-        if prepared.is_ok() && !(charge.is_current() && held.is_current()) {
-            self.telemetry.late();
-            if !held.is_current() {
-                let renewed = Box::pin(self.callers.renew(held)).await;
-                renewed.map_err(|(denied, claim)| refusal::denied_caller(&denied, &call.model, claim, to.family))?;
-            }
-            if !(charge.is_current() && held.is_current()) {
-                // The connection returns to the pool, where the next attempt finds it.
-                return Ok(None);
-            }
+        if prepared.is_ok() && !held.is_in_time(&charge).await? {
+            // The connection returns to the pool, where the next attempt finds it.
+            return Ok(None);
         }
-        // From here on the caller is charged together with the deployment, even if it disconnects.
-        charge.attach_callers(std::mem::take(&mut held.paid));
+        held.start_attempt(&mut charge);
         // Token counting uses no tokens, and has no record.
         let trace = Trace::of(&head.parts).filter(|_| !prompts.are_only_counted());
         if let Some(trace) = trace {
@@ -185,15 +177,14 @@ impl Proxy {
         let slot = if is_open { granted.slot } else { None };
         let mut attempt = Attempt { charge, sent, why, outcome, pause, retries, slot };
         if attempt.was_free() {
-            held.paid = attempt.charge.take_callers();
-            attempt.charge.finish(Ending::Unsent);
+            held.end_attempt(&mut attempt.charge, Ending::Unsent);
         } else if outcome.is_unexecuted() || outcome == AttemptOutcome::Rejected {
             // The upstream may have counted the request.
-            attempt.charge.finish(Ending::Rejected);
+            held.end_attempt(&mut attempt.charge, Ending::Rejected);
         } else if outcome == AttemptOutcome::Failed && (retries > 0 || *has_fallbacks) {
             // Tokens that may have been used stay charged. The rest is refunded, so that the next attempt can reserve
             // it.
-            attempt.charge.finish(Ending::Failed);
+            held.end_attempt(&mut attempt.charge, Ending::Failed);
         }
         Ok(Some(attempt))
     }

@@ -13,11 +13,11 @@ use super::overrides::Overrides;
 use super::unsupported::unknown_model;
 use super::{Head, Proxy};
 use crate::Slot;
+use crate::layer::admission::callers::{CallerAdmission, MAX_RENEWALS, Payers};
+use crate::layer::admission::selector::{Bill, Request};
 use crate::layer::parts::refusal::{self, Refusal};
 use crate::layer::parts::{self, Charge, Demand, Ending, Metered, Prompt, Prompts, Settle};
 use crate::layer::{Call, Dialect};
-use crate::pod::selector::{Bill, Request};
-use crate::server::auth::callers::CallerReservations;
 use crate::server::records::trace::Trace;
 use crate::server::routing::backend::Backend;
 use crate::server::routing::failover::{AttemptOutcome, Failover};
@@ -26,10 +26,6 @@ use crate::server::routing::weighted::{Route, Routes};
 use crate::server::upstream::error::Failure;
 use crate::server::upstream::rejection::{PeekedBody, RejectionCause};
 use crate::server::upstream::{Target, is_hop_by_hop, is_one_of, named_by_connection};
-
-/// Maximum number of times a request reserves again because its window ended before it was sent. The connection is open
-/// by then, so once is usually enough.
-const MAX_RENEWALS: u32 = 8;
 
 /// Response headers that are dropped because clients would associate them with this proxy's host, not the upstream's.
 /// Cookies are useless anyway, since callers' cookies are not forwarded.
@@ -89,22 +85,14 @@ impl Proxy {
         let model = routes.all().next().map(|backend| backend.configured.charged_model(&call.model));
         let model = model.as_deref().unwrap_or(&call.model);
         let (caller, identity) = (head.caller.as_ref(), head.identity());
-        let caller_slots = if prompts.are_only_counted() {
-            Ok(Vec::new())
-        } else {
-            self.callers.acquire_slots(caller, headers, model).await
-        };
-        let caller_slots =
-            caller_slots.map_err(|full| refusal::no_caller_slot(&full.denied, &call.model, &full.caller.each))?;
-        let held = self.callers.reserve(caller, headers, model, demand).await;
-        let mut held = held.map_err(|(denied, claim)| refusal::denied_caller(&denied, &call.model, claim, family))?;
+        let payers = self.callers.payers(caller, headers, model);
+        let mut held = CallerAdmission::new(&payers, demand, &call.model, family, &*self.telemetry).await?;
         let class = identity.and_then(|identity| identity.class(headers));
         let gateway_headers = identity.is_some_and(|identity| identity.is_gateway()).then_some(headers);
         let (sender, has_fallbacks) = (self.sender(head), !overrides.fallbacks.is_empty());
         let caller = Some(identity.map_or(&[][..], |identity| identity.id(headers)));
         let request = Request { call, prompts, class, caller, sender: sender.id, gateway_headers };
-        let budgets = std::mem::take(&mut held.budgets);
-        let bill = Bill { payers: &budgets, model: &call.model, path: to.path };
+        let bill = Bill { payers: &payers.budgets, model: &call.model, path: to.path };
         let mut failover = Failover::new(models, routes, &overrides.fallbacks, (request, bill), &self.telemetry);
         let mut granted = failover.begin().await;
         // The deployment that just rejected `stream_options`, if any.
@@ -138,14 +126,14 @@ impl Proxy {
                 (granted, was_unprocessed) = (Box::pin(failover.again(route)).await, true);
             }
             let renewed = match granted.is_some() && !attempt.was_free() {
-                true => Box::pin(self.callers.renew(&mut held)).await,
+                true => Box::pin(held.renew()).await,
                 false => Ok(()),
             };
-            if let Err((denied, claim)) = renewed {
+            if let Err(refusal) = renewed {
                 // These errors concern the proxy's own field or API key and would mislead the caller, so return the
                 // rate limit error.
                 if step == Step::RetryWithoutOptions || status == Some(StatusCode::UNAUTHORIZED) {
-                    return Err(refusal::denied_caller(&denied, &call.model, claim, family));
+                    return Err(refusal);
                 }
                 drop(granted);
             } else if granted.is_some() || step == Step::RetryWithoutOptions {
@@ -156,10 +144,8 @@ impl Proxy {
             {
                 return Err(refusal);
             }
-            // Refund the caller's reservation if the request never reached an upstream.
-            held.paid.clear();
-            held.refresh().await;
-            let mut response = self.respond(attempt, dialect, call, &route.to, (&held, caller_slots));
+            let caller_slots = held.into_slots().await;
+            let mut response = self.respond(attempt, dialect, call, &route.to, (&payers, caller_slots));
             refusal::set_wait(response.headers_mut(), failover.waited());
             return Ok(response);
         }
@@ -173,7 +159,7 @@ impl Proxy {
         dialect: &Arc<dyn Dialect>,
         call: &Call,
         backend: &Backend,
-        (held, caller_slots): (&CallerReservations, Vec<Slot>),
+        (payers, caller_slots): (&Payers, Vec<Slot>),
     ) -> Response<Body> {
         let family = dialect.family();
         let slots: Vec<Slot> = slot.into_iter().chain(caller_slots).collect();
@@ -195,7 +181,7 @@ impl Proxy {
             }
         };
         let mut standings = backend.limits.handle.standings();
-        standings.extend(held.standings());
+        standings.extend(payers.standings());
         refusal::set_standings(response.headers_mut(), &standings, family);
         refusal::set_deployment(response.headers_mut(), &backend.configured.id);
         response

@@ -20,10 +20,7 @@ use crate::config::issuers::TEAM;
 use crate::layer::Call;
 use crate::layer::parts::{AttemptObserver, Settlement, refusal};
 use crate::server::auth::identity::Identity;
-use crate::telemetry::{Series, Telemetry};
-
-/// The status of a request whose client disconnected before the end of the response, as in nginx.
-const CLIENT_LEFT: u16 = 499;
+use crate::telemetry::{CLIENT_LEFT, Series, Telemetry};
 
 /// The state that the traces of a pod share.
 #[derive(Debug)]

@@ -13,8 +13,8 @@ use tokio::time::Instant;
 
 use super::output::Output;
 use super::record::Record;
-use crate::cluster::log_throttle::LogThrottle;
 use crate::config::RecordsTarget;
+use crate::log_throttle::LogThrottle;
 use crate::telemetry::RecordMetrics;
 
 /// Maximum number of records that wait for the writer. At about 1 kB each, they take 10 MB.

@@ -8,10 +8,10 @@ use std::time::Duration;
 use axum::http::{Response, StatusCode};
 
 use crate::config::Deployment;
+use crate::layer::admission::deployment;
 use crate::layer::parts::{BudgetPayer, LimitFormat, Shortage};
 use crate::layer::{Call, Metering};
 use crate::ledger::UsageSnapshot;
-use crate::pod::deployment;
 use crate::server::auth::sender::Sender;
 use crate::server::upstream::Upstream;
 use crate::server::upstream::rejection::RejectionCause;

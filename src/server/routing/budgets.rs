@@ -5,8 +5,8 @@ use std::sync::Arc;
 use super::backend::Backend;
 use crate::config::Deployment;
 use crate::layer::Call;
+use crate::layer::admission::selector::{Bill, Request};
 use crate::layer::parts::{Blocked, BudgetPayer, Details, Owner, Part, Price, Prompts, Spend};
-use crate::pod::selector::{Bill, Request};
 use crate::quota::budget_name;
 use crate::telemetry::DryRun;
 use crate::{Budget, Budgets, CallersError, Limiter, Mode};
@@ -45,17 +45,10 @@ pub(in crate::server) fn check_unpriced(payers: &[&BudgetPayer], dry_run: &DryRu
     }
     for (at, payer) in payers.iter().enumerate() {
         if payers[..at].iter().all(|earlier| earlier.owner != payer.owner) {
-            count(dry_run, &payer.owner, DryRun::NO_PRICE);
+            dry_run.count(&payer.owner, DryRun::NO_PRICE);
         }
     }
     Ok(())
-}
-
-fn count(dry_run: &DryRun, owner: &Owner, limit: &str) {
-    match owner {
-        Owner::Caller(caller) => dry_run.count_caller(&caller.each, &caller.who, limit),
-        Owner::Deployment(id) => dry_run.count_deployment(id, limit),
-    }
 }
 
 impl Backend {
@@ -82,7 +75,7 @@ impl Backend {
         let exceeded = spend.into_iter().flat_map(Spend::exceeded);
         for (owner, limit) in exceeded.map(|(owner, quota)| (owner, DryRun::name("usd", quota))).chain(unpriced) {
             if !counted.contains(owner) {
-                count(dry_run, owner, &limit);
+                dry_run.count(owner, &limit);
                 counted.push(owner.clone());
             }
         }

@@ -10,12 +10,12 @@ use axum::http::StatusCode;
 
 use super::backend::Backend;
 use super::models::Models;
-use super::select::{self, Granted, RouteSelector};
+use super::select::{Granted, RouteSelector};
 use super::weighted::{Route, Routes};
 use crate::layer::Family;
+use crate::layer::admission::selector::{Bill, Request};
 use crate::layer::parts::Owner;
 use crate::layer::parts::refusal::Refusal;
-use crate::pod::selector::{Bill, Request};
 use crate::server::upstream::error::Failure;
 use crate::telemetry::Telemetry;
 
@@ -276,8 +276,7 @@ impl<'a> Failover<'a> {
     /// Returns the error response for a request that no deployment admitted, and counts it. `None` if there was no
     /// rejection.
     pub(in crate::server) fn refusal(&mut self, family: Family) -> Option<Refusal> {
-        let refusal =
-            |search: &mut RouteSelector<'a>| select::refusal(search, &self.request.call.model, family, self.telemetry);
+        let refusal = |search: &mut RouteSelector<'a>| search.refusal(&self.request.call.model, family);
         let prefers_current = self.prefers_current();
         let first = self.first.as_mut().filter(|_| !prefers_current);
         first.and_then(|first| refusal(&mut first.search)).or_else(|| refusal(&mut self.search))

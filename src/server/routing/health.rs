@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::pod::selector::Availability;
+use crate::layer::admission::selector::Availability;
 
 /// The time until the first probe: 20% of the usual connect timeout, and long enough for a proxy in front of the
 /// upstream to restart.

@@ -1,14 +1,11 @@
-//! The proxy's side of deployment selection (`pod::selector`): upstream health, and rejections as HTTP responses.
+//! The proxy's side of deployment selection (`layer::admission::selector`): upstream health, classes and prices.
 
 use super::backend::Backend;
 use super::weighted::{Level, RoundRobin, Route};
 use crate::config::ClassFrom;
-use crate::layer::parts::refusal::{self, Refusal};
-use crate::layer::parts::{Blocked, BudgetPayer, Owner, Spend};
-use crate::layer::{Family, Observer};
-use crate::pod::deployment::Deployment;
-use crate::pod::selector::{self, Availability, Bill, Candidate, Rejection, Request, Selector};
-use crate::telemetry::Telemetry;
+use crate::layer::admission::deployment::Deployment;
+use crate::layer::admission::selector::{self, Availability, Bill, Candidate, Request, Selector};
+use crate::layer::parts::{Blocked, BudgetPayer, Spend};
 
 /// The selector over the deployments of one model.
 pub(in crate::server) type RouteSelector<'a> =
@@ -51,45 +48,4 @@ fn pause(route: &Route<Backend>, request: &Request<'_>) -> Option<Availability> 
     let left = route.to.pause().max(route.health.pause_of(request.sender));
     // Providers rate-limit token counting separately, so pauses do not apply to it.
     left.filter(|_| !request.prompts.are_only_counted()).map(Availability::Paused)
-}
-
-/// Returns the response for a request that no deployment admits, and counts it. `None` if none has rejected it.
-pub(in crate::server) fn refusal(
-    search: &mut RouteSelector<'_>,
-    model: &str,
-    family: Family,
-    telemetry: &Telemetry,
-) -> Option<Refusal> {
-    let (route, rejection) = search.rejection()?;
-    let id = &route.to.configured.id;
-    let is_callers_budget =
-        matches!(&rejection, Rejection::Budget(blocked) if matches!(**blocked, Blocked::Denied(Owner::Caller(_), _)));
-    let mut refusal = match rejection {
-        Rejection::Denied(_, claim, denied) => {
-            refusal::denied_in_flight(&denied, (model, id), claim, route.to.limits.meter.refundable())
-        }
-        Rejection::Budget(blocked) => {
-            match &*blocked {
-                Blocked::Denied(Owner::Caller(labels), _) => telemetry.refused_to(&labels.each, &labels.who),
-                Blocked::Denied(..) => telemetry.refused(id, "budget"),
-                _ => telemetry.refused(id, "not_priced"),
-            }
-            blocked.refusal(model)
-        }
-        Rejection::NoSlot(_, denied) => refusal::no_slot(&denied, model, id),
-        Rejection::Paused(left) => {
-            telemetry.refused(id, "upstream_paused");
-            refusal::upstream_backoff(model, id, left)
-        }
-        Rejection::Unreachable(left) => {
-            telemetry.refused(id, "upstream_unreachable");
-            refusal::upstream_unreachable(model, id, left)
-        }
-    };
-    refusal::set_standings(&mut refusal.headers, &route.to.limits.handle.standings(), family);
-    if !is_callers_budget {
-        refusal::set_deployment(&mut refusal.headers, id);
-    }
-    refusal::set_wait(&mut refusal.headers, search.waited());
-    Some(refusal)
 }

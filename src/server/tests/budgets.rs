@@ -41,7 +41,7 @@ impl Bench {
     async fn spent_by_alice(&self) -> u64 {
         let headers = request("GET", "/", &[AS_ALICE], "").into_parts().0.headers;
         let alice = self.proxy.callers.by_key(&headers).unwrap();
-        let held = self.proxy.callers.reserve(alice.as_ref(), &headers, "m", Default::default()).await.unwrap();
+        let held = self.proxy.callers.payers(alice.as_ref(), &headers, "m");
         held.budgets[0].account.standings()[0].used.micros()
     }
 

@@ -11,14 +11,14 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use axum::BoxError;
 use axum::body::{Body, Bytes};
-use axum::http::{Response, StatusCode};
+use axum::http::Response;
 use hyper::body::{Frame, SizeHint};
 use prometheus_client::metrics::counter::Counter;
 use tokio::time::Instant;
 
 use super::error::Failure;
 use crate::config::Deployment;
-use crate::telemetry::{FailingUpstream, Telemetry};
+use crate::telemetry::{FailingUpstream, Telemetry, UpstreamOutcome as Outcome};
 
 /// Number of consecutive failures after which a deployment counts as failing. Any upstream has one or two occasionally.
 const FAILURE_THRESHOLD: u32 = 5;
@@ -26,56 +26,7 @@ const FAILURE_THRESHOLD: u32 = 5;
 /// Minimum interval between two log messages that a deployment is failing.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The outcome of an upstream request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::server) enum Outcome {
-    /// A successful response, streamed to its end or until the caller disconnected.
-    Ok,
-    /// The request was invalid: any 4xx that is not listed below.
-    ClientError,
-    /// The deployment's API key was rejected: 401 or 403.
-    Denied,
-    /// The upstream is overloaded: 429, 529, or a request that it did not process, such as a refused HTTP/2 stream.
-    Throttled,
-    /// Every 5xx except 529.
-    ServerError,
-    /// A redirect or a protocol upgrade.
-    Unusable,
-    /// The response did not start in time.
-    Timeout,
-    /// The connection failed, or the response stalled for too long.
-    Cut,
-    /// No connection could be made.
-    Unreachable,
-}
-
 impl Outcome {
-    /// Classifies a response status.
-    fn of(status: StatusCode) -> Self {
-        match status.as_u16() {
-            401 | 403 => Self::Denied,
-            429 | 529 => Self::Throttled,
-            200..=299 => Self::Ok,
-            400..=499 => Self::ClientError,
-            500..=599 => Self::ServerError,
-            _ => Self::Unusable,
-        }
-    }
-
-    const fn name(self) -> &'static str {
-        match self {
-            Self::Ok => "ok",
-            Self::ClientError => "client_error",
-            Self::Denied => "denied",
-            Self::Throttled => "throttled",
-            Self::ServerError => "server_error",
-            Self::Unusable => "unusable",
-            Self::Timeout => "timeout",
-            Self::Cut => "cut",
-            Self::Unreachable => "unreachable",
-        }
-    }
-
     /// Returns whether this outcome is an upstream fault, or `None` if it reveals nothing about the upstream's health.
     const fn is_bad(self) -> Option<bool> {
         match self {
@@ -165,7 +116,7 @@ impl Outcomes {
 
     /// Counts a request if it failed. A successful one is counted when its [body](Self::watched) ends.
     pub(in crate::server) fn record_start<B>(&self, deployment: &str, sent: &Result<Response<B>, Failure>) {
-        let outcome = sent.as_ref().map_or_else(Outcome::from, |response| Outcome::of(response.status()));
+        let outcome = sent.as_ref().map_or_else(Outcome::from, |response| Outcome::of(response.status().as_u16()));
         if outcome == Outcome::Ok {
             return;
         }
@@ -300,10 +251,8 @@ mod tests {
 
     #[test]
     fn every_status_has_an_outcome() {
-        let names = [200, 204, 301, 400, 401, 403, 404, 408, 429, 500, 503, 529, 599].map(|status| {
-            let status = StatusCode::from_u16(status).unwrap();
-            format!("{} {}", status.as_u16(), Outcome::of(status).name())
-        });
+        let names = [200, 204, 301, 400, 401, 403, 404, 408, 429, 500, 503, 529, 599]
+            .map(|status| format!("{status} {}", Outcome::of(status).name()));
         let expected = [
             "200 ok",
             "204 ok",

@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 use quotum::layer::parts::{self, Charge, Demand, Ending, Settle, Slots};
 use quotum::layer::{Observer, Report, Usage};
 use quotum::ledger::{UsageSnapshot, WindowLength};
-use quotum::pod::deployment::Deployment;
-use quotum::pod::selector::{Granted, Rejection, Selector};
+use quotum::layer::admission::deployment::Deployment;
+use quotum::layer::admission::selector::{Granted, Rejection, Selector};
 use quotum::{Builder, Claim, Handle, Limiter, Unit};
 
 use super::OWNER_WORKER;

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use quotum::layer::parts::{Charge, Prompts};
 use quotum::layer::{Call, Observer, Tokenizer};
 use quotum::ledger::{Timestamp, WindowKind};
-use quotum::pod::deployment::Deployment;
-use quotum::pod::selector;
+use quotum::layer::admission::deployment::Deployment;
+use quotum::layer::admission::selector;
 use quotum::{Claim, Denied, Handle, Permit};
 
 use super::message::Request;

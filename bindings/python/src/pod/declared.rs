@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quotum::layer::Tokenizer;
 use quotum::ledger::{WindowKind, WindowLength, Zone};
-use quotum::pod::deployment::{Deployment, Settings};
+use quotum::layer::admission::deployment::{Deployment, Settings};
 use quotum::pod::terms::{Terms, class_weights};
 use quotum::{Builder, Handle, Quota, Unit};
 

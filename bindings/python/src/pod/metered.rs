@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex};
 
 use quotum::layer::parts::{Counting, Profile};
 use quotum::layer::{Metering, Observer, Reserve, Tokenizer};
-use quotum::pod::deployment::{Deployment, Settings};
-use quotum::pod::selector::Selector;
+use quotum::layer::admission::deployment::{Deployment, Settings};
+use quotum::layer::admission::selector::Selector;
 use quotum::{Limiter, Slot};
 use serde::{Deserialize, Serialize};
 

@@ -37,7 +37,7 @@ use quotum::cluster::{Cluster, ClusterConfig, JoinError, UdpNet};
 use quotum::layer::Tokenizer;
 use quotum::ledger::{FirstWindow, LimitId};
 use quotum::pod::alone;
-use quotum::pod::choose::STEP_WAIT;
+use quotum::layer::admission::choose::STEP_WAIT;
 use quotum::pod::file::FileError;
 use quotum::pod::reread::{Files, Reread};
 use quotum::telemetry::Telemetry;

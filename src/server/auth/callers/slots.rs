@@ -1,6 +1,4 @@
 //! Per-caller limits on requests in flight (`max_parallel_requests` in the callers file).
-//!
-//! Invariant: a request holds a slot in every limit that applies to it, or in none.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,8 +8,7 @@ use axum::http::HeaderMap;
 use super::template::Template;
 use crate::config::callers::{self, KEY, KeyEntry, KeyHash, Observed, display_name};
 use crate::layer::parts::CallerLabels;
-use crate::telemetry::DryRun;
-use crate::{CallerSlots, Limiter, Slot, SlotDenied, SlotsError};
+use crate::{CallerSlots, Limiter, Slots, SlotsError};
 
 /// The `max_parallel_requests` of all rules and keys.
 #[derive(Default)]
@@ -20,13 +17,6 @@ pub(super) struct SlotRules {
     templates: Vec<Template<CallerSlots>>,
     /// The kinds of caller that have at least one limit that is not in `observe` mode.
     pub(super) enforced_kinds: BTreeSet<String>,
-}
-
-/// A rejection by a per-caller limit on requests in flight.
-#[derive(Debug)]
-pub(in crate::server) struct CallerSlotDenied {
-    pub(in crate::server) denied: SlotDenied,
-    pub(in crate::server) caller: CallerLabels,
 }
 
 impl SlotRules {
@@ -55,19 +45,14 @@ impl SlotRules {
         Ok(Self { templates, enforced_kinds })
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.templates.is_empty()
-    }
-
-    /// Acquires a slot in every limit whose labels the request has.
-    pub(super) async fn acquire(
+    /// Returns the slots of every limit whose labels the request has.
+    pub(super) fn of(
         &self,
         (hash, key): (&KeyHash, &KeyEntry),
         headers: &HeaderMap,
         model: &str,
-        dry_run: &DryRun,
-    ) -> Result<Vec<Slot>, CallerSlotDenied> {
-        let mut held = Vec::new();
+    ) -> Vec<(Slots, CallerLabels)> {
+        let mut found = Vec::new();
         for template in &self.templates {
             let labels = &template.labels;
             // A gateway's key has no `key` label, but its own value applies.
@@ -75,18 +60,10 @@ impl SlotRules {
             let values = if is_own { Some(vec![&hash[..]]) } else { key.values(hash, labels, headers, model) };
             let Some(values) = values else { continue };
             let Some(slots) = template.limits(&values) else { continue };
-            let caller = || {
-                let who = display_name(labels, &values, key);
-                CallerLabels { each: labels.join(" x ").into(), who: who.into() }
-            };
-            let slot = slots.caller(&values).acquire().await;
-            let slot = slot.map_err(|denied| CallerSlotDenied { denied, caller: caller() })?;
-            if let Some(CallerLabels { each, who }) = slot.is_over_limit().then(caller) {
-                dry_run.count_caller(&each, &who, DryRun::SLOTS);
-            }
-            held.push(slot);
+            let (each, who) = (labels.join(" x ").into(), display_name(labels, &values, key).into());
+            found.push((slots.caller(&values), CallerLabels { each, who }));
         }
-        Ok(held)
+        found
     }
 }
 

@@ -1,8 +1,9 @@
-//! Selection of the deployment that admits a request, shared by the proxy and Python (docs/decisions/0055).
+//! Selection of the deployment that admits a request (docs/decisions/0055).
 //!
 //! A request first tries the deployments in order, then waits at the full ones, and is finally rejected. A rejection is
 //! counted once, and names the deployment that will have capacity first.
 
+mod response;
 mod slots;
 
 use std::pin::pin;
@@ -14,9 +15,11 @@ use tokio::time::Instant;
 
 use super::choose::{Step, Steps};
 use super::deployment::Deployment;
-use crate::layer::Call;
-use crate::layer::parts::{Blocked, BudgetPayer, Prompts, Spend};
-use crate::telemetry::Telemetry;
+use super::metrics::Metrics;
+use crate::layer::dialect::Call;
+use crate::layer::estimate::prompt_bound::Prompts;
+use crate::layer::price::blocked::Blocked;
+use crate::layer::price::spend::{BudgetPayer, Spend};
 use crate::{Acquire, Claim, Denied, Handle, Permit, Slot, SlotDenied, Slots, Timestamp};
 
 /// Rejections that end within this time of one another keep their order, because the clock can tick between them.
@@ -158,7 +161,7 @@ enum WaitPolicy {
 pub struct Selector<'a, C, L, I: Iterator<Item = &'a C>> {
     request: Request<'a>,
     bill: Option<Bill<'a>>,
-    telemetry: Option<&'a Telemetry>,
+    metrics: &'a dyn Metrics,
     steps: Steps<L, I>,
     /// The first candidate in cooldown.
     last_resort: Option<&'a C>,
@@ -174,10 +177,11 @@ where
     L: Iterator<Item: IntoIterator<IntoIter = I>>,
     I: ExactSizeIterator<Item = &'a C>,
 {
-    /// Creates a selector. Decision and wait times are recorded in `telemetry`.
-    pub fn new(levels: L, request: Request<'a>, telemetry: Option<&'a Telemetry>) -> Self {
+    /// Creates a selector. Decision and wait times are recorded in `metrics`.
+    pub fn new(levels: L, request: Request<'a>, metrics: Option<&'a dyn Metrics>) -> Self {
+        let metrics = metrics.unwrap_or(&());
         let (steps, rejections, waited) = (Steps::new(levels), Vec::new(), Duration::ZERO);
-        Self { request, bill: None, telemetry, steps, last_resort: None, rejections, waited, is_sole_option: false }
+        Self { request, bill: None, metrics, steps, last_resort: None, rejections, waited, is_sole_option: false }
     }
 
     /// Declares that there is one candidate and no fallback, so that [`Selector::next`] does all the waiting.
@@ -330,7 +334,7 @@ where
         let decision = if wait_policy == WaitPolicy::None {
             let begun = std::time::Instant::now();
             let decision = handle.probe(claim);
-            self.telemetry.inspect(|telemetry| telemetry.decided(begun.elapsed()));
+            self.metrics.decided(begun.elapsed());
             decision.map(Permit::into_owned)
         } else {
             let acquire = match wait_policy {
@@ -351,13 +355,13 @@ where
         let mut acquire = pin!(acquire);
         let begun = std::time::Instant::now();
         if let Poll::Ready(decision) = std::future::poll_fn(|cx| Poll::Ready(acquire.as_mut().poll(cx))).await {
-            self.telemetry.inspect(|telemetry| telemetry.decided(begun.elapsed()));
+            self.metrics.decided(begun.elapsed());
             return decision.map(Permit::into_owned);
         }
         let queued_at = Instant::now();
         let decision = acquire.await;
         let waited = queued_at.elapsed();
-        self.telemetry.inspect(|telemetry| telemetry.waited(waited));
+        self.metrics.waited(waited);
         self.waited += waited;
         decision.map(Permit::into_owned)
     }
@@ -389,5 +393,5 @@ where
     }
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "pod"))]
 mod tests;

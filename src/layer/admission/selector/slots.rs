@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{Availability, Candidate, Granted, Rejection, Selector, WaitPolicy};
-use crate::telemetry::DryRun;
+use crate::layer::price::blocked::Owner;
 use crate::{AcquireSlot, Handle, Slot, SlotDenied, Slots, Timestamp};
 
 /// A request's place in the queue of one candidate.
@@ -114,8 +114,8 @@ where
                 decision
             }
         };
-        if let Some(telemetry) = self.telemetry.filter(|_| decision.as_ref().is_ok_and(Slot::is_over_limit)) {
-            telemetry.dry_run().count_deployment(limit_id(candidate), DryRun::SLOTS);
+        if decision.as_ref().is_ok_and(Slot::is_over_limit) {
+            self.metrics.would_refuse(&Owner::Deployment(limit_id(candidate).into()), None);
         }
         decision.map(Some).map_err(|denied| Rejection::NoSlot(slots, denied))
     }
@@ -190,7 +190,7 @@ where
     }
 
     fn record_wait(&mut self, waited: Duration) {
-        self.telemetry.inspect(|telemetry| telemetry.waited(waited));
+        self.metrics.waited(waited);
         self.waited += waited;
     }
 }

@@ -1,11 +1,11 @@
-//! The admission state of one deployment (limits, classes, token meter and waits), shared by the proxy and the Python
-//! bindings.
+//! The admission state of one deployment (limits, classes, token meter and waits).
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::layer::Metering;
-use crate::layer::parts::{Counting, Meter, Profile};
+use crate::layer::estimate::meter::{Meter, Metering};
+use crate::layer::provider::accounting::Counting;
+use crate::layer::provider::profile::Profile;
 use crate::{Claim, Handle, Quota};
 
 /// The settings of a deployment that are not stored in the limiter.

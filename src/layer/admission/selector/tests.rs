@@ -4,8 +4,8 @@
 use super::Availability::{Available, Cooldown, Paused, Unreachable};
 use super::*;
 use crate::layer::Metering;
+use crate::layer::admission::deployment::Settings;
 use crate::layer::parts::{Counting, Profile};
-use crate::pod::deployment::Settings;
 use crate::{Builder, Clock, Limiter, Policy, Quota, Timestamp};
 
 /// A clock that follows tokio's paused time, starting 30 s into a minute.

@@ -1,0 +1,167 @@
+//! A request's hold on its caller's limits, from admission through all its attempts.
+//!
+//! Invariant: a request holds all of its caller's slots and reservations, or none.
+
+use std::time::Duration;
+
+use super::metrics::Metrics;
+use crate::layer::estimate::demand::Demand;
+use crate::layer::observer::Observer;
+use crate::layer::price::blocked::Owner;
+use crate::layer::price::spend::BudgetPayer;
+use crate::layer::refusal::{self, Family, Refusal};
+use crate::layer::response::caller_charge::{CallerLabels, CallerReservation, Payer, observe, reserve};
+use crate::layer::response::charge::Charge;
+use crate::layer::response::observation::Ending;
+use crate::layer::response::settle::Settle;
+use crate::{Caller, Slot, Slots, Standing};
+
+/// Maximum number of times that a request reserves again because its window ended before it was sent. Once is usually
+/// enough.
+pub const MAX_RENEWALS: u32 = 8;
+
+/// How long a response may be delayed to fetch its caller's fleet-wide usage.
+const FLEET_USAGE_TIMEOUT: Duration = Duration::from_millis(50);
+
+/// The per-caller limits that apply to a request.
+#[derive(Debug, Default)]
+pub struct Payers {
+    /// The limits on requests in flight, in the order in which they are acquired.
+    pub slots: Vec<(Slots, CallerLabels)>,
+    /// The limits on tokens and requests.
+    pub enforced: Vec<Payer>,
+    /// Those in `observe` mode.
+    pub observed: Vec<Payer>,
+    /// Each attempt reserves in these once its deployment, and so its price, is known.
+    pub budgets: Vec<BudgetPayer>,
+}
+
+impl Payers {
+    /// Counts a request that some limit rejected, for each caller that it would have been charged to.
+    pub fn count_rejection(&self, observer: &dyn Observer) {
+        let Self { enforced, observed, .. } = self;
+        let only_observed = observed.iter().filter(|payer| enforced.iter().all(|other| other.shown != payer.shown));
+        for Payer { shown, .. } in enforced.iter().chain(only_observed) {
+            observer.refused_by_any(&shown.each, &shown.who);
+        }
+    }
+
+    /// Returns the quota status of each enforced limit.
+    pub fn standings(&self) -> impl Iterator<Item = Standing> {
+        self.enforced.iter().flat_map(|payer| payer.caller.standings())
+    }
+
+    fn callers(&self) -> Vec<&Caller> {
+        self.enforced.iter().map(|payer| &payer.caller).collect()
+    }
+}
+
+/// The slots and reservations that a request holds in its caller's limits. Dropping it releases and refunds them.
+#[derive(Debug)]
+pub struct CallerAdmission<'a> {
+    payers: &'a Payers,
+    demand: Demand,
+    /// The requested model and the API's error format, for rejections.
+    model: &'a str,
+    family: Family,
+    metrics: &'a dyn Metrics,
+    /// Empty while an attempt has them.
+    reservations: Vec<CallerReservation>,
+    slots: Vec<Slot>,
+}
+
+// Futures are boxed where they would otherwise enlarge the future of requests without such limits.
+impl<'a> CallerAdmission<'a> {
+    /// Acquires the caller's slots, and reserves in its limits. It does not queue.
+    ///
+    /// # Errors
+    /// The response of the limit that rejected the request.
+    pub async fn new(
+        payers: &'a Payers,
+        demand: Demand,
+        model: &'a str,
+        family: Family,
+        metrics: &'a dyn Metrics,
+    ) -> Result<Self, Refusal> {
+        let mut this = Self { payers, demand, model, family, metrics, reservations: Vec::new(), slots: Vec::new() };
+        for (slots, caller) in payers.slots.iter().filter(|_| !demand.is_free) {
+            let slot = Box::pin(slots.acquire()).await.map_err(|denied| {
+                metrics.refused_to(&caller.each, &caller.who);
+                refusal::no_caller_slot(&denied, model, &caller.each)
+            })?;
+            if slot.is_over_limit() {
+                metrics.would_refuse(&Owner::Caller(caller.clone()), None);
+            }
+            this.slots.push(slot);
+        }
+        this.reserve_enforced().await?;
+        if !payers.observed.is_empty() {
+            for (caller, quota) in Box::pin(observe(&payers.observed, &demand, &mut this.reservations)).await {
+                metrics.would_refuse(&Owner::Caller(caller.clone()), Some(quota));
+            }
+        }
+        Ok(this)
+    }
+
+    async fn reserve_enforced(&mut self) -> Result<(), Refusal> {
+        match reserve(&self.payers.enforced, &self.demand, self.metrics).await {
+            Ok(reservations) => self.reservations = reservations,
+            Err((mut rejected, claim)) => {
+                Box::pin(rejected.denied.refresh(&self.payers.callers(), FLEET_USAGE_TIMEOUT)).await;
+                return Err(refusal::denied_caller(&rejected, self.model, claim, self.family));
+            }
+        }
+        Ok(())
+    }
+
+    /// Reserves again, for another attempt or in a new window. A reservation that is still held is refunded first.
+    ///
+    /// # Errors
+    /// As [`CallerAdmission::new`].
+    pub async fn renew(&mut self) -> Result<(), Refusal> {
+        self.reservations.clear();
+        self.reserve_enforced().await?;
+        observe(&self.payers.observed, &self.demand, &mut self.reservations).await;
+        Ok(())
+    }
+
+    /// Returns whether a request sent now is covered by the windows that it reserved in. If not, drop `charge` and
+    /// reserve at the deployment again. The caller's own reservations are renewed here.
+    ///
+    /// # Errors
+    /// If the caller's window ended and its limit rejects the request in the new window.
+    pub async fn is_in_time(&mut self, charge: &Charge) -> Result<bool, Refusal> {
+        let is_current = |this: &Self| this.reservations.iter().all(CallerReservation::is_current);
+        if charge.is_current() && is_current(self) {
+            return Ok(true);
+        }
+        self.metrics.late();
+        if !is_current(self) {
+            Box::pin(self.renew()).await?;
+        }
+        Ok(charge.is_current() && is_current(self))
+    }
+
+    /// Starts an attempt. From here on the caller is charged together with the deployment, even if it disconnects.
+    pub fn start_attempt(&mut self, charge: &mut Charge) {
+        charge.attach_callers(std::mem::take(&mut self.reservations));
+    }
+
+    /// Settles an attempt. If it was not sent, the caller keeps its reservations for the next one.
+    pub fn end_attempt(&mut self, charge: &mut Charge, ending: Ending) {
+        if ending == Ending::Unsent {
+            self.reservations = charge.take_callers();
+        }
+        charge.finish(ending);
+    }
+
+    /// Refunds what no attempt has taken, and updates [`Payers::standings`] with the fleet's usage. Returns the slots,
+    /// which the response must hold.
+    pub async fn into_slots(mut self) -> Vec<Slot> {
+        self.reservations.clear();
+        if !self.payers.enforced.is_empty() {
+            Box::pin(Caller::refresh_all(&self.payers.callers(), FLEET_USAGE_TIMEOUT)).await;
+        }
+        self.slots
+    }
+}

@@ -1,0 +1,8 @@
+//! Admission of a request, shared by the middleware, the proxy and Python: first its caller's limits, and then a
+//! deployment with capacity.
+
+pub mod callers;
+pub mod choose;
+pub mod deployment;
+pub mod metrics;
+pub mod selector;

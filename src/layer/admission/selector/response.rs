@@ -1,0 +1,48 @@
+//! The HTTP response for a request that no deployment admits.
+
+use super::{Candidate, Rejection, Selector};
+use crate::layer::price::blocked::{Blocked, Owner};
+use crate::layer::refusal::{self, Family, Refusal};
+
+impl<'a, C, L, I> Selector<'a, C, L, I>
+where
+    C: Candidate,
+    L: Iterator<Item: IntoIterator<IntoIter = I>>,
+    I: ExactSizeIterator<Item = &'a C>,
+{
+    /// Returns [`Selector::rejection`] as a response to a request for `model`, and counts it.
+    pub fn refusal(&mut self, model: &str, family: Family) -> Option<Refusal> {
+        let (candidate, rejection) = self.rejection()?;
+        let (deployment, metrics) = (candidate.deployment(), self.metrics);
+        let id = deployment.handle.deployment();
+        let is_callers_budget = matches!(&rejection, Rejection::Budget(blocked) if matches!(**blocked, Blocked::Denied(Owner::Caller(_), _)));
+        let mut refusal = match rejection {
+            Rejection::Denied(_, claim, denied) => {
+                refusal::denied_in_flight(&denied, (model, id), claim, deployment.meter.refundable())
+            }
+            Rejection::Budget(blocked) => {
+                match &*blocked {
+                    Blocked::Denied(Owner::Caller(labels), _) => metrics.refused_to(&labels.each, &labels.who),
+                    Blocked::Denied(..) => metrics.refused(id, "budget"),
+                    _ => metrics.refused(id, "not_priced"),
+                }
+                blocked.refusal(model)
+            }
+            Rejection::NoSlot(_, denied) => refusal::no_slot(&denied, model, id),
+            Rejection::Paused(left) => {
+                metrics.refused(id, "upstream_paused");
+                refusal::upstream_backoff(model, id, left)
+            }
+            Rejection::Unreachable(left) => {
+                metrics.refused(id, "upstream_unreachable");
+                refusal::upstream_unreachable(model, id, left)
+            }
+        };
+        refusal::set_standings(&mut refusal.headers, &deployment.handle.standings(), family);
+        if !is_callers_budget {
+            refusal::set_deployment(&mut refusal.headers, id);
+        }
+        refusal::set_wait(&mut refusal.headers, self.waited);
+        Some(refusal)
+    }
+}

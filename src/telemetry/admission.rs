@@ -1,0 +1,79 @@
+//! The events of admission and of the middleware, recorded as metrics.
+
+use std::sync::PoisonError;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use super::dry_run::DryRun;
+use super::requests::CLIENT_LEFT;
+use super::upstreams::UpstreamOutcome;
+use super::{DECISION_SAMPLE, DECISIONS, Telemetry};
+use crate::Quota;
+use crate::layer::admission::metrics::{EndedRequest, Metrics};
+use crate::layer::parts::{Outcome, Owner};
+
+impl Metrics for Telemetry {
+    fn decided(&self, took: Duration) {
+        let number = self.decisions.fetch_add(1, Ordering::Relaxed);
+        if !number.is_multiple_of(DECISION_SAMPLE) {
+            return;
+        }
+        let ns = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
+        let mut ring = self.decision_ns.lock().unwrap_or_else(PoisonError::into_inner);
+        let index = usize::try_from(number / DECISION_SAMPLE).unwrap_or(0) % DECISIONS;
+        match ring.get_mut(index) {
+            Some(oldest) => *oldest = ns,
+            None => ring.push(ns),
+        }
+    }
+
+    fn waited(&self, wait: Duration) {
+        self.waits.observe(wait.as_secs_f64());
+    }
+
+    fn refused(&self, deployment: &str, why: &'static str) {
+        let mut refused = self.refused.lock().unwrap_or_else(PoisonError::into_inner);
+        *refused.entry((deployment.to_owned(), why)).or_default() += 1;
+    }
+
+    fn late(&self) {
+        self.late.inc();
+    }
+
+    fn would_refuse(&self, owner: &Owner, quota: Option<Quota>) {
+        let limit = quota.map_or_else(|| DryRun::SLOTS.to_owned(), |quota| DryRun::name(quota.unit().name(), quota));
+        self.dry_run.count(owner, &limit);
+    }
+
+    fn request_began(&self) {
+        self.requests.in_flight.inc();
+    }
+
+    fn request_ended(&self, request: &EndedRequest<'_>) {
+        let route = self.requests.route(request.model, request.deployment);
+        let team = request.team.map(|team| self.requests.team(team));
+        let is_abandoned = request.settlement.is_some_and(|settlement| settlement.is_abandoned);
+        for series in [&route].into_iter().chain(&team) {
+            series.count(request.status.filter(|_| !is_abandoned).unwrap_or(CLIENT_LEFT));
+            request.first_token.inspect(|time| series.observe_first_token(*time));
+            if let Some(settlement) = request.settlement {
+                series.observe_duration(request.duration);
+                series.add_tokens(settlement.tokens);
+            }
+        }
+        if let Some((team, cost)) = team.zip(request.settlement.and_then(|settlement| settlement.cost)) {
+            team.add_cost(cost.total);
+        }
+        if let Some((settlement, status)) = request.settlement.zip(request.status) {
+            let outcome = match UpstreamOutcome::of(status) {
+                UpstreamOutcome::ServerError if request.is_unsent => Some(UpstreamOutcome::Unreachable),
+                // The response came from a cache or from another limit.
+                _ if request.is_unsent => None,
+                _ if settlement.outcome == Outcome::Cut && !is_abandoned => Some(UpstreamOutcome::Cut),
+                outcome => Some(outcome),
+            };
+            outcome.inspect(|outcome| self.answered(request.deployment, outcome.name()));
+        }
+        self.requests.in_flight.dec();
+    }
+}
