@@ -46,7 +46,8 @@
 //! - No features: the limiter for a single process. It needs no async runtime.
 //! - `cluster`: peer discovery and quota sharing over UDP.
 //! - `tower`: middleware for axum, hyper and other HTTP services.
-//! - `telemetry`, `pod`: code shared by `quotum serve` and the Python package. Not part of the public API.
+//! - `pod`: both of those, and `Pod`, which adds settings from the environment, probes, metrics and shutdown.
+//! - `tokenizer`: exact prompt counts for OpenAI's models. `kube`: discovery through the Kubernetes API.
 //! - `server` (default): the OpenAI-compatible proxy and the `quotum` command. The library modules that it adds are for
 //!   the command and the simulator, and are not part of the public API.
 //!
@@ -89,7 +90,10 @@ mod wallet;
 
 #[cfg(feature = "pod")]
 #[doc(inline)]
-pub use pod::settings::EnvError;
+pub use pod::{
+    embedded::{Pod, PodError},
+    settings::EnvError,
+};
 
 pub use ledger::{
     Claim, Denied, ForgetError, Margin, Mode, Obstacle, Portion, PortionError, Quota, QuotaAmount, QuotaError,

@@ -25,6 +25,13 @@ use tower::{Layer, Service, ServiceExt};
 #[path = "../examples/axum_layer.rs"]
 mod axum_layer;
 
+mod layer {
+    mod order;
+    mod pod;
+    mod requests;
+    mod routes;
+}
+
 const LIMIT: u64 = 1_000;
 /// Long enough not to end during a test.
 const WINDOW: Duration = Duration::from_secs(100 * 86_400);

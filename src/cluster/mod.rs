@@ -215,6 +215,7 @@ pub enum RekeyError {
 ///
 /// Dropping it aborts the task immediately. The limiter stops admitting requests, and its unused quota is unavailable
 /// to the fleet until the windows end. Use [`Cluster::leave`] to transfer that quota first.
+#[must_use = "dropping a cluster stops its limiter; keep it until `leave`"]
 pub struct Cluster {
     me: ReplicaId,
     local_addr: SocketAddr,

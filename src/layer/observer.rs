@@ -1,6 +1,7 @@
 //! Observer hooks for metrics on how requests are charged. They receive only counts and names that are safe to display.
 
 use std::fmt;
+use std::sync::Arc;
 
 use crate::Claim;
 
@@ -28,4 +29,35 @@ impl Observer for () {
     fn estimated(&self, _: u64, _: u64) {}
 
     fn unreported(&self, _: &'static str) {}
+}
+
+/// Reports to a pod's metrics and to the host's own observer.
+#[derive(Debug)]
+pub(super) struct Both<O>(pub(super) Arc<dyn Observer>, pub(super) O);
+
+impl<O: Observer> Observer for Both<O> {
+    fn estimated(&self, reserved: u64, used: u64) {
+        self.0.estimated(reserved, used);
+        self.1.estimated(reserved, used);
+    }
+
+    fn unreported(&self, why: &'static str) {
+        self.0.unreported(why);
+        self.1.unreported(why);
+    }
+
+    fn used_by(&self, each: &str, who: &str, used: Claim) {
+        self.0.used_by(each, who, used);
+        self.1.used_by(each, who, used);
+    }
+
+    fn refused_to(&self, each: &str, who: &str) {
+        self.0.refused_to(each, who);
+        self.1.refused_to(each, who);
+    }
+
+    fn refused_by_any(&self, each: &str, who: &str) {
+        self.0.refused_by_any(each, who);
+        self.1.refused_by_any(each, who);
+    }
 }

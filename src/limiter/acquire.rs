@@ -43,7 +43,7 @@ impl<'a> Acquire<'a> {
         Self {
             handle,
             claim,
-            policy: WaitPolicy::Only,
+            policy: WaitPolicy::Only { is_counted: true },
             state: Waiting::NotAsked,
             requested_at: Timestamp::ZERO,
             wait_in_burst: None,
@@ -54,6 +54,13 @@ impl<'a> Acquire<'a> {
     /// a rejection is not counted in the metrics (see [`Handle::probe`]).
     pub fn tentative(mut self) -> Self {
         self.policy = WaitPolicy::Tentative;
+        self
+    }
+
+    /// Leaves it to [`Handle::count_refusal`] to count a rejection.
+    #[cfg(feature = "tower")]
+    pub(crate) fn uncounted(mut self) -> Self {
+        self.policy = WaitPolicy::Only { is_counted: false };
         self
     }
 

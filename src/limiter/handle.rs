@@ -127,8 +127,12 @@ impl Handle {
     /// Returns this deployment's handle for a [class](crate::Builder::classes), or `None` if there is no such class.
     /// Look it up once and reuse it.
     pub fn class(&self, name: &str) -> Option<Self> {
+        self.get_class(name).cloned()
+    }
+
+    pub(crate) fn get_class(&self, name: &str) -> Option<&Self> {
         let classes = &self.current().deployment.classes;
-        classes.iter().find(|(known, _)| **known == *name).map(|(_, handle)| handle.current().clone())
+        classes.iter().find(|(known, _)| **known == *name).map(|(_, handle)| handle.current())
     }
 
     /// Returns the handle to use for one caller in this class. That is `self`, unless the caller is a heavy hitter: one
@@ -138,7 +142,7 @@ impl Handle {
     /// Call this once per request, with the claim you will reserve. Without [classes](crate::Builder::classes), all
     /// callers are treated equally.
     pub fn for_caller(&self, caller: impl AsRef<[u8]>, claim: Claim) -> &Self {
-        let deployment = &self.deployment;
+        let deployment = &self.current().deployment;
         let Some((heavy_hitters, heavy)) = &deployment.heavy_hitters else { return self };
         let amount = deployment.counters.first().map_or(1, |counter| claim.amount(counter.unit));
         if heavy_hitters.record(caller.as_ref(), amount, deployment.inner.clock.now()) { heavy } else { self }
@@ -157,6 +161,12 @@ impl Handle {
     /// Returns the quotas currently in effect, in their sort order.
     pub fn quotas(&self) -> impl Iterator<Item = Quota> + '_ {
         self.standings().into_iter().map(|standing| standing.quota)
+    }
+
+    /// Returns the smallest `measure` of the quotas in effect, without the ledger's lock or an allocation.
+    #[cfg(feature = "tower")]
+    pub(crate) fn min_of_quotas(&self, measure: impl Fn(Quota) -> Option<u64>) -> Option<u64> {
+        self.current().deployment.pause.schedule.min_at(self.now(), measure)
     }
 
     /// Returns the deployment's policy.
@@ -253,7 +263,7 @@ impl Handle {
                 false => next.try_acquire(claim),
             };
         }
-        let policy = if tentative { WaitPolicy::Tentative } else { WaitPolicy::Only };
+        let policy = if tentative { WaitPolicy::Tentative } else { WaitPolicy::Only { is_counted: true } };
         let (handle, _, admission) = self.admit(claim, None, policy);
         match admission {
             Admission::Admitted(at, charged) => Ok(handle.permit_charged(claim, at, charged)),

@@ -17,6 +17,8 @@ mod policy;
 mod reconfigure;
 #[cfg(feature = "tower")]
 pub(crate) mod rejections;
+#[cfg(feature = "tower")]
+mod schedule;
 mod shared;
 mod slots;
 mod state;

@@ -29,6 +29,8 @@ pub(super) struct Pause {
     last_snapshot_ms: AtomicU64,
     #[cfg(feature = "tower")]
     pub(super) rejections: super::rejections::Rejections,
+    #[cfg(feature = "tower")]
+    pub(super) schedule: super::schedule::Schedule,
 }
 
 /// The interval between usage snapshots: half of the shortest period for which rights are allocated.
@@ -43,6 +45,8 @@ impl Pause {
             last_snapshot_ms: AtomicU64::new(0),
             #[cfg(feature = "tower")]
             rejections: Default::default(),
+            #[cfg(feature = "tower")]
+            schedule: Default::default(),
         }
     }
 

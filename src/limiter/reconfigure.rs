@@ -111,6 +111,8 @@ impl Core {
             let inner = Arc::clone(inner);
             let pause = self.pauses.entry(LimitId::of(&name)).or_insert_with(|| Arc::new(Pause::new(&name)));
             let pause = Arc::clone(pause);
+            #[cfg(feature = "tower")]
+            pause.schedule.set(self.ledger.limits().schedule(limit, now));
             let next = Deployment::new(inner, id.clone(), name, limit, counters, deployment.policy, pause);
             let next = Deployment { max_parallel_requests: deployment.max_parallel_requests, ..next };
             handles.insert(id, self.replace_all(next));

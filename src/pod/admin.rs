@@ -84,6 +84,11 @@ pub trait AdminPod: Send + Sync {
 
 /// Returns the router for a pod's admin endpoints.
 pub fn router(pod: Arc<dyn AdminPod>) -> Router {
+    routes(pod).fallback(unknown)
+}
+
+/// Like [`router`], without a fallback, so that it can be merged with another router.
+pub(super) fn routes(pod: Arc<dyn AdminPod>) -> Router {
     Router::new()
         .route("/", get(page))
         .route("/history", get(history))
@@ -92,7 +97,6 @@ pub fn router(pod: Arc<dyn AdminPod>) -> Router {
         .route("/metrics", get(show_metrics))
         .route("/status", get(show_status))
         .route("/forget", post(forget))
-        .fallback(unknown)
         .with_state(pod)
 }
 

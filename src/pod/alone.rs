@@ -11,8 +11,13 @@ use crate::cluster::events::log_note;
 const CLOSE_EVERY: Duration = Duration::from_secs(1);
 
 /// Drives the timers of a limiter that has no peers. Never returns.
-pub async fn drive(limiter: Limiter) {
+pub fn drive(limiter: Limiter) -> impl Future<Output = ()> {
+    // Requests may queue from now on, even before the future is first polled.
     limiter.with_ledger(|ledger, _| ledger.drive());
+    run(limiter)
+}
+
+async fn run(limiter: Limiter) {
     let mut closing = tokio::time::interval(CLOSE_EVERY);
     closing.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {

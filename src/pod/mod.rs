@@ -1,15 +1,17 @@
-//! Code shared by both kinds of pod: `quotum serve` and the workers of a Python program.
+//! Code shared by all kinds of pod: `quotum serve`, a Rust program, and the workers of a Python program.
 //!
-//! Covers deployment selection, the admin endpoints, peer discovery on Kubernetes and file reloading. It does not
-//! depend on the proxy, its config file or Python. Differences between the two kinds of pod are passed in as arguments.
+//! Covers the admin endpoints, peer discovery on Kubernetes, file reloading and shutdown. It does not depend on the
+//! proxy, its config file or Python.
 
 pub mod admin;
 pub mod alone;
 mod duration;
+pub(crate) mod embedded;
 pub mod file;
 pub mod kubernetes;
 pub mod reread;
 pub mod settings;
+pub mod shutdown;
 pub mod terminal;
 pub mod terms;
 pub mod zone;

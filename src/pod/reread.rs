@@ -136,3 +136,18 @@ impl Files {
         }
     }
 }
+
+/// The [`Report`] that writes to the log.
+pub(crate) fn log(what: &'static str, applied: Result<(), FileError>) {
+    match applied {
+        Ok(()) => tracing::info!(event = "file_changed", what, "the {what} changed and the new version is in use"),
+        Err(error) => {
+            tracing::error!(
+                event = "file_refused",
+                what,
+                %error,
+                "the {what} changed but the new version is unusable; keeping the previous version"
+            );
+        }
+    }
+}

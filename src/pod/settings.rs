@@ -102,6 +102,11 @@ pub fn admin(env: Environment<'_>) -> Result<Option<SocketAddr>, EnvError> {
     read(env, "QUOTUM_ADMIN_LISTEN", address)
 }
 
+/// Returns how long a pod keeps serving after its shutdown has begun.
+pub(super) fn linger(env: Environment<'_>) -> Result<Duration, EnvError> {
+    read(env, "QUOTUM_LINGER", |text| duration_within(text, (Duration::ZERO, DAY / 24))).map(Option::unwrap_or_default)
+}
+
 /// Returns whether LiteLLM's own `max_parallel_requests` applies to the whole fleet.
 ///
 /// # Errors

@@ -25,12 +25,10 @@ use super::upstream::clients::Clients;
 use crate::cluster::Cluster;
 use crate::config::{Bounds, Config, Deployment, Timeouts};
 use crate::pod::admin::unready;
+use crate::pod::shutdown;
+pub use crate::pod::shutdown::LEAVE_WITHIN;
 use crate::telemetry::Telemetry;
 use crate::{Builder, Limiter, Policy};
-
-/// Time limit for leaving the cluster after the last request has finished. Reachable peers need only a few gossip
-/// rounds, and unreachable ones must not delay a rollout.
-pub const LEAVE_WITHIN: Duration = Duration::from_secs(10);
 
 /// The components of a pod: limiter, cluster, proxy and admin endpoints.
 pub struct Pod {
@@ -153,31 +151,15 @@ impl Serving {
     /// this pod's rights to its peers.
     pub async fn leave(mut self) {
         self.admin.drain();
-        // Tell peers first: a forced deletion kills this process 2 s after SIGTERM, long before shutdown completes.
-        if let Some(cluster) = &self.cluster {
-            cluster.retire().await;
-        }
-        // Keep serving for a while, because load balancers take time to notice that this pod is shutting down.
-        tokio::time::sleep(self.linger).await;
-        self.stop.send_replace(true);
-        // Start transferring rights before draining, because the longest stream may take minutes.
-        if let Some(cluster) = &self.cluster {
-            cluster.hand_over().await;
-        }
+        shutdown::begin(self.cluster.as_deref(), self.linger, || _ = self.stop.send_replace(true)).await;
         let drained = async { while self.ports.join_next().await.is_some() {} };
         if tokio::time::timeout(self.drain, drained).await.is_err() {
             let drain = self.drain;
             tracing::warn!(event = "cut_off", ?drain, "aborting requests in flight: they took longer than proxy.drain");
             self.ports.shutdown().await;
         }
-        if let Some(cluster) = &self.cluster
-            && tokio::time::timeout(LEAVE_WITHIN, cluster.leave()).await.is_err()
-        {
-            tracing::warn!(
-                event = "not_handed_over",
-                "timed out transferring this pod's quota to its peers; the rest is unavailable until the \
-                 affected windows end"
-            );
+        if let Some(cluster) = &self.cluster {
+            shutdown::leave(cluster).await;
         }
     }
 }

@@ -12,7 +12,7 @@ use crate::config;
 use crate::config::secret_files::{self, FileError, Pair};
 use crate::config::{Config, Tls as TlsFiles};
 use crate::envoy::{Provider, Service};
-use crate::pod::reread::{Files, Reread};
+use crate::pod::reread::{Files, Reread, log};
 
 /// Returns watchers for the files that `config` refers to, and applies their current contents.
 pub(super) fn files(
@@ -114,18 +114,4 @@ fn certificate(pair: Pair, tls: Arc<Tls>) -> Reread {
             tls.replace(certified).map_err(|error| FileError::unusable(&pair.certificate, error.to_string()))
         },
     )
-}
-
-fn log(what: &'static str, applied: Result<(), FileError>) {
-    match applied {
-        Ok(()) => tracing::info!(event = "file_changed", what, "the {what} changed and the new version is in use"),
-        Err(error) => {
-            tracing::error!(
-                event = "file_refused",
-                what,
-                %error,
-                "the {what} changed but the new version is unusable; keeping the previous version"
-            );
-        }
-    }
 }

@@ -192,6 +192,22 @@ class Embedded(Fleet):
         return {}
 
 
+class AxumProxy(Embedded):
+    """examples/axum_proxy.rs in the same Deployment, with the settings and probes of docs/embedding.md."""
+
+    image = "axum"
+
+    def container(self) -> dict:
+        env = {"UPSTREAM": self.traffic.upstream_url, "TOKENS": REQUESTS * TOKENS, "WINDOW_SECONDS": self.options.window}
+        env |= {"USER_TOKENS": 100 * REQUESTS * TOKENS, "LISTEN": f"0.0.0.0:{self.port}"}
+        return {
+            "env": variables(env | {"QUOTUM_ADMIN_LISTEN": ":9090", "QUOTUM_LINGER": "5s"}),
+            "readinessProbe": {"tcpSocket": None, "httpGet": {"path": "/readyz", "port": 9090}},
+            "livenessProbe": {"httpGet": {"path": "/livez", "port": 9090}, "timeoutSeconds": 10},
+            "lifecycle": None,
+        }
+
+
 class LiteLLM(Embedded):
     """LiteLLM's proxy with the callback, in the same Deployment. Its window is always a minute."""
 

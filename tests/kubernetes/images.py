@@ -18,7 +18,7 @@ from shell import run
 
 HERE = Path(__file__).resolve().parent
 CHECKOUT = HERE.parents[1]
-NAMES = ("pause", "quotum", "fastapi", "litellm")
+NAMES = ("pause", "quotum", "axum", "fastapi", "litellm")
 CERTIFICATES = Path("/etc/ssl/certs/ca-certificates.crt")
 
 
@@ -48,8 +48,8 @@ def layer(files: dict[str, Path]) -> bytes:
 class Images:
     """Archives of the images in NAMES, each with the tag `local`."""
 
-    def __init__(self, quotum: Path, wheel: Path, installed: Path, state: Path) -> None:
-        self.quotum, self.wheel, self.installed, self.state = quotum, wheel, installed, state
+    def __init__(self, quotum: Path, wheel: Path, example: Path, installed: Path, state: Path) -> None:
+        self.quotum, self.wheel, self.example, self.installed, self.state = quotum, wheel, example, installed, state
 
     def archive(self, name: str) -> Path:
         return self.state / f"{name}.tar"
@@ -65,6 +65,8 @@ class Images:
             release = runpy.run_path(str(CHECKOUT / "release/image.py"))
             base = layer(libraries([self.quotum]) | {str(CERTIFICATES): CERTIFICATES})
             return [base, release["layer_of"](self.quotum)], json.loads(release["settings"]([]))["config"]
+        if name == "axum":
+            return [layer({"proxy": self.example} | libraries([self.example]))], {"Entrypoint": ["/proxy"], "User": "65532"}
         return self._python(name)
 
     def _python(self, environment: str) -> tuple[list[bytes], dict]:

@@ -86,6 +86,7 @@ impl Gate {
                 limiter.deployments()
             )));
         }
+        background::start_log();
         let metering = limiter.metering()?;
         let (class, reserve, tokenizer) = (self.class.clone(), self.reserve, Tokenizer::of_model(&call.model));
         Ok(Box::pin(async move {
@@ -219,6 +220,16 @@ impl Exchange {
     /// Signals that the response body is complete, and returns any buffered bytes still to be passed to the client.
     fn end<'py>(&self, py: Python<'py>) -> Bound<'py, PyBytes> {
         PyBytes::new(py, &py.detach(|| lock(&self.state).read(Reader::end)))
+    }
+
+    /// Settles a request whose connection failed, as opposed to one that its client gave up.
+    fn broke(&self, py: Python<'_>) {
+        py.detach(|| {
+            let mut state = lock(&self.state);
+            state.reader.iter_mut().for_each(Reader::broke);
+            let receipt = state.reader.as_ref().and_then(Reader::settled).unwrap_or_else(Receipt::lost);
+            state.end(End::Read(receipt));
+        });
     }
 
     /// Settles with the usage seen so far, unless already settled, and releases the request's slot.

@@ -80,11 +80,9 @@ impl Candidate for Backend {
 }
 
 impl Backend {
-    fn new(handle: &Handle, plan: &Plan, traffic: &Traffic) -> Self {
+    fn new(handle: &Handle, traffic: &Traffic) -> Self {
         let (profile, Traffic { reserve, tokenizer, .. }) = (traffic.profile(), *traffic);
         let settings = Settings {
-            quotas: plan.quotas.clone(),
-            classes: plan.classes.iter().map(|(name, _)| *name).collect(),
             metering: Metering { reserve, tokenizer, cached_input: profile.cached_input, ..Metering::default() },
             counting: profile.counting,
             model: "",
@@ -155,7 +153,7 @@ impl World {
         self.set_clock(replica);
         let Some(process) = &self.replicas[replica].process else { return };
         let backend = self.metered.backends.entry(replica);
-        let backend = backend.or_insert_with(|| Rc::new(Backend::new(&process.handle, &self.plan, traffic)));
+        let backend = backend.or_insert_with(|| Rc::new(Backend::new(&process.handle, traffic)));
         // Cycle through the classes, plus one request without a class.
         let class = self.plan.classes.get(job.number as usize % (self.plan.classes.len() + 1)).map(|(name, _)| *name);
         let admission = Box::pin(Rc::clone(backend).admit(parse(traffic, job.tokens), class));

@@ -7,6 +7,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
+use quotum::layer::admission::metrics::Metrics;
 use quotum::ledger::{Blocked, Mismatch, PeerStatus};
 use quotum::telemetry::{CallerFill, Class, ClassQuota, LearnedLimit, Telemetry, Traffic};
 use quotum::{Limiter, Quota};

@@ -6,13 +6,11 @@ use std::time::Duration;
 use crate::layer::estimate::meter::{Meter, Metering};
 use crate::layer::provider::accounting::Counting;
 use crate::layer::provider::profile::Profile;
-use crate::{Claim, Handle, Quota};
+use crate::{Claim, Handle};
 
 /// The settings of a deployment that are not stored in the limiter.
 #[derive(Debug)]
 pub struct Settings<'a> {
-    pub quotas: Vec<Quota>,
-    pub classes: Vec<&'a str>,
     pub metering: Metering,
     pub counting: Counting,
     /// The upstream's model name, which determines how image tokens are counted.
@@ -30,23 +28,22 @@ pub struct Deployment {
     /// Maximum time that a request waits for quota at this deployment.
     pub burst_wait: Duration,
     pub profile: &'static Profile,
-    classes: Vec<(String, Handle)>,
+    /// If false, a request waits only for quota from peers.
+    pub(in crate::layer) waits_for_refunds: bool,
 }
 
 impl Deployment {
     /// Creates a deployment. After a reload, it inherits the prompt and response statistics of its `previous` version.
     pub fn new(handle: Handle, settings: Settings<'_>, previous: Option<&Self>) -> Self {
-        let Settings { quotas, classes, metering, counting, model, burst_wait, profile } = settings;
-        let meter = Meter::new(metering, handle.policy().mode, quotas).counting(counting).of_model(model);
+        let Settings { metering, counting, model, burst_wait, profile } = settings;
+        let meter = Meter::of(&handle, metering).counting(counting).of_model(model);
         let meter = Arc::new(meter.after(previous.map(|previous| &*previous.meter)));
-        let classes = classes.into_iter().filter_map(|class| Some((class.to_owned(), handle.class(class)?))).collect();
-        Self { handle, meter, burst_wait, profile, classes }
+        Self { handle, meter, burst_wait, profile, waits_for_refunds: true }
     }
 
     /// Returns the handle through which this caller reserves quota. An unknown class maps to the default class.
     pub fn handle_for(&self, class: Option<&str>, caller: Option<&[u8]>, claim: Claim) -> &Handle {
-        let own = class.and_then(|class| self.classes.iter().find(|(name, _)| name == class));
-        let handle = own.map_or(&self.handle, |(_, handle)| handle);
+        let handle = class.and_then(|class| self.handle.get_class(class)).unwrap_or(&self.handle);
         caller.map_or(handle, |caller| handle.for_caller(caller, claim))
     }
 }

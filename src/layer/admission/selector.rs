@@ -338,6 +338,7 @@ where
             decision.map(Permit::into_owned)
         } else {
             let acquire = match wait_policy {
+                WaitPolicy::Full if !deployment.waits_for_refunds => handle.acquire(claim).uncounted(),
                 WaitPolicy::Full => {
                     handle.acquire(claim).wait_in_burst(deployment.burst_wait.saturating_sub(self.waited), &estimate)
                 }

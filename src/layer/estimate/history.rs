@@ -40,7 +40,7 @@ pub(in crate::layer) struct Mean {
 pub(in crate::layer) struct UsageHistory {
     samples: Mutex<Samples>,
     /// The initial output estimate.
-    guess: u64,
+    guess: AtomicU64,
     /// The 90th percentile of the outputs, or zero until there are enough samples.
     long_output: AtomicU64,
     output: AtomicU64,
@@ -130,11 +130,19 @@ impl UsageHistory {
     pub(in crate::layer) fn new(guess: u64) -> Self {
         Self {
             samples: Mutex::default(),
-            guess,
+            guess: guess.into(),
             long_output: AtomicU64::new(0),
             output: guess.into(),
             established: AtomicU64::new(0),
             densities: FIRST_DENSITIES.map(|density| density.to_bits().into()),
+        }
+    }
+
+    /// Replaces the initial output estimate, which depends on the limit.
+    pub(in crate::layer) fn set_guess(&self, guess: u64) {
+        if self.guess.load(Ordering::Relaxed) != guess {
+            self.guess.store(guess, Ordering::Relaxed);
+            self.update_estimates(&self.lock());
         }
     }
 
@@ -231,7 +239,7 @@ impl UsageHistory {
             self.established.store(outputs.max(1) as u64, Ordering::Relaxed);
             prior_weight = 0.0;
         }
-        let output = samples.outputs.with(prior_weight, self.guess as f64, 1.0).unwrap_or(0.0);
+        let output = samples.outputs.with(prior_weight, self.guess.load(Ordering::Relaxed) as f64, 1.0).unwrap_or(0.0);
         // Subtract an epsilon, so that rounding errors do not raise the estimate when all outputs are equal.
         self.output.store(((output - 1e-6).ceil() as u64).max(1), Ordering::Relaxed);
         self.update_densities(samples);

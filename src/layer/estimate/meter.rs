@@ -2,7 +2,7 @@
 //!
 //! Invariant: an estimate never causes a request that may fit to be rejected as too large.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use serde::{Deserialize, Serialize};
 
@@ -16,6 +16,7 @@ use crate::layer::tokenizer::Tokenizer;
 use crate::layer::tuning::{
     FIRST_OUTPUT, FIRST_OUTPUT_DIVISOR, PROMPT_TOLERANCE_DIVISOR, SMALL_REQUEST_DIVISOR, UNSEEN_INPUT_DIVISOR,
 };
+use crate::log_throttle::LogThrottle;
 use crate::{Claim, Handle, Mode, Portion, Quota, Unit, UsageEstimate};
 
 /// The claim of a request that only counts tokens.
@@ -83,33 +84,67 @@ pub struct Meter {
     metering: Metering,
     counting: Counting,
     image_rule: ImageTokens,
-    mode: Mode,
-    quotas: Vec<Quota>,
+    limits: Limits,
+    unreported_log: Mutex<LogThrottle>,
     history: UsageHistory,
     pub(in crate::layer) flight: Arc<InFlightLoad>,
+}
+
+/// The limits that reservations are sized for.
+#[derive(Debug)]
+enum Limits {
+    Fixed(Mode, Vec<Quota>),
+    /// Those that are in force at the time of each request.
+    Of(Handle),
 }
 
 impl Meter {
     /// Returns the meter of a deployment in this mode, with these quotas.
     pub fn new(metering: Metering, mode: Mode, quotas: Vec<Quota>) -> Self {
-        let outputs = quotas.iter().filter(|quota| matches!(quota.unit(), Unit::Tokens | Unit::OutputTokens));
-        let first =
-            outputs.map(|quota| mode.largest(quota.largest_claim()) / FIRST_OUTPUT_DIVISOR).min().unwrap_or(u64::MAX);
-        let first = first.min(FIRST_OUTPUT).min(metering.default_max_tokens).max(1);
-        Self {
-            metering,
-            counting: Counting::default(),
-            image_rule: ImageTokens::default(),
-            mode,
-            quotas,
-            history: UsageHistory::new(first),
-            flight: Arc::default(),
+        Self::with_limits(metering, Limits::Fixed(mode, quotas))
+    }
+
+    /// Returns the meter of a handle's deployment. It follows changes of the limits.
+    pub fn of(handle: &Handle, metering: Metering) -> Self {
+        Self::with_limits(metering, Limits::Of(handle.clone()))
+    }
+
+    fn with_limits(metering: Metering, limits: Limits) -> Self {
+        let (counting, image_rule, unreported_log, flight) = Default::default();
+        let meter =
+            Self { metering, counting, image_rule, limits, unreported_log, history: UsageHistory::new(1), flight };
+        Self { history: UsageHistory::new(meter.first_output()), ..meter }
+    }
+
+    /// Returns the smallest `measure` of the quotas with these units, or `None` if there are none.
+    fn min_of_quotas(&self, units: &[Unit], measure: impl Fn(Mode, Quota) -> u64) -> Option<u64> {
+        let measure = |mode, quota: Quota| units.contains(&quota.unit()).then(|| measure(mode, quota));
+        match &self.limits {
+            Limits::Fixed(mode, quotas) => quotas.iter().filter_map(|quota| measure(*mode, *quota)).min(),
+            Limits::Of(handle) => handle.min_of_quotas(|quota| measure(handle.policy().mode, quota)),
         }
     }
 
-    /// Returns the meter of a handle's deployment.
-    pub fn of(handle: &Handle, metering: Metering) -> Self {
-        Self::new(metering, handle.policy().mode, handle.quotas().collect())
+    /// Returns the output estimate without any usage history.
+    fn first_output(&self) -> u64 {
+        let part = self.capacity(&[Unit::Tokens, Unit::OutputTokens]) / FIRST_OUTPUT_DIVISOR;
+        part.min(FIRST_OUTPUT).min(self.metering.default_max_tokens).max(1)
+    }
+
+    /// Logs a response without readable usage, at most once a minute for each reason.
+    pub(in crate::layer) fn log_unreported(&self, reason: &'static str, cause: &str) {
+        let Limits::Of(handle) = &self.limits else { return };
+        let now = tokio::time::Instant::now();
+        let due = self.unreported_log.lock().unwrap_or_else(PoisonError::into_inner).record(reason, now);
+        if let Some(responses) = due {
+            tracing::warn!(
+                event = "usage_unreported",
+                deployment = handle.deployment(),
+                reason,
+                responses,
+                "a response {cause}, so its usage is estimated and the limit may be exceeded or underused"
+            );
+        }
     }
 
     /// Sets the provider's accounting rules.
@@ -153,7 +188,7 @@ impl Meter {
     /// Returns the tokenizer for prompts. It is [`Tokenizer::Bytes`] if no limit counts prompt tokens, to avoid
     /// needless work.
     pub fn tokenizer(&self) -> Tokenizer {
-        match self.quotas.iter().any(|quota| matches!(quota.unit(), Unit::Tokens | Unit::InputTokens)) {
+        match self.capacity(&[Unit::Tokens, Unit::InputTokens]) < u64::MAX {
             true => self.metering.tokenizer,
             false => Tokenizer::Bytes,
         }
@@ -182,6 +217,7 @@ impl Meter {
 
     /// Returns the claim that is reserved for a request.
     pub fn claim(&self, call: &Call, prompts: &Prompts) -> Claim {
+        self.history.set_guess(self.first_output());
         self.history.record_arrival();
         self.claim_by(call, prompts, self.history.long_output())
     }
@@ -261,10 +297,8 @@ impl Meter {
 
     /// Returns whether a reservation is at most 5% of every total and input token limit.
     fn is_small(&self, claim: &Claim) -> bool {
-        self.quotas.iter().all(|quota| match quota.unit() {
-            unit @ (Unit::Tokens | Unit::InputTokens) => claim.amount(unit) <= quota.amount() / SMALL_REQUEST_DIVISOR,
-            Unit::Requests | Unit::OutputTokens => true,
-        })
+        let fits = |_, quota: Quota| u64::from(claim.amount(quota.unit()) <= quota.amount() / SMALL_REQUEST_DIVISOR);
+        self.min_of_quotas(&[Unit::Tokens, Unit::InputTokens], fits) != Some(0)
     }
 
     /// Returns the claim for a request's expected usage, based on this deployment's history.
@@ -332,8 +366,7 @@ impl Meter {
 
     /// Returns the largest claim that all limits of these units can ever admit.
     fn capacity(&self, units: &[Unit]) -> u64 {
-        let of_units = self.quotas.iter().filter(|quota| units.contains(&quota.unit()));
-        of_units.map(|quota| self.mode.largest(quota.largest_claim())).min().unwrap_or(u64::MAX)
+        self.min_of_quotas(units, |mode, quota| mode.largest(quota.largest_claim())).unwrap_or(u64::MAX)
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::blocked::{Blocked, Owner};
 use super::details::Details;
-use super::rates::Price;
+use super::rates::{Part, Price};
 use crate::layer::dialect::{Call, Report, Usage};
 use crate::layer::estimate::meter::{Meter, Reserve};
 use crate::layer::estimate::prompt_bound::Prompts;
@@ -14,6 +14,19 @@ use crate::layer::response::settlement::Cost;
 use crate::layer::tuning::{FIRST_OUTPUT, FIRST_OUTPUT_DIVISOR, SMALL_REQUEST_DIVISOR};
 use crate::limiter::InFlight;
 use crate::{BudgetAccount, BudgetDenied, BudgetPermit, BudgetReason, BudgetStanding, Quota, Usd};
+
+/// The endpoints whose cost follows from their tokens.
+const PRICED_BY_TOKENS: [&str; 6] =
+    ["/chat/completions", "/completions", "/embeddings", "/responses", "/responses/compact", "/messages"];
+
+/// Returns a model's price if it determines the cost of this request to the endpoint `path`.
+///
+/// # Errors
+/// Otherwise, the reason for which a budget rejects the request.
+pub fn price_for(price: Option<Arc<Price>>, call: &Call, path: &str) -> Result<Arc<Price>, Blocked> {
+    let price = price.filter(|price| price.has(Part::Output) || call.cap == Some(0)).ok_or(Blocked::UnpricedModel)?;
+    if price.is_free() || PRICED_BY_TOKENS.contains(&path) { Ok(price) } else { Err(Blocked::UnpricedEndpoint) }
+}
 
 /// An account that a request's cost is charged to.
 #[derive(Clone, Debug)]

@@ -67,7 +67,12 @@ enum CallerRule {
 pub(super) fn amounts(reserved: &Reservation<'_>, seen: &Observation, ending: Ending) -> Option<Amounts> {
     let is_stream = seen.head == Head::Stream;
     let stops_upstream = is_stream || (reserved.is_cancellable && seen.head == Head::Pending);
-    let ending = if ending == Ending::Abandoned && stops_upstream { Ending::Failed } else { ending };
+    let ending = match ending {
+        Ending::Abandoned if stops_upstream => Ending::Failed,
+        // An error costs the same whether or not its body is read.
+        Ending::Abandoned | Ending::Unreadable if seen.head.is_failure() => Ending::Failed,
+        ending => ending,
+    };
 
     let default_output = reserved.metering.default_max_tokens.saturating_mul(reserved.choices);
     let max_output = reserved.max_output.unwrap_or(default_output);
@@ -96,7 +101,6 @@ pub(super) fn amounts(reserved: &Reservation<'_>, seen: &Observation, ending: En
         }
         (Ending::Failed, Some(usage)) => (Outcome::Cut, Reported(usage), Bound(usage.completion)),
         (Ending::Failed, None) => (Outcome::Cut, prompt_and_received, Bound(received)),
-        (Ending::Abandoned, _) if seen.head.is_failure() => (Outcome::Failed, reserved.at_least(0), Bound(0)),
         // The upstream does not stop, and may generate the maximum output.
         (Ending::Abandoned, _) => {
             let output = max_output.min(LONGEST_OUTPUT.saturating_mul(reserved.choices));

@@ -52,7 +52,7 @@ pub enum Form {
         /// Whether an event has arrived at which clients stop reading.
         is_over: bool,
     },
-    /// Not parsed, because the body is compressed although compression was not requested.
+    /// Not parsed, because the body is compressed although compression was not requested, or is not metered.
     Unreadable,
 }
 
@@ -144,7 +144,7 @@ impl Form {
     /// Settles the charge of a response that the upstream cut off.
     pub(in crate::layer) fn broke(&self, charge: &mut impl Settle, dialect: &dyn Dialect) {
         let unread_bytes = match self {
-            Self::Stream { .. } => 0,
+            Self::Stream { .. } | Self::Whole { failed: true, .. } => 0,
             // On an unknown path the body may not be text, and a partial image must not be charged as text.
             Self::Whole { buffer, .. } if !dialect.is_known() => without_bulk(buffer.text()),
             Self::Whole { buffer, .. } => buffer.bytes,
@@ -394,7 +394,8 @@ mod tests {
     use allocation_counter::measure;
 
     use super::*;
-    use crate::layer::{Call, OpenAiChat, Prompts, ReadUsage, Report};
+    use crate::layer::parts::Prompts;
+    use crate::layer::{Call, OpenAiChat, ReadUsage};
 
     /// A body that never signals its end, like an HTTP/2 response whose last frame is late.
     struct OpenEnded(Option<Bytes>);

@@ -240,12 +240,17 @@ impl Open {
     /// Passes the reported usage, or its absence, to the meter and the observer.
     fn record_usage(&self, amounts: &Amounts, seen: &Observation, ending: Ending) {
         let Some(usage) = amounts.usage else {
-            let why = match ending {
-                Ending::Unreadable => "encoded",
-                Ending::Complete if seen.is_implausible => "lie",
-                Ending::Complete => "silent",
+            let (why, cause) = match ending {
+                _ if seen.head.is_failure() => return,
+                Ending::Unreadable => ("encoded", "is compressed although `accept-encoding: identity` was sent"),
+                Ending::Complete if seen.is_implausible => ("lie", "reports implausible token counts"),
+                Ending::Complete => ("silent", "reports no token counts"),
                 _ => return,
             };
+            // Background responses, and APIs without output such as speech, are not expected to report any.
+            if why != "silent" || !(seen.is_in_background() || self.max_output == Some(0)) {
+                self.meter.log_unreported(why, cause);
+            }
             return self.observer.unreported(why);
         };
         if self.meter.counts() == Counting::default() {

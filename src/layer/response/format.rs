@@ -14,8 +14,7 @@ use crate::layer::dialect::Call;
 /// Removes `content-length` from a stream, because dropping an event changes the length.
 pub fn form(status: StatusCode, headers: &mut HeaderMap, charge: &mut impl Settle, call: &Call) -> Form {
     charge.observation().responded(Some(status.as_u16()));
-    let may_have_worked = matches!(status, StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS);
-    if status.is_client_error() && !may_have_worked {
+    if status.is_client_error() && status != StatusCode::REQUEST_TIMEOUT {
         charge.finish(Ending::Rejected);
     }
     if encoding(headers).is_some() {

@@ -34,9 +34,6 @@ impl Reader {
     /// Creates a reader for the response to `call`.
     pub fn new(dialect: Arc<dyn Dialect>, call: &Call, status: StatusCode, mut headers: HeaderMap) -> Self {
         let mut receipt = Receipt::default();
-        if status == StatusCode::TOO_MANY_REQUESTS {
-            receipt.finish(Ending::Rejected);
-        }
         let form = format::form(status, &mut headers, &mut receipt, call);
         Self { dialect, form, receipt }
     }
@@ -56,13 +53,13 @@ impl Reader {
         self.receipt.is_settled().then_some(self.receipt)
     }
 
-    /// Returns the receipt for a response that is abandoned before its end.
-    ///
-    /// Closing a stream stops the upstream. A non-streaming response has already been generated, so it stays charged.
-    pub fn abandon(mut self) -> Receipt {
-        if matches!(self.form, Form::Stream { .. } | Form::Whole { failed: true, .. }) {
-            self.receipt.finish(Ending::Failed);
-        }
+    /// Records that the upstream broke the response off.
+    pub fn broke(&mut self) {
+        self.form.broke(&mut self.receipt, &*self.dialect);
+    }
+
+    /// Returns the receipt. A response that has not ended counts as abandoned.
+    pub fn abandon(self) -> Receipt {
         self.receipt
     }
 }
@@ -74,6 +71,14 @@ impl fmt::Debug for Reader {
 }
 
 impl Receipt {
+    /// Returns the receipt of a request whose connection failed before the response.
+    pub fn lost() -> Self {
+        let mut receipt = Self::default();
+        receipt.seen.responded(None);
+        receipt.finish(Ending::Failed);
+        receipt
+    }
+
     /// Settles the charge of a request that was sent, according to this receipt.
     pub fn apply(self, mut charge: Charge) {
         charge.start();

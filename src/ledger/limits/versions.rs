@@ -166,6 +166,23 @@ impl Limits {
         switches
     }
 
+    /// Returns a limit's current and pending quotas, each with the period in which it is in force. The current ones
+    /// also cover all earlier times, in case the clock steps back.
+    #[cfg(feature = "tower")]
+    pub(crate) fn schedule(
+        &self,
+        limit: LimitNo,
+        now: Timestamp,
+    ) -> impl Iterator<Item = (std::ops::Range<Timestamp>, Quota)> {
+        self.all[limit].keys.iter().map(|key| &self.keys[*key]).flat_map(move |state| {
+            state.versions.iter().enumerate().filter_map(move |(index, (from, _))| {
+                let from = Some(state.ring.from().max(*from)).filter(|from| *from > now).unwrap_or(Timestamp::ZERO);
+                let until = state.versions.get(index + 1).map_or(Timestamp::NEVER, |next| next.0).min(state.ends());
+                (until > now).then(|| (from..until, state.version(index).quota))
+            })
+        })
+    }
+
     /// Applies a limit's changes that are due, so that requests are no longer checked against quotas that have ended.
     pub(crate) fn switch(&mut self, limit: LimitNo, now: Timestamp) {
         if !self.all[limit].keys.iter().any(|key| self.keys[*key].ends() <= now) {

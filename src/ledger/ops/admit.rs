@@ -233,7 +233,7 @@ impl Ledger {
             return Some(Wait::Refunds);
         }
         if let Some(remaining) = shortfall.and_then(|shortfall| shortfall.guard_remaining(request.edge, now))
-            && matches!(request.outside_burst().policy, WaitPolicy::Only | WaitPolicy::Last)
+            && matches!(request.outside_burst().policy, WaitPolicy::Only { .. } | WaitPolicy::Last)
         {
             return Some(Wait::Boundary(request.wait.max(remaining)));
         }
@@ -378,7 +378,7 @@ impl Ledger {
     }
 
     fn record_rejection(&mut self, limit: LimitNo, request: &AdmissionRequest, denied: &Denied, now: Timestamp) {
-        if matches!(request.policy, WaitPolicy::Only) {
+        if matches!(request.policy, WaitPolicy::Only { is_counted: true }) {
             self.count_rejection(limit, request.class, denied);
         }
         if matches!(denied, Denied::TooLarge { .. }) {

@@ -36,7 +36,7 @@ impl Ledger {
 
     /// Returns how long a request should wait for a transfer of quota that peers are known to have.
     pub(in crate::ledger) fn transfer_wait(&self, request: &AdmissionRequest, now: Timestamp) -> Duration {
-        if request.wait <= MAX_TRANSFER_WAIT || matches!(request.policy, WaitPolicy::Only) {
+        if request.wait <= MAX_TRANSFER_WAIT || matches!(request.policy, WaitPolicy::Only { .. }) {
             return request.wait;
         }
         let peers = self.reachable(now);

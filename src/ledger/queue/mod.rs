@@ -36,9 +36,9 @@ pub(crate) struct AdmissionRequest {
 /// the request can fall back to other limits.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum WaitPolicy {
-    /// The request has no other limit to fall back to. It waits for quota transfers from peers, and if it is rejected,
-    /// the ledger counts that in the statistics.
-    Only,
+    /// The request has no other limit to fall back to. It waits for quota transfers from peers. With `is_counted`,
+    /// the ledger counts a rejection in the statistics.
+    Only { is_counted: bool },
     /// If this limit rejects the request, it falls back to another one. So it waits only briefly for transfers from
     /// peers.
     Tentative,

@@ -176,6 +176,12 @@ impl Limiter {
 }
 
 impl Callers {
+    /// Returns the name that the limit or the budgets were defined with.
+    #[cfg(feature = "tower")]
+    pub(crate) fn name(&self) -> &str {
+        crate::quota::split_name(&self.0.name).0
+    }
+
     /// Returns this limit with only the quotas that `keep` accepts, or `None` if there are none. They keep their
     /// accounts, which a new definition would not guarantee for quotas whose windows coincide.
     #[cfg(feature = "server")]
@@ -208,9 +214,8 @@ impl Callers {
         Self(self.0.with(|limited| CallerQuota { quota: limited.quota.with_amount(amount), amount, ..limited }))
     }
 
-    /// Sets the maximum number of callers tracked per window. The default is
-    /// [`DEFAULT_CALLERS`]. Each caller takes about 200 bytes, and twice that for two seconds
-    /// of each window.
+    /// Bounds the memory for callers: at least this many are tracked per window, and often several times as many. The
+    /// default is [`DEFAULT_CALLERS`]. Each takes about 200 bytes, and twice that for two seconds of each window.
     #[must_use]
     pub fn at_most(self, callers: usize) -> Self {
         for limited in &self.0.limits {

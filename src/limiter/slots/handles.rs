@@ -76,6 +76,11 @@ impl Handle {
 }
 
 impl CallerSlots {
+    #[cfg(feature = "tower")]
+    pub(crate) fn name(&self) -> &str {
+        &self.definition.name
+    }
+
     /// Returns the slots of the caller that these label values identify. Always pass them in the same order.
     pub fn caller<V: AsRef<[u8]>>(&self, values: impl IntoIterator<Item = V>) -> Slots {
         let caller = (caller_id(&self.definition.name, values).bits() as u64).max(1);

@@ -39,8 +39,6 @@ impl Backend {
     ) -> Self {
         let Deployment { reserve, unreported, default_max_tokens, cached_input, tokenizer, .. } = *configured;
         let settings = deployment::Settings {
-            quotas: configured.quotas.clone(),
-            classes: configured.classes.weights.iter().map(|(class, _)| class.as_str()).collect(),
             metering: Metering { reserve, unreported, default_max_tokens, cached_input, tokenizer },
             counting: configured.counting,
             model: configured.upstream_model.as_deref().unwrap_or(&configured.model),

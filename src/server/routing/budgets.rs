@@ -6,7 +6,7 @@ use super::backend::Backend;
 use crate::config::Deployment;
 use crate::layer::Call;
 use crate::layer::admission::selector::{Bill, Request};
-use crate::layer::parts::{Blocked, BudgetPayer, Details, Owner, Part, Price, Prompts, Spend};
+use crate::layer::parts::{Blocked, BudgetPayer, Details, Owner, Price, Prompts, Spend, price_for};
 use crate::quota::budget_name;
 use crate::telemetry::DryRun;
 use crate::{Budget, Budgets, CallersError, Limiter, Mode};
@@ -14,10 +14,6 @@ use crate::{Budget, Budgets, CallersError, Limiter, Mode};
 /// The name under which all deployments' budgets are counted, each with its id as the caller. It is part of every
 /// account's id, so it must be the same in every release.
 pub(crate) const DEPLOYMENT_BUDGETS: &str = "deployment budget";
-
-/// The endpoints whose cost follows from their tokens.
-const PRICED_BY_TOKENS: [&str; 6] =
-    ["/chat/completions", "/completions", "/embeddings", "/responses", "/responses/compact", "/messages"];
 
 /// Defines budgets whose usage, including requests in flight, is shared with the fleet.
 pub(in crate::server) fn define(limiter: &Limiter, name: &str, limits: &[Budget]) -> Result<Budgets, CallersError> {
@@ -90,14 +86,8 @@ impl Backend {
         if (self.budgets.is_empty() && bill.payers.is_empty()) || prompts.are_only_counted() {
             return Ok(None);
         }
-        let price = self.rates(call, bill.model).ok_or(Blocked::UnpricedModel)?;
-        if price.is_free() {
-            return Ok(None);
-        }
-        if !PRICED_BY_TOKENS.contains(&bill.path) {
-            return Err(Blocked::UnpricedEndpoint.into());
-        }
-        Ok(Some(self.spend(price, (call, prompts), bill.path)))
+        let price = self.rates(call, bill.model, bill.path)?;
+        Ok((!price.is_free()).then(|| self.spend(price, (call, prompts), bill.path)))
     }
 
     /// Prices a request that no budget is charged for, so that its cost can be reported. `None` if it has no price.
@@ -107,14 +97,14 @@ impl Backend {
         model: &str,
         path: &str,
     ) -> Option<Box<Spend>> {
-        let price = self.rates(call, model).filter(|_| PRICED_BY_TOKENS.contains(&path))?;
+        let price = self.rates(call, model, path).ok()?;
         Some(self.spend(price, (call, prompts), path))
     }
 
     /// Returns the prices for a request, if they cover its tokens. `routed` is the name that selected this deployment.
-    fn rates(&self, call: &Call, routed: &str) -> Option<Arc<Price>> {
+    fn rates(&self, call: &Call, routed: &str, path: &str) -> Result<Arc<Price>, Blocked> {
         let model = || self.model_for(call, routed).map_or_else(|| routed.to_owned(), String::from);
-        self.configured.dollars.price(model).filter(|price| price.has(Part::Output) || call.cap == Some(0))
+        price_for(self.configured.dollars.price(model), call, path)
     }
 
     fn spend(&self, price: Arc<Price>, (call, prompts): (&Call, &Prompts), path: &str) -> Box<Spend> {

@@ -29,6 +29,7 @@ mod provisioned;
 mod refusals;
 mod released_log;
 mod routing;
+mod settlement;
 mod stored_resources;
 mod tls_and_credentials;
 mod tokens;

@@ -58,6 +58,12 @@ def _package_of(instance: object, names: tuple[str, ...]) -> ModuleType | None:
     return next((sys.modules[name] for name in packages if name in names), None)
 
 
+def _is_broken(error: BaseException) -> bool:
+    """Returns whether the upstream's connection failed. After the client's own timeout, the upstream goes on generating."""
+    http = _package_of(error, ("httpx", "httpx2"))
+    return http is not None and isinstance(error, (http.NetworkError, http.RemoteProtocolError))
+
+
 @functools.cache
 def _subclass(ours: type, theirs: type) -> Any:
     return type(ours.__name__.lstrip("_"), (ours, theirs), {"__module__": __name__})
@@ -115,6 +121,8 @@ class _Limited:
             is_queued = attempt.is_known_unwritten() and outgoing.extensions.get("trace") is trace
             if is_queued or isinstance(error, (http.ConnectError, http.ConnectTimeout, http.PoolTimeout, http.ProxyError)):
                 attempt.exchange.set_sent(False)
+            elif _is_broken(error):
+                attempt.exchange.broke()
             attempt.exchange.close()
             raise
         finally:
@@ -279,6 +287,10 @@ class _SyncBody(_Body):
             for chunk in self._response.iter_bytes():
                 yield self._exchange.read(chunk)
             yield self._exchange.end()
+        except Exception as error:
+            if _is_broken(error):
+                self._exchange.broke()
+            raise
         finally:
             self.close()
 
@@ -297,6 +309,10 @@ class _AsyncBody(_Body):
             async for chunk in self._response.aiter_bytes():
                 yield self._exchange.read(chunk)
             yield self._exchange.end()
+        except Exception as error:
+            if _is_broken(error):
+                self._exchange.broke()
+            raise
         finally:
             await self.aclose()
 

@@ -11,11 +11,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
+use quotum::layer::admission::deployment::Deployment;
+use quotum::layer::admission::selector::{Granted, Rejection, Selector};
 use quotum::layer::parts::{self, Charge, Demand, Ending, Settle, Slots};
 use quotum::layer::{Observer, Report, Usage};
 use quotum::ledger::{UsageSnapshot, WindowLength};
-use quotum::layer::admission::deployment::Deployment;
-use quotum::layer::admission::selector::{Granted, Rejection, Selector};
 use quotum::{Builder, Claim, Handle, Limiter, Unit};
 
 use super::OWNER_WORKER;

@@ -4,11 +4,11 @@
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
+use quotum::layer::admission::deployment::Deployment;
+use quotum::layer::admission::selector;
 use quotum::layer::parts::{Charge, Prompts};
 use quotum::layer::{Call, Observer, Tokenizer};
 use quotum::ledger::{Timestamp, WindowKind};
-use quotum::layer::admission::deployment::Deployment;
-use quotum::layer::admission::selector;
 use quotum::{Claim, Denied, Handle, Permit};
 
 use super::message::Request;

@@ -5,8 +5,8 @@
 use std::time::Duration;
 
 use quotum::layer::Tokenizer;
-use quotum::ledger::{WindowKind, WindowLength, Zone};
 use quotum::layer::admission::deployment::{Deployment, Settings};
+use quotum::ledger::{WindowKind, WindowLength, Zone};
 use quotum::pod::terms::{Terms, class_weights};
 use quotum::{Builder, Handle, Quota, Unit};
 
@@ -37,10 +37,8 @@ impl Declared {
     /// Builds the deployment's runtime state from its limiter `handle`. After a reconfiguration, it keeps the usage
     /// estimates that `previous` has learned.
     pub(super) fn deployment(&self, handle: Handle, previous: Option<&Deployment>) -> Result<Deployment, String> {
-        let (terms, classes) = (self.read_terms()?, self.classes()?);
+        let terms = self.read_terms()?;
         let settings = Settings {
-            quotas: self.quotas(&terms)?,
-            classes: classes.iter().map(|(class, _)| class.as_str()).collect(),
             metering: terms.metering(Tokenizer::of_model(&self.model)),
             counting: terms.counting(self.model_ids.iter().map(String::as_str)).0,
             model: &self.model,

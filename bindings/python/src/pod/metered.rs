@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use quotum::layer::parts::{Counting, Profile};
-use quotum::layer::{Metering, Observer, Reserve, Tokenizer};
 use quotum::layer::admission::deployment::{Deployment, Settings};
 use quotum::layer::admission::selector::Selector;
+use quotum::layer::parts::{Counting, Profile};
+use quotum::layer::{Metering, Observer, Reserve, Tokenizer};
 use quotum::{Limiter, Slot};
 use serde::{Deserialize, Serialize};
 
@@ -85,10 +85,8 @@ fn deployment(
     metering: Metering,
     previous: Option<&Deployment>,
 ) -> Result<Arc<Deployment>, String> {
-    let (handle, classes) = (limiter.handle(id).map_err(|error| error.to_string())?, limiter.classes(id));
+    let handle = limiter.handle(id).map_err(|error| error.to_string())?;
     let settings = Settings {
-        quotas: handle.quotas().collect(),
-        classes: classes.iter().map(|class| class.name.as_str()).collect(),
         metering,
         counting: Counting::default(),
         // No upstream model name is configured, because a client from `Limiter.wrap` sends the one in its request.

@@ -46,13 +46,11 @@ impl Upstream {
 
     fn build(builder: Builder, name: &str, availability: Availability, window: Duration, wait: Duration) -> Self {
         let quotas = vec![Quota::new(crate::Unit::Requests, 1, window).unwrap()];
-        let builder = builder.deployment_with(name, quotas.clone(), Policy { wait, ..Policy::default() });
+        let builder = builder.deployment_with(name, quotas, Policy { wait, ..Policy::default() });
         let limiter = builder.clock(Virtual(Instant::now())).build().unwrap();
         limiter.with_ledger(|ledger, _| ledger.drive());
         tokio::spawn(crate::pod::alone::drive(limiter.clone()));
         let settings = Settings {
-            quotas,
-            classes: Vec::new(),
             metering: Metering::default(),
             counting: Counting::default(),
             model: "m",

@@ -1,0 +1,48 @@
+//! A proxy whose pods share one limit, with a limit for each user. docs/embedding.md explains how to run it.
+
+use std::{env, error::Error, time::Duration};
+
+use axum::http::{StatusCode, Uri, header};
+use axum::{Extension, Router, extract::Request, response::IntoResponse, routing::post};
+use hyper_util::{client::legacy::Client, rt::TokioExecutor};
+use quotum::layer::{Deployment, NotSent, OpenAiChat, Route};
+use quotum::{Builder, Pod, Policy, Quota, Unit};
+
+#[tokio::main]
+async fn main() -> Result<(), Box<dyn Error>> {
+    tracing_subscriber::fmt().init();
+    let var = |name, default: &str| env::var(name).unwrap_or_else(|_| default.to_owned());
+    let window = Duration::from_secs(var("WINDOW_SECONDS", "60").parse()?);
+    let quota = Quota::new(Unit::Tokens, var("TOKENS", "100000").parse()?, window)?;
+    // `edge` covers the time from admission until a request reaches the provider, including a new connection.
+    let policy = Policy { wait: Duration::from_secs(5), edge: Duration::from_millis(500), ..Policy::default() };
+    let limiter = Builder::from_env()?.deployment_with("gpt-4o", [quota], policy).build()?;
+    let users = limiter.callers("user", [Quota::new(Unit::Tokens, var("USER_TOKENS", "20000").parse()?, window)?])?;
+    let pod = Pod::from_env(&limiter).await?; // Serves the probes, metrics and status page at QUOTUM_ADMIN_LISTEN.
+
+    let deployment = Deployment::new(limiter.handle("gpt-4o")?).model("gpt-4o").burst_wait(Duration::from_secs(50));
+    let limit = pod.layer(OpenAiChat, deployment).route(move |request, _| {
+        let user = request.headers.get("x-user"); // Your authentication must set this header.
+        Route::new().caller(&users, [user.map_or(&b"anonymous"[..], |user| user.as_bytes())])
+    });
+
+    let upstream: Uri = (var("UPSTREAM", "https://api.openai.com/v1") + "/chat/completions").parse()?;
+    let tls = hyper_rustls::HttpsConnectorBuilder::new().with_webpki_roots().https_or_http().enable_http1().build();
+    let client = Client::builder(TokioExecutor::new()).build(tls);
+    let forward = move |mut request: Request| async move {
+        *request.uri_mut() = upstream;
+        *request.version_mut() = Default::default();
+        request.headers_mut().remove(header::HOST);
+        match client.request(request).await {
+            Ok(response) => response.into_response(),
+            Err(error) if error.is_connect() => (StatusCode::BAD_GATEWAY, Extension(NotSent::new())).into_response(),
+            Err(_) => StatusCode::GATEWAY_TIMEOUT.into_response(), // The provider may still be generating.
+        }
+    };
+
+    let app = Router::new().route("/v1/chat/completions", post(forward).layer(limit));
+    let listener = tokio::net::TcpListener::bind(var("LISTEN", "127.0.0.1:8080")).await?;
+    axum::serve(listener, app).with_graceful_shutdown(pod.drain_on_signal()?).await?;
+    pod.leave().await;
+    Ok(())
+}

@@ -1,0 +1,250 @@
+//! A pod inside a Rust program: its membership, its admin endpoints and its shutdown.
+
+use std::fmt;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use axum::Router;
+use tokio::net::TcpListener;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::task::JoinSet;
+
+use super::admin::{self, AdminPod};
+use super::reread::{self, Files, Reread};
+use super::settings::{self, EnvError};
+use super::{alone, environment, shutdown};
+use crate::cluster::{Cluster, ClusterConfig, JoinError, Seeds, UdpNet};
+use crate::layer::parts::Slots;
+use crate::layer::{Deployment, Dialect, LimitLayer};
+use crate::telemetry::Telemetry;
+use crate::{BuildError, Builder, Limiter};
+
+/// How often [`Pod::ready`] checks.
+const READY_POLL: Duration = Duration::from_millis(20);
+
+/// Runs a [`Limiter`] as one pod of a fleet, or alone. Needs the feature `pod` and a tokio runtime.
+///
+/// Define per-caller limits before you start it, and end it with [`Pod::leave`]. `examples/axum_proxy.rs` is a complete
+/// program.
+#[must_use = "dropping a pod stops its limiter; keep it until `leave`"]
+pub struct Pod {
+    state: Arc<State>,
+    /// The only lasting reference, so that dropping the pod ends its gossip.
+    cluster: Option<Arc<Cluster>>,
+    estimates: Arc<Slots>,
+    linger: Duration,
+    tasks: JoinSet<()>,
+}
+
+/// What the admin endpoints show.
+struct State {
+    limiter: Mutex<Limiter>,
+    cluster: std::sync::Weak<Cluster>,
+    telemetry: Arc<Telemetry>,
+    is_draining: AtomicBool,
+}
+
+/// Why a pod could not start.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum PodError {
+    /// An environment variable cannot be used.
+    #[error(transparent)]
+    Env(#[from] EnvError),
+    /// The pod could not join its fleet.
+    #[error(transparent)]
+    Join(#[from] JoinError),
+}
+
+impl Pod {
+    /// Joins the fleet that [`ClusterConfig::from_env`] describes, or runs alone without `QUOTUM_SEEDS`.
+    ///
+    /// It also reloads `QUOTUM_GOSSIP_KEY_FILE` when that changes, serves [`Pod::router`] at `QUOTUM_ADMIN_LISTEN`, and
+    /// reads [`Pod::linger`] from `QUOTUM_LINGER`.
+    ///
+    /// # Errors
+    /// If a variable cannot be used, or the pod cannot join.
+    pub async fn from_env(limiter: &Limiter) -> Result<Self, PodError> {
+        let ((config, key_file), linger) = (settings::cluster(&environment)?, settings::linger(&environment)?);
+        let mut listener = None;
+        if let Some(address) = settings::admin(&environment)? {
+            let failed = |error| invalid("QUOTUM_ADMIN_LISTEN", format!("cannot listen at {address}: {error}"));
+            listener = Some(TcpListener::bind(address).await.map_err(failed)?);
+        }
+        if settings::state_dir(&environment).is_some() && limiter.usage_log().is_none() {
+            let problem = "the limiter has no state directory. Build it with Builder::from_env, or unset this variable";
+            return Err(invalid("QUOTUM_STATE_DIR", problem.to_owned()));
+        }
+        let mut pod = Self::start(limiter, config).await.map_err(name_variable)?.linger(linger);
+        if let Some((path, cluster)) = key_file.zip(pod.cluster.as_ref()) {
+            let files = Files::new(vec![Reread::key_file(path, cluster)], reread::log);
+            files.report_to(&pod.state.telemetry);
+            pod.tasks.spawn(files.watch(|| true));
+        }
+        if let Some(listener) = listener {
+            let endpoints = admin::router(pod.state.clone()).into_make_service_with_connect_info::<SocketAddr>();
+            pod.tasks.spawn(async move { _ = axum::serve(listener, endpoints).await });
+        }
+        Ok(pod)
+    }
+
+    /// Joins a fleet, or runs alone and without a gossip port if the seeds are [`Seeds::Alone`].
+    ///
+    /// # Errors
+    /// As [`Cluster::join`].
+    pub async fn start(limiter: &Limiter, config: ClusterConfig) -> Result<Self, JoinError> {
+        let (mut tasks, mut cluster) = (JoinSet::new(), None);
+        if config.seeds == Seeds::Alone {
+            tasks.spawn(alone::drive(limiter.clone()));
+        } else {
+            cluster = Some(Arc::new(Cluster::join(limiter, config, UdpNet).await?));
+        }
+        let state = Arc::new(State {
+            limiter: Mutex::new(limiter.clone()),
+            cluster: cluster.as_ref().map(Arc::downgrade).unwrap_or_default(),
+            telemetry: Arc::default(),
+            is_draining: AtomicBool::new(false),
+        });
+        tasks.spawn(admin::keep_history(state.clone()));
+        Ok(Self { state, cluster, estimates: Arc::default(), linger: Duration::ZERO, tasks })
+    }
+
+    /// Sets how long the pod keeps admitting requests after [`Pod::drain`] begins, so that load balancers can notice.
+    /// The default is zero.
+    pub fn linger(mut self, linger: Duration) -> Self {
+        self.linger = linger;
+        self
+    }
+
+    /// Returns a layer whose requests appear in this pod's metrics and status.
+    pub fn layer(&self, dialect: impl Dialect, deployment: impl Into<Deployment>) -> LimitLayer {
+        LimitLayer::for_deployment(dialect, deployment.into())
+            .in_pod(self.state.telemetry.clone(), self.estimates.clone())
+    }
+
+    /// Returns the admin endpoints of `quotum serve`: `/livez`, `/readyz`, `/metrics`, `/status` and the page at `/`.
+    /// Serve them on a port that clients cannot reach.
+    ///
+    /// `POST /forget` and callers' names are only for requests from loopback, which the router recognises if it is
+    /// served with `into_make_service_with_connect_info::<SocketAddr>`.
+    pub fn router(&self) -> Router {
+        admin::routes(self.state.clone())
+    }
+
+    /// Returns whether the pod should get traffic: it has heard from its peers, and is not shutting down.
+    pub fn is_ready(&self) -> bool {
+        admin::unready(&*self.state).is_none()
+    }
+
+    /// Waits until [`Pod::is_ready`]. Unreachable peers can delay that for minutes.
+    pub async fn ready(&self) {
+        while !self.is_ready() {
+            tokio::time::sleep(READY_POLL).await;
+        }
+    }
+
+    /// Like [`Limiter::reconfigure`], and also shows added deployments on the status page.
+    ///
+    /// # Errors
+    /// If the configuration is invalid. Nothing is changed.
+    pub fn reconfigure(&self, builder: Builder) -> Result<Limiter, BuildError> {
+        let mut limiter = self.state.limiter.lock().unwrap_or_else(PoisonError::into_inner);
+        *limiter = limiter.reconfigure(builder)?;
+        Ok(limiter.clone())
+    }
+
+    /// Returns a future that begins the shutdown: it fails `/readyz`, tells the peers, lingers, and starts to hand this
+    /// pod's quota over. When it completes, stop accepting requests, finish those in flight, and call [`Pod::leave`].
+    pub fn drain(&self) -> impl Future<Output = ()> + Send + use<> {
+        let (state, linger) = (Arc::clone(&self.state), self.linger);
+        async move {
+            state.is_draining.store(true, Ordering::Relaxed);
+            shutdown::begin(state.cluster().as_deref(), linger, || ()).await;
+        }
+    }
+
+    /// Returns a future for axum's `with_graceful_shutdown`, which runs [`Pod::drain`] at SIGTERM or SIGINT.
+    ///
+    /// # Errors
+    /// If the signal handlers cannot be installed.
+    pub fn drain_on_signal(&self) -> io::Result<impl Future<Output = ()> + Send + use<>> {
+        let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+        let drain = self.drain();
+        Ok(async move {
+            tokio::select! {
+                _ = terminate.recv() => {}
+                _ = interrupt.recv() => {}
+            }
+            drain.await;
+        })
+    }
+
+    /// Leaves the fleet, and saves the state directory. Waits for peers for at most 10 s.
+    pub async fn leave(self) {
+        self.state.is_draining.store(true, Ordering::Relaxed);
+        let limiter = self.state.limiter();
+        match &self.cluster {
+            Some(cluster) => shutdown::leave(cluster).await,
+            None => limiter.with_ledger(|ledger, _| ledger.close_state()),
+        }
+        limiter.flush_usage_log();
+    }
+}
+
+impl Drop for Pod {
+    fn drop(&mut self) {
+        self.state.is_draining.store(true, Ordering::Relaxed);
+        if self.cluster.is_none() {
+            // Nothing times out queued requests any more. In a fleet, the end of the gossip task does this.
+            self.state.limiter().detach();
+        }
+    }
+}
+
+impl fmt::Debug for Pod {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Pod").field("cluster", &self.cluster).finish_non_exhaustive()
+    }
+}
+
+impl AdminPod for State {
+    fn limiter(&self) -> Limiter {
+        self.limiter.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn cluster(&self) -> Option<Arc<Cluster>> {
+        self.cluster.upgrade()
+    }
+
+    fn telemetry(&self) -> &Telemetry {
+        &self.telemetry
+    }
+
+    fn is_draining(&self) -> bool {
+        self.is_draining.load(Ordering::Relaxed)
+    }
+}
+
+fn invalid(variable: &'static str, problem: String) -> PodError {
+    EnvError { variable, problem }.into()
+}
+
+/// Names the variable to correct, where a [`JoinError`] names a field of the proxy's file.
+fn name_variable(error: JoinError) -> PodError {
+    match error {
+        JoinError::Unkeyed { addr } => invalid(
+            "QUOTUM_GOSSIP_KEY_FILE",
+            format!("gossip on {addr} needs a key. Create one with `openssl rand -hex 32`, the same for all pods"),
+        ),
+        JoinError::Bind { addr, source } => {
+            invalid("QUOTUM_GOSSIP_LISTEN", format!("cannot bind UDP {addr}: {source}"))
+        }
+        JoinError::Advertise { seeds, source } => {
+            invalid("QUOTUM_GOSSIP_ADVERTISE", format!("cannot determine this pod's address from {seeds}: {source}"))
+        }
+        other => other.into(),
+    }
+}
