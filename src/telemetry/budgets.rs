@@ -171,7 +171,6 @@ pub(super) fn register(registry: &mut Registry, budgets: &[AccountUsage], fills:
 }
 
 /// Returns a short name for a quota's window: `month`, `1h` or `sliding-1h`.
-#[cfg(feature = "server")]
 pub(crate) fn window_name(quota: crate::Quota) -> String {
     let kind = quota.kind();
     if kind.zone().is_some() {

@@ -21,7 +21,6 @@ use super::queue::Event;
 use super::world::World;
 use crate::Micros;
 use crate::rng::Rng;
-use crate::scenario::Plan;
 use crate::traffic::{Clients, MEASURED_WINDOWS, Tokens, Traffic};
 use crate::workload::{End, Request, choose};
 
