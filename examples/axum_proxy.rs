@@ -7,6 +7,7 @@ use axum::{Extension, Router, extract::Request, response::IntoResponse, routing:
 use hyper_util::{client::legacy::Client, rt::TokioExecutor};
 use quotum::layer::{Deployment, NotSent, OpenAiChat, Route};
 use quotum::{Builder, Pod, Policy, Quota, Unit};
+use rustls::crypto::ring;
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
@@ -27,8 +28,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     });
 
     let upstream: Uri = (var("UPSTREAM", "https://api.openai.com/v1") + "/chat/completions").parse()?;
-    let tls = hyper_rustls::HttpsConnectorBuilder::new().with_webpki_roots().https_or_http().enable_http1().build();
-    let client = Client::builder(TokioExecutor::new()).build(tls);
+    let tls = hyper_rustls::HttpsConnectorBuilder::new().with_provider_and_webpki_roots(ring::default_provider())?;
+    let client = Client::builder(TokioExecutor::new()).build(tls.https_or_http().enable_http1().build());
     let forward = move |mut request: Request| async move {
         *request.uri_mut() = upstream;
         *request.version_mut() = Default::default();

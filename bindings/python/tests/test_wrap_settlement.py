@@ -70,7 +70,7 @@ async def play(limiter, case):
 
 
 @pytest.mark.parametrize("case", TABLE["cases"], ids=lambda case: case["name"])
-def test_wrap_charges_as_the_table_says(case, monkeypatch, capfd):
+def test_wrap_charges_as_the_table_says(case, monkeypatch, capfd, tmp_path):
     admin = f"127.0.0.1:{free_ports(1)[0]}"
     monkeypatch.setenv("QUOTUM_NODE", uuid.uuid4().hex)
     monkeypatch.setenv("QUOTUM_ADMIN_LISTEN", admin)
@@ -86,10 +86,10 @@ def test_wrap_charges_as_the_table_says(case, monkeypatch, capfd):
             return response.read().decode()
 
     with owner, worker:
-        owner.join()
+        owner.join(state_dir=tmp_path)
         if "limits" in case:
             assert asyncio.run(play(owner, case)) == 200
-        worker.join()
+        worker.join(state_dir=tmp_path)
         if case.get("in_force"):
             until(lambda: standings()["tokens"].limit == limits[1])
         status = asyncio.run(play(worker, case))

@@ -183,6 +183,7 @@ fn check_rule_file(text: &str) -> Result<(), String> {
 
 fn check_cargo_features(text: &str) -> Result<(), String> {
     let ours = file("Cargo.toml");
+    let text: String = text.lines().filter(|line| line.contains("quotum")).collect();
     let mut named = text.split("features = [").skip(1).flat_map(|rest| {
         let list = rest.split(']').next().unwrap_or_default();
         list.split(',').map(|name| name.trim().trim_matches('"'))
