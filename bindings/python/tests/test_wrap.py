@@ -423,3 +423,28 @@ def test_the_documented_examples_run(stub):
 def test_no_sdk_is_imported():
     check = "import sys, quotum._wrap; assert not {'openai', 'anthropic', 'httpx', 'httpx2'} & set(sys.modules)"
     subprocess.run([sys.executable, "-c", check], check=True)
+
+
+@pytest.mark.parametrize("kind", [openai.OpenAI, openai.AsyncOpenAI])
+def test_a_responses_websocket_is_refused_only_for_wrapped_clients(upstream, kind):
+    original = upstream.client(kind)
+    wrapped = new_limiter().wrap(original)
+    for client in (wrapped, wrapped.with_options(timeout=1.0)):
+        with pytest.raises(openai.OpenAIError, match="cannot limit the turns on a WebSocket"):
+            client.responses.connect()
+    assert original.responses.connect() is not None
+
+
+GREENLETS = """
+from gevent import monkey; monkey.patch_all()
+import gevent, openai, quotum, sys
+limiter = quotum.Limiter({"m": {"max_parallel_requests": 1}}, wait=30)
+limiter.join()
+client = limiter.wrap(openai.OpenAI(base_url=sys.argv[1], api_key="test", default_headers={"x-stub-first-byte-ms": "20"}))
+ask = lambda: client.chat.completions.create(model="m", messages=[{"role": "user", "content": "Hi"}], max_tokens=5)
+gevent.joinall([gevent.spawn(ask) for _ in range(15)], raise_error=True)
+"""
+
+
+def test_a_waiting_greenlet_lets_the_holder_of_its_slot_run(stub):
+    subprocess.run([sys.executable, "-c", GREENLETS, stub.base], check=True, timeout=120)

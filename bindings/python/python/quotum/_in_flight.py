@@ -223,6 +223,13 @@ class Hold:
         self._task = self._request = None
         self._streams = []
 
+    def detach(self) -> Callable[[], None]:
+        """Hands the slot of a WebSocket's turn over. Returns the function that releases it."""
+        slot, self._slot = self._slot, None
+        if self._task is not None:
+            self._task.remove_done_callback(self._task_ended)
+        return slot.release if slot is not None else lambda: None
+
     def on_event(self, is_cached: bool) -> None:
         """Handles LiteLLM's log event. In an HTTP request it may come early, or belong to an earlier attempt."""
         if is_cached or (self._request is None and self._is_stream):

@@ -21,6 +21,7 @@ import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Generic, NamedTuple, TypeVar
 
+import litellm
 from litellm.integrations.custom_logger import CustomLogger
 
 from ._shutdown import let_uvicorn_return
@@ -29,6 +30,7 @@ __all__ = [
     "caller_limits",
     "carried",
     "carry",
+    "client_body",
     "counts_cached_tokens",
     "default_parallel",
     "deployment",
@@ -37,8 +39,11 @@ __all__ = [
     "falls_back",
     "filters_later",
     "has_hung_up",
+    "has_provider_budgets",
+    "healthy_deployments",
     "install_middleware",
     "is_from_cache",
+    "is_own_argument",
     "limiter_has",
     "limits_fallbacks",
     "limits_sessions",
@@ -46,6 +51,7 @@ __all__ = [
     "may_serve",
     "parallel_counter",
     "picks_by_weight",
+    "preferred_id",
     "release_key_slot",
     "route",
     "router",
@@ -163,6 +169,46 @@ picks_by_weight = _Question(
     _by_settings,  # 1.109 and later
     _by_context,  # up to 1.108
 )
+
+
+async def healthy_deployments(
+    router: Any, model: str, messages: Any, request: Mapping[str, Any], order: float | None
+) -> list[Any]:
+    """Runs all of the router's filters on a copy of a request, for one `order` or for the lowest."""
+    copy = {name: dict(value) if name.endswith("metadata") and value else value for name, value in request.items()}
+    if order is not None:
+        copy["_target_order"] = order
+    arguments = {"messages": messages, "input": request.get("input")}
+    if hasattr(router, "select"):  # 1.109 and later
+        return list(await router.select(model, copy, kind="healthy", **arguments))
+    return list(await router.async_get_healthy_deployments(model, copy, **arguments))
+
+
+async def preferred_id(model: str, deployments: list[Any], messages: Any, request: Mapping[str, Any]) -> Any:
+    """Returns the deployment that a callback will ask for after all filters, such as the one that has cached the prompt."""
+    for callback in litellm.callbacks:
+        if ask := getattr(callback, "async_preferred_deployment_id", None):
+            return await ask(model, deployments, messages, request)
+    return None
+
+
+def has_provider_budgets() -> bool:
+    return any(getattr(callback, "provider_budget_config", None) for callback in litellm.callbacks)
+
+
+_own_arguments: _Question[Collection[str]] = _Question(
+    "a request to an unknown API also reserves for LiteLLM's own arguments",
+    lambda: ("metadata", "proxy_server_request"),
+    lambda: importlib.import_module("litellm.types.utils").all_litellm_params,
+)
+
+
+def is_own_argument(name: str) -> bool:
+    """Whether an argument of a call is for LiteLLM, and not part of the body that the provider gets."""
+    is_internal = name.startswith(("_", "litellm_", "user_api_key")) or name.endswith(
+        ("headers", "secret_fields", "credentials")
+    )
+    return is_internal or name in _own_arguments()
 
 
 def _falls_back(router_fallbacks: Any, request: Mapping[str, Any]) -> bool:
@@ -491,6 +537,13 @@ def told_in_event(logged: Mapping[str, Any]) -> dict[str, str]:
 def _limit_headers(headers: Mapping[Any, Any]) -> dict[str, str]:
     found = ((_RATE_LIMIT_HEADER.match(str(name).lower()), value) for name, value in headers.items())
     return {name[1]: str(value) for name, value in found if name}
+
+
+def client_body(request: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Returns the body that the proxy received. Empty if none was recorded."""
+    received = request.get("proxy_server_request")
+    body = received.get("body") if isinstance(received, Mapping) else None
+    return body if isinstance(body, Mapping) else {}
 
 
 def route(request: Mapping[str, Any]) -> str:

@@ -18,6 +18,7 @@ from typing import Any
 from urllib.parse import unquote
 
 from ._denied import Denied
+from ._gevent import cooperatively
 from ._quotum import Exchange, Gate
 
 # The base exception of each SDK. The SDK passes these on, and turns any other into a connection error.
@@ -50,7 +51,28 @@ def wrap(client: Any, gate: Gate, stream_options: bool) -> Any:
         raise ValueError("This client is already wrapped, and its requests would count twice. Wrap the original client.")
     is_async = isinstance(inner, http.AsyncClient)
     limited = _subclass(_AsyncLimited, http.AsyncClient) if is_async else _subclass(_SyncLimited, http.Client)
-    return client.with_options(http_client=limited(inner, gate, sdk, http, stream_options))
+    wrapped = client.with_options(http_client=limited(inner, gate, sdk, http, stream_options))
+    for resources in (wrapped, getattr(wrapped, "beta", None)):
+        responses: Any = type(getattr(resources, "responses", None))
+        if hasattr(responses, "connect"):
+            _refuse_websockets(responses, sdk)
+    return wrapped
+
+
+@functools.cache
+def _refuse_websockets(resource: Any, sdk: ModuleType) -> None:
+    """Makes `responses.connect` fail for wrapped clients and their copies. It does not use their HTTP client."""
+    connect = resource.connect
+
+    @functools.wraps(connect)
+    def guarded(self: Any, *arguments: Any, **keywords: Any) -> Any:
+        if isinstance(self._client._client, _Limited):
+            raise _subclass(NotImplementedError, sdk.OpenAIError)(
+                "quotum cannot limit the turns on a WebSocket. Use responses.create(stream=True) with a wrapped client."
+            )
+        return connect(self, *arguments, **keywords)
+
+    resource.connect = guarded
 
 
 def _package_of(instance: object, names: tuple[str, ...]) -> ModuleType | None:
@@ -209,7 +231,8 @@ class _SyncLimited(_Limited):
 
         def reserve() -> Exchange:
             with self._admitting(request):
-                return self._gate.reserve(target[0], request.headers.get("content-type", ""), content, target[1])
+                content_type = request.headers.get("content-type", "")
+                return cooperatively(lambda: self._gate.reserve(target[0], content_type, content, target[1]))
 
         def trace(event: str, info: Any) -> None:
             if their_trace is not None:

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import atexit
 import contextvars
+import functools
 import hashlib
 import json
 import logging
@@ -33,7 +34,9 @@ import litellm
 import openai.resources  # noqa: F401
 from litellm.integrations.custom_logger import CustomLogger
 
-from . import _callers, _caller_limits, _in_flight, _parallel, _private
+from . import _callers, _caller_limits, _candidates, _in_flight, _middleware, _notices, _parallel, _private, _refusals, _request_body, _websocket
+from ._candidates import id_of as _id, order_of as _order
+from ._refusals import refusal as _refusal
 from ._denied import Denied
 from ._quotum import HeldSlot, Pod
 
@@ -46,13 +49,6 @@ _LIMITS = ("tpm", "rpm", "itpm", "otpm")
 _DAILY = ("tpd", "rpd")
 # The position of `max_parallel_requests` in the result of `_limits`.
 _SLOTS = len(_LIMITS + _DAILY)
-
-# What decides how much a request may use.
-_FIELDS = (
-    "messages", "prompt", "suffix", "input", "system", "instructions", "tools", "tool_choice", "functions",
-    "response_format", "text", "max_tokens", "max_completion_tokens", "max_output_tokens", "n", "best_of",
-    "thinking", "reasoning", "previous_response_id",
-)  # fmt: skip
 
 # Where the numbers of reservations wait for the success event, which runs later and elsewhere: the deployment's, and
 # the caller's.
@@ -98,8 +94,8 @@ _asker: contextvars.ContextVar[tuple[str | None, str | None]] = contextvars.Cont
 _waits: contextvars.ContextVar[bool] = contextvars.ContextVar("quotum_waits", default=False)
 # Whether the request runs a model, as opposed to reading a stored resource, for example.
 _takes_slot: contextvars.ContextVar[bool] = contextvars.ContextVar("quotum_takes_slot", default=True)
-# The rejection of this request's first attempt, and the ids of the deployments that it covers.
-_rejected: contextvars.ContextVar[tuple[Denied, set[Any]] | None] = contextvars.ContextVar("quotum_rejected", default=None)
+# The rejection of this request's first attempt, and its model.
+_rejected: contextvars.ContextVar[tuple[Denied, str] | None] = contextvars.ContextVar("quotum_rejected", default=None)
 # What the request holds of its caller's limits, through all of its attempts.
 _paying: contextvars.ContextVar[_caller_limits.Payment | None] = contextvars.ContextVar("quotum_paying", default=None)
 
@@ -125,7 +121,8 @@ class Callback(CustomLogger):
         self._holds_callers = where == "fleet"
         self._caller_limits = _caller_limits.CallerLimits(self.pod)
         self._parallel = _parallel.ParallelLimits(self.pod)
-        _private.install_middleware(_in_flight.Middleware)
+        _private.install_middleware(_middleware.Middleware)
+        self._last_filter = _candidates.LastFilter(self, self._choose)
         # What is said once.
         self._is_passed_on = False
         self._is_unlimited = False
@@ -157,6 +154,7 @@ class Callback(CustomLogger):
             deployments = _private.deployments(router) if router is not None else []
             if deployments:
                 self._declare(deployments)
+                self._last_filter.move_last()
                 _private.try_all(router)
                 return
             await asyncio.sleep(0.05)
@@ -166,7 +164,8 @@ class Callback(CustomLogger):
         # Of two with one name, the later is the one that a request is about.
         by_name = {self._name(deployment): deployment for deployment in deployments}
         # The server may have started after this module was imported.
-        _private.install_middleware(_in_flight.Middleware)
+        _private.install_middleware(_middleware.Middleware)
+        _notices.check_budgets(by_name.values(), _private.has_provider_budgets())
         self._parallel.load(by_name.values())
         limits = {name: _limits(deployment, self._parallel) for name, deployment in by_name.items()}
         self._paused = (self._paused - limits.keys()) | {name for name in limits if _is_paused(limits[name])}
@@ -238,6 +237,7 @@ class Callback(CustomLogger):
             # It may be part of a model's request, whose state must stay. No later hook would settle it, and it uses no tokens.
             _caller_limits.end(self.pod, _held(await self._pay(user_api_key_dict, data, call_type, False)), "rejected")
             return
+        self._last_filter.move_last()
         _paying.set(None)
         _takes_slot.set(_parallel.takes_slot(str(call_type)))
         _asker.set(_callers.asker(user_api_key_dict) if self._holds_callers else (None, None))
@@ -283,20 +283,23 @@ class Callback(CustomLogger):
         request_kwargs: dict[str, Any] | None = None,
         parent_otel_span: Any = None,
     ) -> list[Any]:
-        steering, rejected = _private.steering(request_kwargs or {}), _rejected.get()
-        if steering.order is not None and rejected is not None and rejected[1].issuperset(map(_id, healthy_deployments)):
+        return await self._last_filter.in_owners_turn(model, healthy_deployments, messages, request_kwargs or {})
+
+    async def _choose(self, call: _candidates.Call) -> list[Any]:
+        model, steering, rejected = call.model, _private.steering(call.kwargs), _rejected.get()
+        if steering.order is not None and rejected is not None and rejected[1] == model:
             # After a rejection LiteLLM tries each further `order`, and reports the last one's error. The first attempt has
-            # already tried them all, and its rejection names the deployment that has room first.
+            # already tried all that it may use, and its rejection names the deployment that has room first.
             raise _refusal(model, rejected[0])
         _rejected.set(None)
-        _in_flight.supersede(request_kwargs or {})
+        _in_flight.supersede(call.kwargs)
         # Here, because a rejection in a later hook would put the deployment into LiteLLM's cooldown.
         await self._pay_for_retry(model)
         try:
-            return await self._filter(model, healthy_deployments, messages, request_kwargs or {})
+            return await self._filter(call)
         except Denied as denied:
             if steering.order is None and not steering.excluded and not steering.failed:
-                _rejected.set((denied, set(map(_id, healthy_deployments))))
+                _rejected.set((denied, model))
             raise _refusal(model, denied) from None
         except Exception as error:
             if self._wrong is not None or not _HAS_LAST_HOOK:
@@ -305,7 +308,7 @@ class Callback(CustomLogger):
                 self._is_passed_on = True
                 _log.warning("Cannot check limits before LiteLLM selects a deployment: %s. They are enforced afterwards (behind LiteLLM's pick), so a rejection puts the deployment in cooldown.", error, exc_info=error)
             # The hook before the call asks nothing of LiteLLM's router. It reserves, or refuses.
-            return healthy_deployments
+            return call.deployments
 
     async def _pay_for_retry(self, model: str) -> None:
         """Reserves in the caller's limits again, if an earlier attempt has used the reservation."""
@@ -314,32 +317,35 @@ class Callback(CustomLogger):
             if payment is not None:
                 await payment.reserve()
         except Denied as denied:
-            # With a `retry-after`, LiteLLM's retry loop would keep the client waiting until the caller's window ends.
-            denied.retry_after = None
-            raise _refusal(model, denied) from None
+            raise _refusal(model, denied, in_retry_loop=True) from None
         except Exception as error:
             raise self._broken(model, error) from error
 
-    async def _filter(
-        self, model: str, deployments: list[Any], messages: list[Any] | None, kwargs: dict[str, Any]
-    ) -> list[Any]:
+    async def _filter(self, call: _candidates.Call) -> list[Any]:
+        model, deployments, kwargs = call.model, call.deployments, call.kwargs
         self._supersede()
         _asked.set(None)
         limited = self._limited(deployments)
         if not limited:
             return deployments
         self._check()
+        router, waits = _private.router(), _waits.get()
+        api, body = _body(model, kwargs, call.messages)
+        allowed = None if router is None else await _candidates.allowed(router, call)
+        if allowed == []:
+            # LiteLLM will say so itself.
+            _asked.set((api, body, 1))
+            return deployments
+        deployments = allowed or deployments
         if self._paused:
             deployments = [deployment for deployment in deployments if self._name(deployment) not in self._paused]
             if not deployments:
                 raise _limit_of_0(limited[0])
-        api, body = _body(model, kwargs, messages)
         for deployment in deployments:
             self._parallel.lift_own_count(deployment)
-        router, waits = _private.router(), _waits.get()
         if router is None or not _private.picks_by_weight(router, model, kwargs):
             # It must not wait at a deployment that LiteLLM drops afterwards.
-            waits = waits and (len(deployments) == 1 or not _private.filters_later(router, kwargs))
+            waits = waits and (allowed is not None or len(deployments) == 1 or not _private.filters_later(router, kwargs))
             by_name = {self._name(deployment): deployment for deployment in deployments}
             room = await self.pod.room([list(by_name)], self._api(by_name, api), body, *_asker.get(), waits)
             if room:
@@ -382,7 +388,11 @@ class Callback(CustomLogger):
         model = str(kwargs.get("model"))
         try:
             attempt, number = _attempt.get(), str(about.get("original_model_id") or about["id"])
-            name = self._names.get(number)
+            name, socket = self._names.get(number), _websocket.current.get()
+            if socket is not None and attempt is None and name is not None and socket.deployment == name and "websocket" not in kwargs:
+                # LiteLLM sends a turn over HTTP if the provider has no WebSocket. The turn has its reservation.
+                _private.carry(kwargs, _STASH, 0)
+                return
             if attempt is None or attempt.deployment != name:
                 # No filter reserved for it: nobody has looked at its limits as they are now.
                 name = self._unfiltered(number, kwargs)
@@ -403,6 +413,10 @@ class Callback(CustomLogger):
                 api, body = _body(model, kwargs, kwargs.get("messages"))
                 _in_flight.supersede(kwargs)
                 attempt = await self._reserve(name, api, body, _waits.get())
+            if socket is not None and "websocket" in kwargs:
+                socket.connect(name, self._as_turn(attempt), functools.partial(self._reserve_turn, number, dict(kwargs)))
+                _private.carry(kwargs, _STASH, 0)
+                return
             attempt.sent = True
             if attempt.hold is not None:
                 attempt.hold.send(kwargs)
@@ -438,7 +452,23 @@ class Callback(CustomLogger):
         waiting = self.pod.reserve(levels, self._api(names, api), body, *_asker.get(), waits)
         attempt = _Attempt(*await (_in_flight.unless_disconnected(waiting, self._discard) if self._has_slots(names) else waiting))
         _attempt.set(attempt)
+        if (response := _refusals.current.get()) is not None:
+            # If a later step of the router rejects the request, LiteLLM calls no hook in this task.
+            response.on_error.append(lambda: None if attempt.sent else self.pod.ended(attempt.number, "unsent"))
         return attempt
+
+    async def _reserve_turn(self, number: str, kwargs: Mapping[str, Any], api: str, body: str) -> _websocket.Turn:
+        try:
+            name = self._unfiltered(number, kwargs)
+            return self._as_turn(await self._reserve(name, api, body, True) if name else _Attempt(0, "", math.inf))
+        except (ValueError, RuntimeError) as error:
+            raise Denied(f"the limits cannot be checked: {error}", reason="unreachable", retry_after=1.0) from error
+
+    def _as_turn(self, attempt: _Attempt) -> _websocket.Turn:
+        """Takes a reservation away from the hooks, because the frames of its WebSocket settle it."""
+        _attempt.set(None)
+        _asked.set(None)
+        return _websocket.Turn(self.pod, attempt.number, attempt.hold.detach() if attempt.hold else lambda: None)
 
     def _discard(self, granted: tuple[Any, ...]) -> None:
         self.pod.ended(granted[0], "unsent")
@@ -564,6 +594,8 @@ class Callback(CustomLogger):
     ) -> None:
         attempt, payment = _attempt.get(), _paying.get()
         _in_flight.finish(request_data)
+        if (socket := _websocket.current.get()) is not None and "websocket" in request_data:
+            socket.disconnect(_outcome(exception))
         is_ours = "x-quotum-refused-by" in (getattr(exception, "headers", None) or ())
         if payment is not None and not is_ours and _outcome(exception) != "unsent":
             payment.has_failed = True
@@ -578,6 +610,8 @@ class Callback(CustomLogger):
         self, request_data: Any, original_exception: Exception, user_api_key_dict: Any, traceback_str: str | None = None
     ) -> None:
         attempt, payment = _attempt.get(), _paying.get()
+        if (response := _refusals.current.get()) is not None:
+            response.failed_with(original_exception)
         outcome = _outcome(original_exception) if attempt is None or attempt.sent else "unsent"
         if attempt is not None:
             self.pod.ended(attempt.number, outcome)
@@ -718,10 +752,6 @@ def _levels(deployments: Sequence[Any], kwargs: Mapping[str, Any]) -> list[list[
     return [_shuffled(level, steering.weights) for _, level in sorted(levels.items())]
 
 
-def _id(deployment: Mapping[str, Any]) -> Any:
-    return (deployment.get("model_info") or {}).get("id")
-
-
 def _shuffled(level: list[Any], own_weights: Mapping[str, Mapping[str, float]]) -> list[Any]:
     """Returns them in the order in which LiteLLM's `simple-shuffle` would draw them one after another."""
     if len(level) < 2:
@@ -739,31 +769,12 @@ def _shuffled(level: list[Any], own_weights: Mapping[str, Mapping[str, float]]) 
     return [level[number] for number in sorted(range(len(level)), key=turns.__getitem__)]
 
 
-def _order(deployment: Mapping[str, Any]) -> float:
-    places = (deployment.get("litellm_params") or {}, deployment.get("model_info") or {})
-    order = next((place["order"] for place in places if place.get("order") is not None), None)
-    return math.inf if order is None else float(order)
-
-
 def _body(model: str, kwargs: Mapping[str, Any], messages: list[Any] | None) -> tuple[str, str]:
-    """Returns which API a request speaks, and what of it decides how much it may use."""
-    body = {field: kwargs[field] for field in _FIELDS if kwargs.get(field) is not None}
-    if messages is not None:
-        body["messages"] = messages
-    body["model"] = model or "unnamed"
-    route = _private.route(kwargs)
-    if "embedding" in route or ("input" in body and "encoding_format" in kwargs):
-        api = "embeddings"
-    elif route.endswith("/messages"):
-        api = "messages"
-    elif "input" in body and "messages" not in body:
-        api = "responses"
-    elif "prompt" in body and "messages" not in body:
-        api = "completions"
-    else:
-        api = "chat"
-    # Half of a surrogate pair, which JSON can carry and nothing else, counts as the character that replaces it.
-    return api, json.dumps(body, default=str, ensure_ascii=False).encode("utf-8", "replace").decode()
+    """Returns a call's API and body. Those of a WebSocket are its first turn's."""
+    socket = _websocket.current.get()
+    if socket is not None and "websocket" in kwargs:
+        kwargs, messages = socket.first or {"input": ""}, None
+    return _request_body.of_call(model, kwargs, messages)
 
 
 def _fields(usage: Any) -> Any:
@@ -789,32 +800,9 @@ def _outcome(error: BaseException) -> Literal["unsent", "rejected", "failed", "a
             break
         cause = cause.__cause__ or cause.__context__
     status = getattr(error, "status_code", None)
-    if isinstance(status, int) and 400 <= status < 500 and status not in (408, 429):
+    if isinstance(status, int) and 400 <= status < 500 and status != 408:
         return "rejected"
     return "failed"
-
-
-def _refusal(model: str, denied: Denied, retry: bool = False) -> litellm.RateLimitError:
-    """Returns the 429 that LiteLLM passes on as it is: at once, and with its headers."""
-    response = httpx.Response(429, request=httpx.Request("POST", "https://quotum.invalid"))
-    message = f"quotum: {denied}"
-    if retry:
-        error = litellm.RateLimitError(message=message, llm_provider="", model=model, response=response)
-    else:
-        error = litellm.RateLimitError(
-            message=message, llm_provider="", model=model, response=response, num_retries=0
-        )
-    headers = {"x-quotum-refused-by": "quotum", "x-quotum-reason": denied.reason}
-    if denied.unit == "parallel_requests":
-        scope = "each=key" if denied.deployment == "each key" else f"deployment={denied.deployment}"
-        headers["x-quotum-limit"] = f"{denied.limit};{scope}"
-    elif denied.limit:
-        headers["x-quotum-limit"] = f"{denied.deployment}: {denied.limit}"
-    if denied.retry_after is not None:
-        headers["retry-after"] = str(max(1, math.ceil(denied.retry_after)))
-        headers["retry-after-ms"] = str(max(1, math.ceil(denied.retry_after * 1_000)))
-    error.headers = headers
-    return error
 
 
 handler = Callback()

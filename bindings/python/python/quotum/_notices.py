@@ -1,0 +1,53 @@
+"""Warnings about what the callback cannot limit or share. Each is logged once, and docs/litellm.md lists them."""
+
+from __future__ import annotations
+
+import functools
+import logging
+import re
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+__all__ = ["UNLIMITED", "check_budgets", "check_route", "unlimited_kind"]
+
+_log = logging.getLogger("quotum")
+
+# The routes that can spend tokens without a reservation, as patterns for the module and the name of their handlers.
+UNLIMITED = {
+    "pass-through routes": r"pass_through_endpoints\.(?!.*_pass_through_endpoints$)",
+    "realtime and live sessions": r"realtime|[._]live_",
+    "batches": r"\.create_batch$",
+    "fine-tuning": r"\.create_fine_tuning_job$",
+    "evaluation runs": r"evals_endpoints.*\.create_run$",
+    "assistants' runs": r"\.run_thread$",
+    "RAG and vector stores": r"rag_endpoints|\.vector_store_search$",
+    "changes to videos": r"\.video_(create_character|edit|extension|remix)$",
+    "A2A agents": r"\.invoke_agent_a2a$",
+    "policy suggestions": r"\.suggest_policy_templates$",
+    "health checks of models": r"\.(health_endpoint|test_model_connection)$",
+}
+
+
+@functools.cache
+def unlimited_kind(handler: str) -> str | None:
+    return next((kind for kind, pattern in UNLIMITED.items() if re.search(pattern, handler)), None)
+
+
+def check_route(scope: Mapping[str, Any]) -> None:
+    """Warns if a request that has been routed may spend a deployment's tokens without a reservation."""
+    endpoint = scope.get("endpoint")
+    if kind := unlimited_kind(f"{getattr(endpoint, '__module__', '')}.{getattr(endpoint, '__name__', '')}"):
+        route = getattr(scope.get("route"), "path", "")
+        _warn(f"Not limited: {kind} ({route}). quotum cannot count their tokens, so they can exceed a deployment's limits.")
+
+
+def check_budgets(deployments: Iterable[Mapping[str, Any]], has_provider_budgets: bool) -> None:
+    has_own = any((one.get("litellm_params") or {}).get("max_budget") is not None for one in deployments)
+    for what, is_set in (("a deployment's max_budget", has_own), ("provider_budget_config", has_provider_budgets)):
+        if is_set:
+            _warn(f"Not shared between pods: {what}. Without Redis, LiteLLM counts this separately on each pod.")
+
+
+@functools.cache
+def _warn(message: str) -> None:
+    _log.warning("%s", message)

@@ -1,0 +1,86 @@
+"""The part of a LiteLLM call's arguments that decides how many tokens it may use."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import Any
+
+from . import _private
+
+__all__ = ["of_call"]
+
+# The fields of OpenAI's and Anthropic's APIs.
+_FIELDS = (
+    "messages", "prompt", "suffix", "input", "system", "instructions", "tools", "tool_choice", "functions",
+    "response_format", "text", "max_tokens", "max_completion_tokens", "max_output_tokens", "n", "best_of",
+    "thinking", "reasoning", "previous_response_id",
+)  # fmt: skip
+
+# Where Gemini and Bedrock keep their output settings, and OpenAI's names for those.
+_SETTINGS = ("config", "generationConfig", "generation_config", "inferenceConfig")
+_OUTPUT_NAMES = {"maxoutputtokens": "max_tokens", "maxtokens": "max_tokens", "candidatecount": "n"}
+
+
+def of_call(model: str, kwargs: Mapping[str, Any], messages: list[Any] | None) -> tuple[str, str]:
+    """Returns the name of a call's API, and its body as JSON. A call of no known API is counted by its size."""
+    body = {field: kwargs[field] for field in _FIELDS if kwargs.get(field) is not None}
+    # Some versions of LiteLLM's router take these out of a call's arguments before they run the filters.
+    sent = _private.client_body(kwargs)
+    body |= {field: sent[field] for field in ("input", "prompt") if field not in body and sent.get(field) is not None}
+    if messages is not None:
+        body["messages"] = messages
+    api = _api(_private.route(kwargs), body, kwargs)
+    if api in ("rerank", "other"):
+        body = _everything({**kwargs, **body})
+    text = json.dumps({**body, "model": model or "unnamed"}, default=str, ensure_ascii=False)
+    # Half of a surrogate pair, which only JSON can carry, counts as the character that replaces it.
+    return api, text.encode("utf-8", "replace").decode()
+
+
+def _api(route: str, body: Mapping[str, Any], kwargs: Mapping[str, Any]) -> str:
+    """Returns the API that a call has the shape of. `route` is empty without a proxy."""
+    if "embedding" in route or ("input" in body and "encoding_format" in kwargs):
+        return "embeddings"
+    if route.endswith("/messages"):
+        return "messages"
+    if route.endswith("/rerank") or (not route and "documents" in kwargs and not body):
+        return "rerank"
+    # On other routes, `messages` may be a placeholder of LiteLLM's router.
+    is_known = not route or route.endswith(("/completions", "/responses", "/responses/compact"))
+    shapes = {"messages": "chat", "input": "responses", "prompt": "completions"}
+    return next((api for field, api in shapes.items() if is_known and field in body), "other")
+
+
+def _everything(kwargs: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns all arguments that may reach the provider, with their output limits under OpenAI's names."""
+    body = {name: value for name, value in kwargs.items() if not _private.is_own_argument(name)}
+    # Pass-through routes have the provider's body in one argument.
+    for name in ("data", "json"):
+        if isinstance(body.get(name), Mapping):
+            body.update(body.pop(name))
+    for settings in [body[name] for name in _SETTINGS if isinstance(body.get(name), Mapping)]:
+        for name, value in settings.items():
+            if isinstance(value, int) and (ours := _OUTPUT_NAMES.get(str(name).replace("_", "").lower())):
+                body[ours] = value
+    return {name: _content(value) for name, value in body.items()}
+
+
+def _content(value: object) -> object:
+    """Returns a value with its media marked as such, so that base64 is not counted as text. Python objects are dropped."""
+    if isinstance(value, Mapping):
+        media_type = value.get("mimeType") or value.get("mime_type")
+        if media_type and isinstance(value.get("data"), str):
+            return _media(str(media_type), value["data"])
+        is_packed = ("bytes", "thoughtSignature").__contains__
+        return {str(name): _media("", _content(it)) if is_packed(name) else _content(it) for name, it in value.items()}
+    if isinstance(value, (list, tuple)):
+        return [_content(item) for item in value]
+    if isinstance(value, str) and value.startswith("data:") and ";base64," in value[:100]:
+        return _media(value[5:100], value)
+    return value if isinstance(value, (str, int)) else None
+
+
+def _media(media_type: str, content: object) -> dict[str, object]:
+    kind = media_type.partition("/")[0]
+    return {"type": kind if kind in ("image", "audio", "video") else "base64", "data": content}
