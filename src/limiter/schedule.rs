@@ -7,7 +7,7 @@ use crate::quota::{Quota, Timestamp};
 
 /// Each quota with the period in which it is in force. Only a reconfiguration writes it.
 #[derive(Debug, Default)]
-pub(super) struct Schedule(RwLock<Box<[(Range<Timestamp>, Quota)]>>);
+pub(super) struct Schedule(RwLock<Vec<(Range<Timestamp>, Quota)>>);
 
 impl Schedule {
     pub(super) fn set(&self, quotas: impl Iterator<Item = (Range<Timestamp>, Quota)>) {

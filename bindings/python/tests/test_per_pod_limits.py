@@ -125,6 +125,7 @@ def test_every_check_of_litellms_limiter_is_shared_or_listed():
     known = {
         "enforce_project_io_token_quota_for_frame": "WebSocket",
         "enforce_token_limits_for_frame": "WebSocket",
+        "reserve_token_limits_for_turn": "WebSocket",
         "charge_realtime_turn_usage": "WebSocket",
         "enforce_mcp_server_rate_limits": "MCP servers",
         "batch_rate_limit_descriptors": "batches",
@@ -137,8 +138,8 @@ def test_every_check_of_litellms_limiter_is_shared_or_listed():
         "caller_model_rate_limit_response": "",
     }
     functions = re.split(r"\bdef ", inspect.getsource(v3))[1:]
-    checks = {name for name, _, body in (function.partition("(") for function in functions) if "run_scoped(" in body}
-    assert checks - {"run_scoped"} == known.keys()
+    checks = {name for name, _, body in (function.partition("(") for function in functions) if "run_scoped" in body}
+    assert checks - {"run_scoped", "run_scoped_action"} == known.keys()
     assert all(what in LISTED for what in known.values())
 
 

@@ -94,20 +94,19 @@ def order_of(deployment: Mapping[str, Any]) -> float:
 
 def are_interchangeable(deployments: Sequence[Mapping[str, Any]]) -> bool:
     """Whether deployments have the same settings, so that no filter of the router can tell them apart."""
-
-    def settings(deployment: Mapping[str, Any]) -> list[dict[str, Any]]:
-        places = (deployment.get(place) or {} for place in ("litellm_params", "model_info"))
-        return [{name: value for name, value in place.items() if name not in _OWN_SETTINGS} for place in places]
-
-    first = settings(deployments[0])
-    return all(settings(other) == first for other in deployments[1:])
+    blanks = dict.fromkeys(_OWN_SETTINGS)
+    for place in ("litellm_params", "model_info"):
+        settings = [{**(deployment.get(place) or {}), **blanks} for deployment in deployments]
+        if settings.count(settings[0]) < len(settings):
+            return False
+    return True
 
 
 async def allowed(router: Any, call: Call) -> list[Any] | None:
     """Returns the deployments that LiteLLM would accept for a call, or None if its router cannot be asked."""
     if len(call.deployments) == 1:
         return call.deployments
-    ids = set(map(id_of, call.deployments))
+    left = call.deployments
     if not call.is_last or _private.filters_later(router, call.kwargs) or not are_interchangeable(call.deployments):
         target = _private.steering(call.kwargs).order
         # A selection returns only its lowest `order`, but a full deployment passes requests on to the next.
@@ -116,8 +115,10 @@ async def allowed(router: Any, call: Call) -> list[Any] | None:
         if selections[0] is None:
             return None
         ids = {id_of(one) for selected in selections for one in selected or ()}
-    left = [one for one in call.deployments if id_of(one) in ids]
+        left = [one for one in left if id_of(one) in ids]
     preferred = await _private.preferred_id(call.model, call.deployments, call.messages, call.kwargs)
+    if preferred is None:
+        return left
     return [one for one in left if id_of(one) == preferred and order_of(one) == min(map(order_of, left))] or left
 
 

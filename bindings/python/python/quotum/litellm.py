@@ -524,6 +524,9 @@ class Callback(CustomLogger):
         _in_flight.finish(request_data, response)
         try:
             usage = response.get("usage") if isinstance(response, Mapping) else getattr(response, "usage", None)
+            if usage is None and (billed := ((getattr(response, "meta", None) or {}).get("billed_units") or {}).get("total_tokens")):
+                # A rerank response. Some versions of LiteLLM leave its tokens out of the success event.
+                usage = {"prompt_tokens": billed, "completion_tokens": 0, "total_tokens": billed}
             if attempt is not None and _private.is_from_cache(response):
                 self.pod.ended(attempt.number, "unsent")
             elif attempt is not None:
@@ -673,7 +676,10 @@ def _limits(deployment: Mapping[str, Any], parallel: _parallel.ParallelLimits) -
     about, params = deployment.get("model_info") or {}, deployment.get("litellm_params") or {}
     places = (deployment, params, about)
     amounts = (next((place[limit] for place in places if place.get(limit) is not None), None) for limit in _LIMITS)
-    return (*amounts, *(params.get(limit) for limit in _DAILY), parallel.of(deployment), params.get("daily_reset_time"), about.get("quotum"))
+    terms = about.get("quotum")
+    if params.get("tpm_counts_cached_tokens") is False and isinstance(terms := terms or {}, Mapping) and isinstance(terms.get("weights", {}), Mapping):
+        terms = {**terms, "weights": {"cached_input": 0, **terms.get("weights", {})}}
+    return (*amounts, *(params.get(limit) for limit in _DAILY), parallel.of(deployment), params.get("daily_reset_time"), terms)
 
 
 def _is_limited(limits: Sequence[Any]) -> bool:
