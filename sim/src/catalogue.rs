@@ -16,6 +16,7 @@ mod state;
 mod storm;
 pub(crate) mod studies;
 mod tenants;
+mod together;
 mod waste;
 
 use std::time::Duration;
@@ -399,6 +400,7 @@ fn base_plan(seed: u64, rng: &mut Rng, slots: usize, window_s: u64) -> Plan {
         recovers: false,
         http: None,
         tenants: None,
+        together: None,
         kubernetes: None,
         utilization: None,
         may_give_up: true,
@@ -487,7 +489,7 @@ fn lying_directory(seed: u64) -> Plan {
     plan.faults.push(Scheduled { at: 0, until: 20 * SECOND, fault: Fault::LyingDirectory });
     plan.promise = Promise::Bounded {
         broken: "discovery omits live replicas (condition D): (k-1) L for k groups that do not know each other",
-        limits: (slots - 1) as f64,
+        limits: 1.0,
     };
     plan
 }

@@ -169,7 +169,9 @@ impl Changes {
         if shapes.len() > 1 {
             // Windows of different lengths are split between the replicas separately, so rounding may give each replica
             // one extra unit in each.
-            let rounding = self.periods.len() as u64 * MAX_SLICES;
+            let mut kinds = shapes.iter().flat_map(|(shape, _)| shape).map(|(_, kind, _)| kind);
+            let slices = if kinds.all(|kind| *kind == WindowKind::Fixed) { 1 } else { MAX_SLICES };
+            let rounding = self.periods.len() as u64 * slices;
             let around = early.saturating_sub(self.longest_ms + JOINING_MS)..late + LEAD_MS;
             let membership_changed = self.membership_events.iter().any(|at| around.contains(at));
             let all = shapes.into_iter().map(|(_, allowed)| allowed);

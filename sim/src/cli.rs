@@ -355,7 +355,10 @@ fn list(options: &Options) -> ExitCode {
 fn agree(options: &Options) -> ExitCode {
     let mut all = true;
     // Skip plans with HTTP proxies. The fast simulator (event layer) has none, so it would queue different requests.
-    let comparable = |scenario: &&Scenario| scenario.plan(1).http.is_none() && scenario.plan(1).tenants.is_none();
+    let comparable = |scenario: &&Scenario| {
+        let plan = scenario.plan(1);
+        plan.http.is_none() && plan.tenants.is_none() && plan.together.is_none()
+    };
     let light = |scenario: &&Scenario| options.scenario != "all" || !HEAVY.contains(&scenario.name);
     for scenario in
         options.scenarios().filter(|scenario| scenario.layer() == Layer::Turmoil).filter(light).filter(comparable)

@@ -37,6 +37,7 @@ mod rng;
 mod runner;
 mod scenario;
 mod tenants;
+mod together;
 mod trace;
 mod traffic;
 mod waste;

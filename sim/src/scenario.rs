@@ -181,6 +181,8 @@ pub(crate) struct Plan {
     /// The configurations, requests and outages of the multi-tenant scenario `tenants`. They replace the limits, the
     /// workload and the faults above.
     pub(crate) tenants: Option<Script>,
+    /// The same for the scenario `together`.
+    pub(crate) together: Option<crate::together::Script>,
     /// The simulated Kubernetes Deployment that runs the processes, if any. Only `Layer::Events` supports it.
     pub(crate) kubernetes: Option<Kubernetes>,
     /// The fraction of the limit that every window must use. The worst window is then reported as the efficiency.

@@ -44,7 +44,7 @@ fn name(note: &Note) -> &'static str {
         Note::Mismatch { .. } => "limit_mismatch",
         Note::StateLost => "state_lost",
         Note::StateDamaged => "state_damaged",
-        Note::CallersRecounted { .. } => "callers_recounted",
+        Note::CallersRecounted { .. } | Note::WindowMoved { .. } => "callers_recounted",
         Note::Uncovered { .. } => "uncovered",
     }
 }

@@ -184,11 +184,31 @@ impl Callers {
                 format!("{file}: callers[{i}].only: {keys} has its own max_parallel_requests, which replaces this one.")
             }));
         }
+        warnings.extend(self.time_zone_warnings(path));
         warnings.extend(self.expiry_warnings(path, Timestamp::now()));
         warnings.extend(self.empty_models_warning(path));
         warnings.extend(self.dry_run_warnings(path));
         warnings.extend(self.issuers.iter().flat_map(|issuer| issuer.warnings(path)));
         warnings
+    }
+
+    /// Returns a warning for each `only` rule whose calendar differs from the general rule's.
+    fn time_zone_warnings(&self, path: &Path) -> impl Iterator<Item = String> {
+        let quotas = |rule: &PerCallerRule| {
+            let own = rule.quotas.iter().map(|quota| ((Some(quota.unit()), quota.window()), quota.kind().zone()));
+            Vec::from_iter(own.chain(rule.budgets.iter().map(|it| ((None, it.window()), it.kind().zone()))))
+        };
+        self.rules.iter().enumerate().filter(|(_, rule)| !rule.only.is_empty()).filter_map(move |(i, rule)| {
+            let general = quotas(self.rules.iter().find(|it| it.only.is_empty() && it.labels == rule.labels)?);
+            let differs = |own: &(_, _)| !general.contains(own) && general.iter().any(|other| other.0 == own.0);
+            quotas(rule).iter().any(differs).then(|| {
+                format!(
+                    "{}: callers[{i}] has another time_zone than the general rule, so the usage of a caller that moves \
+                     between them counts from zero.",
+                    path.display()
+                )
+            })
+        })
     }
 
     /// Returns warnings about models that the file names and no deployment serves.

@@ -251,6 +251,7 @@ fn slot_error(denied: &SlotDenied, model: &str, (label, header_key): (&str, &str
     let cause = match denied.reason {
         SlotReason::Full => "",
         SlotReason::QueueFull => "; too many requests are already queued",
+        SlotReason::Unreachable => "; the free slots are kept for pods that are not responding",
         _ => "; this pod is starting or stopping, or its peers did not reply",
     };
     let message = format!(

@@ -11,7 +11,7 @@ const RETRY_ELSEWHERE: Duration = Duration::from_secs(1);
 const RETRY_UNREACHABLE: Duration = Duration::from_secs(5);
 
 /// Retry delay while quota is reserved for other classes. Long windows use 10% of their length instead.
-const RETRY_AFTER_LENDING: Duration = Duration::from_secs(5);
+const RETRY_AFTER_LENDING: Duration = Duration::from_secs(1);
 
 /// Maximum retry delay while refunds may free enough quota. It is one minute plus jitter, so only longer windows are
 /// affected.
@@ -31,7 +31,7 @@ pub(super) enum Scope {
 pub(super) fn retry_after(denied: &Denied, requested: u64, scope: Scope) -> Option<Duration> {
     let latest = match denied {
         Denied::Unreachable { why: Obstacle::NotJoined | Obstacle::Leaving, .. } => RETRY_ELSEWHERE,
-        Denied::Unreachable { why: Obstacle::PeersSilent, .. } => RETRY_UNREACHABLE,
+        Denied::Unreachable { why: Obstacle::PeersSilent | Obstacle::NoShare, .. } => RETRY_UNREACHABLE,
         _ if refunds_can_make_room(denied, requested, scope) => RETRY_AFTER_REFUNDS,
         // Other classes lend out their unused quota as the window passes.
         _ if scope != Scope::Caller && is_held_for_classes(denied.standing(), requested) => {

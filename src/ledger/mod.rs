@@ -141,6 +141,8 @@ pub struct Ledger {
     long_quotas: BTreeMap<LongQuota, Arc<str>>,
     /// Whether this replica has checked if the fleet started without any usage, which it logs.
     has_checked_usage: bool,
+    /// The listed addresses that had never replied when all pods last agreed on their shares of the long windows.
+    silent_addresses: Vec<std::net::SocketAddr>,
     /// Whether the state store has been given up, so that the limiter must close its usage log too.
     is_state_closed: bool,
     notes: Notes,
@@ -179,6 +181,7 @@ impl Ledger {
             support: PeerSupport::default(),
             long_quotas: BTreeMap::new(),
             has_checked_usage: false,
+            silent_addresses: Vec::new(),
             is_state_closed: false,
             notes: Notes::default(),
         }
@@ -336,7 +339,7 @@ impl Ledger {
         self.queues.is_driven = true;
         self.time.interval = interval;
         self.actors.rename_me(me);
-        self.usage.attach(me.bits());
+        self.attach_usage();
         self.slots.attach(me.bits());
         for key in self.limits.active.clone() {
             self.discard_persisted(key);

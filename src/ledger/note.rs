@@ -101,6 +101,12 @@ pub enum Note {
         /// The window in which the callers' usage restarts from zero.
         window: Window,
     },
+    /// A long per-caller window or a budget has new boundaries, so its usage counts from zero.
+    #[non_exhaustive]
+    WindowMoved {
+        /// The name of the per-caller limit or budget.
+        limit: Arc<str>,
+    },
 }
 
 impl fmt::Display for Note {
@@ -127,6 +133,11 @@ impl fmt::Display for Note {
                 "no pod has any stored usage, so every budget and per-caller window longer than a minute counts from \
                  zero. This is expected at the first start. To keep usage when all pods restart, put node.state_dir on \
                  a persistent volume",
+            ),
+            Self::WindowMoved { limit } => write!(
+                f,
+                "the limit {limit:?} has a window with another time_zone or kind than its usage so far, so that \
+                 window counts from zero. Undo the change to get the usage back"
             ),
             Self::Uncovered { limit, unit, amount, window } => write!(
                 f,

@@ -217,6 +217,10 @@ pub enum Obstacle {
     /// A per-caller limit is tracking its maximum number of callers in this window. Callers that were active in the
     /// previous window are still served.
     TooManyCallers,
+    /// This replica started while another was unreachable, so it has no share of budgets and long per-caller windows.
+    NoShare,
+    /// This replica deleted the window's usage while its clock was ahead. It needs a restart.
+    ClockJumped,
 }
 
 impl fmt::Display for Obstacle {
@@ -228,6 +232,12 @@ impl fmt::Display for Obstacle {
             Self::ClockOff => "this pod takes no share while its clock is more than 2 s off from its peers' clocks",
             Self::PeerClockOff => "the clock of a replica is more than 2 s off, so that pod's share is unavailable",
             Self::TooManyCallers => "this pod has reached the maximum number of callers for this window",
+            Self::NoShare => {
+                "this pod gets no share while another pod is not responding, and no reachable pod has any left"
+            }
+            Self::ClockJumped => {
+                "this pod's clock has jumped forward and back, so it needs a restart to know the usage"
+            }
             Self::Excluded => "this pod takes no share because the fleet may have declared it dead",
         })
     }

@@ -14,7 +14,7 @@ use crate::quota::Timestamp;
 /// If one of these properties does not hold.
 pub fn slots_message(mut bytes: &[u8]) {
     let (key, limit) = (Key { limit: 1, caller: 0 }, Limit { slots: 2, is_enforced: true });
-    let peers = vec![PeerView { id: 2, has_share: true, is_reachable: true }];
+    let peers = vec![PeerView { id: 2, has_share: true, is_retired: false, is_reachable: true }];
     let view = View { peers, is_discovered: true, has_share: true, ..View::default() };
     let (mut replica, mut now) = (Replica::new(1), Timestamp::from_unix_ms(1_800_000_000_000));
     replica.configure(&[(key, limit)].into(), now);
@@ -30,6 +30,6 @@ pub fn slots_message(mut bytes: &[u8]) {
         replica.set_view(&view, now);
         replica.handle_tick(now);
         while replica.poll_transmit().is_some() {}
-        assert!(replica.figures(key..=key, now).running <= 2);
+        assert!(replica.figures(key..=key).running <= 2);
     }
 }

@@ -1,8 +1,10 @@
 //! The state of each peer, and the number of slots that a replica must leave to its peers.
 //!
 //! A *live* peer sees every ticket, and counts with the slots that it holds. Any other peer may be running requests
-//! that this replica cannot see, so it counts with at least its *share* of the limit.
+//! that this replica cannot see, so it counts with at least its *share* of the limit. While a peer is silent,
+//! only the replicas that *lead*, a majority that agrees, may go beyond their own shares.
 
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -18,10 +20,6 @@ const LIVE_FOR: Duration = Duration::from_secs(1);
 /// how long a new replica waits for peers that do not reply.
 pub(super) const REMEMBERED_FOR: Duration = Duration::from_secs(5);
 
-/// If a limit does not divide evenly, the replicas take turns of this length to get the remainder. A dead replica
-/// therefore cannot block a limit of 1 until its death is confirmed.
-const TURN_MS: u64 = 8_000;
-
 /// The fleet, as the roster describes it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct View {
@@ -29,6 +27,8 @@ pub(crate) struct View {
     /// Whether discovery has finished, so that `peers` has every replica that started earlier.
     pub(crate) is_discovered: bool,
     pub(crate) has_share: bool,
+    /// This replica has announced its departure. It starts requests until it `is_leaving`.
+    pub(crate) is_retired: bool,
     pub(crate) is_leaving: bool,
     /// The longest round trip to a reachable peer.
     pub(crate) round_trip: Duration,
@@ -38,6 +38,7 @@ pub(crate) struct View {
 pub(crate) struct PeerView {
     pub(crate) id: Id,
     pub(crate) has_share: bool,
+    pub(crate) is_retired: bool,
     pub(crate) is_reachable: bool,
 }
 
@@ -71,6 +72,9 @@ impl State {
 pub(super) struct Peer {
     pub(super) state: State,
     pub(super) has_share: bool,
+    pub(super) is_retired: bool,
+    /// Whether it has sent a snapshot. Any further one shows that it has taken this replica for silent in between.
+    pub(super) has_reset: bool,
     /// When it was last reachable, or else when it became known.
     pub(super) reached_at: Timestamp,
     pub(super) stream: Stream,
@@ -113,14 +117,19 @@ pub(super) struct Taken {
     pub(super) spares: u64,
     /// The part of `held` that is only the share of a peer that may be back in a moment.
     pub(super) doubtful: u64,
+    /// The part of `held` that is left to silent peers.
+    pub(super) silent: u64,
 }
 
 #[derive(Debug, Default)]
 #[cfg_attr(test, derive(Clone, Hash))]
 pub(super) struct Peers {
     pub(super) me: Id,
+    pub(super) is_retired: bool,
     pub(super) has_share: bool,
     pub(super) all: BTreeMap<Id, Peer>,
+    /// Until this time, a peer counts as having just returned. It may have been in a majority without this replica.
+    pub(super) returned_until: Timestamp,
 }
 
 impl Peers {
@@ -156,71 +165,85 @@ impl Peers {
     }
 
     /// Returns the slots that peers hold or may hold.
-    pub(super) fn taken(&self, key: Key, limit: u32, now: Timestamp) -> Taken {
+    pub(super) fn taken(&self, key: Key, limit: u32) -> Taken {
         let mut taken = Taken::default();
-        let mut order = None;
-        for (id, peer) in &self.all {
+        let share = LazyCell::new(|| self.share(limit));
+        for peer in self.all.values() {
             let holding = peer.holdings.get(&key).filter(|_| peer.state.is_remembered()).copied().unwrap_or_default();
+            taken.held += u64::from(holding.held);
             if peer.state.is_silent() {
-                let order = order.get_or_insert_with(|| self.order(key, now.unix_ms() / TURN_MS));
-                let unused = u64::from(share(order, *id, limit).saturating_sub(holding.held));
-                taken.held += u64::from(holding.held) + unused;
+                let unused = if peer.has_share { u64::from(share.saturating_sub(holding.held)) } else { 0 };
+                taken.held += unused;
+                taken.silent += u64::from(holding.held) + unused;
                 taken.doubtful += if peer.state.is_remembered() { unused } else { 0 };
             } else {
-                taken.held += u64::from(holding.held);
                 taken.spares += u64::from(holding.held.saturating_sub(holding.running));
             }
         }
         taken
     }
 
-    /// Returns how many slots this replica may hold. If a peer is silent, and the live ones do not all have the same
-    /// view, a replica that this one cannot reach may be borrowing from the same peers. It then keeps to its share.
-    pub(super) fn max_held(&self, key: Key, limit: u32, now: Timestamp) -> u32 {
-        if self.all.values().any(|peer| peer.state.is_silent()) && !self.agree() {
-            return share(&self.order(key, now.unix_ms() / TURN_MS), self.me, limit);
+    /// Returns how many slots this replica may hold.
+    pub(super) fn max_held(&self, limit: u32) -> u32 {
+        match self.has_silent() && !self.leads() {
+            false => limit,
+            true if self.has_share => self.share(limit),
+            true => 0,
         }
-        limit
     }
 
-    /// Returns how many slots this replica keeps as spares while it is idle. It does not depend on the time, so that an
-    /// idle limit causes no messages.
+    /// Returns whether tickets may start. A peer that has just become silent may be starting requests in a majority of
+    /// its own, and a member of both majorities shows that by returning.
+    pub(super) fn may_start(&self, now: Timestamp) -> bool {
+        !self.has_unreachable() || (self.leads() && now >= self.returned_until)
+    }
+
+    /// Returns how many slots this replica keeps as spares while it is idle: its part by rank (docs/algorithm.md
+    /// section 2).
     pub(super) fn idle_share(&self, key: Key, limit: u32) -> u32 {
-        share(&self.order(key, 0), self.me, limit)
+        let position = |id: Id| (mix(hash(id) ^ mix(mix(key.limit ^ mix(0)) ^ key.caller)), id);
+        let before = self.members().filter(|(id, _)| position(*id) < position(self.me)).count() as u32;
+        if self.has_share { limit.saturating_sub(before).div_ceil(self.members().count() as u32) } else { 0 }
     }
 
-    /// Returns the replicas that have a share, in an order on which all replicas agree.
-    fn order(&self, key: Key, turn: u64) -> Vec<(u64, Id)> {
-        let members =
-            self.all.iter().filter(|(_, peer)| peer.has_share && !matches!(peer.state, State::New | State::Closed));
-        let members = members.map(|(id, _)| *id).chain(self.has_share.then_some(self.me));
-        let seed = mix(mix(key.limit ^ mix(turn)) ^ key.caller);
-        let mut order: Vec<_> = members.map(|id| (mix(hash(id) ^ seed), id)).collect();
-        order.sort_unstable();
-        order
+    pub(super) fn has_silent(&self) -> bool {
+        self.all.values().any(|peer| peer.state.is_silent())
     }
-}
 
-/// Returns a replica's share by rank (docs/algorithm.md section 2).
-fn share(order: &[(u64, Id)], id: Id, limit: u32) -> u32 {
-    let members = order.len() as u64;
-    let rank = order.iter().position(|(_, member)| *member == id);
-    rank.map_or(0, |rank| ((u64::from(limit) + members - 1 - rank as u64) / members) as u32)
+    /// Returns whether this replica is in the minority of a long outage, so that waiting gains it no slot.
+    pub(super) fn is_outvoted(&self) -> bool {
+        self.has_silent() && !self.has_unreachable() && self.agree() && !self.leads()
+    }
+
+    fn has_unreachable(&self) -> bool {
+        self.all.values().any(|peer| peer.state == State::Unreachable)
+    }
+
+    /// Returns whether this replica and its live peers agree, and are a majority. A tie goes to the lowest id.
+    fn leads(&self) -> bool {
+        let (all, live) = self.members().fold((0, 0), |(all, live), (_, is_live)| (all + 1, live + u32::from(is_live)));
+        let has_lowest = || self.members().min().is_none_or(|(_, is_live)| is_live);
+        (2 * live > all || (2 * live == all && has_lowest())) && self.agree()
+    }
+
+    fn share(&self, limit: u32) -> u32 {
+        limit / self.members().count().max(1) as u32
+    }
+
+    /// Returns the replicas that divide a limit, and whether each is live. A new one cannot join the roster while a peer
+    /// is silent, so in a long outage it counts without that. Otherwise a rollout would leave all to the silent peer.
+    fn members(&self) -> impl Iterator<Item = (Id, bool)> {
+        let counts_new = self.has_silent() && !self.has_unreachable();
+        let counts = move |peer: &Peer| match peer.state {
+            State::New | State::Closed => false,
+            state => peer.has_share || (counts_new && state == State::Live && !peer.is_retired),
+        };
+        let peers = self.all.iter().filter(move |(_, peer)| counts(peer));
+        let me = (self.has_share || (counts_new && !self.is_retired)).then_some((self.me, true));
+        peers.map(|(id, peer)| (*id, peer.state == State::Live)).chain(me)
+    }
 }
 
 const fn hash(id: Id) -> u64 {
     mix(mix(!id as u64) ^ (id >> 64) as u64)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Pods of all releases must agree on these values. They were computed by an independent implementation.
-    #[test]
-    fn ranks_are_stable() {
-        let peers = Peers { me: 1 << 64 | 2, has_share: true, all: BTreeMap::new() };
-        assert_eq!(peers.order(Key { limit: 3, caller: 4 }, 40_000 / TURN_MS), [(0xd570_10a3_9697_c7e0, peers.me)]);
-        assert_eq!([7, 8, 9].map(|id| share(&[(0, 7), (1, 8), (2, 9)], id, 10)), [4, 3, 3]);
-    }
 }

@@ -38,6 +38,8 @@ pub(crate) struct Limit {
 pub(crate) enum Rejection {
     Full,
     QueueFull,
+    /// The free slots are left to silent peers.
+    Unreachable,
     /// The replica is starting or leaving, or its peers have not replied.
     Unavailable,
 }
@@ -102,7 +104,7 @@ pub(crate) struct Replica {
 impl Replica {
     /// Creates a standalone replica.
     pub(crate) fn new(me: Id) -> Self {
-        Self { peers: Peers { me, has_share: true, all: BTreeMap::new() }, is_ready: true, ..Self::default() }
+        Self { peers: Peers { me, has_share: true, ..Peers::default() }, is_ready: true, ..Self::default() }
     }
 
     /// Sets the limits of the deployments. Requests that wait get the new limit, and start if it is not enforced.
@@ -152,7 +154,7 @@ impl Replica {
             self.serve(key);
         }
         if wait.is_none() {
-            self.decide(id, Err(Rejection::Full));
+            self.decide(id, Err(self.shortage(key)));
         }
         self.take_decision(id).map_or(Outcome::Queued(id), Outcome::Decided)
     }
@@ -189,15 +191,16 @@ impl Replica {
     }
 
     /// Returns the sums over the semaphores in a range.
-    pub(crate) fn figures(&self, keys: RangeInclusive<Key>, now: Timestamp) -> Figures {
+    pub(crate) fn figures(&self, keys: RangeInclusive<Key>) -> Figures {
         let mut figures = Figures::default();
         for (key, semaphore) in self.semaphores.range(keys.clone()) {
             let running = u64::from(semaphore.own.running);
             figures.running += running;
             figures.waiting += u64::from(semaphore.waiting);
             figures.fleet_waiting += semaphore.queued_requests().max(semaphore.waiting as usize) as u64;
-            let Taken { held, spares, .. } = self.peers.taken(*key, semaphore.limit, self.clock.steady_at(now));
-            figures.uncovered += (held - spares + running).saturating_sub(semaphore.limit.into()).min(running);
+            let Taken { held, spares, .. } = self.peers.taken(*key, semaphore.limit);
+            let free = u64::from(semaphore.limit).saturating_sub(held - spares);
+            figures.uncovered += running.saturating_sub(free.min(self.peers.max_held(semaphore.limit).into()));
         }
         let peers = self.peers.all.values().filter(|peer| peer.state.is_remembered());
         let holdings = peers.flat_map(|peer| peer.holdings.range(keys.clone()));
@@ -278,11 +281,20 @@ impl Replica {
     /// Returns why a request that was not started is rejected.
     fn rejection(&self, key: Key) -> Rejection {
         let is_full = self.semaphores.get(&key).is_some_and(|semaphore| {
-            let Taken { held, spares, .. } = self.peers.taken(key, semaphore.limit, self.now);
-            held - spares + u64::from(semaphore.own.running) >= semaphore.limit.into()
-                || semaphore.free(held - spares).is_none()
+            let Taken { held, spares, silent, .. } = self.peers.taken(key, semaphore.limit);
+            let running = held - spares - silent;
+            running + u64::from(semaphore.own.running) >= semaphore.limit.into() || semaphore.free(running).is_none()
         });
-        if is_full { Rejection::Full } else { Rejection::Unavailable }
+        match is_full {
+            true => Rejection::Full,
+            false if self.peers.has_silent() => Rejection::Unreachable,
+            false => Rejection::Unavailable,
+        }
+    }
+
+    /// Returns why a request that certainly gets no slot is rejected.
+    fn shortage(&self, key: Key) -> Rejection {
+        if self.peers.has_silent() { self.rejection(key) } else { Rejection::Full }
     }
 
     /// Starts or rejects a request, unless it has been decided already.
@@ -327,7 +339,7 @@ impl Replica {
     pub(super) fn serve(&mut self, key: Key) {
         let Some(semaphore) = self.semaphores.get(&key) else { return };
         if semaphore.own.held > 0 || semaphore.waiting > 0 || semaphore.spare_ticket.is_some() {
-            let taken = self.peers.taken(key, semaphore.limit, self.now);
+            let taken = self.peers.taken(key, semaphore.limit);
             self.release_spares(key, taken);
             while self.decide_tickets(key, taken) {
                 self.release_spares(key, taken);
@@ -350,7 +362,7 @@ impl Replica {
         if semaphore.own.held > running {
             let share = if semaphore.keeps_share { self.peers.idle_share(key, semaphore.limit) } else { 0 };
             let wanted = share.max(running + u32::from(self.now < semaphore.extra_spare_until));
-            let allowed = if is_short { 0 } else { self.peers.max_held(key, semaphore.limit, self.now) };
+            let allowed = if is_short { 0 } else { self.peers.max_held(semaphore.limit) };
             semaphore.own.held = semaphore.own.held.min(wanted).min(allowed).max(running);
         }
         let in_the_way =
@@ -366,13 +378,16 @@ impl Replica {
         let Some(semaphore) = self.semaphores.get(&key).filter(|it| it.waiting > 0 || it.spare_ticket.is_some()) else {
             return false;
         };
-        let (me, seen) = (self.peers.me, self.peers.seen());
-        let mut room = self.peers.max_held(key, semaphore.limit, self.now).saturating_sub(semaphore.own.held);
+        let (me, seen, may_start) = (self.peers.me, self.peers.seen(), self.peers.may_start(self.now));
+        let mut room = self.peers.max_held(semaphore.limit).saturating_sub(semaphore.own.held);
         let (mut decided, mut last_fitting) = (Vec::new(), 0_u64);
         for (ticket, _) in semaphore.fitting(taken.held).filter(|(_, id)| *id == me) {
-            last_fitting = ticket;
             let left = semaphore.entry(ticket, me).and_then(|entry| room.checked_sub(entry.count));
-            if let Some(left) = left.filter(|_| ticket <= seen) {
+            if left.is_none() && self.peers.is_outvoted() {
+                break;
+            }
+            last_fitting = ticket;
+            if let Some(left) = left.filter(|_| ticket <= seen && may_start) {
                 room = left;
                 decided.push((ticket, Ok(())));
             }
@@ -382,7 +397,7 @@ impl Replica {
         let is_certain = taken.spares == 0 && !semaphore.has_spare_tickets_of_peers() && !may_return;
         let unfit = semaphore.expired.range(last_fitting.saturating_add(1)..).next();
         let unfit = unfit.filter(|(_, awaited)| **awaited <= seen && is_certain);
-        decided.extend(unfit.map(|(ticket, _)| (*ticket, Err(Rejection::Full))));
+        decided.extend(unfit.map(|(ticket, _)| (*ticket, Err(self.shortage(key)))));
         for (ticket, decision) in &decided {
             if let Some(id) = self.tickets.get(ticket) {
                 self.decide(*id, *decision);

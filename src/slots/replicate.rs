@@ -1,6 +1,7 @@
 //! A replica's exchange with its peers: sending its own changes, applying theirs, and following the view.
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use super::message::{Change, Holding, Id, Key, Message, Ticket};
@@ -40,12 +41,14 @@ impl Replica {
         let now = self.advance(now);
         let (digest, had_share) = (self.peers.digest(), self.peers.has_share);
         (self.peers.has_share, self.round_trip) = (view.has_share, view.round_trip);
+        self.peers.is_retired = view.is_retired;
         self.discovered_at = self.discovered_at.or(view.is_discovered.then_some(now));
         let mut has_changed = had_share != view.has_share;
         let mut missing: BTreeSet<Id> = self.peers.all.keys().copied().collect();
         for member in &view.peers {
             missing.remove(&member.id);
-            self.peers.all.entry(member.id).or_insert_with(|| Peer { reached_at: now, ..Peer::default() });
+            let peer = self.peers.all.entry(member.id).or_insert_with(|| Peer { reached_at: now, ..Peer::default() });
+            peer.is_retired = member.is_retired;
             has_changed |= self.update_peer(member.id, member.has_share, member.is_reachable);
         }
         for id in missing {
@@ -73,11 +76,16 @@ impl Replica {
         let (changes, latest) = (peer.stream.receive(message, now), peer.latest);
         let (mut keys, mut affects_all) = (BTreeSet::new(), !peer.is_complete && !changes.is_empty());
         for change in changes {
+            if let Change::Update { key, ticket, holding } = change
+                && self.peers.all.get(&from).and_then(|it| it.holdings.get(key)).map_or(0, |it| it.held) < holding.held
+            {
+                self.recheck(*key, 0..=*ticket);
+            }
             self.apply(from, *change);
             match change {
                 Change::Wait { key, ticket, .. } => {
                     keys.insert(*key);
-                    self.recheck_after(*key, *ticket);
+                    self.recheck(*key, *ticket..=Ticket::MAX);
                 }
                 Change::Update { key, .. } => _ = keys.insert(*key),
                 Change::Seen(_) | Change::Synced(_) => {}
@@ -190,7 +198,7 @@ impl Replica {
         has_changed
     }
 
-    fn set_state(&mut self, id: Id, state: State) {
+    pub(super) fn set_state(&mut self, id: Id, state: State) {
         let Some(peer) = self.peers.all.get_mut(&id).filter(|peer| peer.state != state) else { return };
         let was_remembered = std::mem::replace(&mut peer.state, state).is_remembered();
         peer.stream.restart(0);
@@ -230,7 +238,7 @@ impl Replica {
     }
 
     /// Sends the digest of the view to all live peers, if it differs from `before`.
-    fn announce_view(&mut self, before: u64) {
+    pub(super) fn announce_view(&mut self, before: u64) {
         let digest = self.peers.digest();
         if digest != before {
             self.broadcast(Change::View(digest), true);
@@ -248,6 +256,9 @@ impl Replica {
                 std::mem::take(&mut peer.tickets).into_iter().for_each(|(ticket, (key, _))| dequeue(ticket, key));
                 peer.holdings.clear();
                 peer.is_complete = false;
+                if std::mem::replace(&mut peer.has_reset, true) {
+                    self.peers.returned_until = self.now.plus(REMEMBERED_FOR);
+                }
             }
             Change::Wait { key, ticket, entry } => {
                 if let Some((key, _)) = peer.tickets.insert(ticket, (key, entry)) {
@@ -281,12 +292,12 @@ impl Replica {
         self.latest = self.latest.max(peer.latest);
     }
 
-    /// Asks the peers again before it rejects any request that a peer's `ticket` has overtaken. That ticket's client
+    /// Asks the peers again before it rejects any of these tickets, which a peer's request has overtaken. Its client
     /// may have just finished a request on a replica that has replied already, and would be counted twice.
-    fn recheck_after(&mut self, key: Key, ticket: Ticket) {
-        if self.semaphores.get(&key).is_some_and(|semaphore| semaphore.expired.range(ticket..).next().is_some()) {
+    fn recheck(&mut self, key: Key, tickets: RangeInclusive<Ticket>) {
+        if self.semaphores.get(&key).is_some_and(|it| it.expired.range(tickets.clone()).next().is_some()) {
             let recheck = self.next_ticket();
-            let overtaken = self.semaphores.entry(key).or_default().expired.range_mut(ticket..);
+            let overtaken = self.semaphores.entry(key).or_default().expired.range_mut(tickets);
             overtaken.for_each(|(_, awaited)| *awaited = recheck);
             self.rechecks.insert(recheck, key);
             self.broadcast(Change::Synced(recheck), true);
@@ -313,8 +324,8 @@ impl Replica {
         }
         self.refill_at = self.now.plus(REFILL_EVERY);
         let lacking = self.semaphores.iter().filter(|(_, semaphore)| semaphore.keeps_share).filter_map(|(key, it)| {
-            let share = self.peers.idle_share(*key, it.limit).min(self.peers.max_held(*key, it.limit, self.now));
-            let free = it.free(self.peers.taken(*key, it.limit, self.now).held)?;
+            let share = self.peers.idle_share(*key, it.limit).min(self.peers.max_held(it.limit));
+            let free = it.free(self.peers.taken(*key, it.limit).held)?;
             Some((*key, free.min(share.saturating_sub(it.own.held).into()) as u32))
         });
         for (key, count) in lacking.collect::<Vec<_>>() {

@@ -4,14 +4,20 @@
 //! unknown kind, unknown flags, and any bytes after the known fields.
 //!
 //! ```text
-//! message = 0 status | 1 updates | 2 ack | 3 ask | 4 reply | 5 received | 6 pull | 7 page
-//! status  = version echo digest:8 writer flags       1 wants reply, 2 active, 4 settled, 8 counts dead, 16 counts you
+//! message = 0 status | 1 updates | 2 ack | 3 ask | 4 reply | 5 received | 6 pull | 7 page | 8 inherit | 9 balances
+//! status  = version echo digest:8 writer flags [epoch:8 successor predecessor]
+//! flags   = 1 wants reply, 2 active, 4 settled, 8 blocking, 16 counts you, 32 the last three fields follow,
+//!           64 lacks members, 128 would inherit, 256 has your share
 //! updates = from to count (key row (0 | 1 count row*))*
 //! ack     = from to backup count (key row)*
 //! ask     = id key limit want
 //! reply   = ask key row (0 | 1 number oldest amount) credit in_flight busy
 //! pull    = id prefix:8 depth hash:8 (0 | 1 key writer)
 //! page    = id next count (key writer charged refunded)*
+//! inherit = id prefix:8 depth (0 | 1 key writer)
+//! balances = id next (0 | 1 share) count (key row pending max_confirmed)*
+//! share   = epoch:8 parts count (pod:16 is_owner)*
+//! stored share = holder:16 node:8 writer share
 //! row     = writer charged refunded unproposed
 //! key     = caller:16 index [limit:8 unit start end]
 //! writer  = index [id:8]
@@ -20,9 +26,10 @@
 //! A message spells out each window and each writer once. `index` counts the distinct ones in order of appearance, and
 //! the fields follow only if it is a new one.
 
-use super::key::{AccountKey, Period, Record, Writer};
-use super::message::{Loan, Message, Next, Range, Reply, Span, Status, Update};
+use super::key::{AccountKey, Period, PodId, Record, Writer};
+use super::message::{Balance, Loan, Message, Next, Range, Reply, Span, Status, Succession, Update};
 use super::rule::Row;
+use super::share::{Share, StoredShare};
 use crate::quota::Timestamp;
 
 impl Message {
@@ -30,10 +37,15 @@ impl Message {
         let mut out = Encoder::default();
         match self {
             Self::Status(status) => {
-                let Status { wants_reply, is_active, is_settled, counts_dead, counts_you, .. } = *status;
-                let flags = [wants_reply, is_active, is_settled, counts_dead, counts_you];
+                let Status { wants_reply, is_active, is_settled, is_blocking, counts_you, .. } = *status;
+                let flags = [wants_reply, is_active, is_settled, is_blocking, counts_you];
                 out.numbers([0, status.version, status.echo]).word(status.digest).writer(status.writer);
-                out.numbers([flags.iter().rev().fold(0, |bits, flag| bits << 1 | u64::from(*flag))]);
+                let more = status.succession.map(|it| [true, it.lacks_members, it.would_inherit, it.has_your_share]);
+                let flags = flags.into_iter().chain(more.into_iter().flatten());
+                out.numbers([flags.rev().fold(0, |bits, flag| bits << 1 | u64::from(flag))]);
+                if let Some(Succession { epoch, successor, predecessor, .. }) = status.succession {
+                    out.word(epoch).numbers([successor, predecessor]);
+                }
             }
             Self::Updates { span, updates } => {
                 out.numbers([1, span.from, span.to, updates.len() as u64]);
@@ -58,10 +70,16 @@ impl Message {
             }
             Self::Received { number } => _ = out.numbers([5, *number]),
             Self::Pull { id, range, hash } => {
-                out.numbers([6, *id]).word(range.prefix).numbers([range.depth.into()]).word(*hash);
-                out.numbers([range.after.is_some().into()]);
-                if let Some((key, writer)) = &range.after {
-                    out.key(key).writer(*writer);
+                out.numbers([6, *id]).word(range.prefix).numbers([range.depth.into()]).word(*hash).after(range);
+            }
+            Self::Inherit { id, range } => {
+                out.numbers([8, *id]).word(range.prefix).numbers([range.depth.into()]).after(range);
+            }
+            Self::Balances { id, next, share, balances } => {
+                share.iter().fold(out.numbers([9, *id, *next as u64, share.is_some().into()]), Encoder::share);
+                out.numbers([balances.len() as u64]);
+                for Balance { key, row, pending, max_confirmed } in balances {
+                    out.key(key).row(row).numbers([*pending, *max_confirmed]);
                 }
             }
             Self::Page { id, next, records } => {
@@ -89,19 +107,35 @@ impl Message {
             4 => Self::Reply(input.reply()?),
             5 => Self::Received { number: input.number()? },
             6 => {
-                let (id, prefix) = (input.number()?, input.word()?);
-                let depth = u8::try_from(input.number()?).ok().filter(|depth| *depth <= Range::MAX_DEPTH)?;
-                let hash = input.word()?;
-                let after = if input.flag()? { Some((input.key()?, input.writer()?)) } else { None };
-                Self::Pull { id, range: Range { prefix, depth, after }, hash }
+                let (id, prefix, depth, hash) = (input.number()?, input.word()?, input.depth()?, input.word()?);
+                Self::Pull { id, range: input.range(prefix, depth)?, hash }
             }
-            7 => Self::Page {
+            7 => Self::Page { id: input.number()?, next: input.next()?, records: input.list(Decoder::record)? },
+            8 => {
+                let (id, prefix, depth) = (input.number()?, input.word()?, input.depth()?);
+                Self::Inherit { id, range: input.range(prefix, depth)? }
+            }
+            9 => Self::Balances {
                 id: input.number()?,
-                next: *[Next::Nothing, Next::More, Next::Parts].get(usize::try_from(input.number()?).ok()?)?,
-                records: input.list(Decoder::record)?,
+                next: input.next()?,
+                share: if input.flag()? { Some(input.share()?) } else { None },
+                balances: input.list(Decoder::balance)?,
             },
             _ => return None,
         })
+    }
+}
+
+impl StoredShare {
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let mut out = Encoder::default();
+        out.pod(self.holder).word(self.node).writer(self.writer).share(&self.share);
+        out.bytes
+    }
+
+    pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
+        let input = &mut Decoder { bytes, periods: Vec::new(), writers: Vec::new() };
+        Some(Self { holder: input.pod()?, node: input.word()?, writer: input.writer()?, share: input.share()? })
     }
 }
 
@@ -142,6 +176,20 @@ impl Encoder {
         let (index, is_new) = index_in(&mut self.writers, writer);
         self.numbers([index]);
         if is_new { self.word(writer) } else { self }
+    }
+
+    fn after(&mut self, range: &Range) -> &mut Self {
+        self.numbers([range.after.is_some().into()]);
+        range.after.iter().fold(self, |out, (key, writer)| out.key(key).writer(*writer))
+    }
+
+    fn pod(&mut self, id: PodId) -> &mut Self {
+        self.word(id as u64).word((id >> 64) as u64)
+    }
+
+    fn share(&mut self, Share { among, parts, owners, epoch }: &Share) -> &mut Self {
+        self.word(*epoch).numbers([*parts, among.len() as u64]);
+        among.iter().fold(self, |out, id| out.pod(*id).numbers([owners.contains(id).into()]))
     }
 
     fn row(&mut self, row: &Row) -> &mut Self {
@@ -230,9 +278,54 @@ impl Decoder<'_> {
     fn status(&mut self) -> Option<Status> {
         let (version, echo, digest, writer) = (self.number()?, self.number()?, self.word()?, self.writer()?);
         let flags = self.number()?;
-        let [wants_reply, is_active, is_settled, counts_dead, counts_you] =
+        let [wants_reply, is_active, is_settled, is_blocking, counts_you, more @ ..]: [bool; 9] =
             std::array::from_fn(|bit| flags >> bit & 1 == 1);
-        Some(Status { version, echo, wants_reply, digest, writer, is_active, is_settled, counts_dead, counts_you })
+        let mut succession = None;
+        if let [true, lacks_members, would_inherit, has_your_share] = more {
+            let (epoch, successor, predecessor) = (self.word()?, self.number()?, self.number()?);
+            succession =
+                Some(Succession { epoch, successor, predecessor, lacks_members, would_inherit, has_your_share });
+        }
+        Some(Status {
+            version,
+            echo,
+            wants_reply,
+            digest,
+            writer,
+            is_active,
+            is_settled,
+            is_blocking,
+            counts_you,
+            succession,
+        })
+    }
+
+    fn depth(&mut self) -> Option<u8> {
+        u8::try_from(self.number()?).ok().filter(|depth| *depth <= Range::MAX_DEPTH)
+    }
+
+    fn range(&mut self, prefix: u64, depth: u8) -> Option<Range> {
+        Some(Range { prefix, depth, after: if self.flag()? { Some((self.key()?, self.writer()?)) } else { None } })
+    }
+
+    fn next(&mut self) -> Option<Next> {
+        [Next::Nothing, Next::More, Next::Parts].get(usize::try_from(self.number()?).ok()?).copied()
+    }
+
+    fn pod(&mut self) -> Option<PodId> {
+        Some(PodId::from(self.word()?) | PodId::from(self.word()?) << 64)
+    }
+
+    fn share(&mut self) -> Option<Share> {
+        let (epoch, parts) = (self.word()?, self.number()?);
+        let pods = self.list(|input| Some((input.pod()?, input.flag()?)))?;
+        let owners = pods.iter().filter(|(_, is_owner)| *is_owner).map(|(id, _)| *id).collect();
+        let share = Share { among: pods.iter().map(|(id, _)| *id).collect(), parts, owners, epoch };
+        (1..=share.among.len() as u64).contains(&parts).then_some(share)
+    }
+
+    fn balance(&mut self) -> Option<Balance> {
+        Some(Balance { key: self.key()?, row: self.row()?, pending: self.number()?, max_confirmed: self.number()? })
     }
 
     fn reply(&mut self) -> Option<Reply> {

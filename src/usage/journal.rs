@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use super::key::{AccountKey, Writer};
 
 /// The rows to write, in numbered batches.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Journal {
     /// Rows that a request of this pod depends on.
     urgent: BTreeSet<(AccountKey, Writer)>,
@@ -20,6 +20,11 @@ pub(super) struct Journal {
 impl Journal {
     pub(super) fn add(&mut self, row: (AccountKey, Writer), is_urgent: bool) {
         if is_urgent { &mut self.urgent } else { &mut self.others }.insert(row);
+    }
+
+    /// Puts all rows so far into the next batch.
+    pub(super) fn hurry(&mut self) {
+        self.urgent.extend(std::mem::take(&mut self.others));
     }
 
     pub(super) fn has_urgent(&self) -> bool {

@@ -14,7 +14,7 @@ pub(super) struct Lent {
 }
 
 /// The loans in transit to and from one peer.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Loans {
     /// By number.
     pub(super) lent: BTreeMap<u64, Lent>,
@@ -26,6 +26,8 @@ pub(super) struct Loans {
     pub(super) first_ask: u64,
     /// The highest id among the peer's requests.
     latest_ask: u64,
+    /// The highest id among the peer's pulls. A loan that it has not asked for refers to this one.
+    pub(super) latest_pull: u64,
 }
 
 impl Loans {

@@ -2,6 +2,7 @@
 
 use super::key::{AccountKey, Record, Writer};
 use super::rule::Row;
+use super::share::Share;
 
 /// A message from one pod to another.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,6 +43,18 @@ pub(crate) enum Message {
         next: Next,
         records: Vec<Record>,
     },
+    /// A request for the receiver's share and its balances in a range.
+    Inherit {
+        id: u64,
+        range: Range,
+    },
+    /// The reply to `Inherit`.
+    Balances {
+        id: u64,
+        next: Next,
+        share: Option<Share>,
+        balances: Vec<Balance>,
+    },
 }
 
 /// A pod's view of the members.
@@ -59,10 +72,38 @@ pub(crate) struct Status {
     pub(super) is_active: bool,
     /// The sender's pending usage fits in its share among these members.
     pub(super) is_settled: bool,
-    /// The sender still counts a dead member, because it may lack that member's last rows.
-    pub(super) counts_dead: bool,
+    /// Nothing may be proposed yet, for example because the sender may lack a dead member's last rows.
+    pub(super) is_blocking: bool,
     /// The sender counts the receiver as a member.
     pub(super) counts_you: bool,
+    /// `None` if the sender's release does not pass shares on.
+    pub(super) succession: Option<Succession>,
+}
+
+/// The part of a status that concerns passing shares on. Pods are named by the hashes of their ids, and zero is nobody.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Succession {
+    /// The epoch of the share that the sender has, or has in its log.
+    pub(super) epoch: u64,
+    /// The pod to which the sender offers its share.
+    pub(super) successor: u64,
+    /// The latest pod whose share the sender has taken since the accounts were last divided.
+    pub(super) predecessor: u64,
+    /// Since a restart of all pods that it can reach, the sender may not know of every pod that has a share.
+    pub(super) lacks_members: bool,
+    /// The sender may still take the receiver's share. Once false, it stays false.
+    pub(super) would_inherit: bool,
+    pub(super) has_your_share: bool,
+}
+
+/// What a pod's share covers in one account.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Balance {
+    pub(super) key: AccountKey,
+    pub(super) row: Row,
+    pub(super) pending: u64,
+    /// An upper bound on the fleet's confirmed usage.
+    pub(super) max_confirmed: u64,
 }
 
 /// The positions in a stream after `from`, up to and including `to`.

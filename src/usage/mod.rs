@@ -1,7 +1,7 @@
 //! Replicated usage: the protocol for per-caller windows longer than a minute, and for budgets in dollars.
 //!
 //! Every pod stores the usage of every account as PN-counters, and may spend its share of what is left. So usage
-//! outlives the pods that counted it, and a share needs no handoff (docs/algorithm.md section 17).
+//! outlives the pods that counted it (docs/algorithm.md section 17).
 //!
 //! This is a sans-I/O state machine. [`Replica`] takes the time, the fleet's members and peers' messages, and returns
 //! decisions, messages to send and rows to store. Start reading at `rule.rs`.
@@ -21,13 +21,15 @@ mod open;
 mod pull;
 mod replica;
 mod rule;
+mod share;
 mod stream;
 mod table;
 #[cfg(test)]
 mod tests;
+mod view;
 
 pub(crate) use self::key::{AccountKey, Period, Record};
-pub(crate) use self::members::{PeerView, View};
 pub(crate) use self::message::Message;
 pub(crate) use self::open::{Rejection, Ticket};
 pub(crate) use self::replica::{Outcome, Replica, Request};
+pub(crate) use self::view::{PeerView, Resume, View};

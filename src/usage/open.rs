@@ -25,7 +25,7 @@ pub(crate) enum Rejection {
 }
 
 /// An account in use.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Open {
     pub(super) own: Own,
     /// The position in the stream of this pod's open proposal.
@@ -53,7 +53,7 @@ pub(super) struct Open {
 }
 
 /// A value that counts until some time.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Temporary<T>(Option<(T, Timestamp)>);
 
 impl<T: Copy> Temporary<T> {
@@ -100,7 +100,7 @@ impl Waiter {
 }
 
 /// Requests for loans that were sent together.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Round {
     pub(super) id: u64,
     pub(super) want: u64,

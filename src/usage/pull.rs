@@ -5,19 +5,19 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::key::Record;
+use super::key::{AccountKey, Record, Writer};
 use super::message::{Message, Next, Range};
 use super::table::Table;
 use crate::quota::Timestamp;
 
 /// The number of rows in a reply. They normally fit in one datagram.
-const PAGE: usize = 32;
+pub(super) const PAGE: usize = 32;
 
 /// A range that the requester has nothing of is split only to this depth, so that its pages can be fetched in parallel.
 const PARALLEL_DEPTH: u8 = 2;
 
 /// A pull from one peer.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Pull {
     /// The version of this pod's view, if the peer had confirmed the same members when the pull started.
     pub(super) view: Option<u64>,
@@ -47,9 +47,13 @@ impl Pull {
 
     /// Returns the next request, if there is one. `id` must never have been used.
     pub(super) fn request(&mut self, id: u64, table: &Table, now: Timestamp) -> Option<Message> {
-        let range = self.waiting.pop()?;
-        self.in_flight.insert(id, (range, now));
+        let range = self.next_range(id, now)?;
         Some(Message::Pull { id, range, hash: if range.after.is_some() { 0 } else { table.hash(range) } })
+    }
+
+    /// Returns the range to request under `id`, if there is one.
+    pub(super) fn next_range(&mut self, id: u64, now: Timestamp) -> Option<Range> {
+        self.waiting.pop().inspect(|range| _ = self.in_flight.insert(id, (*range, now)))
     }
 
     /// Returns the ranges of requests that have had no reply for `timeout` to the list of those to request.
@@ -61,14 +65,15 @@ impl Pull {
         });
     }
 
-    /// Handles a reply, whose rows have been merged.
-    pub(super) fn receive(&mut self, id: u64, next: Next, last: Option<&Record>) {
-        let Some((range, _)) = self.in_flight.remove(&id) else { return };
+    /// Handles a reply that ends with the row `last`. Returns whether it was awaited.
+    pub(super) fn receive(&mut self, id: u64, next: Next, last: Option<(AccountKey, Writer)>) -> bool {
+        let Some((range, _)) = self.in_flight.remove(&id) else { return false };
         match next {
             Next::Nothing => {}
-            Next::More => self.waiting.extend(last.map(|last| Range { after: Some((last.key, last.writer)), ..range })),
+            Next::More => self.waiting.extend(last.map(|last| Range { after: Some(last), ..range })),
             Next::Parts => self.waiting.extend(range.parts()),
         }
+        true
     }
 }
 

@@ -52,6 +52,11 @@ impl Rows {
         self.iter().map(Row::used).sum()
     }
 
+    /// Returns the usage that is not known to be unproposed.
+    fn proposed(&self) -> i128 {
+        self.iter().map(|row| row.used() - i128::from(row.unproposed)).sum()
+    }
+
     /// Merges a copy of a row. Counters merge by maximum, and `unproposed` comes from the newer copy.
     pub(super) fn merge(&mut self, copy: Row) {
         let known = self.get(copy.writer);
@@ -85,13 +90,15 @@ pub(super) struct Place {
     pub(super) writer: Writer,
     /// The number of members, and how many of them come before this pod. `None` if the pod has no share.
     pub(super) rank: Option<(u64, u64)>,
+    /// How many members' parts this pod has.
+    pub(super) parts: u64,
 }
 
 impl Place {
     /// Returns this pod's share of `left`. The first members get the remainder of the division.
     fn share_of(&self, left: i128) -> i128 {
         let Some((members, before)) = self.rank else { return 0 };
-        (clamp(left).saturating_add(members - 1 - before) / members).into()
+        i128::from(clamp(left) / members * self.parts) + i128::from(before < clamp(left) % members)
     }
 }
 
@@ -100,6 +107,12 @@ impl Place {
 pub(super) struct Own {
     /// Usage that is proposed and not confirmed yet.
     proposed: u64,
+    /// Pending usage in the rows of pods whose shares this one has taken. Peers may lack those rows, so a refund in
+    /// this pod's row cannot reduce it.
+    pub(super) inherited: u64,
+    /// An upper bound on the confirmed usage that holds until the next proposal. Without it, rows that arrive without
+    /// their unproposed part would count twice: against their writer's share, and against everybody's.
+    pub(super) frozen: Option<i128>,
     /// The most recent part of the pending usage, which was charged without a check: it had already happened.
     unchecked: u64,
     /// The largest limit that pending usage was checked against.
@@ -111,11 +124,11 @@ pub(super) struct Own {
 impl Own {
     /// Returns this pod's usage that is not confirmed yet.
     pub(super) fn pending(&self, rows: &Rows, writer: Writer) -> u64 {
-        self.proposed.saturating_add(rows.get(writer).unproposed)
+        self.proposed.saturating_add(self.inherited).saturating_add(rows.get(writer).unproposed)
     }
 
     pub(super) const fn has_proposed(&self) -> bool {
-        self.proposed > 0
+        self.proposed > 0 || self.inherited > 0
     }
 
     /// Returns what the fleet has left, as far as this pod knows. It is negative if usage exceeds the limit.
@@ -166,15 +179,27 @@ impl Own {
         }
     }
 
+    /// Takes over a predecessor's pending usage, whose rows have been merged, and its bound on the confirmed usage.
+    pub(super) fn inherit(&mut self, rows: &mut Rows, writer: Writer, pending: u64, bound: Option<u64>) {
+        self.frozen = self.frozen.into_iter().chain(bound.map(i128::from)).min();
+        let (row, pending) = (rows.get(writer), pending.min(MAX_CHARGED));
+        if pending > 0 && row.charged < MAX_CHARGED {
+            rows.0.iter_mut().filter(|row| row.writer != writer).for_each(|row| row.unproposed = 0);
+            // Pending usage must never grow by more than `charged`: objections and the log rely on that.
+            rows.set(Row { charged: row.charged + pending, refunded: row.refunded.saturating_add(pending), ..row });
+            self.inherited = self.inherited.saturating_add(pending);
+        }
+    }
+
     /// Proposes all pending usage. If that changes the row, acceptances of earlier proposals no longer count.
     pub(super) fn propose(&mut self, rows: &mut Rows, writer: Writer) {
-        self.proposed = self.pending(rows, writer);
+        (self.proposed, self.frozen) = (self.proposed.saturating_add(rows.get(writer).unproposed), None);
         rows.count_fully(writer);
     }
 
     /// Records that every member has accepted the latest proposal.
     pub(super) fn confirm(&mut self, row: Row) {
-        self.proposed = 0;
+        (self.proposed, self.inherited) = (0, 0);
         self.unchecked = self.unchecked.min(row.unproposed);
     }
 
@@ -192,7 +217,12 @@ impl Own {
 
     /// Returns an upper bound on the confirmed usage of the other pods, plus this pod's own confirmed usage.
     fn counted(&self, rows: &Rows) -> i128 {
-        rows.iter().map(|row| row.used() - i128::from(row.unproposed)).sum::<i128>() - i128::from(self.proposed)
+        (rows.proposed() - i128::from(self.proposed) - i128::from(self.inherited)).min(self.max_confirmed(rows))
+    }
+
+    /// Returns an upper bound on the confirmed usage that any pod can use. This pod's proposals may be part of that.
+    pub(super) fn max_confirmed(&self, rows: &Rows) -> i128 {
+        rows.proposed().min(self.frozen.unwrap_or(i128::MAX))
     }
 }
 

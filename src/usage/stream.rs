@@ -19,7 +19,7 @@ const WINDOW: usize = 16;
 const COMPACT_FROM: usize = 4_096;
 
 /// The changes that some peer has not acknowledged.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Stream {
     entries: BTreeMap<u64, AccountKey>,
     /// The position of the latest entry.
@@ -69,7 +69,7 @@ impl Stream {
 }
 
 /// One peer's progress through the stream.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Cursor {
     /// The peer has acknowledged everything up to here.
     pub(super) acked: u64,

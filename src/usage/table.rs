@@ -13,7 +13,7 @@ pub(super) const HASHED_DEPTH: u8 = 3;
 const SHIFT: u32 = 64 - 4 * HASHED_DEPTH as u32;
 
 /// All accounts of the fleet.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Table {
     accounts: BTreeMap<AccountKey, Rows>,
     /// For each range of depth [`HASHED_DEPTH`], the sum of its rows' hashes. Empty until there is a row.
@@ -49,6 +49,11 @@ impl Table {
     /// Returns the number of accounts in a window.
     pub(super) fn count(&self, period: &Period) -> usize {
         self.counts.get(period).copied().unwrap_or(0)
+    }
+
+    /// Returns the windows that have accounts.
+    pub(super) fn periods(&self) -> impl Iterator<Item = &Period> {
+        self.counts.keys()
     }
 
     pub(super) const fn writers(&self) -> &BTreeSet<Writer> {

@@ -36,6 +36,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
             ..Requires::NOTHING
         },
     },
+    super::together::SCENARIO,
     Scenario {
         name: "pods-http",
         description: "3 proxies behind round robin, streaming and not: the upstream's count stays within the limit, and \

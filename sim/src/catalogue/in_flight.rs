@@ -77,6 +77,15 @@ fn faults(seed: u64) -> Plan {
         let fault = Fault::Split { ways: 2, salt: rng.next() };
         plan.faults.push(Scheduled { at: rng.between(WARM_UP, 10 * SECOND), until: plan.storm, fault });
     }
+    if plan.faults.is_empty() && rng.chance(0.5) {
+        // Pod 0 is cut off, and its links heal one at a time.
+        let at = rng.between(WARM_UP, 15 * SECOND);
+        for peer in 1..pods {
+            let until = at + rng.between(2 * SECOND, 3_900_000);
+            let cuts = [(0, peer), (peer, 0)].map(|(from, to)| Fault::OneWay { from, to });
+            plan.faults.extend(cuts.map(|fault| Scheduled { at, until, fault }));
+        }
+    }
     with_slots(plan)
 }
 

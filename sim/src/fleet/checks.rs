@@ -354,7 +354,7 @@ impl World {
             }
             let (offered, wrongful) = (replica.calm_offered, replica.calm_wrongful);
             let is_ample = self.plan.wait.as_millis() >= 20 && self.has_ample_shares();
-            if is_ample && offered >= 20 && wrongful * 2 > offered {
+            if is_ample && offered >= 20 && wrongful * 5 > offered {
                 self.oracle.violated(self.at, "no replica is starved", || {
                     format!(
                         "replica {number} rejected {wrongful} of {offered} requests although the fleet had \

@@ -12,6 +12,7 @@ use super::queue::Event;
 use super::world::World;
 use crate::Micros;
 use crate::canary::Canary;
+use crate::rng::Rng;
 
 /// The log of all registrations and removals, in order.
 #[derive(Debug, Default)]
@@ -84,8 +85,9 @@ impl World {
         };
         let lies = self.registry.lies || self.options.canary == Some(Canary::IncompleteList);
         if lies && self.plan.settings.directory != Directory::Alone {
-            let keep = self.pods_rng.below(3);
-            addresses.retain(|addr| *addr == own || keep == 2 || (u64::from(addr.port()) + keep) % 2 == 1);
+            // The fleet forms two fixed groups, unless the seed puts all of it into one.
+            let group = |addr: &SocketAddr| Rng::stream(self.plan.seed, &addr.to_string()).below(2);
+            addresses.retain(|addr| group(addr) == group(&own));
         }
         self.trace.note(&[1, replica as u64, addresses.len() as u64]);
         let count = addresses.len();

@@ -59,6 +59,9 @@ pub(crate) struct Outcome {
 
 /// Runs one simulation, as described by `plan`, and returns its figures and any violated invariant.
 pub(crate) fn run(plan: &Plan, options: RunOptions) -> Outcome {
+    if let Some(script) = &plan.together {
+        return super::pods::run_together(plan, script, options);
+    }
     if let Some(script) = &plan.tenants {
         return super::pods::run_tenants(plan, script, options);
     }

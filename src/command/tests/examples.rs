@@ -66,6 +66,7 @@ fn all_documented_examples_are_valid() {
         let result = match example.language.as_str() {
             "" => Ok(()), // A diagram or command output.
             "rust" | "rust,no_run" => check_rust(&example.page),
+            "rust,ignore" if include_str!("../../../examples/axum_proxy.rs").contains(example.text.trim()) => Ok(()),
             "yaml" => check_yaml(&example.text),
             "toml" => check_cargo_features(&example.text),
             "console" => check_console(&example.text),

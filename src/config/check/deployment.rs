@@ -228,6 +228,12 @@ pub(in crate::config) fn deployment(
              set max_parallel_requests in the callers file.",
             check.place(at)
         ));
+    } else if max_parallel_requests.is_some() && !classes.weights.is_empty() {
+        check.warnings.push(format!(
+            "{}: {field}.classes do not order the queue for max_parallel_requests, so one class can take all slots. \
+             To prevent that, also set max_parallel_requests in the callers file.",
+            check.place(at)
+        ));
     }
     let mode_at = written.mode.as_ref().map(|mode| mode.referenced);
     let mode = mode(check, written.mode, field);

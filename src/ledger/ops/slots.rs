@@ -45,10 +45,15 @@ impl Ledger {
             let is_reachable = self.support.of(id).is_some() && self.is_reachable(id, now);
             // An unreachable replica may have joined without this one's knowledge.
             let has_share = gone.is_none() && (self.roster.has_joined(id) || !is_reachable);
-            PeerView { id: id.bits(), has_share, is_reachable }
+            PeerView { id: id.bits(), has_share, is_retired: gone.is_some(), is_reachable }
         });
         let unknown = self.roster.unresolved().filter(|addr| self.roster.peers().all(|(_, slot)| slot.addr != *addr));
-        let unknown = unknown.map(|addr| PeerView { id: placeholder_id(addr), has_share: true, is_reachable: false });
+        let unknown = unknown.map(|addr| PeerView {
+            id: placeholder_id(addr),
+            has_share: true,
+            is_retired: false,
+            is_reachable: false,
+        });
         let peers: Vec<PeerView> = members.chain(unknown).filter(|_| takes_part).collect();
         let reachable = peers.iter().filter(|peer| peer.is_reachable);
         let round_trips = reachable.filter_map(|peer| Some(self.peers.get(ReplicaId::from_bits(peer.id))?.rtt_ms));
@@ -58,6 +63,7 @@ impl Ledger {
             peers,
             is_discovered: has_joined || self.roster.has_looked(),
             has_share: has_joined && self.roster.end().is_none() && !self.roster.is_fenced(now),
+            is_retired: self.roster.end().is_some(),
             is_leaving: self.roster.is_leaving(),
         };
         self.slots.set_view(&view, self.time.clock);

@@ -9,9 +9,12 @@ use crate::ledger::limits::long::{LongLimit, LongQuota, LongWindows};
 use crate::ledger::message::caller_update::{CallerOp, CallerUpdate};
 use crate::ledger::message::{Message, ReplicaId, Target, Transmit};
 use crate::ledger::note::Note;
-use crate::ledger::roster::Blocked;
-use crate::quota::{Timestamp, split_name};
-use crate::usage::{self, PeerView, Replica, View};
+use crate::ledger::roster::{Blocked, Directory};
+use crate::quota::{Obstacle, StableHash, Timestamp, split_name};
+use crate::usage::{self, AccountKey, PeerView, Replica, Resume, View};
+
+/// How long a new pod takes to reach its running peers. One that is silent for longer is not waited for.
+const INTRODUCTION: Duration = Duration::from_secs(2);
 
 impl Ledger {
     pub(crate) const fn usage(&self) -> &Replica {
@@ -24,7 +27,12 @@ impl Ledger {
 
     /// Registers a long per-caller quota. `max_callers` applies unless the limit already has a maximum.
     pub(crate) fn define_long_quota(&mut self, quota: LongQuota, name: &str, max_callers: usize, now: Timestamp) {
-        self.long_quotas.entry(quota).or_insert_with(|| name.into());
+        if !self.long_quotas.contains_key(&quota) {
+            self.long_quotas.insert(quota, name.into());
+            if self.has_checked_usage {
+                self.note_if_moved(quota, now);
+            }
+        }
         if self.usage.max_callers(quota.limit.bits()).is_none() {
             self.usage.set_max_callers(quota.limit.bits(), max_callers);
         }
@@ -62,6 +70,22 @@ impl Ledger {
         })
     }
 
+    /// Returns why this replica cannot reserve from an account that has enough left.
+    pub(crate) fn usage_obstacle(&self, key: &AccountKey) -> Obstacle {
+        match () {
+            () if self.usage.is_expired(key) => Obstacle::ClockJumped,
+            () if self.roster.is_clock_off() => Obstacle::ClockOff,
+            () if self.lacks_usage_share() && self.usage.is_held_back() => Obstacle::NoShare,
+            () => Obstacle::PeersSilent,
+        }
+    }
+
+    pub(in crate::ledger) fn attach_usage(&mut self) {
+        let mut node = StableHash::new();
+        node.write(self.roster.slot().node.as_bytes());
+        self.usage.attach(self.roster.me().bits(), node.finish());
+    }
+
     /// Passes the roster's members and their reachability to the usage replica.
     pub(in crate::ledger) fn update_usage_view(&mut self, now: Timestamp) {
         if self.usage.awake_since().is_none() {
@@ -80,14 +104,40 @@ impl Ledger {
         let peers: Vec<PeerView> = peers.collect();
         let reachable = peers.iter().filter(|peer| peer.is_reachable);
         let round_trips = reachable.filter_map(|peer| Some(self.peers.get(ReplicaId::from_bits(peer.id))?.rtt_ms));
+        let (never_seen, is_retired) = (self.roster.never_seen(), self.roster.end().is_some());
         let view = View {
+            has_unknown_pods: never_seen.iter().any(|address| !self.silent_addresses.contains(address)),
+            is_declared_dead: self.roster.is_declared_gone(),
+            is_roster_acked: is_retired && self.roster.all_acked(|id| self.is_reachable(id, now)),
+            resume: self.may_resume_share(now),
             round_trip: Duration::from_millis(round_trips.max().unwrap_or(0)).min(self.time.interval),
             peers,
             is_complete: (takes_part || !self.attached) && self.roster.knows_all(),
-            is_retired: self.roster.end().is_some(),
+            is_retired,
             is_suspended: self.roster.is_clock_off() || self.roster.is_fenced(now),
         };
         self.usage.set_view(view, self.time.clock);
+        if self.usage.is_healthy() {
+            self.silent_addresses = never_seen;
+        }
+    }
+
+    fn may_resume_share(&self, now: Timestamp) -> Resume {
+        let has_namesake = || self.roster.peers().any(|(_, slot)| slot.node == self.roster.slot().node);
+        match self.roster.directory() {
+            _ if !self.attached || now.since(self.roster.me().started()) < INTRODUCTION || has_namesake() => {
+                Resume::Never
+            }
+            Directory::Static => Resume::Alone,
+            _ => Resume::WithWitness,
+        }
+    }
+
+    /// Warns if a quota's current window has moved, for example to another time zone, and so has lost its usage.
+    fn note_if_moved(&mut self, quota: LongQuota, now: Timestamp) {
+        if let Some(name) = self.long_quotas.get(&quota).filter(|_| self.usage.has_moved(&quota.period_at(now))) {
+            self.notes.add(Note::WindowMoved { limit: split_name(name).0.into() });
+        }
     }
 
     /// Runs the periodic work of the usage replica, and warns once if the fleet has started without any usage.
@@ -102,10 +152,12 @@ impl Ledger {
         if self.usage.is_active()
             && let Some((quota, name)) = self.long_quotas.last_key_value()
             && !std::mem::replace(&mut self.has_checked_usage, true)
-            && self.usage.counted_since() >= Some(awake_since)
         {
-            let (unit, window) = (quota.slice().unit(), quota.slice().window_at(now));
-            self.notes.add(Note::CallersRecounted { limit: name.clone(), unit, window });
+            if self.usage.counted_since() >= Some(awake_since) {
+                let (unit, window) = (quota.slice().unit(), quota.slice().window_at(now));
+                self.notes.add(Note::CallersRecounted { limit: name.clone(), unit, window });
+            }
+            Vec::from_iter(self.long_quotas.keys().copied()).into_iter().for_each(|it| self.note_if_moved(it, now));
         }
     }
 
@@ -145,7 +197,8 @@ impl Ledger {
     pub(in crate::ledger) fn awaits_usage(&self, now: Timestamp) -> bool {
         let started = self.roster.me().started();
         let is_needed = self.usage.awake_since().is_some_and(|since| since.since(started) < STARTUP_WAIT);
-        is_needed && self.lacks_usage_share() && (now.since(started) < STARTUP_WAIT || self.usage.is_loading())
+        let patience = if self.usage.is_held_back() { INTRODUCTION + self.time.interval } else { STARTUP_WAIT };
+        is_needed && self.lacks_usage_share() && (now.since(started) < patience || self.usage.is_loading())
     }
 
     /// Returns the problem to show if this replica has been without a share of the long windows for long.

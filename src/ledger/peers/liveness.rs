@@ -112,7 +112,8 @@ impl Peers {
         // The echo is the send time of our latest frame that the peer received. It is a raw reading of our clock, which
         // may have stepped backwards, so compare it with the raw clock.
         let echo_age = time.clock.min(now).since(peer.echo);
-        now.since(peer.last_seen) < timeout && echo_age < timeout * 2
+        // A slow link delays frames, but hardly spreads them out. A crash behind one must be noticed in time too.
+        now.since(peer.last_seen) < timeout.min(min_timeout * 3 / 2) && echo_age < timeout * 2
     }
 
     /// Returns whether a frame arrived from a peer within the last twelve ticks, whether or not it receives ours.

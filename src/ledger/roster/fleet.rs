@@ -27,8 +27,8 @@ pub(crate) struct Fleet {
     /// For each address that discovery lists but that has not replied, the time until which it counts as a member of
     /// the fleet.
     unanswered: Vec<Timestamp>,
-    /// The number of replicas that this one gave up waiting for. They might not count it as a member.
-    given_up: u64,
+    /// The replicas that this one gave up waiting for. They might not count it as a member, so they rank before it.
+    given_up: Vec<ReplicaId>,
     /// In windows that start before this time, some peer might not count this replica as a member. For those, it
     /// assumes that at least one more replica ranks ahead of it when it computes its share of a caller's limit.
     ranked_from: Timestamp,
@@ -122,10 +122,10 @@ impl Fleet {
             return 0;
         }
         let mine = (rendezvous_score(self.hash, caller), self.me);
-        let before =
-            self.counted(start).filter(|peer| (rendezvous_score(peer.hash, caller), peer.id) < mine).count() as u64;
+        let ranked = self.counted(start).filter(|peer| !self.given_up.contains(&peer.id));
+        let before = ranked.filter(|peer| (rendezvous_score(peer.hash, caller), peer.id) < mine).count() as u64;
         let silent = self.unanswered.iter().filter(|gone| **gone > start).count() as u64;
-        let unsure = (silent + self.given_up).max(u64::from(start < self.ranked_from));
+        let unsure = (silent + self.given_up.len() as u64).max(u64::from(start < self.ranked_from));
         share(limit, 1 + self.counted(start).count() as u64 + silent, before + unsure)
     }
 
@@ -226,14 +226,17 @@ impl Roster {
             gone: entry.gone.unwrap_or(Timestamp::NEVER),
             contact: None,
         });
+        // A silent replica and its address are one pod. Counted twice, it would take both shares of every caller.
+        let given_up = self.given_up_ids.iter().filter_map(|id| self.address_of(*id));
+        let unknown = self.placeholders.iter().filter(|(address, _)| given_up.clone().all(|known| known != **address));
         Fleet {
             me: self.me,
             hash: hash_of(self.me).finish(),
             first,
             end,
             frozen: self.max_start.unwrap_or(Timestamp::ZERO),
-            unanswered: self.placeholders.values().map(|there| there.gone.unwrap_or(Timestamp::NEVER)).collect(),
-            given_up: self.given_up_ids.len() as u64,
+            unanswered: unknown.map(|(_, there)| there.gone.unwrap_or(Timestamp::NEVER)).collect(),
+            given_up: self.given_up_ids.clone(),
             ranked_from: self.ranked_from,
             peers: peers.collect(),
             allocates: takes,
@@ -276,7 +279,7 @@ impl Fleet {
         if !self.allocates
             || first >= self.end
             || self.unanswered.iter().any(|gone| *gone > oldest)
-            || self.given_up > 0
+            || !self.given_up.is_empty()
         {
             return None;
         }
@@ -308,7 +311,7 @@ impl Fleet {
             end,
             frozen: Timestamp::NEVER,
             unanswered: Vec::new(),
-            given_up: 0,
+            given_up: Vec::new(),
             ranked_from: Timestamp::ZERO,
             peers: peers.collect(),
             allocates: true,

@@ -61,6 +61,16 @@ impl Roster {
         listed.iter().copied().filter(|address| !known.contains(address)).collect()
     }
 
+    /// Returns the addresses behind the headless Service at which no replica was ever known or forgotten.
+    pub(in crate::ledger) fn never_seen(&self) -> Vec<SocketAddr> {
+        if self.settings.directory != Directory::Name {
+            return Vec::new();
+        }
+        let forgotten = self.placeholders.iter().filter(|(_, it)| it.gone.is_some()).map(|(address, _)| *address);
+        let known = self.members.values().map(|entry| entry.slot.addr).chain([self.slot.addr]).chain(forgotten);
+        self.listed.difference(&known.collect()).copied().collect()
+    }
+
     /// Records whether the sender of a roster message can be our sponsor, a running member through which we join before
     /// DNS lists us. Also records which replicas it reports gone. `sender` is the sender's own entry in the message.
     pub(super) fn record_sponsor(&mut self, message: &RosterMessage, sender: &Member) {

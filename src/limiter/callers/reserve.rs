@@ -264,7 +264,15 @@ impl Caller {
             }
             RejectReason::Unanswered => {
                 let retry_after = retry_after.min(RETRY);
-                Denied::Unreachable { standing, retry_after, why: Obstacle::PeersSilent }
+                let why = match &limited.accounts {
+                    Accounts::Short(_) => Obstacle::PeersSilent,
+                    Accounts::Long(quota) => self.of.inner.lock().ledger.usage_obstacle(&long::account(
+                        quota,
+                        self.id,
+                        standing.window_start,
+                    )),
+                };
+                Denied::Unreachable { standing, retry_after, why }
             }
             RejectReason::TooMany => Denied::Unreachable { standing, retry_after, why: Obstacle::TooManyCallers },
         };

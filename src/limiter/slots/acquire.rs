@@ -25,7 +25,7 @@ impl Slot {
     /// known as of the last gossip interval. Always false if the limit is enforced.
     pub fn is_over_limit(&self) -> bool {
         let (limit, key, inner) = (self.0.limit(), self.0.key(), self.0.inner());
-        let in_flight = || inner.lock().ledger.slots().figures(key..=key, inner.clock.now()).fleet_running;
+        let in_flight = || inner.lock().ledger.slots().figures(key..=key).fleet_running;
         !limit.is_enforced && in_flight() > limit.slots.into()
     }
 

@@ -13,6 +13,7 @@ pub const MAX_PARALLEL_REQUESTS: u32 = 1_000_000;
     SlotReason::Full => "too many requests are in flight",
     SlotReason::QueueFull => "too many requests are waiting for a slot",
     SlotReason::Unavailable => "this pod could not get a slot from its peers in time",
+    SlotReason::Unreachable => "the free slots are kept for pods that are not responding",
 })]
 #[non_exhaustive]
 pub struct SlotDenied {
@@ -26,13 +27,15 @@ pub struct SlotDenied {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SlotReason {
-    /// All slots are in use, or go to older requests or to unreachable replicas.
+    /// All slots are in use, or go to older requests.
     Full,
     /// 5,000 requests are waiting for this limit on this replica.
     QueueFull,
     /// A slot may be free, but this replica is starting or leaving, its peers did not reply, or the request could not
     /// wait for them.
     Unavailable,
+    /// The reachable replicas are below the limit, but unreachable ones may be using the other slots.
+    Unreachable,
 }
 
 impl SlotDenied {
@@ -40,6 +43,7 @@ impl SlotDenied {
         let reason = match rejection {
             Rejection::Full => SlotReason::Full,
             Rejection::QueueFull => SlotReason::QueueFull,
+            Rejection::Unreachable => SlotReason::Unreachable,
             Rejection::Unavailable => SlotReason::Unavailable,
         };
         Self { limit, reason }

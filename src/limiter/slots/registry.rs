@@ -35,7 +35,6 @@ pub struct SlotStatus {
 impl Limiter {
     /// Returns the state of every limit on requests in flight: those of deployments, and then the per-caller ones.
     pub fn slot_limits(&self) -> Vec<SlotStatus> {
-        let now = self.now();
         let core = self.inner.lock();
         let limits = core.slot_limits.iter().filter_map(|((is_per_caller, name), record)| {
             let limit =
@@ -43,7 +42,7 @@ impl Limiter {
             let limit = record.configured.or(limit)?;
             let key = |caller| Key { limit: LimitId::of(name).bits(), caller };
             let keys = if *is_per_caller { key(1)..=key(u64::MAX) } else { key(0)..=key(0) };
-            let figures = core.ledger.slots().figures(keys, now);
+            let figures = core.ledger.slots().figures(keys);
             Some(SlotStatus {
                 name: Arc::clone(name),
                 is_per_caller: *is_per_caller,

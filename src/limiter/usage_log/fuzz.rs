@@ -1,8 +1,7 @@
 //! Checks that the fuzzer runs on stored and received usage. They are here because the decoders are private.
 
-use std::time::Duration;
-
 use super::format::{self, Contents, Encoded};
+use super::seal::Seal;
 use crate::quota::Timestamp;
 use crate::usage::{Message, PeerView, Record, Replica, Request, View};
 
@@ -29,7 +28,7 @@ pub(super) fn restored(bytes: &[u8]) -> Vec<Record> {
 /// Starts a replica with these peers.
 fn start(mut replica: Replica, peers: Vec<PeerView>) -> Replica {
     replica.wake(NOW);
-    let view = View { peers, is_complete: true, is_retired: false, is_suspended: false, round_trip: Duration::ZERO };
+    let view = View { peers, is_complete: true, ..View::default() };
     replica.set_view(view, NOW);
     replica
 }
@@ -44,12 +43,15 @@ fn exercise(replica: &mut Replica) {
     while replica.poll_transmit().is_some() {}
 }
 
-/// Reads the bytes as a `usage.log`. A pod must work with its rows, a rewrite must keep them, and later appends must be
-/// readable.
+/// Reads the bytes as a `usage.seal` and as a `usage.log`. A pod must work with its rows, a rewrite must keep them, and
+/// later appends must be readable.
 ///
 /// # Panics
 /// If one of these properties does not hold.
 pub fn usage_log(bytes: &[u8]) {
+    let share = Seal::decode(bytes).map_or_else(|| bytes.to_vec(), |seal| seal.share);
+    Replica::new(1, NOW).restore_share(&share);
+
     let (records, contents) = read(bytes);
     let rows = restored(bytes);
     assert_eq!(restored(&Encoded::new(&rows).at(0)), rows);
@@ -70,7 +72,7 @@ pub fn usage_log(bytes: &[u8]) {
 /// If one of these properties does not hold.
 pub fn usage_message(mut bytes: &[u8]) {
     let mut replica = Replica::new(1, NOW);
-    replica.attach(1);
+    replica.attach(1, 0);
     let mut replica = start(replica, vec![PeerView { id: 2, is_leaving: false, is_reachable: true }]);
     while let Some((length, rest)) = bytes.split_first() {
         let encoded;

@@ -14,7 +14,7 @@ const STALLED_AFTER: Duration = Duration::from_secs(5);
 pub struct UsageLogStatus {
     /// The size of the file, or 0 while there is nothing to store.
     pub bytes: u64,
-    /// The number of damaged blocks that were skipped at startup.
+    /// The number of blocks that were damaged at startup, or missing from the end.
     pub damaged_blocks: u64,
     /// Set while usage is not being saved, with the cause and the action.
     pub failing: Option<String>,
@@ -46,8 +46,8 @@ impl Health {
             tracing::warn!(
                 event = "usage_log_damaged",
                 damaged_blocks,
-                "{} is damaged. The intact records were restored, and peers supply the rest if they have it. \
-                 Otherwise some callers can use part of their limits again. Check the disk",
+                "{} is damaged or truncated. The intact records were restored, and peers supply the rest if they have \
+                 it. Otherwise some callers can use part of their limits again. Check the disk",
                 path.display()
             );
         }

@@ -8,7 +8,9 @@ mod file;
 mod format;
 pub(crate) mod fuzz;
 mod health;
+mod retention;
 mod rows;
+mod seal;
 #[cfg(test)]
 mod tests;
 mod writer;
@@ -17,10 +19,13 @@ use std::fs::{self, File};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::task::Wake;
+use std::time::Instant;
 
 use self::file::{LogFile, NAME, NEW_NAME};
 use self::health::Health;
 pub use self::health::UsageLogStatus;
+use self::retention::TrustedTime;
+use self::seal::Seal;
 use self::writer::lock;
 pub(super) use self::writer::{Rows, Writer};
 use crate::quota::Timestamp;
@@ -48,7 +53,21 @@ impl UsageLog {
         // The process may change its working directory later.
         let folder = std::path::absolute(folder).unwrap_or_else(|_| folder.to_owned());
         let path = folder.join(NAME);
-        let read = file::read(&folder, |record| usage.restore(record, now));
+        let (seal, found) = (Seal::read(&folder), fs::metadata(&path).ok());
+        let intact = seal.as_ref().zip(found.as_ref()).filter(|(seal, log)| seal.matches(log));
+        usage.restore_share(intact.map_or(&[], |(seal, _)| &seal.share));
+        let mut latest_start = None;
+        let read = file::read(&folder, |record| {
+            latest_start = latest_start.max(Some(record.key.period.start));
+            usage.restore(record, now);
+        });
+        if !matches!(read, Ok(Some(format::Contents { damaged_blocks: 0, newer_version: None, .. }))) {
+            usage.restore_share(&[]);
+        }
+        // An earlier release may have written to the log since it was sealed.
+        let sealed_at = seal.as_ref().map(|seal| seal.time);
+        let last_run = if intact.is_some() { sealed_at } else { sealed_at.max(latest_start) };
+        let missing = seal.zip(found).map_or(0, |(seal, log)| seal.log_bytes.saturating_sub(log.len()));
         let has_file = matches!(read, Ok(Some(_)));
         let (file, health) = match read.map(Option::unwrap_or_default) {
             Err(error) => {
@@ -63,10 +82,12 @@ impl UsageLog {
                 // The previous process may have been killed during a rewrite.
                 let _ = fs::remove_file(folder.join(NEW_NAME));
                 usage.enable_log();
-                (Some(LogFile::after(contents)), Health::new(&path, contents.end, contents.damaged_blocks))
+                let damaged_blocks = contents.damaged_blocks + missing.div_ceil(format::BLOCK_BYTES as u64);
+                (Some(LogFile::after(contents)), Health::new(&path, contents.end, damaged_blocks))
             }
         };
-        let writer = Arc::new(Writer::new(folder, file, health, rows));
+        let sealed = (usage.stored_share().to_vec(), TrustedTime::new(last_run.unwrap_or(now), now, Instant::now()));
+        let writer = Arc::new(Writer::new(folder, file, health, rows, sealed));
         if has_file {
             // It may need a rewrite even if no row changes.
             writer.wake_by_ref();

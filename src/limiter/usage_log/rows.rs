@@ -6,15 +6,20 @@ use std::sync::{Arc, Mutex, Weak};
 use std::task::Waker;
 
 use super::health::UsageLogStatus;
-use super::writer::{Rows, lock};
+use super::writer::{Batch, Rows, lock};
 use crate::limiter::shared::{Core, Limiter};
+use crate::quota::Timestamp;
 use crate::usage::{Record, Replica};
 
 impl Core {
     /// Returns the writer's waker if a request has changed a row, or if this is the first usage to store.
     pub(in crate::limiter) fn usage_log_waker(&self) -> Option<Waker> {
         let (writer, usage) = (self.usage_log.as_ref()?, self.ledger.usage());
-        let is_due = if writer.is_started() { usage.has_urgent_records() } else { usage.accounts() > 0 };
+        let is_due = if writer.is_started() {
+            usage.has_urgent_records()
+        } else {
+            usage.accounts() > 0 || !usage.stored_share().is_empty()
+        };
         if is_due && usage.has_barriers() {
             writer.is_awaited.store(true, Ordering::Relaxed);
         }
@@ -41,16 +46,18 @@ fn with_core<R>(core: &Weak<Mutex<Core>>, act: impl FnOnce(&mut Core) -> R) -> O
 }
 
 impl Rows for Weak<Mutex<Core>> {
-    fn write_changed(&self, max: usize, write: &mut dyn FnMut(&[Record])) -> bool {
-        let take = |usage: &mut Replica| usage.has_records().then(|| (usage.take_records(max), usage.has_records()));
-        let Some(((records, batch), has_more)) = with_core(self, |core| take(core.ledger.usage_mut())).flatten() else {
+    fn write_changed(&self, max: usize, write: &mut dyn FnMut(Batch)) -> bool {
+        let take = |usage: &mut Replica| {
+            let (records, number) = usage.has_records().then(|| usage.take_records(max))?;
+            let batch = Batch { records, share: usage.stored_share().to_vec(), time: usage.log_time() };
+            Some((batch, number, usage.has_records()))
+        };
+        let Some((batch, number, has_more)) = with_core(self, |core| take(core.ledger.usage_mut())).flatten() else {
             return false;
         };
-        if !records.is_empty() {
-            write(&records);
-        }
+        write(batch);
         let released = with_core(self, |core| {
-            core.ledger.usage_mut().handle_logged(batch);
+            core.ledger.usage_mut().handle_logged(number);
             core.take_served()
         });
         released.into_iter().flatten().for_each(Waker::wake);
@@ -69,6 +76,10 @@ impl Rows for Weak<Mutex<Core>> {
     }
 
     fn count(&self) -> u64 {
-        with_core(self, |core| core.ledger.usage().rows() as u64).unwrap_or(u64::MAX)
+        with_core(self, |core| core.ledger.usage().needed_records() as u64).unwrap_or(u64::MAX)
+    }
+
+    fn time(&self) -> Timestamp {
+        with_core(self, |core| core.ledger.usage().log_time()).unwrap_or(Timestamp::NEVER)
     }
 }

@@ -12,6 +12,8 @@ use proptest::prelude::*;
 use super::file::{self, LogFile, NAME, NEW_NAME};
 use super::format::{self, BLOCK_BYTES, Contents, Encoded};
 use super::health::Health;
+use super::retention::TrustedTime;
+use super::writer::Batch;
 use super::writer::{Rows, Writer};
 use crate::quota::Timestamp;
 use crate::usage::{AccountKey, Period, Record};
@@ -153,13 +155,13 @@ impl Table {
 }
 
 impl Rows for Arc<Table> {
-    fn write_changed(&self, max: usize, write: &mut dyn FnMut(&[Record])) -> bool {
+    fn write_changed(&self, max: usize, write: &mut dyn FnMut(Batch)) -> bool {
         let mut changed = self.changed.lock().unwrap();
         let count = max.min(changed.len());
         let taken: Vec<Record> = changed.drain(..count).collect();
         drop(changed);
         if count > 0 {
-            write(&taken);
+            write(Batch { records: taken, ..Batch::default() });
         }
         count == max
     }
@@ -170,6 +172,10 @@ impl Rows for Arc<Table> {
         let pause = self.pause.lock().unwrap().take();
         pause.iter().for_each(|pause| (0..2).for_each(|_| pause.send(()).unwrap()));
         Ok(())
+    }
+
+    fn time(&self) -> Timestamp {
+        Timestamp::ZERO
     }
 
     fn count(&self) -> u64 {
@@ -189,7 +195,9 @@ impl Running {
         let folder = std::env::temp_dir().join(format!("quotum-usage-log-{}-{name}", std::process::id()));
         fs::create_dir_all(&folder).unwrap();
         let (table, health) = (Arc::<Table>::default(), Health::new(Path::new(NAME), 0, 0));
-        let writer = Arc::new(Writer::new(folder.clone(), Some(LogFile::default()), health, Box::new(table.clone())));
+        let sealed = (Vec::new(), TrustedTime::new(Timestamp::ZERO, Timestamp::ZERO, Instant::now()));
+        let writer =
+            Arc::new(Writer::new(folder.clone(), Some(LogFile::default()), health, Box::new(table.clone()), sealed));
         writer.clone().wake();
         Self { folder, table, writer }
     }

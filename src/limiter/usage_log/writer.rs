@@ -18,6 +18,9 @@ use std::time::{Duration, Instant};
 use super::file::{self, LogFile, NAME, NEW_NAME};
 use super::format::Encoded;
 use super::health::{Health, Role, UsageLogStatus};
+use super::retention::{self, TrustedTime};
+use super::seal::Seal;
+use crate::quota::Timestamp;
 use crate::usage::Record;
 
 /// How often rows that peers have changed are appended.
@@ -40,17 +43,28 @@ const PIECE: usize = 512;
 /// A smaller file is not worth compacting.
 const MIN_COMPACTED_BYTES: u64 = 256 << 10;
 
+/// Changed rows, with the pod's state when they were taken.
+#[derive(Debug, Default)]
+pub(in crate::limiter) struct Batch {
+    pub(super) records: Vec<Record>,
+    pub(super) share: Vec<u8>,
+    pub(super) time: Timestamp,
+}
+
 /// The rows to store. Each method locks the limiter only briefly, and not while it runs `write`.
 pub(in crate::limiter) trait Rows: Send + Sync {
     /// Passes up to `max` changed rows to `write`, then releases the requests that wait for them. Returns whether it
     /// left some.
-    fn write_changed(&self, max: usize, write: &mut dyn FnMut(&[Record])) -> bool;
+    fn write_changed(&self, max: usize, write: &mut dyn FnMut(Batch)) -> bool;
 
     /// Passes all rows to `write` in pieces of about `max`, until it fails.
     fn write_all(&self, max: usize, write: &mut dyn FnMut(&[Record]) -> io::Result<()>) -> io::Result<()>;
 
     /// Returns the number of rows that have not expired.
     fn count(&self) -> u64;
+
+    /// Returns the time by which rows have expired.
+    fn time(&self) -> Timestamp;
 }
 
 pub(in crate::limiter) struct Writer {
@@ -71,6 +85,10 @@ struct Files {
     current: LogFile,
     /// The replacement during a rewrite, or the error that ended it.
     next: Option<io::Result<LogFile>>,
+    seal: Option<fs::File>,
+    /// The share that came with the latest batch.
+    share: Vec<u8>,
+    time: TrustedTime,
 }
 
 #[derive(Default)]
@@ -92,6 +110,8 @@ struct SyncState {
     is_folder_synced: bool,
     /// The file had damaged blocks at startup, and has not been rewritten yet.
     is_damaged: bool,
+    /// The number of expired rows that the last rewrite has kept.
+    retained: u64,
 }
 
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -100,12 +120,18 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Writer {
     /// Creates a writer without threads. Waking it starts them. Without a `file`, it only reports `health`.
-    pub(super) fn new(folder: PathBuf, file: Option<LogFile>, health: Health, rows: Box<dyn Rows>) -> Self {
+    pub(super) fn new(
+        folder: PathBuf,
+        file: Option<LogFile>,
+        health: Health,
+        rows: Box<dyn Rows>,
+        (share, time): (Vec<u8>, TrustedTime),
+    ) -> Self {
         Self {
             folder,
             rows,
             control: Mutex::new(Control { health, is_closed: file.is_none(), ..Control::default() }),
-            files: Mutex::new(Files { current: file.unwrap_or_default(), next: None }),
+            files: Mutex::new(Files { current: file.unwrap_or_default(), next: None, seal: None, share, time }),
             has_rows: Condvar::new(),
             progress: Condvar::new(),
             is_started: AtomicBool::new(false),
@@ -220,21 +246,35 @@ impl Writer {
             control.health.log_change();
             let requested = control.requested;
             drop(control);
-            while self.rows.write_changed(PIECE, &mut |records| self.append(records)) {}
+            while self.rows.write_changed(PIECE, &mut |batch| self.append(batch)) {}
             if std::mem::replace(&mut lock(&self.control).appended, requested) < requested {
                 self.progress.notify_all();
             }
         }
     }
 
-    fn append(&self, records: &[Record]) {
-        let encoded = Encoded::new(records);
+    fn append(&self, Batch { records, share, time }: Batch) {
+        let encoded = Encoded::new(&records);
         let mut files = lock(&self.files);
         match self.on_disk(Role::Append, || files.current.append(&self.folder.join(NAME), &encoded)) {
             Ok(()) => lock(&self.control).health.bytes = files.current.bytes,
             Err(error) => self.fail(&error),
         }
+        files.share = share;
+        self.seal(Role::Append, &mut files, time);
         self.append_to_next(Role::Append, &mut files, &encoded);
+    }
+
+    /// Records the log's state after a write. A failure costs only the share at the next start.
+    fn seal(&self, role: Role, files: &mut Files, wall: Timestamp) {
+        let time = files.time.advance(wall, Instant::now());
+        let log = files.current.file.as_ref().filter(|_| !lock(&self.control).health.has_failed());
+        let _ = self.on_disk(role, || {
+            let found = log.map_or_else(|| Err(io::ErrorKind::NotFound.into()), |log| log.metadata());
+            let written =
+                found.and_then(|log| Seal::new(&log, time, &files.share).write(&self.folder, &mut files.seal));
+            written.inspect_err(|_| Seal::remove(&self.folder, &mut files.seal))
+        });
     }
 
     fn append_to_next(&self, role: Role, files: &mut Files, encoded: &Encoded) {
@@ -247,7 +287,7 @@ impl Writer {
 
     fn keep_syncing(&self) {
         let is_damaged = self.status().damaged_blocks > 0;
-        let mut state = SyncState { synced_at: Instant::now(), is_folder_synced: false, is_damaged };
+        let mut state = SyncState { synced_at: Instant::now(), is_folder_synced: false, is_damaged, retained: 0 };
         let (mut retry_at, mut retry_delay) = (Instant::now(), SYNC_EVERY);
         loop {
             let is_idle = |control: &mut Control| !control.is_closed && control.synced == control.appended;
@@ -263,7 +303,9 @@ impl Writer {
             let has_failed = lock(&self.control).health.has_failed();
             let is_due = match is_flushing {
                 true => has_failed || state.is_damaged,
-                false => Instant::now() >= retry_at && (has_failed || state.is_damaged || self.is_mostly_obsolete()),
+                false => {
+                    Instant::now() >= retry_at && (has_failed || state.is_damaged || self.is_mostly_obsolete(&state))
+                }
             };
             if is_due {
                 match self.rewrite(&mut state) {
@@ -299,9 +341,9 @@ impl Writer {
     }
 
     /// Returns whether more than half of the file's records are older copies of a row, or have expired.
-    fn is_mostly_obsolete(&self) -> bool {
+    fn is_mostly_obsolete(&self, state: &SyncState) -> bool {
         let LogFile { bytes, records, .. } = self.files().current;
-        bytes > MIN_COMPACTED_BYTES && records > self.rows.count().saturating_mul(2)
+        bytes > MIN_COMPACTED_BYTES && records > self.rows.count().saturating_add(state.retained).saturating_mul(2)
     }
 
     fn sync(&self, state: &mut SyncState) {
@@ -330,6 +372,7 @@ impl Writer {
         let replaced = self.write_replacement(state).and_then(|()| {
             self.on_disk(Role::Sync, || fs::rename(&new_path, self.folder.join(NAME))) // Both files still get appends.
         });
+        let wall = self.rows.time();
         let mut files = self.files();
         let next = files.next.take().unwrap_or_else(|| Err(io::ErrorKind::NotFound.into()));
         match replaced.and(next) {
@@ -340,7 +383,9 @@ impl Writer {
                 control.health.recover();
                 control.health.log_change();
                 let old = std::mem::replace(&mut files.current, next);
-                drop((control, files));
+                drop(control);
+                self.seal(Role::Sync, &mut files, wall);
+                drop(files);
                 // Closing the old file frees its blocks, which can be slow.
                 drop(old);
                 self.on_disk(Role::Sync, || file::sync_folder(&self.folder))
@@ -360,13 +405,20 @@ impl Writer {
         let file = next.file.clone();
         self.files().next = Some(Ok(next));
         let check = |files: &mut Files| files.next.take_if(|next| next.is_err()).transpose().map(drop);
-        self.rows.write_all(PIECE, &mut |records| {
+        let mut write = |records: &[Record]| {
             self.sync_during_rewrite(state);
             let encoded = Encoded::new(records);
             let mut files = self.files();
             self.append_to_next(Role::Sync, &mut files, &encoded);
             check(&mut files)
-        })?;
+        };
+        self.rows.write_all(PIECE, &mut write)?;
+        let wall = self.rows.time();
+        let trusted = self.files().time.advance(wall, Instant::now());
+        // The old file may be unreadable, and the reason for this rewrite.
+        let retained = retention::retained(&self.folder, trusted, wall).unwrap_or_default();
+        retained.chunks(PIECE).try_for_each(write)?;
+        state.retained = retained.len() as u64;
         self.on_disk(Role::Sync, || file.iter().try_for_each(|file| file.sync_data()))?;
         check(&mut self.files())
     }

@@ -1,6 +1,7 @@
 //! Tests of the protocol, on replicas that are connected by an in-memory network.
 
 mod model;
+mod outages;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -92,8 +93,12 @@ impl Fleet {
             self.now = self.now.plus(TICK);
             for me in 0..self.replicas.len() {
                 let peers = (0..self.replicas.len()).filter(|other| *other != me);
-                let peers =
-                    peers.map(|it| PeerView { id: it as Id, has_share: true, is_reachable: !self.is_cut(me, it) });
+                let peers = peers.map(|it| PeerView {
+                    id: it as Id,
+                    has_share: true,
+                    is_retired: false,
+                    is_reachable: !self.is_cut(me, it),
+                });
                 let view = View { peers: peers.collect(), is_discovered: true, has_share: true, ..View::default() };
                 self.replicas[me].set_view(&view, self.now);
                 self.replicas[me].handle_tick(self.now);
@@ -259,23 +264,39 @@ fn dead_replica_costs_its_slots_for_five_seconds_and_then_its_share() {
     fleet.run(3);
     assert_eq!(fleet.fill(1, 9), 6);
     // Had it only been cut off, it would report what it runs beyond its share.
-    assert_eq!(fleet.replicas[0].figures(DEPLOYMENT..=DEPLOYMENT, fleet.now).uncovered, 6);
+    assert_eq!(fleet.replicas[0].figures(DEPLOYMENT..=DEPLOYMENT).uncovered, 6);
     (0..6).for_each(|_| fleet.release(0, DEPLOYMENT));
     assert_eq!(fleet.fill(0, 9), 0);
 }
 
 #[test]
-fn dead_replica_does_not_block_a_single_slot_for_long() {
+fn only_the_majority_gets_a_single_slot() {
     for dead in 0..3 {
         let (mut fleet, other) = (Fleet::new(3, 1), (dead + 1) % 3);
         fleet.isolate(dead);
-        let mut is_free = |_: &usize| {
+        for _ in 0..10 {
             fleet.run(80);
-            fleet.fill(other, 1) == 1 && (fleet.release(other, DEPLOYMENT), true).1
-        };
-        let free = (0..60).filter(&mut is_free).count();
-        assert!((30..=50).contains(&free), "{free} of 60 turns");
+            assert_eq!(fleet.probe(dead, ALICE, 1), Some(Err(Rejection::Unreachable)));
+            assert_eq!([0, 1].map(|_| fleet.probe(other, ALICE, 1)), [Some(Ok(())), Some(Err(Rejection::Full))]);
+            fleet.release(other, ALICE);
+        }
     }
+}
+
+#[test]
+fn request_is_not_rejected_because_a_newer_one_has_started() {
+    let mut fleet = Fleet::new(4, 1);
+    assert_eq!(fleet.probe(0, ALICE, 2), Some(Ok(())));
+    fleet.acquire(2, ALICE, 2, NO_QUEUE);
+    [(2, 0), (0, 2), (2, 1), (2, 3)].into_iter().for_each(|(from, to)| fleet.deliver_link(from, to));
+    // The first client moves to replica 1. Replica 2 learns of its new request before it learns of the release.
+    fleet.release(0, ALICE);
+    fleet.acquire(1, ALICE, 2, NO_QUEUE);
+    [(1, 0), (0, 1), (1, 2), (2, 1), (1, 3), (3, 1)].into_iter().for_each(|(from, to)| fleet.deliver_link(from, to));
+    fleet.replicas[1].handle_tick(fleet.now);
+    [1, 3].into_iter().for_each(|from| fleet.deliver_link(from, 2));
+    fleet.deliver();
+    assert_eq!(fleet.started().len(), 2);
 }
 
 #[test]
@@ -294,7 +315,7 @@ fn queue_is_bounded_and_reaches_a_new_replica() {
     assert_eq!(fleet.acquire(0, DEPLOYMENT, 1, LONG), Outcome::Decided(Err(Rejection::QueueFull)));
     fleet.add(1);
     fleet.run(2);
-    assert_eq!((queued, fleet.replicas[2].figures(DEPLOYMENT..=DEPLOYMENT, fleet.now).fleet_waiting), (5_000, 5_000));
+    assert_eq!((queued, fleet.replicas[2].figures(DEPLOYMENT..=DEPLOYMENT).fleet_waiting), (5_000, 5_000));
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Exhaustive check of all orders in which requests arrive, end and are cancelled, and messages are delivered.
 //!
-//! Each link delivers in order and once, as `stream.rs` ensures. The simulator covers lost and reordered datagrams.
+//! Each link delivers in order and once, as `stream.rs` ensures. `outages.rs` checks three and four replicas.
 
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -107,12 +107,6 @@ fn check(replicas: usize) -> usize {
 #[test]
 fn rule_holds_for_two_replicas() {
     assert!(check(2) > 100);
-}
-
-#[test]
-#[ignore = "too slow for a debug build"]
-fn rule_holds_in_long_runs() {
-    assert!(check(3) > 500_000);
 }
 
 #[test]

@@ -31,10 +31,24 @@ impl Replica {
         self.table.count(period)
     }
 
+    /// Returns whether a window is unused, while its limit has usage in an overlapping one of about the same length.
+    pub(crate) fn has_moved(&self, period: &Period) -> bool {
+        let length = |period: &Period| period.end.since(period.start);
+        let is_similar = |other: &Period| {
+            (other.limit, other.unit) == (period.limit, period.unit)
+                && other.start.max(period.start) < other.end.min(period.end)
+                && length(other).abs_diff(length(period)) <= length(period) / 8
+        };
+        self.callers(period) == 0 && self.table.periods().any(is_similar)
+    }
+
     /// Reserves from this pod's share, or else borrows from peers. A request that may not wait is rejected in that
     /// case, and the loan is kept for its retry.
     pub(crate) fn reserve(&mut self, Request { key, limit, cost, may_wait }: Request, now: Timestamp) -> Outcome {
         self.advance(now);
+        if self.is_expired(&key) {
+            return Outcome::Denied(Rejection::Unavailable);
+        }
         if !self.has_room(&key) {
             return Outcome::Denied(Rejection::TooMany);
         }
@@ -91,8 +105,13 @@ impl Replica {
     pub(super) fn refund_unused(&mut self, key: AccountKey, limit: u64, unused: u64) {
         // In a partition, a refund that raised everybody's share would be partly lost to the other side.
         let keeps = !self.members.is_healthy && !self.members.view.is_retired;
+        let passes_on = self.heir_of_credit().is_some();
         self.write(key, |rows, own, writer| {
-            let refund = if keeps { own.pending(rows, writer).min(unused) } else { unused };
+            let refund = match () {
+                () if passes_on => 0,
+                () if keeps => (own.pending(rows, writer) - own.inherited).min(unused),
+                () => unused,
+            };
             own.refund(rows, writer, refund);
             own.credit = own.credit.saturating_add(unused - refund);
         });
@@ -136,13 +155,13 @@ impl Replica {
     pub(crate) fn figures(&self, key: &AccountKey, limit: u64, now: Timestamp) -> Figures {
         let place = self.members.spending_place(key);
         let (left, available) = self.read(key, |rows, own| (own.left(rows, limit), own.available(rows, place, limit)));
-        let members = 1 + self.members.others().count() as u64;
+        let members = place.rank.map_or(1 + self.members.others().count() as u64, |(members, _)| members);
         let unreachable = self.members.others().filter(|peer| !peer.is_reachable).count() as u64;
         let in_flight = self.open.get(key).map_or(0, |open| {
             open.in_flight
                 .saturating_add(open.survey.get(self.clock.steady_at(now)).map_or(0, |totals| totals.in_flight))
         });
-        let unreachable = (clamp(left) / members * unreachable).min(clamp(left) - available);
+        let unreachable = (clamp(left) / members).saturating_mul(unreachable).min(clamp(left) - available);
         Figures { used: clamp(i128::from(limit) - left), available, unreachable, in_flight }
     }
 

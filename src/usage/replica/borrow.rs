@@ -4,6 +4,7 @@
 //! without charging its row, and refunds there what it does not need. So borrowing also works in a partition.
 
 use super::{Replica, Urgency};
+use crate::quota::EPSILON;
 use crate::usage::key::{AccountKey, PodId};
 use crate::usage::loans::Lent;
 use crate::usage::message::{Message, Reply};
@@ -92,7 +93,7 @@ impl Replica {
         if !self.members.peers.is_empty() {
             self.open.entry(key).or_default().survey.set(round.totals, self.now);
         }
-        let is_dry = round.want > 0 && !round.has_loan && self.members.is_held_back();
+        let is_dry = round.want > 0 && !round.has_loan && self.is_held_back();
         waiters.retain(|waiter| {
             let fits = !waiter.is_refund() && i128::from(waiter.cost) <= self.left(&key, waiter.limit);
             if !fits || is_dry {
@@ -167,7 +168,9 @@ impl Replica {
             return;
         }
         let yields = key.position_of(to) < key.position_of(self.members.me);
-        let may_lend = (yields || !self.open.get(&key).is_some_and(Open::is_borrowing)) && !self.is_expired(&key);
+        // A peer whose clock is ahead must not open a later window.
+        let is_current = key.period.start <= self.clock.wall.plus(2 * EPSILON) && !self.is_expired(&key);
+        let may_lend = is_current && (yields || !self.open.get(&key).is_some_and(Open::is_borrowing));
         let amount = if may_lend { want.min(self.available(&key, limit)) } else { 0 };
         let number = self.next_id();
         if amount > 0
@@ -197,7 +200,7 @@ impl Replica {
         let open = self.open.get(&key);
         let is_joining = !self.members.is_active() && !self.members.view.is_retired && !self.members.is_held_back();
         let ranks_first = key.position_of(self.members.me) < key.position_of(to);
-        let is_busy = is_joining || (ranks_first && open.is_some_and(Open::is_borrowing));
+        let is_busy = is_joining || self.is_passing_share() || (ranks_first && open.is_some_and(Open::is_borrowing));
         let (credit, in_flight) = open.map_or((0, 0), |open| (open.own.credit, open.in_flight));
         let lent = self.members.peers.values().flat_map(|peer| &peer.loans.lent);
         let in_transit = lent.filter(|(other, lent)| lent.key == key && **other != number).map(|(_, lent)| lent.amount);
@@ -226,6 +229,12 @@ impl Replica {
         self.service(key);
     }
 
+    /// Returns the peer that gets this pod's credit, if it is leaving during a partition.
+    pub(super) fn heir_of_credit(&self) -> Option<PodId> {
+        let has_pulled = |id: &PodId| self.members.peers.get(id).is_some_and(|peer| peer.loans.latest_pull > 0);
+        (self.members.view.is_retired && self.members.is_stalled()).then(|| self.backup())?.filter(has_pulled)
+    }
+
     /// Refunds the credit that nothing waits for. In a partition it is kept, because a refund would be partly lost to
     /// the other side.
     pub(super) fn return_credit(&mut self, key: AccountKey) {
@@ -233,7 +242,14 @@ impl Replica {
         let Some(open) = self.open.get(&key).filter(|open| open.waiters.is_empty()) else { return };
         let kept = open.kept.get(self.now).filter(|_| !is_retired).unwrap_or(0);
         let spare = open.own.credit.saturating_sub(kept);
-        if spare > 0 && (self.members.is_healthy || is_retired) {
+        if let Some(to) = self.heir_of_credit().filter(|_| spare > 0) {
+            let number = self.next_id();
+            let Some(loans) = self.members.peers.get_mut(&to).map(|peer| &mut peer.loans) else { return };
+            let ask = loans.latest_pull;
+            loans.lent.insert(number, Lent { ask, key, amount: spare });
+            self.open.entry(key).or_default().own.credit -= spare;
+            self.send_reply(to, number, (ask, key));
+        } else if spare > 0 && (self.members.is_healthy || is_retired) {
             self.write(key, |rows, own, writer| {
                 own.credit -= spare;
                 own.refund(rows, writer, spare);

@@ -3,9 +3,10 @@
 use super::Replica;
 use crate::quota::Timestamp;
 use crate::usage::key::{AccountKey, Period, PodId, Record, Writer};
-use crate::usage::members::{Members, NO_WRITER, Peer, View};
+use crate::usage::members::{Members, NO_WRITER, Peer};
 use crate::usage::message::{Message, Next, Status};
 use crate::usage::rule::Rows;
+use crate::usage::view::View;
 
 /// The number of pull requests without a reply, over all peers. Their replies fit in the socket's buffer.
 const MAX_PULLS: usize = 16;
@@ -14,7 +15,8 @@ const MAX_PULLS: usize = 16;
 ///
 /// The row of `NO_WRITER` has `u64::MAX` minus the time since which the fleet has counted, so the earliest time wins a
 /// merge. The row of any other writer has two flags: `refunded` once a pod has left this id in order, and `charged` once
-/// one has died with it. An id may be reused only if it has just the first.
+/// one has died with it. An id may be reused only if it has just the first. A share that was passed on has a row like a
+/// dead pod's, under a hash of its former holder.
 pub(super) const FLEET: AccountKey = AccountKey {
     caller: [0, 0],
     period: Period { limit: 0, unit: u8::MAX, start: Timestamp::ZERO, end: Timestamp::NEVER },
@@ -50,6 +52,16 @@ impl Replica {
         self.members.is_active()
     }
 
+    /// Returns whether all members agree.
+    pub(crate) const fn is_healthy(&self) -> bool {
+        self.members.is_healthy
+    }
+
+    /// Returns whether new shares have to wait for an unreachable pod.
+    pub(crate) fn is_held_back(&self) -> bool {
+        self.members.is_held_back() && !self.is_passing_share()
+    }
+
     /// Returns whether this pod has no share yet, and is fetching rows from a reachable peer.
     pub(crate) fn is_loading(&self) -> bool {
         !self.is_active() && self.members.others().any(|peer| peer.is_reachable && peer.pull.is_under_way())
@@ -68,13 +80,15 @@ impl Replica {
         };
         let mut reachable = self.members.peers.values().filter(|peer| peer.is_reachable).peekable();
         let has_no_loans = || self.open.values().all(|open| open.own.credit == 0 && open.waiters.is_empty());
-        let is_idle = self.changed.is_empty() && self.parked.is_empty();
+        let is_idle = self.changed.is_empty() && self.parked.is_empty() && !self.members.is_handing_over();
         reachable.peek().is_none() || (is_idle && reachable.all(has_all) && has_no_loans())
     }
 
     /// Turns a standalone pod into one that has yet to join a fleet. What it has counted stays counted.
-    pub(crate) fn attach(&mut self, me: PodId) {
+    pub(crate) fn attach(&mut self, me: PodId, node: u64) {
         self.forget_pending(self.members.writer());
+        self.node = Some(node);
+        self.claim.take_if(|claim| claim.node != node);
         self.members = Members::new(me);
     }
 
@@ -98,16 +112,12 @@ impl Replica {
         for writer in self.members.writers_of_departed(&view, self.table.writers()) {
             self.merge_record(Record { key: FLEET, writer, charged: 0, refunded: 1 });
         }
-        if self.members.apply(view, self.stream.copied, self.last_id + 1) {
-            let writer = self.members.writer();
-            let has_pending = |key: &&AccountKey| self.read(key, |rows, own| own.pending(rows, writer) > 0);
-            self.unsettled = self.open.keys().filter(has_pending).copied().collect();
-            self.parked.extend(&self.unsettled);
-        }
+        self.members.apply(view, self.stream.copied, self.last_id + 1);
         self.review(has_changed);
     }
 
     pub(super) fn receive_status(&mut self, from: PodId, status: Status) {
+        self.note_passed_on(status.succession.unwrap_or_default().predecessor);
         if self.members.receive(from, status) {
             let rows = self.members.peers.get_mut(&from).map(|peer| std::mem::take(&mut peer.unproposed));
             self.count_fully(rows.into_iter().flatten());
@@ -118,13 +128,13 @@ impl Replica {
     pub(super) fn receive_page(&mut self, from: PodId, id: u64, next: Next, records: &[Record]) {
         records.iter().for_each(|record| self.merge_record(*record));
         let Some(peer) = self.members.peers.get_mut(&from) else { return };
-        peer.pull.receive(id, next, records.last());
+        peer.pull.receive(id, next, records.last().map(|last| (last.key, last.writer)));
         if peer.pull.is_done() { self.review(false) } else { self.send_pulls() }
     }
 
     /// Tells the peers if this pod's pending usage has come to fit its share.
     pub(super) fn announce_settled(&mut self) {
-        if self.unsettled.is_empty() != self.members.is_settled() {
+        if self.unsettled.is_empty() && self.members.is_settling() {
             self.review(false);
         }
     }
@@ -133,6 +143,7 @@ impl Replica {
     pub(super) fn resend_to_members(&mut self) {
         let (timeout, now) = (self.retry_delay(), self.now);
         self.members.peers.values_mut().for_each(|peer| peer.pull.expire(timeout, now));
+        self.transfers.values_mut().for_each(|transfer| transfer.pull.expire(timeout, now));
         self.announce_settled();
         self.send_statuses(true);
         self.send_pulls();
@@ -144,7 +155,7 @@ impl Replica {
     }
 
     /// Takes the next steps after anything about the members has changed.
-    fn review(&mut self, has_view_changed: bool) {
+    pub(super) fn review(&mut self, has_view_changed: bool) {
         let summary = |members: &Members| (members.is_active(), members.is_healthy, members.others().count());
         let (before, version) = (summary(&self.members), self.members.view_version());
         let rows = self.members.remove_gone();
@@ -153,9 +164,7 @@ impl Replica {
             self.forget_pending(self.members.writer());
             self.members.drop_writer();
         }
-        let flags = self.table.get(&FLEET).into_iter().flat_map(Rows::iter);
-        let reusable = flags.filter(|row| row.charged == 0).map(|row| row.writer);
-        self.members.review(self.unsettled.is_empty(), reusable);
+        self.review_share();
         if version != self.members.view_version() {
             for key in std::mem::take(&mut self.proposals).into_values() {
                 self.withdraw(key);
@@ -175,6 +184,32 @@ impl Replica {
         }
     }
 
+    /// Inherits, reduces or takes a share when that is due.
+    fn review_share(&mut self) {
+        if self.clock.wall < self.swept_at && self.members.view.is_retired {
+            self.members.share = None; // The pending usage of the deleted accounts cannot be passed on.
+        }
+        self.review_transfers();
+        let was_healthy = self.members.is_healthy;
+        if self.members.review(self.claim.as_ref().map(|claim| &claim.share)) {
+            let writer = self.members.writer();
+            let has_pending = |key: &&AccountKey| self.read(key, |rows, own| own.pending(rows, writer) > 0);
+            self.unsettled = self.open.keys().filter(has_pending).copied().collect();
+            self.parked.extend(&self.unsettled);
+        }
+        if self.members.is_healthy && !was_healthy {
+            self.open.values_mut().for_each(|open| open.own.frozen = None);
+        }
+        self.claim.take_if(|_| self.members.is_healthy && self.node.is_some());
+        if self.claim.is_none() {
+            self.levels.clear();
+        }
+        let flags = self.table.get(&FLEET).into_iter().flat_map(Rows::iter);
+        let reusable = flags.filter(|row| row.charged == 0).map(|row| row.writer);
+        self.members.advance(self.unsettled.is_empty(), self.claim.as_ref().map(|claim| &claim.share), reusable);
+        self.store_share();
+    }
+
     /// Requests ranges from one peer after another, so that the later peers' ranges mostly match already.
     fn send_pulls(&mut self) {
         let reachable = self.members.peers.values().filter(|peer| peer.is_reachable);
@@ -191,6 +226,7 @@ impl Replica {
 
     fn count_fully(&mut self, rows: impl IntoIterator<Item = (AccountKey, Writer)>) {
         for (key, writer) in rows {
+            self.freeze_confirmed(key);
             self.table.edit((key, writer), false, |rows| rows.count_fully(writer));
         }
     }

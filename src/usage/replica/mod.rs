@@ -8,18 +8,21 @@ mod admit;
 mod backup;
 mod borrow;
 mod fleet;
+mod inherit;
 mod log;
 mod replicate;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use self::inherit::Transfer;
 use super::key::{AccountKey, PodId, Record};
 use super::members::{Members, State};
 use super::message::Message;
 use super::open::{Open, Rejection, Ticket};
 use super::pull;
 use super::rule::{Own, Row, Rows};
+use super::share::StoredShare;
 use super::stream::Stream;
 use super::table::Table;
 use crate::quota::{SteadyClock, Timestamp};
@@ -83,16 +86,23 @@ struct Barrier {
 }
 
 /// One pod's copy of all accounts, and its part in the protocol.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Replica {
     clock: SteadyClock,
     /// The steady time of `clock`, by which timeouts run.
     now: Timestamp,
-    /// The latest wall-clock time at which accounts were deleted. What had expired by then stays expired.
+    /// The latest expiry time of a deleted account. What expires by then stays expired, even if the clock steps back.
     swept_at: Timestamp,
     /// When this pod first needed the protocol. Until then it sends nothing.
     awake_since: Option<Timestamp>,
     members: Members,
+    /// A hash of the node name, once this pod is part of a fleet.
+    node: Option<u64>,
+    /// The previous process's share, while this pod may resume it, and the levels of that process's rows.
+    claim: Option<StoredShare>,
+    levels: BTreeMap<AccountKey, u64>,
+    stored_share: Vec<u8>,
+    transfers: BTreeMap<PodId, Transfer>,
     table: Table,
     max_callers: BTreeMap<u64, usize>,
     open: BTreeMap<AccountKey, Open>,
@@ -100,7 +110,7 @@ pub(crate) struct Replica {
     changed: BTreeSet<AccountKey>,
     /// The accounts with usage to propose or credit to return, which wait until the fleet is healthy.
     parked: BTreeSet<AccountKey>,
-    /// The accounts with pending usage that was checked against a share among fewer members.
+    /// The accounts with pending usage that was checked against a larger share.
     unsettled: BTreeSet<AccountKey>,
     /// The accounts with an open proposal, by its position in the stream.
     proposals: BTreeMap<u64, AccountKey>,
@@ -126,6 +136,11 @@ impl Replica {
             swept_at: Timestamp::ZERO,
             awake_since: None,
             members: Members::new(me),
+            node: None,
+            claim: None,
+            levels: BTreeMap::new(),
+            stored_share: Vec::new(),
+            transfers: BTreeMap::new(),
             table: Table::default(),
             max_callers: BTreeMap::new(),
             open: BTreeMap::new(),
@@ -161,7 +176,12 @@ impl Replica {
                 _ = self.members.peers.get_mut(&from).map(|it| it.loans.lent.remove(&number))
             }
             Message::Pull { id, range, hash } => {
-                self.outbox.push_back((from, pull::reply(&self.table, id, range, hash)))
+                self.members.peers.entry(from).and_modify(|it| it.loans.latest_pull = id.max(it.loans.latest_pull));
+                self.outbox.push_back((from, pull::reply(&self.table, id, range, hash)));
+            }
+            Message::Inherit { id, range } => self.send_balances(from, id, range),
+            Message::Balances { id, next, share, balances } => {
+                self.receive_balances(from, (id, next), share, &balances)
             }
             Message::Page { id, next, records } => self.receive_page(from, id, next, &records),
         }
@@ -236,7 +256,7 @@ impl Replica {
         if self.members.view.is_suspended { self.swept_at } else { self.swept_at.max(self.clock.wall) }
     }
 
-    fn is_expired(&self, key: &AccountKey) -> bool {
+    pub(crate) fn is_expired(&self, key: &AccountKey) -> bool {
         key.period.expires() <= self.expiry_time()
     }
 
@@ -283,9 +303,15 @@ impl Replica {
     /// Merges a copy of a row. `is_urgent` says whether a request of this pod depends on it.
     fn merge(&mut self, key: AccountKey, row: Row, is_urgent: bool) {
         if self.is_expired(&key) {
+            self.swept_at = self.swept_at.max(key.period.expires());
             return;
         }
+        if self.table.journal.is_some() && self.claim.as_ref().is_some_and(|claim| claim.writer == row.writer) {
+            // What the previous process charged after its last write is pending.
+            self.levels.entry(key).or_insert(self.table.row(&key, row.writer).charged);
+        }
         if row.writer != self.members.writer() || !self.members.is_active() {
+            self.freeze_confirmed(key);
             return self.table.edit((key, row.writer), is_urgent, |rows| rows.merge(row));
         }
         // An earlier owner of this pod's writer id has written more than this pod knew when it took the id over.
@@ -308,7 +334,7 @@ impl Replica {
         self.undo_excess_refunds(key);
         self.serve_waiters(key);
         self.return_credit(key);
-        if self.members.others().next().is_none() {
+        if self.members.is_alone() {
             // There is nobody to object.
             self.propose(key);
             self.confirm(key);
@@ -325,7 +351,8 @@ impl Replica {
             (has_more || open.own.has_proposed()) && open.proposal.is_none() && !self.members.view.is_retired;
         if self.members.is_healthy {
             self.changed.extend(needs_proposal.then_some(key));
-        } else if needs_proposal || open.own.credit > 0 {
+        } else if needs_proposal || open.own.credit > 0 || (open.own.frozen.is_some() && !self.members.view.is_retired)
+        {
             self.parked.insert(key);
         }
         let deadline = open.next_deadline(now);
@@ -333,7 +360,12 @@ impl Replica {
             open.timer.replace(at).map(|old| self.timers.remove(&(old, key)));
             self.timers.insert((at, key));
         }
-        if deadline.is_none() && pending == 0 && open.own.credit == 0 && open.in_flight == 0 {
+        if deadline.is_none()
+            && pending == 0
+            && open.own.credit == 0
+            && open.in_flight == 0
+            && open.own.frozen.is_none()
+        {
             self.close(key);
         }
     }
@@ -349,7 +381,7 @@ impl Replica {
     /// Deletes the expired accounts among the next `max`.
     fn sweep(&mut self, max: usize) {
         for key in self.table.sweep(max, self.expiry_time()) {
-            self.swept_at = self.expiry_time();
+            self.swept_at = self.swept_at.max(key.period.expires());
             self.reject_waiters(key);
             self.close(key);
             self.changed.remove(&key);

@@ -4,6 +4,7 @@
 //! costs no messages of its own.
 
 use super::{ACCOUNTS_PER_TICK, Replica, Urgency};
+use crate::usage::journal::Journal;
 use crate::usage::key::{AccountKey, PodId};
 use crate::usage::message::{Message, Span, Update};
 use crate::usage::open::Open;
@@ -97,12 +98,23 @@ impl Replica {
 
     pub(super) fn receive_updates(&mut self, from: PodId, span: Span, updates: Vec<Update>) {
         let mut objections = Vec::new();
+        let may_accept = self.members.accepts_proposals_of(from);
+        let has_proposals = updates.iter().any(|update| update.proposal.is_some());
         for Update { key, row, proposal } in updates {
             self.merge_from_writer(from, key, row, false);
             if let Some(included) = proposal {
-                objections.extend(self.objection(key, &included).map(|row| (key, row)));
+                objections.extend(self.objection(key, &included, may_accept).map(|row| (key, row)));
             }
             self.service(key);
+        }
+        if has_proposals && may_accept {
+            // A share from elsewhere would not know of this usage, and one that is resumed from this log must.
+            self.members.decline_shares();
+            self.claim = None;
+            self.table.journal.iter_mut().for_each(Journal::hurry);
+        } else if has_proposals {
+            self.members.peers.entry(from).and_modify(|peer| peer.needs_status = true);
+            self.send_statuses(false);
         }
         self.outbox.push_back((from, Message::Ack { span, is_backup: !self.members.view.is_retired, objections }));
     }
@@ -112,7 +124,7 @@ impl Replica {
     pub(super) fn merge_from_writer(&mut self, from: PodId, key: AccountKey, mut row: Row, is_urgent: bool) {
         let Some(peer) = self.members.peers.get_mut(&from) else { return };
         let is_current = peer.status.is_some_and(|status| status.writer == row.writer);
-        if !peer.is_member() || !is_current {
+        if !peer.is_staying() || !is_current {
             row.unproposed = 0;
         }
         self.merge(key, row, is_urgent);
@@ -124,13 +136,14 @@ impl Replica {
     }
 
     /// Checks a peer's proposal. Returns this pod's row if it objects.
-    fn objection(&mut self, key: AccountKey, included: &[Row]) -> Option<Row> {
+    fn objection(&mut self, key: AccountKey, included: &[Row], may_accept: bool) -> Option<Row> {
         let place = self.members.place(&key);
         for row in included.iter().filter(|row| row.writer != place.writer) {
             self.merge(key, Row { unproposed: 0, ..*row }, false);
         }
         let mine = included.iter().find(|row| row.writer == place.writer).copied();
-        if self.read(&key, |rows, own| own.accepts(rows, place, mine)) {
+        self.open.entry(key).and_modify(|open| open.own.frozen = None);
+        if may_accept && self.read(&key, |rows, own| own.accepts(rows, place, mine)) {
             return None;
         }
         if self.table.row(&key, place.writer).unproposed > 0 {
@@ -207,6 +220,9 @@ impl Replica {
         self.withdraw(key);
         self.unsettled.remove(&key);
         if let Some(open) = self.open.get_mut(&key) {
+            if let Some(journal) = self.table.journal.as_mut().filter(|_| open.own.has_proposed()) {
+                journal.add((key, self.members.writer()), false); // Its level has changed.
+            }
             open.own.confirm(self.table.row(&key, self.members.writer()));
             open.objections.clear();
         }

@@ -3,8 +3,9 @@
 use proptest::prelude::*;
 
 use super::fleet::{Fleet, account};
-use crate::usage::message::{Loan, Message, Next, Range, Reply, Span, Status, Update};
+use crate::usage::message::{Balance, Loan, Message, Next, Range, Reply, Span, Status, Succession, Update};
 use crate::usage::rule::{Row, Rows};
+use crate::usage::share::Share;
 use crate::usage::{AccountKey, Record};
 
 /// One message of each kind, built from these numbers.
@@ -15,6 +16,9 @@ fn messages([a, b, c, d]: [u64; 4], key: AccountKey) -> Vec<Message> {
     let status =
         Status { version: a, echo: b, digest: c, writer: d, is_active: true, counts_you: true, ..Status::default() };
     let loan = Some(Loan { number: b, oldest: c, amount: d });
+    let succession =
+        Some(Succession { epoch: a, successor: b, predecessor: c, would_inherit: true, ..Succession::default() });
+    let share = Some(Share::equal(1 << 64, [a.into(), 1 << 64].into(), b));
     vec![
         Message::Status(status),
         Message::Updates { span, updates: vec![update(None), update(Some(vec![Row { writer: b, ..row }]))] },
@@ -24,6 +28,14 @@ fn messages([a, b, c, d]: [u64; 4], key: AccountKey) -> Vec<Message> {
         Message::Received { number: a },
         Message::Pull { id: a, range: Range { prefix: b, depth: (c % 17) as u8, after: Some((key, d)) }, hash: d },
         Message::Page { id: a, next: Next::More, records: vec![record, record] },
+        Message::Inherit { id: a, range: Range { prefix: b, depth: (c % 17) as u8, after: Some((key, d)) } },
+        Message::Balances {
+            id: a,
+            next: Next::More,
+            share,
+            balances: vec![Balance { key, row, pending: b, max_confirmed: c }],
+        },
+        Message::Status(Status { succession, ..status }),
     ]
 }
 
@@ -56,7 +68,7 @@ proptest! {
         all in prop::collection::vec([number(), number(), number(), number()], 1..4),
     ) {
         let mut fleet = Fleet::new(2);
-        for message in all.into_iter().flat_map(|numbers| messages(numbers, account(1)).into_iter().skip(1)) {
+        for message in all.into_iter().flat_map(|numbers| messages(numbers, account(1))).filter(|it| !matches!(it, Message::Status(_))) {
             fleet.deliver((1, 0, message.encode()));
         }
         fleet.quiesce();

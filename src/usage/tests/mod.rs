@@ -1,6 +1,9 @@
 mod codec;
 mod fleet;
 mod loans;
+mod membership;
 mod model;
 mod schedules;
+mod situations;
+mod succession;
 mod writers;

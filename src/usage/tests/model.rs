@@ -1,8 +1,8 @@
 //! An exhaustive model check of the rule, with three pods.
 //!
 //! Every message that was ever sent can be delivered at any time, to any pod and any number of times, or never. The
-//! check runs the real [`Own`] and [`Rows`]. Joining and leaving are reduced to the conditions that `members.rs` waits
-//! for, and `fleet.rs` tests that code with random schedules.
+//! check runs the real [`Own`] and [`Rows`]. Joining and leaving are reduced to the conditions that `members/` waits
+//! for, and `membership.rs` checks that code.
 
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -84,7 +84,7 @@ impl Model {
         let members = LAST as u64 + u64::from(state.pods[pod].counts_last);
         // The last pod ranks first, so that a change of members moves the remainder.
         let before = (pod as u64 + u64::from(state.pods[pod].counts_last)) % members;
-        Place { writer: pod as u64, rank: (pod != LAST || state.last_has_share).then_some((members, before)) }
+        Place { writer: pod as u64, rank: (pod != LAST || state.last_has_share).then_some((members, before)), parts: 1 }
     }
 
     fn available(&self, state: &State, pod: usize) -> u64 {

@@ -2,7 +2,7 @@
 
 use super::fleet::{Fleet, Life, account};
 use crate::quota::mix;
-use crate::usage::{Rejection, Request};
+use crate::usage::{Rejection, Request, Resume};
 
 struct Random(u64);
 
@@ -82,14 +82,73 @@ fn run(seed: u64) {
     }
     fleet.run(25);
     let running = fleet.running();
+    let usage = |pod| Vec::from_iter(fleet.log(pod).into_iter().filter(|row| row.key.period == account(0).period));
     for pod in &running {
         assert!(fleet.pods[*pod].life == Life::Running && fleet.pods[*pod].replica.is_active());
-        assert_eq!(fleet.log(*pod), fleet.log(running[0]));
+        assert_eq!(usage(*pod), usage(running[0]));
         assert!(fleet.pods[*pod].replica.is_idle());
     }
     for key in [account(0), account(1)] {
         fleet.spend(&running, key, limit);
         assert!(fleet.reserved.get(&key) == Some(&limit) || !is_lossless, "{:?} of {limit}", fleet.reserved.get(&key));
+    }
+}
+
+/// Replaces and restarts pods while pod 0 is cut off for most of the time. All logs return, so the limit must hold.
+fn outage(seed: u64) {
+    let random = &mut Random(mix(seed));
+    let mut fleet = Fleet::with_disks(2 + random.below(3) as u64);
+    fleet.resume = random.pick(&[Resume::Alone, Resume::WithWitness]);
+    let (limit, loss, faults) = (random.pick(&[10, 200, 5_000]), random.pick(&[0, 5, 20]), random.pick(&[1, 3, 10]));
+    for _ in 0..2_000 {
+        let running = fleet.running();
+        let (pod, key) = (random.pick(&running), account(random.below(3) as u64));
+        let stays = fleet.pods[pod].life == Life::Running;
+        match random.below(100) {
+            0..65 if !fleet.network.is_empty() => {
+                let reach = random.pick(&[2, 2, fleet.network.len()]).min(fleet.network.len());
+                let message = fleet.network.remove(random.below(reach));
+                fleet.network.extend((random.below(20) == 0).then(|| message.clone()));
+                if random.below(100) >= loss {
+                    fleet.deliver(message);
+                }
+            }
+            65..71 => {
+                let own = fleet.pods[pod].replica.figures(&key, limit, fleet.now).available;
+                let cost = random.pick(&[own, own, own / 3, limit / 10]).max(1);
+                fleet.send(pod, Request { key, limit, cost, may_wait: true });
+            }
+            71..77 if !fleet.pods[pod].admitted.is_empty() => {
+                let request = fleet.pods[pod].admitted.remove(0);
+                fleet.settle(pod, request, random.pick(&[0, 0, request.cost / 8]));
+            }
+            77..82 => fleet.pass(random.pick(&[1, 10, 40])),
+            82..87 => fleet.tick(pod),
+            87..95 => fleet.look(pod),
+            95 => _ = fleet.quiesce(),
+            96.. if random.below(10) < faults => match random.below(9) {
+                0 if running.len() < 6 && fleet.pods.len() < 30 => _ = fleet.start_empty(),
+                1 | 2 if pod > 0 && stays && running.len() > 2 => fleet.leave(pod),
+                // A pod that leaves while cut off may be heard all the same, which the guarantee excepts.
+                3 | 4 if !stays && fleet.resume == Resume::Alone => {}
+                3 | 4 if pod > 0 && fleet.pods.len() < 30 => _ = fleet.restart(pod),
+                5 | 6 => fleet.isolate(&[0]),
+                7 => fleet.cut.retain(|(a, b)| *a != pod && *b != pod),
+                8 => fleet.cut.clear(),
+                _ => {}
+            },
+            _ => {}
+        }
+        for (key, reserved) in &fleet.reserved {
+            let available = |pod: &usize| fleet.pods[*pod].replica.figures(key, limit, fleet.now).available;
+            let available: Vec<u64> = fleet.running().iter().map(available).collect();
+            assert!(reserved + available.iter().sum::<u64>() <= limit, "{reserved} and {available:?} of {limit}");
+        }
+    }
+    fleet.cut.clear();
+    fleet.run(40);
+    for pod in fleet.running() {
+        assert!(fleet.pods[pod].replica.is_active() && fleet.pods[pod].replica.is_idle());
     }
 }
 
@@ -163,6 +222,11 @@ proptest::proptest! {
     #[test]
     fn burst_gets_exactly_the_limit(seed: u64, cost in proptest::sample::select(&[1, 7, 1_000_000][..])) {
         proptest::prop_assert_eq!(burst(seed, cost), (50 * cost, false));
+    }
+
+    #[test]
+    fn limit_holds_while_shares_are_passed_on(seed: u64) {
+        outage(seed);
     }
 
     #[test]

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use super::copies::{Copies, EVERYTHING};
+use super::copies::{Copies, EVERYTHING, MAX_DELAY};
 use crate::Micros;
 use crate::fault::Fault;
 use crate::fleet::world::World;
@@ -195,8 +195,8 @@ impl World {
         }
     }
 
-    /// Allows the loss of the loans and refunds that a pod may have held when it crashed. A request can borrow its cost
-    /// from every peer at once, and again whenever their replies are late.
+    /// Allows the loss of the loans and refunds that a pod may have held when it crashed. Its own requests can borrow
+    /// their cost from every peer at once, and others from it. They borrow again whenever replies are late.
     fn allow_losses(&mut self, replica: usize) {
         // A pod that is alone can still lose a reservation that is in its log, but was not returned yet.
         let peers = (self.by_addr.len() as u64 - 1).max(self.plan.persists_state.into());
@@ -205,7 +205,12 @@ impl World {
             let is_repeated =
                 copies.is_disturbed(attempt.replica, attempt.decided.min(self.at).saturating_sub(MAX_WAIT));
             let rounds = if is_repeated { MAX_ROUNDS } else { 1 };
-            accounts.entry(attempt.account).or_default().may_lose += attempt.cost * peers * rounds;
+            // A leaving pod may have passed on its loans. Any other gets a loan at once, unless messages are lost.
+            let lenders = match attempt.replica == replica || self.replicas[attempt.replica].leaving.is_some() {
+                true => peers,
+                false => u64::from(is_repeated || attempt.decided >= self.at.saturating_sub(MAX_DELAY)),
+            };
+            accounts.entry(attempt.account).or_default().may_lose += attempt.cost * lenders * rounds;
             if attempt.replica == replica {
                 attempt.changed = attempt.changed.min(self.at);
             }
@@ -258,7 +263,7 @@ impl World {
             .any(|it| self.budget.oracle.copies.works(replica, *it, at));
         // Groups that discovery hides from each other can each use the limit.
         let lies = self.plan.faults.iter().any(|scheduled| scheduled.fault == Fault::LyingDirectory);
-        let groups = if lies { self.plan.slots as u64 } else { 1 };
+        let groups = if lies { 2 } else { 1 };
         let oracle = &mut self.budget.oracle;
         let excused = if oracle.is_gone(replica) { cost } else { 0 };
         let attempt = &mut oracle.attempts[number];

@@ -40,6 +40,7 @@ pub(super) enum Step {
 pub(super) struct SlotLoad {
     limits: Option<(Slots, CallerSlots)>,
     waiting: BTreeMap<u64, (Call, AcquireSlot)>,
+    /// Here, `at` is when the request started.
     running: BTreeMap<u64, (Call, Slot)>,
     /// The slots that a planted bug has failed to release.
     leaked: Vec<Slot>,
@@ -150,7 +151,8 @@ impl World {
         self.line(Some(replica), || format!("slot request {number}: {result:?}"));
         match result {
             Ok(slot) => {
-                self.slot_load(replica).map(|load| load.running.insert(number, (call, slot)));
+                let started = Call { at: self.at, ..call };
+                self.slot_load(replica).map(|load| load.running.insert(number, (started, slot)));
                 self.check_start(replica, call);
                 self.slots_step_after(call.hold, Step::End(replica, number));
             }

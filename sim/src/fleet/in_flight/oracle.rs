@@ -7,6 +7,7 @@ use std::ops::Range;
 
 use crate::Micros;
 use crate::fault::{Fault, Scheduled};
+use crate::fleet::replica::Process;
 use crate::fleet::world::World;
 use crate::in_flight::{CALLERS, Call};
 use crate::scenario::{Plan, Promise};
@@ -18,8 +19,11 @@ const LONG_OUTAGE: Micros = 4_000_000;
 /// How long replicas may take to get in contact again after an outage.
 const RECOVERY: Micros = 2_000_000;
 
-/// How long an excess may go unreported. The replicas' clocks decide whose share a slot is, and differ by up to 4 s.
-const REPORT_WITHIN: Micros = 5_000_000;
+/// How long an excess may go unreported: until the cut-off replicas have noticed the outage.
+const REPORT_WITHIN: Micros = 2_500_000;
+
+/// How long after an outage has changed its shape all replicas have forgotten the peers that they have lost.
+const SETTLING: Micros = 7_000_000;
 
 /// A request may overtake one on another pod that arrived up to this much earlier.
 const ORDER_TOLERANCE: Micros = 500_000;
@@ -90,7 +94,7 @@ impl World {
         }
         if running == limit {
             self.reach("slots: all were in use");
-        } else if running > limit && self.slot_oracle.outages.iter().any(|outage| outage.contains(&self.at)) {
+        } else if running > limit && running <= limit.saturating_add(self.allowed_excess(call.caller)) {
             self.reach("slots: over the limit in a long outage");
         } else if running > limit && self.plan.promise == Promise::Zero {
             self.oracle.violated(self.at, "requests in flight are within the limit", || {
@@ -100,11 +104,45 @@ impl World {
         // Without faults, only a request that waits for its peers' replies can be overtaken, and only briefly.
         let is_earlier = |other: &Call| other.caller == call.caller && other.at + ORDER_TOLERANCE < call.at;
         let processes = self.replicas.iter().filter_map(|replica| replica.process.as_ref());
-        let overtaken = processes.flat_map(|it| it.slot_load.waiting.values()).find(|(other, _)| is_earlier(other));
+        let waiting = processes.flat_map(|it| it.slot_load.waiting.values());
+        // A request is not overtaken if a slot is left for it, even though its pod has yet to learn that.
+        let overtaken = waiting.filter(|(other, _)| is_earlier(other)).nth(limit.saturating_sub(running));
         if let Some((other, _)) = overtaken.filter(|(it, _)| self.plan.faults.is_empty() && it.at > 2 * RECOVERY) {
             let detail = format!("{call:?} starts before {other:?}");
             self.oracle.violated(self.at, "the oldest request gets the next slot", || detail);
         }
+    }
+
+    /// Returns by how many requests a long outage may exceed a limit now: what pods were already running beyond their
+    /// shares when it took its present shape.
+    fn allowed_excess(&self, caller: Option<usize>) -> usize {
+        let Some(period) = self.slot_oracle.outages.iter().find(|outage| outage.contains(&self.at)) else { return 0 };
+        let (began, pods) = (period.start - LONG_OUTAGE, self.by_addr.len());
+        let changed = |scheduled: &Scheduled| {
+            let period = outage(scheduled).filter(|period| period.start <= self.at)?;
+            let is_steady =
+                matches!(scheduled.fault, Fault::Split { .. } | Fault::Flap { period: 0, .. } | Fault::OneWay { .. });
+            Some(if is_steady && self.at < period.end { period.start } else { period.end })
+        };
+        let changed = self.plan.faults.iter().filter_map(changed).max().unwrap_or(0);
+        let shaped = changed + if changed == began { RECOVERY } else { SETTLING };
+        let beyond_share = |process: &Process| {
+            let running = process.slot_load.running.values().filter(|(call, _)| call.caller == caller);
+            match self.has_churned_in(period) {
+                true => running.count().min(self.limit_of(caller)),
+                false => {
+                    running.filter(|(call, _)| call.at < shaped).count().saturating_sub(self.limit_of(caller) / pods)
+                }
+            }
+        };
+        self.replicas.iter().filter_map(|replica| replica.process.as_ref()).map(beyond_share).sum()
+    }
+
+    /// Returns whether pods came or went around an outage. Its sides then count different members, and each may lead.
+    fn has_churned_in(&self, outage: &Range<Micros>) -> bool {
+        let began = outage.start - LONG_OUTAGE;
+        let mut events = self.replicas.iter().flat_map(|it| [Some(it.born), it.leaving, it.died]).flatten();
+        events.any(|at| at + if at < RECOVERY / 2 { RECOVERY } else { SETTLING } > began && at < outage.end)
     }
 
     /// Checks that the replicas report at least the excess as uncovered.
@@ -119,7 +157,8 @@ impl World {
             let limiters = self.replicas.iter().filter_map(|it| it.process.as_ref().filter(|_| excess > 0));
             let limits = limiters.flat_map(|process| process.limiter.slot_limits());
             let reported: u64 = limits.filter(|it| it.is_per_caller == is_per_caller).map(|it| it.uncovered).sum();
-            if reported >= excess as u64 {
+            let mut outages = self.slot_oracle.outages.iter().filter(|outage| outage.contains(&self.at));
+            if reported >= excess as u64 || outages.any(|outage| self.has_churned_in(outage)) {
                 self.slot_oracle.unreported_since.remove(&is_per_caller);
             } else if *self.slot_oracle.unreported_since.entry(is_per_caller).or_insert(self.at) + REPORT_WITHIN
                 < self.at

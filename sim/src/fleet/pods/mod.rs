@@ -26,6 +26,7 @@ use quotum::{Builder, Limiter};
 use tokio::sync::mpsc;
 
 pub(super) use self::http::tenants::run as run_tenants;
+pub(super) use self::http::together::run as run_together;
 use self::http::{HttpWorld, ProxySettings};
 use self::net::{PodNet, Wire};
 use super::directory::PORT;

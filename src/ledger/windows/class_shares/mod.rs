@@ -275,7 +275,7 @@ impl ClassShares {
         let Some(stake) = self.classes.get(usize::from(class.0)) else { return 0 };
         let whole = i128::from(ONE_MILLION);
         let left =
-            i128::from(self.share) * i128::from(stake.part) / whole * i128::from(ONE_MILLION - stake.lent) / whole;
+            i128::from(self.share) * i128::from(stake.part) * i128::from(ONE_MILLION - stake.lent) / whole / whole;
         let is_floored = class.is_heavy() && stake.guaranteed > 0;
         let left = if is_floored { left.max(stake.guaranteed_of(self.share).into()) } else { left };
         let light = ClassNo::from_index(class.index());

@@ -7,6 +7,7 @@ mod callers;
 mod net;
 mod oracle;
 pub(super) mod tenants;
+pub(super) mod together;
 
 use std::cell::RefCell;
 use std::fmt;

@@ -7,13 +7,13 @@ use ring::digest::{SHA256, digest};
 
 use crate::tenants::{ALIAS, Limit, SECOND_MODEL, SMALL_MAX_BODY, Setup};
 
-pub(super) const GATEWAY_KEY: &str = "sk-gateway";
+pub(in crate::fleet) const GATEWAY_KEY: &str = "sk-gateway";
 
 pub(super) fn key(tenant: usize) -> String {
     format!("sk-{tenant}-secret")
 }
 
-pub(super) fn sha256(key: &str) -> String {
+pub(in crate::fleet) fn sha256(key: &str) -> String {
     digest(&SHA256, key.as_bytes()).as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 

@@ -4,9 +4,9 @@
 //! paused time, which skips idle time instead of stepping through it. That makes thousands of seeds affordable.
 
 mod client;
-mod files;
+pub(super) mod files;
 mod history;
-mod net;
+pub(super) mod net;
 mod oracle;
 mod upstream;
 

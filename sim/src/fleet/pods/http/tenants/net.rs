@@ -17,25 +17,25 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 /// The port of the first upstream. The others use consecutive ports.
-pub(super) const FIRST_PORT: u16 = 8_000;
+pub(in crate::fleet) const FIRST_PORT: u16 = 8_000;
 
 /// The bytes that a connection buffers in each direction. It is small, so that a slow reader blocks its writer.
-pub(super) const BUFFER: usize = 4 << 10;
+pub(in crate::fleet) const BUFFER: usize = 4 << 10;
 
 /// The virtual time of a run.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Time {
-    pub(super) start: Instant,
-    pub(super) start_unix_ms: u64,
+pub(in crate::fleet) struct Time {
+    pub(in crate::fleet) start: Instant,
+    pub(in crate::fleet) start_unix_ms: u64,
 }
 
 impl Time {
     /// Returns the milliseconds since the start.
-    pub(super) fn ms(self) -> u64 {
+    pub(in crate::fleet) fn ms(self) -> u64 {
         self.start.elapsed().as_millis() as u64
     }
 
-    pub(super) async fn until(self, ms: u64) {
+    pub(in crate::fleet) async fn until(self, ms: u64) {
         tokio::time::sleep_until(self.start + Duration::from_millis(ms)).await;
     }
 }
@@ -46,7 +46,7 @@ impl Clock for Time {
     }
 }
 
-pub(super) async fn pause(ms: u64) {
+pub(in crate::fleet) async fn pause(ms: u64) {
     if ms > 0 {
         tokio::time::sleep(Duration::from_millis(ms)).await;
     }
@@ -54,10 +54,10 @@ pub(super) async fn pause(ms: u64) {
 
 /// The channel through which a client connects to a pod. It carries the pod's end of the connection and the client's
 /// address.
-pub(super) type Address = mpsc::UnboundedSender<(DuplexStream, SocketAddr)>;
+pub(in crate::fleet) type Address = mpsc::UnboundedSender<(DuplexStream, SocketAddr)>;
 
 /// A pod's listener, which receives in-memory connections from clients.
-pub(super) struct Port(pub(super) mpsc::UnboundedReceiver<(DuplexStream, SocketAddr)>);
+pub(in crate::fleet) struct Port(pub(in crate::fleet) mpsc::UnboundedReceiver<(DuplexStream, SocketAddr)>);
 
 impl Listener for Port {
     type Stream = Accepted;
@@ -69,7 +69,7 @@ impl Listener for Port {
 }
 
 /// A pod's end of a client's connection.
-pub(super) struct Accepted {
+pub(in crate::fleet) struct Accepted {
     stream: DuplexStream,
     peeked: Option<u8>,
 }
@@ -110,7 +110,7 @@ impl AsyncWrite for Accepted {
 }
 
 /// A body whose chunks come from a channel.
-pub(super) struct Chunks(pub(super) mpsc::Receiver<Bytes>);
+pub(in crate::fleet) struct Chunks(pub(in crate::fleet) mpsc::Receiver<Bytes>);
 
 impl Body for Chunks {
     type Data = Bytes;

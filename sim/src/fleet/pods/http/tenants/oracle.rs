@@ -27,6 +27,10 @@ const EDGE: u64 = 50;
 /// How far `retry-after` may exceed the time until quota is available, in ms, on top of a jitter of 10% of the window.
 const RETRY_SLACK: u64 = 1_000;
 
+/// The reasons for rejecting a request that fits the figures, as far as they can be true in a fleet without faults.
+const REASONS: [&str; 5] =
+    ["queued ahead", "has not arrived yet", "for other classes", "in transit between pods", "released"];
+
 #[derive(Debug, Default)]
 pub(super) struct Verdict {
     pub(super) violations: Vec<Violation>,
@@ -92,9 +96,7 @@ fn amounts(history: &History<'_>, caller: &Caller, index: usize, from: u64, to: 
 fn check_bound(history: &History<'_>, caller: &Caller, requests: &[usize], index: usize, verdict: &mut Verdict) {
     let Limit { unit, window, parts, .. } = caller.limits(history.setup)[index];
     let script = history.script;
-    // Only requests with `max_tokens` have a known upper bound on their tokens.
-    let counts = |id: &&usize| unit == Unit::Requests || script.requests[**id].max_tokens.is_some();
-    let mut attempts: Vec<&Attempt> = requests.iter().filter(counts).flat_map(|id| &history.attempts_of[*id]).collect();
+    let mut attempts: Vec<&Attempt> = requests.iter().flat_map(|id| &history.attempts_of[*id]).collect();
     attempts.sort_by_key(|attempt| attempt.at);
     let mut windows = BTreeSet::new();
     for (number, last) in attempts.iter().enumerate() {
@@ -102,7 +104,15 @@ fn check_bound(history: &History<'_>, caller: &Caller, requests: &[usize], index
         windows.insert(end);
         let since = if parts.is_some() { (last.at + 1).saturating_sub(window) } else { start };
         let within = || attempts[..=number].iter().filter(|attempt| attempt.at >= since);
-        let used: u64 = within().map(|attempt| amount(unit, attempt.input, attempt.output)).sum();
+        // Without `max_tokens`, a response's length is unknown until it has ended and the other pods have heard of it.
+        let output = |attempt: &Attempt| {
+            let (request, reply) = (&script.requests[attempt.request], &history.replies[attempt.request]);
+            let is_known = reply.is_served() && reply.ended + GOSSIP_LAG < script.requests[last.request].at;
+            // Usage beyond a slice is taken only from the same pod's later slices.
+            let is_carried = parts.is_none() || script.versions[0].loaded.len() == 1;
+            if request.max_tokens.is_some() || (is_known && is_carried) { attempt.output } else { 0 }
+        };
+        let used: u64 = within().map(|attempt| amount(unit, attempt.input, output(attempt))).sum();
         let limit = amounts(history, caller, index, since, last.at).iter().map(|limit| limit.amount).max().unwrap_or(0);
         let is_estimated = |attempt: &&&Attempt| {
             unit != Unit::Requests && history.setup.deployments[attempt.deployment].reserve != "bound"
@@ -237,7 +247,7 @@ fn caller_load(
         let late = requests.iter().filter(|other| **other != id && history.replies[**other].ended >= end);
         let late =
             late.filter(|other| history.attempts_of[**other].iter().any(|attempt| (since..end).contains(&attempt.at)));
-        overdrawn += (overdrawn + charged(part)).saturating_sub(min_amount);
+        overdrawn = (overdrawn + charged(part)).saturating_sub(min_amount);
         overdrawn += late.map(|other| history.charge(*other, part, None)).sum::<u64>();
         // In a fleet, a request can use more than its own pod's quota even if other pods have some left, so add the
         // largest such request. Those of up to 5% of this part's quota reserve their upper bound, so they cannot.
@@ -268,13 +278,11 @@ fn load(history: &History<'_>, id: usize, deployment: usize, limit: Limit) -> (V
 fn has_capacity(history: &History<'_>, id: usize, deployment: usize) -> bool {
     let Some(limit) = history.setup.deployments[deployment].tight else { return true };
     let (view, others) = load(history, id, deployment, limit);
-    // With `wait: 0s` a pod does not wait for a transfer from its peers. So in a fleet it may reject any request, even
-    // if the limit has room.
-    if history.setup.deployments[deployment].wait == 0 && history.script.versions[0].loaded.len() > 1 {
-        return false;
-    }
+    // With `wait: 0s` a pod does not wait for a transfer from its peers, so only its own share counts.
+    let is_alone = history.setup.deployments[deployment].wait == 0;
+    let shares = if is_alone { history.script.versions[0].loaded.len() as u64 } else { 1 };
     let mut limits = history.setups(None, 0, view.to).filter_map(|setup| setup.deployments[deployment].tight);
-    limits.all(|limit| (others + history.ceiling(id, view)) * 10 <= limit.amount * 9)
+    limits.all(|limit| (others + history.ceiling(id, view)) * shares * 10 <= limit.amount * 9)
 }
 
 /// Returns all clients' failed attempts at a deployment, up to the time at which request `id` got its response.
@@ -287,12 +295,24 @@ fn failures<'a>(history: &History<'a>, id: usize, deployment: usize) -> impl Ite
 }
 
 /// Returns whether pods may be avoiding a deployment for all callers (a cooldown) when request `id` is decided. That
-/// requires an outage, or failures from two callers.
+/// requires an outage, or failures from two callers. It ends with the next probe.
 fn may_cool_down(history: &History<'_>, id: usize, deployment: usize) -> bool {
-    let tenant = |attempt: &Attempt| history.script.requests[attempt.request].tenant;
-    let failing: BTreeSet<usize> = failures(history, id, deployment).map(tenant).collect();
-    let mut outages = history.script.outages.iter().filter(|outage| outage.deployment == deployment);
-    failing.len() > 1 || outages.any(|outage| outage.from <= history.replies[id].began)
+    let (request, requests) = (&history.script.requests[id], &history.script.requests);
+    let failing: BTreeSet<usize> = failures(history, id, deployment).map(|it| requests[it.request].tenant).collect();
+    let outages = history.script.outages.iter().filter(|outage| outage.deployment == deployment);
+    let outages = outages.filter(|outage| outage.from <= history.replies[id].began).map(|it| (it.from, it.until));
+    let failed = failures(history, id, deployment).map(|attempt| (attempt.at, attempt.at));
+    let trouble = outages.clone().chain(failed).reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)));
+    let Some((first, last)) = trouble.filter(|_| failing.len() > 1 || outages.count() > 0) else { return false };
+    // The interval between probes starts at the cooldown and doubles, so it is at most that plus the trouble's length.
+    let settings = &history.setup.deployments[deployment];
+    let cooldown = settings.cooldown.unwrap_or(if settings.allowed_failures.is_some() { 5_000 } else { 1_000 });
+    // Only one request probes at a time.
+    let is_probing = |it: &Attempt| {
+        let is_here = it.deployment == deployment && requests[it.request].pod == request.pod && it.request != id;
+        is_here && it.at <= history.replies[id].began && history.replies[it.request].ended >= request.at
+    };
+    request.at <= last + (last - first) + cooldown + GOSSIP_LAG || history.attempts.iter().any(is_probing)
 }
 
 /// Returns whether pods may rightly send a deployment nothing, even as a last resort, while request `id` is decided:
@@ -325,8 +345,7 @@ impl Figures {
         };
         let (requested, rest) = after(", Requested ")?;
         let used = after(", Used ").map(|(used, _)| used);
-        let is_bare = rest.strip_prefix(". Please try again in ").is_some_and(|time| !time.contains(' '));
-        let has_reason = used.is_some() && !is_bare;
+        let has_reason = used.is_some() && REASONS.iter().any(|reason| rest.contains(reason));
         Some(Self { limit: after(": Limit ")?.0, used, requested, has_reason })
     }
 }
@@ -386,7 +405,7 @@ fn check_429(history: &History<'_>, id: usize, verdict: &mut Verdict) -> Result<
     let length = limits[0].slice().1;
     let rest = history.window(reply.began, length).1 - reply.began;
     let is_short = adds_up || max_used + figures.requested > figures.limit;
-    let longest = if is_short { rest } else { rest.min(5_000) } + length / 10 + RETRY_SLACK;
+    let longest = if is_short { rest } else { rest.min(length / 10) } + length / 10 + RETRY_SLACK;
     ensure(retry_after.is_none_or(|ms| ms <= longest), || format!("retry-after should be at most {longest} ms"))
 }
 

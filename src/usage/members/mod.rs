@@ -1,51 +1,30 @@
 //! Which pods divide the accounts, and when this pod may start to spend its share.
 //!
-//! A pod counts a peer as a member as soon as it knows of it, which only makes its own share smaller. The steps that
-//! make a share larger wait:
+//! A pod counts a peer as a member as soon as it knows of it. The members *agree* when all are reachable and count the
+//! same members. Only then is usage proposed, and only then are the accounts divided anew:
 //!
-//! - A pod removes a member once it has that member's last rows. It pulls them from a leaving member itself. For a dead
-//!   one it pulls from all other members, after they have stopped accepting its messages.
-//! - A new pod takes its share once every member counts it, has fitted its pending usage into its smaller share, and
-//!   has been pulled from since.
-//! - Usage is proposed only while all members are reachable and count the same members.
+//! 1. Each pod reduces its share to at most an equal part, and fits its pending usage into that. It is then *settled*.
+//! 2. When all others are settled, a pod takes its equal part. One that had no share first pulls from all of them.
+//!
+//! A pod removes a member once it has that member's last rows. It pulls them from a leaving member itself. For a dead
+//! one it pulls from all other members, after they have stopped accepting its messages.
+
+mod succession;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use super::key::{AccountKey, PodId, Writer, fold};
 use super::loans::Loans;
-use super::message::Status;
+use super::message::{Status, Succession};
 use super::pull::Pull;
 use super::rule::Place;
+use super::share::Share;
 use super::stream::Cursor;
+use super::view::View;
 use crate::quota::mix;
 
 /// The writer of rows that belong to no pod.
 pub(super) const NO_WRITER: Writer = 0;
-
-/// What the roster knows about the fleet.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct View {
-    /// The peers that are not known to be dead, sorted by id.
-    pub(crate) peers: Vec<PeerView>,
-    /// This pod has heard from every pod that discovery lists.
-    pub(crate) is_complete: bool,
-    /// This pod has announced its departure or was declared dead, so it has given up its share.
-    pub(crate) is_retired: bool,
-    /// This pod may not spend its share at the moment, for example because its clock is wrong.
-    pub(crate) is_suspended: bool,
-    /// The longest round-trip time to a reachable peer.
-    pub(crate) round_trip: Duration,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct PeerView {
-    pub(crate) id: PodId,
-    /// The peer is gone according to the roster, but still sends messages.
-    pub(crate) is_leaving: bool,
-    /// Messages pass in both directions. A leaving peer is reachable only if it knows that it is gone.
-    pub(crate) is_reachable: bool,
-}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
@@ -57,7 +36,7 @@ pub(super) enum State {
 }
 
 /// All that this pod keeps about one peer.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Peer {
     pub(super) state: State,
     pub(super) is_reachable: bool,
@@ -68,6 +47,10 @@ pub(super) struct Peer {
     pub(super) loans: Loans,
     /// The peer's rows that have unproposed usage.
     pub(super) unproposed: BTreeSet<(AccountKey, Writer)>,
+    /// This pod may take the peer's share when it leaves.
+    may_hand_over: bool,
+    /// The peer may take this pod's share. It was a member when this pod retired, so whoever learns of that counts it.
+    is_candidate: bool,
 }
 
 impl Peer {
@@ -88,6 +71,10 @@ impl Peer {
         self.status.is_some_and(|status| status.is_active)
     }
 
+    pub(super) fn succession(&self) -> Succession {
+        self.status.and_then(|status| status.succession).unwrap_or_default()
+    }
+
     /// Returns whether the peer has listed the same running members since this pod's view last changed.
     fn agrees(&self, view: u64, digest: u64) -> bool {
         self.status.is_some_and(|status| status.echo >= view && status.digest == digest)
@@ -95,11 +82,19 @@ impl Peer {
 }
 
 /// This pod's peers, and its own state among them.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Members {
     pub(super) me: PodId,
     pub(super) peers: BTreeMap<PodId, Peer>,
     pub(super) view: View,
+    /// A retired pod keeps it for a successor.
+    pub(super) share: Option<Share>,
+    /// The pods whose shares this one has taken.
+    predecessors: BTreeSet<PodId>,
+    /// The peers that were staying after this pod had retired.
+    survivors: BTreeSet<PodId>,
+    /// The latest `view_version` at which the members have agreed.
+    agreed_version: u64,
     /// This pod's status, without the fields that depend on the receiver.
     own: Status,
     /// The version of `own` at which the running members or this pod's writer last changed.
@@ -116,11 +111,16 @@ pub(super) struct Members {
 impl Members {
     pub(super) fn new(me: PodId) -> Self {
         let fresh_writer = fold(me).max(1);
+        let succession = Some(Succession::default());
         Self {
             me,
             peers: BTreeMap::new(),
             view: View::default(),
-            own: Status { version: 1, digest: fold(me), writer: fresh_writer, ..Status::default() },
+            share: None,
+            predecessors: BTreeSet::new(),
+            survivors: BTreeSet::new(),
+            agreed_version: 0,
+            own: Status { version: 1, digest: fold(me), writer: fresh_writer, succession, ..Status::default() },
             view_version: 1,
             fresh_writer,
             is_writer_chosen: false,
@@ -137,8 +137,14 @@ impl Members {
         self.own.is_active
     }
 
-    pub(super) const fn is_settled(&self) -> bool {
-        self.own.is_settled
+    /// Returns whether this pod has reduced its share for the current members, and has yet to report that it is settled.
+    pub(super) const fn is_settling(&self) -> bool {
+        self.agreed_version == self.view_version && !self.own.is_settled
+    }
+
+    /// Returns whether no other pod can have a share.
+    pub(super) fn is_alone(&self) -> bool {
+        self.others().next().is_none() && !self.is_stalled() && !self.view.is_retired
     }
 
     pub(super) const fn view_version(&self) -> u64 {
@@ -155,16 +161,29 @@ impl Members {
     pub(super) fn is_held_back(&self) -> bool {
         let has_prospect = self.view.is_complete && (!self.view.is_retired || self.others().any(Peer::stays));
         let has_shares = self.own.is_active || self.others().any(|peer| peer.stays() && peer.is_active());
-        self.others().any(|peer| peer.is_staying() && !peer.is_reachable) || !(has_shares || has_prospect)
+        self.is_stalled() || !(has_shares || has_prospect)
+    }
+
+    /// Returns whether the members cannot agree, because a pod that may have a share is unreachable.
+    pub(super) fn is_stalled(&self) -> bool {
+        let is_missing = |peer: &Peer| match peer.state {
+            State::Dead => self.view.has_unknown_pods,
+            _ => peer.is_staying() && !peer.is_reachable,
+        };
+        self.succession().lacks_members || self.others().any(is_missing)
+    }
+
+    /// Returns whether this pod may accept a peer's proposal. Whoever gets a share from this pod must see it too.
+    pub(super) fn accepts_proposals_of(&self, id: PodId) -> bool {
+        let status = self.peers.get(&id).and_then(|peer| peer.status);
+        let is_offering = self.view.is_retired && self.share.is_some();
+        status.is_some_and(|it| !it.counts_you || (it.digest == self.own.digest && !is_offering))
     }
 
     /// Returns this pod's place among the members for an account.
     pub(super) fn place(&self, key: &AccountKey) -> Place {
-        let mine = key.position_of(self.me);
-        let others = self.peers.iter().filter(|(_, peer)| peer.is_member());
-        let rank =
-            others.fold((1, 0), |(all, before), (id, _)| (all + 1, before + u64::from(key.position_of(*id) < mine)));
-        Place { writer: self.own.writer, rank: self.own.is_active.then_some(rank) }
+        let (writer, share) = (self.own.writer, self.share.as_ref().filter(|_| self.own.is_active));
+        share.map_or(Place { writer, rank: None, parts: 0 }, |share| share.place(key, writer))
     }
 
     /// Like [`Members::place`], but without a share while this pod may not spend it.
@@ -183,23 +202,21 @@ impl Members {
     }
 
     /// Applies the roster's view. A new peer's cursor starts at `position`, and `next_id` is the id of this pod's next
-    /// request. Returns whether a member was added.
-    pub(super) fn apply(&mut self, view: View, position: u64, next_id: u64) -> bool {
-        let mut has_grown = false;
+    /// request.
+    pub(super) fn apply(&mut self, view: View, position: u64, next_id: u64) {
         let missing = self.missing();
         for seen in &view.peers {
-            let peer = self.peers.entry(seen.id).or_insert_with(|| {
-                has_grown = true;
-                Peer {
-                    state: State::Staying,
-                    is_reachable: false,
-                    status: None,
-                    needs_status: true,
-                    cursor: Cursor::at(position),
-                    pull: Pull::new(None),
-                    loans: Loans::after(next_id),
-                    unproposed: BTreeSet::new(),
-                }
+            let peer = self.peers.entry(seen.id).or_insert_with(|| Peer {
+                state: State::Staying,
+                is_reachable: false,
+                status: None,
+                needs_status: true,
+                cursor: Cursor::at(position),
+                pull: Pull::new(None),
+                loans: Loans::after(next_id),
+                unproposed: BTreeSet::new(),
+                may_hand_over: !seen.is_leaving,
+                is_candidate: !self.view.is_retired,
             });
             peer.is_reachable = seen.is_reachable;
             let state = if seen.is_leaving { State::Leaving } else { State::Staying };
@@ -221,7 +238,6 @@ impl Members {
                 peer.pull = Pull::new(peer.pull.view);
             }
         }
-        has_grown
     }
 
     /// Returns the writer ids of the members that `view` is the first to show as dead. If one of them never sent its
@@ -275,7 +291,7 @@ impl Members {
             rows.extend(std::mem::take(&mut peer.unproposed));
         }
         self.update_digest();
-        if self.others().all(|peer| peer.state == State::Dead || self.is_pulled(peer)) {
+        if !self.view.has_unknown_pods && self.others().all(|peer| peer.state == State::Dead || self.is_pulled(peer)) {
             rows.extend(self.others().filter(|peer| peer.state == State::Dead).flat_map(|peer| &peer.unproposed));
             self.peers.retain(|_, peer| peer.state != State::Dead);
         }
@@ -293,30 +309,56 @@ impl Members {
     /// Gives up this pod's writer id and its share, so that it joins again.
     pub(super) fn drop_writer(&mut self) {
         self.fresh_writer = mix(self.fresh_writer).max(1);
-        (self.is_writer_chosen, self.has_written) = (false, false);
+        (self.is_writer_chosen, self.has_written, self.share) = (false, false, None);
         self.update(Status { is_active: false, ..self.own });
         self.set_writer(self.fresh_writer);
     }
 
-    /// Updates this pod's status, takes its share when it may, and starts the pulls that are needed. `writers` are the
-    /// ids that have rows and may be reused.
-    pub(super) fn review(&mut self, is_settled: bool, writers: impl Iterator<Item = Writer>) {
-        if !self.own.is_active && self.may_activate() {
-            let version = self.view_version;
+    /// Updates this pod's status, and reduces its share if the members agree. Returns whether it did. `claim` is the
+    /// share in the log, if this pod may still resume it.
+    pub(super) fn review(&mut self, claim: Option<&Share>) -> bool {
+        if self.view.is_retired {
+            self.review_offer();
+        }
+        let has_seen_lack = self.peers.values().any(|peer| peer.succession().lacks_members);
+        let may_lack = self.succession().lacks_members || (self.share.is_none() && (claim.is_some() || has_seen_lack));
+        self.update_succession(Succession { lacks_members: may_lack && !self.knows_all(), ..self.succession() });
+        let is_active = self.own.is_active && !self.view.is_retired;
+        let is_blocking =
+            self.lacks_rows() || self.succession().lacks_members || (self.view.is_retired && self.share.is_some());
+        self.update(Status { is_active, is_blocking, ..self.own });
+        self.is_healthy = !is_blocking && self.all_agree();
+        let mut is_reduced = false;
+        if self.is_healthy && std::mem::replace(&mut self.agreed_version, self.view_version) != self.view_version {
+            self.decline_shares();
+            let equal = self.equal_share();
+            is_reduced = self.share.as_mut().is_none_or(|share| share.restrict(&equal));
+        }
+        is_reduced
+    }
+
+    /// Takes an equal share when this pod may, and starts the pulls that are needed. `fits` says whether its pending
+    /// usage fits its share. `writers` are the ids that have rows and may be reused.
+    pub(super) fn advance(&mut self, fits: bool, claim: Option<&Share>, writers: impl Iterator<Item = Writer>) {
+        if self.may_take_share() {
             if !std::mem::replace(&mut self.is_writer_chosen, true) {
                 self.set_writer(self.free_writer(&writers.collect()));
             }
             // The peers must first confirm a new writer id.
-            let is_active = version == self.view_version || self.others().next().is_none();
-            self.update(Status { is_active, ..self.own });
+            self.is_healthy = self.agreed_version == self.view_version || self.others().next().is_none();
+            if self.is_healthy {
+                self.share = Some(self.equal_share());
+                self.update_succession(Succession { predecessor: 0, ..self.succession() });
+                self.update(Status { is_active: true, ..self.own });
+            }
         }
-        let counts_dead = self.others().any(|peer| peer.state == State::Dead);
-        let is_active = self.own.is_active && !self.view.is_retired;
-        self.update(Status { is_active, is_settled, counts_dead, ..self.own });
-        self.is_healthy = self.all_agree();
+        let epoch = self.share.as_ref().or(claim).map_or(0, |share| share.epoch);
+        self.update_succession(Succession { epoch, ..self.succession() });
+        self.update(Status { is_settled: fits && self.agreed_version == self.view_version, ..self.own });
         let (view, digest) = (self.view_version, self.own.digest);
+        let needs_rows = self.lacks_rows() || !self.own.is_active;
         let stale = self.peers.values_mut().filter(|peer| peer.state == State::Staying && peer.pull.view != Some(view));
-        for peer in stale.filter(|peer| (counts_dead || !is_active) && peer.agrees(view, digest)) {
+        for peer in stale.filter(|peer| needs_rows && peer.agrees(view, digest)) {
             peer.pull = Pull::new(Some(view));
         }
     }
@@ -329,28 +371,46 @@ impl Members {
             let wants_reply = peer.status.is_none_or(|status| status.echo < own.version);
             if std::mem::take(&mut peer.needs_status) || (resends && wants_reply && peer.is_reachable) {
                 let echo = peer.status.map_or(0, |status| status.version);
-                due.push((*id, Status { echo, wants_reply, counts_you: peer.is_member(), ..own }));
+                let (would_inherit, has_your_share) = (peer.may_hand_over, self.predecessors.contains(id));
+                let succession = own.succession.map(|own| Succession { would_inherit, has_your_share, ..own });
+                due.push((*id, Status { echo, wants_reply, counts_you: peer.is_member(), succession, ..own }));
             }
         }
         due
     }
 
     fn all_agree(&self) -> bool {
-        let counts_same = |peer: &Peer| peer.status.is_some_and(|status| !status.counts_dead);
+        let counts_same = |peer: &Peer| peer.status.is_some_and(|status| !status.is_blocking);
         let agrees = |peer: &Peer| peer.stays() && peer.agrees(self.view_version, self.own.digest) && counts_same(peer);
         !self.view.is_retired && self.others().all(agrees)
     }
 
     /// Returns whether this pod has pulled from a peer since the two have had the same running members.
-    fn is_pulled(&self, peer: &Peer) -> bool {
+    pub(super) fn is_pulled(&self, peer: &Peer) -> bool {
         peer.state == State::Staying && peer.pull.view == Some(self.view_version) && peer.pull.is_done()
     }
 
-    fn may_activate(&self) -> bool {
-        let is_ready = |peer: &Peer| self.is_pulled(peer) && peer.status.is_some_and(|status| status.is_settled);
-        // Pods with a share all count each other, so one that agrees proves that this pod has not missed any.
-        let knows_all = self.view.is_complete || self.others().any(Peer::is_active);
-        knows_all && self.all_agree() && self.others().all(is_ready)
+    /// Returns whether some pod's last rows may be only on other members.
+    fn lacks_rows(&self) -> bool {
+        let has_heirs = self.others().map(Peer::succession).chain([self.succession()]).any(|it| it.predecessor != 0);
+        self.others().any(|peer| peer.state == State::Dead || (has_heirs && !self.is_pulled(peer)))
+    }
+
+    /// Returns whether this pod counts every pod that has a share. Those count each other, so one that agrees proves it.
+    fn knows_all(&self) -> bool {
+        let proves = |peer: &Peer| peer.is_active() && !peer.succession().lacks_members;
+        self.view.is_complete || self.others().any(|it| proves(it) && it.agrees(self.view_version, self.own.digest))
+    }
+
+    fn may_take_share(&self) -> bool {
+        let is_informed = || self.own.is_active || (self.knows_all() && self.others().all(|it| self.is_pulled(it)));
+        self.is_healthy && self.others().all(|peer| peer.status.is_some_and(|it| it.is_settled)) && is_informed()
+    }
+
+    fn equal_share(&self) -> Share {
+        let members = self.peers.iter().filter(|(_, peer)| peer.is_member()).map(|(id, _)| *id).chain([self.me]);
+        let can_pass_on = self.others().all(|peer| peer.status.is_some_and(|status| status.succession.is_some()));
+        Share::equal(self.me, members.collect(), if can_pass_on { self.own.digest } else { 0 })
     }
 
     /// Returns the id of a writer that has left, or else the fresh one. Reusing ids keeps the number of rows in an
@@ -366,7 +426,8 @@ impl Members {
     fn update_digest(&mut self) {
         let running = self.peers.iter().filter(|(_, peer)| matches!(peer.state, State::Staying | State::Leaving));
         let digest = running.fold(fold(self.me), |sum, (id, _)| sum.wrapping_add(fold(*id)));
-        if self.update(Status { digest, ..self.own }) {
+        if digest != self.own.digest {
+            self.update(Status { digest, is_settled: false, ..self.own });
             self.view_version = self.own.version;
         }
     }
@@ -381,9 +442,14 @@ impl Members {
     fn update(&mut self, own: Status) -> bool {
         let has_changed = own != self.own;
         if has_changed {
-            self.own = Status { version: own.version + 1, ..own };
-            self.peers.values_mut().for_each(|peer| peer.needs_status |= peer.is_reachable);
+            self.own = own;
+            self.announce();
         }
         has_changed
+    }
+
+    fn announce(&mut self) {
+        self.own.version += 1;
+        self.peers.values_mut().for_each(|peer| peer.needs_status |= peer.is_reachable);
     }
 }
