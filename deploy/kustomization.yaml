@@ -6,8 +6,8 @@ apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:
   - base
-# To discover pods through the API server as well, uncomment the next three lines and set your namespace in
-# kubernetes/rbac.yaml. Peers are then found within a second, and crashed pods are confirmed dead.
+# Recommended: Kubernetes discovery. Uncomment the next three lines, and set your namespace in kubernetes/rbac.yaml.
+# With DNS alone, a pod on a lost node or in a crash loop keeps its share of every limit until an operator acts.
 #  - kubernetes/rbac.yaml
 #patches:
 #  - path: kubernetes/deployment.yaml

@@ -75,8 +75,8 @@ service:
   type: ClusterIP
   annotations: {}
 
-# How pods find each other. `dns` uses the headless Service. `kubernetes` also watches the API server, so
-# peers are found within a second and crashed pods are confirmed dead. It adds a Role and mounts the token.
+# How pods find each other. `kubernetes` is recommended: it adds a Role, mounts the token and watches the API server.
+# With `dns`, a pod on a lost node or in a crash loop keeps its share of every limit until an operator acts.
 discovery: dns # dns | kubernetes
 
 networkPolicy:

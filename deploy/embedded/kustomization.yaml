@@ -10,7 +10,8 @@ kind: Kustomization
 resources:
   - service-headless.yaml
   - networkpolicy.yaml
-# To discover pods through the API server as well, uncomment the next two lines (docs/kubernetes.md).
+# Recommended: Kubernetes discovery. Uncomment the next two lines (docs/kubernetes.md).
+# With DNS alone, a pod on a lost node or in a crash loop keeps its share of every limit until an operator acts.
 #components:
 #  - kubernetes
 configMapGenerator:

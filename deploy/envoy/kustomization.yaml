@@ -12,8 +12,8 @@ resources:
   - services.yaml
   - poddisruptionbudget.yaml
   - networkpolicy.yaml
-# Uncomment `components` and the ones that you want (docs/kubernetes.md). `kubernetes` discovers pods through the
-# API server as well, and `../persistent` gives each pod a persistent volume.
+# Recommended: Kubernetes discovery. Uncomment the next two lines, and the third for persistent volumes.
+# With DNS alone, a pod on a lost node or in a crash loop keeps its share of every limit until an operator acts.
 #components:
 #  - kubernetes
 #  - ../persistent

@@ -265,6 +265,7 @@ spec:
       enableServiceLinks: false
       securityContext:
         fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
         runAsGroup: 65532
         runAsNonRoot: true
         runAsUser: 65532
