@@ -47,7 +47,7 @@ pub fn check_path(path: &Path, offline: bool) -> Result<Vec<String>, ConfigError
         let callers = callers::parse(&text, &name).map_err(|problems| ConfigError { problems })?.unwrap_or_default();
         let summary = describe_callers(path, &callers);
         let limits = [callers.describe_budgets(), callers.describe_slots(), callers.describe_dry_run()].concat();
-        return Ok([limits, callers.warnings(path), summary].concat());
+        return Ok([limits, time_zone_note(&callers, &[]), callers.warnings(path), summary].concat());
     }
     let text = secret_files::text(path, bytes).map_err(|error| file_error(path, error))?;
     let config = understood(&text, &name, env, &Flags::default())?;
@@ -56,6 +56,7 @@ pub fn check_path(path: &Path, offline: bool) -> Result<Vec<String>, ConfigError
         named.extend(config.proxy.callers.describe_budgets());
         named.extend(config.proxy.callers.describe_slots());
         named.extend(config.proxy.callers.describe_dry_run());
+        named.extend(time_zone_note(&config.proxy.callers, &config.deployments));
         named.extend(config.proxy.callers_file.iter().flat_map(|path| describe_callers(path, &config.proxy.callers)));
         if let Some(rls) = config.rls.as_ref().filter(|rls| rls.xds.is_none()) {
             named.extend(rules_at(&rls.path, rls.selection, rls.merges)?);
@@ -64,6 +65,17 @@ pub fn check_path(path: &Path, offline: bool) -> Result<Vec<String>, ConfigError
     let Checked { deployments, understood, remarks } = checked(config);
     let note = if offline { " (checked offline)" } else { "" };
     Ok([understood, remarks, named, vec![format!("{name}: fine{note}, {}", count(deployments, "deployment"))]].concat())
+}
+
+/// Returns a line if any caller's limit or any budget has a time zone. Only a running pod knows whether it is new.
+fn time_zone_note(callers: &callers::Callers, deployments: &[super::Deployment]) -> Vec<String> {
+    let rules = callers.rules.iter().map(|rule| (&rule.quotas, &rule.budgets));
+    let own = rules.chain(callers.keys.values().map(|key| (&key.quotas, &key.budgets)));
+    let own =
+        own.flat_map(|(quotas, budgets)| quotas.iter().map(|it| it.kind()).chain(budgets.iter().map(|it| it.kind())));
+    let shared = deployments.iter().flat_map(|it| &it.dollars.budgets).flat_map(|it| &it.limits).map(|it| it.kind());
+    let has_zone = own.chain(shared).any(|kind| kind.zone().is_some_and(|zone| zone != crate::quota::Zone::UTC));
+    Vec::from_iter(has_zone.then(|| "  a limit whose time_zone is added or changed counts its usage from zero".into()))
 }
 
 /// Returns the top-level field names. For invalid YAML, returns what precedes the colon in each unindented line.

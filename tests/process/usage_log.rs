@@ -148,3 +148,38 @@ fn check_config_warns_about_a_limit_longer_than_a_day_without_a_state_directory(
         json!({"deployments": deployments("week"), "proxy": proxy, "node": {"state_dir": folder.path("state")}})
     ));
 }
+
+#[test]
+fn during_an_outage_a_pod_resumes_its_share_from_its_log_but_not_from_a_copy() {
+    let folder = Folder::new();
+    let node = "node: { state_dir: '{state}' }\ngossip: { patience: 1s }";
+    let settings = format!("{node}\nproxy: {{ callers_file: {} }}\n", callers(&folder));
+    let mut fleet = Fleet::start_with(&[1_000 * LIMIT; 2], &settings);
+    assert_eq!(send(&fleet, 2, "alice", "red"), 2);
+    fleet.pods.pop();
+    restart(&mut fleet, "KILL", |_| {});
+    assert_eq!(send(&fleet, REQUESTS / 2, "bob", "blue"), REQUESTS / 2);
+    let request = |user| format!("authorization: Bearer gateway\r\nx-user: {user}\r\nx-team: green\r\n");
+    assert!(fleet.pods[0].chat(&request("bob")).starts_with("HTTP/1.1 429"));
+
+    restart(&mut fleet, "KILL", |fleet| {
+        fs::copy(log_path(fleet, 0), folder.path("copy")).unwrap();
+        fs::copy(folder.path("copy"), log_path(fleet, 0)).unwrap();
+    });
+    let response = fleet.pods[0].chat(&request("carol"));
+    assert!(response.starts_with("HTTP/1.1 429") && response.contains("no share"), "{response}");
+}
+
+#[test]
+fn a_changed_time_zone_is_reported_by_check_config_and_at_the_reload() {
+    let folder = Folder::new();
+    let fleet = start(&folder, 1);
+    assert_eq!(send(&fleet, 1, "alice", "red"), 1);
+    let mut edited: serde_json::Value = serde_json::from_slice(&fs::read(callers(&folder)).unwrap()).unwrap();
+    edited["callers"][1]["limits"][0]["time_zone"] = "Asia/Kathmandu".into();
+    let path = folder.write("callers.yaml", &edited.to_string());
+    let checked = Command::new(env!("CARGO_BIN_EXE_quotum")).args(["check-config", &path]).output().unwrap();
+    assert!(String::from_utf8(checked.stdout).unwrap().contains("counts its usage from zero"));
+    fleet.pods[0].signal("HUP");
+    until("the reload is reported", || fleet.log(0).contains("callers_recounted"));
+}

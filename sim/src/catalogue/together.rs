@@ -23,7 +23,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
             ("together: a budget was used up", 0.2),
             ("together: a user's requests were used up", 0.5),
             ("together: a user's slots were all in use", 0.5),
-            ("together: the deployment rejected a request", 0.2),
+            ("together: a request waited", 0.2),
         ],
         ..Requires::NOTHING
     },

@@ -122,8 +122,13 @@ impl Fleet {
             return 0;
         }
         let mine = (rendezvous_score(self.hash, caller), self.me);
-        let ranked = self.counted(start).filter(|peer| !self.given_up.contains(&peer.id));
-        let before = ranked.filter(|peer| (rendezvous_score(peer.hash, caller), peer.id) < mine).count() as u64;
+        let order = || self.counted(start).map(|peer| (rendezvous_score(peer.hash, caller), peer.id));
+        let mut before = order().filter(|peer| *peer < mine).count() as u64;
+        if !self.given_up.is_empty() && before < HOLDERS {
+            // The silent replica may take one of the two shares. The other goes to the older holder, which may never
+            // have given up on anyone.
+            before = order().min().is_some_and(|(_, id)| id < self.me && !self.given_up.contains(&id)).into();
+        }
         let silent = self.unanswered.iter().filter(|gone| **gone > start).count() as u64;
         let unsure = (silent + self.given_up.len() as u64).max(u64::from(start < self.ranked_from));
         share(limit, 1 + self.counted(start).count() as u64 + silent, before + unsure)
@@ -370,12 +375,27 @@ mod tests {
         fleet.unanswered.push(NEVER);
         assert_eq!(fleet.share(limit(caller, Timestamp::ZERO, amount)), 5);
         fleet.unanswered.clear();
-        fleet.given_up = 1;
+        fleet.given_up = vec![id(1)];
         assert_eq!(
             fleet.share(limit(caller, Timestamp::ZERO, amount)),
             0,
             "a replica that was given up on ranks ahead of this one"
         );
+    }
+
+    /// Replica 0 is cut off and knows only 1 and 2. Their replacements have given up on it.
+    #[test]
+    fn replacements_serve_every_caller_and_leave_room_for_an_isolated_replica() {
+        for (caller, others) in (0..200).map(CallerId::from_bits).flat_map(|it| [(it, [2, 3]), (it, [3, 4])]) {
+            let share = |me: usize, known: [usize; 2]| {
+                let peers = known.map(|other| (id(other), Timestamp::ZERO, NEVER, true));
+                let mut fleet = Fleet::for_test((id(me), Timestamp::ZERO, NEVER), peers);
+                fleet.given_up.extend((me > 2).then(|| id(0)));
+                fleet.share(limit(caller, Timestamp::ZERO, 10))
+            };
+            assert_eq!(share(others[0], [0, others[1]]) + share(others[1], [0, others[0]]), 5);
+            assert!(share(0, [1, 2]) <= 5);
+        }
     }
 
     #[test]

@@ -260,3 +260,16 @@ fn a_deleted_file_is_written_again() {
     log.table.set([record(2, 2)]);
     until("the file is back", || log.stored() == [record(1, 1), record(2, 2)]);
 }
+
+/// The fixture was written by the first release with this format, and must never be regenerated.
+#[test]
+fn a_seal_of_version_1_opens_and_a_damaged_one_does_not() {
+    let bytes = include_bytes!("version-1.seal");
+    let seal = super::Seal::decode(bytes).unwrap();
+    assert_eq!(seal.encode(), bytes);
+    for at in 0..bytes.len() {
+        let mut damaged = *bytes;
+        damaged[at] ^= 1;
+        assert_eq!([&damaged, &bytes[..at]].map(super::Seal::decode), [None, None]);
+    }
+}

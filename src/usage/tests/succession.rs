@@ -162,3 +162,9 @@ fn pods_that_stop_together_keep_their_shares() {
     fleet.run(3);
     assert_eq!(fleet.spend(&new, account(1), LIMIT), 80);
 }
+
+#[test]
+fn the_share_in_a_seal_of_version_1_opens() {
+    let encoded = &include_bytes!("../../limiter/usage_log/version-1.seal")[56..150];
+    assert_eq!(crate::usage::share::StoredShare::decode(encoded).unwrap().encode(), encoded);
+}

@@ -230,3 +230,23 @@ fn a_stalled_disk_blocks_neither_requests_nor_the_shutdown() {
     drop(limiter);
     assert_eq!(used(&folder.start(START), "alice"), [200; 2]);
 }
+
+#[test]
+fn a_log_that_was_cut_short_is_reported() {
+    let folder = Folder::new("cut");
+    spend(&folder.start(START), "alice", 7);
+    let first = fs::read(folder.log()).unwrap();
+    spend(&folder.start(START), "bob", 9);
+    fs::write(folder.log(), first).unwrap();
+    let limiter = folder.start(START);
+    assert_eq!((limiter.usage_log().unwrap().damaged_blocks, used(&limiter, "alice")), (1, [7, 7]));
+}
+
+#[test]
+fn a_start_with_the_clock_far_ahead_keeps_the_stored_month() {
+    let folder = Folder::with_log("ahead", VERSION_1);
+    spend(&folder.start(START), "carol", 7);
+    spend(&folder.start(START + 400 * DAY_MS), "carol", 9);
+    let limiter = folder.start(START);
+    assert_eq!((used(&limiter, "carol"), intact_users(&limiter)), ([7, 7], 60));
+}

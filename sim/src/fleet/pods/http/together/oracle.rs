@@ -31,9 +31,7 @@ pub(super) fn check(plan: &Plan, script: &Script, all: &[Exchange]) -> Outcome {
         match exchange.status {
             200 => {}
             _ if exchange.request.is_due => violated("what fits is served", "it fits every limit".into()),
-            429 => reached.extend(
-                exchange.error.contains("(deployment").then_some("together: the deployment rejected a request"),
-            ),
+            429 => {}
             _ if exchange.was_killed => {}
             _ => violated("every request gets a response", "its pod was not killed".into()),
         }
@@ -41,6 +39,7 @@ pub(super) fn check(plan: &Plan, script: &Script, all: &[Exchange]) -> Outcome {
             continue;
         };
         windows.insert(window(at));
+        reached.extend((at > exchange.sent + 300).then_some("together: a request waited"));
         let served = || all.iter().filter_map(|other| Some((other, other.upstream.as_ref()?)));
         let arrived = served().filter(|(_, open)| window(open.start) == window(at));
         let open = served().filter(|(_, open)| open.contains(&at));
