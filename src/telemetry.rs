@@ -71,6 +71,7 @@ pub struct Telemetry {
     over: Histogram,
     under: Histogram,
     unreported: Family<Labels, Counter>,
+    nearly_spent: Family<Labels, Counter>,
     reloads: Family<Labels, Counter>,
     reload_states: ReloadStates,
     credential_states: ReloadStates,
@@ -117,6 +118,7 @@ impl Default for Telemetry {
             over,
             under,
             unreported: Family::default(),
+            nearly_spent: Family::default(),
             reloads,
             reload_states: ReloadStates::default(),
             credential_states: ReloadStates::default(),
@@ -283,6 +285,7 @@ impl Telemetry {
             "Responses whose token usage was missing, implausible or unreadable",
             self.unreported.clone(),
         );
+        registry.register("caller_budget_warnings", "Callers that passed 80% of a budget", self.nearly_spent.clone());
         registry.register("config_reloads", "Configuration reloads, by result", self.reloads.clone());
         rejected_files(&mut registry, &self.reload_states);
         failing_credentials(&mut registry, &self.credential_states);
@@ -344,7 +347,18 @@ impl Telemetry {
     }
 }
 
+impl Telemetry {
+    /// Counts callers of one kind that have nearly spent a budget. Zero creates the series.
+    pub(crate) fn count_nearly_spent(&self, each: &str, callers: u64) {
+        self.nearly_spent.get_or_create(&labels(&[("each", each)])).inc_by(callers);
+    }
+}
+
 impl Observer for Telemetry {
+    fn nearly_spent(&self, each: &str, _: &str) {
+        self.count_nearly_spent(each, 1);
+    }
+
     fn estimated(&self, reserved: u64, used: u64) {
         if reserved > 0 {
             // Use one histogram per direction, because OpenMetrics does not allow negative observations in a sum.

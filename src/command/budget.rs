@@ -139,7 +139,8 @@ fn show_change(Adjusted { unit, window, before, change, .. }: &Adjusted) -> Stri
 
 /// Formats one row for each limit of each account.
 fn table(title: &str, accounts: &[AccountUsage]) -> String {
-    let mut rows = vec![[title, "UNIT", "WINDOW", "USED", "LIMIT", "USE", "REMAINING", "RESETS"].map(str::to_owned)];
+    let headings = [title, "UNIT", "WINDOW", "USED", "LIMIT", "USE", "REMAINING", "RESETS"];
+    let (mut rows, mut reserved) = (vec![headings.map(str::to_owned)], Vec::new());
     for (account, usage) in accounts.iter().flat_map(|it| it.limits.iter().map(move |usage| (it, usage))) {
         let [name, unit, window] = [&account.name, &usage.unit, &usage.window].map(String::clone);
         let [mut used, limit, remaining] =
@@ -152,9 +153,18 @@ fn table(title: &str, accounts: &[AccountUsage]) -> String {
             used = format!("{} to {used}", format_amount((usage.used - usage.unreported).max(0.0), &unit));
             part = format!("up to {part}");
         }
+        if usage.reserved > 0.0 {
+            let [spent, held] = [usage.used - usage.reserved, usage.reserved].map(|it| format_amount(it, &unit));
+            reserved.push([name.clone(), unit.clone(), window.clone(), spent, held]);
+        }
         rows.push([name, unit, window, used, limit, part, remaining, resets]);
     }
-    format_table(&rows, 3..7)
+    if reserved.is_empty() {
+        return format_table(&rows, 3..7);
+    }
+    reserved.insert(0, [title, "UNIT", "WINDOW", "SPENT", "RESERVED"].map(str::to_owned));
+    let note = "USED includes what is reserved for requests in flight, also at pods that have crashed:";
+    format!("{}\n\n{note}\n{}", format_table(&rows, 3..7), format_table(&reserved, 3..5))
 }
 
 #[cfg(test)]

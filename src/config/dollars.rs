@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use crate::Budget;
-use crate::layer::parts::{Listing, Part, Price, Prices};
+use crate::layer::parts::{Listing, Part, Price, PriceList, Prices};
 
 /// Dollar limits that all deployments with the same id share.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,6 +26,9 @@ pub(crate) struct Dollars {
     /// The names to look up in the prices file before the upstream's name for the model.
     pub(super) names: Vec<String>,
     pub(super) pricing: Pricing,
+    pub(super) file: Arc<Prices>,
+    /// LiteLLM's name for the deployment's provider.
+    pub(super) provider: Option<String>,
 }
 
 /// The result of looking up a deployment's price.
@@ -35,15 +38,15 @@ pub(super) enum Pricing {
     #[default]
     Missing,
     Found(Listing),
-    /// The deployment has a wildcard or was created from one, so each request's model is looked up for this provider.
-    PerRequest(Arc<Prices>, Option<String>),
+    /// The deployment has a wildcard or was created from one, so each request's model is looked up.
+    PerRequest,
 }
 
 impl Dollars {
     /// Looks up the price for the model that the upstream knows as `model`.
-    pub(super) fn look_up(&self, prices: &Prices, provider: Option<&str>, model: &str) -> Option<Listing> {
+    pub(super) fn look_up(&self, model: &str) -> Option<Listing> {
         let mut names = self.names.iter().map(String::as_str).chain([model]);
-        let listed = names.find_map(|name| prices.find(provider, name));
+        let listed = names.find_map(|name| self.file.find(self.provider.as_deref(), name));
         let own = match (&self.own, listed) {
             (None, _) => return listed.cloned(),
             (Some(own), Some(Listing::Tokens(listed))) if self.inherits => Arc::new(own.over(listed)),
@@ -55,13 +58,21 @@ impl Dollars {
     }
 
     /// Returns the token prices for a request. `model` returns the upstream's name for the requested model.
-    pub(crate) fn price(&self, model: impl FnOnce() -> String) -> Option<Arc<Price>> {
+    pub(crate) fn prices(&self, model: impl Fn() -> String) -> Option<PriceList> {
         let listing = match &self.pricing {
             Pricing::Missing => None,
             Pricing::Found(listing) => Some(listing.clone()),
-            Pricing::PerRequest(prices, provider) => self.look_up(prices, provider.as_deref(), &model()),
+            Pricing::PerRequest => self.look_up(&model()),
         };
-        if let Some(Listing::Tokens(price)) = listing { Some(price) } else { None }
+        let Listing::Tokens(own) = listing? else { return None };
+        let (file, provider) = (Arc::clone(&self.file), self.provider.clone());
+        let is_written = self.own.as_ref().is_some_and(|own| !own.is_empty());
+        Some(PriceList { own, model: self.names.first().cloned().unwrap_or_else(model), is_written, file, provider })
+    }
+
+    /// Returns the provider's name for one of LiteLLM's own, such as `claude-opus-latest`, in a LiteLLM file.
+    pub(crate) fn resolve(&self, model: &str) -> Option<&str> {
+        self.inherits.then(|| self.file.resolve(self.provider.as_deref(), model)).flatten()
     }
 
     /// Returns whether a dollar limit on this deployment is a configuration error.

@@ -68,7 +68,7 @@ pub fn check_path(path: &Path, offline: bool) -> Result<Vec<String>, ConfigError
 }
 
 /// Returns a line if any caller's limit or any budget has a time zone. Only a running pod knows whether it is new.
-fn time_zone_note(callers: &callers::Callers, deployments: &[super::Deployment]) -> Vec<String> {
+fn time_zone_note(callers: &super::callers::Callers, deployments: &[std::sync::Arc<super::Deployment>]) -> Vec<String> {
     let rules = callers.rules.iter().map(|rule| (&rule.quotas, &rule.budgets));
     let own = rules.chain(callers.keys.values().map(|key| (&key.quotas, &key.budgets)));
     let own =

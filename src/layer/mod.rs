@@ -70,7 +70,8 @@ pub use tokenizer::Tokenizer;
 pub mod parts {
     pub use super::date::parse_go_duration;
     pub use super::dialect::{
-        Bulk, MAX_INLINE, Prompt, boundary, field, outline, read, repair_json_in_place, with_model, with_unset, without,
+        Bulk, MAX_INLINE, Prompt, boundary, field, other_models, outline, read, repair_json_in_place, with_model,
+        with_unset, without,
     };
     pub use super::estimate::demand::Demand;
     pub use super::estimate::meter::Meter;
@@ -81,13 +82,17 @@ pub mod parts {
     pub use super::price::blocked::{Blocked, Owner};
     pub use super::price::details::{Details, Tier};
     pub use super::price::file::{Listing, Prices, price_field};
+    pub use super::price::list::PriceList;
+    pub use super::price::quote::Quote;
     pub use super::price::rates::{Part, Price, Rate};
-    pub use super::price::spend::{BudgetPayer, Spend, price_for};
+    pub use super::price::spend::{BudgetPayer, Spend};
     pub use super::provider::accounting::{Counted, Counting};
     pub use super::provider::limit_headers::LimitFormat;
     pub use super::provider::profile::{Profile, Shortage, is_paired_bucket, paired_bucket};
     pub use super::refusal;
     pub use super::rejected::Rejected;
+    pub use super::response::attempt::AttemptObserver;
+    pub use super::response::background::Background;
     pub use super::response::body::{Form, Metered};
     pub use super::response::caller_charge::{CallerLabels, CallerReservation, Payer, observe, reserve};
     pub use super::response::charge::Charge;
@@ -95,5 +100,6 @@ pub mod parts {
     pub use super::response::observation::{Ending, Observation};
     pub use super::response::reader::{Reader, Receipt};
     pub use super::response::settle::Settle;
-    pub use super::response::settlement::{AttemptObserver, Cost, Outcome, Settlement, TokenCounts};
+    pub use super::response::settlement::{Cost, Outcome, Settlement, TokenCounts};
+    pub use super::response::tap::Tap;
 }

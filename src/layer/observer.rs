@@ -22,6 +22,9 @@ pub trait Observer: Send + Sync + fmt::Debug {
 
     /// Records that some limit rejected a request of this caller. It may be the limit of another caller or a deployment.
     fn refused_by_any(&self, _each: &str, _who: &str) {}
+
+    /// Records that a caller has spent 80% of a budget. Each pod reports this once per window.
+    fn nearly_spent(&self, _each: &str, _who: &str) {}
 }
 
 /// Ignores everything.
@@ -59,5 +62,10 @@ impl<O: Observer> Observer for Both<O> {
     fn refused_by_any(&self, each: &str, who: &str) {
         self.0.refused_by_any(each, who);
         self.1.refused_by_any(each, who);
+    }
+
+    fn nearly_spent(&self, each: &str, who: &str) {
+        self.0.nearly_spent(each, who);
+        self.1.nearly_spent(each, who);
     }
 }

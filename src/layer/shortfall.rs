@@ -101,7 +101,10 @@ fn unavailable(standing: &Standing, requested: u64, scope: Scope) -> String {
     }
     if unreachable_amount > 0 {
         let cause = match scope {
-            Scope::Caller => "is held or was used by pods that are restarting, have stopped or cannot be reached",
+            Scope::Caller => {
+                "is held or was used by pods that are restarting, have stopped or cannot be reached, or is in transit \
+                 between pods or was just reserved at one"
+            }
             Scope::Deployment { .. } => {
                 "is in transit between pods, belongs to a pod that has stopped, or is held back as a safety \
                  margin or to match the upstream's own limit"

@@ -20,12 +20,15 @@
 //! - wrong usage: `no-usage`, `zero-usage`, `negative-usage` and `absurd-usage`
 //! - malformed responses: `garbage`, `gzip` (a false `Content-Encoding`) and `html` (a wrong `Content-Type`)
 //! - broken streams: `error-event` (ends with an error event), `cut` (disconnects halfway) and `stall` (stops halfway)
+//! - `overloaded`: a stream whose only event is an error
 //! - `hang`: never responds
 //! - `linger`: sends a whole stream, but does not end the response
 //!
 //! The query parameter `fault` has the same effect as `x-stub-fault`, so that one of several upstream URLs can fail.
 //!
-//! `GET /_ledger` returns the records. `GET /_open` returns the number of open requests, and its peak.
+//! `GET /_ledger` returns the records. `GET /_open` returns the number of open requests, and its peak. `GET /_bill`
+//! returns the tokens that a provider would bill for the requests that have ended: nothing for an error status or
+//! `overloaded`, and otherwise the prompt and the output that was generated.
 
 mod limits;
 mod response;
@@ -98,6 +101,8 @@ struct Ledger {
     /// The number of requests whose response has not ended, and its maximum so far.
     open: u64,
     peak_open: u64,
+    /// The billed tokens of prompts, of their cached parts, and of outputs.
+    bill: [u64; 3],
 }
 
 /// A fake LLM provider.
@@ -186,6 +191,7 @@ impl Stub {
             .route(Shape::Messages.path(), shaped(Shape::Messages))
             .route("/v1/models", get(models))
             .route("/_ledger", get(ledger))
+            .route("/_bill", get(bill))
             .route("/_open", get(open_requests))
             .with_state(self)
     }
@@ -229,7 +235,9 @@ impl Stub {
             status: status.as_u16(),
         };
         let number = self.open(record);
-        let open = OpenRecord { number, stub: self.clone(), arrived, streamed: 0, charge, is_open: true };
+        let billed = (failure.is_none() && !(exchange.stream && fault == "overloaded"))
+            .then_some((exchange.prompt_tokens, exchange.cached_tokens));
+        let open = OpenRecord { number, billed, stub: self.clone(), arrived, streamed: 0, charge, is_open: true };
         let first_byte = millis(&headers, "x-stub-first-byte-ms").unwrap_or(self.behaviour.first_byte);
         let rest = millis(&headers, "x-stub-body-ms").unwrap_or(self.behaviour.body);
         if fault == "hang" {
@@ -289,14 +297,19 @@ struct OpenRecord {
     streamed: u64,
     /// The amount charged to the stub's rate limit when the request arrived.
     charge: Option<Charge>,
+    /// The prompt's tokens and their cached part, unless the request is declined.
+    billed: Option<(u64, u64)>,
     is_open: bool,
 }
 
 impl OpenRecord {
-    /// Stops counting the request as open.
+    /// Stops counting the request as open, and bills it.
     fn end(&mut self) {
         if std::mem::take(&mut self.is_open) {
-            self.stub.ledger.lock().unwrap_or_else(PoisonError::into_inner).open -= 1;
+            let mut ledger = self.stub.ledger.lock().unwrap_or_else(PoisonError::into_inner);
+            ledger.open -= 1;
+            let tokens = self.billed.map_or([0; 3], |(prompt, cached)| [prompt, cached, self.streamed]);
+            ledger.bill.iter_mut().zip(tokens).for_each(|(sum, tokens)| *sum = sum.saturating_add(tokens));
         }
     }
 
@@ -434,6 +447,14 @@ async fn ledger(State(stub): State<Arc<Stub>>) -> Response<Body> {
         })
         .collect();
     json_response(StatusCode::OK, &Value::Array(records))
+}
+
+async fn bill(State(stub): State<Arc<Stub>>) -> Response<Body> {
+    let [input, cached, output] = stub.ledger.lock().unwrap_or_else(PoisonError::into_inner).bill;
+    json_response(
+        StatusCode::OK,
+        &json!({"input_tokens": input, "cached_input_tokens": cached, "output_tokens": output}),
+    )
 }
 
 async fn open_requests(State(stub): State<Arc<Stub>>) -> Response<Body> {

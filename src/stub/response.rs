@@ -41,7 +41,7 @@ pub(super) struct Exchange {
     include_usage: bool,
     pub(super) prompt_tokens: u64,
     /// How many of the prompt's tokens were read from the cache.
-    cached_tokens: u64,
+    pub(super) cached_tokens: u64,
     pub(super) completion_tokens: u64,
     /// The request's `max_tokens`, or `completion_tokens` if it has none.
     pub(super) max_tokens: u64,
@@ -143,6 +143,7 @@ pub(super) struct StubResponse {
     usage: ReportedUsage,
     garbage: bool,
     ends_with_error: bool,
+    is_overloaded: bool,
 }
 
 /// The usage that a response reports: accurate, or one of the injected faults.
@@ -167,6 +168,7 @@ impl StubResponse {
             },
             garbage: fault == "garbage",
             ends_with_error: fault == "error-event",
+            is_overloaded: fault == "overloaded",
         }
     }
 
@@ -219,7 +221,9 @@ impl StubResponse {
             let tokens = self.exchange.completion_tokens;
             return vec![Chunk { bytes: a, tokens: 0, last: false }, Chunk { bytes: b, tokens, last: true }];
         }
-        if self.garbage {
+        if self.is_overloaded {
+            return vec![Chunk { bytes: self.error_event().into(), tokens: 0, last: true }];
+        } else if self.garbage {
             return vec![Chunk { bytes: "data: {no JSON here\n\ndata: [DONE]\n\n".into(), tokens: 0, last: true }];
         }
         let tokens = self.exchange.completion_tokens;

@@ -67,6 +67,10 @@ pub struct LimitUsage {
     /// The amount used or reserved. It can exceed `limit`.
     #[serde(serialize_with = "amount")]
     pub used: f64,
+    /// The part of `used` that requests in flight have reserved, including those of pods that crashed. Only windows of
+    /// more than a minute have one.
+    #[serde(serialize_with = "amount", skip_serializing_if = "is_zero")]
+    pub reserved: f64,
     /// The part of `used` that may be unused: other pods hold it and have not reported since. Only windows of up to a
     /// minute have one.
     #[serde(serialize_with = "amount", skip_serializing_if = "is_zero")]

@@ -148,9 +148,17 @@ impl RequestMetrics {
         }))
     }
 
-    /// Sets the teams that the callers file names, so that teams from headers and tokens cannot displace them.
+    /// Sets the teams that the callers file names, so that teams from headers and tokens cannot displace them. If
+    /// all of them fit, their counters start at zero, because `increase()` cannot see a series' first sample.
     pub fn set_listed_teams(&self, listed: BTreeSet<String>) {
-        self.teams.write().unwrap_or_else(PoisonError::into_inner).listed = listed;
+        self.teams.write().unwrap_or_else(PoisonError::into_inner).listed.clone_from(&listed);
+        for series in listed.iter().filter(|_| listed.len() <= MAX_TEAMS).map(|team| self.team(team)) {
+            series.add_tokens(TokenCounts::default());
+            series.add_cost(Usd::default());
+            for status in ["200", "429"] {
+                series.counter(&self.by_team.requests, ("status", status));
+            }
+        }
     }
 
     pub(super) fn register(&self, registry: &mut Registry) {

@@ -8,7 +8,8 @@
 //! status  = version echo digest:8 writer flags [epoch:8 successor predecessor]
 //! flags   = 1 wants reply, 2 active, 4 settled, 8 blocking, 16 counts you, 32 the last three fields follow,
 //!           64 lacks members, 128 would inherit, 256 has your share
-//! updates = from to count (key row (0 | 1 count row*))*
+//! updates = from to count (key row state [count row*])*
+//! state   = twice the amount in flight, plus 1 for a proposal, whose rows follow
 //! ack     = from to backup count (key row)*
 //! ask     = id key limit want
 //! reply   = ask key row (0 | 1 number oldest amount) credit in_flight busy
@@ -49,8 +50,8 @@ impl Message {
             }
             Self::Updates { span, updates } => {
                 out.numbers([1, span.from, span.to, updates.len() as u64]);
-                for Update { key, row, proposal } in updates {
-                    out.key(key).row(row).numbers([proposal.is_some().into()]);
+                for Update { key, row, proposal, in_flight } in updates {
+                    out.key(key).row(row).numbers([in_flight << 1 | u64::from(proposal.is_some())]);
                     if let Some(included) = proposal {
                         included.iter().fold(out.numbers([included.len() as u64]), Encoder::row);
                     }
@@ -272,7 +273,9 @@ impl Decoder<'_> {
 
     fn update(&mut self) -> Option<Update> {
         let (key, row) = (self.key()?, self.row()?);
-        Some(Update { key, row, proposal: if self.flag()? { Some(self.list(Self::row)?) } else { None } })
+        let state = self.number()?;
+        let proposal = if state & 1 == 1 { Some(self.list(Self::row)?) } else { None };
+        Some(Update { key, row, proposal, in_flight: state >> 1 })
     }
 
     fn status(&mut self) -> Option<Status> {

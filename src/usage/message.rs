@@ -126,6 +126,8 @@ pub(crate) struct Update {
     pub(super) row: Row,
     /// Set if this is a proposal. It holds the rows of the pods that objected to earlier ones.
     pub(super) proposal: Option<Vec<Row>>,
+    /// What the sender's requests in flight have reserved. It is only shown, and decides nothing.
+    pub(super) in_flight: u64,
 }
 
 /// The reply to `Ask`.

@@ -31,5 +31,7 @@ mod view;
 pub(crate) use self::key::{AccountKey, Period, Record};
 pub(crate) use self::message::Message;
 pub(crate) use self::open::{Rejection, Ticket};
+#[cfg(feature = "tower")]
+pub(crate) use self::replica::reserved::Reserved;
 pub(crate) use self::replica::{Outcome, Replica, Request};
 pub(crate) use self::view::{PeerView, Resume, View};

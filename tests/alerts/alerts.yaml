@@ -52,6 +52,17 @@ tests:
         exp_samples: [{ labels: '{alertname="QuotumBudgetNearlySpent", budget="openai"}', value: 1 }]
       - { expr: 'ALERTS{alertstate="firing"}', eval_time: 16m, exp_samples: [] }
 
+  - name: a user passes 80% of a budget
+    interval: 15s
+    input_series:
+      - { series: 'quotum_caller_budget_warnings_total{namespace="prod",pod="a",each="user"}', values: "0x19 1x80" }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertstate="firing"}', eval_time: 4m, exp_samples: [] }
+      - expr: count by (alertname, each) (ALERTS{alertstate="firing"})
+        eval_time: 8m
+        exp_samples: [{ labels: '{alertname="QuotumCallerBudgetNearlySpent", each="user"}', value: 1 }]
+      - { expr: 'ALERTS{alertstate="firing"}', eval_time: 22m, exp_samples: [] }
+
   - name: a limit approaches the maximum number of callers
     interval: 15s
     input_series:

@@ -121,6 +121,15 @@ spec:
               When it is spent, requests fail over or get 429 until the window ends. Run quotum budget to see
               what is left, and raise the amount if the spend is expected.
               See docs/operating.md, QuotumBudgetNearlySpent.
+        - alert: QuotumCallerBudgetNearlySpent
+          expr: sum by (namespace, each) (increase(quotum_caller_budget_warnings_total[15m])) > 0
+          for: 1m
+          labels:
+            severity: warning
+          annotations:
+            summary: "A {{ $labels.each }} has spent 80% of its budget"
+            description: >-
+              The log event budget_nearly_spent names the caller. See docs/operating.md, QuotumCallerBudgetNearlySpent.
         - alert: QuotumTooManyCallers
           expr: max by (namespace, each) (quotum_callers_fill_ratio) >= 0.9
           for: 5m

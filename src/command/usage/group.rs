@@ -52,6 +52,12 @@ impl Dimension {
         }
     }
 
+    /// Parses one condition of `--where`.
+    pub(super) fn parse_filter(text: &str) -> Result<(Self, String), &'static str> {
+        let parsed = text.split_once('=').and_then(|(name, value)| Some((Self::parse(name).ok()?, value.to_owned())));
+        parsed.ok_or("write a name and a value, as in team=search")
+    }
+
     pub(super) fn value(&self, record: &Record, zone: &TimeZone) -> Option<String> {
         match &self.source {
             Source::Label(label) => {

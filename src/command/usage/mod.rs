@@ -39,7 +39,7 @@ Examples:
 Pods write the records if proxy.usage_log is set. For details, run `quotum help usage-reports`.
 
 Exit codes: 0 success; 2 the report was printed without some damaged records; 64 invalid flags, or no record has a
-label of --by; 1 a file cannot be read.";
+label of --by or --where; 1 a file cannot be read.";
 
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("output")))]
@@ -51,6 +51,13 @@ pub(crate) struct Options {
     /// deployment, node, path, status, outcome, refused_by, month, day or hour.
     #[arg(long, value_name = "NAME", default_value = "model", value_delimiter = ',', value_parser = Dimension::parse)]
     by: Vec<Dimension>,
+    /// Count only the records with this value, as in team=search. NAME is any name of --by. Repeat the flag to require
+    /// several names, or to allow several values of one.
+    #[arg(long = "where", value_name = "NAME=VALUE", alias = "filter", value_parser = Dimension::parse_filter)]
+    filters: Vec<(Dimension, String)>,
+    /// Add columns for failed attempts, and for the dollars charged to callers' budgets.
+    #[arg(long)]
+    wide: bool,
     /// Start of the period: a duration before now (1d), a date (2026-12-26), a time (2026-12-26T09:00), today or
     /// yesterday.
     #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
@@ -106,6 +113,7 @@ fn print_report(options: Options) -> Result<(), Failure> {
     let (since, until) = (options.since.as_deref(), options.until.as_deref());
     let period = Period::new(since, until, options.time_zone, Timestamp::now()).map_err(invalid)?;
     let (mut report, mut skipped) = (Report::new(options.by, period), Skipped::default());
+    (report.filters, report.is_wide) = (options.filters, options.wide);
     for path in &options.files {
         let name = if path == Path::new("-") { "standard input".into() } else { path.to_string_lossy() };
         let read = open(path).and_then(|input| read(input, &name, &mut report, &mut skipped));

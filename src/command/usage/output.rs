@@ -47,7 +47,11 @@ fn dollars(micros: u128, whole: fn(u128) -> String) -> String {
 }
 
 fn plain_cost(sums: &Sums) -> Option<String> {
-    sums.cost().map(|micros| dollars(micros, |whole| whole.to_string()))
+    sums.cost().map(plain_dollars)
+}
+
+fn plain_dollars(micros: u128) -> String {
+    dollars(micros, |whole| whole.to_string())
 }
 
 /// Returns a count with its noun, such as `1 record` or `1,200 records`.
@@ -76,15 +80,19 @@ pub(super) fn table(report: &Report, skipped: Skipped, with_total: bool) -> Stri
         Some(text) => text.to_owned(),
     };
     let headings = report.by.iter().map(|by| by.name.to_uppercase());
-    let headings = headings.chain(COUNTS.map(|(_, heading)| heading.to_owned())).chain(["COST".to_owned()]);
-    let mut rows: Vec<Vec<String>> = vec![headings.collect()];
+    let headings = headings.chain(COUNTS.map(|(_, heading)| heading.to_owned()));
+    let wide = ["ERRORS", "CALLER CHARGED"].into_iter().filter(|_| report.is_wide);
+    let mut rows: Vec<Vec<String>> = vec![headings.chain(wide.chain(["COST"]).map(str::to_owned)).collect()];
     for (mut row, sums) in named_rows(report, with_total, cell) {
         row.extend(counts(sums).map(grouped));
+        if report.is_wide {
+            row.extend([grouped(sums.errors), format!("${}", dollars(sums.caller_charged, grouped))]);
+        }
         row.push(sums.cost().map_or("-".to_owned(), |micros| format!("${}", dollars(micros, grouped))));
         row.extend((sums.unpriced_records > 0 && sums.cost().is_some()).then(|| "*".to_owned()));
         rows.push(row);
     }
-    let figures = report.by.len()..report.by.len() + COUNTS.len() + 1;
+    let figures = report.by.len()..rows[0].len();
     format!("{}\n\n{}", format_table(&rows, figures), notes(report, skipped).join("\n"))
 }
 
@@ -99,6 +107,7 @@ fn notes(report: &Report, skipped: Skipped) -> Vec<String> {
         (skipped.damaged, "damaged record", ""),
         (report.duplicates, "duplicate", ""),
         (report.outside_period, "record", " outside the period"),
+        (report.filtered, "record", " excluded by --where"),
         (skipped.other, "other line", ""),
     ];
     let left_out = left_out.into_iter().filter(|(count, ..)| *count > 0);
@@ -125,24 +134,28 @@ pub(super) fn csv(report: &Report, with_total: bool) -> String {
         value => value.unwrap_or_default().to_owned(),
     };
     let sums = COUNTS.iter().map(|(name, _)| *name).chain(["cost_usd", "unpriced_records", "estimated_records"]);
+    let sums = sums.chain(["errors", "caller_charged_usd"].into_iter().filter(|_| report.is_wide));
     let names = report.by.iter().map(|by| text_cell(&by.name, false)).chain(sums.map(str::to_owned));
     let mut lines = vec![names.collect::<Vec<_>>().join(",")];
     for (mut row, sums) in named_rows(report, with_total, cell) {
         row.extend(counts(sums).map(|count| count.to_string()));
         row.push(plain_cost(sums).unwrap_or_default());
         row.extend([sums.unpriced_records, sums.estimated_records].map(|count| count.to_string()));
+        if report.is_wide {
+            row.extend([sums.errors.to_string(), plain_dollars(sums.caller_charged)]);
+        }
         lines.push(row.join(","));
     }
     lines.join("\n")
 }
 
 /// One row in JSON. The total has no group.
-struct JsonRow<'a>(Option<BTreeMap<&'a str, &'a Option<String>>>, &'a Sums);
+struct JsonRow<'a>(Option<BTreeMap<&'a str, &'a Option<String>>>, &'a Sums, &'a Report);
 
 impl Serialize for JsonRow<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         use serde::ser::SerializeMap;
-        let Self(group, sums) = self;
+        let Self(group, sums, report) = self;
         let mut map = serializer.serialize_map(None)?;
         if let Some(group) = group {
             map.serialize_entry("group", group)?;
@@ -153,6 +166,10 @@ impl Serialize for JsonRow<'_> {
         map.serialize_entry("cost_usd", &plain_cost(sums))?;
         map.serialize_entry("unpriced_records", &sums.unpriced_records)?;
         map.serialize_entry("estimated_records", &sums.estimated_records)?;
+        if report.is_wide {
+            map.serialize_entry("errors", &sums.errors)?;
+            map.serialize_entry("caller_charged_usd", &plain_dollars(sums.caller_charged))?;
+        }
         map.end()
     }
 }
@@ -169,12 +186,12 @@ struct JsonReport<'a> {
 
 pub(super) fn json(report: &Report, skipped: Skipped, with_total: bool) -> serde_json::Result<String> {
     let names = || report.by.iter().map(|by| by.name.as_str());
-    let rows = report.rows().into_iter().map(|(group, sums)| JsonRow(Some(names().zip(group).collect()), sums));
+    let rows = report.rows().into_iter().map(|(group, sums)| JsonRow(Some(names().zip(group).collect()), sums, report));
     let shown = JsonReport {
         since: report.period.since.map(|time| time.to_string()),
         until: report.period.until.map(|time| time.to_string()),
         rows: rows.collect(),
-        total: with_total.then_some(JsonRow(None, &report.total)),
+        total: with_total.then_some(JsonRow(None, &report.total, report)),
         input: serde_json::json!({
             "counted": report.records,
             "duplicates": report.duplicates,

@@ -18,6 +18,9 @@ const RECORDS: usize = 0;
 const REQUESTS: usize = 1;
 const FIRST_GROUP: usize = 2;
 
+/// The status of a record whose client disconnected.
+const CLIENT_LEFT: u64 = 499;
+
 /// The values that identify a group, one for each dimension.
 pub(super) type Group = Vec<Option<String>>;
 
@@ -26,6 +29,10 @@ pub(super) type Group = Vec<Option<String>>;
 pub(super) struct Sums {
     pub(super) requests: u128,
     pub(super) rejected: u128,
+    /// Attempts that the upstream failed or broke off.
+    pub(super) errors: u128,
+    /// Millionths of a dollar that callers' budgets were charged.
+    pub(super) caller_charged: u128,
     pub(super) input_tokens: u128,
     pub(super) cached_input_tokens: u128,
     pub(super) cache_write_tokens: u128,
@@ -45,6 +52,9 @@ impl Sums {
         if record.outcome == "refused" {
             self.rejected += 1;
         }
+        let is_broken = record.outcome == "cut" && record.status != Some(CLIENT_LEFT);
+        self.errors += u128::from(record.outcome == "failed" || is_broken);
+        self.caller_charged += u128::from(record.caller_charged_usd.unwrap_or_default().micros());
         self.input_tokens += u128::from(record.input_tokens);
         self.cached_input_tokens += u128::from(record.cached_input_tokens);
         self.cache_write_tokens += u128::from(record.cache_write_tokens);
@@ -68,12 +78,16 @@ impl Sums {
 #[derive(Debug)]
 pub(super) struct Report {
     pub(super) by: Vec<Dimension>,
+    pub(super) filters: Vec<(Dimension, String)>,
+    /// Whether the output has the columns of `--wide`.
+    pub(super) is_wide: bool,
     pub(super) period: Period,
     pub(super) total: Sums,
     /// Number of records that were counted.
     pub(super) records: u64,
     pub(super) duplicates: u64,
     pub(super) outside_period: u64,
+    pub(super) filtered: u64,
     /// The times of the earliest and the latest record, including those outside the period.
     pub(super) extent: Option<(Timestamp, Timestamp)>,
     /// Each group's scope in `ids`, and its sums.
@@ -93,6 +107,9 @@ impl Report {
             by,
             period,
             total,
+            filters: Vec::new(),
+            is_wide: false,
+            filtered: 0,
             records: 0,
             duplicates: 0,
             outside_period: 0,
@@ -114,6 +131,8 @@ impl Report {
         }
         if !self.period.contains(record.time) {
             self.outside_period += 1;
+        } else if !self.matches(record) {
+            self.filtered += 1;
         } else if !self.ids.insert(RECORDS, &record.id) {
             self.duplicates += 1;
         } else {
@@ -130,15 +149,24 @@ impl Report {
         }
     }
 
-    /// Rejects a label of `--by` that no record has, because it is probably misspelled.
+    /// Returns whether a record has one of the wanted values for each name of `--where`. Absent counts as empty.
+    fn matches(&self, record: &Record) -> bool {
+        self.filters.iter().all(|(by, _)| {
+            let value = by.value(record, &self.period.zone).unwrap_or_default();
+            self.filters.iter().any(|(other, wanted)| other.name.eq_ignore_ascii_case(&by.name) && *wanted == value)
+        })
+    }
+
+    /// Rejects a label that no record has, because it is probably misspelled.
     pub(super) fn check_labels(&self) -> Result<(), String> {
-        for dimension in self.by.iter().filter(|_| self.extent.is_some()) {
+        let named = self.by.iter().map(|by| ("--by", by)).chain(self.filters.iter().map(|(by, _)| ("--where", by)));
+        for (flag, dimension) in named.filter(|_| self.extent.is_some()) {
             if let Source::Label(label) = &dimension.source
                 && !self.labels.iter().any(|known| known.eq_ignore_ascii_case(label))
             {
                 let known = self.labels.iter().map(String::as_str).chain(FIELDS.map(|(name, _)| name));
                 let known = known.collect::<Vec<_>>().join(", ");
-                return Err(format!("--by: no record has the caller label `{label}`. Choose from: {known}."));
+                return Err(format!("{flag}: no record has the caller label `{label}`. Choose from: {known}."));
             }
         }
         Ok(())

@@ -31,6 +31,9 @@ const PARTS: [(&str, Part); 6] = [
     ("reasoning", Part::Reasoning),
 ];
 
+/// No model costs fewer dollars than this for a million tokens, and none costs more for one token.
+const MIN_PLAUSIBLE: f64 = 0.001;
+
 /// Returns whether a limit is in dollars.
 pub(super) fn is_budget(limit: &file::Limit) -> bool {
     limit.unit.as_ref().is_some_and(|unit| unit.value.eq_ignore_ascii_case("usd"))
@@ -122,6 +125,12 @@ pub(super) fn of_deployment(check: &mut Check<'_>, written: &mut file::Deploymen
                 let message = "is missing. Write the dollars per million tokens, or 0 if they are free";
                 check.problem(written.referenced, format!("{field}.{name}"), message);
             }
+        }
+        if !price.is_free() && Some(price.rank()) < Rate::per_million(MIN_PLAUSIBLE) {
+            check.warnings.push(format!(
+                "{}: {field} is {price}, so no budget would fill. It looks like a price per token: multiply it by a million.",
+                check.place(written.referenced)
+            ));
         }
         Arc::new(price)
     });
@@ -224,18 +233,19 @@ impl Check<'_> {
         let prices = Arc::new(prices.unwrap_or_default());
         let (fields, mut not_by_tokens) = (std::mem::take(&mut self.price_fields), Vec::new());
         for (deployment, limits_callers) in all.iter_mut().zip(limits_callers) {
-            let provider = file.and_then(|_| provider_of(deployment));
+            let provider =
+                (file.is_some() || deployment.dollars.own.is_some()).then(|| provider_of(deployment)).flatten();
             let Deployment { id, model, upstream_model, access, dollars, .. } = deployment;
+            (dollars.file, dollars.provider) = (Arc::clone(&prices), provider);
+            if let Some(name) = dollars.resolve(upstream_model.as_ref().unwrap_or(model)) {
+                *upstream_model = Some(name.to_owned());
+            }
             let upstream_model = upstream_model.as_ref().unwrap_or(model);
             let written = fields.get(id).filter(|_| access.wildcard.is_none());
-            dollars.pricing = match access
-                .wildcard
-                .is_none()
-                .then(|| dollars.look_up(&prices, provider.as_deref(), upstream_model))
-            {
+            dollars.pricing = match access.wildcard.is_none().then(|| dollars.look_up(upstream_model)) {
                 Some(Some(listing)) => Pricing::Found(listing),
                 _ if written.is_some() => Pricing::Missing,
-                _ => Pricing::PerRequest(Arc::clone(&prices), provider),
+                _ => Pricing::PerRequest,
             };
             let is_limited = limits_callers || !dollars.budgets.is_empty();
             let Some((place, field)) = written.filter(|_| reports && is_limited) else { continue };

@@ -16,6 +16,7 @@ use tokio::time::Instant;
 use super::choose::{Step, Steps};
 use super::deployment::Deployment;
 use super::metrics::Metrics;
+use crate::layer::dialect::Bulk;
 use crate::layer::dialect::Call;
 use crate::layer::estimate::prompt_bound::Prompts;
 use crate::layer::price::blocked::Blocked;
@@ -49,6 +50,8 @@ pub struct Bill<'a> {
     pub model: &'a str,
     /// The endpoint, relative to the API's base URL.
     pub path: &'a str,
+    /// The long values of the request's body.
+    pub bulk: &'a Bulk,
 }
 
 /// Whether an upstream should get requests.

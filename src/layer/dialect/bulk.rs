@@ -53,6 +53,11 @@ impl Values {
 }
 
 impl Bulk {
+    /// Returns the values of a body without markers.
+    pub(in crate::layer) fn none() -> &'static Self {
+        &Self(None)
+    }
+
     /// Returns an outline that is a single marker, for a body that cannot be edited.
     pub fn opaque(body: &Bytes) -> (Bytes, Self) {
         let mut values = Values::new(body);

@@ -97,9 +97,10 @@ impl Tally {
             (None, None, Some(total)) => return Some(Usage { prompt: total, cached: 0, completion: total, total }),
             (_, _, None) => return None,
         };
-        let sum = prompt + completion;
+        // Some providers count reasoning only in the total.
+        let completion = completion.max(self.total.unwrap_or(0).saturating_sub(prompt));
         let cached = self.cache_use().0.min(prompt);
-        Some(Usage { prompt, cached, completion, total: self.total.unwrap_or(sum).max(sum) })
+        Some(Usage { prompt, cached, completion, total: prompt + completion })
     }
 }
 

@@ -18,7 +18,7 @@ const TOKENS: [Unit; 3] = [Unit::Tokens, Unit::InputTokens, Unit::OutputTokens];
 pub struct Demand {
     /// The upper bound of the prompt.
     pub(in crate::layer) prompt: u64,
-    expected_prompt: u64,
+    pub(in crate::layer) expected_prompt: u64,
     /// A likely lower bound on the prompt's tokens.
     min_prompt: u64,
     /// Maximum tokens per choice: `max_tokens`, or else the deployments' `default_max_tokens`.

@@ -5,12 +5,12 @@
 //! several short slices, each of which would allow that excess again, so their debts are kept here until later slices
 //! repay them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use crate::quota::CallerId;
-use crate::{Claim, Quota, Timestamp};
+use crate::{Claim, Quota, Standing, Timestamp};
 
 /// The slots of all callers on one pod. Keep it across reloads.
 #[derive(Debug, Default)]
@@ -20,6 +20,8 @@ pub struct Slots(Mutex<Table>);
 struct Table {
     /// Only callers with requests in flight or with debts.
     callers: BTreeMap<CallerId, State>,
+    /// The end and the start of each window in which a caller's budget was reported as nearly spent.
+    warned: BTreeSet<(Timestamp, Timestamp, CallerId)>,
     last_ticket: u64,
     /// Table size that triggers the next sweep of expired debts.
     sweep_at: usize,
@@ -112,6 +114,18 @@ impl Ticket {
     /// Records a debt: usage that exceeded a sliding window or a token bucket.
     pub(in crate::layer) fn owe(&self, quota: Quota, amount: u64, now: Timestamp) {
         self.with(|state| state.debts.push(Debt { quota, amount, until: now.plus(span(quota)) }));
+    }
+
+    /// Sets whether the caller's budget is nearly spent in a current window. Returns whether it has just become so.
+    pub(in crate::layer) fn set_warned(&self, standing: &Standing, is_high: bool) -> bool {
+        let (warned, key) = (&mut self.slots.lock().warned, (standing.window_end, standing.window_start, self.caller));
+        while warned.first().is_some_and(|(end, ..)| *end <= standing.window_start) {
+            warned.pop_first();
+        }
+        if !is_high {
+            warned.remove(&key);
+        }
+        is_high && warned.insert(key)
     }
 
     /// Returns the oldest debt.

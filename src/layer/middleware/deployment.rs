@@ -10,8 +10,8 @@ use crate::layer::admission::deployment::{self, Settings};
 use crate::layer::admission::selector::{Bill, Candidate, Request};
 use crate::layer::estimate::meter::Metering;
 use crate::layer::price::blocked::Blocked;
-use crate::layer::price::details::Details;
-use crate::layer::price::spend::{Spend, price_for};
+use crate::layer::price::quote::Quote;
+use crate::layer::price::spend::Spend;
 use crate::layer::provider::accounting::Counting;
 use crate::layer::provider::profile::Profile;
 use crate::layer::tokenizer::Tokenizer;
@@ -127,15 +127,13 @@ impl Candidate for Deployment {
 
     fn quote(&self, request: &Request<'_>, bill: Bill<'_>) -> Result<Option<Box<Spend>>, Box<Blocked>> {
         let Request { call, prompts, .. } = *request;
-        let price = match price_for(self.0.options.price.clone().map(|price| price.0), call, bill.path) {
-            _ if prompts.are_only_counted() => return Ok(None),
-            // A free model is admitted even when a budget is spent.
-            Ok(price) if price.is_free() && !bill.payers.is_empty() => return Ok(None),
-            Err(_) if bill.payers.is_empty() => return Ok(None),
-            price => price?,
+        let prices = self.0.options.price.clone().ok_or(Blocked::UnpricedModel);
+        let body = (bill.path, &call.body, bill.bulk);
+        let quote = match prices.and_then(|prices| Quote::new(prices.0, &self.0.limits.meter, (call, prompts), body)) {
+            _ if prompts.are_only_counted() => None,
+            quote if bill.payers.is_empty() => quote.ok(),
+            quote => quote?.for_budgets()?,
         };
-        let mut asked = Details::default();
-        asked.read_request(&call.body);
-        Ok(Some(Box::new(Spend::new(price, asked, &self.0.limits.meter, (call, prompts)))))
+        Ok(quote.map(Spend::new))
     }
 }

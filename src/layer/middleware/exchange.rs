@@ -18,7 +18,7 @@ use super::route::{NotSent, Route};
 use crate::layer::admission::callers::{CallerAdmission, MAX_RENEWALS, Payers};
 use crate::layer::admission::metrics::Metrics;
 use crate::layer::admission::selector::{self, Bill, Granted, Selector};
-use crate::layer::dialect::{Call, Dialect, Prompt};
+use crate::layer::dialect::{Bulk, Call, Dialect, Prompt};
 use crate::layer::estimate::demand::Demand;
 use crate::layer::estimate::prompt_bound::Prompts;
 use crate::layer::estimate::slots::Slots;
@@ -149,7 +149,7 @@ impl Shared {
         let (selector::Request { call, prompts, .. }, family) = (request, self.dialect.family());
         let demand = Demand::new((call, prompts), deployments.iter().map(|it| &*it.0.limits.meter));
         let mut callers = CallerAdmission::new(payers, demand, &call.model, family, &*self.metrics).await?;
-        let bill = Bill { payers: &payers.budgets, model: &call.model, path: self.dialect.path() };
+        let bill = Bill { payers: &payers.budgets, model: &call.model, path: self.dialect.path(), bulk: Bulk::none() };
         let selector = Selector::new(deployments.chunks(1), request, Some(&*self.metrics));
         let mut selector = selector.with_budgets(bill).sole_option(deployments.len() == 1);
         let mut granted = match selector.next().await {

@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use crate::layer::price::details::Tier;
 use crate::layer::price::file::{Listing, Prices};
+use crate::layer::price::list::PriceList;
 use crate::layer::price::rates::{Part, Price, Rate};
 
 /// What a model's tokens cost.
 #[derive(Clone, Debug)]
-pub struct ModelPrice(pub(super) Arc<Price>);
+pub struct ModelPrice(pub(super) PriceList);
 
 /// A price that is invalid or missing.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -27,18 +28,22 @@ impl ModelPrice {
                 || PriceError(format!("{dollars} is not a price. Give dollars per million tokens, such as 2.5"));
             price.set(part, 0, Tier::Standard, Rate::per_million(dollars).ok_or_else(invalid)?);
         }
-        Ok(Self(Arc::new(price)))
+        Ok(Self(PriceList::only(price)))
     }
 
     /// Looks a model up in JSON with the format of LiteLLM's price file. That includes the prices of cached tokens,
-    /// service tiers and long prompts.
+    /// service tiers, long prompts, and other models that a response names.
     ///
     /// # Errors
     /// If the text is not in that format, or has no token prices for the model.
     pub fn from_litellm(json: &str, model: &str) -> Result<Self, PriceError> {
         let prices = Prices::parse(json.trim_start_matches('\u{feff}'));
-        match prices.map_err(|problem| PriceError(format!("the price file {problem}")))?.find(None, model) {
-            Some(Listing::Tokens(price)) => Ok(Self(Arc::clone(price))),
+        let file = Arc::new(prices.map_err(|problem| PriceError(format!("the price file {problem}")))?);
+        let provider = model.split_once('/').map(|(it, _)| it.to_owned());
+        match file.find(None, model).cloned() {
+            Some(Listing::Tokens(own)) => {
+                Ok(Self(PriceList { own, model: model.into(), is_written: false, file, provider }))
+            }
             _ => Err(PriceError(format!("the price file has no token prices for the model {model:?}"))),
         }
     }

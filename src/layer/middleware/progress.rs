@@ -12,7 +12,8 @@ use tokio::time::Instant;
 use super::deployment::Deployment;
 use super::route::{OnUsage, RequestUsage, Route};
 use crate::layer::admission::metrics::{EndedRequest, Metrics};
-use crate::layer::response::settlement::{AttemptObserver, Outcome, Settlement};
+use crate::layer::response::attempt::AttemptObserver;
+use crate::layer::response::settlement::{Outcome, Settlement};
 
 pub(super) struct Progress {
     metrics: Arc<dyn Metrics>,

@@ -103,7 +103,12 @@ impl Route {
     /// Charges the request's cost to the budgets of the caller with these label values.
     pub fn budget<V: AsRef<[u8]>>(mut self, budgets: &Budgets, values: impl IntoIterator<Item = V>) -> Self {
         let (values, shown) = self.label(budgets.0.name(), values);
-        let payer = BudgetPayer { account: budgets.caller(values), owner: Owner::Caller(shown), is_observed: false };
+        let payer = BudgetPayer {
+            account: budgets.caller(values),
+            owner: Owner::Caller(shown),
+            is_observed: false,
+            slots: None,
+        };
         self.payers.budgets.push(payer);
         self
     }
@@ -130,6 +135,7 @@ impl Route {
 
     /// Takes the per-caller limits. `estimates` tracks which requests of this pod's callers reserve an estimate.
     pub(super) fn take_payers(&mut self, estimates: &Arc<Slots>) -> Payers {
+        self.payers.budgets.iter_mut().for_each(|payer| payer.slots = Some(Arc::clone(estimates)));
         let payer = |(caller, shown)| Payer { caller, slots: Arc::clone(estimates), shown };
         Payers { enforced: self.callers.drain(..).map(payer).collect(), ..std::mem::take(&mut self.payers) }
     }

@@ -33,12 +33,21 @@ pub enum Blocked {
     UnpricedEndpoint,
     /// A budget has too little left.
     Denied(Owner, BudgetDenied),
+    /// The request's bound does not fit a caller's budget, and another of its requests has reserved an estimate.
+    BehindOwn(Owner, BudgetDenied),
+    /// The request lets the upstream run this model, which has no price. The name is empty if the upstream chooses.
+    UnpricedOther(String),
 }
 
 impl Blocked {
+    /// Returns the owner of the budget that has too little left.
+    pub fn owner(&self) -> Option<&Owner> {
+        if let Self::Denied(owner, _) | Self::BehindOwn(owner, _) = self { Some(owner) } else { None }
+    }
+
     /// Returns when a retry may succeed, or `None` if the budget is spent or the request has no price.
     pub fn retry_after(&self) -> Option<Duration> {
-        let Self::Denied(_, denied) = self else { return None };
+        let Self::Denied(_, denied) = self else { return matches!(self, Self::BehindOwn(..)).then_some(RETRY) };
         let (after, resets_in) = (denied.retry_after()?, denied.standing().resets_in);
         if matches!(denied.inner.denied, Denied::Unreachable { why: Obstacle::TooManyCallers, .. }) {
             return Some(after);
@@ -56,7 +65,13 @@ impl Blocked {
             Self::UnpricedEndpoint => {
                 return unpriced("the cost of this endpoint cannot be computed from tokens. Use another endpoint");
             }
-            Self::Denied(owner, denied) => (owner, denied),
+            Self::UnpricedOther(other) => {
+                let other = if other.is_empty() { "another model".into() } else { format!("the model `{other}`") };
+                return unpriced(&format!(
+                    "it lets the upstream run {other}, which has no price. Use only priced models"
+                ));
+            }
+            Self::Denied(owner, denied) | Self::BehindOwn(owner, denied) => (owner, denied),
         };
         let (label, key, name) = match owner {
             Owner::Caller(labels) => ("limit for each", "each", &labels.each),
@@ -64,7 +79,7 @@ impl Blocked {
         };
         let (standing, retry_after) = (denied.standing(), self.retry_after());
         let cause = match denied.reason() {
-            BudgetReason::Spent if retry_after.is_some() => format!(
+            BudgetReason::Spent | BudgetReason::TooLarge if retry_after.is_some() => format!(
                 "requests in flight have reserved the rest of the budget of {}. Please try again in 1s.",
                 standing.budget
             ),

@@ -3,9 +3,11 @@
 //! They are read only for requests that have a price. A value that is missing or malformed counts as absent, so
 //! that its tokens are charged at the ordinary rate.
 
+use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::Value;
-use serde_json::value::RawValue;
+
+use crate::layer::dialect::Bulk;
 
 /// A provider's service tier.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -40,6 +42,9 @@ pub struct Details {
     pub(super) tier: Option<Tier>,
     pub(super) is_fast: bool,
     pub(super) is_us_only: bool,
+    /// Whether the request may write to a cache for an hour or longer, and whether it may contain or ask for audio.
+    pub(super) may_cache_long: bool,
+    pub(super) may_have_audio: bool,
     pub(super) cached: u64,
     /// All tokens written to the cache, including those of the next two fields.
     pub(super) written: u64,
@@ -52,39 +57,37 @@ pub struct Details {
     pub(super) image_output: u64,
 }
 
-/// A request, a response or an event of a stream.
+/// The options of a request.
 #[derive(Deserialize)]
-struct Document<'a> {
+struct Request {
     service_tier: Option<Value>,
     speed: Option<Value>,
     inference_geo: Option<Value>,
-    usage: Option<Value>,
-    /// Events of OpenAI's Responses API and of Anthropic's API wrap the response in these.
-    #[serde(borrow)]
-    response: Option<&'a RawValue>,
-    #[serde(borrow)]
-    message: Option<&'a RawValue>,
 }
 
 impl Details {
     /// Reads the options in a request's body.
-    pub fn read_request(&mut self, body: &[u8]) {
-        if let Ok(request) = serde_json::from_slice::<Document<'_>>(body) {
-            self.options([&request.service_tier, &request.speed, &request.inference_geo].map(Option::as_ref));
+    pub(super) fn of_request(body: &Bytes, bulk: &Bulk) -> Self {
+        // These are the ends of JSON strings, which may be at any depth. Quotes within a prompt's text are escaped.
+        let chunks = bulk.chunks(body.clone());
+        let has = |end: &str| chunks.iter().any(|chunk| memchr::memmem::find(chunk, end.as_bytes()).is_some());
+        let may_cache_long = ["1h\"", "12h\"", "24h\"", "\\u0031", "\\u0032", "\\u0068"].into_iter().any(has);
+        let may_have_audio = ["audio\"", "file\"", "_url\""].into_iter().any(has);
+        let mut details = Self { may_cache_long, may_have_audio, ..Self::default() };
+        if let Ok(request) = serde_json::from_slice::<Request>(body) {
+            details.options([&request.service_tier, &request.speed, &request.inference_geo].map(Option::as_ref));
         }
+        details
     }
 
-    /// Reads a response, or one event of a stream. Its values replace the earlier ones.
-    pub fn read_response(&mut self, json: &[u8]) {
-        let Ok(outer) = serde_json::from_slice::<Document<'_>>(json) else { return };
-        let inner = outer.response.or(outer.message).and_then(|inner| serde_json::from_str(inner.get()).ok());
-        for Document { service_tier, usage, .. } in [Some(outer), inner].into_iter().flatten() {
-            self.options([service_tier.as_ref(), None, None]);
-            if let Some(usage) = usage {
-                self.options(["service_tier", "speed", "inference_geo"].map(|name| usage.get(name)));
-                self.tokens(&usage);
-            }
+    /// Reads two fields of a response. Their values replace the earlier ones.
+    pub(super) fn read_response(&mut self, service_tier: &Value, usage: &Value) {
+        self.options([Some(service_tier), None, None]);
+        self.options(["service_tier", "speed", "inference_geo"].map(|name| usage.get(name)));
+        if let Some(traffic) = usage["extra_properties"]["google"]["traffic_type"].as_str() {
+            self.tier = Tier::of(traffic.trim_start_matches("ON_DEMAND_"));
         }
+        self.tokens(usage);
     }
 
     fn options(&mut self, options: [Option<&Value>; 3]) {
@@ -111,7 +114,10 @@ impl Details {
             &[&input["cache_write_tokens"], &input["cache_creation_tokens"], &usage["cache_creation_input_tokens"]],
         );
         set(&mut self.written_1h, &[&by_time["ephemeral_1h_input_tokens"]]);
-        set(&mut self.written_12h, &[&by_time["ephemeral_12h_input_tokens"]]);
+        set(
+            &mut self.written_12h,
+            &[&by_time["ephemeral_12h_input_tokens"], &input["cache_write_tokens_details"]["ttl_12h_tokens"]],
+        );
         set(&mut self.audio_input, &[&input["audio_tokens"]]);
         set(&mut self.image_input, &[&input["image_tokens"]]);
         set(&mut self.reasoning, &[&output["reasoning_tokens"]]);

@@ -59,6 +59,10 @@ pub enum Listing {
 pub struct Prices {
     /// The provider and the listing of each model, by its name in lower case.
     models: BTreeMap<String, (String, Listing)>,
+    /// The target of each entry with `alias_of`, by its name in lower case.
+    aliases: BTreeMap<String, String>,
+    /// Each provider's highest price.
+    highest: BTreeMap<String, Arc<Price>>,
 }
 
 impl Prices {
@@ -71,13 +75,22 @@ impl Prices {
             let (line, column) = (error.line(), error.column());
             format!("is not a JSON object (line {line}, column {column}). Use the format of LiteLLM's price file")
         })?;
-        let mut models = BTreeMap::new();
+        let Self { mut models, mut aliases, mut highest } = Self::default();
         for (name, entry) in entries.into_iter().filter(|(name, _)| name != "sample_spec") {
             let Ok(entry) = serde_json::from_str::<Map<String, Value>>(entry.get()) else { continue };
+            if let Some(target) = entry.get("alias_of").and_then(Value::as_str) {
+                aliases.insert(name.to_lowercase(), target.to_owned());
+            }
             let Some(listing) = listing(&entry) else { continue };
             let provider = entry.get("litellm_provider").and_then(Value::as_str).unwrap_or_default();
-            let aliases = entry.get("aliases").and_then(Value::as_array).into_iter().flatten();
-            for alias in aliases.filter_map(Value::as_str) {
+            if let Listing::Tokens(price) = &listing
+                && !price.is_output_free()
+                && highest.get(provider).is_none_or(|known| known.rank() < price.rank())
+            {
+                highest.insert(provider.to_owned(), Arc::clone(price));
+            }
+            let other_names = entry.get("aliases").and_then(Value::as_array).into_iter().flatten();
+            for alias in other_names.filter_map(Value::as_str) {
                 models.entry(alias.to_lowercase()).or_insert_with(|| (provider.to_owned(), listing.clone()));
             }
             models.insert(name.to_lowercase(), (provider.to_owned(), listing));
@@ -85,21 +98,55 @@ impl Prices {
         if models.is_empty() {
             return Err("has no prices. Give each model an input_cost_per_token and an output_cost_per_token".into());
         }
-        Ok(Self { models })
+        Ok(Self { models, aliases, highest })
     }
 
     /// Looks up a model with and without its provider's prefix, and then without its date or version.
     pub fn find(&self, provider: Option<&str>, model: &str) -> Option<&Listing> {
-        let model = model.to_lowercase();
+        self.entry(provider, model).map(|(_, listing)| listing)
+    }
+
+    /// Returns the provider's name for a model that the file lists as `alias_of` another.
+    pub fn resolve(&self, provider: Option<&str>, model: &str) -> Option<&str> {
+        let (model, prefix) = (model.to_lowercase(), provider.map(|it| format!("{it}/")).unwrap_or_default());
+        let bare = model.strip_prefix(&prefix).unwrap_or(&model);
+        let is_served = |target: &&String| {
+            let listed = self.models.get(&target.to_lowercase());
+            provider.zip(listed).is_none_or(|(provider, (listed, _))| serves(provider, listed))
+        };
+        let target =
+            self.aliases.get(&format!("{prefix}{bare}")).or_else(|| self.aliases.get(bare).filter(is_served))?;
+        Some(target.strip_prefix(&prefix).unwrap_or(target))
+    }
+
+    /// Returns the highest price of a provider. If that is unknown, it is the provider that lists `model`, or any.
+    pub(super) fn highest(&self, provider: Option<&str>, model: &str) -> Option<&Price> {
+        let provider = provider.or_else(|| Some(&self.entry(None, model)?.0)).unwrap_or_default();
+        let of = |is_same: fn(&str, &str) -> bool| {
+            let prices = self.highest.iter().filter(|(listed, _)| is_same(provider, listed));
+            prices.map(|(_, price)| &**price).max_by_key(|price| price.rank())
+        };
+        of(is_variant).or_else(|| of(serves))
+    }
+
+    fn entry(&self, provider: Option<&str>, model: &str) -> Option<&(String, Listing)> {
+        let model = self.resolve(provider, model).unwrap_or(model).to_lowercase();
         let bare = provider.and_then(|provider| model.strip_prefix(provider)?.strip_prefix('/')).unwrap_or(&model);
         let bare = bare.strip_prefix("responses/").unwrap_or(bare);
         let get = |name: &str| {
             let prefixed = provider.and_then(|provider| self.models.get(&format!("{provider}/{name}")));
             let is_same = |listed: &str| provider.is_none_or(|provider| serves(provider, listed));
             let plain = || self.models.get(name).filter(|(listed, _)| name.starts_with(listed) || is_same(listed));
-            prefixed.or_else(plain).map(|(_, listing)| listing)
+            prefixed.or_else(plain)
         };
-        get(bare).or_else(|| get(without_version(provider.unwrap_or_default(), bare)?))
+        let any_version = |name| get(name).or_else(|| get(without_version(provider.unwrap_or_default(), name)?));
+        any_version(bare).or_else(|| match provider? {
+            // Vertex AI needs the publisher before the name, and the file omits it.
+            "vertex_ai" => any_version(bare.split_once('/')?.1),
+            // Azure AI also serves the models of Azure OpenAI.
+            "azure_ai" => self.entry(Some("azure"), bare),
+            _ => None,
+        })
     }
 }
 
@@ -111,10 +158,19 @@ impl fmt::Debug for Prices {
 
 /// Returns whether the price that is listed for one provider applies to a deployment of `provider`.
 fn serves(provider: &str, listed: &str) -> bool {
-    let is_variant = listed.contains(provider) || provider.contains(listed);
-    is_variant
+    is_variant(provider, listed)
         || (provider.starts_with("azure") && listed == "openai")
         || ["litellm_proxy", "github"].contains(&provider)
+}
+
+fn is_variant(provider: &str, listed: &str) -> bool {
+    listed.contains(provider) || provider.contains(listed)
+}
+
+/// Returns a model's name without its provider, region and date.
+pub(super) fn base_name(model: &str) -> &str {
+    let name = model.rsplit('/').next().unwrap_or(model);
+    without_version("", name).unwrap_or(name)
 }
 
 /// Returns the name of the model that this one is a snapshot, a fine-tuned version or a regional profile of.

@@ -3,7 +3,10 @@
 pub(super) mod blocked;
 pub(super) mod details;
 pub(super) mod file;
+pub(super) mod list;
+pub(super) mod quote;
 pub(super) mod rates;
+mod reported;
 pub(super) mod spend;
 #[cfg(test)]
 mod tests;

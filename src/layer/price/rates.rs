@@ -115,6 +115,15 @@ impl Price {
         self.rates.values().all(|rate| rate.0 == 0)
     }
 
+    pub(super) fn is_output_free(&self) -> bool {
+        self.rate(Part::Output, Tier::Standard, 0).0 == 0
+    }
+
+    /// Returns a value by which prices are ordered: the sum of the standard rates of input and output.
+    pub fn rank(&self) -> Rate {
+        Rate([Part::Input, Part::Output].map(|part| self.rate(part, Tier::Standard, 0).0).iter().sum())
+    }
+
     /// Takes the model's maximum output from its entry in the prices file.
     #[must_use]
     pub fn with_limits_of(self, listed: &Self) -> Self {
@@ -147,9 +156,7 @@ impl Price {
 
     /// Returns the cost of the usage that a response reports.
     pub fn cost_of(&self, usage: Usage, details: &Details) -> Usd {
-        // Some providers count reasoning only in the total.
-        let output = usage.completion.max(usage.total.saturating_sub(usage.prompt));
-        self.cost(usage.prompt, output, &Details { cached: details.cached.max(usage.cached), ..*details })
+        self.cost(usage.prompt, usage.completion, &Details { cached: details.cached.max(usage.cached), ..*details })
     }
 
     /// Returns the cost of a request. `prompt` and `output` include all kinds of tokens that `details` lists.
@@ -189,7 +196,12 @@ impl Price {
         let tiers = [asked.tier.unwrap_or(Tier::Priority), Tier::Standard];
         let highest = |is_output: bool| {
             let applies = |(part, above, tier): &(Part, u64, Tier)| {
-                part.is_output() == is_output && *above < prompt.max(1) && tiers.contains(tier)
+                let is_possible = match part {
+                    Part::CacheWrite1h | Part::CacheWrite12h => asked.may_cache_long,
+                    Part::AudioInput | Part::AudioOutput => asked.may_have_audio,
+                    _ => true,
+                };
+                is_possible && part.is_output() == is_output && *above < prompt.max(1) && tiers.contains(tier)
             };
             u128::from(self.rates.iter().filter(|(key, _)| applies(key)).map(|(_, rate)| rate.0).max().unwrap_or(0))
         };

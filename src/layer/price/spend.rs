@@ -1,32 +1,23 @@
 //! All-or-nothing reservation of one attempt in its budgets, and its settlement (docs/decisions/0064).
 //!
-//! Invariant: a request with `max_tokens` reserves at least what it can cost, except for content stored at the upstream.
+//! Invariant: of a caller's requests with `max_tokens`, at most one per pod has reserved less than its bound.
 
 use std::sync::Arc;
 
 use super::blocked::{Blocked, Owner};
-use super::details::Details;
-use super::rates::{Part, Price};
-use crate::layer::dialect::{Call, Report, Usage};
-use crate::layer::estimate::meter::{Meter, Reserve};
-use crate::layer::estimate::prompt_bound::Prompts;
+use super::quote::Quote;
+use crate::layer::estimate::slots::{Slots, Ticket};
+use crate::layer::observer::Observer;
+use crate::layer::response::caller_charge::{CallerLabels, counts_until, repay};
 use crate::layer::response::settlement::Cost;
-use crate::layer::tuning::{FIRST_OUTPUT, FIRST_OUTPUT_DIVISOR, SMALL_REQUEST_DIVISOR};
+use crate::layer::tuning::{FIRST_OUTPUT, FIRST_OUTPUT_DIVISOR, REMAINDER_DIVISOR, SMALL_REQUEST_DIVISOR};
 use crate::limiter::InFlight;
-use crate::{BudgetAccount, BudgetDenied, BudgetPermit, BudgetReason, BudgetStanding, Quota, Usd};
+use crate::{
+    BudgetAccount, BudgetDenied, BudgetPermit, BudgetReason, BudgetStanding, Caller, Claim, Quota, Timestamp, Usd,
+};
 
-/// The endpoints whose cost follows from their tokens.
-const PRICED_BY_TOKENS: [&str; 6] =
-    ["/chat/completions", "/completions", "/embeddings", "/responses", "/responses/compact", "/messages"];
-
-/// Returns a model's price if it determines the cost of this request to the endpoint `path`.
-///
-/// # Errors
-/// Otherwise, the reason for which a budget rejects the request.
-pub fn price_for(price: Option<Arc<Price>>, call: &Call, path: &str) -> Result<Arc<Price>, Blocked> {
-    let price = price.filter(|price| price.has(Part::Output) || call.cap == Some(0)).ok_or(Blocked::UnpricedModel)?;
-    if price.is_free() || PRICED_BY_TOKENS.contains(&path) { Ok(price) } else { Err(Blocked::UnpricedEndpoint) }
-}
+/// The percentage of a caller's budget at which operators are warned.
+const WARNING_PERCENT: u64 = 80;
 
 /// An account that a request's cost is charged to.
 #[derive(Clone, Debug)]
@@ -37,6 +28,8 @@ pub struct BudgetPayer {
     pub owner: Owner,
     /// Whether they are in `observe` mode, in which they are charged but reject nothing.
     pub is_observed: bool,
+    /// Tracks which requests of this pod's callers reserve an estimate. `None` for a deployment.
+    pub slots: Option<Arc<Slots>>,
 }
 
 /// A request's price at one deployment, and its reservations. Dropping it refunds them.
@@ -56,77 +49,24 @@ pub(in crate::layer) struct Dollars {
     pub(in crate::layer) caller_max: Usd,
 }
 
-/// The price and the size of a request at one deployment.
+/// One budget's window that has been charged.
 #[derive(Debug)]
-pub(in crate::layer) struct Quote {
-    price: Arc<Price>,
-    /// The options that the request asks for.
-    asked: Details,
-    /// The options and the kinds of tokens that the response has reported so far.
-    reported: Details,
-    has_read: bool,
-    /// The upper bound of the prompt's tokens.
-    pub(in crate::layer) prompt: u64,
-    /// Output tokens per choice: `max_tokens`, or else the deployment's `default_max_tokens`.
-    cap: u64,
-    choices: u64,
-    pub(in crate::layer) is_capped: bool,
-    /// Whether the deployment has `reserve: bound`.
-    is_strict: bool,
-}
+pub(in crate::layer) struct ChargedWindow(Caller, Timestamp);
 
+/// A request's reservation in one payer's budgets. The fields are dropped in this order, so the refund comes first.
 #[derive(Debug)]
-enum Held {
-    /// The guard follows the permit, so that the request is in flight until its refund has been made.
-    Reserved { permit: BudgetPermit, _in_flight: Option<InFlight>, is_callers: bool },
-    /// An observed budget that would have rejected the request.
-    Exceeded(BudgetPayer, BudgetDenied),
-}
-
-impl Held {
-    fn is_callers(&self) -> bool {
-        match self {
-            Self::Reserved { is_callers, .. } => *is_callers,
-            Self::Exceeded(payer, ..) => matches!(payer.owner, Owner::Caller(_)),
-        }
-    }
-
-    /// Returns the amount that was reserved, or that an exceeded budget rejected.
-    fn amount(&self) -> Usd {
-        match self {
-            Self::Reserved { permit, .. } => permit.reserved(),
-            Self::Exceeded(_, denied) => denied.requested(),
-        }
-    }
-
-    /// Charges the account, and returns the amount if the account is a caller's.
-    fn settle(self, Dollars { total, caller_min, caller_max }: Dollars) -> Option<Usd> {
-        let is_callers = self.is_callers();
-        let cost = if is_callers { self.amount().min(caller_max).max(caller_min) } else { total };
-        match self {
-            Self::Reserved { permit, _in_flight, .. } => permit.settle(cost),
-            Self::Exceeded(payer, _) => payer.account.charge(cost),
-        }
-        is_callers.then_some(cost)
-    }
+struct Held {
+    /// An error if an observed budget would have rejected the request.
+    permit: Result<BudgetPermit, BudgetDenied>,
+    in_flight: Option<InFlight>,
+    ticket: Option<Ticket>,
+    payer: BudgetPayer,
 }
 
 impl Spend {
     /// Describes a request without reserving anything.
-    pub fn new(price: Arc<Price>, asked: Details, meter: &Meter, (call, prompts): (&Call, &Prompts)) -> Self {
-        let default_cap = meter.terms().default_max_tokens.min(price.max_output.unwrap_or(u64::MAX));
-        let quote = Quote {
-            price,
-            asked,
-            reported: asked,
-            has_read: false,
-            prompt: meter.prompt_bound(prompts),
-            cap: call.cap.unwrap_or(default_cap),
-            choices: call.choices,
-            is_capped: call.cap.is_some(),
-            is_strict: meter.terms().reserve == Reserve::Bound,
-        };
-        Self { quote, held: Vec::new() }
+    pub fn new(quote: Quote) -> Box<Self> {
+        Box::new(Self { quote, held: Vec::new() })
     }
 
     /// Reserves in the budgets of all payers.
@@ -135,49 +75,140 @@ impl Spend {
     /// The budget that rejected the request. Nothing is charged.
     pub async fn reserve(mut self: Box<Self>, payers: [&[BudgetPayer]; 2]) -> Result<Box<Self>, Box<Blocked>> {
         for payer in payers.into_iter().flatten() {
-            let is_callers = matches!(payer.owner, Owner::Caller(_));
-            let held = match self.quote.acquire(&payer.account).await {
-                Ok(permit) => Held::Reserved { _in_flight: permit.0.in_flight(), permit, is_callers },
-                Err(denied) if payer.is_observed => Held::Exceeded(payer.clone(), denied),
-                Err(denied) => return Err(Blocked::Denied(payer.owner.clone(), denied).into()),
+            let caller = &payer.account.0;
+            let mut ticket = payer.slots.as_ref().map(|slots| slots.enter(caller.id(), caller.now()));
+            let permit = match payer.acquire(&self.quote, ticket.as_mut()).await {
+                Err(Blocked::Denied(_, denied) | Blocked::BehindOwn(_, denied)) if payer.is_observed => Err(denied),
+                decided => Ok(decided?),
             };
-            self.held.push(held);
+            let in_flight = permit.as_ref().ok().and_then(|permit| permit.0.in_flight());
+            self.held.push(Held { permit, in_flight, ticket, payer: payer.clone() });
         }
         Ok(self)
     }
 
     /// Returns the observed budgets that would have rejected the request.
     pub fn exceeded(&self) -> impl Iterator<Item = (&Owner, Quota)> {
-        self.held.iter().filter_map(|held| match held {
-            Held::Exceeded(payer, denied) => Some((&payer.owner, denied.inner.denied.by())),
-            Held::Reserved { .. } => None,
-        })
+        self.held.iter().filter_map(|held| Some((&held.payer.owner, held.permit.as_ref().err()?.inner.denied.by())))
     }
 
     /// Returns whether none of the windows that the reservations were charged to has ended.
     pub(in crate::layer) fn is_current(&self) -> bool {
-        self.held.iter().all(|held| !matches!(held, Held::Reserved { permit, .. } if !permit.0.is_current()))
+        self.held.iter().flat_map(|held| &held.permit).all(|permit| permit.0.is_current())
     }
 
-    /// Replaces all reservations.
-    pub(in crate::layer) fn settle(self, dollars: Dollars) -> Cost {
-        Cost { total: dollars.total, caller: self.held.into_iter().filter_map(|held| held.settle(dollars)).max() }
+    /// Returns the windows that a settlement now would be charged to.
+    pub(in crate::layer) fn windows(&self) -> Vec<ChargedWindow> {
+        let windows = self.held.iter().flat_map(|Held { permit, payer, .. }| {
+            let starts: Vec<_> = match permit {
+                Ok(permit) => permit.0.charged().collect(),
+                Err(_) => payer.account.0.standings().iter().map(|it| (it.quota, it.window_start)).collect(),
+            };
+            starts.into_iter().filter_map(|(quota, start)| Some(ChargedWindow(payer.account.0.only(quota)?, start)))
+        });
+        windows.collect()
+    }
+
+    /// Replaces all reservations. `is_final` is false if the amount may be corrected later.
+    pub(in crate::layer) fn settle(&mut self, dollars: Dollars, is_final: bool, observer: &dyn Observer) -> Cost {
+        let of_callers = self.held.drain(..).filter_map(|held| held.settle(dollars, is_final, observer));
+        Cost { total: dollars.total, caller: of_callers.max() }
     }
 }
 
-impl Quote {
-    /// Reserves the upper bound. Without `max_tokens`, that is the model's longest output, which would exceed small
-    /// budgets. Such a request reserves at most 5% of the budget, but at least `default_max_tokens`. If that does not
-    /// fit, it reserves nearly all that is left, so that no other request runs beside it.
-    async fn acquire(&self, account: &BudgetAccount) -> Result<BudgetPermit, BudgetDenied> {
-        let bound = |cap: u64| self.price.upper_bound(self.prompt, cap.saturating_mul(self.choices), &self.asked);
-        let most = bound(if self.is_capped { self.cap } else { self.price.max_output.unwrap_or(self.cap) });
-        if self.is_capped || self.is_strict {
-            return account.acquire(most).await;
+impl Held {
+    /// Charges the account, and returns the amount if the account is a caller's.
+    fn settle(self, dollars: Dollars, is_final: bool, observer: &dyn Observer) -> Option<Usd> {
+        let Self { permit, in_flight, ticket, payer: BudgetPayer { account, owner, .. } } = self;
+        let reserved = permit.as_ref().map_or_else(BudgetDenied::requested, BudgetPermit::reserved);
+        let caller = if let Owner::Caller(labels) = &owner { Some(labels) } else { None };
+        let cost = caller.map_or(dollars.total, |_| reserved.min(dollars.caller_max).max(dollars.caller_min));
+        match (permit, &ticket) {
+            (Ok(permit), Some(ticket)) if is_final && cost > reserved => {
+                permit.0.settle_or_owe(Claim::tokens(cost.micros()), |quota, debt, now| ticket.owe(quota, debt, now));
+            }
+            (Ok(permit), _) => permit.settle(cost),
+            (Err(_), _) => account.charge(cost),
         }
-        let smallest = account.0.quotas().filter_map(Quota::for_callers).map(|slice| slice.amount()).min();
-        let part = |divisor: u64| Usd::from_micros(smallest.unwrap_or(0) / divisor);
-        let wanted = part(SMALL_REQUEST_DIVISOR).max(bound(self.cap)).min(most);
+        drop(in_flight);
+        if let (Some(labels), Some(ticket)) = (caller, &ticket) {
+            warn_if_nearly_spent(&account.0, labels, ticket, observer);
+        }
+        caller.map(|_| cost)
+    }
+}
+
+/// Warns once on each pod when a caller's settled usage has passed [`WARNING_PERCENT`] of a budget.
+fn warn_if_nearly_spent(caller: &Caller, labels: &CallerLabels, ticket: &Ticket, observer: &dyn Observer) {
+    for (standing, reserved) in caller.standings().iter().zip(caller.reserved()) {
+        let spent = standing.used.saturating_add(standing.debt).saturating_sub(reserved.in_flight);
+        let is_high = spent.saturating_mul(100) >= standing.limit.saturating_mul(WARNING_PERCENT);
+        if ticket.set_warned(standing, is_high) {
+            tracing::warn!(
+                event = "budget_nearly_spent",
+                each = &*labels.each,
+                caller = &*labels.who,
+                budget = standing.quota.readable_in_dollars(),
+                spent = Usd::from_micros(spent).dollars(),
+                "a caller has spent {WARNING_PERCENT}% of its budget"
+            );
+            observer.nearly_spent(&labels.each, &labels.who);
+        }
+    }
+}
+
+impl ChargedWindow {
+    /// Changes a charge, unless its window has ended. The charge may have exceeded the budget, so unlike the rest of a
+    /// reservation, a refund must not become this pod's to spend.
+    pub(in crate::layer) fn correct(&self, charged: Usd, actual: Usd) {
+        let (Self(caller, start), difference) = (self, Claim::tokens(charged.micros().abs_diff(actual.micros())));
+        if caller.standings().iter().all(|standing| standing.window_start == *start) {
+            if actual < charged { caller.give_back(difference) } else { caller.charge(difference) }
+        }
+    }
+}
+
+impl BudgetPayer {
+    /// Returns a part of the smallest budget.
+    fn part(&self, divisor: u64) -> Usd {
+        let smallest = self.account.0.quotas().filter_map(Quota::for_callers).map(|slice| slice.amount()).min();
+        Usd::from_micros(smallest.unwrap_or(0) / divisor)
+    }
+
+    /// Reserves the upper bound. If a large one does not fit, the holder of the caller's slot reserves an estimate.
+    async fn acquire(&self, quote: &Quote, ticket: Option<&mut Ticket>) -> Result<BudgetPermit, Blocked> {
+        let (account, blocked) = (&self.account, |denied| Blocked::Denied(self.owner.clone(), denied));
+        let most = quote.upper_bound(quote.known_cap().unwrap_or(quote.cap));
+        if let Some(ticket) = &ticket {
+            repay(&account.0, ticket).await.map_err(|inner| blocked(BudgetDenied { inner, requested: most }))?;
+        }
+        if !quote.is_capped && !quote.is_strict {
+            return self.acquire_uncapped(quote, most).await.map_err(blocked);
+        }
+        let denied = match account.acquire(most).await {
+            Ok(permit) => return Ok(permit),
+            Err(denied) => denied,
+        };
+        let [least, estimate] = quote.estimates();
+        let is_large = quote.cap > FIRST_OUTPUT && most > self.part(SMALL_REQUEST_DIVISOR);
+        let Some(ticket) = ticket.filter(|_| is_large && !quote.is_strict && least <= self.part(1)) else {
+            return Err(blocked(denied));
+        };
+        if !ticket.take_slot(account.0.now()) {
+            return Err(Blocked::BehindOwn(self.owner.clone(), denied));
+        }
+        let estimate = estimate.min(self.part(REMAINDER_DIVISOR)).max(Usd::from_micros(1));
+        let permit = account.acquire(estimate).await.map_err(blocked)?;
+        ticket.hold(permit.0.claim(), counts_until(&permit.0, account.0.now()));
+        Ok(permit)
+    }
+
+    /// Without `max_tokens`, the bound is the model's longest output, which would exceed small budgets. Such a request
+    /// reserves at most 5% of the budget, but at least `default_max_tokens`. If that does not fit, it reserves nearly
+    /// all that is left, so that no other request runs beside it.
+    async fn acquire_uncapped(&self, quote: &Quote, most: Usd) -> Result<BudgetPermit, BudgetDenied> {
+        let (account, part, bound) = (&self.account, |divisor| self.part(divisor), |cap| quote.upper_bound(cap));
+        let wanted = part(SMALL_REQUEST_DIVISOR).max(bound(quote.cap)).min(most);
         let least = part(FIRST_OUTPUT_DIVISOR).min(bound(FIRST_OUTPUT)).max(bound(1)).min(wanted);
         // Too little stays behind for a similar request. Collecting the very last units from peers would be slow.
         let rest = |left: Usd| Usd::from_micros((left.micros() + 1).saturating_sub(least.micros())).max(least);
@@ -193,35 +224,5 @@ impl Quote {
             let below = if was_unavailable { tried.micros() / 2 } else { tried.micros() - 1 };
             tried = rest(left.unwrap_or_default()).min(Usd::from_micros(below)).max(least);
         }
-    }
-
-    /// Reads a response or an event. Of a stream, only the first event and those with usage are parsed.
-    pub(in crate::layer) fn read(&mut self, json: &[u8], report: Report) {
-        if report == Report::Lie {
-            // One implausible report invalidates the earlier ones too.
-            self.reported = self.asked;
-        } else if !std::mem::replace(&mut self.has_read, true) || report != Report::None {
-            self.reported.read_response(json);
-        }
-    }
-
-    /// Returns the prompt tokens that were priced as read from the cache, and as written to it.
-    pub(in crate::layer) fn cache_use(&self) -> (u64, u64) {
-        (self.reported.cached, self.reported.written)
-    }
-
-    /// Returns the cost of the reported usage.
-    pub(in crate::layer) fn cost_of(&self, usage: Usage) -> Usd {
-        self.price.cost_of(usage, &self.reported)
-    }
-
-    /// Returns the cost of tokens that were not reported.
-    pub(in crate::layer) fn cost(&self, prompt: u64, output: u64) -> Usd {
-        self.price.cost(prompt, output, &self.reported)
-    }
-
-    /// Returns the maximum output tokens across all choices.
-    pub(in crate::layer) fn max_output(&self) -> u64 {
-        self.cap.saturating_mul(self.choices)
     }
 }

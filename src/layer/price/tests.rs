@@ -7,6 +7,8 @@ use serde_json::{Value, json};
 use super::details::Details;
 use super::file::{Listing, Prices};
 use super::rates::{Price, Rate};
+use super::reported::Reported;
+use crate::layer::dialect::Bulk;
 use crate::layer::{AnthropicMessages, OpenAiChat, OpenAiEmbeddings, OpenAiResponses, ReadUsage, Report, Tally};
 
 fn price(model: &str) -> Arc<Price> {
@@ -45,20 +47,21 @@ fn costs_equal_litellms_and_stay_within_the_reservation() {
         };
         let price = price(sample["model"].as_str().unwrap());
         for is_stream in [false, path != "/embeddings"] {
-            let (mut tally, mut details) = (Tally::default(), Details::default());
+            let (mut tally, mut reported) = (Tally::default(), Reported::default());
             for json in if is_stream { events(path, response) } else { vec![response.clone()] } {
                 let json = json.to_string().into_bytes();
-                details.read_response(&json);
+                reported.read(&json);
                 if let Report::Told(told) = if is_stream { dialect.event(&json).report } else { dialect.report(&json) }
                 {
                     tally = tally.then(told);
                 }
             }
-            let usage = tally.usage().unwrap();
+            let (usage, details) = (tally.usage().unwrap(), reported.details);
             let cost = price.cost_of(usage, &details);
             let expected = (sample["dollars"].as_f64().unwrap() * 1e6 - 1e-6).ceil() as u64;
             assert_eq!(cost.micros(), expected, "{} (stream: {is_stream})", sample["name"]);
-            let asked = Details { is_fast: details.is_fast, ..Details::default() };
+            let asked =
+                Details { is_fast: details.is_fast, may_cache_long: true, may_have_audio: true, ..Details::default() };
             assert!(cost <= price.upper_bound(usage.prompt, usage.completion, &asked), "{}", sample["name"]);
         }
     }
@@ -67,15 +70,15 @@ fn costs_equal_litellms_and_stay_within_the_reservation() {
 #[test]
 fn the_upper_bound_includes_only_rates_that_can_apply() {
     let bound = |model, prompt, request: Value| {
-        let mut asked = Details::default();
-        asked.read_request(request.to_string().as_bytes());
+        let asked = Details::of_request(&request.to_string().into(), Bulk::none());
         price(model).upper_bound(prompt, 1_000, &asked).micros()
     };
     assert_eq!(bound("sample-gpt", 1_000, json!({})), 2_700 + 23_000);
     assert_eq!(bound("sample-gpt", 1_000, json!({"service_tier": "flex"})), 1_300 + 11_000);
     assert_eq!(bound("sample-gpt", 1_000_000, json!({"service_tier": "default"})), 3_100_000 + 17_000);
-    assert_eq!(bound("sample-claude", 1_000, json!({})), (6_100 + 15_700) * 11 / 10);
-    assert_eq!(bound("sample-claude", 1_000, json!({"speed": "fast"})), (6_100 + 15_700) * 22 / 10);
+    assert_eq!(bound("sample-claude", 1_000, json!({"ttl": "1h"})), (6_100 + 15_700) * 11 / 10);
+    assert!(bound("sample-claude", 1_000, json!({"text": r#""ttl": "1h""#})) < (6_100 + 15_700) * 11 / 10);
+    assert_eq!(bound("sample-claude", 1_000, json!({"speed": "fast", "ttl": "1h"})), (6_100 + 15_700) * 22 / 10);
 }
 
 #[test]
@@ -88,6 +91,7 @@ fn models_are_found_as_in_litellm() {
         "gpt": entry("openai", 1), "azure/gpt": entry("azure", 2), "gpt-2024-05-13": entry("openai", 3),
         "ft:gpt": entry("openai", 4), "anthropic.claude": entry("bedrock_converse", 5), "o": entry("openai", 6),
         "gemini": entry("vertex_ai-language-models", 7), "groq/meta/Llama": entry("groq", 8),
+        "gpt-latest": {"alias_of": "gpt"}, "azure/gpt-latest": {"alias_of": "azure/gpt"}, "loop": {"alias_of": "loop"},
     });
     let prices = Prices::parse(&file.to_string()).unwrap();
     for (provider, model, expected) in [
@@ -102,6 +106,10 @@ fn models_are_found_as_in_litellm() {
         (Some("bedrock"), "eu.anthropic.claude", Some(5)),
         (Some("vertex_ai"), "gemini-002", Some(7)),
         (Some("groq"), "meta/Llama", Some(8)),
+        (Some("vertex_ai"), "google/gemini", Some(7)),
+        (Some("openai"), "gpt-latest", Some(1)),
+        (Some("azure"), "gpt-latest", Some(2)),
+        (None, "loop", None),
         (Some("groq"), "gpt", None),
         (Some("openai"), "gpt-pro", None),
         (Some("openai"), "é2024-08-06", None),

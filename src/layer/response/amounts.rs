@@ -3,6 +3,8 @@
 //!
 //! Invariant: tokens that may have been used are refunded only if the upstream reports that they were not.
 
+use std::time::Duration;
+
 use self::CallerRule::{Bound, PromptBound, Same};
 use self::Used::{Assumed, Reported};
 use super::observation::{Ending, Head, Observation};
@@ -10,9 +12,10 @@ use super::settlement::{Outcome, TokenCounts};
 use crate::layer::dialect::Usage;
 use crate::layer::estimate::demand::Demand;
 use crate::layer::estimate::meter::{Metering, Unreported};
-use crate::layer::price::spend::{Dollars, Quote};
+use crate::layer::price::quote::Quote;
+use crate::layer::price::spend::Dollars;
 use crate::layer::provider::accounting::Counting;
-use crate::layer::tuning::{LONGEST_OUTPUT, TOKENS_PER_BYTE};
+use crate::layer::tuning::{LONGEST_OUTPUT, RECEIVED_BYTES_PER_TOKEN, TOKENS_PER_BYTE, UNSEEN_TOKENS_PER_SECOND};
 use crate::{Claim, Unit};
 
 /// What an attempt reserved, and the settings that apply to it.
@@ -30,6 +33,8 @@ pub(super) struct Reservation<'a> {
     pub(super) demand: Demand,
     /// `None` if no price is known.
     pub(super) quote: Option<&'a Quote>,
+    /// The time since the request was sent.
+    pub(super) elapsed: Duration,
 }
 
 /// What an attempt is charged.
@@ -115,31 +120,65 @@ pub(super) fn amounts(reserved: &Reservation<'_>, seen: &Observation, ending: En
     };
     let (usage, claim) = match used {
         Reported(usage) => (Some(usage), reserved.with_cache_discount(usage)),
+        Assumed(claim) if seen.tally.prompt() == Some(claim.amount(Unit::InputTokens)) => {
+            let [completion, total] = [Unit::OutputTokens, Unit::Tokens].map(|unit| claim.amount(unit));
+            let cached = seen.tally.cache_use().0.min(prompt).min(total);
+            (None, reserved.with_cache_discount(Usage { prompt, cached, completion, total }))
+        }
         Assumed(claim) => (None, claim),
     };
-    let tokens = reserved.token_counts(seen, used);
-    Some(Amounts {
+    let amounts = Amounts {
         outcome: if seen.head.is_failure() { Outcome::Failed } else { outcome },
         usage,
-        tokens,
+        tokens: reserved.token_counts(seen, used),
         deployment: reserved.counting.settled(reserved.claim, claim),
         caller: reserved.caller_claim(seen, claim, rule),
-        dollars: reserved.quote.map(|quote| dollars(quote, seen, usage, tokens, rule)).unwrap_or_default(),
-    })
+        dollars: Dollars::default(),
+    };
+    let is_declined = matches!(seen.head, Head::Declined | Head::ServerError)
+        || (seen.has_error && !seen.has_output && outcome != Outcome::Reported);
+    let dollars = reserved.quote.filter(|_| !is_declined).map(|quote| dollars(reserved, quote, seen, &amounts, rule));
+    Some(Amounts { dollars: dollars.unwrap_or_default(), ..amounts })
 }
 
-/// Prices the tokens that the deployment and the caller are charged.
-fn dollars(quote: &Quote, seen: &Observation, usage: Option<Usage>, tokens: TokenCounts, rule: CallerRule) -> Dollars {
-    let total = usage.map_or_else(|| quote.cost(tokens.input, tokens.output), |usage| quote.cost_of(usage));
-    let [caller_min, caller_max] = match rule {
-        PromptBound if usage.is_none() => [quote.cost(tokens.input.max(quote.prompt), tokens.output); 2],
-        Same | PromptBound => [total; 2],
-        Bound(output) => {
-            let (prompt, most) = (seen.tally.prompt().unwrap_or(quote.prompt), quote.max_output());
-            [if quote.is_capped { most } else { output }, most].map(|output| quote.cost(prompt, output))
+/// Returns what the provider is taken to bill for an attempt that it did not decline.
+fn dollars(
+    reserved: &Reservation<'_>,
+    quote: &Quote,
+    seen: &Observation,
+    amounts: &Amounts,
+    rule: CallerRule,
+) -> Dollars {
+    let Amounts { outcome, usage, tokens, .. } = *amounts;
+    let for_all = |total| Dollars { total, caller_min: total, caller_max: total };
+    let of_tokens = || usage.map_or_else(|| quote.cost(tokens.input, tokens.output), |usage| quote.cost_of(usage));
+    let prompt_bound = seen.tally.prompt().unwrap_or(quote.prompt);
+    let is_stopped = seen.head == Head::Stream && (outcome == Outcome::Cut || !seen.has_last_event);
+    match rule {
+        _ if outcome == Outcome::Reported => for_all(of_tokens()),
+        _ if seen.is_in_background() => for_all(quote.cost_at_all_models(prompt_bound, quote.longest_output())),
+        Bound(_) if quote.has_other_models() => {
+            for_all(quote.cost_at_all_models(prompt_bound, quote.max_output().max(tokens.output)))
         }
-    };
-    Dollars { total, caller_min, caller_max }
+        Bound(_) if is_stopped && !quote.is_strict => {
+            let received = seen.text_bytes.div_ceil(RECEIVED_BYTES_PER_TOKEN).max(usage.map_or(0, |it| it.completion));
+            let unseen = (reserved.elapsed.as_secs_f64() * UNSEEN_TOKENS_PER_SECOND as f64) as u64;
+            let output = received.saturating_add(unseen.saturating_mul(reserved.choices)).min(quote.longest_output());
+            for_all(
+                quote.cost(
+                    seen.tally.prompt().unwrap_or(quote.likely_prompt.max(tokens.input).min(quote.prompt)),
+                    output,
+                ),
+            )
+        }
+        Bound(output) => {
+            let most = quote.max_output();
+            let [caller_min, caller_max] =
+                [if quote.is_capped { most } else { output }, most].map(|output| quote.cost(prompt_bound, output));
+            Dollars { total: of_tokens(), caller_min, caller_max }
+        }
+        Same | PromptBound => for_all(of_tokens()),
+    }
 }
 
 impl Reservation<'_> {
@@ -172,7 +211,6 @@ impl Reservation<'_> {
 
     fn token_counts(&self, seen: &Observation, used: Used) -> TokenCounts {
         let [input, output] = match used {
-            // Some providers count reasoning only in the total.
             Reported(usage) => [usage.prompt, usage.total.saturating_sub(usage.prompt)],
             Assumed(claim) => [Unit::InputTokens, Unit::OutputTokens].map(|unit| claim.amount(unit)),
         };

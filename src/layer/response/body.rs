@@ -295,8 +295,11 @@ fn record_event(
     let event = dialect.event(json);
     *is_over |= held_slots::ends_stream(dialect, &event, json);
     charge.read_details(json, event.report);
-    charge.observation().received(event.text_bytes, event.report);
+    let seen = charge.observation();
+    seen.received(event.text_bytes, event.report);
+    (seen.has_error, seen.has_last_event) = (event.failed, *is_over || event.last);
     if event.text_bytes > 0 && !has_only_role(event.text_bytes, json) {
+        seen.has_output = true;
         charge.generating();
     }
     if event.failed {

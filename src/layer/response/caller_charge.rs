@@ -184,7 +184,7 @@ fn exhausted(CallerDenied { template, denied }: CallerDenied, is_behind_own: boo
 }
 
 /// Repays the caller's debts on this pod from the current slices of its sliding windows and token buckets.
-async fn repay(caller: &Caller, ticket: &Ticket) -> Result<(), CallerDenied> {
+pub(in crate::layer) async fn repay(caller: &Caller, ticket: &Ticket) -> Result<(), CallerDenied> {
     while let Some((quota, owed)) = ticket.debt() {
         let Some(limit) = caller.only(quota) else {
             // The limit has been removed from the configuration.
@@ -204,7 +204,7 @@ async fn repay(caller: &Caller, ticket: &Ticket) -> Result<(), CallerDenied> {
 }
 
 /// Returns the time at which a reservation made now stops counting against any token limit.
-fn counts_until(permit: &CallerPermit, now: Timestamp) -> Timestamp {
+pub(in crate::layer) fn counts_until(permit: &CallerPermit, now: Timestamp) -> Timestamp {
     let of_tokens = permit.charged().filter(|(quota, _)| quota.unit() != Unit::Requests);
     let ends = of_tokens.map(|(quota, start)| match quota.for_callers().filter(|_| quota.lookback().is_zero()) {
         Some(window) => window.grid().window_at(start).end(),

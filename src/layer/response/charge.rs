@@ -5,11 +5,15 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use tokio::time::Instant;
+
 use super::amounts::{Amounts, Reservation, amounts};
+use super::attempt::AttemptObserver;
+use super::background::Background;
 use super::caller_charge::CallerReservation;
 use super::observation::{Ending, Observation};
 use super::settle::Settle;
-use super::settlement::{AttemptObserver, Cost, Outcome, Settlement};
+use super::settlement::{Cost, Outcome, Settlement};
 use crate::layer::dialect::prompt_size::Sizes;
 use crate::layer::dialect::{Call, Report};
 use crate::layer::estimate::history::Used;
@@ -43,6 +47,8 @@ struct Open {
     callers: Vec<CallerReservation>,
     /// The price, if it is known, and the reservations in budgets.
     spend: Option<Box<Spend>>,
+    /// When the attempt began. It is read only if there is a price.
+    began: Option<Instant>,
     meter: Arc<Meter>,
     observer: Arc<dyn Observer>,
     load: Load,
@@ -96,6 +102,7 @@ impl Charge {
     /// Attaches the attempt's price and its reservations in budgets.
     pub fn attach_spend(&mut self, spend: Option<Box<Spend>>) {
         if let Some(open) = &mut self.open {
+            open.began = spend.is_some().then(Instant::now);
             open.spend = spend;
         }
     }
@@ -163,14 +170,24 @@ impl Settle for Charge {
     }
 
     fn finish(&mut self, ending: Ending) {
-        let Some(open) = self.open.take() else { return };
+        let Some(mut open) = self.open.take() else { return };
+        let mut spend = open.spend.take();
+        let windows = spend.as_ref().filter(|_| self.seen.is_in_background()).map(|spend| spend.windows());
         let is_unsent = ending == Ending::Abandoned && !self.was_written();
-        let mut settlement = open.settle(&self.seen, if is_unsent { Ending::Unsent } else { ending });
+        let mut settlement = open.settle(&mut spend, &self.seen, if is_unsent { Ending::Unsent } else { ending });
         if is_unsent && !self.seen.head.is_failure() {
             settlement.outcome = Outcome::Cut;
         }
         settlement.is_abandoned = ending == Ending::Abandoned && settlement.outcome == Outcome::Cut;
-        self.attempt.iter().for_each(|attempt| attempt.settled(settlement));
+        let Some(attempt) = &self.attempt else { return };
+        match spend.zip(windows) {
+            Some((spend, windows))
+                if settlement.outcome != Outcome::Reported && !spend.quote.response_id().is_empty() =>
+            {
+                attempt.deferred(Background { quote: spend.quote, windows, settlement });
+            }
+            _ => attempt.settled(settlement),
+        }
     }
 
     fn is_settled(&self) -> bool {
@@ -195,6 +212,7 @@ impl Open {
             permit: None,
             callers: Vec::new(),
             spend: None,
+            began: None,
             sizes: meter.sizes(prompts),
             meter,
             observer,
@@ -205,7 +223,7 @@ impl Open {
     }
 
     /// Replaces all reservations by the amounts for this ending.
-    fn settle(self, seen: &Observation, ending: Ending) -> Settlement {
+    fn settle(self, spend: &mut Option<Box<Spend>>, seen: &Observation, ending: Ending) -> Settlement {
         let reservation = Reservation {
             claim: self.load.reserved,
             max_output: self.max_output,
@@ -214,7 +232,8 @@ impl Open {
             counting: self.meter.counts(),
             is_cancellable: self.is_cancellable,
             demand: self.callers.first().map(|caller| caller.demand).unwrap_or_default(),
-            quote: self.spend.as_ref().map(|spend| &spend.quote),
+            quote: spend.as_ref().map(|spend| &spend.quote),
+            elapsed: self.began.map(|began| began.elapsed()).unwrap_or_default(),
         };
         let (amounts, reserved) = (amounts(&reservation, seen, ending), self.load.reserved.amount(Unit::Tokens));
         // A charge of callers alone is left out, because the deployment's charge reports the same request.
@@ -225,11 +244,11 @@ impl Open {
         let Some(Amounts { outcome, tokens, deployment, caller, dollars, .. }) = amounts else {
             // The callers' and the budgets' reservations are refunded when they are dropped.
             drop(self.callers);
-            let cost = self.spend.map(|_| Cost::default());
+            let cost = spend.take().map(|_| Cost::default());
             self.permit.into_iter().for_each(Permit::refund);
             return Settlement { outcome: Outcome::Failed, reserved, cost, ..Settlement::default() };
         };
-        let cost = self.spend.map(|spend| spend.settle(dollars));
+        let cost = spend.as_mut().map(|spend| spend.settle(dollars, !seen.is_in_background(), &*self.observer));
         self.permit.into_iter().for_each(|permit| permit.settle_claim(deployment));
         let charged_to_caller = (!self.callers.is_empty()).then(|| caller.amount(Unit::Tokens));
         self.callers.into_iter().for_each(|reservation| reservation.settle(caller, &*self.observer));

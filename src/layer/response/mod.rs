@@ -1,6 +1,8 @@
 //! Reading usage from a response, and settling the reservation with it.
 
 mod amounts;
+pub(super) mod attempt;
+pub(super) mod background;
 pub(super) mod body;
 pub(super) mod caller_charge;
 pub(super) mod charge;
@@ -12,6 +14,7 @@ pub(super) mod reader;
 pub(super) mod settle;
 pub(super) mod settlement;
 pub(super) mod sse;
+pub(super) mod tap;
 
 #[cfg(test)]
 mod tests;

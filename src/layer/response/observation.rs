@@ -58,6 +58,10 @@ pub struct Observation {
     pub(super) is_implausible: bool,
     /// Whether the usage was reported after the last text. Usage in an event with text is a running count.
     pub(super) is_usage_final: bool,
+    /// Whether a stream has had generated text, an error event, and an event at which clients stop reading.
+    pub(super) has_output: bool,
+    pub(super) has_error: bool,
+    pub(super) has_last_event: bool,
 }
 
 impl Observation {

@@ -1,19 +1,8 @@
 //! The result of settling a reservation, as usage records and request metrics report it.
 
-use std::fmt;
-
 use serde::Serialize;
 
 use crate::Usd;
-
-/// Receives the progress of one attempt from its [`Charge`](super::charge::Charge).
-pub trait AttemptObserver: Send + Sync + fmt::Debug {
-    /// Records that the first generated text of a stream has arrived.
-    fn first_token(&self);
-
-    /// Records the settlement. Called once.
-    fn settled(&self, settlement: Settlement);
-}
 
 /// How an attempt ended.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
@@ -49,7 +38,7 @@ pub struct TokenCounts {
 /// The cost of an attempt.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Cost {
-    /// The price of its [`TokenCounts`], which the deployment's budgets are charged.
+    /// The amount that the provider is taken to bill, which the deployment's budgets are charged.
     pub total: Usd,
     /// The amount charged to the caller's budgets, if it has any.
     pub caller: Option<Usd>,

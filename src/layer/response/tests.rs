@@ -31,7 +31,7 @@ enum Reply {
     Events(&'static [&'static str]),
 }
 
-const REPLIES: [(&str, &dyn Dialect, Reply); 21] = [
+const REPLIES: [(&str, &dyn Dialect, Reply); 23] = [
     ("not sent", &OpenAiChat, Unsent),
     ("no response", &OpenAiChat, Nothing),
     ("usage", &OpenAiChat, Body(200, "identity", USAGE)),
@@ -48,7 +48,9 @@ const REPLIES: [(&str, &dyn Dialect, Reply); 21] = [
     ("504", &OpenAiChat, Body(504, "identity", ERROR)),
     ("529", &OpenAiChat, Body(529, "identity", ERROR)),
     ("stream with usage", &OpenAiChat, Events(&[TEXT, USAGE])),
-    ("stream without usage", &OpenAiChat, Events(&[TEXT])),
+    ("stream without usage", &OpenAiChat, Events(&[TEXT, "[DONE]"])),
+    ("stream without an end", &OpenAiChat, Events(&[TEXT])),
+    ("stream with late error", &OpenAiChat, Events(&[TEXT, ERROR])),
     ("long stream", &OpenAiChat, Events(&[TEXT; 250])),
     ("stream with running usage", &OpenAiChat, Events(&[RUNNING])),
     ("stream with prompt usage", &AnthropicMessages, Events(&[START])),
@@ -95,12 +97,14 @@ async fn run(settings: &str, dialect: &dyn Dialect, reply: Reply, ending: &str) 
     let payers = [Payer { caller, slots: Arc::default(), shown: shown.clone() }];
     let budgets = limiter.budgets("all", [Budget::usd(1).per_day(Zone::UTC)]).unwrap();
     let budgets = [("d", Owner::Deployment("d".into())), ("a", Owner::Caller(shown))]
-        .map(|(name, owner)| BudgetPayer { account: budgets.caller([name]), owner, is_observed: false });
+        .map(|(name, owner)| BudgetPayer { account: budgets.caller([name]), owner, is_observed: false, slots: None });
     let mut price = Price::default();
     for (part, dollars) in [(Part::Input, 1.0), (Part::CachedInput, 0.1), (Part::Output, 2.0)] {
         price.set(part, 0, Tier::Standard, Rate::per_million(dollars).unwrap());
     }
-    let spend = Box::new(Spend::new(Arc::new(price), Details::default(), &meter, request));
+    let spend = Spend::new(
+        Quote::new(PriceList::only(price), &meter, request, (dialect.path(), &call.body, Bulk::none())).unwrap(),
+    );
 
     let permit = handle.try_acquire(meter.claim(request.0, request.1)).unwrap().into_owned();
     let (mut charge, settlement) =
@@ -111,6 +115,7 @@ async fn run(settings: &str, dialect: &dyn Dialect, reply: Reply, ending: &str) 
     if settings == "cancellable" {
         charge.allow_cancellation();
     }
+    tokio::time::advance(std::time::Duration::from_secs(1)).await;
     play(charge, &call, dialect, reply, ending);
 
     let settlement: Settlement = *settlement.get().unwrap();
@@ -148,10 +153,11 @@ fn play(mut charge: Charge, call: &Call, dialect: &dyn Dialect, reply: Reply, en
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn charges_match_the_recorded_table() {
     let mut table = format!(
         "A prompt of 300 bytes with max_tokens 3000, at $1, $0.10 (cached) and $2 (output) per million tokens.\n\
+         Each response ends after a second.\n\
          Each cell: tokens of the deployment and of the caller, then millionths of a dollar of both.\n\n{:36}{}outcome\n",
         "",
         SETTINGS.map(|name| format!("{name:23}")).concat()
@@ -162,7 +168,7 @@ async fn charges_match_the_recorded_table() {
             let mut outcomes = Vec::new();
             for settings in SETTINGS {
                 let (outcome, cell) = run(settings, dialect, reply, ending).await;
-                write!(table, "{cell:23}").unwrap();
+                write!(table, "{cell:22} ").unwrap();
                 outcomes.push(format!("{outcome:?}"));
             }
             outcomes.dedup();

@@ -63,7 +63,7 @@ pub enum BudgetReason {
 pub struct BudgetDenied {
     /// The rejection in millionths of a dollar. Its own message must not be shown.
     pub(crate) inner: CallerDenied,
-    pub(super) requested: Usd,
+    pub(crate) requested: Usd,
 }
 
 impl BudgetDenied {

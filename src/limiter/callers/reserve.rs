@@ -168,6 +168,16 @@ impl Caller {
         Some((standing, standing.used.saturating_sub(usage.used)))
     }
 
+    /// Returns the part of each quota's usage that is only reserved. It is known only for long windows.
+    #[cfg(feature = "tower")]
+    pub(crate) fn reserved(&self) -> impl Iterator<Item = crate::usage::Reserved> {
+        self.of.limits.iter().map(|limited| {
+            let Accounts::Long(quota) = &limited.accounts else { return Default::default() };
+            let key = long::account(quota, self.id, self.of.inner.now_for_callers());
+            self.of.inner.lock().ledger.usage().reserved(&key)
+        })
+    }
+
     /// Returns the status of one quota, and the fleet-wide usage that it is based on.
     fn standing(&self, limited: &CallerQuota, was_exhausted: bool) -> (Standing, Usage) {
         let now = self.of.inner.now_for_callers();

@@ -154,6 +154,9 @@ impl Callers {
         let callers = callers.map(|callers| callers.at_most(self.max_callers).with_fleet_figures());
         let budgets = (!dollars.is_empty()).then(|| budgets::define(&self.limiter, name, dollars)).transpose()?;
         let budgets = budgets.map(|budgets| budgets.at_most(self.max_callers));
+        if budgets.is_some() {
+            self.telemetry.count_nearly_spent(name, 0);
+        }
         let none = Observed::default();
         let Observed { quotas, budgets: dollars, .. } = observed.as_deref().unwrap_or(&none);
         let accounts = |is_observed: bool, slots: &Arc<Slots>| {
@@ -304,7 +307,12 @@ impl Limits {
         for (Accounts { callers, budgets, slots }, is_observed) in self.by_mode() {
             if let Some(all) = budgets {
                 let owner = Owner::Caller(shown.clone());
-                payers.budgets.push(BudgetPayer { account: all.caller(values), owner, is_observed });
+                payers.budgets.push(BudgetPayer {
+                    account: all.caller(values),
+                    owner,
+                    is_observed,
+                    slots: Some(Arc::clone(slots)),
+                });
             }
             if let Some(all) = callers {
                 let payers = if is_observed { &mut payers.observed } else { &mut payers.enforced };

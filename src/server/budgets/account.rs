@@ -87,7 +87,7 @@ impl Account {
     }
 
     /// Fetches the fleet-wide usage of these accounts, where this pod's copy is stale.
-    pub(super) async fn refresh(accounts: &[Self]) {
+    pub(in crate::server) async fn refresh(accounts: &[Self]) {
         let callers: Vec<&Caller> = accounts.iter().flat_map(|it| &it.limits).map(|limit| &limit.caller).collect();
         Caller::refresh_all(&callers, REFRESH_TIMEOUT).await;
     }
@@ -181,12 +181,14 @@ impl Limit {
 
     fn usage(&self) -> Option<LimitUsage> {
         let (standing, unreported) = self.caller.standing_with_unreported()?;
+        let reserved = self.caller.reserved().next().unwrap_or_default();
         Some(LimitUsage {
             quota: self.describe(),
             unit: self.unit().to_owned(),
             window: self.window.clone(),
             limit: self.amount(standing.limit),
             used: self.amount(used(&standing)),
+            reserved: self.amount(reserved.in_flight.saturating_add(reserved.lost).min(used(&standing))),
             unreported: self.amount(unreported),
             remaining: self.amount(standing.remaining()),
             window_start_unix_ms: standing.window_start.unix_ms(),

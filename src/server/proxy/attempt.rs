@@ -11,8 +11,9 @@ use super::{Head, Proxy};
 use crate::config::FailoverSettings;
 use crate::layer::Call;
 use crate::layer::admission::callers::CallerAdmission;
+use crate::layer::admission::selector::Bill;
 use crate::layer::parts::refusal::Refusal;
-use crate::layer::parts::{Charge, Ending, Prompts, Settle, Shortage};
+use crate::layer::parts::{Charge, Ending, Prompts, Settle, Shortage, Spend};
 use crate::server::auth::sender::Sender;
 use crate::server::records::trace::Trace;
 use crate::server::routing::backend::Backend;
@@ -98,7 +99,10 @@ impl Proxy {
         let claim = granted.permit.claim();
         let mut charge =
             Charge::new(granted.permit, served.limits.meter.clone(), self.telemetry.clone(), (sent_call, prompts));
-        charge.attach_spend(granted.spend.or_else(|| served.quote_without_budgets((call, prompts), model, to.path)));
+        charge.attach_spend(granted.spend.or_else(|| {
+            let bill = Bill { payers: &[], model, path: to.path, bulk: to.bulk };
+            served.quote_without_budgets((call, prompts), bill).ok().map(Spend::new)
+        }));
         if served.configured.is_cancellable {
             charge.allow_cancellation();
         }

@@ -8,6 +8,7 @@ pub(super) mod forward;
 pub(super) mod health;
 mod model_list;
 pub(super) mod overrides;
+mod own_limits;
 pub(super) mod parse;
 pub(super) mod path;
 pub(super) mod resource_ids;
@@ -201,6 +202,7 @@ impl Proxy {
             let others = [
                 ("/models", get(model_list::all)),
                 ("/models/{*model}", get(model_list::one)),
+                ("/limits", get(own_limits::show).fallback(any_other)),
                 // Any other path is forwarded if its body names a model.
                 ("/{*path}", any(any_other)),
             ];

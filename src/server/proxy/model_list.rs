@@ -55,7 +55,7 @@ fn listed(model: &str, family: Family) -> Value {
     }
 }
 
-fn json_response(value: Value) -> Response<Body> {
+pub(super) fn json_response(value: Value) -> Response<Body> {
     let mut response = Response::new(Body::from(value.to_string()));
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
     response

@@ -7,7 +7,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::http::{Response, StatusCode};
+use axum::http::{Response, StatusCode, header};
 use http_body::Body as _;
 use serde_json::{Map, Value};
 use tower_http::timeout::TimeoutBody;
@@ -19,7 +19,7 @@ use super::resource_ids::{self, StoredResource};
 use super::unsupported::unknown_model;
 use super::{Head, Proxy, other};
 use crate::layer::parts::refusal::Refusal;
-use crate::layer::parts::{self, Bulk};
+use crate::layer::parts::{self, Bulk, Tap};
 use crate::layer::{Estimate as _, Family};
 use crate::server::auth::model_access::ModelAccess;
 use crate::server::downstream::buffer::Buffer;
@@ -129,7 +129,7 @@ impl Proxy {
                 }
                 sent => sent.map(rejection::unread),
             };
-            let sent = sent.map(|upstream_response| into_response(upstream_response, backend));
+            let sent = sent.map(|upstream_response| into_response(self.settling(resource, upstream_response), backend));
             if sent.as_ref().is_ok_and(|upstream_response| upstream_response.status().is_success()) {
                 if let StoredResource::Existing(id) = resource {
                     self.holders.insert(id, &backend.configured.id);
@@ -147,6 +147,22 @@ impl Proxy {
         match best {
             Some((1.., sent)) => sent.map_err(|failure| failure_response(&failure)),
             _ => Err(resource_not_found(resource)),
+        }
+    }
+
+    /// Lets the response settle the background response that it polls or cancels, if this pod charged that.
+    fn settling(&self, resource: &StoredResource, response: Response<PeekedBody>) -> Response<Body> {
+        let pending = Arc::clone(&self.recorder.pending);
+        match resource {
+            StoredResource::Existing(id) if response.status().is_success() && pending.contains(id) => {
+                let content_type =
+                    response.headers().get(header::CONTENT_TYPE).map(|it| parts::media_type(it.as_bytes()));
+                let (id, is_stream) = (id.clone(), content_type == Some(b"text/event-stream"));
+                response.map(|body| {
+                    Body::new(Tap::new(body, is_stream, move |json, usage| pending.polled(&id, json, usage)))
+                })
+            }
+            _ => response.map(Body::new),
         }
     }
 }
@@ -203,7 +219,7 @@ fn several_accounts(count: usize) -> Refusal {
     Refusal::invalid(StatusCode::BAD_REQUEST, message, None, Some("several_accounts"))
 }
 
-fn into_response(upstream_response: Response<PeekedBody>, backend: &Backend) -> Response<Body> {
+fn into_response(upstream_response: Response<Body>, backend: &Backend) -> Response<Body> {
     let (mut head, body) = upstream_response.into_parts();
     strip_response_headers(&mut head.headers, body.size_hint().exact());
     parts::refusal::set_deployment(&mut head.headers, &backend.configured.id);

@@ -35,6 +35,7 @@ pub struct Record {
     pub output_tokens: u64,
     pub charged_tokens: u64,
     pub cost_usd: Option<Usd>,
+    pub caller_charged_usd: Option<Usd>,
 }
 
 type Raw<'a> = Option<&'a RawValue>;
@@ -64,6 +65,7 @@ pub(super) struct Fields<'a> {
     output_tokens: Raw<'a>,
     charged_tokens: Raw<'a>,
     cost_usd: Raw<'a>,
+    caller_charged_usd: Raw<'a>,
 }
 
 impl Fields<'_> {
@@ -89,7 +91,10 @@ impl Fields<'_> {
         if version > VERSION {
             return Err(format!("the record has version {version}, which needs a later release of quotum"));
         }
-        let cost = |raw: &RawValue| fixed_point(raw, 6).ok_or("`cost_usd` is not an amount with at most six decimals");
+        let dollars = |name: &str, raw: Raw<'_>| {
+            let invalid = || format!("`{name}` is not an amount with at most six decimals");
+            raw.map(|raw| fixed_point(raw, 6).map(Usd::from_micros).ok_or_else(invalid)).transpose()
+        };
         Ok(Record {
             id: required("id", self.id)?,
             request_id: required("request_id", self.request_id)?,
@@ -108,7 +113,8 @@ impl Fields<'_> {
             cache_write_tokens: count("cache_write_tokens", self.cache_write_tokens)?,
             output_tokens: count("output_tokens", self.output_tokens)?,
             charged_tokens: count("charged_tokens", self.charged_tokens)?,
-            cost_usd: self.cost_usd.map(cost).transpose()?.map(Usd::from_micros),
+            cost_usd: dollars("cost_usd", self.cost_usd)?,
+            caller_charged_usd: dollars("caller_charged_usd", self.caller_charged_usd)?,
         })
     }
 }

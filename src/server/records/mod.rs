@@ -4,6 +4,7 @@
 
 pub(super) mod layer;
 mod output;
+pub(super) mod pending;
 mod record;
 pub(super) mod trace;
 pub(super) mod writer;

@@ -12,13 +12,14 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use tokio::time::Instant;
 
+use super::pending::Pending;
 use super::record::{self, AttemptFields, Record, RequestFields, shortened};
 use super::writer::Writer;
 use crate::Limiter;
 use crate::config::Deployment;
 use crate::config::issuers::TEAM;
 use crate::layer::Call;
-use crate::layer::parts::{AttemptObserver, Settlement, refusal};
+use crate::layer::parts::{AttemptObserver, Background, Settlement, refusal};
 use crate::server::auth::identity::Identity;
 use crate::telemetry::{CLIENT_LEFT, Series, Telemetry};
 
@@ -31,6 +32,7 @@ pub(in crate::server) struct Recorder {
     telemetry: Arc<Telemetry>,
     /// Set at startup if usage records are enabled.
     pub(in crate::server) writer: OnceLock<Arc<Writer>>,
+    pub(in crate::server) pending: Arc<Pending>,
 }
 
 /// One request. The HTTP layer, the request's extensions and the charge of its current attempt own it.
@@ -72,7 +74,13 @@ impl Recorder {
     pub(in crate::server) fn new(limiter: &Limiter, telemetry: Arc<Telemetry>) -> Arc<Self> {
         let replica = limiter.with_ledger(|ledger, now| ledger.status_without_limits(now)).replica;
         let prefix = format!("{:016x}-", replica.bits() as u64);
-        Arc::new(Self { prefix, requests: AtomicU64::new(0), telemetry, writer: OnceLock::new() })
+        Arc::new(Self {
+            prefix,
+            requests: AtomicU64::new(0),
+            telemetry,
+            writer: OnceLock::new(),
+            pending: Pending::new(),
+        })
     }
 
     pub(super) fn next_number(&self) -> u64 {
@@ -188,14 +196,36 @@ impl Trace {
                 wait: Duration::from_millis(text(refusal::WAIT_MS).and_then(|ms| ms.parse().ok()).unwrap_or(0)),
                 ..AttemptFields::default()
             };
-            self.write(draft, Settlement::default());
+            self.record(draft)(Settlement::default());
         }
     }
 
-    fn write(&self, draft: &mut Draft, settlement: Settlement) {
-        if let (Some(writer), Some(request)) = (self.recorder.writer.get(), draft.request.clone()) {
-            let (attempt, duration) = (std::mem::take(&mut draft.attempt), self.arrived.elapsed());
-            writer.send(Record { request, attempt, settlement, time: SystemTime::now(), duration });
+    /// Returns the function that writes the record of the latest attempt.
+    fn record(&self, draft: &mut Draft) -> impl FnOnce(Settlement) + use<> {
+        let target = self.recorder.writer.get().cloned().zip(draft.request.clone());
+        let (attempt, duration) = (std::mem::take(&mut draft.attempt), self.arrived.elapsed());
+        move |settlement| {
+            if let Some((writer, request)) = target {
+                writer.send(Record { request, attempt, settlement, time: SystemTime::now(), duration });
+            }
+        }
+    }
+
+    /// Ends the latest attempt. Returns the function that adds its settlement to the metrics and the records.
+    fn end_attempt(&self, is_abandoned: bool) -> impl FnOnce(Settlement) + use<> {
+        let mut state = self.state();
+        if is_abandoned {
+            state.status = Some(CLIENT_LEFT);
+            state.draft.iter_mut().for_each(|draft| draft.attempt.status = CLIENT_LEFT);
+        }
+        let (route, team) = (state.served.as_ref().map(|(_, series)| Arc::clone(series)), state.team.clone());
+        let write = state.draft.as_mut().map(|draft| self.record(draft));
+        move |settlement: Settlement| {
+            route.iter().chain(&team).for_each(|series| series.add_tokens(settlement.tokens));
+            if let Some((team, cost)) = team.zip(settlement.cost) {
+                team.add_cost(cost.total);
+            }
+            write.into_iter().for_each(|write| write(settlement));
         }
     }
 }
@@ -217,20 +247,12 @@ impl AttemptObserver for Trace {
     }
 
     fn settled(&self, settlement: Settlement) {
-        let mut state = self.state();
-        state.attempt_series().for_each(|series| series.add_tokens(settlement.tokens));
-        if let (Some(team), Some(cost)) = (&state.team, settlement.cost) {
-            team.add_cost(cost.total);
-        }
-        if settlement.is_abandoned {
-            state.status = Some(CLIENT_LEFT);
-        }
-        if let Some(draft) = &mut state.draft {
-            if settlement.is_abandoned {
-                draft.attempt.status = CLIENT_LEFT;
-            }
-            self.write(draft, settlement);
-        }
+        self.end_attempt(settlement.is_abandoned)(settlement);
+    }
+
+    fn deferred(&self, background: Background) {
+        let report = self.end_attempt(background.settlement().is_abandoned);
+        self.recorder.pending.insert(background, report);
     }
 }
 

@@ -53,9 +53,9 @@ impl Backend {
     /// Returns the upstream's name for the model if it differs from the one in the request. `routed` is the model name
     /// that selected this deployment.
     pub(in crate::server) fn model_for(&self, call: &Call, routed: &str) -> Option<Cow<'_, str>> {
-        let Deployment { model, upstream_model, access, .. } = &*self.configured;
+        let Deployment { model, upstream_model, access, dollars, .. } = &*self.configured;
         if let Some(wildcard) = &access.wildcard {
-            return wildcard.upstream_model(routed).map(Cow::from);
+            return wildcard.upstream_model(routed).map(|name| dollars.resolve(&name).map_or(name.into(), Cow::from));
         }
         let own = upstream_model.as_deref().or_else(|| (*model != call.model).then_some(model));
         own.map(Cow::from)

@@ -1,12 +1,10 @@
 //! The budgets of deployments, and the price of a request at a deployment.
 
-use std::sync::Arc;
-
 use super::backend::Backend;
 use crate::config::Deployment;
 use crate::layer::Call;
 use crate::layer::admission::selector::{Bill, Request};
-use crate::layer::parts::{Blocked, BudgetPayer, Details, Owner, Price, Prompts, Spend, price_for};
+use crate::layer::parts::{Blocked, BudgetPayer, Owner, Prompts, Quote, Spend};
 use crate::quota::budget_name;
 use crate::telemetry::DryRun;
 use crate::{Budget, Budgets, CallersError, Limiter, Mode};
@@ -26,7 +24,7 @@ pub(in crate::server) fn payers(limiter: &Limiter, deployment: &Deployment) -> R
     let is_observed = deployment.mode == Mode::Observe;
     let payers = deployment.dollars.budgets.iter().map(|budget| {
         let account = define(limiter, DEPLOYMENT_BUDGETS, &budget.limits)?.caller([&budget.id]);
-        Ok(BudgetPayer { account, owner: Owner::Deployment(budget.id.as_str().into()), is_observed })
+        Ok(BudgetPayer { account, owner: Owner::Deployment(budget.id.as_str().into()), is_observed, slots: None })
     });
     payers.collect()
 }
@@ -86,30 +84,18 @@ impl Backend {
         if (self.budgets.is_empty() && bill.payers.is_empty()) || prompts.are_only_counted() {
             return Ok(None);
         }
-        let price = self.rates(call, bill.model, bill.path)?;
-        Ok((!price.is_free()).then(|| self.spend(price, (call, prompts), bill.path)))
+        Ok(self.quote_without_budgets((call, prompts), bill)?.for_budgets()?.map(Spend::new))
     }
 
-    /// Prices a request that no budget is charged for, so that its cost can be reported. `None` if it has no price.
+    /// Prices a request, whether or not a budget is charged for it.
     pub(in crate::server) fn quote_without_budgets(
         &self,
         (call, prompts): (&Call, &Prompts),
-        model: &str,
-        path: &str,
-    ) -> Option<Box<Spend>> {
-        let price = self.rates(call, model, path).ok()?;
-        Some(self.spend(price, (call, prompts), path))
-    }
-
-    /// Returns the prices for a request, if they cover its tokens. `routed` is the name that selected this deployment.
-    fn rates(&self, call: &Call, routed: &str, path: &str) -> Result<Arc<Price>, Blocked> {
-        let model = || self.model_for(call, routed).map_or_else(|| routed.to_owned(), String::from);
-        price_for(self.configured.dollars.price(model), call, path)
-    }
-
-    fn spend(&self, price: Arc<Price>, (call, prompts): (&Call, &Prompts), path: &str) -> Box<Spend> {
-        let mut asked = Details::default();
-        asked.read_request(&self.configured.access.with_defaults(path, call.body.clone()));
-        Box::new(Spend::new(price, asked, &self.limits.meter, (call, prompts)))
+        Bill { model, path, bulk, .. }: Bill<'_>,
+    ) -> Result<Quote, Blocked> {
+        let model = || self.model_for(call, model).map_or_else(|| model.to_owned(), String::from);
+        let prices = self.configured.dollars.prices(model).ok_or(Blocked::UnpricedModel)?;
+        let body = self.configured.access.with_defaults(path, call.body.clone());
+        Quote::new(prices, &self.limits.meter, (call, prompts), (path, &body, bulk))
     }
 }

@@ -9,36 +9,36 @@ use crate::config;
 
 /// SHA-256 of `alice`.
 const ALICE: &str = "2bd806c97f0e00af1a1fc3328fa763a9269723c8db8fac4f93af71db186d6e90";
-const AS_ALICE: (&str, &str) = ("authorization", "Bearer alice");
+pub(super) const AS_ALICE: (&str, &str) = ("authorization", "Bearer alice");
 
 /// Prices at which [`hello`] reserves and costs $0.001, if it generates all of its 100 tokens.
-const OUTPUT_ONLY: &str = "price: { input: 0, output: 10 }";
-const ALL_OUTPUT: (&str, &str) = ("x-stub-completion-tokens", "100");
+pub(super) const OUTPUT_ONLY: &str = "price: { input: 0, output: 10 }";
+pub(super) const ALL_OUTPUT: (&str, &str) = ("x-stub-completion-tokens", "100");
 
-fn budget(dollars: f64) -> String {
+pub(super) fn budget(dollars: f64) -> String {
     format!("limits: [{{ unit: usd, amount: {dollars}, kind: month }}]")
 }
 
-fn deployment(id: &str, model: &str, fields: &str) -> String {
+pub(super) fn deployment(id: &str, model: &str, fields: &str) -> String {
     format!("  - {{ id: {id}, model: {model}, upstream: 'STUB/v1', {fields} }}\n")
 }
 
-async fn serving(deployments: &[String]) -> Bench {
+pub(super) async fn serving(deployments: &[String]) -> Bench {
     Bench::of(&format!("deployments:\n{}", deployments.concat())).await
 }
 
 impl Bench {
-    fn give_users(&self, limits: &str) {
+    pub(super) fn give_users(&self, limits: &str) {
         let text = format!("callers: [{{ each: user, {limits} }}]\nkeys: [{{ sha256: {ALICE}, user: alice }}]");
         self.proxy.callers.replace(&config::read_callers(Path::new("callers.yaml"), text.as_bytes()).unwrap()).unwrap();
     }
 
     /// Returns the millionths of a dollar that a deployment's budget has used.
-    fn spent(&self, id: &str) -> u64 {
+    pub(super) fn spent(&self, id: &str) -> u64 {
         self.proxy.deployment_budgets()[id].standings()[0].used.micros()
     }
 
-    async fn spent_by_alice(&self) -> u64 {
+    pub(super) async fn spent_by_alice(&self) -> u64 {
         let headers = request("GET", "/", &[AS_ALICE], "").into_parts().0.headers;
         let alice = self.proxy.callers.by_key(&headers).unwrap();
         let held = self.proxy.callers.payers(alice.as_ref(), &headers, "m");
@@ -46,7 +46,7 @@ impl Bench {
     }
 
     /// Sends requests until one is rejected. Returns how many were admitted, and the rejection.
-    async fn drain(&self, body: Value, headers: &[(&str, &str)]) -> (usize, TestResponse) {
+    pub(super) async fn drain(&self, body: Value, headers: &[(&str, &str)]) -> (usize, TestResponse) {
         for admitted in 0..1_000 {
             let response = self.chat(body.clone(), headers).await;
             if response.status != StatusCode::OK {
@@ -57,7 +57,7 @@ impl Bench {
     }
 }
 
-fn assert_spent(response: &TestResponse, limit: &str) {
+pub(super) fn assert_spent(response: &TestResponse, limit: &str) {
     assert_eq!((response.status.as_u16(), &response.error()["code"]), (429, &json!("insufficient_quota")));
     assert_eq!((response.header("x-should-retry"), response.header("retry-after")), (Some("false"), None));
     let named = response.header("x-quotum-limit").unwrap();
@@ -185,7 +185,7 @@ async fn streams_are_charged_by_their_cached_tokens_and_tier() {
 }
 
 #[tokio::test]
-async fn dollars_follow_tokens_when_a_request_fails_or_is_abandoned() {
+async fn with_reserve_bound_dollars_follow_tokens_unless_the_upstream_declined() {
     let limits = "limits: [{ unit: usd, amount: 1, kind: month }, { unit: tokens, amount: 10000, window: 60s }]";
     let mut charged = Vec::new();
     for fault in ["400", "429", "500", "503", "504", "disconnect", "unreachable"] {
@@ -199,7 +199,8 @@ async fn dollars_follow_tokens_when_a_request_fails_or_is_abandoned() {
         }
         let users = bench.limiter.callers("user", [crate::Quota::tokens(10_000).per_minute()]).unwrap();
         let tokens = (bench.tokens(), users.caller(["alice"]).standings()[0].used);
-        assert_eq!((bench.spent("a"), bench.spent_by_alice().await), tokens, "{fault}");
+        let billed = if ["500", "503"].contains(&fault) { (0, 0) } else { tokens };
+        assert_eq!((bench.spent("a"), bench.spent_by_alice().await), billed, "{fault}");
         charged.push(tokens);
     }
     assert!(charged.contains(&(0, 0)) && charged.contains(&(PROMPT, PROMPT + 100)), "{charged:?}");

@@ -3,6 +3,7 @@
 
 mod admin;
 mod attempts;
+mod billing;
 mod budgets;
 mod caller_bounds;
 mod callers;

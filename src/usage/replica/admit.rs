@@ -149,6 +149,7 @@ impl Replica {
     pub(crate) fn track(&mut self, key: AccountKey, reserved: u64, has_started: bool) {
         let in_flight = &mut self.open.entry(key).or_default().in_flight;
         *in_flight = if has_started { in_flight.saturating_add(reserved) } else { in_flight.saturating_sub(reserved) };
+        self.changed.extend((!self.is_expired(&key)).then_some(key));
         self.service(key);
     }
 

@@ -11,6 +11,7 @@ mod fleet;
 mod inherit;
 mod log;
 mod replicate;
+pub(super) mod reserved;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -106,6 +107,8 @@ pub(crate) struct Replica {
     table: Table,
     max_callers: BTreeMap<u64, usize>,
     open: BTreeMap<AccountKey, Open>,
+    /// What each peer's requests in flight had reserved at its latest update.
+    reserved: BTreeMap<AccountKey, BTreeMap<PodId, u64>>,
     /// The accounts that need a new entry in the stream.
     changed: BTreeSet<AccountKey>,
     /// The accounts with usage to propose or credit to return, which wait until the fleet is healthy.
@@ -144,6 +147,7 @@ impl Replica {
             table: Table::default(),
             max_callers: BTreeMap::new(),
             open: BTreeMap::new(),
+            reserved: BTreeMap::new(),
             changed: BTreeSet::new(),
             parked: BTreeSet::new(),
             unsettled: BTreeSet::new(),
@@ -385,6 +389,7 @@ impl Replica {
             self.reject_waiters(key);
             self.close(key);
             self.changed.remove(&key);
+            self.reserved.remove(&key);
             for peer in self.members.peers.values_mut() {
                 peer.status.map(|status| peer.unproposed.remove(&(key, status.writer)));
             }

@@ -90,6 +90,7 @@ impl Replica {
                 key,
                 row: self.table.row(&key, self.members.writer()),
                 proposal: open.map(|it| it.objections.clone()),
+                in_flight: self.open.get(&key).map_or(0, |open| open.in_flight),
             }
         };
         let updates = self.stream.keys(span).into_iter().map(update).collect();
@@ -100,8 +101,9 @@ impl Replica {
         let mut objections = Vec::new();
         let may_accept = self.members.accepts_proposals_of(from);
         let has_proposals = updates.iter().any(|update| update.proposal.is_some());
-        for Update { key, row, proposal } in updates {
+        for Update { key, row, proposal, in_flight } in updates {
             self.merge_from_writer(from, key, row, false);
+            self.note_reserved(from, key, row, in_flight);
             if let Some(included) = proposal {
                 objections.extend(self.objection(key, &included, may_accept).map(|row| (key, row)));
             }

@@ -12,7 +12,7 @@ use crate::usage::{AccountKey, Record};
 fn messages([a, b, c, d]: [u64; 4], key: AccountKey) -> Vec<Message> {
     let row = Row { writer: a, charged: b, refunded: c, unproposed: d };
     let (span, record) = (Span { from: a, to: b }, Record { key, writer: a, charged: b, refunded: c });
-    let update = |proposal| Update { key, row, proposal };
+    let update = |proposal| Update { key, row, proposal, in_flight: 0 };
     let status =
         Status { version: a, echo: b, digest: c, writer: d, is_active: true, counts_you: true, ..Status::default() };
     let loan = Some(Loan { number: b, oldest: c, amount: d });

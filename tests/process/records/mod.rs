@@ -1,6 +1,7 @@
 //! Usage records, request ids and request metrics: real processes on loopback.
 
 mod accounting;
+mod bill;
 mod delivery;
 mod fields;
 mod timing;

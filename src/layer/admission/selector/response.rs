@@ -1,7 +1,7 @@
 //! The HTTP response for a request that no deployment admits.
 
 use super::{Candidate, Rejection, Selector};
-use crate::layer::price::blocked::{Blocked, Owner};
+use crate::layer::price::blocked::Owner;
 use crate::layer::refusal::{self, Family, Refusal};
 
 impl<'a, C, L, I> Selector<'a, C, L, I>
@@ -15,15 +15,16 @@ where
         let (candidate, rejection) = self.rejection()?;
         let (deployment, metrics) = (candidate.deployment(), self.metrics);
         let id = deployment.handle.deployment();
-        let is_callers_budget = matches!(&rejection, Rejection::Budget(blocked) if matches!(**blocked, Blocked::Denied(Owner::Caller(_), _)));
+        let is_callers_budget =
+            matches!(&rejection, Rejection::Budget(blocked) if matches!(blocked.owner(), Some(Owner::Caller(_))));
         let mut refusal = match rejection {
             Rejection::Denied(_, claim, denied) => {
                 refusal::denied_in_flight(&denied, (model, id), claim, deployment.meter.refundable())
             }
             Rejection::Budget(blocked) => {
-                match &*blocked {
-                    Blocked::Denied(Owner::Caller(labels), _) => metrics.refused_to(&labels.each, &labels.who),
-                    Blocked::Denied(..) => metrics.refused(id, "budget"),
+                match blocked.owner() {
+                    Some(Owner::Caller(labels)) => metrics.refused_to(&labels.each, &labels.who),
+                    Some(_) => metrics.refused(id, "budget"),
                     _ => metrics.refused(id, "not_priced"),
                 }
                 blocked.refusal(model)

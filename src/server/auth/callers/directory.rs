@@ -5,7 +5,9 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{CallerTable, Callers, Key, Limits};
+use axum::http::HeaderMap;
+
+use super::{Authenticated, CallerTable, Callers, Key, Limits};
 use crate::config::callers::{KEY, KeyHash, LabelValues, MODEL, describe, jwt_can_have, shown_value};
 use crate::server::budgets::account::{Account, Counter, fullness};
 use crate::server::budgets::request::{Problem, choices};
@@ -94,6 +96,24 @@ impl Callers {
         let first = all.iter().take(max);
         let first = first.map(|(_, labels, values, it)| Account::new(known.shown(labels, values), it.counters(values)));
         Ok((first.collect(), all.len().saturating_sub(max)))
+    }
+}
+
+impl Authenticated {
+    /// Returns the accounts that this caller's requests are charged to. Those per model need a `model`.
+    pub(in crate::server) fn accounts(&self, headers: &HeaderMap, model: Option<&str>) -> Vec<Account> {
+        let Self { identity, table } = self;
+        let mut rules = BTreeSet::from([vec![KEY.to_owned()]]);
+        rules.extend(table.templates.iter().map(|template| template.labels.clone()));
+        rules.retain(|labels| model.is_some() || labels.iter().all(|label| label != MODEL));
+        let accounts = rules.iter().filter_map(|labels| {
+            let own = (*labels == [KEY]).then(|| vec![&identity.hash[..]]);
+            let values =
+                own.or_else(|| identity.entry.values(&identity.hash, labels, headers, model.unwrap_or_default()))?;
+            let values: LabelValues = values.into_iter().map(<[u8]>::to_vec).collect();
+            Some(Account::new(table.shown(labels, &values), table.limits(labels, &values)?.counters(&values)))
+        });
+        accounts.collect()
     }
 }
 

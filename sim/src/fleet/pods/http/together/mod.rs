@@ -105,6 +105,7 @@ async fn overload(fleet: Arc<Fleet>, log: Log, users: usize, mut rng: Rng) {
         let (user, ready) = (rng.index(users), fleet.ready());
         let uses = rng.between(1, if user == 0 { 12 } else { 2 });
         let (reserves, takes) = (uses + rng.pick(&[0, 0, 6]), rng.pick(&[10, 100, 600]));
+        let uses = if rng.chance(0.1) { 0 } else { uses };
         let request = Request { user, class: "batch", reserves, uses, takes, is_due: false };
         if !ready.is_empty() {
             tokio::spawn(log.clone().send(fleet.door(rng.pick(&ready)), request));

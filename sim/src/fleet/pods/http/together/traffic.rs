@@ -28,7 +28,7 @@ pub(super) const PRICE: u64 = 10_000;
 pub(super) struct Request {
     pub(super) user: usize,
     pub(super) class: &'static str,
-    /// Its `max_tokens` and its output, which are also cents.
+    /// Its `max_tokens` and its output, which are also cents. Without output, the upstream sends an error event.
     pub(super) reserves: u64,
     pub(super) uses: u64,
     pub(super) takes: u64,
@@ -101,6 +101,10 @@ impl Log {
         assert!(self.exchanges()[id].upstream.replace(now..now + request.takes).is_none(), "{id} was sent twice");
         let _ = sent.into_body().collect().await;
         pause(request.takes).await;
+        if request.uses == 0 {
+            let head = http::Response::builder().header("content-type", "text/event-stream");
+            return Ok(head.body("data: {\"error\":{\"message\":\"no\"}}\n\n".into()).expect("the response is valid"));
+        }
         let body = json!({ "choices": [], "usage": { "prompt_tokens": 1, "completion_tokens": request.uses } });
         let head = http::Response::builder().header("content-type", "application/json");
         Ok(head.body(body.to_string().into()).expect("the response is valid"))

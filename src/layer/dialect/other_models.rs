@@ -1,0 +1,32 @@
+//! The models besides `model` that a request lets the upstream run.
+
+use bytes::Bytes;
+
+use super::bulk::Bulk;
+use super::json::{self, Text};
+use super::request;
+
+/// The most names that are read from one request.
+const MAX_NAMES: usize = 32;
+
+/// Returns the models of Anthropic's advisor tool and `fallbacks`, and of OpenRouter's `models`. A name is empty if the
+/// upstream chooses the model, or if it cannot be read.
+pub fn other_models(body: &Bytes, bulk: &Bulk) -> Vec<String> {
+    let Ok(fields) = request::resolved(body, bulk) else { return Vec::new() };
+    let list = |name| fields.get(name).and_then(|list| json::elements(list.get())).into_iter().flatten();
+    let is_advisor = |tool: &&str| match json::pick(tool, ["type"]) {
+        Some([kind]) => kind.and_then(Text::of).is_some_and(|kind| kind.prefix(7) == "advisor"),
+        // The upstream may read either of two `type` fields.
+        None => tool.starts_with('{'),
+    };
+    let name = |entry: &str| {
+        let model = json::pick(entry, ["model"]).and_then(|[model]| model).unwrap_or(entry);
+        Text::of(model).map(|name| name.prefix(256).into_owned()).unwrap_or_default()
+    };
+    let mut entries = list("tools").filter(is_advisor).chain(list("fallbacks")).chain(list("models"));
+    let mut names: Vec<String> = entries.by_ref().take(MAX_NAMES).map(name).collect();
+    if entries.next().is_some() || fields.get("fallbacks").is_some_and(|choice| choice.get().starts_with('"')) {
+        names.push(String::new());
+    }
+    names
+}

@@ -1,0 +1,230 @@
+//! What one request can cost at one deployment, and what its response did cost.
+
+use std::collections::BTreeSet;
+use std::sync::{Mutex, PoisonError};
+
+use bytes::Bytes;
+
+use super::blocked::Blocked;
+use super::details::Details;
+use super::file::base_name;
+use super::list::PriceList;
+use super::rates::{Part, Price};
+use super::reported::Reported;
+use crate::Usd;
+use crate::layer::dialect::{Bulk, Call, Report, Usage, other_models};
+use crate::layer::estimate::demand::Demand;
+use crate::layer::estimate::meter::Meter;
+use crate::layer::estimate::prompt_bound::Prompts;
+use crate::layer::tokenizer::Tokenizer;
+use crate::layer::tuning::{FIRST_OUTPUT, LONGEST_OUTPUT};
+
+/// The endpoints whose cost follows from their tokens.
+const PRICED_BY_TOKENS: [&str; 6] =
+    ["/chat/completions", "/completions", "/embeddings", "/responses", "/responses/compact", "/messages"];
+
+/// The events at the start of a stream that are read for the model's name. Azure's first event lacks it.
+const FIRST_EVENTS: u8 = 2;
+
+/// The most models that are logged as not priced.
+const MAX_LOGGED: usize = 100;
+
+/// The price and the size of a request at one deployment.
+#[derive(Debug)]
+pub struct Quote {
+    prices: PriceList,
+    /// The options that the request asks for.
+    asked: Details,
+    /// The other models that it lets the upstream run.
+    others: Vec<String>,
+    reported: Reported,
+    events: u8,
+    /// The upper bound of the prompt's tokens.
+    pub(in crate::layer) prompt: u64,
+    /// The tokenizer's count of them, or else an estimate from the prompt's size.
+    pub(in crate::layer) likely_prompt: u64,
+    /// Output tokens per choice: `max_tokens`, or else the deployment's `default_max_tokens`.
+    pub(super) cap: u64,
+    choices: u64,
+    pub(in crate::layer) is_capped: bool,
+    /// Whether the deployment has `reserve: bound`.
+    pub(in crate::layer) is_strict: bool,
+}
+
+impl Quote {
+    /// Prices a request to the endpoint `path`. `body` includes the deployment's defaults.
+    ///
+    /// # Errors
+    /// If the prices do not determine its cost.
+    pub fn new(
+        prices: PriceList,
+        meter: &Meter,
+        (call, prompts): (&Call, &Prompts),
+        (path, body, bulk): (&str, &Bytes, &Bulk),
+    ) -> Result<Self, Blocked> {
+        if !prices.own.has(Part::Output) && call.cap != Some(0) {
+            return Err(Blocked::UnpricedModel);
+        } else if !prices.own.is_free() && !PRICED_BY_TOKENS.contains(&path) {
+            return Err(Blocked::UnpricedEndpoint);
+        }
+        let (asked, demand) = (Details::of_request(body, bulk), Demand::new((call, prompts), [meter]));
+        let is_counted = prompts.by(meter.model_tokenizer()) < prompts.by(Tokenizer::Bytes);
+        Ok(Self {
+            asked,
+            others: other_models(body, bulk),
+            reported: Reported { details: asked, ..Reported::default() },
+            events: 0,
+            prompt: demand.prompt,
+            likely_prompt: if is_counted { demand.prompt } else { demand.expected_prompt },
+            cap: call.cap.unwrap_or(meter.terms().default_max_tokens.min(prices.own.max_output.unwrap_or(u64::MAX))),
+            choices: call.choices,
+            is_capped: call.cap.is_some(),
+            is_strict: demand.is_strict,
+            prices,
+        })
+    }
+
+    /// Returns the quote for a request that budgets apply to, or `None` if it is free.
+    ///
+    /// # Errors
+    /// If another model may run, and no price is known that bounds its cost.
+    pub fn for_budgets(self) -> Result<Option<Self>, Blocked> {
+        // OpenRouter reports the cost, and most of its models are not listed.
+        let reports_cost = self.prices.provider.as_deref() == Some("openrouter");
+        let is_priced = |model: &str| {
+            reports_cost
+                || self.prices.other(model).or_else(|| self.prices.highest().filter(|_| model.is_empty())).is_some()
+        };
+        let unpriced = self.other_models().find(|model| !is_priced(model)).map(str::to_owned);
+        let is_free = self.prices.own.is_free() && self.other_models().next().is_none();
+        unpriced.map_or(Ok((!is_free).then_some(self)), |model| Err(Blocked::UnpricedOther(model)))
+    }
+
+    /// Returns the other models that may run. A router's choice has an empty name.
+    fn other_models(&self) -> impl Iterator<Item = &str> {
+        self.others.iter().map(String::as_str).chain(self.prices.is_router().then_some(""))
+    }
+
+    /// Returns whether the request names models whose work a stream does not show.
+    pub(in crate::layer) fn has_other_models(&self) -> bool {
+        !self.others.is_empty()
+    }
+
+    /// Returns the most that the request can cost with this many output tokens per choice.
+    pub(super) fn upper_bound(&self, cap: u64) -> Usd {
+        let output = cap.saturating_mul(self.choices);
+        let own = self.prices.own.upper_bound(self.prompt, output, &self.asked);
+        sum(self.other_models().map(|model| self.bound_at(model, self.prompt, output)).chain([own]))
+    }
+
+    fn bound_at(&self, model: &str, prompt: u64, output: u64) -> Usd {
+        self.prices.other(model).unwrap_or_else(|| self.prices.unlisted()).upper_bound(prompt, output, &self.asked)
+    }
+
+    /// Returns the cost of the request if all its models generate this output.
+    pub(in crate::layer) fn cost_at_all_models(&self, prompt: u64, output: u64) -> Usd {
+        sum(self.others.iter().map(|model| self.bound_at(model, prompt, output)).chain([self.cost(prompt, output)]))
+    }
+
+    /// Returns the cost of the prompt if all of it is cached, and the cost of an ordinary response if none is.
+    pub(super) fn estimates(&self) -> [Usd; 2] {
+        let (own, prompt) = (&self.prices.own, self.likely_prompt);
+        let cached = own.cost(prompt, 0, &Details { cached: prompt, ..self.asked });
+        [cached, own.cost(prompt, FIRST_OUTPUT.saturating_mul(self.choices), &self.asked)]
+    }
+
+    /// Reads a response or an event. Of a stream, only the first events and those with usage are parsed.
+    pub(in crate::layer) fn read(&mut self, json: &[u8], report: Report) {
+        self.events = self.events.saturating_add(1);
+        if report == Report::Lie {
+            // One implausible report invalidates the earlier ones too.
+            self.reported = Reported { details: self.asked, ..Reported::default() };
+        } else if report != Report::None || (self.events <= FIRST_EVENTS && self.reported.model.is_empty()) {
+            self.reported.read(json);
+        }
+    }
+
+    /// Returns the id of the response, which is empty if it has none.
+    pub(in crate::layer) fn response_id(&self) -> &str {
+        &self.reported.id
+    }
+
+    /// Returns the prompt tokens that were priced as read from the cache, and as written to it.
+    pub(in crate::layer) fn cache_use(&self) -> (u64, u64) {
+        (self.reported.details.cached, self.reported.details.written)
+    }
+
+    /// Returns the cost of the reported usage.
+    pub(in crate::layer) fn cost_of(&self, usage: Usage) -> Usd {
+        let Reported { details, steps, cost, .. } = &self.reported;
+        if let Some(cost) = cost.filter(|_| !self.prices.is_written || self.has_other_answered()) {
+            return cost;
+        }
+        let steps = steps.iter().map(|step| {
+            let price = step.model.as_ref().map_or(&*self.prices.own, |model| self.price_of(model));
+            price.cost(step.prompt, step.output, &step.details)
+        });
+        sum(steps.chain([self.at_reported_model(|price| price.cost_of(usage, details))]))
+    }
+
+    /// Returns the cost of tokens that were not reported.
+    pub(in crate::layer) fn cost(&self, prompt: u64, output: u64) -> Usd {
+        self.at_reported_model(|price| price.cost(prompt, output, &self.reported.details))
+    }
+
+    /// Returns whether a router's choice, a fallback or a model that the request names has answered.
+    fn has_other_answered(&self) -> bool {
+        let Reported { model, has_fallen_back, cost, .. } = &self.reported;
+        // A provider that reports costs may use its own name for the model.
+        let is_named = |other: &String| cost.is_some() || (!model.is_empty() && base_name(other) == base_name(model));
+        self.prices.is_router() || *has_fallen_back || (!self.prices.is_own(model) && self.others.iter().any(is_named))
+    }
+
+    fn at_reported_model(&self, cost: impl Fn(&Price) -> Usd) -> Usd {
+        let (prices, model) = (&self.prices, &self.reported.model);
+        if self.has_other_answered() {
+            return sum(prices.is_router().then(|| cost(&prices.own)).into_iter().chain([cost(self.price_of(model))]));
+        }
+        match (!prices.is_written).then(|| prices.listed(model)).flatten().filter(|listed| !listed.is_free()) {
+            // The deployment's entry may be that of a region, which the response does not name.
+            Some(listed) if prices.is_own(model) => cost(listed).max(cost(&prices.own)),
+            listed => cost(listed.unwrap_or(&prices.own)),
+        }
+    }
+
+    /// Returns the price of another model that has run, and warns once if it is not listed.
+    fn price_of(&self, model: &str) -> &Price {
+        static LOGGED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+        self.prices.other(model).unwrap_or_else(|| {
+            let mut logged = LOGGED.lock().unwrap_or_else(PoisonError::into_inner);
+            if logged.len() < MAX_LOGGED && logged.insert(model.to_owned()) {
+                tracing::warn!(
+                    event = "model_not_priced",
+                    model,
+                    "a response used a model without a price, and is charged at the provider's highest known price. \
+                     Add the model to the prices file"
+                );
+            }
+            self.prices.unlisted()
+        })
+    }
+
+    /// Returns `max_tokens` or its default, across all choices.
+    pub(in crate::layer) fn max_output(&self) -> u64 {
+        self.cap.saturating_mul(self.choices)
+    }
+
+    /// Returns the most tokens per choice that can be generated, if that is known.
+    pub(super) fn known_cap(&self) -> Option<u64> {
+        if self.is_capped { Some(self.cap) } else { self.prices.own.max_output }
+    }
+
+    /// Returns the most tokens that can be generated across all choices.
+    pub(in crate::layer) fn longest_output(&self) -> u64 {
+        self.known_cap().unwrap_or(LONGEST_OUTPUT).saturating_mul(self.choices)
+    }
+}
+
+fn sum(amounts: impl Iterator<Item = Usd>) -> Usd {
+    Usd::from_micros(amounts.map(Usd::micros).fold(0, u64::saturating_add))
+}

@@ -1,0 +1,126 @@
+//! What budgets are charged for other models' work and for background responses, and small budgets.
+
+use axum::routing::{get, post};
+
+use super::budgets::{AS_ALICE, OUTPUT_ONLY, assert_spent, budget, deployment, serving};
+use super::*;
+
+/// Serves the model `m` from an upstream that returns the `x-reply` header. `small` costs $1 per million tokens of
+/// either kind, `large` $10 and `huge` $100.
+async fn echoing(fields: &str) -> Bench {
+    let reply = async |headers: axum::http::HeaderMap| {
+        let reply = headers["x-reply"].to_str().unwrap().to_owned();
+        let content_type = if reply.starts_with("data") { "text/event-stream" } else { "application/json" };
+        ([("content-type", content_type)], reply + "\n\n")
+    };
+    let base = upstream(Router::new().route("/v1/{*path}", post(reply).merge(get(reply)))).await;
+    let prices = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/prices/models.json");
+    let deployment = deployment("a", "m", &format!("{fields}, {}", budget(100.0))).replace("STUB", &base);
+    let bench = Bench::of(&format!("prices_file: '{prices}'\ndeployments:\n{deployment}")).await;
+    bench.give_users(&budget(100.0));
+    bench
+}
+
+fn with(mut object: Value, more: Value) -> Value {
+    object.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+    object
+}
+
+#[tokio::test]
+async fn a_response_is_priced_by_what_it_reports() {
+    let (small, router) = ("upstream_model: small", "upstream_model: model-router");
+    let (own, free) = ("price: { input: 2, output: 2 }", "price: { input: 0, output: 0 }");
+    let step = |kind, model, output| json!({"type": kind, "model": model, "input_tokens": 7, "output_tokens": output});
+    let advisor = json!({"tools": [{"type": "advisor_20260301", "model": "large", "name": "x".repeat(20_000)}]});
+    let advised = |model| json!({"iterations": [step("message", "small", 3), step("advisor_message", model, 3)]});
+    let fell = |output| json!({"iterations": [step("message", "small", output), step("fallback_message", "large", 3)]});
+    let none = || json!({});
+    for (fields, asked, model, usage, micros) in [
+        (small, none(), "large-2026-01-01", none(), 100),
+        (small, none(), "unknown", none(), 10),
+        (own, none(), "large", json!({"cost": 5}), 20),
+        (free, none(), "large", none(), 0),
+        (router, none(), "large", none(), 7 + 100),
+        (router, none(), "unknown", none(), 7 + 1_000),
+        (small, advisor.clone(), "small", advised("large"), 10 + 100),
+        (small, advisor.clone(), "small", advised("unknown"), 10 + 1_000),
+        (free, advisor, "small", advised("large"), 100),
+        (own, json!({"fallbacks": "default"}), "large", fell(3), 20 + 100),
+        (own, json!({"fallbacks": [{"model": "large"}]}), "large", fell(0), 100),
+        (own, json!({"models": ["large"]}), "large", none(), 100),
+        (small, none(), "small", json!({"cost": 0.045}), 45_000),
+        (small, none(), "small", json!({"cost": 0}), 10),
+        (small, none(), "small", json!({"total_tokens": 50}), 50),
+        (small, none(), "small", json!({"extra_properties": {"google": {"traffic_type": "ON_DEMAND_PRIORITY"}}}), 17),
+        (
+            small,
+            none(),
+            "small",
+            json!({"input_tokens_details": {"cache_write_tokens_details": {"ttl_12h_tokens": 7}}}),
+            24,
+        ),
+    ] {
+        let bench = echoing(fields).await;
+        let reply = json!({"model": model, "usage": with(json!({"input_tokens": 7, "output_tokens": 3}), usage)});
+        bench.chat(with(hello(), asked), &[AS_ALICE, ("x-reply", &reply.to_string())]).await;
+        assert_eq!([bench.spent("a"), bench.spent_by_alice().await], [micros; 2], "{fields}: {reply}");
+    }
+}
+
+#[tokio::test]
+async fn another_model_needs_a_price_and_costs_its_bound_without_final_usage() {
+    let bench = echoing("upstream_model: small").await;
+    let headers = [AS_ALICE, ("x-reply", r#"data: {"choices":[{"delta":{"content":"a"}}]}"#)];
+    let rejection = bench.chat(with(streaming(), json!({"models": ["unknown"]})), &headers).await;
+    assert_eq!(rejection.error()["code"], "model_not_priced");
+    bench.chat(with(streaming(), json!({"models": ["large"]})), &headers).await;
+    assert_eq!(bench.spent_by_alice().await, (PROMPT + 100) * 11);
+}
+
+#[tokio::test]
+async fn a_background_response_costs_its_bound_until_a_poll_within_an_hour_settles_it() {
+    let bench = echoing(OUTPUT_ONLY).await;
+    let send = async |method, path: &str, reply: String| {
+        let body = json!({"model": "m", "input": "a", "background": true}).to_string();
+        TestResponse::of(bench.send(request(method, path, &[AS_ALICE, ("x-reply", &reply)], body)).await).await;
+        assert_eq!(bench.spent("a"), bench.spent_by_alice().await);
+        bench.spent("a")
+    };
+    let create = |id| send("POST", "/v1/responses", json!({"id": id, "background": true, "output": []}).to_string());
+    let polled = |status| json!({"status": status, "usage": {"input_tokens": 1, "output_tokens": 30}});
+    assert_eq!(create("r1").await, 1_280_000);
+    assert_eq!(send("GET", "/v1/responses/r1", polled("in_progress").to_string()).await, 1_280_000);
+    assert_eq!(send("GET", "/v1/responses/r1", polled("completed").to_string()).await, 300);
+    assert_eq!(send("GET", "/v1/responses/r1", polled("completed").to_string()).await, 300);
+    create("r2").await;
+    let event = json!({"type": "response.completed", "response": polled("completed")});
+    assert_eq!(send("GET", "/v1/responses/r2?stream=true", format!("data: {event}")).await, 600);
+    create("r3").await;
+    tokio::time::pause();
+    tokio::time::sleep(std::time::Duration::from_secs(3_601)).await;
+    tokio::time::resume();
+    assert_eq!(send("GET", "/v1/responses/r3", polled("completed").to_string()).await, 1_280_600);
+}
+
+#[tokio::test]
+async fn one_request_at_a_time_may_reserve_an_estimate_in_a_callers_budget() {
+    let (large, headers) = (with(streaming(), json!({"max_tokens": 64_000})), [AS_ALICE, super::budgets::ALL_OUTPUT]);
+    let bench = serving(&[deployment("a", "m", &format!("{OUTPUT_ONLY}, unlimited: true"))]).await;
+    bench.give_users(&budget(0.02));
+    let open = bench.send(chat(large.clone(), &headers)).await;
+    let behind = bench.chat(large.clone(), &headers).await;
+    assert_eq!((behind.status.as_u16(), behind.header("retry-after")), (429, Some("1")));
+    let own = TestResponse::of(bench.send(request("GET", "/v1/limits", &[AS_ALICE], "")).await).await.json();
+    assert_eq!(own["callers"][0]["limits"][0]["reserved"], 0.002, "{own}");
+    assert!(bench.metrics().await.contains("quotum_caller_budget_warnings_total{each=\"user\"} 0"));
+    TestResponse::of(open).await;
+    assert_spent(&bench.drain(large.clone(), &headers).await.1, "each=user");
+    assert_eq!(bench.spent_by_alice().await, 19_000);
+    assert!(bench.metrics().await.contains("quotum_caller_budget_warnings_total{each=\"user\"} 1"));
+
+    for (fields, of_user) in [(budget(0.02), 100.0), ("unlimited: true, reserve: bound".into(), 0.02)] {
+        let bench = serving(&[deployment("a", "m", &format!("{OUTPUT_ONLY}, {fields}"))]).await;
+        bench.give_users(&budget(of_user));
+        assert_eq!(bench.drain(large.clone(), &headers).await.0, 0, "{fields}");
+    }
+}

@@ -1,0 +1,101 @@
+//! The budgets, `quotum budget`, `quotum usage` and the metrics, compared with the bill that the stub keeps.
+
+use std::process::Command;
+
+use super::*;
+
+const YEARLY: &str = "limits: [{ unit: usd, amount: 100, kind: year }]";
+
+fn priced(pods: usize) -> Fleet {
+    let price = "price: { input: 2, cached_input: 1, output: 10 }";
+    let deployment = format!("id: d, model: m, upstream: 'STUB', retries: 0, cooldown: 0s, {price}, {YEARLY}");
+    start(pods, "", &[&deployment], &format!("{{ each: team, {YEARLY} }}"))
+}
+
+fn quotum(arguments: &[&str]) -> String {
+    String::from_utf8(Command::new(env!("CARGO_BIN_EXE_quotum")).args(arguments).output().unwrap().stdout).unwrap()
+}
+
+fn get(addr: &str, path: &str, headers: &str) -> Value {
+    serde_json::from_str(http_request(addr, "GET", path, headers, "").split_once("\r\n\r\n").unwrap().1).unwrap()
+}
+
+/// Returns the millionths of a dollar that were billed, and those on which all of quotum's figures agree.
+fn billed_and_charged(fleet: &Fleet, records: usize) -> [u64; 2] {
+    let (pod, stub) = (&fleet.pods[0], fleet.stub.addr("stub"));
+    records_in(&fleet.folder, "records.jsonl", records);
+    until("the stub has billed all requests", || get(stub, "/_open", "")["open"] == 0);
+    let bill = get(stub, "/_bill", "");
+    let [input, cached, output] =
+        ["input_tokens", "cached_input_tokens", "output_tokens"].map(|it| bill[it].as_u64().unwrap());
+    let json = |arguments: &[&str]| serde_json::from_str::<Value>(&quotum(arguments)).unwrap();
+    let report = json(&["usage", &fleet.folder.path("records.jsonl"), "--json", "--wide", "--where", "team=search"]);
+    let budgets = json(&["budget", "--json", "--admin", pod.addr("admin")]);
+    let own = get(pod.addr("proxy"), "/v1/limits", AS_ALICE);
+    let used = [&budgets["deployments"], &budgets["callers"], &own["callers"]]
+        .map(|it| it[0]["limits"][0]["used"].as_f64().unwrap());
+    let reported = ["cost_usd", "caller_charged_usd"].map(|it| report["total"][it].as_str().unwrap().parse().unwrap());
+    let all = used.into_iter().chain(reported).chain([pod.metric("quotum_team_cost_usd_total{team=\"search\"}")]);
+    let all: Vec<u64> = all.map(|dollars| (dollars * 1e6).round() as u64).collect();
+    assert!(all.iter().all(|micros| *micros == all[0]), "{all:?}");
+    [2 * input - cached + 10 * output, all[0]]
+}
+
+#[test]
+fn every_figure_equals_the_bill_if_usage_is_reported_or_the_attempt_is_declined() {
+    for (fault, errors) in [("none", 0), ("400", 1), ("429", 1), ("500", 1), ("503", 1), ("529", 1), ("overloaded", 1)]
+    {
+        let fleet = priced(1);
+        let metrics = http_request(fleet.pods[0].addr("admin"), "GET", "/metrics", "", "");
+        assert!(metrics.contains("quotum_team_cost_usd_total{team=\"search\"} 0"));
+        chat(&fleet.pods[0], "m", false, &format!("{AS_ALICE}x-stub-cached-tokens: 4\r\n"));
+        chat(&fleet.pods[0], "m", true, &format!("{AS_ALICE}x-stub-fault: {fault}\r\n"));
+        assert_eq!(billed_and_charged(&fleet, 2), [216 + 220 * (1 - errors); 2], "{fault}");
+        let csv =
+            |filter| quotum(&["usage", &fleet.folder.path("records.jsonl"), "--csv", "--wide", "--where", filter]);
+        assert_eq!(csv("user=alice").rsplit(',').nth(1), Some(&*errors.to_string()), "{fault}");
+        assert!(csv("user=bob").contains("\nTOTAL,0,"));
+    }
+}
+
+#[test]
+fn a_stream_that_ends_early_costs_at_least_the_bill() {
+    for fault in ["stall", "cut", "error-event"] {
+        let fleet = priced(1);
+        match fault {
+            "stall" => drop(stalled_stream(&fleet.pods[0], "m", AS_ALICE)),
+            _ => drop(chat(
+                &fleet.pods[0],
+                "m",
+                true,
+                &format!("{AS_ALICE}x-stub-body-ms: 200\r\nx-stub-fault: {fault}\r\n"),
+            )),
+        }
+        let [billed, charged] = billed_and_charged(&fleet, 1);
+        assert!(billed > 0 && charged >= billed, "{fault}: {billed} {charged}");
+    }
+}
+
+#[test]
+fn a_crashed_pods_reservations_are_shown_apart() {
+    let mut fleet = priced(2);
+    let _open = stalled_stream(&fleet.pods[1], "m", AS_ALICE);
+    let is_shown =
+        |pod: &Running| quotum(&["budget", "team=search", "--admin", pod.addr("admin")]).contains("RESERVED");
+    until("the other pod shows the reservation", || is_shown(&fleet.pods[0]));
+    fleet.pods.pop();
+    let restarted = fleet.run(1).unwrap();
+    until("the restarted pod is ready", || restarted.status()["ready"] == true);
+    assert!(is_shown(&fleet.pods[0]));
+}
+
+#[test]
+fn check_config_warns_about_a_price_per_token() {
+    for (input, warns) in [("0.0000025", true), ("0.01", false), ("0", false)] {
+        let fields =
+            format!("model: m, upstream: 'http://h/v1', unlimited: true, price: {{ input: {input}, output: 0 }}");
+        let folder = Folder::new();
+        let shown = quotum(&["check-config", &folder.write("quotum.yaml", &format!("deployments: [{{ {fields} }}]"))]);
+        assert_eq!(shown.contains("price per token"), warns, "{shown}");
+    }
+}
