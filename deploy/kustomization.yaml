@@ -24,7 +24,9 @@ secretGenerator:
       - gossip.key
   - name: quotum-proxy
     files:
-      - credentials
+      - credentials # Operators' keys, which can reset any budget.
+      # Callers' keys. Also set proxy.callers_file to /etc/quotum/proxy/callers.yaml.
+      # - callers.yaml
   - name: quotum-upstream
     envs:
       - upstream.env

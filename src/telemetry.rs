@@ -72,6 +72,7 @@ pub struct Telemetry {
     under: Histogram,
     unreported: Family<Labels, Counter>,
     nearly_spent: Family<Labels, Counter>,
+    missing_labels: Family<Labels, Counter>,
     reloads: Family<Labels, Counter>,
     reload_states: ReloadStates,
     credential_states: ReloadStates,
@@ -119,6 +120,7 @@ impl Default for Telemetry {
             under,
             unreported: Family::default(),
             nearly_spent: Family::default(),
+            missing_labels: Family::default(),
             reloads,
             reload_states: ReloadStates::default(),
             credential_states: ReloadStates::default(),
@@ -286,6 +288,7 @@ impl Telemetry {
             self.unreported.clone(),
         );
         registry.register("caller_budget_warnings", "Callers that passed 80% of a budget", self.nearly_spent.clone());
+        registry.register("missing_labels", "Requests that lacked the label of a rule", self.missing_labels.clone());
         registry.register("config_reloads", "Configuration reloads, by result", self.reloads.clone());
         rejected_files(&mut registry, &self.reload_states);
         failing_credentials(&mut registry, &self.credential_states);
@@ -348,6 +351,12 @@ impl Telemetry {
 }
 
 impl Telemetry {
+    /// Counts a request that lacks a label of one of the callers file's rules.
+    #[cfg(feature = "server")]
+    pub(crate) fn count_missing_label(&self, label: &str) {
+        self.missing_labels.get_or_create(&labels(&[("label", label)])).inc();
+    }
+
     /// Counts callers of one kind that have nearly spent a budget. Zero creates the series.
     pub(crate) fn count_nearly_spent(&self, each: &str, callers: u64) {
         self.nearly_spent.get_or_create(&labels(&[("each", each)])).inc_by(callers);

@@ -21,7 +21,7 @@ gossip:
   existingSecret: "" # A Secret with the entry gossip.key.
 
 proxy:
-  # Callers' API keys, one per line. Set credentials or existingSecret, unless all API keys are in the callers file.
+  # Operators' API keys, one per line, which can reset any budget. Optional if there is a callers file.
   credentials: ""
   existingSecret: "" # A Secret with the entry credentials.
 
@@ -81,6 +81,7 @@ discovery: dns # dns | kubernetes
 
 networkPolicy:
   enabled: true
+  istioAmbient: false # Also admits the tunnel port of Istio's ambient mode, and the addresses that it gives to probes.
 podDisruptionBudget:
   enabled: true
 autoscaling:
@@ -105,11 +106,13 @@ embedded:
 
 # For a cloud identity instead of upstream keys: docs/cloud-identity.md. Not used with embedded.enabled.
 serviceAccount:
+  existing: "" # The name of a service account to use instead of creating one.
   annotations: {}
   # Mounts the token even with discovery: dns. Needed to accept callers' service account tokens: docs/jwt.md.
   automountToken: false
 podLabels: {}
 
+platformUser: false # Leaves the user and group ids to the platform, as OpenShift requires.
 podAnnotations: {}
 nodeSelector: {}
 tolerations: []

@@ -18,7 +18,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Fetches a pod's status and formats it as JSON or as human-readable text.
 async fn status(admin: &str, as_json: bool) -> anyhow::Result<String> {
     let admin = base_url(admin);
-    let response = with_timeout(&admin, Client::new().get(&format!("{admin}/status"))).await?;
+    let response = with_timeout(&admin, Client::of_operator()?.get(&format!("{admin}/status"))).await?;
     if as_json {
         return Ok(terminal::json(String::from_utf8_lossy(&response).trim_end()));
     }
@@ -54,7 +54,7 @@ pub(crate) async fn forget(replica: &str, admin: &str) -> anyhow::Result<()> {
 pub(crate) async fn request(admin: &str, method: Method, path: &str, body: String) -> anyhow::Result<Bytes> {
     let admin = base_url(admin);
     let url = format!("{admin}{path}");
-    let (status, response) = with_timeout(&admin, Client::new().fetch(method, &url, body.into())).await?;
+    let (status, response) = with_timeout(&admin, Client::of_operator()?.fetch(method, &url, body.into())).await?;
     if !status.is_success() {
         let response: Value = serde_json::from_slice(&response).unwrap_or_default();
         let fallback = "no reason given. Check that --admin is the admin port of `quotum serve` in this release";

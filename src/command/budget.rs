@@ -118,7 +118,10 @@ fn show(report: &BudgetReport) -> String {
         parts.push(format!("{} more callers with lower usage are not shown.", report.callers_omitted));
     }
     if report.callers_hidden {
-        parts.push("Callers are not shown, because this is not a loopback connection. Run this on the pod.".into());
+        parts.push(
+            "Callers are not shown, because that needs an operator. Run this on the pod, or set QUOTUM_ADMIN_KEY."
+                .into(),
+        );
     }
     if parts.is_empty() {
         parts

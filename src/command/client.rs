@@ -10,6 +10,7 @@ use hyper::body::Incoming;
 use hyper_util::client::legacy::Client as HyperClient;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
+use quotum::pod::operator;
 use serde::de::DeserializeOwned;
 
 /// Maximum size of a response body, in bytes.
@@ -17,7 +18,7 @@ const MAX_RESPONSE: usize = 256 << 20;
 
 /// The client; cheap to clone.
 #[derive(Clone, Debug)]
-pub(crate) struct Client(HyperClient<HttpConnector, Full<Bytes>>);
+pub(crate) struct Client(HyperClient<HttpConnector, Full<Bytes>>, HeaderMap);
 
 impl Default for Client {
     fn default() -> Self {
@@ -30,7 +31,22 @@ impl Client {
         let mut connector = HttpConnector::new();
         connector.set_nodelay(true);
         connector.set_connect_timeout(Some(Duration::from_secs(5)));
-        Self(HyperClient::builder(TokioExecutor::new()).build(connector))
+        Self(HyperClient::builder(TokioExecutor::new()).build(connector), HeaderMap::new())
+    }
+
+    /// Returns a client whose `fetch` sends the operator's credential from the environment, if there is one.
+    pub(crate) fn of_operator() -> Result<Self> {
+        let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
+        let credential = match (variable("QUOTUM_ADMIN_KEY"), variable(operator::CREDENTIALS_FILE)) {
+            (None, Some(path)) => operator::credentials(path.as_ref())?.into_iter().next(),
+            (credential, _) => credential,
+        };
+        let mut client = Self::new();
+        if let Some(credential) = credential {
+            let value = format!("Bearer {}", credential.trim()).parse();
+            client.1.insert(header::AUTHORIZATION, value.context("the admin credential has a control character")?);
+        }
+        Ok(client)
     }
 
     /// Sends a request and returns as soon as the response headers arrive.
@@ -53,7 +69,7 @@ impl Client {
 
     /// Sends a request and reads the complete response body.
     pub(crate) async fn fetch(&self, method: Method, url: &str, body: Bytes) -> Result<(StatusCode, Bytes)> {
-        let response = self.send(method, url, HeaderMap::new(), body).await?;
+        let response = self.send(method, url, self.1.clone(), body).await?;
         let status = response.status();
         let body = Limited::new(response.into_body(), MAX_RESPONSE).collect().await;
         let body = body.map_err(|error| anyhow::anyhow!("cannot read the response from {url}: {error}"))?;

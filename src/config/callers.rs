@@ -40,6 +40,8 @@ pub struct Callers {
     pub rules: Vec<PerCallerRule>,
     pub keys: BTreeMap<KeyHash, Arc<KeyEntry>>,
     pub issuers: Vec<Issuer>,
+    /// Whether a request that lacks the label of a rule is rejected.
+    pub rejects_missing_labels: bool,
 }
 
 impl Callers {
@@ -100,6 +102,15 @@ impl Callers {
         let keys = self.keys.values().filter(|key| key.max_parallel_requests.is_some()).count();
         let keys = (keys > 0).then(|| format!("  keys with their own max_parallel_requests: {keys}"));
         self.rules.iter().filter_map(line).chain(keys).collect()
+    }
+
+    /// Returns a line for each rule that blocks callers or restricts their models.
+    pub(crate) fn describe_access(&self) -> Vec<String> {
+        let line = |rule: &PerCallerRule| match (&rule.models, rule.is_blocked) {
+            (_, Some(true)) => Some(rule.describe("blocked")),
+            (models, _) => Some(rule.describe(&format!("models {:?}", Vec::from_iter(models.as_ref()?.names())))),
+        };
+        self.rules.iter().filter_map(line).collect()
     }
 
     /// Returns a line for each rule with limits in `observe` mode, and one for all keys with their own.
@@ -164,7 +175,7 @@ impl Callers {
             let possible = possible.entry(labels.clone()).or_insert_with(|| Possible::new(self, labels));
             let unknown =
                 template.list(|values| !possible.contains(values) && !jwt_can_have(&self.issuers, labels, values))?;
-            let has_prefixes = self.issuers.len() > 1 && labels.iter().any(|label| label == USER);
+            let has_prefixes = Issuer::are_several(&self.issuers) && labels.iter().any(|label| label == USER);
             let hint = if has_prefixes { " With several issuers, the user of a JWT is ISSUER#NAME." } else { "" };
             Some(format!(
                 "{file}: callers[{i}].only: no {source} has {unknown}, so the rule has no effect there.{hint}"
@@ -184,6 +195,7 @@ impl Callers {
                 format!("{file}: callers[{i}].only: {keys} has its own max_parallel_requests, which replaces this one.")
             }));
         }
+        warnings.extend(self.unlimited_warning(path));
         warnings.extend(self.time_zone_warnings(path));
         warnings.extend(self.expiry_warnings(path, Timestamp::now()));
         warnings.extend(self.empty_models_warning(path));
@@ -199,7 +211,8 @@ impl Callers {
             Vec::from_iter(own.chain(rule.budgets.iter().map(|it| ((None, it.window()), it.kind().zone()))))
         };
         self.rules.iter().enumerate().filter(|(_, rule)| !rule.only.is_empty()).filter_map(move |(i, rule)| {
-            let general = quotas(self.rules.iter().find(|it| it.only.is_empty() && it.labels == rule.labels)?);
+            let general =
+                quotas(self.rules.iter().find(|it| it.only.is_empty() && it.has_limits() && it.labels == rule.labels)?);
             let differs = |own: &(_, _)| !general.contains(own) && general.iter().any(|other| other.0 == own.0);
             quotas(rule).iter().any(differs).then(|| {
                 format!(
@@ -269,7 +282,7 @@ pub(crate) fn jwt_can_have(issuers: &[Issuer], labels: &[String], values: &Label
     issuers.iter().any(|issuer| {
         labels.iter().zip(values).all(|(label, value)| match label.as_str() {
             MODEL => true,
-            USER if issuers.len() > 1 && !issuer.shared_names => {
+            USER if Issuer::are_several(issuers) && !issuer.shared_names => {
                 value.strip_prefix(issuer.name.as_bytes()).is_some_and(|rest| rest.starts_with(b"#"))
             }
             label => issuer.claims.contains_key(label),
@@ -350,6 +363,8 @@ pub struct PerCallerRule {
     pub budgets: Vec<Budget>,
     pub max_parallel_requests: Option<u32>,
     pub observed: Option<Box<Observed>>,
+    pub models: Option<Arc<AllowedModels>>,
+    pub is_blocked: Option<bool>,
 }
 
 /// The limits of a rule or a key that are in `observe` mode. They are also listed with its other limits.

@@ -103,7 +103,20 @@ pub(super) fn check(
         check.pick(&flags.admin_listen, "--admin-listen", "QUOTUM_ADMIN_LISTEN", file.admin.listen, "admin.listen");
     let admin_default = if loopback_by_default { loopback(ADMIN_PORT) } else { Listen::Everywhere(ADMIN_PORT) };
     let admin = check.listen(admin).unwrap_or(admin_default);
+    let operators =
+        check.pick(&None, "", "QUOTUM_ADMIN_CREDENTIALS_FILE", file.admin.credentials_file, "admin.credentials_file");
+    let admin_credentials_file = operators.inspect(|it| drop(check.credentials(it))).map(|it| it.text.into());
     let mut remarks = litellm.warnings;
+    let literal = deployments
+        .iter()
+        .filter(|it| it.model.contains('*') && it.access.litellm.is_none() && it.access.wildcard.is_none());
+    remarks.extend(literal.map(|it| {
+        format!(
+            "{name}: the `*` in the model `{}` is no wildcard, and matches only itself. \
+             List each model, or use a LiteLLM file.",
+            it.model.escape_debug()
+        )
+    }));
     if let Some(rls) = &mut rls {
         rls.metrics = check.metrics(admin, &mut remarks);
     }
@@ -155,7 +168,20 @@ pub(super) fn check(
     // `collect` reuses the allocation of the much larger `Deployment` values, and this vector is long-lived.
     deployments.shrink_to_fit();
     let files = [litellm.files, check.files].concat();
-    Ok(Config { node, state_dir, clock_ahead, gossip, proxy, admin, rls, deployments, embedded_stub, remarks, files })
+    Ok(Config {
+        node,
+        state_dir,
+        clock_ahead,
+        gossip,
+        proxy,
+        admin,
+        admin_credentials_file,
+        rls,
+        deployments,
+        embedded_stub,
+        remarks,
+        files,
+    })
 }
 
 impl Check<'_> {

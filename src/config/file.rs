@@ -122,6 +122,7 @@ pub(super) struct CallerTimeouts {
 #[serde(deny_unknown_fields, default)]
 pub(super) struct Admin {
     pub(super) listen: Text,
+    pub(super) credentials_file: Text,
 }
 
 /// Envoy's rate limit service.

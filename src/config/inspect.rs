@@ -46,7 +46,13 @@ pub fn check_path(path: &Path, offline: bool) -> Result<Vec<String>, ConfigError
         let text = secret_files::text(path, bytes).map_err(|error| file_error(path, error))?;
         let callers = callers::parse(&text, &name).map_err(|problems| ConfigError { problems })?.unwrap_or_default();
         let summary = describe_callers(path, &callers);
-        let limits = [callers.describe_budgets(), callers.describe_slots(), callers.describe_dry_run()].concat();
+        let limits = [
+            callers.describe_budgets(),
+            callers.describe_slots(),
+            callers.describe_access(),
+            callers.describe_dry_run(),
+        ]
+        .concat();
         return Ok([limits, time_zone_note(&callers, &[]), callers.warnings(path), summary].concat());
     }
     let text = secret_files::text(path, bytes).map_err(|error| file_error(path, error))?;
@@ -55,6 +61,7 @@ pub fn check_path(path: &Path, offline: bool) -> Result<Vec<String>, ConfigError
     if !offline {
         named.extend(config.proxy.callers.describe_budgets());
         named.extend(config.proxy.callers.describe_slots());
+        named.extend(config.proxy.callers.describe_access());
         named.extend(config.proxy.callers.describe_dry_run());
         named.extend(time_zone_note(&config.proxy.callers, &config.deployments));
         named.extend(config.proxy.callers_file.iter().flat_map(|path| describe_callers(path, &config.proxy.callers)));

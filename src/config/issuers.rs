@@ -12,6 +12,16 @@ use super::secret_files;
 /// The label whose claim may be a list, from which [`Issuer::teams`] selects.
 pub(crate) const TEAM: &str = "team";
 
+/// The issuers from which anyone can get a JWT for any audience, each with a claim that identifies an organization.
+const PUBLIC: [(&str, &str); 6] = [
+    ("accounts.google.com", "hd"),
+    ("token.actions.githubusercontent.com", "repository_owner_id"),
+    ("gitlab.com", "namespace_id"),
+    ("agent.buildkite.com", "organization_slug"),
+    ("app.terraform.io", "terraform_organization_id"),
+    ("oidc.circleci.com", "oidc.circleci.com/org-id"),
+];
+
 /// An identity provider whose JWTs authenticate callers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -23,8 +33,8 @@ pub struct Issuer {
     pub keys: KeySource,
     /// The claim that supplies each label. `user` is always among them.
     pub claims: BTreeMap<String, ClaimPath>,
-    /// Claims that must equal a value, or be a list that contains it.
-    pub require: Vec<(ClaimPath, String)>,
+    /// Claims that must equal one of some values, or be a list that contains one.
+    pub require: Vec<(ClaimPath, Vec<String>)>,
     /// If the claim for `team` is a list, the team is the first of these that it contains.
     pub teams: Vec<String>,
     /// Whether `user` has no prefix even if there are several issuers.
@@ -67,6 +77,18 @@ impl fmt::Display for ClaimPath {
 }
 
 impl Issuer {
+    /// Returns whether the entries name more than one issuer.
+    pub(crate) fn are_several(entries: &[Self]) -> bool {
+        entries.iter().any(|entry| entry.name != entries[0].name)
+    }
+
+    /// Returns whether this is a user pool of Amazon Cognito.
+    pub(crate) fn is_cognito(&self) -> bool {
+        let host = self.name.strip_prefix("https://").and_then(|rest| rest.split('/').next()).unwrap_or_default();
+        let parts: Vec<&str> = host.trim_start_matches("issuer-").trim_end_matches(".cn").split('.').collect();
+        matches!(parts[..], ["cognito-idp", _, "amazonaws", "com"])
+    }
+
     /// Returns the labels that every caller of this issuer has, besides the built-in `key` and `model`.
     pub(crate) fn labels(&self) -> impl Iterator<Item = &str> {
         self.claims.keys().map(String::as_str)
@@ -84,7 +106,7 @@ impl Issuer {
         format!("  issuer {name}: audiences {audiences}; labels {}; keys from {keys}", labels.join(", "))
     }
 
-    /// Returns a warning for each of the issuer's files that cannot be read now. They are read again for every fetch.
+    /// Returns warnings about an issuer that admits everyone, and about each of its files that cannot be read now.
     pub(crate) fn warnings(&self, callers_file: &Path) -> Vec<String> {
         let files = match &self.keys {
             KeySource::Discovery(at) | KeySource::Uri(at) => {
@@ -99,7 +121,12 @@ impl Issuer {
                 "{file}: {field} of the issuer {name}: {error}. Its signing keys cannot be loaded without it."
             ))
         };
-        files.into_iter().filter_map(warning).collect()
+        let host = self.name.trim_start_matches("https://").trim_end_matches('/');
+        let open = PUBLIC.iter().find(|(public, _)| *public == host && self.require.is_empty()).map(|(_, claim)| {
+            let (file, name) = (callers_file.display(), &self.name);
+            format!("{file}: anyone can get a JWT from {name}, and is admitted. Add require: {{ {claim}: YOURS }}.")
+        });
+        files.into_iter().filter_map(warning).chain(open).collect()
     }
 }
 

@@ -82,6 +82,8 @@ pub struct Config {
     pub proxy: Proxy,
     /// Where the admin endpoints listen.
     pub admin: Listen,
+    /// The file of the only credentials that authorize an operator.
+    pub admin_credentials_file: Option<PathBuf>,
     /// Settings of the Envoy rate limit service, if it is enabled.
     pub rls: Option<envoy::Service>,
     /// The deployments; empty only if `embedded_stub` or `rls` is set, or if every LiteLLM entry has a limit of 0.

@@ -69,9 +69,10 @@ pub use tokenizer::Tokenizer;
 #[doc(hidden)]
 pub mod parts {
     pub use super::date::parse_go_duration;
+    #[cfg(feature = "server")]
+    pub(crate) use super::dialect::tool_models::forbidden_tool_model;
     pub use super::dialect::{
-        Bulk, MAX_INLINE, Prompt, boundary, field, other_models, outline, read, repair_json_in_place, with_model,
-        with_unset, without,
+        Bulk, MAX_INLINE, Prompt, boundary, field, outline, read, repair_json_in_place, with_model, with_unset, without,
     };
     pub use super::estimate::demand::Demand;
     pub use super::estimate::meter::Meter;

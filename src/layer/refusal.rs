@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use super::response::settlement::Outcome;
 use crate::{Claim, Denied, Quota, SlotDenied, SlotReason, Standing, Unit};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
@@ -40,6 +41,8 @@ pub struct Refusal {
     kind: &'static str,
     param: Option<&'static str>,
     code: Option<&'static str>,
+    /// The outcome of the usage record that a known caller gets. It becomes an extension of the response.
+    outcome: Option<Outcome>,
     /// Boxed to keep every `Result` that can hold a `Refusal` small. Rejections are rare.
     pub headers: Box<HeaderMap>,
 }
@@ -50,6 +53,10 @@ impl Refusal {
         self.headers.get(REFUSED_BY).is_some_and(|by| by == "quotum")
     }
 
+    pub(crate) fn recorded(self, outcome: Outcome) -> Self {
+        Self { outcome: Some(outcome), ..self }
+    }
+
     /// Returns a client error, which the caller has to correct.
     pub fn invalid(
         status: StatusCode,
@@ -58,7 +65,7 @@ impl Refusal {
         code: Option<&'static str>,
     ) -> Self {
         let kind = "invalid_request_error";
-        Self { status, message: message.into(), kind, param, code, headers: Box::default() }
+        Self { status, message: message.into(), kind, param, code, outcome: None, headers: Box::default() }
     }
 
     /// Returns an error caused by the upstream.
@@ -69,6 +76,7 @@ impl Refusal {
             kind: "server_error",
             param: None,
             code: Some(code),
+            outcome: None,
             headers: Box::default(),
         }
     }
@@ -88,6 +96,9 @@ impl Refusal {
         *response.status_mut() = self.status;
         self.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
         *response.headers_mut() = *self.headers;
+        if let Some(outcome) = self.outcome {
+            response.extensions_mut().insert(outcome);
+        }
         response
     }
 
@@ -98,10 +109,18 @@ impl Refusal {
         headers.extend(HeaderValue::from_str(limit).ok().map(|limit| (LIMIT, limit)));
         let (status, code) = (StatusCode::TOO_MANY_REQUESTS, Some("rate_limit_exceeded"));
         if let Some(after) = retry_after {
-            return Self { status, message, kind: "usd", param: None, code, headers }.retry_after(after);
+            return Self { status, message, kind: "usd", param: None, code, outcome: None, headers }.retry_after(after);
         }
         headers.insert(SHOULD_RETRY, HeaderValue::from_static("false"));
-        Self { status, message, kind: "insufficient_quota", param: None, code: Some("insufficient_quota"), headers }
+        Self {
+            status,
+            message,
+            kind: "insufficient_quota",
+            param: None,
+            code: Some("insufficient_quota"),
+            outcome: None,
+            headers,
+        }
     }
 
     fn retry_after(mut self, after: Duration) -> Self {
@@ -227,7 +246,7 @@ fn rate_limit_error(denied: &Denied, model: &str, (limit_scope, name): (Scope, &
     let code = Some("rate_limit_exceeded");
     // Use 429 even if the request can never fit. After a 413, Claude Code tells its user to remove images.
     let status = StatusCode::TOO_MANY_REQUESTS;
-    let mut refusal = Refusal { status, message, kind, param: None, code, headers };
+    let mut refusal = Refusal { status, message, kind, param: None, code, outcome: None, headers };
     if let Some(after) = retry_after {
         return refusal.retry_after(after);
     }
@@ -296,7 +315,7 @@ pub fn upstream_backoff(model: &str, deployment: &str, after: Duration) -> Refus
     let code = Some("rate_limit_exceeded");
     let mut headers = Box::<HeaderMap>::default();
     headers.insert(REFUSED_BY, HeaderValue::from_static("upstream"));
-    Refusal { status, message, kind: "requests", param: None, code, headers }.retry_after(after)
+    Refusal { status, message, kind: "requests", param: None, code, outcome: None, headers }.retry_after(after)
 }
 
 /// Returns the 502 for a request that is not sent because the upstream was recently unreachable.

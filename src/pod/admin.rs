@@ -1,19 +1,20 @@
 //! The admin endpoints: health probes, status, metrics, the admin page and `POST /forget`.
 //!
-//! Invariant: any client that reaches the port may read, but only loopback and trusted clients may change state.
+//! Invariant: any client that reaches the port may read, but only operators may change state or see callers.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
-use axum::extract::{ConnectInfo, Request, State};
+use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use axum::routing::{get, post};
 use serde_json::{Value, json};
 
+use super::operator;
 use crate::cluster::{Cluster, ClusterStats};
 use crate::layer::parts::refusal;
 use crate::telemetry::{self, AccountUsage, Class, LearnedLimit, PodStatus, Telemetry, Traffic};
@@ -71,6 +72,11 @@ pub trait AdminPod: Send + Sync {
     /// Returns whether these headers authorize a request that does not come from loopback.
     fn trusts(&self, _headers: &HeaderMap) -> bool {
         false
+    }
+
+    /// Returns the file of operators' credentials. If there is one, nothing else authorizes a request.
+    fn credentials_file(&self) -> Option<&Path> {
+        None
     }
 
     /// Returns the usage of the deployments' budgets.
@@ -284,11 +290,26 @@ async fn show_status(State(pod): State<Arc<dyn AdminPod>>, request: Request) -> 
     text(StatusCode::OK, "application/json", status + "\n")
 }
 
-/// Returns whether a request comes from loopback or carries a credential that the pod accepts.
+/// Returns whether a request is an operator's.
 pub(crate) fn is_trusted(pod: &dyn AdminPod, request: &Request) -> bool {
-    let caller =
-        request.extensions().get::<ConnectInfo<SocketAddr>>().map(|ConnectInfo(addr)| addr.ip().to_canonical());
-    caller.is_some_and(|ip| ip.is_loopback()) || pod.trusts(request.headers())
+    match pod.credentials_file() {
+        Some(path) => operator::has_credential(path, request.headers()),
+        None => operator::is_local(request) || pod.trusts(request.headers()),
+    }
+}
+
+/// Returns the response to a request that is not an operator's.
+pub(crate) fn unauthorized(pod: &dyn AdminPod, action: &str) -> Response<Body> {
+    let advice = match pod.credentials_file() {
+        Some(_) => "Send a credential from this pod's admin credentials file. Commands read it from QUOTUM_ADMIN_KEY",
+        None => "Connect from loopback without a proxy in between, or send a credential that this pod accepts",
+    };
+    refusal::invalid(
+        StatusCode::UNAUTHORIZED,
+        &format!("Not authorized to {action}. {advice}."),
+        None,
+        Some("invalid_api_key"),
+    )
 }
 
 async fn page() -> Response<Body> {
@@ -304,9 +325,7 @@ async fn history(State(pod): State<Arc<dyn AdminPod>>) -> Response<Body> {
 
 async fn forget(State(pod): State<Arc<dyn AdminPod>>, request: Request) -> Response<Body> {
     if !is_trusted(&*pod, &request) {
-        let message =
-            "Not authorized to forget a replica. Connect from loopback, or send a credential that this pod accepts.";
-        return refusal::invalid(StatusCode::UNAUTHORIZED, message, None, Some("invalid_api_key"));
+        return unauthorized(&*pod, "forget a replica");
     }
     let wrong = || {
         let message = "Send {\"replica\": \"<id or address>\"} as JSON.";

@@ -3,8 +3,9 @@
 use std::fmt;
 use std::io;
 use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use axum::Router;
@@ -45,6 +46,7 @@ struct State {
     cluster: std::sync::Weak<Cluster>,
     telemetry: Arc<Telemetry>,
     is_draining: AtomicBool,
+    credentials_file: OnceLock<PathBuf>,
 }
 
 /// Why a pod could not start.
@@ -63,13 +65,14 @@ impl Pod {
     /// Joins the fleet that [`ClusterConfig::from_env`] describes, or runs alone without `QUOTUM_SEEDS`.
     ///
     /// It also reloads `QUOTUM_GOSSIP_KEY_FILE` when that changes, serves [`Pod::router`] at `QUOTUM_ADMIN_LISTEN`, and
-    /// reads [`Pod::linger`] from `QUOTUM_LINGER`.
+    /// reads [`Pod::linger`] from `QUOTUM_LINGER` and [`Pod::admin_credentials_file`] from
+    /// `QUOTUM_ADMIN_CREDENTIALS_FILE`.
     ///
     /// # Errors
     /// If a variable cannot be used, or the pod cannot join.
     pub async fn from_env(limiter: &Limiter) -> Result<Self, PodError> {
         let ((config, key_file), linger) = (settings::cluster(&environment)?, settings::linger(&environment)?);
-        let mut listener = None;
+        let (mut listener, credentials_file) = (None, settings::admin_credentials_file(&environment)?);
         if let Some(address) = settings::admin(&environment)? {
             let failed = |error| invalid("QUOTUM_ADMIN_LISTEN", format!("cannot listen at {address}: {error}"));
             listener = Some(TcpListener::bind(address).await.map_err(failed)?);
@@ -79,6 +82,7 @@ impl Pod {
             return Err(invalid("QUOTUM_STATE_DIR", problem.to_owned()));
         }
         let mut pod = Self::start(limiter, config).await.map_err(name_variable)?.linger(linger);
+        pod = credentials_file.into_iter().fold(pod, Self::admin_credentials_file);
         if let Some((path, cluster)) = key_file.zip(pod.cluster.as_ref()) {
             let files = Files::new(vec![Reread::key_file(path, cluster)], reread::log);
             files.report_to(&pod.state.telemetry);
@@ -107,6 +111,7 @@ impl Pod {
             cluster: cluster.as_ref().map(Arc::downgrade).unwrap_or_default(),
             telemetry: Arc::default(),
             is_draining: AtomicBool::new(false),
+            credentials_file: OnceLock::new(),
         });
         tasks.spawn(admin::keep_history(state.clone()));
         Ok(Self { state, cluster, estimates: Arc::default(), linger: Duration::ZERO, tasks })
@@ -116,6 +121,13 @@ impl Pod {
     /// The default is zero.
     pub fn linger(mut self, linger: Duration) -> Self {
         self.linger = linger;
+        self
+    }
+
+    /// Makes admin actions and callers' names need a credential from this file, even on loopback. It has one per line,
+    /// and is read for each request. Only the first file that is set applies.
+    pub fn admin_credentials_file(self, path: impl Into<PathBuf>) -> Self {
+        self.state.credentials_file.get_or_init(|| path.into());
         self
     }
 
@@ -221,6 +233,10 @@ impl AdminPod for State {
 
     fn telemetry(&self) -> &Telemetry {
         &self.telemetry
+    }
+
+    fn credentials_file(&self) -> Option<&Path> {
+        self.credentials_file.get().map(PathBuf::as_path)
     }
 
     fn is_draining(&self) -> bool {

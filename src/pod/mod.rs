@@ -9,6 +9,7 @@ mod duration;
 pub(crate) mod embedded;
 pub mod file;
 pub mod kubernetes;
+pub mod operator;
 pub mod reread;
 pub mod settings;
 pub mod shutdown;

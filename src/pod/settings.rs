@@ -102,6 +102,17 @@ pub fn admin(env: Environment<'_>) -> Result<Option<SocketAddr>, EnvError> {
     read(env, "QUOTUM_ADMIN_LISTEN", address)
 }
 
+/// Returns the file of operators' credentials, if one is set.
+///
+/// # Errors
+/// If it cannot be read, or is empty.
+pub fn admin_credentials_file(env: Environment<'_>) -> Result<Option<PathBuf>, EnvError> {
+    read(env, super::operator::CREDENTIALS_FILE, |text| {
+        let path = std::path::absolute(text).unwrap_or_else(|_| text.into());
+        super::operator::credentials(&path).map(|_| path)
+    })
+}
+
 /// Returns how long a pod keeps serving after its shutdown has begun.
 pub(super) fn linger(env: Environment<'_>) -> Result<Duration, EnvError> {
     read(env, "QUOTUM_LINGER", |text| duration_within(text, (Duration::ZERO, DAY / 24))).map(Option::unwrap_or_default)

@@ -1,8 +1,9 @@
 //! State behind the admin endpoints of `quotum serve`. The endpoints themselves are in `pod::admin`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use axum::Router;
@@ -27,6 +28,7 @@ pub(crate) struct Admin {
     credentials: Arc<Credentials>,
     telemetry: Arc<Telemetry>,
     draining: AtomicBool,
+    pub(super) credentials_file: OnceLock<PathBuf>,
     pub(super) sources: Arc<Sources>,
 }
 
@@ -43,6 +45,7 @@ impl Admin {
             credentials,
             telemetry,
             draining: AtomicBool::new(false),
+            credentials_file: OnceLock::new(),
             sources: Arc::default(),
         })
     }
@@ -82,6 +85,10 @@ impl AdminPod for Admin {
 
     fn telemetry(&self) -> &Telemetry {
         &self.telemetry
+    }
+
+    fn credentials_file(&self) -> Option<&Path> {
+        self.credentials_file.get().map(PathBuf::as_path)
     }
 
     fn is_draining(&self) -> bool {

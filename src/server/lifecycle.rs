@@ -83,6 +83,9 @@ impl Pod {
             |deployment| clients.get(deployment, client),
         )?;
         let admin = Admin::new(limiter.clone(), cluster.clone(), credentials.clone(), telemetry.clone());
+        if let Some(path) = &config.admin_credentials_file {
+            admin.credentials_file.get_or_init(|| path.clone());
+        }
         admin.sources.proxy.get_or_init(|| proxy.clone());
         let bounds = config.proxy.bounds;
         let linger = config.proxy.linger;

@@ -272,6 +272,7 @@ fn needs_restart(running: &Config, read: &Config) -> Vec<&'static str> {
         ("proxy.linger", p.linger != q.linger),
         ("proxy.drain", p.drain != q.drain),
         ("admin.listen", running.admin != read.admin),
+        ("admin.credentials_file", running.admin_credentials_file != read.admin_credentials_file),
         ("rls.listen", e.map(|rls| rls.grpc) != f.map(|rls| rls.grpc)),
         ("rls.http", e.map(|rls| rls.http) != f.map(|rls| rls.http)),
         ("rls.rules", e.map(|rls| &rls.path) != f.map(|rls| &rls.path)),

@@ -41,8 +41,7 @@ impl Metrics for Telemetry {
     }
 
     fn would_refuse(&self, owner: &Owner, quota: Option<Quota>) {
-        let limit = quota.map_or_else(|| DryRun::SLOTS.to_owned(), |quota| DryRun::name(quota.unit().name(), quota));
-        self.dry_run.count(owner, &limit);
+        self.dry_run.count(owner, &DryRun::of(quota));
     }
 
     fn request_began(&self) {

@@ -74,6 +74,11 @@ impl DryRun {
         format!("{unit} per {}", super::budgets::window_name(quota))
     }
 
+    /// Returns the name of a limit on tokens or requests, or for `None` that on requests in flight.
+    pub(crate) fn of(quota: Option<crate::Quota>) -> String {
+        quota.map_or_else(|| Self::SLOTS.to_owned(), |quota| Self::name(quota.unit().name(), quota))
+    }
+
     /// Counts a request that a deployment's budget or slots would have rejected.
     pub fn count_deployment(&self, deployment: &str, limit: &str) {
         self.update([deployment, "", limit], |_| {});

@@ -264,6 +264,14 @@ def main():
     created = [name for kind, name in map(identity, theirs) if kind == "Secret"]
     check(created == ["quotum-gossip"], f"existing Secrets are replaced: {created}")
 
+    platform = {"serviceAccount": {"existing": "ours"}, "platformUser": True, "networkPolicy": {"istioAmbient": True}}
+    adapted = render(NEEDED | platform | {"discovery": "kubernetes"})
+    by_kind, spec = {each["kind"]: each for each in adapted}, pod(adapted)["spec"]
+    accounts = {spec["serviceAccountName"], by_kind["RoleBinding"]["subjects"][0]["name"]}
+    check(accounts == {"ours"} and "ServiceAccount" not in by_kind, "serviceAccount.existing is not used")
+    check("65532" not in str(spec), "platformUser leaves a fixed id")
+    check("15008" in str(by_kind["NetworkPolicy"]), "Istio's ambient port is not admitted")
+
     client = {"azure.workload.identity/client-id": "a-client"}
     use = {"azure.workload.identity/use": "true"}
     labels = use | {"app.kubernetes.io/name": "other"}

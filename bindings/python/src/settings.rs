@@ -60,6 +60,7 @@ pub(crate) struct Settings {
     pub(crate) key_file: Option<PathBuf>,
     pub(crate) state_dir: Option<PathBuf>,
     pub(crate) admin: Option<SocketAddr>,
+    pub(crate) admin_credentials_file: Option<PathBuf>,
 }
 
 impl Settings {
@@ -81,7 +82,8 @@ impl Settings {
         // directory.
         let state_dir = passed.state_dir.clone().or_else(|| settings::state_dir(&env)).map(std::path::absolute);
         let state_dir = state_dir.transpose().map_err(|error| format!("state_dir: {error}"))?;
-        Ok(Self { config, key_file, state_dir, admin })
+        let admin_credentials_file = settings::admin_credentials_file(&env).map_err(|error| error.to_string())?;
+        Ok(Self { config, key_file, state_dir, admin, admin_credentials_file })
     }
 
     /// Returns whether there are no other pods.

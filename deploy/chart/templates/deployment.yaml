@@ -1,5 +1,6 @@
 {{- if not .Values.embedded.enabled }}
 {{- $persistence := .Values.persistence | default dict }}
+{{- if not (.Values.serviceAccount).existing }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -12,6 +13,9 @@ metadata:
   {{- end }}
 automountServiceAccountToken: false
 ---
+{{- else if .Values.serviceAccount.annotations }}
+{{- fail "serviceAccount.annotations cannot be combined with serviceAccount.existing. Annotate that account yourself." }}
+{{- end }}
 apiVersion: apps/v1
 kind: {{ include "quotum.kind" . }}
 metadata:
@@ -63,7 +67,7 @@ spec:
         {{- toYaml . | nindent 8 }}
       {{- end }}
     spec:
-      serviceAccountName: {{ include "quotum.name" . }}
+      serviceAccountName: {{ with (.Values.serviceAccount).existing }}{{ quote . }}{{ else }}{{ include "quotum.name" . }}{{ end }}
       automountServiceAccountToken: {{ or (eq .Values.discovery "kubernetes") (.Values.serviceAccount).automountToken | default false }}
       enableServiceLinks: false
       terminationGracePeriodSeconds: {{ add .Values.lingerSeconds .Values.drainSeconds 15 }}
@@ -76,10 +80,12 @@ spec:
       {{- end }}
       securityContext:
         runAsNonRoot: true
+        {{- if not .Values.platformUser }}
         runAsUser: 65532
         runAsGroup: 65532
         fsGroup: 65532
-        {{- if .Values.persistence.enabled }}
+        {{- end }}
+        {{- if $persistence.enabled }}
         fsGroupChangePolicy: OnRootMismatch
         {{- end }}
         seccompProfile:

@@ -25,6 +25,16 @@ spec:
     - ports:
         - port: 4000
           protocol: TCP
+        {{- if .Values.networkPolicy.istioAmbient }}
+        - port: 15008
+          protocol: TCP
+    - from:
+        - ipBlock: { cidr: 169.254.7.127/32 }
+        - ipBlock: { cidr: "fd16:9254:7127:1337:ffff:ffff:ffff:ffff/128" }
+      ports:
+        - port: 9090
+          protocol: TCP
+        {{- end }}
     - from:
         - namespaceSelector: {}
       ports:

@@ -34,7 +34,7 @@ subjects:
     {{- if .Values.embedded.enabled }}
     name: {{ .Values.embedded.serviceAccountName | default (include "quotum.name" .) | quote }}
     {{- else }}
-    name: {{ include "quotum.name" . }}
+    name: {{ with (.Values.serviceAccount).existing }}{{ quote . }}{{ else }}{{ include "quotum.name" . }}{{ end }}
     namespace: {{ .Release.Namespace }}
     {{- end }}
 {{- end }}

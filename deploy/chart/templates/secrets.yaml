@@ -20,7 +20,7 @@ metadata:
     {{- include "quotum.labels" . | nindent 4 }}
 type: Opaque
 data:
-  credentials: {{ required "proxy.credentials or proxy.existingSecret is required. It holds the API keys of callers, one per line. Install with --set proxy.credentials=$(openssl rand -hex 24)" .Values.proxy.credentials | b64enc }}
+  credentials: {{ required "proxy.credentials or proxy.existingSecret is required. It holds the API keys of operators, one per line. Install with --set proxy.credentials=$(openssl rand -hex 24)" .Values.proxy.credentials | b64enc }}
 {{- end }}
 {{- if (.Values.callers).file }}
 ---

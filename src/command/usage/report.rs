@@ -29,7 +29,7 @@ pub(super) type Group = Vec<Option<String>>;
 pub(super) struct Sums {
     pub(super) requests: u128,
     pub(super) rejected: u128,
-    /// Attempts that the upstream failed or broke off.
+    /// Attempts that failed or broke off, and requests that were rejected other than by a limit.
     pub(super) errors: u128,
     /// Millionths of a dollar that callers' budgets were charged.
     pub(super) caller_charged: u128,
@@ -53,7 +53,9 @@ impl Sums {
             self.rejected += 1;
         }
         let is_broken = record.outcome == "cut" && record.status != Some(CLIENT_LEFT);
-        self.errors += u128::from(record.outcome == "failed" || is_broken);
+        self.errors += u128::from(
+            ["failed", "expired", "forbidden", "blocked", "unavailable"].contains(&&*record.outcome) || is_broken,
+        );
         self.caller_charged += u128::from(record.caller_charged_usd.unwrap_or_default().micros());
         self.input_tokens += u128::from(record.input_tokens);
         self.cached_input_tokens += u128::from(record.cached_input_tokens);

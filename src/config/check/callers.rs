@@ -33,6 +33,7 @@ struct RawCallers {
     callers: Option<Vec<Spanned<RawRule>>>,
     keys: Option<RawKeys>,
     issuers: Option<Vec<Spanned<RawIssuer>>>,
+    missing_label: Text,
 }
 
 /// Maximum number of keys in a file. A limit also tracks this many callers in each window.
@@ -77,6 +78,9 @@ struct RawRule {
     limits: Option<Spanned<Vec<Spanned<Limit>>>>,
     max_parallel_requests: Option<Spanned<Tree>>,
     mode: Text,
+    #[serde(deserialize_with = "even_if_null")]
+    models: Option<Spanned<Tree>>,
+    blocked: Option<bool>,
 }
 
 /// Keeps a field that has no value. Otherwise, removing the last name from `only` would apply the rule to every caller,
@@ -161,8 +165,18 @@ fn callers(check: &mut Check<'_>, written: RawCallers, source: &str) -> Callers 
         let max_parallel_requests = slots::limit(check, slots, &field);
         let limits = template.value.limits.as_ref();
         let observed = dry_run::observed(check, &template.value.mode, (limits, slots.is_some()), &field);
-        let has_only_slots = slots.is_some() && template.value.limits.is_none();
-        let quotas = if has_only_slots { Vec::new() } else { quotas(check, template.value.limits, at, &field) };
+        let is_blocked = template.value.blocked;
+        let has_access = is_blocked.is_some() || template.value.models.is_some();
+        let models = template.value.models.and_then(|it| {
+            models(&it, source).map_err(|why| check.problem(it.referenced, format!("{field}.models"), why)).ok()
+        });
+        // Such rules add up, so that blocking a caller never conflicts with the rule that sets its limits.
+        let has_only_access = has_access && slots.is_none() && limits.is_none();
+        let quotas = if limits.is_none() && (slots.is_some() || has_access) {
+            Vec::new()
+        } else {
+            quotas(check, template.value.limits, at, &field)
+        };
         let path = format!("{field}.each");
         let each = check.required(
             template.value.each,
@@ -179,10 +193,17 @@ fn callers(check: &mut Check<'_>, written: RawCallers, source: &str) -> Callers 
         let mut seen = BTreeSet::new();
         named.retain(|label| seen.insert(label.clone()));
         let labels = Vec::from_iter(seen);
-        let mut only = Vec::new();
+        if has_access && (labels.iter().any(|label| label == MODEL) || template.value.mode.is_some()) {
+            check.problem(
+                at,
+                &field,
+                "`models` and `blocked` need a rule without the label `model` and without `mode`",
+            );
+        }
+        let (mut only, mut apart) = (Vec::new(), BTreeMap::new());
         if let Some(written) = &template.value.only {
             let field = format!("{field}.only");
-            let listed = listed.entry(labels.clone()).or_default();
+            let listed = if has_only_access { &mut apart } else { listed.entry(labels.clone()).or_default() };
             for (values, at) in (Only { source, labels: &named, field: &field }).parse(check, written) {
                 match listed.entry(values) {
                     Entry::Vacant(entry) => {
@@ -198,16 +219,32 @@ fn callers(check: &mut Check<'_>, written: RawCallers, source: &str) -> Callers 
                     }
                 }
             }
-        } else if !general.insert(labels.clone()) {
+        } else if !has_only_access && !general.insert(labels.clone()) {
             check.problem(
                 at,
                 path,
                 "appears twice. Merge the limits of both rules into one list, or add `only` to one",
             );
         }
-        templates.push(PerCallerRule { labels, only, quotas, budgets, max_parallel_requests, observed });
+        templates.push(PerCallerRule {
+            labels,
+            only,
+            quotas,
+            budgets,
+            max_parallel_requests,
+            observed,
+            models: models.map(Arc::new),
+            is_blocked,
+        });
     }
-    Callers { rules: templates, keys, issuers: issuers(check, written.issuers.unwrap_or_default(), source) }
+    let rejects_missing_labels =
+        check.choice(written.missing_label, "missing_label", &[("warn", false), ("reject", true)]);
+    Callers {
+        rules: templates,
+        keys,
+        rejects_missing_labels,
+        issuers: issuers(check, written.issuers.unwrap_or_default(), source),
+    }
 }
 
 /// Parses one label name or a list of them.
@@ -400,7 +437,7 @@ mod tests {
             let text = format!("callers: [{{ {rule}, {LIMITS} }}]\nkeys: [{{ sha256: {HASH}, {key} }}]");
             read(&text).unwrap().warnings(Path::new("c")).concat()
         };
-        assert_eq!(file("each: user, only: anyone", "gateway: { user: x-user }"), "");
+        assert!(file("each: user, only: anyone", "gateway: { user: x-user }").starts_with("c: no limit reaches key"));
         assert!(file(&format!("each: key, only: {HASH}"), LIMITS).contains("key `2bd806c9` has its own limits"));
     }
 

@@ -41,20 +41,24 @@ pub(super) fn issuers(check: &mut Check<'_>, written: Vec<Spanned<RawIssuer>>, s
         check.problem(extra.referenced, "issuers", "lists more than 1,000 issuers. Remove unused ones");
         return Vec::new();
     }
-    let mut first = BTreeMap::new();
-    let mut issuers = Vec::new();
+    let mut issuers: Vec<(usize, Issuer)> = Vec::new();
     for (i, Spanned { value, referenced: at, .. }) in written.into_iter().enumerate() {
         let mut entry = Entry { check, source, at, field: format!("issuers[{i}]") };
-        if let Some(name) = &value.issuer {
-            let other = *first.entry(name.value.clone()).or_insert(i);
-            if other != i {
-                let message = format!("appears twice: issuers[{other}] has it too. List all audiences in one entry");
-                entry.problem(name.referenced, "issuer", message);
+        let Some(issuer) = entry.issuer(&value) else { continue };
+        let conflict = issuers.iter().filter(|(_, other)| other.name == issuer.name).find_map(|(at, other)| {
+            if other.audiences.iter().any(|audience| issuer.audiences.contains(audience)) {
+                return Some((at, "Give the entries different audiences"));
             }
+            let differs = other.keys != issuer.keys || other.shared_names != issuer.shared_names;
+            differs.then_some((at, "Give both entries the same source of keys and the same shared_names"))
+        });
+        if let Some((other, advice)) = conflict {
+            let at = value.issuer.map_or(at, |name| name.referenced);
+            entry.problem(at, "issuer", format!("appears twice: issuers[{other}] has it too. {advice}"));
         }
-        issuers.extend(entry.issuer(&value));
+        issuers.push((i, issuer));
     }
-    issuers
+    issuers.into_iter().map(|(_, issuer)| issuer).collect()
 }
 
 /// The validation of one entry.
@@ -189,7 +193,7 @@ impl Entry<'_, '_> {
     }
 
     /// Adds the conditions on the claims under `path`. A nested mapping stands for a nested object.
-    fn require(&mut self, written: &Spanned<Tree>, path: &[String], conditions: &mut Vec<(ClaimPath, String)>) {
+    fn require(&mut self, written: &Spanned<Tree>, path: &[String], conditions: &mut Vec<(ClaimPath, Vec<String>)>) {
         match (&written.value, list(self.source, written).as_deref()) {
             (Tree::Map(entries), _) if path.is_empty() || !entries.is_empty() => {
                 for (name, value) in entries {
@@ -200,9 +204,9 @@ impl Entry<'_, '_> {
                 let message = "is not a mapping. Write { name: value } for each claim, such as { groups: ai-users }";
                 self.problem(written.referenced, "require", message);
             }
-            (_, Some([value])) => conditions.push((ClaimPath(path.to_vec()), value.clone())),
+            (_, Some(values)) => conditions.push((ClaimPath(path.to_vec()), values.to_vec())),
             _ => {
-                let message = "needs exactly one value, which the claim must equal or contain";
+                let message = "needs one or more values, one of which the claim must equal or contain";
                 self.problem(written.referenced, &format!("require.{}", path.join(".")), message);
             }
         }
@@ -240,7 +244,7 @@ mod tests {
         assert_eq!(issuer.labels().collect::<Vec<_>>(), ["team", "user"]);
         assert_eq!(issuer.claims["team"].0, ["a.b", "007"]);
         assert_eq!(issuer.teams, ["1.10", "no"]);
-        assert_eq!(issuer.require, [(ClaimPath(vec!["a".into(), "b".into()]), "true".into())]);
+        assert_eq!(issuer.require, [(ClaimPath(vec!["a".into(), "b".into()]), vec!["true".into()])]);
         assert!(
             matches!(issuer.keys, KeySource::Discovery(at) if at.uri == "https://h/.well-known/openid-configuration")
         );
@@ -274,9 +278,9 @@ mod tests {
             (with("claims: { user: [] }"), "claims.user: needs one or more values"),
             (with("teams: [a]"), "teams: has no effect without a claim for `team`"),
             (with("require: a"), "require: is not a mapping"),
-            (with("require: { groups: [a, b] }"), "require.groups: needs exactly one value"),
-            (with("require: { a: { b: {} } }"), "require.a.b: needs exactly one value"),
-            (with("require: { groups: }"), "require.groups: needs exactly one value"),
+            (with("require: { groups: [] }"), "require.groups: needs one or more values"),
+            (with("require: { a: { b: {} } }"), "require.a.b: needs one or more values"),
+            (with("require: { groups: }"), "require.groups: needs one or more values"),
         ] {
             let error = read(&entries).unwrap_err();
             assert!(error.contains(said) && !error.contains("secret"), "{entries}: {error}");

@@ -182,7 +182,7 @@ impl Check<'_> {
         self.usable(setting, found).unwrap_or_default()
     }
 
-    fn credentials(&mut self, setting: &Setting) -> Vec<Secret> {
+    pub(super) fn credentials(&mut self, setting: &Setting) -> Vec<Secret> {
         if self.skip_if_offline(&setting.field, &setting.text) {
             return vec![placeholder_credential()];
         }

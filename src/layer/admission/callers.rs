@@ -68,6 +68,8 @@ pub struct CallerAdmission<'a> {
     /// Empty while an attempt has them.
     reservations: Vec<CallerReservation>,
     slots: Vec<Slot>,
+    /// The observed limits that would have rejected the request. `None` is a limit on requests in flight.
+    pub exceeded: Vec<(Owner, Option<crate::Quota>)>,
 }
 
 // Futures are boxed where they would otherwise enlarge the future of requests without such limits.
@@ -83,24 +85,39 @@ impl<'a> CallerAdmission<'a> {
         family: Family,
         metrics: &'a dyn Metrics,
     ) -> Result<Self, Refusal> {
-        let mut this = Self { payers, demand, model, family, metrics, reservations: Vec::new(), slots: Vec::new() };
+        let mut this = Self {
+            payers,
+            demand,
+            model,
+            family,
+            metrics,
+            reservations: Vec::new(),
+            slots: Vec::new(),
+            exceeded: Vec::new(),
+        };
         for (slots, caller) in payers.slots.iter().filter(|_| !demand.is_free) {
             let slot = Box::pin(slots.acquire()).await.map_err(|denied| {
                 metrics.refused_to(&caller.each, &caller.who);
                 refusal::no_caller_slot(&denied, model, &caller.each)
             })?;
             if slot.is_over_limit() {
-                metrics.would_refuse(&Owner::Caller(caller.clone()), None);
+                this.would_refuse(caller, None);
             }
             this.slots.push(slot);
         }
         this.reserve_enforced().await?;
         if !payers.observed.is_empty() {
             for (caller, quota) in Box::pin(observe(&payers.observed, &demand, &mut this.reservations)).await {
-                metrics.would_refuse(&Owner::Caller(caller.clone()), Some(quota));
+                this.would_refuse(caller, Some(quota));
             }
         }
         Ok(this)
+    }
+
+    fn would_refuse(&mut self, caller: &CallerLabels, quota: Option<crate::Quota>) {
+        let owner = Owner::Caller(caller.clone());
+        self.metrics.would_refuse(&owner, quota);
+        self.exceeded.push((owner, quota));
     }
 
     async fn reserve_enforced(&mut self) -> Result<(), Refusal> {

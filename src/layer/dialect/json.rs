@@ -175,6 +175,17 @@ pub(super) fn elements(json: &str) -> Option<impl Iterator<Item = &str>> {
     Some(std::iter::from_fn(move || tokens.value()))
 }
 
+/// Returns the name and the JSON of each field, including duplicates. A value that is not an object has none.
+#[cfg(feature = "server")]
+pub(super) fn members(json: &str) -> impl Iterator<Item = (Cow<'_, str>, &str)> {
+    let mut tokens = Tokens::new(json);
+    let is_object = tokens.next() == Some(Token::Object);
+    std::iter::from_fn(move || {
+        let name = is_object.then(|| tokens.value())??;
+        Some((Text::of(name).map(|name| name.prefix(256)).unwrap_or_default(), tokens.value()?))
+    })
+}
+
 /// Returns the JSON of the named fields, unless they are absent or `null`. Returns `None` if this is not an object, or
 /// if one of the fields is duplicated.
 pub(super) fn pick<'a, const N: usize>(json: &'a str, names: [&str; N]) -> Option<[Option<&'a str>; N]> {

@@ -22,6 +22,8 @@ mod repair;
 mod request;
 mod split;
 mod text;
+#[cfg(feature = "server")]
+pub(super) mod tool_models;
 mod usage;
 
 use std::fmt;
@@ -37,7 +39,7 @@ pub use openai_completions::OpenAiCompletions;
 pub use openai_embeddings::OpenAiEmbeddings;
 pub use openai_responses::OpenAiResponses;
 pub use other::Other;
-pub use other_models::other_models;
+pub(super) use other_models::other_models;
 pub use prompt::Prompt;
 pub use split::outline;
 pub use usage::{Report, Tally, Usage};

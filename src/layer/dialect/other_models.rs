@@ -11,7 +11,7 @@ const MAX_NAMES: usize = 32;
 
 /// Returns the models of Anthropic's advisor tool and `fallbacks`, and of OpenRouter's `models`. A name is empty if the
 /// upstream chooses the model, or if it cannot be read.
-pub fn other_models(body: &Bytes, bulk: &Bulk) -> Vec<String> {
+pub(in crate::layer) fn other_models(body: &Bytes, bulk: &Bulk) -> Vec<String> {
     let Ok(fields) = request::resolved(body, bulk) else { return Vec::new() };
     let list = |name| fields.get(name).and_then(|list| json::elements(list.get())).into_iter().flatten();
     let is_advisor = |tool: &&str| match json::pick(tool, ["type"]) {

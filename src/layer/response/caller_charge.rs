@@ -207,7 +207,7 @@ pub(in crate::layer) async fn repay(caller: &Caller, ticket: &Ticket) -> Result<
 pub(in crate::layer) fn counts_until(permit: &CallerPermit, now: Timestamp) -> Timestamp {
     let of_tokens = permit.charged().filter(|(quota, _)| quota.unit() != Unit::Requests);
     let ends = of_tokens.map(|(quota, start)| match quota.for_callers().filter(|_| quota.lookback().is_zero()) {
-        Some(window) => window.grid().window_at(start).end(),
+        Some(window) => window.window_at(start).end(),
         None => now.plus(span(quota)),
     });
     ends.max().unwrap_or(now)

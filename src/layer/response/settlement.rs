@@ -20,6 +20,14 @@ pub enum Outcome {
     /// A limit rejected the request.
     #[default]
     Refused,
+    /// The caller's key has expired.
+    Expired,
+    /// The caller may not use the model.
+    Forbidden,
+    /// The caller is blocked, or lacks a required label.
+    Blocked,
+    /// Nothing was sent, because the upstream is paused or known to be down.
+    Unavailable,
 }
 
 /// The tokens of an attempt: those that the upstream reported, or else those that were charged.

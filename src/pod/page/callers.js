@@ -1,6 +1,6 @@
 // The usage of teams and other callers, one kind at a time.
 
-const HIDDEN_NAMES = "Callers are shown only over a loopback connection, such as kubectl port-forward.";
+const HIDDEN_NAMES = "Callers are shown only over a loopback connection, such as kubectl port-forward, or with an operator's credential.";
 
 // Returns every kind of caller that has a limit on usage, or has been counted. Teams come first, because they are few.
 function callerKinds(status) {
@@ -86,7 +86,7 @@ async function lookUp() {
       query.append("each", label);
       query.append("value", value);
     }
-    const report = await (await fetch(`budgets?${query}`)).json();
+    const report = await load(`budgets?${query}`);
     const meters = (one) => [element("h3", {}, one.name), ...one.limits.map((limit) => meter(one.name, limit))];
     parts = report.error ? [line("", report.error.message)] : report.callers.flatMap(meters);
   } catch {

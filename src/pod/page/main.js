@@ -6,7 +6,10 @@ const TIMEOUT_MS = 15000;
 // `kind` is the chosen kind of caller, and `reports` has the latest response of `/budgets` for each kind.
 const page = { status: null, history: new Map(), kind: null, reports: new Map(), isStale: false };
 
-const load = async (path) => (await fetch(path, { signal: AbortSignal.timeout(TIMEOUT_MS) })).json();
+// Holds the operator's credential once it is entered. It is never stored.
+const headers = {};
+
+const load = async (path) => (await fetch(path, { headers, signal: AbortSignal.timeout(TIMEOUT_MS) })).json();
 
 function condition(status) {
   if (status.declared_gone) return "It was declared dead.";
@@ -37,6 +40,7 @@ function show() {
   showPods(status);
   showLimits(status, page.history);
   showCallers(status, kind, page.reports.get(kind));
+  $("sign-in").hidden = page.reports.get(kind)?.error?.code !== "invalid_api_key";
   $("nothing").hidden = !$("limits-section").hidden || !$("callers-section").hidden;
   const counted = status.counted_since_unix_ms && ` Budgets and long per-caller limits have been counted since ${dateAndTime(status.counted_since_unix_ms)}.`;
   update("updated", `Updated ${dateAndTime(status.now_unix_ms)}.`, counted);
@@ -88,6 +92,11 @@ $("find").addEventListener("submit", (event) => {
   event.preventDefault();
   history.replaceState(null, "", `#${encodeURIComponent($("caller").value).replaceAll("%3D", "=")}`);
   lookUp();
+});
+$("sign-in").addEventListener("submit", (event) => {
+  event.preventDefault();
+  headers.authorization = `Bearer ${$("credential").value.trim()}`;
+  loadStatus().then(loadCallers);
 });
 addEventListener("hashchange", lookUp);
 

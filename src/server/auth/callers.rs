@@ -2,6 +2,7 @@
 //!
 //! Invariant: a caller's identity comes from its credential. Identity headers are trusted only with a gateway's key.
 
+mod access;
 mod directory;
 mod recent;
 mod slots;
@@ -11,13 +12,14 @@ use std::collections::{BTreeMap, HashSet};
 use std::fmt;
 use std::sync::{Arc, PoisonError, RwLock};
 
-use axum::http::{HeaderMap, HeaderName};
+use axum::http::{HeaderMap, HeaderName, StatusCode};
 use ring::digest::{SHA256, digest};
 
+use self::access::{AccessRules, MissingLabelLog};
 use self::recent::{Recent, RecentByKind};
 use self::slots::SlotRules;
 use self::template::Template;
-use super::credentials::{invalid_key, presented};
+use super::credentials::invalid_key;
 use super::identity::Identity;
 use super::jwt::Verifier;
 use crate::config::callers::{self, KEY, KeyEntry, KeyHash, MODEL, Observed, USER};
@@ -25,7 +27,8 @@ use crate::config::issuers::Issuer;
 use crate::config::{self, Deployment};
 use crate::layer::admission::callers::Payers;
 use crate::layer::parts::refusal::Refusal;
-use crate::layer::parts::{BudgetPayer, CallerLabels, Owner, Payer, Slots};
+use crate::layer::parts::{BudgetPayer, CallerLabels, Outcome, Owner, Payer, Slots};
+use crate::pod::operator::presented;
 use crate::server::routing::budgets;
 use crate::server::start_error::StartError;
 use crate::telemetry::Telemetry;
@@ -40,6 +43,7 @@ pub(crate) struct Callers {
     observed_slots: Arc<Slots>,
     max_callers: usize,
     recent: RecentByKind,
+    missing_labels: MissingLabelLog,
     verifier: Verifier,
     known: RwLock<Arc<CallerTable>>,
     deployments: RwLock<Arc<[Arc<Deployment>]>>,
@@ -49,6 +53,7 @@ pub(crate) struct Callers {
 struct CallerTable {
     templates: Vec<Template<Limits>>,
     slot_rules: SlotRules,
+    access: AccessRules,
     keys: BTreeMap<KeyHash, Key>,
     issuers: Vec<Issuer>,
     /// All headers that any gateway uses to identify the end user of a request.
@@ -101,6 +106,7 @@ impl Callers {
             observed_slots: Arc::default(),
             max_callers: config.max_callers,
             recent: RecentByKind::default(),
+            missing_labels: MissingLabelLog::default(),
             known: RwLock::default(),
             deployments: RwLock::default(),
         };
@@ -137,8 +143,16 @@ impl Callers {
         self.verifier.set_issuers(&read.issuers);
         let limits_models = read.rules.iter().any(|rule| rule.labels.iter().any(|it| it == MODEL) && rule.rejects());
         let issuers = read.issuers.clone();
-        let known =
-            CallerTable { templates, slot_rules, keys, issuers, identity_headers, limits_tokens, limits_models };
+        let known = CallerTable {
+            templates,
+            slot_rules,
+            access: AccessRules::new(read),
+            keys,
+            issuers,
+            identity_headers,
+            limits_tokens,
+            limits_models,
+        };
         *self.known.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(known);
         self.telemetry.requests().set_listed_teams(read.teams());
         Ok(())
@@ -181,18 +195,32 @@ impl Callers {
     }
 
     /// Returns the caller of a request, or `None` if the callers file does not list its API key.
+    pub(in crate::server) fn by_key(&self, headers: &HeaderMap) -> Option<Authenticated> {
+        let table = self.known();
+        table.find(headers).map(|identity| Authenticated { identity, table })
+    }
+
+    /// Reports a request that escapes a rule because it lacks a label.
     ///
     /// # Errors
-    /// If the key has expired.
-    pub(in crate::server) fn by_key(&self, headers: &HeaderMap) -> Result<Option<Authenticated>, Refusal> {
-        let table = self.known();
-        let Some(identity) = table.find(headers) else { return Ok(None) };
-        if let Some(time) = identity.entry.expired_at() {
-            return Err(invalid_key(format!(
-                "This API key expired at {time}. Ask the proxy's operator for a new one."
-            )));
+    /// If the callers file rejects such requests.
+    pub(in crate::server) fn check_labels(
+        &self,
+        caller: Option<&Authenticated>,
+        headers: &HeaderMap,
+    ) -> Result<(), Refusal> {
+        let Some(Authenticated { identity, table }) = caller else { return Ok(()) };
+        let Some(label) = table.access.missing_label(identity, headers) else { return Ok(()) };
+        self.telemetry.count_missing_label(label);
+        if !table.access.rejects_missing {
+            self.missing_labels.warn(identity, label);
+            return Ok(());
         }
-        Ok(Some(Authenticated { identity, table }))
+        let header = identity.entry.headers.get(label);
+        let advice =
+            header.map_or("Ask the proxy's operator".into(), |header| format!("Send it in the header {header}"));
+        let message = format!("This request has no `{label}`, which the proxy's limits need. {advice}.");
+        Err(Refusal::invalid(StatusCode::FORBIDDEN, message, None, Some("missing_label")).recorded(Outcome::Blocked))
     }
 
     /// Returns the caller of a request, or `None` if it has no JWT or the callers file has no issuers.
@@ -203,7 +231,7 @@ impl Callers {
         let table = self.known();
         let Some(jwt) = presented(headers).find(|it| self.verifier.is_jwt(it)) else { return Ok(None) };
         let (hash, entry) = self.verifier.verify(jwt).await?;
-        Ok(Some(Authenticated { identity: Identity { hash, entry }, table }))
+        Ok(Some(Authenticated { identity: Identity { hash, entry, models: Vec::new() }, table }))
     }
 
     /// Returns whether the callers file is unchanged since it accepted this caller, and the key has not expired.
@@ -256,6 +284,19 @@ impl Callers {
 }
 
 impl Authenticated {
+    /// Applies the rules on access.
+    ///
+    /// # Errors
+    /// If the key has expired, or the caller is blocked.
+    pub(in crate::server) fn authorize(mut self, headers: &HeaderMap) -> Result<Self, Refusal> {
+        if let Some(time) = self.identity.entry.expired_at() {
+            let message = format!("This API key expired at {time}. Ask the proxy's operator for a new one.");
+            return Err(invalid_key(message).recorded(Outcome::Expired));
+        }
+        self.identity.models = self.table.access.models(&self.identity, headers)?;
+        Ok(self)
+    }
+
     /// Returns the dollar limits that apply to a request that names no model.
     pub(in crate::server) fn budgets(&self, headers: &HeaderMap) -> Vec<BudgetPayer> {
         self.table.payers(&self.identity, headers, "").budgets
@@ -270,7 +311,7 @@ impl CallerTable {
         // The lookup is by hash, so its timing reveals nothing about valid keys.
         presented(headers).find_map(|presented| {
             let hash: KeyHash = digest(&SHA256, presented).as_ref().try_into().ok()?;
-            self.keys.get(&hash).map(|key| Identity { hash, entry: Arc::clone(&key.known) })
+            self.keys.get(&hash).map(|key| Identity { hash, entry: Arc::clone(&key.known), models: Vec::new() })
         })
     }
 
@@ -281,7 +322,7 @@ impl CallerTable {
     }
 
     /// Returns the callers to charge for a request: one for each per-caller limit whose labels the request has.
-    fn payers(&self, Identity { hash, entry }: &Identity, headers: &HeaderMap, model: &str) -> Payers {
+    fn payers(&self, Identity { hash, entry, .. }: &Identity, headers: &HeaderMap, model: &str) -> Payers {
         let own = entry.has_limits().then(|| self.keys.get(hash)?.own.as_ref()).flatten();
         let templates = self.templates.iter().filter(|template| own.is_none() || template.labels != [KEY]);
         let mut payers = Payers::default();

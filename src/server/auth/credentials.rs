@@ -10,6 +10,7 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 
 use crate::config::Secret;
 use crate::layer::parts::refusal::Refusal;
+use crate::pod::operator::presented;
 
 /// The set of accepted API keys.
 pub(crate) struct Credentials {
@@ -78,17 +79,6 @@ impl Credentials {
         });
         found != 0
     }
-}
-
-/// Returns the API keys in a request's headers.
-pub(in crate::server) fn presented(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
-    let bearer = headers.get(header::AUTHORIZATION).and_then(|value| {
-        let (scheme, credential) = value.as_bytes().split_at_checked(7)?;
-        scheme.eq_ignore_ascii_case(b"bearer ").then(|| credential.trim_ascii())
-    });
-    let names = ["x-api-key", "api-key", "x-goog-api-key"];
-    let keys = names.into_iter().filter_map(|name| headers.get(name).map(|value| value.as_bytes()));
-    bearer.into_iter().chain(keys)
 }
 
 /// Returns the 401 for a missing, unknown or expired API key.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use axum::http::{HeaderMap, HeaderValue};
 
-use crate::config::callers::{CLASS, KEY, KeyEntry, KeyHash, USER, shown_value};
+use crate::config::callers::{AllowedModels, CLASS, KEY, KeyEntry, KeyHash, USER, shown_value};
 
 /// A caller that the callers file accepts.
 #[derive(Clone, Debug)]
@@ -16,6 +16,8 @@ pub(in crate::server) struct Identity {
     pub(in crate::server) hash: KeyHash,
     /// For a JWT, only the labels are set.
     pub(in crate::server) entry: Arc<KeyEntry>,
+    /// The lists of models of the rules that apply to its request.
+    pub(in crate::server) models: Vec<Arc<AllowedModels>>,
 }
 
 impl Identity {

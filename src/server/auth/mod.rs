@@ -6,3 +6,4 @@ pub(super) mod identity;
 pub(super) mod jwt;
 pub(super) mod model_access;
 pub(super) mod sender;
+mod url_models;

@@ -1,6 +1,6 @@
-//! Enforcement of the list of models that an API key may use.
+//! Enforcement of the lists of models that a caller may use.
 //!
-//! Invariant: a key with such a list cannot tell a model that it may not use from one that does not exist.
+//! Invariant: a caller with such a list cannot tell a model that it may not use from one that does not exist.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -8,9 +8,11 @@ use std::collections::BTreeSet;
 use axum::http::StatusCode;
 
 use super::identity::Identity;
+use super::url_models::url_models;
 use crate::config::callers::AllowedModels;
 use crate::layer::Call;
 use crate::layer::parts::refusal::Refusal;
+use crate::layer::parts::{Bulk, Outcome, forbidden_tool_model};
 use crate::server::routing::backend::Backend;
 use crate::server::routing::models::Models;
 
@@ -21,17 +23,21 @@ const MAX_NAMED: usize = 20;
 #[derive(Clone, Copy)]
 pub(in crate::server) struct ModelAccess<'a> {
     models: &'a Models,
-    /// `None` if the caller may use every model.
-    allowed: Option<&'a AllowedModels>,
+    identity: Option<&'a Identity>,
 }
 
 impl<'a> ModelAccess<'a> {
     pub(in crate::server) fn new(models: &'a Models, identity: Option<&'a Identity>) -> Self {
-        Self { models, allowed: identity.and_then(|identity| identity.entry.models.as_ref()) }
+        Self { models, identity }
+    }
+
+    /// Returns the lists of the caller's credential and of its rules. A model must be in all of them.
+    fn lists(self) -> impl Iterator<Item = &'a AllowedModels> {
+        self.identity.into_iter().flat_map(|it| it.entry.models.iter().chain(it.models.iter().map(|list| &**list)))
     }
 
     fn allows(self, model: &str) -> bool {
-        self.allowed.is_none_or(|allowed| match self.models.get(model) {
+        self.lists().all(|allowed| match self.models.get(model) {
             Some(routes) => routes.all().all(|backend| allowed.allows(&backend.configured, model)),
             None => allowed.contains(model),
         })
@@ -52,18 +58,28 @@ impl<'a> ModelAccess<'a> {
     }
 
     /// Rejects a request that would let the upstream choose a model, unless the caller may use all of them.
-    pub(in crate::server) fn check_fields(self, call: &Call) -> Result<(), Refusal> {
-        let Some(field) = self.allowed.and_then(|_| call.other_model_field()) else { return Ok(()) };
+    pub(in crate::server) fn check_fields(self, call: &Call, bulk: &Bulk) -> Result<(), Refusal> {
+        if self.lists().next().is_none() {
+            return Ok(());
+        }
+        forbidden_tool_model(&call.body, bulk, &|model| self.allows(model)).map_or(Ok(()), |it| self.check(&it))?;
+        let Some(field) = call.other_model_field() else { return Ok(()) };
         let action = if field == "model" { "Send `model` only once".into() } else { format!("Remove `{field}`") };
         let message =
             format!("This API key is restricted to some models, and the request can select others. {action}.");
         Err(forbidden(message, Some(field)))
     }
 
+    /// Rejects a forwarded path or query that names a model which the caller may not use.
+    pub(in crate::server) fn check_url(self, path: &str, query: Option<&str>) -> Result<(), Refusal> {
+        let named = self.lists().next().map(|_| url_models(path, query.unwrap_or_default()));
+        named.iter().flatten().try_for_each(|model| self.check(model))
+    }
+
     /// Rejects work that can use any model of a provider account, such as a batch, unless the caller may too.
     pub(in crate::server) fn check_unrestricted(self) -> Result<(), Refusal> {
         let message = "This API key is restricted to some models, and this endpoint can use any. Use another key.";
-        self.allowed.map_or(Ok(()), |_| Err(forbidden(message.into(), None)))
+        self.lists().next().map_or(Ok(()), |_| Err(forbidden(message.into(), None)))
     }
 
     /// Removes the fallbacks that the caller may not use.
@@ -77,8 +93,7 @@ impl<'a> ModelAccess<'a> {
     pub(in crate::server) fn names(self) -> BTreeSet<&'a str> {
         let mut names = self.models.names();
         // A listed name may be served by a wildcard.
-        names
-            .extend(self.allowed.into_iter().flat_map(AllowedModels::names).filter(|it| self.models.get(it).is_some()));
+        names.extend(self.lists().flat_map(AllowedModels::names).filter(|it| self.models.get(it).is_some()));
         names.retain(|name| self.allows(name));
         names
     }
@@ -86,14 +101,14 @@ impl<'a> ModelAccess<'a> {
     /// Returns the deployments of the models that the caller may use. One may appear several times.
     pub(in crate::server) fn backends(self) -> impl Iterator<Item = &'a Backend> {
         let is_allowed = move |backend: &&Backend| {
-            self.allowed.is_none_or(|allowed| allowed.allows(&backend.configured, &backend.configured.model))
+            self.lists().all(|allowed| allowed.allows(&backend.configured, &backend.configured.model))
         };
-        let listed = self.allowed.into_iter().flat_map(AllowedModels::names).filter(move |name| self.allows(name));
+        let listed = self.lists().flat_map(AllowedModels::names).filter(move |name| self.allows(name));
         let listed = listed.filter_map(|name| self.models.get(name)).flat_map(|routes| routes.all());
         self.models.all().filter(is_allowed).chain(listed)
     }
 }
 
 fn forbidden(message: String, param: Option<&'static str>) -> Refusal {
-    Refusal::invalid(StatusCode::FORBIDDEN, message, param, Some("model_not_allowed"))
+    Refusal::invalid(StatusCode::FORBIDDEN, message, param, Some("model_not_allowed")).recorded(Outcome::Forbidden)
 }

@@ -54,7 +54,7 @@ async fn show(State(Endpoint { pod, sources }): State<Endpoint>, request: Reques
             Ok(BudgetReport { deployments: sources.deployment_usage(), callers_hidden: true, ..Default::default() })
         }
         Ok(target) if !is_trusted && !matches!(target, Target::Deployment(_)) => {
-            return unauthorized("see the usage of callers");
+            return admin::unauthorized(&*pod, "see the usage of callers");
         }
         Ok(Target::All) => sources.list(None, false).await,
         Ok(Target::Rule(labels)) => sources.list(Some(labels), false).await,
@@ -66,7 +66,7 @@ async fn show(State(Endpoint { pod, sources }): State<Endpoint>, request: Reques
 
 async fn adjust(State(endpoint): State<Endpoint>, request: Request) -> Response<Body> {
     if !admin::is_trusted(&*endpoint.pod, &request) {
-        return unauthorized("adjust usage");
+        return admin::unauthorized(&*endpoint.pod, "adjust usage");
     }
     // In a task of its own, so that a change is logged even if the client disconnects.
     let adjusted = tokio::spawn(endpoint.adjust(request)).await;
@@ -246,12 +246,6 @@ fn report(target: &Target, account: &Account) -> BudgetReport {
 fn unavailable(why: &str) -> Problem {
     let message = format!("This pod cannot handle the request, because {why}. Use another pod.");
     Problem { status: StatusCode::SERVICE_UNAVAILABLE, message }
-}
-
-fn unauthorized(action: &str) -> Response<Body> {
-    let message =
-        format!("Not authorized to {action}. Connect from loopback, or send a credential that this pod accepts.");
-    refusal::invalid(StatusCode::UNAUTHORIZED, &message, None, Some("invalid_api_key"))
 }
 
 fn respond(result: Result<BudgetReport, Problem>) -> Response<Body> {

@@ -2,12 +2,15 @@
 
 use std::net::IpAddr;
 
+use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode};
 
 use super::{Head, Proxy};
 use crate::config::Bounds;
 use crate::layer::parts::refusal::Refusal;
+use crate::server::auth::callers::Authenticated;
 use crate::server::auth::credentials::invalid_key;
+use crate::server::auth::model_access::ModelAccess;
 use crate::server::auth::sender::Sender;
 use crate::server::downstream::budget::Tenant;
 use crate::server::records::trace::Trace;
@@ -16,34 +19,50 @@ impl Proxy {
     /// Sets a request's caller and tenant, or rejects it if it has too many headers or no accepted credential.
     pub(super) async fn authenticate(&self, head: &mut Head) -> Result<(), Refusal> {
         self.check_header_limits(&head.parts.headers)?;
-        self.identify(head).await?;
+        head.caller = self.identify(&head.parts).await?;
         head.tenant = self.tenant(head);
-        trace_caller(head);
         Ok(())
     }
 
     /// Applies any change to the request's key, including its revocation, since the start of a possibly slow upload.
     pub(super) async fn authenticate_again(&self, head: &mut Head) -> Result<(), Refusal> {
-        if head.caller.as_ref().is_some_and(|caller| self.callers.is_current(caller)) {
-            return Ok(());
+        if !self.is_current(head) {
+            head.caller = self.identify(&head.parts).await?;
         }
-        self.identify(head).await.inspect(|()| trace_caller(head))
+        Ok(())
     }
 
-    async fn identify(&self, head: &mut Head) -> Result<(), Refusal> {
-        let headers = &head.parts.headers;
-        head.caller = self.callers.by_key(headers)?;
-        if head.caller.is_some() || !self.requires_key || self.credentials.accept(headers) {
+    /// Rejects a request whose caller has lost its access to a model while it waited, or since its last attempt.
+    pub(super) async fn check_access(&self, head: &Head, model: &str) -> Result<(), Refusal> {
+        if self.is_current(head) {
             return Ok(());
         }
-        // Last, because an API key may have the form of a JWT.
-        head.caller = self.callers.by_jwt(headers).await?;
-        if head.caller.is_some() {
-            return Ok(());
-        }
-        Err(invalid_key(
-            "Incorrect API key provided. Send your quotum API key as `Authorization: Bearer KEY` or in `x-api-key`.",
-        ))
+        let caller = Box::pin(self.identify(&head.parts)).await?;
+        ModelAccess::new(&self.models(), caller.as_ref().map(|caller| &caller.identity)).check(model)
+    }
+
+    fn is_current(&self, head: &Head) -> bool {
+        head.caller
+            .as_ref()
+            .map_or_else(|| self.accepts_unlisted(&head.parts.headers), |it| self.callers.is_current(it))
+    }
+
+    fn accepts_unlisted(&self, headers: &HeaderMap) -> bool {
+        !self.requires_key || self.credentials.accept(headers)
+    }
+
+    async fn identify(&self, request: &Parts) -> Result<Option<Authenticated>, Refusal> {
+        let headers = &request.headers;
+        let unknown =
+            "Incorrect API key provided. Send your quotum API key as `Authorization: Bearer KEY` or in `x-api-key`.";
+        let caller = match self.callers.by_key(headers) {
+            Some(caller) => caller,
+            None if self.accepts_unlisted(headers) => return Ok(None),
+            // Last, because an API key may have the form of a JWT.
+            None => self.callers.by_jwt(headers).await?.ok_or_else(|| invalid_key(unknown))?,
+        };
+        Trace::of(request).inspect(|trace| trace.set_caller(&caller.identity, request));
+        caller.authorize(headers).map(Some)
     }
 
     /// Returns the tenant whose share of memory and upload slots a request uses.
@@ -90,12 +109,5 @@ impl Proxy {
         );
         let status = StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE;
         Err(Refusal::invalid(status, message, None, Some("headers_too_large")))
-    }
-}
-
-/// Passes the caller to the request's metrics and usage records.
-fn trace_caller(head: &Head) {
-    if let (Some(trace), Some(identity)) = (Trace::of(&head.parts), head.identity()) {
-        trace.set_caller(identity, &head.parts.headers);
     }
 }

@@ -26,6 +26,7 @@ use crate::server::routing::weighted::{Route, Routes};
 use crate::server::upstream::error::Failure;
 use crate::server::upstream::rejection::{PeekedBody, RejectionCause};
 use crate::server::upstream::{Target, is_hop_by_hop, is_one_of, named_by_connection};
+use crate::telemetry::DryRun;
 
 /// Response headers that are dropped because clients would associate them with this proxy's host, not the upstream's.
 /// Cookies are useless anyway, since callers' cookies are not forwarded.
@@ -87,6 +88,11 @@ impl Proxy {
         let (caller, identity) = (head.caller.as_ref(), head.identity());
         let payers = self.callers.payers(caller, headers, model);
         let mut held = CallerAdmission::new(&payers, demand, &call.model, family, &*self.telemetry).await?;
+        if let Some(trace) = Trace::of(&head.parts) {
+            trace.add_would_refuse(|| {
+                held.exceeded.drain(..).map(|(owner, quota)| (owner, DryRun::of(quota))).collect()
+            });
+        }
         let class = identity.and_then(|identity| identity.class(headers));
         let gateway_headers = identity.is_some_and(|identity| identity.is_gateway()).then_some(headers);
         let (sender, has_fallbacks) = (self.sender(head), !overrides.fallbacks.is_empty());
@@ -100,7 +106,13 @@ impl Proxy {
         let (mut was_unprocessed, mut renewals) = (false, 0);
         // Futures on rare paths are boxed, so that they do not enlarge the future of every request.
         while let Some(current) = granted {
-            failover.count_dry_run(&current);
+            self.check_access(head, failover.model()).await?;
+            let exceeded = failover.count_dry_run(&current);
+            if let Some(trace) = Trace::of(&head.parts) {
+                trace.add_would_refuse(|| {
+                    [exceeded, current.candidate.to.exceeded_limits(current.slot.as_ref())].concat()
+                });
+            }
             let route = current.candidate;
             let without_options = strict_route.is_some_and(|strict| std::ptr::eq(strict, route));
             let (model, retries, waited) = (failover.model(), overrides.retries, failover.waited());
@@ -149,6 +161,7 @@ impl Proxy {
             refusal::set_wait(response.headers_mut(), failover.waited());
             return Ok(response);
         }
+        self.check_access(head, &call.model).await?;
         Err(failover.refusal(family).unwrap_or_else(|| unknown_model(&call.model)))
     }
 

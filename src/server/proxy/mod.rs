@@ -44,7 +44,7 @@ use super::auth::sender::Addresses;
 use super::downstream::budget::Tenant;
 use super::downstream::request_body::{BodyReader, Ticket};
 use super::records::layer::traced;
-use super::records::trace::Recorder;
+use super::records::trace::{Recorder, Trace};
 use super::routing::backend::Backend;
 use super::routing::budgets;
 use super::routing::models::Models;
@@ -297,7 +297,10 @@ impl Proxy {
         self.authenticate_again(request_head).await?;
         let (head, models) = (&request_head.parts, self.models());
         let access = ModelAccess::new(&models, request_head.identity());
+        Trace::of(head).inspect(|trace| trace.set_model(&parsed.call.model));
         access.check(&parsed.call.model)?;
+        access.check_url(dialect.path(), head.uri.query())?;
+        self.callers.check_labels(request_head.caller.as_ref(), &head.headers)?;
         if is_uncharged(dialect.path()) {
             access.check_unrestricted()?;
         }
@@ -315,7 +318,7 @@ impl Proxy {
         let mut overrides =
             Overrides::take(&first.configured, (call, &prompt), dialect.path(), limits_models).map_err(bad_request)?;
         access.restrict(&mut overrides.fallbacks);
-        access.check_fields(call)?;
+        access.check_fields(call, &parsed.bulk)?;
         let family = dialect.family();
         let to = Target {
             method: &head.method,

@@ -88,8 +88,10 @@ impl Proxy {
         let access = ModelAccess::new(&models, request_head.identity());
         let named = address.model.map(String::from).or(model);
         named.iter().try_for_each(|model| access.check(model))?;
+        access.check_url("", query)?;
         if resource_ids::creates_batch(to.path) {
             access.check_unrestricted()?;
+            self.callers.check_labels(caller, &head.headers)?;
         }
         let (mut candidates, known) = match resource {
             StoredResource::Existing(id) => (accounts(access.backends(), to), self.holders.of(id)),

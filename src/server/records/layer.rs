@@ -65,7 +65,7 @@ impl<F: Future<Output = Result<Response, E>> + Unpin, E> Future for TracedFuture
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
         let mut response = ready!(Pin::new(&mut self.inner).poll(cx))?;
-        self.trace.set_response(response.status(), response.headers());
+        self.trace.set_response(response.status(), response.headers(), response.extensions().get().copied());
         set_request_id(response.headers_mut(), self.trace.id());
         Poll::Ready(Ok(response))
     }

@@ -28,7 +28,7 @@ const UPSTREAM_IDS: [&str; 5] =
     ["x-quotum-request-id", "x-request-id", "request-id", "apim-request-id", "x-amzn-requestid"];
 
 /// The fields that all records of a request share.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct RequestFields {
     pub(super) id: String,
     pub(super) trace_id: Option<String>,
@@ -36,6 +36,7 @@ pub(super) struct RequestFields {
     pub(super) path: String,
     pub(super) model: String,
     pub(super) is_stream: bool,
+    pub(super) would_refuse: Vec<String>,
 }
 
 /// The fields of one attempt. Times count from the arrival of the request.
@@ -88,6 +89,8 @@ struct Line<'a> {
     outcome: Outcome,
     #[serde(skip_serializing_if = "Option::is_none")]
     refused_by: Option<&'a str>,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    would_refuse: &'a [String],
     input_tokens: u64,
     cached_input_tokens: u64,
     cache_write_tokens: u64,
@@ -132,6 +135,7 @@ impl Record {
             status: attempt.status,
             outcome: settlement.outcome,
             refused_by: attempt.refused_by.as_deref(),
+            would_refuse: &request.would_refuse,
             input_tokens: settlement.tokens.input,
             cached_input_tokens: settlement.tokens.cached_input,
             cache_write_tokens: settlement.tokens.cache_write,

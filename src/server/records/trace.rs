@@ -3,7 +3,6 @@
 //! Invariants: every request is counted once, when its last owner drops the trace. The attempts of a request do not
 //! overlap: each is settled before the next one begins.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, SystemTime};
@@ -19,7 +18,7 @@ use crate::Limiter;
 use crate::config::Deployment;
 use crate::config::issuers::TEAM;
 use crate::layer::Call;
-use crate::layer::parts::{AttemptObserver, Background, Settlement, refusal};
+use crate::layer::parts::{AttemptObserver, Background, Outcome, Owner, Settlement, refusal};
 use crate::server::auth::identity::Identity;
 use crate::telemetry::{CLIENT_LEFT, Series, Telemetry};
 
@@ -63,9 +62,8 @@ struct State {
 /// The fields of the next record.
 #[derive(Debug, Default)]
 struct Draft {
-    caller: BTreeMap<String, String>,
-    /// `None` until the request is ready for admission.
-    request: Option<Arc<RequestFields>>,
+    /// Its id is empty until the caller or the call is known.
+    request: Arc<RequestFields>,
     attempts: u32,
     attempt: AttemptFields,
 }
@@ -124,12 +122,44 @@ impl Trace {
     }
 
     /// Sets the authenticated caller.
-    pub(in crate::server) fn set_caller(&self, identity: &Identity, headers: &HeaderMap) {
+    pub(in crate::server) fn set_caller(&self, identity: &Identity, request: &Parts) {
+        let headers = &request.headers;
         let team = identity.label(TEAM, headers).filter(|team| !team.is_empty());
         let mut state = self.state();
         state.team = team.map(|team| self.recorder.telemetry.requests().team(&shortened(team)));
         if let Some(draft) = &mut state.draft {
-            draft.caller = record::caller(identity, headers);
+            self.fields(draft, request).caller = record::caller(identity, headers);
+        }
+    }
+
+    /// Returns the fields of the request's records, with those filled in that its head gives.
+    fn fields<'a>(&self, draft: &'a mut Draft, request: &Parts) -> &'a mut RequestFields {
+        let fields = Arc::make_mut(&mut draft.request);
+        if fields.id.is_empty() {
+            (fields.id, fields.trace_id) = (self.id(), record::trace_id(&request.headers));
+            fields.path = shortened(request.uri.path().as_bytes()).into();
+        }
+        fields
+    }
+
+    /// Sets the requested model, which may not exist.
+    pub(in crate::server) fn set_model(&self, model: &str) {
+        if let Some(draft) = &mut self.state().draft {
+            Arc::make_mut(&mut draft.request).model = shortened(model.as_bytes()).into();
+        }
+    }
+
+    /// Adds limits in `observe` mode that would have rejected the request, each with its owner and its name.
+    pub(in crate::server) fn add_would_refuse(&self, limits: impl FnOnce() -> Vec<(Owner, String)>) {
+        let Some(draft) = &mut self.state().draft else { return };
+        for (owner, limit) in limits() {
+            let text = match owner {
+                Owner::Caller(caller) => format!("each {}: {limit}", caller.each),
+                Owner::Deployment(id) => format!("deployment {id}: {limit}"),
+            };
+            if !draft.request.would_refuse.contains(&text) {
+                Arc::make_mut(&mut draft.request).would_refuse.push(text);
+            }
         }
     }
 
@@ -140,14 +170,7 @@ impl Trace {
         if let Some(draft) = &mut state.draft {
             // Parsing the body again is the slow part, and most requests do not need it.
             let may_stream = || memchr::memmem::find(&call.body, b"\"stream\"").is_some();
-            draft.request = Some(Arc::new(RequestFields {
-                id: self.id(),
-                trace_id: record::trace_id(&request.headers),
-                caller: std::mem::take(&mut draft.caller),
-                path: shortened(request.uri.path().as_bytes()).into(),
-                model: shortened(call.model.as_bytes()).into(),
-                is_stream: call.hide_usage || (may_stream() && call.streams()),
-            }));
+            self.fields(draft, request).is_stream = call.hide_usage || (may_stream() && call.streams());
         }
     }
 
@@ -177,18 +200,24 @@ impl Trace {
         }
     }
 
-    /// Sets the response that the client gets, and writes a record if it is a rejection by a limit.
-    pub(super) fn set_response(&self, status: StatusCode, headers: &HeaderMap) {
+    /// Sets the response that the client gets, and writes a record for a limit's rejection or a known caller's
+    /// `failure`.
+    pub(super) fn set_response(&self, status: StatusCode, headers: &HeaderMap, failure: Option<Outcome>) {
         let text = |name| headers.get(name).map(HeaderValue::as_bytes).and_then(|it| str::from_utf8(it).ok());
         let deployment = text(refusal::DEPLOYMENT);
         // An upstream's 429 is marked `upstream`, even if that upstream is another quotum.
         let is_refused = status == StatusCode::TOO_MANY_REQUESTS && text(refusal::REFUSED_BY) == Some("quotum");
         let mut state = self.state();
         state.status = Some(status.as_u16());
+        let has_call = state.requested.is_some();
         if is_refused || state.served.as_ref().is_none_or(|(served, _)| deployment != Some(&served.id)) {
             state.unserved = Some(self.series(&state, deployment.unwrap_or_default()));
         }
-        if let Some(draft) = state.draft.as_mut().filter(|_| is_refused) {
+        if let Some(draft) = state.draft.as_mut()
+            && let Some(outcome) = failure
+                .filter(|_| !draft.request.caller.is_empty())
+                .or((is_refused && has_call).then_some(Outcome::Refused))
+        {
             draft.attempt = AttemptFields {
                 deployment: deployment.map(str::to_owned),
                 status: status.as_u16(),
@@ -196,13 +225,13 @@ impl Trace {
                 wait: Duration::from_millis(text(refusal::WAIT_MS).and_then(|ms| ms.parse().ok()).unwrap_or(0)),
                 ..AttemptFields::default()
             };
-            self.record(draft)(Settlement::default());
+            self.record(draft)(Settlement { outcome, ..Settlement::default() });
         }
     }
 
     /// Returns the function that writes the record of the latest attempt.
     fn record(&self, draft: &mut Draft) -> impl FnOnce(Settlement) + use<> {
-        let target = self.recorder.writer.get().cloned().zip(draft.request.clone());
+        let target = self.recorder.writer.get().cloned().map(|writer| (writer, Arc::clone(&draft.request)));
         let (attempt, duration) = (std::mem::take(&mut draft.attempt), self.arrived.elapsed());
         move |settlement| {
             if let Some((writer, request)) = target {

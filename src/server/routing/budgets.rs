@@ -7,7 +7,7 @@ use crate::layer::admission::selector::{Bill, Request};
 use crate::layer::parts::{Blocked, BudgetPayer, Owner, Prompts, Quote, Spend};
 use crate::quota::budget_name;
 use crate::telemetry::DryRun;
-use crate::{Budget, Budgets, CallersError, Limiter, Mode};
+use crate::{Budget, Budgets, CallersError, Limiter, Mode, Slot};
 
 /// The name under which all deployments' budgets are counted, each with its id as the caller. It is part of every
 /// account's id, so it must be the same in every release.
@@ -62,7 +62,8 @@ impl Backend {
         (request, bill): (&Request<'_>, Bill<'_>),
         spend: Option<&Spend>,
         (counted, dry_run): (&mut Vec<Owner>, &DryRun),
-    ) {
+    ) -> Vec<(Owner, String)> {
+        let mut new = Vec::new();
         let observed = self.payers(bill).filter(|payer| payer.is_observed);
         let unpriced = observed.filter(|_| spend.is_none() && self.price(request, bill).is_err());
         let unpriced = unpriced.map(|payer| (&payer.owner, DryRun::NO_PRICE.to_owned()));
@@ -71,8 +72,18 @@ impl Backend {
             if !counted.contains(owner) {
                 dry_run.count(owner, &limit);
                 counted.push(owner.clone());
+                new.push((owner.clone(), limit));
             }
         }
+        new
+    }
+
+    /// Returns the other limits that an attempt exceeds, which it can only in a dry run.
+    pub(in crate::server) fn exceeded_limits(&self, slot: Option<&Slot>) -> Vec<(Owner, String)> {
+        let standings = (self.configured.mode == Mode::Observe).then(|| self.limits.handle.standings());
+        let quotas = standings.iter().flatten().filter(|it| it.debt > 0 || it.used > it.limit).map(|it| Some(it.quota));
+        let all = quotas.chain(slot.is_some_and(Slot::is_over_limit).then_some(None));
+        all.map(|quota| (Owner::Deployment(self.configured.id.as_str().into()), DryRun::of(quota))).collect()
     }
 
     fn payers<'a>(&'a self, bill: Bill<'a>) -> impl Iterator<Item = &'a BudgetPayer> {

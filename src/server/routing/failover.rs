@@ -113,10 +113,10 @@ impl<'a> Failover<'a> {
         Self { models, request, bill, telemetry, routes, search, first, busy, retried: 0, fallbacks, exceeded }
     }
 
-    /// Counts the observed budgets that would have rejected this attempt, once for each request.
-    pub(in crate::server) fn count_dry_run(&mut self, granted: &Granted<'_>) {
+    /// Counts and returns the observed budgets that would have rejected this attempt, once for each request.
+    pub(in crate::server) fn count_dry_run(&mut self, granted: &Granted<'_>) -> Vec<(Owner, String)> {
         let counts = (&mut self.exceeded, self.telemetry.dry_run());
-        granted.candidate.to.count_dry_run((&self.request, self.bill), granted.spend.as_deref(), counts);
+        granted.candidate.to.count_dry_run((&self.request, self.bill), granted.spend.as_deref(), counts)
     }
 
     /// Reserves at the first deployment that admits the request. If none does, waits at one that will soon have

@@ -40,7 +40,7 @@ impl Bench {
 
     pub(super) async fn spent_by_alice(&self) -> u64 {
         let headers = request("GET", "/", &[AS_ALICE], "").into_parts().0.headers;
-        let alice = self.proxy.callers.by_key(&headers).unwrap();
+        let alice = self.proxy.callers.by_key(&headers);
         let held = self.proxy.callers.payers(alice.as_ref(), &headers, "m");
         held.budgets[0].account.standings()[0].used.micros()
     }

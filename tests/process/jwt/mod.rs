@@ -1,5 +1,6 @@
 //! Authentication with JWTs: the real binary against stub issuers on loopback.
 
+mod access;
 mod directory;
 mod issuer;
 mod keys;

@@ -1,5 +1,6 @@
 //! Usage records, request ids and request metrics: real processes on loopback.
 
+mod access;
 mod accounting;
 mod bill;
 mod delivery;

@@ -54,6 +54,10 @@ impl AdminPod for Owner {
         &self.shared.telemetry
     }
 
+    fn credentials_file(&self) -> Option<&std::path::Path> {
+        self.shared.settings.admin_credentials_file.as_deref()
+    }
+
     fn complete(&self, status: &mut PodStatus) {
         let workers = self.shared.workers.load(Ordering::Relaxed) + 1;
         let owner = std::process::id();

@@ -3,6 +3,7 @@
 use super::{Candidate, Rejection, Selector};
 use crate::layer::price::blocked::Owner;
 use crate::layer::refusal::{self, Family, Refusal};
+use crate::layer::response::settlement::Outcome;
 
 impl<'a, C, L, I> Selector<'a, C, L, I>
 where
@@ -32,11 +33,11 @@ where
             Rejection::NoSlot(_, denied) => refusal::no_slot(&denied, model, id),
             Rejection::Paused(left) => {
                 metrics.refused(id, "upstream_paused");
-                refusal::upstream_backoff(model, id, left)
+                refusal::upstream_backoff(model, id, left).recorded(Outcome::Unavailable)
             }
             Rejection::Unreachable(left) => {
                 metrics.refused(id, "upstream_unreachable");
-                refusal::upstream_unreachable(model, id, left)
+                refusal::upstream_unreachable(model, id, left).recorded(Outcome::Unavailable)
             }
         };
         refusal::set_standings(&mut refusal.headers, &deployment.handle.standings(), family);

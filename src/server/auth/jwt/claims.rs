@@ -21,7 +21,12 @@ pub(super) fn caller(
     is_one_of_several: bool,
 ) -> Result<(KeyHash, Arc<KeyEntry>), Rejection> {
     let find = |path: &ClaimPath| path.0.iter().fold(claims, |value, name| &value[name]);
-    if let Some((path, _)) = issuer.require.iter().find(|(path, wanted)| !contains(find(path), wanted)) {
+    let has = |path: &ClaimPath, wanted: &str| {
+        // OAuth separates scopes by spaces.
+        let scopes = find(path).as_str().filter(|_| path.0 == ["scope"] || path.0 == ["scp"]);
+        contains(find(path), wanted) || scopes.is_some_and(|scopes| scopes.split(' ').any(|scope| scope == wanted))
+    };
+    if let Some((path, _)) = issuer.require.iter().find(|(path, wanted)| !wanted.iter().any(|it| has(path, it))) {
         return Err(Rejection::Required { claim: path.to_string() });
     }
     let mut labels = Vec::with_capacity(issuer.claims.len());

@@ -25,7 +25,7 @@ pub fn jwt(bytes: &[u8]) {
         audiences: vec!["a".into()],
         keys: KeySource::File("keys".into()),
         claims: labels.map(|(label, claim)| (label.to_owned(), claim)).into(),
-        require: vec![(path(&["groups"]), "g".into())],
+        require: vec![(path(&["groups"]), vec!["g".into()])],
         teams: vec!["g".into()],
         shared_names: false,
     };
@@ -44,6 +44,6 @@ pub fn jwt(bytes: &[u8]) {
     {
         provider::install();
         let _ = token.lifetime();
-        assert!(token.verify(&key, algorithm, &issuer.audiences).is_err());
+        assert!(token.verify(&key, algorithm).is_err());
     }
 }

@@ -55,6 +55,10 @@ impl KeySet {
         self.named(id).next().is_some()
     }
 
+    pub(super) fn ids(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().filter_map(|key| key.id.as_deref())
+    }
+
     /// Returns the key for a JWT with this `kid` and `alg`.
     pub(super) fn select(&self, id: Option<&str>, algorithm: Algorithm) -> Result<DecodingKey, Rejection> {
         let mut rejection = if id.is_some() { Rejection::UnknownKey } else { Rejection::NoKeyId };

@@ -1,7 +1,7 @@
 //! The latest signing keys of one issuer, and the background task that fetches them.
 //!
-//! Invariants: only that task fetches, so there is at most one fetch at a time. A request waits for at most one fetch,
-//! and only if its key is not known.
+//! Invariants: only that task fetches, so there is at most one fetch at a time. A request waits for at most two
+//! fetches, and only if its key is not known.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -12,6 +12,7 @@ use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 use super::key_set::KeySet;
+use super::rejection::Rejection;
 use crate::config::issuers::KeySource;
 use crate::telemetry::IssuerState;
 
@@ -28,6 +29,8 @@ const REQUEST_INTERVAL: Duration = Duration::from_secs(30);
 
 /// How long keys stay valid if they cannot be fetched again.
 const MAX_AGE: Duration = Duration::from_secs(24 * 3_600);
+
+const MAX_WITHDRAWN: usize = 100;
 
 /// Dropping the store ends its task.
 pub(super) struct KeyStore {
@@ -46,6 +49,9 @@ struct State {
     fetches: u64,
     /// When a request last caused a fetch.
     requested: Option<Instant>,
+    has_failed: bool,
+    /// The ids of the latest keys that the issuer has stopped publishing.
+    withdrawn: Vec<String>,
 }
 
 impl State {
@@ -86,11 +92,32 @@ impl KeyStore {
         self.state.borrow().valid_keys().is_some_and(|current| Arc::ptr_eq(current, keys))
     }
 
-    /// Returns the keys, or `None` if the issuer is unavailable. If none has this id, it first waits for the running
-    /// fetch, or for a new one if that is allowed.
-    pub(super) async fn keys(&self, id: Option<&str>) -> Option<Arc<KeySet>> {
+    /// Returns the keys that decide about a JWT with this key id.
+    ///
+    /// # Errors
+    /// If the issuer may have such a key, but cannot be asked now.
+    pub(super) async fn keys(&self, id: Option<&str>) -> Result<Arc<KeySet>, Rejection> {
+        // A fetch that was already running may predate the key.
+        let is_fresh = self.fetch(id).await || (!self.has_failed() && self.fetch(id).await);
+        let state = self.state.borrow();
+        let keys = state.valid_keys().ok_or(Rejection::IssuerUnavailable)?;
+        let is_known = keys.has(id) || id.is_none_or(|id| state.withdrawn.iter().any(|old| old == id));
+        if is_known || (is_fresh && !state.has_failed) {
+            return Ok(Arc::clone(keys));
+        }
+        let seconds = 1 + state.requested.map_or(0, |at| REQUEST_INTERVAL.saturating_sub(at.elapsed()).as_secs());
+        Err(if state.has_failed { Rejection::IssuerUnavailable } else { Rejection::KeyPending { seconds } })
+    }
+
+    fn has_failed(&self) -> bool {
+        self.state.borrow().has_failed
+    }
+
+    /// If no key has this id, waits for the running fetch, or for a new one if that is allowed. Returns whether it was
+    /// a new one.
+    async fn fetch(&self, id: Option<&str>) -> bool {
         let mut awaited = None;
-        self.state.send_if_modified(|state| {
+        let is_new = self.state.send_if_modified(|state| {
             if state.valid_keys().is_some_and(|keys| keys.has(id)) || self.task.is_none() {
                 return false;
             }
@@ -106,7 +133,7 @@ impl KeyStore {
             // This cannot fail, because `self` has a sender.
             let _ = self.state.subscribe().wait_for(|state| state.fetches > fetches).await;
         }
-        self.state.borrow().valid_keys().cloned()
+        is_new
     }
 }
 
@@ -151,7 +178,11 @@ impl Refresh {
         status.failing = failing;
         let mut has_changed = false;
         self.state.send_modify(|state| {
+            state.has_failed = fetched.is_err();
             if let Ok(keys) = fetched {
+                let gone = state.keys.iter().flat_map(|(known, _)| known.ids()).filter(|id| !keys.has(Some(id)));
+                state.withdrawn.splice(..0, gone.map(str::to_owned));
+                state.withdrawn.truncate(MAX_WITHDRAWN);
                 // Unchanged keys keep their identity, so that cached JWTs stay valid.
                 let same = state.keys.take().map(|(known, _)| known).filter(|known| **known == keys);
                 has_changed = same.is_none();

@@ -52,7 +52,8 @@ pub(in crate::server) struct Verifier {
 /// The issuers of one version of the callers file, and the JWTs that were accepted under it.
 #[derive(Default)]
 struct IssuerTable {
-    issuers: BTreeMap<String, (Issuer, Arc<KeyStore>)>,
+    /// The entries of each issuer, which have the same source of keys.
+    issuers: BTreeMap<String, (Vec<Issuer>, Arc<KeyStore>)>,
     cache: Cache<Accepted>,
 }
 
@@ -72,17 +73,20 @@ impl Verifier {
     }
 
     /// Replaces the issuers and empties the cache. An issuer keeps its fetched keys if their source is unchanged.
-    pub(in crate::server) fn set_issuers(&self, issuers: &[Issuer]) {
-        if !issuers.is_empty() {
+    pub(in crate::server) fn set_issuers(&self, entries: &[Issuer]) {
+        if !entries.is_empty() {
             provider::install();
         }
         let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
         let entry = |issuer: &Issuer| {
-            let known = table.issuers.get(&issuer.name).filter(|(known, _)| known.keys == issuer.keys);
+            let known = table.issuers.get(&issuer.name).filter(|(known, _)| known[0].keys == issuer.keys);
             let store = known.map_or_else(|| Arc::new(self.start(issuer)), |(_, store)| Arc::clone(store));
-            (issuer.name.clone(), (issuer.clone(), store))
+            (Vec::new(), store)
         };
-        let issuers: BTreeMap<_, _> = issuers.iter().map(entry).collect();
+        let mut issuers = BTreeMap::new();
+        for issuer in entries {
+            issuers.entry(issuer.name.clone()).or_insert_with(|| entry(issuer)).0.push(issuer.clone());
+        }
         self.telemetry.issuers().set(issuers.values().map(|(_, store)| store.status()).collect());
         *table = Arc::new(IssuerTable { issuers, cache: Cache::default() });
     }
@@ -105,7 +109,7 @@ impl Verifier {
         has_issuers && token::is_jwt(credential)
     }
 
-    /// Returns the caller of a JWT. If its signing key is not known yet, this waits for one fetch.
+    /// Returns the caller of a JWT. If its signing key is not known yet, this waits for a fetch.
     ///
     /// # Errors
     /// The check that failed. It is counted in the metrics.
@@ -129,14 +133,20 @@ impl IssuerTable {
     async fn verify(&self, jwt: &[u8]) -> Result<(Accepted, Duration), Rejection> {
         let token = Token::parse(jwt)?;
         let name = token.issuer().ok_or(Rejection::Issuer)?;
-        let Some((issuer, store)) = self.issuers.get(name) else {
+        let Some((entries, store)) = self.issuers.get(name) else {
             let is_close = self.issuers.keys().any(|known| known.trim_end_matches('/') == name.trim_end_matches('/'));
             return Err(if is_close { Rejection::IssuerSlash } else { Rejection::Issuer });
         };
         let algorithm = token.algorithm()?;
-        let keys = store.keys(token.key_id()).await.ok_or(Rejection::IssuerUnavailable)?;
-        let claims = token.verify(&keys.select(token.key_id(), algorithm)?, algorithm, &issuer.audiences)?;
-        let caller = claims::caller(issuer, claims, self.issuers.len() > 1)?;
+        // A stale JWT must not use up the fetch that a new key needs.
+        if token.has_expired() {
+            return Err(Rejection::Expired);
+        }
+        let keys = store.keys(token.key_id()).await?;
+        let claims = token.verify(&keys.select(token.key_id(), algorithm)?, algorithm)?;
+        let callers =
+            entries.iter().filter(|it| token.is_for(it)).map(|it| claims::caller(it, claims, self.issuers.len() > 1));
+        let caller = callers.reduce(Result::or).ok_or(Rejection::Audience)??;
         Ok((Accepted { caller, store: Arc::clone(store), keys }, token.lifetime()))
     }
 }

@@ -5,13 +5,15 @@ use axum::http::{HeaderValue, StatusCode, header};
 use crate::layer::parts::refusal::Refusal;
 
 /// The `retry-after` of a request whose issuer is unavailable, in seconds.
-const RETRY_AFTER: u32 = 5;
+const RETRY_AFTER: u64 = 5;
 
 /// The check that a JWT failed. The fields come from the callers file, never from the JWT.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(in crate::server) enum Rejection {
     #[error("its header or claims are malformed, or contain a name twice")]
     Malformed,
+    #[error("it is longer than 16 KiB. Have its issuer leave out large claims, such as unused groups")]
+    TooLong,
     #[error("its issuer (`iss`) is not one of the `issuers` in the proxy's callers file")]
     Issuer,
     #[error("its issuer (`iss`) differs by a trailing slash from the one in the proxy's callers file")]
@@ -46,16 +48,18 @@ pub(in crate::server) enum Rejection {
     Label { label: String, claim: String },
     #[error("the proxy cannot get the signing keys of its issuer. Try again later")]
     IssuerUnavailable,
+    #[error("the proxy does not know its signing key (`kid`) yet. Try again in {seconds} s")]
+    KeyPending { seconds: u64 },
 }
 
 impl Rejection {
     /// Returns the `reason` label of the metric.
     pub(super) const fn reason(&self) -> &'static str {
         match self {
-            Self::Malformed | Self::Critical => "malformed",
+            Self::Malformed | Self::TooLong | Self::Critical => "malformed",
             Self::Issuer | Self::IssuerSlash => "issuer",
             Self::Algorithm | Self::KeyType => "algorithm",
-            Self::UnknownKey | Self::NoKeyId | Self::KeySize => "key",
+            Self::UnknownKey | Self::KeyPending { .. } | Self::NoKeyId | Self::KeySize => "key",
             Self::Signature => "signature",
             Self::Audience => "audience",
             Self::NoExpiry | Self::Expired | Self::NotYetValid => "time",
@@ -68,10 +72,11 @@ impl Rejection {
 impl From<Rejection> for Refusal {
     fn from(rejection: Rejection) -> Self {
         match rejection {
-            Rejection::IssuerUnavailable => {
+            Rejection::IssuerUnavailable | Rejection::KeyPending { .. } => {
+                let seconds = if let Rejection::KeyPending { seconds } = rejection { seconds } else { RETRY_AFTER };
                 let message = format!("The JWT cannot be verified: {rejection}.");
                 let mut refusal = Self::upstream(StatusCode::SERVICE_UNAVAILABLE, &message, "issuer_unavailable");
-                refusal.headers.insert(header::RETRY_AFTER, RETRY_AFTER.into());
+                refusal.headers.insert(header::RETRY_AFTER, seconds.into());
                 refusal
             }
             Rejection::Required { .. } | Rejection::NoTeam { .. } | Rejection::Label { .. } => {

@@ -67,7 +67,7 @@ impl Setup {
             "deployments: [{ model: m, upstream: 'http://h/v1', limits: [{ unit: tokens, amount: 1, window: 1s }] }]";
         let config = config::parse(text, "q.yaml", &|_| None, &config::Flags::default()).unwrap();
         let verifier = Verifier::new(&config.proxy, Arc::default());
-        let issuers = [("i".to_owned(), (issuer, Arc::new(store)))].into();
+        let issuers = [("i".to_owned(), (vec![issuer], Arc::new(store)))].into();
         *verifier.table.write().unwrap() = Arc::new(IssuerTable { issuers, cache: Cache::default() });
         Self { verifier, published, fetches }
     }
@@ -95,14 +95,16 @@ async fn ten_thousand_requests_with_an_unknown_key_cause_one_fetch_and_evict_not
         // Each JWT is different.
         let jwts: Vec<_> = (0..500).map(|i| [&unknown[..], format!("{round}x{i}").as_bytes()].concat()).collect();
         let results = join_all(jwts.iter().map(|jwt| setup.entry(jwt))).await;
-        assert!(results.iter().all(|result| *result == Err(Rejection::UnknownKey)));
+        let is_pending = |result: &&Result<_, _>| matches!(result, Err(Rejection::KeyPending { .. }));
+        let decided = Vec::from_iter(results.iter().filter(|result| !is_pending(result)));
+        assert_eq!(decided, vec![&Err(Rejection::UnknownKey); usize::from(round == 0)]);
         sleep(SECOND).await;
     }
     assert_eq!(setup.fetches(), 2);
     assert!(Arc::ptr_eq(&cached, &setup.entry(&valid).await.unwrap()));
     setup.publish(Some(2));
     sleep(8 * SECOND).await;
-    assert_eq!(setup.entry(&unknown).await, Err(Rejection::UnknownKey));
+    assert_eq!(setup.entry(&unknown).await, Err(Rejection::KeyPending { seconds: 2 }));
     sleep(SECOND).await;
     assert!(setup.entry(&unknown).await.is_ok(), "30 s have passed");
     assert_eq!(setup.entry(&valid).await, Err(Rejection::UnknownKey));
@@ -130,6 +132,7 @@ async fn keys_are_refreshed_every_ten_minutes_and_last_a_day_without_their_issue
     setup.publish(None);
     sleep((24 * 3_600 - 3) * SECOND).await;
     assert!(setup.entry(&jwt).await.is_ok());
+    assert_eq!(setup.entry(&self::jwt(2, 60)).await, Err(Rejection::IssuerUnavailable), "the key may be new");
     sleep(3 * SECOND).await;
     assert_eq!(setup.entry(&jwt).await, Err(Rejection::IssuerUnavailable));
     setup.publish(Some(1));

@@ -11,6 +11,7 @@ use serde_json::Value;
 
 use super::json;
 use super::rejection::Rejection;
+use crate::config::issuers::Issuer;
 
 const MAX_BYTES: usize = 16 << 10;
 
@@ -27,7 +28,7 @@ const ALGORITHMS: [Algorithm; 7] = [
     Algorithm::EdDSA,
 ];
 
-/// Returns whether a credential has three base64url parts and is not too long. The signature may be empty.
+/// Returns whether a credential has three base64url parts. The signature may be empty.
 pub(super) fn is_jwt(credential: &[u8]) -> bool {
     // Without branches, so that the compiler vectorises it: this runs for every request with a JWT.
     let is_allowed = |byte: u8| {
@@ -37,8 +38,7 @@ pub(super) fn is_jwt(credential: &[u8]) -> bool {
             | (byte == b'_')
             | (byte == b'.')
     };
-    credential.len() <= MAX_BYTES
-        && memchr::memchr_iter(b'.', credential).count() == 2
+    memchr::memchr_iter(b'.', credential).count() == 2
         && credential.iter().fold(true, |all, byte| all & is_allowed(*byte))
 }
 
@@ -51,7 +51,9 @@ pub(super) struct Token<'a> {
 
 impl<'a> Token<'a> {
     pub(super) fn parse(encoded: &'a [u8]) -> Result<Self, Rejection> {
-        if !is_jwt(encoded) {
+        if encoded.len() > MAX_BYTES {
+            return Err(Rejection::TooLong);
+        } else if !is_jwt(encoded) {
             return Err(Rejection::Malformed);
         }
         let mut parts = encoded.split(|byte| *byte == b'.');
@@ -77,27 +79,35 @@ impl<'a> Token<'a> {
         algorithm.filter(|algorithm| ALGORITHMS.contains(algorithm)).ok_or(Rejection::Algorithm)
     }
 
-    /// Checks the signature, `aud`, `exp` and `nbf`, and returns the claims.
-    pub(super) fn verify(
-        &self,
-        key: &DecodingKey,
-        algorithm: Algorithm,
-        audiences: &[String],
-    ) -> Result<&Value, Rejection> {
+    /// Returns whether it is meant for one of an entry's audiences. Cognito's access tokens name only their client.
+    pub(super) fn is_for(&self, issuer: &Issuer) -> bool {
+        let is_by_client =
+            self.claims.get("aud").is_none() && self.claims["token_use"] == "access" && issuer.is_cognito();
+        let claim = &self.claims[if is_by_client { "client_id" } else { "aud" }];
+        let values = claim.as_array().map_or(std::slice::from_ref(claim), Vec::as_slice);
+        values.iter().any(|value| issuer.audiences.iter().any(|audience| value == audience))
+    }
+
+    /// Returns whether it would be rejected as expired, whatever its signature.
+    pub(super) fn has_expired(&self) -> bool {
+        let now = jsonwebtoken::get_current_timestamp();
+        self.claims["exp"].as_u64().is_some_and(|expiry| expiry.saturating_add(LEEWAY) < now)
+    }
+
+    /// Checks the signature, `exp` and `nbf`, and returns the claims.
+    pub(super) fn verify(&self, key: &DecodingKey, algorithm: Algorithm) -> Result<&Value, Rejection> {
         let mut validation = Validation::new(algorithm);
-        validation.set_required_spec_claims(&["aud", "exp"]);
-        validation.set_audience(audiences);
+        validation.set_required_spec_claims(&["exp"]);
+        validation.validate_aud = false;
         validation.validate_nbf = true;
         validation.leeway = LEEWAY;
         let Err(error) = jsonwebtoken::decode::<IgnoredAny>(self.encoded, key, &validation) else {
             return Ok(&self.claims);
         };
         Err(match error.kind() {
-            ErrorKind::InvalidAudience => Rejection::Audience,
             ErrorKind::ExpiredSignature => Rejection::Expired,
             ErrorKind::ImmatureSignature => Rejection::NotYetValid,
             ErrorKind::MissingRequiredClaim(name) | ErrorKind::InvalidClaimFormat(name) => match name.as_str() {
-                "aud" => Rejection::Audience,
                 "exp" => Rejection::NoExpiry,
                 "nbf" => Rejection::NotYetValid,
                 _ => Rejection::Malformed,
