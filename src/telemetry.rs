@@ -352,8 +352,7 @@ impl Telemetry {
 
 impl Telemetry {
     /// Counts a request that lacks a label of one of the callers file's rules.
-    #[cfg(feature = "server")]
-    pub(crate) fn count_missing_label(&self, label: &str) {
+    pub fn count_missing_label(&self, label: &str) {
         self.missing_labels.get_or_create(&labels(&[("label", label)])).inc();
     }
 

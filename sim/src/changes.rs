@@ -279,7 +279,7 @@ mod tests {
 
     #[test]
     fn bound_is_larger_limit_or_sum_if_membership_changes() {
-        let rounding = 2 * MAX_SLICES;
+        let rounding = 2;
         assert_eq!(allowed(Mode::Strict, false), [600, 900 + rounding]);
         assert_eq!(allowed(Mode::Strict, true), [600, 1_500 + rounding]);
     }
@@ -326,7 +326,7 @@ mod tests {
         changes.forgets(0);
         changes.reconfigured(0, 1, 10 * MINUTE + 5_000);
         let allowed = changes.allowed(fast, 10 * MINUTE, 11 * MINUTE);
-        assert_eq!(allowed.map(|allowed| allowed.amount), Some(39 + MAX_SLICES));
+        assert_eq!(allowed.map(|allowed| allowed.amount), Some(39 + 1));
     }
 
     #[test]
@@ -351,6 +351,6 @@ mod tests {
     #[test]
     fn window_opened_after_change_uses_new_mode() {
         let elastic = Mode::Elastic { beta: Portion::percent(10) };
-        assert_eq!(allowed(elastic, false), [600, 990 + 2 * MAX_SLICES]);
+        assert_eq!(allowed(elastic, false), [600, 990 + 2]);
     }
 }

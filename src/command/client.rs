@@ -10,6 +10,7 @@ use hyper::body::Incoming;
 use hyper_util::client::legacy::Client as HyperClient;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
+use quotum::config::environment;
 use quotum::pod::operator;
 use serde::de::DeserializeOwned;
 
@@ -36,8 +37,7 @@ impl Client {
 
     /// Returns a client whose `fetch` sends the operator's credential from the environment, if there is one.
     pub(crate) fn of_operator() -> Result<Self> {
-        let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
-        let credential = match (variable("QUOTUM_ADMIN_KEY"), variable(operator::CREDENTIALS_FILE)) {
+        let credential = match (environment("QUOTUM_ADMIN_KEY"), environment(operator::CREDENTIALS_FILE)) {
             (None, Some(path)) => operator::credentials(path.as_ref())?.into_iter().next(),
             (credential, _) => credential,
         };

@@ -12,10 +12,10 @@ use bytes::Bytes;
 use super::fallbacks::Fallbacks;
 use super::identity::aws::Credentials;
 use super::identity::{AwsIdentity, AwsKeys, AzureIdentity};
+use super::parameters;
 use super::pattern::Wildcard;
 use super::scalar::Secret;
 use super::tree::Tree;
-use crate::layer::parts::with_unset;
 
 /// The suffix of a base URL for Claude on Vertex AI.
 pub const CLAUDE_ON_VERTEX: &str = "/publishers/anthropic/models";
@@ -98,43 +98,6 @@ pub struct Access {
     pub alias_of: Option<String>,
 }
 
-/// The parameters that can have a default, each with the endpoints that accept it.
-const DEFAULTABLE_PARAMETERS: [(&str, &[&str]); 33] = [
-    ("temperature", &["chat", "completions", "responses", "messages"]),
-    ("top_p", &["chat", "completions", "responses", "messages"]),
-    ("user", &["chat", "completions", "responses", "embeddings"]),
-    ("max_tokens", &["chat", "completions", "messages"]),
-    ("max_completion_tokens", &["chat"]),
-    ("max_output_tokens", &["responses"]),
-    ("stop", &["chat", "completions"]),
-    ("seed", &["chat", "completions"]),
-    ("presence_penalty", &["chat", "completions"]),
-    ("frequency_penalty", &["chat", "completions"]),
-    ("repetition_penalty", &["chat", "completions"]),
-    ("logit_bias", &["chat", "completions"]),
-    ("logprobs", &["chat", "completions"]),
-    ("top_logprobs", &["chat", "responses"]),
-    ("top_k", &["chat", "completions", "messages"]),
-    ("min_p", &["chat", "completions"]),
-    ("response_format", &["chat"]),
-    ("reasoning_effort", &["chat"]),
-    ("reasoning", &["chat", "responses"]),
-    ("verbosity", &["chat"]),
-    ("modalities", &["chat"]),
-    ("prediction", &["chat"]),
-    ("web_search_options", &["chat"]),
-    ("chat_template_kwargs", &["chat"]),
-    ("thinking", &["chat", "messages"]),
-    ("service_tier", &["chat", "responses", "messages"]),
-    ("parallel_tool_calls", &["chat", "responses"]),
-    ("tools", &["chat", "responses", "messages"]),
-    ("tool_choice", &["chat", "responses", "messages"]),
-    ("store", &["chat", "responses"]),
-    ("safety_identifier", &["chat", "responses"]),
-    ("dimensions", &["embeddings"]),
-    ("encoding_format", &["embeddings"]),
-];
-
 /// The first Azure API version that serves `/responses` directly under `/openai`.
 const FIRST_WITH_RESPONSES: &str = "2025-03-01";
 
@@ -147,11 +110,6 @@ pub(super) fn azure_responses(resource: &str, version: &str) -> String {
         true => format!("{resource}/openai/v1?api-version=preview"),
         false => format!("{resource}/openai/v1?api-version={version}"),
     }
-}
-
-/// Returns whether a parameter can have a default.
-pub(super) fn is_parameter(name: &str) -> bool {
-    DEFAULTABLE_PARAMETERS.iter().any(|(known, _)| *known == name)
 }
 
 impl Access {
@@ -189,15 +147,6 @@ impl Access {
     /// Returns the request body with the deployment's defaults added for parameters that the caller did not set. `path`
     /// is relative to the base URL.
     pub(crate) fn with_defaults(&self, path: &str, body: Bytes) -> Bytes {
-        if self.parameters.is_empty() {
-            return body;
-        }
-        let endpoint = path.trim_start_matches('/').split('/').next().unwrap_or_default();
-        let fields = self.parameters.iter().filter(|(name, _)| {
-            let known = DEFAULTABLE_PARAMETERS.iter().find(|(known, _)| known == name);
-            // An unknown parameter is specific to this upstream, so it is sent to every endpoint.
-            known.is_none_or(|(_, endpoints)| endpoints.contains(&endpoint))
-        });
-        with_unset(&body, fields.map(|(name, json)| (name.as_str(), json.as_str())))
+        self.parameters.iter().fold(body, |body, (name, json)| parameters::with_default(body, path, name, json))
     }
 }

@@ -93,7 +93,7 @@ pub(super) fn check(
     let clock_ahead = check.within(clock_ahead, (Duration::ZERO, MAX_LEAD));
     let gossip = check.gossip(file.gossip, flags);
     let is_open = file.proxy.open;
-    let (network, warnings) = check.network(file.proxy.forward_proxy.take(), &litellm.variables, litellm.is_direct);
+    let (network, warnings) = check.network(&mut file.proxy, &litellm.variables, litellm.is_direct);
     let max_callers = check.pick(&None, "", "QUOTUM_MAX_CALLERS", file.node.max_callers, "node.max_callers");
     let max_callers = check.parsed(max_callers, parse_max_callers).unwrap_or(crate::DEFAULT_CALLERS);
     let proxy = check.proxy(file.proxy, litellm.credentials, network, max_callers, flags);
@@ -107,6 +107,16 @@ pub(super) fn check(
         check.pick(&None, "", "QUOTUM_ADMIN_CREDENTIALS_FILE", file.admin.credentials_file, "admin.credentials_file");
     let admin_credentials_file = operators.inspect(|it| drop(check.credentials(it))).map(|it| it.text.into());
     let mut remarks = litellm.warnings;
+    let plain_aws = deployments.iter().filter(|it| {
+        let is_aws = it.access.aws.is_some() || matches!(it.access.token, Some(super::TokenSource::Aws(_)));
+        let host = it.upstream.host().unwrap_or_default();
+        (is_aws || host.contains("bedrock"))
+            && !host.contains("-fips")
+            && check.env.is_some_and(super::identity::aws::wants_fips)
+    });
+    remarks.extend(plain_aws.map(|it| {
+        format!("{name}: AWS_USE_FIPS_ENDPOINT does not change the URL of `{}`. Write its FIPS endpoint.", it.id)
+    }));
     let literal = deployments
         .iter()
         .filter(|it| it.model.contains('*') && it.access.litellm.is_none() && it.access.wildcard.is_none());

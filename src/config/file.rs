@@ -76,6 +76,7 @@ pub(super) struct Proxy {
     pub(super) tls: Option<Spanned<Tls>>,
     pub(super) upstream_ca: Text,
     pub(super) forward_proxy: Text,
+    pub(super) upstream_http: Text,
     pub(super) cors_origins: Option<Spanned<Vec<Spanned<String>>>>,
     #[serde(deserialize_with = "or_default")]
     pub(super) uncharged: bool,
@@ -151,6 +152,7 @@ pub(super) struct Deployment {
     pub(super) upstream_model: Text,
     pub(super) provider: Text,
     pub(super) api_key: Option<Spanned<Secret>>,
+    pub(super) headers: Option<BTreeMap<String, Spanned<Secret>>>,
     pub(super) auth: Option<Spanned<Tree>>,
     #[serde(deserialize_with = "or_default")]
     pub(super) timeouts: Timeouts,

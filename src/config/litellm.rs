@@ -32,9 +32,10 @@ use crate::layer::admission::choose::{BURST_WAIT, WAIT};
 use serde_saphyr::{Location, Spanned};
 
 use self::section::{Map, text_of};
-use super::access::{CLAUDE_ON_VERTEX, is_parameter};
+use super::access::CLAUDE_ON_VERTEX;
 use super::check::deployment::{SharedLimits, default_id, tokenizer_of};
 use super::network::TlsFiles;
+use super::parameters::is_parameter;
 use super::tree::Tree;
 use super::{
     Counting, Deployment, Environment, Fallbacks, Problem, Profile, Reserve, Secret, TokenSource, Tokenizer, Unreported,

@@ -21,6 +21,7 @@ mod litellm;
 mod location;
 pub mod metrics;
 mod network;
+mod parameters;
 pub mod pattern;
 mod profile;
 pub mod ratelimit;

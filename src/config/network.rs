@@ -17,15 +17,21 @@ use super::secret_files::{self, FileError, Pair};
 pub struct Network {
     /// Whether the proxy variables are ignored.
     pub(crate) is_direct: bool,
+    /// Whether HTTP/2 is turned off.
+    pub(crate) is_http1: bool,
     /// The proxies that the variables name, even if they are ignored.
     pub(super) proxies: ForwardProxies,
-    /// The certificates in `SSL_CERT_FILE` and `SSL_CERT_DIR`.
+    /// The certificates in `AWS_CA_BUNDLE`, `SSL_CERT_FILE` and `SSL_CERT_DIR`.
     pub(crate) authorities: Vec<CertificateDer<'static>>,
 }
 
 impl fmt::Debug for Network {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Network").field("is_direct", &self.is_direct).field("proxies", &self.proxies).finish()
+        f.debug_struct("Network")
+            .field("is_direct", &self.is_direct)
+            .field("is_http1", &self.is_http1)
+            .field("proxies", &self.proxies)
+            .finish()
     }
 }
 

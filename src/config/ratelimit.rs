@@ -158,6 +158,17 @@ pub const VARIABLES: &[Group] = &[
         "No traces are exported.",
         |env| switch(env, "TRACING_ENABLED") == Some(false),
     ),
+    unsupported(&["USE_CALENDAR_MONTH_RATE_LIMIT"], "A month has 30 days, counted from the Unix epoch.", |_| false),
+    unsupported(
+        &[
+            "LIMIT_REQUEST_HEADERS_ENABLED",
+            "LIMIT_REQUEST_LIMIT_HEADER",
+            "LIMIT_REQUEST_REMAINING_HEADER",
+            "LIMIT_REQUEST_RESET_HEADER",
+        ],
+        "No headers are added to the request.",
+        |env| switch(env, "LIMIT_REQUEST_HEADERS_ENABLED") == Some(false),
+    ),
     store_only(&["BACKEND_TYPE", "CACHE_KEY_PREFIX", "EXPIRATION_JITTER_MAX_SECONDS", "LOCAL_CACHE_SIZE_IN_BYTES"]),
     store_only(&[
         "REDIS_URL",

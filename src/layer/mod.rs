@@ -94,7 +94,7 @@ pub mod parts {
     pub use super::rejected::Rejected;
     pub use super::response::attempt::AttemptObserver;
     pub use super::response::background::Background;
-    pub use super::response::body::{Form, Metered};
+    pub use super::response::body::{Form, Metered, has_output};
     pub use super::response::caller_charge::{CallerLabels, CallerReservation, Payer, observe, reserve};
     pub use super::response::charge::Charge;
     pub use super::response::format::{encoding, form, media_type};
@@ -102,5 +102,6 @@ pub mod parts {
     pub use super::response::reader::{Reader, Receipt};
     pub use super::response::settle::Settle;
     pub use super::response::settlement::{Cost, Outcome, Settlement, TokenCounts};
+    pub use super::response::sse::Events;
     pub use super::response::tap::Tap;
 }

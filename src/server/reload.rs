@@ -271,6 +271,7 @@ fn needs_restart(running: &Config, read: &Config) -> Vec<&'static str> {
         ("proxy timeouts or size limits", p.bounds != q.bounds),
         ("proxy.linger", p.linger != q.linger),
         ("proxy.drain", p.drain != q.drain),
+        ("proxy.upstream_http", running.proxy.network.is_http1 != read.proxy.network.is_http1),
         ("admin.listen", running.admin != read.admin),
         ("admin.credentials_file", running.admin_credentials_file != read.admin_credentials_file),
         ("rls.listen", e.map(|rls| rls.grpc) != f.map(|rls| rls.grpc)),

@@ -117,7 +117,7 @@ fn observed_and_enforced_limits_whose_windows_coincide_count_separately() {
 fn disconnect_costs_an_exceeded_budget_as_much_as_an_enforced_one() {
     let limits = |mode: &str| format!("[{{ unit: usd, amount: 1, kind: year, mode: {mode} }}]");
     let rule = |mode: &str| format!("{{ each: team, limits: {} }}", limits(mode));
-    let Pod { pod, folder, .. } = &start("unlimited: true", &rule("observe"));
+    let Pod { pod, folder, .. } = &start("unlimited: true, reserve: bound", &rule("observe"));
     let body = json!({"model": "m", "messages": [{"role": "user", "content": "a"}], "max_tokens": 200, "stream": true});
     let headers = format!("{AS_ALICE}x-stub-fault: stall\r\n");
     send(pod.addr("proxy"), "POST", "/v1/chat/completions", &headers, &body.to_string()).read_exact(&mut [0]).unwrap();

@@ -45,6 +45,8 @@ pub(crate) fn every_metric() -> BTreeMap<String, BTreeSet<String>> {
     status.limits[0].refused.insert("exhausted", 1);
     let telemetry = Telemetry::new();
     telemetry.reloaded("refused");
+    telemetry.count_missing_label("team");
+    quotum::layer::Observer::nearly_spent(&telemetry, "user", "a");
     let callers_file = telemetry.reload_states().add();
     callers_file.reject("callers.yaml", "callers.yaml is empty".into());
     telemetry.turned_away("connections");

@@ -1,9 +1,9 @@
-//! The `auth` field of a deployment: a cloud identity, a token file or a token command instead of an API key.
+//! The credentials of a deployment: `api_key`, `headers`, and `auth` with a cloud identity, a token file or a command.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use axum::http::Uri;
+use axum::http::{HeaderName, HeaderValue, Uri};
 use serde_saphyr::Spanned;
 
 use crate::config::identity::input::variable;
@@ -54,6 +54,55 @@ pub(super) fn access(
         Ok(()) => {}
     }
     Arc::new(access)
+}
+
+/// Returns the value of a header, with `os.environ/NAME` looked up.
+pub(super) fn secret(check: &mut Check<'_>, key: &Spanned<Secret>, field: String) -> Option<Secret> {
+    let text = key.value.reveal();
+    let secret = match text.strip_prefix("os.environ/") {
+        Some(_) if check.skip_if_offline(&field, text) => return None,
+        Some(variable) => match check.variable(variable) {
+            Some(value) => Secret::new(value),
+            None => {
+                let message = format!("the environment variable {variable} is not set. Set it or name another one");
+                check.problem(key.referenced, field, message);
+                return None;
+            }
+        },
+        None => key.value.clone(),
+    };
+    if secret.reveal().is_empty() || HeaderValue::from_str(secret.reveal()).is_err() {
+        check.problem(key.referenced, field, "is empty or contains characters that are not allowed in a header");
+        return None;
+    }
+    if let Some(message) = placeholder(secret.reveal()) {
+        check.problem(key.referenced, field, message);
+        return None;
+    }
+    Some(secret)
+}
+
+/// Adds the deployment's fixed headers.
+pub(super) fn with_headers(
+    check: &mut Check<'_>,
+    mut access: Arc<Access>,
+    written: Option<BTreeMap<String, Spanned<Secret>>>,
+    field: &str,
+) -> Arc<Access> {
+    const OWN: [&str; 7] =
+        ["host", "content-length", "transfer-encoding", "accept-encoding", "connection", "upgrade", "te"];
+    for (name, value) in written.unwrap_or_default() {
+        let field = format!("{field}.headers.{}", name.escape_debug());
+        let Some(name) = HeaderName::try_from(name).ok().filter(|name| !OWN.contains(&name.as_str())) else {
+            check.problem(value.referenced, field, "is not a header name, or is one that quotum must set itself");
+            continue;
+        };
+        if let Some(Ok(mut value)) = secret(check, &value, field).map(|it| HeaderValue::from_str(it.reveal())) {
+            value.set_sensitive(true);
+            Arc::make_mut(&mut access).headers.push((name, value));
+        }
+    }
+    access
 }
 
 fn apply(
@@ -137,6 +186,9 @@ fn settings(check: &Check<'_>, method: &str, value: &Tree, known: &[&str]) -> Re
 
 fn aws_credentials(mut written: Settings, upstream: &Uri, env: Environment<'_>) -> Result<aws::Credentials, String> {
     let region = written.remove("region").or_else(|| aws::region_in(upstream, "bedrock"));
+    let region = region.or_else(|| {
+        ["aws-external-anthropic", "sagemaker", "execute-api"].iter().find_map(|it| aws::region_in(upstream, it))
+    });
     let region = region.or_else(|| variable(env, &["AWS_REGION", "AWS_DEFAULT_REGION"]));
     let region = region.filter(|region| aws::is_region(region));
     let settings = aws::Settings {

@@ -10,14 +10,14 @@ use crate::layer::admission::choose::{BURST_WAIT, WAIT};
 use crate::layer::parts::{Counting, Profile, is_paired_bucket, paired_bucket};
 use crate::ledger::{LimitId, QuotaError, WindowKind, WindowLength};
 use crate::{Mode, Portion, Quota, Unit};
-use axum::http::{HeaderValue, Uri};
+use axum::http::Uri;
 use serde_saphyr::{Location, Spanned};
 
 use super::{dollars, slots};
-use crate::config::scalar::{duration, placeholder};
+use crate::config::scalar::duration;
 use crate::config::setting::{Check, name};
 use crate::config::tree::{Tree, json_of, locate};
-use crate::config::{Classes, Deployment, Reserve, Secret, Timeouts, Tokenizer, Unreported, file, no_limit};
+use crate::config::{Classes, Deployment, Reserve, Timeouts, Tokenizer, Unreported, file, no_limit};
 use crate::pod::{terms, zone};
 
 /// Upper bound for `default_max_tokens`, far above any model's maximum.
@@ -194,7 +194,8 @@ pub(in crate::config) fn deployment(
     let limit_id = check.parsed(limit_id, name);
     let has_api_key = written.api_key.is_some();
     let access = upstream.as_ref().map(|base| super::auth::access(check, written.auth, has_api_key, base, field));
-    let api_key = written.api_key.and_then(|key| api_key(check, &key, field));
+    let api_key = written.api_key.and_then(|key| super::auth::secret(check, &key, format!("{field}.api_key")));
+    let access = access.map(|access| super::auth::with_headers(check, access, written.headers, field));
     let tls = check.upstream_tls(written.tls, upstream.as_ref(), field);
     let timeouts = timeouts(check, written.timeouts, field);
     let profiles = Profile::all().each_ref().map(|profile| (profile.name, profile));
@@ -404,32 +405,6 @@ pub(in crate::config) fn upstream_base(text: &str) -> Result<Uri, String> {
         Some("http" | "https") => Ok(uri),
         _ => Err(format!("{invalid}. Only http and https are supported")),
     }
-}
-
-fn api_key(check: &mut Check<'_>, key: &Spanned<Secret>, field: &str) -> Option<Secret> {
-    let field = format!("{field}.api_key");
-    let text = key.value.reveal();
-    let secret = match text.strip_prefix("os.environ/") {
-        Some(_) if check.skip_if_offline(&field, text) => return None,
-        Some(variable) => match check.variable(variable) {
-            Some(value) => Secret::new(value),
-            None => {
-                let message = format!("the environment variable {variable} is not set. Set it or name another one");
-                check.problem(key.referenced, field, message);
-                return None;
-            }
-        },
-        None => key.value.clone(),
-    };
-    if secret.reveal().is_empty() || HeaderValue::from_str(secret.reveal()).is_err() {
-        check.problem(key.referenced, field, "is empty or contains characters that are not allowed in a header");
-        return None;
-    }
-    if let Some(message) = placeholder(secret.reveal()) {
-        check.problem(key.referenced, field, message);
-        return None;
-    }
-    Some(secret)
 }
 
 fn mode(check: &mut Check<'_>, written: Option<Spanned<Tree>>, field: &str) -> Mode {

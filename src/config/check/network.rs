@@ -22,14 +22,19 @@ impl Check<'_> {
     /// not be meant for quotum.
     pub(super) fn network(
         &mut self,
-        written: file::Text,
+        written: &mut file::Proxy,
         overrides: &BTreeMap<String, Secret>,
         is_direct: bool,
     ) -> (Network, Vec<String>) {
-        let setting = self.pick(&None, "", "QUOTUM_FORWARD_PROXY", written, "proxy.forward_proxy");
+        let version = self.pick(&None, "", "QUOTUM_UPSTREAM_HTTP", written.upstream_http.take(), "proxy.upstream_http");
+        let is_http1 =
+            self.parsed(version, |text| settings::choice(text, &[("auto", false), ("1.1", true)])) == Some(true);
+        let setting = self.pick(&None, "", "QUOTUM_FORWARD_PROXY", written.forward_proxy.take(), "proxy.forward_proxy");
         let chosen = self.parsed(setting, |text| settings::choice(text, &[("environment", false), ("none", true)]));
         let is_direct = chosen.unwrap_or(is_direct);
-        let Some(process) = self.env else { return (Network { is_direct, ..Network::default() }, Vec::new()) };
+        let Some(process) = self.env else {
+            return (Network { is_direct, is_http1, ..Network::default() }, Vec::new());
+        };
         let env = |name: &str| match overrides.get(name).map(Secret::reveal) {
             Some(value) => value.strip_prefix("os.environ/").map_or_else(|| Some(value.to_owned()), process),
             None => process(name),
@@ -40,7 +45,7 @@ impl Check<'_> {
             warnings.clear();
         }
         let authorities = authorities(&env, &mut warnings);
-        (Network { is_direct, proxies, authorities }, warnings)
+        (Network { is_direct, is_http1, proxies, authorities }, warnings)
     }
 
     /// Returns the TLS settings of a deployment.
@@ -84,12 +89,14 @@ impl Check<'_> {
     }
 }
 
-/// Returns the certificates in `SSL_CERT_FILE` and `SSL_CERT_DIR`.
+/// Returns the certificates in `AWS_CA_BUNDLE`, `SSL_CERT_FILE` and `SSL_CERT_DIR`.
 fn authorities(env: Environment<'_>, warnings: &mut Vec<String>) -> Vec<CertificateDer<'static>> {
-    let [file, directories] = ["SSL_CERT_FILE", "SSL_CERT_DIR"].map(|name| env(name).unwrap_or_default());
+    let [bundle, file, directories] =
+        ["AWS_CA_BUNDLE", "SSL_CERT_FILE", "SSL_CERT_DIR"].map(|name| env(name).unwrap_or_default());
     let paths = directories.split(':').map(|directory| ("SSL_CERT_DIR", directory, true));
     let mut all = Vec::new();
-    for (variable, path, is_directory) in [("SSL_CERT_FILE", file.as_str(), false)].into_iter().chain(paths) {
+    let files = [("AWS_CA_BUNDLE", bundle.as_str(), false), ("SSL_CERT_FILE", file.as_str(), false)];
+    for (variable, path, is_directory) in files.into_iter().chain(paths) {
         if path.is_empty() {
             continue;
         }

@@ -227,8 +227,7 @@ fn sts(settings: &Settings, env: Environment<'_>) -> Result<(Uri, String), Strin
         if !is_region(&region) {
             return Err("the AWS region is not valid. Write one like eu-west-1".into());
         }
-        let domain = if region.starts_with("cn-") { "amazonaws.com.cn" } else { "amazonaws.com" };
-        return Ok((endpoint(&format!("https://sts.{region}.{domain}/"), "the STS endpoint")?, region));
+        return Ok((endpoint(&format!("https://{}/", host("sts", &region, env)), "the STS endpoint")?, region));
     };
     let url = endpoint(&url, name)?;
     let region = match url.host() {
@@ -236,6 +235,27 @@ fn sts(settings: &Settings, env: Environment<'_>) -> Result<(Uri, String), Strin
         _ => region_in(&url, "sts").unwrap_or(region),
     };
     Ok((url, region))
+}
+
+/// Returns whether AWS's SDKs would use FIPS endpoints.
+pub(in crate::config) fn wants_fips(env: Environment<'_>) -> bool {
+    variable(env, &["AWS_USE_FIPS_ENDPOINT"]).is_some_and(|value| value.eq_ignore_ascii_case("true"))
+}
+
+/// Returns the host name of a service in a region.
+pub(in crate::config) fn host(service: &str, region: &str, env: Environment<'_>) -> String {
+    const PARTITIONS: [(&str, &str); 6] = [
+        ("cn-", "amazonaws.com.cn"),
+        ("eusc-", "amazonaws.eu"),
+        ("us-iso-", "c2s.ic.gov"),
+        ("us-isob-", "sc2s.sgov.gov"),
+        ("us-isof-", "csp.hci.ic.gov"),
+        ("eu-isoe-", "cloud.adc-e.uk"),
+    ];
+    let domain = PARTITIONS.iter().find(|(start, _)| region.starts_with(start)).map_or("amazonaws.com", |it| it.1);
+    // GovCloud's only STS endpoint meets FIPS.
+    let fips = if wants_fips(env) && !(service == "sts" && region.starts_with("us-gov-")) { "-fips" } else { "" };
+    format!("{service}{fips}.{region}.{domain}")
 }
 
 /// Returns the region in the host name of an AWS service, such as `vpce-1.sts.eu-west-1.vpce.amazonaws.com`.

@@ -28,12 +28,6 @@ pub(super) fn path(model: &str) -> Option<&'static str> {
     vendors.find_map(|vendor| APIS.into_iter().find(|(known, _)| *known == vendor)).map(|(_, path)| path)
 }
 
-/// Returns the endpoint of a region.
-pub(super) fn endpoint(region: &str) -> String {
-    let domain = if region.starts_with("cn-") { "amazonaws.com.cn" } else { "amazonaws.com" };
-    format!("https://bedrock-runtime.{region}.{domain}")
-}
-
 /// Appends an API path to a configured endpoint, replacing the one that it may already end with.
 pub(super) fn base(endpoint: &str, path: &str) -> String {
     let endpoint = endpoint.trim_end_matches('/');

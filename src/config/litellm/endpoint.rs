@@ -8,9 +8,10 @@ use serde_saphyr::Spanned;
 use super::section::{Map, json_of, text_of};
 use super::{Entry, Reader, azure, bedrock, identity, provider};
 use crate::config::Secret;
-use crate::config::access::{Access, CLAUDE_ON_VERTEX, is_parameter};
+use crate::config::access::{Access, CLAUDE_ON_VERTEX};
 use crate::config::check::deployment::upstream_base;
 use crate::config::identity::aws;
+use crate::config::parameters::{is_parameter, rejects_max_tokens};
 use crate::config::pattern::Wildcard;
 use crate::config::scalar::placeholder;
 use crate::config::tree::Tree;
@@ -386,7 +387,8 @@ impl<'a> Reader<'a> {
         let region = region.or_else(|| self.variable(&["AWS_REGION_NAME", "AWS_REGION", "AWS_DEFAULT_REGION"]));
         let region = region.unwrap_or_else(|| "us-west-2".into());
         let endpoint = endpoint.or_else(|| self.variable(&["AWS_BEDROCK_RUNTIME_ENDPOINT"])).or(written);
-        let endpoint = endpoint.unwrap_or_else(|| bedrock::endpoint(&region));
+        let endpoint =
+            endpoint.unwrap_or_else(|| format!("https://{}", aws::host("bedrock-runtime", &region, self.env)));
         let variables = vec!["AWS_BEARER_TOKEN_BEDROCK"];
         let has_key = entry.param("api_key").is_some() || self.token("bedrock").is_some();
         let has_key = has_key || self.variable(&variables).is_some();
@@ -568,6 +570,9 @@ impl<'a> Reader<'a> {
                     Some(_) => self.text(Some(value), &entry.field(&format!(".litellm_params.{name}"))).into(),
                     None => json_of(&value.value),
                 };
+                let base_model = entry.model_info.get("base_model").and_then(|model| text_of(&model.value));
+                let is_renamed = name == "max_tokens" && base_model.is_some_and(|model| rejects_max_tokens(&model));
+                let name = if is_renamed { "max_completion_tokens" } else { name };
                 access.parameters.push((name.to_owned(), json.to_string()));
             }
         }

@@ -19,7 +19,7 @@ use super::observation::Ending;
 use super::settle::Settle;
 use super::sse::Events;
 use crate::Slot;
-use crate::layer::dialect::{Dialect, Report};
+use crate::layer::dialect::{Dialect, Event, Report};
 use crate::layer::json_elide::{JsonElider, without_bulk};
 
 /// The error of a response body that failed.
@@ -298,7 +298,7 @@ fn record_event(
     let seen = charge.observation();
     seen.received(event.text_bytes, event.report);
     (seen.has_error, seen.has_last_event) = (event.failed, *is_over || event.last);
-    if event.text_bytes > 0 && !has_only_role(event.text_bytes, json) {
+    if has_output(&event, json) {
         seen.has_output = true;
         charge.generating();
     }
@@ -311,9 +311,11 @@ fn record_event(
     !(event.only_usage && hide_usage)
 }
 
-/// Returns whether an event's only text is the role, which some upstreams send before the model has generated anything.
-fn has_only_role(text_bytes: u64, json: &[u8]) -> bool {
-    text_bytes == "assistant".len() as u64 && memchr::memmem::find(json, b"\"assistant\"").is_some()
+/// Returns whether an event has text other than the role, which some upstreams send before generating anything.
+pub fn has_output(event: &Event, json: &[u8]) -> bool {
+    let is_role =
+        event.text_bytes == "assistant".len() as u64 && memchr::memmem::find(json, b"\"assistant\"").is_some();
+    event.text_bytes > 0 && !is_role
 }
 
 impl<B> Body for Metered<B>
@@ -432,7 +434,7 @@ mod tests {
     fn role_alone_is_not_the_first_token() {
         for (delta, is_role) in [(r#""role":"assistant","content":null"#, true), (r#""content":"nine char""#, false)] {
             let json = format!(r#"{{"choices":[{{"delta":{{{delta}}}}}]}}"#);
-            assert_eq!(has_only_role(OpenAiChat.event(json.as_bytes()).text_bytes, json.as_bytes()), is_role);
+            assert_eq!(has_output(&OpenAiChat.event(json.as_bytes()), json.as_bytes()), !is_role);
         }
     }
 

@@ -9,11 +9,11 @@ use axum::http::{Response, StatusCode};
 
 use super::{Head, Proxy};
 use crate::config::FailoverSettings;
-use crate::layer::Call;
 use crate::layer::admission::callers::CallerAdmission;
 use crate::layer::admission::selector::Bill;
 use crate::layer::parts::refusal::Refusal;
 use crate::layer::parts::{Charge, Ending, Prompts, Settle, Shortage, Spend};
+use crate::layer::{Call, Dialect};
 use crate::server::auth::sender::Sender;
 use crate::server::records::trace::Trace;
 use crate::server::routing::backend::Backend;
@@ -24,7 +24,7 @@ use crate::server::routing::weighted::Route;
 use crate::server::upstream::Target;
 use crate::server::upstream::error::Failure;
 use crate::server::upstream::rejection::{self, PeekedBody, RejectionCause};
-use crate::server::upstream::retry_after;
+use crate::server::upstream::{first_events, retry_after};
 use crate::{MAX_PAUSE, Slot};
 
 /// An upstream's response.
@@ -50,6 +50,8 @@ pub(in crate::server) struct Outgoing<'a> {
     /// Overrides the deployment's number of retries.
     pub(in crate::server) retries: Option<u32>,
     pub(in crate::server) has_fallbacks: bool,
+    /// The API of a stream, if its opening events are held back because another attempt could replace it.
+    pub(in crate::server) held_stream: Option<&'a dyn Dialect>,
     pub(in crate::server) sender: Sender,
     /// How long the request has been queued so far.
     pub(in crate::server) waited: Duration,
@@ -91,7 +93,8 @@ impl Proxy {
         without_options: bool,
     ) -> Result<Option<Attempt>, Refusal> {
         // Borrowed, because copies would enlarge the future of every request.
-        let Outgoing { head, call, prompts, to, model, retries: own_retries, has_fallbacks, sender, waited } = outgoing;
+        let Outgoing { head, call, prompts, to, model, retries: own_retries, has_fallbacks, sender, waited, .. } =
+            outgoing;
         let (route, served) = (granted.candidate, &*granted.candidate.to);
         let plain =
             (without_options || !served.supports_stream_options()).then(|| call.without_stream_options()).flatten();
@@ -131,16 +134,25 @@ impl Proxy {
             Ok(prepared) => served.upstream.send(prepared, &charge.written()).await,
             Err(failure) => Err(failure),
         };
-        let (sent, text) = match sent {
-            Ok(answer) if served.should_read_body(answer.status()) => {
+        let (mut sent, text) = match (sent, outgoing.held_stream) {
+            (Ok(answer), Some(dialect)) if first_events::is_stream(&answer) => {
+                let (answer, text) = Box::pin(first_events::hold(answer, dialect)).await;
+                (Ok(answer), text)
+            }
+            (Ok(answer), _) if served.should_read_body(answer.status()) => {
                 rejection::read(answer, served.upstream.idle()).await
             }
             // Finish an error response now, so that its slot is free before a backoff or another attempt.
-            Ok(answer) if granted.slot.is_some() && answer.status().as_u16() >= 400 => {
-                (rejection::read(answer, served.upstream.idle().min(ERROR_BODY_TIMEOUT)).await.0, String::new())
+            (Ok(answer), _) if granted.slot.is_some() && answer.status().as_u16() >= 400 => {
+                rejection::read(answer, served.upstream.idle().min(ERROR_BODY_TIMEOUT)).await
             }
-            sent => (sent.map(rejection::unread), String::new()),
+            (Ok(answer), _) if retry_after::is_missing(&answer) => {
+                let (answer, text) = Box::pin(rejection::peek(answer, retry_after::BODY_WAIT, |_| false)).await;
+                (Ok(answer), String::from_utf8_lossy(&text).into_owned())
+            }
+            (sent, _) => (sent.map(rejection::unread), String::new()),
         };
+        sent.iter_mut().for_each(|answer| retry_after::copy_from_body(answer, &text));
         let status = sent.as_ref().map(Response::status);
         charge.observation().responded(status.ok().map(|status| status.as_u16()));
         match (trace, &sent) {
@@ -154,10 +166,10 @@ impl Proxy {
         if without_options && status.is_ok_and(|status| status.is_success()) && !call.has("data_sources") {
             served.disable_stream_options();
         }
-        let outcome = if why.is_some() {
-            AttemptOutcome::WrongDeployment
-        } else {
-            AttemptOutcome::of(status, charge.was_written())
+        let outcome = match why {
+            Some(RejectionCause::NoCredit) => AttemptOutcome::of(Ok(StatusCode::PAYMENT_REQUIRED), true),
+            Some(_) => AttemptOutcome::WrongDeployment,
+            None => AttemptOutcome::of(status, charge.was_written()),
         };
         let mut pause = None;
         // A rejection of a field that the proxy added does not count against the upstream's health.

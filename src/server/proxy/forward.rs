@@ -23,7 +23,7 @@ use crate::server::routing::backend::Backend;
 use crate::server::routing::failover::{AttemptOutcome, Failover};
 use crate::server::routing::models::Models;
 use crate::server::routing::weighted::{Route, Routes};
-use crate::server::upstream::error::Failure;
+use crate::server::upstream::error::{Failure, MAX_RESENDS};
 use crate::server::upstream::rejection::{PeekedBody, RejectionCause};
 use crate::server::upstream::{Target, is_hop_by_hop, is_one_of, named_by_connection};
 use crate::telemetry::DryRun;
@@ -103,7 +103,7 @@ impl Proxy {
         let mut granted = failover.begin().await;
         // The deployment that just rejected `stream_options`, if any.
         let mut strict_route: Option<&Route<Backend>> = None;
-        let (mut was_unprocessed, mut renewals) = (false, 0);
+        let (mut attempts, mut resends, mut renewals) = (0, 0, 0);
         // Futures on rare paths are boxed, so that they do not enlarge the future of every request.
         while let Some(current) = granted {
             self.check_access(head, failover.model()).await?;
@@ -116,7 +116,9 @@ impl Proxy {
             let route = current.candidate;
             let without_options = strict_route.is_some_and(|strict| std::ptr::eq(strict, route));
             let (model, retries, waited) = (failover.model(), overrides.retries, failover.waited());
-            let outgoing = Outgoing { head, call, prompts, to, model, retries, has_fallbacks, sender, waited };
+            let held_stream = failover.has_another_attempt(route, retries, attempts).then_some(&**dialect);
+            let outgoing =
+                Outgoing { held_stream, head, call, prompts, to, model, retries, has_fallbacks, sender, waited };
             let Some(attempt) = self.attempt(&outgoing, current, &mut held, without_options).await? else {
                 renewals += 1;
                 if renewals > MAX_RENEWALS {
@@ -127,15 +129,16 @@ impl Proxy {
             };
             let status = attempt.sent.as_ref().ok().map(Response::status);
             let step = next_step(attempt.outcome, attempt.why, status);
+            attempts += usize::from(step != Step::RetryWithoutOptions && model == call.model);
             strict_route = (step == Step::RetryWithoutOptions).then_some(route);
             granted = match step {
                 Step::Return => None,
                 Step::RetryWithoutOptions => Box::pin(failover.reserve_again_or_wait(route)).await,
                 _ => Box::pin(failover.next_attempt(attempt.outcome, attempt.retries, attempt.pause)).await,
             };
-            // The upstream closed the connection or refused the stream without processing the request, so retry once.
-            if granted.is_none() && matches!(attempt.sent, Err(Failure::Unprocessed)) && !was_unprocessed {
-                (granted, was_unprocessed) = (Box::pin(failover.again(route)).await, true);
+            // The upstream closed the connection or refused the stream without processing the request.
+            if granted.is_none() && matches!(attempt.sent, Err(Failure::Unprocessed)) && resends < MAX_RESENDS {
+                (granted, resends) = (Box::pin(failover.again(route)).await, resends + 1);
             }
             let renewed = match granted.is_some() && !attempt.was_free() {
                 true => Box::pin(held.renew()).await,

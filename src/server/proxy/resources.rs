@@ -7,7 +7,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::http::{Response, StatusCode, header};
+use axum::http::{Response, StatusCode};
 use http_body::Body as _;
 use serde_json::{Map, Value};
 use tower_http::timeout::TimeoutBody;
@@ -27,9 +27,10 @@ use crate::server::downstream::request_body::Ticket;
 use crate::server::routing::backend::Backend;
 use crate::server::routing::budgets;
 use crate::server::routing::models::Models;
-use crate::server::upstream::Target;
+use crate::server::upstream::client::resending;
 use crate::server::upstream::error::Failure;
 use crate::server::upstream::rejection::{self, PeekedBody};
+use crate::server::upstream::{Target, first_events};
 
 /// Timeout for each account while searching for the one that has a resource.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(30);
@@ -110,10 +111,10 @@ impl Proxy {
         let is_alone = candidates.len() == 1;
         let mut best: Option<(u8, Result<Response<Body>, Failure>)> = None;
         for backend in candidates {
-            let sending = async {
+            let sending = resending(|| async {
                 let prepared = backend.upstream.prepare(to, &head.headers, body.clone()).await?;
                 backend.upstream.send(prepared, &AtomicBool::default()).await
-            };
+            });
             // The search timeout does not apply to the cached account, or if there is only one.
             let is_sure = is_alone || known.as_ref() == Some(&backend.configured.id);
             let within = if is_sure { Duration::MAX } else { SEARCH_TIMEOUT };
@@ -157,9 +158,7 @@ impl Proxy {
         let pending = Arc::clone(&self.recorder.pending);
         match resource {
             StoredResource::Existing(id) if response.status().is_success() && pending.contains(id) => {
-                let content_type =
-                    response.headers().get(header::CONTENT_TYPE).map(|it| parts::media_type(it.as_bytes()));
-                let (id, is_stream) = (id.clone(), content_type == Some(b"text/event-stream"));
+                let (id, is_stream) = (id.clone(), first_events::is_stream(&response));
                 response.map(|body| {
                     Body::new(Tap::new(body, is_stream, move |json, usage| pending.polled(&id, json, usage)))
                 })

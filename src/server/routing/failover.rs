@@ -263,6 +263,21 @@ impl<'a> Failover<'a> {
         !self.prefers_current() && first.or(self.search.is_out_of_budget()) == Some(true)
     }
 
+    /// Returns whether a failure at `route` may be followed by another attempt. `retries` are the request's own, and
+    /// `earlier` counts its attempts at the requested model.
+    pub(in crate::server) fn has_another_attempt(
+        &self,
+        route: &Route<Backend>,
+        retries: Option<u32>,
+        earlier: usize,
+    ) -> bool {
+        let failing = &route.to.configured.failing;
+        let retries =
+            retries.unwrap_or_else(|| failing.retries_after.values().copied().fold(failing.retries, u32::max));
+        let earlier = if self.bill.model == self.request.call.model { earlier } else { 0 };
+        self.retried < retries || self.fallbacks.len() > 0 || self.routes.all().nth(earlier + 1).is_some()
+    }
+
     /// Returns the model that is being tried: the requested one or a fallback.
     pub(in crate::server) fn model(&self) -> &'a str {
         self.bill.model

@@ -46,11 +46,16 @@ struct Upstream {
 impl Upstream {
     /// `streams` is the upstream's limit for each connection, if it has one.
     fn new(streams: Option<u32>) -> Self {
+        Self::at(Duration::ZERO, streams)
+    }
+
+    fn at(round_trip: Duration, streams: Option<u32>) -> Self {
         let (arrived, arrivals) = unbounded_channel();
         let (opened, closed) = (Arc::<AtomicUsize>::default(), Arc::<AtomicUsize>::default());
         let counters = (opened.clone(), closed.clone());
         let client = Client::over_http2(move || {
             let (ours, theirs) = tokio::io::duplex(1 << 16);
+            let theirs = if round_trip.is_zero() { theirs } else { delayed(theirs, round_trip / 2) };
             let serving = serve(theirs, streams, counters.0.fetch_add(1, Ordering::Relaxed), arrived.clone());
             let closed = counters.1.clone();
             tokio::spawn(async move {
@@ -226,6 +231,67 @@ async fn an_upstream_that_allows_no_stream_is_unreachable() {
 async fn a_connection_that_dies_silently_fails_its_requests() {
     const SETTINGS: &[u8] = &[0, 0, 0, 4, 0, 0, 0, 0, 0];
     let begun = Instant::now();
-    assert!(matches!(soon(post(&scripted(SETTINGS), "{}")).await.unwrap(), Err(Failure::Broken(_))));
-    assert_eq!(begun.elapsed().as_secs(), 40);
+    assert!(matches!(post(&scripted(SETTINGS), "{}").await.unwrap(), Err(Failure::Broken(_))));
+    assert_eq!(begun.elapsed().as_secs(), 100);
+}
+
+const ROUND_TRIP: Duration = Duration::from_millis(100);
+
+/// Returns the far end of a link with this latency.
+fn delayed(near: DuplexStream, latency: Duration) -> DuplexStream {
+    let (far, end) = tokio::io::duplex(1 << 16);
+    let (near, far) = (tokio::io::split(near), tokio::io::split(far));
+    for (mut from, mut to) in [(near.0, far.1), (far.0, near.1)] {
+        let (sent, mut in_transit) = unbounded_channel();
+        tokio::spawn(async move {
+            let mut buffer = vec![0; 1 << 16];
+            while let Ok(length @ 1..) = from.read(&mut buffer).await {
+                _ = sent.send((Instant::now() + latency, buffer[..length].to_vec()));
+            }
+        });
+        tokio::spawn(async move {
+            while let Some((at, bytes)) = in_transit.recv().await {
+                tokio::time::sleep_until(at).await;
+                _ = to.write_all(&bytes).await;
+            }
+        });
+    }
+    end
+}
+
+#[tokio::test(start_paused = true)]
+async fn cancelled_streams_with_frames_in_transit_break_no_other() {
+    let mut upstream = Upstream::at(ROUND_TRIP, None);
+    let (_arrival, mut response, body) = upstream.stream().await;
+    for _ in 0..8 {
+        let mut job = Vec::new();
+        for _ in 0..240 {
+            job.push(upstream.stream().await);
+        }
+        let mut job = Vec::from_iter(job.into_iter().map(|(arrival, response, _)| (arrival, response)));
+        for _ in 0..10 {
+            job.iter_mut().for_each(|(_, response)| _ = response.send_data(bytes("word"), false));
+            sleep(ROUND_TRIP / 20).await;
+        }
+        sleep(2 * ROUND_TRIP).await;
+    }
+    response.send_data(bytes("end"), true).unwrap();
+    assert_eq!(soon(body.collect()).await.unwrap().to_bytes(), "end");
+}
+
+#[tokio::test(start_paused = true)]
+async fn eight_mebibytes_take_few_round_trips() {
+    let mut upstream = Upstream::at(ROUND_TRIP, None);
+    let ((_arrival, mut response, body), begun) = (upstream.stream().await, Instant::now());
+    response.send_data(vec![0; 8 << 20].into(), true).unwrap();
+    assert_eq!(soon(body.collect()).await.unwrap().to_bytes().len(), 8 << 20);
+    assert!(begun.elapsed() < 8 * ROUND_TRIP, "{:?}", begun.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_demand_for_http1_resends_on_a_new_connection() {
+    let mut upstream = Upstream::new(None);
+    let _sent = post(&upstream.client, "{}");
+    upstream.arrival().await.respond.send_reset(Reason::HTTP_1_1_REQUIRED);
+    assert_eq!(upstream.arrival().await.connection, 1);
 }

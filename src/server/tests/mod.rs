@@ -14,6 +14,7 @@ mod cooldown;
 mod delayed_sends;
 mod dialects;
 mod failures;
+mod first_events;
 mod forwarding;
 mod guardrails;
 mod http1_upstreams;

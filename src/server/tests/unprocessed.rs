@@ -98,12 +98,12 @@ async fn unprocessed_request_fails_over_without_charge() {
 }
 
 #[tokio::test]
-async fn sole_deployment_is_retried_once_before_failing() {
+async fn sole_deployment_is_retried_eight_times_before_failing() {
     for refuse in [refused_stream, |_| GOAWAY.to_vec()] {
         let unwilling = RefusingUpstream::new(refuse).await;
         let bench = unwilling.bench("").await;
         let response = bench.chat(hello(), &[]).await;
         assert_eq!((response.status, &response.error()["code"]), (StatusCode::BAD_GATEWAY, &json!("upstream_cut")));
-        assert_eq!((unwilling.asked(), bench.tokens(), bench.requests()), (2, 0, 0));
+        assert_eq!((unwilling.asked(), bench.tokens(), bench.requests()), (9, 0, 0));
     }
 }

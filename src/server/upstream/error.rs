@@ -35,6 +35,9 @@ pub(crate) enum Failure {
     Broken(String),
 }
 
+/// How often a request that was not processed is sent again. In a burst it can meet several closing connections.
+pub(in crate::server) const MAX_RESENDS: u32 = 8;
+
 impl Failure {
     /// Returns the HTTP status for an attempt that got no response: 504 after a timeout, and otherwise 502.
     pub(in crate::server) fn status(&self) -> StatusCode {
@@ -62,7 +65,11 @@ pub(in crate::server) fn of(error: &(dyn Error + 'static)) -> String {
 /// after a GOAWAY.
 pub(in crate::server) fn is_unprocessed(error: &(dyn Error + 'static)) -> bool {
     let mut causes = causes(error).filter_map(|cause| cause.downcast_ref::<h2::Error>());
-    causes.any(|error| error.is_remote() && (error.is_go_away() || error.reason() == Some(h2::Reason::REFUSED_STREAM)))
+    causes.any(|error| {
+        error.is_remote()
+            && (error.is_go_away()
+                || matches!(error.reason(), Some(h2::Reason::REFUSED_STREAM | h2::Reason::HTTP_1_1_REQUIRED)))
+    })
 }
 
 /// Iterates over an error and its causes, including errors wrapped in an `io::Error`, which `source` skips.
@@ -98,6 +105,14 @@ fn of_tls(error: &Tls) -> String {
         }
         error if is_webpki(error, &webpki::Error::UnsupportedCertVersion) => {
             format!("certificate: it is X.509 version 1, which has no subjectAltName. {REISSUE}")
+        }
+        Tls::InvalidCertificate(
+            CertificateError::UnsupportedSignatureAlgorithmContext { .. }
+            | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. },
+        ) => {
+            "certificate: its chain uses an algorithm that quotum cannot verify, such as P-521 or ECDSA with SHA-512. \
+              Use RSA, Ed25519, or P-256 or P-384 with SHA-256 or SHA-384."
+                .to_owned()
         }
         Tls::AlertReceived(AlertDescription::CertificateRequired) => NO_CLIENT_CERTIFICATE.to_owned(),
         Tls::InvalidCertificate(error) => format!("certificate: {error}"),

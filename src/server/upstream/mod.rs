@@ -6,6 +6,7 @@
 pub(super) mod client;
 pub(super) mod clients;
 pub(super) mod error;
+pub(super) mod first_events;
 pub(super) mod identity;
 pub(super) mod outcome;
 pub(super) mod rejection;

@@ -26,6 +26,15 @@ const OF_ANOTHER_ACCOUNT: [&str; 5] = [
     "] were not found",
 ];
 
+/// The starts of the messages with which Anthropic and OpenAI report an account without credit as a 400.
+const NO_CREDIT: [&str; 3] =
+    ["Your credit balance is too low", "You have reached your specified", "Billing hard limit"];
+
+fn lacks_credit(text: &str) -> bool {
+    let body: serde_json::Value = serde_json::from_str(text).unwrap_or_default();
+    body["error"]["message"].as_str().is_some_and(|message| NO_CREDIT.iter().any(|start| message.starts_with(start)))
+}
+
 /// A recognised cause of an upstream error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::server) enum RejectionCause {
@@ -35,6 +44,7 @@ pub(in crate::server) enum RejectionCause {
     InOtherAccount,
     /// The request is larger than the upstream's whole rate limit. Groq reports this with 413.
     ExceedsUpstreamLimit,
+    NoCredit,
 }
 
 impl RejectionCause {
@@ -51,6 +61,7 @@ impl RejectionCause {
         let needs_options = || path.ends_with("/completions") && call.streams() && call.asks_only_for_usage();
         match status.as_u16() {
             400 | 404 if path.starts_with("/responses") && mentions(&OF_ANOTHER_ACCOUNT) => Some(Self::InOtherAccount),
+            400 if lacks_credit(text) => Some(Self::NoCredit),
             404 if continues() => Some(Self::InOtherAccount),
             400 | 422 if mentions(&["stream_options", "include_usage"]) && needs_options() => Some(Self::StreamOptions),
             413 if mentions(&["rate_limit_exceeded"]) => Some(Self::ExceedsUpstreamLimit),
@@ -64,9 +75,15 @@ pub(in crate::server) struct PeekedBody {
     prefix: Option<Bytes>,
     /// `None` if the whole body is buffered.
     rest: Option<ResponseBody>,
+    /// The error that followed the buffered bytes.
+    error: Option<BoxError>,
 }
 
 impl PeekedBody {
+    pub(super) fn whole(body: Bytes) -> Self {
+        Self { prefix: Some(body), rest: None, error: None }
+    }
+
     /// Returns whether the upstream has not finished this response yet, as far as is known.
     pub(in crate::server) fn is_open(&self) -> bool {
         self.rest.is_some()
@@ -81,18 +98,20 @@ impl HttpBody for PeekedBody {
         match (self.prefix.take(), &mut self.rest) {
             (Some(prefix), _) => Poll::Ready(Some(Ok(Frame::data(prefix)))),
             (None, Some(rest)) => Pin::new(rest).poll_frame(cx),
-            (None, None) => Poll::Ready(None),
+            (None, None) => Poll::Ready(self.error.take().map(Err)),
         }
     }
 
     fn is_end_stream(&self) -> bool {
-        self.prefix.is_none() && self.rest.as_ref().is_none_or(HttpBody::is_end_stream)
+        self.prefix.is_none() && self.error.is_none() && self.rest.as_ref().is_none_or(HttpBody::is_end_stream)
     }
 
     fn size_hint(&self) -> SizeHint {
         let rest = self.rest.as_ref().map_or(SizeHint::with_exact(0), HttpBody::size_hint);
         let prefix = self.prefix.as_ref().map_or(0, |prefix| prefix.len() as u64);
-        rest.exact().map_or_else(SizeHint::new, |rest| SizeHint::with_exact(prefix + rest))
+        rest.exact()
+            .filter(|_| self.error.is_none())
+            .map_or_else(SizeHint::new, |rest| SizeHint::with_exact(prefix + rest))
     }
 }
 
@@ -101,7 +120,7 @@ const MAX_INSPECTED: usize = 256 << 10;
 
 /// Wraps a response without buffering any of its body.
 pub(in crate::server) fn unread(response: Response<ResponseBody>) -> Response<PeekedBody> {
-    response.map(|rest| PeekedBody { prefix: None, rest: Some(rest) })
+    response.map(|rest| PeekedBody { prefix: None, rest: Some(rest), error: None })
 }
 
 /// Buffers an error body, or the start of a long one. Returns the intact response and the buffered text.
@@ -109,23 +128,32 @@ pub(in crate::server) async fn read(
     response: Response<ResponseBody>,
     within: Duration,
 ) -> (Result<Response<PeekedBody>, Failure>, String) {
-    let (head, mut rest) = response.into_parts();
-    let mut prefix = BytesMut::new();
-    let reading = async {
-        while prefix.len() < MAX_INSPECTED
-            && let Some(frame) = rest.frame().await
-        {
-            prefix.extend_from_slice(&frame?.into_data().unwrap_or_default());
-        }
-        Ok::<_, BoxError>(())
-    };
-    match tokio::time::timeout(within, reading).await {
-        Ok(Ok(())) => {
-            let text = String::from_utf8_lossy(&prefix).into_owned();
-            let rest = (prefix.len() >= MAX_INSPECTED).then_some(rest);
-            let prefix = Some(prefix.freeze()).filter(|prefix| !prefix.is_empty());
-            (Ok(Response::from_parts(head, PeekedBody { prefix, rest })), text)
-        }
-        _ => (Err(Failure::Broken("the error response was cut short".into())), String::new()),
+    let (response, text) = peek(response, within, |_| false).await;
+    if response.body().error.is_some() || (response.body().is_open() && text.len() < MAX_INSPECTED) {
+        return (Err(Failure::Broken("the error response was cut short".into())), String::new());
     }
+    (Ok(response), String::from_utf8_lossy(&text).into_owned())
+}
+
+/// Buffers a body until it ends, the time is over, or a chunk `is_enough`. Returns the intact response and those bytes.
+pub(in crate::server) async fn peek(
+    response: Response<ResponseBody>,
+    within: Duration,
+    mut is_enough: impl FnMut(&Bytes) -> bool,
+) -> (Response<PeekedBody>, Bytes) {
+    let ((head, mut rest), mut prefix) = (response.into_parts(), BytesMut::new());
+    let has_more = async {
+        while let Some(frame) = rest.frame().await {
+            let chunk = frame?.into_data().unwrap_or_default();
+            prefix.extend_from_slice(&chunk);
+            if is_enough(&chunk) || prefix.len() >= MAX_INSPECTED {
+                return Ok(true);
+            }
+        }
+        Ok::<_, BoxError>(false)
+    };
+    let has_more = tokio::time::timeout(within, has_more).await.unwrap_or(Ok(true));
+    let (bytes, rest) = (prefix.freeze(), matches!(has_more, Ok(true)).then_some(rest));
+    let prefix = Some(bytes.clone()).filter(|prefix| !prefix.is_empty());
+    (Response::from_parts(head, PeekedBody { prefix, rest, error: has_more.err() }), bytes)
 }

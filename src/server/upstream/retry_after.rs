@@ -19,6 +19,38 @@ const EPOCH_SECONDS: f64 = 1e9;
 /// Prefixes of the providers' rate limit headers.
 const PREFIXES: [&str; 2] = ["x-ratelimit-", "anthropic-ratelimit-"];
 
+/// How long to wait for the body of a 429, which may have its delay.
+pub(in crate::server) const BODY_WAIT: Duration = Duration::from_secs(1);
+
+/// Returns whether a response is a 429 whose headers give no delay.
+pub(in crate::server) fn is_missing<B>(response: &Response<B>) -> bool {
+    response.status() == StatusCode::TOO_MANY_REQUESTS
+        && !response.headers().contains_key(header::RETRY_AFTER)
+        && of(response).is_none()
+}
+
+/// Sets a missing delay from the body: Gemini's `retryDelay`, or the time in OpenAI's or Azure's message.
+pub(in crate::server) fn copy_from_body<B>(response: &mut Response<B>, body: &str) {
+    if let Some(ms) =
+        is_missing(response).then(|| in_body(body)).flatten().and_then(|it| u64::try_from(it.as_millis()).ok())
+    {
+        response.headers_mut().insert(header::RETRY_AFTER, ms.div_ceil(1_000).into());
+        response.headers_mut().insert("retry-after-ms", ms.into());
+    }
+}
+
+fn in_body(body: &str) -> Option<Duration> {
+    let body: serde_json::Value = serde_json::from_str(body).ok()?;
+    let error = &body.get(0).unwrap_or(&body)["error"];
+    let detail =
+        error["details"].as_array().into_iter().flatten().find_map(|it| parse_go_duration(it["retryDelay"].as_str()?));
+    detail.filter(|delay| !delay.is_zero()).or_else(|| {
+        let message = error["message"].as_str()?.to_ascii_lowercase().replace(" second", "s ");
+        let (_, rest) = ["try again in ", "retry in ", "retry after "].iter().find_map(|it| message.split_once(it))?;
+        parse_go_duration(rest.split(' ').next()?.trim_end_matches(['.', ',']))
+    })
+}
+
 /// Returns how long to back off after a 429, 503 or 529 response.
 ///
 /// Uses `retry-after-ms` or `retry-after`, or else the reset time of the exhausted limits. Without any of these there

@@ -13,6 +13,9 @@ use crate::config::AwsKeys;
 /// The bytes that are percent-encoded in the canonical path: all but unreserved characters and `/`.
 const PATH: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'/');
 
+/// The services besides Bedrock that serve models. Each has its signing name in its host name.
+const SERVICES: [&str; 4] = ["aws-external-anthropic", "bedrock-mantle", "sagemaker", "execute-api"];
+
 const DATE: &str = "x-amz-date";
 const SESSION: &str = "x-amz-security-token";
 
@@ -28,7 +31,7 @@ pub(in crate::server) async fn digest_of(chunks: impl Iterator<Item = Bytes>) ->
     context.finish().as_ref().to_vec()
 }
 
-/// Signs a Bedrock request whose body has this digest. The signature is valid for five minutes. Returns `None` if a key
+/// Signs a model request whose body has this digest. The signature is valid for five minutes. Returns `None` if a key
 /// is not a valid header value.
 pub(in crate::server) fn sign<B>(
     request: &mut Request<B>,
@@ -36,7 +39,9 @@ pub(in crate::server) fn sign<B>(
     keys: &AwsKeys,
     now: Timestamp,
 ) -> Option<()> {
-    sign_for("bedrock", request, body_digest, keys, now)
+    let labels = || request.uri().host().unwrap_or_default().split('.').map(|label| label.trim_end_matches("-fips"));
+    let service = SERVICES.into_iter().find(|service| labels().any(|label| label == *service));
+    sign_for(service.unwrap_or("bedrock"), request, body_digest, keys, now)
 }
 
 /// Signs a request to any AWS service.

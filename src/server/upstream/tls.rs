@@ -41,6 +41,7 @@ tokio::task_local! {
 pub(in crate::server) struct Trust {
     builder: ConfigBuilder<ClientConfig, WantsVerifier>,
     verifier: Arc<Verifier>,
+    is_http1: bool,
 }
 
 impl Trust {
@@ -49,7 +50,8 @@ impl Trust {
     /// # Errors
     /// If rustls cannot offer its default protocol versions with ring.
     pub(in crate::server) fn new(config: &config::Proxy) -> Result<Self, Error> {
-        Self::with(&[&config.upstream_ca[..], &config.network.authorities].concat())
+        let trust = Self::with(&[&config.upstream_ca[..], &config.network.authorities].concat())?;
+        Ok(Self { is_http1: config.network.is_http1, ..trust })
     }
 
     /// Returns the built-in roots, the system's and these.
@@ -67,7 +69,7 @@ impl Trust {
         added.sort_unstable_by(|a, b| a.as_ref().cmp(b.as_ref()));
         added.dedup();
         let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
-        Ok(Self { builder, verifier: Arc::new(built_in.with(&added)) })
+        Ok(Self { builder, verifier: Arc::new(built_in.with(&added)), is_http1: false })
     }
 
     /// Returns a deployment's two TLS clients: one for its upstream, and one without the client certificate for a
@@ -83,7 +85,8 @@ impl Trust {
             config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
             TlsClient(Arc::new(config))
         };
-        [client(tls.and_then(|tls| tls.client.clone()), &[b"h2", b"http/1.1"]), client(None, &[b"http/1.1"])]
+        let upstream = client(tls.and_then(|tls| tls.client.clone()), &[b"h2", b"http/1.1"]);
+        [if self.is_http1 { upstream.without_http2() } else { upstream }, client(None, &[b"http/1.1"])]
     }
 }
 
@@ -101,6 +104,12 @@ fn system_store() -> Vec<CertificateDer<'static>> {
 pub(in crate::server) struct TlsClient(Arc<ClientConfig>);
 
 impl TlsClient {
+    pub(in crate::server) fn without_http2(&self) -> Self {
+        let mut config = ClientConfig::clone(&self.0);
+        config.alpn_protocols.retain(|protocol| protocol != b"h2");
+        Self(Arc::new(config))
+    }
+
     /// Performs the handshake with `host`, which is a name or an IP address as a URL has it.
     ///
     /// `timeout` is the deployment's connect timeout. Waiting for the server's verdict takes at most a quarter of it.

@@ -7,8 +7,8 @@
 
 use std::collections::BTreeMap;
 
-use super::Replica;
 use super::fleet::FLEET;
+use super::{Replica, Transfer};
 use crate::quota::mix;
 use crate::usage::key::{AccountKey, PodId, Record, fold};
 use crate::usage::members::{Peer, State};
@@ -17,14 +17,6 @@ use crate::usage::pull::{PAGE, Pull};
 use crate::usage::rule::clamp;
 use crate::usage::share::Share;
 use crate::usage::view::Resume;
-
-/// The balances that this pod is fetching from one peer.
-#[derive(Clone, Debug)]
-pub(super) struct Transfer {
-    pub(super) pull: Pull,
-    share: Option<Share>,
-    balances: BTreeMap<AccountKey, Balance>,
-}
 
 impl Replica {
     /// Returns whether a share is on its way to or from this pod.

@@ -16,14 +16,13 @@ pub(super) mod reserved;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use self::inherit::Transfer;
 use super::key::{AccountKey, PodId, Record};
 use super::members::{Members, State};
-use super::message::Message;
+use super::message::{Balance, Message};
 use super::open::{Open, Rejection, Ticket};
 use super::pull;
 use super::rule::{Own, Row, Rows};
-use super::share::StoredShare;
+use super::share::{Share, StoredShare};
 use super::stream::Stream;
 use super::table::Table;
 use crate::quota::{SteadyClock, Timestamp};
@@ -129,6 +128,14 @@ pub(crate) struct Replica {
     decisions: VecDeque<(Ticket, Result<(), Rejection>)>,
     /// The sum of the refunds without a permit that exceeded the usage.
     unplaced: u64,
+}
+
+/// The balances that this pod is fetching from one peer.
+#[derive(Clone, Debug)]
+struct Transfer {
+    pull: pull::Pull,
+    share: Option<Share>,
+    balances: BTreeMap<AccountKey, Balance>,
 }
 
 impl Replica {

@@ -60,7 +60,7 @@ fn fetched_keys_outlive_an_outage_and_a_reload() {
     let jwt = issuer.jwt(json!({}));
     pod.accepts(&jwt);
     issuer.state().is_down = true;
-    pod.responds(&Key(2).sign(&issuer.claims(json!({}))), 401, "no signing key");
+    pod.responds(&Key(2).sign(&issuer.claims(json!({}))), 503, "cannot get the signing keys");
     pod.until_failing(&issuer.url, "127.0.0.1");
     // The cached JWT is checked against the new file.
     pod.reload(&callers(&[issuer.entry(json!({"audiences": "other"}))]));

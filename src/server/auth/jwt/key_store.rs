@@ -1,7 +1,7 @@
 //! The latest signing keys of one issuer, and the background task that fetches them.
 //!
-//! Invariants: only that task fetches, so there is at most one fetch at a time. A request waits for at most two
-//! fetches, and only if its key is not known.
+//! Invariants: only that task fetches, so there is at most one fetch at a time. A request waits only if its key is
+//! not known, and only until a fetch that began after it has ended.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -25,7 +25,7 @@ const FIRST_RETRY: Duration = Duration::from_secs(1);
 const MAX_RETRY: Duration = Duration::from_secs(15);
 
 /// The minimum time between two fetches that requests cause.
-const REQUEST_INTERVAL: Duration = Duration::from_secs(30);
+const REQUEST_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long keys stay valid if they cannot be fetched again.
 const MAX_AGE: Duration = Duration::from_secs(24 * 3_600);
@@ -97,27 +97,31 @@ impl KeyStore {
     /// # Errors
     /// If the issuer may have such a key, but cannot be asked now.
     pub(super) async fn keys(&self, id: Option<&str>) -> Result<Arc<KeySet>, Rejection> {
-        // A fetch that was already running may predate the key.
-        let is_fresh = self.fetch(id).await || (!self.has_failed() && self.fetch(id).await);
-        let state = self.state.borrow();
-        let keys = state.valid_keys().ok_or(Rejection::IssuerUnavailable)?;
-        let is_known = keys.has(id) || id.is_none_or(|id| state.withdrawn.iter().any(|old| old == id));
-        if is_known || (is_fresh && !state.has_failed) {
-            return Ok(Arc::clone(keys));
+        let is_withdrawn = |state: &State| id.is_none_or(|id| state.withdrawn.iter().any(|old| old == id));
+        // A fetch that is already running may predate the key.
+        let stale = self.read(|state| state.fetches + u64::from(state.is_fetching));
+        loop {
+            self.fetch(id).await;
+            let (keys, has_failed) = self.read(|state| (state.valid_keys().cloned(), state.has_failed));
+            let keys = keys.ok_or(Rejection::IssuerUnavailable)?;
+            if keys.has(id) || self.read(|state| is_withdrawn(state) || (state.fetches > stale && !has_failed)) {
+                return Ok(keys);
+            } else if has_failed {
+                return Err(Rejection::IssuerUnavailable);
+            } else if let Some(requested) = self.read(|state| state.requested.filter(|_| !state.is_fetching)) {
+                tokio::time::sleep_until(requested + REQUEST_INTERVAL).await;
+            }
         }
-        let seconds = 1 + state.requested.map_or(0, |at| REQUEST_INTERVAL.saturating_sub(at.elapsed()).as_secs());
-        Err(if state.has_failed { Rejection::IssuerUnavailable } else { Rejection::KeyPending { seconds } })
     }
 
-    fn has_failed(&self) -> bool {
-        self.state.borrow().has_failed
+    fn read<T>(&self, read: impl FnOnce(&State) -> T) -> T {
+        read(&self.state.borrow())
     }
 
-    /// If no key has this id, waits for the running fetch, or for a new one if that is allowed. Returns whether it was
-    /// a new one.
-    async fn fetch(&self, id: Option<&str>) -> bool {
+    /// If no key has this id, waits for the running fetch, or for a new one if that is allowed.
+    async fn fetch(&self, id: Option<&str>) {
         let mut awaited = None;
-        let is_new = self.state.send_if_modified(|state| {
+        self.state.send_if_modified(|state| {
             if state.valid_keys().is_some_and(|keys| keys.has(id)) || self.task.is_none() {
                 return false;
             }
@@ -133,7 +137,6 @@ impl KeyStore {
             // This cannot fail, because `self` has a sender.
             let _ = self.state.subscribe().wait_for(|state| state.fetches > fetches).await;
         }
-        is_new
     }
 }
 

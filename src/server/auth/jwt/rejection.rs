@@ -48,8 +48,6 @@ pub(in crate::server) enum Rejection {
     Label { label: String, claim: String },
     #[error("the proxy cannot get the signing keys of its issuer. Try again later")]
     IssuerUnavailable,
-    #[error("the proxy does not know its signing key (`kid`) yet. Try again in {seconds} s")]
-    KeyPending { seconds: u64 },
 }
 
 impl Rejection {
@@ -59,7 +57,7 @@ impl Rejection {
             Self::Malformed | Self::TooLong | Self::Critical => "malformed",
             Self::Issuer | Self::IssuerSlash => "issuer",
             Self::Algorithm | Self::KeyType => "algorithm",
-            Self::UnknownKey | Self::KeyPending { .. } | Self::NoKeyId | Self::KeySize => "key",
+            Self::UnknownKey | Self::NoKeyId | Self::KeySize => "key",
             Self::Signature => "signature",
             Self::Audience => "audience",
             Self::NoExpiry | Self::Expired | Self::NotYetValid => "time",
@@ -72,11 +70,10 @@ impl Rejection {
 impl From<Rejection> for Refusal {
     fn from(rejection: Rejection) -> Self {
         match rejection {
-            Rejection::IssuerUnavailable | Rejection::KeyPending { .. } => {
-                let seconds = if let Rejection::KeyPending { seconds } = rejection { seconds } else { RETRY_AFTER };
+            Rejection::IssuerUnavailable => {
                 let message = format!("The JWT cannot be verified: {rejection}.");
                 let mut refusal = Self::upstream(StatusCode::SERVICE_UNAVAILABLE, &message, "issuer_unavailable");
-                refusal.headers.insert(header::RETRY_AFTER, seconds.into());
+                refusal.headers.insert(header::RETRY_AFTER, RETRY_AFTER.into());
                 refusal
             }
             Rejection::Required { .. } | Rejection::NoTeam { .. } | Rejection::Label { .. } => {

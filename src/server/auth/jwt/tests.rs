@@ -87,26 +87,18 @@ impl Setup {
 }
 
 #[tokio::test(start_paused = true)]
-async fn ten_thousand_requests_with_an_unknown_key_cause_one_fetch_and_evict_nothing() {
+async fn ten_thousand_requests_with_an_unknown_key_cause_two_fetches_and_evict_nothing() {
     let (setup, valid, unknown) = (Setup::new(), jwt(1, 3_600), jwt(2, 3_600));
     let cached = setup.entry(&valid).await.unwrap();
     assert_eq!(setup.fetches(), 1, "the request waited for the first fetch");
-    for round in 0..20 {
-        // Each JWT is different.
-        let jwts: Vec<_> = (0..500).map(|i| [&unknown[..], format!("{round}x{i}").as_bytes()].concat()).collect();
-        let results = join_all(jwts.iter().map(|jwt| setup.entry(jwt))).await;
-        let is_pending = |result: &&Result<_, _>| matches!(result, Err(Rejection::KeyPending { .. }));
-        let decided = Vec::from_iter(results.iter().filter(|result| !is_pending(result)));
-        assert_eq!(decided, vec![&Err(Rejection::UnknownKey); usize::from(round == 0)]);
-        sleep(SECOND).await;
-    }
-    assert_eq!(setup.fetches(), 2);
+    // Each JWT is different.
+    let jwts: Vec<_> = (0..10_000).map(|i| [&unknown[..], format!("x{i}").as_bytes()].concat()).collect();
+    let results = join_all(jwts.iter().map(|jwt| setup.entry(jwt))).await;
+    assert!(results.iter().all(|result| *result == Err(Rejection::UnknownKey)));
+    assert_eq!(setup.fetches(), 3);
     assert!(Arc::ptr_eq(&cached, &setup.entry(&valid).await.unwrap()));
     setup.publish(Some(2));
-    sleep(8 * SECOND).await;
-    assert_eq!(setup.entry(&unknown).await, Err(Rejection::KeyPending { seconds: 2 }));
-    sleep(SECOND).await;
-    assert!(setup.entry(&unknown).await.is_ok(), "30 s have passed");
+    assert!(setup.entry(&unknown).await.is_ok(), "it waits for the next fetch");
     assert_eq!(setup.entry(&valid).await, Err(Rejection::UnknownKey));
 }
 

@@ -81,13 +81,17 @@ impl Connector {
 
     /// Connects to the origin of `uri`, through a forward proxy if one applies. The host name is resolved again for
     /// every connection.
-    pub(super) async fn connect(&self, uri: &Uri) -> Result<Transport, BoxError> {
+    pub(super) async fn connect(&self, uri: &Uri, needs_http1: bool) -> Result<Transport, BoxError> {
         let proxy = match self.proxies.egress(uri) {
             Egress::Proxy(proxy) => proxy,
             Egress::Blocked(problem) => return Err(Explained(format!("forward proxy: {problem}")).into()),
             Egress::Direct(_) => {
                 let tcp = self.tcp.clone().oneshot(uri.clone()).await?.into_inner();
-                return if is_https(uri) { self.secure(uri, tcp).await } else { Ok(Transport::direct(tcp, false)) };
+                return if is_https(uri) {
+                    self.secure(uri, tcp, needs_http1).await
+                } else {
+                    Ok(Transport::direct(tcp, false))
+                };
             }
         };
         let open = async {
@@ -99,7 +103,7 @@ impl Connector {
         let opened = opened.unwrap_or_else(|_| Err(io::Error::from(io::ErrorKind::TimedOut).into()));
         let io = opened.map_err(|error| Explained(format!("forward proxy {proxy}: {}", error::of(&*error))))?;
         if is_https(uri) {
-            return self.secure(uri, io).await;
+            return self.secure(uri, io, needs_http1).await;
         }
         let if_unauthorized = format!("forward proxy {proxy}: {}", unauthorized(proxy));
         let forward_proxy = Some(ForwardProxy { authorization: proxy.authorization.clone(), if_unauthorized });
@@ -114,8 +118,9 @@ impl Connector {
         Ok(Box::new(self.proxy_tls.connect(proxy.uri.host().unwrap_or_default(), tcp, self.timeout).await?))
     }
 
-    async fn secure(&self, uri: &Uri, io: impl Io) -> Result<Transport, BoxError> {
-        let tls = self.upstream_tls.connect(uri.host().unwrap_or_default(), io, self.timeout).await?;
+    async fn secure(&self, uri: &Uri, io: impl Io, needs_http1: bool) -> Result<Transport, BoxError> {
+        let client = if needs_http1 { &self.upstream_tls.without_http2() } else { &self.upstream_tls };
+        let tls = client.connect(uri.host().unwrap_or_default(), io, self.timeout).await?;
         let is_http2 = tls.get_ref().1.alpn_protocol() == Some(b"h2");
         Ok(Transport::direct(tls, is_http2))
     }

@@ -6,6 +6,7 @@
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
@@ -25,16 +26,22 @@ use crate::server::upstream::error::{self, Failure};
 const MAX_STREAMS: u32 = 256;
 
 /// Flow-control window per stream. The connection window is [`MAX_STREAMS`] times as large, so callers that do not read
-/// cannot stall another caller's response.
-const STREAM_WINDOW: u32 = 128 << 10;
+/// cannot stall another caller's response. It is hyper's default, and the most that a stalled reader keeps in memory.
+const STREAM_WINDOW: u32 = 2 << 20;
+
+/// A connection takes no new streams after this many cancelled ones. Servers treat too many as an attack, and close it.
+const MAX_CANCELLED: u32 = 100;
+
+/// How long frames that were in transit for a cancelled stream are ignored.
+const CANCEL_MEMORY: Duration = Duration::from_secs(30);
 
 /// Maximum size of a response's headers.
 const MAX_HEADER_BYTES: u32 = 64 << 10;
 
-/// How often the server is pinged, and how long it may take to reply. Without pings, a connection that died silently
-/// would hold its requests until they time out.
-const PING_INTERVAL: Duration = Duration::from_secs(20);
-const PING_TIMEOUT: Duration = Duration::from_secs(20);
+/// The server is pinged after three such intervals without a response's frame, and has one more to reply. Otherwise a
+/// connection that died silently would hold its requests. Google closes connections that ping more often than every 30 s.
+const PING_TICK: Duration = Duration::from_secs(20);
+const QUIET_TICKS: u32 = 3;
 
 /// Headers that HTTP/2 forbids (RFC 9113, 8.2.2). A deployment's configured headers may include them.
 const CONNECTION_HEADERS: [&str; 5] = ["connection", "keep-alive", "proxy-connection", "te", "upgrade"];
@@ -43,22 +50,50 @@ const CONNECTION_HEADERS: [&str; 5] = ["connection", "keep-alive", "proxy-connec
 pub(super) struct Connection {
     /// Every slot holds a reference, so the reference count gives the number of streams.
     sender: Arc<SendRequest<Bytes>>,
+    activity: Arc<Activity>,
     /// When it reaches its maximum age.
     retires_at: Instant,
 }
 
+/// What the streams of a connection have seen.
+#[derive(Default)]
+struct Activity {
+    quiet_ticks: AtomicU32,
+    cancelled: AtomicU32,
+    /// Set once the server has demanded HTTP/1.1. All connections of a pool share it.
+    needs_http1: Arc<AtomicBool>,
+}
+
+impl Activity {
+    /// Records whether an error demands HTTP/1.1, and returns it.
+    fn note(&self, error: h2::Error) -> h2::Error {
+        self.needs_http1.fetch_or(error.reason() == Some(h2::Reason::HTTP_1_1_REQUIRED), Ordering::Relaxed);
+        error
+    }
+}
+
 impl Connection {
     /// Does the handshake and waits for the server's settings.
-    pub(super) async fn open(io: Box<dyn Io>, retires_at: Instant) -> Result<Self, BoxError> {
+    pub(super) async fn open(
+        io: Box<dyn Io>,
+        retires_at: Instant,
+        needs_http1: Arc<AtomicBool>,
+    ) -> Result<Self, BoxError> {
+        let activity = Arc::new(Activity { needs_http1, ..Activity::default() });
         let handshake = Builder::new()
             .initial_max_send_streams(0)
             .initial_window_size(STREAM_WINDOW)
             .initial_connection_window_size(STREAM_WINDOW * MAX_STREAMS)
             .max_header_list_size(MAX_HEADER_BYTES)
+            .max_concurrent_reset_streams((MAX_STREAMS + MAX_CANCELLED) as usize)
+            .reset_stream_duration(CANCEL_MEMORY)
+            // h2 closes the connection at these two limits, which a caller reaches by cancelling or by not reading.
+            .max_local_error_reset_streams(None)
+            .data_frame_budget(usize::MAX / 2)
             .enable_push(false)
             .handshake(io);
         let (sender, mut connection) = handshake.await.map_err(cause)?;
-        poll_fn(|cx| match Pin::new(&mut connection).poll(cx) {
+        poll_fn(|cx| match Pin::new(&mut connection).poll(cx).map_err(|error| activity.note(error)) {
             Poll::Ready(ended) => Poll::Ready(Err(ended.map_or_else(cause, |()| "the connection was closed".into()))),
             Poll::Pending if sender.current_max_send_streams() > 0 => Poll::Ready(Ok(())),
             Poll::Pending => Poll::Pending,
@@ -66,14 +101,15 @@ impl Connection {
         .await?;
         let pings = connection.ping_pong().ok_or("HTTP/2 pings are unavailable")?;
         // Streams report the connection's error themselves.
-        tokio::spawn(async {
+        let watched = Arc::clone(&activity);
+        tokio::spawn(async move {
             tokio::select! {
                 biased;
                 _ = connection => {}
-                () = ping_until_silent(pings) => {}
+                () = ping_until_silent(pings, &watched) => {}
             }
         });
-        Ok(Self { sender: Arc::new(sender), retires_at })
+        Ok(Self { sender: Arc::new(sender), activity, retires_at })
     }
 
     /// Returns how many streams it may carry now. The server can change that at any time.
@@ -84,7 +120,10 @@ impl Connection {
     /// Returns whether the connection accepts new streams: it is not too old, closed or going away.
     pub(super) fn is_usable(&self, now: Instant) -> bool {
         let mut cx = Context::from_waker(Waker::noop());
-        now < self.retires_at && matches!(SendRequest::clone(&self.sender).poll_ready(&mut cx), Poll::Ready(Ok(())))
+        now < self.retires_at
+            && self.activity.cancelled.load(Ordering::Relaxed) < MAX_CANCELLED
+            && !self.activity.needs_http1.load(Ordering::Relaxed)
+            && matches!(SendRequest::clone(&self.sender).poll_ready(&mut cx), Poll::Ready(Ok(())))
     }
 
     /// Returns a slot if the connection is usable and below its stream limit.
@@ -95,44 +134,61 @@ impl Connection {
 
     /// Returns a slot without checking the stream limit.
     pub(super) fn slot_unchecked(&self) -> Slot {
-        Slot(Arc::clone(&self.sender))
+        Slot { sender: Arc::clone(&self.sender), activity: Arc::clone(&self.activity), is_open: false }
     }
 }
 
 /// Resolves when a ping gets no reply in time.
-async fn ping_until_silent(mut pings: PingPong) {
+async fn ping_until_silent(mut pings: PingPong, activity: &Activity) {
     loop {
-        tokio::time::sleep(PING_INTERVAL).await;
-        if !matches!(tokio::time::timeout(PING_TIMEOUT, pings.ping(Ping::opaque())).await, Ok(Ok(_))) {
+        tokio::time::sleep(PING_TICK).await;
+        let quiet = activity.quiet_ticks.fetch_add(1, Ordering::Relaxed);
+        if quiet > 0
+            && quiet.is_multiple_of(QUIET_TICKS)
+            && !matches!(tokio::time::timeout(PING_TICK, pings.ping(Ping::opaque())).await, Ok(Ok(_)))
+        {
             return;
         }
     }
 }
 
 /// A reservation for one stream on a connection.
-pub(in crate::server) struct Slot(Arc<SendRequest<Bytes>>);
+pub(in crate::server) struct Slot {
+    sender: Arc<SendRequest<Bytes>>,
+    activity: Arc<Activity>,
+    /// Whether dropping it cancels a stream.
+    is_open: bool,
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        self.activity.cancelled.fetch_add(self.is_open.into(), Ordering::Relaxed);
+    }
+}
 
 impl Slot {
-    pub(super) async fn send(self, request: Request<Payload>) -> Result<Response<ResponseBody>, Failure> {
+    pub(super) async fn send(mut self, request: Request<Payload>) -> Result<Response<ResponseBody>, Failure> {
         let (mut head, mut body) = request.into_parts();
         head.version = Version::HTTP_2;
         for name in CONNECTION_HEADERS {
             head.headers.remove(name);
         }
-        let opened = SendRequest::clone(&self.0).send_request(Request::from_parts(head, ()), body.remaining == 0);
+        let opened = SendRequest::clone(&self.sender).send_request(Request::from_parts(head, ()), body.remaining == 0);
         // Nothing was written: the connection has closed since the slot was taken.
-        let (response, mut upload) = opened.map_err(|_| Failure::Unprocessed)?;
+        let (response, mut upload) = opened.map_err(|error| self.activity.note(error)).or(Err(Failure::Unprocessed))?;
+        self.is_open = true;
         while let Some(chunk) = body.next() {
             // h2 keeps the bytes without a copy, and writes them as flow control allows. The response reports errors.
             let _ = upload.send_data(chunk, body.remaining == 0);
         }
-        let response = response.await.map_err(|error| match error::is_unprocessed(&error) {
+        let response = response.await.map_err(|error| self.activity.note(error));
+        let response = response.map_err(|error| match error::is_unprocessed(&error) {
             true => Failure::Unprocessed,
             false => Failure::Broken(error::of(&*cause(error))),
         })?;
         let length = response.headers().get(header::CONTENT_LENGTH);
         let remaining = length.and_then(|length| length.to_str().ok()?.parse().ok());
-        Ok(response.map(|stream| ResponseBody { stream, remaining, _slot: self }))
+        Ok(response.map(|stream| ResponseBody { stream, remaining, slot: self }))
     }
 }
 
@@ -149,7 +205,13 @@ pub(crate) struct ResponseBody {
     stream: RecvStream,
     /// How many bytes are still to come, if the response has a length. h2 enforces it.
     remaining: Option<u64>,
-    _slot: Slot,
+    slot: Slot,
+}
+
+impl Drop for ResponseBody {
+    fn drop(&mut self) {
+        self.slot.is_open = !self.stream.is_end_stream();
+    }
 }
 
 impl Body for ResponseBody {
@@ -158,6 +220,7 @@ impl Body for ResponseBody {
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let Some(chunk) = ready!(self.stream.poll_data(cx)) else { return Poll::Ready(None) };
+        self.slot.activity.quiet_ticks.store(0, Ordering::Relaxed);
         let chunk = chunk.map_err(cause)?;
         // This fails only if the stream is gone, and the next poll reports that.
         let _ = self.stream.flow_control().release_capacity(chunk.len());

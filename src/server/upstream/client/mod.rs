@@ -34,7 +34,7 @@ pub(in crate::server) use self::slot::{ResponseBody, Slot};
 
 use self::connector::Transport;
 use self::pool::{Dial, Pool};
-use super::error::Failure;
+use super::error::{Failure, MAX_RESENDS};
 use crate::config::Timeouts;
 
 /// An HTTP client. Cheap to clone.
@@ -61,9 +61,9 @@ impl Client {
     /// Returns a client for real networks.
     pub(in crate::server) fn new(connector: Connector, timeouts: Timeouts) -> Self {
         let connector = Arc::new(connector);
-        Self::with_dial(timeouts, move |origin| {
+        Self::with_dial(timeouts, move |origin, needs_http1| {
             let connector = Arc::clone(&connector);
-            async move { connector.connect(&origin).await }
+            async move { connector.connect(&origin, needs_http1).await }
         })
     }
 
@@ -73,17 +73,17 @@ impl Client {
         C: Service<Uri, Future: Send, Error: Into<BoxError>> + Clone + Send + Sync + 'static,
         C::Response: Read + Write + Unpin + Send,
     {
-        Self::with_dial(Timeouts::default(), move |origin| {
+        Self::with_dial(Timeouts::default(), move |origin, _| {
             let connecting = connector.clone().oneshot(origin);
             async { Ok(Transport::direct(TokioIo::new(connecting.await.map_err(Into::into)?), false)) }
         })
     }
 
-    fn with_dial<F>(timeouts: Timeouts, dial: impl Fn(Uri) -> F + Send + Sync + 'static) -> Self
+    fn with_dial<F>(timeouts: Timeouts, dial: impl Fn(Uri, bool) -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Result<Transport, BoxError>> + Send + 'static,
     {
-        let dial: Dial = Arc::new(move |origin| Box::pin(dial(origin)));
+        let dial: Dial = Arc::new(move |origin, needs_http1| Box::pin(dial(origin, needs_http1)));
         Self(Arc::new(Inner { dial, timeouts, pools: ThreadLocal::new() }))
     }
 
@@ -102,8 +102,22 @@ impl Client {
     /// Connects and sends a request that is not charged to any limit.
     pub(in crate::server) async fn send(&self, request: Request<Bytes>) -> Result<Response<ResponseBody>, Failure> {
         let request = request.map(|body| Payload::from(vec![body]));
-        self.connect(request.uri()).await?.send(request, &AtomicBool::default()).await
+        resending(|| async { self.connect(request.uri()).await?.send(request.clone(), &AtomicBool::default()).await })
+            .await
     }
+}
+
+/// Sends a request that no limit counts until the server processes it.
+pub(in crate::server) async fn resending<T, F: Future<Output = Result<T, Failure>>>(
+    send: impl Fn() -> F,
+) -> Result<T, Failure> {
+    for _ in 0..MAX_RESENDS {
+        match send().await {
+            Err(Failure::Unprocessed) => {}
+            sent => return sent,
+        }
+    }
+    send().await
 }
 
 #[cfg(test)]
@@ -113,7 +127,7 @@ impl Client {
     where
         F: Future<Output = tokio::io::DuplexStream> + Send + 'static,
     {
-        Self::with_dial(Timeouts::default(), move |_| {
+        Self::with_dial(Timeouts::default(), move |_, _| {
             let connecting = connect();
             async { Ok(Transport::direct(connecting.await, true)) }
         })

@@ -5,6 +5,7 @@
 
 use std::io;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
@@ -29,9 +30,9 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// The stream limit assumed for an `https` origin before its first connection: RFC 9113's recommended minimum.
 const ASSUMED_STREAMS: usize = 100;
 
-/// A function that opens a transport to an origin.
+/// A function that opens a transport to an origin. The flag restricts it to HTTP/1.1.
 pub(super) type Dial =
-    Arc<dyn Fn(Uri) -> Pin<Box<dyn Future<Output = Result<Transport, BoxError>> + Send>> + Send + Sync>;
+    Arc<dyn Fn(Uri, bool) -> Pin<Box<dyn Future<Output = Result<Transport, BoxError>> + Send>> + Send + Sync>;
 
 /// A request that waits for a new connection. The sender is dropped if the connection has no slot left for it.
 type Waiter = oneshot::Sender<Result<Slot, Failure>>;
@@ -40,6 +41,7 @@ pub(super) struct Pool {
     origin: Uri,
     dial: Dial,
     timeouts: Timeouts,
+    needs_http1: Arc<AtomicBool>,
     state: Mutex<State>,
 }
 
@@ -61,7 +63,7 @@ impl Pool {
         let expected_slots = if origin.scheme() == Some(&Scheme::HTTPS) { ASSUMED_STREAMS } else { 1 };
         let state =
             State { idle: Vec::new(), multiplexed: Vec::new(), opening: None, expected_slots, has_sweeper: false };
-        Arc::new(Self { origin, dial, timeouts, state: Mutex::new(state) })
+        Arc::new(Self { origin, dial, timeouts, needs_http1: Arc::default(), state: Mutex::new(state) })
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -122,16 +124,21 @@ impl Pool {
         }
     }
 
-    /// Opens a connection and returns at least one slot on it, and at most one for each waiter.
+    /// Opens a connection and returns at most one slot for each waiter, and none only to change to HTTP/1.1.
     async fn open(self: &Arc<Self>, waiters: &mpsc::Receiver<Waiter>) -> Result<Vec<Slot>, BoxError> {
-        let transport = (self.dial)(self.origin.clone()).await?;
+        let was_http1 = self.needs_http1.load(Ordering::Relaxed);
+        let transport = (self.dial)(self.origin.clone(), was_http1).await?;
         let retires_at = Instant::now() + MAX_AGE;
         if !transport.is_http2 {
             let connection = http1::Connection::open(transport, &self.origin, retires_at).await?;
             self.state().expected_slots = 1;
             return Ok(vec![Slot::Http1(http1::Slot::new(connection, self.clone()))]);
         }
-        let connection = http2::Connection::open(transport.io, retires_at).await?;
+        let connection = match http2::Connection::open(transport.io, retires_at, Arc::clone(&self.needs_http1)).await {
+            // The waiters try again.
+            Err(_) if !was_http1 && self.needs_http1.load(Ordering::Relaxed) => return Ok(Vec::new()),
+            opened => opened?,
+        };
         let capacity = connection.capacity().max(1);
         let slots = (0..waiters.len().min(capacity)).map(|_| Slot::Http2(connection.slot_unchecked())).collect();
         self.add(|state| {

@@ -37,27 +37,25 @@ pub(super) async fn fetch(credentials: Option<&str>, client: &Client) -> Result<
     }
 }
 
-/// Tries the login of `gcloud auth application-default`, then the metadata server, then `gcloud` itself.
+/// Uses the login of `gcloud auth application-default` if there is one, or else the metadata server or `gcloud` itself.
 async fn default_credentials(client: &Client) -> Result<Fetched, String> {
-    let mut errors = Vec::new();
     let folder = environment("CLOUDSDK_CONFIG").map(PathBuf::from);
     if let Some(folder) = folder.or_else(|| Some(std::env::home_dir()?.join(".config/gcloud")))
-        && let Ok(json) = tokio::fs::read(folder.join("application_default_credentials.json")).await
+        && let Some(path) = Some(folder.join("application_default_credentials.json")).filter(|path| path.exists())
     {
-        match exchange(&json, client).await {
-            Err(why) => errors.push(why),
-            token => return token,
-        }
+        // The other sources may be another identity.
+        let json =
+            tokio::fs::read(path).await.map_err(|error| format!("the credentials file cannot be read: {error}"))?;
+        return exchange(&json, client).await;
     }
-    match metadata(client).await {
-        Err(why) => errors.push(why),
+    let of_metadata = match metadata(client).await {
+        Err(why) => why,
         token => return token,
-    }
+    };
     bearer::from_command(&["gcloud", "auth", "print-access-token", "--quiet"]).await.map_err(|why| {
         format!(
-            "no credentials were found ({}; {why}). Set GOOGLE_APPLICATION_CREDENTIALS, or give the pod a service \
-             account",
-            errors.join("; ")
+            "no credentials were found ({of_metadata}; {why}). Set GOOGLE_APPLICATION_CREDENTIALS, or give the pod a \
+             service account"
         )
     })
 }

@@ -1,0 +1,65 @@
+//! Failures that only a response's body shows: early error events, accounts without credit, and retry delays.
+
+use axum::routing::post;
+
+use super::*;
+
+/// Serves `m` from an upstream with this response, and then from the stub.
+async fn failing(status: u16, body: String, fields: &str) -> Bench {
+    let content_type = if status == 200 { "text/event-stream" } else { "application/json" };
+    let reply = move || async move { (StatusCode::from_u16(status).unwrap(), [("content-type", content_type)], body) };
+    let base = upstream(Router::new().route("/v1/chat/completions", post(reply))).await;
+    Bench::of(&format!(
+        "deployments:\n- {{ id: a, model: m, upstream: '{base}/v1', unlimited: true, order: 1, {fields} }}\n\
+         - {{ id: b, model: m, upstream: 'STUB/v1', unlimited: true, order: 2 }}"
+    ))
+    .await
+}
+
+#[tokio::test]
+async fn an_error_event_before_any_output_counts_as_its_status() {
+    let (role, text) = (json!({"role": "assistant"}), json!({"content": "a"}));
+    for (first, error, fields, expected) in [
+        (&role, json!({"code": "rate_limit_exceeded"}), "", (200, "b")),
+        (&role, json!({"type": "insufficient_quota"}), "", (200, "b")),
+        (&role, json!({"type": "overloaded_error"}), "", (529, "a")),
+        (&role, json!({"code": 502}), "retries: 1", (200, "b")),
+        (&role, json!({"type": "invalid_request_error", "message": "overloaded"}), "retries: 1", (200, "a")),
+        (&text, json!({"type": "overloaded_error"}), "retries: 1", (200, "a")),
+    ] {
+        let events =
+            format!("data: {}\n\ndata: {}\n\n", json!({"choices": [{"delta": first}]}), json!({"error": error}));
+        let response = failing(200, events.clone(), fields).await.chat(streaming(), &[]).await;
+        assert_eq!((response.status.as_u16(), response.header("x-quotum-deployment").unwrap()), expected, "{error}");
+        assert_eq!(response.text == events, expected == (200, "a"));
+    }
+}
+
+#[tokio::test]
+async fn an_account_without_credit_fails_over_but_a_quoted_prompt_does_not() {
+    for (prefix, status) in [("", 200), ("Unexpected value: ", 400)] {
+        let error = json!({"error": {"message": format!("{prefix}Your credit balance is too low to access the API.")}});
+        assert_eq!(failing(400, error.to_string(), "").await.chat(hello(), &[]).await.status, status);
+    }
+}
+
+#[tokio::test]
+async fn a_delay_in_the_body_pauses_the_deployment() {
+    for error in [
+        json!([{"error": {"details": [{}, {"retryDelay": "34s"}]}}]),
+        json!({"error": {"message": "Rate limit reached. Please try again in 34s."}}),
+        json!({"error": {"message": "Please retry after 34 seconds."}}),
+    ] {
+        let bench = failing(429, error.to_string(), "").await;
+        assert_eq!(bench.chat(hello(), &[]).await.status, 200);
+        let handle = bench.limiter.handle("a").unwrap();
+        assert_eq!(handle.paused_until().map(|until| until.since(handle.now()).as_secs()), Some(34), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn a_deployments_headers_replace_the_callers() {
+    let bench =
+        Bench::of("deployments: [{ model: m, upstream: 'STUB/v1', unlimited: true, headers: { X-Stub-Fault: 400 } }]");
+    assert_eq!(bench.await.chat(hello(), &[("x-stub-fault", "500")]).await.status, 400);
+}
