@@ -66,6 +66,8 @@ pub(crate) fn error_codes() -> Names {
     for path in [
         "layer/refusal.rs",
         "layer/price/blocked.rs",
+        "server/auth/callers.rs",
+        "server/auth/callers/access.rs",
         "server/auth/credentials.rs",
         "server/auth/jwt/rejection.rs",
         "server/auth/model_access.rs",

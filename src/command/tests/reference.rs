@@ -297,6 +297,7 @@ fn example_config_is_valid_and_has_every_field() {
                 if [
                     "rls.domains",
                     "deployments[].classes",
+                    "deployments[].headers",
                     "deployments[].retries_by_status",
                     "deployments[].price",
                 ]
