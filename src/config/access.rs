@@ -71,6 +71,8 @@ pub struct Access {
     /// Whether the API key is a bearer token. It is then sent in `authorization`, even if the API has its own key
     /// header.
     pub is_token: bool,
+    /// Whether each request brings the provider's credential.
+    pub is_passthrough: bool,
     /// Headers for every request. They replace those of the caller.
     pub headers: Vec<(HeaderName, HeaderValue)>,
     /// The base URL for `/responses`, if it differs from the deployment's.
@@ -96,6 +98,12 @@ pub struct Access {
     pub served_by: Option<String>,
     /// The model that this deployment's name is an alias of.
     pub alias_of: Option<String>,
+}
+
+/// Returns a URL's scheme, host and port.
+pub(crate) fn origin(url: &Uri) -> (Option<&str>, Option<String>, u16) {
+    let default_port = if url.scheme_str() == Some("https") { 443 } else { 80 };
+    (url.scheme_str(), url.host().map(str::to_ascii_lowercase), url.port_u16().unwrap_or(default_port))
 }
 
 /// The first Azure API version that serves `/responses` directly under `/openai`.
@@ -140,7 +148,7 @@ impl Access {
     pub(crate) fn has_same_identity(&self, other: &Self) -> bool {
         match (&self.token, &other.token) {
             (Some(TokenSource::Aws(own)), Some(TokenSource::Aws(others))) => own.is_same_principal(others),
-            (own, others) => own == others && self.aws == other.aws,
+            (own, others) => own == others && (&self.aws, self.is_passthrough) == (&other.aws, other.is_passthrough),
         }
     }
 

@@ -83,6 +83,7 @@ pub(super) fn check(
     slots::share(&mut check, &mut deployments);
     deployment::fill_weights(&mut deployments, &weights);
     names.apply(&mut check, &mut deployments, knows_all_models);
+    auth::check_passthrough(&mut check, &deployments);
     deployment::share_paired_buckets(&mut deployments);
     let mut rls = check.envoy(file.rls, flags.is_ratelimit);
     let embedded_stub = deployments.is_empty() && rls.is_none() && !litellm.has_paused;

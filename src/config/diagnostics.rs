@@ -199,6 +199,7 @@ pub(super) fn describe_deployment(deployment: &Deployment) -> String {
         (Some(source), ..) => format!(", {source}"),
         (None, Some(_), _) => ", AWS access keys".to_owned(),
         (None, None, Some(_)) => String::new(),
+        _ if access.is_passthrough => ", the caller's credential".to_owned(),
         (None, None, None) => ", no API key".to_owned(),
     };
     let output = deployment.counting.output;
@@ -220,11 +221,13 @@ pub(super) fn describe_slots(limit: u32) -> String {
 }
 
 /// Returns the retry, cooldown and fallback settings that are not the default.
-fn failover(FailoverSettings { retries, retries_after, allowed, cooldown, fallbacks }: &FailoverSettings) -> String {
+fn failover(settings: &FailoverSettings) -> String {
+    let FailoverSettings { retries, retries_after, allowed, cooldown, fallbacks, session_affinity } = settings;
     let mut parts = Vec::from_iter((*retries > 0).then(|| format!(", retries {retries}")));
     parts.extend(retries_after.iter().map(|(status, retries)| format!(", retries after {status}: {retries}")));
     parts.extend(allowed.map(|allowed| format!(", allowed failures {allowed}")));
     parts.extend(cooldown.map(|cooldown| format!(", cooldown {cooldown:?}")));
     parts.extend((!fallbacks.is_empty()).then(|| format!(", falls back to {}", fallbacks.join(" then "))));
+    parts.extend(session_affinity.then(|| ", session affinity".to_owned()));
     parts.concat()
 }

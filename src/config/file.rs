@@ -186,6 +186,8 @@ pub(super) struct Deployment {
     pub(super) retries_by_status: Option<BTreeMap<String, Spanned<i64>>>,
     pub(super) allowed_failures: Option<Spanned<i64>>,
     pub(super) cooldown: Text,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) session_affinity: bool,
 }
 
 #[derive(Debug, Default, Deserialize)]

@@ -57,6 +57,7 @@ use rustls::sign::CertifiedKey;
 pub(crate) use self::secret_files::stamp_of;
 pub use crate::pod::kubernetes::Pods;
 pub use crate::pod::{Environment, environment};
+pub(crate) use access::origin;
 pub use access::{Access, CLAUDE_ON_VERTEX, TokenSource};
 pub use fallbacks::Fallbacks;
 pub use identity::AwsKeys;
@@ -337,6 +338,8 @@ pub struct FailoverSettings {
     pub cooldown: Option<Duration>,
     /// The models to try, in order, if this one fails.
     pub fallbacks: Vec<String>,
+    /// Whether the requests of one session prefer the same deployment of the model.
+    pub session_affinity: bool,
 }
 
 /// How long each phase of an upstream request may take.

@@ -66,6 +66,9 @@ pub(super) fn has_credential(path: &Path, headers: &HeaderMap) -> bool {
         .any(|hash| credentials(path).unwrap_or_default().iter().any(|listed| blake3::hash(listed.as_bytes()) == hash))
 }
 
+/// The header for a quotum key in a request whose other credentials are a provider's.
+pub(crate) const KEY_HEADER: &str = "x-quotum-key";
+
 /// Returns the API keys in a request's headers.
 pub(crate) fn presented(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
     let bearer = headers.get(header::AUTHORIZATION).and_then(|value| {
@@ -74,5 +77,6 @@ pub(crate) fn presented(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
     });
     let names = ["x-api-key", "api-key", "x-goog-api-key"];
     let keys = names.into_iter().filter_map(|name| headers.get(name).map(|value| value.as_bytes()));
-    bearer.into_iter().chain(keys)
+    let own = headers.get(KEY_HEADER).map(|value| value.as_bytes());
+    own.into_iter().chain(bearer.into_iter().chain(keys).filter(move |_| own.is_none()))
 }

@@ -92,10 +92,10 @@ fn unsupported_requests_get_their_own_reason() {
         let folder = Folder::new();
         let pod = start(&folder, uncharged);
         for (request, headers, status, reason) in [
-            ("GET /v1/realtime?model=gpt", websocket, 404, "WebSocket is not supported"),
+            ("GET /v1/realtime?model=gpt", websocket, 426, "WebSocket is not supported"),
             // A load balancer may remove the header.
-            ("GET /openai/realtime", KEY, 404, "WebSocket is not supported"),
-            ("GET /v1/responses", websocket, 405, "WebSocket is not supported"),
+            ("GET /openai/realtime", KEY, 426, "WebSocket is not supported"),
+            ("GET /v1/responses", websocket, 426, "WebSocket is not supported"),
             ("GET /v1/files?purpose=batch", KEY, 404, "Listing files is disabled"),
             ("GET /v1/vector_stores/", KEY, 404, "Listing vector stores is disabled"),
             ("GET /v1/messages/batches", KEY, 404, "Listing batches is disabled"),

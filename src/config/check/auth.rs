@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::http::{HeaderName, HeaderValue, Uri};
-use serde_saphyr::Spanned;
+use serde_saphyr::{Location, Spanned};
 
 use crate::config::identity::input::variable;
 use crate::config::identity::{AzureProof, aws, azure};
 use crate::config::scalar::placeholder;
 use crate::config::setting::Check;
 use crate::config::tree::Tree;
-use crate::config::{Access, Environment, Secret, TokenSource};
+use crate::config::{Access, Deployment, Environment, Secret, TokenSource, origin};
 
 const AWS: [&str; 8] = [
     "region",
@@ -54,6 +54,23 @@ pub(super) fn access(
         Ok(()) => {}
     }
     Arc::new(access)
+}
+
+/// Reports the deployments with `auth: passthrough` that a request could reach with a credential for another origin.
+pub(super) fn check_passthrough(check: &mut Check<'_>, all: &[Deployment]) {
+    let passing: Vec<&Deployment> = all.iter().filter(|it| it.access.is_passthrough).collect();
+    for to in passing.iter() {
+        let origin_of = |model: &str| passing.iter().find(|it| it.model == model).map(|it| origin(&it.upstream));
+        let mut sources = all.iter().filter(|it| it.model == to.model || it.failing.fallbacks.contains(&to.model));
+        if let Some(from) = sources.find(|from| origin_of(&from.model) != Some(origin(&to.upstream))) {
+            let message = format!(
+                "`{}` has auth: passthrough, but requests for `{}` bring a credential for another origin. Give it a \
+                 key of its own",
+                to.id, from.model
+            );
+            check.problem(Location::UNKNOWN, "deployments", message);
+        }
+    }
 }
 
 /// Returns the value of a header, with `os.environ/NAME` looked up.
@@ -127,10 +144,14 @@ fn apply(
             access.token = Some(TokenSource::command(value).ok_or(problem)?);
             return Ok(());
         }
+        ("passthrough", Tree::Nothing) => {
+            access.is_passthrough = true;
+            return Ok(());
+        }
         ("api_key", _) => {
             return Err("api_key takes no settings here. Set the deployment's own api_key field instead".into());
         }
-        _ => return Err("is not one of: api_key, aws, azure, google, token_file, token_command".into()),
+        _ => return Err("is not one of: api_key, aws, azure, google, token_file, token_command, passthrough".into()),
     };
     let mut settings = settings(check, method, value, known)?;
     let Some(env) = check.env else {

@@ -36,6 +36,7 @@ pub(super) fn failover_settings(
         allowed: count(check, written.allowed_failures.as_ref(), &format!("{field}.allowed_failures")),
         cooldown: check.within(cooldown, (Duration::ZERO, Duration::from_secs(86_400))),
         fallbacks: Vec::new(),
+        session_affinity: written.session_affinity,
     }
 }
 

@@ -68,6 +68,8 @@ impl<'a> Reader<'a> {
                     "retry_policy",
                     "model_group_retry_policy",
                     "provider_budget_config",
+                    "optional_pre_call_checks",
+                    "model_group_affinity_config",
                     parallel::ROUTER_FIELD,
                 ],
             ),

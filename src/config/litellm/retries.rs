@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::section::{Map, json_of};
+use super::section::{Map, json_of, text_of};
 use super::{Entry, Reader};
 use crate::config::tree::Tree;
 use crate::config::{FailoverSettings, Fallbacks, Timeouts};
@@ -83,7 +83,25 @@ impl<'a> Reader<'a> {
             cooldown: cooldown.map(Duration::from_secs_f64),
             // A wildcard's fallbacks depend on the requested name. This chain is for names without a rule.
             fallbacks: self.fallbacks.chain(if model.contains('*') { "*" } else { model }),
+            session_affinity: self.session_affinity(model),
         }
+    }
+
+    /// Returns whether the router's checks for a model include session affinity, and reports the other checks.
+    fn session_affinity(&mut self, model: &str) -> bool {
+        let router = self.file.map("router_settings");
+        let own = router.map("model_group_affinity_config");
+        let lists = [
+            ("optional_pre_call_checks", router.list("optional_pre_call_checks")),
+            ("model_group_affinity_config", own.list(model)),
+        ];
+        let [for_all, for_model] = lists.map(|(field, checks)| {
+            let names = checks.iter().filter_map(|check| text_of(&check.value));
+            let (known, others): (Vec<_>, Vec<_>) = names.partition(|name| name == "session_affinity");
+            self.ignored.extend(others.iter().map(|name| format!("router_settings.{field} ({name})")));
+            !known.is_empty()
+        });
+        if own.get(model).is_some() { for_model } else { for_all }
     }
 }
 

@@ -3,17 +3,20 @@
 use std::net::IpAddr;
 
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::{HeaderMap, StatusCode, Uri};
 
 use super::{Head, Proxy};
 use crate::config::Bounds;
 use crate::layer::parts::refusal::Refusal;
+use crate::pod::operator::KEY_HEADER;
 use crate::server::auth::callers::Authenticated;
 use crate::server::auth::credentials::invalid_key;
 use crate::server::auth::model_access::ModelAccess;
 use crate::server::auth::sender::Sender;
 use crate::server::downstream::budget::Tenant;
 use crate::server::records::trace::Trace;
+use crate::server::routing::backend::Backend;
+use crate::server::upstream::passthrough;
 
 impl Proxy {
     /// Sets a request's caller and tenant, or rejects it if it has too many headers or no accepted credential.
@@ -41,6 +44,21 @@ impl Proxy {
         ModelAccess::new(&self.models(), caller.as_ref().map(|caller| &caller.identity)).check(model)
     }
 
+    /// Returns the upstream of `backends` to which the request's provider credential is passed, if any.
+    pub(super) fn credential_recipient<'a>(
+        &self,
+        headers: &HeaderMap,
+        backends: impl Iterator<Item = &'a Backend>,
+    ) -> Result<Option<&'a Uri>, Refusal> {
+        match passthrough::recipient(backends.map(|backend| &*backend.configured)) {
+            Some(_) if self.requires_key && !headers.contains_key(KEY_HEADER) => Err(invalid_key(
+                "This model has `auth: passthrough`. Send the provider's key as usual, and your quotum API key in \
+                 `x-quotum-key`.",
+            )),
+            recipient => Ok(recipient),
+        }
+    }
+
     fn is_current(&self, head: &Head) -> bool {
         head.caller
             .as_ref()
@@ -53,8 +71,8 @@ impl Proxy {
 
     async fn identify(&self, request: &Parts) -> Result<Option<Authenticated>, Refusal> {
         let headers = &request.headers;
-        let unknown =
-            "Incorrect API key provided. Send your quotum API key as `Authorization: Bearer KEY` or in `x-api-key`.";
+        let unknown = "Incorrect API key provided. Send your quotum API key as `Authorization: Bearer KEY` or in `x-api-key`. If \
+             those have a provider's key or an AWS signature, use `x-quotum-key`.";
         let caller = match self.callers.by_key(headers) {
             Some(caller) => caller,
             None if self.accepts_unlisted(headers) => return Ok(None),

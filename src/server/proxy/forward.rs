@@ -99,7 +99,8 @@ impl Proxy {
         let caller = Some(identity.map_or(&[][..], |identity| identity.id(headers)));
         let request = Request { call, prompts, class, caller, sender: sender.id, gateway_headers };
         let bill = Bill { payers: &payers.budgets, model: &call.model, path: to.path, bulk: to.bulk };
-        let mut failover = Failover::new(models, routes, &overrides.fallbacks, (request, bill), &self.telemetry);
+        let mut failover =
+            Failover::new(models, routes, (&overrides.fallbacks, overrides.session), (request, bill), &self.telemetry);
         let mut granted = failover.begin().await;
         // The deployment that just rejected `stream_options`, if any.
         let mut strict_route: Option<&Route<Backend>> = None;

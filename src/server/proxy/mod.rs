@@ -45,6 +45,7 @@ use super::downstream::budget::Tenant;
 use super::downstream::request_body::{BodyReader, Ticket};
 use super::records::layer::traced;
 use super::records::trace::{Recorder, Trace};
+use super::routing::affinity::Session;
 use super::routing::backend::Backend;
 use super::routing::budgets;
 use super::routing::models::Models;
@@ -315,8 +316,11 @@ impl Proxy {
         let first = routes.all().min_by_key(|backend| backend.configured.access.litellm.is_none());
         let first = first.ok_or_else(|| unknown_model(&call.model))?;
         let limits_models = || self.callers.limits_models();
+        let has_affinity = routes.all().any(|backend| backend.configured.failing.session_affinity);
+        let session = has_affinity.then(|| Session::of(&head.headers, &call.body)).flatten();
         let mut overrides =
             Overrides::take(&first.configured, (call, &prompt), dialect.path(), limits_models).map_err(bad_request)?;
+        overrides.session = session;
         access.restrict(&mut overrides.fallbacks);
         access.check_fields(call, &parsed.bulk)?;
         let family = dialect.family();
@@ -328,6 +332,7 @@ impl Proxy {
             family,
             version: head.version,
             bulk: &parsed.bulk,
+            credential_for: self.credential_recipient(&head.headers, routes.all())?,
         };
         if !routes.all().all(|backend| backend.upstream.fits(to.path, to.query)) {
             return Err(too_long());

@@ -10,6 +10,7 @@ use serde_json::Value;
 use crate::config::Deployment;
 use crate::layer::parts::Prompt;
 use crate::layer::{BadRequest, Call};
+use crate::server::routing::affinity::Session;
 
 /// Maximum number of retries that a caller can request.
 const MAX_RETRIES: u64 = 10;
@@ -23,6 +24,8 @@ pub(in crate::server) struct Overrides<'a> {
     pub(in crate::server) fallbacks: Cow<'a, [String]>,
     /// Overrides every deployment's number of retries.
     pub(in crate::server) retries: Option<u32>,
+    /// Set if the model has session affinity.
+    pub(in crate::server) session: Option<Session>,
 }
 
 impl<'a> Overrides<'a> {
@@ -38,7 +41,7 @@ impl<'a> Overrides<'a> {
         limits_models: impl FnOnce() -> bool,
     ) -> Result<Self, BadRequest> {
         let mut fallbacks = Cow::from(&deployment.failing.fallbacks);
-        let Some(configured) = &deployment.access.litellm else { return Ok(Self { fallbacks, retries: None }) };
+        let Some(configured) = &deployment.access.litellm else { return Ok(Self { fallbacks, ..Self::default() }) };
         if deployment.access.wildcard.is_some() && !configured.is_empty() {
             fallbacks = configured.chain(&call.model).into();
         }
@@ -52,6 +55,7 @@ impl<'a> Overrides<'a> {
                     rules =
                         Some(parse(name, &json, "a list of at most 16 KiB", |list| list.is_array().then_some(list))?);
                 }
+                "litellm_session_id" if deployment.failing.session_affinity => {}
                 _ => warn_once(name, "quotum does not support it"),
             }
         }
@@ -75,7 +79,7 @@ impl<'a> Overrides<'a> {
             }
             fallbacks = chain.into();
         }
-        Ok(Self { fallbacks, retries })
+        Ok(Self { fallbacks, retries, session: None })
     }
 }
 

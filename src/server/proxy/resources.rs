@@ -83,13 +83,17 @@ impl Proxy {
         let query = head.uri.query();
         let family = Family::of_caller(&head.headers);
         let (path, repeats_version) = (address.endpoint, ApiPath::repeats_version(head.uri.path()));
-        let to =
-            Target { method: &head.method, path, repeats_version, query, family, version: head.version, bulk: &bulk };
         let models = self.models();
         let access = ModelAccess::new(&models, request_head.identity());
         let named = address.model.map(String::from).or(model);
         named.iter().try_for_each(|model| access.check(model))?;
         access.check_url("", query)?;
+        let credential_for = match named.as_ref().and_then(|model| models.get(model)) {
+            Some(routes) => self.credential_recipient(&head.headers, routes.all())?,
+            None => self.credential_recipient(&head.headers, models.all()).unwrap_or_default(),
+        };
+        let (method, version) = (&head.method, head.version);
+        let to = Target { method, path, repeats_version, query, family, version, bulk: &bulk, credential_for };
         if resource_ids::creates_batch(to.path) {
             access.check_unrestricted()?;
             self.callers.check_labels(caller, &head.headers)?;

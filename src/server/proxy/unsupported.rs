@@ -30,7 +30,7 @@ pub(super) fn unknown_model(model: &str) -> Refusal {
 
 /// Returns the 404 for a request that is not forwarded. `with_uncharged` is the setting `proxy.uncharged`.
 pub(super) fn unknown_url(head: &Parts, with_uncharged: bool) -> Refusal {
-    if let Some(refusal) = other_api(head) {
+    if let Some(refusal) = websocket(head).or_else(|| other_api(head)) {
         return refusal;
     }
     let (method, path) = (&head.method, head.uri.path());
@@ -53,6 +53,9 @@ pub(super) fn unknown_url(head: &Parts, with_uncharged: bool) -> Refusal {
 }
 
 pub(super) fn method_not_allowed(head: &Parts) -> Refusal {
+    if let Some(refusal) = websocket(head) {
+        return refusal;
+    }
     let mut message = format!("Method {} is not allowed for {}.", head.method, head.uri.path());
     message.extend(reason(head).map(|reason| format!(" {reason}")));
     Refusal::invalid(StatusCode::METHOD_NOT_ALLOWED, message, None, Some("method_not_supported"))
@@ -62,16 +65,22 @@ fn not_found(message: String) -> Refusal {
     Refusal::invalid(StatusCode::NOT_FOUND, message, None, Some("unknown_url"))
 }
 
-/// Explains a request for a WebSocket or for a list, which no setting enables.
+/// Returns the 426 for a WebSocket handshake. Only that status makes Codex change to HTTP without retries.
+fn websocket(head: &Parts) -> Option<Refusal> {
+    let is_realtime = ApiPath::of(head.uri.path()).endpoint.trim_end_matches('/') == "/realtime";
+    // A load balancer may remove `upgrade`, and HTTP/2 uses CONNECT instead.
+    let is_handshake =
+        head.headers.get(header::UPGRADE).is_some_and(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket"))
+            || head.headers.contains_key(header::SEC_WEBSOCKET_VERSION)
+            || (is_realtime && matches!(head.method, Method::GET | Method::CONNECT));
+    let message = "WebSocket is not supported. Use HTTP requests, or connect to the provider directly.";
+    is_handshake.then(|| Refusal::invalid(StatusCode::UPGRADE_REQUIRED, message, None, Some("websocket_not_supported")))
+}
+
+/// Explains a request for a list, which no setting enables.
 fn reason(head: &Parts) -> Option<String> {
     let endpoint = ApiPath::of(head.uri.path()).endpoint.trim_end_matches('/');
-    let is_get = head.method == Method::GET;
-    // A load balancer may remove the header, and HTTP/2 uses CONNECT instead.
-    let upgrades = head.headers.get(header::UPGRADE).is_some_and(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket"));
-    if upgrades || (endpoint == "/realtime" && (is_get || head.method == Method::CONNECT)) {
-        return Some("WebSocket is not supported. Use HTTP requests, or connect to the provider directly.".into());
-    }
-    let objects = listed_objects(endpoint).filter(|_| is_get)?;
+    let objects = listed_objects(endpoint).filter(|_| head.method == Method::GET)?;
     Some(format!("Listing {objects} is disabled because it would show those of other callers. Request one by its id."))
 }
 

@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 
+use super::affinity::Session;
 use super::backend::Backend;
 use super::models::Models;
 use super::select::{Granted, RouteSelector};
-use super::weighted::{Route, Routes};
+use super::weighted::{Levels, Route, Routes};
 use crate::layer::Family;
 use crate::layer::admission::selector::{Bill, Request};
 use crate::layer::parts::Owner;
@@ -84,6 +85,7 @@ pub(in crate::server) struct Failover<'a> {
     /// Number of retries so far for the current model.
     retried: u32,
     fallbacks: std::slice::Iter<'a, String>,
+    session: Option<Session>,
     /// The observed budgets that would have rejected an attempt so far.
     exceeded: Vec<Owner>,
 }
@@ -96,21 +98,25 @@ struct Saved<'a> {
     retried: u32,
 }
 
+fn levels(routes: &Routes<Backend>, session: Option<Session>) -> Levels<'_, Backend> {
+    session.map_or_else(|| routes.levels(), |session| routes.ranked(|to| session.distance_to(&to.configured.id)))
+}
+
 impl<'a> Failover<'a> {
     pub(in crate::server) fn new(
         models: &'a Models,
         routes: &'a Routes<Backend>,
-        fallbacks: &'a [String],
+        (fallbacks, session): (&'a [String], Option<Session>),
         (request, bill): (Request<'a>, Bill<'a>),
         telemetry: &'a Telemetry,
     ) -> Self {
         let fallbacks = fallbacks.iter();
         let is_sole_option = fallbacks.len() == 0 && routes.all().nth(1).is_none();
-        let search = RouteSelector::new(routes.levels(), request, Some(telemetry))
+        let search = RouteSelector::new(levels(routes, session), request, Some(telemetry))
             .with_budgets(bill)
             .sole_option(is_sole_option);
         let (first, busy, exceeded) = (None, None, Vec::new());
-        Self { models, request, bill, telemetry, routes, search, first, busy, retried: 0, fallbacks, exceeded }
+        Self { models, request, bill, telemetry, routes, search, first, busy, retried: 0, fallbacks, session, exceeded }
     }
 
     /// Counts and returns the observed budgets that would have rejected this attempt, once for each request.
@@ -227,8 +233,8 @@ impl<'a> Failover<'a> {
                 .map_or(wait, |retry_after| retry_after.max(wait)),
         )
         .await;
-        self.search =
-            RouteSelector::new(self.routes.levels(), self.request, Some(self.telemetry)).with_budgets(self.bill);
+        self.search = RouteSelector::new(levels(self.routes, self.session), self.request, Some(self.telemetry))
+            .with_budgets(self.bill);
         self.search.next().await
     }
 
@@ -238,7 +244,8 @@ impl<'a> Failover<'a> {
             let model = self.fallbacks.next()?;
             let Some(routes) = self.models.get(model) else { continue };
             let (bill, is_first) = (Bill { model, ..self.bill }, self.first.is_none() || self.prefers_current());
-            let search = RouteSelector::new(routes.levels(), self.request, Some(self.telemetry)).with_budgets(bill);
+            let search =
+                RouteSelector::new(levels(routes, self.session), self.request, Some(self.telemetry)).with_budgets(bill);
             let before = self.switch_to(Box::new(Saved { routes, model, search, retried: 0 }));
             if is_first {
                 self.first = Some(before);

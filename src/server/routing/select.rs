@@ -1,7 +1,7 @@
 //! The proxy's side of deployment selection (`layer::admission::selector`): upstream health, classes and prices.
 
 use super::backend::Backend;
-use super::weighted::{Level, RoundRobin, Route};
+use super::weighted::{Levels, RoundRobin, Route};
 use crate::config::ClassFrom;
 use crate::layer::admission::deployment::Deployment;
 use crate::layer::admission::selector::{self, Availability, Bill, Candidate, Request, Selector};
@@ -9,7 +9,7 @@ use crate::layer::parts::{Blocked, BudgetPayer, Spend};
 
 /// The selector over the deployments of one model.
 pub(in crate::server) type RouteSelector<'a> =
-    Selector<'a, Route<Backend>, std::slice::Iter<'a, Level<Backend>>, RoundRobin<'a, Backend>>;
+    Selector<'a, Route<Backend>, Levels<'a, Backend>, RoundRobin<'a, Backend>>;
 
 /// A reservation, and the route on which it was made.
 pub(in crate::server) type Granted<'a> = selector::Granted<'a, Route<Backend>>;

@@ -1,8 +1,9 @@
-//! Order in which a model's deployments are tried: by `order`, then by weighted round robin.
+//! Order in which a model's deployments are tried: by `order`, then by weighted round robin or by session.
 //!
 //! Invariant: the sequence has each deployment exactly once. A lower `order` comes first, and deployments with weight 0
 //! come last within their order.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -44,6 +45,7 @@ pub(in crate::server) struct Route<T> {
     /// Boxed because it is large, and most models have one deployment while a `Vec` allocates space for four.
     pub(in crate::server) to: Box<T>,
     pub(in crate::server) health: Health,
+    weight: u32,
 }
 
 impl<T> Routes<T> {
@@ -62,8 +64,41 @@ impl<T> Routes<T> {
     }
 
     /// Returns the deployments of each order, the lowest first.
-    pub(in crate::server) fn levels(&self) -> std::slice::Iter<'_, Level<T>> {
-        self.levels.iter()
+    pub(in crate::server) fn levels(&self) -> Levels<'_, T> {
+        Levels::ByOrder(self.levels.iter())
+    }
+
+    /// Ranks the deployments of each order by their distance divided by their weight.
+    pub(in crate::server) fn ranked(&self, distance: impl Fn(&T) -> f64) -> Levels<'_, T> {
+        let mut ranked = Vec::new();
+        for (order, level) in self.levels.iter().enumerate() {
+            // The bits of positive floats sort like their values.
+            let rank = |route: &Route<T>| (distance(&route.to) / f64::from(route.weight.max(1))).to_bits();
+            ranked.extend(level.all.iter().map(|route| ((order, route.weight == 0, rank(route)), route)));
+        }
+        ranked.sort_by_key(|(rank, _)| Reverse(*rank));
+        Levels::Ranked(ranked.into_iter().map(|(_, route)| route).collect())
+    }
+}
+
+/// Iterator over groups of deployments. A request asks peers for a group's quota before it tries the next group.
+#[derive(Debug)]
+pub(in crate::server) enum Levels<'a, T> {
+    ByOrder(std::slice::Iter<'a, Level<T>>),
+    /// Each deployment is a group. The last one is tried first.
+    Ranked(Vec<&'a Route<T>>),
+}
+
+impl<'a, T> Iterator for Levels<'a, T> {
+    type Item = RoundRobin<'a, T>;
+
+    fn next(&mut self) -> Option<RoundRobin<'a, T>> {
+        match self {
+            Self::ByOrder(levels) => levels.next().map(Level::next_turn),
+            Self::Ranked(left) => {
+                Some(RoundRobin { all: std::slice::from_ref(left.pop()?), weighted: 1, first: 0, seen: 0 })
+            }
+        }
     }
 }
 
@@ -71,28 +106,30 @@ impl<T> Level<T> {
     fn new(mut deployments: Vec<(Box<T>, u32)>) -> Self {
         deployments.sort_by_key(|(_, weight)| *weight == 0);
         let weights: Vec<u32> = deployments.iter().map(|(_, weight)| *weight).filter(|weight| *weight > 0).collect();
-        let all: Vec<_> = deployments.into_iter().map(|(to, _)| Route { to, health: Health::default() }).collect();
+        let all: Vec<_> =
+            deployments.into_iter().map(|(to, weight)| Route { to, health: Health::default(), weight }).collect();
         // If all weights are 0, treat them as equal.
         let weights = if weights.is_empty() { vec![1; all.len()] } else { weights };
         Self { all, weighted: weights.len(), turns: turns(&weights), next: AtomicUsize::new(0) }
     }
-}
-
-impl<'a, T> IntoIterator for &'a Level<T> {
-    type Item = &'a Route<T>;
-    type IntoIter = RoundRobin<'a, T>;
 
     /// Returns the deployments in the order for the next request, and advances the round robin.
-    fn into_iter(self) -> RoundRobin<'a, T> {
+    fn next_turn(&self) -> RoundRobin<'_, T> {
         let turn = self.next.fetch_add(1, Ordering::Relaxed) % self.turns.len().max(1);
-        RoundRobin { level: self, first: self.turns.get(turn).copied().unwrap_or(0), seen: 0 }
+        RoundRobin {
+            all: &self.all,
+            weighted: self.weighted,
+            first: self.turns.get(turn).copied().unwrap_or(0),
+            seen: 0,
+        }
     }
 }
 
 /// Iterator over a level's deployments in the order that one request tries them.
 #[derive(Debug)]
 pub(in crate::server) struct RoundRobin<'a, T> {
-    level: &'a Level<T>,
+    all: &'a [Route<T>],
+    weighted: usize,
     first: usize,
     seen: usize,
 }
@@ -102,14 +139,14 @@ impl<'a, T> Iterator for RoundRobin<'a, T> {
 
     fn next(&mut self) -> Option<&'a Route<T>> {
         let index = self.seen;
-        let weighted = self.level.weighted;
+        let weighted = self.weighted;
         self.seen += 1;
         let index = if index < weighted { (self.first + index) % weighted } else { index };
-        self.level.all.get(index)
+        self.all.get(index)
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
-        let left = self.level.all.len().saturating_sub(self.seen);
+        let left = self.all.len().saturating_sub(self.seen);
         (left, Some(left))
     }
 }

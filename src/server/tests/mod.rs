@@ -32,6 +32,7 @@ mod refusals;
 mod released_log;
 mod routing;
 mod settlement;
+mod sidecar;
 mod stored_resources;
 mod tls_and_credentials;
 mod tokens;

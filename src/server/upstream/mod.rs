@@ -1,7 +1,7 @@
 //! Construction and sending of requests to an upstream: URL, API key, header filtering and timeouts.
 //!
-//! Invariants: a caller's API key never reaches an upstream, a caller cannot choose which account or project is billed,
-//! and after a failure it is known whether any bytes were written.
+//! Invariants: a caller's quotum key never reaches an upstream, a caller cannot choose which of the proxy's accounts or
+//! projects is billed, and after a failure it is known whether any bytes were written.
 
 pub(super) mod client;
 pub(super) mod clients;
@@ -9,6 +9,7 @@ pub(super) mod error;
 pub(super) mod first_events;
 pub(super) mod identity;
 pub(super) mod outcome;
+pub(super) mod passthrough;
 pub(super) mod rejection;
 pub(super) mod retry_after;
 pub(super) mod sigv4;
@@ -35,6 +36,7 @@ use self::identity::{Lease, Token};
 use crate::config::{CLAUDE_ON_VERTEX, Deployment};
 use crate::layer::Family;
 use crate::layer::parts::{Bulk, field, with_model};
+use crate::pod::operator::KEY_HEADER;
 
 /// Maximum length of a path and query that `Uri` can hold.
 const MAX_TARGET: usize = u16::MAX as usize - 1;
@@ -54,6 +56,8 @@ pub(crate) struct Target<'a> {
     pub(crate) version: Version,
     /// The long values that were split out of the body. They are reinserted when it is sent.
     pub(crate) bulk: &'a Bulk,
+    /// The upstream whose origin may receive the request's own credential.
+    pub(crate) credential_for: Option<&'a Uri>,
 }
 
 /// One deployment's upstream.
@@ -253,6 +257,7 @@ impl Upstream {
                 headers.append(name, value.clone());
             }
         }
+        passthrough::copy(&self.configured, to.credential_for, from, &mut headers);
         if let Some([bearer, key]) = &self.api_key {
             match to.family {
                 _ if self.configured.access.is_token => headers.insert(header::AUTHORIZATION, bearer.clone()),
@@ -305,17 +310,13 @@ const API_KEY: HeaderName = HeaderName::from_static("api-key");
 /// headers that would make the response unreadable to the proxy.
 fn is_withheld(name: &str) -> bool {
     match name {
-        "authorization" | "cookie" | "x-api-key" | "api-key" => true,
-        // API key headers of Azure API Management, Google's APIs and LiteLLM.
-        "ocp-apim-subscription-key" | "x-goog-api-key" | "x-litellm-api-key" => true,
-        // A key may belong to several organizations or projects, each with limits and bills of its own.
-        "openai-organization" | "openai-project" | "x-goog-user-project" | "anthropic-workspace-id" => true,
+        "cookie" | "x-litellm-api-key" | KEY_HEADER => true,
         // Azure would serve the request from another deployment, with its own limits and price.
         "x-ms-spillover-deployment" => true,
         // Anthropic and Ollama reject requests that appear to come from a browser.
         "origin" => true,
         "accept-encoding" | "host" | "content-length" => true,
-        _ => false,
+        _ => passthrough::CREDENTIALS.contains(&name),
     }
 }
 
@@ -383,6 +384,7 @@ mod tests {
                 family,
                 version: Version::HTTP_11,
                 bulk,
+                credential_for: None,
             };
             let mut headers = upstream.headers(&from, to);
             assert_eq!(headers.remove(header::VIA).unwrap(), "1.1 quotum");

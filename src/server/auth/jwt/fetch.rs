@@ -13,6 +13,7 @@ use serde_json::Value;
 use super::key_set::KeySet;
 use crate::config::forward::ForwardProxies;
 use crate::config::issuers::{Endpoint, KeySource, key_url};
+use crate::config::origin;
 use crate::config::secret_files::{self, FileError};
 use crate::config::{self, Timeouts};
 use crate::server::upstream::client::{Client, Connector};
@@ -149,11 +150,6 @@ fn bearer(path: &Path) -> Result<HeaderValue, FileError> {
 /// Parses a document, which is null if it is not JSON.
 fn json(bytes: &[u8]) -> Value {
     serde_json::from_slice(bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes)).unwrap_or_default()
-}
-
-fn origin(uri: &Uri) -> (Option<&str>, Option<String>, u16) {
-    let default_port = if uri.scheme_str() == Some("https") { 443 } else { 80 };
-    (uri.scheme_str(), uri.host().map(str::to_ascii_lowercase), uri.port_u16().unwrap_or(default_port))
 }
 
 /// Returns a URL without its query, which may hold a secret.

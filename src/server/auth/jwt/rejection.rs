@@ -83,7 +83,12 @@ impl From<Rejection> for Refusal {
             _ => {
                 let message = format!("The JWT was rejected: {rejection}.");
                 let mut refusal = Self::invalid(StatusCode::UNAUTHORIZED, message, None, Some("invalid_api_key"));
-                let challenge = HeaderValue::from_static("Bearer error=\"invalid_token\"");
+                // A credential that is too long was not read as a token.
+                let challenge = HeaderValue::from_static(if rejection == Rejection::TooLong {
+                    "Bearer"
+                } else {
+                    "Bearer error=\"invalid_token\""
+                });
                 refusal.headers.insert(header::WWW_AUTHENTICATE, challenge);
                 refusal
             }

@@ -1,0 +1,43 @@
+//! `auth: passthrough`: the provider's credential comes with each request, from a gateway in front of the proxy.
+//!
+//! Invariants: the credential goes only to the origin of the requested model, and a quotum key goes nowhere.
+
+use axum::http::{HeaderMap, HeaderName, Uri};
+
+use crate::config::{Deployment, origin};
+use crate::pod::operator::KEY_HEADER;
+
+/// The headers that carry a provider's credential, or select one of its organizations or projects.
+pub(super) const CREDENTIALS: [&str; 10] = [
+    "authorization",
+    "x-api-key",
+    "api-key",
+    "ocp-apim-subscription-key",
+    "x-goog-api-key",
+    "openai-organization",
+    "openai-project",
+    "x-goog-user-project",
+    "anthropic-workspace-id",
+    "x-amzn-bedrock-projectidentifier",
+];
+
+/// Returns the upstream that a request's credential is meant for, unless these deployments leave that open.
+pub(in crate::server) fn recipient<'a>(deployments: impl Iterator<Item = &'a Deployment>) -> Option<&'a Uri> {
+    let mut upstreams = deployments.filter(|it| it.access.is_passthrough).map(|it| &it.upstream);
+    upstreams.next().filter(|first| upstreams.all(|other| origin(other) == origin(first)))
+}
+
+/// Copies a request's credential, if it is meant for this deployment.
+pub(super) fn copy(deployment: &Deployment, recipient: Option<&Uri>, from: &HeaderMap, to: &mut HeaderMap) {
+    if !deployment.access.is_passthrough || recipient.map(origin) != Some(origin(&deployment.upstream)) {
+        return;
+    }
+    let own_key = from.get(KEY_HEADER).map(|key| key.as_bytes());
+    for name in CREDENTIALS {
+        let value = from.get(name).filter(|value| value.as_bytes().rsplit(|byte| *byte == b' ').next() != own_key);
+        if let Some(mut value) = value.cloned() {
+            value.set_sensitive(true);
+            to.insert(HeaderName::from_static(name), value);
+        }
+    }
+}
