@@ -117,6 +117,11 @@ fn any_line_of_usage_records_is_read_or_reported() {
 }
 
 #[test]
+fn any_aws_event_stream_is_forwarded_unchanged() {
+    replay_and_mutate("aws_events", decoders::aws_events);
+}
+
+#[test]
 fn any_form_names_a_model_or_none() {
     replay_and_mutate("form", decoders::form);
 }

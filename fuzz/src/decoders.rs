@@ -10,7 +10,7 @@ use quotum::cluster::frame::{Frames, MAX_PAYLOAD};
 use quotum::cluster::inbox::{Content, Inbox};
 use quotum::cluster::wire::{self, OLDEST_WIRE_VERSION, WIRE_VERSION};
 use quotum::config::pattern::Wildcard;
-use quotum::layer::parts::{JsonElider, MAX_INLINE, Profile, boundary, outline};
+use quotum::layer::parts::{Framing, JsonElider, MAX_INLINE, Operation, Profile, boundary, outline};
 use quotum::layer::{
     AnthropicMessages, Dialect, Estimate, OpenAiChat, OpenAiCompletions, OpenAiEmbeddings, OpenAiResponses, Other,
     ReadUsage, Report, Tokenizer,
@@ -134,7 +134,7 @@ pub fn usage(bytes: &[u8]) {
     assert_eq!(OpenAiChat.report(abridged.text()), OpenAiChat.report(bytes));
     let dialects: [&dyn Dialect; 5] =
         [&OpenAiChat, &OpenAiCompletions, &OpenAiEmbeddings, &OpenAiResponses, &AnthropicMessages];
-    for dialect in dialects {
+    for dialect in dialects.into_iter().chain(Operation::ALL.iter().map(|it| it as &dyn Dialect)) {
         let event = dialect.event(bytes);
         let _ = dialect.text_bytes(bytes);
         for report in [dialect.report(bytes), event.report] {
@@ -149,6 +149,24 @@ pub fn usage(bytes: &[u8]) {
         }
     }
     outlined(dialects[bytes.len() % dialects.len()], bytes, None);
+}
+
+/// Parses AWS's event stream. Every byte is forwarded, and the events do not depend on the size of the chunks.
+pub fn aws_events(bytes: &[u8]) {
+    let [whole, in_chunks] = [usize::MAX, 1 + bytes.len() % 23].map(|size| {
+        let mut framing = Framing::of(b"application/vnd.amazon.eventstream").expect("a known media type");
+        let (mut forwarded, mut events) = (Vec::new(), Vec::new());
+        for chunk in bytes.chunks(size) {
+            forwarded.extend(framing.push(Bytes::copy_from_slice(chunk), |json| {
+                events.push(Operation::ALL.map(|operation| operation.event(json)));
+                true
+            }));
+        }
+        forwarded.extend(framing.rest(|_| true));
+        assert!(forwarded == bytes);
+        events
+    });
+    assert_eq!(whole, in_chunks);
 }
 
 /// Pads the body with spaces so that it counts as large. Parsing and editing its outline must give the same result as

@@ -45,7 +45,8 @@ use super::{
 const MAX_TOKENS: (f64, f64) = (1.0, i32::MAX as f64);
 
 /// The supported `litellm_params` of an entry, besides its per-minute limits.
-const PARAMS: [&str; 29] = [
+const PARAMS: [&str; 30] = [
+    "model_id",
     "azure",
     "deployment_id",
     "tpd",

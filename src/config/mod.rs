@@ -20,6 +20,7 @@ pub mod issuers;
 mod litellm;
 mod location;
 pub mod metrics;
+mod native;
 mod network;
 mod parameters;
 pub mod pattern;
@@ -502,7 +503,8 @@ fn checked(config: Config) -> Checked {
     let understood = understood.chain(missing).collect();
     let egress = config.proxy.network.describe(config.deployments.iter().map(|deployment| &deployment.upstream));
     let records = config.proxy.usage_log.iter().map(|target| format!("  usage records are written to {target}"));
-    let understood = [understood, Vec::from_iter(egress), records.collect()].concat();
+    let understood =
+        [understood, native::describe(&config.deployments), Vec::from_iter(egress), records.collect()].concat();
     Checked { deployments: config.deployments.len(), understood, remarks: config.remarks }
 }
 

@@ -8,7 +8,7 @@ use std::sync::{Mutex, PoisonError};
 use bytes::Bytes;
 use serde_json::{Map, Value};
 
-use crate::layer::parts::{field, with_unset, without};
+use crate::layer::parts::{NativeApi, Operation, field, with_unset, without};
 
 /// The names of `max_tokens` in the various APIs.
 const CAPS: [&str; 3] = ["max_tokens", "max_completion_tokens", "max_output_tokens"];
@@ -80,12 +80,25 @@ pub(super) fn with_default(body: Bytes, path: &str, name: &str, json: &str) -> B
         "/embeddings" if endpoints.contains(&"embeddings") => "embeddings",
         "/messages/count_tokens" if COUNTED.contains(&name) => "messages",
         "/responses/input_tokens" if COUNTED.contains(&name) => "responses",
-        _ => return body,
+        _ => match Operation::of(path) {
+            None | Some(Operation::CountTokens) => return body,
+            Some(operation) if operation.has_anthropic_bodies() => "messages",
+            Some(operation) if operation.api() == NativeApi::Gemini => "gemini",
+            Some(_) => "converse",
+        },
     };
     let value = || serde_json::from_str::<Value>(json).unwrap_or_default();
     let is_cap = CAPS.contains(&name);
     let has_chat_tools =
         || COUNTED.contains(&name) && (value()["function"].is_object() || value()[0]["function"].is_object());
+    if let Some([outer, inner]) = native_field(name, endpoint) {
+        // Google also accepts names in snake case.
+        let outer = if field(&body, "generation_config").is_some() { "generation_config" } else { outer };
+        let written: Map<_, _> = field(&body, outer).and_then(|it| serde_json::from_str(&it).ok()).unwrap_or_default();
+        let is_set = written.keys().any(|name| name.replace('_', "").eq_ignore_ascii_case(inner));
+        let value = if name == "stop" && value().is_string() { vec![value()].into() } else { value() };
+        return if is_set { body } else { with_nested(body, [outer, inner], value) };
+    }
     match (name, endpoint) {
         _ if is_cap && CAPS.iter().any(|cap| field(&body, cap).is_some()) => body,
         (_, "responses") if is_cap => set("max_output_tokens", json),
@@ -117,6 +130,24 @@ pub(super) fn with_default(body: Bytes, path: &str, name: &str, json: &str) -> B
             }
             body
         }
+    }
+}
+
+/// Returns the object and the field that hold a parameter in Gemini's API or in Bedrock's Converse.
+fn native_field(name: &'static str, endpoint: &str) -> Option<[&'static str; 2]> {
+    let (outer, cap) = match endpoint {
+        "gemini" => ("generationConfig", "maxOutputTokens"),
+        "converse" => ("inferenceConfig", "maxTokens"),
+        _ => return None,
+    };
+    match (name, endpoint) {
+        _ if CAPS.contains(&name) => Some([outer, cap]),
+        ("temperature", _) | ("seed", "gemini") => Some([outer, name]),
+        ("top_p", _) => Some([outer, "topP"]),
+        ("top_k", "gemini") => Some([outer, "topK"]),
+        ("stop", _) => Some([outer, "stopSequences"]),
+        ("thinking", "converse") => Some(["additionalModelRequestFields", name]),
+        _ => None,
     }
 }
 

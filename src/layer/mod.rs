@@ -70,6 +70,8 @@ pub use tokenizer::Tokenizer;
 pub mod parts {
     pub use super::date::parse_go_duration;
     #[cfg(feature = "server")]
+    pub use super::dialect::native::{NativeApi, Operation};
+    #[cfg(feature = "server")]
     pub(crate) use super::dialect::tool_models::forbidden_tool_model;
     pub use super::dialect::{
         Bulk, MAX_INLINE, Prompt, boundary, field, outline, read, repair_json_in_place, with_model, with_unset, without,
@@ -98,6 +100,7 @@ pub mod parts {
     pub use super::response::caller_charge::{CallerLabels, CallerReservation, Payer, observe, reserve};
     pub use super::response::charge::Charge;
     pub use super::response::format::{encoding, form, media_type};
+    pub use super::response::framing::Framing;
     pub use super::response::observation::{Ending, Observation};
     pub use super::response::reader::{Reader, Receipt};
     pub use super::response::settle::Settle;

@@ -1,7 +1,9 @@
-//! Error responses in OpenAI's and Anthropic's formats, and quotum's response headers.
+//! Error responses in each API's format, and quotum's response headers.
 //!
 //! Invariant: every rejection states its source (quotum or the upstream), what to do, and when to retry if a retry can
 //! help.
+
+mod formats;
 
 use std::time::Duration;
 
@@ -11,6 +13,7 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
 use serde_json::json;
 
+pub use self::formats::{ErrorFormat, anthropic_error, aws_exception, gemini_error, openai_error};
 use super::date;
 use super::rejected::Rejected;
 use super::shortfall::{self, Scope};
@@ -29,6 +32,12 @@ impl Family {
     /// Detects the caller's API for a path that both providers have. Anthropic's SDKs send `anthropic-version`.
     pub fn of_caller(headers: &HeaderMap) -> Self {
         if headers.contains_key("anthropic-version") { Self::Anthropic } else { Self::OpenAi }
+    }
+}
+
+impl From<Family> for ErrorFormat {
+    fn from(family: Family) -> Self {
+        if family == Family::Anthropic { Self::Anthropic } else { Self::OpenAi }
     }
 }
 
@@ -82,15 +91,31 @@ impl Refusal {
     }
 
     /// Renders the error in the format that the API's SDKs expect.
-    pub fn response<B: From<String>>(mut self, family: Family) -> Response<B> {
-        let body = match family {
-            // AWS SDKs show only a message at the top level.
-            Family::OpenAi if self.headers.contains_key(AWS_ERROR_TYPE) => {
+    pub fn response<B: From<String>>(mut self, format: impl Into<ErrorFormat>) -> Response<B> {
+        let (format, is_final) = (format.into(), self.headers.contains_key(SHOULD_RETRY));
+        // These SDKs retry every 429, whatever its headers say.
+        if is_final && matches!(format, ErrorFormat::Gemini | ErrorFormat::Bedrock) {
+            self.status = StatusCode::BAD_REQUEST;
+        }
+        let body = match format {
+            ErrorFormat::OpenAi => openai_error(&self.message, self.kind, self.param, self.code),
+            ErrorFormat::Anthropic => anthropic_error(&self.message, formats::anthropic_kind(self.status)),
+            ErrorFormat::Gemini => {
+                let retry_seconds = self.headers.get(header::RETRY_AFTER).and_then(|it| it.to_str().ok());
+                gemini_error(self.status, &self.message, retry_seconds)
+            }
+            ErrorFormat::Bedrock => {
+                let exception = match self.code {
+                    _ if is_final => "ServiceQuotaExceededException",
+                    Some("unknown_url") => "UnknownOperationException",
+                    _ => aws_exception(self.status),
+                };
+                self.headers.insert(AWS_ERROR_TYPE, HeaderValue::from_static(exception));
+                let delay = self.headers.get(RETRY_AFTER_MS).cloned();
+                self.headers.extend(delay.map(|ms| (HeaderName::from_static("x-amz-retry-after"), ms)));
                 let error = json!({"message": self.message, "type": self.kind, "param": self.param, "code": self.code});
                 json!({"error": error, "message": self.message}).to_string()
             }
-            Family::OpenAi => openai_error(&self.message, self.kind, self.param, self.code),
-            Family::Anthropic => anthropic_error(&self.message, anthropic_kind(self.status)),
         };
         let mut response = Response::new(B::from(body));
         *response.status_mut() = self.status;
@@ -129,29 +154,6 @@ impl Refusal {
         self.headers.insert(header::RETRY_AFTER, HeaderValue::from(ms.div_ceil(1_000)));
         self.headers.insert(RETRY_AFTER_MS, HeaderValue::from(ms));
         self
-    }
-}
-
-/// Returns an error body in OpenAI's format.
-pub fn openai_error(message: &str, kind: &str, param: Option<&str>, code: Option<&str>) -> String {
-    json!({"error": {"message": message, "type": kind, "param": param, "code": code}}).to_string()
-}
-
-/// Returns an error body in Anthropic's format.
-pub fn anthropic_error(message: &str, kind: &str) -> String {
-    json!({"type": "error", "error": {"type": kind, "message": message}}).to_string()
-}
-
-fn anthropic_kind(status: StatusCode) -> &'static str {
-    match status {
-        StatusCode::UNAUTHORIZED => "authentication_error",
-        StatusCode::FORBIDDEN => "permission_error",
-        StatusCode::NOT_FOUND => "not_found_error",
-        StatusCode::PAYLOAD_TOO_LARGE => "request_too_large",
-        StatusCode::TOO_MANY_REQUESTS => "rate_limit_error",
-        StatusCode::GATEWAY_TIMEOUT => "timeout_error",
-        status if status.is_client_error() => "invalid_request_error",
-        _ => "api_error",
     }
 }
 

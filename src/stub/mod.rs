@@ -1,4 +1,4 @@
-//! The stub upstream: a fake OpenAI and Anthropic API that records every request.
+//! The stub upstream: a fake of the OpenAI, Anthropic, Gemini and Bedrock APIs that records every request.
 //!
 //! Tests check quotum against these records, so the stub must not depend on the rest of the crate. Invariant: a
 //! response depends only on its request, and each request is recorded with the arrival time of its last byte.
@@ -31,6 +31,7 @@
 //! `overloaded`, and otherwise the prompt and the output that was generated.
 
 mod limits;
+mod native;
 mod response;
 
 use std::collections::VecDeque;
@@ -52,6 +53,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use limits::{Charge, Limits};
 pub use limits::{Counts, Limit};
+use native::Native;
 use response::{Exchange, Shape, StubResponse, number};
 
 /// Maximum number of records kept. New ones evict the oldest.
@@ -180,7 +182,12 @@ impl Stub {
             post(move |State(stub): State<Arc<Self>>, uri: Uri, headers: HeaderMap, body: Body| async move {
                 let fault = text(&headers, "x-stub-fault").or_else(|| fault_in(uri.query()?));
                 let fault = fault.unwrap_or_else(|| stub.fault());
-                stub.serve(shape, &fault, headers, body).await
+                match Native::of(&uri) {
+                    None if uri.path() != shape.path() => {
+                        typed_response(StatusCode::NOT_FOUND, "text/plain", Body::empty())
+                    }
+                    native => stub.serve((shape, native), &fault, headers, body).await,
+                }
             })
         };
         Router::new()
@@ -193,10 +200,17 @@ impl Stub {
             .route("/_ledger", get(ledger))
             .route("/_bill", get(bill))
             .route("/_open", get(open_requests))
+            .fallback(shaped(Shape::Messages).fallback(StatusCode::NOT_FOUND))
             .with_state(self)
     }
 
-    async fn serve(self: Arc<Self>, shape: Shape, fault: &str, headers: HeaderMap, body: Body) -> Response<Body> {
+    async fn serve(
+        self: Arc<Self>,
+        (shape, native): (Shape, Option<(&'static str, Native)>),
+        fault: &str,
+        headers: HeaderMap,
+        body: Body,
+    ) -> Response<Body> {
         let Ok(body) = axum::body::to_bytes(body, MAX_BODY).await else {
             return json_response(
                 StatusCode::BAD_REQUEST,
@@ -208,7 +222,17 @@ impl Stub {
         let Ok(request) = serde_json::from_slice::<Value>(&body) else {
             return json_response(StatusCode::BAD_REQUEST, &json!({"error": {"message": "not JSON"}}));
         };
-        let exchange = Exchange::of(shape, &request, &body, &headers, self.behaviour.bytes_per_token);
+        let Some(request) = (match native {
+            Some((operation, native)) => native.request(operation, request),
+            None => Some(request),
+        }) else {
+            return json_response(StatusCode::BAD_REQUEST, &json!({"message": "the model belongs in the URL"}));
+        };
+        let mut exchange = Exchange::of(shape, &request, &body, &headers, self.behaviour.bytes_per_token);
+        exchange.native = native.map(|(_, native)| native);
+        if exchange.native == Some(Native::CountTokens) {
+            return json_response(StatusCode::OK, &json!({"totalTokens": exchange.prompt_tokens}));
+        }
         let (mut status, mut failure) = failure(fault, shape);
         let mut limit_headers = HeaderMap::new();
         let charge = self.limited(|limits| {
@@ -226,7 +250,7 @@ impl Stub {
         };
         let record = Record {
             id: text(&headers, "x-stub-id").unwrap_or_default(),
-            path: shape.path(),
+            path: native.map_or(shape.path(), |(operation, _)| operation),
             stream: exchange.stream,
             arrived_unix_ms,
             prompt_tokens: exchange.prompt_tokens,

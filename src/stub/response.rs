@@ -7,6 +7,8 @@ use axum::body::Bytes;
 use axum::http::HeaderMap;
 use serde_json::{Value, json};
 
+use super::native::Native;
+
 /// Maximum number of chunks into which the text of a streaming response is split.
 const MAX_TEXT_CHUNKS: u64 = 8;
 
@@ -36,6 +38,7 @@ impl Shape {
 #[derive(Clone, Debug)]
 pub(super) struct Exchange {
     shape: Shape,
+    pub(super) native: Option<Native>,
     model: String,
     pub(super) stream: bool,
     include_usage: bool,
@@ -75,6 +78,7 @@ impl Exchange {
         let completion_tokens = if shape == Shape::Embedding { 0 } else { wanted.min(max_tokens.unwrap_or(u64::MAX)) };
         Self {
             shape,
+            native: None,
             model: request["model"].as_str().unwrap_or("stub").to_owned(),
             stream: shape != Shape::Embedding && request["stream"].as_bool().unwrap_or(false),
             include_usage: request["stream_options"]["include_usage"].as_bool().unwrap_or(false),
@@ -116,7 +120,8 @@ fn text_bytes(value: &Value) -> u64 {
         Value::String(text) => text.len() as u64,
         Value::Array(items) => items.iter().map(text_bytes).sum(),
         Value::Object(fields) => {
-            let read = fields.iter().filter(|(name, _)| matches!(name.as_str(), "content" | "text" | "arguments"));
+            let read =
+                fields.iter().filter(|(name, _)| matches!(name.as_str(), "content" | "parts" | "text" | "arguments"));
             read.map(|(_, value)| text_bytes(value)).sum()
         }
         _ => 0,
@@ -173,7 +178,11 @@ impl StubResponse {
     }
 
     pub(super) fn content_type(&self) -> &'static str {
-        if self.exchange.stream { "text/event-stream" } else { "application/json" }
+        if self.exchange.stream {
+            self.exchange.native.map_or("text/event-stream", Native::stream_type)
+        } else {
+            "application/json"
+        }
     }
 
     /// Returns the body of a non-streaming response.
@@ -209,7 +218,7 @@ impl StubResponse {
         {
             fields.remove("usage");
         }
-        answer.to_string()
+        self.exchange.native.iter().fold(answer, |answer, native| native.whole(answer)).to_string()
     }
 
     /// Splits the response into chunks: server-sent events for a streaming request, otherwise two halves of the body.
@@ -221,8 +230,9 @@ impl StubResponse {
             let tokens = self.exchange.completion_tokens;
             return vec![Chunk { bytes: a, tokens: 0, last: false }, Chunk { bytes: b, tokens, last: true }];
         }
+        let encode = |text: String| self.exchange.native.map(|it| it.events(&text).into()).unwrap_or(Bytes::from(text));
         if self.is_overloaded {
-            return vec![Chunk { bytes: self.error_event().into(), tokens: 0, last: true }];
+            return vec![Chunk { bytes: encode(self.error_event()), tokens: 0, last: true }];
         } else if self.garbage {
             return vec![Chunk { bytes: "data: {no JSON here\n\ndata: [DONE]\n\n".into(), tokens: 0, last: true }];
         }
@@ -236,7 +246,7 @@ impl StubResponse {
         events.push((if self.ends_with_error { self.error_event() } else { self.closing() }, 0));
         let last = events.len() - 1;
         let chunks = events.into_iter().enumerate();
-        chunks.map(|(i, (text, tokens))| Chunk { bytes: text.into(), tokens, last: i == last }).collect()
+        chunks.map(|(i, (text, tokens))| Chunk { bytes: encode(text), tokens, last: i == last }).collect()
     }
 
     fn usage(&self) -> Value {

@@ -175,6 +175,11 @@ impl<'a> Reader<'a> {
         match (upstream_base(found.base.trim_end_matches('/')), responses.transpose()) {
             (Ok(base), Ok(responses)) => {
                 access.responses = responses;
+                access.is_native_only = match &*provider {
+                    "bedrock" => !bedrock::API_PATHS.iter().any(|end| found.base.ends_with(end)),
+                    "gemini" => !found.base.ends_with("/openai"),
+                    _ => false,
+                };
                 access.provider = Some(provider);
                 if let Some(credentials) = found.aws {
                     access.sign_with(credentials);
@@ -269,14 +274,10 @@ impl<'a> Reader<'a> {
         let base = base.or_else(|| self.variable(&provider.bases));
         let needs_key = base.is_none();
         let base = match base {
-            Some(base) if name == "gemini" && base.contains("//aiplatform.googleapis.com") => {
-                let why = "its api_base serves only Google's native API. Remove api_base and use an AI Studio key";
-                return Err(Some(why.into()));
-            }
-            Some(base) if name == "gemini" && base.contains("/models/") => {
-                let why = "its api_base is a model URL of Google's native API. Use an OpenAI-compatible URL, such as \
-                     https://HOST/v1beta/openai";
-                return Err(Some(why.into()));
+            Some(base)
+                if name == "gemini" && (base.contains("//aiplatform.googleapis.com") || base.contains("/models/")) =>
+            {
+                base.split("/models/").next().unwrap_or_default().to_owned()
             }
             Some(base) => {
                 let base = provider::without_endpoint(&base);
@@ -365,7 +366,7 @@ impl<'a> Reader<'a> {
         Ok(ProviderEndpoint { base, needs_key: true, responses, model, settings, variables, aws: None })
     }
 
-    /// Resolves Bedrock's OpenAI-compatible or Anthropic-compatible endpoint.
+    /// Resolves Bedrock's OpenAI-compatible or Anthropic-compatible endpoint, or else its own API.
     fn bedrock(
         &mut self,
         entry: &Entry<'a>,
@@ -373,14 +374,11 @@ impl<'a> Reader<'a> {
         written: Option<String>,
     ) -> Result<ProviderEndpoint, Option<String>> {
         let (model, before) = bedrock::model(model);
-        let Some(path) = bedrock::path(model) else {
-            return Err(Some(format!(
-                "Bedrock serves `{model}` only through its native API, which quotum does not support"
-            )));
-        };
-        if entry.param("model_id").is_some() {
-            return Err(Some("its model_id works only with Bedrock's native API. Remove it".into()));
-        }
+        let model_id = self.text(entry.param("model_id"), &entry.field(".litellm_params.model_id"));
+        let path = bedrock::path(model).filter(|_| model_id.is_none());
+        let path = path.map_or_else(|| bedrock::check_converse(model).map(|()| ""), Ok).map_err(Some)?;
+        let model = model_id.as_deref().unwrap_or(model);
+        let before = before.or_else(|| model.strip_prefix("arn:")?.split(':').nth(2));
         let [region, endpoint] = ["aws_region_name", "aws_bedrock_runtime_endpoint"]
             .map(|name| self.text(entry.param(name), &entry.field(&format!(".litellm_params.{name}"))));
         let region = region.or_else(|| before.map(str::to_owned));

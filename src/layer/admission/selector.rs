@@ -71,6 +71,11 @@ pub enum Availability {
 pub trait Candidate {
     fn deployment(&self) -> &Deployment;
 
+    /// Returns whether the upstream has the API of a dialect's path.
+    fn serves(&self, _path: &str) -> bool {
+        true
+    }
+
     /// Returns the request's class at this deployment.
     fn class<'r>(&self, request: &Request<'r>) -> Option<&'r str> {
         request.class
@@ -216,7 +221,9 @@ where
                 Step::Wait(candidate) if self.is_sole_option => (candidate, WaitPolicy::Full),
                 Step::Wait(candidate) => (candidate, WaitPolicy::Peers),
             };
-            if !self.check_availability(candidate, candidate.availability(&self.request)) {
+            if self.bill.is_some_and(|bill| !candidate.serves(bill.path))
+                || !self.check_availability(candidate, candidate.availability(&self.request))
+            {
                 continue;
             }
             let reserved = if self.needs_slot(candidate) {

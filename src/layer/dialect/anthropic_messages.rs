@@ -14,11 +14,11 @@ use super::{BadRequest, Bulk, Call, Dialect, Estimate, Event, ReadUsage, Report,
 use crate::layer::refusal::{self, Family};
 
 /// Upper bound on the tokens that the prompt template adds to each message.
-const TOKENS_PER_MESSAGE: u64 = 8;
+pub(super) const TOKENS_PER_MESSAGE: u64 = 8;
 
 /// Upper bound on the token overhead of tools: Anthropic's system prompt for tool use (up to 530), or the definition of
 /// one built-in tool (up to 735).
-const TOKENS_OF_TOOLS: u64 = 1_024;
+pub(super) const TOKENS_OF_TOOLS: u64 = 1_024;
 
 /// Fields that are included in the prompt as JSON, with their punctuation and keys.
 const JSON_FIELDS: [&str; 4] = ["tools", "tool_choice", "output_format", "output_config"];

@@ -9,6 +9,8 @@ mod form;
 mod image;
 mod json;
 mod litellm;
+#[cfg(feature = "server")]
+pub(super) mod native;
 mod openai_chat;
 mod openai_completions;
 mod openai_embeddings;
@@ -266,6 +268,18 @@ pub trait Dialect: Estimate + ReadUsage {
     /// Returns the provider whose error format and credentials the API uses.
     fn family(&self) -> Family {
         Family::OpenAi
+    }
+
+    /// Returns the form of the API's errors.
+    #[doc(hidden)]
+    fn error_format(&self) -> refusal::ErrorFormat {
+        self.family().into()
+    }
+
+    /// Returns whether the path asks for a stream, whatever the body says.
+    #[doc(hidden)]
+    fn always_streams(&self) -> bool {
+        false
     }
 
     /// Returns whether the path is a known endpoint. A request to an unknown path without a model gets a 404.

@@ -109,23 +109,59 @@ struct Part<'a> {
     has_url: bool,
     /// An image's `detail`, which may be next to the image or next to its URL.
     detail: Option<Detail>,
+    /// The kind of data in the object, if it can be Gemini's `inlineData` or one of Bedrock's media blocks.
+    media: Option<Media>,
+}
+
+#[derive(Clone, Copy)]
+enum Media {
+    Image,
+    Audio,
+    Video,
+    File,
+}
+
+impl Media {
+    /// Reads a MIME type, or the name of a block.
+    fn of(name: &str) -> Self {
+        match name.split('/').next() {
+            Some("image") => Self::Image,
+            Some("audio") => Self::Audio,
+            Some("video") => Self::Video,
+            _ => Self::File,
+        }
+    }
+
+    /// Reclassifies data that was counted as text.
+    fn size(self, data: Prompt) -> Prompt {
+        match self {
+            Self::Image => Prompt { images: Images::one(Detail::Auto), ..Prompt::default() },
+            Self::Audio => data.packed(AUDIO_BYTES_PER_TOKEN),
+            Self::Video => data.packed(1).with_unseen(),
+            Self::File => data.packed(1),
+        }
+    }
 }
 
 impl<'a> Part<'a> {
     fn add(&mut self, name: &str, value: Parsed<'a>) {
-        let Parsed { prompt, word, detail } = value;
+        let Parsed { mut prompt, word, detail, media } = value;
         match name {
             // In tool arguments, `type` may be any JSON value.
             "type" => self.kind = word.map(Text::word).unwrap_or_default(),
             "detail" => self.detail = word.and_then(|word| Detail::of(&word.word())).or(self.detail),
             "image_url" => self.detail = self.detail.or(detail),
+            "mimeType" | "mime_type" => self.media = word.map(|word| Media::of(&word.prefix("image/".len()))),
+            "source" => self.media = Some(Media::File),
+            "inlineData" | "inline_data" => prompt = media.map_or(prompt, |media| media.size(prompt)),
+            "image" | "audio" | "video" | "document" if media.is_some() => prompt = Media::of(name).size(prompt),
             _ => {}
         }
         self.add_prompt(name, Prompt { is_compacted: prompt.is_compacted && name == "content", ..prompt });
     }
 
     fn add_prompt(&mut self, name: &str, value: Prompt) {
-        self.refers |= matches!(name, "file_id" | "file_url" | "fileUri");
+        self.refers |= matches!(name, "file_id" | "file_url" | "fileUri" | "file_uri" | "s3Location");
         self.has_url |= name == "url";
         if PAYLOAD.contains(&name) {
             self.payload = self.payload.plus(value);
@@ -161,7 +197,15 @@ const PAYLOAD: [&str; 10] =
     ["image_url", "source", "url", "data", "input_audio", "audio", "audio_url", "file_id", "file_url", "video_url"];
 
 /// The fields that hold a file or encrypted reasoning, whatever the part's type.
-const PACKED: [&str; 5] = ["file_data", "encrypted_content", "encrypted_index", "signature", "thought_signature"];
+const PACKED: [&str; 7] = [
+    "file_data",
+    "encrypted_content",
+    "encrypted_index",
+    "signature",
+    "thought_signature",
+    "thoughtSignature",
+    "redactedContent",
+];
 
 /// Maximum nesting depth, which bounds stack usage.
 const MAX_DEPTH: usize = 127;
@@ -212,6 +256,7 @@ struct Parsed<'a> {
     word: Option<Text<'a>>,
     /// The `detail` field, if the value is an image object.
     detail: Option<Detail>,
+    media: Option<Media>,
 }
 
 impl<'a> Parsed<'a> {
@@ -250,7 +295,7 @@ impl<'a> Parsed<'a> {
                     name.length?;
                     part.add(&name.word(), Self::read(tokens.next()?, tokens, depth + 1)?);
                 }
-                Self { detail: part.detail, prompt: part.prompt(), word: None }
+                Self { detail: part.detail, media: part.media, prompt: part.prompt(), word: None }
             }
         })
     }

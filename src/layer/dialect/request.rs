@@ -11,10 +11,10 @@ use super::fields::{Fields, Json, not_fields};
 use super::json::{self, Text};
 
 /// The largest accepted `max_tokens`, far above any model's maximum.
-const MAX_CAP: u64 = i32::MAX as u64;
+pub(super) const MAX_CAP: u64 = i32::MAX as u64;
 
 /// Maximum number of choices, the same as OpenAI's.
-const MAX_CHOICES: u64 = 128;
+pub(super) const MAX_CHOICES: u64 = 128;
 
 /// The names of `max_tokens` in the various APIs.
 const MAX_TOKENS_FIELDS: [&str; 3] = ["max_tokens", "max_completion_tokens", "max_output_tokens"];

@@ -61,6 +61,8 @@ pub struct Details {
 #[derive(Deserialize)]
 struct Request {
     service_tier: Option<Value>,
+    #[serde(rename = "serviceTier")]
+    native_tier: Option<Value>,
     speed: Option<Value>,
     inference_geo: Option<Value>,
 }
@@ -72,10 +74,13 @@ impl Details {
         let chunks = bulk.chunks(body.clone());
         let has = |end: &str| chunks.iter().any(|chunk| memchr::memmem::find(chunk, end.as_bytes()).is_some());
         let may_cache_long = ["1h\"", "12h\"", "24h\"", "\\u0031", "\\u0032", "\\u0068"].into_iter().any(has);
-        let may_have_audio = ["audio\"", "file\"", "_url\""].into_iter().any(has);
+        let may_have_audio = ["audio\"", "file\"", "_url\"", "\"audio/", "\"video/", "AUDIO\""].into_iter().any(has);
         let mut details = Self { may_cache_long, may_have_audio, ..Self::default() };
         if let Ok(request) = serde_json::from_slice::<Request>(body) {
-            details.options([&request.service_tier, &request.speed, &request.inference_geo].map(Option::as_ref));
+            details.options(
+                [&request.service_tier.or(request.native_tier), &request.speed, &request.inference_geo]
+                    .map(Option::as_ref),
+            );
         }
         details
     }
@@ -90,8 +95,23 @@ impl Details {
         self.tokens(usage);
     }
 
+    pub(super) fn read_gemini_usage(&mut self, usage: &Value) {
+        let tier = usage["trafficType"].as_str().or(usage["serviceTier"].as_str());
+        self.tier = tier.and_then(|tier| Tier::of(tier.trim_start_matches("ON_DEMAND_"))).or(self.tier);
+        if usage.get("promptTokenCount").is_none() {
+            return;
+        }
+        let of = |list, modality| entry(&usage[list], "modality", modality)["tokenCount"].as_u64().unwrap_or(0);
+        let uncached =
+            |modality| of("promptTokensDetails", modality).saturating_sub(of("cacheTokensDetails", modality));
+        [self.audio_input, self.image_input] = ["AUDIO", "IMAGE"].map(uncached);
+        [self.audio_output, self.image_output] = ["AUDIO", "IMAGE"].map(|it| of("candidatesTokensDetails", it));
+        [self.cached, self.reasoning] =
+            ["cachedContentTokenCount", "thoughtsTokenCount"].map(|it| usage[it].as_u64().unwrap_or(0));
+    }
+
     fn options(&mut self, options: [Option<&Value>; 3]) {
-        let [tier, speed, region] = options.map(|option| option?.as_str());
+        let [tier, speed, region] = options.map(|option| option?.get("type").or(option)?.as_str());
         self.tier = tier.and_then(Tier::of).or(self.tier);
         self.is_fast = speed.map_or(self.is_fast, |speed| speed == "fast");
         self.is_us_only = region.map_or(self.is_us_only, |region| region.eq_ignore_ascii_case("us"));
@@ -107,13 +127,26 @@ impl Details {
         };
         set(
             &mut self.cached,
-            &[&input["cached_tokens"], &usage["cache_read_input_tokens"], &usage["prompt_cache_hit_tokens"]],
+            &[
+                &input["cached_tokens"],
+                &usage["cache_read_input_tokens"],
+                &usage["prompt_cache_hit_tokens"],
+                &usage["cacheReadInputTokens"],
+            ],
         );
         set(
             &mut self.written,
-            &[&input["cache_write_tokens"], &input["cache_creation_tokens"], &usage["cache_creation_input_tokens"]],
+            &[
+                &input["cache_write_tokens"],
+                &input["cache_creation_tokens"],
+                &usage["cache_creation_input_tokens"],
+                &usage["cacheWriteInputTokens"],
+            ],
         );
-        set(&mut self.written_1h, &[&by_time["ephemeral_1h_input_tokens"]]);
+        set(
+            &mut self.written_1h,
+            &[&by_time["ephemeral_1h_input_tokens"], &entry(&usage["cacheDetails"], "ttl", "1h")["inputTokens"]],
+        );
         set(
             &mut self.written_12h,
             &[&by_time["ephemeral_12h_input_tokens"], &input["cache_write_tokens_details"]["ttl_12h_tokens"]],
@@ -124,4 +157,9 @@ impl Details {
         set(&mut self.audio_output, &[&output["audio_tokens"]]);
         set(&mut self.image_output, &[&output["image_tokens"]]);
     }
+}
+
+/// Returns the entry of a list whose `field` has this value, or null.
+fn entry<'a>(list: &'a Value, field: &str, value: &str) -> &'a Value {
+    list.as_array().and_then(|list| list.iter().find(|entry| entry[field] == value)).unwrap_or(&Value::Null)
 }

@@ -20,7 +20,7 @@ use crate::layer::estimate::prompt_bound::Prompts;
 use crate::layer::tokenizer::Tokenizer;
 use crate::layer::tuning::{FIRST_OUTPUT, LONGEST_OUTPUT};
 
-/// The endpoints whose cost follows from their tokens.
+/// The endpoints whose cost follows from their tokens, as does that of every native `:OPERATION`.
 const PRICED_BY_TOKENS: [&str; 6] =
     ["/chat/completions", "/completions", "/embeddings", "/responses", "/responses/compact", "/messages"];
 
@@ -65,7 +65,7 @@ impl Quote {
     ) -> Result<Self, Blocked> {
         if !prices.own.has(Part::Output) && call.cap != Some(0) {
             return Err(Blocked::UnpricedModel);
-        } else if !prices.own.is_free() && !PRICED_BY_TOKENS.contains(&path) {
+        } else if !prices.own.is_free() && !PRICED_BY_TOKENS.contains(&path) && !path.starts_with(':') {
             return Err(Blocked::UnpricedEndpoint);
         }
         let (asked, demand) = (Details::of_request(body, bulk), Demand::new((call, prompts), [meter]));

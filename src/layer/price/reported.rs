@@ -42,8 +42,11 @@ pub(super) struct Step {
 struct Document<'a> {
     id: Value,
     model: Value,
+    #[serde(alias = "serviceTier")]
     service_tier: Value,
     usage: Value,
+    #[serde(rename = "usageMetadata")]
+    gemini_usage: Value,
     /// Events of OpenAI's Responses API and of Anthropic's API wrap the response in these.
     #[serde(borrow)]
     response: Option<&'a RawValue>,
@@ -54,15 +57,20 @@ struct Document<'a> {
 impl Reported {
     /// Reads a response, or one event of a stream. Its values replace the earlier ones.
     pub(super) fn read(&mut self, json: &[u8]) {
+        // Gemini can send the events of a stream as one array.
+        let events = json.trim_ascii_start().starts_with(b"[").then(|| serde_json::from_slice::<Vec<&RawValue>>(json));
+        let json = events.and_then(|events| events.ok()?.pop()).map_or(json, |last| last.get().as_bytes());
         let Ok(outer) = serde_json::from_slice::<Document<'_>>(json) else { return };
         let inner = outer.response.or(outer.message).and_then(|inner| serde_json::from_str(inner.get()).ok());
-        for Document { id, model, service_tier, usage, .. } in [Some(outer), inner].into_iter().flatten() {
+        for Document { id, model, service_tier, usage, gemini_usage, .. } in [Some(outer), inner].into_iter().flatten()
+        {
             for (field, value) in [(&mut self.id, id), (&mut self.model, model)] {
                 if let Some(text) = value.as_str().filter(|text| (1..=256).contains(&text.len())) {
                     text.clone_into(field);
                 }
             }
             self.details.read_response(&service_tier, &usage);
+            self.details.read_gemini_usage(&gemini_usage);
             self.cost = cost(&usage).or(self.cost);
             if let Some(steps) = usage["iterations"].as_array() {
                 self.read_steps(steps);

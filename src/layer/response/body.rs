@@ -13,6 +13,7 @@ use http_body::{Body, Frame, SizeHint};
 use tokio::time::{Instant, Sleep};
 
 use super::charge::Charge;
+use super::framing::Framing;
 use super::held_slots::{self, HeldSlots};
 use super::memory_limit::Allowance;
 use super::observation::Ending;
@@ -43,10 +44,10 @@ pub enum Form {
         /// Whether the response has an error status.
         failed: bool,
     },
-    /// As server-sent events.
+    /// As a stream of events.
     Stream {
         /// Splits the stream into events.
-        events: Events,
+        events: Framing,
         /// Whether to drop the usage-only event, because the caller did not request it.
         hide_usage: bool,
         /// Whether an event has arrived at which clients stop reading.
@@ -98,7 +99,7 @@ impl Form {
 
     /// Returns the parser for a streaming response.
     pub fn stream(hide_usage: bool) -> Self {
-        Self::Stream { events: Events::default(), hide_usage, is_over: false }
+        Self::Stream { events: Framing::Sse(Events::default()), hide_usage, is_over: false }
     }
 
     /// Parses a chunk of the response, and returns the part to forward to the caller.
@@ -277,7 +278,10 @@ impl<B> Metered<B> {
     /// short delay, so that hyper writes the headers first.
     fn abort(&mut self, why: &'static str) -> Option<Bytes> {
         self.form.broke(&mut self.charge, &*self.dialect);
-        let error_event = matches!(self.form, Form::Stream { .. }).then(|| self.dialect.cut(why).into());
+        let error_event = match &self.form {
+            Form::Stream { events, .. } => Some(events.cut(&*self.dialect, why)),
+            _ => None,
+        };
         self.release(Bytes::new());
         self.end = End::Failing(why);
         self.idle_timeout = IdleTimeout::new(FLUSH_DELAY);

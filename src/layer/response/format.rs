@@ -5,6 +5,7 @@
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 
 use super::body::Form;
+use super::framing::Framing;
 use super::observation::{Ending, Head};
 use super::settle::Settle;
 use crate::layer::dialect::Call;
@@ -19,10 +20,12 @@ pub fn form(status: StatusCode, headers: &mut HeaderMap, charge: &mut impl Settl
     }
     if encoding(headers).is_some() {
         Form::Unreadable
-    } else if status.is_success() && is_event_stream(headers, call) {
+    } else if status.is_success()
+        && let Some(events) = framing(headers, call)
+    {
         headers.remove(header::CONTENT_LENGTH);
         charge.observation().head = Head::Stream;
-        Form::stream(call.hide_usage)
+        Form::Stream { events, hide_usage: call.hide_usage, is_over: false }
     } else {
         Form::whole(!status.is_success())
     }
@@ -34,11 +37,12 @@ pub fn encoding(headers: &HeaderMap) -> Option<&[u8]> {
     encodings.map(<[u8]>::trim_ascii).find(|encoding| !encoding.eq_ignore_ascii_case(b"identity"))
 }
 
-/// Returns whether the response is an event stream. Some upstreams send streams with no content type, or as plain text.
-fn is_event_stream(headers: &HeaderMap, call: &Call) -> bool {
+/// Returns the parser if the response is a stream. Some upstreams send streams with no content type, or as plain text.
+fn framing(headers: &HeaderMap, call: &Call) -> Option<Framing> {
     let content_type = headers.get(header::CONTENT_TYPE).map(HeaderValue::as_bytes).unwrap_or_default();
     let is = |kind: &str| media_type(content_type).eq_ignore_ascii_case(kind.as_bytes());
-    is("text/event-stream") || (is("") || is("text/plain")) && call.streams()
+    let is_unlabelled = (is("") || is("text/plain")) && call.streams();
+    Framing::of(if is_unlabelled { b"text/event-stream" } else { media_type(content_type) })
 }
 
 /// Returns a content type without its parameters.

@@ -2,11 +2,14 @@
 
 mod amounts;
 pub(super) mod attempt;
+#[cfg(feature = "server")]
+mod aws_events;
 pub(super) mod background;
 pub(super) mod body;
 pub(super) mod caller_charge;
 pub(super) mod charge;
 pub(super) mod format;
+pub(super) mod framing;
 mod held_slots;
 pub(super) mod memory_limit;
 pub(super) mod observation;

@@ -16,7 +16,7 @@ use super::budget::{Budget, Full, Lease, Tenant};
 use super::buffer::Buffer;
 use super::connection::SlowSender;
 use crate::config::Proxy;
-use crate::layer::Family;
+use crate::layer::parts::refusal::ErrorFormat;
 use crate::layer::parts::refusal::{self, Refusal};
 use crate::layer::parts::{LARGE, MAX_INLINE, OffloadSlots, encoding, offload};
 
@@ -80,9 +80,9 @@ impl BodyReader {
         head: &Parts,
         body: Body,
         refusal: Refusal,
-        family: Family,
+        format: ErrorFormat,
     ) -> Response<Body> {
-        let mut response: Response<Body> = refusal.response(family);
+        let mut response: Response<Body> = refusal.response(format);
         // With `Expect: 100-continue` the caller has not sent its body, so there is nothing to read.
         if body.is_end_stream() || head.headers.contains_key(header::EXPECT) {
             return response;

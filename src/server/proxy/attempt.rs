@@ -167,7 +167,7 @@ impl Proxy {
             served.disable_stream_options();
         }
         let outcome = match why {
-            Some(RejectionCause::NoCredit) => AttemptOutcome::of(Ok(StatusCode::PAYMENT_REQUIRED), true),
+            Some(RejectionCause::UnusableAccount) => AttemptOutcome::of(Ok(StatusCode::PAYMENT_REQUIRED), true),
             Some(_) => AttemptOutcome::WrongDeployment,
             None => AttemptOutcome::of(status, charge.was_written()),
         };

@@ -10,7 +10,7 @@ use http_body::Body as _;
 
 use super::attempt::{Attempt, Outgoing, UpstreamResponse};
 use super::overrides::Overrides;
-use super::unsupported::unknown_model;
+use super::unsupported::unavailable_model;
 use super::{Head, Proxy};
 use crate::Slot;
 use crate::layer::admission::callers::{CallerAdmission, MAX_RENEWALS, Payers};
@@ -67,7 +67,7 @@ impl Proxy {
     ) -> Result<Response<Body>, Refusal> {
         let (family, headers) = (dialect.family(), &head.parts.headers);
         if let (Some(trace), Some(backend)) = (Trace::of(&head.parts), routes.all().next()) {
-            trace.set_call(&head.parts, call, &backend.configured);
+            trace.set_call(&head.parts, (&**dialect, call), &backend.configured);
         }
         let all = || std::iter::once(routes).chain(overrides.fallbacks.iter().filter_map(|to| models.get(to)));
         let meters = || all().flat_map(Routes::all).map(|backend| &*backend.limits.meter);
@@ -166,7 +166,7 @@ impl Proxy {
             return Ok(response);
         }
         self.check_access(head, &call.model).await?;
-        Err(failover.refusal(family).unwrap_or_else(|| unknown_model(&call.model)))
+        Err(failover.refusal(family).unwrap_or_else(|| unavailable_model(&call.model, routes, to.path)))
     }
 
     /// Returns the caller's response for the last attempt.
@@ -183,18 +183,18 @@ impl Proxy {
         let mut response = match sent {
             Ok(upstream_response) if why == Some(RejectionCause::ExceedsUpstreamLimit) => {
                 drop(upstream_response);
-                refusal::over_upstreams_limit(&call.model).response(family)
+                refusal::over_upstreams_limit(&call.model).response(dialect.error_format())
             }
             Ok(upstream_response) => {
                 match into_metered_response(upstream_response, charge, dialect.clone(), call, backend) {
                     Ok(metered) => self.outcomes.watched(&backend.configured, metered.map(|body| body.holding(slots))),
-                    Err(refusal) => refusal.response(family),
+                    Err(refusal) => refusal.response(dialect.error_format()),
                 }
             }
             Err(failure) => {
                 charge.finish(Ending::Failed);
                 drop(charge);
-                failure_response(&failure).response(family)
+                failure_response(&failure).response(dialect.error_format())
             }
         };
         let mut standings = backend.limits.handle.standings();
@@ -231,7 +231,7 @@ fn into_metered_response(
     strip_response_headers(&mut head.headers, body.size_hint().exact());
     let headers = &mut head.headers;
     let form = parts::form(status, headers, &mut charge, call);
-    if status == StatusCode::TOO_MANY_REQUESTS {
+    if status == StatusCode::TOO_MANY_REQUESTS || headers.contains_key(refusal::REFUSED_BY) {
         headers.insert(refusal::REFUSED_BY, HeaderValue::from_static("upstream"));
     }
     head.version = Version::default();

@@ -7,6 +7,7 @@ mod authentication;
 pub(super) mod forward;
 pub(super) mod health;
 mod model_list;
+mod native;
 pub(super) mod overrides;
 mod own_limits;
 pub(super) mod parse;
@@ -33,9 +34,7 @@ use self::overrides::Overrides;
 use self::parse::Parsed;
 use self::path::{ApiPath, BASES};
 use self::resource_ids::{ResourceLocations, StoredResource, is_uncharged};
-use self::unsupported::{
-    is_signed_for_bedrock, method_not_allowed, other_api, unknown_model, unknown_url, unnamed_model,
-};
+use self::unsupported::{method_not_allowed, other_api, unknown_model, unknown_url, unnamed_model};
 use super::auth::callers::{Authenticated, Callers};
 use super::auth::credentials::Credentials;
 use super::auth::identity::Identity;
@@ -57,7 +56,7 @@ use super::upstream::outcome::Outcomes;
 use super::upstream::{Target, Upstream};
 use crate::config::{self, Bounds, Deployment};
 use crate::layer::parts;
-use crate::layer::parts::refusal::Refusal;
+use crate::layer::parts::refusal::{ErrorFormat, Refusal};
 use crate::layer::{
     AnthropicMessages, BadRequest, Dialect, Family, OpenAiChat, OpenAiCompletions, OpenAiEmbeddings, OpenAiResponses,
     Other,
@@ -211,6 +210,7 @@ impl Proxy {
                 router = router.route(&format!("{base}{path}"), to);
             }
         }
+        router = router.route("/v1beta/models", get(model_list::of_gemini));
         router = router.method_not_allowed_fallback(wrong_method).fallback(unknown);
         if !self.cors_origins.is_empty() {
             router = router
@@ -239,7 +239,7 @@ impl Proxy {
                     refusal = ticket.evicted() => refusal,
                 }
             };
-            self.body_reader.reject(&head.parts, body, refusal, dialect.family()).await
+            self.body_reader.reject(&head.parts, body, refusal, dialect.error_format()).await
         }
     }
 
@@ -260,7 +260,7 @@ impl Proxy {
                 refusal = ticket.evicted() => refusal,
             }
         };
-        self.body_reader.reject(&head.parts, body, refusal, Family::of_caller(&head.parts.headers)).await
+        self.body_reader.reject(&head.parts, body, refusal, Family::of_caller(&head.parts.headers).into()).await
     }
 
     /// Rejects a request with `refusal`. CORS, header size and authentication errors take precedence over it.
@@ -270,7 +270,7 @@ impl Proxy {
             Some(refusal) => refusal,
             None => self.authenticate(&mut head).await.err().unwrap_or_else(|| refusal(&head.parts)),
         };
-        self.body_reader.reject(&head.parts, body, refusal, family(head.parts.uri.path())).await
+        self.body_reader.reject(&head.parts, body, refusal, error_format(head.parts.uri.path())).await
     }
 
     /// Reads, parses and forwards one authenticated request.
@@ -288,7 +288,8 @@ impl Proxy {
         // The body stays charged to the memory budget until the response starts, because a retry may need it.
         let buffer = ticket.read(head, body).await?;
         let (reader, boundary) = (Arc::clone(dialect), parse::boundary(&head.headers));
-        let model = ApiPath::of(head.uri.path()).model.map(String::from);
+        let native = native::operation(head.uri.path()).filter(|(operation, _)| operation.path() == dialect.path());
+        let model = native.map(|(_, model)| model).or(ApiPath::of(head.uri.path()).model).map(String::from);
         let parse = move |buffer| Parsed::new(buffer, &*reader, boundary.as_deref(), model.as_deref());
         let mut parsed = ticket.parse(buffer, parse).await?.map_err(|bad| match (dialect.is_known(), bad.param) {
             (false, Some("model")) => unknown_url(head, self.with_uncharged),
@@ -385,7 +386,7 @@ async fn reject_other_origins(State(proxy): State<Arc<Proxy>>, request: Request,
     let origin = head.headers.get(header::ORIGIN);
     let is_allowed = proxy.cors_origins.iter().any(|allowed| allowed == "*" || Some(allowed) == origin);
     match reject_preflight(&head).filter(|_| !is_allowed) {
-        Some(refusal) => refusal.response(family(head.uri.path())),
+        Some(refusal) => refusal.response(error_format(head.uri.path())),
         None => next.run(Request::from_parts(head, body)).await,
     }
 }
@@ -433,6 +434,9 @@ pub(super) fn other(path: &str, headers: &HeaderMap) -> Other {
 
 /// Handles all other API paths: requests for stored resources, and requests whose body names a model.
 async fn any_other(State(proxy): State<Arc<Proxy>>, request: Request) -> Response<Body> {
+    if let Some(operation) = native_operation(&request) {
+        return proxy.handle(operation, native::with_key_in_header(request)).await;
+    }
     let address = ApiPath::of(request.uri().path());
     let path = address.endpoint;
     if let Some(resource) =
@@ -442,11 +446,16 @@ async fn any_other(State(proxy): State<Arc<Proxy>>, request: Request) -> Respons
     }
     let dialect = other(path, request.headers());
     let may_name_a_model = matches!(*request.method(), Method::POST | Method::PUT | Method::PATCH);
-    let is_closed = (is_uncharged(path) && !proxy.with_uncharged) || is_signed_for_bedrock(request.headers(), path);
+    let is_closed = is_uncharged(path) && !proxy.with_uncharged;
     if !may_name_a_model || is_closed || has_path_traversal(path) || !address.is_api_path(request.uri().path()) {
         return unknown(State(proxy), request).await;
     }
     proxy.handle(Arc::new(dialect), request).await
+}
+
+fn native_operation(request: &Request) -> Option<Arc<dyn Dialect>> {
+    let (operation, _) = native::operation(request.uri().path())?;
+    (request.method() == Method::POST && !has_path_traversal(request.uri().path())).then(|| Arc::new(operation) as _)
 }
 
 /// Detects path traversal (`.` or `..` segments), which could escape the upstream's base URL and reach non-model
@@ -465,10 +474,9 @@ fn has_path_traversal(path: &str) -> bool {
     segments.into_iter().any(|segment| matches!(segment, Some("." | "..")))
 }
 
-/// Returns the API family whose error format a caller of this path expects.
-fn family(path: &str) -> Family {
-    let path = ApiPath::of(path).endpoint;
-    if path == "/messages" || path.starts_with("/messages/") { Family::Anthropic } else { Family::OpenAi }
+/// Returns the error format that a caller of this path expects.
+fn error_format(path: &str) -> ErrorFormat {
+    native::error_format(path).unwrap_or_else(|| Other::new(ApiPath::of(path).endpoint, "").error_format())
 }
 
 async fn unknown(State(proxy): State<Arc<Proxy>>, request: Request) -> Response<Body> {
@@ -476,5 +484,9 @@ async fn unknown(State(proxy): State<Arc<Proxy>>, request: Request) -> Response<
 }
 
 async fn wrong_method(State(proxy): State<Arc<Proxy>>, request: Request) -> Response<Body> {
+    // Some of Gemini's paths also match the route that describes a model.
+    if native_operation(&request).is_some() {
+        return any_other(State(proxy), request).await;
+    }
     proxy.reject(request, method_not_allowed).await
 }

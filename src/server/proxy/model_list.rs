@@ -8,8 +8,9 @@ use axum::http::{HeaderValue, Response, header};
 use serde_json::{Value, json};
 
 use super::unsupported::unknown_model;
-use super::{Head, Proxy};
-use crate::layer::Family;
+use super::{Head, Proxy, native};
+use crate::layer::parts::Operation;
+use crate::layer::{Dialect, Family};
 use crate::server::auth::model_access::ModelAccess;
 
 pub(super) async fn all(State(proxy): State<Arc<Proxy>>, request: Request) -> Response<Body> {
@@ -44,6 +45,19 @@ pub(super) async fn one(State(proxy): State<Arc<Proxy>>, params: RawPathParams, 
         true => json_response(listed(name, family)),
         false => unknown_model(name).response(family),
     }
+}
+
+/// Lists the models that Gemini's API reaches, in its format.
+pub(super) async fn of_gemini(State(proxy): State<Arc<Proxy>>, request: Request) -> Response<Body> {
+    let ((mut head, _), operation) = (Head::split(native::with_key_in_header(request)), Operation::GenerateContent);
+    if let Err(refusal) = proxy.authenticate(&mut head).await {
+        return refusal.response(operation.error_format());
+    }
+    let models = proxy.models();
+    let mut names = ModelAccess::new(&models, head.identity()).names();
+    names.retain(|name| models.get(name).is_some_and(|to| to.all().any(|it| it.configured.serves(operation.path()))));
+    let listed = |name| json!({"name": format!("models/{name}"), "supportedGenerationMethods": [operation.name()]});
+    json_response(json!({"models": names.into_iter().map(listed).collect::<Vec<_>>()}))
 }
 
 fn listed(model: &str, family: Family) -> Value {

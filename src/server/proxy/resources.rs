@@ -175,7 +175,8 @@ impl Proxy {
 /// Returns one deployment for each distinct provider account that the request can be sent to.
 fn accounts<'a>(all: impl Iterator<Item = &'a Backend>, to: Target<'_>) -> Vec<&'a Backend> {
     let mut accounts: Vec<&Backend> = Vec::new();
-    for backend in all.filter(|backend| backend.upstream.fits(to.path, to.query)) {
+    for backend in all.filter(|backend| backend.configured.serves(to.path) && backend.upstream.fits(to.path, to.query))
+    {
         if !accounts.iter().any(|other| other.upstream.is_same_account(&backend.upstream)) {
             accounts.push(backend);
         }

@@ -1,20 +1,14 @@
 //! Error responses for URLs, methods and models that the proxy does not serve.
 
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+use axum::http::{Method, StatusCode, header};
 
+use super::native;
 use super::path::ApiPath;
 use super::resource_ids::{is_batch, is_uncharged, listed_objects};
-use crate::layer::parts::refusal::{AWS_ERROR_TYPE, Refusal};
-
-/// The path segments and methods that identify the Gemini API, also on Vertex AI.
-const GEMINI_VERSIONS: [&str; 3] = ["v1alpha", "v1beta", "v1beta1"];
-const GEMINI_METHODS: [&str; 6] =
-    ["generateContent", "streamGenerateContent", "countTokens", "embedContent", "batchEmbedContents", "predict"];
-
-/// The last segment of Bedrock's paths, `/model/ID/ACTION`.
-const BEDROCK_ACTIONS: [&str; 5] =
-    ["converse", "converse-stream", "invoke", "invoke-with-response-stream", "count-tokens"];
+use crate::layer::parts::refusal::{ErrorFormat, Refusal};
+use crate::server::routing::backend::Backend;
+use crate::server::routing::weighted::Routes;
 
 /// Returns the error for a request that names no model when the endpoint's default model is not configured.
 pub(super) fn unnamed_model(usual: &str) -> Refusal {
@@ -25,6 +19,14 @@ pub(super) fn unnamed_model(usual: &str) -> Refusal {
 
 pub(super) fn unknown_model(model: &str) -> Refusal {
     let message = format!("The model `{model}` does not exist or is not served here.");
+    Refusal::invalid(StatusCode::NOT_FOUND, message, Some("model"), Some("model_not_found"))
+}
+
+/// Returns the error for a request that no deployment was asked to admit.
+pub(super) fn unavailable_model(model: &str, routes: &Routes<Backend>, path: &str) -> Refusal {
+    let Some(other) = routes.all().find(|it| !it.configured.serves(path)) else { return unknown_model(model) };
+    let apis = other.configured.describe_apis();
+    let message = format!("The model `{model}` is served through {apis}, and quotum does not translate between APIs.");
     Refusal::invalid(StatusCode::NOT_FOUND, message, Some("model"), Some("model_not_found"))
 }
 
@@ -84,31 +86,15 @@ fn reason(head: &Parts) -> Option<String> {
     Some(format!("Listing {objects} is disabled because it would show those of other callers. Request one by its id."))
 }
 
-/// Returns the error for a request to Gemini's or Bedrock's own API. It takes precedence over authentication, because
-/// these clients send their credentials in other ways and would otherwise get a 401 for a valid key.
+/// Returns the error for an operation of Gemini's or Bedrock's own API that is not served. It takes precedence over
+/// authentication, because no credential would help.
 pub(super) fn other_api(head: &Parts) -> Option<Refusal> {
-    let path = head.uri.path();
-    let refusal = |api: &str| {
-        not_found(format!(
-            "This proxy does not serve the {api} API. Use an OpenAI or Anthropic client, with /v1/chat/completions, \
-             /v1/responses or /v1/messages."
-        ))
+    let served = match native::error_format(head.uri.path())? {
+        ErrorFormat::Gemini => "Gemini API, it serves generateContent, streamGenerateContent and countTokens",
+        _ => "Amazon Bedrock API, it serves Converse and ConverseStream, and InvokeModel with and without streaming",
     };
-    if is_bedrock(path) {
-        let mut refusal = refusal("Amazon Bedrock");
-        refusal.headers.insert(AWS_ERROR_TYPE, HeaderValue::from_static("UnknownOperationException"));
-        return Some(refusal);
-    }
-    let has_version = path.split('/').any(|segment| GEMINI_VERSIONS.contains(&segment));
-    let has_method = path.rsplit_once(':').is_some_and(|(_, method)| GEMINI_METHODS.contains(&method));
-    (has_version || has_method).then(|| refusal("Gemini"))
-}
-
-/// Returns whether a request is for Bedrock's API and has an AWS signature instead of an API key.
-pub(super) fn is_signed_for_bedrock(headers: &HeaderMap, path: &str) -> bool {
-    is_bedrock(path) && headers.get(header::AUTHORIZATION).is_some_and(|it| it.as_bytes().starts_with(b"AWS4-"))
-}
-
-fn is_bedrock(path: &str) -> bool {
-    path.contains("/model/") && path.rsplit_once('/').is_some_and(|(_, action)| BEDROCK_ACTIONS.contains(&action))
+    Some(
+        websocket(head)
+            .unwrap_or_else(|| not_found(format!("This proxy cannot meter this operation. Of the {served}."))),
+    )
 }

@@ -17,8 +17,8 @@ use super::writer::Writer;
 use crate::Limiter;
 use crate::config::Deployment;
 use crate::config::issuers::TEAM;
-use crate::layer::Call;
 use crate::layer::parts::{AttemptObserver, Background, Outcome, Owner, Settlement, refusal};
+use crate::layer::{Call, Dialect};
 use crate::server::auth::identity::Identity;
 use crate::telemetry::{CLIENT_LEFT, Series, Telemetry};
 
@@ -164,13 +164,19 @@ impl Trace {
     }
 
     /// Sets the parsed request, and one of the deployments of its model.
-    pub(in crate::server) fn set_call(&self, request: &Parts, call: &Call, requested: &Arc<Deployment>) {
+    pub(in crate::server) fn set_call(
+        &self,
+        request: &Parts,
+        (dialect, call): (&dyn Dialect, &Call),
+        requested: &Arc<Deployment>,
+    ) {
         let mut state = self.state();
         state.requested = Some(Arc::clone(requested));
         if let Some(draft) = &mut state.draft {
             // Parsing the body again is the slow part, and most requests do not need it.
             let may_stream = || memchr::memmem::find(&call.body, b"\"stream\"").is_some();
-            self.fields(draft, request).is_stream = call.hide_usage || (may_stream() && call.streams());
+            self.fields(draft, request).is_stream =
+                dialect.always_streams() || call.hide_usage || (may_stream() && call.streams());
         }
     }
 
@@ -205,8 +211,8 @@ impl Trace {
     pub(super) fn set_response(&self, status: StatusCode, headers: &HeaderMap, failure: Option<Outcome>) {
         let text = |name| headers.get(name).map(HeaderValue::as_bytes).and_then(|it| str::from_utf8(it).ok());
         let deployment = text(refusal::DEPLOYMENT);
-        // An upstream's 429 is marked `upstream`, even if that upstream is another quotum.
-        let is_refused = status == StatusCode::TOO_MANY_REQUESTS && text(refusal::REFUSED_BY) == Some("quotum");
+        // An upstream's rejection is marked `upstream`, even if that upstream is another quotum.
+        let is_refused = text(refusal::REFUSED_BY) == Some("quotum");
         let mut state = self.state();
         state.status = Some(status.as_u16());
         let has_call = state.requested.is_some();

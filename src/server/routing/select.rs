@@ -19,6 +19,10 @@ impl Candidate for Route<Backend> {
         &self.to.limits
     }
 
+    fn serves(&self, path: &str) -> bool {
+        self.to.configured.serves(path)
+    }
+
     fn class<'r>(&self, request: &Request<'r>) -> Option<&'r str> {
         match &self.to.configured.classes.from {
             ClassFrom::Key => request.class,

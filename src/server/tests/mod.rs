@@ -24,6 +24,7 @@ mod isolation;
 mod keys;
 mod media;
 mod memory;
+mod native;
 mod other_endpoints;
 mod prompts;
 mod providers;
@@ -224,7 +225,7 @@ impl TestResponse {
                 Err(_) => broke_off = true,
             }
         }
-        let text = String::from_utf8(bytes).unwrap();
+        let text = String::from_utf8_lossy(&bytes).into_owned();
         Self { status: head.status, headers: head.headers, text, broke_off }
     }
 

@@ -8,16 +8,18 @@ use serde_json::{Value, json};
 use super::client::ResponseBody;
 use super::rejection::{self, PeekedBody};
 use crate::layer::Dialect;
-use crate::layer::parts::{Events, has_output, media_type};
+use crate::layer::parts::refusal::{AWS_ERROR_TYPE, ErrorFormat, aws_exception};
+use crate::layer::parts::{Framing, has_output, media_type};
 
 /// How long a stream's headers and opening events are held back.
 const MAX_HOLD: Duration = Duration::from_secs(1);
 
 /// Parts of an error's `code`, `type` or `status`, each with the HTTP status that it stands for.
-const STATUSES: [(&str, u16); 13] = [
+const STATUSES: [(&str, u16); 15] = [
     ("insufficient_quota", 402),
     ("billing", 402),
     ("rate_limit", 429),
+    ("throttling", 429),
     ("too_many_requests", 429),
     ("resource_exhausted", 429),
     ("overloaded_error", 529),
@@ -27,12 +29,16 @@ const STATUSES: [(&str, u16); 13] = [
     ("slow_down", 503),
     ("server_error", 500),
     ("api_error", 500),
+    ("modelstreamerror", 500),
     ("internal", 500),
 ];
 
 pub(in crate::server) fn is_stream<B>(response: &Response<B>) -> bool {
-    let content_type = response.headers().get(header::CONTENT_TYPE).map(|it| media_type(it.as_bytes()));
-    response.status().is_success() && content_type.is_some_and(|it| it.eq_ignore_ascii_case(b"text/event-stream"))
+    response.status().is_success() && framing(response).is_some()
+}
+
+fn framing<B>(response: &Response<B>) -> Option<Framing> {
+    Framing::of(media_type(response.headers().get(header::CONTENT_TYPE)?.as_bytes()))
 }
 
 /// Holds a stream until its first output. If the provider fails before, returns an error response and its text instead.
@@ -40,12 +46,12 @@ pub(in crate::server) async fn hold(
     response: Response<ResponseBody>,
     dialect: &dyn Dialect,
 ) -> (Response<PeekedBody>, String) {
-    let (mut events, mut is_decided, mut failure) = (Events::default(), false, None);
+    let Some(mut events) = framing(&response) else { return (rejection::unread(response), String::new()) };
+    let (mut is_decided, mut failure) = (false, None);
     let (mut response, _) = rejection::peek(response, MAX_HOLD, |chunk| {
         events.push(chunk.clone(), |json| {
             if !is_decided {
                 let event = dialect.event(json);
-                // An error with usage is billed.
                 failure = event.failed.then(|| error_in(json)).flatten();
                 is_decided = event.failed || event.last || has_output(&event, json);
             }
@@ -54,14 +60,19 @@ pub(in crate::server) async fn hold(
         is_decided
     })
     .await;
-    let Some((status, text)) = failure else { return (response, String::new()) };
+    let Some((status, mut body)) = failure else { return (response, String::new()) };
+    if dialect.error_format() == ErrorFormat::Bedrock {
+        body["message"] = body["error"]["message"].clone();
+        response.headers_mut().insert(AWS_ERROR_TYPE, HeaderValue::from_static(aws_exception(status)));
+    }
+    let text = body.to_string();
     *response.status_mut() = status;
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
     (response.map(|_| PeekedBody::whole(text.clone().into())), text)
 }
 
 /// Returns the status and the body that match an error event, unless the request itself is at fault.
-fn error_in(json: &[u8]) -> Option<(StatusCode, String)> {
+fn error_in(json: &[u8]) -> Option<(StatusCode, Value)> {
     let event: Value = serde_json::from_slice(json).ok()?;
     let error = [&event["error"], &event["response"]["error"], &event].into_iter().find(|it| it.is_object())?;
     let status = ["code", "type", "status"].into_iter().find_map(|field| {
@@ -70,5 +81,5 @@ fn error_in(json: &[u8]) -> Option<(StatusCode, String)> {
         number.or_else(|| Some(STATUSES.iter().find(|(part, _)| name.contains(part))?.1))
     });
     let status = status.filter(|status| matches!(status, 402 | 429 | 500..))?;
-    Some((StatusCode::from_u16(status).ok()?, json!({"type": "error", "error": error}).to_string()))
+    Some((StatusCode::from_u16(status).ok()?, json!({"type": "error", "error": error})))
 }

@@ -8,6 +8,7 @@ pub(super) mod clients;
 pub(super) mod error;
 pub(super) mod first_events;
 pub(super) mod identity;
+mod native;
 pub(super) mod outcome;
 pub(super) mod passthrough;
 pub(super) mod rejection;
@@ -35,7 +36,7 @@ use self::identity::{Lease, Token};
 
 use crate::config::{CLAUDE_ON_VERTEX, Deployment};
 use crate::layer::Family;
-use crate::layer::parts::{Bulk, field, with_model};
+use crate::layer::parts::{Bulk, NativeApi, Operation, field, with_model};
 use crate::pod::operator::KEY_HEADER;
 
 /// Maximum length of a path and query that `Uri` can hold.
@@ -128,18 +129,19 @@ impl Upstream {
     /// Why the request cannot be sent. Nothing was written.
     pub(super) async fn prepare(&self, to: Target<'_>, headers: &HeaderMap, body: Bytes) -> Result<Prepared, Failure> {
         let body = self.with_azure_deployment(to.path, self.configured.access.with_defaults(to.path, body));
-        let (path, query, body) = match self.on_vertex(to.path, &body) {
-            Some((path, body)) => (Cow::from(path), None, body),
-            None if to.repeats_version && self.lacks_version(to.path) => {
-                (format!("/v1{}", to.path).into(), to.query, body)
+        let native = Operation::of(to.path).and_then(|operation| native::adapted(&self.configured, operation, &body));
+        let (uri, body) = match (native, self.on_vertex(to.path, &body)) {
+            (Some((path, body)), _) => (with_path(&self.configured.upstream, path, to.query), body),
+            (_, Some((path, body))) => (self.uri(&path, None), body),
+            _ if to.repeats_version && self.lacks_version(to.path) => {
+                (self.uri(&format!("/v1{}", to.path), to.query), body)
             }
-            None => (Cow::from(to.path), to.query, body),
+            _ => (self.uri(to.path, to.query), body),
         };
         let body = Payload::from(to.bulk.chunks(body));
         let mut request = Request::new(());
         *request.method_mut() = to.method.clone();
-        *request.uri_mut() =
-            self.uri(&path, query).ok_or_else(|| Failure::Unreachable("the URL is too long".into()))?;
+        *request.uri_mut() = uri.ok_or_else(|| Failure::Unreachable("the URL is too long".into()))?;
         *request.headers_mut() = self.headers(headers, to);
         let mut lease = None;
         if let Some(token) = &self.token {
@@ -182,8 +184,9 @@ impl Upstream {
     /// Returns whether the base URL joined with this path and query fits in a `Uri`.
     pub(crate) fn fits(&self, path: &str, query: Option<&str>) -> bool {
         let base = self.base(path).path_and_query().map_or(0, |base| base.as_str().len());
-        // `prepare` may add the version.
-        base + "/v1".len() + path.len() + query.map_or(0, |query| query.len() + 1) <= MAX_TARGET
+        // `prepare` may add the version, or the escaped name of a model.
+        let added = if Operation::of(path).is_some() { 8 << 10 } else { "/v1".len() };
+        base + added + path.len() + query.map_or(0, |query| query.len() + 1) <= MAX_TARGET
     }
 
     /// Rewrites the path and body for Claude on Vertex AI, which has its own format. Returns `None` for other
@@ -236,15 +239,7 @@ impl Upstream {
 
     fn joined(&self, path: &str, query: Option<&str>) -> Option<Uri> {
         let base = self.base(path);
-        let mut joined = [base.path().trim_end_matches('/'), path].concat();
-        let query = query.map(without_version).filter(|query| !query.is_empty());
-        for (i, query) in base.query().into_iter().chain(query.as_deref()).enumerate() {
-            joined.push(if i == 0 { '?' } else { '&' });
-            joined.push_str(query);
-        }
-        let mut parts = base.clone().into_parts();
-        parts.path_and_query = Some(PathAndQuery::try_from(joined).ok()?);
-        Uri::from_parts(parts).ok()
+        with_path(base, [base.path().trim_end_matches('/'), path].concat(), query)
     }
 
     fn headers(&self, from: &HeaderMap, to: Target<'_>) -> HeaderMap {
@@ -261,6 +256,9 @@ impl Upstream {
         if let Some([bearer, key]) = &self.api_key {
             match to.family {
                 _ if self.configured.access.is_token => headers.insert(header::AUTHORIZATION, bearer.clone()),
+                _ if Operation::of(to.path).is_some_and(|it| it.api() == NativeApi::Gemini) => {
+                    headers.insert("x-goog-api-key", key.clone())
+                }
                 Family::OpenAi if self.is_azure() => headers.insert(API_KEY, key.clone()),
                 Family::OpenAi => headers.insert(header::AUTHORIZATION, bearer.clone()),
                 Family::Anthropic => headers.insert(X_API_KEY, key.clone()),
@@ -280,6 +278,18 @@ impl Upstream {
         );
         headers
     }
+}
+
+/// Returns a base URL with another path, and with the caller's query after its own.
+fn with_path(base: &Uri, mut joined: String, query: Option<&str>) -> Option<Uri> {
+    let query = query.map(without_version).filter(|query| !query.is_empty());
+    for (i, query) in base.query().into_iter().chain(query.as_deref()).enumerate() {
+        joined.push(if i == 0 { '?' } else { '&' });
+        joined.push_str(query);
+    }
+    let mut parts = base.clone().into_parts();
+    parts.path_and_query = Some(PathAndQuery::try_from(joined).ok()?);
+    Uri::from_parts(parts).ok()
 }
 
 /// Removes the `api-version` that Azure's clients add to a query. The deployment's base URL has the version to use.
@@ -311,6 +321,8 @@ const API_KEY: HeaderName = HeaderName::from_static("api-key");
 fn is_withheld(name: &str) -> bool {
     match name {
         "cookie" | "x-litellm-api-key" | KEY_HEADER => true,
+        // Parts of the caller's AWS signature.
+        "x-amz-date" | "x-amz-security-token" | "x-amz-content-sha256" => true,
         // Azure would serve the request from another deployment, with its own limits and price.
         "x-ms-spillover-deployment" => true,
         // Anthropic and Ollama reject requests that appear to come from a browser.

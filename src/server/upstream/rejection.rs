@@ -26,13 +26,20 @@ const OF_ANOTHER_ACCOUNT: [&str; 5] = [
     "] were not found",
 ];
 
-/// The starts of the messages with which Anthropic and OpenAI report an account without credit as a 400.
-const NO_CREDIT: [&str; 3] =
-    ["Your credit balance is too low", "You have reached your specified", "Billing hard limit"];
+/// The starts of the messages with which providers report an account without credit, or an invalid key, as a 400.
+const UNUSABLE_ACCOUNT: [&str; 5] = [
+    "Your credit balance is too low",
+    "You have reached your specified",
+    "Billing hard limit",
+    "API key not valid",
+    "API key expired",
+];
 
-fn lacks_credit(text: &str) -> bool {
+fn is_account_unusable(text: &str) -> bool {
     let body: serde_json::Value = serde_json::from_str(text).unwrap_or_default();
-    body["error"]["message"].as_str().is_some_and(|message| NO_CREDIT.iter().any(|start| message.starts_with(start)))
+    body["error"]["message"]
+        .as_str()
+        .is_some_and(|message| UNUSABLE_ACCOUNT.iter().any(|start| message.starts_with(start)))
 }
 
 /// A recognised cause of an upstream error.
@@ -44,7 +51,7 @@ pub(in crate::server) enum RejectionCause {
     InOtherAccount,
     /// The request is larger than the upstream's whole rate limit. Groq reports this with 413.
     ExceedsUpstreamLimit,
-    NoCredit,
+    UnusableAccount,
 }
 
 impl RejectionCause {
@@ -61,7 +68,7 @@ impl RejectionCause {
         let needs_options = || path.ends_with("/completions") && call.streams() && call.asks_only_for_usage();
         match status.as_u16() {
             400 | 404 if path.starts_with("/responses") && mentions(&OF_ANOTHER_ACCOUNT) => Some(Self::InOtherAccount),
-            400 if lacks_credit(text) => Some(Self::NoCredit),
+            400 if is_account_unusable(text) => Some(Self::UnusableAccount),
             404 if continues() => Some(Self::InOtherAccount),
             400 | 422 if mentions(&["stream_options", "include_usage"]) && needs_options() => Some(Self::StreamOptions),
             413 if mentions(&["rate_limit_exceeded"]) => Some(Self::ExceedsUpstreamLimit),

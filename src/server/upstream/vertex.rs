@@ -9,7 +9,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use crate::layer::parts::{field, with_unset, without};
 
 /// The bytes that are percent-encoded in a model name. A name such as `claude-haiku-4-5@20251001` stays unchanged.
-const NAME: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'@');
+pub(super) const NAME: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'@');
 
 /// Converts an Anthropic API request into a Vertex path and body, or returns `None` if Vertex has no such endpoint. The
 /// path is relative to a base URL that ends with [`CLAUDE_ON_VERTEX`](crate::config::CLAUDE_ON_VERTEX).

@@ -68,27 +68,12 @@ fn entry_with_unsupported_routing_is_skipped() {
             "If its API is OpenAI-compatible, write openai/qwen/q",
         ),
         ("model: zhipu/glm, api_key: k", "If its API is OpenAI-compatible, write openai/glm and set api_base"),
-        (
-            "model: gemini/g, api_key: k, api_base: 'http://h.invalid/v1beta/models/g'",
-            "is a model URL of Google's native API. Use an OpenAI-compatible URL",
-        ),
         ("model: cloudflare/m, api_key: k", "has no api_base. Add one, or set CLOUDFLARE_ACCOUNT_ID"),
-        (
-            "model: bedrock/us.amazon.nova-pro-v1:0, api_key: k",
-            "Bedrock serves `us.amazon.nova-pro-v1:0` only through its native API",
-        ),
-        (
-            "model: gemini/g, api_key: k, api_base: 'https://aiplatform.googleapis.com/v1/publishers/google'",
-            "serves only Google's native API. Remove api_base",
-        ),
+        ("model: bedrock/amazon.titan-embed-text-v2:0, api_key: k", "through Converse"),
         ("model: hosted_vllm/m", "has no api_base"),
         (
             "model: bedrock/anthropic.claude-x, api_key: k, guardrailConfig: { guardrailIdentifier: g }",
             "modifies or checks its prompts with `guardrailConfig`",
-        ),
-        (
-            "model: bedrock/anthropic.claude-x, api_key: k, model_id: 'arn:aws:bedrock:x'",
-            "its model_id works only with",
         ),
         ("model: openai/m, guardrails: [pii]", "modifies or checks its prompts with `guardrails`"),
         (

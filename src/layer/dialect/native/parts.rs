@@ -1,0 +1,34 @@
+//! The parts of a request that Gemini's and Bedrock's APIs have in common.
+
+use crate::layer::dialect::anthropic_messages::TOKENS_PER_MESSAGE;
+use crate::layer::dialect::fields::Fields;
+use crate::layer::dialect::{BadRequest, Prompt, json};
+
+/// Returns the size of these fields. Each is one message, or a list of messages.
+pub(super) fn content(fields: &Fields<'_>, names: &[&'static str]) -> Result<Prompt, BadRequest> {
+    names.iter().try_fold(Prompt::default(), |sum, name| {
+        let Some(json) = fields.get(name).map(|value| value.get()) else { return Ok(sum) };
+        let one = || Some(Prompt::parse(json)?.plus(Prompt::text(TOKENS_PER_MESSAGE)));
+        let size = Prompt::of_messages(json, TOKENS_PER_MESSAGE).map(|(size, _)| size).or_else(one);
+        let invalid = || BadRequest::new(*name, format!("'{name}' is nested too deeply, or is not valid Unicode"));
+        Ok(sum.plus(size.ok_or_else(invalid)?))
+    })
+}
+
+/// Returns the largest number that one of `objects` has under one of `names`. As in protobuf's JSON, it may be quoted,
+/// and 0 means unset.
+pub(super) fn nested_count(
+    fields: &Fields<'_>,
+    objects: &[&str],
+    names: &[&'static str],
+    max: u64,
+) -> Result<Option<u64>, BadRequest> {
+    let mut largest = None;
+    for (name, json) in objects.iter().filter_map(|name| fields.get(name)).flat_map(|it| json::members(it.get())) {
+        let Some(name) = names.iter().find(|known| **known == name && json != "null") else { continue };
+        let number = json.trim_matches('"').trim_end_matches(".0").parse().ok().filter(|number| *number <= max);
+        let invalid = || BadRequest::new(*name, format!("'{name}' must be an integer between 1 and {max}"));
+        largest = largest.max(Some(number.ok_or_else(invalid)?));
+    }
+    Ok(largest.filter(|number| *number > 0))
+}
