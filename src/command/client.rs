@@ -1,4 +1,4 @@
-//! A minimal plain-HTTP client for the commands that call a pod, for use on a trusted network.
+//! A minimal HTTP client for the commands. It follows no redirect and uses no forward proxy.
 
 use std::time::Duration;
 
@@ -7,11 +7,13 @@ use axum::body::Bytes;
 use axum::http::{HeaderMap, Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
+use hyper_rustls::HttpsConnector;
 use hyper_util::client::legacy::Client as HyperClient;
 use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::TokioExecutor;
+use hyper_util::rt::{TokioExecutor, TokioTimer};
 use quotum::config::environment;
 use quotum::pod::operator;
+use rustls::{ClientConfig, RootCertStore};
 use serde::de::DeserializeOwned;
 
 /// Maximum size of a response body, in bytes.
@@ -19,7 +21,7 @@ const MAX_RESPONSE: usize = 256 << 20;
 
 /// The client; cheap to clone.
 #[derive(Clone, Debug)]
-pub(crate) struct Client(HyperClient<HttpConnector, Full<Bytes>>, HeaderMap);
+pub(crate) struct Client(HyperClient<HttpsConnector<HttpConnector>, Full<Bytes>>, HeaderMap);
 
 impl Default for Client {
     fn default() -> Self {
@@ -28,11 +30,30 @@ impl Default for Client {
 }
 
 impl Client {
+    /// Returns a client for plain HTTP.
     pub(crate) fn new() -> Self {
+        Self::trusting(RootCertStore::empty())
+    }
+
+    /// Returns a client that also speaks HTTPS, and trusts the public and the system's certificate authorities.
+    pub(crate) fn with_system_roots() -> Self {
+        let mut roots = RootCertStore { roots: webpki_roots::TLS_SERVER_ROOTS.to_vec() };
+        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        Self::trusting(roots)
+    }
+
+    fn trusting(roots: RootCertStore) -> Self {
         let mut connector = HttpConnector::new();
+        connector.enforce_http(roots.is_empty());
         connector.set_nodelay(true);
         connector.set_connect_timeout(Some(Duration::from_secs(5)));
-        Self(HyperClient::builder(TokioExecutor::new()).build(connector), HeaderMap::new())
+        let tls = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+        // Some servers close an idle connection after 2 s, and a request sent at that moment would fail.
+        let client = HyperClient::builder(TokioExecutor::new())
+            .pool_timer(TokioTimer::new())
+            .pool_idle_timeout(Duration::from_secs(1))
+            .build((connector, tls).into());
+        Self(client, HeaderMap::new())
     }
 
     /// Returns a client whose `fetch` sends the operator's credential from the environment, if there is one.

@@ -10,6 +10,7 @@ mod client;
 mod demo;
 mod dev;
 mod key;
+mod load;
 mod log;
 mod ratelimit;
 mod show;
@@ -17,6 +18,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 mod usage;
+mod verify;
 
 use std::ffi::OsString;
 use std::io::Write;
@@ -58,6 +60,9 @@ enum Command {
     /// Compare per-pod limits with quotum's shared limit, using real pods under overload.
     #[command(after_help = help::DEMO)]
     Demo(demo::Options),
+    /// Test whether any OpenAI-compatible gateway holds its token limit, and serves the traffic that fits.
+    #[command(after_help = verify::HELP)]
+    Verify(verify::Options),
     /// Run several pods on this machine behind one address.
     #[command(after_help = help::DEV)]
     Dev(dev::Options),
@@ -97,7 +102,8 @@ enum Command {
     Help {
         /// A command, or one of: quickstart, how-it-works, configuration, cli, http-api, caller-limits, api-keys, jwt,
         /// budgets, concurrency, dry-run, providers, routing, litellm-config, cloud-identity, envoy, envoy-settings,
-        /// networks, operating, metrics, usage-reports, troubleshooting, performance.
+        /// networks, operating, metrics, usage-reports, troubleshooting, performance, sidecar, coding-agents,
+        /// native-apis, verifying.
         topic: Option<String>,
     },
     /// Declare a replica permanently dead, so that the other pods can take over its share of the limits.
@@ -137,6 +143,10 @@ const PAGES: &[(&str, &str)] = &[
     ("usage-records", include_str!("../../docs/usage-records.md")),
     ("troubleshooting", include_str!("../../docs/troubleshooting.md")),
     ("performance", include_str!("../../docs/performance.md")),
+    ("sidecar", include_str!("../../docs/sidecar.md")),
+    ("coding-agents", include_str!("../../docs/coding-agents.md")),
+    ("native-apis", include_str!("../../docs/native-apis.md")),
+    ("verifying", include_str!("../../docs/verifying.md")),
 ];
 
 /// Text shown below the flags in `--help`.
@@ -332,6 +342,7 @@ async fn run(command: Command) -> ExitCode {
         Command::Serve(flags) => serve(flags).await,
         Command::Stub(options) => serve_stub(options).await,
         Command::Demo(options) => demo::run(options).await,
+        Command::Verify(options) => verify::run(options).await,
         Command::Dev(options) => dev::run(options).await,
         Command::CheckConfig { file, offline } => check_config(&file, offline),
         Command::Status { admin, json, watch } => to_exit_code(admin::show_status(&admin, json, watch).await),

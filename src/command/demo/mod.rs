@@ -3,12 +3,13 @@
 //! Usage is measured from the stub upstream's records. Invariant: no child process outlives the demo.
 
 mod fleet;
-mod load;
 mod options;
 mod report;
+mod workload;
 
 use std::io::IsTerminal;
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -16,9 +17,10 @@ use serde_json::Value;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::client::Client;
+use crate::load::arrivals::Arrival;
+use crate::load::{Load, unix_now};
 use crate::{BAD_CONFIG, print, print_error};
 use fleet::Fleet;
-use load::{Load, Trace, unix_now};
 use options::Mode;
 pub(crate) use options::Options;
 use quotum::telemetry::PodStatus;
@@ -26,6 +28,9 @@ use report::{Report, Run};
 
 /// Timeout for every pod to get its share of the limit. A cold start normally takes only a few gossip rounds.
 const SHARE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long a request may take before it counts as failed.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Runs the demo. Exits with 0 if the shared limit was enforced and no request failed, 1 if it was exceeded, and 2 if
 /// requests failed or the demo could not run.
@@ -72,7 +77,7 @@ pub(crate) async fn interrupted() -> u8 {
 }
 
 async fn both_runs(options: &Options) -> Result<Report> {
-    let trace = Trace::new(options).context("cannot get a random seed for the workload")?;
+    let trace = workload::arrivals(options, getrandom::u64().context("cannot get a random seed for the workload")?);
     let mut runs = Vec::new();
     for mode in [Mode::Isolated, Mode::Strict] {
         runs.push(one_run(options, mode, &trace).await.with_context(|| format!("run \"{}\"", mode.label()))?);
@@ -80,7 +85,7 @@ async fn both_runs(options: &Options) -> Result<Report> {
     Ok(Report::new(options, runs))
 }
 
-async fn one_run(options: &Options, mode: Mode, trace: &Trace) -> Result<Run> {
+async fn one_run(options: &Options, mode: Mode, trace: &[Arrival]) -> Result<Run> {
     progress(options, &format!("{}: starting a stub upstream and {} pods", mode.label(), options.replicas));
     let fleet = Fleet::start(options, mode).await?;
     let client = Client::new();
@@ -89,11 +94,14 @@ async fn one_run(options: &Options, mode: Mode, trace: &Trace) -> Result<Run> {
         ensure!(began.elapsed() < SHARE_TIMEOUT, "some pods had no share of the limit after {SHARE_TIMEOUT:?}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let now = unix_now()?;
+    for pod in fleet.proxies() {
+        // Opens a connection to each pod, so that the first request's time does not include it.
+        client.get(&format!("{pod}/v1/models")).await?;
+    }
+    let (now, lead_in) = (unix_now()?, u64::try_from(options.lead_in().as_millis())?);
     let window_ms = u64::try_from(options.window.as_millis())?;
     // Every pod has a share of the current window, so it will also have a share of every later one.
-    let first = (now + u64::try_from(options.lead_in().as_millis())?).div_ceil(window_ms) * window_ms;
-    let end = first + window_ms * u64::from(options.windows);
+    let first = (now + lead_in).div_ceil(window_ms) * window_ms;
     let limit = options.limit;
     progress(
         options,
@@ -104,8 +112,9 @@ async fn one_run(options: &Options, mode: Mode, trace: &Trace) -> Result<Run> {
             options.windows
         ),
     );
-    let load = Load { start_unix_ms: first, end_unix_ms: end, lead_in: options.lead_in(), stream: options.stream };
-    let outcomes = load.drive(&client, trace, fleet.proxies()).await?;
+    let urls = fleet.proxies().iter().map(|pod| format!("{pod}/v1/chat/completions")).collect();
+    let load = Load { client: client.clone(), urls, requests: Arc::new(options.clone()), timeout: REQUEST_TIMEOUT };
+    let outcomes = load.drive("r", first - lead_in, trace).await?;
     let ledger = settled_ledger(&client, fleet.stub()).await?;
     let mut statuses = Vec::new();
     for admin in fleet.admins() {

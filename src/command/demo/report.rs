@@ -11,8 +11,9 @@ use anyhow::{Context, Result};
 use quotum::telemetry::PodStatus;
 use serde_json::{Value, json};
 
-use super::load::{Kind, Outcome};
 use super::options::{Mode, Options};
+use crate::load::figures::{ms, per_interval, quantile, rounded};
+use crate::load::{Kind, Outcome};
 
 /// The measurements of one run.
 #[derive(Debug)]
@@ -44,28 +45,21 @@ impl Run {
         statuses: &[PodStatus],
     ) -> Result<Self> {
         let window_ms = u64::try_from(options.window.as_millis())?;
-        let window_index = |unix_ms: u64| {
-            let window_index = usize::try_from(unix_ms.checked_sub(first)? / window_ms).ok()?;
-            (window_index < options.windows as usize).then_some(window_index)
-        };
-        let mut windows: Vec<(u64, u64)> =
-            (0..u64::from(options.windows)).map(|i| (first + i * window_ms, 0)).collect();
-        let mut service_us: BTreeMap<&str, u64> = BTreeMap::new();
-        let mut admitted = 0;
+        let is_measured = |unix_ms| (first..first + window_ms * u64::from(options.windows)).contains(&unix_ms);
+        let (mut used, mut service_us) = (Vec::new(), BTreeMap::new());
         for record in ledger {
-            if let Some(id) = record["id"].as_str() {
-                service_us.insert(id, number(record, "service_us")?);
-            }
-            if let Some(window_index) = window_index(number(record, "arrived_unix_ms")?) {
-                windows[window_index].1 += number(record, "prompt_tokens")? + number(record, "completion_tokens")?;
-                admitted += 1;
-            }
+            service_us.insert(record["id"].as_str().unwrap_or_default(), number(record, "service_us")?);
+            let tokens = number(record, "prompt_tokens")? + number(record, "completion_tokens")?;
+            used.push((number(record, "arrived_unix_ms")?, tokens));
         }
-        let mut offered = vec![0; windows.len()];
+        let admitted = used.iter().filter(|(at, _)| is_measured(*at)).count();
+        let offered = outcomes.iter().map(|outcome| (outcome.sent_unix_ms, outcome.arrival.tokens())).collect();
+        let [used, offered] = [used, offered].map(|it| per_interval(it, first, window_ms, options.windows as usize));
+        let windows = (first..).step_by(window_ms as usize).zip(used).collect();
         let mut run = Self {
             mode,
             windows,
-            offered: Vec::new(),
+            offered,
             limit: options.limit,
             admitted,
             rejected: 0,
@@ -76,27 +70,22 @@ impl Run {
             decision_ns: (0, 0),
         };
         for outcome in outcomes {
-            let counted = window_index(outcome.sent_unix_ms);
-            if let Some(window_index) = counted {
-                offered[window_index] += outcome.tokens;
-            }
-            match (&outcome.kind, counted) {
+            match (&outcome.kind, is_measured(outcome.sent_unix_ms)) {
                 (Kind::Failed(why), _) => run.failures.push(why.clone()),
-                (Kind::Admitted, Some(_)) => {
+                (Kind::Admitted, true) => {
                     let service = service_us
                         .get(outcome.id.as_str())
                         .context("the stub upstream has no record of an admitted request")?;
                     run.wait_ms.push(ms(outcome.queued));
                     run.added_ms.push(ms(outcome.took.saturating_sub(Duration::from_micros(*service))));
                 }
-                (Kind::Rejected, Some(_)) => {
+                (Kind::Rejected, true) => {
                     run.rejected += 1;
                     run.rejection_ms.push(ms(outcome.took.saturating_sub(outcome.queued)));
                 }
-                (_, None) => {}
+                (_, false) => {}
             }
         }
-        run.offered = offered;
         for decisions in statuses.iter().filter_map(|status| status.decision_ns) {
             // The slowest pod is shown.
             run.decision_ns = (run.decision_ns.0.max(decisions.p50), run.decision_ns.1.max(decisions.p99));
@@ -231,14 +220,6 @@ impl Report {
     }
 }
 
-fn ms(duration: Duration) -> f64 {
-    duration.as_secs_f64() * 1_000.0
-}
-
-fn rounded(value: f64) -> f64 {
-    (value * 10_000.0).round() / 10_000.0
-}
-
 /// Formats the p50 and p99 of sorted millisecond values as a table cell.
 fn p50_and_p99(sorted: &[f64]) -> String {
     match (quantile(sorted, 50), quantile(sorted, 99)) {
@@ -250,24 +231,4 @@ fn p50_and_p99(sorted: &[f64]) -> String {
 /// Returns a numeric field of one of the stub's records.
 fn number(record: &Value, name: &str) -> Result<u64> {
     record[name].as_u64().with_context(|| format!("a record of the stub upstream has no field {name}"))
-}
-
-/// Returns a percentile of sorted values, using the nearest-rank method.
-fn quantile(sorted: &[f64], percent: usize) -> Option<f64> {
-    let rank = (sorted.len() * percent).div_ceil(100).max(1);
-    sorted.get(rank - 1).map(|value| (value * 1_000.0).round() / 1_000.0)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn quantile_uses_nearest_rank() {
-        let sorted: Vec<f64> = (1..=100).map(f64::from).collect();
-        assert_eq!(quantile(&sorted, 50), Some(50.0));
-        assert_eq!(quantile(&sorted, 99), Some(99.0));
-        assert_eq!(quantile(&sorted[..1], 99), Some(1.0));
-        assert_eq!(quantile(&[], 50), None);
-    }
 }

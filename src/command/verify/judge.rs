@@ -1,0 +1,187 @@
+//! Both kinds of error, from what the client sent and what the stub counted.
+//!
+//! A rejection is needless if the request could be added to everything that was admitted, earlier or later, without
+//! breaking the rule. So a gateway that uses its whole limit has none, whichever requests it prefers.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use quotum::stub::Record;
+use serde::Serialize;
+
+use super::options::{self, Options};
+use super::rule::{Rule, STEPS, max};
+use crate::load::figures::{ms, per_interval, quantile, rounded};
+use crate::load::{Kind, Outcome};
+
+/// A request that takes longer to reach the stub counts as delayed.
+const DELAY_MS: u64 = 1_000;
+
+/// What the client saw of one workload.
+pub(super) struct Run {
+    pub(super) name: &'static str,
+    pub(super) start_ms: u64,
+    pub(super) windows: u32,
+    pub(super) outcomes: Vec<Outcome>,
+    /// What a retry showed about `retry-after`.
+    pub(super) retry_after: Option<&'static str>,
+}
+
+impl Run {
+    /// Returns how late the requests were sent, as the 99th percentile in milliseconds.
+    pub(super) fn lag_ms(&self) -> f64 {
+        let lag = |it: &Outcome| it.sent_unix_ms.saturating_sub(self.start_ms) as f64 - ms(it.arrival.at);
+        let mut lags: Vec<f64> = self.outcomes.iter().map(lag).collect();
+        lags.sort_by(f64::total_cmp);
+        quantile(&lags, 99).unwrap_or(0.0)
+    }
+}
+
+/// The result of one workload. Its fields are those of `--json`.
+#[derive(Debug, Serialize)]
+pub(super) struct Finding {
+    pub(super) workload: &'static str,
+    pub(super) requests: usize,
+    pub(super) rejected: usize,
+    pub(super) failed: usize,
+    /// The highest usage, divided by what the rule allows.
+    pub(super) peak: f64,
+    /// The usage in each window of the clock, divided by the limit.
+    windows: Vec<f64>,
+    pub(super) needlessly_rejected: usize,
+    pub(super) needlessly_delayed: usize,
+    /// The tokens of needless rejections, as a fraction of all that could have been served.
+    pub(super) wasted: f64,
+    pub(super) retry_after: Option<&'static str>,
+    pub(super) is_exceeded: bool,
+    pub(super) is_too_strict: bool,
+    #[serde(skip)]
+    pub(super) steps: Range<usize>,
+}
+
+pub(super) struct Judge<'a> {
+    options: &'a Options,
+    runs: &'a [Run],
+    /// The start of the clock's window in which the first request arrived.
+    origin_ms: u64,
+    pub(super) usage: Vec<f64>,
+    /// When each request first reached the stub.
+    arrivals: BTreeMap<&'a str, u64>,
+}
+
+impl<'a> Judge<'a> {
+    pub(super) fn new(options: &'a Options, runs: &'a [Run], records: &'a [Record], time: Range<u64>) -> Self {
+        let origin_ms = time.start - time.start % options.window_ms();
+        let arrivals = records.iter().rev().map(|it| (&*it.id, it.arrived_unix_ms)).collect();
+        let mut judge = Self { options, runs, origin_ms, usage: Vec::new(), arrivals };
+        let steps = (time.end.saturating_sub(origin_ms) / options.window_ms() + 1) as usize * STEPS;
+        let tokens =
+            records.iter().map(|it| (it.arrived_unix_ms, it.prompt_tokens + it.completion_tokens.unwrap_or(0)));
+        judge.usage = judge.per_step(tokens, steps);
+        judge
+    }
+
+    fn per_step(&self, tokens: impl Iterator<Item = (u64, u64)>, steps: usize) -> Vec<f64> {
+        let sums = per_interval(tokens, self.origin_ms, self.options.window_ms() / STEPS as u64, steps);
+        sums.into_iter().map(|sum| sum as f64 / self.options.limit as f64).collect()
+    }
+
+    fn step(&self, unix_ms: u64) -> usize {
+        let step = unix_ms.saturating_sub(self.origin_ms) * STEPS as u64 / self.options.window_ms();
+        (step as usize).min(self.usage.len() - 1)
+    }
+
+    /// Returns a rule under which the gateway passes, or else the one that best explains its rejections.
+    pub(super) fn verdict(&self) -> (Rule, Vec<Finding>) {
+        let judged = self.rules().into_iter().enumerate().map(|(rank, rule)| {
+            let findings: Vec<Finding> = (0..self.runs.len()).map(|run| self.finding(&rule, run)).collect();
+            let fails = findings.iter().any(|it| it.is_exceeded || it.is_too_strict);
+            // A gateway with the wrong amount still follows its rule, at the amount of its peak.
+            let unexplained = |(run, it): (&Run, &Finding)| self.needless(&rule, run, &it.steps, it.peak).1;
+            let misfit = self.runs.iter().zip(&findings).map(unexplained).sum::<f64>() / self.runs.len() as f64;
+            // Another rule must be clearly better than the first, because one of so many is a little better by chance.
+            let cost = if fails { 1.0 + misfit + if rank == 0 { 0.0 } else { 0.1 } } else { 0.0 };
+            (cost, (rule, findings))
+        });
+        judged.min_by(|one, other| one.0.total_cmp(&other.0)).map_or((Rule::Sliding, Vec::new()), |(_, best)| best)
+    }
+
+    fn rules(&self) -> Vec<Rule> {
+        use options::Kind::{Auto, Bucket, Fixed, Sliding};
+        let (Options { kind, burst, limit, .. }, steps) = (self.options, self.usage.len());
+        let rejected = self.runs.iter().flat_map(|run| &run.outcomes).filter(|it| it.kind == Kind::Rejected);
+        let requests = self.arrivals.values().copied().chain(rejected.map(|it| it.sent_unix_ms));
+        let mut rules = vec![
+            (Fixed, Rule::periodic(0, steps)),
+            (Sliding, Rule::Sliding),
+            (Bucket, Rule::Bucket(burst.unwrap_or(*limit) as f64 / *limit as f64)),
+            (Fixed, Rule::started_by_requests(requests.map(|at| self.step(at)).collect())),
+        ];
+        // In a single window of load, a boundary in the middle would excuse twice the limit.
+        if self.runs.iter().any(|run| run.windows > 1) {
+            rules.extend((1..STEPS).map(|offset| (Fixed, Rule::periodic(offset, steps))));
+        }
+        rules.into_iter().filter(|(own, _)| *kind == Auto || kind == own).map(|(_, rule)| rule).collect()
+    }
+
+    fn finding(&self, rule: &Rule, number: usize) -> Finding {
+        let (run, tolerance) = (&self.runs[number], f64::from(self.options.tolerance) / 100.0);
+        let end = self.runs.get(number + 1).map_or(self.usage.len(), |next| self.step(next.start_ms));
+        let steps = self.step(run.start_ms)..end;
+        let peak_of = |usage: &[f64]| max(steps.clone().filter(|it| usage[*it] > 0.0).map(|it| rule.level(usage, it)));
+        let offered = self.per_step(run.outcomes.iter().map(|it| (it.sent_unix_ms, it.arrival.tokens())), end);
+        let (peak, (needlessly_rejected, wasted)) = (peak_of(&self.usage), self.needless(rule, run, &steps, 1.0));
+        let (requests, needlessly_delayed) = (run.outcomes.len(), self.delayed(rule, run));
+        // Under overload a gateway cannot know what will fit until responses end, so it may queue.
+        let is_slow = needlessly_delayed as f64 > tolerance * requests as f64 && peak_of(&offered) <= 1.0;
+        let windows = self.usage[steps.clone()].chunks(STEPS).take(run.windows as usize);
+        Finding {
+            workload: run.name,
+            requests,
+            rejected: run.outcomes.iter().filter(|it| it.kind == Kind::Rejected).count(),
+            failed: run.outcomes.iter().filter(|it| matches!(it.kind, Kind::Failed(_))).count(),
+            peak: rounded(peak),
+            windows: windows.map(|usage| rounded(usage.iter().sum())).collect(),
+            needlessly_rejected,
+            needlessly_delayed,
+            wasted: rounded(wasted),
+            retry_after: run.retry_after,
+            is_exceeded: rounded(peak) > 1.0 + tolerance,
+            is_too_strict: wasted > tolerance || is_slow,
+            steps,
+        }
+    }
+
+    fn size(&self, outcome: &Outcome) -> f64 {
+        outcome.arrival.tokens() as f64 / self.options.limit as f64
+    }
+
+    /// Returns the number of needless rejections under `scale` times the limit, and the fraction that they waste.
+    fn needless(&self, rule: &Rule, run: &Run, steps: &Range<usize>, scale: f64) -> (usize, f64) {
+        let (mut usage, mut count, mut wasted) = (self.usage.clone(), 0, 0.0);
+        for outcome in run.outcomes.iter().filter(|it| it.kind == Kind::Rejected) {
+            let (step, size) = (self.step(outcome.sent_unix_ms), self.size(outcome));
+            if rule.room(&usage, step, scale) >= size {
+                (usage[step], count, wasted) = (usage[step] + size, count + 1, wasted + size);
+            }
+        }
+        (count, wasted / usage[steps.clone()].iter().sum::<f64>().max(f64::MIN_POSITIVE))
+    }
+
+    /// Counts the delayed requests that would have fitted when they were sent.
+    fn delayed(&self, rule: &Rule, run: &Run) -> usize {
+        let (mut usage, mut count) = (self.usage.clone(), 0);
+        for outcome in &run.outcomes {
+            let Some(arrived) = self.arrivals.get(&*outcome.id).filter(|at| **at > outcome.sent_unix_ms + DELAY_MS)
+            else {
+                continue;
+            };
+            let (sent, arrived, size) = (self.step(outcome.sent_unix_ms), self.step(*arrived), self.size(outcome));
+            usage[arrived] -= size;
+            let fits = rule.room(&usage, sent, 1.0) >= size;
+            usage[if fits { sent } else { arrived }] += size;
+            count += usize::from(fits);
+        }
+        count
+    }
+}

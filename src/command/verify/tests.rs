@@ -1,0 +1,125 @@
+//! Verdicts on planted limiters in virtual time, and the guard against real providers.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use axum::http::StatusCode;
+use clap::Parser;
+use quotum::stub::Record;
+
+use super::*;
+use crate::{Cli, Command};
+
+const MINUTE: u64 = 60_000;
+
+fn options(flags: &str) -> Options {
+    let line = format!("quotum verify --model m --limit 100000 --listen 127.0.0.1:0 {flags}");
+    let Command::Verify(options) = Cli::parse_from(line.split_whitespace()).command else { unreachable!() };
+    options
+}
+
+/// Decides from the time and a request's tokens whether it is admitted.
+type Limiter = Box<dyn FnMut(u64, u64) -> bool>;
+
+/// Returns a limiter that counts the requests since `start_of` the current time.
+fn counting(limit: u64, mut start_of: impl FnMut(u64) -> u64 + 'static) -> Limiter {
+    let mut admitted = Vec::new();
+    Box::new(move |now, tokens| {
+        let start = start_of(now);
+        admitted.retain(|(at, _)| *at >= start);
+        let fits = admitted.iter().map(|(_, tokens)| tokens).sum::<u64>() + tokens <= limit;
+        admitted.extend(fits.then_some((now, tokens)));
+        fits
+    })
+}
+
+fn limiters(limit: u64) -> [Limiter; 5] {
+    let (mut start, mut full_at) = (0, 0);
+    [
+        counting(limit, |now| now - now % MINUTE),
+        counting(limit, |now| now - (now - 23_456) % MINUTE),
+        counting(limit, move |now| {
+            start = if now >= start + MINUTE { now } else { start };
+            start
+        }),
+        counting(limit, |now| now - MINUTE),
+        Box::new(move |now, tokens| {
+            let then = now.max(full_at) + tokens * MINUTE / limit;
+            (then <= now + MINUTE).then(|| full_at = then).is_some()
+        }),
+    ]
+}
+
+/// Returns the verdict and the first workload's peak. Requests are sent `lag` late, and arrive after `delay`.
+fn judged(flags: &str, mut admits: Limiter, (lag, delay): (u64, u64)) -> (&'static str, f64) {
+    let (options, mut start_ms) = (options(&format!("--url gateway.invalid {flags}")), MINUTE);
+    let (mut runs, mut records) = (Vec::new(), Vec::new());
+    for Workload { name, windows, arrivals } in workload::plan(&options, &mut Random(1)).unwrap() {
+        let outcomes = arrivals.into_iter().enumerate().map(|(number, arrival)| {
+            let (id, sent_unix_ms) = (format!("{name}{number}"), start_ms + arrival.at.as_millis() as u64 + lag);
+            let kind = if admits(sent_unix_ms, arrival.tokens()) { Kind::Admitted } else { Kind::Rejected };
+            records.extend((kind == Kind::Admitted).then(|| Record {
+                id: id.clone(),
+                path: "",
+                stream: false,
+                arrived_unix_ms: sent_unix_ms + delay,
+                prompt_tokens: arrival.prompt,
+                completion_tokens: Some(arrival.output),
+                service_us: None,
+                status: 200,
+            }));
+            Outcome { id, arrival, sent_unix_ms, kind, ..Outcome::default() }
+        });
+        runs.push(Run { name, start_ms, windows, outcomes: outcomes.collect(), retry_after: None });
+        start_ms += MINUTE * u64::from(windows + 1);
+    }
+    let report = Report::new(&options, &runs, &Judge::new(&options, &runs, &records, 0..start_ms));
+    roxmltree::Document::parse(&report.chart()).unwrap();
+    (report.verdict().1, report.findings[0].peak)
+}
+
+#[test]
+fn every_kind_of_window_passes_with_the_right_amount() {
+    for (number, limiter) in limiters(100_000).into_iter().enumerate() {
+        assert_eq!(judged("", limiter, (0, 5)).0, "pass", "limiter {number}");
+    }
+}
+
+#[test]
+fn every_kind_of_window_fails_with_a_wrong_amount() {
+    for (limit, verdict) in
+        [(50_000, "too_strict"), (85_000, "too_strict"), (120_000, "exceeded"), (300_000, "exceeded")]
+    {
+        for (number, limiter) in limiters(limit).into_iter().enumerate() {
+            assert_eq!(judged("--workload steady,burst", limiter, (0, 5)).0, verdict, "limiter {number} of {limit}");
+        }
+    }
+    let [fixed, ..] = limiters(300_000);
+    assert!((judged("--workload steady", fixed, (0, 5)).1 - 3.0).abs() < 0.05);
+    let [.., bucket] = limiters(100_000);
+    assert_eq!(judged("--workload steady --kind sliding", bucket, (0, 5)).0, "exceeded");
+}
+
+#[test]
+fn a_needless_delay_fails_and_a_busy_machine_gives_no_verdict() {
+    for (timing, verdict) in [((0, 5), "pass"), ((0, 3_000), "too_strict"), ((3_000, 5), "none")] {
+        assert_eq!(judged("--workload fits", Box::new(|_, _| true), timing).0, verdict);
+    }
+}
+
+#[tokio::test]
+async fn only_one_request_is_sent_unless_it_reaches_the_stub() {
+    for (status, message) in [(200, "without reaching the stub"), (401, "--header"), (307, "307"), (429, "429")] {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (options, requests) =
+            (options(&format!("--url {0},{0}", listener.local_addr().unwrap())), Arc::new(AtomicUsize::new(0)));
+        let counter = requests.clone();
+        let respond = move || async move {
+            counter.fetch_add(1, Ordering::Relaxed);
+            (StatusCode::from_u16(status).unwrap(), [("location", "/elsewhere")])
+        };
+        tokio::spawn(axum::serve(listener, axum::Router::new().fallback(respond)).into_future());
+        let (gateway, workloads) = prepare(&options).unwrap();
+        let error = format!("{:#}", verify(&options, gateway, &workloads).await.unwrap_err());
+        assert!(error.contains(message) && requests.load(Ordering::Relaxed) == 1, "{error}");
+    }
+}
