@@ -236,6 +236,31 @@ class LiteLLM(Embedded):
         return {"volumes": [{"name": "config", "configMap": {"name": "litellm"}}]}
 
 
+class Sidecar(LiteLLM):
+    """LiteLLM without the callback. The sidecar is added with the file and the commands of docs/sidecar.md."""
+
+    def apply(self) -> None:
+        params = {"model": "openai/gpt-4o", "api_base": "http://127.0.0.1:4100/v1", "api_key": "of-the-gateway"}
+        config = {
+            "model_list": [{"model_name": "gpt-4o", "litellm_params": params}],
+            "router_settings": {"num_retries": 0, "disable_cooldowns": True},
+            "general_settings": {"master_key": self.traffic.api_key},
+        }
+        self.kubectl("create", "configmap", "litellm", f"--from-literal=config.yaml={json.dumps(config)}")
+        shutil.copy(HERE / "workloads/app.yaml", self.folder)
+        self.namespace.own_node.load("quotum")
+        self.kustomize({"resources": ["app.yaml"]}, self.container(), self.pod())
+
+        guide = (CHECKOUT / "docs/sidecar.md").read_text()
+        text, commands = (guide.split(f"```{kind}\n")[1].split("```")[0] for kind in ("yaml", "console"))
+        text = replace(text, "https://api.openai.com/v1", f"{self.traffic.upstream_url}\n    edge: {EDGE_SECONDS}s")
+        (self.folder / "quotum.yaml").write_text(replace(text, "100000", str(REQUESTS * TOKENS)))
+        patch = shutil.copytree(CHECKOUT / "deploy/embedded", self.folder / "deploy/embedded") / "sidecar.yaml"
+        patch.write_text(replace(patch.read_text(), "image: quotum", "image: quotum:local"))
+        commands = replace(commands, "kubectl", f"kubectl --namespace {self.namespace.name}")
+        print(run("bash", "-ec", f'cd "$0"\n{commands}', self.folder))
+
+
 class Envoy(Fleet):
     """deploy/envoy behind a real Envoy, which runs beside the control plane. Its window is always a minute."""
 

@@ -12,7 +12,7 @@ import budget
 import gateway
 import scenarios
 import service_accounts
-from fleets import AxumProxy, Embedded, Envoy, Fleet, LiteLLM, Options, Proxy, SecuredProxy
+from fleets import AxumProxy, Embedded, Envoy, Fleet, LiteLLM, Options, Proxy, SecuredProxy, Sidecar
 from images import Images
 from judge import Judge, report
 from namespace import Namespace
@@ -34,6 +34,7 @@ DEFAULT: dict[str, Case] = {
 # The slowest come first. Names that end in -api use discovery=kubernetes. `run` installs LiteLLM and Envoy by the prefix.
 LONG: dict[str, Case] = {
     "litellm-rollouts": (LiteLLM, scenarios.rollouts, Options(own_node="all")),  # Its large image is loaded only once.
+    "litellm-sidecar": (Sidecar, scenarios.one_rollout, Options(own_node="all")),
     "envoy-rollouts": (Envoy, scenarios.rollouts, Options()),
     "embedded-rollouts": (Embedded, scenarios.rollouts, Options()),
     "embedded-admit-rollouts": (Embedded, scenarios.rollouts, Options(first_window="admit")),
@@ -110,7 +111,7 @@ def main() -> int:
     out = arguments.folder / "out"
     images = Images(arguments.quotum, arguments.wheel, arguments.example, arguments.folder, arguments.state)
     # Before any traffic starts, because building holds the GIL and would delay the load and the upstream's timestamps.
-    for image in {"pause", *("quotum" if name in SEPARATE else CASES[name][0].image for name in names)}:
+    for image in {"pause", "quotum", *(CASES[name][0].image for name in names if name in CASES)}:
         images.build(image)
     cluster = Cluster(arguments.state, images)
     report("cluster", f"ready; logs go to {out}")

@@ -35,6 +35,12 @@ def rollouts(fleet: Fleet, judge: Judge) -> None:
         judge.wait_for_windows(time.time(), 1)
 
 
+def one_rollout(fleet: Fleet, judge: Judge) -> None:
+    with judge.step("rollout, and the window after it", floor=90):
+        fleet.restart()
+        judge.wait_for_windows(time.time(), 1)
+
+
 def total_loss(fleet: Fleet, judge: Judge) -> None:
     pods = fleet.namespace.pods()
     with judge.step(f"kill -9 of all pods at second {judge.wait_for_phase(SPENT)}"), ThreadPoolExecutor() as pool:

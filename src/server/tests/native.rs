@@ -30,7 +30,7 @@ async fn limits_and_budgets_count_cached_and_reasoning_tokens() {
     for (path, body) in operations(100) {
         let bench = Bench::of(
             "deployments: [{ id: a, model: m, upstream: STUB, price: { input: 10, cached_input: 1, output: 100 }, \
-             limits: [{ unit: tokens, amount: 1000, window: 60s }, { unit: usd, amount: 1, window: day }] }]",
+             limits: [{ unit: tokens, amount: 1000, window: 60s }, { unit: usd, amount: 1, window: 1d }] }]",
         )
         .await;
         let response = post(&bench, path, &body, &usage).await;

@@ -1,0 +1,144 @@
+"""Fleets of real gateways and quotum pods, as processes in the network namespace of `run`."""
+
+import contextlib
+import hashlib
+import itertools
+import json
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+import urllib.request
+from pathlib import Path
+from typing import Any
+
+from pods import status_of
+
+QUOTUM, INSTALLED = os.environ["QUOTUM"], Path(os.environ["HOSTS"])
+MODEL, LIMIT, KEY = "gpt-4o", 100_000, "sk-0123456789abcdef0123456789abcdef"
+STARTUP_SECONDS = 600
+
+# Nothing else listens in this namespace, and these ports are below those of outgoing connections.
+_ports = itertools.count(10_000)
+
+
+def new_address() -> str:
+    return f"127.0.0.1:{next(_ports)}"
+
+
+def get(address: str, path: str) -> Any:
+    with urllib.request.urlopen(f"http://{address}{path}", timeout=60) as response:
+        return json.load(response)
+
+
+def kill(process: subprocess.Popen[bytes]) -> None:
+    with contextlib.suppress(ProcessLookupError):
+        os.killpg(process.pid, signal.SIGKILL)
+    process.wait()
+
+
+class Fleet(contextlib.ExitStack):
+    """Gateways in front of one upstream address. `pods` of them are or contain quotum."""
+
+    def __init__(self, pods: int = 3, window: int = 60) -> None:
+        super().__init__()
+        self.folder = Path(self.enter_context(tempfile.TemporaryDirectory()))
+        self.window, self.upstream = window, new_address()
+        self.seeds = [new_address() for _ in range(pods)]
+        self.admins: list[str] = []
+        self.processes: list[subprocess.Popen[bytes]] = []
+        self.probes: list[tuple[str, str]] = []
+
+    def write(self, content: object) -> str:
+        with tempfile.NamedTemporaryFile("w", dir=self.folder, suffix=".yaml", delete=False) as file:
+            json.dump(content, file)
+        return file.name
+
+    def start(self, *command: str | Path, **env: str) -> None:
+        with (self.folder / f"{len(self.processes)}.log").open("w") as log:
+            process = subprocess.Popen(
+                command, env=os.environ | env, cwd=self.folder, stdout=log, stderr=log, start_new_session=True
+            )
+        self.processes.append(process)
+        self.callback(kill, process)
+
+    def logs(self) -> str:
+        return "".join(f"--- {path.name}\n{path.read_text()[-2000:]}" for path in sorted(self.folder.glob("*.log")))
+
+    def wait(self) -> None:
+        deadline = time.monotonic() + STARTUP_SECONDS
+        while any(status_of(*probe) != 200 for probe in self.probes):
+            assert time.monotonic() < deadline and all(it.poll() is None for it in self.processes), self.logs()
+            time.sleep(0.5)
+
+    def stub(self) -> None:
+        self.start(QUOTUM, "stub", "--listen", self.upstream)
+        self.probes.append((self.upstream, "/v1/models"))
+
+    def _pod_variables(self) -> dict[str, str]:
+        number, admin = len(self.admins), new_address()
+        self.admins.append(admin)
+        self.probes.append((admin, "/readyz"))
+        own = {"QUOTUM_NODE": f"pod-{number}", "QUOTUM_GOSSIP_LISTEN": self.seeds[number], "QUOTUM_ADMIN_LISTEN": admin}
+        return own | {"QUOTUM_SEEDS": ",".join(self.seeds)}
+
+    def proxy(self, deployments: list[dict[str, Any]] | None = None, user_header: str = "") -> str:
+        """Starts `quotum serve`. With `user_header`, it requires KEY and counts each user."""
+        limits = [{"unit": "tokens", "amount": LIMIT, "window": f"{self.window}s"}]
+        usual = {"id": "one", "model": MODEL, "upstream": f"http://{self.upstream}/v1", "auth": "passthrough", "limits": limits}
+        if self.window < 60:
+            usual["wait"] = f"{self.window * 1000 // 12}ms"
+        proxy = {"listen": new_address()}
+        if user_header:
+            key = {"sha256": hashlib.sha256(KEY.encode()).hexdigest(), "gateway": {"user": user_header}}
+            rule = {"each": "user", "limits": [{"unit": "requests", "amount": 2, "window": "year"}]}
+            proxy["callers_file"] = self.write({"keys": [key], "callers": [rule]})
+        config = self.write({"proxy": proxy, "deployments": deployments or [usual]})
+        self.start(QUOTUM, "serve", "--config", config, **self._pod_variables())
+        return proxy["listen"]
+
+    def litellm(self, upstream: str, kind: str = "python", params: dict[str, Any] | None = None, **sections: Any) -> str:
+        """Starts LiteLLM's server: `python`, `rust`, or `callback` for the first with quotum's callback."""
+        params = {"model": f"openai/{MODEL}", "api_base": f"http://{upstream}/v1", "api_key": "none"} | (params or {})
+        config = {"model_list": [{"model_name": MODEL, "litellm_params": params, "model_info": {"id": "one"}}]} | sections
+        config["router_settings"] = {"num_retries": 0, "disable_cooldowns": True} | sections.get("router_settings", {})
+        env = {
+            "LITELLM_LOCAL_MODEL_COST_MAP": "True",
+            "LITELLM_LOCAL_ANTHROPIC_BETA_HEADERS": "True",
+            "LITELLM_LOG": "CRITICAL",
+        }
+        env |= {"LITELLM_RUST_FIRST": str(kind == "rust"), "LITELLM_MASTER_KEY": KEY, "AWS_EC2_METADATA_DISABLED": "true"}
+        if kind == "callback":
+            params["tpm"], config["litellm_settings"] = LIMIT, {"callbacks": ["quotum.litellm.handler"]}
+            env |= self._pod_variables()
+        address = new_address()
+        listen = ["--host", "127.0.0.1", "--port", address.split(":")[1]]
+        self.start(Path(sys.executable).with_name("litellm"), "--config", self.write(config), *listen, **env)
+        self.probes.append((address, "/health/readiness"))
+        return address
+
+    def portkey(self, upstream: str) -> str:
+        """Starts Portkey. In a pod every sidecar has the same address, so `ingress.mjs` adds this one's to each request."""
+        address = new_address()
+        config = {
+            "provider": "openai",
+            "api_key": "none",
+            "custom_host": f"http://{upstream}/v1",
+            "forward_headers": ["x-quotum-key", "x-user"],
+        }
+        server = INSTALLED / "portkey/node_modules/@portkey-ai/gateway/build/start-server.js"
+        ingress = Path(__file__).with_name("ingress.mjs")
+        self.start(
+            "node", "--import", ingress, server, "--headless", f"--port={address.split(':')[1]}", CONFIG=json.dumps(config)
+        )
+        self.probes.append((address, "/"))
+        return address
+
+    def verify(self, urls: list[str], *flags: str) -> Any:
+        """Returns the report of `quotum verify`."""
+        command = [QUOTUM, "verify", "--url", ",".join(urls), "--model", MODEL, "--limit", str(LIMIT), "--json", *flags]
+        command += ["--window", f"{self.window}s", "--listen", self.upstream, "--header", f"authorization: Bearer {KEY}"]
+        result = subprocess.run(command, capture_output=True, text=True, timeout=30 * self.window)
+        return json.loads(result.stdout) if result.stdout else {"verdict": "none", "message": result.stderr, "workloads": []}
