@@ -75,7 +75,7 @@ pub(crate) fn presented(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
         let (scheme, credential) = value.as_bytes().split_at_checked(7)?;
         scheme.eq_ignore_ascii_case(b"bearer ").then(|| credential.trim_ascii())
     });
-    let names = ["x-api-key", "api-key", "x-goog-api-key"];
+    let names = ["x-api-key", "api-key", "x-goog-api-key", "x-amz-security-token"];
     let keys = names.into_iter().filter_map(|name| headers.get(name).map(|value| value.as_bytes()));
     let own = headers.get(KEY_HEADER).map(|value| value.as_bytes());
     own.into_iter().chain(bearer.into_iter().chain(keys).filter(move |_| own.is_none()))

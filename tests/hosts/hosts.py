@@ -93,7 +93,7 @@ class Fleet(contextlib.ExitStack):
         proxy = {"listen": new_address()}
         if user_header:
             key = {"sha256": hashlib.sha256(KEY.encode()).hexdigest(), "gateway": {"user": user_header}}
-            rule = {"each": "user", "limits": [{"unit": "requests", "amount": 2, "window": "year"}]}
+            rule = {"each": "user", "limits": [{"unit": "requests", "amount": 2, "kind": "year"}]}
             proxy["callers_file"] = self.write({"keys": [key], "callers": [rule]})
         config = self.write({"proxy": proxy, "deployments": deployments or [usual]})
         self.start(QUOTUM, "serve", "--config", config, **self._pod_variables())

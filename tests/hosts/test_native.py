@@ -22,7 +22,7 @@ GEMINI, CLAUDE = "gemini-2.5-pro", "us.anthropic.claude-sonnet-4-5-20250929-v1:0
 MESSAGES = [{"role": "user", "content": "hello " * 50}]
 CONVERSE = {"messages": [{"role": "user", "content": [{"text": "hello " * 50}]}], "inferenceConfig": {"maxTokens": 20}}
 INVOKE = json.dumps({"anthropic_version": "bedrock-2023-05-31", "max_tokens": 20, "messages": MESSAGES})
-os.environ |= {"AWS_BEARER_TOKEN_BEDROCK": KEY, "AWS_EC2_METADATA_DISABLED": "true", "AWS_REGION": "us-east-1"}
+os.environ |= {"AWS_EC2_METADATA_DISABLED": "true", "AWS_REGION": "us-east-1"}
 
 
 def calls(url, attempts=1):
@@ -30,7 +30,8 @@ def calls(url, attempts=1):
     options = {"base_url": url, "retry_options": {"attempts": attempts}}
     gemini, vertex = (genai.Client(api_key=KEY, vertexai=it, http_options=options) for it in (False, True))
     retries = botocore.config.Config(retries={"mode": "standard", "total_max_attempts": attempts})
-    bedrock = boto3.client("bedrock-runtime", "us-east-1", endpoint_url=url, config=retries)
+    keys = {"aws_access_key_id": "none", "aws_secret_access_key": "none", "aws_session_token": KEY}
+    bedrock = boto3.client("bedrock-runtime", "us-east-1", endpoint_url=url, config=retries, **keys)
     content = {"model": GEMINI, "contents": "hello " * 50, "config": {"max_output_tokens": 20}}
     return [
         lambda: gemini.models.generate_content(**content).text,
@@ -114,7 +115,11 @@ class Native(unittest.TestCase):
         self.check_charge(":streamGenerateContent")
 
     def test_claude_code(self):
-        env = {"CLAUDE_CODE_USE_BEDROCK": "1", "ANTHROPIC_BEDROCK_BASE_URL": self.start(window="24h")}
+        env = {
+            "CLAUDE_CODE_USE_BEDROCK": "1",
+            "AWS_BEARER_TOKEN_BEDROCK": KEY,
+            "ANTHROPIC_BEDROCK_BASE_URL": self.start(window="24h"),
+        }
         env |= {"ANTHROPIC_DEFAULT_HAIKU_MODEL": CLAUDE, "CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC": "1"}
         self.run_agent("claude", "--print", "Say hello.", "--model", CLAUDE, **env)
         self.check_charge("/invoke-with-response-stream")

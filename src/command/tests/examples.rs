@@ -66,7 +66,7 @@ fn all_documented_examples_are_valid() {
         let result = match example.language.as_str() {
             "" => Ok(()), // A diagram or command output.
             "rust" | "rust,no_run" => check_rust(&example.page),
-            "rust,ignore" if include_str!("../../../examples/axum_proxy.rs").contains(example.text.trim()) => Ok(()),
+            "rust,ignore" if is_compiled_elsewhere(&example.text) => Ok(()),
             "yaml" => check_yaml(&example.text),
             "toml" => check_cargo_features(&example.text),
             "console" => check_console(&example.text),
@@ -81,6 +81,13 @@ fn all_documented_examples_are_valid() {
             panic!("{}:{}: {why}", example.page, example.line);
         }
     }
+}
+
+fn is_compiled_elsewhere(excerpt: &str) -> bool {
+    let compact = |text: &str| text.replace(char::is_whitespace, "");
+    ["examples/axum_proxy.rs", "tests/layer/order.rs"]
+        .iter()
+        .any(|path| compact(&file(path)).contains(&compact(excerpt)))
 }
 
 /// Checks that src/lib.rs includes this page, so that rustdoc compiles its examples.

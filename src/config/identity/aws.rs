@@ -269,3 +269,18 @@ pub(in crate::config) fn is_region(text: &str) -> bool {
         && text.ends_with(|last: char| last.is_ascii_digit())
         && text.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-')
 }
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn hosts_follow_the_partition_and_the_fips_setting() {
+        for (region, fips, expected) in [
+            ("us-east-1", "true", "sts-fips.us-east-1.amazonaws.com"),
+            ("us-gov-west-1", "true", "sts.us-gov-west-1.amazonaws.com"),
+            ("cn-north-1", "false", "sts.cn-north-1.amazonaws.com.cn"),
+        ] {
+            let env = |name: &str| (name == "AWS_USE_FIPS_ENDPOINT").then(|| fips.to_owned());
+            assert_eq!(super::host("sts", region, &env), expected);
+        }
+    }
+}

@@ -17,7 +17,8 @@ use crate::{Budgets, Caller, CallerSlots, Callers, Usd};
 /// Maximum bytes of a label value that are kept for the status page and the metrics.
 const MAX_SHOWN: usize = 256;
 
-/// The deployments, the class and the per-caller limits of one request. See [`LimitLayer::route`](super::LimitLayer::route).
+/// The deployments, the class and the per-caller limits of one request. See
+/// [`LimitLayer::route`](crate::layer::LimitLayer::route).
 ///
 /// Operators see label values on the status page, so identify callers by names and not by their secrets. The values of
 /// a limit named `team` also become the `team` label of metrics.

@@ -27,8 +27,8 @@ impl Ledger {
 
     /// Registers a long per-caller quota. `max_callers` applies unless the limit already has a maximum.
     pub(crate) fn define_long_quota(&mut self, quota: LongQuota, name: &str, max_callers: usize, now: Timestamp) {
-        if !self.long_quotas.contains_key(&quota) {
-            self.long_quotas.insert(quota, name.into());
+        if let std::collections::btree_map::Entry::Vacant(entry) = self.long_quotas.entry(quota) {
+            entry.insert(name.into());
             if self.has_checked_usage {
                 self.note_if_moved(quota, now);
             }

@@ -45,8 +45,7 @@ impl Credentials {
         self.hashes.read().unwrap_or_else(PoisonError::into_inner).is_empty()
     }
 
-    /// Returns whether the request carries an accepted API key as a bearer token, in `x-api-key`, in Azure's
-    /// `api-key`, or in Google's `x-goog-api-key`.
+    /// Returns whether the request carries an accepted API key.
     pub(crate) fn accept(&self, headers: &HeaderMap) -> bool {
         presented(headers).any(|presented| self.contains(presented))
     }

@@ -71,8 +71,8 @@ impl Proxy {
 
     async fn identify(&self, request: &Parts) -> Result<Option<Authenticated>, Refusal> {
         let headers = &request.headers;
-        let unknown = "Incorrect API key provided. Send your quotum API key as `Authorization: Bearer KEY` or in `x-api-key`. If \
-             those have a provider's key or an AWS signature, use `x-quotum-key`.";
+        let unknown = "Incorrect API key provided. Send your quotum API key as `Authorization: Bearer KEY` or in `x-api-key`. With \
+             an AWS SDK, make it the session token. Beside a provider's key, use `x-quotum-key`.";
         let caller = match self.callers.by_key(headers) {
             Some(caller) => caller,
             None if self.accepts_unlisted(headers) => return Ok(None),

@@ -46,7 +46,7 @@ impl Members {
     /// Gives up the right to inherit from the pods that are no longer members, or from all once this pod is retired.
     pub(in crate::usage) fn decline_shares(&mut self) {
         let declined = self.peers.values_mut().filter(|peer| self.view.is_retired || !peer.is_member());
-        if declined.fold(false, |any, peer| std::mem::take(&mut peer.may_hand_over) || any) {
+        if declined.fold(false, |any, peer| any | std::mem::take(&mut peer.may_hand_over)) {
             self.announce();
         }
     }
