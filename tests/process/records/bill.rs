@@ -99,3 +99,67 @@ fn check_config_warns_about_a_price_per_token() {
         assert_eq!(shown.contains("price per token"), warns, "{shown}");
     }
 }
+
+#[test]
+fn a_request_without_max_tokens_reserves_by_the_budget_and_the_models_largest_output() {
+    // The largest output costs $1, and `default_max_tokens` $0.10.
+    let prices = r#"{"m": {"input_cost_per_token": 0, "output_cost_per_token": 1e-5, "max_output_tokens": 100000}}"#;
+    for (budget, reserve, expected) in [
+        (100.0, "auto", 1.0..=1.0),
+        (10.0, "auto", 0.5..=0.5),
+        (1.0, "auto", 0.1..=0.1),
+        (0.05, "auto", 0.04..=0.05),
+        (10.0, "bound", 1.0..=1.0),
+    ] {
+        let mut fleet = Fleet::without_pods("");
+        let limits = format!("limits: [{{ unit: usd, amount: {budget}, kind: year }}]");
+        let deployment = format!("model: m, upstream: 'STUB', default_max_tokens: 10000, reserve: {reserve}, {limits}");
+        let (config, prices) = (config(&fleet, "", &[&deployment], ""), fleet.folder.write("prices.json", prices));
+        fleet.folder.write("pod-0.yaml", &format!("prices_file: '{prices}'\n{config}"));
+        fleet.start_pods(1);
+        let (pod, body) = (&fleet.pods[0], r#"{"model": "m", "input": "a"}"#);
+        until("the pod is ready", || pod.status()["ready"] == true);
+        let _open =
+            send(pod.addr("proxy"), "POST", "/v1/responses", &format!("{AS_ALICE}x-stub-fault: hang\r\n"), body);
+        until("the request has reached the stub", || ledger(&fleet).len() == 1);
+        let used = get(pod.addr("admin"), "/budgets", "")["deployments"][0]["limits"][0]["used"].as_f64().unwrap();
+        assert!(expected.contains(&used), "{used} of {budget} with {reserve}");
+    }
+}
+
+#[test]
+fn a_native_stream_is_recorded_at_the_written_prices() {
+    let price = "price: { input: 2, output: 10, reasoning: 30, flex: { input: 1, output: 5, reasoning: 5 }, \
+                 long_context: { above: 1000, input: 4, output: 20, reasoning: 20 } }";
+    let fleet = start(1, "", &[&format!("model: m, upstream: 'STUB', AMPLE, {price}")], "");
+    // The stub spends a quarter of the output on thinking.
+    let cases = [
+        (10, "{}", "200 true reported 0.000320"),
+        (10, r#"{"serviceTier": "flex"}"#, "200 true reported 0.000110"),
+        (2_000, "{}", "200 true reported 0.008400"),
+        (10, r#"{"generationConfig": {"maxOutputTokens": 999999}}"#, "400 true refused"),
+    ];
+    for (number, (prompt, body, expected)) in cases.into_iter().enumerate() {
+        let headers = format!("x-stub-prompt-tokens: {prompt}\r\nx-stub-completion-tokens: 20\r\n");
+        let path = "/v1beta/models/m:streamGenerateContent?alt=sse&key=alice-MARKER";
+        http_request(fleet.pods[0].addr("proxy"), "POST", path, &headers, body);
+        let record = &records_in(&fleet.folder, "records.jsonl", number + 1)[number];
+        assert!(summary(record, &["status", "stream", "outcome", "cost_usd"]).starts_with(expected), "{record}");
+    }
+}
+
+#[test]
+fn a_background_response_that_nobody_polls_is_recorded_at_shutdown() {
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
+    let upstream = listener.local_addr().unwrap();
+    let queued = |_: String| async { r#"{"id": "r", "background": true, "status": "queued", "output": []}"# };
+    runtime.spawn(axum::serve(listener, axum::Router::new().fallback(queued)).into_future());
+    let deployment = format!("model: m, upstream: 'http://{upstream}', price: {{ input: 0, output: 10 }}, {YEARLY}");
+    let mut fleet = start(1, "", &[&deployment], "");
+    let body = r#"{"model": "m", "input": "a", "background": true}"#;
+    http_request(fleet.pods[0].addr("proxy"), "POST", "/v1/responses", AS_ALICE, body);
+    fleet.pods[0].signal("TERM");
+    assert_eq!(fleet.pods[0].wait_for_exit(), Some(0));
+    assert_eq!(records_in(&fleet.folder, "records.jsonl", 1)[0]["cost_usd"], "1.280000");
+}
