@@ -119,7 +119,7 @@ fn temp_path(name: &str, text: &str) -> PathBuf {
 /// under `proxy_config` is validated.
 fn check_yaml(text: &str) -> Result<(), String> {
     let mut value: Value = serde_saphyr::from_str(text).map_err(|error| error.to_string())?;
-    if value.get("keys").or(value.get("issuers")).is_some() {
+    if ["keys", "issuers", "callers"].iter().any(|name| value.get(name).is_some()) {
         return check_callers_file(text);
     }
     if value.get("domain").is_some() {
