@@ -29,6 +29,8 @@ pub(crate) struct Fleet {
     unanswered: Vec<Timestamp>,
     /// The replicas that this one gave up waiting for. They might not count it as a member, so they rank before it.
     given_up: Vec<ReplicaId>,
+    /// The replicas that this one gave up on earlier. They count it as a member only from `ranked_from` on.
+    formerly_given_up: Vec<ReplicaId>,
     /// In windows that start before this time, some peer might not count this replica as a member. For those, it
     /// assumes that at least one more replica ranks ahead of it when it computes its share of a caller's limit.
     ranked_from: Timestamp,
@@ -124,10 +126,11 @@ impl Fleet {
         let mine = (rendezvous_score(self.hash, caller), self.me);
         let order = || self.counted(start).map(|peer| (rendezvous_score(peer.hash, caller), peer.id));
         let mut before = order().filter(|peer| *peer < mine).count() as u64;
-        if !self.given_up.is_empty() && before < HOLDERS {
+        let unaware = || self.given_up.iter().chain(self.formerly_given_up.iter().filter(|_| start < self.ranked_from));
+        if unaware().next().is_some() && before < HOLDERS {
             // The silent replica may take one of the two shares. The other goes to the older holder, which may never
             // have given up on anyone.
-            before = order().min().is_some_and(|(_, id)| id < self.me && !self.given_up.contains(&id)).into();
+            before = order().min().is_some_and(|(_, id)| id < self.me && unaware().all(|other| *other != id)).into();
         }
         let silent = self.unanswered.iter().filter(|gone| **gone > start).count() as u64;
         let unsure = (silent + self.given_up.len() as u64).max(u64::from(start < self.ranked_from));
@@ -242,6 +245,7 @@ impl Roster {
             frozen: self.max_start.unwrap_or(Timestamp::ZERO),
             unanswered: unknown.map(|(_, there)| there.gone.unwrap_or(Timestamp::NEVER)).collect(),
             given_up: self.given_up_ids.clone(),
+            formerly_given_up: self.formerly_given_up.clone(),
             ranked_from: self.ranked_from,
             peers: peers.collect(),
             allocates: takes,
@@ -317,6 +321,7 @@ impl Fleet {
             frozen: Timestamp::NEVER,
             unanswered: Vec::new(),
             given_up: Vec::new(),
+            formerly_given_up: Vec::new(),
             ranked_from: Timestamp::ZERO,
             peers: peers.collect(),
             allocates: true,
@@ -391,7 +396,12 @@ mod tests {
                 let peers = known.map(|other| (id(other), Timestamp::ZERO, NEVER, true));
                 let mut fleet = Fleet::for_test((id(me), Timestamp::ZERO, NEVER), peers);
                 fleet.given_up.extend((me > 2).then(|| id(0)));
-                fleet.share(limit(caller, Timestamp::ZERO, 10))
+                let share = fleet.share(limit(caller, Timestamp::ZERO, 10));
+                if me > 2 {
+                    (fleet.formerly_given_up, fleet.ranked_from) = (std::mem::take(&mut fleet.given_up), NEVER);
+                    assert_eq!(fleet.share(limit(caller, Timestamp::ZERO, 10)), share, "after the partition healed");
+                }
+                share
             };
             assert_eq!(share(others[0], [0, others[1]]) + share(others[1], [0, others[0]]), 5);
             assert!(share(0, [1, 2]) <= 5);

@@ -325,6 +325,7 @@ impl Roster {
                 // earliest window in which it may take a share. A previous process at its address may have taken shares
                 // of windows before that.
                 ranked_from = ranked_from.max(counts_me).max(floor);
+                self.formerly_given_up.push(*id);
                 false
             }
             None => false,

@@ -154,6 +154,8 @@ pub struct Roster {
     /// The replicas that this one gave up waiting for and that still have not replied.
     given_up_ids: Vec<ReplicaId>,
     given_up_addresses: Vec<SocketAddr>,
+    /// The replicas that were removed from `given_up_ids` because they replied or are gone.
+    formerly_given_up: Vec<ReplicaId>,
     /// In windows that start before this time, this replica rounds its share down when the limit does not divide
     /// evenly. It joined without a reply from some peer, which might not count it as a member of those windows.
     ranked_from: Timestamp,
@@ -207,6 +209,7 @@ impl Roster {
             own_gone: None,
             given_up_ids: Vec::new(),
             given_up_addresses: Vec::new(),
+            formerly_given_up: Vec::new(),
             ranked_from: Timestamp::ZERO,
             confirmed: now,
             probe_revision: None,
