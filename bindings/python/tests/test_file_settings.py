@@ -94,6 +94,8 @@ VALUES = {
     "fallbacks": [{"m": ["other"]}],
     "default_fallbacks": ["other"],
     "max_fallbacks": 0,
+    "optional_pre_call_checks": ["session_affinity"],
+    "model_group_affinity_config": {"m": ["session_affinity"]},
     "model_group_alias": {"x": "m"},
     "model_alias_map": {"x": "m"},
     "default_litellm_params": {"rpm": 5},

@@ -90,6 +90,11 @@ impl<'a> Reader<'a> {
     /// Returns whether the router's checks for a model include session affinity, and reports the other checks.
     fn session_affinity(&mut self, model: &str) -> bool {
         let router = self.file.map("router_settings");
+        for field in ["optional_pre_call_checks", "model_group_affinity_config"] {
+            if router.get(field).is_some_and(|written| text_of(&written.value).is_some()) {
+                self.ignored.insert(format!("router_settings.{field} (write the checks as a list)"));
+            }
+        }
         let own = router.map("model_group_affinity_config");
         let lists = [
             ("optional_pre_call_checks", router.list("optional_pre_call_checks")),

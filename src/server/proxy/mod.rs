@@ -239,7 +239,8 @@ impl Proxy {
                     refusal = ticket.evicted() => refusal,
                 }
             };
-            self.body_reader.reject(&head.parts, body, refusal, dialect.error_format()).await
+            let format = if dialect.is_known() { dialect.error_format() } else { error_format(head.parts.uri.path()) };
+            self.body_reader.reject(&head.parts, body, refusal, format).await
         }
     }
 

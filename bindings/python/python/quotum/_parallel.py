@@ -80,8 +80,8 @@ class ParallelLimits:
 
         LiteLLM frees its slot a moment after quotum does. It would reject the next request, and start a cooldown.
         """
-        limit, router = self.of(deployment), _private.router()
-        if not isinstance(limit, int) or router is None or _terms(deployment).get("mode") == "observe":
+        limit = self.of(deployment)
+        if not isinstance(limit, int) or (router := _private.router()) is None or _terms(deployment).get("mode") == "observe":
             return
         counter = _private.parallel_counter(router, deployment)
         own = getattr(counter, _FIELD, None)

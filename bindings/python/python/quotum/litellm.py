@@ -674,16 +674,19 @@ def _model_list() -> list[Any]:
 def _limits(deployment: Mapping[str, Any], parallel: _parallel.ParallelLimits) -> tuple[Any, ...]:
     """Returns the limits, from where LiteLLM looks for them, in its order; the slots; when a day begins; and the terms."""
     about, params = deployment.get("model_info") or {}, deployment.get("litellm_params") or {}
-    places = (deployment, params, about)
-    amounts = (next((place[limit] for place in places if place.get(limit) is not None), None) for limit in _LIMITS)
+    amounts = []
+    for limit in _LIMITS:
+        if (amount := deployment.get(limit)) is None and (amount := params.get(limit)) is None:
+            amount = about.get(limit)
+        amounts.append(amount)
     terms = about.get("quotum")
     if params.get("tpm_counts_cached_tokens") is False and isinstance(terms := terms or {}, Mapping) and isinstance(terms.get("weights", {}), Mapping):
         terms = {**terms, "weights": {"cached_input": 0, **terms.get("weights", {})}}
-    return (*amounts, *(params.get(limit) for limit in _DAILY), parallel.of(deployment), params.get("daily_reset_time"), terms)
+    return (*amounts, *map(params.get, _DAILY), parallel.of(deployment), params.get("daily_reset_time"), terms)
 
 
 def _is_limited(limits: Sequence[Any]) -> bool:
-    return any(amount is not None for amount in limits[: _SLOTS + 1])
+    return limits[: _SLOTS + 1].count(None) < len(limits[: _SLOTS + 1])
 
 
 def _is_paused(limits: Sequence[Any]) -> bool:

@@ -215,6 +215,7 @@ impl Held {
 
 /// The outcome that closes a reservation.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[expect(clippy::large_enum_variant, reason = "it is passed once and never stored")]
 pub(crate) enum End {
     Settle(Cost),
     /// Settle with the usage that a client from `Limiter.wrap` read from its response.
