@@ -14,6 +14,10 @@ use crate::layer::{Dialect, Family};
 use crate::server::auth::model_access::ModelAccess;
 
 pub(super) async fn all(State(proxy): State<Arc<Proxy>>, request: Request) -> Response<Body> {
+    // Google's SDKs may leave the version out of a custom base URL.
+    if request.headers().contains_key("x-goog-api-client") {
+        return of_gemini(State(proxy), request).await;
+    }
     let (mut head, _) = Head::split(request);
     let family = Family::of_caller(&head.parts.headers);
     if let Err(refusal) = proxy.authenticate(&mut head).await {
