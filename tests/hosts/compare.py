@@ -1,4 +1,4 @@
-"""Prints the table of docs/rivals.md: `quotum verify` against three replicas of each limiter. Start it with `run`."""
+"""Prints a table of `quotum verify` against three replicas of each limiter. Start it with `run`."""
 
 import contextlib
 import importlib.metadata
@@ -50,8 +50,6 @@ def cells(name: str, report: Any) -> list[str]:
 
 
 def row(name: str, fleet: Fleet, urls: list[str]) -> str:
-    # Neighbouring rows start a window apart, so that fewer bursts compete for the machine.
-    time.sleep(list(ROWS).index(name) % 2 * fleet.window)
     report, killed = fleet.verify(urls, "--kind", "fixed"), ["-"]
     figures = cells(name, report)
     retry_after = ", ".join(sorted({found["retry_after"] for found in report["workloads"]} - {None}))
@@ -67,13 +65,15 @@ def main() -> None:
     print("litellm", importlib.metadata.version("litellm"), flush=True)
     for program in (VALKEY, QUOTUM):
         subprocess.run([program, "--version"], check=True)
-    with contextlib.ExitStack() as stack, ThreadPoolExecutor(len(ROWS)) as pool:
-        fleets = [stack.enter_context(Fleet()) for _ in ROWS]
-        urls = [start(fleet) for start, fleet in zip(ROWS.values(), fleets)]
-        for fleet in fleets:
-            fleet.wait()
-        print("| limiter | steady | fits | burst | large | slow | store or pod killed | `retry-after` |\n" + "|---" * 8 + "|")
-        print(*pool.map(row, ROWS, fleets, urls), sep="\n")
+    print("| limiter | steady | fits | burst | large | slow | store or pod killed | `retry-after` |\n" + "|---" * 8 + "|")
+    # Two cores carry three rows at a time, which take 20 minutes. More would distort the figures.
+    for names in (list(ROWS)[first::3] for first in range(3)):
+        with contextlib.ExitStack() as stack, ThreadPoolExecutor(len(names)) as pool:
+            fleets = [stack.enter_context(Fleet()) for _ in names]
+            urls = [ROWS[name](fleet) for name, fleet in zip(names, fleets)]
+            for fleet in fleets:
+                fleet.wait()
+            print(*pool.map(row, names, fleets, urls), sep="\n", flush=True)
 
 
 if __name__ == "__main__":

@@ -42,7 +42,13 @@ class Portkey(unittest.TestCase):
 
 
 class LiteLLM(unittest.TestCase):
-    def test_fleets_share_the_limit_only_with_quotum(self):
+    def test_fleets_with_sidecars_share_the_limit(self):
+        self.check({"python": ["python"] * 3, "rust": ["rust"] * 3, "mixed": ["python", "rust", "portkey", "callback"]})
+
+    def test_verify_shows_the_effect_of_the_callback(self):
+        self.check({"alone": ["alone"] * 3, "callback": ["callback"] * 3})
+
+    def check(self, kinds):
         def replica(fleet, kind):
             if kind == "alone":
                 checks = {"optional_pre_call_checks": ["enforce_model_rate_limits"]}
@@ -50,8 +56,6 @@ class LiteLLM(unittest.TestCase):
             upstream = fleet.upstream if kind == "callback" else fleet.proxy()
             return fleet.portkey(upstream) if kind == "portkey" else fleet.litellm(upstream, kind)
 
-        kinds = {kind: [kind] * 3 for kind in ("python", "rust", "portkey", "callback", "alone")}
-        kinds["mixed"] = ["python", "rust", "portkey", "callback"]
         fleets = [self.enterContext(Fleet(len(replicas))) for replicas in kinds.values()]
         urls = [[replica(fleet, kind) for kind in replicas] for fleet, replicas in zip(fleets, kinds.values())]
         for fleet in fleets:
