@@ -80,7 +80,7 @@ class Namespace:
             with contextlib.suppress(FileNotFoundError):
                 for log in self.cluster.state.glob(f"n*/log/pods/{self.name}_*/*/*.log"):
                     _, pod, uid = log.parts[-3].split("_")  # A StatefulSet reuses the names of its pods.
-                    kept = self.folder / "logs" / f"{pod}.{uid[:8]}.{log.name}"
+                    kept = self.folder / "logs" / f"{pod}.{uid[:8]}.{log.parent.name}.{log.name}"
                     if not kept.exists():
                         os.link(log, kept)
 
