@@ -30,7 +30,7 @@ RESPONSE = json.dumps(
 async def read_message(reader: asyncio.StreamReader) -> str:
     """Reads one HTTP message and returns its headers in lower case."""
     headers = (await reader.readuntil(b"\r\n\r\n")).decode().lower()
-    if length := re.search(r"content-length: (\d+)", headers):
+    if length := re.search(r"\ncontent-length: (\d+)", headers):
         await reader.readexactly(int(length[1]))
     elif "transfer-encoding: chunked" in headers:
         await reader.readuntil(b"0\r\n\r\n")
