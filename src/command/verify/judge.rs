@@ -17,13 +17,13 @@ use crate::load::{Kind, Outcome};
 /// A request that takes longer to reach the stub counts as delayed.
 const DELAY_MS: u64 = 1_000;
 
-/// What the client saw of one workload.
+/// The requests of one workload, with their responses.
 pub(super) struct Run {
     pub(super) name: &'static str,
     pub(super) start_ms: u64,
     pub(super) windows: u32,
     pub(super) outcomes: Vec<Outcome>,
-    /// What a retry showed about `retry-after`.
+    /// The result of the `retry-after` check, such as `true` or `too short`.
     pub(super) retry_after: Option<&'static str>,
 }
 

@@ -1,4 +1,4 @@
-//! What each kind of window allows. Time is divided into steps, and usage is a fraction of the limit in each step.
+//! The rules of fixed windows, sliding windows and token buckets. Usage is a fraction of the limit per time step.
 
 use std::ops::Range;
 

@@ -1,4 +1,4 @@
-//! What a gateway or a coding agent in front of the proxy needs: passed credentials and session affinity.
+//! Tests of `auth: passthrough` and session affinity.
 
 use std::sync::Mutex;
 

@@ -55,7 +55,7 @@ pub(super) struct Connection {
     retires_at: Instant,
 }
 
-/// What the streams of a connection have seen.
+/// The state that a connection's streams share.
 #[derive(Default)]
 struct Activity {
     quiet_ticks: AtomicU32,
