@@ -62,7 +62,7 @@ impl State {
         matches!(self, Self::Live | Self::Unreachable)
     }
 
-    const fn is_silent(self) -> bool {
+    pub(super) const fn is_silent(self) -> bool {
         matches!(self, Self::Unreachable | Self::Forgotten)
     }
 }
@@ -130,6 +130,8 @@ pub(super) struct Peers {
     pub(super) all: BTreeMap<Id, Peer>,
     /// Until this time, a peer counts as having just returned. It may have been in a majority without this replica.
     pub(super) returned_until: Timestamp,
+    /// Until this time, a silent peer counts as just replaced. Its successor may have stopped waiting for this replica.
+    pub(super) replaced_until: Timestamp,
 }
 
 impl Peers {
@@ -193,9 +195,12 @@ impl Peers {
     }
 
     /// Returns whether tickets may start. A peer that has just become silent may be starting requests in a majority of
-    /// its own, and a member of both majorities shows that by returning.
+    /// its own, and a member of both majorities shows that by returning. The successor of a silent peer may be running
+    /// requests before it is live here.
     pub(super) fn may_start(&self, now: Timestamp) -> bool {
-        !self.has_unreachable() || (self.leads() && now >= self.returned_until)
+        let knows_successors = || self.agree() && self.all.values().all(|peer| peer.state != State::New);
+        (!self.has_unreachable() || (self.leads() && now >= self.returned_until))
+            && (now >= self.replaced_until || knows_successors())
     }
 
     /// Returns how many slots this replica keeps as spares while it is idle: its part by rank (docs/algorithm.md

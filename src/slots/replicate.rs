@@ -190,6 +190,9 @@ impl Replica {
         let Some(peer) = self.peers.all.get_mut(&id) else { return false };
         // Check the silence so far first. After a pause of this process, the peer may have forgotten this replica.
         let states = [peer.next_state(false, self.now), peer.next_state(is_reachable, self.now)];
+        if states[0].is_silent() && peer.has_share && !has_share {
+            self.peers.replaced_until = self.now.plus(REMEMBERED_FOR);
+        }
         let has_changed = std::mem::replace(&mut peer.has_share, has_share) != has_share || states != [peer.state; 2];
         if is_reachable {
             peer.reached_at = self.now;

@@ -29,7 +29,7 @@ impl Roster {
             floor: if joined { Timestamp::ZERO } else { entry.floor },
             ack_too_far_ahead: false,
             duplicate_node_reported: false,
-            joined: false,
+            first: None,
             announced_gone: entry.announced_gone
                 && (entry.grants_lease || (entry.sponsor.is_some() && !self.has_looked())),
             received_revision: 0,

@@ -230,7 +230,8 @@ impl Roster {
         let peers = self.members.iter().map(|(id, entry)| Peer {
             id: *id,
             hash: entry.hash.finish(),
-            counts: entry.counted_from,
+            // A peer that gave up waiting for this replica takes shares before the window that it was promised.
+            counts: entry.first.unwrap_or(Timestamp::NEVER).min(entry.counted_from),
             gone: entry.gone.unwrap_or(Timestamp::NEVER),
             contact: None,
         });
@@ -256,7 +257,7 @@ impl Roster {
 
     /// Returns whether a peer has itself reported that it has joined.
     pub(in crate::ledger) fn has_joined(&self, id: ReplicaId) -> bool {
-        self.members.get(&id).is_some_and(|entry| entry.joined)
+        self.members.get(&id).is_some_and(|entry| entry.first.is_some())
     }
 
     /// Returns whether this replica has joined, and has heard from every replica that discovery or a peer has named.

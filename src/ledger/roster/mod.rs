@@ -63,8 +63,8 @@ struct Entry {
     ack_too_far_ahead: bool,
     /// Whether we have already reported that this peer has the same node name as this replica.
     duplicate_node_reported: bool,
-    /// Whether this peer has itself told us that it has joined the fleet.
-    joined: bool,
+    /// The first window start from which this peer takes shares, once it has itself told us that it has joined.
+    first: Option<Timestamp>,
     /// Whether this peer has itself announced that it left or was declared dead, as opposed to another peer reporting
     /// it.
     announced_gone: bool,
@@ -384,7 +384,7 @@ impl Roster {
         let mine = message.members.iter().find(|member| member.id == me);
         let Some(entry) = self.members.get_mut(&message.from) else { return false };
         entry.floor = entry.floor.max(message.floor);
-        entry.joined |= own.counts > Timestamp::ZERO;
+        entry.first = entry.first.max((own.counts > Timestamp::ZERO).then_some(own.counts));
         entry.announced_gone |= own.gone.is_some();
         // A joined peer takes no share before its first window. Counting it in earlier windows would leave that share
         // unused (docs/decisions/0014).
@@ -534,7 +534,7 @@ impl Roster {
                 alive_after_lookup: false,
                 ack_too_far_ahead: false,
                 duplicate_node_reported: false,
-                joined: false,
+                first: None,
                 announced_gone: false,
                 floor: Timestamp::ZERO,
                 received_revision: 0,

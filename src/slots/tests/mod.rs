@@ -337,3 +337,16 @@ fn encoding_is_stable() {
         09030600000000000000 09040700000000000000 09050800000000000000 0106";
     assert_eq!(bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat(), expected.replace(' ', ""));
 }
+
+#[test]
+fn isolated_replica_waits_for_the_successors_of_its_peers() {
+    let mut fleet = Fleet::new(3, 3);
+    fleet.isolate(0);
+    fleet.run(60);
+    let successor = PeerView { id: 3, has_share: true, is_retired: false, is_reachable: false };
+    for (peers, decision) in [(vec![successor], None), (vec![], Some(Ok(())))] {
+        let view = View { peers, is_discovered: true, has_share: true, ..View::default() };
+        fleet.replicas[0].set_view(&view, fleet.now);
+        assert_eq!(fleet.probe(0, ALICE, 1), decision);
+    }
+}
