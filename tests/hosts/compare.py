@@ -66,8 +66,8 @@ def main() -> None:
     for program in (VALKEY, QUOTUM):
         subprocess.run([program, "--version"], check=True)
     print("| limiter | steady | fits | burst | large | slow | store or pod killed | `retry-after` |\n" + "|---" * 8 + "|")
-    # Two cores carry three rows at a time, which take 20 minutes. More would distort the figures.
-    for names in (list(ROWS)[first::3] for first in range(3)):
+    # Two cores carry three fleets of Python servers at a time, which take 20 minutes. More would distort the figures.
+    for names in (list(ROWS)[:3], list(ROWS)[3:]):
         with contextlib.ExitStack() as stack, ThreadPoolExecutor(len(names)) as pool:
             fleets = [stack.enter_context(Fleet()) for _ in names]
             urls = [ROWS[name](fleet) for name, fleet in zip(names, fleets)]

@@ -69,7 +69,8 @@ class Fleet(contextlib.ExitStack):
 
     def wait(self) -> None:
         deadline = time.monotonic() + STARTUP_SECONDS
-        while any(status_of(*probe) != 200 for probe in self.probes):
+        # LiteLLM's Rust server has no health check, and returns 501 once it listens.
+        while any(status_of(*probe) not in (200, 501) for probe in self.probes):
             assert time.monotonic() < deadline and all(it.poll() is None for it in self.processes), self.logs()
             time.sleep(0.5)
 
@@ -100,8 +101,12 @@ class Fleet(contextlib.ExitStack):
         return proxy["listen"]
 
     def litellm(self, upstream: str, kind: str = "python", params: dict[str, Any] | None = None, **sections: Any) -> str:
-        """Starts LiteLLM's server: `python`, `rust`, or `callback` for the first with quotum's callback."""
-        params = {"model": f"openai/{MODEL}", "api_base": f"http://{upstream}/v1", "api_key": "none"} | (params or {})
+        """Starts LiteLLM's server: `python`, `rust`, or `callback` for the first with quotum's callback.
+
+        The Rust server answers only Anthropic's API itself, so its address is returned with that path.
+        """
+        model, path = ("anthropic", "") if kind == "rust" else ("openai", "/v1")
+        params = {"model": f"{model}/{MODEL}", "api_base": f"http://{upstream}{path}", "api_key": "none"} | (params or {})
         config = {"model_list": [{"model_name": MODEL, "litellm_params": params, "model_info": {"id": "one"}}]} | sections
         config["router_settings"] = {"num_retries": 0, "disable_cooldowns": True} | sections.get("router_settings", {})
         env = {
@@ -109,13 +114,19 @@ class Fleet(contextlib.ExitStack):
             "LITELLM_LOCAL_ANTHROPIC_BETA_HEADERS": "True",
             "LITELLM_LOG": "CRITICAL",
         }
-        env |= {"LITELLM_RUST_FIRST": str(kind == "rust"), "LITELLM_MASTER_KEY": KEY, "AWS_EC2_METADATA_DISABLED": "true"}
+        env |= {"LITELLM_MASTER_KEY": KEY, "AWS_EC2_METADATA_DISABLED": "true"}
         if kind == "callback":
             params["tpm"], config["litellm_settings"] = LIMIT, {"callbacks": ["quotum.litellm.handler"]}
             env |= self._pod_variables()
         address = new_address()
-        listen = ["--host", "127.0.0.1", "--port", address.split(":")[1]]
-        self.start(Path(sys.executable).with_name("litellm"), "--config", self.write(config), *listen, **env)
+        host, port = address.split(":")
+        programs = Path(sys.executable).parent
+        if kind == "rust":
+            file = self.write(config | {"general_settings": {"master_key": KEY}})
+            self.start(programs / "litellm-gateway", HOST=host, PORT=port, LITELLM_CONFIG=file, **env)
+            self.probes.append((address, "/"))
+            return f"{address}/v1/messages"
+        self.start(programs / "litellm", "--config", self.write(config), "--host", host, "--port", port, **env)
         self.probes.append((address, "/health/readiness"))
         return address
 

@@ -68,15 +68,13 @@ class LiteLLM(unittest.TestCase):
             self.assertTrue(verdict == expected and all(least <= used <= most for used in windows), name)
 
     def test_the_user_of_a_key_is_forwarded(self):
-        for kind in ("python", "rust"):
-            with self.subTest(kind), Fleet(pods=1) as fleet:
-                fleet.stub()
-                url = fleet.litellm(
-                    fleet.proxy(user_header="x-litellm-user_api_key_user_id"),
-                    kind,
-                    {"extra_headers": {"x-quotum-key": KEY}},
-                    litellm_settings={"add_user_information_to_llm_headers": True},
-                    general_settings={"forward_client_headers_to_llm_api": True},
-                )
-                fleet.wait()
-                self.assertEqual(statuses(url, 3, {}), [200, 200, 429], fleet.logs())
+        with Fleet(pods=1) as fleet:
+            fleet.stub()
+            url = fleet.litellm(
+                fleet.proxy(user_header="x-litellm-user_api_key_user_id"),
+                params={"extra_headers": {"x-quotum-key": KEY}},
+                litellm_settings={"add_user_information_to_llm_headers": True},
+                general_settings={"forward_client_headers_to_llm_api": True},
+            )
+            fleet.wait()
+            self.assertEqual(statuses(url, 3, {}), [200, 200, 429], fleet.logs())

@@ -22,7 +22,7 @@ Exit codes: 0 the limit holds; 1 it is exceeded, or traffic that fits is turned 
 /// Options of `quotum verify`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Options {
-    /// Base URL of the gateway, or comma-separated URLs of its replicas.
+    /// Base URL of the gateway, or comma-separated URLs of its replicas. For Anthropic's API, end it in /messages.
     #[arg(long, required = true, value_delimiter = ',', value_parser = chat_url)]
     pub(super) url: Vec<String>,
     /// The gateway's model whose upstream is this command's stub.
@@ -103,7 +103,9 @@ fn chat_url(text: &str) -> Result<String> {
     ensure!(!host.as_str().contains('@'), "send credentials with --header");
     let base = Some(url.path().trim_end_matches('/')).filter(|path| !path.is_empty()).unwrap_or("/v1");
     let query = url.query().map(|query| format!("?{query}")).unwrap_or_default();
-    Ok(format!("{scheme}://{host}{}/chat/completions{query}", base.trim_end_matches("/chat/completions")))
+    // The requests are also valid in Anthropic's API.
+    let is_endpoint = base.ends_with("/chat/completions") || base.ends_with("/messages");
+    Ok(format!("{scheme}://{host}{base}{}{query}", if is_endpoint { "" } else { "/chat/completions" }))
 }
 
 fn window(text: &str) -> Result<Duration, String> {
