@@ -57,7 +57,6 @@
 //! - Exactly-once accounting across a crash. A crashed pod's unspent quota is lost until the window ends.
 //! - Enforcing limits against an attacker who has the gossip key.
 
-mod callers;
 #[cfg(feature = "cluster")]
 pub mod cluster;
 #[cfg(feature = "server")]
@@ -71,21 +70,25 @@ pub mod ledger;
 mod limiter;
 #[cfg(any(feature = "cluster", feature = "tower"))]
 mod log_throttle;
+mod membership;
+mod message;
 #[cfg(feature = "pod")]
 #[doc(hidden)]
 pub mod pod;
+mod protocols;
 mod quota;
 #[cfg(feature = "server")]
 #[doc(hidden)]
+pub mod record_reader;
+#[cfg(feature = "server")]
+#[doc(hidden)]
 pub mod server;
-mod slots;
 #[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod stub;
 #[cfg(feature = "telemetry")]
 #[doc(hidden)]
 pub mod telemetry;
-mod usage;
 mod wallet;
 
 #[cfg(feature = "pod")]
@@ -113,9 +116,9 @@ pub use quota::Usd;
 
 // For the targets in fuzz/.
 #[doc(hidden)]
-pub use limiter::usage_log::fuzz::{usage_log as fuzz_usage_log, usage_message as fuzz_usage_message};
+pub use limiter::journal::fuzz::{usage_log as fuzz_usage_log, usage_message as fuzz_usage_message};
 #[doc(hidden)]
-pub use slots::slots_message as fuzz_slots_message;
+pub use protocols::slots::slots_message as fuzz_slots_message;
 
 // The name of earlier releases.
 #[doc(hidden)]

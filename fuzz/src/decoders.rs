@@ -290,7 +290,7 @@ pub fn state(bytes: &[u8]) {
 
 /// Reads a file of usage records. No line may cost the record that follows it.
 pub fn records(bytes: &[u8]) {
-    use quotum::server::record_reader::{Entry, read};
+    use quotum::record_reader::{Entry, read};
     const NEXT: &[u8] = br#"{"id":"next","request_id":"next","time":"2026-12-26T07:00:00Z","outcome":"cut"}"#;
     let _ = read(bytes, |line, _| assert!((1..=bytes.len() as u64).contains(&line)));
     // The first line fixes the encoding.

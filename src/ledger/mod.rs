@@ -27,125 +27,117 @@
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-mod collections;
-mod limits;
-mod message;
-mod note;
-mod ops;
-mod peers;
-mod persist;
-mod queue;
-mod random;
-mod roster;
-mod time;
-mod tuning;
-mod windows;
+mod long_windows;
+mod memory_log;
+mod short_windows;
+mod slots;
+pub(crate) mod status;
+mod tick;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use self::limits::provider::{Learned, ProviderLimit, UsageSnapshot};
-pub use self::message::caller_update::{CallerOp, CallerUpdate};
-pub use self::message::{
-    ClassShare, Contact, Counted, Member, Message, ReplicaId, RequestKind, RightsRequest, RosterMessage, Row, Seat,
-    Shares, Slot, Target, Transmit,
-};
-use self::note::Notes;
-pub use self::note::{Ignored, Note};
-pub(crate) use self::ops::callers::CallerWork;
-pub use self::ops::fair_share::{ClassPart, ClassStatus};
 #[doc(hidden)]
-pub use self::ops::memory_log::MemoryLog;
-pub use self::ops::status::{LimitStatus, Mismatch, Overshoot, PeerStatus, Status};
-pub use self::ops::tick::Tick;
-pub use self::persist::StateStore;
-pub use self::persist::format::{Boot, PART, Rights, Saved};
-pub(crate) use self::queue::estimate::BurstWait;
-pub use self::queue::estimate::UsageEstimate;
-#[cfg(test)]
-pub(crate) use self::roster::Seats;
-pub use self::roster::{
+pub use self::memory_log::MemoryLog;
+pub(crate) use self::short_windows::CallerWork;
+pub use self::status::{LimitStatus, Mismatch, Overshoot, PeerStatus, Status};
+pub use self::tick::Tick;
+use crate::membership::note::Notes;
+pub use crate::membership::note::{Ignored, Note};
+pub(crate) use crate::membership::roster::Fleet;
+pub use crate::membership::roster::{
     Absence, Blocked, Directory, FirstWindow, ForgetError, Gone, MAX_MEMBERS, OnSilence, Place, Proof, Roster,
     RosterNote, RosterSettings,
 };
-pub(crate) use self::roster::{Fleet, Leaving, Shared};
+pub use crate::message::caller_update::{CallerOp, CallerUpdate};
+pub use crate::message::{
+    ClassShare, Contact, Counted, Member, Message, ReplicaId, RequestKind, RightsRequest, RosterMessage, Row, Seat,
+    Shares, Slot, Target, Transmit,
+};
+pub use crate::protocols::deployments::limits::provider::{Learned, ProviderLimit, UsageSnapshot};
+pub use crate::protocols::deployments::ops::fair_share::{ClassPart, ClassStatus};
+pub use crate::protocols::deployments::persist::StateStore;
+pub use crate::protocols::deployments::persist::format::{Boot, PART, Rights, Saved};
+pub(crate) use crate::protocols::deployments::queue::estimate::BurstWait;
+pub use crate::protocols::deployments::queue::estimate::UsageEstimate;
 pub use crate::quota::{
     CallerId, Claim, Class, ClassId, DEFAULT_CLASS, Day, Denied, EPSILON, Grid, Key, LimitId, MAX_CLASSES, MAX_LEAD,
     Margin, Mode, Obstacle, Portion, PortionError, Quota, QuotaAmount, QuotaError, Standing, Timestamp, Unit, Window,
     WindowId, WindowKind, WindowLength, Zone, ZoneError,
 };
 
-use self::limits::Limits;
-pub(crate) use self::limits::long::LongQuota;
+use crate::protocols::deployments::limits::Limits;
+pub use crate::protocols::deployments::limits::{Counters, MAX_QUOTAS, Switch};
+use crate::protocols::deployments::peers::config::PeerConfigs;
+pub use crate::protocols::deployments::peers::config::{Configuration, MAX_TOLD};
+pub(crate) use crate::protocols::long_windows::quota::LongQuota;
 #[doc(hidden)]
-pub use self::limits::long::{LongLimit, LongWindows};
-pub use self::limits::{Counters, MAX_QUOTAS, Switch};
-use self::peers::caller_mailbox::CallerMailbox;
-use self::peers::config::PeerConfigs;
-pub use self::peers::config::{Configuration, MAX_TOLD};
+pub use crate::protocols::long_windows::quota::{LongLimit, LongWindows};
+use crate::protocols::short_windows::mailbox::CallerMailbox;
 
-use self::peers::index::{ReplicaIndex, ReplicaIndices};
-use self::peers::liveness::Peers;
-use self::peers::outbox::SendQueue;
-use self::peers::support::PeerSupport;
-use self::persist::Checkpoint;
-use self::queue::WaitQueues;
-pub(crate) use self::queue::{Admission, AdmissionRequest, Ticket, WaitPolicy};
-use self::random::SplitMix64;
-use self::time::Time;
-pub(crate) use self::tuning::MAX_TRANSFER_WAIT;
+use crate::membership::liveness::Peers;
+use crate::membership::support::PeerSupport;
+use crate::membership::time::Time;
+use crate::protocols::deployments::peers::index::{ReplicaIndex, ReplicaIndices};
+use crate::protocols::deployments::peers::outbox::SendQueue;
+use crate::protocols::deployments::persist::Checkpoint;
+use crate::protocols::deployments::queue::WaitQueues;
+pub(crate) use crate::protocols::deployments::queue::{Admission, AdmissionRequest, Ticket, WaitPolicy};
+use crate::protocols::deployments::random::SplitMix64;
+pub(crate) use crate::protocols::deployments::tuning::MAX_TRANSFER_WAIT;
 // Aliases that keep the type names of earlier releases working.
 #[doc(hidden)]
-pub use self::{
-    limits::provider::{ProviderLimit as Told, UsageSnapshot as Mark},
-    message::caller_update::{CallerOp as Say, CallerUpdate as Totals},
-    persist::StateStore as Keep,
-    queue::estimate::UsageEstimate as Outlook,
-};
+pub use crate::message::caller_update::{CallerOp as Say, CallerUpdate as Totals};
+#[doc(hidden)]
+pub use crate::protocols::deployments::limits::provider::{ProviderLimit as Told, UsageSnapshot as Mark};
+#[doc(hidden)]
+pub use crate::protocols::deployments::persist::StateStore as Keep;
+#[doc(hidden)]
+pub use crate::protocols::deployments::queue::estimate::UsageEstimate as Outlook;
+use crate::protocols::long_windows::Replica;
+use crate::protocols::slots::Replica as SlotsReplica;
 use crate::quota::LimitNo;
-use crate::slots::Replica as SlotsReplica;
-use crate::usage::Replica;
 use crate::wallet::Counter;
 
 /// One replica's record of quota, usage and fleet membership. See the [module's docs](self).
 #[derive(Debug)]
 pub struct Ledger {
     /// Whether [`Ledger::attach`] has been called. It may be called only once.
-    was_attached: bool,
+    pub(crate) was_attached: bool,
     /// Whether this replica has peers or is discovering them.
-    attached: bool,
-    time: Time,
-    random: SplitMix64,
-    roster: Roster,
+    pub(crate) attached: bool,
+    pub(crate) time: Time,
+    pub(crate) random: SplitMix64,
+    pub(crate) roster: Roster,
     /// The problem with the latest discovery lookup, if there was one.
-    discovery_problem: Option<Blocked>,
-    limits: Limits,
-    actors: ReplicaIndices,
-    peers: Peers,
-    configured: PeerConfigs,
+    pub(crate) discovery_problem: Option<Blocked>,
+    pub(crate) limits: Limits,
+    pub(crate) actors: ReplicaIndices,
+    pub(crate) peers: Peers,
+    pub(crate) configured: PeerConfigs,
     /// State that is persisted for a restarted process, if a state store is configured.
-    checkpoint: Option<Checkpoint>,
-    queues: WaitQueues,
-    outbox: SendQueue,
-    mailbox: CallerMailbox,
+    pub(crate) checkpoint: Option<Checkpoint>,
+    pub(crate) queues: WaitQueues,
+    pub(crate) outbox: SendQueue,
+    pub(crate) mailbox: CallerMailbox,
     /// The usage of per-caller windows that are longer than a minute.
-    usage: Replica,
+    pub(crate) usage: Replica,
     /// The limits on requests in flight.
-    slots: SlotsReplica,
+    pub(crate) slots: SlotsReplica,
     /// When `slots` last got the view of the fleet. `None` while neither this replica nor a peer has such a limit.
-    slots_viewed_at: Option<Timestamp>,
-    support: PeerSupport,
+    pub(crate) slots_viewed_at: Option<Timestamp>,
+    pub(crate) support: PeerSupport,
     /// The quotas with such windows that have been defined here, with the names of their limits.
-    long_quotas: BTreeMap<LongQuota, Arc<str>>,
+    pub(crate) long_quotas: BTreeMap<LongQuota, Arc<str>>,
     /// Whether this replica has checked if the fleet started without any usage, which it logs.
-    has_checked_usage: bool,
+    pub(crate) has_checked_usage: bool,
     /// The listed addresses that had never replied when all pods last agreed on their shares of the long windows.
-    silent_addresses: Vec<std::net::SocketAddr>,
+    pub(crate) silent_addresses: Vec<std::net::SocketAddr>,
     /// Whether the state store has been given up, so that the limiter must close its usage log too.
-    is_state_closed: bool,
-    notes: Notes,
+    pub(crate) is_state_closed: bool,
+    pub(crate) notes: Notes,
 }
 
 /// The error for an attempt to join a fleet twice with one limiter. The attempt has no effect. To join again, build
@@ -246,7 +238,7 @@ impl Ledger {
         self.apply_listing(addresses, false, now);
     }
 
-    fn apply_listing(&mut self, addresses: &[SocketAddr], confirms: bool, now: Timestamp) {
+    pub(crate) fn apply_listing(&mut self, addresses: &[SocketAddr], confirms: bool, now: Timestamp) {
         let now = self.time.advance(now);
         let own = self.roster.slot().addr;
         self.discovery_problem =
@@ -486,7 +478,7 @@ impl Ledger {
 
     /// Reacts to a roster change: completes the join if possible, then allocates the shares that are due and serves the
     /// queues.
-    fn on_roster_change(&mut self, now: Timestamp) {
+    pub(crate) fn on_roster_change(&mut self, now: Timestamp) {
         let joined = self.roster.first().is_some();
         let earliest_start = match joined {
             true => now,
@@ -507,14 +499,14 @@ impl Ledger {
     }
 
     /// Passes the members and their reachability to the protocols that keep their own view of the fleet.
-    fn update_views(&mut self, now: Timestamp) {
+    pub(crate) fn update_views(&mut self, now: Timestamp) {
         self.update_usage_view(now);
         self.update_slots_view(now);
     }
 
     /// Returns the 16-bit index that stands for a replica's id in this ledger, assigning one if needed. `None` if all
     /// indices are in use.
-    fn actor(&mut self, id: ReplicaId) -> Option<ReplicaIndex> {
+    pub(crate) fn actor(&mut self, id: ReplicaId) -> Option<ReplicaIndex> {
         let actor = self.actors.number(id);
         self.notes.ignored.too_many_replicas += u64::from(actor.is_none());
         actor
@@ -522,7 +514,7 @@ impl Ledger {
 
     /// Returns whether quota can be exchanged with a peer. Messages must get through in both directions. A peer that
     /// others declared dead does not qualify, but one that announced its own departure and is still running does.
-    fn is_reachable(&self, id: ReplicaId, now: Timestamp) -> bool {
+    pub(crate) fn is_reachable(&self, id: ReplicaId, now: Timestamp) -> bool {
         self.peers.is_reachable(id, now, self.time) && !self.roster.is_unaware(id)
     }
 }

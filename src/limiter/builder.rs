@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use super::callers::Registry;
 use super::error::BuildError;
+use super::journal::UsageLog;
 use super::policy::Policy;
 use super::shared::{Clock, ClockSource, Core, Inner, Limiter};
 use super::slots::SlotsError;
 use super::state::StateFile;
-use super::usage_log::UsageLog;
 use crate::ledger::{Class, DEFAULT_CLASS, Ledger, MAX_CLASSES, Mode, Quota, ReplicaId, WindowKind};
 use crate::quota::Guarantee;
 

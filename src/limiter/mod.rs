@@ -11,6 +11,7 @@ mod builder;
 mod callers;
 mod error;
 mod handle;
+pub(crate) mod journal;
 mod pause;
 mod permit;
 mod policy;
@@ -22,7 +23,6 @@ mod schedule;
 mod shared;
 mod slots;
 mod state;
-pub(crate) mod usage_log;
 
 use std::fmt;
 use std::task::{Context, Poll, Waker};
@@ -37,6 +37,8 @@ pub use self::builder::Builder;
 pub(crate) use self::callers::InFlight;
 pub use self::callers::{Caller, CallerDenied, CallerPermit, Callers, CallersError, DEFAULT_CALLERS};
 pub use self::error::BuildError;
+use self::journal::UsageLog;
+pub use self::journal::UsageLogStatus;
 pub use self::pause::MAX_PAUSE;
 pub use self::permit::Permit;
 pub use self::policy::Policy;
@@ -44,8 +46,6 @@ pub use self::shared::{Clock, Handle, Limiter};
 pub use self::slots::{
     AcquireSlot, CallerSlots, MAX_PARALLEL_REQUESTS, Slot, SlotDenied, SlotReason, SlotStatus, Slots, SlotsError,
 };
-use self::usage_log::UsageLog;
-pub use self::usage_log::UsageLogStatus;
 use crate::ledger::{
     ClassStatus, ForgetError, JoinedBefore, Learned, Ledger, LimitId, LongWindows, ReplicaId, RosterSettings, Status,
     Timestamp, Unit,

@@ -7,13 +7,13 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::task::Waker;
 
 use super::callers::Registry;
+use super::journal::{UsageLog, Writer};
 use super::pause::Pause;
 use super::policy::Policy;
-use super::usage_log::{UsageLog, Writer};
 use crate::ledger::{Admission, Ledger, LimitId, Ticket, Timestamp};
+use crate::protocols::{long_windows, slots};
 use crate::quota::{ClassNo, LimitNo};
 use crate::wallet::{BoundaryGuard, Counter, HeavyHitters};
-use crate::{slots, usage};
 
 /// A source of wall-clock time.
 ///
@@ -59,7 +59,7 @@ pub(super) struct Core {
     pub(super) ledger: Ledger,
     pub(super) waiters: BTreeMap<Ticket, Waiter>,
     /// The requests that wait for a long per-caller window.
-    pub(super) usage_waiters: BTreeMap<usage::Ticket, Waiting<usage::Rejection>>,
+    pub(super) usage_waiters: BTreeMap<long_windows::Ticket, Waiting<long_windows::Rejection>>,
     /// The requests that wait for a slot.
     pub(super) slot_waiters: BTreeMap<slots::RequestId, Waiting<slots::Rejection>>,
     /// The limits on requests in flight, by whether they are per caller, and by name.

@@ -10,7 +10,6 @@ mod downstream;
 mod fd_limit;
 pub mod lifecycle;
 mod proxy;
-pub mod record_reader;
 mod records;
 mod reload;
 mod routing;
@@ -29,6 +28,7 @@ pub use self::auth::jwt::fuzz::jwt as fuzz_jwt;
 // Aliases that keep the released module paths working.
 pub use self::downstream::listener as listen;
 pub use self::lifecycle as pod;
+pub use crate::record_reader;
 
 use std::io::Write;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};

@@ -1,7 +1,7 @@
 //! The fields and caller labels by which `--by` groups records.
 
 use jiff::tz::TimeZone;
-use quotum::server::record_reader::Record;
+use quotum::record_reader::Record;
 
 /// The names that `--by` takes besides caller labels.
 pub(super) const FIELDS: [(&str, Source); 11] = [

@@ -16,7 +16,7 @@ use clap::{ArgGroup, Args, ValueEnum};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use quotum::pod::terminal;
-use quotum::server::record_reader::{self, Entry};
+use quotum::record_reader::{self, Entry};
 
 use self::group::Dimension;
 use self::output::{Skipped, counted};

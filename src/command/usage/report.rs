@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
 
 use jiff::Timestamp;
-use quotum::server::record_reader::Record;
+use quotum::record_reader::Record;
 
 use super::group::{Dimension, FIELDS, Source};
 use super::ids::IdSet;

@@ -1,8 +1,8 @@
 //! Estimation of the tokens to reserve for a request.
 
+pub(super) mod callers;
 pub(super) mod demand;
 pub(super) mod history;
 pub(super) mod in_flight;
 pub(super) mod meter;
 pub(super) mod prompt_bound;
-pub(super) mod slots;

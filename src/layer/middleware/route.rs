@@ -7,7 +7,7 @@ use http::StatusCode;
 
 use super::deployment::Deployment;
 use crate::layer::admission::callers::Payers;
-use crate::layer::estimate::slots::Slots;
+use crate::layer::estimate::callers::Slots;
 use crate::layer::price::blocked::Owner;
 use crate::layer::price::spend::BudgetPayer;
 use crate::layer::refusal::Refusal;

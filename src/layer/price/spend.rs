@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::blocked::{Blocked, Owner};
 use super::quote::Quote;
-use crate::layer::estimate::slots::{Slots, Ticket};
+use crate::layer::estimate::callers::{Slots, Ticket};
 use crate::layer::observer::Observer;
 use crate::layer::response::caller_charge::{CallerLabels, counts_until, repay};
 use crate::layer::response::settlement::Cost;

@@ -6,8 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::layer::estimate::callers::{Slots, Ticket, span};
 use crate::layer::estimate::demand::{Capacity, Demand};
-use crate::layer::estimate::slots::{Slots, Ticket, span};
 use crate::layer::observer::Observer;
 use crate::layer::rejected::Rejected;
 use crate::layer::tuning::REMAINDER_DIVISOR;

@@ -1,4 +1,4 @@
-//! Reservations in per-caller windows longer than a minute, which [`crate::usage`] counts.
+//! Reservations in per-caller windows longer than a minute, which [`crate::protocols::long_windows`] counts.
 //!
 //! These take the limiter's lock. They have no lock-free wallet, because a pod's share changes with every peer's usage.
 
@@ -8,8 +8,8 @@ use std::task::{Context, Poll, Waker};
 
 use crate::ledger::LongQuota;
 use crate::limiter::shared::{Core, Inner, Waiting};
+use crate::protocols::long_windows::{AccountKey, Outcome, Rejection, Request, Ticket};
 use crate::quota::{CallerId, Timestamp};
-use crate::usage::{AccountKey, Outcome, Rejection, Request, Ticket};
 
 /// Returns the name of a caller's account in the window that contains `at`.
 pub(super) fn account(quota: &LongQuota, caller: CallerId, at: Timestamp) -> AccountKey {

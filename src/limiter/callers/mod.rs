@@ -1,7 +1,7 @@
 //! Per-caller limits. A limit is defined once, and each caller's handle is derived from its label values.
 //!
-//! This module hashes those values into a caller id and reserves across a caller's quotas. [`crate::callers`] obtains
-//! the rights for windows of up to a minute from peers, and [`crate::usage`] counts the longer ones.
+//! This module hashes those values into a caller id and reserves across a caller's quotas. [`crate::protocols::short_windows`] obtains
+//! the rights for windows of up to a minute from peers, and [`crate::protocols::long_windows`] counts the longer ones.
 //!
 //! Invariants: a request is charged to all of a caller's quotas or to none. Label values leave this module only as a
 //! hash.

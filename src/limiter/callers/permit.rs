@@ -10,7 +10,7 @@ use std::sync::Arc;
 use super::long;
 use super::registry::MAX_LIMITS;
 use super::template::{Accounts, CallerLimit, CallerQuota};
-use crate::callers::Charge;
+use crate::protocols::short_windows::Charge;
 use crate::quota::{CallerId, Claim, Quota, Timestamp, Unit};
 
 /// For each quota, the start of the window that was charged.

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError, RwLock};
 use std::task::Waker;
 
-use crate::callers::{Accounts, RejectReason, Ticket};
 use crate::ledger::{CallerUpdate, Fleet, ReplicaId};
+use crate::protocols::short_windows::{Accounts, RejectReason, Ticket};
 use crate::quota::{CallerId, Grid, Key, LimitId, Timestamp, Unit};
 
 /// The default number of callers that a per-caller limit can track in each window. See

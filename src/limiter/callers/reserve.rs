@@ -12,10 +12,10 @@ use super::permit::{CallerPermit, Starts, UNCHARGED, give_back};
 use super::refusal::CallerDenied;
 use super::registry::{MAX_LIMITS, Table, Waiter};
 use super::template::{Accounts, Caller, CallerLimit, CallerQuota};
-use crate::callers::{Admission, Figures, RejectReason, Request, Ticket, Usage};
 use crate::ledger::LongQuota;
+use crate::protocols::long_windows::{self, Rejection};
+use crate::protocols::short_windows::{Admission, Figures, RejectReason, Request, Ticket, Usage};
 use crate::quota::{Claim, Denied, Obstacle, Quota, Standing, Timestamp};
-use crate::usage::{self, Rejection};
 
 /// How long a request waits for the replica that holds its caller's rights. It is long because no other replica can
 /// reply instead. With one of 30 replicas paused for 100 ms per second, a wait of 20 ms rejects 0.4% of all requests,
@@ -124,9 +124,15 @@ impl Caller {
         Ok(permit)
     }
 
-    fn long_request(&self, limited: &CallerQuota, quota: &LongQuota, claim: Claim, may_wait: bool) -> usage::Request {
+    fn long_request(
+        &self,
+        limited: &CallerQuota,
+        quota: &LongQuota,
+        claim: Claim,
+        may_wait: bool,
+    ) -> long_windows::Request {
         let key = long::account(quota, self.id, self.of.inner.now_for_callers());
-        usage::Request { key, limit: limited.amount, cost: claim.amount(limited.quota.unit()), may_wait }
+        long_windows::Request { key, limit: limited.amount, cost: claim.amount(limited.quota.unit()), may_wait }
     }
 
     /// Reserves in a long window, and returns its start.
@@ -170,7 +176,7 @@ impl Caller {
 
     /// Returns the part of each quota's usage that is only reserved. It is known only for long windows.
     #[cfg(feature = "tower")]
-    pub(crate) fn reserved(&self) -> impl Iterator<Item = crate::usage::Reserved> {
+    pub(crate) fn reserved(&self) -> impl Iterator<Item = crate::protocols::long_windows::Reserved> {
         self.of.limits.iter().map(|limited| {
             let Accounts::Long(quota) = &limited.accounts else { return Default::default() };
             let key = long::account(quota, self.id, self.of.inner.now_for_callers());

@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::error::SlotDenied;
 use super::registry::Source;
 use crate::limiter::shared::Waiting;
-use crate::slots::{Outcome, Rejection, RequestId};
+use crate::protocols::slots::{Outcome, Rejection, RequestId};
 
 /// The right to have one request in flight. Dropping it releases the slot.
 ///

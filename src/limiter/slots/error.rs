@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::slots::Rejection;
+use crate::protocols::slots::Rejection;
 
 /// The largest limit on requests in flight.
 pub const MAX_PARALLEL_REQUESTS: u32 = 1_000_000;

@@ -9,7 +9,7 @@ use super::error::{SlotDenied, SlotsError};
 use super::registry::Source;
 use crate::limiter::callers::caller_id;
 use crate::limiter::shared::{CallerSlotLimit, Handle, Limiter};
-use crate::slots::Outcome;
+use crate::protocols::slots::Outcome;
 
 /// The slots of one deployment or one caller. A slot is the right to have one request in flight, anywhere in the fleet.
 ///

@@ -1,4 +1,4 @@
-//! The public API of limits on requests in flight. [`crate::slots`] has the protocol.
+//! The public API of limits on requests in flight. [`crate::protocols::slots`] has the protocol.
 
 mod acquire;
 mod error;

@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 use super::error::MAX_PARALLEL_REQUESTS;
 use crate::ledger::{LimitId, Mode, Timestamp};
 use crate::limiter::shared::{CallerSlotLimit, Core, Handle, Inner, Limiter, SlotRecord};
-use crate::slots::{Key, Limit};
+use crate::protocols::slots::{Key, Limit};
 
 /// The state of a limit on requests in flight. For a per-caller limit, the counts are sums over all callers.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 use memmap2::{MmapMut, MmapOptions};
 
-use super::budget::Lease;
+use super::body_memory::Lease;
 use crate::layer::parts::MAX_INLINE;
 
 /// Largest body that is stored on the heap, which avoids the system calls of a mapping.

@@ -1,6 +1,6 @@
 //! The client side of the proxy: listeners, connections, TLS and request bodies.
 
-pub(super) mod budget;
+pub(super) mod body_memory;
 pub(super) mod buffer;
 pub(super) mod connection;
 pub mod listener;

@@ -12,7 +12,7 @@ use http_body_util::BodyExt;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
-use super::budget::{Budget, Full, Lease, Tenant};
+use super::body_memory::{Budget, Full, Lease, Tenant};
 use super::buffer::Buffer;
 use super::connection::SlowSender;
 use crate::config::Proxy;

@@ -13,7 +13,7 @@ use crate::server::auth::callers::Authenticated;
 use crate::server::auth::credentials::invalid_key;
 use crate::server::auth::model_access::ModelAccess;
 use crate::server::auth::sender::Sender;
-use crate::server::downstream::budget::Tenant;
+use crate::server::downstream::body_memory::Tenant;
 use crate::server::records::trace::Trace;
 use crate::server::routing::backend::Backend;
 use crate::server::upstream::passthrough;

@@ -40,7 +40,7 @@ use super::auth::credentials::Credentials;
 use super::auth::identity::Identity;
 use super::auth::model_access::ModelAccess;
 use super::auth::sender::Addresses;
-use super::downstream::budget::Tenant;
+use super::downstream::body_memory::Tenant;
 use super::downstream::request_body::{BodyReader, Ticket};
 use super::records::layer::traced;
 use super::records::trace::{Recorder, Trace};

@@ -9,7 +9,7 @@ mod http1;
 mod http2;
 mod payload;
 mod pool;
-mod slot;
+mod stream_permit;
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -30,7 +30,7 @@ pub(in crate::server) use self::connector::Connector;
 pub(in crate::server) use self::payload::Payload;
 #[cfg(test)]
 pub(in crate::server) use self::pool::MAX_AGE;
-pub(in crate::server) use self::slot::{ResponseBody, Slot};
+pub(in crate::server) use self::stream_permit::{ResponseBody, Slot};
 
 use self::connector::Transport;
 use self::pool::{Dial, Pool};

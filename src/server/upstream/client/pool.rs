@@ -16,7 +16,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::connector::Transport;
-use super::slot::Slot;
+use super::stream_permit::Slot;
 use super::{http1, http2};
 use crate::config::Timeouts;
 use crate::server::upstream::error::{self, Failure};

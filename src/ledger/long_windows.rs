@@ -1,0 +1,230 @@
+//! The ledger's part in replicated usage ([`crate::protocols::long_windows`]): it supplies the members, the ticks and the transport.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::short_windows::STARTUP_WAIT;
+use crate::ledger::Ledger;
+use crate::membership::note::Note;
+use crate::membership::roster::{Blocked, Directory};
+use crate::message::caller_update::{CallerOp, CallerUpdate};
+use crate::message::{Message, ReplicaId, Target, Transmit};
+use crate::protocols::long_windows::quota::{LongLimit, LongQuota, LongWindows};
+use crate::protocols::long_windows::{self, AccountKey, PeerView, Replica, Resume, View};
+use crate::quota::{Obstacle, StableHash, Timestamp, split_name};
+
+/// How long a new pod takes to reach its running peers. One that is silent for longer is not waited for.
+const INTRODUCTION: Duration = Duration::from_secs(2);
+
+impl Ledger {
+    pub(crate) const fn usage(&self) -> &Replica {
+        &self.usage
+    }
+
+    pub(crate) const fn usage_mut(&mut self) -> &mut Replica {
+        &mut self.usage
+    }
+
+    /// Registers a long per-caller quota. `max_callers` applies unless the limit already has a maximum.
+    pub(crate) fn define_long_quota(&mut self, quota: LongQuota, name: &str, max_callers: usize, now: Timestamp) {
+        if let std::collections::btree_map::Entry::Vacant(entry) = self.long_quotas.entry(quota) {
+            entry.insert(name.into());
+            if self.has_checked_usage {
+                self.note_if_moved(quota, now);
+            }
+        }
+        if self.usage.max_callers(quota.limit.bits()).is_none() {
+            self.usage.set_max_callers(quota.limit.bits(), max_callers);
+        }
+        if self.usage.awake_since().is_none() {
+            let now = self.time.advance(now);
+            self.usage.wake(self.time.clock);
+            self.update_usage_view(now);
+        }
+    }
+
+    /// Records the peers whose gossip metadata shows that their release does not replicate usage. Call it before
+    /// [`Ledger::handle_versions`], which otherwise assumes that peers run the same release.
+    #[doc(hidden)]
+    pub fn handle_earlier_releases(&mut self, peers: &BTreeSet<ReplicaId>) {
+        self.support.set_unsupported(peers);
+    }
+
+    /// Returns the state of the long per-caller windows, or `None` if the fleet has none.
+    pub(crate) fn long_windows(&self, now: Timestamp) -> Option<LongWindows> {
+        let limits = self.long_quotas.iter().map(|(quota, name)| {
+            let (name, is_budget) = split_name(name);
+            LongLimit {
+                name: name.into(),
+                unit: if is_budget { "usd" } else { quota.slice().unit().name() },
+                window: quota.slice().window(),
+                callers: self.usage.callers(&quota.period_at(now)),
+                max_callers: self.usage.max_callers(quota.limit.bits()).unwrap_or(usize::MAX),
+            }
+        });
+        Some(LongWindows {
+            counted_since: self.usage.awake_since().and(self.usage.counted_since())?,
+            accounts: self.usage.accounts(),
+            has_share: self.usage.is_active(),
+            limits: limits.collect(),
+        })
+    }
+
+    /// Returns why this replica cannot reserve from an account that has enough left.
+    pub(crate) fn usage_obstacle(&self, key: &AccountKey) -> Obstacle {
+        match () {
+            () if self.usage.is_expired(key) => Obstacle::ClockJumped,
+            () if self.roster.is_clock_off() => Obstacle::ClockOff,
+            () if self.lacks_usage_share() && self.usage.is_held_back() => Obstacle::NoShare,
+            () => Obstacle::PeersSilent,
+        }
+    }
+
+    pub(crate) fn attach_usage(&mut self) {
+        let mut node = StableHash::new();
+        node.write(self.roster.slot().node.as_bytes());
+        self.usage.attach(self.roster.me().bits(), node.finish());
+    }
+
+    /// Passes the roster's members and their reachability to the usage replica.
+    pub(crate) fn update_usage_view(&mut self, now: Timestamp) {
+        if self.usage.awake_since().is_none() {
+            return;
+        }
+        let takes_part = self.mailbox.takes_part();
+        let peers = self.roster.everybody().filter(|(id, _, gone)| {
+            let runs = gone.is_none() || self.peers.was_seen_recently(*id, self.time);
+            runs && takes_part && self.support.of(*id) != Some(false)
+        });
+        let peers = peers.map(|(id, _, gone)| PeerView {
+            id: id.bits(),
+            is_leaving: gone.is_some(),
+            is_reachable: self.attached && self.support.of(id).is_some() && self.is_reachable(id, now),
+        });
+        let peers: Vec<PeerView> = peers.collect();
+        let reachable = peers.iter().filter(|peer| peer.is_reachable);
+        let round_trips = reachable.filter_map(|peer| Some(self.peers.get(ReplicaId::from_bits(peer.id))?.rtt_ms));
+        let (never_seen, is_retired) = (self.roster.never_seen(), self.roster.end().is_some());
+        let view = View {
+            has_unknown_pods: never_seen.iter().any(|address| !self.silent_addresses.contains(address)),
+            is_declared_dead: self.roster.is_declared_gone(),
+            is_roster_acked: is_retired && self.roster.all_acked(|id| self.is_reachable(id, now)),
+            resume: self.may_resume_share(now),
+            round_trip: Duration::from_millis(round_trips.max().unwrap_or(0)).min(self.time.interval),
+            peers,
+            is_complete: (takes_part || !self.attached) && self.roster.knows_all(),
+            is_retired,
+            is_suspended: self.roster.is_clock_off() || self.roster.is_fenced(now),
+        };
+        self.usage.set_view(view, self.time.clock);
+        if self.usage.is_healthy() {
+            self.silent_addresses = never_seen;
+        }
+    }
+
+    fn may_resume_share(&self, now: Timestamp) -> Resume {
+        let has_namesake = || self.roster.peers().any(|(_, slot)| slot.node == self.roster.slot().node);
+        match self.roster.directory() {
+            _ if !self.attached || now.since(self.roster.me().started()) < INTRODUCTION || has_namesake() => {
+                Resume::Never
+            }
+            Directory::Static => Resume::Alone,
+            _ => Resume::WithWitness,
+        }
+    }
+
+    /// Warns if a quota's current window has moved, for example to another time zone, and so has lost its usage.
+    fn note_if_moved(&mut self, quota: LongQuota, now: Timestamp) {
+        if let Some(name) = self.long_quotas.get(&quota).filter(|_| self.usage.has_moved(&quota.period_at(now))) {
+            self.notes.add(Note::WindowMoved { limit: split_name(name).0.into() });
+        }
+    }
+
+    /// Runs the periodic work of the usage replica, and warns once if the fleet has started without any usage.
+    pub(crate) fn tick_usage(&mut self, now: Timestamp) {
+        self.support.retain(|id| self.roster.knows(id));
+        if self.usage.accounts() > 0 {
+            self.usage.wake(self.time.clock); // Peers may need the rows from this pod's log.
+        }
+        let Some(awake_since) = self.usage.awake_since() else { return };
+        self.update_usage_view(now);
+        self.usage.handle_tick(self.time.clock);
+        if self.usage.is_active()
+            && let Some((quota, name)) = self.long_quotas.last_key_value()
+            && !std::mem::replace(&mut self.has_checked_usage, true)
+        {
+            if self.usage.counted_since() >= Some(awake_since) {
+                let (unit, window) = (quota.slice().unit(), quota.slice().window_at(now));
+                self.notes.add(Note::CallersRecounted { limit: name.clone(), unit, window });
+            }
+            Vec::from_iter(self.long_quotas.keys().copied()).into_iter().for_each(|it| self.note_if_moved(it, now));
+        }
+    }
+
+    /// Handles a peer's encoded usage message. Every pod stores all usage, even that of limits that it lacks.
+    pub(crate) fn receive_usage(&mut self, from: ReplicaId, bytes: &[u8], now: Timestamp) {
+        let Some(message) = long_windows::Message::decode(bytes).filter(|_| self.roster.knows(from)) else { return };
+        if !self.usage.reaches(from.bits()) {
+            self.support.set_supported(from);
+            self.usage.wake(self.time.clock);
+            self.update_usage_view(now);
+        }
+        self.usage.handle_message(from.bits(), message, self.time.clock);
+    }
+
+    pub(crate) fn poll_usage_transmit(&mut self) -> Option<Transmit> {
+        let (to, message) = self.usage.poll_transmit()?;
+        Some(Transmit {
+            to: Target::Replica(ReplicaId::from_bits(to)),
+            message: Message::from_usage(&message.encode()),
+        })
+    }
+
+    /// Replies to a pod of an earlier release, which moves rights for a long window, so that it does not wait for a
+    /// timeout. This replica has no rights to give, and discards those that it is handed.
+    pub(crate) fn decline_long_window(&mut self, from: ReplicaId, update: &CallerUpdate) {
+        let say = match update.say {
+            CallerOp::Ask { .. } => CallerOp::Give { left: 0, denied: 1, alone: false },
+            CallerOp::Recall => CallerOp::Return { left: 0 },
+            CallerOp::HandedOver { callers, .. } => CallerOp::Received { callers },
+            _ => return,
+        };
+        let reply = CallerUpdate { given: 0, had: update.given, owed: 0, say, ..*update };
+        self.outbox.send(Target::Replica(from), Message::Totals(reply));
+    }
+
+    /// Returns whether this replica has just started, and is about to get its share of the long windows.
+    pub(crate) fn awaits_usage(&self, now: Timestamp) -> bool {
+        let started = self.roster.me().started();
+        let is_needed = self.usage.awake_since().is_some_and(|since| since.since(started) < STARTUP_WAIT);
+        let patience = if self.usage.is_held_back() { INTRODUCTION + self.time.interval } else { STARTUP_WAIT };
+        is_needed && self.lacks_usage_share() && (now.since(started) < patience || self.usage.is_loading())
+    }
+
+    /// Returns the problem to show if this replica has been without a share of the long windows for long.
+    pub(crate) fn usage_blocked(&self, now: Timestamp) -> Option<Blocked> {
+        let is_overdue = self.usage.awake_since().is_some_and(|since| now.since(since) >= STARTUP_WAIT);
+        (is_overdue && self.lacks_usage_share() && !self.usage.is_loading()).then(|| Blocked {
+            who: self.roster.me().to_string(),
+            why:
+                "this pod has no share of budgets and of per-caller windows longer than a minute, because some pod is \
+                  unreachable and may have usage that the others lack. It can only borrow from pods that have a share"
+                    .into(),
+            resolve: "restore the network to the unreachable pod. If you are sure that it is dead, run quotum forget \
+                      with its id or address"
+                .into(),
+        })
+    }
+
+    /// Returns whether the peers of this leaving replica have its usage. One whose release is not known yet may be the
+    /// only one that stays.
+    pub(crate) fn has_passed_on_usage(&self, now: Timestamp) -> bool {
+        let is_new = |id: ReplicaId| self.support.of(id).is_none() && self.is_reachable(id, now);
+        self.usage.has_left() && (self.usage.accounts() == 0 || !self.roster.peers().any(|(id, _)| is_new(id)))
+    }
+
+    fn lacks_usage_share(&self) -> bool {
+        let is_member = self.attached && self.mailbox.takes_part() && self.roster.end().is_none();
+        is_member && !self.long_quotas.is_empty() && !self.usage.is_active()
+    }
+}

@@ -1,0 +1,196 @@
+//! The ledger's part in per-caller windows of up to a minute: membership, handoff and message delivery.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::ledger::Ledger;
+use crate::membership::roster::Fleet;
+use crate::message::caller_update::CallerUpdate;
+use crate::message::{Message, ReplicaId, Seat, Target};
+use crate::quota::{Key, MAX_LEAD, Timestamp};
+
+/// How long a new replica waits to learn its peers' protocol versions, and which departed replicas' per-caller quota
+/// they took over, before it reports ready anyway. Gossip normally delivers both within a second or two.
+pub(crate) const STARTUP_WAIT: Duration = Duration::from_secs(10);
+
+/// Delay between two batches of callers that a leaving replica hands off to a peer.
+const HANDOFF_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Pending work on per-caller limits, which the limiter carries out.
+#[derive(Debug)]
+pub(crate) struct CallerWork {
+    /// Updates received from peers.
+    pub(crate) received: Vec<(ReplicaId, CallerUpdate)>,
+    /// Whether it is time to process the requests that are waiting for a caller's quota.
+    pub(crate) is_due: bool,
+    /// Whether this replica is leaving and must send its callers' remaining quota to the peer that takes over.
+    pub(crate) hands_off: bool,
+    /// Whether this replica should request callers' quota in advance, for windows that are about to start.
+    pub(crate) prefetches: bool,
+}
+
+/// How often a replica announces again the list of departed replicas whose per-caller quota it took over, so that newly
+/// joined peers learn it too.
+const TAKEOVER_REPEAT: Duration = Duration::from_millis(200);
+
+impl Ledger {
+    /// Records the newest wire version that this replica and each peer support. A replica whose version predates
+    /// per-caller limits gets no share of them and is never asked for their quota.
+    pub fn handle_versions(&mut self, own: u8, others: &BTreeMap<ReplicaId, u8>) {
+        self.mailbox.set_versions(own, others);
+        self.support.assume(others.keys().map(|id| (*id, self.mailbox.is_supported_by(*id) == Some(true))));
+    }
+
+    /// Returns whether this replica has just started and still lacks what it needs to serve per-caller limits: which
+    /// peers support them, and which departed replicas those peers took over. Until then it could not locate some
+    /// callers' quota and would reject their requests.
+    pub(crate) fn awaits_peer_details(&self, now: Timestamp) -> bool {
+        if now.since(self.roster.me().started()) >= STARTUP_WAIT || !self.mailbox.has_caller_limits() {
+            return false;
+        }
+        let mut peers = self.roster.peers().map(|(id, _)| id).filter(|id| self.is_reachable(*id, now));
+        peers.any(|id| match self.mailbox.is_supported_by(id) {
+            None => true,
+            Some(reads) => reads && !self.mailbox.has_reported_takeovers(id),
+        })
+    }
+
+    /// Returns a snapshot of the members and their reachability, by which per-caller limits are split. It is valid for
+    /// windows that start no later than `start`.
+    pub(crate) fn fleet(&mut self, start: Timestamp, now: Timestamp) -> Fleet {
+        let now = self.time.advance(now);
+        let takes_part = self.mailbox.takes_part();
+        let mut fleet = self.roster.fleet(start.min(now.plus(MAX_LEAD)), takes_part, now);
+        // The snapshot fixes the members of these windows. Persist that before any share of them can be spent, so that
+        // a restarted process does not take the same shares again.
+        self.store_frozen(fleet.frozen(), now);
+        fleet.set_contacts(
+            |id| match self.mailbox.is_supported_by(id) {
+                Some(false) => None,
+                reads => {
+                    let has_handed_off = self.roster.is_gone(id) && self.mailbox.handoff_targets().contains_key(&id);
+                    Some(takes_part && reads.is_some() && self.is_reachable(id, now) && !has_handed_off)
+                }
+            },
+            self.mailbox.handoff_targets(),
+        );
+        fleet.inherit(Arc::clone(self.mailbox.seats()), self.mailbox.leaving().cloned());
+        fleet
+    }
+
+    /// Advances the handoff of per-caller quota while this replica leaves. Sends the target peer what it needs to
+    /// compute this replica's shares (the share assignments), and wakes the limiter to send the remaining quota. The
+    /// target is the newest peer, which is the most likely to stay.
+    pub(crate) fn hand_off_callers(&mut self, now: Timestamp) {
+        if self.mailbox.has_handed_over() {
+            return;
+        }
+        if self.mailbox.leaving().is_none() {
+            let peers = self.roster.peers().map(|(id, _)| id);
+            let target =
+                peers.filter(|id| self.mailbox.is_supported_by(*id) == Some(true) && self.is_reachable(*id, now)).max();
+            let Some(target) = target.filter(|_| self.mailbox.takes_part()) else {
+                self.mailbox.set_handed_over(true); // There is no peer to hand off to.
+                return;
+            };
+            let oldest = self.mailbox.current_starts(now).min().unwrap_or(now);
+            let fleet = self.fleet(Timestamp::ZERO, now);
+            self.mailbox.leave(fleet.leave_to(target, oldest));
+        }
+        let Some(leaving) = self.mailbox.leaving().cloned() else { return };
+        let target = leaving.target;
+        if !self.is_reachable(target, now) {
+            self.mailbox.set_handed_over(true); // Give up, because a handoff never switches to another peer.
+            return;
+        }
+        let seats = leaving.assignments.iter().map(|assignment| Arc::clone(&assignment.seat));
+        seats.for_each(|seat| self.outbox.send(Target::Replica(target), Message::Seat(seat)));
+        self.mailbox.schedule_wakeup(Some(now));
+    }
+
+    /// Takes over a share assignment (the entitlement to one replica's shares of per-caller limits) from a leaving
+    /// peer, and announces that to the fleet.
+    pub(crate) fn receive_assignment(&mut self, from: ReplicaId, seat: Arc<Seat>) {
+        let me = self.roster.me();
+        if !self.roster.is_leaving() && self.mailbox.receive_seat(from, Arc::clone(&seat)) {
+            self.mailbox.set_handoff_target(seat.replica, me);
+            self.outbox.send(Target::Everyone, Message::Heir(vec![seat.replica]));
+        }
+    }
+
+    /// Records which departed replicas' per-caller quota the peer `from` took over. A peer that lists its own id is
+    /// asking for our list, so we reply with it.
+    pub(crate) fn receive_takeovers(&mut self, from: ReplicaId, departed: &[ReplicaId]) {
+        self.mailbox.mark_takeovers_reported(from);
+        if departed.contains(&from) && !self.roster.is_leaving() {
+            self.outbox.send(Target::Replica(from), Message::Heir(self.takeovers()));
+        }
+        if !self.roster.is_gone(from) {
+            let known = departed.iter().filter(|id| **id != from && self.roster.knows(**id));
+            known.for_each(|id| self.mailbox.set_handoff_target(*id, from));
+        }
+    }
+
+    fn takeovers(&self) -> Vec<ReplicaId> {
+        self.mailbox.seats().values().flat_map(BTreeMap::values).map(|seat| seat.replica).collect()
+    }
+
+    /// Periodically broadcasts the ids of the departed replicas whose per-caller quota this replica took over, if any.
+    /// While this replica still lacks the same list from its peers, it adds its own id, which asks them to reply with
+    /// theirs.
+    pub(crate) fn announce_takeovers(&mut self, now: Timestamp) {
+        self.mailbox.drop_seats(now);
+        self.mailbox.retain_known(|id| self.roster.knows(id));
+        let ticks = (TAKEOVER_REPEAT.as_millis() / self.time.interval.as_millis().max(1)).max(1);
+        let is_due = self.time.ticks.is_multiple_of(ticks as u64) && !self.roster.is_leaving();
+        let asks = is_due && self.awaits_peer_details(now);
+        if asks || (is_due && !self.mailbox.seats().is_empty()) {
+            let of = self.takeovers().into_iter().chain(asks.then_some(self.roster.me()));
+            self.outbox.send(Target::Everyone, Message::Heir(of.collect()));
+        }
+    }
+
+    /// Registers the window length of a per-caller limit, so that this replica knows when the current windows began
+    /// when it joins the fleet.
+    pub(crate) fn register_caller_windows(&mut self, key: Key) {
+        self.mailbox.register_window(key.quota.window());
+    }
+
+    /// Returns and clears what the limiter has to do for per-caller limits, such as handling peers' updates and expired
+    /// deadlines.
+    pub(crate) fn take_work(&mut self, now: Timestamp) -> CallerWork {
+        let is_due = self.mailbox.take_due(now);
+        let hands_off = is_due && self.roster.is_leaving() && !self.mailbox.has_handed_over();
+        let prefetches = self.mailbox.take_tick() && self.attached && !self.roster.is_leaving();
+        CallerWork { received: self.mailbox.take_received(), is_due, hands_off, prefetches }
+    }
+
+    /// Records whether the peer that takes over from this leaving replica has received every caller's quota. If not,
+    /// schedules another round.
+    pub(crate) fn record_handoff(&mut self, all: bool, now: Timestamp) {
+        self.mailbox.set_handed_over(all);
+        self.mailbox.schedule_wakeup((!all).then(|| now.plus(HANDOFF_INTERVAL)));
+    }
+
+    /// Queues updates about per-caller quota. Each is sent together with the next update to the same replica, or at the
+    /// next tick, because sending it in its own datagram would take five times as many bytes.
+    pub(crate) fn queue_caller_updates(&mut self, totals: Vec<(ReplicaId, CallerUpdate)>) {
+        totals.into_iter().for_each(|(to, totals)| self.mailbox.delay(to, totals));
+    }
+
+    /// Sends updates on per-caller limits to peers, and schedules the limiter to process the requests that wait for
+    /// such limits no later than `due`. Returns whether the limiter must now wake up earlier than was scheduled.
+    pub(crate) fn send_caller_updates(
+        &mut self,
+        totals: Vec<(ReplicaId, CallerUpdate)>,
+        due: Option<Timestamp>,
+    ) -> bool {
+        for (to, totals) in totals {
+            for totals in self.mailbox.take_delayed(to).into_iter().chain([totals]) {
+                self.outbox.send(Target::Replica(to), Message::Totals(totals));
+            }
+        }
+        self.mailbox.schedule_wakeup(due)
+    }
+}

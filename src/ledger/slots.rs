@@ -1,0 +1,119 @@
+//! The ledger's part in limits on requests in flight ([`crate::protocols::slots`]): it supplies the members, the ticks and the
+//! transport.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use crate::ledger::Ledger;
+use crate::message::{Message, ReplicaId, Target, Transmit};
+use crate::protocols::slots::{self, PeerView, Replica, View};
+use crate::quota::{StableHash, Timestamp};
+
+/// The view is renewed before use if it is older than this, as it is after a pause of the process.
+const MAX_VIEW_AGE: Duration = Duration::from_millis(200);
+
+impl Ledger {
+    pub(crate) const fn slots(&self) -> &Replica {
+        &self.slots
+    }
+
+    /// Returns the slots with a recent view. From the first call on, this replica exchanges messages about slots.
+    pub(crate) fn use_slots(&mut self, clock: Timestamp) -> &mut Replica {
+        let now = self.time.advance(clock);
+        if self.slots_viewed_at.is_none_or(|at| clock < at || clock.since(at) > MAX_VIEW_AGE) {
+            self.slots_viewed_at = Some(clock);
+            self.update_slots_view(now);
+        }
+        &mut self.slots
+    }
+
+    /// Returns the next request for a slot that has been decided after it was queued.
+    pub(crate) fn poll_slot(&mut self) -> Option<(slots::RequestId, Result<(), slots::Rejection>)> {
+        self.slots.poll_decision()
+    }
+
+    /// Passes the roster's members and their reachability to the slots, if they are in use.
+    pub(crate) fn update_slots_view(&mut self, now: Timestamp) {
+        let Some(viewed_at) = &mut self.slots_viewed_at else { return };
+        *viewed_at = self.time.clock;
+        let takes_part = self.attached && self.mailbox.takes_part();
+        let members = self.roster.everybody().filter(|(id, _, gone)| {
+            let runs = gone.is_none() || self.peers.was_seen_recently(*id, self.time);
+            runs && self.support.of(*id) != Some(false)
+        });
+        let members = members.map(|(id, _, gone)| {
+            let is_reachable = self.support.of(id).is_some() && self.is_reachable(id, now);
+            // An unreachable replica may have joined without this one's knowledge.
+            let has_share = gone.is_none() && (self.roster.has_joined(id) || !is_reachable);
+            PeerView { id: id.bits(), has_share, is_retired: gone.is_some(), is_reachable }
+        });
+        let unknown = self.roster.unresolved().filter(|addr| self.roster.peers().all(|(_, slot)| slot.addr != *addr));
+        let unknown = unknown.map(|addr| PeerView {
+            id: placeholder_id(addr),
+            has_share: true,
+            is_retired: false,
+            is_reachable: false,
+        });
+        let peers: Vec<PeerView> = members.chain(unknown).filter(|_| takes_part).collect();
+        let reachable = peers.iter().filter(|peer| peer.is_reachable);
+        let round_trips = reachable.filter_map(|peer| Some(self.peers.get(ReplicaId::from_bits(peer.id))?.rtt_ms));
+        let has_joined = self.roster.first().is_some();
+        let view = View {
+            round_trip: Duration::from_millis(round_trips.max().unwrap_or(0)).min(self.time.interval),
+            peers,
+            is_discovered: has_joined || self.roster.has_looked(),
+            has_share: has_joined && self.roster.end().is_none() && !self.roster.is_fenced(now),
+            is_retired: self.roster.end().is_some(),
+            is_leaving: self.roster.is_leaving(),
+        };
+        self.slots.set_view(&view, self.time.clock);
+    }
+
+    pub(crate) fn tick_slots(&mut self, now: Timestamp) {
+        if self.slots_viewed_at.is_some() {
+            self.update_slots_view(now);
+            self.slots.handle_tick(self.time.clock);
+        }
+    }
+
+    pub(crate) fn expire_slots(&mut self, clock: Timestamp) {
+        if self.slots_viewed_at.is_some() {
+            self.use_slots(clock).handle_timeout(clock);
+        }
+    }
+
+    /// Handles a peer's encoded message about slots. Every pod takes part, even one without such a limit.
+    pub(crate) fn receive_slots(&mut self, from: ReplicaId, bytes: &[u8], now: Timestamp) {
+        let Some(message) = slots::Message::decode(bytes).filter(|_| self.roster.knows(from)) else { return };
+        if !self.slots.is_live(from.bits()) {
+            self.support.set_supported(from);
+            self.update_slots_view(now);
+        }
+        let clock = self.time.clock;
+        self.use_slots(clock).handle_message(from.bits(), &message, clock);
+    }
+
+    pub(crate) fn poll_slots_transmit(&mut self) -> Option<Transmit> {
+        let (to, message) = self.slots.poll_transmit()?;
+        let message = Message::from_slots(&message.encode());
+        Some(Transmit { to: Target::Replica(ReplicaId::from_bits(to)), message })
+    }
+
+    /// Returns whether this replica has just started, and does not know yet which slots its peers hold.
+    pub(crate) fn awaits_slots(&self, now: Timestamp) -> bool {
+        let is_new = now.since(self.roster.me().started()) < super::short_windows::STARTUP_WAIT;
+        is_new && self.slots_viewed_at.is_some() && !self.slots.is_ready()
+    }
+
+    /// Returns whether this leaving replica has released its last slot, and its peers know that.
+    pub(crate) fn has_released_slots(&self) -> bool {
+        self.slots_viewed_at.is_none() || self.slots.has_left()
+    }
+}
+
+/// Returns an id for the replica at a listed address that has not replied. It is lower than any real id.
+fn placeholder_id(addr: SocketAddr) -> u128 {
+    let mut hash = StableHash::new();
+    hash.write(addr.to_string().as_bytes());
+    hash.finish().into()
+}

@@ -1,0 +1,118 @@
+//! `usage.log`, the file in the state directory that keeps the usage of long per-caller windows across a restart of all
+//! pods (decision 66).
+//!
+//! Invariants: a failing disk never fails or blocks a request. The state directory stays locked until the log is
+//! closed. The writer's threads do not keep the limiter alive.
+
+mod file;
+mod format;
+pub(crate) mod fuzz;
+mod health;
+mod retention;
+mod rows;
+mod seal;
+#[cfg(test)]
+mod tests;
+mod writer;
+
+use std::fs::{self, File};
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::task::Wake;
+use std::time::Instant;
+
+use self::file::{LogFile, NAME, NEW_NAME};
+use self::health::Health;
+pub use self::health::UsageLogStatus;
+use self::retention::TrustedTime;
+use self::seal::Seal;
+use self::writer::lock;
+pub(super) use self::writer::{Rows, Writer};
+use crate::protocols::long_windows::Replica;
+use crate::quota::Timestamp;
+
+/// The open log. Dropping it writes and syncs the remaining rows.
+pub(super) struct UsageLog {
+    writer: Arc<Writer>,
+    /// The lock on the state directory.
+    folder_lock: Mutex<Option<File>>,
+    /// The process in which the writer's threads run. A forked child has none.
+    process: u32,
+}
+
+impl UsageLog {
+    /// Restores the rows in `folder` to `usage`, and has its later changes written there. The writer reaches `usage`
+    /// through `rows`. A file that cannot be used is reported, and is not an error.
+    pub(super) fn open(
+        folder: &Path,
+        folder_lock: File,
+        usage: &mut Replica,
+        rows: Box<dyn Rows>,
+        now: Timestamp,
+    ) -> Self {
+        // The process may change its working directory later.
+        let folder = std::path::absolute(folder).unwrap_or_else(|_| folder.to_owned());
+        let path = folder.join(NAME);
+        let (seal, found) = (Seal::read(&folder), fs::metadata(&path).ok());
+        let intact = seal.as_ref().zip(found.as_ref()).filter(|(seal, log)| seal.matches(log));
+        usage.restore_share(intact.map_or(&[], |(seal, _)| &seal.share));
+        let mut latest_start = None;
+        let read = file::read(&folder, |record| {
+            latest_start = latest_start.max(Some(record.key.period.start));
+            usage.restore(record, now);
+        });
+        if !matches!(read, Ok(Some(format::Contents { damaged_blocks: 0, newer_version: None, .. }))) {
+            usage.restore_share(&[]);
+        }
+        // An earlier release may have written to the log since it was sealed.
+        let sealed_at = seal.as_ref().map(|seal| seal.time);
+        let last_run = if intact.is_some() { sealed_at } else { sealed_at.max(latest_start) };
+        let missing = seal.zip(found).map_or(0, |(seal, log)| seal.log_bytes.saturating_sub(log.len()));
+        let has_file = matches!(read, Ok(Some(_)));
+        let (file, health) = match read.map(Option::unwrap_or_default) {
+            Err(error) => {
+                let why = format!("cannot be read: {error}");
+                (None, Health::disabled(&path, &why, "Fix its permissions or move it away, then restart the pod"))
+            }
+            Ok(format::Contents { newer_version: Some(version), .. }) => {
+                let why = format!("has format version {version}, which is newer than this release can write");
+                (None, Health::disabled(&path, &why, "Upgrade the pod, or move the file away and restart the pod"))
+            }
+            Ok(contents) => {
+                // The previous process may have been killed during a rewrite.
+                let _ = fs::remove_file(folder.join(NEW_NAME));
+                usage.enable_log();
+                let damaged_blocks = contents.damaged_blocks + missing.div_ceil(format::BLOCK_BYTES as u64);
+                (Some(LogFile::after(contents)), Health::new(&path, contents.end, damaged_blocks))
+            }
+        };
+        let sealed = (usage.stored_share().to_vec(), TrustedTime::new(last_run.unwrap_or(now), now, Instant::now()));
+        let writer = Arc::new(Writer::new(folder, file, health, rows, sealed));
+        if has_file {
+            // It may need a rewrite even if no row changes.
+            writer.wake_by_ref();
+        }
+        let folder_lock = Mutex::new(Some(folder_lock));
+        Self { writer, folder_lock, process: std::process::id() }
+    }
+
+    /// Returns the writer, unless the pod runs without a log.
+    pub(super) fn writer(&self) -> Option<Arc<Writer>> {
+        (!self.writer.is_closed()).then(|| Arc::clone(&self.writer))
+    }
+
+    /// Writes and syncs the remaining rows within a time limit, and unlocks the directory.
+    pub(super) fn close(&self) {
+        if self.process == std::process::id() {
+            self.writer.close();
+            // A forked child shares the descriptor, so closing it may not release the lock.
+            lock(&self.folder_lock).take().iter().for_each(|file| _ = file.unlock());
+        }
+    }
+}
+
+impl Drop for UsageLog {
+    fn drop(&mut self) {
+        self.close();
+    }
+}

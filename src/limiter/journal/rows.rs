@@ -1,0 +1,85 @@
+//! The connection between the limiter's rows and the log's writer.
+
+use std::io;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, Weak};
+use std::task::Waker;
+
+use super::health::UsageLogStatus;
+use super::writer::{Batch, Rows, lock};
+use crate::limiter::shared::{Core, Limiter};
+use crate::protocols::long_windows::{Record, Replica};
+use crate::quota::Timestamp;
+
+impl Core {
+    /// Returns the writer's waker if a request has changed a row, or if this is the first usage to store.
+    pub(in crate::limiter) fn usage_log_waker(&self) -> Option<Waker> {
+        let (writer, usage) = (self.usage_log.as_ref()?, self.ledger.usage());
+        let is_due = if writer.is_started() {
+            usage.has_urgent_records()
+        } else {
+            usage.accounts() > 0 || !usage.stored_share().is_empty()
+        };
+        if is_due && usage.has_barriers() {
+            writer.is_awaited.store(true, Ordering::Relaxed);
+        }
+        is_due.then(|| Arc::clone(writer).into())
+    }
+}
+
+impl Limiter {
+    /// Returns the state of the file that stores the usage of budgets and long per-caller windows, or `None` without a
+    /// [state directory](crate::Builder::state_dir).
+    pub fn usage_log(&self) -> Option<UsageLogStatus> {
+        self.inner.usage_log.as_ref().map(|log| log.writer.status())
+    }
+
+    /// Waits until all usage so far is written and synced, within a time limit.
+    pub(crate) fn flush_usage_log(&self) {
+        self.inner.usage_log.iter().filter(|log| log.process == std::process::id()).for_each(|log| log.writer.flush());
+    }
+}
+
+/// Runs `act` under the limiter's lock, unless the limiter is gone.
+fn with_core<R>(core: &Weak<Mutex<Core>>, act: impl FnOnce(&mut Core) -> R) -> Option<R> {
+    Some(act(&mut lock(&*core.upgrade()?)))
+}
+
+impl Rows for Weak<Mutex<Core>> {
+    fn write_changed(&self, max: usize, write: &mut dyn FnMut(Batch)) -> bool {
+        let take = |usage: &mut Replica| {
+            let (records, number) = usage.has_records().then(|| usage.take_records(max))?;
+            let batch = Batch { records, share: usage.stored_share().to_vec(), time: usage.log_time() };
+            Some((batch, number, usage.has_records()))
+        };
+        let Some((batch, number, has_more)) = with_core(self, |core| take(core.ledger.usage_mut())).flatten() else {
+            return false;
+        };
+        write(batch);
+        let released = with_core(self, |core| {
+            core.ledger.usage_mut().handle_logged(number);
+            core.take_served()
+        });
+        released.into_iter().flatten().for_each(Waker::wake);
+        has_more
+    }
+
+    fn write_all(&self, max: usize, write: &mut dyn FnMut(&[Record]) -> io::Result<()>) -> io::Result<()> {
+        let mut last = None;
+        loop {
+            let records = with_core(self, |core| core.ledger.usage().records_after(last.as_ref(), max));
+            let records = records.ok_or(io::ErrorKind::Interrupted)?;
+            let Some(end) = records.last() else { return Ok(()) };
+            last = Some(*end);
+            write(&records)?;
+        }
+    }
+
+    fn count(&self) -> u64 {
+        with_core(self, |core| core.ledger.usage().needed_records() as u64).unwrap_or(u64::MAX)
+    }
+
+    fn time(&self) -> Timestamp {
+        with_core(self, |core| core.ledger.usage().log_time()).unwrap_or(Timestamp::NEVER)
+    }
+}

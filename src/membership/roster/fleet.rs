@@ -1,0 +1,422 @@
+//! Snapshot of the roster for per-caller limits: each window's members, and which of them are reachable.
+//!
+//! A leaving replica names one peer as its *handoff target*, and sends it a *share assignment*: the member list from
+//! which the leaver's share of any caller's limit can be computed. The target then takes those shares in its place.
+//!
+//! Invariant: taking the snapshot also fixes the members of the windows it covers, in the same step. A replica that is
+//! discovered later therefore has no share of those windows.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::handoff::{Assignment, HOLDERS, Leaving, Shared, rendezvous_score, share};
+use super::{Roster, hash_of};
+use crate::message::{Counted, ReplicaId, Seat};
+use crate::quota::{CallerId, Timestamp};
+
+/// A snapshot of the fleet's members and their reachability, used to divide per-caller limits.
+#[derive(Clone, Debug)]
+pub(crate) struct Fleet {
+    me: ReplicaId,
+    hash: u64,
+    /// This replica takes shares of windows that start in `first..end`.
+    first: Timestamp,
+    end: Timestamp,
+    /// The latest window start for which this snapshot may be used to allocate shares.
+    frozen: Timestamp,
+    /// For each address that discovery lists but that has not replied, the time until which it counts as a member of
+    /// the fleet.
+    unanswered: Vec<Timestamp>,
+    /// The replicas that this one gave up waiting for. They might not count it as a member, so they rank before it.
+    given_up: Vec<ReplicaId>,
+    /// The replicas that this one gave up on earlier. They count it as a member only from `ranked_from` on.
+    formerly_given_up: Vec<ReplicaId>,
+    /// In windows that start before this time, some peer might not count this replica as a member. For those, it
+    /// assumes that at least one more replica ranks ahead of it when it computes its share of a caller's limit.
+    ranked_from: Timestamp,
+    peers: Vec<Peer>,
+    /// Whether this replica currently takes shares: its own, and those that leaving replicas handed over to it.
+    allocates: bool,
+    /// What this replica needs to take over departed replicas' shares of per-caller limits: for each of them, the
+    /// windows in which it had a share and the other members of those windows.
+    seats: Arc<Seats>,
+    /// Set if this replica is leaving: the peer that takes over its shares of callers' limits, and the data that the
+    /// peer needs to do so.
+    leaving: Option<Arc<Leaving>>,
+}
+
+/// What this replica needs to take over departed replicas' shares of per-caller limits. Each entry holds the member
+/// list from which one departed replica's shares are computed. Entries are keyed by the leaving replica that sent them,
+/// then by the number that it gave each.
+pub(crate) type Seats = BTreeMap<ReplicaId, BTreeMap<u8, Arc<Seat>>>;
+
+#[derive(Clone, Debug)]
+struct Peer {
+    id: ReplicaId,
+    hash: u64,
+    counts: Timestamp,
+    gone: Timestamp,
+    /// The replica to contact for this peer's quota: the peer itself, or the one that took over its shares when it
+    /// left. `None` if neither is reachable.
+    contact: Option<ReplicaId>,
+}
+
+impl Fleet {
+    pub(crate) const fn me(&self) -> ReplicaId {
+        self.me
+    }
+
+    /// Returns the start of the latest window whose member list is final, so that shares of it may be taken.
+    pub(crate) const fn frozen(&self) -> Timestamp {
+        self.frozen
+    }
+
+    /// Sets which replica to ask for each peer's per-caller quota: the peer itself if it is reachable, otherwise the
+    /// replica that took over its shares when it left (`handoff_targets`).
+    ///
+    /// `reachable` returns `None` for a peer that takes no share of any caller's limit. Such a peer is removed.
+    pub(crate) fn set_contacts(
+        &mut self,
+        reachable: impl Fn(ReplicaId) -> Option<bool>,
+        handoff_targets: &BTreeMap<ReplicaId, ReplicaId>,
+    ) {
+        let (me, stays) = (self.me, self.end == Timestamp::NEVER);
+        self.peers.retain_mut(|peer| {
+            let Some(is_reachable) = reachable(peer.id) else { return false };
+            let target = handoff_targets
+                .get(&peer.id)
+                .filter(|target| if **target == me { stays } else { reachable(**target) == Some(true) });
+            peer.contact = if is_reachable { Some(peer.id) } else { target.copied() };
+            true
+        });
+    }
+
+    /// Sets the shares that this replica took over from departed ones (`seats`), and what it hands over itself if it is
+    /// leaving.
+    pub(crate) fn inherit(&mut self, seats: Arc<Seats>, leaving: Option<Arc<Leaving>>) {
+        (self.seats, self.leaving) = (seats, leaving);
+    }
+
+    /// Returns the peer that takes over this replica's shares of per-caller limits, and the data handed to that peer.
+    /// `None` unless this replica is leaving the fleet.
+    pub(crate) const fn leaving(&self) -> Option<&Arc<Leaving>> {
+        self.leaving.as_ref()
+    }
+
+    /// Returns the numbered share assignments that `from` sent when it left. Each lets this replica compute and take
+    /// over one departed replica's shares.
+    pub(crate) fn seats_of(&self, from: ReplicaId) -> impl Iterator<Item = (u8, &Seat)> {
+        self.seats.get(&from).into_iter().flatten().map(|(number, seat)| (*number, &**seat))
+    }
+
+    /// Returns how much of a caller's limit this replica inherited from the departed replica `from`. Besides its own
+    /// share, `from` may have passed on shares that it had inherited itself. Each has a number, and the bit mask `set`
+    /// selects the numbers to add up.
+    pub(crate) fn share_of(&self, (from, set): (ReplicaId, u64), limit: Shared) -> u64 {
+        let seats = self.seats_of(from).filter(|(number, _)| self.allocates && set & (1 << number) != 0);
+        seats.map(|(_, seat)| seat.share(limit)).sum()
+    }
+
+    /// Returns this replica's share of a caller's limit (docs/algorithm.md section 14).
+    pub(crate) fn share(&self, limit: Shared) -> u64 {
+        let Shared { caller, start, .. } = limit;
+        if start < self.first || start >= self.end || start > self.frozen {
+            return 0;
+        }
+        let mine = (rendezvous_score(self.hash, caller), self.me);
+        let order = || self.counted(start).map(|peer| (rendezvous_score(peer.hash, caller), peer.id));
+        let mut before = order().filter(|peer| *peer < mine).count() as u64;
+        let unaware = || self.given_up.iter().chain(self.formerly_given_up.iter().filter(|_| start < self.ranked_from));
+        if unaware().next().is_some() && before < HOLDERS {
+            // The silent replica may take one of the two shares. The other goes to the older holder, which may never
+            // have given up on anyone.
+            before = order().min().is_some_and(|(_, id)| id < self.me && unaware().all(|other| *other != id)).into();
+        }
+        let silent = self.unanswered.iter().filter(|gone| **gone > start).count() as u64;
+        let unsure = (silent + self.given_up.len() as u64).max(u64::from(start < self.ranked_from));
+        share(limit, 1 + self.counted(start).count() as u64 + silent, before + unsure)
+    }
+
+    /// Returns the caller's primary, which is asked for the caller's quota: the first reachable replica in the caller's
+    /// rendezvous order. A leaving replica picks itself only if no other is reachable.
+    pub(crate) fn primary(&self, caller: CallerId, start: Timestamp) -> ReplicaId {
+        self.first_reachable(caller, start, true)
+    }
+
+    /// Returns the replica that collects a caller's usage reports: its primary, chosen among the replicas that share
+    /// the window. A replica that joined after the window began may consider itself the primary, but gets no reports.
+    pub(crate) fn usage_primary(&self, caller: CallerId, start: Timestamp) -> ReplicaId {
+        self.first_reachable(caller, start, self.first <= start)
+    }
+
+    /// Returns the number of reachable replicas, including this one.
+    pub(crate) fn size(&self) -> u64 {
+        1 + self.peers.iter().filter(|peer| peer.contact == Some(peer.id)).count() as u64
+    }
+
+    /// Returns the other reachable replicas with a share of a caller's limit, as `(replica, contact, share)`. The
+    /// contact is the replica itself, or the one that took over from it. Returns nothing while the first replica in the
+    /// caller's rendezvous order is unreachable, because the others reported their usage to it.
+    pub(crate) fn other_shares(&self, limit: Shared) -> impl Iterator<Item = (ReplicaId, ReplicaId, u64)> {
+        let Shared { caller, start, .. } = limit;
+        let mut order: Vec<_> =
+            self.counted(start).map(|it| (rendezvous_score(it.hash, caller), it.id, it.contact)).collect();
+        if !order.is_empty() && (self.first..self.end).contains(&start) {
+            order.push((rendezvous_score(self.hash, caller), self.me, Some(self.me)));
+        }
+        order.sort_unstable();
+        if order.first().is_some_and(|(.., contact)| contact.is_none()) {
+            order.clear();
+        }
+        let (me, replicas) = (self.me, order.len() as u64);
+        order.into_iter().zip(0..HOLDERS).filter_map(move |((_, id, contact), rank)| {
+            Some((id, contact.filter(|contact| *contact != me)?, share(limit, replicas, rank)))
+        })
+    }
+
+    fn first_reachable(&self, caller: CallerId, start: Timestamp, with_me: bool) -> ReplicaId {
+        // Skip replicas that have announced their departure. They still return the quota they hold, but requests for
+        // more go to the peers that take over their shares.
+        let staying = self.counted(start).filter(|peer| peer.gone == Timestamp::NEVER || peer.contact != Some(peer.id));
+        let answering = staying.filter_map(|peer| Some((rendezvous_score(peer.hash, caller), peer.id, peer.contact?)));
+        let me = (with_me && self.end == Timestamp::NEVER).then_some((
+            rendezvous_score(self.hash, caller),
+            self.me,
+            self.me,
+        ));
+        answering.chain(me).min().map_or(self.me, |(.., contact)| contact)
+    }
+
+    /// Returns the other replicas that may have a share of a caller's limit, assuming that this one is the primary.
+    pub(crate) fn holders(&self, caller: CallerId, start: Timestamp) -> Vec<ReplicaId> {
+        let others = self
+            .counted(start)
+            .map(|peer| (rendezvous_score(peer.hash, caller), peer.id, peer.contact.unwrap_or(peer.id)));
+        let mut others: Vec<_> = others.collect();
+        others.sort_unstable();
+        let own = u64::from((self.first..self.end).contains(&start));
+        let holders = others.into_iter().take((HOLDERS - own) as usize).map(|(.., contact)| contact);
+        holders.filter(|id| *id != self.me).collect()
+    }
+
+    /// Returns whether a peer is reachable.
+    pub(crate) fn is_reachable(&self, id: ReplicaId) -> bool {
+        self.peers.iter().any(|peer| peer.id == id && peer.contact == Some(id))
+    }
+
+    /// Returns the replica, possibly this one, to which `id` handed its shares when it left. `None` if `id` is still
+    /// reachable, made no handoff, or its successor is unavailable.
+    pub(crate) fn handoff_target_of(&self, id: ReplicaId) -> Option<ReplicaId> {
+        self.peers.iter().find(|peer| peer.id == id)?.contact.filter(|contact| *contact != id)
+    }
+
+    fn counted(&self, start: Timestamp) -> impl Iterator<Item = &Peer> {
+        self.peers.iter().filter(move |peer| peer.counts <= start && start < peer.gone)
+    }
+}
+
+impl Roster {
+    /// Takes a snapshot of the members of all windows that start at or before `start`, and fixes them, so that replicas
+    /// discovered later get no share of those windows. `takes_part` is whether this replica takes shares of per-caller
+    /// limits.
+    pub(crate) fn fleet(&mut self, start: Timestamp, takes_part: bool, now: Timestamp) -> Fleet {
+        let takes = takes_part && self.clock_off.is_none() && !self.is_fenced(now);
+        let first = self.first.filter(|_| takes).unwrap_or(Timestamp::NEVER);
+        let end = self.own_gone.unwrap_or(Timestamp::NEVER);
+        let start = start.min(self.lease());
+        if first <= start && start < end {
+            self.max_start = self.max_start.max(Some(start));
+        }
+        let peers = self.members.iter().map(|(id, entry)| Peer {
+            id: *id,
+            hash: entry.hash.finish(),
+            // A peer that gave up waiting for this replica takes shares before the window that it was promised.
+            counts: entry.first.unwrap_or(Timestamp::NEVER).min(entry.counted_from),
+            gone: entry.gone.unwrap_or(Timestamp::NEVER),
+            contact: None,
+        });
+        // A silent replica and its address are one pod. Counted twice, it would take both shares of every caller.
+        let given_up = self.given_up_ids.iter().filter_map(|id| self.address_of(*id));
+        let unknown = self.placeholders.iter().filter(|(address, _)| given_up.clone().all(|known| known != **address));
+        Fleet {
+            me: self.me,
+            hash: hash_of(self.me).finish(),
+            first,
+            end,
+            frozen: self.max_start.unwrap_or(Timestamp::ZERO),
+            unanswered: unknown.map(|(_, there)| there.gone.unwrap_or(Timestamp::NEVER)).collect(),
+            given_up: self.given_up_ids.clone(),
+            formerly_given_up: self.formerly_given_up.clone(),
+            ranked_from: self.ranked_from,
+            peers: peers.collect(),
+            allocates: takes,
+            seats: Arc::default(),
+            leaving: None,
+        }
+    }
+
+    /// Returns whether a peer has itself reported that it has joined.
+    pub(crate) fn has_joined(&self, id: ReplicaId) -> bool {
+        self.members.get(&id).is_some_and(|entry| entry.first.is_some())
+    }
+
+    /// Returns whether this replica has joined, and has heard from every replica that discovery or a peer has named.
+    pub(crate) fn knows_all(&self) -> bool {
+        self.first.is_some() && self.given_up_ids.is_empty() && self.unresolved().next().is_none()
+    }
+}
+
+impl Fleet {
+    /// Builds the handoff that this leaving replica sends to the peer `target`, so that it can take over this replica's
+    /// shares of per-caller limits, including those inherited from replicas that left earlier.
+    pub(crate) fn leave_to(&self, target: ReplicaId, oldest: Timestamp) -> Leaving {
+        let own = self.seat(oldest).map(|seat| (seat, None));
+        let left = self.seats.iter().flat_map(|(from, seats)| seats.iter().map(move |seat| (from, seat)));
+        let left = left.map(|(from, (number, seat))| (Seat::clone(seat), Some((*from, *number))));
+        let seats = own.into_iter().chain(left).zip(0..Seat::MOST);
+        let seats = seats.map(|((seat, inherited_from), number)| Assignment {
+            seat: Arc::new(Seat { number, ..seat }),
+            inherited_from,
+        });
+        Leaving { target, assignments: seats.collect() }
+    }
+
+    /// Returns the member list that a peer needs to compute this replica's shares of per-caller limits after this
+    /// replica has left. It covers windows that start at or after `oldest`. `None` if this replica currently takes no
+    /// shares, or if their size is uncertain because a possible member has not replied.
+    fn seat(&self, oldest: Timestamp) -> Option<Seat> {
+        let first = self.first.max(self.ranked_from);
+        if !self.allocates
+            || first >= self.end
+            || self.unanswered.iter().any(|gone| *gone > oldest)
+            || !self.given_up.is_empty()
+        {
+            return None;
+        }
+        let others = self.peers.iter().filter(|peer| peer.gone > oldest && peer.counts < self.end);
+        let others = others.map(|peer| Counted { replica: peer.id, from: peer.counts, until: peer.gone });
+        Some(Seat { number: 0, replica: self.me, first, end: self.end, others: others.collect() })
+    }
+}
+
+#[cfg(test)]
+impl Fleet {
+    /// Builds the snapshot of a replica that takes shares from `first` until `end`. Each of `others` is
+    /// `(id, member from, member until, reachable)`.
+    pub(crate) fn for_test(
+        (me, first, end): (ReplicaId, Timestamp, Timestamp),
+        others: impl IntoIterator<Item = (ReplicaId, Timestamp, Timestamp, bool)>,
+    ) -> Self {
+        let peers = others.into_iter().map(|(id, counts, gone, reachable)| Peer {
+            id,
+            hash: hash_of(id).finish(),
+            counts,
+            gone,
+            contact: reachable.then_some(id),
+        });
+        Self {
+            me,
+            hash: hash_of(me).finish(),
+            first,
+            end,
+            frozen: Timestamp::NEVER,
+            unanswered: Vec::new(),
+            given_up: Vec::new(),
+            formerly_given_up: Vec::new(),
+            ranked_from: Timestamp::ZERO,
+            peers: peers.collect(),
+            allocates: true,
+            seats: Arc::default(),
+            leaving: None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NEVER: Timestamp = Timestamp::NEVER;
+
+    fn id(number: usize) -> ReplicaId {
+        ReplicaId::from_bits(number as u128 + 1)
+    }
+
+    fn limit(caller: CallerId, start: Timestamp, amount: u64) -> Shared {
+        Shared { caller, start, amount }
+    }
+
+    /// For every set of replicas that take a share, the shares sum to at most the limit, whichever additional replicas
+    /// each of them has on its roster.
+    #[test]
+    fn shares_sum_to_limit_even_if_rosters_differ() {
+        let replicas = 5;
+        let sets = || 0..1usize << replicas;
+        let has = |set: usize, member: usize| set & (1 << member) != 0;
+        for caller in [1u128, 2, 3].map(CallerId::from_bits) {
+            for holders in sets().skip(1) {
+                let largest = |me: usize, limit: Shared| {
+                    let rosters = sets().filter(|roster| roster & holders == holders);
+                    let share = |roster: usize| {
+                        let others = (0..replicas).filter(|other| *other != me && has(roster, *other));
+                        let others = others.map(|other| (id(other), Timestamp::ZERO, NEVER, true));
+                        Fleet::for_test((id(me), Timestamp::ZERO, NEVER), others).share(limit)
+                    };
+                    rosters.map(share).max().unwrap()
+                };
+                for amount in [1, 2, 7, 10] {
+                    let limit = limit(caller, Timestamp::ZERO, amount);
+                    let all: u64 = (0..replicas).filter(|me| has(holders, *me)).map(|me| largest(me, limit)).sum();
+                    assert_eq!(all, amount, "holders {holders:b}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn unanswered_address_halves_the_share() {
+        let (caller, amount) = (CallerId::from_bits(9), 10);
+        let mut fleet = Fleet::for_test((id(0), Timestamp::ZERO, NEVER), []);
+        assert_eq!(fleet.share(limit(caller, Timestamp::ZERO, amount)), 10);
+        fleet.unanswered.push(NEVER);
+        assert_eq!(fleet.share(limit(caller, Timestamp::ZERO, amount)), 5);
+        fleet.unanswered.clear();
+        fleet.given_up = vec![id(1)];
+        assert_eq!(
+            fleet.share(limit(caller, Timestamp::ZERO, amount)),
+            0,
+            "a replica that was given up on ranks ahead of this one"
+        );
+    }
+
+    /// Replica 0 is cut off and knows only 1 and 2. Their replacements have given up on it.
+    #[test]
+    fn replacements_serve_every_caller_and_leave_room_for_an_isolated_replica() {
+        for (caller, others) in (0..200).map(CallerId::from_bits).flat_map(|it| [(it, [2, 3]), (it, [3, 4])]) {
+            let share = |me: usize, known: [usize; 2]| {
+                let peers = known.map(|other| (id(other), Timestamp::ZERO, NEVER, true));
+                let mut fleet = Fleet::for_test((id(me), Timestamp::ZERO, NEVER), peers);
+                fleet.given_up.extend((me > 2).then(|| id(0)));
+                let share = fleet.share(limit(caller, Timestamp::ZERO, 10));
+                if me > 2 {
+                    (fleet.formerly_given_up, fleet.ranked_from) = (std::mem::take(&mut fleet.given_up), NEVER);
+                    assert_eq!(fleet.share(limit(caller, Timestamp::ZERO, 10)), share, "after the partition healed");
+                }
+                share
+            };
+            assert_eq!(share(others[0], [0, others[1]]) + share(others[1], [0, others[0]]), 5);
+            assert!(share(0, [1, 2]) <= 5);
+        }
+    }
+
+    #[test]
+    fn window_outside_the_snapshot_has_no_share() {
+        let (caller, at) = (CallerId::from_bits(9), Timestamp::from_unix_ms);
+        let mut fleet = Fleet::for_test((id(0), at(60_000), at(180_000)), []);
+        fleet.frozen = at(120_000);
+        let shares = [0, 60_000, 120_000, 180_000, 240_000].map(|start| fleet.share(limit(caller, at(start), 10)));
+        assert_eq!(shares, [0, 10, 10, 0, 0]);
+        fleet.frozen = at(60_000);
+        assert_eq!(fleet.share(limit(caller, at(120_000), 10)), 0);
+    }
+}

@@ -1,0 +1,348 @@
+//! The join protocol: read discovery, wait for acknowledgements, then join or give up waiting.
+//!
+//! Invariant: `first` (the first window in which this replica takes a share) is set only when every replica in the
+//! roster has acknowledged this one, is gone, or was given up on, which is reported to the operator. `first` never
+//! decreases.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+
+use super::report::{Blocked, RosterNote};
+use super::settings::{Directory, FirstWindow, MAX_MEMBERS, OnSilence, RosterSettings};
+use super::{Placeholder, Roster, safe_floor};
+use crate::message::ReplicaId;
+use crate::quota::{EPSILON, Timestamp};
+
+impl Roster {
+    /// Returns the problems that keep this replica from taking its full share, each with its fix.
+    pub fn blocked(&self) -> Vec<Blocked> {
+        let mut blocked = Vec::new();
+        if !self.has_looked() {
+            blocked.push(Blocked {
+                who: self.slot.addr.to_string(),
+                why: "discovery has not yet given an answer that lists this pod, so it cannot join the fleet".into(),
+                resolve: "check that gossip.seeds (a headless Service or a list of addresses) includes this pod's \
+                     gossip.advertise address"
+                    .into(),
+            });
+        }
+        for address in self.unresolved() {
+            blocked.push(Blocked {
+                who: address.to_string(),
+                why: "discovery lists this address, but no replica has ever answered there".into(),
+                resolve: match self.settings.directory {
+                    Directory::Name => format!(
+                        "the pod may still be starting, or a DNS cache may still list it. If it is running, \
+                         allow UDP between the pods and give them the same gossip key. If it cannot start, \
+                         delete it, or run: quotum forget {address}"
+                    ),
+                    _ => format!(
+                        "start a pod at that address, remove the address from gossip.seeds, or run: quotum \
+                         forget {address}"
+                    ),
+                },
+            });
+        }
+        for (id, entry) in &self.members {
+            let waits = self.first.is_none() || self.given_up_ids.contains(id);
+            if waits && entry.ack.is_none() && entry.gone.is_none() {
+                blocked.push(Blocked {
+                    who: id.to_string(),
+                    why: if entry.ack_too_far_ahead {
+                        format!(
+                            "the replies of {} at {} are ignored because its clock is too far ahead",
+                            entry.slot.node, entry.slot.addr
+                        )
+                    } else {
+                        format!(
+                            "{} at {} has not answered this pod's request to join",
+                            entry.slot.node, entry.slot.addr
+                        )
+                    },
+                    resolve: if entry.ack_too_far_ahead {
+                        format!("correct the clock of {} and restart that pod", entry.slot.node)
+                    } else {
+                        format!("if you are sure that it is dead, run: quotum forget {id}")
+                    },
+                });
+            }
+        }
+        for address in self.unlisted() {
+            blocked.push(Blocked {
+                who: address.to_string(),
+                why: "a pod is running at this address, but the static list in gossip.seeds does not name it".into(),
+                resolve: format!("add {address} to gossip.seeds on every pod"),
+            });
+        }
+        if let Some(off_ms) = self.clock_off {
+            blocked.push(Blocked {
+                who: self.me.to_string(),
+                why: format!(
+                    "this pod's clock is {off_ms} ms off the median of its peers' clocks, so it takes no share \
+                     of any limit"
+                ),
+                resolve: "synchronize this machine's clock with NTP".into(),
+            });
+        }
+        if self.is_declared_gone() {
+            blocked.push(Blocked {
+                who: self.me.to_string(),
+                why: "the fleet has declared this pod dead, so it takes no further share of any limit".into(),
+                resolve: "restart this process. It will rejoin with a new replica id".into(),
+            });
+        }
+        if self.is_full() {
+            blocked.push(Blocked {
+                who: self.me.to_string(),
+                why: format!("the roster is full: it holds {MAX_MEMBERS} replicas, so no new pod can join"),
+                resolve: "if that many pods are running, split the fleet with gossip.cluster. Otherwise restart pods \
+                     less often, because a dead replica stays on the roster until an hour after its last window"
+                    .into(),
+            });
+        }
+        blocked
+    }
+
+    /// Handles a discovery response: all listed addresses, normally including this replica's own.
+    pub fn handle_listing(&mut self, addresses: &[SocketAddr], now: Timestamp) {
+        self.apply_listing(addresses, true, now);
+    }
+
+    /// Handles a discovery response, like [`Roster::handle_listing`]. Set `confirms` if the response comes from the
+    /// discovery source that peers use to detect dead replicas. Only then does finding its own address in it show this
+    /// replica that peers will not declare it dead, so that it may keep taking shares.
+    pub(crate) fn apply_listing(&mut self, addresses: &[SocketAddr], confirms: bool, now: Timestamp) {
+        if self.settings.directory == Directory::Alone {
+            return;
+        }
+        // Use a set, because up to a thousand addresses are looked up in it.
+        let addresses = &BTreeSet::from_iter(addresses.iter().copied());
+        if !addresses.contains(&self.slot.addr) {
+            // To join, this replica needs a discovery response from after it registered. One that lacks its own address
+            // may be older and miss other new replicas, so it does not count.
+            self.note_once(RosterNote::NotListed);
+            if self.settings.directory == Directory::Name && !self.has_looked() {
+                self.record_stale_listing(addresses, now);
+                self.track_absence(addresses, now);
+            }
+            return;
+        }
+        if addresses.len() == 1 {
+            self.confirm_membership(now); // Only we are listed, so no peer could confirm our membership.
+        } else if confirms {
+            self.confirm(now, now);
+        }
+        self.listed = addresses.clone();
+        if self.first_lookup.is_none() {
+            self.first_lookup = Some(now);
+            if self.first.is_none() {
+                self.floor = safe_floor(now);
+                self.changed();
+            }
+        }
+        if self.first.is_none() || self.withdraw_join_if_outdated(addresses, now) {
+            self.expect_listed(addresses, now);
+        }
+        if self.settings.directory == Directory::Name {
+            self.dismiss_departed(addresses, now);
+            self.prove_absence(addresses, now);
+        }
+    }
+
+    /// Keeps waiting for an address that sends undecodable frames, by restarting its join timeout (`patience`). A
+    /// process is running there and may hold a share, so joining without it would exceed the limit.
+    pub(crate) fn handle_rejected(&mut self, address: SocketAddr, now: Timestamp) {
+        self.placeholders.entry(address).and_modify(|placeholder| placeholder.awaited_since = now);
+    }
+
+    /// Returns whether none of the pods listed in DNS has replied to this replica. It is probably cut off or
+    /// misconfigured, so a rollout should not continue. This lasts only for `absent_for` (5 minutes by default) after
+    /// the start, because the other pods may all be broken and the rollout may be the fix.
+    pub(crate) fn is_isolated(&self, now: Timestamp) -> bool {
+        self.settings.directory == Directory::Name
+            && now.since(self.started) < self.settings.absent_for
+            && self.unresolved().next().is_some()
+            && self.members.values().all(|entry| entry.ack.is_none())
+    }
+
+    /// Undoes this replica's join if discovery now lists an unknown address and our first window has not begun. Returns
+    /// whether it did.
+    ///
+    /// We joined on a discovery response that contained our own address, which normally shows that it is fresh. But if
+    /// an earlier process had the same address, the response may have come from a cache, and may lack replicas that
+    /// have started since (docs/decisions/0015).
+    fn withdraw_join_if_outdated(&mut self, addresses: &BTreeSet<SocketAddr>, now: Timestamp) -> bool {
+        let Some(first) = self.first else { return false };
+        let has_begun = now >= first || self.max_start >= Some(first);
+        if self.settings.directory != Directory::Name || has_begun || self.retired {
+            return false;
+        }
+        let known: BTreeSet<SocketAddr> = self.members.values().map(|entry| entry.slot.addr).collect();
+        let has_new_address = addresses.iter().any(|address| {
+            *address != self.slot.addr && !known.contains(address) && !self.placeholders.contains_key(address)
+        });
+        if !has_new_address {
+            return false;
+        }
+        self.min_first = first;
+        self.first = None;
+        self.changed();
+        true
+    }
+
+    /// Adds a placeholder for each listed address that has not replied yet. Joining waits for these addresses.
+    pub(super) fn expect_listed(&mut self, addresses: &BTreeSet<SocketAddr>, now: Timestamp) {
+        let answered = self.members.values().filter(|entry| entry.self_described && entry.alive_after_lookup);
+        let answered: BTreeSet<SocketAddr> = answered.map(|entry| entry.slot.addr).collect();
+        for address in addresses {
+            if *address != self.slot.addr && !answered.contains(address) && self.placeholders.len() < MAX_MEMBERS {
+                let asked = self.stale.get(address).copied().unwrap_or(now);
+                self.placeholders
+                    .entry(*address)
+                    .or_insert(Placeholder { awaited_since: asked, ..Placeholder::default() });
+            }
+        }
+    }
+
+    /// Stops waiting for addresses whose pods left while this one was starting.
+    ///
+    /// A newer discovery response may replace the first one, provided that the earliest window we can join is
+    /// recomputed with it. An address is dropped only if two sources agree: discovery no longer lists it, and every
+    /// replica known at it is gone.
+    pub(super) fn dismiss_departed(&mut self, addresses: &BTreeSet<SocketAddr>, now: Timestamp) {
+        if self.first.is_some() {
+            return;
+        }
+        let left: Vec<SocketAddr> = self
+            .unresolved()
+            .filter(|address| {
+                let mut there = self.members.values().filter(|entry| entry.slot.addr == *address).peekable();
+                !addresses.contains(address) && there.peek().is_some() && there.all(|entry| entry.gone.is_some())
+            })
+            .collect();
+        for address in left {
+            self.dismiss(address, now);
+        }
+    }
+
+    /// Called as soon as replica `id` replies. If discovery listed its address, removes the placeholder that was
+    /// counted as a member in its place until then.
+    pub(super) fn resolve_placeholder(&mut self, id: ReplicaId) {
+        if self.placeholders.is_empty() {
+            return;
+        }
+        let (Some(first_lookup), Some(entry)) = (self.first_lookup, self.members.get(&id)) else { return };
+        if entry.self_described && entry.alive_after_lookup && self.placeholders.remove(&entry.slot.addr).is_some() {
+            // If the replica that replied started after our first discovery lookup, it may have replaced a process at
+            // that address that we never heard from. That process may have taken shares of windows that start before
+            // `entry.floor`, so we must take none of those (scenario J3 in docs/algorithm.md section 7). The comparison
+            // allows for each clock being off by `EPSILON`.
+            if id.started().plus(EPSILON * 2) >= first_lookup {
+                self.floor = self.floor.max(entry.floor);
+            }
+            if let Some(index) = self.given_up_addresses.iter().position(|silent| *silent == entry.slot.addr) {
+                self.given_up_addresses.swap_remove(index);
+                self.given_up_ids.push(id);
+            }
+        }
+        self.update_given_up();
+    }
+
+    pub(super) fn join(&mut self, running: Timestamp, now: Timestamp) {
+        if self.first.is_some() || self.retired {
+            return;
+        }
+        let RosterSettings { on_silence, patience, .. } = self.settings;
+        let waits = |asked: Timestamp| on_silence != OnSilence::FairShare || now.since(asked) < patience;
+        let missing = self.members.iter().filter(|(_, entry)| entry.ack.is_none() && entry.gone.is_none());
+        if missing.clone().any(|(_, entry)| waits(entry.awaited_since)) {
+            return;
+        }
+        let sponsored = self.sponsored_from();
+        if !self.has_looked() && sponsored.is_none() {
+            return;
+        }
+        let silent = || self.unresolved().filter(|address| sponsored.is_none() || !self.explains(*address));
+        let is_list_complete = self.unlisted().is_empty();
+        if silent().any(|address| waits(self.placeholders[&address].awaited_since))
+            || (!is_list_complete && waits(self.started))
+        {
+            return;
+        }
+        let missing: Vec<ReplicaId> = missing.map(|(id, _)| *id).collect();
+        let silent: Vec<SocketAddr> = silent().collect();
+        let earliest = if missing.is_empty() && silent.is_empty() && is_list_complete {
+            if self.is_cold_start() {
+                self.floor = running;
+            }
+            // `floor` is the earliest window start that is safe according to discovery alone: replicas that we have
+            // never heard of may have shares of earlier windows. A sponsor, a running member that we join through,
+            // knows all such replicas, so with one we may start earlier.
+            let by_directory = self.has_looked() && self.unresolved().next().is_none();
+            sponsored.into_iter().chain(by_directory.then_some(self.floor)).min().unwrap_or(self.floor)
+        } else {
+            // We are joining without some replies. Recompute our earliest window (`floor`) from the current time,
+            // because an unreachable replica may have taken shares and died at any moment since we started (scenario J2
+            // in docs/algorithm.md section 7).
+            self.floor = self.floor.max(safe_floor(now));
+            let names = missing.iter().map(ToString::to_string).chain(silent.iter().map(ToString::to_string));
+            self.notes.push(RosterNote::GaveUp { silent: names.collect() });
+            (self.given_up_ids, self.given_up_addresses) = (missing, silent.clone());
+            self.floor
+        };
+        self.placeholders.retain(|address, placeholder| placeholder.gone.is_some() || silent.contains(address));
+        let dismissed = self.placeholders.values().filter_map(|placeholder| placeholder.gone);
+        let known = self.members.values().flat_map(|entry| [entry.ack, entry.gone]).flatten().chain(dismissed);
+        let first = known.fold(earliest.max(self.unfrozen()).max(self.min_first), Timestamp::max);
+        self.first = Some(first);
+        self.begin_lease();
+        self.notes.push(RosterNote::Joined { first });
+        self.changed();
+    }
+
+    /// Returns whether this joining replica may take a share of the window already in progress (`first_window: admit`).
+    /// Every address that discovery ever listed must have replied, and no known replica may have left or died. Then
+    /// either the whole fleet is new, or the peers that are already running name a later first window for this replica
+    /// anyway.
+    fn is_cold_start(&self) -> bool {
+        self.settings.first_window == FirstWindow::Admit
+            && self.has_looked()
+            && self.placeholders.is_empty()
+            && self.unknown_stale().next().is_none()
+            && self.members.values().all(|entry| entry.ack.is_some() && entry.gone.is_none())
+    }
+
+    /// Removes replicas that have since replied or are gone from the list of those that this replica gave up waiting
+    /// for when it joined. Its shares are rounded down while such a replica might not count it as a member, so this
+    /// also records the first window for which that no longer applies (`ranked_from`).
+    pub(super) fn update_given_up(&mut self) {
+        let members = &self.members;
+        let mut ranked_from = self.ranked_from;
+        self.given_up_ids.retain(|id| match members.get(id).map(|entry| (entry.ack.or(entry.gone), entry.floor)) {
+            Some((None, _)) => true,
+            Some((Some(counts_me), floor)) => {
+                // Keep rounding our share down until this peer counts us as a member, and also until `floor`, the
+                // earliest window in which it may take a share. A previous process at its address may have taken shares
+                // of windows before that.
+                ranked_from = ranked_from.max(counts_me).max(floor);
+                self.formerly_given_up.push(*id);
+                false
+            }
+            None => false,
+        });
+        self.ranked_from = ranked_from;
+    }
+
+    /// Returns the addresses of live replicas that are missing from the static list. If there are any, the list is
+    /// incomplete and cannot be relied on for joining.
+    pub(super) fn unlisted(&self) -> Vec<SocketAddr> {
+        if self.settings.directory != Directory::Static || self.first_lookup.is_none() {
+            return Vec::new();
+        }
+        self.members
+            .values()
+            .filter(|entry| entry.self_described && entry.gone.is_none() && !self.listed.contains(&entry.slot.addr))
+            .map(|entry| entry.slot.addr)
+            .collect()
+    }
+}

@@ -1,0 +1,338 @@
+//! Messages that replicas exchange, and replica identities.
+//!
+//! Usage reports (rows) and membership lists (roster messages) are merged into what the receiver already knows, so they
+//! may be lost, duplicated, reordered or relayed. A request for quota is not idempotent, so it carries a sequence
+//! number and gets at most one reply.
+
+pub(crate) mod caller_update;
+mod compat;
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use self::caller_update::CallerUpdate;
+use crate::quota::{ClassId, Key, LimitId, Timestamp, WindowId};
+
+/// The id of one run of a process: 48 bits of start time (ms) and 80 random bits.
+///
+/// Ids are never reused, so a dead replica can be declared gone permanently. The node name and address ([`Slot`]) are
+/// not part of the identity.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ReplicaId(u128);
+
+impl ReplicaId {
+    /// Returns the id of a process that started at `started`; the low 80 bits of
+    /// `random` are used.
+    pub const fn new(started: Timestamp, random: u128) -> Self {
+        let time = (started.unix_ms() as u128) & ((1 << 48) - 1);
+        Self((time << 80) | (random & ((1 << 80) - 1)))
+    }
+
+    /// Creates an id from its wire representation.
+    pub const fn from_bits(bits: u128) -> Self {
+        Self(bits)
+    }
+
+    /// Returns the id as a 128-bit integer, which is its wire representation.
+    pub const fn bits(self) -> u128 {
+        self.0
+    }
+
+    /// Returns when the process started, by its own clock.
+    pub const fn started(self) -> Timestamp {
+        Timestamp::from_unix_ms((self.0 >> 80) as u64)
+    }
+
+    /// Parses the 32 hex digits that [`fmt::Display`] writes.
+    pub fn parse(text: &str) -> Option<Self> {
+        (text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit()))
+            .then(|| u128::from_str_radix(text, 16).ok().map(Self))
+            .flatten()
+    }
+}
+
+impl fmt::Display for ReplicaId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:032x}", self.0)
+    }
+}
+
+impl fmt::Debug for ReplicaId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:x}", self.0)
+    }
+}
+
+/// The node name and address of a replica.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Slot {
+    /// The node's name, at most [`Slot::MAX_NODE`] bytes.
+    pub node: Arc<str>,
+    /// The address and UDP port peers send to.
+    pub addr: SocketAddr,
+    /// Whether the replica's gossip port is the configured one and is bound exclusively. Two processes cannot hold such
+    /// a port at once, so a later process with the same node name and address proves that the earlier one is dead.
+    pub exclusive: bool,
+}
+
+impl Slot {
+    /// Maximum length of a node name in bytes. Any DNS label (at most 63 bytes) fits.
+    pub const MAX_NODE: usize = 128;
+
+    /// Returns whether a process with this name and address proves that an earlier process at `other` is dead, because
+    /// both cannot have bound the port at once (docs/algorithm.md section 3 b).
+    pub fn excludes(&self, other: &Self) -> bool {
+        self.exclusive && other.exclusive && self.addr == other.addr && self.node == other.node
+    }
+}
+
+/// The usage report that a replica gossips for one quota and window: its usage, its transfers to peers, and hints that
+/// help peers choose where to request quota.
+///
+/// Usage and transfers are grow-only counters, merged by taking the maximum of each. Hints come from the row with the
+/// highest `version`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Row {
+    /// The replica whose usage this row reports. Only that replica writes the row, but others may relay it.
+    pub replica: ReplicaId,
+    /// The limit and quota whose usage is reported.
+    pub key: Key,
+    /// The window whose usage and transfers this report (row) describes.
+    pub window: WindowId,
+    /// The sequence number of this usage report. It increases with every report that the replica publishes for this
+    /// quota and window.
+    pub version: u64,
+    /// Total units that the reporting replica has reserved in this window. Never decreases.
+    pub reserved: u64,
+    /// Total units that the reporting replica has refunded in this window. Never decreases.
+    pub refunded: u64,
+    /// Total quota transferred to each replica. Grow-only. A row may carry only part of the list, because entries are
+    /// merged by maximum.
+    pub given: Vec<(ReplicaId, u64)>,
+    /// The unspent quota that the reporting replica owns, or a negative amount if it has overspent. Advisory: it tells
+    /// peers whom to ask for quota.
+    pub spendable: i64,
+    /// Hint: units requested per second, whether admitted or not.
+    pub demand: u64,
+    /// The mean size of the reporting replica's requests, in the quota's unit. Advisory only.
+    pub typical: u64,
+}
+
+impl Row {
+    /// Maximum number of per-peer transfer totals (`given`) in one usage report (row), so that several reports fit in a
+    /// datagram.
+    pub const MAX_GIVEN: usize = 24;
+}
+
+/// A request that a peer transfer some of its unspent quota to the sender.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RightsRequest {
+    /// Identifies the limit, and the quota within that limit, from which the sender wants a transfer.
+    pub key: Key,
+    /// The window in which the transferred quota would be spent.
+    pub window: WindowId,
+    /// The sender's sequence number. The receiver ignores a request whose number is not above the last one it saw.
+    pub seq: u64,
+    /// The smallest transfer that would be useful to the requesting replica, in the quota's unit.
+    pub need: u64,
+    /// The preferred amount, in units. At least `need`.
+    pub want: u64,
+    /// Why the sender is asking for quota.
+    pub kind: RequestKind,
+    /// How long the sender's oldest queued request has waited, in milliseconds.
+    pub waiting_ms: u32,
+}
+
+/// The reason for a [`RightsRequest`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[repr(u8)]
+pub enum RequestKind {
+    /// The sender has overspent its quota, because requests used more than they reserved.
+    Debt = 0,
+    /// Requests are queued at the sender because it has too little quota.
+    Parked = 1,
+    /// The sender is about to run out of quota and asks ahead of time.
+    Prefetch = 2,
+}
+
+/// A replica's report on how the caller classes use one window. A newer report replaces an older one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Shares {
+    /// The limit and quota that the report covers.
+    pub key: Key,
+    /// The window that the report covers.
+    pub window: WindowId,
+    /// Increases with every report that the sender makes for this window.
+    pub version: u64,
+    /// Set when the sender is leaving. A replica divides its share of the window among classes, and this is the running
+    /// total of that share that now counts as the receiver's. It grows in proportion to the quota that the sender
+    /// transferred, but transfers no quota itself. `None` in a broadcast.
+    pub classes: Vec<ClassShare>,
+    /// The running total by which a leaving sender has raised the amount that the receiver divides among its caller
+    /// classes. It grows in proportion to the quota transferred, but is only bookkeeping and transfers no quota itself.
+    /// `None` in a broadcast.
+    pub share: Option<u64>,
+}
+
+/// One caller class's usage and demand at the sending replica, as an entry in a [`Shares`] report.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ClassShare {
+    /// The class of callers that this entry describes.
+    pub class: ClassId,
+    /// Units that the class has used at the sender in the current window. If the window's quota is released in several
+    /// steps over time, only the current step counts.
+    pub used: u64,
+    /// The class's demand at the sender: units used plus units rejected.
+    pub asked: u64,
+    /// Units that the class may reserve at the sender now.
+    pub can: u64,
+    /// Whether a request of the class was recently queued or rejected.
+    pub is_short: bool,
+    /// In a report to a single peer, the running total of this class's usage that the sender has moved to that peer's
+    /// books, so that it counts against the class's share there. Quota transferred to the peer for this class counts as
+    /// negative usage, so the class can spend that much more there.
+    pub taken: i64,
+}
+
+/// One replica's view of the fleet's membership: its member list (roster), or part of it if the list is large.
+///
+/// The acknowledgement for each member is part of that member's entry, so the same message can be sent to all of them
+/// and relayed.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct RosterMessage {
+    /// The replica that wrote the message.
+    pub from: ReplicaId,
+    /// The version of the sender's member list. It increases on every change to the list, with two exceptions: a change
+    /// to which revision the sender has read from a member (`Member::seen`), and, after joining, a change to the first
+    /// window that counts a member (`Member::counts`).
+    pub revision: u64,
+    /// The sender takes no share of a window that starts before this time. A replica that died before the sender
+    /// started may already have split such a window without counting the sender (docs/algorithm.md section 1).
+    pub floor: Timestamp,
+    /// A replica that started before this time is not added to a member list just because another peer mentions it.
+    /// This keeps long-dead replicas from coming back after their entries were removed.
+    pub watermark: Timestamp,
+    /// The replicas that the sender knows, including itself and departed ones, sorted by id. A large list is sent in
+    /// parts.
+    pub members: Vec<Member>,
+}
+
+/// One replica in a [`RosterMessage`].
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Member {
+    /// The replica's id.
+    pub id: ReplicaId,
+    /// The replica's node name and address.
+    pub slot: Slot,
+    /// The time from which the sender counts this replica as a member: it is included when the sender splits any window
+    /// that starts then or later. A new replica waits for this acknowledgement before it takes a share.
+    ///
+    /// In the sender's entry about itself, this is instead the start of the first window in which it takes a share, or
+    /// the Unix epoch if it has not joined.
+    pub counts: Timestamp,
+    /// If the replica has left or is confirmed dead, it takes no share of windows that start at or after this time.
+    pub gone: Option<Timestamp>,
+    /// The sender's acknowledgement: the latest revision of replica `id`'s roster (member list) that it has read.
+    pub seen: u64,
+}
+
+/// The entitlement of a leaving replica to shares of per-caller limits (its share assignment): the windows in which it
+/// has a share, and the other members of those windows. The peer that takes over uses it to compute the leaving
+/// replica's share even for callers that never sent that replica a request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Seat {
+    /// A leaving replica hands off its own entitlement to shares of per-caller limits, and any that it took over from
+    /// others. This is the index of this one among them. Less than [`Seat::MOST`].
+    pub number: u8,
+    /// The leaving or departed replica whose shares of per-caller limits are being handed off.
+    pub replica: ReplicaId,
+    /// The start of the first window in which the leaving replica is entitled to a share of per-caller limits.
+    pub first: Timestamp,
+    /// The leaving replica is entitled to no share of windows that start at or after this time.
+    pub end: Timestamp,
+    /// The other replicas that split per-caller limits with the leaving replica, sorted by id.
+    pub others: Vec<Counted>,
+}
+
+/// A replica that is a member of the windows that start in `from..until`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Counted {
+    /// The replica's id.
+    pub replica: ReplicaId,
+    /// The replica is a member of windows that start at or after this time, and before `until`.
+    pub from: Timestamp,
+    /// The replica is not a member of windows that start at or after this time.
+    pub until: Timestamp,
+}
+
+impl Seat {
+    /// Maximum number of share assignments that a leaving replica hands off, so that a set of them fits in a `u64` bit
+    /// mask.
+    pub const MOST: u8 = 64;
+}
+
+/// A message between replicas.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Message {
+    /// One replica's usage and transfers in one window of one quota.
+    Row(Row),
+    /// A request that the receiver transfer quota to the sender.
+    Request(RightsRequest),
+    /// A request for quota on behalf of one caller class (wire version 3 and later). Older peers read it as a request
+    /// without a class.
+    RequestFor(ClassId, RightsRequest),
+    /// A report on how caller classes use a window (wire version 3 and later).
+    Shares(Shares),
+    /// The sender's view of the fleet's membership.
+    Roster(Arc<RosterMessage>),
+    /// A hash of the sender's roster: all known replicas and when each one ended (wire version 3 and later). A peer
+    /// with the same hash does not need the full list. Only replicas with a large roster send it.
+    Digest(u64),
+    /// An update to a peer about one caller's quota, such as a request for quota or a transfer (wire version 3 and
+    /// later).
+    Totals(CallerUpdate),
+    /// Sent by a leaving replica to the peer that takes over from it, so that the peer can compute its shares of
+    /// per-caller limits (wire version 3 and later).
+    Seat(Arc<Seat>),
+    /// The departed replicas whose per-caller quota the sender took over (wire version 3 and later). By including its
+    /// own id, the sender asks the receiver to reply with its list.
+    ///
+    /// This variant also carries the encoded messages about long per-caller windows and slots. Pass it on unchanged.
+    Heir(Vec<ReplicaId>),
+    /// The time until which a limit's upstream wants no requests (wire version 3 and later). The limiter handles it,
+    /// and the ledger ignores it.
+    Pause(LimitId, Timestamp),
+}
+
+/// The recipient of a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Target {
+    /// Every peer that is not known to be gone.
+    Everyone,
+    /// One peer.
+    Replica(ReplicaId),
+    /// The unknown replica at a discovered address that has not replied yet.
+    Address(SocketAddr),
+}
+
+/// An outgoing message and its recipient.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Transmit {
+    /// The recipient.
+    pub to: Target,
+    /// The message to send.
+    pub message: Message,
+}
+
+/// Information about a sender, from the header of an authenticated frame.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Contact {
+    /// The sender.
+    pub from: ReplicaId,
+    /// When the peer sent the gossip frame, by the peer's clock.
+    pub sent_at: Timestamp,
+    /// The latest send time that the sender has seen in a frame from *this* replica, by this replica's clock. `None` if
+    /// it has received nothing from this replica.
+    pub echo: Option<Timestamp>,
+}

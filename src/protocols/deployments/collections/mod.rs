@@ -1,0 +1,4 @@
+//! Small deterministic collections.
+
+pub(crate) mod index_vec;
+pub(crate) mod vec_map;

@@ -1,0 +1,415 @@
+//! The admission slow path: admits, queues or rejects the requests that the lock-free fast path could not admit.
+//!
+//! While requests are queued for a limit, a flag (the queued bit) is set in its wallets, the atomic counters of
+//! spendable quota. The bit stops new requests from overtaking the queue, and makes every refund notify the ledger.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use crate::ledger::Ledger;
+use crate::protocols::deployments::queue::{Admission, AdmissionRequest, Ticket, WaitPolicy};
+use crate::quota::{Claim, ClassNo, Denied, KeyNo, LimitNo, Mode, Timestamp, Unit, Window};
+use crate::wallet::BoundaryGuard;
+
+/// Returns how much quota must be available to admit a claim. A claim of zero still needs one unit, so that it waits
+/// while the quota is overspent.
+pub(crate) fn required(claim: &Claim, unit: Unit) -> u64 {
+    claim.amount(unit).max(1)
+}
+
+/// The quota and window that have too little left for a request.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Shortfall {
+    pub(crate) key: KeyNo,
+    window: Window,
+}
+
+impl Shortfall {
+    /// If the window that lacks quota has already ended, returns how much longer new requests are still charged to it.
+    /// That happens because the boundary guard, `edge`, charges requests near a window boundary to both windows. In
+    /// this case, only the guard blocks the request.
+    pub(crate) fn guard_remaining(&self, edge: BoundaryGuard, now: Timestamp) -> Option<Duration> {
+        let until = self.window.end().plus(Duration::from_millis(edge.early_ms));
+        (self.window.end() <= now).then(|| until.since(now))
+    }
+}
+
+/// The kind of wait for a request that does not fit yet.
+#[derive(Debug, Clone, Copy)]
+enum Wait {
+    /// Wait up to `burst_wait`, the longer timeout for a sudden burst, while successive responses refund their unused
+    /// reservations.
+    Burst,
+    /// Wait for refunds or the next window, for at most the request's maximum wait (`wait`).
+    Refunds,
+    /// Wait this long for the boundary guard to pass. Just after a window ends, the guard charges requests to both that
+    /// window and the new one, and the ended window has too little left.
+    Boundary(Duration),
+    /// Wait this long for peers to transfer quota.
+    Peers(Duration),
+}
+
+impl Ledger {
+    /// Admits, queues or rejects a request that lock-free admission (the fast path) could not admit.
+    pub(crate) fn admit(&mut self, limit: LimitNo, request: AdmissionRequest, now: Timestamp) -> Admission {
+        let now = self.time.advance(now);
+        self.limits.switch(limit, now);
+        self.open_for(limit, &request, now);
+        match self.decide(limit, request, now) {
+            Admission::Denied(denied) => self.reject(limit, &request.outside_burst(), denied, now),
+            admission => admission,
+        }
+    }
+
+    /// Removes a queued request that its caller has cancelled, and serves those behind it if they fit.
+    pub(crate) fn cancel(&mut self, limit: LimitNo, ticket: Ticket, now: Timestamp) {
+        let now = self.time.advance(now);
+        self.queues.cancel(limit, ticket);
+        self.serve(limit, now);
+    }
+
+    /// Admits queued requests that now fit, and asks peers for quota to cover any overspending. Call it after a refund,
+    /// or after a charge that made a balance negative.
+    pub(crate) fn recheck(&mut self, limit: LimitNo, now: Timestamp) {
+        let now = self.time.advance(now);
+        for key in self.limits[limit].slots.clone() {
+            self.sync_wallets(key, now);
+            self.limits.record_debts_of(key);
+        }
+        self.serve(limit, now);
+        let slots = &self.limits[limit].slots;
+        let indebted: Vec<KeyNo> = slots.iter().copied().filter(|key| self.limits.is_indebted(*key)).collect();
+        if !indebted.is_empty() {
+            let peers = self.reachable(now);
+            indebted.into_iter().for_each(|key| self.request_for_debts(key, &peers, now));
+        }
+    }
+
+    /// Records that a request used `amount` more than it reserved, but settled only after its window closed. No
+    /// transfer can make up for it any more, so it counts as usage above the limit.
+    pub(crate) fn record_late_excess(&mut self, key: KeyNo, at: Timestamp, amount: u64) {
+        let window = self.limits.keys[key].window_at(at);
+        self.record_uncovered(key, window, amount);
+    }
+
+    /// Admits queued requests in order while this replica has quota for them. A request that does not fit blocks only
+    /// its own class.
+    pub(crate) fn serve(&mut self, limit: LimitNo, now: Timestamp) {
+        self.limits.switch(limit, now);
+        while let Some(index) = self.first_that_fits(limit, now) {
+            let Some(queued) = self.queues.remove(limit, index) else { break };
+            let admission = self.admitted(limit, queued.request.class, now);
+            self.queues.decide(queued.ticket, admission);
+        }
+        if !self.queues.is_empty(limit) || self.queues.close(limit) {
+            self.update_queued_bits(limit);
+        }
+    }
+
+    /// Reserves the claim of the next queued request and returns its index in the queue. `None` if no class's first
+    /// request fits.
+    fn first_that_fits(&mut self, limit: LimitNo, now: Timestamp) -> Option<usize> {
+        let mut firsts = self.queues.firsts(limit);
+        if firsts.len() > 1 {
+            firsts.sort_by_cached_key(|(_, request)| self.turn_of(limit, request.class, now));
+        }
+        firsts.into_iter().find_map(|(index, request)| {
+            self.open_for(limit, &request, now);
+            self.reserve_all(limit, &request, now).then_some(index)
+        })
+    }
+
+    /// Rejects queued requests that have timed out.
+    pub(crate) fn expire(&mut self, limit: LimitNo, now: Timestamp) {
+        while let Some(index) = self.queues.first_expired(limit, self.time.clock) {
+            self.reject_at(limit, index, now);
+            // With the expired request gone, a smaller one behind it in the queue may fit. Admit it if so, even if it
+            // has timed out too.
+            self.serve(limit, now);
+        }
+    }
+
+    /// Rejects every request that is queued for `limit`.
+    pub(crate) fn expire_all(&mut self, limit: LimitNo, now: Timestamp) {
+        while !self.queues.is_empty(limit) {
+            self.reject_at(limit, 0, now);
+        }
+        self.serve(limit, now);
+    }
+
+    /// Returns when a limit's queue must next be checked.
+    pub(crate) fn next_deadline(&self, limit: LimitNo) -> Option<Timestamp> {
+        let deadline = self.queues.next_deadline(limit)?;
+        // Queued requests may fit before the deadline: when a new window starts, or shortly afterwards, when requests
+        // are no longer charged to the previous window as well (the boundary guard).
+        let (now, edge) = (self.time.now, Duration::from_millis(self.queues.edge(limit).early_ms));
+        let keys = self.limits[limit].keys.iter().map(|key| &self.limits.keys[*key]);
+        let changes = keys.flat_map(|state| [state.next_change(now), state.window_at(now).start().plus(edge)]);
+        Some(deadline.min(changes.filter(|at| *at > now).min().unwrap_or(Timestamp::NEVER)))
+    }
+
+    /// Updates the "queued" flag in every open window of a limit. While it is set, new requests cannot use lock-free
+    /// admission, so they cannot overtake queued requests.
+    pub(crate) fn update_queued_bits(&mut self, limit: LimitNo) {
+        for key in &self.limits[limit].keys {
+            self.limits.keys[*key].open.values().for_each(|account| self.update_window_bits(*key, account.window));
+        }
+    }
+
+    /// Updates the queued bit, which sends requests to the slow path, on each class's wallet for a window. It is set
+    /// for classes with queued requests, and for all classes if the fast path must not be used at all.
+    pub(crate) fn update_window_bits(&self, key: KeyNo, window: Window) {
+        let state = &self.limits.keys[key];
+        // Keep lock-free admission (the fast path) disabled for a window that has ended. Otherwise requests would spend
+        // that window's quota if the clock stepped back.
+        let is_closed = self.roster.is_leaving()
+            || state.is_fast_path_disabled(window, self.time.now)
+            || state.ring.is_in_debt(window.number())
+            || self.limits[state.limit].classes.has_guarantees();
+        for class in state.ring.classes() {
+            let queued = is_closed || !self.queues.is_empty_of(state.limit, class);
+            state.ring.of(class).set_queued(window.number(), queued);
+        }
+    }
+
+    fn decide(&mut self, limit: LimitNo, request: AdmissionRequest, now: Timestamp) -> Admission {
+        for key in self.limits.in_force(limit, now) {
+            let state = &self.limits.keys[key];
+            let window = state.window_at(now);
+            let quota = state.version_at(window.start()).quota;
+            let requested = request.claim.amount(quota.unit());
+            if requested > state.mode_in(window).largest(quota.largest_claim()) {
+                let standing = Box::new(self.quota_status(key, now));
+                return Admission::Denied(Denied::TooLarge { standing, requested });
+            }
+        }
+        self.record_request_size(limit, &request.claim);
+        let leaving = self.roster.is_leaving();
+        // An empty claim may skip the queue: it takes nothing from queued requests and adds no debt.
+        let is_free = request.claim == Claim::NOTHING;
+        if !leaving
+            && (is_free || self.queues.is_empty_of(limit, request.class) && self.reserve_all(limit, &request, now))
+        {
+            return self.admitted(limit, request.class, now);
+        }
+        let shortfall = self.find_shortfall(limit, &request, now);
+        let request = match self.choose_wait(limit, &request, shortfall, now) {
+            None => return Admission::Denied(self.rejection(limit, shortfall, &request, now)),
+            Some(Wait::Burst) => {
+                self.limits[limit].saturated.entry(request.class).or_default().record_arrival(now);
+                self.mark_full(limit, &request, now);
+                request
+            }
+            Some(Wait::Refunds) => {
+                self.mark_full(limit, &request, now);
+                request.outside_burst()
+            }
+            Some(Wait::Boundary(wait) | Wait::Peers(wait)) => AdmissionRequest { wait, ..request.outside_burst() },
+        };
+        self.enqueue(limit, request, now)
+    }
+
+    /// Chooses how a request that does not fit yet should wait. `None` means that it is rejected immediately.
+    fn choose_wait(
+        &mut self,
+        limit: LimitNo,
+        request: &AdmissionRequest,
+        shortfall: Option<Shortfall>,
+        now: Timestamp,
+    ) -> Option<Wait> {
+        if self.roster.is_leaving() {
+            return None;
+        }
+        // `observe` mode only reports what it would reject, so it must not delay requests for seconds.
+        let may_hold = self.limits[limit].mode != Mode::Observe;
+        if may_hold && self.joins_burst(limit, request, now) {
+            return Some(Wait::Burst);
+        }
+        let classes = self.limits[limit].classes.configured().count();
+        if !self.queues.has_room(limit, request.class, classes) || request.wait.is_zero() {
+            return None;
+        }
+        if may_hold && self.is_worth_waiting(limit, request, now) {
+            return Some(Wait::Refunds);
+        }
+        if let Some(remaining) = shortfall.and_then(|shortfall| shortfall.guard_remaining(request.edge, now))
+            && matches!(request.outside_burst().policy, WaitPolicy::Only { .. } | WaitPolicy::Last)
+        {
+            return Some(Wait::Boundary(request.wait.max(remaining)));
+        }
+        // Just after a token bucket's slice starts, peers may hold more than they have reported.
+        if let Some(Shortfall { key, window }) = shortfall {
+            let unreported_for = window.start().plus(self.carry_over_delay(key)).since(now);
+            if window.start() <= now && !unreported_for.is_zero() {
+                return Some(Wait::Peers(self.transfer_wait(request, now).max(unreported_for).min(request.wait)));
+            }
+        }
+        let is_hopeless = shortfall.is_some_and(|shortfall| self.is_hopeless(shortfall.key, request, now));
+        (self.attached && !is_hopeless).then(|| Wait::Peers(self.transfer_wait(request, now)))
+    }
+
+    fn admitted(&self, limit: LimitNo, class: ClassNo, now: Timestamp) -> Admission {
+        Admission::Admitted(now, self.limits.counters_of(limit, class))
+    }
+
+    fn enqueue(&mut self, limit: LimitNo, request: AdmissionRequest, now: Timestamp) -> Admission {
+        self.record_unmet_request(limit, &request, false, now);
+        let ticket = self.queues.enqueue(limit, request, self.time.clock);
+        if self.queues.is_first_of(limit, request.class, ticket) {
+            // The order avoids a lost wake-up: enqueue, set the queued bit, then try the request again. That attempt
+            // sees refunds made before the bit was set, and the bit makes later refunds notify the ledger.
+            self.update_queued_bits(limit);
+            self.serve(limit, now);
+            if let Some(admission) = self.queues.decision_of(ticket) {
+                return admission;
+            }
+        }
+        self.request_for_queue(limit, now);
+        Admission::Queued(ticket)
+    }
+
+    /// Rejects the queued request at this index.
+    pub(crate) fn reject_at(&mut self, limit: LimitNo, index: usize, now: Timestamp) {
+        let Some(queued) = self.queues.remove(limit, index) else { return };
+        let shortfall = self.find_shortfall(limit, &queued.request, now);
+        let denied = self.rejection(limit, shortfall, &queued.request, now);
+        let admission = self.reject(limit, &queued.request, denied, now);
+        self.queues.decide(queued.ticket, admission);
+    }
+
+    /// Rejects a request. In [`Mode::Observe`], admits and charges it instead.
+    fn reject(&mut self, limit: LimitNo, request: &AdmissionRequest, denied: Denied, now: Timestamp) -> Admission {
+        if self.limits[limit].mode == Mode::Observe {
+            self.limits[limit].observed += 1;
+            self.charge_all(limit, request, now);
+            return self.admitted(limit, request.class, now);
+        }
+        self.record_rejection(limit, request, &denied, now);
+        Admission::Denied(denied)
+    }
+
+    /// Prepares the windows that a request is charged to: starts tracking them, takes any share that is due, and makes
+    /// quota spendable by the request's class.
+    fn open_for(&mut self, limit: LimitNo, request: &AdmissionRequest, now: Timestamp) {
+        for position in 0..self.limits[limit].keys.len() {
+            let key = self.limits[limit].keys[position];
+            self.rebalance_standalone(key, now);
+            for window in self.limits.keys[key].windows(now, request.edge) {
+                let Some(account) = self.open(key, window, now) else { continue };
+                account.touched |= window.start() <= now;
+                self.limits.keys[key].record_first_use(window, now);
+            }
+            self.allocate_due_shares(key, now);
+            self.carry_over(key, now);
+            // Rebalance again, because a window that has just opened has no quota set aside for its classes yet.
+            self.rebalance_standalone(key, now);
+            let required = required(&request.claim, self.limits.keys[key].key.quota.unit());
+            for window in self.limits.keys[key].windows(now, request.edge) {
+                self.sync_wallet(key, window.number(), required);
+                self.fund(key, window.number(), request.class, required, now);
+            }
+        }
+    }
+
+    /// Reserves all amounts of a request, or none if one does not fit.
+    fn reserve_all(&self, limit: LimitNo, request: &AdmissionRequest, now: Timestamp) -> bool {
+        let is_open = |(key, number, amount): (KeyNo, u64, u64)| {
+            let state = &self.limits.keys[key];
+            !state.has_guarantees(number) || state.available_to(request.class, number, now) >= amount
+        };
+        if self.limits[limit].classes.has_guarantees() && !self.charges(limit, request, now).all(is_open) {
+            return false;
+        }
+        for (done, (key, number, amount)) in self.charges(limit, request, now).enumerate() {
+            if self.limits.keys[key].ring.take(request.class, number, amount).is_err() {
+                for (key, number, amount) in self.charges(limit, request, now).take(done) {
+                    self.limits.keys[key].ring.of(request.class).refund(number, amount);
+                }
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Charges all amounts of a request, even if that overspends this replica's quota.
+    fn charge_all(&self, limit: LimitNo, request: &AdmissionRequest, now: Timestamp) {
+        for (key, number, amount) in self.charges(limit, request, now) {
+            self.limits.keys[key].ring.of(request.class).charge(number, amount);
+        }
+    }
+
+    /// Returns the quota, window number and amount of each charge that a request causes.
+    fn charges(
+        &self,
+        limit: LimitNo,
+        request: &AdmissionRequest,
+        now: Timestamp,
+    ) -> impl Iterator<Item = (KeyNo, u64, u64)> + '_ {
+        let request = *request;
+        self.limits[limit].keys.iter().flat_map(move |key| {
+            let state = &self.limits.keys[*key];
+            let amount = request.claim.amount(state.key.quota.unit());
+            state.windows(now, request.edge).map(move |window| (*key, window.number(), amount))
+        })
+    }
+
+    /// Finds the quota that blocks a request: the first one with too little left in a window that has not ended. Just
+    /// after a window boundary, requests are also charged to the previous window. If only such ended windows are short,
+    /// returns the one that ended last, because it blocks the longest.
+    fn find_shortfall(&self, limit: LimitNo, request: &AdmissionRequest, now: Timestamp) -> Option<Shortfall> {
+        let mut ended: Option<Shortfall> = None;
+        for key in &self.limits[limit].keys {
+            let state = &self.limits.keys[*key];
+            let amount = request.claim.amount(state.key.quota.unit()) as i64;
+            for window in state.windows(now, request.edge) {
+                if state.balance_of(request.class, window.number(), now) >= amount {
+                    continue;
+                }
+                let shortfall = Shortfall { key: *key, window };
+                if window.end() > now {
+                    return Some(shortfall);
+                }
+                if ended.is_none_or(|other| other.window.end() < window.end()) {
+                    ended = Some(shortfall);
+                }
+            }
+        }
+        ended
+    }
+
+    fn record_rejection(&mut self, limit: LimitNo, request: &AdmissionRequest, denied: &Denied, now: Timestamp) {
+        if matches!(request.policy, WaitPolicy::Only { is_counted: true }) {
+            self.count_rejection(limit, request.class, denied);
+        }
+        if matches!(denied, Denied::TooLarge { .. }) {
+            return; // It can never fit, so it must not count as demand that peers set quota aside for.
+        }
+        self.mark_full(limit, request, now);
+        if request.policy.is_last() {
+            self.limits[limit]
+                .saturated
+                .entry(request.class)
+                .or_default()
+                .record_rejection(request.burst().is_some(), now);
+        }
+        for key in &self.limits[limit].keys {
+            let state = &self.limits.keys[*key];
+            state.ring.of(request.class).rejected.fetch_add(state.claimed(&request.claim), Ordering::Relaxed);
+        }
+        self.record_unmet_request(limit, request, true, now);
+    }
+
+    /// Counts a rejection in the statistics, once the request has no other limit left to try.
+    pub(crate) fn count_rejection(&mut self, limit: LimitNo, class: ClassNo, denied: &Denied) {
+        self.limits[limit].classes.count_rejection(class);
+        *self.limits[limit].rejected.entry(denied.reason()).or_default() += 1;
+    }
+
+    /// Updates each quota's moving average of the request size, sampled from slow-path requests.
+    fn record_request_size(&mut self, limit: LimitNo, claim: &Claim) {
+        for position in 0..self.limits[limit].keys.len() {
+            let key = self.limits[limit].keys[position];
+            self.limits.keys[key].record_request_size(claim);
+        }
+    }
+}

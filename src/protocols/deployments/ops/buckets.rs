@@ -1,0 +1,72 @@
+//! Carry-over of a token bucket's unspent quota from one slice (refill interval) to the next.
+//!
+//! Only the replica that was allocated quota knows when it expires, so only that replica carries it over. Quota that a
+//! replica received and did not spend therefore goes back when its slice ends (docs/algorithm.md section 12).
+
+use std::time::Duration;
+
+use crate::ledger::Ledger;
+use crate::quota::{KeyNo, Timestamp, Window};
+
+/// The number of gossip intervals after a slice starts in which peers report what they carried over: one to return
+/// unspent transfers, one to report the result, and one for delay and clock skew.
+const CARRY_OVER_TICKS: u32 = 3;
+
+impl Ledger {
+    /// Moves what is left in a token bucket's ended slices to the current one, or back to the peers that paid for it.
+    pub(crate) fn carry_over(&mut self, key: KeyNo, now: Timestamp) {
+        let state = &self.limits.keys[key];
+        if state.carry.is_none() || !state.ring.is_in_force(now) {
+            return;
+        }
+        let current = state.window_at(now).number();
+        let ended = state.open.values().take_while(|account| account.window.number() < current);
+        // Until the next reports arrive, two replicas may each think that the other overpaid. Without this pause they
+        // would pass quota back and forth at network speed.
+        let due = ended.filter(|account| now.since(account.returned_at) >= self.time.interval / 2);
+        let unspent = due.filter(|account| {
+            account.returnable(&state.ring) > 0 && self.limits.may_transfer(key, account.window, now)
+        });
+        for slice in unspent.map(|account| account.window).collect::<Vec<_>>() {
+            self.return_transfers(key, slice, now);
+        }
+        let state = &mut self.limits.keys[key];
+        if let Some(carry) = &mut state.carry {
+            carry.advance(current, &mut state.open, &state.ring);
+        }
+        state.refill_floors(current);
+        if state.owned(current) < 0 {
+            self.limits.indebted.insert((key, current));
+        }
+    }
+
+    /// Transfers what is unspent in an ended slice to the peers that overpaid for it, where it counts like a late refund.
+    /// They need not be the senders: transfers can form cycles, in which quota would circulate.
+    fn return_transfers(&mut self, key: KeyNo, slice: Window, now: Timestamp) {
+        let state = &self.limits.keys[key];
+        let mut peers = state.open[&slice.number()].overpaid(&state.ring);
+        let is_member = |id| self.is_reachable(id, now) && !self.roster.is_gone(id);
+        peers.retain(|(peer, _)| is_member(self.actors.id_of(*peer)));
+        let mut total: u128 = peers.iter().map(|(_, overpaid)| u128::from(*overpaid)).sum();
+        for (peer, overpaid) in peers {
+            let state = &mut self.limits.keys[key];
+            let Some(account) = state.open.get_mut(&slice.number()) else { return };
+            let part = u128::from(account.returnable(&state.ring)) * u128::from(overpaid) / total.max(1);
+            total -= u128::from(overpaid);
+            if account.give(peer, overpaid.min(part as u64), &state.ring) > 0 {
+                account.returned_at = now;
+                self.reply_with_row(key, slice, peer, self.actors.id_of(peer));
+            }
+        }
+    }
+
+    /// Returns how long after the start of a slice the peers' reports may still lack what they carry over into it. It
+    /// is zero for other kinds of window, and without peers.
+    pub(crate) fn carry_over_delay(&self, key: KeyNo) -> Duration {
+        let state = &self.limits.keys[key];
+        match state.slices.lifetime > 1 && self.roster.peers().next().is_some() {
+            true => (self.time.interval * CARRY_OVER_TICKS).min(state.slices.length() / 2),
+            false => Duration::ZERO,
+        }
+    }
+}

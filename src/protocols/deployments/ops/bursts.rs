@@ -1,0 +1,135 @@
+//! Queuing during a burst, when a limit is full of reservations that will mostly be refunded.
+//!
+//! Callers supply the usage estimates. Invariant: a request stays queued only while the limit will probably have
+//! capacity for it after the requests ahead of it (docs/decisions/0037).
+
+use std::collections::BTreeMap;
+
+use crate::ledger::Ledger;
+use crate::protocols::deployments::queue::estimate::UsageEstimate;
+use crate::protocols::deployments::queue::{AdmissionRequest, Ticket};
+use crate::protocols::deployments::tuning::{MAX_BURST_AGE_MS, NEW_BURST_DIVISOR};
+use crate::quota::{Claim, ClassNo, KeyNo, LimitNo, Timestamp};
+
+impl Ledger {
+    /// Returns whether a request is part of a burst and the limit will probably have capacity for it. Bursts are
+    /// tracked per class.
+    pub(crate) fn joins_burst(&mut self, limit: LimitNo, request: &AdmissionRequest, now: Timestamp) -> bool {
+        if request.burst().is_none() {
+            return false;
+        }
+        let is_refundable = self.limits.in_force(limit, now).any(|key| self.is_largely_refundable(key, request, now));
+        let saturation = self.limits[limit].saturated.entry(request.class).or_default();
+        saturation.record_cause(is_refundable);
+        saturation.first_rejected(now).is_none_or(|first| now.since(first) <= request.wait)
+            && self
+                .queues
+                .waited_ms(limit, request.class, self.time.clock)
+                .is_none_or(|ms| u64::from(ms) < MAX_BURST_AGE_MS)
+            && self.queues.has_room_in_burst(limit, request.class, self.limits[limit].classes.configured().count())
+            && self.limits.in_force(limit, now).any(|key| self.burst_refunds(key, request, now) > 0)
+            && self.will_have_capacity(limit, request, self.queues.expected_usage(limit, request.class), now)
+    }
+
+    /// Returns whether requests in flight will refund a large part of this replica's share.
+    fn is_largely_refundable(&self, key: KeyNo, request: &AdmissionRequest, now: Timestamp) -> bool {
+        let state = &self.limits.keys[key];
+        let refunds = state.claimed(&request.expected_refunds()).max(self.burst_refunds(key, request, now));
+        let share = state.slices.max_spendable() / (self.roster.peers().count() as u64 + 1);
+        refunds > share / NEW_BURST_DIVISOR
+    }
+
+    /// Returns whether this replica refuses to transfer quota to peers because a burst of its own requests is queued,
+    /// waiting for refunds here. `waited_ms` is the age of its oldest queued request.
+    ///
+    /// Once that age reaches [`MAX_BURST_AGE_MS`], it transfers again to peers whose requests have waited longer.
+    /// Otherwise leftover quota that is too small for a request would stay unused until the wait ends.
+    /// The quota of shorter windows and slices is never kept, because it would expire first.
+    pub(crate) fn keeps_for_burst(&self, key: KeyNo, class: ClassNo, waited_ms: u32) -> bool {
+        let state = &self.limits.keys[key];
+        u64::from(waited_ms) < MAX_BURST_AGE_MS
+            && state.slices.length().as_millis() > MAX_BURST_AGE_MS.into()
+            && self.queues.awaits_local_refunds(state.limit, class)
+    }
+
+    /// Updates the usage estimate of a request that was queued during a burst of traffic. Returns whether the request
+    /// was still queued as part of the burst. If so, the amount that it reserves on admission follows the new estimate.
+    pub(crate) fn revise(&mut self, limit: LimitNo, ticket: Ticket, estimate: UsageEstimate, now: Timestamp) -> bool {
+        let now = self.time.advance(now);
+        let Some(request) = self.queues.revise(limit, ticket, estimate) else { return false };
+        if self.queues.is_first_of(limit, request.class, ticket) {
+            self.serve(limit, now);
+        }
+        true
+    }
+
+    /// Rechecks the requests that are queued in a burst. Rejects those that are no longer expected to fit, and asks for
+    /// fresh usage estimates for the others.
+    pub(crate) fn review_burst(&mut self, limit: LimitNo, now: Timestamp) {
+        let mut ahead = BTreeMap::new();
+        let mut will_fit = |request: &AdmissionRequest| {
+            let ahead = ahead.entry(request.class).or_insert(Claim::NOTHING);
+            let fits = request.burst().is_none() || self.will_have_capacity(limit, request, *ahead, now);
+            if fits {
+                *ahead = ahead.zip_with(request.expected_usage(), u64::saturating_add);
+            }
+            fits
+        };
+        let fits: Vec<bool> = self.queues.queued(limit).map(|queued| will_fit(&queued.request)).collect();
+        for index in self.queues.record_review(limit, &fits, now).into_iter().rev() {
+            self.reject_at(limit, index, now);
+        }
+        self.serve(limit, now);
+    }
+
+    /// Estimates how much of the current window's reservations will be refunded and so become available to this
+    /// replica.
+    fn burst_refunds(&self, key: KeyNo, request: &AdmissionRequest, now: Timestamp) -> u64 {
+        let state = &self.limits.keys[key];
+        let unit = state.key.quota.unit();
+        // A refund goes to the window that was charged. So refunds in earlier windows help only in a token bucket,
+        // where unused quota carries over.
+        let current = state.window_at(now).number();
+        let accounts =
+            state.open.values().filter(|account| state.carry.is_some() || account.window.number() == current);
+        let usages = accounts.map(|account| account.usage(&state.ring));
+        let held = usages.fold(0_u64, |held, usage| held.saturating_add(usage.reserved.saturating_sub(usage.refunded)));
+        let here = request.expected_refunds().amount(unit).min(held);
+        // Add the refunds expected on peers from the quota that this replica transferred to them. Assume that their
+        // requests refund the same fraction of their reservations as `request`.
+        let claim = request.claim.amount(unit);
+        let unused = claim.saturating_sub(request.expected_usage().amount(unit));
+        let at_peers =
+            u128::from(self.net_transferred(key, request.wait, now)) * u128::from(unused) / u128::from(claim.max(1));
+        here.saturating_add(at_peers as u64)
+    }
+
+    /// Returns whether a request will fit once all requests in flight and those queued before it have settled. `ahead`
+    /// is the expected usage of the latter.
+    fn will_have_capacity(&self, limit: LimitNo, request: &AdmissionRequest, ahead: Claim, now: Timestamp) -> bool {
+        self.limits.in_force(limit, now).all(|key| {
+            let state = &self.limits.keys[key];
+            let (unit, window) = (state.key.quota.unit(), state.window_at(now));
+            let balance = state.available_to(request.class, window.number(), now);
+            let refunds = self.burst_refunds(key, request, now);
+            let coming = state.part_of_free(
+                request.class,
+                refunds.saturating_add(self.allocated_within(key, request.wait, now)),
+                now,
+            );
+            // One replica's share may be smaller than the request's whole reservation. While refunds are expected,
+            // require only its expected usage to fit: peers may transfer the rest, or the reservation may be revised
+            // down.
+            let claim =
+                if refunds > 0 && self.roster.peers().next().is_some() { 0 } else { request.claim.amount(unit) };
+            let wanted = ahead.amount(unit).saturating_add(request.expected_usage().amount(unit)).max(claim);
+            let missing = wanted.saturating_sub(balance.saturating_add(coming));
+            // Count on transfers from peers only if the local balance of this quota covers the request, which means
+            // that another quota of the limit is blocking it. If this quota is the one that is short, peers have
+            // already been asked for all that they will transfer.
+            missing == 0
+                || balance >= request.claim.amount(unit)
+                    && missing <= self.reachable_rights(key, window, Some(request.class), &self.reachable(now))
+        })
+    }
+}

@@ -1,0 +1,377 @@
+//! Weighted fair sharing of this replica's quota between caller classes (docs/algorithm.md section 15).
+//!
+//! Each class spends from its own wallets (counters of spendable quota), and [`ClassShares`] decides what moves between
+//! them. A limit without classes has one wallet per window, and this module does nothing for it.
+
+use crate::ledger::Ledger;
+use crate::message::{ClassShare, Message, ReplicaId, Shares, Target};
+use crate::protocols::deployments::limits::KeyState;
+use crate::protocols::deployments::peers::index::ReplicaIndex;
+use crate::protocols::deployments::queue::AdmissionRequest;
+use crate::protocols::deployments::tuning::SCARCE_REQUESTS;
+use crate::protocols::deployments::windows::class_shares::{ClassShares, ClassUsage, PeerReport, SortKey};
+use crate::quota::{ClassId, ClassNo, KeyNo, LimitId, LimitNo, Quota, Timestamp, Unit, Window};
+
+/// The status of one class of a limit, for operators.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClassStatus {
+    /// The class's name.
+    pub name: String,
+    /// The class's weight.
+    pub weight: u32,
+    /// The number of the class's requests that are queued on this replica.
+    pub waiting: usize,
+    /// The number of this class's requests that this replica has rejected.
+    pub refused: u64,
+    /// For each quota in force, its unit and this class's share and usage of it. Sorted by quota key.
+    pub quotas: Vec<(Unit, ClassPart)>,
+}
+
+/// A class's part of the current window across all replicas, in units.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ClassPart {
+    /// The class's share: the amount that is set aside for it at the start of a window.
+    pub stake: u64,
+    /// The percentage of that share that is lent to other classes because the class has not used it as the window
+    /// passed.
+    pub lent_percent: u64,
+    /// The amount that the class has used.
+    pub used: u64,
+}
+
+impl KeyState {
+    /// Returns what a class can spend in window `number` without asking peers for quota. Negative if it has overspent.
+    pub(crate) fn balance_of(&self, class: ClassNo, number: u64, now: Timestamp) -> i64 {
+        if self.has_guarantees(number) {
+            return self.balance(number).min(self.available_to(class, number, now) as i64);
+        }
+        if self.ring.has_classes() { self.ring.of(class).balance(number) } else { self.balance(number) }
+    }
+
+    /// Updates each class's peak demand from its requests in window `number`. The peaks size the classes' shares of
+    /// later windows.
+    fn record_demand(&mut self, number: u64) {
+        let used = self.used_by_class(number);
+        let Some(shared) = &mut self.class_windows else { return };
+        let Some(class_shares) = shared.shares(number) else { return };
+        let asked: Vec<u64> = self.ring.classes().map(|class| class_shares.asked(class, &used)).collect();
+        let instalment = class_shares.instalment();
+        shared.demand.record(&asked, instalment);
+    }
+
+    /// Returns how much of this replica's remaining quota in window `number` a class may spend, including what is set
+    /// aside for it.
+    pub(crate) fn available_to(&self, class: ClassNo, number: u64, now: Timestamp) -> u64 {
+        let left = self.balance(number).max(0) as u64;
+        let Some(class_shares) = self.class_shares(number) else { return left };
+        let used = self.used_by_class(number);
+        let open = class_shares.open_to(class, left, &used, now);
+        if !class_shares.has_guarantees() {
+            return open;
+        }
+        let has_rights = self.open.get(&number).is_some_and(|account| account.mode.has_rights());
+        let rights = if has_rights { self.owned(number).max(0) as u64 } else { left };
+        class_shares.within_floors(class, open, (left, rights), &used)
+    }
+
+    /// Returns how much a class can expect to get of `amount`, quota that is about to become available. It is split by
+    /// weight between this class and those that are short of quota.
+    pub(crate) fn part_of_free(&self, class: ClassNo, amount: u64, now: Timestamp) -> u64 {
+        let class_shares = self.class_shares(self.window_at(now).number());
+        class_shares.map_or(amount, |class_shares| class_shares.part_of_free(class, amount, now))
+    }
+
+    /// Returns a class's sort key in the order of service: its fleet-wide usage of the current window, relative to its
+    /// weight. The lowest goes first.
+    fn turn(&self, class: ClassNo, now: Timestamp) -> SortKey {
+        let number = self.window_at(now).number();
+        let class_shares = self.class_shares(number);
+        class_shares
+            .map_or_else(SortKey::default, |class_shares| class_shares.sort_key(class, &self.used_by_class(number)))
+    }
+}
+
+impl Ledger {
+    /// Moves quota into a class's wallet (its spendable balance) until it holds a little more than `wanted`, if the
+    /// class is entitled to that much.
+    pub(crate) fn fund(&mut self, key: KeyNo, number: u64, class: ClassNo, wanted: u64, now: Timestamp) {
+        if !self.limits.keys[key].ring.has_classes() {
+            return;
+        }
+        self.init_class_shares(key, number);
+        let state = &self.limits.keys[key];
+        state.ring.pay_debts(number);
+        if state.has_guarantees(number) {
+            // If any class has a guaranteed share, move quota to this class from any other class without restriction.
+            // The guarantees are enforced later, when the request reserves.
+            self.sync_wallet(key, number, wanted);
+            self.limits.keys[key].ring.gather(number, class, wanted, |_| 0);
+            return;
+        }
+        let others = state.ring.classes().filter(|other| *other != class);
+        let theirs: i64 = others.map(|other| state.ring.of(other).balance(number).max(0)).sum();
+        self.sync_wallet(key, number, wanted.saturating_add(theirs as u64));
+        let state = &self.limits.keys[key];
+        let open = state.available_to(class, number, now);
+        if open >= wanted {
+            // Give this class more than it needs now, so that its next requests are admitted without the ledger's lock.
+            // Leave enough for the other classes to do the same.
+            let more = (open - wanted) / (2 * state.ring.classes().count() as u64);
+            self.gather(key, number, class, wanted + more);
+        }
+    }
+
+    /// Redistributes this replica's quota between the classes at each tick. Lends out shares that have gone unused, and
+    /// tops up each class to the amount set aside for it. Of the classes that are short of quota, the one with the
+    /// lowest usage for its weight gets the rest.
+    pub(crate) fn rebalance_classes(&mut self, key: KeyNo, now: Timestamp) {
+        if !self.limits.keys[key].ring.has_classes() {
+            return;
+        }
+        let open = self.limits.keys[key].open.values().filter(|account| account.window.end() > now);
+        let numbers: Vec<u64> = open.map(|account| account.window.number()).collect();
+        for number in numbers {
+            self.init_class_shares(key, number);
+            let state = &mut self.limits.keys[key];
+            state.ring.pay_debts(number);
+            let used = state.used_by_class(number);
+            let Some(class_shares) = state.class_windows.as_mut().and_then(|shared| shared.shares_mut(number)) else {
+                continue;
+            };
+            class_shares.age(&used, now);
+            let neediest = class_shares.neediest(&used, now);
+            let kept: Vec<(ClassNo, u64)> =
+                state.ring.classes().map(|class| (class, class_shares.reserved(class, &used))).collect();
+            state.record_demand(number);
+            for (class, kept) in kept {
+                self.gather(key, number, class, if neediest == Some(class) { u64::MAX } else { kept });
+            }
+            let window = self.limits.keys[key].open[&number].window;
+            self.update_window_bits(key, window);
+        }
+    }
+
+    /// Rebalances the classes in a standalone limiter, which gets no ticks. Call it before windows open or close.
+    pub(crate) fn rebalance_standalone(&mut self, key: KeyNo, now: Timestamp) {
+        let state = &mut self.limits.keys[key];
+        if self.attached || !state.ring.has_classes() {
+            return;
+        }
+        // If a window has ended since the last call, its demand determines the class shares of the next one.
+        let numbers: Vec<u64> = state.open.values().map(|account| account.window.number()).collect();
+        numbers.into_iter().for_each(|number| state.record_demand(number));
+        self.rebalance_classes(key, now);
+    }
+
+    /// Records that a class's request was queued or rejected on this replica.
+    pub(crate) fn record_unmet_request(
+        &mut self,
+        limit: LimitNo,
+        request: &AdmissionRequest,
+        is_rejected: bool,
+        now: Timestamp,
+    ) {
+        if self.limits[limit].classes.len() == 0 {
+            return;
+        }
+        // A class for which peers have plenty of quota is not short of it, and must not hold up the other classes.
+        let lacks_quota = |key: KeyNo| {
+            let unit = self.limits.keys[key].key.quota.unit();
+            let wanted = self.queues.amount(limit, request.class, unit).saturating_add(request.claim.amount(unit));
+            self.obtainable(key, request.class, now) / SCARCE_REQUESTS < wanted
+        };
+        let is_short = is_rejected || self.limits.in_force(limit, now).any(lacks_quota);
+        for key in self.limits[limit].keys.clone() {
+            self.limits.keys[key].record_unmet_request(request.class, &request.claim, is_rejected, is_short, now);
+        }
+    }
+
+    /// Returns a class's sort key in the order in which queued classes are served, lowest first. It is the class's
+    /// usage relative to its weight, in whichever of the limit's quotas that is highest.
+    pub(crate) fn turn_of(&self, limit: LimitNo, class: ClassNo, now: Timestamp) -> SortKey {
+        self.limits.in_force(limit, now).map(|key| self.limits.keys[key].turn(class, now)).max().unwrap_or_default()
+    }
+
+    /// Records a peer's report of each class's usage and demand in a window, so that classes are treated fairly across
+    /// the fleet.
+    pub(crate) fn receive_class_report(&mut self, from: ReplicaId, shares: &Shares, now: Timestamp) {
+        let Some((key, window)) = self.limits.find(&shares.key, shares.window) else { return };
+        let Some(actor) = self.actor(from) else { return };
+        self.init_class_shares(key, window.number());
+        let classes = &self.limits[self.limits.keys[key].limit].classes;
+        let known = shares.classes.iter().filter_map(|share| Some((classes.number_of(share.class)?, *share)));
+        let known: Vec<(ClassNo, ClassShare)> = known.collect();
+        let Some(class_shares) = self.limits.keys[key].class_shares_mut(window.number()) else { return };
+        let mut report = PeerReport { version: shares.version, at: now, ..PeerReport::default() };
+        for (class, share) in known {
+            // Clamp the peer's values to the largest possible quota, so that sums over all peers cannot overflow.
+            let [used, asked, can] = [share.used, share.asked, share.can].map(|report| report.min(Quota::MAX_AMOUNT));
+            report.uses.insert(class, ClassUsage { used, asked, can, is_short: share.is_short });
+            if shares.share.is_some() {
+                let max = Quota::MAX_AMOUNT as i64;
+                report.handed.taken.insert(class, share.taken.clamp(-max, max));
+            }
+        }
+        report.handed.share = shares.share.unwrap_or(0).min(Quota::MAX_AMOUNT);
+        class_shares.receive(actor, report);
+    }
+
+    /// Sends this replica's usage and demand per class in a window to peer `to`. Without `to`, broadcasts them if they
+    /// have recently changed. Returns whether anything was sent.
+    pub(crate) fn send_class_report(
+        &mut self,
+        key: KeyNo,
+        window: Window,
+        to: Option<(ReplicaIndex, ReplicaId)>,
+    ) -> bool {
+        let now = self.time.now;
+        let state = &self.limits.keys[key];
+        let Some(account) = state.open.get(&window.number()) else { return false };
+        let Some(class_shares) = state.class_shares(window.number()) else { return false };
+        let used = state.used_by_class(window.number());
+        let uses = state.ring.classes().map(|class| {
+            let can = state.available_to(class, window.number(), now);
+            class_shares.own_use(class, can, &used, now)
+        });
+        let uses: Vec<ClassUsage> = uses.collect();
+        let handed = to.map(|(actor, _)| class_shares.handed_to(actor));
+        let classes = &self.limits[state.limit].classes;
+        // Each class has two entries, and the one at the odd index is for its heavy hitters (its busiest callers). That
+        // entry is normally sent only if it has demand. But it also stores the unused part of the class's guaranteed
+        // minimum from earlier periods, so also send it if it records an amount handed to this peer.
+        let is_handed = |index: usize| {
+            let taken = handed.as_ref().and_then(|handed| handed.taken.get(&ClassNo(index as u8)));
+            class_shares.has_guarantees() && taken.is_some_and(|taken| *taken != 0)
+        };
+        let reported =
+            uses.iter().enumerate().filter(|(index, own)| index % 2 == 0 || own.asked > 0 || is_handed(*index));
+        let shares = reported.filter_map(|(index, own)| {
+            let class = ClassNo(index as u8);
+            let taken = handed.as_ref().and_then(|handed| handed.taken.get(&class)).copied().unwrap_or(0);
+            let ClassUsage { used, asked, can, is_short } = *own;
+            Some(ClassShare { class: classes.id_of(class)?, used, asked, can, is_short, taken })
+        });
+        let shares = Shares {
+            key: account.key,
+            window: window.id(),
+            version: self.outbox.next_seq(),
+            classes: shares.collect(),
+            share: handed.map(|handed| handed.share),
+        };
+        let class_shares = self.limits.keys[key].class_shares_mut(window.number());
+        let is_due = to.is_some() || class_shares.is_some_and(|class_shares| class_shares.is_due(uses));
+        if is_due {
+            self.outbox.send(to.map_or(Target::Everyone, |(_, id)| Target::Replica(id)), Message::Shares(shares));
+        }
+        is_due
+    }
+
+    /// Maps a class id from a peer to the local class number. Falls back to the default class.
+    pub(crate) fn class_of(&self, key: KeyNo, class: Option<ClassId>) -> ClassNo {
+        let classes = &self.limits[self.limits.keys[key].limit].classes;
+        class.and_then(|class| classes.number_of(class)).unwrap_or(ClassNo::DEFAULT)
+    }
+
+    /// Returns the status of each class of a limit.
+    pub fn classes(&self, limit: &str, now: Timestamp) -> Vec<ClassStatus> {
+        let now = self.time.now.max(now);
+        let Some(number) = self.limits.number_of(LimitId::of(limit)) else { return Vec::new() };
+        let classes = &self.limits[number].classes;
+        let status = classes.configured().map(|(class, name, weight)| ClassStatus {
+            name: name.to_string(),
+            weight,
+            waiting: [class, class.heavy()].map(|class| self.queues.count_of(number, class)).iter().sum(),
+            refused: classes.rejected(class),
+            quotas: self
+                .limits
+                .in_force(number, now)
+                .map(|key| (self.limits.keys[key].key.quota.unit(), self.part_of(key, class, now)))
+                .collect(),
+        });
+        status.collect()
+    }
+
+    fn part_of(&self, key: KeyNo, class: ClassNo, now: Timestamp) -> ClassPart {
+        let state = &self.limits.keys[key];
+        let number = state.window_at(now).number();
+        let class_shares = state.class_shares(number);
+        class_shares.map_or_else(ClassPart::default, |class_shares| {
+            let (stake, lent_percent) = class_shares.stake(class);
+            let here = state.used_by_class(number);
+            let used = [class, class.heavy()].map(|class| class_shares.used(class, &here)).iter().sum();
+            ClassPart { stake, lent_percent, used }
+        })
+    }
+
+    /// Computes how a window is split between the limit's classes, if it has any and that is not done yet. If the
+    /// window's quota is released in steps, the split covers the latest step.
+    pub(crate) fn init_class_shares(&mut self, key: KeyNo, number: u64) {
+        let state = &self.limits.keys[key];
+        let classes = &self.limits[state.limit].classes;
+        let Some(account) = state.open.get(&number).filter(|_| classes.len() > 0) else { return };
+        let slices = account.key.quota.slices();
+        let latest = account.released_steps.saturating_sub(1);
+        let instalment = slices.step_period(account.window, latest);
+        let Some(shared) = state.class_windows.as_ref() else { return };
+        if shared.shares(number).is_some_and(|class_shares| class_shares.instalment() == instalment) {
+            return;
+        }
+        if self.limits[state.limit].keys.first() == Some(&key) {
+            // Finish counting each class's busiest callers (heavy hitters) for the previous window. All quotas of a
+            // limit share that count, so do this only for the first quota.
+            if let Some(before) = number.checked_sub(1).and_then(|before| Some((before, shared.shares(before)?))) {
+                let used = state.used_by_class(before.0);
+                for (class, ..) in classes.configured() {
+                    let both = [class, class.heavy()];
+                    let served = both.map(|class| before.1.used(class, &used)).into_iter().fold(0, u64::saturating_add);
+                    let asked = both.map(|class| before.1.asked(class, &used)).into_iter().fold(0, u64::saturating_add);
+                    classes.heavy_hitters(class).inspect(|crowd| crowd.end_window(served, asked));
+                }
+            }
+        }
+        let terms = shared.demand.terms(classes.weights());
+        let amount = slices.step_amount(latest);
+        let now = self.time.now;
+        let amount = self.scale_to_provider(key, account.key.quota, amount, instalment.start(), now);
+        let common = self.ceiling(key, account.window, self.time.now);
+        let share = match (account.released_steps, common) {
+            (_, Some(ceiling)) => ceiling,
+            // This replica joined during the window, so it has only the quota that peers transfer to it.
+            (0, None) => 0,
+            // For a window resumed after a restart, the original share is unknown, so use the quota that was restored.
+            _ => shared.share(number).unwrap_or(account.rights().max(0) as u64),
+        };
+        let used = state.used_by_class(number);
+        let class_shares = ClassShares::begin(instalment, amount, share, &terms, &used);
+        let mut class_shares = if common.is_some() { class_shares.in_common() } else { class_shares };
+        class_shares.set_guarantees(&classes.guarantees());
+        let state = &mut self.limits.keys[key];
+        if let Some(shared) = &mut state.class_windows {
+            shared.set_shares(number, class_shares, &used);
+        }
+        state.refill_floors(state.window_at(now).number());
+    }
+
+    /// Moves quota into a class's wallet until it holds `wanted`, taking only what other classes have beyond the amount
+    /// set aside for them.
+    fn gather(&self, key: KeyNo, number: u64, class: ClassNo, wanted: u64) {
+        self.gather_from(key, number, class, wanted, class);
+    }
+
+    /// Prepares a transfer to a peer on behalf of `class`, by moving quota into the default class's balance (wallet),
+    /// from which all transfers are paid. The amounts set aside for other classes stay where they are.
+    pub(crate) fn release(&self, key: KeyNo, number: u64, class: ClassNo, amount: u64) {
+        if self.limits.keys[key].ring.has_classes() {
+            self.gather_from(key, number, ClassNo::DEFAULT, amount, class);
+        }
+    }
+
+    fn gather_from(&self, key: KeyNo, number: u64, to: ClassNo, wanted: u64, on_behalf_of: ClassNo) {
+        let state = &self.limits.keys[key];
+        let class_shares = state.class_shares(number);
+        let used = state.used_by_class(number);
+        state.ring.gather(number, to, wanted, |other| {
+            class_shares.filter(|_| other != on_behalf_of).map_or(0, |class_shares| class_shares.reserved(other, &used))
+        });
+    }
+}

@@ -1,0 +1,168 @@
+//! Forecast of whether a request that does not fit yet is worth queuing.
+//!
+//! Responses refund the unused part of their reservations, and the next window brings new quota. A request waits for
+//! either only if it will probably be admitted in time, because a late rejection is worse than an immediate one.
+
+use std::time::Duration;
+
+use crate::ledger::Ledger;
+use crate::protocols::deployments::queue::{AdmissionRequest, WaitPolicy};
+use crate::protocols::deployments::tuning::{
+    BURST_REFUND_RATIO, FIRST_REFUND_RATIO, MAX_TRANSFER_WAIT, MIN_TRANSFER_WAIT, SCARCE_REQUESTS,
+};
+use crate::quota::{Claim, KeyNo, LimitNo, Timestamp, Unit};
+
+impl Ledger {
+    /// Returns whether a request will probably fit before its wait ends.
+    pub(crate) fn is_worth_waiting(&self, limit: LimitNo, request: &AdmissionRequest, now: Timestamp) -> bool {
+        let back = request.burst().map(|burst| burst.estimate.back);
+        request.policy.is_last()
+            && request.wait > MAX_TRANSFER_WAIT
+            && self.limits.in_force(limit, now).all(|key| {
+                let unit = self.limits.keys[key].key.quota.unit();
+                let ahead = self.queues.amount(limit, request.class, unit);
+                let wanted = ahead.saturating_add(request.claim.amount(unit));
+                let supply = self.expected_supply(key, request, ahead, back.map(|back| back.amount(unit)), now);
+                // Peers serve the fleet's oldest request first, so the head of a queue can count on their quota too.
+                supply >= wanted
+                    || ahead == 0 && supply.saturating_add(self.supply_of_peers(key, request, now)) >= wanted
+            })
+    }
+
+    /// Returns how long a request should wait for a transfer of quota that peers are known to have.
+    pub(crate) fn transfer_wait(&self, request: &AdmissionRequest, now: Timestamp) -> Duration {
+        if request.wait <= MAX_TRANSFER_WAIT || matches!(request.policy, WaitPolicy::Only { .. }) {
+            return request.wait;
+        }
+        let peers = self.reachable(now);
+        let slowest = peers.iter().filter_map(|(_, id)| self.peers.get(*id)).map(|peer| peer.rtt_ms).max();
+        Duration::from_millis(4 * slowest.unwrap_or(0)).clamp(MIN_TRANSFER_WAIT, MAX_TRANSFER_WAIT)
+    }
+
+    /// Estimates how much of a quota will be available on this replica within a request's maximum wait. `ahead` is the
+    /// amount that earlier queued requests need. `known` is an estimate of what requests in flight will refund, if one
+    /// was supplied with the request.
+    fn expected_supply(
+        &self,
+        key: KeyNo,
+        request: &AdmissionRequest,
+        ahead: u64,
+        known: Option<u64>,
+        now: Timestamp,
+    ) -> u64 {
+        let state = &self.limits.keys[key];
+        let window = state.window_at(now);
+        let balance = state.available_to(request.class, window.number(), now);
+        let coming = match now.plus(request.wait) <= window.end() {
+            true => self.expected_refunds(key, request.wait, ahead, known, now),
+            false => self.allocated_within(key, request.wait, now),
+        };
+        balance.saturating_add(state.part_of_free(request.class, coming, now))
+    }
+
+    /// Returns whether one replica's share of a window or slice covers only a few such claims.
+    fn is_large(&self, key: KeyNo, claim: &Claim) -> bool {
+        let state = &self.limits.keys[key];
+        state.claimed(claim) * SCARCE_REQUESTS > state.slices.amount / (self.roster.peers().count() as u64 + 1)
+    }
+
+    /// Estimates how much of a quota the reachable peers will have for a request within its maximum wait. It is 0 for
+    /// a request that is small beside a share: the local forecast then loses little, and fewer waits end in a rejection.
+    fn supply_of_peers(&self, key: KeyNo, request: &AdmissionRequest, now: Timestamp) -> u64 {
+        if !self.is_large(key, &request.claim) {
+            return 0;
+        }
+        let (state, peers) = (&self.limits.keys[key], self.reachable(now));
+        let balance = self.reachable_rights(key, state.window_at(now), Some(request.class), &peers);
+        let shares = self.allocated_within(key, request.wait, now).saturating_mul(peers.len() as u64);
+        let coming = shares.saturating_add(self.refunds_of_peers(key, request.wait, now));
+        balance.saturating_add(state.part_of_free(request.class, coming, now))
+    }
+
+    /// Estimates what peers will still refund. They do not report what they have in flight, so this assumes that the
+    /// fleet refunds as large a fraction of its reservations as it did in earlier windows. It expects nothing of peers that
+    /// have been idle for longer than `wait`.
+    fn refunds_of_peers(&self, key: KeyNo, wait: Duration, now: Timestamp) -> u64 {
+        let state = &self.limits.keys[key];
+        if now.since(self.limits[state.limit].peers_busy) > wait {
+            return 0;
+        }
+        let current = state.window_at(now).number();
+        let refundable = state.open.range((current + 1).saturating_sub(state.slices.lifetime)..=current);
+        let rows = refundable.iter().flat_map(|account| account.peers.values());
+        let (reserved, refunded) =
+            rows.fold((0.0, 0.0), |sum, row| (sum.0 + row.reserved as f64, sum.1 + row.refunded as f64));
+        (reserved * state.refund_ratio() - refunded) as u64
+    }
+
+    /// Estimates the new quota that this replica gets from windows that start within the next `wait`.
+    pub(crate) fn allocated_within(&self, key: KeyNo, wait: Duration, now: Timestamp) -> u64 {
+        let (state, end) = (&self.limits.keys[key], now.plus(wait));
+        if end <= state.window_at(now).end() {
+            return 0;
+        }
+        let next = state.window_after(now);
+        let length = state.slices.length();
+        let starts = 1 + end.since(next.start()).as_millis() / length.as_millis().max(1);
+        let replicas = self.replicas_in(None, next).max(1);
+        let amount = self.scale_to_provider(key, state.key.quota, state.slices.amount, next.start(), now);
+        let new = match amount / replicas {
+            // Only some replicas get a share of so small a limit, and the others fetch it from them.
+            0 => (u128::from(amount) * starts).div_ceil(u128::from(replicas)),
+            share => u128::from(share) * starts,
+        };
+        new.min(u128::from(state.slices.max_spendable())) as u64
+    }
+
+    /// Returns the quota transferred to peers in the current window, minus the quota received. Requests in flight there
+    /// will refund part of it, which this replica can then fetch back. Returns 0 if peers have been idle for longer
+    /// than `wait`, because no more refunds are expected then.
+    pub(crate) fn net_transferred(&self, key: KeyNo, wait: Duration, now: Timestamp) -> u64 {
+        let state = &self.limits.keys[key];
+        let account = state.open.get(&state.window_at(now).number());
+        let account = account.filter(|_| now.since(self.limits[state.limit].peers_busy) <= wait);
+        account.map_or(0, |account| account.given().saturating_sub(account.received()))
+    }
+
+    /// Estimates the refunds that requests of the current window will make within `wait`. The `requests` unit is never
+    /// refunded.
+    fn expected_refunds(&self, key: KeyNo, wait: Duration, ahead: u64, known: Option<u64>, now: Timestamp) -> u64 {
+        let state = &self.limits.keys[key];
+        if state.key.quota.unit() == Unit::Requests {
+            return 0;
+        }
+        let current = state.window_at(now);
+        let Some(account) = state.open.get(&current.number()) else { return 0 };
+        let usage = account.usage(&state.ring);
+        let before =
+            state.open.values().filter(|account| account.window.number() < current.number() && !account.is_late);
+        let (mut reserved, mut refunded, mut length) = (0_u128, 0_u128, Duration::ZERO);
+        for account in before {
+            let usage = account.usage(&state.ring);
+            reserved += u128::from(usage.reserved);
+            refunded += u128::from(usage.refunded);
+            length += account.window.length();
+        }
+        let begun = state.used_from.max(current.start());
+        if reserved == 0 && now.since(begun) <= wait {
+            let net_transferred = self.net_transferred(key, wait, now);
+            let ended = u128::from(usage.refunded) * FIRST_REFUND_RATIO.1 / FIRST_REFUND_RATIO.0;
+            let back = |amount: u128| amount * BURST_REFUND_RATIO.0 / BURST_REFUND_RATIO.1;
+            let first = back(u128::from(usage.reserved.saturating_add(net_transferred)).saturating_sub(ended));
+            let first = known.map_or(first, |known| first.min(u128::from(known) + back(net_transferred.into())));
+            // `first` is the expected refund from requests in flight. It lets queued requests run, so add the refunds
+            // that those will make in turn.
+            return (first + back(first.min(ahead.into()))) as u64;
+        }
+        let part = match (reserved, usage.refunded) {
+            (0, 0) => return 0,
+            (0, _) => FIRST_REFUND_RATIO,
+            _ => (refunded, reserved),
+        };
+        let out = (u128::from(usage.reserved) * part.0 / part.1).saturating_sub(u128::from(usage.refunded));
+        let rates = [(u128::from(usage.refunded), now.since(begun)), (refunded, length)];
+        let rates = rates.into_iter().filter(|(amount, _)| *amount > 0);
+        let soon = rates.map(|(amount, within)| amount * wait.as_millis() / within.as_millis().max(1)).min();
+        (out.min(soon.unwrap_or(out)) as u64).min(known.unwrap_or(u64::MAX))
+    }
+}

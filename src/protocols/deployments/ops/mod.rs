@@ -1,0 +1,20 @@
+//! The operations of the [`Ledger`](crate::ledger::Ledger), such as admitting requests, transferring quota and opening windows.
+//! Only these modules coordinate the ledger's separate parts, such as its limits, queues and member list.
+
+pub(crate) mod admit;
+pub(crate) mod buckets;
+pub(crate) mod bursts;
+pub(crate) mod fair_share;
+pub(crate) mod forecast;
+pub(crate) mod guarantees;
+pub(crate) mod mismatch;
+pub(crate) mod persist;
+pub(crate) mod provider;
+pub(crate) mod receive;
+pub(crate) mod relay;
+pub(crate) mod rollover;
+pub(crate) mod send;
+pub(crate) mod standing;
+pub(crate) mod sum_mode;
+pub(crate) mod transfer;
+pub(crate) mod underuse;

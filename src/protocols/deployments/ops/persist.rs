@@ -1,0 +1,137 @@
+//! Ledger operations that save this replica's unspent quota, so that a restarted process can recover it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::ledger::Ledger;
+use crate::membership::note::Note;
+use crate::protocols::deployments::limits::KeyState;
+use crate::protocols::deployments::persist::format::{Boot, Saved};
+use crate::protocols::deployments::persist::{Checkpoint, StateStore};
+use crate::quota::{KeyNo, Shape, Timestamp};
+
+impl Ledger {
+    /// Resumes from the state that the previous process saved, and starts persisting this process's state to the store.
+    /// Call it before any reservation and before joining a fleet.
+    pub fn keep(&mut self, saved: Option<Saved>, boot: Boot, to: Box<dyn StateStore>, now: Timestamp) {
+        let now = self.time.advance(now);
+        if saved.as_ref().is_some_and(|saved| !saved.is_whole) {
+            self.notes.add(Note::StateDamaged);
+        }
+        let mut checkpoint = Checkpoint::new(saved, boot, to, now);
+        self.roster.resume_after(checkpoint.frozen());
+        let is_written = checkpoint.begin();
+        self.is_state_closed |= self.checkpoint.replace(checkpoint).is_some();
+        if !is_written {
+            self.stop_persisting();
+        }
+    }
+
+    /// Saves all unspent quota and releases the state store, so that another process can continue while this one is
+    /// still running. Nothing may be reserved here afterwards.
+    pub fn close_state(&mut self) {
+        self.persist_all();
+        self.checkpoint = None;
+        self.is_state_closed = true;
+    }
+
+    /// Returns whether the state store has been closed or replaced since the last call.
+    pub(crate) fn take_state_closed(&mut self) -> bool {
+        std::mem::take(&mut self.is_state_closed)
+    }
+
+    /// Records in the state file that this process may have spent its share of any window that starts at or before
+    /// `frozen`, so that a restarted process does not take that share again. For per-caller limits, this timestamp is
+    /// all that is saved.
+    ///
+    /// The timestamp also applies to deployment limits, even to windows that this process never used. So the number of
+    /// members in those windows is saved first, from which a restarted process can still compute and take the unused
+    /// shares.
+    pub(crate) fn store_frozen(&mut self, frozen: Timestamp, now: Timestamp) {
+        let Some(checkpoint) = self.checkpoint.as_mut().filter(|checkpoint| frozen > checkpoint.frozen()) else {
+            return;
+        };
+        let (mut seen, mut member_counts) = (BTreeSet::new(), BTreeMap::new());
+        for key in self.limits.iter().flat_map(|(_, limit)| &limit.keys) {
+            let state = &self.limits.keys[*key];
+            let slices = state.slices;
+            if !seen.insert((slices.grid, slices.release_steps)) {
+                continue;
+            }
+            for window in [state.window_at(now), state.window_after(now)] {
+                let instalments = (0..slices.release_steps).map(|index| slices.step_period(window, index));
+                for instalment in instalments.filter(|it| checkpoint.frozen() < it.start() && it.start() <= frozen) {
+                    let place = self.roster.place(&state.key, instalment, now);
+                    member_counts.extend(place.map(|place| (instalment.start(), place.replicas)));
+                }
+            }
+        }
+        if !checkpoint.freeze(frozen, member_counts) {
+            self.stop_persisting();
+        }
+    }
+
+    /// Restores the unspent quota that the previous process saved for a window that this one has just started tracking.
+    pub(crate) fn restore_window(&mut self, key: KeyNo, number: u64, now: Timestamp) {
+        let Some(checkpoint) = &mut self.checkpoint else { return };
+        let (state, allocated) = self.limits.with_allocated(key);
+        let Some(account) = state.open.get_mut(&number) else { return };
+        if !checkpoint.restore(account) {
+            return;
+        }
+        let slices = account.key.quota.slices();
+        for index in 0..account.released_steps {
+            let instalment = slices.step_period(account.window, index);
+            allocated.record(Shape::of(&account.key), state.enforced, instalment, now);
+        }
+        self.restore_floors(key, number);
+    }
+
+    /// Moves quota between the state store and a window's wallet (the in-memory balance that requests spend from), so
+    /// that the wallet holds `wanted` if this replica has that much. See [`Checkpoint::sync_wallet`].
+    pub(crate) fn sync_wallet(&mut self, key: KeyNo, number: u64, wanted: u64) {
+        let Some(checkpoint) = &mut self.checkpoint else { return };
+        let KeyState { ring, open, typical, .. } = &mut self.limits.keys[key];
+        let Some(account) = open.get_mut(&number).filter(|account| account.is_persisted()) else { return };
+        if !checkpoint.sync_wallet(account, ring, *typical, wanted) {
+            self.stop_persisting();
+        }
+    }
+
+    /// For each unexpired window of a quota, refills the in-memory balance from the state store if it is low, or
+    /// persists the surplus if it is high.
+    pub(crate) fn sync_wallets(&mut self, key: KeyNo, now: Timestamp) {
+        if self.checkpoint.is_some() {
+            let open = self.limits.keys[key].open.values().filter(|account| account.window.end() > now);
+            let numbers: Vec<u64> = open.map(|account| account.window.number()).collect();
+            numbers.into_iter().for_each(|number| self.sync_wallet(key, number, 0));
+        }
+    }
+
+    /// Saves all unspent quota for a restarted process. Call it once this replica has stopped spending.
+    pub(crate) fn persist_all(&mut self) {
+        let Some(checkpoint) = &mut self.checkpoint else { return };
+        for key in &self.limits.active {
+            let KeyState { ring, open, .. } = &mut self.limits.keys[*key];
+            open.values_mut()
+                .filter(|account| account.is_persisted())
+                .for_each(|account| checkpoint.persist_all(account, ring));
+        }
+    }
+
+    /// Discards the quota that was saved for a restart, in all open windows of one quota.
+    pub(crate) fn discard_persisted(&mut self, key: KeyNo) {
+        let Some(checkpoint) = &mut self.checkpoint else { return };
+        let open = self.limits.keys[key].open.values_mut();
+        open.filter(|account| account.persisted > 0).for_each(|account| checkpoint.discard(account));
+    }
+
+    /// Stops saving state, and makes the quota that was set aside on disk spendable again. A restarted process will
+    /// find an empty file.
+    pub(crate) fn stop_persisting(&mut self) {
+        self.checkpoint = None;
+        for key in &self.limits.active {
+            self.limits.keys[*key].reclaim_persisted();
+        }
+        self.notes.add(Note::StateLost);
+    }
+}

@@ -1,0 +1,99 @@
+//! Adaptation to the rate limits that providers report.
+//!
+//! A provider can lower a limit, and other clients can use the same account. Each replica then takes only part of its
+//! share in later windows. Reports from an upstream or a peer can therefore only lower the fleet's quota, never raise
+//! it above the configured amount.
+
+use crate::ledger::Ledger;
+use crate::message::{Message, Target};
+use crate::protocols::deployments::limits::provider::{ESTIMATE_TTL, Learned, MINUTE, ProviderLimit, UsageSnapshot};
+use crate::quota::{EPSILON, KeyNo, LimitId, LimitNo, Quota, Timestamp, Unit, WindowKind};
+
+impl Ledger {
+    /// Takes a snapshot of the fleet's usage when a request is sent, to compare with the rate limit headers of its
+    /// response. Those describe the moment when the provider received the request, which may be long before the
+    /// response arrives.
+    pub(crate) fn usage_snapshot(&self, limit: LimitNo, now: Timestamp) -> UsageSnapshot {
+        let now = self.time.now.max(now);
+        let mut used = [None; 4];
+        for key in self.limits.in_force(limit, now) {
+            let state = &self.limits.keys[key];
+            let quota = state.key.quota;
+            if quota.kind() == WindowKind::Fixed && quota.window().duration() == MINUTE {
+                used[quota.unit() as usize] = Some(state.used_in(state.window_at(now)));
+            }
+        }
+        UsageSnapshot { at: now, used }
+    }
+
+    /// Records the limits that an upstream reported for a request sent at `snapshot`. An empty `reported` means that it
+    /// rejected the request without giving figures.
+    pub(crate) fn learn(&mut self, limit: LimitNo, snapshot: UsageSnapshot, reported: &[ProviderLimit]) {
+        reported.iter().for_each(|reported| self.limits[limit].upstream.learn(snapshot, *reported));
+        let first = self.limits.in_force(limit, snapshot.at).next().filter(|_| reported.is_empty());
+        if let Some(key) = first {
+            let quota = self.limits.keys[key].key.quota;
+            self.limits[limit].upstream.record_rejection(quota, snapshot);
+        }
+    }
+
+    /// Broadcasts the time until which a limit's upstream wants no requests.
+    pub(crate) fn broadcast_pause(&mut self, limit: LimitId, until: Timestamp) {
+        if self.attached {
+            self.outbox.send(Target::Everyone, Message::Pause(limit, until));
+        }
+    }
+
+    /// Records a provider limit that a peer has learned. Ignores expired reports and limits that are not configured
+    /// here.
+    pub(crate) fn receive_learned(&mut self, limit: LimitId, unit: Unit, learned: Learned, now: Timestamp) {
+        let now = self.time.now.max(now);
+        let Some(number) = self.limits.number_of(limit) else { return };
+        if learned.at > now.plus(EPSILON * 2) || now.since(learned.at) >= ESTIMATE_TTL {
+            return;
+        }
+        let max = Quota::MAX_AMOUNT;
+        let Learned { limit, others, seen, at } = learned;
+        let seen = seen.map(|(used, left)| (used.min(max), left.min(max)));
+        let learned = Learned { limit: limit.min(max), others: others.min(max), seen, at };
+        self.limits[number].upstream.store(unit, learned, false);
+    }
+
+    /// Returns the known provider limits, each with a flag that is set if this replica learned it directly from the
+    /// upstream.
+    pub(crate) fn learned(&self, now: Timestamp) -> Vec<(LimitId, Unit, Learned, bool)> {
+        let now = self.time.now.max(now);
+        let limits = self.limits.iter().filter(|(_, limit)| limit.configured);
+        let known = limits.flat_map(|(_, limit)| {
+            let id = LimitId::of(&limit.name);
+            limit.upstream.known(now).map(move |(unit, learned, own)| (id, unit, learned, own))
+        });
+        known.collect()
+    }
+
+    /// Releases quota that was withheld from this replica's share of the current window because the provider reported a
+    /// lower limit, as far as newer responses show that the provider has capacity.
+    pub(crate) fn allocate_withheld(&mut self, key: KeyNo, now: Timestamp) {
+        let Some(known) = self.provider_limit(key) else { return };
+        self.limits.keys[key].allocate_withheld(known, now);
+    }
+
+    /// Scales `amount` down to the fraction of `quota` that this fleet can really use in the window that begins at
+    /// `start`, according to the provider's rate limit headers. Without such information, returns `amount` unchanged.
+    pub(crate) fn scale_to_provider(
+        &self,
+        key: KeyNo,
+        quota: Quota,
+        amount: u64,
+        start: Timestamp,
+        now: Timestamp,
+    ) -> u64 {
+        self.provider_limit(key).map_or(amount, |known| known.left_of(quota, amount, start.max(now), now))
+    }
+
+    /// Returns the current estimate of the provider's own rate limit for a quota's unit, if one applies.
+    pub(crate) fn provider_limit(&self, key: KeyNo) -> Option<Learned> {
+        let state = &self.limits.keys[key];
+        self.limits[state.limit].upstream.for_quota(state.key.quota)
+    }
+}

@@ -1,0 +1,271 @@
+//! Window lifecycle: opening windows, allocating their shares and closing them.
+//!
+//! A window has an account (its usage and quota on this replica) from its first use until no more requests can settle
+//! in it. Invariant: the account is never dropped and reopened in between, because this replica would take its share
+//! twice.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::ledger::Ledger;
+use crate::membership::note::Note;
+use crate::protocols::deployments::limits::{HeldBack, KeyState};
+use crate::protocols::deployments::windows::account::Account;
+use crate::quota::{KeyNo, Shape, Timestamp, Window, WindowKind};
+use crate::wallet::RING;
+
+/// Number of batches in which the quotas' next windows are opened. Windows open up to 2 s before they start, and the
+/// batches are spread over the first half of that time. Opening a window ranks all replicas to split its quota, so
+/// opening 1,000 in one tick would take 20 ms in a fleet of 300.
+const OPEN_BATCHES: u32 = 8;
+
+impl Ledger {
+    /// Opens a quota's next window when it is about to start, allocates the shares that are due, and closes old
+    /// windows. Returns the number of scans of the whole member list, which the tick counts against its work budget.
+    pub(crate) fn roll(&mut self, key: KeyNo, now: Timestamp) -> usize {
+        let state = &self.limits.keys[key];
+        let window = state.window_at(now);
+        let next = state.window_after(now);
+        let in_use = state.enforced && state.open.get(&window.number()).is_some_and(|account| account.touched);
+        let step = next.start().since(next.opens()) / (2 * OPEN_BATCHES);
+        let turn = next.opens().plus(step * (key.0 % OPEN_BATCHES as usize) as u32);
+        let opens = in_use && now >= turn && !state.open.contains_key(&next.number());
+        if opens {
+            self.open(key, next, now);
+        }
+        let scans = self.allocate_due_shares(key, now);
+        self.allocate_withheld(key, now);
+        self.carry_over(key, now);
+        self.close_old(key, now);
+        let state = &self.limits.keys[key];
+        for account in state.open.values().filter(|account| state.is_fast_path_disabled(account.window, now)) {
+            // This window has ended, or a limit change cuts it short, but it stays open so that requests can settle.
+            // Marking it as having queued requests keeps lock-free admission (the fast path) from spending from it,
+            // even if the clock steps back.
+            state.ring.set_queued(account.window.number(), true);
+        }
+        usize::from(opens) + scans
+    }
+
+    /// Prepares to leave the fleet: chooses the first window in which this replica takes no share, and opens the
+    /// windows before it.
+    ///
+    /// Before choosing, this replica takes the shares that it would take at its next tick. A peer whose tick came
+    /// earlier has already counted it as a member of those windows, so these shares would otherwise go unused.
+    pub(crate) fn schedule_departure(&mut self, now: Timestamp) {
+        for key in self.limits.active.clone() {
+            self.roll(key, now);
+        }
+        self.roster.retire(now);
+        self.open_entitled(now);
+    }
+
+    /// Opens every window in which peers may count this replica as a member, even unused ones. A leaving replica must
+    /// hand off its share of them, because no other replica can allocate it.
+    pub(crate) fn open_entitled(&mut self, now: Timestamp) {
+        let keys: Vec<KeyNo> = self.limits.iter().flat_map(|(_, limit)| limit.keys.iter().copied()).collect();
+        for key in keys {
+            let state = &self.limits.keys[key];
+            for window in [state.window_at(now), state.window_after(now)] {
+                if self.roster.end().is_some_and(|end| window.start() < end) {
+                    self.open(key, window, now);
+                }
+            }
+        }
+    }
+
+    /// Returns whether this leaving replica is still due a share of an upcoming window. It must stay to take that share
+    /// and hand it off, because no other replica can.
+    pub(crate) fn awaits_last_share(&self, now: Timestamp) -> bool {
+        let mut states = self.limits.active.iter().map(|key| &self.limits.keys[*key]).filter(|state| state.enforced);
+        states.any(|state| {
+            let next = state.slices.latest_step_period(state.window_at(now), now).end();
+            self.roster.end().is_some_and(|end| next < end) && !self.roster.has_frozen(next)
+        })
+    }
+
+    /// Returns the account (usage and quota) of a window, opening it on first use. `None` if the window has closed, or
+    /// is already open under a quota that this one replaced.
+    pub(crate) fn open(&mut self, key: KeyNo, window: Window, now: Timestamp) -> Option<&mut Account> {
+        let current = self.limits.keys[key].window_at(now);
+        // The atomic counters of spendable quota (wallets) exist only for the last few windows, the current one and the
+        // next one, so no other window can be opened.
+        let reach = self.limits.keys[key].slices.settle_slices;
+        if window.number() + reach < current.number() || window.number() > current.number() + 1 {
+            return None;
+        }
+        if !self.limits.keys[key].open.contains_key(&window.number()) {
+            if closes(window, reach) <= now {
+                return None; // It has already closed, or was never used on this replica.
+            }
+            if self.limits.open_in_another(key, window).is_some() {
+                return None;
+            }
+            let version = self.limits.keys[key].version_in(window)?;
+            // Each window's spendable balance (wallet) is kept in a ring buffer indexed by window number. Close the
+            // older window that may still occupy this window's slot.
+            self.close_before(key, window.number().saturating_sub(RING as u64 - 1), now);
+            self.limits.keys[key].open_account(version, window, now);
+            self.restore_window(key, window.number(), now);
+            self.update_margin(key, window, now);
+            self.limits.active.insert(key);
+            self.allocate_due_shares(key, now);
+            self.update_window_bits(key, window);
+        }
+        self.limits.keys[key].open.get_mut(&window.number())
+    }
+
+    /// Credits this replica with its share of each open window of a quota, once the share is due. A long window
+    /// releases its quota in several steps, and each step has its own share. Returns the number of scans of the whole
+    /// member list.
+    ///
+    /// Invariant: shares are allocated only here, and never twice for the same period.
+    pub(crate) fn allocate_due_shares(&mut self, key: KeyNo, now: Timestamp) -> usize {
+        let given_before = self.limits.transferred_from_old(key);
+        let upstream = self.provider_limit(key);
+        let (
+            KeyState { ring, open, carry, enforced: own, class_windows: shared, held_back, slices: latest, .. },
+            allocated,
+        ) = self.limits.with_allocated(key);
+        let roster = &mut self.roster;
+        let checkpoint = &mut self.checkpoint;
+        let mut scans = 0;
+        let mut is_lost = false;
+        // Takes this replica's share of `amount` for the period `instalment`. Returns `None` if the share is not known
+        // yet, and `Some(None)` if this replica will never have one for that period.
+        let mut share = |account: &mut Account, instalment: Window, amount: u64| {
+            let shape = Shape::of(&account.key);
+            if !allocated.is_free(shape, *own, instalment) {
+                return Some(None);
+            }
+            scans += 1;
+            let mut place = roster.freeze(&account.key, instalment, now);
+            if let Some(checkpoint) = checkpoint.as_ref().filter(|_| place.is_none() && !roster.is_leaving()) {
+                place = checkpoint.predecessor_place(&account.key, instalment);
+            }
+            let Some(place) = place else { return roster.is_too_early(instalment).then_some(None) };
+            allocated.record(shape, *own, instalment, now);
+            is_lost |=
+                !checkpoint.as_mut().is_none_or(|checkpoint| checkpoint.record_allocation(account, instalment, place));
+            let quota = account.key.quota;
+            let all = place.share(amount);
+            let start = instalment.start().max(now);
+            let left = upstream.map_or(all, |upstream| upstream.left_of(quota, all, start, now));
+            if left < all && quota.kind() == WindowKind::Fixed {
+                let window = account.window.number();
+                *held_back = Some(Box::new(HeldBack { window, share: all, amount: all - left }));
+            }
+            Some(Some(left))
+        };
+        let can_be_charged = |account: &&mut Account| now < latest.charged_until(account.window).min(ring.until());
+        for account in open.values_mut().filter(can_be_charged) {
+            let slices = account.key.quota.slices();
+            while account.released_steps < slices.release_steps {
+                let instalment = slices.step_period(account.window, account.released_steps);
+                let due = if account.released_steps == 0 { account.window.opens() } else { instalment.start() };
+                if now < due {
+                    break;
+                }
+                if let Some(carry) = carry {
+                    for number in carry.unallocated(account.window.number()) {
+                        let slice = slices.earlier(account.window, number);
+                        let Some(share) = share(account, slice, slices.amount) else { return scans };
+                        carry.allocate_late(number, share);
+                    }
+                    if carry.next > account.window.number() || account.window.end() > ring.until() {
+                        // Add no quota for this refill interval (slice) of the token bucket. Either this replica
+                        // already took its share of the refill before the slice was first used, or a limit change
+                        // replaces the bucket during the slice and the new quota covers the remaining time.
+                        account.allocate(0, ring);
+                        break;
+                    }
+                }
+                let amount = slices.step_amount(account.released_steps);
+                let Some(share) = share(account, instalment, amount) else { break };
+                if let Some(carry) = carry {
+                    carry.allocate(account.window.number(), share);
+                }
+                let is_first = account.released_steps == 0 && account.window.start() == ring.from();
+                let missing = if is_first { given_before } else { 0 };
+                let share = share.unwrap_or(0).saturating_sub(missing);
+                account.allocate(share, ring);
+                if let Some(shared) = shared {
+                    shared.allocate(account.window.number(), share);
+                }
+            }
+        }
+        if is_lost {
+            self.stop_persisting();
+        }
+        scans
+    }
+
+    /// Closes old windows in a ledger that gets no periodic ticks. Usage above the limit is only counted when a window
+    /// closes.
+    pub fn close_all_old(&mut self, now: Timestamp) {
+        let now = self.time.advance(now);
+        for key in self.limits.active.clone() {
+            self.rebalance_standalone(key, now);
+            self.close_old(key, now);
+        }
+        self.tick_usage(now);
+    }
+
+    /// Closes the windows of a quota that can receive no more settlements.
+    pub(crate) fn close_old(&mut self, key: KeyNo, now: Timestamp) {
+        let state = &self.limits.keys[key];
+        let open = state.open.values().filter(|account| closes(account.window, state.slices.settle_slices) > now);
+        let keep = open.map(|account| account.window.number()).min().unwrap_or(u64::MAX);
+        self.close_before(key, keep, now);
+    }
+
+    /// Closes the ended windows of a quota whose number is below `keep`, and adds their usage, and any excess over the
+    /// limit, to the counters.
+    pub(crate) fn close_before(&mut self, key: KeyNo, keep: u64, now: Timestamp) {
+        while let Some(account) = self.limits.keys[key].open.first()
+            && account.window.number() < keep
+            && account.window.end() <= now
+        {
+            let Some(account) = self.limits.keys[key].open.pop_first() else { break };
+            let window = account.window;
+            let over = self.sum_bound(&account);
+            let state = &mut self.limits.keys[key];
+            let (allowed, uncovered) = match over {
+                Some((limit, bound)) => account.overshot(limit, bound, &state.ring),
+                None => account.overspent(&state.ring),
+            };
+            if let Some(carry) = &mut state.carry {
+                carry.close(window.number(), &account, &state.ring);
+            }
+            if let Some(checkpoint) = &mut self.checkpoint {
+                checkpoint.close(&account);
+            }
+            state.close_account(account, allowed);
+            self.limits.indebted.remove(&(key, window.number()));
+            if uncovered > 0 {
+                self.record_uncovered(key, window, uncovered);
+            }
+        }
+        if self.limits.keys[key].open.is_empty() {
+            self.limits.keys[key].reset_demand();
+            self.limits.active.remove(&key);
+        }
+    }
+
+    /// Counts and logs usage above the limit: what responses used beyond their reservations when no replica had quota
+    /// left in the window.
+    pub(crate) fn record_uncovered(&mut self, key: KeyNo, window: Window, amount: u64) {
+        let state = &mut self.limits.keys[key];
+        state.count_uncovered(amount);
+        let limit = state.limit;
+        let unit = state.key.quota.unit();
+        let limit = Arc::clone(&self.limits[limit].name);
+        self.notes.add(Note::Uncovered { limit, unit, amount, window });
+    }
+}
+
+/// Returns when a window stops accepting settlements: `reach` window lengths after its end, but at most ten minutes
+/// after it.
+pub(crate) fn closes(window: Window, reach: u64) -> Timestamp {
+    window.end().plus((window.length() * reach as u32).min(Duration::from_secs(600)))
+}

@@ -1,0 +1,201 @@
+//! Quota status, and the reason and retry time of a rejection.
+
+use std::time::Duration;
+
+use super::admit::{Shortfall, required};
+use crate::ledger::Ledger;
+use crate::protocols::deployments::queue::AdmissionRequest;
+use crate::quota::{ClassNo, Denied, KeyNo, LimitNo, Obstacle, Standing, Timestamp, Window};
+
+impl Ledger {
+    /// Returns a quota's status in the window that contains `now`, or in its first window if it has not taken effect
+    /// yet.
+    pub(crate) fn quota_status(&self, key: KeyNo, now: Timestamp) -> Standing {
+        let state = &self.limits.keys[key];
+        let window = state.window_at(now.max(state.ring.from()));
+        let quota = state.version_at(window.start()).quota;
+        let slices = quota.slices();
+        let limit = slices.max_spendable();
+        let (used, balance, owned, reachable) = match state.open.get(&window.number()) {
+            Some(account) => (
+                state.used_in(window),
+                state.balance(window.number()),
+                account.owned(&state.ring),
+                self.reachable_rights(key, window, None, &self.reachable(now)),
+            ),
+            // This window is not open on this replica yet, so report the state that it would open with.
+            None if !state.mode.has_rights() => (0, self.ceiling(key, window, now).unwrap_or(0) as i64, 0, 0),
+            None => {
+                let (share, carried) = self.rights_if_opened(key, window, now);
+                let owned = share as i64 + carried;
+                let rest = if self.attached { limit.saturating_sub(owned.max(0) as u64) } else { 0 };
+                // Peers' usage is unknown. Assume that the quota that this replica does not own is split evenly among
+                // them, and count only the reachable ones.
+                let others = self.replicas_in(None, window) - 1;
+                let reachable = self.roster.peers().filter(|(id, _)| self.is_reachable(*id, now)).count();
+                let reachable = u128::from(rest) * reachable as u128 / u128::from(others.max(1));
+                (state.used_in(window), owned + state.mode.allowance(share) as i64, owned, reachable as u64)
+            }
+        };
+        let spendable = balance.max(0) as u64;
+        // Count only the quota that this replica owns, without the extra that `elastic` mode lets it spend. The peers'
+        // quota (`margin`) is the limit minus usage minus this amount, so including the extra would understate it.
+        let rights = if state.mode_in(window).has_rights() { owned.max(0) as u64 } else { spendable };
+        let margin = limit.saturating_sub(used).saturating_sub(rights);
+        let margin_reachable = reachable.min(margin);
+        Standing {
+            quota,
+            window_start: window.start(),
+            window_end: window.end(),
+            limit,
+            vested: if state.mode_in(window).has_rights() { slices.released_at(window, now) } else { limit },
+            used,
+            margin_reachable,
+            margin_unreachable: margin - margin_reachable,
+            spendable,
+            debt: owned.min(0).unsigned_abs(),
+            resets_in: window.end().since(now),
+        }
+    }
+
+    /// Returns a quota's status for one class of callers. The amounts available here and from reachable peers count
+    /// only what that class may use.
+    fn class_quota_status(&self, key: KeyNo, class: ClassNo, now: Timestamp) -> Standing {
+        let standing = self.quota_status(key, now);
+        let state = &self.limits.keys[key];
+        if !state.ring.has_classes() {
+            return standing;
+        }
+        let window = state.window_at(now);
+        let reachable = self.reachable_rights(key, window, Some(class), &self.reachable(now));
+        let spendable = standing.spendable.min(state.available_to(class, window.number(), now));
+        Standing { spendable, margin_reachable: standing.margin_reachable.min(reachable), ..standing }
+    }
+
+    /// Returns the quota that this replica would own if it opened a window now: its share and, in a token bucket, the
+    /// amount carried over from earlier time slices, including those whose share it has not taken yet.
+    ///
+    /// If the window's quota is released in steps over time, only the first step is included, because computing all of
+    /// them is too slow.
+    fn rights_if_opened(&self, key: KeyNo, window: Window, now: Timestamp) -> (u64, i64) {
+        let state = &self.limits.keys[key];
+        let version = state.version_at(window.start());
+        let slices = version.quota.slices();
+        if let Some(left) = self.checkpoint.as_ref().and_then(|kept| kept.left_of(&version, window)) {
+            return (left, 0);
+        }
+        let share = |instalment, amount| {
+            let place = self.roster.place(&version, instalment, now);
+            let place = place.or_else(|| self.checkpoint.as_ref()?.predecessor_place(&version, instalment));
+            let left = self.scale_to_provider(key, version.quota, amount, window.start(), now);
+            place.map_or(0, |place| place.share(left))
+        };
+        let first = share(slices.step_period(window, 0), slices.step_amount(0));
+        let Some(carry) = &state.carry else { return (first, 0) };
+        let number = window.number();
+        let unallocated = carry.peek_unallocated(number);
+        let first = if unallocated.start > number { 0 } else { first };
+        let late = unallocated.map(|number| share(slices.earlier(window, number), slices.amount)).sum();
+        (first, carry.left_for(number, late, &state.open, &state.ring))
+    }
+
+    /// Returns whether a request is not worth queuing because it needs more than twice what this replica and its
+    /// reachable peers can spend (docs/algorithm.md section 8).
+    pub(crate) fn is_hopeless(&self, key: KeyNo, request: &AdmissionRequest, now: Timestamp) -> bool {
+        let amount = required(&request.claim, self.limits.keys[key].key.quota.unit());
+        self.obtainable(key, request.class, now) < amount.div_ceil(2)
+    }
+
+    /// Returns what a class may spend of the current window on this replica and its reachable peers.
+    pub(crate) fn obtainable(&self, key: KeyNo, class: ClassNo, now: Timestamp) -> u64 {
+        let state = &self.limits.keys[key];
+        let window = state.window_at(now);
+        let own = state.available_to(class, window.number(), now);
+        own.saturating_add(self.reachable_rights(key, window, Some(class), &self.reachable(now)))
+    }
+
+    /// Builds the rejection for a request. It names the quota in `shortfall`, or the first active quota if that is
+    /// `None`.
+    pub(crate) fn rejection(
+        &mut self,
+        limit: LimitNo,
+        shortfall: Option<Shortfall>,
+        request: &AdmissionRequest,
+        now: Timestamp,
+    ) -> Denied {
+        let key = match shortfall {
+            Some(shortfall) => shortfall.key,
+            None => self.limits.in_force(limit, now).next().unwrap_or(self.limits[limit].keys[0]),
+        };
+        if let Some(retry_after) = shortfall.and_then(|shortfall| shortfall.guard_remaining(request.edge, now)) {
+            let last = self.limits.keys[key].window_at(now).start().minus(Duration::from_millis(1));
+            return Denied::Exhausted {
+                standing: Box::new(self.class_quota_status(key, request.class, last)),
+                retry_after,
+            };
+        }
+        let amount = required(&request.claim, self.limits.keys[key].key.quota.unit());
+        let standing = self.class_quota_status(key, request.class, now);
+        let retry_after = self.retry_after(key, &standing, request, now);
+        let standing = Box::new(standing);
+        match self.obstacle(key, &standing, amount, now) {
+            Some(why) => Denied::Unreachable { standing, retry_after, why },
+            None => Denied::Exhausted { standing, retry_after },
+        }
+    }
+
+    /// Returns why this replica cannot obtain `amount` although the fleet has it, or `None` if the quota is simply
+    /// exhausted.
+    fn obstacle(&self, key: KeyNo, standing: &Standing, amount: u64, now: Timestamp) -> Option<Obstacle> {
+        let state = &self.limits.keys[key];
+        let in_time = standing.spendable + standing.margin_reachable;
+        if self.roster.is_leaving() {
+            Some(Obstacle::Leaving)
+        } else if standing.vested.saturating_sub(standing.used) < amount
+            || in_time >= amount
+            || !self.attached
+            || !state.mode_in(state.window_at(now)).has_rights()
+        {
+            None
+        } else if self.roster.first().is_none() {
+            Some(Obstacle::NotJoined)
+        } else if self.roster.is_clock_off() {
+            Some(Obstacle::ClockOff)
+        } else if self.roster.is_declared_gone() || self.roster.is_fenced(now) {
+            Some(Obstacle::Excluded)
+        } else if self.roster.peers().any(|(id, _)| !self.is_reachable(id, now)) {
+            Some(Obstacle::PeersSilent)
+        } else {
+            (self.peers.clocks_off() > 0).then_some(Obstacle::PeerClockOff)
+        }
+    }
+
+    /// Returns the time until the request is expected to fit, plus random jitter (docs/algorithm.md section 6).
+    fn retry_after(&mut self, key: KeyNo, standing: &Standing, request: &AdmissionRequest, now: Timestamp) -> Duration {
+        let state = &self.limits.keys[key];
+        let slices = standing.quota.slices();
+        let window = slices.length();
+        let (amount, current) = (required(&request.claim, standing.quota.unit()), state.window_at(now));
+        let earliest = if standing.spendable + standing.margin_reachable >= amount {
+            // Peers have enough quota, and a transfer takes only a few round trips.
+            Duration::from_millis(100).min(window)
+        } else if slices.lifetime > 1 {
+            // A bucket's recent usage does not show its level, because the oldest refills are spent first.
+            let at_peers = self.reachable_rights(key, current, None, &self.reachable(now));
+            let level = state.balance(current.number()).saturating_add_unsigned(at_peers);
+            slices.refilled_at(current, amount.saturating_add_signed(-level)).since(now)
+        } else {
+            let covered = slices.covered_at(current, standing.used, amount, now);
+            // For a short time after this window ends, requests are charged to both it and the next window (the
+            // boundary guard). This window has too little quota for the request, so add that time to the wait.
+            let guarded_ms = if slices.guarded && covered >= current.end() { request.edge.early_ms } else { 0 };
+            covered.plus(Duration::from_millis(guarded_ms)).since(now)
+        };
+        // All rejected callers would retry at the same moment. Spread them over the time that their backlog needs at
+        // the limit's rate, but over at most 10% of the window.
+        let backlog = u128::from(state.demand) * earliest.as_millis() / 1_000;
+        let backlog_ms = backlog * window.as_millis() / u128::from(slices.amount);
+        let spread_ms = (window.as_millis() / 10).min(backlog_ms) as u64;
+        self.time.behind(self.time.clock) + earliest + Duration::from_millis(self.random.below(spread_ms + 1))
+    }
+}

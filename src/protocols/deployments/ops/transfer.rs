@@ -1,0 +1,500 @@
+//! Transfers of rights (owned quota) between replicas, and requests for them: pull-based escrow (docs/algorithm.md
+//! section 8).
+//!
+//! A replica transfers rights only on request or when it leaves, and only from a positive balance. Invariant: its
+//! balance is debited before the transfer is sent, so rights can be lost in transit but never duplicated.
+
+use std::cell::LazyCell;
+use std::time::Duration;
+
+use crate::ledger::Ledger;
+use crate::membership::roster::Roster;
+use crate::message::{Message, ReplicaId, RequestKind, RightsRequest, Target};
+use crate::protocols::deployments::peers::index::ReplicaIndex;
+use crate::protocols::deployments::queue::AdmissionRequest;
+use crate::protocols::deployments::tuning::{MAX_RETRY_INTERVAL_MS, MAX_TRANSFER_WAIT, SCARCE_REQUESTS};
+use crate::quota::{ClassId, ClassNo, Key, KeyNo, LimitNo, Shape, Timestamp, Window};
+
+/// Maximum number of peers over which one request for quota is split.
+const MAX_DONORS: usize = 16;
+
+/// Seconds of demand that this replica's spendable quota should cover. Below that, it requests more from peers ahead of
+/// time.
+const PREFETCH_HORIZON_S: u64 = 1;
+
+/// Maximum number of peers among which a leaving replica divides its remaining quota in each tick.
+const MAX_HANDOFF_TARGETS: usize = 4;
+
+/// How much quota to request from a peer, and why.
+#[derive(Clone, Copy)]
+struct RequestParams {
+    need: u64,
+    want: u64,
+    kind: RequestKind,
+    /// The class of callers that the quota is for.
+    class: ClassNo,
+    waiting_ms: u32,
+}
+
+/// A peer with which messages get through in both directions.
+pub(crate) type Reachable = (ReplicaIndex, ReplicaId);
+
+/// A peer that has unspent quota, and so can be asked for a transfer.
+#[derive(Clone, Copy)]
+struct Donor {
+    actor: ReplicaIndex,
+    id: ReplicaId,
+    /// The peer's unspent quota, as it last reported.
+    hint: u64,
+    /// The rate at which this peer's own clients request quota, in units per second.
+    demand: u64,
+    /// Whether the peer may have nothing: it has not reported, and the limit is too small to give each replica a share.
+    is_doubtful: bool,
+}
+
+impl Ledger {
+    /// Asks peers for the quota that a limit's queued requests are missing.
+    pub(crate) fn request_for_queue(&mut self, limit: LimitNo, now: Timestamp) {
+        let firsts = self.queues.firsts(limit);
+        if firsts.is_empty() {
+            return;
+        }
+        // Only one request for quota can be outstanding to each peer per window. Ask first for the class that started
+        // waiting last, so that another class's long queue does not occupy all peers.
+        let waited =
+            firsts.last().and_then(|(_, request)| self.queues.waited_ms(limit, request.class, self.time.clock));
+        let waited = u64::from(waited.unwrap_or(0));
+        for (_, AdmissionRequest { class, .. }) in firsts.into_iter().rev() {
+            for position in 0..self.limits[limit].keys.len() {
+                let key = self.limits[limit].keys[position];
+                for window in self.limits.keys[key].windows(now, self.queues.edge(limit)) {
+                    self.request_for_class(key, window, class, now);
+                }
+            }
+        }
+        let keys = &self.limits[limit].keys;
+        let rtt = keys.iter().map(|key| self.longest_reply_wait(*key, now)).max().unwrap_or_default();
+        // A long wait is for refunds, or for quota that is set aside for other classes. Both take time to become
+        // available, so ask peers less often as the wait gets longer.
+        let pause_ms = match keys.iter().any(|key| self.limits.keys[*key].ring.has_classes()) {
+            true => waited / 8,
+            false if Duration::from_millis(waited) > MAX_TRANSFER_WAIT => (waited / 8).min(MAX_RETRY_INTERVAL_MS),
+            false => 0,
+        };
+        self.queues.set_retry_at(limit, now.plus(rtt.max(Duration::from_millis(pause_ms.max(2)))));
+    }
+
+    fn request_for_class(&mut self, key: KeyNo, window: Window, class: ClassNo, now: Timestamp) {
+        let state = &self.limits.keys[key];
+        let wanted = self.queues.amount(state.limit, class, state.key.quota.unit());
+        let has = match state.ring.has_classes() {
+            true => state.available_to(class, window.number(), now).min(i64::MAX as u64) as i64,
+            false => state.balance(window.number()),
+        };
+        let missing = i128::from(wanted) - i128::from(has);
+        if missing > 0 {
+            let need = missing as u64;
+            let want = need.saturating_add(4 * state.typical);
+            let waiting_ms = self.queues.waited_ms(state.limit, class, self.time.clock).unwrap_or(0);
+            let wanted = RequestParams { need, want, kind: RequestKind::Parked, class, waiting_ms };
+            self.request_rights(key, window, wanted, &self.reachable(now), now);
+        }
+    }
+
+    /// Requests quota from peers for each window in which this replica has spent more than it owns.
+    pub(crate) fn request_for_debts(&mut self, key: KeyNo, peers: &[Reachable], now: Timestamp) {
+        let indebted: Vec<u64> =
+            self.limits.indebted.range((key, 0)..=(key, u64::MAX)).map(|(_, number)| *number).collect();
+        for number in indebted {
+            let state = &self.limits.keys[key];
+            let owned = state.owned(number);
+            let window = state.open.get(&number).map(|account| account.window);
+            let Some(window) = window.filter(|_| owned < 0) else {
+                self.limits.indebted.remove(&(key, number));
+                continue;
+            };
+            let need = owned.unsigned_abs();
+            // `elastic` mode lets a replica spend somewhat more than it owns. If there are classes of callers, ask for
+            // that permitted excess as a low-priority `Prefetch`. Peers would cover a `Debt` request even with quota
+            // that is set aside for other classes.
+            let is_allowed = state.ring.has_classes() && state.balance(number) >= 0;
+            let kind = if is_allowed { RequestKind::Prefetch } else { RequestKind::Debt };
+            let wanted = RequestParams { need, want: need, kind, class: ClassNo::DEFAULT, waiting_ms: 0 };
+            self.request_rights(key, window, wanted, peers, now);
+        }
+    }
+
+    /// Requests quota from a peer before this replica runs out. Does nothing if the fleet has little left, because
+    /// small amounts spread over many replicas admit no requests (docs/algorithm.md section 8). Returns the number of
+    /// scans over all peers, which the tick counts against its work budget.
+    pub(crate) fn prefetch(&mut self, key: KeyNo, peers: &[Reachable], now: Timestamp) -> usize {
+        let state = &self.limits.keys[key];
+        let is_out = self.roster.is_leaving() || self.roster.is_declared_gone();
+        if !self.attached || is_out || !state.enforced || !state.ring.is_in_force(now) {
+            return 0;
+        }
+        let window = state.window_at(now);
+        let owned = state.owned(window.number());
+        let low = (state.demand * PREFETCH_HORIZON_S).max(3 * state.typical).min(state.slices.max_spendable());
+        if state.demand == 0 || owned >= low as i64 || !state.open.contains_key(&window.number()) {
+            return 0;
+        }
+        let mut random = self.random;
+        let (mut rights, mut best) = (0_u64, None::<(u64, Donor)>);
+        for donor in self.donors(key, window, None, peers) {
+            rights = rights.saturating_add(donor.hint);
+            let spare = donor.hint.saturating_sub(2 * donor.demand * PREFETCH_HORIZON_S);
+            // Scale the peer's spare quota by a random 50% to 100%, so that replicas do not all ask the same peer for
+            // quota.
+            let spare = spare / 2 + random.below(spare / 2 + 1);
+            if best.is_none_or(|(max, _)| spare > max) {
+                best = Some((spare, donor));
+            }
+        }
+        if self.is_scarce(key, window, rights, peers.len()) {
+            return 3;
+        }
+        self.random = random;
+        let desired = (2 * low).saturating_sub(owned.max(0) as u64);
+        if let Some((spare, donor)) = best {
+            let want = desired.min(spare / 2);
+            if want > desired / 4 && want > 0 {
+                let class = ClassNo::DEFAULT;
+                let wanted = RequestParams { need: 1, want, kind: RequestKind::Prefetch, class, waiting_ms: 0 };
+                self.send_request(key, window, donor.actor, donor.id, wanted, now);
+            }
+        }
+        3
+    }
+
+    /// Handles a peer's request for quota. The reply is this replica's usage report (row), which carries the transfer
+    /// or shows why there is none. `class` is the class that the quota is for, if the request names one.
+    pub(crate) fn handle_request(
+        &mut self,
+        from: ReplicaId,
+        request: &RightsRequest,
+        class: Option<ClassId>,
+        now: Timestamp,
+    ) {
+        let Some((key, window)) = self.limits.find_or_hold(&request.key, request.window, now) else {
+            self.notes.ignored.unknown_key += 1;
+            return;
+        };
+        let Some(actor) = self.actor(from) else { return };
+        if !self.is_reachable(from, now) {
+            // Quota sent to a replica that does not receive our messages would be lost until the window ends.
+            self.notes.ignored.stale_request += 1;
+            return;
+        }
+        let Some(account) = self.open(key, window, now) else {
+            self.notes.ignored.closed_window += 1;
+            return;
+        };
+        let exchange = account.request_state(actor);
+        if request.seq <= exchange.last_replied {
+            self.notes.ignored.stale_request += 1;
+            return;
+        }
+        exchange.last_replied = request.seq;
+        self.carry_over(key, now);
+        let class = self.class_of(key, class);
+        self.init_class_shares(key, window.number());
+        let amount = self.amount_to_grant(key, window, class, from, request, now);
+        self.sync_wallet(key, window.number(), amount);
+        self.release(key, window.number(), class, amount);
+        let given = self.limits.keys[key].grant(window.number(), actor, class, amount);
+        if given > 0 {
+            let limit = self.limits.keys[key].limit;
+            self.limits[limit].peers_busy = now;
+        }
+        self.reply_with_row(key, window, actor, from);
+    }
+
+    /// Transfers this leaving replica's unspent quota to the peers with the highest demand, in proportion to that
+    /// demand.
+    pub(crate) fn hand_off_rights(&mut self, now: Timestamp) {
+        for key in self.limits.active.clone() {
+            let windows: Vec<Window> = self.limits.keys[key].open.values().map(|account| account.window).collect();
+            for window in windows.into_iter().filter(|window| window.end() > now) {
+                if !self.limits.may_transfer(key, window, now) {
+                    continue;
+                }
+                let owned = self.limits.keys[key].owned(window.number());
+                if owned <= 0 {
+                    continue;
+                }
+                self.sync_wallet(key, window.number(), owned as u64);
+                if self.limits[self.limits.keys[key].limit].classes.has_guarantees() {
+                    // A window that was opened only to be handed off has not been split between the classes yet.
+                    self.init_class_shares(key, window.number());
+                }
+                let mut targets: Vec<(u64, ReplicaId)> = Vec::new();
+                let peers: Vec<ReplicaId> = self.roster.peers().map(|(id, _)| id).collect();
+                for id in peers {
+                    if self.is_reachable(id, now)
+                        && let Some(actor) = self.actor(id)
+                    {
+                        let demand = self.limits.keys[key].open[&window.number()]
+                            .peers
+                            .get(&actor)
+                            .map_or(0, |row| u64::from(row.demand));
+                        targets.push((demand, id));
+                    }
+                }
+                targets.sort_unstable_by_key(|(demand, id)| (std::cmp::Reverse(*demand), *id));
+                targets.truncate(MAX_HANDOFF_TARGETS);
+                let weights: u64 = targets.iter().map(|(demand, _)| demand + 1).sum();
+                let mut left = owned as u64;
+                for (index, (demand, id)) in targets.iter().enumerate() {
+                    let last = index + 1 == targets.len();
+                    let part = (u128::from(owned as u64) * u128::from(demand + 1) / u128::from(weights)) as u64;
+                    let part = if last { left } else { part.min(left) };
+                    let actor = self.actor(*id).expect("interned above");
+                    left -= self.limits.keys[key].hand_off(window.number(), actor, part, left);
+                    self.reply_with_row(key, window, actor, *id);
+                }
+            }
+        }
+    }
+
+    /// Returns whether this replica has finished leaving: it has transferred all its quota and the reachable peers have
+    /// acknowledged its departure, or no peer is reachable.
+    pub fn has_left(&self, now: Timestamp) -> bool {
+        if !self.roster.is_leaving() || !self.has_passed_on_usage(now) {
+            return false;
+        }
+        if !self.roster.peers().any(|(id, _)| self.is_reachable(id, now)) {
+            return true;
+        }
+        let handed_over = self.limits.active.iter().all(|key| {
+            let state = &self.limits.keys[*key];
+            state.open.values().all(|account| {
+                let is_over = account.window.end() <= now || !self.limits.may_transfer(*key, account.window, now);
+                account.repeat == 0 && (is_over || account.owned(&state.ring) <= 0)
+            })
+        });
+        handed_over
+            && !self.awaits_last_share(now)
+            && self.mailbox.has_handed_over()
+            && self.has_released_slots()
+            && self.roster.all_acked(|id| self.is_reachable(id, now))
+    }
+
+    /// Returns the reachable peers, sorted by replica index like a window's stored usage reports, so that the two lists
+    /// can be merge-joined.
+    pub(crate) fn reachable(&self, now: Timestamp) -> Vec<Reachable> {
+        let peers = self.roster.everybody().filter(|(id, ..)| self.is_reachable(*id, now));
+        let mut peers: Vec<_> = peers.filter_map(|(id, ..)| Some((self.actors.known(id)?, id))).collect();
+        peers.sort_unstable();
+        peers
+    }
+
+    /// Returns the total unspent quota that these peers last reported as available to `class`, or to all callers if it
+    /// is `None`.
+    pub(crate) fn reachable_rights(
+        &self,
+        key: KeyNo,
+        window: Window,
+        class: Option<ClassNo>,
+        peers: &[Reachable],
+    ) -> u64 {
+        self.donors(key, window, class, peers).fold(0, |sum: u64, donor| sum.saturating_add(donor.hint))
+    }
+
+    /// Returns those of `peers` that have quota to transfer. A peer that has not reported on this window is assumed to
+    /// have an even share, because it takes its share when it receives our request. If that rounds down to zero, it is
+    /// assumed to have one unit, because some peers do. Its reply corrects the assumption.
+    fn donors<'a>(
+        &'a self,
+        key: KeyNo,
+        window: Window,
+        class: Option<ClassNo>,
+        peers: &'a [Reachable],
+    ) -> impl Iterator<Item = Donor> + use<'a> {
+        let account = self.limits.keys[key].open.get(&window.number());
+        let class_shares = self.limits.keys[key].class_shares(window.number());
+        // The even share that is assumed for a peer that has not reported its balance. Computed lazily, because usually
+        // every peer has reported.
+        let even = LazyCell::new(move || {
+            let replicas = self.roster.peers().count() as u64 + 1;
+            self.limits.keys[key].version_at(window.start()).quota.largest_claim() / replicas
+        });
+        let own = self.limits.keys[key].key;
+        let others = &self.limits[self.limits.keys[key].limit].mismatches;
+        // `sum` mode does not split the limit, so peers own no quota that could be requested.
+        let escrow = self.limits.keys[key].mode_in(window).has_rights();
+        // Usage reports (rows) and peers are both sorted by replica index, so merge-join them. A search per peer would
+        // take most of a tick.
+        let mut rows = account.map(|account| account.peers.values()).unwrap_or_default().peekable();
+        peers.iter().filter(move |_| escrow).filter_map(move |(actor, id)| {
+            while rows.next_if(|row| row.peer < *actor).is_some() {}
+            let row = rows.next_if(|row| row.peer == *actor);
+            let assumed = || if self.roster.is_gone(*id) { 0 } else { (*even).max(1) };
+            let hint = row.map_or_else(assumed, |row| row.spendable.max(0) as u64);
+            let is_doubtful = row.is_none() && *even == 0;
+            let can = class_shares.and_then(|class_shares| class_shares.can_take_at(*actor, class?));
+            let hint = can.map_or(hint, |can| can.min(hint));
+            let demand = row.map_or(0, |row| u64::from(row.demand));
+            // A peer that has configured this limit with different windows has no quota for our window. A different
+            // amount does not matter.
+            let other = others.get(&(*id, own.quota.unit())).and_then(|other| other.quota);
+            let is_same = other.is_none_or(|quota| Shape::of(&Key { quota, ..own }) == Shape::of(&own));
+            (hint > 0 && is_same).then_some(Donor { actor: *actor, id: *id, hint, demand, is_doubtful })
+        })
+    }
+
+    /// Returns whether this replica's unspent quota plus that of its reachable peers (`rights`) covers fewer than four
+    /// typical requests per replica.
+    fn is_scarce(&self, key: KeyNo, window: Window, rights: u64, peers: usize) -> bool {
+        let state = &self.limits.keys[key];
+        let own = state.owned(window.number()).max(0) as u64;
+        let mut sum = state.typical;
+        let mut count = u64::from(state.typical > 0);
+        let rows = state.open.get(&window.number()).map(|account| account.peers.values()).unwrap_or_default();
+        for typical in rows.map(|row| u64::from(row.typical)) {
+            (sum, count) = (sum.saturating_add(typical), count + u64::from(typical > 0));
+        }
+        let typical = sum / count.max(1);
+        own.saturating_add(rights) < typical.saturating_mul(SCARCE_REQUESTS * (peers as u64 + 1))
+    }
+
+    /// Asks peers for quota. If at least two peers each report twice the needed amount or more, asks one of them at
+    /// random. Otherwise splits the needed amount over the peers with the most quota, up to what each has.
+    fn request_rights(
+        &mut self,
+        key: KeyNo,
+        window: Window,
+        wanted: RequestParams,
+        peers: &[Reachable],
+        now: Timestamp,
+    ) {
+        let mut donors: Vec<Donor> = self
+            .donors(key, window, Some(wanted.class).filter(|_| wanted.kind != RequestKind::Debt), peers)
+            .filter(|donor| !self.has_outstanding_request(key, window, donor.actor, donor.id, now))
+            .collect();
+        let plenty: Vec<_> = donors.iter().filter(|donor| donor.hint >= wanted.need.saturating_mul(2)).collect();
+        if plenty.len() >= 2 {
+            let Donor { actor, id, .. } = *plenty[self.random.below(plenty.len() as u64) as usize];
+            self.send_request(key, window, actor, id, wanted, now);
+            return;
+        }
+        // Ask doubtful peers last, and in order of rank, because the lowest ranks are the ones that get a share.
+        let own = self.limits.keys[key].key;
+        let rank = |donor: &Donor| donor.is_doubtful.then(|| Roster::rank_order(donor.id, &own, window));
+        donors.sort_by_cached_key(|donor| (std::cmp::Reverse(donor.hint), rank(donor), donor.actor));
+        let mut rest = wanted.need;
+        for Donor { hint, actor, id, .. } in donors.into_iter().take(MAX_DONORS) {
+            let need = rest.min(hint);
+            let want = wanted.want - (wanted.need - need);
+            self.send_request(key, window, actor, id, RequestParams { need, want, ..wanted }, now);
+            rest -= need;
+            if rest == 0 {
+                break;
+            }
+        }
+    }
+
+    fn send_request(
+        &mut self,
+        key: KeyNo,
+        window: Window,
+        actor: ReplicaIndex,
+        id: ReplicaId,
+        wanted: RequestParams,
+        now: Timestamp,
+    ) {
+        let state = &mut self.limits.keys[key];
+        let Some(account) = state.open.get_mut(&window.number()) else { return };
+        account.request_state(actor).mark_sent(now.unix_ms());
+        let request = RightsRequest {
+            key: account.key,
+            window: window.id(),
+            seq: self.outbox.next_seq(),
+            need: wanted.need,
+            want: wanted.want.max(wanted.need),
+            kind: wanted.kind,
+            waiting_ms: wanted.waiting_ms,
+        };
+        let message = match self.limits[self.limits.keys[key].limit].classes.id_of(wanted.class) {
+            Some(class) => Message::RequestFor(class, request),
+            None => Message::Request(request),
+        };
+        self.outbox.send(Target::Replica(id), message);
+    }
+
+    /// Returns whether a request for quota in this window was sent to a peer and has neither been replied to nor timed
+    /// out.
+    fn has_outstanding_request(
+        &self,
+        key: KeyNo,
+        window: Window,
+        actor: ReplicaIndex,
+        id: ReplicaId,
+        now: Timestamp,
+    ) -> bool {
+        let account = self.limits.keys[key].open.get(&window.number());
+        let exchange = account.and_then(|account| account.requests.get(&actor));
+        exchange.is_some_and(|exchange| exchange.open_for_ms(self.reply_timeout_ms(id), now.unix_ms()) > 0)
+    }
+
+    /// Returns how long to wait for a peer's reply.
+    fn reply_timeout_ms(&self, id: ReplicaId) -> u64 {
+        let rtt_ms = self.peers.get(id).map_or(5, |peer| peer.rtt_ms);
+        (2 * rtt_ms).clamp(2, 100)
+    }
+
+    /// Returns the time until all pending requests to peers for quota in the current window have timed out.
+    fn longest_reply_wait(&self, key: KeyNo, now: Timestamp) -> Duration {
+        let window = self.limits.keys[key].window_at(now);
+        let account = self.limits.keys[key].open.get(&window.number());
+        let exchanges = account.into_iter().flat_map(|account| account.requests.values());
+        let slowest = exchanges.map(|exchange| {
+            exchange.open_for_ms(self.reply_timeout_ms(self.actors.id_of(exchange.peer)), now.unix_ms())
+        });
+        Duration::from_millis(slowest.max().unwrap_or(0))
+    }
+
+    /// Returns how much of this replica's unspent quota to transfer in reply to a peer's request.
+    fn amount_to_grant(
+        &self,
+        key: KeyNo,
+        window: Window,
+        class: ClassNo,
+        from: ReplicaId,
+        request: &RightsRequest,
+        now: Timestamp,
+    ) -> u64 {
+        let state = &self.limits.keys[key];
+        let owned = state.owned(window.number());
+        if owned <= 0 || !self.limits.may_transfer(key, window, now) {
+            return 0;
+        }
+        let owned = owned as u64;
+        if request.kind == RequestKind::Debt {
+            // The peer has overspent on requests that the upstream has already served, so covering that takes priority
+            // over new local reservations.
+            return request.need.min(owned);
+        }
+        let owned =
+            if state.ring.has_classes() { owned.min(state.available_to(class, window.number(), now)) } else { owned };
+        if let Some(own) = self.queues.waited_ms(state.limit, class, self.time.clock) {
+            let older = (request.waiting_ms, std::cmp::Reverse(from)) > (own, std::cmp::Reverse(self.roster.me()));
+            if request.kind != RequestKind::Parked || !older || self.keeps_for_burst(key, class, own) {
+                return 0;
+            }
+        }
+        if request.kind == RequestKind::Prefetch {
+            return request.want.min(owned / 2);
+        }
+        let peers = self.reachable(now);
+        if self.is_scarce(key, window, self.reachable_rights(key, window, None, &peers), peers.len()) {
+            return request.need.min(owned);
+        }
+        let row = self.actors.known(from).and_then(|actor| state.open[&window.number()].peers.get(&actor));
+        let theirs = row.map_or(0, |row| u64::from(row.demand));
+        let both = u128::from(theirs) + u128::from(state.demand);
+        let by_demand = (u128::from(owned) * u128::from(theirs)).checked_div(both).unwrap_or(0) as u64;
+        let fair = by_demand.max(owned / 2);
+        owned.min(request.need.max(fair.min(request.want)))
+    }
+}

@@ -1,0 +1,234 @@
+//! Binary format of the state file that a restarted process resumes from.
+//!
+//! A record is accepted only if this release or an earlier one wrote it completely since the machine booted.
+//!
+//! | record | 8-byte words |
+//! |---|---|
+//! | header | `"quotum\r\n"`, version, boot id (2 words), latest window start allocated, record count, 0, checksum |
+//! | rights | limit, quota, start, end, allocated until, left, 1 + unit, checksum |
+//! | member count | replicas, 0, start, 0, 0, 0, 16, checksum |
+//!
+//! Numbers are little-endian, and times are in ms since the Unix epoch. A 64-byte record lies within one page and is
+//! written in one call, so a killed process leaves either the old or the new version. The checksum is a hash of the
+//! preceding words and the record's index.
+
+use crate::quota::{LimitId, MAX_LEAD, StableHash, Timestamp, Unit};
+
+/// The size of one record in bytes.
+pub const PART: usize = 64;
+
+const MAGIC: [u8; 8] = *b"quotum\r\n";
+
+/// The format version. There has been only one.
+const VERSION: u64 = 1;
+
+const MEMBER_COUNT_TAG: u64 = 16;
+
+/// The machine's boot id. After a reboot the state file may overstate the unspent quota, because pages that had not
+/// reached the disk are lost.
+pub type Boot = [u8; 16];
+
+type Words = [u64; PART / 8];
+
+/// The state that the previous process saved.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Saved {
+    /// The start of the latest window in which the previous process took a share.
+    pub frozen: Timestamp,
+    /// The unspent quota of each window, with the index of its record in the file.
+    pub rights: Vec<(usize, Rights)>,
+    /// How many replicas split the limits in windows with a given start time, as (index of the record in the state
+    /// file, window start, number of replicas).
+    pub census: Vec<(usize, Timestamp, u64)>,
+    /// Whether all records of the state file are present and intact. If so, a window with no record in `rights` is one
+    /// of which the previous process took no share.
+    pub is_whole: bool,
+}
+
+/// A record of the state file: how much of one quota this replica has left to spend in one window.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Rights {
+    /// The limit's id.
+    pub limit: LimitId,
+    /// The quota's unit.
+    pub unit: Unit,
+    /// A stable hash of the quota's settings, such as its amount and window length. See
+    /// [`version`](crate::ledger::Quota::version).
+    pub quota: u64,
+    /// The window's start (inclusive).
+    pub start: Timestamp,
+    /// The window's end (exclusive).
+    pub end: Timestamp,
+    /// The time up to which this replica has taken its shares. This is the window's end, unless its quota is released
+    /// in steps over time.
+    pub dealt: Timestamp,
+    /// The quota that has certainly not been spent or transferred, and that a restarted process may therefore use.
+    pub left: u64,
+}
+
+impl Saved {
+    /// Parses a state file. Returns `None` if its header is invalid or was written during a boot other than `boot`.
+    pub fn read(bytes: &[u8], boot: Boot) -> Option<Self> {
+        let (parts, _) = bytes.as_chunks::<PART>();
+        let [magic, version, low, high, frozen, count, ..] = decode_record(0, parts.first()?)?;
+        if [magic, version, low, high] != header_prefix(boot) {
+            return None;
+        }
+        let count = usize::try_from(count).ok()?;
+        let is_whole = (1..=parts.len()).contains(&count);
+        let mut saved = Self { frozen: Timestamp::from_unix_ms(frozen), is_whole, ..Self::default() };
+        for (index, part) in parts.iter().enumerate().take(count).skip(1) {
+            match decode_record(index, part) {
+                Some([replicas, _, start, _, _, _, MEMBER_COUNT_TAG, _]) if replicas > 0 => {
+                    saved.census.push((index, Timestamp::from_unix_ms(start), replicas));
+                }
+                Some(words) => match Rights::from_words(words) {
+                    Some(rights) => saved.rights.push((index, rights)),
+                    None => saved.is_whole = false,
+                },
+                None => saved.is_whole = false,
+            }
+        }
+        Some(saved)
+    }
+
+    /// Returns the contents of a new state file: just a header, which records that no share has been taken.
+    pub(crate) fn initial(boot: Boot) -> [u8; PART] {
+        encode_header(boot, Timestamp::ZERO, 1)
+    }
+
+    /// Returns whether `bytes` begin with an intact state file header of a known format version, even one that was
+    /// written before the machine last rebooted.
+    pub(crate) fn is_readable(bytes: &[u8]) -> bool {
+        let first = bytes.first_chunk().and_then(|part| decode_record(0, part));
+        first.is_some_and(|words| words[..2] == [u64::from_le_bytes(MAGIC), VERSION])
+    }
+
+    /// Returns the safe assumption for an unreadable file: the previous process spent every share that it could have
+    /// allocated.
+    pub(crate) fn unreadable(now: Timestamp) -> Self {
+        Self { frozen: now.plus(MAX_LEAD), is_whole: false, ..Self::default() }
+    }
+}
+
+/// Encodes the header of a state file with `parts` records. `frozen` is the start of the latest window of which a share
+/// may have been taken.
+pub(crate) fn encode_header(boot: Boot, frozen: Timestamp, parts: usize) -> [u8; PART] {
+    let [magic, version, low, high] = header_prefix(boot);
+    encode_record(0, [magic, version, low, high, frozen.unix_ms(), parts as u64, 0, 0])
+}
+
+/// Encodes the member count of the windows that begin at `start`.
+pub(crate) fn census(index: usize, start: Timestamp, replicas: u64) -> [u8; PART] {
+    encode_record(index, [replicas, 0, start.unix_ms(), 0, 0, 0, MEMBER_COUNT_TAG, 0])
+}
+
+/// Encodes a record that clears an entry of the state file: no quota left, in a window that ended long ago.
+pub(crate) fn blank(index: usize) -> [u8; PART] {
+    encode_record(index, [0, 0, 0, 0, 0, 0, 1, 0])
+}
+
+fn header_prefix(boot: Boot) -> [u64; 4] {
+    let halves = boot.as_chunks::<8>().0;
+    [u64::from_le_bytes(MAGIC), VERSION, u64::from_le_bytes(halves[0]), u64::from_le_bytes(halves[1])]
+}
+
+impl Rights {
+    /// Encodes this window's unspent quota as the state file's record at this index.
+    pub(crate) fn encode(&self, index: usize) -> [u8; PART] {
+        let Self { limit, unit, quota, start, end, dealt, left } = *self;
+        let [start, end, dealt] = [start, end, dealt].map(Timestamp::unix_ms);
+        encode_record(index, [limit.bits(), quota, start, end, dealt, left, 1 + unit as u64, 0])
+    }
+
+    fn from_words([limit, quota, start, end, dealt, left, unit, _]: Words) -> Option<Self> {
+        let unit = *Unit::ALL.get(usize::try_from(unit.checked_sub(1)?).ok()?)?;
+        let [start, end, dealt] = [start, end, dealt].map(Timestamp::from_unix_ms);
+        (left <= crate::ledger::Quota::MAX_AMOUNT).then_some(Self {
+            limit: LimitId::from_bits(limit),
+            unit,
+            quota,
+            start,
+            end,
+            dealt,
+            left,
+        })
+    }
+}
+
+fn encode_record(index: usize, mut words: Words) -> [u8; PART] {
+    words[7] = checksum(index, &words);
+    let mut part = [0; PART];
+    part.as_chunks_mut::<8>().0.iter_mut().zip(words).for_each(|(bytes, word)| *bytes = word.to_le_bytes());
+    part
+}
+
+/// Decodes a record into words, if its checksum matches.
+fn decode_record(index: usize, part: &[u8; PART]) -> Option<Words> {
+    let mut words = [0; PART / 8];
+    words.iter_mut().zip(part.as_chunks::<8>().0).for_each(|(word, bytes)| *word = u64::from_le_bytes(*bytes));
+    (words[7] == checksum(index, &words)).then_some(words)
+}
+
+fn checksum(index: usize, words: &Words) -> u64 {
+    let mut hash = StableHash::new();
+    words[..7].iter().for_each(|word| hash.write_u64(*word));
+    hash.write_u64(index as u64);
+    hash.finish()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const BOOT: Boot = [7; 16];
+
+    fn at(ms: u64) -> Timestamp {
+        Timestamp::from_unix_ms(ms)
+    }
+
+    fn rights(left: u64) -> Rights {
+        let (limit, unit) = (LimitId::of("gpt"), Unit::Requests);
+        Rights { limit, unit, quota: 5, start: at(60_000), end: at(120_000), dealt: at(120_000), left }
+    }
+
+    fn bytes() -> Vec<u8> {
+        [encode_header(BOOT, at(60_000), 4), rights(9).encode(1), census(2, at(60_000), 3), rights(4).encode(3)]
+            .concat()
+    }
+
+    #[test]
+    fn written_state_is_read_back() {
+        let saved = Saved::read(&bytes(), BOOT).expect("the state is valid");
+        let rights = vec![(1, rights(9)), (3, rights(4))];
+        assert_eq!(saved, Saved { frozen: at(60_000), rights, census: vec![(2, at(60_000), 3)], is_whole: true });
+    }
+
+    #[test]
+    fn state_from_another_boot_or_without_header_is_rejected() {
+        assert_eq!(Saved::read(&bytes(), [8; 16]), None);
+        assert_eq!(Saved::read(&[], BOOT), None);
+        assert_eq!(Saved::read(&[0; 640], BOOT), None);
+    }
+
+    proptest! {
+        /// A flipped bit, a misplaced record or a truncated file can lose saved quota but never add any.
+        #[test]
+        fn corruption_never_adds_rights(at in 0usize..4 * PART, bit in 0u32..8, cut in 0usize..=4 * PART, moved: bool) {
+            let whole = Saved::read(&bytes(), BOOT).expect("the state is valid");
+            let mut corrupted = bytes();
+            corrupted[at] ^= 1 << bit;
+            if moved {
+                corrupted.copy_within(PART..2 * PART, 3 * PART);
+            }
+            corrupted.truncate(cut);
+            if let Some(saved) = Saved::read(&corrupted, BOOT) {
+                prop_assert_eq!(saved.frozen, whole.frozen);
+                prop_assert!(!saved.is_whole, "{:?}", saved);
+                prop_assert!(saved.rights.iter().all(|found| whole.rights.contains(found)), "{:?}", saved);
+            }
+        }
+    }
+}

@@ -1,0 +1,285 @@
+//! Persistence of unspent rights (owned quota), so that a restarted process can resume them (docs/algorithm.md section
+//! 13).
+//!
+//! Invariant: persisted rights are removed from the in-memory balance (the wallet), so they cannot be spent or
+//! transferred while they are stored. A share is recorded as taken before any of it can be spent. A [`StateStore`] does
+//! the writing.
+
+pub(crate) mod format;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use self::format::{Boot, PART, Rights, Saved};
+use super::windows::account::Account;
+use crate::membership::roster::Place;
+use crate::quota::{Key, LimitId, MAX_LEAD, Timestamp, Unit, Window};
+use crate::wallet::Wallets;
+
+/// Saved quota is moved from the state store to the spendable in-memory balance one block at a time. A block is the
+/// remaining quota divided by this number. A crash loses at most two blocks, and spending a whole window takes about 60
+/// writes.
+const BLOCKS: u64 = 16;
+
+/// Maximum number of window starts for which the member count is stored. Without that count, a restarted process cannot
+/// compute its share of a window that this process never used, and takes none.
+const MAX_MEMBER_COUNTS: usize = 256;
+
+/// Storage that outlives the process.
+pub trait StateStore: fmt::Debug + Send {
+    /// Overwrites the record at this index and returns whether that succeeded. After a failure, the store must ensure
+    /// that none of its records is ever read again.
+    fn write(&mut self, index: usize, part: &[u8; PART]) -> bool;
+}
+
+/// The unspent quota that this process saves for a restart, and that which it recovered from the previous process.
+#[derive(Debug)]
+pub(crate) struct Checkpoint {
+    store: Box<dyn StateStore>,
+    boot: Boot,
+    /// The latest window start for which this process or a predecessor allocated a share.
+    frozen: Timestamp,
+    /// For each window start: the index of its record in the state file, and how many replicas shared the windows that
+    /// began then.
+    member_counts: BTreeMap<Timestamp, (usize, u64)>,
+    records: usize,
+    free: Vec<usize>,
+    restored: BTreeMap<(LimitId, Unit), Vec<Restored>>,
+    /// The latest window start up to which the restored state is complete: if such a window has no entry in `restored`,
+    /// the previous process took no share of it. Zero if the state file was damaged, because a missing entry then
+    /// proves nothing.
+    untouched: Timestamp,
+    /// The indices of the records to blank at startup because the state file was damaged. [`Checkpoint::begin`]
+    /// overwrites them in this order.
+    to_clear: Vec<usize>,
+}
+
+/// The unspent quota that the previous process saved for one window.
+#[derive(Clone, Copy, Debug)]
+struct Restored {
+    rights: Rights,
+    index: usize,
+    /// Whether this process has opened the window and restored the quota that was saved for it.
+    is_open: bool,
+}
+
+impl Restored {
+    fn is_of(&self, key: &Key, window: Window) -> bool {
+        !self.is_open && self.rights.quota == key.quota.version() && self.rights.start == window.start()
+    }
+}
+
+impl Checkpoint {
+    /// Resumes from the state that the previous process `saved`.
+    pub(crate) fn new(saved: Option<Saved>, boot: Boot, store: Box<dyn StateStore>, now: Timestamp) -> Self {
+        let Saved { frozen, rights, mut census, is_whole } = saved.unwrap_or_default();
+        let indices = rights.iter().map(|(index, _)| *index).chain(census.iter().map(|(index, ..)| *index));
+        let records = indices.max().unwrap_or(0) + 1;
+        let mut to_clear = Vec::new();
+        if !is_whole {
+            // The state file is damaged. Clear its per-window member counts first: if they survived the repair, a later
+            // process would see an intact file, conclude that the windows whose records were lost had never been used,
+            // and take its shares of them again.
+            to_clear.extend(census.drain(..).map(|(index, ..)| index));
+            let known: BTreeSet<usize> = rights.iter().map(|(index, _)| *index).chain(to_clear.clone()).collect();
+            to_clear.extend((1..records).filter(|index| !known.contains(index)));
+        }
+        let mut free = to_clear.clone();
+        let mut restored = BTreeMap::<_, Vec<Restored>>::new();
+        for (index, rights) in rights {
+            // Restore a window's saved quota even if the window ended less than `MAX_LEAD` ago. Requests just after a
+            // window boundary are also charged to the window that ended.
+            match rights.end.plus(MAX_LEAD) > now {
+                true => restored.entry((rights.limit, rights.unit)).or_default().push(Restored {
+                    rights,
+                    index,
+                    is_open: false,
+                }),
+                false => free.push(index),
+            }
+        }
+        let census = census.into_iter().map(|(index, start, replicas)| (start, (index, replicas))).collect();
+        let untouched = if is_whole { frozen } else { Timestamp::ZERO };
+        Self { store, boot, frozen, member_counts: census, records, free, restored, untouched, to_clear }
+    }
+
+    /// Clears damaged records and writes this process's header. Returns whether the writes succeeded.
+    pub(crate) fn begin(&mut self) -> bool {
+        let mut indices = std::mem::take(&mut self.to_clear).into_iter();
+        indices.all(|index| self.store.write(index, &format::blank(index))) && self.write_header()
+    }
+
+    /// Saves how many replicas share the windows that begin at each time in `member_counts`. Then saves `frozen`, which
+    /// tells a restarted process that shares may already have been taken of all windows that start at or before it.
+    /// Returns whether the writes succeeded.
+    pub(crate) fn freeze(&mut self, frozen: Timestamp, member_counts: BTreeMap<Timestamp, u64>) -> bool {
+        let is_counted = member_counts.into_iter().all(|(start, replicas)| self.store_member_count(start, replicas));
+        self.frozen = frozen.max(self.frozen);
+        is_counted && self.write_header()
+    }
+
+    /// Persists the member count for a window start, unless it is stored already. Returns whether it is stored.
+    fn store_member_count(&mut self, start: Timestamp, replicas: u64) -> bool {
+        if self.member_counts.contains_key(&start) {
+            return true;
+        }
+        if self.member_counts.len() >= MAX_MEMBER_COUNTS {
+            self.free.extend(self.member_counts.pop_first().map(|(_, (place, _))| place));
+        }
+        let index = self.next_index();
+        self.member_counts.insert(start, (index, replicas));
+        self.put(index, &format::census(index, start, replicas))
+    }
+
+    /// Returns the replica count from which to compute an even share of `instalment` (a window, or one step of a
+    /// gradually released one), if the process before the restart was entitled to that share but never took it. This
+    /// process can safely take it instead, because every replica that shares the window counted the previous process as
+    /// a member.
+    pub(crate) fn predecessor_place(&self, key: &Key, instalment: Window) -> Option<Place> {
+        let start = instalment.start();
+        let (_, replicas) =
+            self.member_counts.get(&start).filter(|_| start <= self.untouched && key.quota.lifetime() == 1)?;
+        let restored = self.restored.get(&(key.limit, key.quota.unit())).map_or(&[][..], Vec::as_slice);
+        let is_allocated =
+            restored.iter().any(|restored| restored.rights.start < instalment.end() && start < restored.rights.dealt);
+        (!is_allocated).then_some(Place { replicas: *replicas, rank: None })
+    }
+
+    /// Returns the stored member count of the windows that begin at `start`.
+    pub(crate) fn replicas_at(&self, start: Timestamp) -> Option<u64> {
+        self.member_counts.get(&start).map(|(_, replicas)| *replicas)
+    }
+
+    /// Returns the unspent quota that the previous process saved for a window, unless this process has taken it over
+    /// already.
+    pub(crate) fn left_of(&self, key: &Key, window: Window) -> Option<u64> {
+        let restored = self.restored.get(&(key.limit, key.quota.unit()))?;
+        restored.iter().find(|restored| restored.is_of(key, window)).map(|restored| restored.rights.left)
+    }
+
+    /// Persists that this replica took its share of a window, so that a restarted process does not take it again.
+    /// Returns whether the writes succeeded.
+    pub(crate) fn record_allocation(&mut self, account: &mut Account, instalment: Window, place: Place) -> bool {
+        let start = instalment.start();
+        let is_new = start > self.frozen;
+        self.frozen = start.max(self.frozen);
+        if !account.is_persisted() {
+            return !is_new || self.write_header();
+        }
+        self.store_member_count(start, place.replicas)
+            && self.write(account, instalment.end(), account.persisted)
+            && (!is_new || self.write_header())
+    }
+
+    /// Writes a window's record to the state store, and returns whether that succeeded. `left` is the quota saved for a
+    /// restart, which cannot be spent while it is saved. `allocated_until` is the time up to which this replica has
+    /// taken its shares.
+    fn write(&mut self, account: &mut Account, allocated_until: Timestamp, left: u64) -> bool {
+        let index = *account.store_index.get_or_insert_with(|| self.next_index() as u32) as usize;
+        let Key { limit, quota } = account.key;
+        let start = account.window.start();
+        let end = account.window.end();
+        let rights =
+            Rights { limit, unit: quota.unit(), quota: quota.version(), start, end, dealt: allocated_until, left };
+        let is_written = self.put(index, &rights.encode(index));
+        if is_written {
+            account.persisted = left;
+        }
+        is_written
+    }
+
+    /// Returns the latest window start for which this process or a predecessor allocated a share.
+    pub(crate) const fn frozen(&self) -> Timestamp {
+        self.frozen
+    }
+
+    /// Lets the state file's record of a closed window be reused.
+    pub(crate) fn close(&mut self, account: &Account) {
+        self.free.extend(account.store_index.map(|index| index as usize));
+    }
+
+    /// Returns the index of an unused record in the state file. Write that record before calling this again, or the
+    /// same index may be returned twice.
+    fn next_index(&mut self) -> usize {
+        self.free.pop().unwrap_or(self.records)
+    }
+
+    fn put(&mut self, index: usize, record: &[u8; PART]) -> bool {
+        let is_last = index >= self.records;
+        self.records = self.records.max(index + 1);
+        // When appending, write the record first and then the header with the new record count, so that the header
+        // never counts a missing record.
+        self.store.write(index, record) && (!is_last || self.write_header())
+    }
+
+    /// Writes the state file's header. Returns whether the write succeeded.
+    fn write_header(&mut self) -> bool {
+        self.store.write(0, &format::encode_header(self.boot, self.frozen, self.records))
+    }
+
+    /// Restores the unspent quota that the previous process saved for a newly opened window. Returns whether it had a
+    /// record.
+    pub(crate) fn restore(&mut self, account: &mut Account) -> bool {
+        let restored = self.restored.get_mut(&(account.key.limit, account.key.quota.unit()));
+        let mut restored = restored.into_iter().flatten();
+        let Some(restored) = restored.find(|restored| restored.is_of(&account.key, account.window)) else {
+            return false;
+        };
+        restored.is_open = true;
+        let slices = account.key.quota.slices();
+        let instalments = (0..slices.release_steps).map(|index| slices.step_period(account.window, index));
+        account.released_steps =
+            instalments.take_while(|instalment| instalment.end() <= restored.rights.dealt).count() as u32;
+        account.restore(restored.rights.left, restored.index);
+        true
+    }
+
+    /// Moves quota between the store and the in-memory balance (the wallet), so that the wallet holds `wanted` plus a
+    /// small buffer of one or two blocks (see [`BLOCKS`]), if this replica has that much. The rest stays persisted.
+    /// `typical` is the mean request size. Returns whether the writes succeeded.
+    pub(crate) fn sync_wallet(&mut self, account: &mut Account, ring: &Wallets, typical: u64, wanted: u64) -> bool {
+        let held = account.in_wallet(ring);
+        let persisted = account.persisted;
+        let owned = (held + persisted as i64).max(0) as u64;
+        let block = (owned / BLOCKS).max(2 * typical).max(1);
+        let short = (wanted as i64 - held).max(0) as u64;
+        let fits = ring.balance(account.window.number()) + persisted as i64 >= wanted as i64;
+        let allocated_until = account.allocated_until();
+        if persisted > 0 && (held < 0 || short > 0 && fits || held < (block / 2) as i64) {
+            let taken = block.max(short).min(persisted);
+            let is_written = self.write(account, allocated_until, persisted - taken);
+            if is_written {
+                account.refill(taken, ring);
+            }
+            return is_written;
+        }
+        if held > 0 && held as u64 > wanted.saturating_add(2 * block) {
+            // Take the quota out of the in-memory balance before saving it, so that it is never in both places.
+            let spare = held as u64 - wanted - block;
+            let is_written = !account.withdraw(spare, ring) || self.write(account, allocated_until, persisted + spare);
+            if !is_written {
+                account.refill(spare, ring);
+            }
+            return is_written;
+        }
+        true
+    }
+
+    /// Moves all of a window's unspent quota from memory into the state store.
+    pub(crate) fn persist_all(&mut self, account: &mut Account, ring: &Wallets) {
+        let held = account.in_wallet(ring).max(0) as u64;
+        if held > 0 && account.withdraw(held, ring) {
+            let allocated_until = account.allocated_until();
+            let left = account.persisted + held;
+            self.write(account, allocated_until, left);
+        }
+    }
+
+    /// Discards the unspent quota that is saved on disk for this account's window, so that a restarted process cannot
+    /// recover it.
+    pub(crate) fn discard(&mut self, account: &mut Account) {
+        account.drop_persisted();
+        let allocated_until = account.allocated_until();
+        self.write(account, allocated_until, 0);
+    }
+}

@@ -1,0 +1,532 @@
+//! Accounts: the state of one window of one quota. An account holds this replica's *rights* (the quota that it owns)
+//! and usage, and each peer's *row* (the usage and transfer counters that it gossips).
+//!
+//! The amount received from a peer is the highest cumulative transfer that the peer has reported. So each unit that a
+//! sender has debited is credited once, and the rights of all replicas together never exceed the sum of the shares
+//! (docs/algorithm.md section 9).
+
+use std::collections::BTreeMap;
+
+use crdts::{CmRDT, CvRDT, Dot};
+
+use super::peer_rows::{PeerRow, RequestState, Transfers};
+use crate::message::Row;
+use crate::protocols::deployments::collections::vec_map::{Keyed, VecMap};
+use crate::protocols::deployments::peers::index::ReplicaIndex;
+use crate::quota::{Key, Mode, Quota, Timestamp, Window};
+use crate::wallet::Wallets;
+
+/// This replica's usage of a window.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Usage {
+    pub(crate) reserved: u64,
+    pub(crate) refunded: u64,
+    /// The quota that this replica owns and has not spent. A negative value is debt.
+    pub(crate) owned: i64,
+}
+
+impl Usage {
+    pub(crate) const fn used(self) -> u64 {
+        self.reserved.saturating_sub(self.refunded)
+    }
+}
+
+/// The result of merging a peer's gossiped usage and transfer counters (its row).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Merged {
+    /// The quota that the peer newly transferred to this replica and that became spendable here.
+    pub(crate) credit: u64,
+    /// Transferred quota that was not credited, because the transfer was larger than the limit allows.
+    pub(crate) rejected: u64,
+    /// Whether the peer's counters contained anything new.
+    pub(crate) changed: bool,
+    /// Whether the peer has reserved or refunded more since its previous update.
+    pub(crate) is_busy: bool,
+}
+
+/// This replica's bookkeeping for one window of one quota: what it owns, has used and has transferred, and what peers
+/// have reported.
+#[derive(Debug)]
+pub(crate) struct Account {
+    /// The quota, with the amount that was configured when the window was opened.
+    pub(crate) key: Key,
+    /// The enforcement mode, such as `strict`, that was in force when the window was opened.
+    pub(crate) mode: Mode,
+    pub(crate) window: Window,
+    /// The number of release steps processed so far. A long window's quota is not available all at once but released in
+    /// steps over time, and this replica may have had no share of some.
+    pub(crate) released_steps: u32,
+    /// The quota that this replica owns in this window, spent or not: its shares + transfers received - transfers sent
+    /// + quota carried over. Negative only if a token bucket's overspending was charged to its next refill interval.
+    rights: i64,
+    /// The part of the spendable balance that this replica does not own. In `elastic` mode it is the allowed excess. In
+    /// `sum` mode it is the fleet-wide ceiling minus the peers' known usage, and may be negative.
+    extra: i64,
+    /// The amount that all replicas together may use in `sum` mode, where replicas own no shares and check the fleet's
+    /// known usage instead. `None` in other modes.
+    ceiling: Option<u64>,
+    /// Unspent quota carried over from a token bucket's earlier refill intervals (time slices), minus any amount that
+    /// was overspent in them.
+    pub(crate) carried: i64,
+    /// Usage in this time slice that is no longer deducted from a token bucket's unspent quota. It happened before the
+    /// replica joined a fleet, and joining discarded the quota that it was charged to.
+    written_off: i64,
+    /// In an ended slice of a token bucket, the value of [`Account::own_use`] at the latest carry-over.
+    pub(crate) deducted: u64,
+    /// When unspent quota of this ended slice of a token bucket last went back to peers.
+    pub(crate) returned_at: Timestamp,
+    /// Quota that is set aside on disk, so that a restarted process can recover it. It is not in any wallet, so
+    /// requests cannot take it directly.
+    pub(crate) persisted: u64,
+    /// The index of the persisted quota's record in the state store.
+    pub(crate) store_index: Option<u32>,
+    transfers: Transfers,
+    /// Upper bound on the quota that one replica can own in this window. Replicas may be configured with different
+    /// limits, so it is based on the largest limit that any of them has enforced in the window.
+    max_rights: u64,
+    /// The running sum of `reserved - refunded` over peers.
+    used_by_peers: i64,
+    /// The latest gossiped counters of each peer that has reported on this window.
+    pub(crate) peers: VecMap<PeerRow>,
+    /// The state of requests for quota transfers, to and from each peer.
+    pub(crate) requests: VecMap<RequestState>,
+    /// The sequence number of this replica's latest usage report to peers for this window, and the counters in that
+    /// report.
+    pub(crate) version: u64,
+    pub(crate) published: Usage,
+    given_changed: bool,
+    /// How many more times the unchanged counters are resent to peers, in case they were lost.
+    pub(crate) repeat: u8,
+    /// The change log sequence number of the latest change to the counters that this replica gossips for this window.
+    pub(crate) changed: u64,
+    /// The total reserved as of the last tick, used to measure demand.
+    pub(crate) reserved_at_tick: u64,
+    /// Whether any replica has used this window.
+    pub(crate) touched: bool,
+    /// Whether this replica first opened the window after it had ended. That happens because a request just after a
+    /// window boundary is also charged to the previous window.
+    pub(crate) is_late: bool,
+    /// Whether a request was rejected here, or waited for refunds, because the fleet had filled this window.
+    pub(crate) was_full: bool,
+}
+
+impl Account {
+    /// Starts tracking a window, with a spendable balance (wallet) of zero.
+    pub(crate) fn open(key: Key, mode: Mode, window: Window, ring: &Wallets) -> Self {
+        ring.open(window.number());
+        Self {
+            key,
+            mode,
+            window,
+            released_steps: 0,
+            rights: 0,
+            extra: 0,
+            ceiling: None,
+            carried: 0,
+            written_off: 0,
+            deducted: 0,
+            returned_at: Timestamp::ZERO,
+            persisted: 0,
+            store_index: None,
+            transfers: Transfers::default(),
+            max_rights: most(key.quota),
+            used_by_peers: 0,
+            peers: VecMap::default(),
+            requests: VecMap::default(),
+            version: 0,
+            published: Usage::default(),
+            given_changed: false,
+            repeat: 0,
+            changed: 0,
+            reserved_at_tick: 0,
+            touched: false,
+            is_late: false,
+            was_full: false,
+        }
+    }
+
+    /// Stops tracking the window, frees its spendable balance (wallet) and returns this replica's final usage.
+    pub(crate) fn close(self, ring: &Wallets) -> Usage {
+        let usage = self.usage(ring);
+        ring.close(self.window.number());
+        usage
+    }
+
+    /// Adds this replica's share to its spendable balance. The share is for the whole window, or for the next step if
+    /// the window's quota is released in steps. In `elastic` mode, also adds the amount by which a replica may
+    /// overspend its share.
+    pub(crate) fn allocate(&mut self, share: u64, ring: &Wallets) {
+        self.released_steps += 1;
+        if self.ceiling.is_some() {
+            return; // Replicas own no shares in `sum` mode, but the step still counts as processed.
+        }
+        let allowance = self.mode.allowance(share);
+        self.rights += share as i64;
+        self.extra += allowance as i64;
+        ring.credit(self.window.number(), share + allowance);
+    }
+
+    /// Returns the quota that this replica owns in the window, spent or not.
+    pub(crate) const fn rights(&self) -> i64 {
+        self.rights
+    }
+
+    /// Returns the unspent quota that this replica owns, which is all that it can transfer to peers. This excludes the
+    /// excess that `elastic` mode allows. A negative value is debt. Always zero in `sum` mode, where replicas own no
+    /// quota.
+    pub(crate) fn owned(&self, ring: &Wallets) -> i64 {
+        if self.ceiling.is_some() { 0 } else { self.unspent(ring) }
+    }
+
+    /// Returns the unspent quota that this replica owns: what is in memory, plus what is set aside on disk for a
+    /// restart.
+    fn unspent(&self, ring: &Wallets) -> i64 {
+        self.in_wallet(ring) + self.persisted as i64
+    }
+
+    /// Returns the unspent quota that this replica owns and holds in memory: the spendable balance minus `extra`, which
+    /// it may spend but does not own. Quota set aside on disk for a restart (`persisted`) is not included.
+    pub(crate) fn in_wallet(&self, ring: &Wallets) -> i64 {
+        ring.balance(self.window.number()) - self.extra
+    }
+
+    /// Returns whether this window's unspent quota is saved across restarts. A token bucket's is not, because it lasts
+    /// only seconds, and in `sum` mode a replica owns none.
+    pub(crate) fn is_persisted(&self) -> bool {
+        self.mode.has_rights() && self.key.quota.lifetime() == 1
+    }
+
+    /// Returns the time up to which this window's quota has been allocated. A long window's quota is released in steps.
+    pub(crate) fn allocated_until(&self) -> Timestamp {
+        match self.released_steps {
+            0 => self.window.start(),
+            dealt => self.key.quota.slices().step_period(self.window, dealt - 1).end(),
+        }
+    }
+
+    /// Restores the unspent quota that the previous process saved in record `index` of the state store.
+    pub(crate) fn restore(&mut self, left: u64, index: usize) {
+        let left = left.min(self.headroom());
+        self.rights += left as i64;
+        (self.persisted, self.store_index) = (left, Some(index as u32));
+    }
+
+    /// Takes quota out of the spendable balance so that it can be saved for a restart. Returns whether there was
+    /// enough.
+    pub(crate) fn withdraw(&self, amount: u64, ring: &Wallets) -> bool {
+        ring.take_above(self.window.number(), amount, self.extra.max(0) as u64).is_ok()
+    }
+
+    /// Returns `amount` to the spendable balance, once it is no longer saved in the state store for a restart.
+    pub(crate) fn refill(&self, amount: u64, ring: &Wallets) {
+        ring.credit(self.window.number(), amount);
+    }
+
+    /// Discards the quota that was set aside on disk for a restart.
+    pub(crate) fn drop_persisted(&mut self) {
+        self.rights -= std::mem::take(&mut self.persisted) as i64;
+    }
+
+    /// In `sum` mode, where replicas own no shares, sets the spendable balance to the fleet-wide `ceiling` minus the
+    /// known usage of all replicas. Returns the amount credited, if the balance rose. The result does not depend on the
+    /// order in which peers' updates arrived.
+    pub(crate) fn follow(&mut self, ceiling: u64, ring: &Wallets) -> u64 {
+        self.ceiling = Some(ceiling);
+        // Cap the peers' reported usage, which could overflow the balance. Usage beyond the largest possible limit
+        // makes no difference.
+        let known = self.used_by_peers.clamp(0, Quota::MAX_AMOUNT as i64);
+        let extra = ceiling as i64 - known;
+        let change = extra - self.extra;
+        self.extra = extra;
+        if change < 0 {
+            ring.charge(self.window.number(), change.unsigned_abs());
+            return 0;
+        }
+        ring.credit(self.window.number(), change as u64);
+        change as u64
+    }
+
+    /// Returns how much of this replica's own token bucket refills it used or transferred away in this time slice.
+    /// Quota received from peers counts as spent first. Received quota cannot be carried over to later slices, because
+    /// only the sender knows when it expires.
+    pub(crate) fn own_use(&self, ring: &Wallets) -> i64 {
+        let got = if self.mode.has_rights() { self.received() } else { 0 };
+        let used = self.usage(ring).used() as i64;
+        (used + self.given() as i64 - got as i64 - self.written_off).max(0)
+    }
+
+    /// Returns how much of an ended slice of a token bucket should go back to the peers that paid for it.
+    ///
+    /// That is all received quota that was neither used nor passed on. Late refunds also go to those peers until this
+    /// replica pays an even part of the slice's usage. Otherwise its own quota would expire unused while theirs runs
+    /// out. Returning this amount never raises [`Account::own_use`] above what the carry-over has already deducted.
+    pub(crate) fn returnable(&self, ring: &Wallets) -> u64 {
+        let received = self.received();
+        if received == 0 {
+            return 0;
+        }
+        let usage = self.usage(ring);
+        let own_part = self.deducted.min(self.even_part(ring));
+        received.saturating_add(own_part).saturating_sub(usage.used() + self.given()).min(usage.owned.max(0) as u64)
+    }
+
+    /// Returns the peers that paid more than an even part of a slice's usage from their own quota, and how much more.
+    pub(crate) fn overpaid(&self, ring: &Wallets) -> Vec<(ReplicaIndex, u64)> {
+        let mut sent = BTreeMap::<ReplicaIndex, i128>::new();
+        for transfer in self.transfers.all() {
+            *sent.entry(transfer.from).or_default() += i128::from(transfer.total);
+            *sent.entry(transfer.to).or_default() -= i128::from(transfer.total);
+        }
+        let even = i128::from(self.even_part(ring));
+        let overpaid = |row: &PeerRow| {
+            let paid = i128::from(row.reserved) - i128::from(row.refunded) + sent.get(&row.peer).unwrap_or(&0);
+            Some((row.peer, u64::try_from(paid - even).ok()?))
+        };
+        self.peers.values().filter_map(overpaid).collect()
+    }
+
+    /// Returns the fleet's usage divided by the number of replicas that have reported on this window.
+    fn even_part(&self, ring: &Wallets) -> u64 {
+        self.used(ring) / (self.peers.values().count() as u64 + 1)
+    }
+
+    /// Removes up to `amount` of unspent quota from this past time slice of a token bucket, to carry it over to the
+    /// current one. Returns the amount removed.
+    pub(crate) fn carry_out(&mut self, amount: u64, ring: &Wallets) -> u64 {
+        let amount = amount.min((self.owned(ring).max(0) as u64).saturating_sub(self.returnable(ring)));
+        if amount == 0 || ring.take_above(self.window.number(), amount, self.extra.max(0) as u64).is_err() {
+            return 0;
+        }
+        self.rights -= amount as i64;
+        amount
+    }
+
+    /// Adds unspent quota carried over from a token bucket's earlier time slices.
+    pub(crate) fn carry_in(&mut self, amount: u64, ring: &Wallets) {
+        self.carried += amount as i64;
+        self.rights += amount as i64;
+        ring.credit(self.window.number(), amount);
+    }
+
+    /// Deducts what an earlier time slice of a token bucket turned out to have overspent, even if that makes the
+    /// balance negative.
+    pub(crate) fn carry_debt(&mut self, amount: u64, ring: &Wallets) {
+        self.carried -= amount as i64;
+        self.rights -= amount as i64;
+        ring.charge(self.window.number(), amount);
+    }
+
+    /// Adds `amount` to the quota that this replica owns and can spend in the window. For example, a token bucket pays
+    /// for an overspent time slice with quota that it deducts from a later one.
+    pub(crate) fn cover(&mut self, amount: u64, ring: &Wallets) {
+        self.rights += amount as i64;
+        ring.credit(self.window.number(), amount);
+    }
+
+    /// Returns this replica's usage so far.
+    pub(crate) fn usage(&self, ring: &Wallets) -> Usage {
+        let number = self.window.number();
+        // Read refunds before the balance, so that a concurrent refund makes `reserved` too low rather than too high
+        // (see `WalletRing::refund`). The counters never fall below the values last gossiped, because peers merge them
+        // by maximum.
+        let refunded = ring.refunded(number);
+        let unspent = self.unspent(ring);
+        let reserved = (i128::from(self.rights) - i128::from(unspent) + i128::from(refunded)).max(0);
+        Usage {
+            reserved: (reserved as u64).max(self.published.reserved),
+            refunded: refunded.max(self.published.refunded),
+            owned: if self.ceiling.is_some() { 0 } else { unspent },
+        }
+    }
+
+    /// Returns what all replicas have reserved and not refunded, as known here.
+    pub(crate) fn used(&self, ring: &Wallets) -> u64 {
+        let own = self.usage(ring).used();
+        (i128::from(own) + i128::from(self.used_by_peers)).max(0) as u64
+    }
+
+    /// Updates the counters that are gossiped to peers for this window, and returns whether they have changed. Peers
+    /// request the unspent quota that these advertise, so none is advertised unless `may_transfer` is set.
+    pub(crate) fn publish(&mut self, ring: &Wallets, may_transfer: bool) -> bool {
+        let mut usage = self.usage(ring);
+        usage.owned = if may_transfer { usage.owned } else { usage.owned.min(0) };
+        let changed = usage != self.published || self.given_changed || self.version == 0;
+        if changed {
+            self.published = usage;
+            self.given_changed = false;
+            self.version += 1;
+        }
+        changed
+    }
+
+    /// Transfers `amount` to the peer `to`. Returns `amount`, or 0 if this replica has too little. The debit comes
+    /// first, so a crash in between loses quota but never duplicates it.
+    pub(crate) fn give(&mut self, to: ReplicaIndex, amount: u64, ring: &Wallets) -> u64 {
+        let floor = self.extra.max(0) as u64;
+        if amount == 0 || ring.take_above(self.window.number(), amount, floor).is_err() {
+            return 0;
+        }
+        self.rights -= amount as i64;
+        let total = self.given_to(to) + amount;
+        self.transfers.apply(Dot::new((ReplicaIndex::ME, to), total));
+        self.given_changed = true;
+        amount
+    }
+
+    /// Discards everything that is spendable here, so no replica can use it in this window. Does nothing in `sum` mode,
+    /// where a replica owns no quota and its balance follows the fleet's known usage.
+    pub(crate) fn forfeit(&mut self, ring: &Wallets) {
+        if self.ceiling.is_some() {
+            return;
+        }
+        let balance = ring.take_all(self.window.number()) as i64;
+        let owned = (balance - self.extra).max(0);
+        self.rights -= owned;
+        self.extra -= balance - owned;
+        (self.carried, self.deducted) = (0, 0);
+        self.written_off += self.own_use(ring);
+    }
+
+    /// Returns the total that replicas have spent beyond the quota they own in this window, according to their latest
+    /// reports.
+    pub(crate) fn debts(&self, ring: &Wallets) -> u64 {
+        let all = self.peers.values().map(|peer| peer.spendable).chain([self.owned(ring)]);
+        all.fold(0, |sum: u64, owned| sum.saturating_add(owned.min(0).unsigned_abs()))
+    }
+
+    /// Returns how much this replica has spent beyond the quota that it owns, in two parts: what the enforcement mode
+    /// (such as `elastic`) permits, and what goes beyond that.
+    pub(crate) fn overspent(&self, ring: &Wallets) -> (u64, u64) {
+        let debt = self.owned(ring).min(0).unsigned_abs();
+        let allowed = debt.min(self.extra.max(0) as u64);
+        (allowed, debt - allowed)
+    }
+
+    /// Returns this replica's part of the fleet's known usage above `limit`, in proportion to its own usage, as
+    /// `(allowed, not allowed)`. The enforcement mode allows the fleet to exceed `limit` by up to `bound`.
+    pub(crate) fn overshot(&self, limit: u64, bound: u64, ring: &Wallets) -> (u64, u64) {
+        let own = u128::from(self.usage(ring).used());
+        let all = u128::from(self.used(ring));
+        let over = all.saturating_sub(u128::from(limit));
+        let allowed = over.min(u128::from(bound));
+        [allowed, over - allowed].map(|amount| (amount * own).checked_div(all).unwrap_or(0) as u64).into()
+    }
+
+    /// Returns the known total that `from` has transferred to each replica.
+    pub(crate) fn given_by(&self, from: ReplicaIndex) -> impl Iterator<Item = (ReplicaIndex, u64)> + '_ {
+        self.transfers.of(from).iter().map(|gift| (gift.to, gift.total))
+    }
+
+    /// Returns the total that this replica has transferred to peers.
+    pub(crate) fn given(&self) -> u64 {
+        self.transfers.of(ReplicaIndex::ME).iter().map(|gift| gift.total).sum()
+    }
+
+    /// Returns the total that this replica has received from peers.
+    pub(crate) fn received(&self) -> u64 {
+        self.transfers.to(ReplicaIndex::ME).map(|gift| gift.total).fold(0, u64::saturating_add)
+    }
+
+    pub(crate) fn given_to(&self, to: ReplicaIndex) -> u64 {
+        self.transfers.total(ReplicaIndex::ME, to)
+    }
+
+    /// Returns the state of requests for quota transfers between this replica and a peer.
+    pub(crate) fn request_state(&mut self, peer: ReplicaIndex) -> &mut RequestState {
+        self.requests.get_or_insert_with(&peer, || RequestState::with(peer))
+    }
+
+    /// Merges the usage and transfer counters (`row`) gossiped by the peer `from`, and credits any new transfer to this
+    /// replica. `given` is the peer's total transfer to each replica, with replica ids mapped to local indices.
+    pub(crate) fn merge(
+        &mut self,
+        from: ReplicaIndex,
+        row: &Row,
+        given: &[(ReplicaIndex, u64)],
+        ring: &Wallets,
+    ) -> Merged {
+        let incoming = PeerRow::of(from, row);
+        let mut changed = !self.peers.contains_key(&from);
+        let peer = self.peers.get_or_insert_with(&from, || PeerRow { reserved: 0, refunded: 0, ..incoming });
+        let before = *peer;
+        peer.merge(incoming);
+        changed |= *peer != before;
+        let is_busy = (peer.reserved, peer.refunded) != (before.reserved, before.refunded);
+        // Use saturating arithmetic, because a faulty peer may report any number. Real usage stays far below
+        // `i64::MAX`.
+        self.used_by_peers = self.used_by_peers.saturating_add(grown(peer.reserved, before.reserved));
+        self.used_by_peers = self.used_by_peers.saturating_sub(grown(peer.refunded, before.refunded));
+        self.touched |= row.reserved > 0;
+        self.max_rights = self.max_rights.max(most(row.key.quota));
+        let mut credit = 0_u64;
+        for (to, total) in given {
+            let known = self.transfers.total(from, *to);
+            if *total > known {
+                self.transfers.apply(Dot::new((from, *to), *total));
+                changed = true;
+                credit = credit.saturating_add(if *to == ReplicaIndex::ME { total - known } else { 0 });
+            }
+        }
+        if let Some(ceiling) = self.ceiling {
+            // `sum` mode has no transfers. Instead, recompute the balance as the fleet-wide ceiling minus all known
+            // usage.
+            return Merged { credit: self.follow(ceiling, ring), rejected: 0, changed, is_busy };
+        }
+        let given = credit;
+        if credit > 0 {
+            credit = credit.min(self.headroom());
+            self.rights += credit as i64;
+            ring.credit(self.window.number(), credit);
+        }
+        Merged { credit, rejected: given - credit, changed, is_busy }
+    }
+
+    /// Returns how much more quota this replica can receive. All replicas together never own more than the largest
+    /// amount that any of them enforces, so a larger transfer is invalid.
+    fn headroom(&self) -> u64 {
+        self.max_rights.saturating_sub(self.rights.max(0) as u64)
+    }
+}
+
+/// Returns how much a counter has grown. Counters are merged by maximum, so they never fall.
+fn grown(now: u64, before: u64) -> i64 {
+    (now - before).min(i64::MAX as u64) as i64
+}
+
+/// Returns the most of a quota that can be spendable at once: one window's amount, or for a token bucket, the sum of
+/// all refills that have not expired.
+fn most(quota: Quota) -> u64 {
+    let slices = quota.slices();
+    slices.amount.saturating_mul(slices.lifetime)
+}
+
+impl Keyed for Account {
+    type Key = u64;
+
+    fn key(&self) -> u64 {
+        self.window.number()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::quota::{LimitId, Portion, WindowLength};
+
+    /// The excess that `elastic` mode allows must not be transferred. A lock-free request can spend quota between a
+    /// balance check and the transfer's debit, so the debit itself must check.
+    #[test]
+    fn allowance_is_never_transferred() {
+        let ring = Wallets::new(Timestamp::ZERO);
+        let key = Key { limit: LimitId::of("a"), quota: Quota::tokens(1_000).per_minute() };
+        let window = WindowLength::MINUTE.window_at(Timestamp::from_unix_ms(60_000));
+        let mode = Mode::Elastic { beta: Portion::percent(10) };
+        let mut account = Account::open(key, mode, window, &ring);
+        account.allocate(500, &ring);
+        assert_eq!((account.owned(&ring), ring.balance(window.number())), (500, 550));
+        assert_eq!(account.give(ReplicaIndex(1), 501, &ring), 0);
+        assert_eq!(account.give(ReplicaIndex(1), 500, &ring), 500);
+        assert_eq!(account.give(ReplicaIndex(1), 1, &ring), 0);
+        assert_eq!((account.owned(&ring), ring.balance(window.number()), account.rights()), (0, 50, 0));
+    }
+}

@@ -1,0 +1,158 @@
+//! Carry-over of a token bucket's unspent quota. A bucket is refilled in short time *slices*, and each replica gets a
+//! share of each slice, as of a window.
+//!
+//! A share can be spent for a fixed number of slices, and is in one slice's wallet at a time (docs/algorithm.md section
+//! 12). The oldest quota is spent first, so it is enough to track sums: the share allocated in each slice, and how much
+//! of the total is *gone*, meaning used or expired. From slice to slice,
+//! `gone = max(gone, all that has expired by now) + used there`. Allocated quota that is not gone belongs to the
+//! current slice. A late refund lowers its slice's usage, so the same formula gives how much is returned and how much
+//! of it would have expired meanwhile.
+
+use std::collections::BTreeMap;
+
+use super::account::Account;
+use crate::protocols::deployments::collections::vec_map::VecMap;
+use crate::wallet::Wallets;
+
+/// One replica's part of a token bucket, over all the time slices (refill intervals) whose quota has not expired.
+#[derive(Debug)]
+pub(crate) struct Carry {
+    lifetime: u64,
+    /// The first time slice (refill interval) of which this replica has not taken its share yet.
+    pub(crate) next: u64,
+    /// This replica's share of each time slice's refill, kept while it still affects the balance.
+    shares: BTreeMap<u64, u64>,
+    /// How much of this replica's refills (`shares`) had been used or had expired by the end of the last closed refill
+    /// interval.
+    gone: i64,
+    /// This replica's shares of token bucket refills from past time slices that it never opened, summed. They become
+    /// spendable when `advance` carries them into the current slice.
+    loose: u64,
+}
+
+impl Carry {
+    /// Returns an empty token bucket. Its first refill is in time slice `first`, and each refill can be spent for
+    /// `lifetime` slices.
+    pub(crate) const fn new(lifetime: u64, first: u64) -> Self {
+        Self { lifetime, next: first, shares: BTreeMap::new(), gone: 0, loose: 0 }
+    }
+
+    /// Returns the token bucket's refill intervals (slices) before `slice` of which this replica has not taken its
+    /// share, and whose quota has not expired. Expired ones are skipped permanently.
+    pub(crate) fn unallocated(&mut self, slice: u64) -> std::ops::Range<u64> {
+        self.next = self.peek_unallocated(slice).start;
+        self.next..slice
+    }
+
+    /// Returns the time slices before `slice` whose refill this replica has not taken and could still spend, without
+    /// changing any state.
+    pub(crate) fn peek_unallocated(&self, slice: u64) -> std::ops::Range<u64> {
+        self.next.max((slice + 1).saturating_sub(self.lifetime))..slice
+    }
+
+    /// Returns how much of a token bucket's quota [`Carry::advance`] would carry over into the refill interval
+    /// `current`, which has not been used yet. A negative value is debt. `late` is the sum of this replica's shares of
+    /// earlier intervals that it has not taken yet, but would take when `current` is first used.
+    pub(crate) fn left_for(&self, current: u64, late: u64, open: &VecMap<Account>, ring: &Wallets) -> i64 {
+        let first = open.keys().next().unwrap_or(current).min(current);
+        let mut gone = self.gone.max(self.expired(first));
+        for account in open.values().take_while(|account| account.window.number() < current) {
+            gone = gone.max(self.expired(account.window.number())) + account.own_use(ring);
+        }
+        let allocated: u64 = self.shares.range(..current).map(|(_, share)| share).sum();
+        (allocated + late) as i64 - gone.max(self.expired(current))
+    }
+
+    /// Returns how much this replica's token bucket was refilled in the refill intervals (slices) `from..slice`,
+    /// leaving out refills that have expired by `slice`. Spending is not subtracted.
+    pub(crate) fn shares_alive(&self, from: u64, slice: u64) -> u64 {
+        let from = from.max((slice + 1).saturating_sub(self.lifetime)).min(slice);
+        self.shares.range(from..slice).map(|(_, share)| share).sum()
+    }
+
+    /// Records this replica's share of a time slice's refill, or that it has none. Must be called in slice order.
+    pub(crate) fn allocate(&mut self, slice: u64, share: Option<u64>) {
+        self.next = self.next.max(slice + 1);
+        if let Some(share) = share {
+            self.shares.insert(slice, share);
+        }
+    }
+
+    /// Records the share of a past time slice that was never opened here, so that it is carried into the current one.
+    pub(crate) fn allocate_late(&mut self, slice: u64, share: Option<u64>) {
+        self.allocate(slice, share);
+        self.loose += share.unwrap_or(0);
+    }
+
+    /// Moves the unspent quota of earlier time slices into the current one, or deducts what they turned out to have
+    /// overspent.
+    pub(crate) fn advance(&mut self, current: u64, open: &mut VecMap<Account>, ring: &Wallets) {
+        let first = open.keys().next().unwrap_or(current).min(current);
+        self.drop_before(first);
+        let mut gone = self.gone;
+        for account in open.range_mut(..current) {
+            let slice = account.window.number();
+            // Stop lock-free reservations from this past refill interval, by flagging it as having queued requests.
+            // Otherwise its usage could grow after it is read below.
+            ring.set_queued(slice, true);
+            account.deducted = account.own_use(ring) as u64;
+            gone = gone.max(self.expired(slice)) + account.deducted as i64;
+        }
+        gone = gone.max(self.expired(current));
+        let allocated: u64 = self.shares.range(..current).map(|(_, share)| share).sum();
+        let Some(carried) = open.get(&current).map(|account| account.carried) else { return };
+        let change = allocated as i64 - gone - carried;
+        if change > 0 {
+            let mut found = self.loose.min(change as u64);
+            for account in open.range_mut(..current).iter_mut().rev() {
+                found += account.carry_out(change as u64 - found, ring);
+            }
+            self.account(open, current).carry_in(found, ring);
+        } else if change < 0 {
+            self.account(open, current).carry_debt(change.unsigned_abs(), ring);
+            let mut rest = change.unsigned_abs();
+            for account in open.range_mut(..current).iter_mut().rev() {
+                let part = rest.min(account.owned(ring).min(0).unsigned_abs());
+                account.cover(part, ring);
+                rest -= part;
+            }
+        }
+        self.loose = 0;
+    }
+
+    /// Closes a time slice of the token bucket, adding its usage to the running total of used or expired quota
+    /// (`gone`). Slices must be closed oldest first.
+    pub(crate) fn close(&mut self, slice: u64, account: &Account, ring: &Wallets) {
+        self.drop_before(slice);
+        self.gone = self.gone.max(self.expired(slice)) + account.own_use(ring);
+        self.drop_before(slice + 1);
+    }
+
+    /// Discards this replica's unspent quota in the token bucket. This is needed, for example, when it joins a fleet,
+    /// where quota that it accumulated while running alone is not valid.
+    pub(crate) fn forfeit(&mut self) {
+        self.shares.clear();
+        self.gone = 0;
+        self.loose = 0;
+    }
+
+    /// Returns the sum of this replica's shares of earlier time slices that have expired by `slice`.
+    fn expired(&self, slice: u64) -> i64 {
+        let Some(last) = slice.checked_sub(self.lifetime) else { return 0 };
+        self.shares.range(..=last).map(|(_, share)| *share as i64).sum()
+    }
+
+    /// Forgets this replica's shares of the token bucket's refills that have expired by time slice `slice`.
+    fn drop_before(&mut self, slice: u64) {
+        let expired = self.expired(slice);
+        if expired > 0 {
+            self.gone = self.gone.max(expired) - expired;
+            let alive = (slice + 1).saturating_sub(self.lifetime);
+            self.shares = self.shares.split_off(&alive);
+        }
+    }
+
+    fn account<'a>(&self, open: &'a mut VecMap<Account>, slice: u64) -> &'a mut Account {
+        open.get_mut(&slice).expect("the caller checked that the slice is open")
+    }
+}

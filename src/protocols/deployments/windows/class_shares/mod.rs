@@ -1,0 +1,578 @@
+//! Class shares: how much of a replica's quota in a window is set aside for each class of callers (docs/algorithm.md
+//! section 15).
+//!
+//! This module decides only which class may spend quota, never how much exists. An error here is unfair, but cannot
+//! exceed the limit. Each class's local usage is passed to every call as `used`, because requests change it without a
+//! lock.
+
+mod floors;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::protocols::deployments::peers::index::ReplicaIndex;
+use crate::quota::{ClassNo, Timestamp, Window};
+
+/// Fixed-point scale: fractions are stored in millionths.
+const ONE_MILLION: u64 = 1_000_000;
+
+/// The number of consecutive ticks in which a change in the classes' usage is sent to peers, in case a message is lost.
+const SENDS: u8 = 2;
+
+/// How long a class counts as short of quota after one of its requests was queued or rejected.
+const SHORT_FOR: Duration = Duration::from_millis(500);
+
+/// How one window's quota is divided among classes of callers. If a long window's quota is released gradually, this
+/// covers only the current step.
+#[derive(Debug)]
+pub(crate) struct ClassShares {
+    instalment: Window,
+    /// The whole fleet's quota for the current window, or for the current step if quota is released in steps over time.
+    amount: u64,
+    /// This replica's share of the quota being divided among classes, plus shares received from leaving replicas, minus
+    /// what it handed off when leaving.
+    share: i64,
+    /// Whether all replicas spend from one common balance instead of owning shares, as in `sum` mode. Peers' usage then
+    /// counts against the local class shares too.
+    is_common: bool,
+    classes: Vec<ClassState>,
+    reports: BTreeMap<ReplicaIndex, PeerReport>,
+    /// For each peer, the running totals of what this replica's quota transfers to it in this window mean for each
+    /// class of callers.
+    handed: BTreeMap<ReplicaIndex, ClassTransfer>,
+    /// The class usage last sent to peers, and how many more times it is resent in case it was lost.
+    last_sent: Vec<ClassUsage>,
+    repeat: u8,
+    /// For each peer, how many more times it is told which class of callers a quota transfer was for, in case the
+    /// message was lost. Empty if no class has a guaranteed minimum.
+    unconfirmed: BTreeMap<ReplicaIndex, u8>,
+    /// For a token bucket: whether the part of each class's guaranteed minimum that it left unused in earlier time
+    /// slices has been carried over to this slice.
+    is_refilled: bool,
+}
+
+/// Sort key for classes that compete for free quota. The smallest is served first.
+pub(crate) type SortKey = (bool, u64, bool);
+
+/// A class's weight and recent demand, from which its share of a window is computed.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct ClassDemand {
+    pub(crate) weight: u32,
+    /// The class's peak demand (usage plus rejected amounts) per window over the last few minutes. Zero means that no
+    /// recent demand is known, so no quota is set aside for the class in advance.
+    pub(crate) asked: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct ClassState {
+    term: ClassDemand,
+    /// Whether the class has requested quota, so that its weight counts when quota is divided among classes. This stays
+    /// set even if all its usage is refunded, because the other classes' shares must not grow again.
+    is_active: bool,
+    /// The class's fraction of the limit (`part`), and how much of that part is lent to other classes (`lent`). Both
+    /// are in millionths.
+    part: u64,
+    lent: u64,
+    /// The fraction of the limit that is guaranteed to this class of callers, in millionths.
+    guaranteed: u64,
+    /// The part of this class's guaranteed minimum that it left unused in earlier periods, carried over to this one.
+    /// Those periods are the previous steps of a gradually released window, or a token bucket's earlier time slices.
+    carried: i64,
+    /// How much the class had already used of the window on this replica when the current step began, if the window's
+    /// quota is released in steps. It is subtracted to get the usage within the step.
+    before: i64,
+    /// The total of quota that was received from peers for this class and released to other classes, because this class
+    /// stayed idle. It is stored as a negative number.
+    forgiven: i64,
+    /// The class's usage on peers, and its demand there (used plus rejected).
+    used_by_peers: u64,
+    asked_of_peers: u64,
+    /// When a peer last reported that this class was short of quota.
+    short_at_peers: Option<Timestamp>,
+    /// Quota transferred to peers for this class, minus quota received for it. A transfer counts against the class's
+    /// share on the sending replica, not on the receiving one.
+    moved: i64,
+    /// The total amount, such as tokens, claimed by this class's requests that this replica rejected.
+    rejected: u64,
+    /// The class's usage on this replica when it was last checked. An increase shows that the class has had a request
+    /// since, and so is not idle.
+    seen: i64,
+    asked_at: Timestamp,
+    short_at: Option<Timestamp>,
+}
+
+/// A peer's latest report of each caller class's usage and demand there.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct PeerReport {
+    pub(crate) version: u64,
+    pub(crate) at: Timestamp,
+    pub(crate) uses: BTreeMap<ClassNo, ClassUsage>,
+    /// The running totals of what the peer's quota transfers to this replica in this window mean for each class of
+    /// callers.
+    pub(crate) handed: ClassTransfer,
+}
+
+/// One caller class's usage and demand on one replica, as reported to peers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct ClassUsage {
+    /// The class's usage on the reporting replica in the current window. If the window's quota is released in steps
+    /// over time, this covers only the current step.
+    pub(crate) used: u64,
+    /// The class's demand on the reporting replica: the amount it used plus the amount that was rejected.
+    pub(crate) asked: u64,
+    /// How much quota the class can currently spend on the reporting replica.
+    pub(crate) can: u64,
+    pub(crate) is_short: bool,
+}
+
+/// The bookkeeping for caller classes that accompanies a quota transfer. A leaving replica passes on some of the amount
+/// that it divides among classes (`share`), and how much of that each class has already taken (`taken`).
+///
+/// When a peer requests quota for one class, `share` does not change. Instead, the class counts as having taken less at
+/// the receiver, so that it can spend the quota, and more at the sender.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct ClassTransfer {
+    pub(crate) share: u64,
+    pub(crate) taken: BTreeMap<ClassNo, i64>,
+}
+
+impl ClassShares {
+    /// Starts dividing quota among classes of callers for the period `instalment`: a window, or one step of a window
+    /// whose quota is released gradually. `amount` is the fleet's quota for that period, and `share` is this replica's
+    /// part of it. `terms` has each class's weight and demand, and `used` has each class's usage on this replica so
+    /// far.
+    pub(crate) fn begin(instalment: Window, amount: u64, share: u64, terms: &[ClassDemand], used: &[i64]) -> Self {
+        let classes = terms.iter().zip(used);
+        let classes =
+            classes.map(|(term, before)| ClassState { term: *term, before: *before, ..ClassState::default() });
+        Self {
+            instalment,
+            amount: amount.max(1),
+            share: share as i64,
+            is_common: false,
+            classes: classes.collect(),
+            reports: BTreeMap::new(),
+            handed: BTreeMap::new(),
+            last_sent: Vec::new(),
+            repeat: 0,
+            unconfirmed: BTreeMap::new(),
+            is_refilled: false,
+        }
+    }
+
+    /// Switches to one common balance for all replicas, as in `sum` mode, where each may spend whatever no other has
+    /// used.
+    pub(crate) fn in_common(self) -> Self {
+        Self { is_common: true, ..self }
+    }
+
+    /// Returns whether the per-class usage report `uses` must be sent to peers, because it has changed or an earlier
+    /// copy may have been lost. Records it as sent.
+    pub(crate) fn is_due(&mut self, uses: Vec<ClassUsage>) -> bool {
+        let is_new = self.last_sent != uses;
+        self.repeat = if is_new { SENDS } else { self.repeat.saturating_sub(1) };
+        self.last_sent = uses;
+        self.repeat > 0
+    }
+
+    /// Returns the period that these class shares apply to: a window, or one step of a gradually released one.
+    pub(crate) const fn instalment(&self) -> Window {
+        self.instalment
+    }
+
+    /// Records a local request of a class, and the amount that was rejected. If `is_short` is set, the class lacks
+    /// quota and gets priority for whatever is free.
+    pub(crate) fn record_demand(&mut self, class: ClassNo, rejected: u64, is_short: bool, now: Timestamp) {
+        if let Some(stake) = self.classes.get_mut(usize::from(class.0)) {
+            stake.rejected = stake.rejected.saturating_add(rejected);
+            stake.asked_at = now;
+            stake.short_at = if is_short { Some(now) } else { stake.short_at };
+        }
+    }
+
+    /// Applies a peer's report, which replaces its previous one. An outdated report is ignored.
+    pub(crate) fn receive(&mut self, peer: ReplicaIndex, report: PeerReport) {
+        let known = self.reports.entry(peer).or_default();
+        if report.version <= known.version {
+            return;
+        }
+        let handed = if report.handed == ClassTransfer::default() { known.handed.clone() } else { report.handed };
+        let before = std::mem::replace(known, PeerReport { handed: handed.clone(), ..report });
+        // Update the totals over all peers by the difference from this peer's previous report. Admission under the lock
+        // (the slow path) reads these totals, and should not have to add up hundreds of reports.
+        self.share += handed.share as i64 - before.handed.share as i64;
+        for (index, stake) in self.classes.iter_mut().enumerate() {
+            let class = number(index);
+            let of = |handed: &ClassTransfer| handed.taken.get(&class).copied().unwrap_or(0);
+            let [now, then] = [&known.uses, &before.uses].map(|uses| uses.get(&class).copied().unwrap_or_default());
+            stake.moved += of(&handed) - of(&before.handed);
+            stake.used_by_peers = stake.used_by_peers.saturating_sub(then.used).saturating_add(now.used);
+            stake.asked_of_peers = stake.asked_of_peers.saturating_sub(then.asked).saturating_add(now.asked);
+            stake.short_at_peers = if now.is_short { Some(known.at) } else { stake.short_at_peers };
+        }
+    }
+
+    /// Returns what a class can take on a peer according to its latest report, or `None` if it has not reported on that
+    /// class.
+    pub(crate) fn can_take_at(&self, peer: ReplicaIndex, class: ClassNo) -> Option<u64> {
+        let uses = &self.reports.get(&peer)?.uses;
+        uses.get(&class).or_else(|| uses.get(&ClassNo::from_index(class.index()))).map(|usage| usage.can)
+    }
+
+    /// Updates each class's share of the limit as time passes. A class that falls behind an even pace of using its
+    /// share lends the difference to the others. All shares shrink when a class that had no demand starts sending
+    /// requests.
+    pub(crate) fn age(&mut self, used: &[i64], now: Timestamp) {
+        let mut weights = 0;
+        for index in (0..self.classes.len()).step_by(2) {
+            let asks = |index: usize| self.classes[index].term.asked > 0 || self.asked(number(index), used) > 0;
+            if self.classes[index].is_active || asks(index) || asks(index + 1) {
+                self.classes[index].is_active = true;
+                weights += u64::from(self.classes[index].term.weight);
+            }
+        }
+        let split = self.split_by_weight(weights);
+        let length_ms = self.instalment.length().as_millis().max(1);
+        let passed = (now.since(self.instalment.start()).as_millis() * u128::from(ONE_MILLION) / length_ms) as u64;
+        for index in 0..self.classes.len() {
+            // Each class has two entries: one for its heaviest callers (heavy hitters) and one for its other callers.
+            // The heavy entry is sized from the usage and demand of the whole class. The other entry is sized from its
+            // own, and has priority within the class's share.
+            let all = if number(index).is_heavy() { index - 1..=index } else { index..=index };
+            let used_by_all: u128 = all.clone().map(|index| u128::from(self.used(number(index), used))).sum();
+            let asked = all.map(|index| self.classes[index].term.asked).sum();
+            let part = self.part_for(asked, index, split);
+            let taken = self.taken(number(index), used);
+            let stake = &mut self.classes[index];
+            stake.part = part;
+            let whole = u128::from(stake.part) * u128::from(self.amount) / u128::from(ONE_MILLION);
+            let in_time = (used_by_all * u128::from(ONE_MILLION)).checked_div(whole).unwrap_or(0);
+            stake.lent = stake.lent.max(u128::from(passed).saturating_sub(in_time).min(u128::from(ONE_MILLION)) as u64);
+            let used_here = used.get(index).copied().unwrap_or(0);
+            stake.asked_at = if used_here > stake.seen { now } else { stake.asked_at };
+            stake.seen = used_here;
+            if taken < 0 && stake.guaranteed == 0 && now.since(stake.asked_at).as_millis() >= length_ms / 6 {
+                stake.forgiven += taken;
+            }
+        }
+    }
+
+    /// Returns the fraction of the limit, in millionths, to set aside for entry `index` of `classes`: 125% of the
+    /// demand `asked`, capped at the class's share by weight.
+    ///
+    /// Each class has two entries. The one for its heaviest callers is sized for the whole class, so it gets at least
+    /// the class's guarantee.
+    fn part_for(&self, asked: u64, index: usize, (rest, weights): (u64, u64)) -> u64 {
+        let ClassState { term, guaranteed, .. } = self.classes[index];
+        let by_weight = (u64::from(term.weight) * rest).checked_div(weights).unwrap_or(0).max(guaranteed);
+        let asked = u128::from(asked) * 5 / 4 * u128::from(ONE_MILLION) / u128::from(self.amount);
+        let least = if number(index).is_heavy() { guaranteed } else { 0 };
+        by_weight.min(asked.min(u128::from(ONE_MILLION)) as u64).max(least)
+    }
+
+    /// Returns how much of this replica's quota is still set aside for a class.
+    pub(crate) fn reserved(&self, class: ClassNo, used: &[i64]) -> u64 {
+        let Some(stake) = self.classes.get(usize::from(class.0)) else { return 0 };
+        let whole = i128::from(ONE_MILLION);
+        let left =
+            i128::from(self.share) * i128::from(stake.part) * i128::from(ONE_MILLION - stake.lent) / whole / whole;
+        let is_floored = class.is_heavy() && stake.guaranteed > 0;
+        let left = if is_floored { left.max(stake.guaranteed_of(self.share).into()) } else { left };
+        let light = ClassNo::from_index(class.index());
+        let before = if class.is_heavy() { self.taken(light, used) + self.reserved(light, used) as i64 } else { 0 };
+        (left - i128::from(self.taken(class, used)) - i128::from(before)).clamp(0, i128::from(u64::MAX)) as u64
+    }
+
+    /// Returns how much a class may spend of the quota that is `left` on this replica, including what is set aside for
+    /// it.
+    pub(crate) fn open_to(&self, class: ClassNo, left: u64, used: &[i64], now: Timestamp) -> u64 {
+        if self.comes_after_another(class, used, now) {
+            return self.reserved(class, used).min(left);
+        }
+        // Ordinary callers need not leave anything for the heaviest callers (heavy hitters) of their own class.
+        let others = (0..self.classes.len()).map(number).filter(|other| *other != class && *other != class.heavy());
+        left.saturating_sub(others.map(|other| self.reserved(other, used)).fold(0, u64::saturating_add))
+    }
+
+    /// Returns the class with the lowest usage relative to its weight, among those that are short of quota.
+    pub(crate) fn neediest(&self, used: &[i64], now: Timestamp) -> Option<ClassNo> {
+        let short = (0..self.classes.len()).map(number).filter(|class| self.is_short(*class, now));
+        short.min_by_key(|class| self.sort_key(*class, used))
+    }
+
+    /// Returns how much of a freed `amount` a class can expect, when it is split by weight with the classes that are
+    /// short of quota.
+    pub(crate) fn part_of_free(&self, class: ClassNo, amount: u64, now: Timestamp) -> u64 {
+        let rivals = (0..self.classes.len()).map(number).filter(|other| *other == class || self.is_short(*other, now));
+        let weight =
+            |class: ClassNo| self.classes.get(usize::from(class.0)).map_or(0, |stake| u64::from(stake.term.weight));
+        let by_weight = match rivals.map(weight).sum() {
+            0 => amount,
+            all => (u128::from(amount) * u128::from(weight(class)) / u128::from(all)) as u64,
+        };
+        let stake = self.classes.get(usize::from(class.0));
+        by_weight.max(stake.map_or(0, |stake| stake.guaranteed_of(amount as i64) as u64))
+    }
+
+    /// Returns a class's sort key: its fleet-wide usage divided by its weight. Classes with weight 0 come last, and a
+    /// class's heaviest callers (heavy hitters) come after its other callers.
+    pub(crate) fn sort_key(&self, class: ClassNo, used: &[i64]) -> SortKey {
+        let weight = self.classes.get(usize::from(class.0)).map_or(0, |stake| u64::from(stake.term.weight));
+        let all = [ClassNo::from_index(class.index()), class.heavy()].map(|class| u128::from(self.used(class, used)));
+        let used = all.into_iter().sum::<u128>() * u128::from(ONE_MILLION) / u128::from(self.amount);
+        (weight == 0, (used as u64).checked_div(weight).unwrap_or(0), class.is_heavy())
+    }
+
+    /// Returns a class's usage and demand on this replica, for reporting to peers. `can` is the amount that the class
+    /// may reserve here now.
+    pub(crate) fn own_use(&self, class: ClassNo, can: u64, used: &[i64], now: Timestamp) -> ClassUsage {
+        let stake = self.classes.get(usize::from(class.0)).copied().unwrap_or_default();
+        let used = used_here(&stake, class, used);
+        ClassUsage { used, asked: used.saturating_add(stake.rejected), can, is_short: is_recent(stake.short_at, now) }
+    }
+
+    /// Returns the known fleet-wide demand of a class.
+    pub(crate) fn asked(&self, class: ClassNo, used: &[i64]) -> u64 {
+        let here = self.own_use(class, 0, used, Timestamp::ZERO).asked;
+        here.saturating_add(self.classes.get(usize::from(class.0)).map_or(0, |stake| stake.asked_of_peers))
+    }
+
+    /// Returns the known fleet-wide usage of a class.
+    pub(crate) fn used(&self, class: ClassNo, used: &[i64]) -> u64 {
+        let Some(stake) = self.classes.get(usize::from(class.0)) else { return 0 };
+        used_here(stake, class, used).saturating_add(stake.used_by_peers)
+    }
+
+    /// Returns a class's share of the window in units, and the percentage of it that is lent to other classes.
+    pub(crate) fn stake(&self, class: ClassNo) -> (u64, u64) {
+        let stake = self.classes.get(usize::from(class.heavy().0)).copied().unwrap_or_default();
+        let lendable =
+            ONE_MILLION.saturating_sub((stake.guaranteed * ONE_MILLION).checked_div(stake.part).unwrap_or(0));
+        let lent = stake.lent.min(lendable);
+        ((u128::from(self.amount) * u128::from(stake.part) / u128::from(ONE_MILLION)) as u64, lent * 100 / ONE_MILLION)
+    }
+
+    /// Records a transfer of quota that a peer requested for a class.
+    pub(crate) fn give(&mut self, peer: ReplicaIndex, class: ClassNo, amount: u64) {
+        *self.handed.entry(peer).or_default().taken.entry(class).or_default() -= amount as i64;
+        if let Some(stake) = self.classes.get_mut(usize::from(class.0)) {
+            stake.moved += amount as i64;
+        }
+        if amount > 0 {
+            self.record_transfer(peer);
+        }
+    }
+
+    /// Records that this leaving replica transferred `part` of its remaining quota (`whole`) to a peer. The same
+    /// proportion of its share, and of what each class has taken of it, moves to the peer too.
+    pub(crate) fn hand_over(&mut self, peer: ReplicaIndex, part: u64, whole: u64, used: &[i64]) {
+        let of = |amount: i64| (i128::from(amount) * i128::from(part) / i128::from(whole.max(1))) as i64;
+        let share = of(self.share.max(0)) as u64;
+        let taken: Vec<i64> = (0..self.classes.len()).map(|index| of(self.taken(number(index), used))).collect();
+        let handed = self.handed.entry(peer).or_default();
+        handed.share += share;
+        self.share -= share as i64;
+        for (index, taken) in taken.into_iter().enumerate() {
+            *handed.taken.entry(number(index)).or_default() += taken;
+            self.classes[index].moved -= taken;
+        }
+        self.record_transfer(peer);
+    }
+
+    /// Returns the per-class running totals of this replica's quota transfers to `peer`. The peer uses them to
+    /// attribute the received quota to classes.
+    pub(crate) fn handed_to(&self, peer: ReplicaIndex) -> ClassTransfer {
+        self.handed.get(&peer).cloned().unwrap_or_default()
+    }
+
+    /// Returns how much of its local share a class has taken: its local usage, plus quota sent to peers for it, minus
+    /// quota received for it.
+    fn taken(&self, class: ClassNo, used: &[i64]) -> i64 {
+        let Some(stake) = self.classes.get(usize::from(class.0)) else { return 0 };
+        if self.is_common {
+            return (self.used(class, used).min(i64::MAX as u64) as i64).saturating_sub(stake.carried);
+        }
+        used.get(usize::from(class.0)).map_or(0, |used| used - stake.before) + stake.moved
+            - stake.forgiven
+            - stake.carried
+    }
+
+    fn is_short(&self, class: ClassNo, now: Timestamp) -> bool {
+        let stake = self.classes.get(usize::from(class.0));
+        stake.is_some_and(|stake| is_recent(stake.short_at, now) || is_recent(stake.short_at_peers, now))
+    }
+
+    /// Returns whether another class is short of quota and has used less relative to its weight.
+    fn comes_after_another(&self, class: ClassNo, used: &[i64], now: Timestamp) -> bool {
+        self.neediest(used, now)
+            .is_some_and(|first| first != class && self.sort_key(first, used) < self.sort_key(class, used))
+    }
+}
+
+/// Returns the class number for an index into `classes`.
+const fn number(index: usize) -> ClassNo {
+    ClassNo(index as u8)
+}
+
+fn used_here(stake: &ClassState, class: ClassNo, used: &[i64]) -> u64 {
+    used.get(usize::from(class.0)).map_or(0, |used| (used - stake.before).max(0) as u64)
+}
+
+fn is_recent(at: Option<Timestamp>, now: Timestamp) -> bool {
+    at.is_some_and(|at| now.since(at) < SHORT_FOR)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::quota::WindowLength;
+
+    const LIMIT: u64 = 1_000;
+
+    fn window() -> Window {
+        WindowLength::MINUTE.window_at(Timestamp::from_unix_ms(60_000))
+    }
+
+    fn at(second: u64) -> Timestamp {
+        window().start().plus(Duration::from_secs(second))
+    }
+
+    fn stakes(terms: &[(u32, u64)]) -> ClassShares {
+        let both = |(weight, asked): &(u32, u64)| [*asked, 0].map(|asked| ClassDemand { weight: *weight, asked });
+        let terms: Vec<ClassDemand> = terms.iter().flat_map(both).collect();
+        let mut stakes = ClassShares::begin(window(), LIMIT, LIMIT, &terms, &vec![0; terms.len()]);
+        stakes.age(&vec![0; terms.len()], at(0));
+        stakes
+    }
+
+    /// Expands usage per class to the two entries that each class has: all of it by ordinary callers, and none by heavy
+    /// hitters.
+    fn light(used: &[i64]) -> Vec<i64> {
+        used.iter().flat_map(|used| [*used, 0]).collect()
+    }
+
+    fn kept(stakes: &ClassShares, used: &[i64]) -> Vec<u64> {
+        (0..used.len()).map(|index| stakes.reserved(ClassNo::from_index(index), &light(used))).collect()
+    }
+
+    #[test]
+    fn shares_follow_weight_and_demand() {
+        assert_eq!(kept(&stakes(&[(7, 900), (3, 900)]), &[0, 0]), [700, 300]);
+        assert_eq!(kept(&stakes(&[(7, 900), (3, 80)]), &[0, 0]), [700, 100], "125% of its demand");
+        assert_eq!(kept(&stakes(&[(7, 900), (3, 0)]), &[0, 0]), [1_000, 0], "the second class has no known demand");
+        assert_eq!(kept(&stakes(&[(7, 900), (0, 900)]), &[0, 0]), [1_000, 0]);
+    }
+
+    #[test]
+    fn unused_share_is_lent_as_time_passes() {
+        let mut stakes = stakes(&[(1, 900), (1, 900)]);
+        // The first class uses its share at an even pace, and the second uses nothing.
+        for second in 1..=30 {
+            stakes.age(&light(&[500 * second / 60, 0]), at(second as u64));
+        }
+        assert_eq!(kept(&stakes, &[250, 0]), [249, 250]);
+        assert_eq!(stakes.open_to(ClassNo::from_index(0), 750, &light(&[250, 0]), at(30)), 500);
+        // The second class was idle, so part of its share was lent to the first. It does not get that part back when it
+        // starts to use quota.
+        stakes.age(&light(&[250, 250]), at(31));
+        assert_eq!(kept(&stakes, &[250, 250])[1], 0);
+    }
+
+    #[test]
+    fn unknown_class_shrinks_other_shares_but_gets_none() {
+        let mut stakes = stakes(&[(1, 900), (1, 0)]);
+        stakes.record_demand(ClassNo::from_index(1), 50, true, at(10));
+        stakes.age(&light(&[167, 0]), at(10));
+        assert_eq!(kept(&stakes, &[167, 0]), [500 - 167, 0]);
+        // The second class is short of quota and has used less, so it gets the free quota.
+        assert_eq!(stakes.neediest(&light(&[167, 0]), at(10)), Some(ClassNo::from_index(1)));
+        assert_eq!(stakes.open_to(ClassNo::from_index(0), 833, &light(&[167, 0]), at(10)), 333);
+        assert_eq!(stakes.open_to(ClassNo::from_index(1), 833, &light(&[167, 0]), at(10)), 500);
+        assert_eq!(
+            stakes.open_to(ClassNo::from_index(0), 833, &light(&[167, 0]), at(11)),
+            833,
+            "the second class is no longer short of quota"
+        );
+    }
+
+    #[test]
+    fn shares_stay_lowered_after_unknown_class_is_refunded() {
+        let mut stakes = stakes(&[(1, 900), (1, 0)]);
+        stakes.age(&light(&[0, 1]), at(0));
+        stakes.age(&light(&[0, 0]), at(0));
+        assert_eq!(kept(&stakes, &[0, 0]), [500, 0]);
+    }
+
+    #[test]
+    fn transfer_for_a_class_adds_to_its_local_share() {
+        let mut stakes = stakes(&[(1, 900), (1, 900)]);
+        let handed = ClassTransfer { share: 0, taken: BTreeMap::from([(ClassNo::from_index(1), -100)]) };
+        stakes.receive(ReplicaIndex(1), PeerReport { version: 1, at: at(0), handed, ..PeerReport::default() });
+        assert_eq!(kept(&stakes, &[0, 0]), [500, 600]);
+        stakes.give(ReplicaIndex(1), ClassNo::from_index(1), 30);
+        assert_eq!(kept(&stakes, &[0, 0]), [500, 570]);
+        // After the class has been idle for ten seconds, any class may spend the quota that was transferred for it.
+        stakes.age(&light(&[0, 0]), at(10));
+        assert!(kept(&stakes, &[0, 0])[1] < 500);
+    }
+
+    #[test]
+    fn leaving_replica_hands_off_its_class_shares() {
+        let (mut leaver, mut heir) = (stakes(&[(1, 900), (1, 900)]), stakes(&[(1, 900), (1, 900)]));
+        leaver.hand_over(ReplicaIndex(1), 800, 800, &light(&[200, 0]));
+        heir.receive(
+            ReplicaIndex(2),
+            PeerReport { version: 1, at: at(0), handed: leaver.handed_to(ReplicaIndex(1)), ..PeerReport::default() },
+        );
+        assert_eq!(kept(&leaver, &[200, 0]), [0, 0]);
+        assert_eq!(kept(&heir, &[0, 0]), [800, 1_000]);
+    }
+
+    proptest! {
+        /// Invariant from docs/algorithm.md section 15: after any usage, transfers and refunds, the remaining quota
+        /// covers everything that is set aside for classes.
+        #[test]
+        fn reserved_shares_never_exceed_remaining_rights(
+            terms in prop::collection::vec((0u32..9, 0u64..2_000), 1..5),
+            steps in prop::collection::vec((0u8..5, 0usize..10, 0u64..400, 0u64..3_000), 0..60),
+        ) {
+            let mut stakes = stakes(&terms);
+            let mut used = vec![0_i64; 2 * terms.len()];
+            let (mut left, mut now, mut had, mut version) = (LIMIT, at(0), BTreeMap::<ClassNo, i64>::new(), 0);
+            for (step, class, amount, ms) in steps {
+                let index = class % used.len();
+                let class = number(index);
+                match step {
+                    0 | 1 => {
+                        let taken = amount.min(stakes.open_to(class, left, &used, now));
+                        left -= taken;
+                        match step {
+                            0 => used[index] += taken as i64,
+                            _ => stakes.give(ReplicaIndex(1), class, taken),
+                        }
+                    }
+                    2 => {
+                        let back = (amount as i64).min(used[index]);
+                        used[index] -= back;
+                        left += back as u64;
+                    }
+                    3 => {
+                        *had.entry(class).or_default() -= amount as i64;
+                        left += amount;
+                        version += 1;
+                        let handed = ClassTransfer { share: 0, taken: had.clone() };
+                        stakes.receive(ReplicaIndex(2), PeerReport { version, at: now, handed, ..PeerReport::default() });
+                    }
+                    _ => {
+                        now = now.plus(Duration::from_millis(ms)).min(window().end());
+                        stakes.age(&used, now);
+                    }
+                }
+                let kept: u64 = (0..used.len()).map(|index| stakes.reserved(number(index), &used)).sum();
+                prop_assert!(kept <= left, "{kept} of {left}: {stakes:?}");
+            }
+        }
+    }
+}

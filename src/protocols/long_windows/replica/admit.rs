@@ -1,0 +1,244 @@
+//! Reserving, settling and reading an account.
+
+use super::{Figures, MAX_WAIT, Outcome, Replica, Request, Urgency};
+use crate::protocols::long_windows::key::{AccountKey, Period};
+use crate::protocols::long_windows::open::{Purpose, Rejection, Ticket, Waiter};
+use crate::protocols::long_windows::rule::clamp;
+use crate::quota::Timestamp;
+
+/// The most that one call charges or refunds. It is above every limit.
+const MAX_AMOUNT: u64 = 1 << 42;
+
+/// A change is sent to all peers at once, and not at the next tick, if it is at least this part of a pod's share. So
+/// the pods together leave at most 1/32 of what is left unreported.
+const RESOLUTION: u64 = 32;
+
+/// A pod without peers checks this many accounts for expiry when it creates one, because it may have no ticks.
+const SWEPT_PER_ACCOUNT: usize = 8;
+
+impl Replica {
+    /// Sets the maximum number of accounts that this pod opens in each window of a limit.
+    pub(crate) fn set_max_callers(&mut self, limit: u64, callers: usize) {
+        self.max_callers.insert(limit, callers);
+    }
+
+    pub(crate) fn max_callers(&self, limit: u64) -> Option<usize> {
+        self.max_callers.get(&limit).copied()
+    }
+
+    /// Returns the number of accounts in a window.
+    pub(crate) fn callers(&self, period: &Period) -> usize {
+        self.table.count(period)
+    }
+
+    /// Returns whether a window is unused, while its limit has usage in an overlapping one of about the same length.
+    pub(crate) fn has_moved(&self, period: &Period) -> bool {
+        let length = |period: &Period| period.end.since(period.start);
+        let is_similar = |other: &Period| {
+            (other.limit, other.unit) == (period.limit, period.unit)
+                && other.start.max(period.start) < other.end.min(period.end)
+                && length(other).abs_diff(length(period)) <= length(period) / 8
+        };
+        self.callers(period) == 0 && self.table.periods().any(is_similar)
+    }
+
+    /// Reserves from this pod's share, or else borrows from peers. A request that may not wait is rejected in that
+    /// case, and the loan is kept for its retry.
+    pub(crate) fn reserve(&mut self, Request { key, limit, cost, may_wait }: Request, now: Timestamp) -> Outcome {
+        self.advance(now);
+        if self.is_expired(&key) {
+            return Outcome::Denied(Rejection::Unavailable);
+        }
+        if !self.has_room(&key) {
+            return Outcome::Denied(Rejection::TooMany);
+        }
+        if self.spend(key, limit, cost) {
+            self.service(key);
+            return Outcome::Admitted;
+        }
+        let fits = i128::from(cost) <= self.left(&key, limit);
+        let is_surveyed = self.open.get(&key).is_some_and(|open| open.survey.get(self.now).is_some());
+        if !fits && (is_surveyed || self.members.peers.is_empty() || cost > limit) {
+            return Outcome::Denied(Rejection::Exhausted);
+        }
+        let ticket = self.next_id();
+        let purpose = if may_wait { Purpose::Reserve(ticket) } else { Purpose::Prefetch };
+        let waiters = &mut self.open.entry(key).or_default().waiters;
+        waiters.retain(|waiter| may_wait || waiter.purpose != Purpose::Prefetch);
+        waiters.push(Waiter { purpose, limit, cost, until: self.now.plus(MAX_WAIT) });
+        self.service(key);
+        match may_wait {
+            true => Outcome::Queued(ticket),
+            false => Outcome::Denied(if fits { Rejection::Unavailable } else { Rejection::Exhausted }),
+        }
+    }
+
+    /// Removes a request that is waiting.
+    pub(crate) fn cancel(&mut self, key: AccountKey, ticket: Ticket) {
+        if let Some(open) = self.open.get_mut(&key) {
+            open.waiters.retain(|waiter| waiter.purpose != Purpose::Reserve(ticket));
+            self.service(key);
+        }
+    }
+
+    /// Replaces a reservation with the actual usage.
+    pub(crate) fn settle(&mut self, key: AccountKey, limit: u64, (reserved, used): (u64, u64), now: Timestamp) {
+        self.advance(now);
+        if used >= reserved {
+            return self.charge(key, limit, used - reserved, now);
+        }
+        if self.is_expired(&key) {
+            return;
+        }
+        let unused = reserved - used;
+        if self.members.is_healthy && i128::from(unused) > self.used(&key) {
+            // An operator's reset may have refunded the reservation already, or this pod may lack a peer's latest row.
+            let waiter = Waiter { purpose: Purpose::Settle, limit, cost: unused, until: self.now.plus(MAX_WAIT) };
+            self.open.entry(key).or_default().waiters.push(waiter);
+        } else {
+            self.refund_unused(key, limit, unused);
+        }
+        self.service(key);
+    }
+
+    /// Refunds the unused part of a reservation.
+    pub(super) fn refund_unused(&mut self, key: AccountKey, limit: u64, unused: u64) {
+        // In a partition, a refund that raised everybody's share would be partly lost to the other side.
+        let keeps = !self.members.is_healthy && !self.members.view.is_retired;
+        let passes_on = self.heir_of_credit().is_some();
+        self.write(key, |rows, own, writer| {
+            let refund = match () {
+                () if passes_on => 0,
+                () if keeps => (own.pending(rows, writer) - own.inherited).min(unused),
+                () => unused,
+            };
+            own.refund(rows, writer, refund);
+            own.credit = own.credit.saturating_add(unused - refund);
+        });
+        self.report(&key, limit, unused);
+    }
+
+    /// Charges usage that has already happened, whether or not it fits.
+    pub(crate) fn charge(&mut self, key: AccountKey, limit: u64, amount: u64, now: Timestamp) {
+        self.advance(now);
+        if amount > 0 && !self.is_expired(&key) && self.has_room(&key) {
+            let was_within = self.left(&key, limit) >= 0;
+            self.write(key, |rows, own, writer| own.charge(rows, writer, amount.min(MAX_AMOUNT)));
+            if was_within {
+                self.report(&key, limit, amount);
+            }
+            self.service(key);
+        }
+    }
+
+    /// Refunds usage that any pod may have charged. It never refunds more than the account has used.
+    pub(crate) fn give_back(&mut self, key: AccountKey, limit: u64, amount: u64, now: Timestamp) {
+        self.advance(now);
+        let until = self.now.plus(MAX_WAIT);
+        let waiter = Waiter { purpose: Purpose::Refund, limit, cost: amount.min(MAX_AMOUNT), until };
+        self.open.entry(key).or_default().waiters.push(waiter);
+        self.service(key);
+    }
+
+    /// Returns the sum of what [`Replica::give_back`] could not refund.
+    pub(crate) const fn unplaced(&self) -> u64 {
+        self.unplaced
+    }
+
+    /// Records that a request with this reservation has started, or has ended.
+    pub(crate) fn track(&mut self, key: AccountKey, reserved: u64, has_started: bool) {
+        let in_flight = &mut self.open.entry(key).or_default().in_flight;
+        *in_flight = if has_started { in_flight.saturating_add(reserved) } else { in_flight.saturating_sub(reserved) };
+        self.changed.extend((!self.is_expired(&key)).then_some(key));
+        self.service(key);
+    }
+
+    pub(crate) fn figures(&self, key: &AccountKey, limit: u64, now: Timestamp) -> Figures {
+        let place = self.members.spending_place(key);
+        let (left, available) = self.read(key, |rows, own| (own.left(rows, limit), own.available(rows, place, limit)));
+        let members = place.rank.map_or(1 + self.members.others().count() as u64, |(members, _)| members);
+        let unreachable = self.members.others().filter(|peer| !peer.is_reachable).count() as u64;
+        let in_flight = self.open.get(key).map_or(0, |open| {
+            open.in_flight
+                .saturating_add(open.survey.get(self.clock.steady_at(now)).map_or(0, |totals| totals.in_flight))
+        });
+        let unreachable = (clamp(left) / members).saturating_mul(unreachable).min(clamp(left) - available);
+        Figures { used: clamp(i128::from(limit) - left), available, unreachable, in_flight }
+    }
+
+    /// Returns what the fleet has left, including the credit that peers have recently reported.
+    pub(super) fn left(&self, key: &AccountKey, limit: u64) -> i128 {
+        let survey = self.open.get(key).and_then(|open| open.survey.get(self.now)).unwrap_or_default();
+        self.read(key, |rows, own| own.left(rows, limit)) + i128::from(survey.credit)
+    }
+
+    /// Returns the fleet's usage, as far as this pod knows.
+    pub(super) fn used(&self, key: &AccountKey) -> i128 {
+        self.read(key, |rows, own| -own.left(rows, 0))
+    }
+
+    pub(super) fn available(&self, key: &AccountKey, limit: u64) -> u64 {
+        self.read(key, |rows, own| own.available(rows, self.members.spending_place(key), limit))
+    }
+
+    /// Spends `cost` if this pod has it. Call [`Replica::service`] afterwards.
+    pub(super) fn spend(&mut self, key: AccountKey, limit: u64, cost: u64) -> bool {
+        let place = self.members.spending_place(&key);
+        let (fits, credit) = self.read(&key, |rows, own| {
+            (cost <= own.available(rows, place, limit) && own.left(rows, limit) >= 0, own.credit)
+        });
+        if fits && cost > credit {
+            let pending = self.write(key, |rows, own, writer| {
+                own.spend(rows, place, limit, cost);
+                own.pending(rows, writer)
+            });
+            self.report(&key, limit, pending);
+        } else if fits && let Some(open) = self.open.get_mut(&key) {
+            open.own.credit -= cost;
+        }
+        fits
+    }
+
+    /// Refunds as much of a waiting refund as the account has used.
+    pub(super) fn refund_unmatched(&mut self, key: AccountKey, Waiter { limit, cost, .. }: Waiter) {
+        let refund = cost.min(clamp(self.used(&key)));
+        self.unplaced = self.unplaced.saturating_add(cost - refund);
+        if refund > 0 {
+            self.write(key, |rows, own, writer| own.refund(rows, writer, refund));
+            let unmatched = &mut self.open.entry(key).or_default().unmatched;
+            unmatched.set(unmatched.get(self.now).unwrap_or(0).saturating_add(refund), self.now);
+            self.report(&key, limit, refund);
+        }
+    }
+
+    /// Takes back this pod's refunds as far as they have made the usage negative. That happens if two pods refund the
+    /// same usage at the same time.
+    pub(super) fn undo_excess_refunds(&mut self, key: AccountKey) {
+        let Some(refunded) = self.open.get(&key).and_then(|open| open.unmatched.get(self.now)) else { return };
+        let excess = clamp(self.read(&key, |rows, _| -rows.used())).min(refunded);
+        if excess > 0 {
+            self.write(key, |rows, own, writer| own.charge(rows, writer, excess));
+            self.open.entry(key).or_default().unmatched.set(refunded - excess, self.now);
+            self.unplaced = self.unplaced.saturating_add(excess);
+            self.hurry(Urgency::Everybody);
+        }
+    }
+
+    /// Sends this pod's changes to all peers now, if a change of this size matters to them.
+    pub(super) fn report(&mut self, key: &AccountKey, limit: u64, change: u64) {
+        let pods = 1 + self.members.peers.len() as u64;
+        if pods > 1 && change >= clamp(self.left(key, limit)) / pods / RESOLUTION {
+            self.hurry(Urgency::Everybody);
+        }
+    }
+
+    fn has_room(&mut self, key: &AccountKey) -> bool {
+        if self.table.get(key).is_some() {
+            return true;
+        }
+        if self.members.peers.is_empty() {
+            self.sweep(SWEPT_PER_ACCOUNT);
+        }
+        self.max_callers(key.period.limit).is_none_or(|max| self.table.count(&key.period) < max)
+    }
+}

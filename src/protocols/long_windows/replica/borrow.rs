@@ -1,0 +1,264 @@
+//! Borrowing for requests that do not fit in this pod's share, and lending to peers.
+//!
+//! A loan is ordinary usage of the lender: it charges its own row, within its own share. The borrower spends the loan
+//! without charging its row, and refunds there what it does not need. So borrowing also works in a partition.
+
+use super::{Replica, Urgency};
+use crate::protocols::long_windows::key::{AccountKey, PodId};
+use crate::protocols::long_windows::loans::Lent;
+use crate::protocols::long_windows::message::{Message, Reply};
+use crate::protocols::long_windows::open::{Open, Purpose, Rejection, Round, Temporary, Totals, Waiter};
+use crate::protocols::long_windows::rule::clamp;
+use crate::quota::EPSILON;
+
+impl Replica {
+    /// Rejects everything that is waiting, because no more replies can arrive.
+    pub(crate) fn end_waiting(&mut self) {
+        for (_, key) in self.timers.clone() {
+            self.reject_waiters(key);
+        }
+        let barriers = std::mem::take(&mut self.barriers).into_iter();
+        self.decisions.extend(barriers.map(|barrier| (barrier.ticket, Err(Rejection::Unavailable))));
+    }
+
+    pub(super) fn reject_waiters(&mut self, key: AccountKey) {
+        let Some(open) = self.open.get_mut(&key) else { return };
+        open.round = None;
+        for waiter in std::mem::take(&mut open.waiters) {
+            self.give_up(key, waiter, Rejection::Unavailable);
+        }
+    }
+
+    /// Serves the waiters that fit, rejects those that cannot be served, and asks peers for the others.
+    pub(super) fn serve_waiters(&mut self, key: AccountKey) {
+        let Some(open) = self.open.get_mut(&key).filter(|open| open.round.is_some() || !open.waiters.is_empty()) else {
+            return;
+        };
+        let (mut waiters, mut round) = (std::mem::take(&mut open.waiters), open.round.take());
+        waiters.retain(|waiter| !self.try_serve(key, *waiter));
+        while !waiters.is_empty() {
+            if let Some(round) = &mut round {
+                round.awaited.retain(|id| self.members.peers.get(id).is_some_and(|peer| peer.is_reachable));
+                let is_over = round.awaited.is_empty();
+                if is_over && round.is_full && !round.is_busy {
+                    self.conclude(key, round, &mut waiters);
+                }
+                // Asking again at once is pointless if everybody was asked for a loan, and nobody gave one.
+                let can_do_more =
+                    !round.is_full || round.has_loan || (round.want == 0 && self.want(&key, &waiters) > 0);
+                if waiters.is_empty() || (self.now < round.retry_at && !(is_over && can_do_more)) {
+                    break;
+                }
+            }
+            round = Some(self.ask(key, &waiters, round));
+        }
+        let open = self.open.entry(key).or_default();
+        open.round = round.filter(|_| !waiters.is_empty());
+        open.waiters = waiters;
+    }
+
+    /// Serves a waiter, or rejects it if its time is up. Returns whether it is finished.
+    fn try_serve(&mut self, key: AccountKey, waiter: Waiter) -> bool {
+        let Waiter { limit, cost, .. } = waiter;
+        match waiter.purpose {
+            Purpose::Reserve(ticket) if self.spend(key, limit, cost) => self.decisions.push_back((ticket, Ok(()))),
+            Purpose::Prefetch if self.spend(key, limit, cost) => {
+                let open = self.open.entry(key).or_default();
+                open.own.credit += cost;
+                open.kept.set(cost, self.now);
+            }
+            Purpose::Refund if i128::from(cost) <= self.used(&key) => self.refund_unmatched(key, waiter),
+            Purpose::Settle if i128::from(cost) <= self.used(&key) => self.refund_unused(key, limit, cost),
+            _ if self.now >= waiter.until => self.give_up(key, waiter, Rejection::Unavailable),
+            _ => return false,
+        }
+        true
+    }
+
+    fn give_up(&mut self, key: AccountKey, waiter: Waiter, why: Rejection) {
+        match waiter.purpose {
+            Purpose::Reserve(ticket) => self.decisions.push_back((ticket, Err(why))),
+            Purpose::Prefetch => {}
+            Purpose::Refund => self.refund_unmatched(key, waiter),
+            // Only the replies of all members prove that the usage is gone.
+            Purpose::Settle if why == Rejection::Exhausted && self.members.is_healthy => {
+                self.refund_unused(key, waiter.limit, waiter.cost.min(clamp(self.used(&key))));
+            }
+            Purpose::Settle => self.refund_unused(key, waiter.limit, waiter.cost),
+        }
+    }
+
+    /// Rejects the waiters that cannot be served, now that every reachable peer has replied.
+    fn conclude(&mut self, key: AccountKey, round: &mut Round, waiters: &mut Vec<Waiter>) {
+        if !self.members.peers.is_empty() {
+            self.open.entry(key).or_default().survey.set(round.totals, self.now);
+        }
+        let is_dry = round.want > 0 && !round.has_loan && self.is_held_back();
+        waiters.retain(|waiter| {
+            let fits = !waiter.is_refund() && i128::from(waiter.cost) <= self.left(&key, waiter.limit);
+            if !fits || is_dry {
+                self.give_up(key, *waiter, if fits { Rejection::Unavailable } else { Rejection::Exhausted });
+            }
+            fits && !is_dry
+        });
+    }
+
+    /// Returns how much this pod lacks for the waiters that the fleet can serve.
+    fn want(&self, key: &AccountKey, waiters: &[Waiter]) -> u64 {
+        let limit = largest_limit(waiters);
+        let spent = i128::from(limit) - self.left(key, limit);
+        let needed = waiters.iter().filter(|waiter| !waiter.is_refund()).fold(0, |sum: u64, waiter| {
+            let more = sum.saturating_add(waiter.cost);
+            if spent + i128::from(more) <= waiter.limit.into() { more } else { sum }
+        });
+        needed.saturating_sub(self.available(key, limit))
+    }
+
+    /// Starts a round. The first one asks only as many peers as should have enough together.
+    fn ask(&mut self, key: AccountKey, waiters: &[Waiter], before: Option<Round>) -> Round {
+        let (id, limit, want) = (self.next_id(), largest_limit(waiters), self.want(&key, waiters));
+        let reachable = self.members.peers.iter().filter(|(_, peer)| peer.is_reachable);
+        let mut peers: Vec<_> = reachable.map(|(id, peer)| (!peer.is_active(), key.position_of(*id))).collect();
+        peers.sort_unstable();
+        let share = clamp(self.left(&key, limit)) / (1 + self.members.others().count() as u64);
+        let enough = if before.is_none() && want > 0 { want.div_ceil(share.max(1)) } else { u64::MAX };
+        let awaited: Vec<PodId> = peers.iter().zip(0..enough).map(|((_, (_, id)), _)| *id).collect();
+        self.outbox.extend(awaited.iter().map(|to| (*to, Message::Ask { id, key, limit, want })));
+        if want > 0 && awaited.len() == peers.len() {
+            // Confirmed loans shrink this pod's share too. Unless it takes that share now, a request for all that is
+            // left would get only a fraction of what it lacks in each round.
+            let available = self.available(&key, limit);
+            if self.spend(key, limit, available) {
+                self.open.entry(key).or_default().own.credit += available;
+            }
+        }
+        if want > 0 {
+            let open = self.open.entry(key).or_default();
+            open.pause_proposals(self.now);
+            // The loans will show in the lenders' rows before they arrive, so the figures no longer prove a shortage.
+            open.survey = Temporary::default();
+        }
+        let backoff = match before {
+            Some(before) if !before.has_loan && self.now >= before.retry_at => before.backoff * 2,
+            Some(before) if !before.has_loan => before.backoff,
+            _ => self.retry_delay(),
+        };
+        let (is_full, retry_at) = (awaited.len() == peers.len(), self.now.plus(backoff));
+        Round {
+            id,
+            want,
+            is_full,
+            awaited,
+            totals: Totals::default(),
+            has_loan: false,
+            is_busy: false,
+            retry_at,
+            backoff,
+        }
+    }
+
+    /// Replies to a request for a loan. Of two pods that are both borrowing, the one that ranks first gets the quota,
+    /// so that they do not each hold a part that is too small.
+    pub(super) fn lend(&mut self, to: PodId, ask: u64, key: AccountKey, (limit, want): (u64, u64)) {
+        let Some(peer) = self.members.peers.get_mut(&to) else { return };
+        // A leaving pod may have exited since it sent a late or replayed request, and would never return the loan. If
+        // it is still running, it asks again.
+        let is_current = peer.loans.record_ask(ask) && peer.is_reachable;
+        if want > 0 && !peer.is_staying() && !is_current {
+            return;
+        }
+        let yields = key.position_of(to) < key.position_of(self.members.me);
+        // A peer whose clock is ahead must not open a later window.
+        let is_current = key.period.start <= self.clock.wall.plus(2 * EPSILON) && !self.is_expired(&key);
+        let may_lend = is_current && (yields || !self.open.get(&key).is_some_and(Open::is_borrowing));
+        let amount = if may_lend { want.min(self.available(&key, limit)) } else { 0 };
+        let number = self.next_id();
+        if amount > 0
+            && self.spend(key, limit, amount)
+            && let Some(peer) = self.members.peers.get_mut(&to)
+        {
+            peer.loans.lent.insert(number, Lent { ask, key, amount });
+        }
+        if let Some(open) = self.open.get_mut(&key).filter(|_| want > 0) {
+            open.pause_proposals(self.now);
+        }
+        self.send_reply(to, number, (ask, key));
+        self.service(key);
+    }
+
+    /// Repeats the loans that have not been acknowledged.
+    pub(super) fn resend_loans(&mut self) {
+        let reachable = self.members.peers.iter().filter(|(_, peer)| peer.is_reachable);
+        let lent = reachable.flat_map(|(to, peer)| peer.loans.lent.iter().map(|(number, lent)| (*to, *number, *lent)));
+        for (to, number, lent) in lent.collect::<Vec<_>>() {
+            self.send_reply(to, number, (lent.ask, lent.key));
+        }
+    }
+
+    fn send_reply(&mut self, to: PodId, number: u64, (ask, key): (u64, AccountKey)) {
+        let loan = self.members.peers.get(&to).and_then(|peer| peer.loans.message(number));
+        let open = self.open.get(&key);
+        let is_joining = !self.members.is_active() && !self.members.view.is_retired && !self.members.is_held_back();
+        let ranks_first = key.position_of(self.members.me) < key.position_of(to);
+        let is_busy = is_joining || self.is_passing_share() || (ranks_first && open.is_some_and(Open::is_borrowing));
+        let (credit, in_flight) = open.map_or((0, 0), |open| (open.own.credit, open.in_flight));
+        let lent = self.members.peers.values().flat_map(|peer| &peer.loans.lent);
+        let in_transit = lent.filter(|(other, lent)| lent.key == key && **other != number).map(|(_, lent)| lent.amount);
+        let (credit, row) = (in_transit.fold(credit, u64::saturating_add), self.table.row(&key, self.members.writer()));
+        self.outbox.push_back((to, Message::Reply(Reply { ask, key, row, loan, credit, in_flight, is_busy })));
+    }
+
+    pub(super) fn receive_reply(&mut self, from: PodId, reply: Reply) {
+        let Reply { ask, key, row, loan, .. } = reply;
+        self.merge_from_writer(from, key, row, loan.is_some());
+        let Some(peer) = self.members.peers.get_mut(&from) else { return };
+        let lent = loan.map_or(0, |loan| peer.loans.receive(ask, loan));
+        self.outbox.extend(loan.map(|loan| (from, Message::Received { number: loan.number })));
+        if self.is_expired(&key) {
+            return;
+        }
+        let open = self.open.entry(key).or_default();
+        open.own.credit = open.own.credit.saturating_add(lent);
+        if let Some(round) = open.round.as_mut().filter(|round| round.id == ask && round.awaited.contains(&from)) {
+            round.awaited.retain(|id| *id != from);
+            round.totals.credit = round.totals.credit.saturating_add(reply.credit);
+            round.totals.in_flight = round.totals.in_flight.saturating_add(reply.in_flight);
+            round.has_loan |= lent > 0;
+            round.is_busy |= reply.is_busy;
+        }
+        self.service(key);
+    }
+
+    /// Returns the peer that gets this pod's credit, if it is leaving during a partition.
+    pub(super) fn heir_of_credit(&self) -> Option<PodId> {
+        let has_pulled = |id: &PodId| self.members.peers.get(id).is_some_and(|peer| peer.loans.latest_pull > 0);
+        (self.members.view.is_retired && self.members.is_stalled()).then(|| self.backup())?.filter(has_pulled)
+    }
+
+    /// Refunds the credit that nothing waits for. In a partition it is kept, because a refund would be partly lost to
+    /// the other side.
+    pub(super) fn return_credit(&mut self, key: AccountKey) {
+        let is_retired = self.members.view.is_retired;
+        let Some(open) = self.open.get(&key).filter(|open| open.waiters.is_empty()) else { return };
+        let kept = open.kept.get(self.now).filter(|_| !is_retired).unwrap_or(0);
+        let spare = open.own.credit.saturating_sub(kept);
+        if let Some(to) = self.heir_of_credit().filter(|_| spare > 0) {
+            let number = self.next_id();
+            let Some(loans) = self.members.peers.get_mut(&to).map(|peer| &mut peer.loans) else { return };
+            let ask = loans.latest_pull;
+            loans.lent.insert(number, Lent { ask, key, amount: spare });
+            self.open.entry(key).or_default().own.credit -= spare;
+            self.send_reply(to, number, (ask, key));
+        } else if spare > 0 && (self.members.is_healthy || is_retired) {
+            self.write(key, |rows, own, writer| {
+                own.credit -= spare;
+                own.refund(rows, writer, spare);
+            });
+            self.hurry(Urgency::Everybody);
+        }
+    }
+}
+
+fn largest_limit(waiters: &[Waiter]) -> u64 {
+    waiters.iter().map(|waiter| waiter.limit).max().unwrap_or(0)
+}

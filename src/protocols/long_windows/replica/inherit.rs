@@ -1,0 +1,155 @@
+//! Passing a share to one successor while the members cannot agree on a new division (docs/algorithm.md section 17).
+//!
+//! The successor also takes over the pending usage that the share covers. It fetches both from a pod that leaves. After
+//! a restart it has them in its log, and a peer confirms that the share has not been divided up or passed on since.
+//!
+//! Invariant: at most one pod takes a share, and only before it has agreed on members without the previous holder.
+
+use std::collections::BTreeMap;
+
+use super::fleet::FLEET;
+use super::{Replica, Transfer};
+use crate::protocols::long_windows::key::{AccountKey, PodId, Record, fold};
+use crate::protocols::long_windows::members::{Peer, State};
+use crate::protocols::long_windows::message::{Balance, Message, Next, Range};
+use crate::protocols::long_windows::pull::{PAGE, Pull};
+use crate::protocols::long_windows::rule::clamp;
+use crate::protocols::long_windows::share::Share;
+use crate::protocols::long_windows::view::Resume;
+use crate::quota::mix;
+
+impl Replica {
+    /// Returns whether a share is on its way to or from this pod.
+    pub(super) fn is_passing_share(&self) -> bool {
+        let is_offered = self.members.peers.values().any(|peer| self.members.is_offered_by(peer));
+        is_offered || !self.transfers.is_empty() || self.members.is_handing_over()
+    }
+
+    /// Starts and completes the transfers that are due.
+    pub(super) fn review_transfers(&mut self) {
+        let offers = self.members.peers.iter().filter(|(_, it)| it.state == State::Draining);
+        let mut sources: Vec<PodId> =
+            offers.filter(|(_, peer)| self.members.is_offered_by(peer)).map(|(id, _)| *id).collect();
+        if self.may_resume() {
+            let witness = self.members.peers.iter().find(|(_, peer)| peer.stays() && peer.is_active());
+            match witness {
+                Some((id, _)) => sources.push(*id),
+                None if self.members.view.resume == Resume::Alone => self.resume(BTreeMap::new()),
+                None => {}
+            }
+        }
+        sources.retain(|_| self.members.is_stalled());
+        self.transfers.retain(|id, _| sources.contains(id));
+        for id in sources {
+            let new = || Transfer { pull: Pull::new(None), share: None, balances: BTreeMap::new() };
+            let transfer = self.transfers.entry(id).or_insert_with(new);
+            while let Some(range) = transfer.pull.next_range(self.last_id + 1, self.now) {
+                self.last_id += 1;
+                self.outbox.push_back((id, Message::Inherit { id: self.last_id, range }));
+            }
+            if transfer.pull.is_done() {
+                self.complete_transfer(id);
+            }
+        }
+    }
+
+    /// Replies with this pod's balances in a range. The first reply also has its share.
+    pub(super) fn send_balances(&mut self, to: PodId, id: u64, range: Range) {
+        let Some(share) = &self.members.share else { return };
+        let (writer, (low, high)) = (self.members.writer(), range.bounds());
+        let after = range.after.map(|(key, _)| key);
+        let keys = self.open.range(after.unwrap_or(AccountKey::first_at(low))..).map(|(key, _)| *key);
+        let keys = keys.filter(|key| Some(*key) != after).take_while(|key| key.caller[0] <= high);
+        let balance = |key| {
+            self.read(&key, |rows, own| Balance {
+                key,
+                row: rows.get(writer),
+                pending: own.pending(rows, writer),
+                max_confirmed: clamp(own.max_confirmed(rows)),
+            })
+        };
+        let mut balances: Vec<Balance> = keys.take(PAGE + 1).map(balance).collect();
+        let next = match balances.len() {
+            ..=PAGE => Next::Nothing,
+            _ if range.depth == 0 => Next::Parts,
+            _ => Next::More,
+        };
+        balances.truncate(if next == Next::Parts { 0 } else { PAGE });
+        let share = (range.depth == 0).then(|| share.clone());
+        self.outbox.push_back((to, Message::Balances { id, next, share, balances }));
+    }
+
+    pub(super) fn receive_balances(&mut self, from: PodId, page: (u64, Next), share: Option<Share>, all: &[Balance]) {
+        let Some(transfer) = self.transfers.get_mut(&from) else { return };
+        if transfer.pull.receive(page.0, page.1, all.last().map(|last| (last.key, last.row.writer))) {
+            transfer.share = transfer.share.take().or(share);
+            transfer.balances.extend(all.iter().map(|balance| (balance.key, *balance)));
+            all.iter().for_each(|balance| self.merge_from_writer(from, balance.key, balance.row, false));
+            self.review(false);
+        }
+    }
+
+    /// Records that the share of the pod with this hash has a new holder, so that no copy of its log resumes it.
+    pub(super) fn note_passed_on(&mut self, predecessor: u64) {
+        if predecessor != 0 {
+            self.merge_record(Record { key: FLEET, writer: mix(!predecessor), charged: 1, refunded: 0 });
+        }
+    }
+
+    /// Keeps rows from reducing this pod's share while nothing can be confirmed. Call it before they are merged.
+    pub(super) fn freeze_confirmed(&mut self, key: AccountKey) {
+        if !self.members.is_healthy
+            && self.members.share.is_some()
+            && self.members.is_stalled()
+            && key != FLEET
+            && !self.is_expired(&key)
+        {
+            let bound = self.read(&key, |rows, own| own.max_confirmed(rows));
+            self.open.entry(key).or_default().own.frozen = Some(bound);
+            self.parked.extend((!self.members.view.is_retired).then_some(key));
+        }
+    }
+
+    /// Returns whether the log has a share, and no reachable peer knows a reason not to take it.
+    fn may_resume(&self) -> bool {
+        let (Some(claim), members) = (&self.claim, &self.members) else { return false };
+        let is_running = members.peers.get(&claim.holder).is_some_and(|peer| peer.state != State::Dead);
+        let allows = |peer: &Peer| members.is_pulled(peer) && [0, claim.share.epoch].contains(&peer.succession().epoch);
+        (members.view.resume != Resume::Never && !members.view.is_retired && members.is_stalled())
+            && (!is_running && self.table.row(&FLEET, mix(!fold(claim.holder))).charged == 0)
+            && members.others().filter(|peer| peer.is_reachable).all(allows)
+    }
+
+    fn complete_transfer(&mut self, from: PodId) {
+        let Some(Transfer { share: Some(share), balances, .. }) = self.transfers.remove(&from) else { return };
+        if !self.members.peers.get(&from).is_some_and(Peer::is_staying) {
+            self.inherit(from, share, balances.into_values().map(|it| (it.key, it.pending, Some(it.max_confirmed))));
+        } else if self.claim.as_ref().is_some_and(|claim| claim.share.epoch == share.epoch) {
+            self.resume(balances);
+        } else {
+            self.claim = None;
+        }
+    }
+
+    /// Takes the share in the log. `witnessed` are the balances of the peer that has confirmed it.
+    fn resume(&mut self, witnessed: BTreeMap<AccountKey, Balance>) {
+        let Some(claim) = self.claim.take() else { return };
+        let pending = |(key, level)| (key, self.table.row(&key, claim.writer).charged.saturating_sub(level), None);
+        let pending: Vec<_> = std::mem::take(&mut self.levels).into_iter().map(pending).filter(|it| it.1 > 0).collect();
+        let bounds = witnessed.into_values().map(|it| (it.key, 0, Some(it.max_confirmed)));
+        self.inherit(claim.holder, claim.share, bounds.chain(pending));
+    }
+
+    /// Adds a share to this pod's own. Each account comes with its pending usage and a bound on its confirmed usage.
+    fn inherit(&mut self, from: PodId, share: Share, accounts: impl Iterator<Item = (AccountKey, u64, Option<u64>)>) {
+        self.members.inherit(from, share);
+        self.note_passed_on(fold(from));
+        for (key, pending, bound) in accounts {
+            if !self.is_expired(&key) && key != FLEET {
+                self.freeze_confirmed(key);
+                self.write(key, |rows, own, writer| own.inherit(rows, writer, pending, bound));
+                self.parked.insert(key);
+            }
+        }
+    }
+}

@@ -1,0 +1,224 @@
+//! Usage reports and queries between a caller's primary and the replicas that serve its requests.
+//!
+//! A message that requests or transfers quota comes with the sender's usage. Requests served from a replica's own quota
+//! cause no such message, so this module reports their usage, to the primary only (docs/decisions/0061).
+
+use std::time::Duration;
+
+use super::{Accounts, Left};
+use crate::membership::roster::{Fleet, Shared};
+use crate::message::ReplicaId;
+use crate::message::caller_update::CallerOp;
+use crate::protocols::short_windows::account::Account;
+use crate::protocols::short_windows::report::{self, Kind, Usage};
+use crate::protocols::short_windows::table::AccountKey;
+use crate::quota::{CallerId, Key, Timestamp, WindowId};
+
+/// How long a replica relies on the primary's summary of a caller's usage before it queries again.
+const FRESH: Duration = Duration::from_millis(250);
+
+/// A usage query to the primary that gets no reply within this time is considered lost, and requests stop waiting for
+/// it.
+const REPLY_WITHIN: Duration = Duration::from_millis(50);
+
+/// Sets how often replicas report a caller's usage: together they leave at most 1/32 of its limit unreported.
+const RESOLUTION: u64 = 32;
+
+/// The primary resends a usage summary that a peer still relies on once it is off by more than 1/16 of the limit.
+const TOLERANCE: u64 = 16;
+
+/// A caller's usage in the current window.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Figures {
+    pub(crate) fleet: Usage,
+    /// The part of `fleet.left` that this replica holds.
+    pub(crate) here: u64,
+    /// Debt: usage that exceeds the quota that the replicas own.
+    pub(crate) owed: u64,
+}
+
+impl Accounts {
+    /// Returns a caller's usage, if it has an account. `was_exhausted` means that the primary has just rejected a
+    /// request for lack of rights.
+    pub(crate) fn figures(
+        &self,
+        caller: CallerId,
+        was_exhausted: bool,
+        fleet: &Fleet,
+        now: Timestamp,
+    ) -> Option<Figures> {
+        let Left { here, elsewhere, owed } = self.left(caller, now)?;
+        let name = self.current_key(caller, now);
+        let account = self.accounts.get(name)?;
+        let reported = || account.fleet_usage(name.start, shared_limit(name, account), fleet);
+        // Fallback for when there are no usage reports: all quota that is not known to be left counts as used. That
+        // includes quota transferred to peers, and shares that the primary could not recall.
+        let left = here.saturating_add(if was_exhausted { account.left } else { elsewhere });
+        let by_rights = Usage { used: account.limit.saturating_sub(left), left, in_flight: 0 };
+        Some(Figures { fleet: self.reports_usage.then(reported).flatten().unwrap_or(by_rights), here, owed })
+    }
+
+    /// Enables the exchange of usage reports.
+    pub(crate) const fn report_usage(&mut self) {
+        self.reports_usage = true;
+    }
+
+    /// Sends the caller's primary a report or a query, if either side's view of the usage is stale.
+    pub(crate) fn refresh(&mut self, (caller, limit): (CallerId, u64), fleet: &Fleet, now: Timestamp) {
+        let now = self.advance(now);
+        let name = self.current_key(caller, now);
+        if self.accounts.get(name).is_some() || self.open(name, limit, fleet) {
+            self.report(name, true, fleet);
+        }
+    }
+
+    /// Returns whether a usage query to the caller's primary is pending, and recent enough that its reply is worth
+    /// waiting for.
+    pub(crate) fn awaits_reply(&self, caller: CallerId, now: Timestamp) -> bool {
+        let account = self.accounts.get(self.current_key(caller, now));
+        let queried_at = account.and_then(|account| account.reports.as_ref()?.queried_at);
+        queried_at.is_some_and(|at| now.since(at) < REPLY_WITHIN)
+    }
+
+    /// Records that a request with this reservation has started.
+    pub(crate) fn begin_request(&mut self, (caller, start): (CallerId, Timestamp), amount: u64, fleet: &Fleet) {
+        let name = AccountKey { start, caller };
+        let Some(account) = self.accounts.get_mut(name) else { return };
+        account.in_flight = account.in_flight.saturating_add(amount);
+        self.report(name, true, fleet);
+    }
+
+    /// Records that the request has been settled.
+    pub(crate) fn end_request(&mut self, (caller, start): (CallerId, Timestamp), amount: u64, fleet: &Fleet) {
+        let name = AccountKey { start, caller };
+        let Some(account) = self.accounts.get_mut(name) else { return };
+        account.in_flight = account.in_flight.saturating_sub(amount);
+        if start == self.current.start() {
+            self.report(name, false, fleet);
+        }
+    }
+
+    /// Sends the peer a usage report just before a message that requests, transfers or returns quota.
+    pub(super) fn attach_usage(&mut self, name: AccountKey, index: usize, say: CallerOp, fleet: &Fleet) {
+        match say {
+            _ if !self.reports_usage => {}
+            CallerOp::Give { .. } => self.send_usage(name, index, Kind::Summary, fleet),
+            CallerOp::Ask { .. } | CallerOp::Return { .. } | CallerOp::HandOver => {
+                self.send_usage(name, index, Kind::Attached, fleet)
+            }
+            _ => {}
+        }
+    }
+
+    /// Stores a peer's usage report. If the peer also queried the fleet's usage, replies with a summary.
+    pub(super) fn receive_usage(
+        &mut self,
+        from: ReplicaId,
+        name: AccountKey,
+        (kind, usage): (Kind, Usage),
+        fleet: &Fleet,
+    ) {
+        let Some(account) = self.accounts.get_mut(name) else { return };
+        let known = account.others.len();
+        let index = account.index_of(from);
+        let other = &mut account.others[index];
+        other.sends_usage = true;
+        if kind == Kind::Summary {
+            let reports = account.reports();
+            (reports.received, reports.expires, reports.queried_at) = (Some(usage), self.now.plus(FRESH), None);
+            return;
+        }
+        other.usage = Some(usage);
+        // A peer that reports has opened an account for the caller, and with it may have taken its initial share.
+        // Remember that, so that the primary recalls it when needed.
+        other.may_hold_rights |= kind != Kind::Attached && (index == known || usage.left > 0);
+        if kind == Kind::Query {
+            self.send_usage(name, index, Kind::Summary, fleet);
+        }
+        self.correct_summaries(name, fleet);
+    }
+
+    /// On the primary, sends a new usage summary to each replica whose cached one has become too inaccurate. A replica
+    /// whose summary has expired gets nothing, because it queries before its next response.
+    fn correct_summaries(&mut self, name: AccountKey, fleet: &Fleet) {
+        let Some(account) = self.accounts.get(name) else { return };
+        let others = account.others.iter().enumerate();
+        let mut in_use = others.filter(|(_, other)| self.now < other.summary.1).peekable();
+        if in_use.peek().is_none() {
+            return;
+        }
+        let reports = account.sum_reports(None, shared_limit(name, account), fleet);
+        let total = account.own_usage(name.start).plus(reports).used;
+        let outdated = in_use.filter(|(_, other)| {
+            let elsewhere = total.saturating_sub(other.usage.map_or(0, |usage| usage.used));
+            elsewhere.saturating_sub(other.summary.0) > account.limit / TOLERANCE && other.sends_usage
+        });
+        for index in outdated.map(|(index, _)| index).collect::<Vec<_>>() {
+            self.send_usage(name, index, Kind::Summary, fleet);
+        }
+    }
+
+    fn send_usage(&mut self, name: AccountKey, index: usize, kind: Kind, fleet: &Fleet) {
+        let Some(account) = self.accounts.get(name) else { return };
+        let (to, own) = (account.others[index].id, account.own_usage(name.start));
+        let key = Key { quota: self.key.quota.with_amount(account.limit), ..self.key };
+        let usage = match kind {
+            Kind::Summary => own.plus(account.sum_reports(Some(index), shared_limit(name, account), fleet)),
+            _ => Usage { used: own.used.saturating_add(account.inherited(Some(index))), ..own },
+        };
+        match self.accounts.get_mut(name) {
+            Some(account) if kind == Kind::Summary => {
+                account.others[index].summary = (usage.used, self.now.plus(FRESH))
+            }
+            Some(account) => account.reports().sent = Some(usage),
+            None => {}
+        }
+        self.outbox.push((to, report::encode(key, WindowId::starting(name.start), name.caller, kind, usage)));
+    }
+
+    fn report(&mut self, name: AccountKey, may_query: bool, fleet: &Fleet) {
+        if !self.reports_usage {
+            return;
+        }
+        let primary = fleet.usage_primary(name.caller, name.start);
+        if primary == fleet.me() {
+            return self.correct_summaries(name, fleet);
+        }
+        let Some(account) = self.accounts.get_mut(name) else { return };
+        let (own, limit, now) = (account.own_usage(name.start), account.limit, self.now);
+        // A replica that holds the whole limit knows the exact usage and need not report. Peers learn the usage when
+        // they recall its rights.
+        let holds_all = own.used.saturating_add(own.left) >= limit;
+        let is_in_debt = account.owed() > 0;
+        let reports = account.reports();
+        let step = (limit / RESOLUTION / fleet.size()).max(1);
+        let differs = |sent: Usage| {
+            sent.left.abs_diff(own.left) >= step.min(own.left).max(1)
+                || sent.used.abs_diff(own.used) >= if is_in_debt { 1 } else { step }
+        };
+        let has_changed = !holds_all && reports.sent.is_none_or(differs);
+        let has_settled = reports.sent.is_some_and(|sent| sent.in_flight > 0) && own.in_flight == 0;
+        let is_current = may_query && std::mem::take(&mut reports.came_with_rights);
+        let wants_reply = may_query && !holds_all && (now >= reports.expires || (has_changed && !is_current));
+        if wants_reply {
+            reports.expires = now.plus(FRESH);
+            reports.queried_at.get_or_insert(now);
+        } else if !has_changed && !has_settled {
+            return;
+        }
+        let index = account.index_of(primary);
+        let sent = self.outbox.len();
+        self.send_usage(name, index, if wants_reply { Kind::Query } else { Kind::Update }, fleet);
+        if !wants_reply && !has_changed {
+            self.deferred.extend(self.outbox.drain(sent..));
+        }
+    }
+
+    fn current_key(&self, caller: CallerId, now: Timestamp) -> AccountKey {
+        AccountKey { start: self.window_at(self.now.max(now)).start(), caller }
+    }
+}
+
+const fn shared_limit(name: AccountKey, account: &Account) -> Shared {
+    Shared { caller: name.caller, start: name.start, amount: account.limit }
+}

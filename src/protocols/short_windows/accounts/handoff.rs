@@ -1,0 +1,120 @@
+//! The handoff of callers' accounts from a leaving replica to one peer, its handoff target. Both sides are here.
+//!
+//! Invariant: the leaving replica lists its callers and stops allocating shares in the same step. The target can
+//! therefore allocate the leaver's share to every caller that is not on the list (docs/algorithm.md section 14).
+
+use super::Accounts;
+use crate::membership::roster::{Fleet, Leaving};
+use crate::message::ReplicaId;
+use crate::message::caller_update::{CallerOp, CallerUpdate};
+use crate::protocols::short_windows::queue::INITIAL_BACKOFF;
+use crate::protocols::short_windows::shares::{Handed, Received};
+use crate::protocols::short_windows::table::AccountKey;
+use crate::quota::{EPSILON, Timestamp, WindowId};
+
+impl Accounts {
+    /// Sends callers' remaining quota to the handoff target, and resends it with exponential backoff until it is
+    /// acknowledged. Deducts the messages from `budget`, and starts no further window once that is used up. Returns
+    /// whether the target has received everything.
+    pub(crate) fn hand_over(&mut self, fleet: &Fleet, budget: &mut usize, now: Timestamp) -> bool {
+        let now = self.advance(now);
+        let Some(leaving) = fleet.leaving() else { return true };
+        if !self.shares.is_closed {
+            if *budget == 0 {
+                return false;
+            }
+            self.begin_handoff(leaving, fleet, now);
+        }
+        let grid = self.key.quota.grid();
+        self.shares.handed.retain(|start, _| now < grid.window_at(*start).end());
+        let due = self.shares.handed.iter().filter(|(_, handed)| now >= handed.retry_at).map(|(start, _)| *start);
+        for start in due.collect::<Vec<_>>() {
+            if *budget == 0 {
+                return false;
+            }
+            *budget = budget.saturating_sub(self.send_handoff(start, leaving.target, fleet, now));
+        }
+        self.shares.handed.is_empty()
+    }
+
+    /// Marks the callers of the current and the next window for the handoff, and stops allocating shares.
+    fn begin_handoff(&mut self, leaving: &Leaving, fleet: &Fleet, now: Timestamp) {
+        let current = self.window_at(now);
+        // Include the next window only if this replica has a share of it or accounts in it. Otherwise that window may
+        // not have opened yet, and the target would ignore messages about it.
+        let has_next_share = leaving.assignments.iter().any(|assignment| assignment.seat.end > current.end());
+        let next = (has_next_share || self.accounts.len(current.end()) > 0).then(|| current.end());
+        for start in [current.start()].into_iter().chain(next) {
+            let seats = self.shares.seats(start, leaving);
+            let callers = self.accounts.callers(start, |_| true);
+            for caller in &callers {
+                let Some(account) = self.accounts.get_mut(AccountKey { start, caller: *caller }) else { continue };
+                account.drain_wallet(start);
+                account.allocate(self.shares.share(account, (*caller, start), fleet));
+                account.is_shared = true;
+                let index = account.index_of(leaving.target);
+                account.others[index].is_handed_over = true;
+            }
+            let callers = callers.len() as u64;
+            self.shares.handed.insert(start, Handed { callers, seats, retry_at: now, backoff: INITIAL_BACKOFF });
+        }
+        self.shares.is_closed = true;
+    }
+
+    /// Sends the target the remaining quota of each marked caller of a window, including refunds since the last
+    /// attempt, and then a summary with the number of callers. Returns that number, plus one for the summary.
+    fn send_handoff(&mut self, start: Timestamp, target: ReplicaId, fleet: &Fleet, now: Timestamp) -> usize {
+        let marked = self.accounts.callers(start, |account| account.is_handed_over(target));
+        for caller in &marked {
+            let key = AccountKey { start, caller: *caller };
+            let Some(account) = self.accounts.get_mut(key) else { continue };
+            let index = account.index_of(target);
+            account.transfer(index, u64::MAX);
+            self.send(key, index, CallerOp::HandOver, fleet);
+        }
+        if let Some(handed) = self.shares.handed.get_mut(&start) {
+            handed.backoff *= 2;
+            handed.retry_at = now.plus(handed.backoff);
+            let summary = CallerOp::HandedOver { callers: handed.callers, seats: handed.seats };
+            self.send_for_shard(start, target, summary);
+        }
+        marked.len() + 1
+    }
+
+    /// Handles a leaving replica's summary of one window, and replies with the number of its callers that have arrived.
+    /// Once all have, this replica allocates the leaver's share to any other caller. The summary is ignored until the
+    /// share assignments in the bit mask `seats` have arrived, and if this replica is leaving too.
+    pub(super) fn receive_handoff_summary(
+        &mut self,
+        from: ReplicaId,
+        start: Timestamp,
+        (callers, seats): (u64, u64),
+        fleet: &Fleet,
+    ) {
+        let known = fleet.seats_of(from).fold(0, |set, (number, _)| set | (1 << number));
+        if self.shares.is_closed || seats & !known != 0 {
+            return;
+        }
+        let arrived = self.accounts.callers(start, |account| account.is_handed_over(from)).len() as u64;
+        let received = Received { from, start, seats };
+        if arrived == callers && !self.shares.received.contains(&received) {
+            let grid = self.key.quota.grid();
+            self.shares.received.retain(|old| self.now < grid.window_at(old.start).end().plus(EPSILON));
+            self.shares.received.push(received);
+        }
+        self.send_for_shard(start, from, CallerOp::Received { callers: arrived });
+    }
+
+    /// Ends the handoff of a window if the target reports that all of its callers have arrived.
+    pub(super) fn receive_handoff_ack(&mut self, start: Timestamp, callers: u64) {
+        if self.shares.handed.get(&start).is_some_and(|handed| handed.callers == callers) {
+            self.shares.handed.remove(&start);
+        }
+    }
+
+    /// Sends a message that concerns this whole shard instead of one caller.
+    fn send_for_shard(&mut self, start: Timestamp, to: ReplicaId, op: CallerOp) {
+        let (key, caller, window) = (self.key, self.shares.part, WindowId::starting(start));
+        self.outbox.push((to, CallerUpdate { key, window, caller, given: 0, had: 0, owed: 0, say: op }));
+    }
+}

@@ -1,0 +1,569 @@
+//! The accounts of all callers of one per-caller limit, or of one shard of those callers.
+//!
+//! This module queues requests, exchanges rights with peers, and expires old accounts.
+//!
+//! Invariant: an account is dropped only when its window can no longer be opened, so no share is allocated twice and no
+//! transfer is credited twice.
+
+mod figures;
+mod handoff;
+mod outside;
+mod prefetch;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+pub(crate) use self::figures::Figures;
+use super::account::{Account, RejectReason};
+use super::queue::{Queue, QueuedRequest, Ticket};
+use super::report;
+use super::shares::Shares;
+use super::table::{AccountKey, AccountTable};
+use crate::membership::roster::Fleet;
+use crate::message::ReplicaId;
+use crate::message::caller_update::{CallerOp, CallerUpdate};
+use crate::quota::{CallerId, EPSILON, Key, Timestamp, Window, WindowId};
+use crate::wallet::CallerWallet;
+
+/// How long a replica remembers that the caller's primary had too little quota. Meanwhile it rejects requests that need
+/// at least as much, without contacting the primary.
+const REJECTION_TTL: Duration = Duration::from_secs(1);
+
+/// Sans-I/O state machine for a set of callers' accounts and their queued requests.
+#[derive(Debug)]
+pub(crate) struct Accounts {
+    /// Identifies the per-caller limit and its quota. The quota's amount is the default for callers that have no limit
+    /// of their own.
+    key: Key,
+    /// Maximum number of callers per window.
+    max_callers: usize,
+    /// The latest time seen. It never decreases, so a clock that steps back cannot reopen a window.
+    now: Timestamp,
+    /// The window that contains `now`.
+    current: Window,
+    accounts: AccountTable,
+    /// The accounts that need quota from peers, because they have queued requests or have used more than they own.
+    waiting: BTreeMap<AccountKey, Queue>,
+    /// The start of the latest window for which callers' quota was requested in advance.
+    last_prefetched: Timestamp,
+    shares: Shares,
+    outbox: Vec<(ReplicaId, CallerUpdate)>,
+    /// Low-priority messages, which may wait for the next datagram to their receiver.
+    deferred: Vec<(ReplicaId, CallerUpdate)>,
+    decided: Vec<(Ticket, Result<(), RejectReason>)>,
+    tickets: u64,
+    /// The sum of the refunds from an external system, such as Envoy, for which no replica had a matching charge.
+    unplaced: u64,
+    /// Whether replicas exchange each caller's usage, so that responses can show fleet-wide numbers.
+    reports_usage: bool,
+}
+
+/// The settlement of a reservation: the reserved amount and the actual usage.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Charge {
+    pub(crate) caller: CallerId,
+    /// The window in which it was reserved.
+    pub(crate) start: Timestamp,
+    pub(crate) reserved: u64,
+    pub(crate) used: u64,
+}
+
+/// A request to reserve from one caller's limit.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Request {
+    pub(crate) caller: CallerId,
+    pub(crate) limit: u64,
+    pub(crate) amount: u64,
+    /// How long it may wait.
+    pub(crate) wait: Duration,
+}
+
+/// What is left of a caller's limit, estimated only from the messages that request and transfer quota, without the
+/// separate usage reports.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Left {
+    pub(crate) here: u64,
+    /// The rights that peers had left, as they last reported.
+    pub(crate) elsewhere: u64,
+    /// Debt: usage that exceeds the quota that the replicas own.
+    pub(crate) owed: u64,
+}
+
+/// The outcome of a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Admission {
+    /// Admitted, and charged to the window that starts at this time.
+    Admitted(Timestamp),
+    Queued(Ticket),
+    Denied(RejectReason),
+}
+
+impl Accounts {
+    /// Creates an empty shard. `part` is a placeholder caller id, used in handoff messages that concern all callers of
+    /// the shard.
+    pub(crate) fn new(key: Key, max_callers: usize, part: CallerId) -> Self {
+        Self {
+            key,
+            max_callers,
+            now: Timestamp::ZERO,
+            current: key.quota.grid().window_at(Timestamp::ZERO),
+            accounts: AccountTable::default(),
+            waiting: BTreeMap::new(),
+            last_prefetched: Timestamp::ZERO,
+            shares: Shares::new(part),
+            outbox: Vec::new(),
+            deferred: Vec::new(),
+            decided: Vec::new(),
+            tickets: 0,
+            unplaced: 0,
+            reports_usage: false,
+        }
+    }
+
+    // Queries.
+
+    /// Returns what is known to be left of a caller's limit, if it has an account.
+    pub(crate) fn left(&self, caller: CallerId, now: Timestamp) -> Option<Left> {
+        let start = self.window_at(self.now.max(now)).start();
+        let name = AccountKey { start, caller };
+        let account = self.accounts.get(name)?;
+        let owed = account.owed().saturating_add(account.owed_by_others(None));
+        Some(Left { here: account.spendable(start), elsewhere: account.elsewhere(), owed })
+    }
+
+    // Commands.
+
+    /// Sets the maximum number of callers per window.
+    pub(crate) const fn set_max_callers(&mut self, max_callers: usize) {
+        self.max_callers = max_callers;
+    }
+
+    /// Fast path: reserves from the quota that this replica owns, and returns the window's start on success. If a
+    /// caller handle passes its wallet (a lock-free counter), the balance is moved into it, so that the handle's next
+    /// requests need no lock.
+    #[inline]
+    pub(crate) fn take(
+        &mut self,
+        (caller, limit): (CallerId, u64),
+        amount: u64,
+        wallet: Option<&Arc<CallerWallet>>,
+        now: Timestamp,
+    ) -> Option<Timestamp> {
+        self.advance_clock(now);
+        let start = self.current.start();
+        let name = AccountKey { start, caller };
+        let account = self.accounts.get_mut(name)?;
+        account.apply_limit(limit);
+        let fits = account.take(amount) || account.take_from_wallet(start, amount);
+        if let Some(wallet) = wallet {
+            account.attach_wallet(start, wallet);
+        }
+        if !self.waiting.contains_key(&name) {
+            account.fill_wallet(self.current);
+        }
+        fits.then_some(start)
+    }
+
+    /// Slow path: reserves locally if possible, or else queues the request and requests rights from peers.
+    pub(crate) fn admit(&mut self, request: Request, fleet: &Fleet, now: Timestamp) -> Admission {
+        let Request { caller, limit, amount, wait } = request;
+        let now = self.advance(now);
+        let name = AccountKey { start: self.window_at(now).start(), caller };
+        if !self.open(name, limit, fleet) {
+            return Admission::Denied(RejectReason::TooMany);
+        }
+        let Some(account) = self.accounts.get_mut(name) else { return Admission::Denied(RejectReason::TooMany) };
+        account.drain_wallet(name.start);
+        account.apply_limit(limit);
+        if account.take(amount) {
+            self.fill_wallet(name);
+            return Admission::Admitted(name.start);
+        }
+        if let Some(why) = account.known_rejection(amount, now) {
+            self.fill_wallet(name);
+            return Admission::Denied(why);
+        }
+        self.tickets += 1;
+        let ticket = Ticket { start: name.start, number: self.tickets };
+        let queue = self.waiting.entry(name).or_insert_with(|| Queue::new(now));
+        queue.requests.push(QueuedRequest { ticket, amount, until: now.plus(wait) });
+        self.serve(name, None, false, fleet);
+        self.fill_wallet(name);
+        let index = self.decided.iter().position(|(decided, _)| *decided == ticket);
+        match index.map(|index| self.decided.swap_remove(index).1) {
+            Some(Ok(())) => Admission::Admitted(ticket.start),
+            Some(Err(no)) => Admission::Denied(no),
+            None if wait.is_zero() => {
+                // The request may not wait. The rights that were just requested will serve the next one.
+                self.cancel(caller, ticket);
+                Admission::Denied(RejectReason::Unanswered)
+            }
+            None => Admission::Queued(ticket),
+        }
+    }
+
+    /// Removes a queued request.
+    pub(crate) fn cancel(&mut self, caller: CallerId, ticket: Ticket) {
+        let name = AccountKey { start: ticket.start, caller };
+        if let Some(queue) = self.waiting.get_mut(&name) {
+            queue.requests.retain(|parked| parked.ticket != ticket);
+            if queue.requests.is_empty() && self.accounts.get(name).is_none_or(|account| account.owed() == 0) {
+                self.waiting.remove(&name);
+            }
+        }
+    }
+
+    /// Replaces a reservation with the actual usage. Does nothing if the window's accounts have expired.
+    pub(crate) fn settle(&mut self, charge: Charge, fleet: &Fleet, now: Timestamp) {
+        let Charge { caller, start, reserved, used } = charge;
+        self.advance(now);
+        let name = AccountKey { start, caller };
+        let Some(account) = self.accounts.get_mut(name) else { return };
+        account.drain_wallet(start);
+        account.settle(reserved, used);
+        let waits = self.waiting.contains_key(&name) || account.others.iter().any(|other| other.need > 0);
+        if waits || account.owed() > 0 {
+            self.serve(name, None, false, fleet);
+        } else if account.is_shared {
+            // The refund goes back to the caller's primary. That can wait for the next datagram if the primary had
+            // enough left for two more such requests, and has not recalled quota since.
+            let may_wait = account.left / 2 >= reserved && !account.is_collected;
+            let first_new = self.outbox.len();
+            self.return_rights(name, reserved.saturating_sub(used), fleet);
+            if may_wait {
+                self.deferred.extend(self.outbox.drain(first_new..));
+            }
+        }
+        self.fill_wallet(name);
+    }
+
+    /// Discards the quota that this replica owned while it ran alone. The fleet that it joins splits these windows
+    /// among its own members, so keeping it would exceed the limits.
+    pub(crate) fn forfeit(&mut self) {
+        for (start, account) in self.accounts.all_mut() {
+            account.drain_wallet(start);
+            account.forfeit();
+        }
+    }
+
+    // Message and timer handling.
+
+    /// Handles a peer's message about a caller.
+    pub(crate) fn handle(&mut self, from: ReplicaId, totals: &CallerUpdate, fleet: &Fleet, now: Timestamp) {
+        let now = self.advance(now);
+        let start = totals.window.start();
+        let window = self.window_at(start);
+        if window.start() != start || now < window.opens() || now >= window.end().plus(EPSILON) {
+            return;
+        }
+        let name = AccountKey { start, caller: totals.caller };
+        if let Some(report) = report::decode(totals) {
+            if self.reports_usage && self.open(name, totals.key.quota.amount(), fleet) {
+                self.receive_usage(from, name, report, fleet);
+            }
+            return;
+        }
+        match totals.say {
+            CallerOp::HandedOver { callers, seats } => {
+                return self.receive_handoff_summary(from, start, (callers, seats), fleet);
+            }
+            CallerOp::Received { callers } => return self.receive_handoff_ack(start, callers),
+            _ => {}
+        }
+        if !self.open(name, totals.key.quota.amount(), fleet) {
+            if let CallerOp::Ask { .. } = totals.say {
+                self.outbox.push((from, CallerUpdate { given: 0, had: 0, owed: 0, say: CallerOp::Full, ..*totals }));
+            }
+            return;
+        }
+        let Some(account) = self.accounts.get_mut(name) else { return };
+        account.drain_wallet(start);
+        let index = account.index_of(from);
+        account.others[index].sends_rights_messages |=
+            !matches!(totals.say, CallerOp::Recall | CallerOp::Unplaced { .. } | CallerOp::Full);
+        let unacknowledged = account.merge_totals(index, totals.given, totals.had);
+        account.others[index].owed = totals.owed;
+        let (mut denied, mut again) = (None, false);
+        match totals.say {
+            CallerOp::Ask { need, want } => {
+                // If the peer is repeating its request, repeat ours too, unless the peer is our own primary. While one
+                // of two replicas leaves, each can consider the other the primary, and they would retry forever.
+                again = account.others[index].need > 0 && fleet.primary(name.caller, start) != from;
+                account.wait_for(index, need.saturating_sub(unacknowledged), want.saturating_sub(unacknowledged));
+                if unacknowledged >= need {
+                    // An earlier transfer covers this request, but was lost or is still in flight. Resend the totals
+                    // instead of transferring more.
+                    let say = CallerOp::Give { left: account.known(), denied: 0, alone: !account.is_contended() };
+                    self.send(name, index, say, fleet);
+                }
+            }
+            CallerOp::Recall => {
+                (account.is_shared, account.is_collected) = (true, true);
+                let waits = self.waiting.get(&name).is_some_and(|queue| !queue.requests.is_empty());
+                account.transfer(index, if waits { 0 } else { u64::MAX });
+                self.send(name, index, CallerOp::Return { left: 0 }, fleet);
+            }
+            CallerOp::Give { left, denied: least, alone } => {
+                account.others[index].requested_at = None;
+                (account.left, account.is_shared) = (left, !alone);
+                if let Some(reports) = &mut account.reports {
+                    reports.came_with_rights = true;
+                }
+                denied = (least > 0).then_some((least, RejectReason::Exhausted));
+            }
+            CallerOp::Full => {
+                account.others[index].requested_at = None;
+                denied = Some((1, RejectReason::TooMany));
+            }
+            CallerOp::Unplaced { total, asked } => self.receive_unplaced(name, index, (total, asked), fleet),
+            CallerOp::HandOver => account.others[index].is_handed_over = true,
+            CallerOp::HandedOver { .. } | CallerOp::Received { .. } => {}
+            CallerOp::Return { left } => {
+                let other = &mut account.others[index];
+                // Mark the initial shares as recalled only if this is a reply to our recall. A refund that the peer
+                // returns unasked says nothing about them.
+                account.is_collected |= other.requested_at.is_some();
+                (other.requested_at, other.may_hold_rights) = (None, left > 0 || unacknowledged > 0);
+            }
+        }
+        if let Some((least, why)) = denied
+            && let Some(account) = self.accounts.get_mut(name)
+        {
+            account.reject_until(least, why, now.plus(REJECTION_TTL));
+        }
+        self.serve(name, denied, again, fleet);
+        self.fill_wallet(name);
+    }
+
+    /// Rejects queued requests that have timed out, and retries rights requests with exponential backoff.
+    pub(crate) fn handle_timeout(&mut self, fleet: &Fleet, now: Timestamp) {
+        let now = self.advance(now);
+        let names: Vec<AccountKey> = self.waiting.keys().copied().collect();
+        for name in names {
+            let Some(queue) = self.waiting.get_mut(&name) else { continue };
+            let decided = &mut self.decided;
+            queue.requests.retain(|parked| {
+                let waits = now < parked.until;
+                if !waits {
+                    decided.push((parked.ticket, Err(RejectReason::Unanswered)));
+                }
+                waits
+            });
+            if queue.requests.is_empty() && self.accounts.get(name).is_none_or(|account| account.owed() == 0) {
+                self.waiting.remove(&name);
+            } else if now >= queue.retry_at {
+                queue.backoff *= 2;
+                queue.retry_at = now.plus(queue.backoff);
+                self.serve(name, None, true, fleet);
+            }
+        }
+    }
+
+    /// Rejects all queued requests. Used when no more replies from peers can arrive.
+    pub(crate) fn end_waiting(&mut self) {
+        let parked = std::mem::take(&mut self.waiting).into_values().flat_map(|queue| queue.requests);
+        self.decided.extend(parked.map(|parked| (parked.ticket, Err(RejectReason::Unanswered))));
+    }
+
+    // Outputs.
+
+    /// Returns when [`Accounts::handle_timeout`] must next be called.
+    pub(crate) fn poll_timeout(&self) -> Option<Timestamp> {
+        let queues = self.waiting.values();
+        queues.map(|queue| queue.requests.iter().map(|parked| parked.until).fold(queue.retry_at, Timestamp::min)).min()
+    }
+
+    /// Returns the messages to send now.
+    pub(crate) fn take_totals(&mut self) -> Vec<(ReplicaId, CallerUpdate)> {
+        std::mem::take(&mut self.outbox)
+    }
+
+    /// Returns the low-priority messages, which must be sent within a tick.
+    pub(crate) fn take_deferred(&mut self) -> Vec<(ReplicaId, CallerUpdate)> {
+        std::mem::take(&mut self.deferred)
+    }
+
+    /// Returns the sum, since the last call, of the refunds from an external system that matched no charge.
+    pub(crate) fn take_unplaced(&mut self) -> u64 {
+        std::mem::take(&mut self.unplaced)
+    }
+
+    /// Returns the queued requests that have been admitted or rejected.
+    pub(crate) fn take_decided(&mut self) -> Vec<(Ticket, Result<(), RejectReason>)> {
+        std::mem::take(&mut self.decided)
+    }
+
+    // Internals.
+
+    fn window_at(&self, at: Timestamp) -> Window {
+        let is_running = (self.current.start()..self.current.end()).contains(&at);
+        if is_running { self.current } else { self.key.quota.grid().window_at(at) }
+    }
+
+    fn start_before(&self, start: Timestamp) -> Timestamp {
+        self.window_at(start.minus(Duration::from_millis(1))).start()
+    }
+
+    /// Advances the clock and the current window to `now`.
+    #[inline]
+    fn advance_clock(&mut self, now: Timestamp) {
+        self.now = self.now.max(now);
+        if self.now >= self.current.end() {
+            self.current = self.window_at(self.now);
+        }
+    }
+
+    /// Advances to `now`, and drops the accounts of windows that ended at least `EPSILON` ago, which is the maximum
+    /// clock error. Those windows are never opened again.
+    fn advance(&mut self, now: Timestamp) -> Timestamp {
+        self.advance_clock(now);
+        while let Some(start) = self.accounts.first() {
+            if self.now < self.window_at(start).end().plus(EPSILON) {
+                break;
+            }
+            self.accounts.forget(start);
+            while let Some(first) = self.waiting.first_entry().filter(|first| first.key().start <= start) {
+                let parked = first.remove().requests.into_iter();
+                self.decided.extend(parked.map(|parked| (parked.ticket, Err(RejectReason::Unanswered))));
+            }
+        }
+        self.now
+    }
+
+    /// Moves an account's balance into its lock-free wallet, if it is for the current window and has no queued
+    /// requests.
+    fn fill_wallet(&mut self, name: AccountKey) {
+        if name.start == self.current.start()
+            && !self.waiting.contains_key(&name)
+            && let Some(account) = self.accounts.get_mut(name)
+        {
+            account.fill_wallet(self.current);
+        }
+    }
+
+    /// Opens an account if necessary and allocates this replica's share. Returns false if there are too many callers.
+    fn open(&mut self, name: AccountKey, limit: u64, fleet: &Fleet) -> bool {
+        if self.accounts.get(name).is_none() {
+            self.accounts.open(name, self.start_before(name.start), self.max_callers);
+        }
+        let Some(account) = self.accounts.get_mut(name) else { return false };
+        account.limit = account.limit.max(limit);
+        account.allocate(self.shares.share(account, (name.caller, name.start), fleet));
+        true
+    }
+
+    /// Serves the queued requests and waiting peers that fit the balance, and requests quota for the rest. `again`
+    /// marks a retry. `denied` is an amount that the primary could not supply, with the reason. Waiters that lack at
+    /// least that much are rejected.
+    fn serve(&mut self, name: AccountKey, denied: Option<(u64, RejectReason)>, again: bool, fleet: &Fleet) {
+        let now = self.now;
+        let Some(account) = self.accounts.get_mut(name) else { return };
+        let mut queue = self.waiting.remove(&name).unwrap_or_else(|| Queue::new(now));
+        account.allocate(self.shares.share(account, (name.caller, name.start), fleet));
+        let decided = &mut self.decided;
+        queue.requests.retain(|parked| {
+            let fits = account.take(parked.amount);
+            if fits {
+                decided.push((parked.ticket, Ok(())));
+            }
+            !fits
+        });
+        let mut say = Vec::new();
+        for index in 0..account.others.len() {
+            say.extend(account.serve(index, !queue.requests.is_empty()).map(|transfer| (index, transfer)));
+        }
+        let mut refused = denied.is_some_and(|denied| queue.reject(account, denied, decided, &mut say));
+        let parked = queue.requests.iter().map(|parked| parked.amount);
+        let is_hopeless =
+            denied.is_some() && queue.requests.is_empty() && account.others.iter().all(|other| other.need == 0);
+        let mut waits = false;
+        if let Some((need, want)) = account.missing_rights(parked).filter(|_| !is_hopeless) {
+            waits = request_rights(account, name, (need, want), (again, now), fleet, &mut say);
+            if !waits {
+                refused |= queue.reject(account, (1, RejectReason::Exhausted), decided, &mut say);
+            }
+        }
+        let gives_back = refused && account.is_shared && queue.requests.is_empty();
+        for (index, say) in say {
+            self.send(name, index, say, fleet);
+        }
+        if waits && (!queue.requests.is_empty() || self.accounts.get(name).is_some_and(|account| account.owed() > 0)) {
+            self.waiting.insert(name, queue);
+        }
+        if gives_back {
+            self.return_rights(name, u64::MAX, fleet);
+        }
+    }
+
+    /// Returns unused rights to the caller's primary, up to the given amount.
+    fn return_rights(&mut self, name: AccountKey, max: u64, fleet: &Fleet) {
+        let primary = fleet.primary(name.caller, name.start);
+        let Some(account) = self.accounts.get_mut(name) else { return };
+        if primary == fleet.me() || account.free() == 0 || max == 0 {
+            return;
+        }
+        let index = account.index_of(primary);
+        account.transfer(index, max);
+        let left = account.free();
+        self.send(name, index, CallerOp::Return { left }, fleet);
+    }
+
+    fn send(&mut self, name: AccountKey, index: usize, say: CallerOp, fleet: &Fleet) {
+        self.attach_usage(name, index, say, fleet);
+        let Some(account) = self.accounts.get(name) else { return };
+        let key = Key { quota: self.key.quota.with_amount(account.limit), ..self.key };
+        let (given, had) = account.totals(index);
+        let elsewhere = if let CallerOp::Give { .. } = say { account.owed_by_others(Some(index)) } else { 0 };
+        let owed = account.owed().saturating_add(elsewhere);
+        let window = WindowId::starting(name.start);
+        self.outbox
+            .push((account.others[index].id, CallerUpdate { key, window, caller: name.caller, given, had, owed, say }));
+    }
+}
+
+/// Requests the missing quota from the caller's primary or, on the primary, recalls spare quota from peers. Returns
+/// whether a reply is expected.
+fn request_rights(
+    account: &mut Account,
+    name: AccountKey,
+    (need, want): (u64, u64),
+    (again, now): (bool, Timestamp),
+    fleet: &Fleet,
+    say: &mut Vec<(usize, CallerOp)>,
+) -> bool {
+    let primary = fleet.primary(name.caller, name.start);
+    if primary != fleet.me() {
+        let index = account.index_of(primary);
+        if account.others[index].try_request(again, now) {
+            say.push((index, CallerOp::Ask { need, want }));
+        }
+        return true;
+    }
+    fleet.holders(name.caller, name.start).into_iter().for_each(|holder| account.expect_share_at(holder));
+    // A replica that has left passed its quota to a successor, its handoff target. Recall it from there.
+    let left: Vec<usize> = (0..account.others.len()).filter(|index| account.others[*index].may_hold_rights).collect();
+    for index in left {
+        if let Some(target) = fleet.handoff_target_of(account.others[index].id) {
+            account.others[index].may_hold_rights = false;
+            if target != fleet.me() {
+                let index = account.index_of(target);
+                account.others[index].may_hold_rights = true;
+            }
+        }
+    }
+    // First recall only from peers that still have their untouched initial share. Quota that peers requested is mostly
+    // spent, and recalling it too would take a third more messages.
+    let shares_first =
+        !again && account.others.iter().any(|other| other.has_its_share() && fleet.is_reachable(other.id));
+    let mut waits = false;
+    for (index, other) in account.others.iter_mut().enumerate() {
+        if other.may_hold_rights && fleet.is_reachable(other.id) && (other.has_its_share() || !shares_first) {
+            waits = true;
+            if other.try_request(again, now) {
+                say.push((index, CallerOp::Recall));
+            }
+        }
+    }
+    waits
+}

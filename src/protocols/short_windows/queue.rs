@@ -1,0 +1,60 @@
+//! The queue of one caller's requests that are waiting for rights.
+
+use std::time::Duration;
+
+use super::account::{Account, RejectReason};
+use crate::message::caller_update::CallerOp;
+use crate::quota::Timestamp;
+
+/// Delay before the first retry of a rights request. It doubles with each retry.
+pub(super) const INITIAL_BACKOFF: Duration = Duration::from_millis(10);
+
+#[derive(Debug)]
+pub(super) struct Queue {
+    pub(super) requests: Vec<QueuedRequest>,
+    pub(super) retry_at: Timestamp,
+    pub(super) backoff: Duration,
+}
+
+#[derive(Debug)]
+pub(super) struct QueuedRequest {
+    pub(super) ticket: Ticket,
+    pub(super) amount: u64,
+    pub(super) until: Timestamp,
+}
+
+/// Identifies a queued request and the window that it will be charged to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Ticket {
+    pub(crate) start: Timestamp,
+    pub(super) number: u64,
+}
+
+impl Queue {
+    pub(super) fn new(now: Timestamp) -> Self {
+        Self { requests: Vec::new(), retry_at: now.plus(INITIAL_BACKOFF), backoff: INITIAL_BACKOFF }
+    }
+
+    /// Rejects the local requests and waiting peers whose shortfall is at least the given amount. Returns whether a
+    /// local request was rejected.
+    pub(super) fn reject(
+        &mut self,
+        account: &mut Account,
+        (min_shortfall, why): (u64, RejectReason),
+        decided: &mut Vec<(Ticket, Result<(), RejectReason>)>,
+        say: &mut Vec<(usize, CallerOp)>,
+    ) -> bool {
+        let before = self.requests.len();
+        self.requests.retain(|parked| {
+            let is_refused = account.shortfall(parked.amount) >= min_shortfall;
+            if is_refused {
+                decided.push((parked.ticket, Err(why)));
+            }
+            !is_refused
+        });
+        for index in 0..account.others.len() {
+            say.extend(account.reject(index, min_shortfall, before > 0).map(|refusal| (index, refusal)));
+        }
+        self.requests.len() < before
+    }
+}

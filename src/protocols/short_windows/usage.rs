@@ -1,0 +1,83 @@
+//! Fleet-wide usage of one caller's account (docs/decisions/0061).
+//!
+//! These numbers are only displayed. They never move rights, so a lost or late report cannot break a limit.
+
+use super::account::{Account, PeerState, Reports};
+use super::report::Usage;
+use crate::membership::roster::{Fleet, Shared};
+use crate::quota::Timestamp;
+
+impl Account {
+    pub(super) fn reports(&mut self) -> &mut Reports {
+        self.reports.get_or_insert_default()
+    }
+
+    /// Returns the usage of this replica alone.
+    pub(super) fn own_usage(&self, start: Timestamp) -> Usage {
+        let left = self.spendable(start);
+        // Count what was spent from the lock-free wallet. Refunds also go into it, so it may hold more than it was
+        // filled with, and then it lowers the usage.
+        let used = self.used.saturating_add(self.filled).saturating_sub(left - self.free());
+        Usage { used, left, in_flight: self.in_flight }
+    }
+
+    /// Returns the caller's usage on replicas that have left the fleet and handed the caller to this one.
+    pub(super) fn inherited(&self, except: Option<usize>) -> u64 {
+        let rows = self.rows(except).filter(|(other, _)| other.is_handed_over);
+        rows.fold(0, |sum, (_, usage)| sum.saturating_add(usage.used))
+    }
+
+    /// Sums the peers' reports. Rights transferred to a peer since its last report do not count as left until it
+    /// reports again.
+    pub(super) fn sum_reports(&self, except: Option<usize>, limit: Shared, fleet: &Fleet) -> Usage {
+        let mut sum = Usage::default();
+        for (other, usage) in self.rows(except) {
+            if fleet.is_reachable(other.id) {
+                sum = sum.plus(usage);
+            } else if !self.is_reported_by_handoff_target(other, fleet) {
+                sum.used = sum.used.saturating_add(usage.used);
+            }
+        }
+        // A replica that starts with a share of the limit and has sent nothing is assumed to still have all of it. Skip
+        // this if we took over from a replica that left, because the reports may have gone there.
+        if !self.others.iter().any(|other| other.is_handed_over) {
+            let is_heard = |id| {
+                self.others.iter().any(|other| other.id == id && (other.sends_rights_messages || other.sends_usage))
+            };
+            let unused = fleet.other_shares(limit).filter(|(id, contact, _)| !is_heard(*id) && !is_heard(*contact));
+            sum.left = unused.fold(sum.left, |sum, (.., share)| sum.saturating_add(share));
+        }
+        sum
+    }
+
+    /// Returns the usage of the whole fleet, as far as this replica knows it. Returns `None` if a participating replica
+    /// sends no reports.
+    pub(super) fn fleet_usage(&self, start: Timestamp, limit: Shared, fleet: &Fleet) -> Option<Usage> {
+        if self.others.iter().any(|other| other.sends_rights_messages && !other.sends_usage) {
+            return None;
+        }
+        let mut others = self.sum_reports(None, limit, fleet);
+        if let Some(received) = self.reports.as_ref().and_then(|reports| reports.received)
+            && fleet.usage_primary(limit.caller, limit.start) != fleet.me()
+        {
+            others = Usage { used: received.used.saturating_add(self.inherited(None)).max(others.used), ..received };
+        }
+        let own = self.own_usage(start);
+        let mut all = own.plus(others);
+        // Cap `left`, because rights may remain here while another replica has used more than its own.
+        all.left = all.left.min(self.limit.saturating_sub(all.used));
+        Some(all)
+    }
+
+    fn rows(&self, except: Option<usize>) -> impl Iterator<Item = (&PeerState, Usage)> {
+        let others = self.others.iter().enumerate().filter(move |(index, _)| Some(*index) != except);
+        others.filter_map(|(_, other)| Some((other, other.usage?)))
+    }
+
+    /// Returns whether the usage of a replica that has left is already included in its successor's report, and so must
+    /// not be counted again.
+    fn is_reported_by_handoff_target(&self, left: &PeerState, fleet: &Fleet) -> bool {
+        let has_reported = |heir| heir == fleet.me() || self.rows(None).any(|(other, _)| other.id == heir);
+        !left.is_handed_over && fleet.handoff_target_of(left.id).is_some_and(has_reported)
+    }
+}
