@@ -60,7 +60,7 @@ pub(crate) enum Fault {
     ForgetAlive { slot: usize },
     /// Forged gossip, sent with the valid key, announces more replicas than one pod's gossip library (chitchat) may
     /// track. It needs a plan that runs whole pods.
-    Crowd { slot: usize },
+    GossipOverflow { slot: usize },
     /// An upstream is unreachable from all pods, or only its responses are lost. Needs a plan with proxies.
     UpstreamAway { upstream: usize, only_responses: bool },
     /// An upstream fails every request. `with` names a fault of the fake provider, such as "429".
@@ -108,7 +108,7 @@ impl Fault {
             Self::Change { only: Some(_), .. } => "one replica is reconfigured",
             Self::Change { .. } => "windows change",
             Self::ForgetAlive { .. } => "false proof of death",
-            Self::Crowd { .. } => "chitchat overflow",
+            Self::GossipOverflow { .. } => "chitchat overflow",
             Self::UpstreamAway { only_responses: false, .. } => "upstream away",
             Self::UpstreamAway { .. } => "responses lost",
             Self::UpstreamFails { .. } => "upstream fails",

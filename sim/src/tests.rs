@@ -122,7 +122,9 @@ fn planted_bugs_of_kinds_and_modes_are_caught() {
 #[test]
 fn planted_bugs_are_caught() {
     let swarm = scenario("swarm").expect("it exists");
-    for canary in [Canary::GiftWithoutDebit, Canary::DoubleSettle, Canary::GiftToAnother, Canary::ChargeOffByOne] {
+    for canary in
+        [Canary::TransferWithoutDebit, Canary::DoubleSettle, Canary::TransferToAnother, Canary::ChargeOffByOne]
+    {
         let caught = (1..20).any(|seed| match run_seed(swarm, seed, false, Some(canary)) {
             Ok(outcome) => outcome.violation.is_some(),
             Err(_) => true,

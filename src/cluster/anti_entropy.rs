@@ -33,8 +33,9 @@ use super::text;
 use super::values::{LearnedLimit, absences, absences_value, learned, learned_value, pauses, pauses_value};
 use super::wire::{self, OLDEST_WIRE_VERSION};
 use crate::ledger::{
-    Absence, Configuration, Key, LimitId, MAX_TOLD, Message, ReplicaId, RosterMessage, Row, Slot, Timestamp, WindowId,
+    Absence, Configuration, Key, LimitId, MAX_TOLD, Message, ReplicaId, RosterMessage, Row, Timestamp, WindowId,
 };
+use crate::message::Endpoint;
 
 /// The gossip interval of the chitchat library, as a multiple of ours. Usage updates and quota requests go to peers
 /// directly and chitchat only repairs losses, so it can run slower, at a quarter of the cost.
@@ -64,7 +65,7 @@ const RESTART_AFTER: Duration = Duration::from_secs(1);
 pub(crate) struct Identity {
     pub(crate) cluster: String,
     pub(crate) me: ReplicaId,
-    pub(crate) slot: Slot,
+    pub(crate) slot: Endpoint,
     /// The newest wire version that this replica can read.
     pub(crate) wire: u8,
 }

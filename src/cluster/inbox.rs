@@ -78,7 +78,8 @@ mod tests {
     use super::super::outbox::Outbox;
     use super::super::wire::{OLDEST_WIRE_VERSION, WIRE_VERSION};
     use super::*;
-    use crate::ledger::{Member, ReplicaId, RosterMessage, Slot, Target, Transmit};
+    use crate::ledger::{Member, ReplicaId, RosterMessage, Target, Transmit};
+    use crate::message::Endpoint;
 
     const NOW: Timestamp = Timestamp::from_unix_ms(1_763_856_000_000);
     const US: ReplicaId = ReplicaId::from_bits(1);
@@ -92,7 +93,7 @@ mod tests {
         let addr = ([10, 0, 0, 1], 7946).into();
         let member = |id| Member {
             id: ReplicaId::from_bits(id),
-            slot: Slot { node: "pod".into(), addr, exclusive: true },
+            slot: Endpoint { node: "pod".into(), addr, exclusive: true },
             counts: NOW,
             gone: None,
             seen: 0,

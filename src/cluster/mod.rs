@@ -48,8 +48,9 @@ use self::outbox::Outbox;
 pub use self::stats::ClusterStats;
 use self::stats::Shared;
 use self::wire::{OLDEST_WIRE_VERSION, WIRE_VERSION};
-use crate::ledger::{Directory, FirstWindow, JoinedBefore, OnSilence, ReplicaId, RosterSettings, Slot};
+use crate::ledger::{Directory, FirstWindow, JoinedBefore, OnSilence, ReplicaId, RosterSettings};
 use crate::limiter::Limiter;
+use crate::message::Endpoint;
 
 /// Settings for joining a fleet. [`ClusterConfig::new`] has a default for everything except the seeds.
 #[derive(Clone, Debug)]
@@ -115,7 +116,7 @@ impl ClusterConfig {
     /// If the node name, gossip interval or wire version is out of range, if `listen` has port 0 with a static seed
     /// list, or if it is not a loopback address and neither a key nor `insecure` is set.
     pub fn check(&self) -> Result<(), JoinError> {
-        if self.node.is_empty() || self.node.len() > Slot::MAX_NODE {
+        if self.node.is_empty() || self.node.len() > Endpoint::MAX_NODE {
             return Err(JoinError::Node);
         }
         if !(MIN_INTERVAL..=MAX_INTERVAL).contains(&self.interval) {
@@ -258,7 +259,8 @@ impl Cluster {
         let mut random = [0; 16];
         getrandom::fill(&mut random).map_err(JoinError::Randomness)?;
         let me = ReplicaId::new(limiter.now(), u128::from_ne_bytes(random));
-        let slot = Slot { node: config.node.as_str().into(), addr: advertise, exclusive: config.listen.port() != 0 };
+        let slot =
+            Endpoint { node: config.node.as_str().into(), addr: advertise, exclusive: config.listen.port() != 0 };
         limiter.with_ledger(|ledger, _| ledger.handle_versions(config.wire, &BTreeMap::new()));
         limiter.attach(me, slot.clone(), config.roster(discovery.directory()), config.interval)?;
 
@@ -330,7 +332,7 @@ impl Cluster {
     /// departure. Returns when everything is transferred and every reachable peer has acknowledged the departure. The
     /// port is then closed.
     ///
-    /// This waits until every [`Slot`](crate::Slot) has been dropped, because peers count slots only while this pod is
+    /// This waits until every [`Endpoint`](crate::Endpoint) has been dropped, because peers count slots only while this pod is
     /// a member. It does not wait for other requests in flight, and their later refunds are lost until the window ends. If
     /// there are any, call [`Cluster::hand_over`], wait for them, and then call this. Use a timeout, because peers may not reply.
     ///

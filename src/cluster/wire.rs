@@ -53,8 +53,9 @@ use self::fields::{
     same_as,
 };
 use crate::ledger::{
-    ClassId, Key, Member, Message, ReplicaId, RequestKind, RightsRequest, RosterMessage, Row, Slot, WindowId,
+    ClassId, Key, Member, Message, ReplicaId, RequestKind, RightsRequest, RosterMessage, Row, WindowId,
 };
+use crate::message::Endpoint;
 
 /// The newest version that this release reads and writes.
 pub const WIRE_VERSION: u8 = 3;
@@ -332,7 +333,7 @@ fn put_member(member: &Member, out: &mut Vec<u8>) {
 /// Truncates a node name at a character boundary, so that one long name cannot make the whole roster unsendable. The
 /// name does not identify the replica, and `ClusterConfig` rejects such names anyway.
 fn truncated(node: &str) -> &str {
-    let mut end = node.len().min(Slot::MAX_NODE);
+    let mut end = node.len().min(Endpoint::MAX_NODE);
     while !node.is_char_boundary(end) {
         end -= 1;
     }
@@ -426,12 +427,12 @@ impl<'a> Reader<'a> {
         };
         let port = u16::from_le_bytes(self.array()?);
         let length = usize::from(self.byte()?);
-        if length > Slot::MAX_NODE {
+        if length > Endpoint::MAX_NODE {
             return Err(WireError::Name);
         }
         let node = std::str::from_utf8(self.bytes(length)?).map_err(|_| WireError::Name)?;
         let exclusive = flags & FLAG_EXCLUSIVE != 0;
-        let slot = Slot { node: node.into(), addr: SocketAddr::new(ip, port), exclusive };
+        let slot = Endpoint { node: node.into(), addr: SocketAddr::new(ip, port), exclusive };
         let counts = self.timestamp()?;
         let gone = if flags & FLAG_GONE == 0 { None } else { Some(self.timestamp()?) };
         let seen = self.number()?;

@@ -14,11 +14,11 @@ use super::scalar::address;
 use super::secret_files::{self, FileError};
 use super::{Environment, Listen, Problem};
 use crate::cluster::KeyRing;
-use crate::ledger::Slot;
+use crate::message::Endpoint;
 use crate::pod::settings;
 
 /// The longest name of a node or a cluster, in bytes.
-const MAX_NAME: usize = Slot::MAX_NODE;
+const MAX_NAME: usize = Endpoint::MAX_NODE;
 
 /// An unparsed setting: its text, its source (a file location, `flag` or `environment`) and its field name.
 #[derive(Clone, Debug)]

@@ -76,12 +76,12 @@ pub mod parts {
     pub use super::dialect::{
         Bulk, MAX_INLINE, Prompt, boundary, field, outline, read, repair_json_in_place, with_model, with_unset, without,
     };
-    pub use super::estimate::callers::Slots;
+    pub use super::estimate::callers::CallerEstimates;
     pub use super::estimate::demand::Demand;
     pub use super::estimate::meter::Meter;
     pub use super::estimate::prompt_bound::Prompts;
     pub use super::json_elide::JsonElider;
-    pub use super::offload::{LARGE, OffloadSlots, offload};
+    pub use super::offload::{LARGE, OffloadPermits, offload};
     pub use super::price::blocked::{Blocked, Owner};
     pub use super::price::details::{Details, Tier};
     pub use super::price::file::{Listing, Prices, price_field};

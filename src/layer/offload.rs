@@ -18,9 +18,9 @@ static LANES: LazyLock<[Semaphore; 2]> = LazyLock::new(|| [*WIDTH; 2].map(Semaph
 /// Per-caller semaphore that admits only as many of a caller's jobs as one lane can run. The rest of its backlog waits
 /// behind other callers.
 #[derive(Clone, Debug)]
-pub struct OffloadSlots(Arc<Semaphore>);
+pub struct OffloadPermits(Arc<Semaphore>);
 
-impl Default for OffloadSlots {
+impl Default for OffloadPermits {
     fn default() -> Self {
         Self(Arc::new(Semaphore::new(*WIDTH)))
     }
@@ -30,11 +30,11 @@ impl Default for OffloadSlots {
 /// shutting down.
 pub async fn offload<T: Send + 'static>(
     bytes: usize,
-    turns: Option<OffloadSlots>,
+    turns: Option<OffloadPermits>,
     job: impl FnOnce() -> T + Send + 'static,
 ) -> Option<T> {
     let turn = match turns {
-        Some(OffloadSlots(turns)) => Some(turns.acquire_owned().await.ok()?),
+        Some(OffloadPermits(turns)) => Some(turns.acquire_owned().await.ok()?),
         None => None,
     };
     let lane_permit = LANES[usize::from(bytes > LARGE)].acquire().await.ok()?;

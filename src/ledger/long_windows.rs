@@ -10,18 +10,18 @@ use crate::membership::roster::{Blocked, Directory};
 use crate::message::caller_update::{CallerOp, CallerUpdate};
 use crate::message::{Message, ReplicaId, Target, Transmit};
 use crate::protocols::long_windows::quota::{LongLimit, LongQuota, LongWindows};
-use crate::protocols::long_windows::{self, AccountKey, PeerView, Replica, Resume, View};
+use crate::protocols::long_windows::{self, AccountKey, LongWindowState, PeerView, Resume, View};
 use crate::quota::{Obstacle, StableHash, Timestamp, split_name};
 
 /// How long a new pod takes to reach its running peers. One that is silent for longer is not waited for.
 const INTRODUCTION: Duration = Duration::from_secs(2);
 
 impl Ledger {
-    pub(crate) const fn usage(&self) -> &Replica {
+    pub(crate) const fn usage(&self) -> &LongWindowState {
         &self.usage
     }
 
-    pub(crate) const fn usage_mut(&mut self) -> &mut Replica {
+    pub(crate) const fn usage_mut(&mut self) -> &mut LongWindowState {
         &mut self.usage
     }
 
@@ -82,7 +82,7 @@ impl Ledger {
 
     pub(crate) fn attach_usage(&mut self) {
         let mut node = StableHash::new();
-        node.write(self.roster.slot().node.as_bytes());
+        node.write(self.roster.endpoint().node.as_bytes());
         self.usage.attach(self.roster.me().bits(), node.finish());
     }
 
@@ -123,7 +123,7 @@ impl Ledger {
     }
 
     fn may_resume_share(&self, now: Timestamp) -> Resume {
-        let has_namesake = || self.roster.peers().any(|(_, slot)| slot.node == self.roster.slot().node);
+        let has_namesake = || self.roster.peers().any(|(_, endpoint)| endpoint.node == self.roster.endpoint().node);
         match self.roster.directory() {
             _ if !self.attached || now.since(self.roster.me().started()) < INTRODUCTION || has_namesake() => {
                 Resume::Never

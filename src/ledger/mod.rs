@@ -46,15 +46,15 @@ pub use self::status::{LimitStatus, Mismatch, Overshoot, PeerStatus, Status};
 pub use self::tick::Tick;
 use crate::membership::note::Notes;
 pub use crate::membership::note::{Ignored, Note};
-pub(crate) use crate::membership::roster::Fleet;
+pub(crate) use crate::membership::roster::Snapshot;
 pub use crate::membership::roster::{
     Absence, Blocked, Directory, FirstWindow, ForgetError, Gone, MAX_MEMBERS, OnSilence, Place, Proof, Roster,
     RosterNote, RosterSettings,
 };
 pub use crate::message::caller_update::{CallerOp, CallerUpdate};
 pub use crate::message::{
-    ClassShare, Contact, Counted, Member, Message, ReplicaId, RequestKind, RightsRequest, RosterMessage, Row, Seat,
-    Shares, Slot, Target, Transmit,
+    ClassShare, Contact, Counted, Endpoint as Slot, Member, Message, ReplicaId, RequestKind, RightsRequest,
+    RosterMessage, Row, Seat, Shares, Target, Transmit,
 };
 pub use crate::protocols::deployments::limits::provider::{Learned, ProviderLimit, UsageSnapshot};
 pub use crate::protocols::deployments::ops::fair_share::{ClassPart, ClassStatus};
@@ -96,8 +96,8 @@ pub use crate::protocols::deployments::limits::provider::{ProviderLimit as Told,
 pub use crate::protocols::deployments::persist::StateStore as Keep;
 #[doc(hidden)]
 pub use crate::protocols::deployments::queue::estimate::UsageEstimate as Outlook;
-use crate::protocols::long_windows::Replica;
-use crate::protocols::slots::Replica as SlotsReplica;
+use crate::protocols::long_windows::LongWindowState;
+use crate::protocols::slots::Semaphores;
 use crate::quota::LimitNo;
 use crate::wallet::Counter;
 
@@ -123,9 +123,9 @@ pub struct Ledger {
     pub(crate) outbox: SendQueue,
     pub(crate) mailbox: CallerMailbox,
     /// The usage of per-caller windows that are longer than a minute.
-    pub(crate) usage: Replica,
+    pub(crate) usage: LongWindowState,
     /// The limits on requests in flight.
-    pub(crate) slots: SlotsReplica,
+    pub(crate) slots: Semaphores,
     /// When `slots` last got the view of the fleet. `None` while neither this replica nor a peer has such a limit.
     pub(crate) slots_viewed_at: Option<Timestamp>,
     pub(crate) support: PeerSupport,
@@ -167,8 +167,8 @@ impl Ledger {
             queues: WaitQueues::none(),
             outbox: SendQueue::new(),
             mailbox: CallerMailbox::default(),
-            usage: Replica::new(me.bits(), now),
-            slots: SlotsReplica::new(me.bits()),
+            usage: LongWindowState::new(me.bits(), now),
+            slots: Semaphores::new(me.bits()),
             slots_viewed_at: None,
             support: PeerSupport::default(),
             long_quotas: BTreeMap::new(),
@@ -240,7 +240,7 @@ impl Ledger {
 
     pub(crate) fn apply_listing(&mut self, addresses: &[SocketAddr], confirms: bool, now: Timestamp) {
         let now = self.time.advance(now);
-        let own = self.roster.slot().addr;
+        let own = self.roster.endpoint().addr;
         self.discovery_problem =
             (self.attached && !addresses.contains(&own)).then(|| Blocked::unlisted(own, addresses));
         self.roster.apply_listing(addresses, confirms, now);
@@ -266,7 +266,7 @@ impl Ledger {
     /// other effect.
     pub fn handle_no_listing(&mut self, why: String, resolve: String, now: Timestamp) {
         self.time.advance(now);
-        self.discovery_problem = Some(Blocked { who: self.roster.slot().addr.to_string(), why, resolve });
+        self.discovery_problem = Some(Blocked { who: self.roster.endpoint().addr.to_string(), why, resolve });
     }
 
     /// Records the addresses whose frames could not be decrypted or decoded since the last call, with the reasons. The

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::ledger::Ledger;
-use crate::membership::roster::Fleet;
+use crate::membership::roster::Snapshot;
 use crate::message::caller_update::CallerUpdate;
 use crate::message::{Message, ReplicaId, Seat, Target};
 use crate::quota::{Key, MAX_LEAD, Timestamp};
@@ -58,10 +58,10 @@ impl Ledger {
 
     /// Returns a snapshot of the members and their reachability, by which per-caller limits are split. It is valid for
     /// windows that start no later than `start`.
-    pub(crate) fn fleet(&mut self, start: Timestamp, now: Timestamp) -> Fleet {
+    pub(crate) fn snapshot(&mut self, start: Timestamp, now: Timestamp) -> Snapshot {
         let now = self.time.advance(now);
         let takes_part = self.mailbox.takes_part();
-        let mut fleet = self.roster.fleet(start.min(now.plus(MAX_LEAD)), takes_part, now);
+        let mut fleet = self.roster.snapshot(start.min(now.plus(MAX_LEAD)), takes_part, now);
         // The snapshot fixes the members of these windows. Persist that before any share of them can be spent, so that
         // a restarted process does not take the same shares again.
         self.store_frozen(fleet.frozen(), now);
@@ -95,7 +95,7 @@ impl Ledger {
                 return;
             };
             let oldest = self.mailbox.current_starts(now).min().unwrap_or(now);
-            let fleet = self.fleet(Timestamp::ZERO, now);
+            let fleet = self.snapshot(Timestamp::ZERO, now);
             self.mailbox.leave(fleet.leave_to(target, oldest));
         }
         let Some(leaving) = self.mailbox.leaving().cloned() else { return };

@@ -6,19 +6,19 @@ use std::time::Duration;
 
 use crate::ledger::Ledger;
 use crate::message::{Message, ReplicaId, Target, Transmit};
-use crate::protocols::slots::{self, PeerView, Replica, View};
+use crate::protocols::slots::{self, PeerView, Semaphores, View};
 use crate::quota::{StableHash, Timestamp};
 
 /// The view is renewed before use if it is older than this, as it is after a pause of the process.
 const MAX_VIEW_AGE: Duration = Duration::from_millis(200);
 
 impl Ledger {
-    pub(crate) const fn slots(&self) -> &Replica {
+    pub(crate) const fn slots(&self) -> &Semaphores {
         &self.slots
     }
 
     /// Returns the slots with a recent view. From the first call on, this replica exchanges messages about slots.
-    pub(crate) fn use_slots(&mut self, clock: Timestamp) -> &mut Replica {
+    pub(crate) fn use_slots(&mut self, clock: Timestamp) -> &mut Semaphores {
         let now = self.time.advance(clock);
         if self.slots_viewed_at.is_none_or(|at| clock < at || clock.since(at) > MAX_VIEW_AGE) {
             self.slots_viewed_at = Some(clock);
@@ -47,7 +47,8 @@ impl Ledger {
             let has_share = gone.is_none() && (self.roster.has_joined(id) || !is_reachable);
             PeerView { id: id.bits(), has_share, is_retired: gone.is_some(), is_reachable }
         });
-        let unknown = self.roster.unresolved().filter(|addr| self.roster.peers().all(|(_, slot)| slot.addr != *addr));
+        let unknown =
+            self.roster.unresolved().filter(|addr| self.roster.peers().all(|(_, endpoint)| endpoint.addr != *addr));
         let unknown = unknown.map(|addr| PeerView {
             id: placeholder_id(addr),
             has_share: true,

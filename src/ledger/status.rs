@@ -168,12 +168,12 @@ impl Ledger {
     pub fn status_without_limits(&self, now: Timestamp) -> Status {
         let clock = now;
         let now = self.time.now.max(now);
-        let slot = self.roster.slot();
+        let endpoint = self.roster.endpoint();
         let attached = self.roster.directory() != Directory::Alone;
         Status {
             replica: self.roster.me(),
-            node: slot.node.to_string(),
-            addr: attached.then_some(slot.addr),
+            node: endpoint.node.to_string(),
+            addr: attached.then_some(endpoint.addr),
             ready: self.is_ready(now),
             joined: self.roster.first(),
             has_share: self.has_share(now),
@@ -185,12 +185,12 @@ impl Ledger {
             peers: self
                 .roster
                 .everybody()
-                .map(|(id, slot, gone)| {
+                .map(|(id, endpoint, gone)| {
                     let peer = self.peers.get(id);
                     PeerStatus {
                         id,
-                        node: slot.node.to_string(),
-                        addr: slot.addr,
+                        node: endpoint.node.to_string(),
+                        addr: endpoint.addr,
                         reachable: gone.is_none() && self.is_reachable(id, now),
                         staleness: peer.map(|peer| now.since(peer.last_seen)),
                         skew_ms: peer.map(|peer| peer.skew_ms),
@@ -222,7 +222,7 @@ impl Ledger {
         let counted = self.roster.everybody().filter(|(id, _, gone)| {
             gone.is_none() || (!self.roster.is_unaware(*id) && self.peers.was_seen_recently(*id, self.time))
         });
-        counted.map(|(id, slot, _)| (id, slot.addr)).collect()
+        counted.map(|(id, endpoint, _)| (id, endpoint.addr)).collect()
     }
 
     /// Returns a counter that increases whenever the member list changes, as when a replica is added, joins or is
@@ -276,7 +276,7 @@ impl Ledger {
         let unheard_for = heard.iter().map(|peer| clock.min(now).since(peer.echo)).min()?;
         let ever = heard.iter().any(|peer| peer.echo > Timestamp::ZERO);
         (ever && unheard_for >= UNREACHABLE_AFTER)
-            .then(|| Blocked::outgoing_lost(self.roster.me(), self.roster.slot(), heard.len(), unheard_for))
+            .then(|| Blocked::outgoing_lost(self.roster.me(), self.roster.endpoint(), heard.len(), unheard_for))
     }
 
     /// Returns the peers that have been unreachable for a while but are not confirmed dead. The quota that they own is
@@ -284,7 +284,7 @@ impl Ledger {
     pub fn silent(&self, clock: Timestamp) -> Vec<Blocked> {
         let now = self.time.now.max(clock);
         let peers = self.roster.peers().filter(|(id, _)| !self.is_reachable(*id, now));
-        let silent = peers.filter_map(|(id, slot)| {
+        let silent = peers.filter_map(|(id, endpoint)| {
             let peer = self.peers.get(id).copied().unwrap_or_default();
             // Skip a peer that has never sent anything. `Roster::blocked` reports those.
             let unheard = now.since(peer.last_seen);
@@ -292,8 +292,8 @@ impl Ledger {
             let heard = peer.contact.is_some();
             let silent = heard && unheard.max(unechoed) >= UNREACHABLE_AFTER;
             silent.then(|| {
-                let mut silent = Blocked::unreachable_peer(id, slot, unheard, unechoed, self.roster.directory());
-                if let Some(why) = self.peers.why_rejected(slot.addr) {
+                let mut silent = Blocked::unreachable_peer(id, endpoint, unheard, unechoed, self.roster.directory());
+                if let Some(why) = self.peers.why_rejected(endpoint.addr) {
                     silent.add_dropped_frames(why);
                 }
                 silent
@@ -349,7 +349,7 @@ impl Ledger {
 
     fn open_windows_if(&self, limit: &str, wanted: impl Fn(&Key) -> bool) -> Vec<(Timestamp, u64, u64, u64)> {
         let Some(limit) = self.limits.number_of(LimitId::of(limit)) else { return Vec::new() };
-        let keys = self.limits[limit].slots.iter().map(|key| &self.limits.keys[*key]);
+        let keys = self.limits[limit].tracked.iter().map(|key| &self.limits.keys[*key]);
         keys.filter(|state| wanted(&state.key))
             .flat_map(|state| {
                 state.open.values().map(|account| {

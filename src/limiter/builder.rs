@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::callers::Registry;
 use super::error::BuildError;
-use super::journal::UsageLog;
+use super::journal::Journal;
 use super::policy::Policy;
 use super::shared::{Clock, ClockSource, Core, Inner, Limiter};
 use super::slots::SlotsError;
@@ -218,7 +218,7 @@ impl Builder {
         let usage_log = locked.map(|(lock, dir)| {
             let rows = Box::new(Arc::downgrade(&core));
             let mut core = core.lock().unwrap_or_else(PoisonError::into_inner);
-            let log = UsageLog::open(&dir, lock, core.ledger.usage_mut(), rows, now);
+            let log = Journal::open(&dir, lock, core.ledger.usage_mut(), rows, now);
             core.usage_log = log.writer();
             log
         });

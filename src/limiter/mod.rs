@@ -37,7 +37,7 @@ pub use self::builder::Builder;
 pub(crate) use self::callers::InFlight;
 pub use self::callers::{Caller, CallerDenied, CallerPermit, Callers, CallersError, DEFAULT_CALLERS};
 pub use self::error::BuildError;
-use self::journal::UsageLog;
+use self::journal::Journal;
 pub use self::journal::UsageLogStatus;
 pub use self::pause::MAX_PAUSE;
 pub use self::permit::Permit;
@@ -141,7 +141,7 @@ impl Limiter {
         drop(core);
         wake.into_iter().for_each(Waker::wake);
         if is_state_closed {
-            self.inner.usage_log.iter().for_each(UsageLog::close);
+            self.inner.usage_log.iter().for_each(Journal::close);
         }
         self.inner.work_for_callers(work);
         result

@@ -129,16 +129,16 @@ impl Core {
         let mut handles = Vec::new();
         for (class, name) in classes {
             let limits = self.ledger.limits();
-            let crowd = limits[next.limit].classes.heavy_hitters(class).cloned();
+            let heavy_hitters = limits[next.limit].classes.heavy_hitters(class).cloned();
             let [light, heavy] = [class, class.heavy()].map(|class| {
                 let counters = limits.counters_of(next.limit, class);
                 Deployment { class, ..next.charging(counters) }
             });
             let heavy = self.replace(heavy);
-            let crowd = crowd.map(|crowd| (crowd, heavy));
+            let heavy_hitters = heavy_hitters.map(|heavy_hitters| (heavy_hitters, heavy));
             match class == next.class {
-                true => next.heavy_hitters = crowd,
-                false => handles.push((name, self.replace(Deployment { heavy_hitters: crowd, ..light }))),
+                true => next.heavy_hitters = heavy_hitters,
+                false => handles.push((name, self.replace(Deployment { heavy_hitters, ..light }))),
             }
         }
         next.classes = handles.into();

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::task::Waker;
 
 use super::callers::Registry;
-use super::journal::{UsageLog, Writer};
+use super::journal::{Journal, Writer};
 use super::pause::Pause;
 use super::policy::Policy;
 use crate::ledger::{Admission, Ledger, LimitId, Ticket, Timestamp};
@@ -49,7 +49,7 @@ pub(super) struct Inner {
     /// How far `clock` may be ahead of the upstreams' clocks.
     pub(super) clock_ahead_ms: u64,
     /// Declared before `core`, because dropping it writes the rows that are left there.
-    pub(super) usage_log: Option<UsageLog>,
+    pub(super) usage_log: Option<Journal>,
     /// The log's writer has a weak reference to it.
     pub(super) core: Arc<Mutex<Core>>,
     pub(super) callers: Registry,
@@ -240,7 +240,7 @@ impl Core {
         while let Some((id, decision)) = self.ledger.poll_slot() {
             wake.extend(self.slot_waiters.get_mut(&id).and_then(|waiter| waiter.decide(decision)));
         }
-        wake.extend(self.usage_log_waker());
+        wake.extend(self.journal_waker());
         if self.ledger.take_switched() {
             self.follow_switches();
         }

@@ -16,7 +16,7 @@ use crate::quota::{ClassId, Key, LimitId, Timestamp, WindowId};
 
 /// The id of one run of a process: 48 bits of start time (ms) and 80 random bits.
 ///
-/// Ids are never reused, so a dead replica can be declared gone permanently. The node name and address ([`Slot`]) are
+/// Ids are never reused, so a dead replica can be declared gone permanently. The node name and address ([`Endpoint`]) are
 /// not part of the identity.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReplicaId(u128);
@@ -66,8 +66,8 @@ impl fmt::Debug for ReplicaId {
 
 /// The node name and address of a replica.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Slot {
-    /// The node's name, at most [`Slot::MAX_NODE`] bytes.
+pub struct Endpoint {
+    /// The node's name, at most [`Endpoint::MAX_NODE`] bytes.
     pub node: Arc<str>,
     /// The address and UDP port peers send to.
     pub addr: SocketAddr,
@@ -76,7 +76,7 @@ pub struct Slot {
     pub exclusive: bool,
 }
 
-impl Slot {
+impl Endpoint {
     /// Maximum length of a node name in bytes. Any DNS label (at most 63 bytes) fits.
     pub const MAX_NODE: usize = 128;
 
@@ -224,7 +224,7 @@ pub struct Member {
     /// The replica's id.
     pub id: ReplicaId,
     /// The replica's node name and address.
-    pub slot: Slot,
+    pub slot: Endpoint,
     /// The time from which the sender counts this replica as a member: it is included when the sender splits any window
     /// that starts then or later. A new replica waits for this acknowledgement before it takes a share.
     ///

@@ -18,7 +18,7 @@ use super::reread::{self, Files, Reread};
 use super::settings::{self, EnvError};
 use super::{alone, environment, shutdown};
 use crate::cluster::{Cluster, ClusterConfig, JoinError, Seeds, UdpNet};
-use crate::layer::parts::Slots;
+use crate::layer::parts::CallerEstimates;
 use crate::layer::{Deployment, Dialect, LimitLayer};
 use crate::telemetry::Telemetry;
 use crate::{BuildError, Builder, Limiter};
@@ -35,7 +35,7 @@ pub struct Pod {
     state: Arc<State>,
     /// The only lasting reference, so that dropping the pod ends its gossip.
     cluster: Option<Arc<Cluster>>,
-    estimates: Arc<Slots>,
+    estimates: Arc<CallerEstimates>,
     linger: Duration,
     tasks: JoinSet<()>,
 }

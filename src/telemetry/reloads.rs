@@ -16,11 +16,11 @@ pub(crate) struct Rejection {
     pub(crate) rules: usize,
 }
 
-type Slot = Mutex<Option<Rejection>>;
+type LastRejection = Mutex<Option<Rejection>>;
 
 /// The result of the latest reload of one file. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub struct ReloadState(Arc<Slot>);
+pub struct ReloadState(Arc<LastRejection>);
 
 impl ReloadState {
     /// Records that the file was applied.
@@ -43,7 +43,7 @@ impl ReloadState {
 
 /// The reload states of all files that a pod reloads.
 #[derive(Debug, Default)]
-pub struct ReloadStates(Mutex<Vec<Weak<Slot>>>);
+pub struct ReloadStates(Mutex<Vec<Weak<LastRejection>>>);
 
 impl ReloadStates {
     /// Reports this state for as long as it exists. Tracking it twice has no effect.

@@ -1,6 +1,6 @@
 //! A ring buffer of wallets for one quota, with one wallet for each window that can still be charged.
 //!
-//! Window number n uses slot n modulo [`RING`]. The ledger opens and closes windows under its lock. Handles and permits
+//! Window number n uses cell n modulo [`RING`]. The ledger opens and closes windows under its lock. Handles and permits
 //! take, refund and charge without a lock.
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,7 +20,7 @@ pub(crate) const RING: usize = 16;
 #[derive(Debug)]
 #[repr(align(64))]
 pub(crate) struct WalletRing {
-    slots: [WindowSlot; RING],
+    cells: [WindowCell; RING],
     /// The total units of the requests rejected since the last tick. They count towards demand.
     pub(crate) rejected: AtomicU64,
     /// Requests in `[from, until)`, in unix ms, are checked against this quota. Lock-free admission need not read
@@ -32,7 +32,7 @@ pub(crate) struct WalletRing {
 
 /// The counters of one window.
 #[derive(Debug)]
-struct WindowSlot {
+struct WindowCell {
     spendable: Wallet,
     /// The cumulative amount refunded. The cumulative amount reserved is not stored but derived, as quota owned -
     /// spendable + refunded, so that a reservation writes only one word.
@@ -41,9 +41,9 @@ struct WindowSlot {
 
 impl WalletRing {
     pub(crate) fn new(from: Timestamp) -> Self {
-        // Start each wallet closed, by tagging it with a window number that never maps to its slot.
+        // Start each wallet closed, by tagging it with a window number that never maps to its cell.
         Self {
-            slots: std::array::from_fn(|index| WindowSlot {
+            cells: std::array::from_fn(|index| WindowCell {
                 spendable: Wallet::open(index as u64 + 1, 0),
                 refunded: Wallet::open(index as u64 + 1, 0),
             }),
@@ -81,74 +81,74 @@ impl WalletRing {
     #[inline(always)]
     pub(crate) fn reserve(&self, number: u64, amount: u64) -> bool {
         match amount {
-            0 => self.slot(number).spendable.peek(number).is_some_and(|balance| balance >= 0),
+            0 => self.cell(number).spendable.peek(number).is_some_and(|balance| balance >= 0),
             amount => self.take(number, amount).is_ok(),
         }
     }
 
     #[inline]
     pub(crate) fn take(&self, number: u64, amount: u64) -> Result<(), TakeError> {
-        self.slot(number).spendable.take(number, amount)
+        self.cell(number).spendable.take(number, amount)
     }
 
     pub(crate) fn take_past_queued(&self, number: u64, amount: u64) -> Result<(), TakeError> {
-        self.slot(number).spendable.take_past_queued(number, amount)
+        self.cell(number).spendable.take_past_queued(number, amount)
     }
 
     /// Refunds all or part of a reservation. Returns `None` if its window has closed.
     #[inline]
     pub(crate) fn refund(&self, number: u64, amount: u64) -> Option<WalletState> {
-        let slot = self.slot(number);
+        let cell = self.cell(number);
         // Update the balance before the refund total. The amount reserved is derived from both, so a concurrent reader
         // then computes too little, which the next gossip update corrects, and never too much.
-        let after = slot.spendable.put(number, amount)?;
-        slot.refunded.put(number, amount);
+        let after = cell.spendable.put(number, amount)?;
+        cell.refunded.put(number, amount);
         Some(after)
     }
 
     /// Charges what a response used beyond its reservation.
     pub(crate) fn charge(&self, number: u64, amount: u64) -> Option<WalletState> {
-        self.slot(number).spendable.charge(number, amount)
+        self.cell(number).spendable.charge(number, amount)
     }
 
     pub(crate) fn balance(&self, number: u64) -> i64 {
-        self.slot(number).spendable.peek(number).unwrap_or(0)
+        self.cell(number).spendable.peek(number).unwrap_or(0)
     }
 
     pub(crate) fn take_up_to(&self, number: u64, max: u64) -> u64 {
-        self.slot(number).spendable.take_up_to(number, max)
+        self.cell(number).spendable.take_up_to(number, max)
     }
 
     pub(crate) fn take_above(&self, number: u64, amount: u64, floor: u64) -> Result<(), TakeError> {
-        self.slot(number).spendable.take_above(number, amount, floor)
+        self.cell(number).spendable.take_above(number, amount, floor)
     }
 
     pub(crate) fn set_queued(&self, number: u64, queued: bool) {
-        self.slot(number).spendable.set_queued(number, queued);
+        self.cell(number).spendable.set_queued(number, queued);
     }
 
     pub(crate) fn credit(&self, number: u64, amount: u64) {
-        self.slot(number).spendable.put(number, amount);
+        self.cell(number).spendable.put(number, amount);
     }
 
     pub(crate) fn open(&self, number: u64) {
-        let slot = self.slot(number);
-        slot.refunded.reopen(number, 0);
-        slot.spendable.reopen(number, 0);
+        let cell = self.cell(number);
+        cell.refunded.reopen(number, 0);
+        cell.spendable.reopen(number, 0);
     }
 
     pub(crate) fn close(&self, number: u64) {
-        let slot = self.slot(number);
-        slot.spendable.reopen(number + 1, 0);
-        slot.refunded.reopen(number + 1, 0);
+        let cell = self.cell(number);
+        cell.spendable.reopen(number + 1, 0);
+        cell.refunded.reopen(number + 1, 0);
     }
 
     pub(crate) fn refunded(&self, number: u64) -> u64 {
-        self.slot(number).refunded.peek(number).unwrap_or(0).max(0) as u64
+        self.cell(number).refunded.peek(number).unwrap_or(0).max(0) as u64
     }
 
     #[inline]
-    fn slot(&self, number: u64) -> &WindowSlot {
-        &self.slots[number as usize % RING]
+    fn cell(&self, number: u64) -> &WindowCell {
+        &self.cells[number as usize % RING]
     }
 }

@@ -400,7 +400,7 @@ fn chitchat(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "pods-chitchat");
     let mut plan = fleet(seed, &mut rng);
     for slot in 0..plan.slots {
-        plan.faults.push(at(rng.between(5 * SECOND, 20 * SECOND), Fault::Crowd { slot }));
+        plan.faults.push(at(rng.between(5 * SECOND, 20 * SECOND), Fault::GossipOverflow { slot }));
     }
     plan
 }

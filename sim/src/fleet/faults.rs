@@ -52,7 +52,7 @@ impl World {
             Fault::LyingDirectory => self.registry.lies = true,
             Fault::Limits { percent, pause } => self.roll_out(percent, pause),
             Fault::Change { to, only, pause } => self.change(to, only, pause),
-            Fault::Crowd { slot } => self.overflow_chitchat(slot),
+            Fault::GossipOverflow { slot } => self.overflow_chitchat(slot),
             Fault::UpstreamAway { upstream, only_responses: only_answers } => {
                 self.cut_upstream(upstream, only_answers, true)
             }

@@ -138,7 +138,7 @@ impl World {
                 Drive::Pod(pods.start(number, limiter.clone(), config))
             }
         };
-        let twin = matches!(self.options.canary, Some(Canary::ShareTakenTwice | Canary::InstalmentTwice)).then(|| {
+        let twin = matches!(self.options.canary, Some(Canary::ShareTakenTwice | Canary::ReleaseStepTwice)).then(|| {
             let twin = self.limiter(&clock, version);
             twin.attach(id, slot, settings, self.plan.interval).expect("a new limiter");
             twin

@@ -150,7 +150,7 @@ mod running {
     }
 
     fn identity(bits: u128) -> Identity {
-        let slot = Slot { node: format!("pod-{bits}").into(), addr: addr(bits as u16), exclusive: true };
+        let slot = Endpoint { node: format!("pod-{bits}").into(), addr: addr(bits as u16), exclusive: true };
         Identity { cluster: "test".into(), me: ReplicaId::from_bits(bits), slot, wire: WIRE_VERSION }
     }
 

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use super::super::fragment::{Assembled, Assembler};
 use super::super::wire::{self, WIRE_VERSION};
 use super::*;
-use crate::ledger::{Key, LimitId, Member, Quota, RosterMessage, Row, Slot, WindowId};
+use crate::ledger::{Key, LimitId, Member, Quota, RosterMessage, Row, WindowId};
+use crate::message::Endpoint;
 
 const NOW: Timestamp = Timestamp::from_unix_ms(1_763_856_000_000);
 const A: ReplicaId = ReplicaId::from_bits(1);
@@ -40,7 +41,7 @@ fn row(version: u64) -> Message {
 fn roster(members: u128) -> Message {
     let member = |id| Member {
         id: ReplicaId::from_bits(id),
-        slot: Slot { node: "pod".into(), addr: addr(7), exclusive: true },
+        slot: Endpoint { node: "pod".into(), addr: addr(7), exclusive: true },
         counts: Timestamp::ZERO,
         gone: None,
         seen: 0,

@@ -1,6 +1,6 @@
-//! Per-caller state on this pod: requests in flight, debts, and one slot for a request that reserves only an estimate.
+//! Per-caller state on this pod: requests in flight, debts, and one turn for a request that reserves only an estimate.
 //!
-//! Only the slot's holder can use more than it reserved, so a pod exceeds a caller's limit by at most one request's
+//! Only the turn's holder can use more than it reserved, so a pod exceeds a caller's limit by at most one request's
 //! upper bound. The ledger blocks a caller in debt until its window ends. Sliding windows and token buckets consist of
 //! several short slices, each of which would allow that excess again, so their debts are kept here until later slices
 //! repay them.
@@ -12,9 +12,9 @@ use std::time::Duration;
 use crate::quota::CallerId;
 use crate::{Claim, Quota, Standing, Timestamp};
 
-/// The slots of all callers on one pod. Keep it across reloads.
+/// The estimates of all callers on one pod. Keep it across reloads.
 #[derive(Debug, Default)]
-pub struct Slots(Mutex<Table>);
+pub struct CallerEstimates(Mutex<Table>);
 
 #[derive(Debug, Default)]
 struct Table {
@@ -31,8 +31,8 @@ struct Table {
 struct State {
     requests: usize,
     reserved: Claim,
-    /// The ticket that holds the slot, and the time after which its request counts in no current window.
-    slot: Option<(u64, Timestamp)>,
+    /// The ticket that holds the turn, and the time after which its request counts in no current window.
+    turn: Option<(u64, Timestamp)>,
     debts: Vec<Debt>,
 }
 
@@ -43,10 +43,10 @@ struct Debt {
     until: Timestamp,
 }
 
-/// One request's entry among its caller's requests in flight. Dropping it frees the slot.
+/// One request's entry among its caller's requests in flight. Dropping it frees the turn.
 #[derive(Debug)]
 pub(in crate::layer) struct Ticket {
-    slots: Arc<Slots>,
+    estimates: Arc<CallerEstimates>,
     caller: CallerId,
     number: u64,
     reserved: Claim,
@@ -57,7 +57,7 @@ pub(in crate::layer) fn span(quota: Quota) -> Duration {
     quota.window().duration().max(quota.lookback())
 }
 
-impl Slots {
+impl CallerEstimates {
     fn lock(&self) -> MutexGuard<'_, Table> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -68,40 +68,40 @@ impl Slots {
             table.callers.retain(|_, state| state.requests > 0 || state.debts.iter().any(|debt| now < debt.until));
             table.sweep_at = 2 * table.callers.len() + 64;
         }
-        let new = || State { requests: 0, reserved: Claim::NOTHING, slot: None, debts: Vec::new() };
+        let new = || State { requests: 0, reserved: Claim::NOTHING, turn: None, debts: Vec::new() };
         let state = table.callers.entry(caller).or_insert_with(new);
         state.requests += 1;
         state.debts.retain(|debt| now < debt.until);
         table.last_ticket += 1;
-        Ticket { slots: Arc::clone(self), caller, number: table.last_ticket, reserved: Claim::NOTHING }
+        Ticket { estimates: Arc::clone(self), caller, number: table.last_ticket, reserved: Claim::NOTHING }
     }
 }
 
 impl Ticket {
     /// Runs `act` on the caller's state, which exists as long as any of its tickets does.
     fn with<T: Default>(&self, act: impl FnOnce(&mut State) -> T) -> T {
-        self.slots.lock().callers.get_mut(&self.caller).map(act).unwrap_or_default()
+        self.estimates.lock().callers.get_mut(&self.caller).map(act).unwrap_or_default()
     }
 
-    /// Takes the slot if it is free and the caller has no debts here.
-    pub(in crate::layer) fn take_slot(&self, now: Timestamp) -> bool {
+    /// Takes the turn if it is free and the caller has no debts here.
+    pub(in crate::layer) fn take_turn(&self, now: Timestamp) -> bool {
         self.with(|state| {
-            let is_free = state.slot.is_none_or(|(_, until)| until <= now) && state.debts.is_empty();
+            let is_free = state.turn.is_none_or(|(_, until)| until <= now) && state.debts.is_empty();
             if is_free {
-                state.slot = Some((self.number, Timestamp::NEVER));
+                state.turn = Some((self.number, Timestamp::NEVER));
             }
             is_free
         })
     }
 
-    /// Records the reservation. If this ticket holds the slot, the slot expires at `until`, so that a request that is
+    /// Records the reservation. If this ticket holds the turn, the turn expires at `until`, so that a request that is
     /// never settled does not block later windows.
     pub(in crate::layer) fn hold(&mut self, claim: Claim, until: Timestamp) {
         self.reserved = claim;
         self.with(|state| {
             state.reserved = state.reserved.zip_with(claim, u64::saturating_add);
-            if let Some(slot) = state.slot.as_mut().filter(|(holder, _)| *holder == self.number) {
-                slot.1 = until;
+            if let Some(turn) = state.turn.as_mut().filter(|(holder, _)| *holder == self.number) {
+                turn.1 = until;
             }
         });
     }
@@ -118,7 +118,8 @@ impl Ticket {
 
     /// Sets whether the caller's budget is nearly spent in a current window. Returns whether it has just become so.
     pub(in crate::layer) fn set_warned(&self, standing: &Standing, is_high: bool) -> bool {
-        let (warned, key) = (&mut self.slots.lock().warned, (standing.window_end, standing.window_start, self.caller));
+        let (warned, key) =
+            (&mut self.estimates.lock().warned, (standing.window_end, standing.window_start, self.caller));
         while warned.first().is_some_and(|(end, ..)| *end <= standing.window_start) {
             warned.pop_first();
         }
@@ -147,11 +148,11 @@ impl Ticket {
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        let mut table = self.slots.lock();
+        let mut table = self.estimates.lock();
         let Some(state) = table.callers.get_mut(&self.caller) else { return };
         state.requests -= 1;
         state.reserved = state.reserved.zip_with(self.reserved, u64::saturating_sub);
-        state.slot.take_if(|(holder, _)| *holder == self.number);
+        state.turn.take_if(|(holder, _)| *holder == self.number);
         if state.requests == 0 && state.debts.is_empty() {
             table.callers.remove(&self.caller);
         }
@@ -164,13 +165,13 @@ mod tests {
 
     #[test]
     fn idle_callers_without_debts_are_removed() {
-        let (slots, quota) = (Arc::new(Slots::default()), Quota::tokens(100).per_minute());
-        drop(slots.enter(CallerId::from_bits(0), Timestamp::ZERO));
-        assert!(slots.lock().callers.is_empty());
+        let (estimates, quota) = (Arc::new(CallerEstimates::default()), Quota::tokens(100).per_minute());
+        drop(estimates.enter(CallerId::from_bits(0), Timestamp::ZERO));
+        assert!(estimates.lock().callers.is_empty());
         for second in 0..10_000 {
             let now = Timestamp::from_unix_ms(1_000 * second);
-            slots.enter(CallerId::from_bits(second.into()), now).owe(quota, 5, now);
+            estimates.enter(CallerId::from_bits(second.into()), now).owe(quota, 5, now);
         }
-        assert!((60..200).contains(&slots.lock().callers.len()));
+        assert!((60..200).contains(&estimates.lock().callers.len()));
     }
 }

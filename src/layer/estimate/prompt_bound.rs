@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::layer::dialect::prompt_size::{Kind, Sizes};
 use crate::layer::dialect::{Bulk, Call, Dialect, ImageTokens, Images, Prompt};
-use crate::layer::offload::{OffloadSlots, offload};
+use crate::layer::offload::{OffloadPermits, offload};
 use crate::layer::tokenizer::Tokenizer;
 
 /// Maximum bytes tokenized on the runtime thread, which saves two thread switches. This takes at most 1 ms for English
@@ -24,7 +24,7 @@ pub struct Prompts {
     sizes: Sizes,
     images: Images,
     /// The image token rule of the model that the caller named. All three bounds include images by this rule.
-    sight: ImageTokens,
+    image_tokens: ImageTokens,
     bytes: u64,
     o200k: Option<u64>,
     cl100k: Option<u64>,
@@ -63,7 +63,7 @@ impl Prompts {
         (call, prompt): (&Call, Prompt),
         bulk: &Bulk,
         wanted: impl IntoIterator<Item = Tokenizer>,
-        turns: impl Fn() -> Option<OffloadSlots>,
+        turns: impl Fn() -> Option<OffloadPermits>,
     ) -> Self {
         if dialect.only_counts() {
             return Self { only_counted: true, ..Self::new(call) };
@@ -77,7 +77,7 @@ impl Prompts {
         let mut prompts = Self {
             sizes: prompt.sizes(),
             images: prompt.images,
-            sight: prompt.image_rule(&call.model),
+            image_tokens: prompt.image_rule(&call.model),
             ..Self::new(call)
         };
         if o200k {
@@ -101,15 +101,16 @@ impl Prompts {
 
     /// Returns the bound for a deployment with this tokenizer and image token rule. The caller's model name may imply a
     /// different rule, so the larger result applies.
-    pub(in crate::layer) fn bound(&self, tokenizer: Tokenizer, sight: ImageTokens) -> u64 {
-        let [named, real] = [self.sight, sight.or(self.sight)].map(|sight| self.images.tokens(sight));
+    pub(in crate::layer) fn bound(&self, tokenizer: Tokenizer, image_tokens: ImageTokens) -> u64 {
+        let [named, real] = [self.image_tokens, image_tokens.or(self.image_tokens)]
+            .map(|image_tokens| self.images.tokens(image_tokens));
         self.by(tokenizer).saturating_add(real.saturating_sub(named))
     }
 
     /// Returns the size of each content kind, for a deployment with this image token rule.
-    pub(in crate::layer) fn sizes(&self, sight: ImageTokens) -> Sizes {
+    pub(in crate::layer) fn sizes(&self, image_tokens: ImageTokens) -> Sizes {
         let mut sizes = self.sizes;
-        sizes.of[Kind::Images as usize] = self.images.usual_tokens(sight.or(self.sight));
+        sizes.of[Kind::Images as usize] = self.images.usual_tokens(image_tokens.or(self.image_tokens));
         sizes
     }
 }
@@ -118,7 +119,7 @@ async fn count(
     dialect: &Arc<dyn Dialect>,
     (call, bulk): (&Call, &Bulk),
     tokenizer: Tokenizer,
-    turns: &impl Fn() -> Option<OffloadSlots>,
+    turns: &impl Fn() -> Option<OffloadPermits>,
 ) -> Option<u64> {
     let length = bulk.length(&call.body);
     let cost = || match bulk.is_empty() {

@@ -19,7 +19,7 @@ use crate::layer::admission::callers::{CallerAdmission, MAX_RENEWALS, Payers};
 use crate::layer::admission::metrics::Metrics;
 use crate::layer::admission::selector::{self, Bill, Granted, Selector};
 use crate::layer::dialect::{Bulk, Call, Dialect, Prompt};
-use crate::layer::estimate::callers::Slots;
+use crate::layer::estimate::callers::CallerEstimates;
 use crate::layer::estimate::demand::Demand;
 use crate::layer::estimate::prompt_bound::Prompts;
 use crate::layer::observer::Observer;
@@ -43,7 +43,7 @@ pub(super) struct Shared {
     pub(super) metrics: Arc<dyn Metrics>,
     /// Reports to `metrics` and to the host's own observer.
     pub(super) observer: Arc<dyn Observer>,
-    pub(super) estimates: Arc<Slots>,
+    pub(super) estimates: Arc<CallerEstimates>,
     pub(super) max_body: usize,
     pub(super) idle: Duration,
 }

@@ -7,7 +7,7 @@ use http::StatusCode;
 
 use super::deployment::Deployment;
 use crate::layer::admission::callers::Payers;
-use crate::layer::estimate::callers::Slots;
+use crate::layer::estimate::callers::CallerEstimates;
 use crate::layer::price::blocked::Owner;
 use crate::layer::price::spend::BudgetPayer;
 use crate::layer::refusal::Refusal;
@@ -108,7 +108,7 @@ impl Route {
             account: budgets.caller(values),
             owner: Owner::Caller(shown),
             is_observed: false,
-            slots: None,
+            estimates: None,
         };
         self.payers.budgets.push(payer);
         self
@@ -135,9 +135,9 @@ impl Route {
     }
 
     /// Takes the per-caller limits. `estimates` tracks which requests of this pod's callers reserve an estimate.
-    pub(super) fn take_payers(&mut self, estimates: &Arc<Slots>) -> Payers {
-        self.payers.budgets.iter_mut().for_each(|payer| payer.slots = Some(Arc::clone(estimates)));
-        let payer = |(caller, shown)| Payer { caller, slots: Arc::clone(estimates), shown };
+    pub(super) fn take_payers(&mut self, estimates: &Arc<CallerEstimates>) -> Payers {
+        self.payers.budgets.iter_mut().for_each(|payer| payer.estimates = Some(Arc::clone(estimates)));
+        let payer = |(caller, shown)| Payer { caller, estimates: Arc::clone(estimates), shown };
         Payers { enforced: self.callers.drain(..).map(payer).collect(), ..std::mem::take(&mut self.payers) }
     }
 }

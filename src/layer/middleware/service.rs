@@ -62,7 +62,7 @@ impl LimitLayer {
     pub(crate) fn in_pod(
         self,
         metrics: Arc<dyn crate::layer::admission::metrics::Metrics>,
-        estimates: Arc<crate::layer::estimate::callers::Slots>,
+        estimates: Arc<crate::layer::estimate::callers::CallerEstimates>,
     ) -> Self {
         self.with(|shared| {
             shared.observer = metrics.clone();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::blocked::{Blocked, Owner};
 use super::quote::Quote;
-use crate::layer::estimate::callers::{Slots, Ticket};
+use crate::layer::estimate::callers::{CallerEstimates, Ticket};
 use crate::layer::observer::Observer;
 use crate::layer::response::caller_charge::{CallerLabels, counts_until, repay};
 use crate::layer::response::settlement::Cost;
@@ -29,7 +29,7 @@ pub struct BudgetPayer {
     /// Whether they are in `observe` mode, in which they are charged but reject nothing.
     pub is_observed: bool,
     /// Tracks which requests of this pod's callers reserve an estimate. `None` for a deployment.
-    pub slots: Option<Arc<Slots>>,
+    pub estimates: Option<Arc<CallerEstimates>>,
 }
 
 /// A request's price at one deployment, and its reservations. Dropping it refunds them.
@@ -76,7 +76,7 @@ impl Spend {
     pub async fn reserve(mut self: Box<Self>, payers: [&[BudgetPayer]; 2]) -> Result<Box<Self>, Box<Blocked>> {
         for payer in payers.into_iter().flatten() {
             let caller = &payer.account.0;
-            let mut ticket = payer.slots.as_ref().map(|slots| slots.enter(caller.id(), caller.now()));
+            let mut ticket = payer.estimates.as_ref().map(|estimates| estimates.enter(caller.id(), caller.now()));
             let permit = match payer.acquire(&self.quote, ticket.as_mut()).await {
                 Err(Blocked::Denied(_, denied) | Blocked::BehindOwn(_, denied)) if payer.is_observed => Err(denied),
                 decided => Ok(decided?),
@@ -175,7 +175,7 @@ impl BudgetPayer {
         Usd::from_micros(smallest.unwrap_or(0) / divisor)
     }
 
-    /// Reserves the upper bound. If a large one does not fit, the holder of the caller's slot reserves an estimate.
+    /// Reserves the upper bound. If a large one does not fit, the holder of the caller's turn reserves an estimate.
     async fn acquire(&self, quote: &Quote, ticket: Option<&mut Ticket>) -> Result<BudgetPermit, Blocked> {
         let (account, blocked) = (&self.account, |denied| Blocked::Denied(self.owner.clone(), denied));
         let most = quote.upper_bound(quote.known_cap().unwrap_or(quote.cap));
@@ -194,7 +194,7 @@ impl BudgetPayer {
         let Some(ticket) = ticket.filter(|_| is_large && !quote.is_strict && least <= self.part(1)) else {
             return Err(blocked(denied));
         };
-        if !ticket.take_slot(account.0.now()) {
+        if !ticket.take_turn(account.0.now()) {
             return Err(Blocked::BehindOwn(self.owner.clone(), denied));
         }
         let estimate = estimate.min(self.part(REMAINDER_DIVISOR)).max(Usd::from_micros(1));

@@ -1,12 +1,12 @@
 //! All-or-nothing reservation of a request in its per-caller limits.
 //!
-//! A request reserves its upper bound. Only the request that holds its caller's slot on this pod may reserve an
-//! estimate instead (`slots.rs`, docs/decisions/0057).
+//! A request reserves its upper bound. Only the request that holds its caller's turn on this pod may reserve an
+//! estimate instead (`estimate/callers.rs`, docs/decisions/0057).
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::layer::estimate::callers::{Slots, Ticket, span};
+use crate::layer::estimate::callers::{CallerEstimates, Ticket, span};
 use crate::layer::estimate::demand::{Capacity, Demand};
 use crate::layer::observer::Observer;
 use crate::layer::rejected::Rejected;
@@ -22,8 +22,8 @@ const RETRY_BEHIND_OWN: Duration = Duration::from_secs(1);
 pub struct Payer {
     /// The caller's identity and limits.
     pub caller: Caller,
-    /// The slots of this pod's callers.
-    pub slots: Arc<Slots>,
+    /// The estimates of this pod's callers.
+    pub estimates: Arc<CallerEstimates>,
     /// The caller's kind and display name, for metrics and status.
     pub shown: CallerLabels,
 }
@@ -40,7 +40,7 @@ pub struct CallerLabels {
 /// A request's reservation in one payer's limits.
 #[derive(Debug)]
 pub struct CallerReservation {
-    /// Declared before `ticket`, so that on drop it is refunded before the slot is freed.
+    /// Declared before `ticket`, so that on drop it is refunded before the turn is freed.
     held: Held,
     /// Declared after `held`, so that the report it makes on drop includes the refund.
     _in_flight: Option<InFlight>,
@@ -130,14 +130,14 @@ impl Payer {
             return caller.acquire(alone).await.map(|permit| (permit, None)).map_err(explain);
         }
         let now = caller.now();
-        let mut ticket = self.slots.enter(caller.id(), now);
+        let mut ticket = self.estimates.enter(caller.id(), now);
         if ticket.debt().is_some() {
             // Boxed, so that this rare path does not enlarge every request's future.
             Box::pin(repay(caller, &ticket)).await.map_err(|denied| (denied.into(), alone))?;
         }
         let may_estimate = !demand.is_strict && !capacity.is_small(bound);
-        let has_slot = may_estimate && ticket.take_slot(now);
-        let claim = if has_slot { alone } else { bound };
+        let has_turn = may_estimate && ticket.take_turn(now);
+        let claim = if has_turn { alone } else { bound };
         let mut tried = claim;
         loop {
             let denied = match caller.acquire(tried).await {
@@ -153,10 +153,10 @@ impl Payer {
                 return Err((denied.into(), claim));
             }
             let min = if may_estimate { alone.amount(unit).min(last_part(standing)) } else { alone.amount(unit) };
-            if !has_slot || tried.amount(unit) <= min {
+            if !has_turn || tried.amount(unit) <= min {
                 let in_flight = ticket.in_flight().amount(unit);
                 let may_fit = standing.remaining().saturating_add(in_flight).saturating_sub(standing.debt) >= min;
-                let is_behind_own = may_fit && (in_flight > 0 || (may_estimate && !has_slot));
+                let is_behind_own = may_fit && (in_flight > 0 || (may_estimate && !has_turn));
                 // Report the upper bound as Requested only if the request would fit once the caller's other requests
                 // end.
                 return Err((exhausted(denied, is_behind_own), if is_behind_own { claim } else { alone }));
@@ -168,7 +168,7 @@ impl Payer {
     }
 }
 
-/// Returns the remaining quota at or above which the slot's holder is admitted, however large its estimate.
+/// Returns the remaining quota at or above which the turn's holder is admitted, however large its estimate.
 fn last_part(standing: &Standing) -> u64 {
     (standing.limit / REMAINDER_DIVISOR).max(1)
 }

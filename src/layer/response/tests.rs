@@ -94,10 +94,11 @@ async fn run(settings: &str, dialect: &dyn Dialect, reply: Reply, ending: &str) 
 
     let shown = CallerLabels { each: "user".into(), who: "a".into() };
     let caller = limiter.callers("user", quotas).unwrap().caller(["a"]);
-    let payers = [Payer { caller, slots: Arc::default(), shown: shown.clone() }];
+    let payers = [Payer { caller, estimates: Arc::default(), shown: shown.clone() }];
     let budgets = limiter.budgets("all", [Budget::usd(1).per_day(Zone::UTC)]).unwrap();
-    let budgets = [("d", Owner::Deployment("d".into())), ("a", Owner::Caller(shown))]
-        .map(|(name, owner)| BudgetPayer { account: budgets.caller([name]), owner, is_observed: false, slots: None });
+    let budgets = [("d", Owner::Deployment("d".into())), ("a", Owner::Caller(shown))].map(|(name, owner)| {
+        BudgetPayer { account: budgets.caller([name]), owner, is_observed: false, estimates: None }
+    });
     let mut price = Price::default();
     for (part, dollars) in [(Part::Input, 1.0), (Part::CachedInput, 0.1), (Part::Output, 2.0)] {
         price.set(part, 0, Tier::Standard, Rate::per_million(dollars).unwrap());

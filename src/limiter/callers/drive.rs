@@ -6,7 +6,7 @@ use std::task::Waker;
 use std::time::Duration;
 
 use super::registry::{CachedFleet, Effects, Shard, Table, lock};
-use crate::ledger::{CallerOp, CallerWork, Fleet};
+use crate::ledger::{CallerOp, CallerWork, Snapshot};
 use crate::limiter::shared::Inner;
 use crate::quota::{CallerId, Timestamp};
 
@@ -34,7 +34,7 @@ impl Inner {
     }
 
     /// Returns a cached view of the fleet's members and their reachability, valid for windows that start by `start`.
-    pub(super) fn fleet(&self, start: Timestamp, now: Timestamp) -> Arc<Fleet> {
+    pub(super) fn snapshot(&self, start: Timestamp, now: Timestamp) -> Arc<Snapshot> {
         let seen = self.callers.fleet.read().unwrap_or_else(PoisonError::into_inner);
         if let Some(seen) = seen.as_ref().filter(|seen| start <= seen.up_to && now.since(seen.at) < FLEET_VIEW_TTL) {
             return Arc::clone(&seen.fleet);
@@ -43,7 +43,7 @@ impl Inner {
         // Hold the write lock while querying the ledger, so that a view from before joining cannot overwrite a newer
         // one.
         let mut seen = self.callers.fleet.write().unwrap_or_else(PoisonError::into_inner);
-        let fleet = Arc::new(self.lock().ledger.fleet(start, now));
+        let fleet = Arc::new(self.lock().ledger.snapshot(start, now));
         *seen = Some(CachedFleet { fleet: Arc::clone(&fleet), at: now, up_to: start });
         fleet
     }
@@ -53,10 +53,10 @@ impl Inner {
         &self,
         table: &Table,
         caller: CallerId,
-        act: impl FnOnce(&mut Shard, &Fleet, Timestamp) -> R,
+        act: impl FnOnce(&mut Shard, &Snapshot, Timestamp) -> R,
     ) -> R {
         let now = self.now_for_callers();
-        let fleet = self.fleet(table.grid.window_at(now).start(), now);
+        let fleet = self.snapshot(table.grid.window_at(now).start(), now);
         let mut shard = table.shard(caller);
         let result = act(&mut shard, &fleet, now);
         let effects = shard.effects();
@@ -66,11 +66,11 @@ impl Inner {
     }
 
     /// Runs `act` on every shard of every table.
-    pub(super) fn with_all_shards(&self, mut act: impl FnMut(&mut Shard, &Fleet, Timestamp)) {
+    pub(super) fn with_all_shards(&self, mut act: impl FnMut(&mut Shard, &Snapshot, Timestamp)) {
         let now = self.now_for_callers();
         let tables = self.callers.all();
         let Some(start) = tables.iter().map(|table| table.grid.window_at(now).start()).max() else { return };
-        let fleet = self.fleet(start, now);
+        let fleet = self.snapshot(start, now);
         let mut effects = Effects::default();
         for shard in tables.iter().flat_map(|table| table.shards.iter()) {
             let mut shard = lock(shard);
@@ -123,7 +123,7 @@ impl Inner {
             for shard in &table.shards {
                 let sticky_callers = lock(shard).accounts.take_sticky_callers(next, &mut budget, now);
                 if !sticky_callers.is_empty() {
-                    let fleet = self.fleet(next.start(), now);
+                    let fleet = self.snapshot(next.start(), now);
                     let mut shard = lock(shard);
                     shard.accounts.prefetch(&sticky_callers, next, &fleet);
                     effects.add(shard.effects());
@@ -152,7 +152,7 @@ impl Inner {
         let mut effects = Effects::default();
         for (from, totals) in heard {
             let Some(table) = self.callers.table(totals.key, false) else { continue };
-            let fleet = self.fleet(totals.window.start(), now);
+            let fleet = self.snapshot(totals.window.start(), now);
             let mut shard = table.shard(totals.caller);
             shard.accounts.handle(from, &totals, &fleet, now);
             let readers = shard.usage_waiters.range((totals.caller, 0)..=(totals.caller, u64::MAX));

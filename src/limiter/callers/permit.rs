@@ -129,9 +129,9 @@ pub(super) fn give_back(
     start: Timestamp,
     (reserved, used): (u64, u64),
 ) {
-    let CallerQuota { accounts, amount, wallet: till, .. } = &of.limits[index];
-    let is_done =
-        reserved == used || (reserved > used && till.as_ref().is_some_and(|till| till.put(start, reserved - used)));
+    let CallerQuota { accounts, amount, wallet, .. } = &of.limits[index];
+    let is_done = reserved == used
+        || (reserved > used && wallet.as_ref().is_some_and(|wallet| wallet.put(start, reserved - used)));
     match accounts {
         _ if is_done => {}
         Accounts::Short(table) => {

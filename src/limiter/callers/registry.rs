@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError, RwLock};
 use std::task::Waker;
 
-use crate::ledger::{CallerUpdate, Fleet, ReplicaId};
+use crate::ledger::{CallerUpdate, ReplicaId, Snapshot};
 use crate::protocols::short_windows::{Accounts, RejectReason, Ticket};
 use crate::quota::{CallerId, Grid, Key, LimitId, Timestamp, Unit};
 
@@ -139,7 +139,7 @@ pub(in crate::limiter) struct Registry {
 /// A cached view of the fleet, taken at `at` and valid for windows that start by `up_to`.
 #[derive(Clone)]
 pub(super) struct CachedFleet {
-    pub(super) fleet: Arc<Fleet>,
+    pub(super) fleet: Arc<Snapshot>,
     pub(super) at: Timestamp,
     pub(super) up_to: Timestamp,
 }

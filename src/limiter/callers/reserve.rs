@@ -192,7 +192,7 @@ impl Caller {
         let limit = limited.amount;
         let (figures, unreachable) = match &limited.accounts {
             Accounts::Short(table) => {
-                let fleet = self.of.inner.fleet(window.start(), now);
+                let fleet = self.of.inner.snapshot(window.start(), now);
                 // A caller without an account has used nothing.
                 let new = Figures { fleet: Usage { left: limit, ..Usage::default() }, here: limit, owed: 0 };
                 (table.shard(self.id).accounts.figures(self.id, was_exhausted, &fleet, now).unwrap_or(new), 0)

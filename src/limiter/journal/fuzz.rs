@@ -2,7 +2,7 @@
 
 use super::format::{self, Contents, Encoded};
 use super::seal::Seal;
-use crate::protocols::long_windows::{Message, PeerView, Record, Replica, Request, View};
+use crate::protocols::long_windows::{LongWindowState, Message, PeerView, Record, Request, View};
 use crate::quota::Timestamp;
 
 /// A time within the windows of the corpus.
@@ -14,8 +14,8 @@ fn read(bytes: &[u8]) -> (Vec<Record>, Contents) {
     (records, contents)
 }
 
-fn restore(bytes: &[u8]) -> Replica {
-    let mut replica = Replica::new(1, NOW);
+fn restore(bytes: &[u8]) -> LongWindowState {
+    let mut replica = LongWindowState::new(1, NOW);
     read(bytes).0.into_iter().for_each(|record| replica.restore(record, NOW));
     replica
 }
@@ -26,7 +26,7 @@ pub(super) fn restored(bytes: &[u8]) -> Vec<Record> {
 }
 
 /// Starts a replica with these peers.
-fn start(mut replica: Replica, peers: Vec<PeerView>) -> Replica {
+fn start(mut replica: LongWindowState, peers: Vec<PeerView>) -> LongWindowState {
     replica.wake(NOW);
     let view = View { peers, is_complete: true, ..View::default() };
     replica.set_view(view, NOW);
@@ -34,7 +34,7 @@ fn start(mut replica: Replica, peers: Vec<PeerView>) -> Replica {
 }
 
 /// Reserves from the first accounts, and runs the periodic work.
-fn exercise(replica: &mut Replica) {
+fn exercise(replica: &mut LongWindowState) {
     for Record { key, .. } in replica.records_after(None, 8) {
         replica.reserve(Request { key, limit: 1_000, cost: 1, may_wait: true }, NOW);
         replica.figures(&key, 1_000, NOW);
@@ -50,7 +50,7 @@ fn exercise(replica: &mut Replica) {
 /// If one of these properties does not hold.
 pub fn usage_log(bytes: &[u8]) {
     let share = Seal::decode(bytes).map_or_else(|| bytes.to_vec(), |seal| seal.share);
-    Replica::new(1, NOW).restore_share(&share);
+    LongWindowState::new(1, NOW).restore_share(&share);
 
     let (records, contents) = read(bytes);
     let rows = restored(bytes);
@@ -71,7 +71,7 @@ pub fn usage_log(bytes: &[u8]) {
 /// # Panics
 /// If one of these properties does not hold.
 pub fn usage_message(mut bytes: &[u8]) {
-    let mut replica = Replica::new(1, NOW);
+    let mut replica = LongWindowState::new(1, NOW);
     replica.attach(1, 0);
     let mut replica = start(replica, vec![PeerView { id: 2, is_leaving: false, is_reachable: true }]);
     while let Some((length, rest)) = bytes.split_first() {

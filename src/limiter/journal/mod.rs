@@ -28,11 +28,11 @@ use self::retention::TrustedTime;
 use self::seal::Seal;
 use self::writer::lock;
 pub(super) use self::writer::{Rows, Writer};
-use crate::protocols::long_windows::Replica;
+use crate::protocols::long_windows::LongWindowState;
 use crate::quota::Timestamp;
 
 /// The open log. Dropping it writes and syncs the remaining rows.
-pub(super) struct UsageLog {
+pub(super) struct Journal {
     writer: Arc<Writer>,
     /// The lock on the state directory.
     folder_lock: Mutex<Option<File>>,
@@ -40,13 +40,13 @@ pub(super) struct UsageLog {
     process: u32,
 }
 
-impl UsageLog {
+impl Journal {
     /// Restores the rows in `folder` to `usage`, and has its later changes written there. The writer reaches `usage`
     /// through `rows`. A file that cannot be used is reported, and is not an error.
     pub(super) fn open(
         folder: &Path,
         folder_lock: File,
-        usage: &mut Replica,
+        usage: &mut LongWindowState,
         rows: Box<dyn Rows>,
         now: Timestamp,
     ) -> Self {
@@ -111,7 +111,7 @@ impl UsageLog {
     }
 }
 
-impl Drop for UsageLog {
+impl Drop for Journal {
     fn drop(&mut self) {
         self.close();
     }

@@ -8,12 +8,12 @@ use std::task::Waker;
 use super::health::UsageLogStatus;
 use super::writer::{Batch, Rows, lock};
 use crate::limiter::shared::{Core, Limiter};
-use crate::protocols::long_windows::{Record, Replica};
+use crate::protocols::long_windows::{LongWindowState, Record};
 use crate::quota::Timestamp;
 
 impl Core {
     /// Returns the writer's waker if a request has changed a row, or if this is the first usage to store.
-    pub(in crate::limiter) fn usage_log_waker(&self) -> Option<Waker> {
+    pub(in crate::limiter) fn journal_waker(&self) -> Option<Waker> {
         let (writer, usage) = (self.usage_log.as_ref()?, self.ledger.usage());
         let is_due = if writer.is_started() {
             usage.has_urgent_records()
@@ -47,7 +47,7 @@ fn with_core<R>(core: &Weak<Mutex<Core>>, act: impl FnOnce(&mut Core) -> R) -> O
 
 impl Rows for Weak<Mutex<Core>> {
     fn write_changed(&self, max: usize, write: &mut dyn FnMut(Batch)) -> bool {
-        let take = |usage: &mut Replica| {
+        let take = |usage: &mut LongWindowState| {
             let (records, number) = usage.has_records().then(|| usage.take_records(max))?;
             let batch = Batch { records, share: usage.stored_share().to_vec(), time: usage.log_time() };
             Some((batch, number, usage.has_records()))

@@ -59,16 +59,16 @@ impl Roster {
         // For each address, the last process known to hold it, and when. An exclusively bound port has only one holder
         // at a time.
         let mut held = BTreeMap::<SocketAddr, (Timestamp, ReplicaId)>::new();
-        for (id, entry) in self.members.iter().filter(|(_, entry)| entry.slot.exclusive) {
-            let latest = held.entry(entry.slot.addr).or_insert((entry.echo, *id));
+        for (id, entry) in self.members.iter().filter(|(_, entry)| entry.endpoint.exclusive) {
+            let latest = held.entry(entry.endpoint.addr).or_insert((entry.echo, *id));
             *latest = (entry.echo, *id).max(*latest);
         }
         let latest_predecessor = self.me.started().plus(EPSILON * 2);
         for (id, entry) in &mut self.members {
-            let address = entry.slot.addr;
-            let by_me = self.slot.exclusive && address == self.slot.addr && id.started() <= latest_predecessor;
+            let address = entry.endpoint.addr;
+            let by_me = self.endpoint.exclusive && address == self.endpoint.addr && id.started() <= latest_predecessor;
             let by_peer = held.get(&address).is_some_and(|(at, holder)| holder != id && *at > entry.last_seen);
-            let is_absent = !addresses.contains(&address) || (entry.slot.exclusive && (by_me || by_peer));
+            let is_absent = !addresses.contains(&address) || (entry.endpoint.exclusive && (by_me || by_peer));
             entry.absent_since = (is_absent && entry.gone.is_none()).then(|| entry.absent_since.unwrap_or(now));
         }
     }

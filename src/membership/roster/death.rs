@@ -50,7 +50,7 @@ impl Roster {
             Gone::Address { addr, started_by } => {
                 // The start time in a replica id comes from that replica's clock. It and the platform's clock may each
                 // be off by `EPSILON` (2 s), so match only replicas that certainly started before the reported time.
-                let there = self.members.iter().filter(|(_, entry)| entry.slot.addr == *addr).map(|(id, _)| *id);
+                let there = self.members.iter().filter(|(_, entry)| entry.endpoint.addr == *addr).map(|(id, _)| *id);
                 let ended: Vec<ReplicaId> = there.filter(|id| id.started().plus(EPSILON * 2) <= *started_by).collect();
                 for id in ended {
                     self.declare_gone(id, at, Proof::Platform);
@@ -85,13 +85,15 @@ impl Roster {
     /// Only the process that holds the address draws this conclusion, and it informs its peers. They cannot tell from
     /// the start times in two ids which process is newer, because the clock may step back between the starts and still
     /// be within the 2 s tolerance.
-    pub(super) fn prove_by_slot(&mut self, now: Timestamp) {
+    pub(super) fn prove_by_endpoint(&mut self, now: Timestamp) {
         let at = safe_floor(now);
         // Of the replicas with our node name and address, one that started more than twice the clock tolerance after us
         // is certainly our replacement. Never declare it dead: we may have lost our socket without noticing yet.
         let latest = self.me.started().plus(EPSILON * 2);
         let died: Vec<ReplicaId> = (self.members.iter())
-            .filter(|(id, entry)| entry.gone.is_none() && self.slot.excludes(&entry.slot) && id.started() <= latest)
+            .filter(|(id, entry)| {
+                entry.gone.is_none() && self.endpoint.excludes(&entry.endpoint) && id.started() <= latest
+            })
             .map(|(id, _)| *id)
             .collect();
         for id in died {
@@ -198,7 +200,7 @@ impl Roster {
             resolve: format!(
                 "make the headless Service in gossip.seeds list {} again, or allow UDP between the pods. This \
                  pod then resumes automatically",
-                self.slot.addr
+                self.endpoint.addr
             ),
         })
     }

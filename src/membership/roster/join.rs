@@ -19,7 +19,7 @@ impl Roster {
         let mut blocked = Vec::new();
         if !self.has_looked() {
             blocked.push(Blocked {
-                who: self.slot.addr.to_string(),
+                who: self.endpoint.addr.to_string(),
                 why: "discovery has not yet given an answer that lists this pod, so it cannot join the fleet".into(),
                 resolve: "check that gossip.seeds (a headless Service or a list of addresses) includes this pod's \
                      gossip.advertise address"
@@ -51,16 +51,16 @@ impl Roster {
                     why: if entry.ack_too_far_ahead {
                         format!(
                             "the replies of {} at {} are ignored because its clock is too far ahead",
-                            entry.slot.node, entry.slot.addr
+                            entry.endpoint.node, entry.endpoint.addr
                         )
                     } else {
                         format!(
                             "{} at {} has not answered this pod's request to join",
-                            entry.slot.node, entry.slot.addr
+                            entry.endpoint.node, entry.endpoint.addr
                         )
                     },
                     resolve: if entry.ack_too_far_ahead {
-                        format!("correct the clock of {} and restart that pod", entry.slot.node)
+                        format!("correct the clock of {} and restart that pod", entry.endpoint.node)
                     } else {
                         format!("if you are sure that it is dead, run: quotum forget {id}")
                     },
@@ -117,7 +117,7 @@ impl Roster {
         }
         // Use a set, because up to a thousand addresses are looked up in it.
         let addresses = &BTreeSet::from_iter(addresses.iter().copied());
-        if !addresses.contains(&self.slot.addr) {
+        if !addresses.contains(&self.endpoint.addr) {
             // To join, this replica needs a discovery response from after it registered. One that lacks its own address
             // may be older and miss other new replicas, so it does not count.
             self.note_once(RosterNote::NotListed);
@@ -177,9 +177,9 @@ impl Roster {
         if self.settings.directory != Directory::Name || has_begun || self.retired {
             return false;
         }
-        let known: BTreeSet<SocketAddr> = self.members.values().map(|entry| entry.slot.addr).collect();
+        let known: BTreeSet<SocketAddr> = self.members.values().map(|entry| entry.endpoint.addr).collect();
         let has_new_address = addresses.iter().any(|address| {
-            *address != self.slot.addr && !known.contains(address) && !self.placeholders.contains_key(address)
+            *address != self.endpoint.addr && !known.contains(address) && !self.placeholders.contains_key(address)
         });
         if !has_new_address {
             return false;
@@ -193,9 +193,9 @@ impl Roster {
     /// Adds a placeholder for each listed address that has not replied yet. Joining waits for these addresses.
     pub(super) fn expect_listed(&mut self, addresses: &BTreeSet<SocketAddr>, now: Timestamp) {
         let answered = self.members.values().filter(|entry| entry.self_described && entry.alive_after_lookup);
-        let answered: BTreeSet<SocketAddr> = answered.map(|entry| entry.slot.addr).collect();
+        let answered: BTreeSet<SocketAddr> = answered.map(|entry| entry.endpoint.addr).collect();
         for address in addresses {
-            if *address != self.slot.addr && !answered.contains(address) && self.placeholders.len() < MAX_MEMBERS {
+            if *address != self.endpoint.addr && !answered.contains(address) && self.placeholders.len() < MAX_MEMBERS {
                 let asked = self.stale.get(address).copied().unwrap_or(now);
                 self.placeholders
                     .entry(*address)
@@ -216,7 +216,7 @@ impl Roster {
         let left: Vec<SocketAddr> = self
             .unresolved()
             .filter(|address| {
-                let mut there = self.members.values().filter(|entry| entry.slot.addr == *address).peekable();
+                let mut there = self.members.values().filter(|entry| entry.endpoint.addr == *address).peekable();
                 !addresses.contains(address) && there.peek().is_some() && there.all(|entry| entry.gone.is_some())
             })
             .collect();
@@ -232,7 +232,8 @@ impl Roster {
             return;
         }
         let (Some(first_lookup), Some(entry)) = (self.first_lookup, self.members.get(&id)) else { return };
-        if entry.self_described && entry.alive_after_lookup && self.placeholders.remove(&entry.slot.addr).is_some() {
+        if entry.self_described && entry.alive_after_lookup && self.placeholders.remove(&entry.endpoint.addr).is_some()
+        {
             // If the replica that replied started after our first discovery lookup, it may have replaced a process at
             // that address that we never heard from. That process may have taken shares of windows that start before
             // `entry.floor`, so we must take none of those (scenario J3 in docs/algorithm.md section 7). The comparison
@@ -240,7 +241,7 @@ impl Roster {
             if id.started().plus(EPSILON * 2) >= first_lookup {
                 self.floor = self.floor.max(entry.floor);
             }
-            if let Some(index) = self.given_up_addresses.iter().position(|silent| *silent == entry.slot.addr) {
+            if let Some(index) = self.given_up_addresses.iter().position(|silent| *silent == entry.endpoint.addr) {
                 self.given_up_addresses.swap_remove(index);
                 self.given_up_ids.push(id);
             }
@@ -341,8 +342,8 @@ impl Roster {
         }
         self.members
             .values()
-            .filter(|entry| entry.self_described && entry.gone.is_none() && !self.listed.contains(&entry.slot.addr))
-            .map(|entry| entry.slot.addr)
+            .filter(|entry| entry.self_described && entry.gone.is_none() && !self.listed.contains(&entry.endpoint.addr))
+            .map(|entry| entry.endpoint.addr)
             .collect()
     }
 }

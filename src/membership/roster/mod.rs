@@ -16,13 +16,13 @@
 mod absence;
 mod canonical;
 mod death;
-mod fleet;
 mod handoff;
 mod join;
 mod place;
 mod report;
 mod send;
 mod settings;
+mod snapshot;
 mod sponsor;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,20 +30,20 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::message::{Contact, Member, ReplicaId, RosterMessage, Slot};
+use crate::message::{Contact, Endpoint, Member, ReplicaId, RosterMessage};
 use crate::quota::{EPSILON, MAX_LEAD, StableHash, Timestamp};
 
 pub use self::absence::Absence;
-pub(crate) use self::fleet::Fleet;
-pub(crate) use self::fleet::Seats;
 pub(crate) use self::handoff::{Leaving, Shared};
 pub use self::place::Place;
 pub use self::report::{Blocked, ForgetError, Gone, Proof, RosterNote};
 pub use self::settings::{Directory, FirstWindow, MAX_MEMBERS, OnSilence, RosterSettings};
+pub(crate) use self::snapshot::Seats;
+pub(crate) use self::snapshot::Snapshot;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Entry {
-    slot: Slot,
+    endpoint: Endpoint,
     /// The hasher's state after hashing this member's id. Cached, because the hash that ranks the member in each window
     /// continues from this state.
     hash: StableHash,
@@ -53,7 +53,7 @@ struct Entry {
     gone: Option<Timestamp>,
     /// The start of the first window in which this peer counts us as a member, once it has acknowledged us.
     ack: Option<Timestamp>,
-    /// Whether this member's node name and address (`slot`) came from the member itself, rather than from another peer.
+    /// Whether this member's node name and address (`endpoint`) came from the member itself, rather than from another peer.
     self_described: bool,
     /// Whether this peer has acknowledged a gossip frame that we sent after our first discovery lookup. That proves
     /// that it has not been replaced by a newer process at the same address.
@@ -127,7 +127,7 @@ impl Placeholder {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Roster {
     me: ReplicaId,
-    slot: Slot,
+    endpoint: Endpoint,
     settings: RosterSettings,
     started: Timestamp,
     members: BTreeMap<ReplicaId, Entry>,
@@ -189,10 +189,10 @@ pub struct Roster {
 
 impl Roster {
     /// Creates the roster of a replica that has registered with discovery but not yet read from it.
-    pub fn new(me: ReplicaId, slot: Slot, settings: RosterSettings, now: Timestamp) -> Self {
+    pub fn new(me: ReplicaId, endpoint: Endpoint, settings: RosterSettings, now: Timestamp) -> Self {
         Self {
             me,
-            slot,
+            endpoint,
             settings,
             started: now,
             members: BTreeMap::new(),
@@ -229,8 +229,8 @@ impl Roster {
 
     /// Creates the roster of a standalone replica, which gets the whole limit in every window.
     pub(crate) fn alone(me: ReplicaId, node: &str, now: Timestamp) -> Self {
-        let slot = Slot { node: node.into(), addr: SocketAddr::from(([0, 0, 0, 0], 0)), exclusive: false };
-        Self { first: Some(Timestamp::ZERO), ..Self::new(me, slot, RosterSettings::default(), now) }
+        let endpoint = Endpoint { node: node.into(), addr: SocketAddr::from(([0, 0, 0, 0], 0)), exclusive: false };
+        Self { first: Some(Timestamp::ZERO), ..Self::new(me, endpoint, RosterSettings::default(), now) }
     }
 
     // Queries.
@@ -245,8 +245,8 @@ impl Roster {
         self.revision
     }
 
-    pub(crate) const fn slot(&self) -> &Slot {
-        &self.slot
+    pub(crate) const fn endpoint(&self) -> &Endpoint {
+        &self.endpoint
     }
 
     pub(crate) const fn directory(&self) -> Directory {
@@ -279,19 +279,19 @@ impl Roster {
     }
 
     /// Returns the replicas other than this one that are not known to be gone.
-    pub(crate) fn peers(&self) -> impl Iterator<Item = (ReplicaId, &Slot)> {
-        self.members.iter().filter(|(_, entry)| entry.gone.is_none()).map(|(id, entry)| (*id, &entry.slot))
+    pub(crate) fn peers(&self) -> impl Iterator<Item = (ReplicaId, &Endpoint)> {
+        self.members.iter().filter(|(_, entry)| entry.gone.is_none()).map(|(id, entry)| (*id, &entry.endpoint))
     }
 
     /// Returns every other replica on the roster (the member list). For one that has left or is confirmed dead, the
     /// timestamp is the start of the first window in which it takes no share.
-    pub fn everybody(&self) -> impl Iterator<Item = (ReplicaId, &Slot, Option<Timestamp>)> {
-        self.members.iter().map(|(id, entry)| (*id, &entry.slot, entry.gone))
+    pub fn everybody(&self) -> impl Iterator<Item = (ReplicaId, &Endpoint, Option<Timestamp>)> {
+        self.members.iter().map(|(id, entry)| (*id, &entry.endpoint, entry.gone))
     }
 
     /// Returns a replica's gossip address, even if it is gone.
     pub(crate) fn address_of(&self, id: ReplicaId) -> Option<SocketAddr> {
-        self.members.get(&id).map(|entry| entry.slot.addr)
+        self.members.get(&id).map(|entry| entry.endpoint.addr)
     }
 
     /// Returns whether this replica's clock is so far off its peers' that it takes no share.
@@ -419,7 +419,7 @@ impl Roster {
         }
         // Report a duplicate node name once, although every message shows it.
         let is_duplicate_node =
-            own.slot.node == self.slot.node && own.slot.addr != self.slot.addr && entry.gone.is_none();
+            own.slot.node == self.endpoint.node && own.slot.addr != self.endpoint.addr && entry.gone.is_none();
         if is_duplicate_node && !std::mem::replace(&mut entry.duplicate_node_reported, true) {
             let node = Arc::clone(&own.slot.node);
             self.notes.push(RosterNote::DuplicateNode { node, replica: message.from });
@@ -429,7 +429,7 @@ impl Roster {
             self.handle_probe_reply(mine, now);
         }
         if self.revision != known {
-            self.prove_by_slot(now);
+            self.prove_by_endpoint(now);
             self.resolve_placeholder(message.from);
         }
         self.update_given_up();
@@ -498,7 +498,7 @@ impl Roster {
     /// `id` itself. That replica takes no share before `floor`, nor before the first window in which we tell it that we
     /// count it. So if we have already joined, we do not count it as a member of earlier windows, where its share would
     /// go unused.
-    fn learn(&mut self, id: ReplicaId, slot: &Slot, floor: Option<Timestamp>, now: Timestamp) -> bool {
+    fn learn(&mut self, id: ReplicaId, endpoint: &Endpoint, floor: Option<Timestamp>, now: Timestamp) -> bool {
         let is_sender = floor.is_some();
         if id == self.me {
             return false;
@@ -506,7 +506,7 @@ impl Roster {
         if let Some(entry) = self.members.get_mut(&id) {
             if is_sender && !entry.self_described {
                 entry.self_described = true;
-                entry.slot = slot.clone();
+                entry.endpoint = endpoint.clone();
                 self.member_changed(id);
             }
             return true;
@@ -525,7 +525,7 @@ impl Roster {
         self.members.insert(
             id,
             Entry {
-                slot: slot.clone(),
+                endpoint: endpoint.clone(),
                 hash: hash_of(id),
                 counted_from: counts,
                 gone: None,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::settings::{Directory, MAX_MEMBERS};
-use crate::message::{ReplicaId, Slot};
+use crate::message::{Endpoint, ReplicaId};
 use crate::quota::Timestamp;
 
 /// A membership event to report to the operator.
@@ -151,7 +151,7 @@ impl Blocked {
     /// Describes a peer that is unreachable but not confirmed dead.
     pub(crate) fn unreachable_peer(
         id: ReplicaId,
-        slot: &Slot,
+        endpoint: &Endpoint,
         unheard: Duration,
         unechoed: Duration,
         directory: Directory,
@@ -174,7 +174,7 @@ impl Blocked {
         };
         Self {
             who: id.to_string(),
-            why: format!("{} at {} {what}, so its share of each limit is unavailable", slot.node, slot.addr),
+            why: format!("{} at {} {what}, so its share of each limit is unavailable", endpoint.node, endpoint.addr),
             resolve: format!(
                 "if the pod is running, allow UDP between the pods. {if_dead}. If you are sure that it is \
                  dead, run: quotum forget {id}"
@@ -183,7 +183,7 @@ impl Blocked {
     }
 
     /// Describes one-way connectivity: this replica receives from its peers, but none of them receives from it.
-    pub(crate) fn outgoing_lost(me: ReplicaId, slot: &Slot, peers: usize, unheard_for: Duration) -> Self {
+    pub(crate) fn outgoing_lost(me: ReplicaId, endpoint: &Endpoint, peers: usize, unheard_for: Duration) -> Self {
         Self {
             who: me.to_string(),
             why: format!(
@@ -191,7 +191,7 @@ impl Blocked {
                  It cannot exchange quota with them",
                 unheard_for.as_secs()
             ),
-            resolve: format!("allow UDP from {} to the other pods", slot.addr),
+            resolve: format!("allow UDP from {} to the other pods", endpoint.addr),
         }
     }
 

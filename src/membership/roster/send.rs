@@ -207,7 +207,7 @@ impl Roster {
     fn build_message(&self, revision: u64, mut members: Vec<Member>) -> Arc<RosterMessage> {
         let me = Member {
             id: self.me,
-            slot: self.slot.clone(),
+            slot: self.endpoint.clone(),
             counts: self.first.unwrap_or(Timestamp::ZERO),
             gone: self.own_gone,
             seen: self.revision,
@@ -219,5 +219,11 @@ impl Roster {
 }
 
 fn member(id: ReplicaId, entry: &Entry) -> Member {
-    Member { id, slot: entry.slot.clone(), counts: entry.counted_from, gone: entry.gone, seen: entry.received_revision }
+    Member {
+        id,
+        slot: entry.endpoint.clone(),
+        counts: entry.counted_from,
+        gone: entry.gone,
+        seen: entry.received_revision,
+    }
 }

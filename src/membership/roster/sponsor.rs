@@ -38,7 +38,7 @@ impl Roster {
     /// Returns the addresses at which no replica is known, out of those in stale discovery responses (responses that
     /// did not list this replica yet).
     pub(super) fn unknown_stale(&self) -> impl Iterator<Item = SocketAddr> {
-        let known = LazyCell::new(|| self.members.values().map(|entry| entry.slot.addr).collect::<BTreeSet<_>>());
+        let known = LazyCell::new(|| self.members.values().map(|entry| entry.endpoint.addr).collect::<BTreeSet<_>>());
         self.stale.keys().copied().filter(move |address| !known.contains(address))
     }
 
@@ -56,7 +56,8 @@ impl Roster {
         if self.settings.directory != Directory::Name || self.first.is_none() || self.own_gone.is_some() {
             return Vec::new();
         }
-        let known = self.peers().map(|(_, slot)| slot.addr).chain([self.slot.addr]).chain(self.unresolved());
+        let known =
+            self.peers().map(|(_, endpoint)| endpoint.addr).chain([self.endpoint.addr]).chain(self.unresolved());
         let known: BTreeSet<SocketAddr> = known.collect();
         listed.iter().copied().filter(|address| !known.contains(address)).collect()
     }
@@ -67,7 +68,7 @@ impl Roster {
             return Vec::new();
         }
         let forgotten = self.placeholders.iter().filter(|(_, it)| it.gone.is_some()).map(|(address, _)| *address);
-        let known = self.members.values().map(|entry| entry.slot.addr).chain([self.slot.addr]).chain(forgotten);
+        let known = self.members.values().map(|entry| entry.endpoint.addr).chain([self.endpoint.addr]).chain(forgotten);
         self.listed.difference(&known.collect()).copied().collect()
     }
 
@@ -108,7 +109,7 @@ impl Roster {
     /// Returns whether joining can stop waiting for a discovered address that has not replied. It can if replicas are
     /// known at that address, and each is either gone or already being waited for under its own id.
     pub(super) fn explains(&self, address: SocketAddr) -> bool {
-        let mut there = self.members.values().filter(|entry| entry.slot.addr == address).peekable();
+        let mut there = self.members.values().filter(|entry| entry.endpoint.addr == address).peekable();
         there.peek().is_some() && there.all(|entry| entry.gone.is_some() || entry.ack.is_none())
     }
 
@@ -117,7 +118,7 @@ impl Roster {
     pub(super) fn begin_lease(&mut self) {
         let (stale, is_listed) = (std::mem::take(&mut self.stale), self.has_looked());
         for entry in self.members.values_mut() {
-            entry.grants_lease = !is_listed && entry.sponsor.is_some() && stale.contains_key(&entry.slot.addr);
+            entry.grants_lease = !is_listed && entry.sponsor.is_some() && stale.contains_key(&entry.endpoint.addr);
         }
     }
 

@@ -3,7 +3,7 @@
 //! Every pod stores the usage of every account as PN-counters, and may spend its share of what is left. So usage
 //! outlives the pods that counted it (docs/algorithm.md section 17).
 //!
-//! This is a sans-I/O state machine. [`Replica`] takes the time, the fleet's members and peers' messages, and returns
+//! This is a sans-I/O state machine. [`LongWindowState`] takes the time, the fleet's members and peers' messages, and returns
 //! decisions, messages to send and rows to store. Start reading at `rule.rs`.
 //!
 //! Invariant: the reservations of an account never exceed its limit, even if messages are lost, duplicated, reordered
@@ -32,5 +32,5 @@ pub(crate) use self::message::Message;
 pub(crate) use self::open::{Rejection, Ticket};
 #[cfg(feature = "tower")]
 pub(crate) use self::replica::reserved::Reserved;
-pub(crate) use self::replica::{Outcome, Replica, Request};
+pub(crate) use self::replica::{LongWindowState, Outcome, Request};
 pub(crate) use self::view::{PeerView, Resume, View};

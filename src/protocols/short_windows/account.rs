@@ -282,8 +282,8 @@ impl Account {
     /// Moves the wallet's remaining rights back into the balance.
     pub(super) fn drain_wallet(&mut self, start: Timestamp) {
         let filled = std::mem::take(&mut self.filled);
-        if let Some(till) = self.wallet.as_ref().filter(|_| filled > 0) {
-            let left = till.empty(start);
+        if let Some(wallet) = self.wallet.as_ref().filter(|_| filled > 0) {
+            let left = wallet.empty(start);
             self.balance = self.balance.saturating_add_unsigned(left);
             self.used = self.used.saturating_add(filled).saturating_sub(left);
         }
@@ -291,32 +291,32 @@ impl Account {
 
     /// Moves the balance into the lock-free wallet, if the account has one and no peer is waiting for quota.
     pub(super) fn fill_wallet(&mut self, window: Window) {
-        if let Some(till) = self.wallet.as_ref().filter(|_| self.filled == 0 && self.balance > 0)
+        if let Some(wallet) = self.wallet.as_ref().filter(|_| self.filled == 0 && self.balance > 0)
             && self.others.iter().all(|other| other.need == 0)
         {
             self.filled = std::mem::take(&mut self.balance).unsigned_abs();
-            till.fill(window, self.filled, self.is_shared);
+            wallet.fill(window, self.filled, self.is_shared);
         }
     }
 
     /// Makes this account fill the given wallet, the lock-free counter of a caller handle. Does nothing if other
     /// handles still use a different wallet.
-    pub(super) fn attach_wallet(&mut self, start: Timestamp, till: &Arc<CallerWallet>) {
+    pub(super) fn attach_wallet(&mut self, start: Timestamp, wallet: &Arc<CallerWallet>) {
         if self.wallet.as_ref().is_none_or(|own| Arc::strong_count(own) == 1) {
             self.drain_wallet(start);
-            self.wallet = Some(Arc::clone(till));
+            self.wallet = Some(Arc::clone(wallet));
         }
     }
 
     /// Reserves from the wallet. Returns whether the amount fit.
     pub(super) fn take_from_wallet(&self, start: Timestamp, amount: u64) -> bool {
-        self.filled > 0 && self.wallet.as_ref().is_some_and(|till| till.take(start, amount))
+        self.filled > 0 && self.wallet.as_ref().is_some_and(|wallet| wallet.take(start, amount))
     }
 
     /// Returns the rights that can be spent here, including those in the wallet.
     pub(super) fn spendable(&self, start: Timestamp) -> u64 {
-        let till = self.wallet.as_ref().filter(|_| self.filled > 0).map_or(0, |till| till.peek(start));
-        self.free().saturating_add(till)
+        let wallet = self.wallet.as_ref().filter(|_| self.filled > 0).map_or(0, |wallet| wallet.peek(start));
+        self.free().saturating_add(wallet)
     }
 
     /// Reserves from the balance. Returns whether the amount fit.

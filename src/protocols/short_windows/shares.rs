@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::account::Account;
-use crate::membership::roster::{Fleet, Leaving, Shared};
+use crate::membership::roster::{Leaving, Shared, Snapshot};
 use crate::message::ReplicaId;
 use crate::quota::{CallerId, Timestamp};
 
@@ -49,7 +49,7 @@ impl Shares {
 
     /// Returns how much of a caller's limit this replica starts the window with: its own share, plus those that it took
     /// over from replicas that have left.
-    pub(super) fn share(&self, account: &Account, (caller, start): (CallerId, Timestamp), fleet: &Fleet) -> u64 {
+    pub(super) fn share(&self, account: &Account, (caller, start): (CallerId, Timestamp), fleet: &Snapshot) -> u64 {
         if self.is_closed {
             return 0;
         }

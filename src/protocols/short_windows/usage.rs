@@ -4,7 +4,7 @@
 
 use super::account::{Account, PeerState, Reports};
 use super::report::Usage;
-use crate::membership::roster::{Fleet, Shared};
+use crate::membership::roster::{Shared, Snapshot};
 use crate::quota::Timestamp;
 
 impl Account {
@@ -29,7 +29,7 @@ impl Account {
 
     /// Sums the peers' reports. Rights transferred to a peer since its last report do not count as left until it
     /// reports again.
-    pub(super) fn sum_reports(&self, except: Option<usize>, limit: Shared, fleet: &Fleet) -> Usage {
+    pub(super) fn sum_reports(&self, except: Option<usize>, limit: Shared, fleet: &Snapshot) -> Usage {
         let mut sum = Usage::default();
         for (other, usage) in self.rows(except) {
             if fleet.is_reachable(other.id) {
@@ -52,7 +52,7 @@ impl Account {
 
     /// Returns the usage of the whole fleet, as far as this replica knows it. Returns `None` if a participating replica
     /// sends no reports.
-    pub(super) fn fleet_usage(&self, start: Timestamp, limit: Shared, fleet: &Fleet) -> Option<Usage> {
+    pub(super) fn fleet_usage(&self, start: Timestamp, limit: Shared, fleet: &Snapshot) -> Option<Usage> {
         if self.others.iter().any(|other| other.sends_rights_messages && !other.sends_usage) {
             return None;
         }
@@ -76,7 +76,7 @@ impl Account {
 
     /// Returns whether the usage of a replica that has left is already included in its successor's report, and so must
     /// not be counted again.
-    fn is_reported_by_handoff_target(&self, left: &PeerState, fleet: &Fleet) -> bool {
+    fn is_reported_by_handoff_target(&self, left: &PeerState, fleet: &Snapshot) -> bool {
         let has_reported = |heir| heir == fleet.me() || self.rows(None).any(|(other, _)| other.id == heir);
         !left.is_handed_over && fleet.handoff_target_of(left.id).is_some_and(has_reported)
     }

@@ -5,7 +5,7 @@
 //! (docs/algorithm.md section 18). A replica keeps a few unused slots as spares, so that it needs no messages while the
 //! limit is not contended.
 //!
-//! This is a sans-I/O state machine. [`Replica`] takes the time, the fleet's members and peers' messages, and returns
+//! This is a sans-I/O state machine. [`Semaphores`] takes the time, the fleet's members and peers' messages, and returns
 //! decisions and messages to send. Start reading at `semaphore.rs`.
 //!
 //! Invariant: replicas that can reach one another never start a request that takes them over the limit, even if
@@ -24,4 +24,4 @@ mod tests;
 pub use self::fuzz::slots_message;
 pub(crate) use self::message::{Key, Message};
 pub(crate) use self::peers::{PeerView, View};
-pub(crate) use self::replica::{Limit, Outcome, Rejection, Replica, RequestId};
+pub(crate) use self::replica::{Limit, Outcome, Rejection, RequestId, Semaphores};

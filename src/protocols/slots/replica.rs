@@ -77,7 +77,7 @@ pub(super) struct Request {
 /// One replica's part in all semaphores.
 #[derive(Debug, Default)]
 #[cfg_attr(test, derive(Clone, Hash))]
-pub(crate) struct Replica {
+pub(crate) struct Semaphores {
     pub(super) clock: SteadyClock,
     pub(super) now: Timestamp,
     pub(super) peers: Peers,
@@ -101,7 +101,7 @@ pub(crate) struct Replica {
     pub(super) refill_at: Timestamp,
 }
 
-impl Replica {
+impl Semaphores {
     /// Creates a standalone replica.
     pub(crate) fn new(me: Id) -> Self {
         Self { peers: Peers { me, has_share: true, ..Peers::default() }, is_ready: true, ..Self::default() }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::message::{Change, Holding, Id, Key, Message, Ticket};
 use super::peers::{Peer, REMEMBERED_FOR, State, View};
-use super::replica::Replica;
+use super::replica::Semaphores;
 use crate::quota::Timestamp;
 
 /// The minimum time before changes are sent again. A peer that is busy needs a few milliseconds to reply.
@@ -15,7 +15,7 @@ const MIN_RESEND_AFTER: Duration = Duration::from_millis(20);
 /// How often a replica asks for the free part of its share as spares.
 const REFILL_EVERY: Duration = Duration::from_secs(1);
 
-impl Replica {
+impl Semaphores {
     /// Makes a standalone replica part of a fleet. Its running requests keep their slots.
     pub(crate) fn attach(&mut self, me: Id) {
         self.end_waiting();
@@ -112,7 +112,7 @@ impl Replica {
         self.check_readiness();
     }
 
-    /// Runs the periodic work. Call it at every gossip interval, after [`Replica::set_view`].
+    /// Runs the periodic work. Call it at every gossip interval, after [`Semaphores::set_view`].
     pub(crate) fn handle_tick(&mut self, now: Timestamp) {
         self.handle_timeout(now);
         self.serve_all();
@@ -133,7 +133,7 @@ impl Replica {
         overdue.for_each(|stream| stream.resend());
     }
 
-    /// Returns when [`Replica::handle_timeout`] must be called next.
+    /// Returns when [`Semaphores::handle_timeout`] must be called next.
     pub(crate) fn poll_timeout(&self) -> Option<Timestamp> {
         let resends = self.peers.live().filter_map(|peer| peer.stream.resend_at(self.resend_after()));
         resends.chain(self.timers.first().map(|(due, _)| *due)).min().map(|due| self.clock.wall_at(due))

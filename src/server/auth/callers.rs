@@ -27,7 +27,7 @@ use crate::config::issuers::Issuer;
 use crate::config::{self, Deployment};
 use crate::layer::admission::callers::Payers;
 use crate::layer::parts::refusal::Refusal;
-use crate::layer::parts::{BudgetPayer, CallerLabels, Outcome, Owner, Payer, Slots};
+use crate::layer::parts::{BudgetPayer, CallerEstimates, CallerLabels, Outcome, Owner, Payer};
 use crate::pod::operator::presented;
 use crate::server::routing::budgets;
 use crate::server::start_error::StartError;
@@ -38,9 +38,9 @@ use crate::{Budget, Budgets, CallersError, Limiter, Quota, Unit};
 pub(crate) struct Callers {
     limiter: Limiter,
     telemetry: Arc<Telemetry>,
-    slots: Arc<Slots>,
-    /// Separate from `slots`, so that an observed limit cannot change what an enforced one reserves.
-    observed_slots: Arc<Slots>,
+    estimates: Arc<CallerEstimates>,
+    /// Separate from `estimates`, so that an observed limit cannot change what an enforced one reserves.
+    observed_estimates: Arc<CallerEstimates>,
     max_callers: usize,
     recent: RecentByKind,
     missing_labels: MissingLabelLog,
@@ -77,7 +77,7 @@ struct Accounts {
     callers: Option<crate::Callers>,
     /// The limits in dollars, if there are any.
     budgets: Option<Budgets>,
-    slots: Arc<Slots>,
+    estimates: Arc<CallerEstimates>,
 }
 
 struct Key {
@@ -102,8 +102,8 @@ impl Callers {
             limiter,
             verifier: Verifier::new(config, Arc::clone(&telemetry)),
             telemetry,
-            slots: Arc::default(),
-            observed_slots: Arc::default(),
+            estimates: Arc::default(),
+            observed_estimates: Arc::default(),
             max_callers: config.max_callers,
             recent: RecentByKind::default(),
             missing_labels: MissingLabelLog::default(),
@@ -173,16 +173,21 @@ impl Callers {
         }
         let none = Observed::default();
         let Observed { quotas, budgets: dollars, .. } = observed.as_deref().unwrap_or(&none);
-        let accounts = |is_observed: bool, slots: &Arc<Slots>| {
+        let accounts = |is_observed: bool, estimates: &Arc<CallerEstimates>| {
             let has_mode = |quota| dollars.iter().any(|budget| budget.quota() == quota) == is_observed;
             Accounts {
                 callers: callers.as_ref().and_then(|all| all.subset(|quota| quotas.contains(&quota) == is_observed)),
                 budgets: budgets.as_ref().and_then(|all| all.0.subset(has_mode)).map(Budgets),
-                slots: Arc::clone(slots),
+                estimates: Arc::clone(estimates),
             }
         };
-        let observed = observed.is_some().then(|| Box::new(accounts(true, &self.observed_slots)));
-        Ok(Limits { each: name.into(), enforced: accounts(false, &self.slots), observed, recent: self.recent.of(name) })
+        let observed = observed.is_some().then(|| Box::new(accounts(true, &self.observed_estimates)));
+        Ok(Limits {
+            each: name.into(),
+            enforced: accounts(false, &self.estimates),
+            observed,
+            recent: self.recent.of(name),
+        })
     }
 
     /// Returns the deployments, whose prices a new callers file is checked against.
@@ -345,19 +350,23 @@ impl Limits {
         self.recent.record(values);
         let shown =
             CallerLabels { each: Arc::clone(&self.each), who: callers::display_name(labels, values, key).into() };
-        for (Accounts { callers, budgets, slots }, is_observed) in self.by_mode() {
+        for (Accounts { callers, budgets, estimates }, is_observed) in self.by_mode() {
             if let Some(all) = budgets {
                 let owner = Owner::Caller(shown.clone());
                 payers.budgets.push(BudgetPayer {
                     account: all.caller(values),
                     owner,
                     is_observed,
-                    slots: Some(Arc::clone(slots)),
+                    estimates: Some(Arc::clone(estimates)),
                 });
             }
             if let Some(all) = callers {
                 let payers = if is_observed { &mut payers.observed } else { &mut payers.enforced };
-                payers.push(Payer { caller: all.caller(values), slots: Arc::clone(slots), shown: shown.clone() });
+                payers.push(Payer {
+                    caller: all.caller(values),
+                    estimates: Arc::clone(estimates),
+                    shown: shown.clone(),
+                });
             }
         }
     }

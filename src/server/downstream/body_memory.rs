@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::Notify;
 
-use crate::layer::parts::OffloadSlots;
+use crate::layer::parts::OffloadPermits;
 
 /// The heaviest tenant must leave `1 / HEADROOM` of the capacity free, so that small requests from other tenants need
 /// no eviction.
@@ -29,7 +29,7 @@ pub(in crate::server) struct Full;
 
 /// A resource with a fixed capacity that is shared fairly between tenants.
 #[derive(Debug)]
-pub(in crate::server) struct Budget {
+pub(in crate::server) struct BodyMemory {
     capacity: usize,
     state: Mutex<State>,
     next_id: AtomicU64,
@@ -51,7 +51,7 @@ struct State {
     leases: BTreeMap<Key, Entry>,
     credentials: BTreeMap<u64, usize>,
     tenants: BTreeMap<Tenant, usize>,
-    turns: BTreeMap<Tenant, OffloadSlots>,
+    turns: BTreeMap<Tenant, OffloadPermits>,
 }
 
 #[derive(Debug)]
@@ -63,13 +63,13 @@ struct Entry {
 /// One request's part of a budget. Dropping it returns the part.
 #[derive(Debug)]
 pub(in crate::server) struct Lease {
-    budget: Arc<Budget>,
+    budget: Arc<BodyMemory>,
     key: Key,
     used: usize,
     evicted: Arc<Notify>,
 }
 
-impl Budget {
+impl BodyMemory {
     pub(in crate::server) fn new(capacity: usize) -> Arc<Self> {
         Arc::new(Self { capacity, state: Mutex::default(), next_id: AtomicU64::new(0), released: Notify::new() })
     }
@@ -82,7 +82,7 @@ impl Budget {
     }
 
     /// Returns the limit on concurrent blocking tasks that a tenant's requests share, or `None` if it has no lease.
-    pub(in crate::server) fn turns(&self, tenant: Tenant) -> Option<OffloadSlots> {
+    pub(in crate::server) fn turns(&self, tenant: Tenant) -> Option<OffloadPermits> {
         let mut state = self.state();
         state.tenants.contains_key(&tenant).then(|| state.turns.entry(tenant).or_default().clone())
     }
@@ -210,12 +210,12 @@ mod tests {
         pin!(future).poll(&mut Context::from_waker(Waker::noop()))
     }
 
-    fn lease(budget: &Arc<Budget>, credential: u64, user: u64) -> Lease {
+    fn lease(budget: &Arc<BodyMemory>, credential: u64, user: u64) -> Lease {
         budget.lease(Tenant { credential, user }, Arc::default())
     }
 
     /// Takes leases of 10 until one is rejected or has to wait.
-    fn fill(budget: &Arc<Budget>, tenant: impl Fn(u64) -> (u64, u64)) -> Vec<Lease> {
+    fn fill(budget: &Arc<BodyMemory>, tenant: impl Fn(u64) -> (u64, u64)) -> Vec<Lease> {
         let leases = (0..).map(tenant).map(|(credential, user)| lease(budget, credential, user));
         leases.map_while(|mut lease| (poll(lease.grow_to(10)) == Poll::Ready(Ok(()))).then_some(lease)).collect()
     }
@@ -229,7 +229,7 @@ mod tests {
 
     #[test]
     fn one_tenant_gets_all_but_the_headroom() {
-        let budget = Budget::new(640);
+        let budget = BodyMemory::new(640);
         let mut heavy = fill(&budget, |_| (1, 0));
         assert_eq!(heavy.len(), 63);
         assert_eq!(poll(lease(&budget, 2, 0).grow_to(10)), Poll::Ready(Ok(())));
@@ -240,7 +240,7 @@ mod tests {
 
     #[test]
     fn large_request_evicts_newest_leases_of_heaviest_tenant() {
-        let budget = Budget::new(640);
+        let budget = BodyMemory::new(640);
         let mut heavy = fill(&budget, |_| (1, 0));
         assert_eq!(poll(lease(&budget, 2, 0).grow_to(400)), Poll::Ready(Err(Full)), "exceeds its fair half");
         assert_eq!(end_evicted(&mut heavy), 0);
@@ -255,7 +255,7 @@ mod tests {
 
     #[test]
     fn gateway_users_split_the_gateways_share() {
-        let budget = Budget::new(640);
+        let budget = BodyMemory::new(640);
         let mut of_one_user = fill(&budget, |_| (1, 7));
         assert!(poll(lease(&budget, 1, 8).grow_to(100)).is_pending());
         assert_eq!(end_evicted(&mut of_one_user), 9);
@@ -271,7 +271,7 @@ mod tests {
         fn usage_stays_within_capacity_and_is_fully_released(
             steps in prop::collection::vec((0..8_usize, 0..3_u64, 0..2_u64, 0..700_usize, any::<bool>()), 0..60),
         ) {
-            let budget = Budget::new(640);
+            let budget = BodyMemory::new(640);
             let mut leases: Vec<Lease> = (0..8).map(|_| lease(&budget, 0, 0)).collect();
             for (at, credential, user, amount, is_new) in steps {
                 if is_new {

@@ -12,13 +12,13 @@ use http_body_util::BodyExt;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
-use super::body_memory::{Budget, Full, Lease, Tenant};
+use super::body_memory::{BodyMemory, Full, Lease, Tenant};
 use super::buffer::Buffer;
 use super::connection::SlowSender;
 use crate::config::Proxy;
 use crate::layer::parts::refusal::ErrorFormat;
 use crate::layer::parts::refusal::{self, Refusal};
-use crate::layer::parts::{LARGE, MAX_INLINE, OffloadSlots, encoding, offload};
+use crate::layer::parts::{LARGE, MAX_INLINE, OffloadPermits, encoding, offload};
 
 /// An HTTP/1 upload that is still unfinished after this long needs an upload slot.
 const SLOW_UPLOAD: Duration = Duration::from_millis(100);
@@ -38,9 +38,9 @@ pub(in crate::server) struct BodyReader {
     max_body: usize,
     /// Time limit for draining a rejected request's body, and for waiting until evicted requests release their memory.
     wait_timeout: Duration,
-    memory: Arc<Budget>,
+    memory: Arc<BodyMemory>,
     /// Slots for slow uploads, which may occupy 75% of the connections.
-    uploads: Arc<Budget>,
+    uploads: Arc<BodyMemory>,
 }
 
 /// One request's handle to the [`BodyReader`].
@@ -56,8 +56,8 @@ impl BodyReader {
         Self {
             max_body: config.max_body,
             wait_timeout: config.bounds.body_idle,
-            memory: Budget::new(config.max_bodies),
-            uploads: Budget::new(connections - connections / 4),
+            memory: BodyMemory::new(config.max_bodies),
+            uploads: BodyMemory::new(connections - connections / 4),
         }
     }
 
@@ -66,7 +66,7 @@ impl BodyReader {
     }
 
     /// Returns the limit on concurrent blocking tasks that a tenant's requests share.
-    pub(in crate::server) fn turns(&self, tenant: Tenant) -> Option<OffloadSlots> {
+    pub(in crate::server) fn turns(&self, tenant: Tenant) -> Option<OffloadPermits> {
         self.memory.turns(tenant)
     }
 

@@ -24,7 +24,7 @@ pub(in crate::server) fn payers(limiter: &Limiter, deployment: &Deployment) -> R
     let is_observed = deployment.mode == Mode::Observe;
     let payers = deployment.dollars.budgets.iter().map(|budget| {
         let account = define(limiter, DEPLOYMENT_BUDGETS, &budget.limits)?.caller([&budget.id]);
-        Ok(BudgetPayer { account, owner: Owner::Deployment(budget.id.as_str().into()), is_observed, slots: None })
+        Ok(BudgetPayer { account, owner: Owner::Deployment(budget.id.as_str().into()), is_observed, estimates: None })
     });
     payers.collect()
 }

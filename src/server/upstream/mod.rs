@@ -30,7 +30,7 @@ use jiff::Timestamp;
 use thread_local::ThreadLocal;
 use tokio::time::{Instant, timeout_at};
 
-use self::client::{Client, Payload, ResponseBody, Slot};
+use self::client::{Client, Payload, ResponseBody, StreamPermit};
 use self::error::Failure;
 use self::identity::{Lease, Token};
 
@@ -76,7 +76,7 @@ pub(crate) struct Upstream {
 
 /// An authenticated request together with the connection slot to send it on.
 pub(super) struct Prepared {
-    slot: Slot,
+    slot: StreamPermit,
     request: Request<Payload>,
     /// The expiring credential in the request, if it has one.
     lease: Option<Arc<Lease>>,

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use quotum::layer::admission::deployment::Deployment;
 use quotum::layer::admission::selector::{Granted, Rejection, Selector};
-use quotum::layer::parts::{self, Charge, Demand, Ending, Settle, Slots};
+use quotum::layer::parts::{self, Charge, Demand, Ending, Settle, CallerEstimates};
 use quotum::layer::{Observer, Report, Usage};
 use quotum::ledger::{UsageSnapshot, WindowLength};
 use quotum::{Builder, Claim, Handle, Limiter, Unit};
@@ -47,7 +47,7 @@ pub(crate) struct Book {
     next: AtomicU64,
     late_renewals: AtomicU64,
     observer: Arc<dyn Observer>,
-    slots: Arc<Slots>,
+    estimates: Arc<CallerEstimates>,
     /// Per-caller reservations are rejected until this time (Unix ms). It is set when the worker that ran the limiter
     /// died, because that worker may have spent the callers' quota.
     no_callers_before: AtomicU64,
@@ -123,7 +123,7 @@ impl Book {
             next,
             late_renewals: AtomicU64::new(0),
             observer,
-            slots: Arc::default(),
+            estimates: Arc::default(),
             no_callers_before: AtomicU64::new(0),
         })
     }
@@ -265,7 +265,7 @@ impl Book {
             Counts::Output if !request.prompts.are_only_counted() => request.prompts = parts::Prompts::default(),
             Counts::Output | Counts::Total => {}
         }
-        let found = payers.iter().map(|payer| payer.find(&limiter, &self.slots)).collect::<Result<Vec<_>, _>>();
+        let found = payers.iter().map(|payer| payer.find(&limiter, &self.estimates)).collect::<Result<Vec<_>, _>>();
         let payers = match found {
             Ok(payers) => payers,
             Err(why) => return Reply::Wrong(why),
@@ -468,7 +468,7 @@ impl Payer {
     ///
     /// # Errors
     /// If one of its limits is invalid.
-    fn find(&self, limiter: &Limiter, slots: &Arc<Slots>) -> Result<parts::Payer, String> {
+    fn find(&self, limiter: &Limiter, estimates: &Arc<CallerEstimates>) -> Result<parts::Payer, String> {
         let wrong = |why: &dyn std::fmt::Display| format!("the limits of each {}: {why}", self.each);
         let written = [(Unit::Tokens, self.tpm), (Unit::Requests, self.rpm)].into_iter();
         let written = written.filter_map(|(unit, amount)| Some((unit, amount?)));
@@ -477,7 +477,7 @@ impl Payer {
         let quotas = quotas.collect::<Result<Vec<_>, _>>().map_err(|error| wrong(&error))?;
         let callers = limiter.callers(&self.each, quotas.iter().copied()).map_err(|error| wrong(&error))?;
         let shown = parts::CallerLabels { each: self.each.as_str().into(), who: self.shown.as_str().into() };
-        Ok(parts::Payer { caller: callers.with_fleet_figures().caller(&self.values), slots: Arc::clone(slots), shown })
+        Ok(parts::Payer { caller: callers.with_fleet_figures().caller(&self.values), estimates: Arc::clone(estimates), shown })
     }
 }
 

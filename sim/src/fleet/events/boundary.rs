@@ -90,7 +90,7 @@ impl World {
                     self.boundary.numbers += 1;
                     request.seq = self.boundary.numbers;
                 }
-                Message::Totals(totals) if canary == Canary::CallerGiftCountedAgain => {
+                Message::Totals(totals) if canary == Canary::CallerTransferCountedAgain => {
                     let sum =
                         self.boundary.caller_added.entry((replica, from, totals.window, totals.caller)).or_default();
                     *sum += totals.given;
@@ -136,15 +136,15 @@ impl Boundary {
                 row.window = length.window_at(Timestamp::from_unix_ms(local)).id();
             }
             Canary::ScalarMaximum => row.replica = first.unwrap_or(row.replica),
-            Canary::GiftToAnother => {
+            Canary::TransferToAnother => {
                 let others: u64 = row.given.iter().filter(|(to, _)| *to != me).map(|(_, total)| *total).sum();
                 if others > 0 {
                     row.given.retain(|(to, _)| *to != me);
                     row.given.push((me, others));
                 }
             }
-            Canary::GiftUnderAnotherName => row.replica = from,
-            Canary::GiftCountedAtEachRepeat => {
+            Canary::TransferUnderAnotherName => row.replica = from,
+            Canary::TransferCountedAtEachRepeat => {
                 let added = self.added.entry((replica, row.replica, row.window)).or_default();
                 for (_, total) in row.given.iter_mut().filter(|(to, total)| *to == me && *total > 0) {
                     *added += *total;
@@ -169,10 +169,10 @@ pub(in crate::fleet) fn corrupt_outgoing(canary: Canary, me: ReplicaId, message:
             // allows above the limit.
             Canary::AllowanceGivenAway => row.given.iter_mut().for_each(|(_, total)| *total += *total / 10 + 1),
             Canary::DroppedHits => row.reserved -= row.reserved / 8,
-            Canary::GiftWithoutDebit => row.given.iter_mut().for_each(|(_, total)| *total += *total / 20 + 1),
+            Canary::TransferWithoutDebit => row.given.iter_mut().for_each(|(_, total)| *total += *total / 20 + 1),
             _ => {}
         },
-        Message::Totals(totals) if canary == Canary::CallerGiftWithoutDebit && totals.given > 0 => {
+        Message::Totals(totals) if canary == Canary::CallerTransferWithoutDebit && totals.given > 0 => {
             totals.given += totals.given / 20 + 1;
         }
         Message::Totals(totals) if canary == Canary::CallersNotListed => match &mut totals.say {

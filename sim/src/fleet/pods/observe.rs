@@ -102,7 +102,8 @@ impl World {
                 format!("chitchat has been down on replica {replica} for {} s", MAX_CHITCHAT_DOWNTIME / SECOND)
             });
         }
-        let forged = |fault: &Fault| matches!(fault, Fault::Garbage(_) | Fault::OtherVersions(_) | Fault::Crowd { .. });
+        let forged =
+            |fault: &Fault| matches!(fault, Fault::Garbage(_) | Fault::OtherVersions(_) | Fault::GossipOverflow { .. });
         if self.plan.faults.iter().any(|scheduled| forged(&scheduled.fault)) {
             return;
         }

@@ -79,10 +79,10 @@ fn golden_rows_of_version_2() {
     let sibling = Row { key: Key { limit: LimitId::from_bits(1), ..key() }, ..row() };
     let requests = Row { key: Key { limit: LimitId::from_bits(1), quota: Quota::requests(600).per_minute() }, ..row() };
     let later = Row { window: WindowId::starting(Timestamp::from_unix_ms(1_763_856_060_000)), ..requests.clone() };
-    let mut gift = later.clone();
-    gift.given = vec![(ReplicaId::from_bits(9), 128)];
+    let mut transfer = later.clone();
+    transfer.given = vec![(ReplicaId::from_bits(9), 128)];
     let counts = concat!("ac02", "a8c002", "d00f", "00", "09", "8407", "c203");
-    let rows = [first, relayed, sibling, requests, later, gift].map(Message::Row);
+    let rows = [first, relayed, sibling, requests, later, transfer].map(Message::Row);
     assert_eq!(hex(2, &rows), hex(3, &rows));
     assert_eq!(
         hex(2, &rows),
@@ -145,7 +145,7 @@ fn golden_request() {
 fn golden_roster() {
     let member = |id, addr: &str, gone| Member {
         id: ReplicaId::from_bits(id),
-        slot: Slot { node: "pod-a".into(), addr: addr.parse().unwrap(), exclusive: true },
+        slot: Endpoint { node: "pod-a".into(), addr: addr.parse().unwrap(), exclusive: true },
         counts: Timestamp::from_unix_ms(1),
         gone,
         seen: 2,
@@ -399,7 +399,7 @@ prop_compose! {
         gone: Option<u64>,
         seen: u64,
     ) -> Member {
-        let slot = Slot { node: node.into(), addr: SocketAddr::new(ip, port), exclusive };
+        let slot = Endpoint { node: node.into(), addr: SocketAddr::new(ip, port), exclusive };
         let counts = Timestamp::from_unix_ms(counts);
         Member { id: ReplicaId::from_bits(id), slot, counts, gone: gone.map(Timestamp::from_unix_ms), seen }
     }

@@ -36,11 +36,11 @@ impl TypedIndex for KeyNo {
     }
 }
 
-/// A vector of `T`, indexed by `N`. Freed slots are reused.
+/// A vector of `T`, indexed by `N`. Freed entries are reused.
 #[derive(Debug)]
 pub(crate) struct IndexVec<N, T> {
     entries: Vec<T>,
-    /// Indices of freed slots. The most recently freed one is reused first.
+    /// Indices of freed entries. The most recently freed one is reused first.
     free: Vec<usize>,
     numbers: PhantomData<N>,
 }
@@ -70,12 +70,12 @@ impl<N: TypedIndex, T> IndexVec<N, T> {
         self.entries.get(number.place())
     }
 
-    /// Returns all entries with their numbers, in order, including those in freed slots.
+    /// Returns all entries with their numbers, in order, including those in freed entries.
     pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = (N, &T)> {
         self.entries.iter().enumerate().map(|(place, entry)| (N::of(place), entry))
     }
 
-    /// Returns every index in order, including those of freed slots.
+    /// Returns every index in order, including those of freed entries.
     pub(crate) fn numbers(&self) -> impl Iterator<Item = N> + use<N, T> {
         (0..self.entries.len()).map(N::of)
     }

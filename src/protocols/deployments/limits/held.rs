@@ -23,11 +23,11 @@ impl Limits {
             return None; // The window is over, or starts later than any peer could be using yet.
         }
         let limit = self.number_of(key.limit);
-        let slots = limit.map_or(&[][..], |limit| &self.all[limit].slots);
+        let tracked = limit.map_or(&[][..], |limit| &self.all[limit].tracked);
         let shape = Shape::of(key);
-        for slot in slots.iter().map(|slot| &self.keys[*slot]) {
-            if slot.key.quota.unit() == key.quota.unit()
-                && (slot.enforced || slot.open.values().any(|account| account.window.overlaps(window)))
+        for other in tracked.iter().map(|other| &self.keys[*other]) {
+            if other.key.quota.unit() == key.quota.unit()
+                && (other.enforced || other.open.values().any(|account| account.window.overlaps(window)))
             {
                 return None; // Our share of that period already belongs to a quota with other window boundaries.
             }

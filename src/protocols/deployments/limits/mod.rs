@@ -51,7 +51,7 @@ pub(crate) struct Limit {
     pub(crate) classes: Classes,
     /// Every quota tracked for this limit: those in `keys`, those being phased out, and those that only peers have
     /// configured.
-    pub(crate) slots: Vec<KeyNo>,
+    pub(crate) tracked: Vec<KeyNo>,
     /// The periods for which this replica has taken a share, under any window length, so that none is allocated twice.
     pub(crate) allocated: AllocatedPeriods,
     /// The number of rejected requests, by reason.
@@ -192,7 +192,11 @@ impl Limits {
     /// Returns the tracked quota that has the limit, unit and window layout given by `shape`, whatever its amount.
     pub(crate) fn key_of(&self, shape: &Shape) -> Option<KeyNo> {
         let limit = &self.all[self.number_of(shape.limit())?];
-        limit.slots.iter().find(|key| self.keys[**key].is_found && Shape::of(&self.keys[**key].key) == *shape).copied()
+        limit
+            .tracked
+            .iter()
+            .find(|key| self.keys[**key].is_found && Shape::of(&self.keys[**key].key) == *shape)
+            .copied()
     }
 
     /// Returns the quota and the window that a peer's message refers to, or `None` if this replica divides that period
@@ -220,7 +224,7 @@ impl Limits {
     /// Tracking the window under both would credit peers' transfers twice.
     pub(crate) fn open_in_another(&self, key: KeyNo, window: Window) -> Option<KeyNo> {
         let shape = Shape::of(&self.keys[key].key);
-        let others = self.all[self.keys[key].limit].slots.iter().copied().filter(|other| *other != key);
+        let others = self.all[self.keys[key].limit].tracked.iter().copied().filter(|other| *other != key);
         let mut open = others.filter(|other| self.keys[*other].open.contains_key(&window.number()));
         open.find(|other| Shape::of(&self.keys[*other].key) == shape)
     }
@@ -254,7 +258,7 @@ impl Limits {
 
     /// Returns the number of tracked quotas: configured, being phased out, or configured only on peers.
     pub(crate) fn tracked_quotas(&self) -> usize {
-        self.all.iter().map(|(_, limit)| limit.slots.len()).sum()
+        self.all.iter().map(|(_, limit)| limit.tracked.len()).sum()
     }
 
     /// Adds an empty limit, without quotas.
@@ -267,7 +271,7 @@ impl Limits {
             counters: Arc::new([]),
             counters_of_classes: Vec::new(),
             classes: Classes::default(),
-            slots: Vec::new(),
+            tracked: Vec::new(),
             allocated: AllocatedPeriods::default(),
             rejected: BTreeMap::new(),
             saturated: BTreeMap::new(),
@@ -284,7 +288,7 @@ impl Limits {
             self.keys[before].is_found = false;
         }
         let number = self.keys.insert(KeyState::new(key, limit, self.all[limit].mode, enforced, from));
-        self.all[limit].slots.push(number);
+        self.all[limit].tracked.push(number);
         self.longest = self.longest.max(key.quota.window().duration());
         number
     }

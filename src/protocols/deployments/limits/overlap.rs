@@ -44,9 +44,9 @@ impl Limits {
     fn overlap(&self, key: KeyNo, window: Window) -> Option<Overlap> {
         let limit = &self.all[self.keys[key].limit];
         let (unit, from) = (self.keys[key].key.quota.unit(), self.keys[key].ring.from());
-        // Search `slots`, the list of all tracked quotas, because it keeps an ended quota until its windows have
+        // Search `tracked`, the list of all tracked quotas, because it keeps an ended quota until its windows have
         // closed.
-        let others = limit.slots.iter().copied().filter(|other| *other != key && self.keys[*other].enforced);
+        let others = limit.tracked.iter().copied().filter(|other| *other != key && self.keys[*other].enforced);
         let of_unit = others.filter(|other| self.keys[*other].key.quota.unit() == unit);
         let mut overlaps = of_unit.map(|other| match self.keys[other].ring.from() < from {
             true => Overlap { old: other, new: key, until: self.keys[other].ring.until() },

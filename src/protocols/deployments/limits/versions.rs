@@ -50,7 +50,7 @@ impl Limits {
         self.all[limit].name = Arc::clone(name);
         self.all[limit].configured = true;
         self.all[limit].mode = mode;
-        for key in self.all[limit].slots.clone() {
+        for key in self.all[limit].tracked.clone() {
             self.keys[key].mode = mode;
         }
         let mut wanted = quotas.to_vec();
@@ -112,7 +112,7 @@ impl Limits {
     /// Ensures that every quota of a limit has a separate balance (wallet) for each class of callers.
     fn make_classes(&mut self, limit: LimitNo) {
         let classes = self.all[limit].classes.len();
-        for key in &self.all[limit].slots {
+        for key in &self.all[limit].tracked {
             let state = &mut self.keys[*key];
             let open: Vec<u64> = state.open.keys().collect();
             state.ring.make_classes(classes, &open);
@@ -242,8 +242,8 @@ impl Limits {
     /// Returns the start of the latest open window among the quotas that differ from `key` at most in their amount.
     /// That includes quotas that only peers have configured.
     fn last_held(&self, limit: LimitNo, key: &Key) -> Timestamp {
-        let same = self.all[limit].slots.iter().filter(|slot| Shape::of(&self.keys[**slot].key) == Shape::of(key));
-        same.map(|slot| self.last_open(*slot)).max().unwrap_or(Timestamp::ZERO)
+        let same = self.all[limit].tracked.iter().filter(|other| Shape::of(&self.keys[**other].key) == Shape::of(key));
+        same.map(|other| self.last_open(*other)).max().unwrap_or(Timestamp::ZERO)
     }
 
     /// Cancels a limit's scheduled quota changes, except those that are about to take effect or already apply to an
@@ -308,7 +308,7 @@ impl Limits {
     fn rearrange(&mut self, limit: LimitNo, id: LimitId, wanted: &[Quota], now: Timestamp) {
         let is_new = self.all[limit].keys.is_empty();
         let mut wanted = wanted.to_vec();
-        for key in self.all[limit].slots.clone() {
+        for key in self.all[limit].tracked.clone() {
             // A quota that is not `enforced` is tracked only for peers. Keep its state only if it has open windows and
             // this replica had no quotas for the limit. Otherwise phase it out: if it is wanted, it starts afresh at a
             // window boundary, and the existing quotas apply until then.
@@ -316,7 +316,7 @@ impl Limits {
                 self.phase_out(key);
             }
         }
-        let mut target_quotas: Vec<KeyNo> = self.all[limit].slots.clone();
+        let mut target_quotas: Vec<KeyNo> = self.all[limit].tracked.clone();
         target_quotas.retain(|key| {
             let state = &self.keys[*key];
             state.is_found && state.ring.until() == Timestamp::NEVER
@@ -389,7 +389,7 @@ impl Limits {
     /// last of the limit's newly scheduled quotas starts, so that requests are never unlimited, or immediately if none
     /// is scheduled.
     fn lift(&mut self, limit: LimitNo, left: &[KeyNo], now: Timestamp) {
-        let stay = self.all[limit].slots.iter().filter(|key| !left.contains(key)).map(|key| &self.keys[*key]);
+        let stay = self.all[limit].tracked.iter().filter(|key| !left.contains(key)).map(|key| &self.keys[*key]);
         let stay = stay.filter(|state| state.enforced && state.ring.until() == Timestamp::NEVER);
         let last = stay.map(|state| state.ring.from()).max().filter(|last| *last > now);
         for old in left.iter().copied() {
@@ -426,7 +426,7 @@ impl Limits {
 
     /// Rebuilds a limit's list of current and pending quotas, and their fast-path counters.
     fn list_counters(&mut self, limit: LimitNo, now: Timestamp) {
-        let own = self.all[limit].slots.iter().copied().filter(|key| self.keys[*key].enforced);
+        let own = self.all[limit].tracked.iter().copied().filter(|key| self.keys[*key].enforced);
         let mut keys: Vec<KeyNo> = own.filter(|key| self.keys[*key].ring.until() > now).collect();
         keys.sort_unstable_by_key(|key| self.keys[*key].key);
         let mut known = self.all[limit].keys.clone();
@@ -496,7 +496,7 @@ impl Limits {
                     self.keep_for_peers(key);
                 }
                 self.switching.remove(&limit);
-                if self.all[limit].slots.is_empty() {
+                if self.all[limit].tracked.is_empty() {
                     self.free_limit(limit);
                 }
             }
@@ -514,9 +514,9 @@ impl Limits {
         let limit = self.keys[key].limit;
         self.phase_out(key);
         self.phasing_out.remove(&key);
-        self.all[limit].slots.retain(|slot| *slot != key);
+        self.all[limit].tracked.retain(|other| *other != key);
         self.keys.free(key);
-        if self.all[limit].slots.is_empty() && !self.all[limit].configured {
+        if self.all[limit].tracked.is_empty() && !self.all[limit].configured {
             self.free_limit(limit);
         }
     }

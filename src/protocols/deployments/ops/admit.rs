@@ -72,13 +72,13 @@ impl Ledger {
     /// or after a charge that made a balance negative.
     pub(crate) fn recheck(&mut self, limit: LimitNo, now: Timestamp) {
         let now = self.time.advance(now);
-        for key in self.limits[limit].slots.clone() {
+        for key in self.limits[limit].tracked.clone() {
             self.sync_wallets(key, now);
             self.limits.record_debts_of(key);
         }
         self.serve(limit, now);
-        let slots = &self.limits[limit].slots;
-        let indebted: Vec<KeyNo> = slots.iter().copied().filter(|key| self.limits.is_indebted(*key)).collect();
+        let tracked = &self.limits[limit].tracked;
+        let indebted: Vec<KeyNo> = tracked.iter().copied().filter(|key| self.limits.is_indebted(*key)).collect();
         if !indebted.is_empty() {
             let peers = self.reachable(now);
             indebted.into_iter().for_each(|key| self.request_for_debts(key, &peers, now));

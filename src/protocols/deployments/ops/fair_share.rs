@@ -55,8 +55,8 @@ impl KeyState {
         let Some(shared) = &mut self.class_windows else { return };
         let Some(class_shares) = shared.shares(number) else { return };
         let asked: Vec<u64> = self.ring.classes().map(|class| class_shares.asked(class, &used)).collect();
-        let instalment = class_shares.instalment();
-        shared.demand.record(&asked, instalment);
+        let release_step = class_shares.release_step();
+        shared.demand.record(&asked, release_step);
     }
 
     /// Returns how much of this replica's remaining quota in window `number` a class may spend, including what is set
@@ -311,9 +311,9 @@ impl Ledger {
         let Some(account) = state.open.get(&number).filter(|_| classes.len() > 0) else { return };
         let slices = account.key.quota.slices();
         let latest = account.released_steps.saturating_sub(1);
-        let instalment = slices.step_period(account.window, latest);
+        let release_step = slices.step_period(account.window, latest);
         let Some(shared) = state.class_windows.as_ref() else { return };
-        if shared.shares(number).is_some_and(|class_shares| class_shares.instalment() == instalment) {
+        if shared.shares(number).is_some_and(|class_shares| class_shares.release_step() == release_step) {
             return;
         }
         if self.limits[state.limit].keys.first() == Some(&key) {
@@ -325,14 +325,14 @@ impl Ledger {
                     let both = [class, class.heavy()];
                     let served = both.map(|class| before.1.used(class, &used)).into_iter().fold(0, u64::saturating_add);
                     let asked = both.map(|class| before.1.asked(class, &used)).into_iter().fold(0, u64::saturating_add);
-                    classes.heavy_hitters(class).inspect(|crowd| crowd.end_window(served, asked));
+                    classes.heavy_hitters(class).inspect(|heavy_hitters| heavy_hitters.end_window(served, asked));
                 }
             }
         }
         let terms = shared.demand.terms(classes.weights());
         let amount = slices.step_amount(latest);
         let now = self.time.now;
-        let amount = self.scale_to_provider(key, account.key.quota, amount, instalment.start(), now);
+        let amount = self.scale_to_provider(key, account.key.quota, amount, release_step.start(), now);
         let common = self.ceiling(key, account.window, self.time.now);
         let share = match (account.released_steps, common) {
             (_, Some(ceiling)) => ceiling,
@@ -342,7 +342,7 @@ impl Ledger {
             _ => shared.share(number).unwrap_or(account.rights().max(0) as u64),
         };
         let used = state.used_by_class(number);
-        let class_shares = ClassShares::begin(instalment, amount, share, &terms, &used);
+        let class_shares = ClassShares::begin(release_step, amount, share, &terms, &used);
         let mut class_shares = if common.is_some() { class_shares.in_common() } else { class_shares };
         class_shares.set_guarantees(&classes.guarantees());
         let state = &mut self.limits.keys[key];

@@ -47,7 +47,7 @@ impl Ledger {
         }
         self.limits[limit].classes.guarantee(guarantees);
         let guarantees = self.limits[limit].classes.guarantees();
-        for key in self.limits[limit].slots.clone() {
+        for key in self.limits[limit].tracked.clone() {
             self.limits.keys[key].set_guarantees(&guarantees);
         }
         self.update_queued_bits(limit);

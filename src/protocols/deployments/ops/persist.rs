@@ -58,10 +58,11 @@ impl Ledger {
                 continue;
             }
             for window in [state.window_at(now), state.window_after(now)] {
-                let instalments = (0..slices.release_steps).map(|index| slices.step_period(window, index));
-                for instalment in instalments.filter(|it| checkpoint.frozen() < it.start() && it.start() <= frozen) {
-                    let place = self.roster.place(&state.key, instalment, now);
-                    member_counts.extend(place.map(|place| (instalment.start(), place.replicas)));
+                let release_steps = (0..slices.release_steps).map(|index| slices.step_period(window, index));
+                for release_step in release_steps.filter(|it| checkpoint.frozen() < it.start() && it.start() <= frozen)
+                {
+                    let place = self.roster.place(&state.key, release_step, now);
+                    member_counts.extend(place.map(|place| (release_step.start(), place.replicas)));
                 }
             }
         }
@@ -80,8 +81,8 @@ impl Ledger {
         }
         let slices = account.key.quota.slices();
         for index in 0..account.released_steps {
-            let instalment = slices.step_period(account.window, index);
-            allocated.record(Shape::of(&account.key), state.enforced, instalment, now);
+            let release_step = slices.step_period(account.window, index);
+            allocated.record(Shape::of(&account.key), state.enforced, release_step, now);
         }
         self.restore_floors(key, number);
     }

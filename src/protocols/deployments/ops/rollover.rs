@@ -131,25 +131,26 @@ impl Ledger {
         let checkpoint = &mut self.checkpoint;
         let mut scans = 0;
         let mut is_lost = false;
-        // Takes this replica's share of `amount` for the period `instalment`. Returns `None` if the share is not known
+        // Takes this replica's share of `amount` for the period `release_step`. Returns `None` if the share is not known
         // yet, and `Some(None)` if this replica will never have one for that period.
-        let mut share = |account: &mut Account, instalment: Window, amount: u64| {
+        let mut share = |account: &mut Account, release_step: Window, amount: u64| {
             let shape = Shape::of(&account.key);
-            if !allocated.is_free(shape, *own, instalment) {
+            if !allocated.is_free(shape, *own, release_step) {
                 return Some(None);
             }
             scans += 1;
-            let mut place = roster.freeze(&account.key, instalment, now);
+            let mut place = roster.freeze(&account.key, release_step, now);
             if let Some(checkpoint) = checkpoint.as_ref().filter(|_| place.is_none() && !roster.is_leaving()) {
-                place = checkpoint.predecessor_place(&account.key, instalment);
+                place = checkpoint.predecessor_place(&account.key, release_step);
             }
-            let Some(place) = place else { return roster.is_too_early(instalment).then_some(None) };
-            allocated.record(shape, *own, instalment, now);
-            is_lost |=
-                !checkpoint.as_mut().is_none_or(|checkpoint| checkpoint.record_allocation(account, instalment, place));
+            let Some(place) = place else { return roster.is_too_early(release_step).then_some(None) };
+            allocated.record(shape, *own, release_step, now);
+            is_lost |= !checkpoint
+                .as_mut()
+                .is_none_or(|checkpoint| checkpoint.record_allocation(account, release_step, place));
             let quota = account.key.quota;
             let all = place.share(amount);
-            let start = instalment.start().max(now);
+            let start = release_step.start().max(now);
             let left = upstream.map_or(all, |upstream| upstream.left_of(quota, all, start, now));
             if left < all && quota.kind() == WindowKind::Fixed {
                 let window = account.window.number();
@@ -161,8 +162,8 @@ impl Ledger {
         for account in open.values_mut().filter(can_be_charged) {
             let slices = account.key.quota.slices();
             while account.released_steps < slices.release_steps {
-                let instalment = slices.step_period(account.window, account.released_steps);
-                let due = if account.released_steps == 0 { account.window.opens() } else { instalment.start() };
+                let release_step = slices.step_period(account.window, account.released_steps);
+                let due = if account.released_steps == 0 { account.window.opens() } else { release_step.start() };
                 if now < due {
                     break;
                 }
@@ -181,7 +182,7 @@ impl Ledger {
                     }
                 }
                 let amount = slices.step_amount(account.released_steps);
-                let Some(share) = share(account, instalment, amount) else { break };
+                let Some(share) = share(account, release_step, amount) else { break };
                 if let Some(carry) = carry {
                     carry.allocate(account.window.number(), share);
                 }

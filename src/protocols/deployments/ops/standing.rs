@@ -84,9 +84,9 @@ impl Ledger {
         if let Some(left) = self.checkpoint.as_ref().and_then(|kept| kept.left_of(&version, window)) {
             return (left, 0);
         }
-        let share = |instalment, amount| {
-            let place = self.roster.place(&version, instalment, now);
-            let place = place.or_else(|| self.checkpoint.as_ref()?.predecessor_place(&version, instalment));
+        let share = |release_step, amount| {
+            let place = self.roster.place(&version, release_step, now);
+            let place = place.or_else(|| self.checkpoint.as_ref()?.predecessor_place(&version, release_step));
             let left = self.scale_to_provider(key, version.quota, amount, window.start(), now);
             place.map_or(0, |place| place.share(left))
         };

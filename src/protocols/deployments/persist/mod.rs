@@ -131,17 +131,17 @@ impl Checkpoint {
         self.put(index, &format::census(index, start, replicas))
     }
 
-    /// Returns the replica count from which to compute an even share of `instalment` (a window, or one step of a
+    /// Returns the replica count from which to compute an even share of `release_step` (a window, or one step of a
     /// gradually released one), if the process before the restart was entitled to that share but never took it. This
     /// process can safely take it instead, because every replica that shares the window counted the previous process as
     /// a member.
-    pub(crate) fn predecessor_place(&self, key: &Key, instalment: Window) -> Option<Place> {
-        let start = instalment.start();
+    pub(crate) fn predecessor_place(&self, key: &Key, release_step: Window) -> Option<Place> {
+        let start = release_step.start();
         let (_, replicas) =
             self.member_counts.get(&start).filter(|_| start <= self.untouched && key.quota.lifetime() == 1)?;
         let restored = self.restored.get(&(key.limit, key.quota.unit())).map_or(&[][..], Vec::as_slice);
         let is_allocated =
-            restored.iter().any(|restored| restored.rights.start < instalment.end() && start < restored.rights.dealt);
+            restored.iter().any(|restored| restored.rights.start < release_step.end() && start < restored.rights.dealt);
         (!is_allocated).then_some(Place { replicas: *replicas, rank: None })
     }
 
@@ -159,15 +159,15 @@ impl Checkpoint {
 
     /// Persists that this replica took its share of a window, so that a restarted process does not take it again.
     /// Returns whether the writes succeeded.
-    pub(crate) fn record_allocation(&mut self, account: &mut Account, instalment: Window, place: Place) -> bool {
-        let start = instalment.start();
+    pub(crate) fn record_allocation(&mut self, account: &mut Account, release_step: Window, place: Place) -> bool {
+        let start = release_step.start();
         let is_new = start > self.frozen;
         self.frozen = start.max(self.frozen);
         if !account.is_persisted() {
             return !is_new || self.write_header();
         }
         self.store_member_count(start, place.replicas)
-            && self.write(account, instalment.end(), account.persisted)
+            && self.write(account, release_step.end(), account.persisted)
             && (!is_new || self.write_header())
     }
 
@@ -227,9 +227,9 @@ impl Checkpoint {
         };
         restored.is_open = true;
         let slices = account.key.quota.slices();
-        let instalments = (0..slices.release_steps).map(|index| slices.step_period(account.window, index));
+        let release_steps = (0..slices.release_steps).map(|index| slices.step_period(account.window, index));
         account.released_steps =
-            instalments.take_while(|instalment| instalment.end() <= restored.rights.dealt).count() as u32;
+            release_steps.take_while(|release_step| release_step.end() <= restored.rights.dealt).count() as u32;
         account.restore(restored.rights.left, restored.index);
         true
     }

@@ -414,17 +414,17 @@ impl Account {
 
     /// Returns the known total that `from` has transferred to each replica.
     pub(crate) fn given_by(&self, from: ReplicaIndex) -> impl Iterator<Item = (ReplicaIndex, u64)> + '_ {
-        self.transfers.of(from).iter().map(|gift| (gift.to, gift.total))
+        self.transfers.of(from).iter().map(|transfer| (transfer.to, transfer.total))
     }
 
     /// Returns the total that this replica has transferred to peers.
     pub(crate) fn given(&self) -> u64 {
-        self.transfers.of(ReplicaIndex::ME).iter().map(|gift| gift.total).sum()
+        self.transfers.of(ReplicaIndex::ME).iter().map(|transfer| transfer.total).sum()
     }
 
     /// Returns the total that this replica has received from peers.
     pub(crate) fn received(&self) -> u64 {
-        self.transfers.to(ReplicaIndex::ME).map(|gift| gift.total).fold(0, u64::saturating_add)
+        self.transfers.to(ReplicaIndex::ME).map(|transfer| transfer.total).fold(0, u64::saturating_add)
     }
 
     pub(crate) fn given_to(&self, to: ReplicaIndex) -> u64 {

@@ -1,6 +1,6 @@
 //! Reserving, settling and reading an account.
 
-use super::{Figures, MAX_WAIT, Outcome, Replica, Request, Urgency};
+use super::{Figures, LongWindowState, MAX_WAIT, Outcome, Request, Urgency};
 use crate::protocols::long_windows::key::{AccountKey, Period};
 use crate::protocols::long_windows::open::{Purpose, Rejection, Ticket, Waiter};
 use crate::protocols::long_windows::rule::clamp;
@@ -16,7 +16,7 @@ const RESOLUTION: u64 = 32;
 /// A pod without peers checks this many accounts for expiry when it creates one, because it may have no ticks.
 const SWEPT_PER_ACCOUNT: usize = 8;
 
-impl Replica {
+impl LongWindowState {
     /// Sets the maximum number of accounts that this pod opens in each window of a limit.
     pub(crate) fn set_max_callers(&mut self, limit: u64, callers: usize) {
         self.max_callers.insert(limit, callers);
@@ -140,7 +140,7 @@ impl Replica {
         self.service(key);
     }
 
-    /// Returns the sum of what [`Replica::give_back`] could not refund.
+    /// Returns the sum of what [`LongWindowState::give_back`] could not refund.
     pub(crate) const fn unplaced(&self) -> u64 {
         self.unplaced
     }
@@ -181,7 +181,7 @@ impl Replica {
         self.read(key, |rows, own| own.available(rows, self.members.spending_place(key), limit))
     }
 
-    /// Spends `cost` if this pod has it. Call [`Replica::service`] afterwards.
+    /// Spends `cost` if this pod has it. Call [`LongWindowState::service`] afterwards.
     pub(super) fn spend(&mut self, key: AccountKey, limit: u64, cost: u64) -> bool {
         let place = self.members.spending_place(&key);
         let (fits, credit) = self.read(&key, |rows, own| {

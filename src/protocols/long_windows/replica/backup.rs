@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Barrier, MAX_WAIT, Replica, Urgency};
+use super::{Barrier, LongWindowState, MAX_WAIT, Urgency};
 use crate::protocols::long_windows::key::{PodId, fold};
 use crate::protocols::long_windows::members::Peer;
 use crate::protocols::long_windows::open::{Rejection, Ticket};
@@ -11,7 +11,7 @@ use crate::quota::{Timestamp, mix};
 /// How long a request waits for the log. A slow disk must not delay requests.
 const MAX_LOG_WAIT: Duration = Duration::from_millis(10);
 
-impl Replica {
+impl LongWindowState {
     /// Starts to wait until all reservations so far are on a peer, unless none is reachable, and in the log. Returns
     /// `None` if they already are.
     pub(crate) fn await_backup(&mut self, now: Timestamp) -> Option<Ticket> {

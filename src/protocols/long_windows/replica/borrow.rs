@@ -3,7 +3,7 @@
 //! A loan is ordinary usage of the lender: it charges its own row, within its own share. The borrower spends the loan
 //! without charging its row, and refunds there what it does not need. So borrowing also works in a partition.
 
-use super::{Replica, Urgency};
+use super::{LongWindowState, Urgency};
 use crate::protocols::long_windows::key::{AccountKey, PodId};
 use crate::protocols::long_windows::loans::Lent;
 use crate::protocols::long_windows::message::{Message, Reply};
@@ -11,7 +11,7 @@ use crate::protocols::long_windows::open::{Open, Purpose, Rejection, Round, Temp
 use crate::protocols::long_windows::rule::clamp;
 use crate::quota::EPSILON;
 
-impl Replica {
+impl LongWindowState {
     /// Rejects everything that is waiting, because no more replies can arrive.
     pub(crate) fn end_waiting(&mut self) {
         for (_, key) in self.timers.clone() {

@@ -1,6 +1,6 @@
 //! Joining and leaving: applying the roster's view, exchanging statuses, and pulling peers' rows.
 
-use super::Replica;
+use super::LongWindowState;
 use crate::protocols::long_windows::key::{AccountKey, Period, PodId, Record, Writer};
 use crate::protocols::long_windows::members::{Members, NO_WRITER, Peer};
 use crate::protocols::long_windows::message::{Message, Next, Status};
@@ -22,8 +22,8 @@ pub(super) const FLEET: AccountKey = AccountKey {
     period: Period { limit: 0, unit: u8::MAX, start: Timestamp::ZERO, end: Timestamp::NEVER },
 };
 
-impl Replica {
-    /// Starts the protocol. Call [`Replica::set_view`] next.
+impl LongWindowState {
+    /// Starts the protocol. Call [`LongWindowState::set_view`] next.
     pub(crate) fn wake(&mut self, now: Timestamp) {
         self.advance(now);
         if self.awake_since.is_none() {

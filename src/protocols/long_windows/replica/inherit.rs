@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use super::fleet::FLEET;
-use super::{Replica, Transfer};
+use super::{LongWindowState, Transfer};
 use crate::protocols::long_windows::key::{AccountKey, PodId, Record, fold};
 use crate::protocols::long_windows::members::{Peer, State};
 use crate::protocols::long_windows::message::{Balance, Message, Next, Range};
@@ -18,7 +18,7 @@ use crate::protocols::long_windows::share::Share;
 use crate::protocols::long_windows::view::Resume;
 use crate::quota::mix;
 
-impl Replica {
+impl LongWindowState {
     /// Returns whether a share is on its way to or from this pod.
     pub(super) fn is_passing_share(&self) -> bool {
         let is_offered = self.members.peers.values().any(|peer| self.members.is_offered_by(peer));

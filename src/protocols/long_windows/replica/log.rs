@@ -3,7 +3,7 @@
 //! After a restart, a share is of use only with its pending usage. So the log also has the *level* of each of this
 //! pod's rows: `charged` minus the pending usage. It only grows, so an outdated level errs on the safe side.
 
-use super::Replica;
+use super::LongWindowState;
 use super::fleet::FLEET;
 use crate::protocols::long_windows::journal::Journal;
 use crate::protocols::long_windows::key::{AccountKey, Period, Record};
@@ -13,8 +13,8 @@ use crate::protocols::long_windows::share::StoredShare;
 use crate::protocols::long_windows::table::record;
 use crate::quota::Timestamp;
 
-impl Replica {
-    /// Starts to list changed rows for [`Replica::take_records`]. Call it after restoring the stored rows.
+impl LongWindowState {
+    /// Starts to list changed rows for [`LongWindowState::take_records`]. Call it after restoring the stored rows.
     pub(crate) fn enable_log(&mut self) {
         self.table.journal.get_or_insert_with(Journal::default);
     }
@@ -69,7 +69,7 @@ impl Replica {
     }
 
     /// Takes the changed rows that requests depend on, and up to `max` others. Also returns the number to pass to
-    /// [`Replica::handle_logged`].
+    /// [`LongWindowState::handle_logged`].
     pub(crate) fn take_records(&mut self, max: usize) -> (Vec<Record>, u64) {
         let (rows, batch) = self.table.journal.as_mut().map(|journal| journal.take(max)).unwrap_or_default();
         let records = rows.into_iter().map(|(key, writer)| record(key, &self.table.row(&key, writer)));

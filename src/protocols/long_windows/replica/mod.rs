@@ -1,8 +1,8 @@
 //! One pod's state machine for all accounts.
 //!
-//! Call [`Replica::set_view`] when the roster changes and at every tick, [`Replica::handle_message`] for each message,
-//! [`Replica::handle_tick`] at every gossip interval, and [`Replica::handle_timeout`] when [`Replica::poll_timeout`]
-//! says so. Pass the wall clock's readings as they are. After any of these and after any request, drain [`Replica::poll_transmit`] and [`Replica::poll_decision`].
+//! Call [`LongWindowState::set_view`] when the roster changes and at every tick, [`LongWindowState::handle_message`] for each message,
+//! [`LongWindowState::handle_tick`] at every gossip interval, and [`LongWindowState::handle_timeout`] when [`LongWindowState::poll_timeout`]
+//! says so. Pass the wall clock's readings as they are. After any of these and after any request, drain [`LongWindowState::poll_transmit`] and [`LongWindowState::poll_decision`].
 
 mod admit;
 mod backup;
@@ -49,7 +49,7 @@ pub(crate) struct Request {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
     Admitted,
-    /// [`Replica::poll_decision`] returns the result later.
+    /// [`LongWindowState::poll_decision`] returns the result later.
     Queued(Ticket),
     Denied(Rejection),
 }
@@ -87,7 +87,7 @@ struct Barrier {
 
 /// One pod's copy of all accounts, and its part in the protocol.
 #[derive(Clone, Debug)]
-pub(crate) struct Replica {
+pub(crate) struct LongWindowState {
     clock: SteadyClock,
     /// The steady time of `clock`, by which timeouts run.
     now: Timestamp,
@@ -138,7 +138,7 @@ struct Transfer {
     balances: BTreeMap<AccountKey, Balance>,
 }
 
-impl Replica {
+impl LongWindowState {
     pub(crate) fn new(me: PodId, now: Timestamp) -> Self {
         Self {
             clock: SteadyClock::default(),
@@ -222,7 +222,7 @@ impl Replica {
         self.retry_barriers();
     }
 
-    /// Returns when [`Replica::handle_timeout`] must next be called.
+    /// Returns when [`LongWindowState::handle_timeout`] must next be called.
     pub(crate) fn poll_timeout(&self) -> Option<Timestamp> {
         self.timers
             .first()
@@ -286,7 +286,7 @@ impl Replica {
         read(self.table.get(key).unwrap_or(&Rows::default()), &own)
     }
 
-    /// Runs `change` on this pod's row and state. Call [`Replica::service`] afterwards.
+    /// Runs `change` on this pod's row and state. Call [`LongWindowState::service`] afterwards.
     fn write<R>(&mut self, key: AccountKey, change: impl FnOnce(&mut Rows, &mut Own, u64) -> R) -> R {
         let view = self.members.view_version();
         let writer = self.members.begin_write();

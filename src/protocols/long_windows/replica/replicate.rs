@@ -3,14 +3,14 @@
 //! A proposal is a flag on a row in the stream, and an acknowledgement accepts it. So in a healthy fleet confirmation
 //! costs no messages of its own.
 
-use super::{ACCOUNTS_PER_TICK, Replica, Urgency};
+use super::{ACCOUNTS_PER_TICK, LongWindowState, Urgency};
 use crate::protocols::long_windows::journal::Journal;
 use crate::protocols::long_windows::key::{AccountKey, PodId};
 use crate::protocols::long_windows::message::{Message, Span, Update};
 use crate::protocols::long_windows::open::Open;
 use crate::protocols::long_windows::rule::Row;
 
-impl Replica {
+impl LongWindowState {
     pub(super) fn hurry(&mut self, urgency: Urgency) {
         if !self.members.peers.is_empty() {
             self.urgency = self.urgency.max(urgency);

@@ -1,6 +1,6 @@
 //! The part of an account's usage that is only reserved. It is shown to people, and no admission depends on it.
 
-use super::{PodId, Replica};
+use super::{LongWindowState, PodId};
 use crate::protocols::long_windows::AccountKey;
 use crate::protocols::long_windows::rule::Row;
 
@@ -13,7 +13,7 @@ pub(crate) struct Reserved {
     pub(crate) lost: u64,
 }
 
-impl Replica {
+impl LongWindowState {
     /// Notes what a peer had in flight when it sent a row, unless a later row has overtaken that.
     pub(super) fn note_reserved(&mut self, from: PodId, key: AccountKey, row: Row, in_flight: u64) {
         let known = self.table.row(&key, row.writer);

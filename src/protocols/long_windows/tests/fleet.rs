@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::protocols::long_windows::key::PodId;
 use crate::protocols::long_windows::{
-    AccountKey, Message, Outcome, PeerView, Period, Record, Rejection, Replica, Request, Resume, Ticket, View,
+    AccountKey, LongWindowState, Message, Outcome, PeerView, Period, Record, Rejection, Request, Resume, Ticket, View,
 };
 use crate::quota::{Timestamp, mix};
 
@@ -39,7 +39,7 @@ pub(super) struct Pod {
     pub(super) disk: Option<Disk>,
     /// The pods before this one had all stopped when it started, so it never hears of them.
     pub(super) knows_from: usize,
-    pub(super) replica: Replica,
+    pub(super) replica: LongWindowState,
     pub(super) life: Life,
     /// The requests that wait for quota (`false`) or for their backup (`true`).
     pub(super) waiting: BTreeMap<Ticket, (Request, bool)>,
@@ -107,7 +107,7 @@ impl Fleet {
     }
 
     fn add(&mut self, log: &[Record], disk: Option<Disk>) -> usize {
-        let mut replica = Replica::new(id(self.pods.len()), self.now);
+        let mut replica = LongWindowState::new(id(self.pods.len()), self.now);
         disk.iter().for_each(|disk| replica.restore_share(&disk.share));
         log.iter().for_each(|record| replica.restore(*record, self.now));
         if let Some(disk) = &disk {

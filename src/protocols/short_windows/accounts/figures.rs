@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use super::{Accounts, Left};
-use crate::membership::roster::{Fleet, Shared};
+use crate::membership::roster::{Shared, Snapshot};
 use crate::message::ReplicaId;
 use crate::message::caller_update::CallerOp;
 use crate::protocols::short_windows::account::Account;
@@ -44,7 +44,7 @@ impl Accounts {
         &self,
         caller: CallerId,
         was_exhausted: bool,
-        fleet: &Fleet,
+        fleet: &Snapshot,
         now: Timestamp,
     ) -> Option<Figures> {
         let Left { here, elsewhere, owed } = self.left(caller, now)?;
@@ -64,7 +64,7 @@ impl Accounts {
     }
 
     /// Sends the caller's primary a report or a query, if either side's view of the usage is stale.
-    pub(crate) fn refresh(&mut self, (caller, limit): (CallerId, u64), fleet: &Fleet, now: Timestamp) {
+    pub(crate) fn refresh(&mut self, (caller, limit): (CallerId, u64), fleet: &Snapshot, now: Timestamp) {
         let now = self.advance(now);
         let name = self.current_key(caller, now);
         if self.accounts.get(name).is_some() || self.open(name, limit, fleet) {
@@ -81,7 +81,7 @@ impl Accounts {
     }
 
     /// Records that a request with this reservation has started.
-    pub(crate) fn begin_request(&mut self, (caller, start): (CallerId, Timestamp), amount: u64, fleet: &Fleet) {
+    pub(crate) fn begin_request(&mut self, (caller, start): (CallerId, Timestamp), amount: u64, fleet: &Snapshot) {
         let name = AccountKey { start, caller };
         let Some(account) = self.accounts.get_mut(name) else { return };
         account.in_flight = account.in_flight.saturating_add(amount);
@@ -89,7 +89,7 @@ impl Accounts {
     }
 
     /// Records that the request has been settled.
-    pub(crate) fn end_request(&mut self, (caller, start): (CallerId, Timestamp), amount: u64, fleet: &Fleet) {
+    pub(crate) fn end_request(&mut self, (caller, start): (CallerId, Timestamp), amount: u64, fleet: &Snapshot) {
         let name = AccountKey { start, caller };
         let Some(account) = self.accounts.get_mut(name) else { return };
         account.in_flight = account.in_flight.saturating_sub(amount);
@@ -99,7 +99,7 @@ impl Accounts {
     }
 
     /// Sends the peer a usage report just before a message that requests, transfers or returns quota.
-    pub(super) fn attach_usage(&mut self, name: AccountKey, index: usize, say: CallerOp, fleet: &Fleet) {
+    pub(super) fn attach_usage(&mut self, name: AccountKey, index: usize, say: CallerOp, fleet: &Snapshot) {
         match say {
             _ if !self.reports_usage => {}
             CallerOp::Give { .. } => self.send_usage(name, index, Kind::Summary, fleet),
@@ -116,7 +116,7 @@ impl Accounts {
         from: ReplicaId,
         name: AccountKey,
         (kind, usage): (Kind, Usage),
-        fleet: &Fleet,
+        fleet: &Snapshot,
     ) {
         let Some(account) = self.accounts.get_mut(name) else { return };
         let known = account.others.len();
@@ -140,7 +140,7 @@ impl Accounts {
 
     /// On the primary, sends a new usage summary to each replica whose cached one has become too inaccurate. A replica
     /// whose summary has expired gets nothing, because it queries before its next response.
-    fn correct_summaries(&mut self, name: AccountKey, fleet: &Fleet) {
+    fn correct_summaries(&mut self, name: AccountKey, fleet: &Snapshot) {
         let Some(account) = self.accounts.get(name) else { return };
         let others = account.others.iter().enumerate();
         let mut in_use = others.filter(|(_, other)| self.now < other.summary.1).peekable();
@@ -158,7 +158,7 @@ impl Accounts {
         }
     }
 
-    fn send_usage(&mut self, name: AccountKey, index: usize, kind: Kind, fleet: &Fleet) {
+    fn send_usage(&mut self, name: AccountKey, index: usize, kind: Kind, fleet: &Snapshot) {
         let Some(account) = self.accounts.get(name) else { return };
         let (to, own) = (account.others[index].id, account.own_usage(name.start));
         let key = Key { quota: self.key.quota.with_amount(account.limit), ..self.key };
@@ -176,7 +176,7 @@ impl Accounts {
         self.outbox.push((to, report::encode(key, WindowId::starting(name.start), name.caller, kind, usage)));
     }
 
-    fn report(&mut self, name: AccountKey, may_query: bool, fleet: &Fleet) {
+    fn report(&mut self, name: AccountKey, may_query: bool, fleet: &Snapshot) {
         if !self.reports_usage {
             return;
         }

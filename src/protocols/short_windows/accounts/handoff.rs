@@ -4,7 +4,7 @@
 //! therefore allocate the leaver's share to every caller that is not on the list (docs/algorithm.md section 14).
 
 use super::Accounts;
-use crate::membership::roster::{Fleet, Leaving};
+use crate::membership::roster::{Leaving, Snapshot};
 use crate::message::ReplicaId;
 use crate::message::caller_update::{CallerOp, CallerUpdate};
 use crate::protocols::short_windows::queue::INITIAL_BACKOFF;
@@ -16,7 +16,7 @@ impl Accounts {
     /// Sends callers' remaining quota to the handoff target, and resends it with exponential backoff until it is
     /// acknowledged. Deducts the messages from `budget`, and starts no further window once that is used up. Returns
     /// whether the target has received everything.
-    pub(crate) fn hand_over(&mut self, fleet: &Fleet, budget: &mut usize, now: Timestamp) -> bool {
+    pub(crate) fn hand_over(&mut self, fleet: &Snapshot, budget: &mut usize, now: Timestamp) -> bool {
         let now = self.advance(now);
         let Some(leaving) = fleet.leaving() else { return true };
         if !self.shares.is_closed {
@@ -38,7 +38,7 @@ impl Accounts {
     }
 
     /// Marks the callers of the current and the next window for the handoff, and stops allocating shares.
-    fn begin_handoff(&mut self, leaving: &Leaving, fleet: &Fleet, now: Timestamp) {
+    fn begin_handoff(&mut self, leaving: &Leaving, fleet: &Snapshot, now: Timestamp) {
         let current = self.window_at(now);
         // Include the next window only if this replica has a share of it or accounts in it. Otherwise that window may
         // not have opened yet, and the target would ignore messages about it.
@@ -63,7 +63,7 @@ impl Accounts {
 
     /// Sends the target the remaining quota of each marked caller of a window, including refunds since the last
     /// attempt, and then a summary with the number of callers. Returns that number, plus one for the summary.
-    fn send_handoff(&mut self, start: Timestamp, target: ReplicaId, fleet: &Fleet, now: Timestamp) -> usize {
+    fn send_handoff(&mut self, start: Timestamp, target: ReplicaId, fleet: &Snapshot, now: Timestamp) -> usize {
         let marked = self.accounts.callers(start, |account| account.is_handed_over(target));
         for caller in &marked {
             let key = AccountKey { start, caller: *caller };
@@ -89,7 +89,7 @@ impl Accounts {
         from: ReplicaId,
         start: Timestamp,
         (callers, seats): (u64, u64),
-        fleet: &Fleet,
+        fleet: &Snapshot,
     ) {
         let known = fleet.seats_of(from).fold(0, |set, (number, _)| set | (1 << number));
         if self.shares.is_closed || seats & !known != 0 {

@@ -20,7 +20,7 @@ use super::queue::{Queue, QueuedRequest, Ticket};
 use super::report;
 use super::shares::Shares;
 use super::table::{AccountKey, AccountTable};
-use crate::membership::roster::Fleet;
+use crate::membership::roster::Snapshot;
 use crate::message::ReplicaId;
 use crate::message::caller_update::{CallerOp, CallerUpdate};
 use crate::quota::{CallerId, EPSILON, Key, Timestamp, Window, WindowId};
@@ -166,7 +166,7 @@ impl Accounts {
     }
 
     /// Slow path: reserves locally if possible, or else queues the request and requests rights from peers.
-    pub(crate) fn admit(&mut self, request: Request, fleet: &Fleet, now: Timestamp) -> Admission {
+    pub(crate) fn admit(&mut self, request: Request, fleet: &Snapshot, now: Timestamp) -> Admission {
         let Request { caller, limit, amount, wait } = request;
         let now = self.advance(now);
         let name = AccountKey { start: self.window_at(now).start(), caller };
@@ -215,7 +215,7 @@ impl Accounts {
     }
 
     /// Replaces a reservation with the actual usage. Does nothing if the window's accounts have expired.
-    pub(crate) fn settle(&mut self, charge: Charge, fleet: &Fleet, now: Timestamp) {
+    pub(crate) fn settle(&mut self, charge: Charge, fleet: &Snapshot, now: Timestamp) {
         let Charge { caller, start, reserved, used } = charge;
         self.advance(now);
         let name = AccountKey { start, caller };
@@ -250,7 +250,7 @@ impl Accounts {
     // Message and timer handling.
 
     /// Handles a peer's message about a caller.
-    pub(crate) fn handle(&mut self, from: ReplicaId, totals: &CallerUpdate, fleet: &Fleet, now: Timestamp) {
+    pub(crate) fn handle(&mut self, from: ReplicaId, totals: &CallerUpdate, fleet: &Snapshot, now: Timestamp) {
         let now = self.advance(now);
         let start = totals.window.start();
         let window = self.window_at(start);
@@ -337,7 +337,7 @@ impl Accounts {
     }
 
     /// Rejects queued requests that have timed out, and retries rights requests with exponential backoff.
-    pub(crate) fn handle_timeout(&mut self, fleet: &Fleet, now: Timestamp) {
+    pub(crate) fn handle_timeout(&mut self, fleet: &Snapshot, now: Timestamp) {
         let now = self.advance(now);
         let names: Vec<AccountKey> = self.waiting.keys().copied().collect();
         for name in names {
@@ -443,7 +443,7 @@ impl Accounts {
     }
 
     /// Opens an account if necessary and allocates this replica's share. Returns false if there are too many callers.
-    fn open(&mut self, name: AccountKey, limit: u64, fleet: &Fleet) -> bool {
+    fn open(&mut self, name: AccountKey, limit: u64, fleet: &Snapshot) -> bool {
         if self.accounts.get(name).is_none() {
             self.accounts.open(name, self.start_before(name.start), self.max_callers);
         }
@@ -456,7 +456,7 @@ impl Accounts {
     /// Serves the queued requests and waiting peers that fit the balance, and requests quota for the rest. `again`
     /// marks a retry. `denied` is an amount that the primary could not supply, with the reason. Waiters that lack at
     /// least that much are rejected.
-    fn serve(&mut self, name: AccountKey, denied: Option<(u64, RejectReason)>, again: bool, fleet: &Fleet) {
+    fn serve(&mut self, name: AccountKey, denied: Option<(u64, RejectReason)>, again: bool, fleet: &Snapshot) {
         let now = self.now;
         let Some(account) = self.accounts.get_mut(name) else { return };
         let mut queue = self.waiting.remove(&name).unwrap_or_else(|| Queue::new(now));
@@ -497,7 +497,7 @@ impl Accounts {
     }
 
     /// Returns unused rights to the caller's primary, up to the given amount.
-    fn return_rights(&mut self, name: AccountKey, max: u64, fleet: &Fleet) {
+    fn return_rights(&mut self, name: AccountKey, max: u64, fleet: &Snapshot) {
         let primary = fleet.primary(name.caller, name.start);
         let Some(account) = self.accounts.get_mut(name) else { return };
         if primary == fleet.me() || account.free() == 0 || max == 0 {
@@ -509,7 +509,7 @@ impl Accounts {
         self.send(name, index, CallerOp::Return { left }, fleet);
     }
 
-    fn send(&mut self, name: AccountKey, index: usize, say: CallerOp, fleet: &Fleet) {
+    fn send(&mut self, name: AccountKey, index: usize, say: CallerOp, fleet: &Snapshot) {
         self.attach_usage(name, index, say, fleet);
         let Some(account) = self.accounts.get(name) else { return };
         let key = Key { quota: self.key.quota.with_amount(account.limit), ..self.key };
@@ -529,7 +529,7 @@ fn request_rights(
     name: AccountKey,
     (need, want): (u64, u64),
     (again, now): (bool, Timestamp),
-    fleet: &Fleet,
+    fleet: &Snapshot,
     say: &mut Vec<(usize, CallerOp)>,
 ) -> bool {
     let primary = fleet.primary(name.caller, name.start);

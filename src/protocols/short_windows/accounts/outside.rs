@@ -4,7 +4,7 @@
 //! Invariant: refunds never exceed the charges in the window, so they cannot create rights.
 
 use super::{Accounts, Charge};
-use crate::membership::roster::Fleet;
+use crate::membership::roster::Snapshot;
 use crate::message::caller_update::CallerOp;
 use crate::protocols::short_windows::table::AccountKey;
 use crate::quota::{CallerId, Timestamp};
@@ -24,7 +24,7 @@ impl Accounts {
         &mut self,
         (caller, limit): (CallerId, u64),
         amount: u64,
-        fleet: &Fleet,
+        fleet: &Snapshot,
         now: Timestamp,
     ) -> bool {
         let now = self.advance(now);
@@ -38,7 +38,13 @@ impl Accounts {
 
     /// Refunds an amount in the current window. Any part that exceeds this replica's charges is forwarded, through the
     /// caller's primary, to replicas that may have been charged.
-    pub(crate) fn give_back(&mut self, (caller, limit): (CallerId, u64), amount: u64, fleet: &Fleet, now: Timestamp) {
+    pub(crate) fn give_back(
+        &mut self,
+        (caller, limit): (CallerId, u64),
+        amount: u64,
+        fleet: &Snapshot,
+        now: Timestamp,
+    ) {
         let now = self.advance(now);
         let name = AccountKey { start: self.window_at(now).start(), caller };
         if self.open(name, limit, fleet) {
@@ -54,7 +60,7 @@ impl Accounts {
         name: AccountKey,
         index: usize,
         (total, asked): (u64, u64),
-        fleet: &Fleet,
+        fleet: &Snapshot,
     ) {
         let Some(account) = self.accounts.get_mut(name) else { return };
         let other = &mut account.others[index];
@@ -65,7 +71,7 @@ impl Accounts {
     }
 
     /// Refunds at most what was charged on this replica, and returns the remainder.
-    fn refund_locally(&mut self, name: AccountKey, amount: u64, fleet: &Fleet) -> u64 {
+    fn refund_locally(&mut self, name: AccountKey, amount: u64, fleet: &Snapshot) -> u64 {
         let Some(account) = self.accounts.get_mut(name) else { return amount };
         account.drain_wallet(name.start);
         let placed = amount.min(account.used);
@@ -76,7 +82,7 @@ impl Accounts {
 
     /// Forwards a refund that could not be applied here to the caller's primary. The primary tries the peers that had
     /// rights, one after another. Any amount that none of them can apply is counted as never charged.
-    fn forward_refund(&mut self, name: AccountKey, mut rest: u64, from: Option<(usize, u64)>, fleet: &Fleet) {
+    fn forward_refund(&mut self, name: AccountKey, mut rest: u64, from: Option<(usize, u64)>, fleet: &Snapshot) {
         let primary = fleet.primary(name.caller, name.start);
         let Some(account) = self.accounts.get_mut(name).filter(|_| rest > 0) else { return };
         let mut forwards = Vec::new();

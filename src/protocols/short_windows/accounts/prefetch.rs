@@ -5,7 +5,7 @@
 //! first request fetches quota as usual.
 
 use super::{Accounts, request_rights};
-use crate::membership::roster::Fleet;
+use crate::membership::roster::Snapshot;
 use crate::protocols::short_windows::account::Account;
 use crate::protocols::short_windows::table::AccountKey;
 use crate::quota::{CallerId, Timestamp, Window};
@@ -32,7 +32,7 @@ impl Accounts {
     }
 
     /// Requests the whole limit of each of these callers for the `next` window.
-    pub(crate) fn prefetch(&mut self, callers: &[CallerId], next: Window, fleet: &Fleet) {
+    pub(crate) fn prefetch(&mut self, callers: &[CallerId], next: Window, fleet: &Snapshot) {
         let before = self.start_before(next.start());
         for &caller in callers {
             let name = AccountKey { start: next.start(), caller };

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{Accounts, Admission, Charge, RejectReason, Request, Ticket};
-use crate::membership::roster::{Fleet, Leaving, Seats};
+use crate::membership::roster::{Leaving, Seats, Snapshot};
 use crate::message::ReplicaId;
 use crate::message::caller_update::CallerUpdate;
 use crate::quota::{CallerId, Key, LimitId, Quota, Timestamp, WindowLength};
@@ -69,7 +69,7 @@ struct World {
 impl World {
     fn new(replicas: usize, limit: u64) -> Self {
         let (at, mail, cut, held, decided) = (BEGIN, Vec::new(), Vec::new(), Vec::new(), Vec::new());
-        let (parked, tills, used) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        let (parked, wallets, used) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         let mut world = Self {
             at,
             limit,
@@ -77,7 +77,7 @@ impl World {
             messages: mail,
             partitions: cut,
             queued: parked,
-            wallets: tills,
+            wallets,
             held,
             used,
             decided,
@@ -100,7 +100,7 @@ impl World {
 
     /// Returns one replica's view of the membership. Each peer is a member for all windows in which it may take a
     /// share, and one before.
-    fn fleet(&self, me: usize) -> Fleet {
+    fn fleet(&self, me: usize) -> Snapshot {
         let Replica { id, first, end, .. } = self.replicas[me];
         let heirs = self
             .replicas
@@ -113,14 +113,14 @@ impl World {
             (replica.id, replica.first.minus(Duration::from_millis(WINDOW)), replica.end, replica.lives && !is_cut)
         });
         let answers: BTreeMap<ReplicaId, bool> = others.clone().map(|(id, .., answers)| (id, answers)).collect();
-        let mut fleet = Fleet::for_test((id, first, end), others);
+        let mut fleet = Snapshot::for_test((id, first, end), others);
         fleet.set_contacts(|id| answers.get(&id).copied(), &heirs);
         fleet.inherit(Arc::clone(&self.replicas[me].seats), self.replicas[me].leaving.clone());
         fleet
     }
 
     /// Runs `act` on a replica, and collects the resulting messages and decisions.
-    fn on<R>(&mut self, replica: usize, act: impl FnOnce(&mut Accounts, &Fleet, Timestamp) -> R) -> R {
+    fn on<R>(&mut self, replica: usize, act: impl FnOnce(&mut Accounts, &Snapshot, Timestamp) -> R) -> R {
         let (fleet, now) = (self.fleet(replica), self.now(replica));
         let accounts = &mut self.replicas[replica].accounts;
         let result = act(accounts, &fleet, now);
@@ -166,13 +166,13 @@ impl World {
     /// amounts act like a new handle and use the account directly.
     fn try_fast_path(&mut self, replica: usize, caller: CallerId, amount: u64) -> Option<Timestamp> {
         let now = self.now(replica);
-        let till = amount
+        let wallet = amount
             .is_multiple_of(2)
             .then(|| &*self.wallets.entry((replica, caller)).or_insert_with(|| Arc::new(CallerWallet::new())));
-        if let Some(start) = till.and_then(|till| till.take_now(now, amount)) {
+        if let Some(start) = wallet.and_then(|wallet| wallet.take_now(now, amount)) {
             return Some(start);
         }
-        self.replicas[replica].accounts.take((caller, self.limit), amount, till, now)
+        self.replicas[replica].accounts.take((caller, self.limit), amount, wallet, now)
     }
 
     /// Settles a reservation, on the replica that made it, with a usage of at most the reserved amount.
@@ -183,8 +183,8 @@ impl World {
         }
         let used = used.min(amount);
         *self.used.get_mut(&(start, caller)).unwrap() -= (amount - used) as i64;
-        let till = self.wallets.get(&(replica, caller));
-        if till.is_some_and(|till| till.put(start, amount - used)) {
+        let wallet = self.wallets.get(&(replica, caller));
+        if wallet.is_some_and(|wallet| wallet.put(start, amount - used)) {
             return;
         }
         let charge = Charge { caller, start, reserved: amount, used };
@@ -284,7 +284,7 @@ impl World {
         let mut order = Vec::new();
         while !left.is_empty() {
             let others = left[1..].iter().map(|other| (self.replicas[*other].id, Timestamp::ZERO, NEVER, true));
-            let home = Fleet::for_test((self.replicas[left[0]].id, Timestamp::ZERO, NEVER), others)
+            let home = Snapshot::for_test((self.replicas[left[0]].id, Timestamp::ZERO, NEVER), others)
                 .primary(caller, Timestamp::ZERO);
             let index = left.iter().position(|replica| self.replicas[*replica].id == home).unwrap();
             order.push(left.remove(index));

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::message::{Change, Entry, Holding, Id, Key, Message};
 use super::peers::{PeerView, View};
-use super::replica::{Limit, Outcome, Rejection, Replica, RequestId};
+use super::replica::{Limit, Outcome, Rejection, RequestId, Semaphores};
 use crate::quota::Timestamp;
 
 const DEPLOYMENT: Key = Key { limit: 7, caller: 0 };
@@ -24,7 +24,7 @@ const fn limit(slots: u32) -> Limit {
 #[derive(Clone, Hash)]
 struct Fleet {
     now: Timestamp,
-    replicas: Vec<Replica>,
+    replicas: Vec<Semaphores>,
     /// Messages by sender and recipient.
     links: BTreeMap<(usize, usize), VecDeque<Message>>,
     /// Pairs that cannot reach each other, lower index first.
@@ -42,7 +42,7 @@ impl Fleet {
     }
 
     fn add(&mut self, slots: u32) {
-        let mut replica = Replica::new(0);
+        let mut replica = Semaphores::new(0);
         replica.attach(self.replicas.len() as Id);
         replica.configure(&[(DEPLOYMENT, limit(slots))].into(), self.now);
         self.replicas.push(replica);
@@ -289,7 +289,7 @@ fn request_is_not_rejected_because_a_newer_one_has_started() {
     assert_eq!(fleet.probe(0, ALICE, 2), Some(Ok(())));
     fleet.acquire(2, ALICE, 2, NO_QUEUE);
     [(2, 0), (0, 2), (2, 1), (2, 3)].into_iter().for_each(|(from, to)| fleet.deliver_link(from, to));
-    // The first client moves to replica 1. Replica 2 learns of its new request before it learns of the release.
+    // The first client moves to replica 1. Semaphores 2 learns of its new request before it learns of the release.
     fleet.release(0, ALICE);
     fleet.acquire(1, ALICE, 2, NO_QUEUE);
     [(1, 0), (0, 1), (1, 2), (2, 1), (1, 3), (3, 1)].into_iter().for_each(|(from, to)| fleet.deliver_link(from, to));

@@ -6,11 +6,11 @@ use std::collections::BTreeSet;
 use super::{ALICE, DEPLOYMENT, Fleet};
 use crate::protocols::slots::message::{Id, Key};
 use crate::protocols::slots::peers::State;
-use crate::protocols::slots::replica::Replica;
+use crate::protocols::slots::replica::Semaphores;
 use crate::quota::Timestamp;
 
 /// Returns all that decides a replica's later steps. It leaves out the numbers of tickets and messages, which only grow.
-fn summary(replica: &Replica, key: Key) -> Vec<u64> {
+fn summary(replica: &Semaphores, key: Key) -> Vec<u64> {
     let own = replica.semaphores.get(&key).map(|semaphore| semaphore.own).unwrap_or_default();
     let peers = replica.peers.all.values().flat_map(|peer| match peer.state {
         State::Live => [1, peer.digest, peer.holdings.get(&key).map_or(0, |it| it.held.into())],
@@ -19,7 +19,7 @@ fn summary(replica: &Replica, key: Key) -> Vec<u64> {
     peers.chain([own.held.into(), own.running.into(), replica.peers.returned_until.unix_ms()]).collect()
 }
 
-fn toggle(replica: &mut Replica, peer: usize) {
+fn toggle(replica: &mut Semaphores, peer: usize) {
     let digest = replica.peers.digest();
     replica.set_state(peer as Id, if replica.is_live(peer as Id) { State::Unreachable } else { State::Live });
     replica.announce_view(digest);
@@ -27,7 +27,7 @@ fn toggle(replica: &mut Replica, peer: usize) {
 }
 
 /// Returns the number of states, or `None` if one is over the limit. `tamper` plants a bug.
-fn explore(size: usize, key: Key, slots: u32, is_symmetric: bool, tamper: fn(&mut Replica)) -> Option<usize> {
+fn explore(size: usize, key: Key, slots: u32, is_symmetric: bool, tamper: fn(&mut Semaphores)) -> Option<usize> {
     let (mut pending, mut seen) = (vec![Fleet::new(size, slots)], BTreeSet::new());
     while let Some(fleet) = pending.pop() {
         let running = |replica: usize| fleet.replicas[replica].figures(key..=key).running;

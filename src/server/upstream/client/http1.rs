@@ -88,15 +88,15 @@ pub(super) trait IdlePool: Send + Sync {
 }
 
 /// Exclusive use of a connection for one request and its response.
-pub(in crate::server) struct Slot {
-    /// `None` only while the slot is dropped.
+pub(in crate::server) struct StreamPermit {
+    /// `None` only while the permit is dropped.
     connection: Option<Connection>,
     pool: Arc<dyn IdlePool>,
     /// How long the connection may be idle after the response. `None` until a response arrives.
     keep_alive: Option<Duration>,
 }
 
-impl Slot {
+impl StreamPermit {
     pub(super) fn new(connection: Connection, pool: Arc<dyn IdlePool>) -> Self {
         Self { connection: Some(connection), pool, keep_alive: None }
     }
@@ -121,7 +121,7 @@ impl Slot {
     }
 }
 
-impl Drop for Slot {
+impl Drop for StreamPermit {
     fn drop(&mut self) {
         let Some(mut connection) = self.connection.take() else { return };
         if !connection.sender.is_ready() {
@@ -139,10 +139,10 @@ impl Drop for Slot {
     }
 }
 
-/// The body of a response. It holds its connection's slot.
+/// The body of a response. It holds its connection's permit.
 pub(crate) struct ResponseBody {
     body: Incoming,
-    _slot: Slot,
+    _slot: StreamPermit,
 }
 
 impl Body for ResponseBody {

@@ -48,7 +48,7 @@ const CONNECTION_HEADERS: [&str; 5] = ["connection", "keep-alive", "proxy-connec
 
 /// An open connection. Dropping it closes the socket once its streams have ended.
 pub(super) struct Connection {
-    /// Every slot holds a reference, so the reference count gives the number of streams.
+    /// Every permit holds a reference, so the reference count gives the number of streams.
     sender: Arc<SendRequest<Bytes>>,
     activity: Arc<Activity>,
     /// When it reaches its maximum age.
@@ -126,15 +126,15 @@ impl Connection {
             && matches!(SendRequest::clone(&self.sender).poll_ready(&mut cx), Poll::Ready(Ok(())))
     }
 
-    /// Returns a slot if the connection is usable and below its stream limit.
-    pub(super) fn slot(&self, now: Instant) -> Option<Slot> {
+    /// Returns a permit if the connection is usable and below its stream limit.
+    pub(super) fn permit(&self, now: Instant) -> Option<StreamPermit> {
         let streams = Arc::strong_count(&self.sender) - 1;
         (streams < self.capacity() && self.is_usable(now)).then(|| self.slot_unchecked())
     }
 
-    /// Returns a slot without checking the stream limit.
-    pub(super) fn slot_unchecked(&self) -> Slot {
-        Slot { sender: Arc::clone(&self.sender), activity: Arc::clone(&self.activity), is_open: false }
+    /// Returns a permit without checking the stream limit.
+    pub(super) fn slot_unchecked(&self) -> StreamPermit {
+        StreamPermit { sender: Arc::clone(&self.sender), activity: Arc::clone(&self.activity), is_open: false }
     }
 }
 
@@ -153,20 +153,20 @@ async fn ping_until_silent(mut pings: PingPong, activity: &Activity) {
 }
 
 /// A reservation for one stream on a connection.
-pub(in crate::server) struct Slot {
+pub(in crate::server) struct StreamPermit {
     sender: Arc<SendRequest<Bytes>>,
     activity: Arc<Activity>,
     /// Whether dropping it cancels a stream.
     is_open: bool,
 }
 
-impl Drop for Slot {
+impl Drop for StreamPermit {
     fn drop(&mut self) {
         self.activity.cancelled.fetch_add(self.is_open.into(), Ordering::Relaxed);
     }
 }
 
-impl Slot {
+impl StreamPermit {
     pub(super) async fn send(mut self, request: Request<Payload>) -> Result<Response<ResponseBody>, Failure> {
         let (mut head, mut body) = request.into_parts();
         head.version = Version::HTTP_2;
@@ -174,7 +174,7 @@ impl Slot {
             head.headers.remove(name);
         }
         let opened = SendRequest::clone(&self.sender).send_request(Request::from_parts(head, ()), body.remaining == 0);
-        // Nothing was written: the connection has closed since the slot was taken.
+        // Nothing was written: the connection has closed since the permit was taken.
         let (response, mut upload) = opened.map_err(|error| self.activity.note(error)).or(Err(Failure::Unprocessed))?;
         self.is_open = true;
         while let Some(chunk) = body.next() {
@@ -188,7 +188,7 @@ impl Slot {
         })?;
         let length = response.headers().get(header::CONTENT_LENGTH);
         let remaining = length.and_then(|length| length.to_str().ok()?.parse().ok());
-        Ok(response.map(|stream| ResponseBody { stream, remaining, slot: self }))
+        Ok(response.map(|stream| ResponseBody { stream, remaining, permit: self }))
     }
 }
 
@@ -200,17 +200,17 @@ fn cause(error: h2::Error) -> BoxError {
     error.into_io().map_or_else(|| "I/O error".into(), Into::into)
 }
 
-/// The body of a response. It holds its stream's slot, and drops trailers.
+/// The body of a response. It holds its stream's permit, and drops trailers.
 pub(crate) struct ResponseBody {
     stream: RecvStream,
     /// How many bytes are still to come, if the response has a length. h2 enforces it.
     remaining: Option<u64>,
-    slot: Slot,
+    permit: StreamPermit,
 }
 
 impl Drop for ResponseBody {
     fn drop(&mut self) {
-        self.slot.is_open = !self.stream.is_end_stream();
+        self.permit.is_open = !self.stream.is_end_stream();
     }
 }
 
@@ -220,7 +220,7 @@ impl Body for ResponseBody {
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let Some(chunk) = ready!(self.stream.poll_data(cx)) else { return Poll::Ready(None) };
-        self.slot.activity.quiet_ticks.store(0, Ordering::Relaxed);
+        self.permit.activity.quiet_ticks.store(0, Ordering::Relaxed);
         let chunk = chunk.map_err(cause)?;
         // This fails only if the stream is gone, and the next poll reports that.
         let _ = self.stream.flow_control().release_capacity(chunk.len());

@@ -1,7 +1,7 @@
 //! HTTP client for upstreams and token endpoints (docs/decisions/0051).
 //!
-//! Sending has two steps. [`Client::connect`] does all the waiting and returns a slot for one request on an open
-//! connection. [`Slot::send`] writes the request immediately. Between the two, the proxy checks that its reservation is
+//! Sending has two steps. [`Client::connect`] does all the waiting and returns a permit for one request on an open
+//! connection. [`StreamPermit::send`] writes the request immediately. Between the two, the proxy checks that its reservation is
 //! still valid.
 
 mod connector;
@@ -30,7 +30,7 @@ pub(in crate::server) use self::connector::Connector;
 pub(in crate::server) use self::payload::Payload;
 #[cfg(test)]
 pub(in crate::server) use self::pool::MAX_AGE;
-pub(in crate::server) use self::stream_permit::{ResponseBody, Slot};
+pub(in crate::server) use self::stream_permit::{ResponseBody, StreamPermit};
 
 use self::connector::Transport;
 use self::pool::{Dial, Pool};
@@ -87,8 +87,8 @@ impl Client {
         Self(Arc::new(Inner { dial, timeouts, pools: ThreadLocal::new() }))
     }
 
-    /// Returns a slot on a connection to the origin of `uri`. Opens a new connection if all are busy.
-    pub(in crate::server) async fn connect(&self, uri: &Uri) -> Result<Slot, Failure> {
+    /// Returns a permit on a connection to the origin of `uri`. Opens a new connection if all are busy.
+    pub(in crate::server) async fn connect(&self, uri: &Uri) -> Result<StreamPermit, Failure> {
         self.pool(uri).checkout().await
     }
 

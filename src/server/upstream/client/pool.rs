@@ -1,7 +1,7 @@
 //! Connection pool of one thread for one origin.
 //!
-//! A request never queues behind another request: it takes a free slot, or waits for a connection that is being opened
-//! with a slot for it. Connections stop taking requests at [`MAX_AGE`], so that DNS changes take effect.
+//! A request never queues behind another request: it takes a free permit, or waits for a connection that is being opened
+//! with a permit for it. Connections stop taking requests at [`MAX_AGE`], so that DNS changes take effect.
 
 use std::io;
 use std::pin::Pin;
@@ -16,7 +16,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::connector::Transport;
-use super::stream_permit::Slot;
+use super::stream_permit::StreamPermit;
 use super::{http1, http2};
 use crate::config::Timeouts;
 use crate::server::upstream::error::{self, Failure};
@@ -34,8 +34,8 @@ const ASSUMED_STREAMS: usize = 100;
 pub(super) type Dial =
     Arc<dyn Fn(Uri, bool) -> Pin<Box<dyn Future<Output = Result<Transport, BoxError>> + Send>> + Send + Sync>;
 
-/// A request that waits for a new connection. The sender is dropped if the connection has no slot left for it.
-type Waiter = oneshot::Sender<Result<Slot, Failure>>;
+/// A request that waits for a new connection. The sender is dropped if the connection has no permit left for it.
+type Waiter = oneshot::Sender<Result<StreamPermit, Failure>>;
 
 pub(super) struct Pool {
     origin: Uri,
@@ -70,11 +70,11 @@ impl Pool {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns a free slot. Every new connection serves or fails at least one waiter, so the loop ends.
-    pub(super) async fn checkout(self: Arc<Self>) -> Result<Slot, Failure> {
+    /// Returns a free permit. Every new connection serves or fails at least one waiter, so the loop ends.
+    pub(super) async fn checkout(self: Arc<Self>) -> Result<StreamPermit, Failure> {
         loop {
-            if let Some(slot) = self.free_slot() {
-                return Ok(slot);
+            if let Some(permit) = self.free_slot() {
+                return Ok(permit);
             }
             if let Ok(result) = self.wait_for_connection().await {
                 return result;
@@ -82,17 +82,17 @@ impl Pool {
         }
     }
 
-    fn free_slot(self: &Arc<Self>) -> Option<Slot> {
+    fn free_slot(self: &Arc<Self>) -> Option<StreamPermit> {
         let (mut state, now) = (self.state(), Instant::now());
-        if let Some(slot) = state.multiplexed.iter().find_map(|connection| connection.slot(now)) {
-            return Some(Slot::Http2(slot));
+        if let Some(permit) = state.multiplexed.iter().find_map(|connection| connection.permit(now)) {
+            return Some(StreamPermit::Http2(permit));
         }
         let connection = std::iter::from_fn(|| state.idle.pop()).find(|connection| connection.is_usable(now))?;
-        Some(Slot::Http1(http1::Slot::new(connection, self.clone())))
+        Some(StreamPermit::Http1(http1::StreamPermit::new(connection, self.clone())))
     }
 
     /// Joins the queue of the connection being opened, or opens another one if that queue is full.
-    fn wait_for_connection(self: &Arc<Self>) -> oneshot::Receiver<Result<Slot, Failure>> {
+    fn wait_for_connection(self: &Arc<Self>) -> oneshot::Receiver<Result<StreamPermit, Failure>> {
         let (mut waiter, result) = oneshot::channel();
         let mut state = self.state();
         if let Some(queue) = &state.opening {
@@ -110,29 +110,29 @@ impl Pool {
         result
     }
 
-    /// Opens a connection and hands its slots to the waiters. The slot of a cancelled waiter returns to the pool.
+    /// Opens a connection and hands its permits to the waiters. The permit of a cancelled waiter returns to the pool.
     async fn open_for(self: Arc<Self>, mut waiters: mpsc::Receiver<Waiter>) {
         // The connector's timeout covers TCP. The handshakes after it get as much time again.
         let opened = tokio::time::timeout(self.timeouts.connect.saturating_mul(2), self.open(&waiters)).await;
         let opened = opened.unwrap_or_else(|_| Err(io::Error::from(io::ErrorKind::TimedOut).into()));
-        let mut slots = opened.map_err(|error| Failure::Unreachable(error::of(&*error)));
+        let mut permits = opened.map_err(|error| Failure::Unreachable(error::of(&*error)));
         waiters.close();
         while let Ok(waiter) = waiters.try_recv() {
-            if let Some(result) = slots.as_mut().map(Vec::pop).map_err(|failure| failure.clone()).transpose() {
+            if let Some(result) = permits.as_mut().map(Vec::pop).map_err(|failure| failure.clone()).transpose() {
                 let _ = waiter.send(result);
             }
         }
     }
 
-    /// Opens a connection and returns at most one slot for each waiter, and none only to change to HTTP/1.1.
-    async fn open(self: &Arc<Self>, waiters: &mpsc::Receiver<Waiter>) -> Result<Vec<Slot>, BoxError> {
+    /// Opens a connection and returns at most one permit for each waiter, and none only to change to HTTP/1.1.
+    async fn open(self: &Arc<Self>, waiters: &mpsc::Receiver<Waiter>) -> Result<Vec<StreamPermit>, BoxError> {
         let was_http1 = self.needs_http1.load(Ordering::Relaxed);
         let transport = (self.dial)(self.origin.clone(), was_http1).await?;
         let retires_at = Instant::now() + MAX_AGE;
         if !transport.is_http2 {
             let connection = http1::Connection::open(transport, &self.origin, retires_at).await?;
             self.state().expected_slots = 1;
-            return Ok(vec![Slot::Http1(http1::Slot::new(connection, self.clone()))]);
+            return Ok(vec![StreamPermit::Http1(http1::StreamPermit::new(connection, self.clone()))]);
         }
         let connection = match http2::Connection::open(transport.io, retires_at, Arc::clone(&self.needs_http1)).await {
             // The waiters try again.
@@ -140,17 +140,18 @@ impl Pool {
             opened => opened?,
         };
         let capacity = connection.capacity().max(1);
-        let slots = (0..waiters.len().min(capacity)).map(|_| Slot::Http2(connection.slot_unchecked())).collect();
+        let permits =
+            (0..waiters.len().min(capacity)).map(|_| StreamPermit::Http2(connection.slot_unchecked())).collect();
         self.add(|state| {
             state.expected_slots = capacity;
             state.multiplexed.push(connection);
         });
-        Ok(slots)
+        Ok(permits)
     }
 
     /// Adds a connection, and starts the sweeper if it is not running.
     fn add(self: &Arc<Self>, insert: impl FnOnce(&mut State)) {
-        // A slot may be dropped while its runtime shuts down.
+        // A permit may be dropped while its runtime shuts down.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         let mut state = self.state();
         insert(&mut state);

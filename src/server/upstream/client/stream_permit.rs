@@ -1,4 +1,4 @@
-//! A slot for one request on an HTTP/1 or HTTP/2 connection.
+//! A permit for one request on an HTTP/1 or HTTP/2 connection.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -13,12 +13,12 @@ use crate::server::upstream::error::Failure;
 pub(crate) type ResponseBody = Either<http1::ResponseBody, http2::ResponseBody>;
 
 /// Capacity for one request on an open connection. Dropping it unused returns the capacity to the pool.
-pub(in crate::server) enum Slot {
-    Http1(http1::Slot),
-    Http2(http2::Slot),
+pub(in crate::server) enum StreamPermit {
+    Http1(http1::StreamPermit),
+    Http2(http2::StreamPermit),
 }
 
-impl Slot {
+impl StreamPermit {
     /// Sends a request with an absolute URI and returns once the response headers arrive. Sets `written` if any bytes
     /// may have been sent.
     ///
@@ -31,8 +31,8 @@ impl Slot {
         set_length(&mut request);
         written.store(true, Ordering::Release);
         let sent = match self {
-            Self::Http1(slot) => slot.send(request).await.map(|response| response.map(Either::Left)),
-            Self::Http2(slot) => slot.send(request).await.map(|response| response.map(Either::Right)),
+            Self::Http1(permit) => permit.send(request).await.map(|response| response.map(Either::Left)),
+            Self::Http2(permit) => permit.send(request).await.map(|response| response.map(Either::Right)),
         };
         if matches!(sent, Err(Failure::Unprocessed | Failure::Unreachable(_))) {
             written.store(false, Ordering::Release);

@@ -26,7 +26,7 @@ const SHORT_FOR: Duration = Duration::from_millis(500);
 /// covers only the current step.
 #[derive(Debug)]
 pub(crate) struct ClassShares {
-    instalment: Window,
+    release_step: Window,
     /// The whole fleet's quota for the current window, or for the current step if quota is released in steps over time.
     amount: u64,
     /// This replica's share of the quota being divided among classes, plus shares received from leaving replicas, minus
@@ -137,16 +137,16 @@ pub(crate) struct ClassTransfer {
 }
 
 impl ClassShares {
-    /// Starts dividing quota among classes of callers for the period `instalment`: a window, or one step of a window
+    /// Starts dividing quota among classes of callers for the period `release_step`: a window, or one step of a window
     /// whose quota is released gradually. `amount` is the fleet's quota for that period, and `share` is this replica's
     /// part of it. `terms` has each class's weight and demand, and `used` has each class's usage on this replica so
     /// far.
-    pub(crate) fn begin(instalment: Window, amount: u64, share: u64, terms: &[ClassDemand], used: &[i64]) -> Self {
+    pub(crate) fn begin(release_step: Window, amount: u64, share: u64, terms: &[ClassDemand], used: &[i64]) -> Self {
         let classes = terms.iter().zip(used);
         let classes =
             classes.map(|(term, before)| ClassState { term: *term, before: *before, ..ClassState::default() });
         Self {
-            instalment,
+            release_step,
             amount: amount.max(1),
             share: share as i64,
             is_common: false,
@@ -176,8 +176,8 @@ impl ClassShares {
     }
 
     /// Returns the period that these class shares apply to: a window, or one step of a gradually released one.
-    pub(crate) const fn instalment(&self) -> Window {
-        self.instalment
+    pub(crate) const fn release_step(&self) -> Window {
+        self.release_step
     }
 
     /// Records a local request of a class, and the amount that was rejected. If `is_short` is set, the class lacks
@@ -232,8 +232,8 @@ impl ClassShares {
             }
         }
         let split = self.split_by_weight(weights);
-        let length_ms = self.instalment.length().as_millis().max(1);
-        let passed = (now.since(self.instalment.start()).as_millis() * u128::from(ONE_MILLION) / length_ms) as u64;
+        let length_ms = self.release_step.length().as_millis().max(1);
+        let passed = (now.since(self.release_step.start()).as_millis() * u128::from(ONE_MILLION) / length_ms) as u64;
         for index in 0..self.classes.len() {
             // Each class has two entries: one for its heaviest callers (heavy hitters) and one for its other callers.
             // The heavy entry is sized from the usage and demand of the whole class. The other entry is sized from its

@@ -16,7 +16,7 @@ use crate::quota::{CallerId, Timestamp};
 
 /// A snapshot of the fleet's members and their reachability, used to divide per-caller limits.
 #[derive(Clone, Debug)]
-pub(crate) struct Fleet {
+pub(crate) struct Snapshot {
     me: ReplicaId,
     hash: u64,
     /// This replica takes shares of windows that start in `first..end`.
@@ -61,7 +61,7 @@ struct Peer {
     contact: Option<ReplicaId>,
 }
 
-impl Fleet {
+impl Snapshot {
     pub(crate) const fn me(&self) -> ReplicaId {
         self.me
     }
@@ -219,7 +219,7 @@ impl Roster {
     /// Takes a snapshot of the members of all windows that start at or before `start`, and fixes them, so that replicas
     /// discovered later get no share of those windows. `takes_part` is whether this replica takes shares of per-caller
     /// limits.
-    pub(crate) fn fleet(&mut self, start: Timestamp, takes_part: bool, now: Timestamp) -> Fleet {
+    pub(crate) fn snapshot(&mut self, start: Timestamp, takes_part: bool, now: Timestamp) -> Snapshot {
         let takes = takes_part && self.clock_off.is_none() && !self.is_fenced(now);
         let first = self.first.filter(|_| takes).unwrap_or(Timestamp::NEVER);
         let end = self.own_gone.unwrap_or(Timestamp::NEVER);
@@ -238,7 +238,7 @@ impl Roster {
         // A silent replica and its address are one pod. Counted twice, it would take both shares of every caller.
         let given_up = self.given_up_ids.iter().filter_map(|id| self.address_of(*id));
         let unknown = self.placeholders.iter().filter(|(address, _)| given_up.clone().all(|known| known != **address));
-        Fleet {
+        Snapshot {
             me: self.me,
             hash: hash_of(self.me).finish(),
             first,
@@ -266,7 +266,7 @@ impl Roster {
     }
 }
 
-impl Fleet {
+impl Snapshot {
     /// Builds the handoff that this leaving replica sends to the peer `target`, so that it can take over this replica's
     /// shares of per-caller limits, including those inherited from replicas that left earlier.
     pub(crate) fn leave_to(&self, target: ReplicaId, oldest: Timestamp) -> Leaving {
@@ -300,7 +300,7 @@ impl Fleet {
 }
 
 #[cfg(test)]
-impl Fleet {
+impl Snapshot {
     /// Builds the snapshot of a replica that takes shares from `first` until `end`. Each of `others` is
     /// `(id, member from, member until, reachable)`.
     pub(crate) fn for_test(
@@ -360,7 +360,7 @@ mod tests {
                     let share = |roster: usize| {
                         let others = (0..replicas).filter(|other| *other != me && has(roster, *other));
                         let others = others.map(|other| (id(other), Timestamp::ZERO, NEVER, true));
-                        Fleet::for_test((id(me), Timestamp::ZERO, NEVER), others).share(limit)
+                        Snapshot::for_test((id(me), Timestamp::ZERO, NEVER), others).share(limit)
                     };
                     rosters.map(share).max().unwrap()
                 };
@@ -376,7 +376,7 @@ mod tests {
     #[test]
     fn unanswered_address_halves_the_share() {
         let (caller, amount) = (CallerId::from_bits(9), 10);
-        let mut fleet = Fleet::for_test((id(0), Timestamp::ZERO, NEVER), []);
+        let mut fleet = Snapshot::for_test((id(0), Timestamp::ZERO, NEVER), []);
         assert_eq!(fleet.share(limit(caller, Timestamp::ZERO, amount)), 10);
         fleet.unanswered.push(NEVER);
         assert_eq!(fleet.share(limit(caller, Timestamp::ZERO, amount)), 5);
@@ -395,7 +395,7 @@ mod tests {
         for (caller, others) in (0..200).map(CallerId::from_bits).flat_map(|it| [(it, [2, 3]), (it, [3, 4])]) {
             let share = |me: usize, known: [usize; 2]| {
                 let peers = known.map(|other| (id(other), Timestamp::ZERO, NEVER, true));
-                let mut fleet = Fleet::for_test((id(me), Timestamp::ZERO, NEVER), peers);
+                let mut fleet = Snapshot::for_test((id(me), Timestamp::ZERO, NEVER), peers);
                 fleet.given_up.extend((me > 2).then(|| id(0)));
                 let share = fleet.share(limit(caller, Timestamp::ZERO, 10));
                 if me > 2 {
@@ -412,7 +412,7 @@ mod tests {
     #[test]
     fn window_outside_the_snapshot_has_no_share() {
         let (caller, at) = (CallerId::from_bits(9), Timestamp::from_unix_ms);
-        let mut fleet = Fleet::for_test((id(0), at(60_000), at(180_000)), []);
+        let mut fleet = Snapshot::for_test((id(0), at(60_000), at(180_000)), []);
         fleet.frozen = at(120_000);
         let shares = [0, 60_000, 120_000, 180_000, 240_000].map(|start| fleet.share(limit(caller, at(start), 10)));
         assert_eq!(shares, [0, 10, 10, 0, 0]);
