@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use super::Ledger;
 use super::short_windows::STARTUP_WAIT;
-use crate::ledger::Ledger;
 use crate::membership::note::Note;
 use crate::membership::roster::{Blocked, Directory};
 use crate::message::caller_update::{CallerOp, CallerUpdate};
@@ -37,8 +37,8 @@ impl Ledger {
             self.usage.set_max_callers(quota.limit.bits(), max_callers);
         }
         if self.usage.awake_since().is_none() {
-            let now = self.time.advance(now);
-            self.usage.wake(self.time.clock);
+            let now = self.fleet.time.advance(now);
+            self.usage.wake(self.fleet.time.clock);
             self.update_usage_view(now);
         }
     }
@@ -47,7 +47,7 @@ impl Ledger {
     /// [`Ledger::handle_versions`], which otherwise assumes that peers run the same release.
     #[doc(hidden)]
     pub fn handle_earlier_releases(&mut self, peers: &BTreeSet<ReplicaId>) {
-        self.support.set_unsupported(peers);
+        self.fleet.support.set_unsupported(peers);
     }
 
     /// Returns the state of the long per-caller windows, or `None` if the fleet has none.
@@ -74,7 +74,7 @@ impl Ledger {
     pub(crate) fn usage_obstacle(&self, key: &AccountKey) -> Obstacle {
         match () {
             () if self.usage.is_expired(key) => Obstacle::ClockJumped,
-            () if self.roster.is_clock_off() => Obstacle::ClockOff,
+            () if self.fleet.roster.is_clock_off() => Obstacle::ClockOff,
             () if self.lacks_usage_share() && self.usage.is_held_back() => Obstacle::NoShare,
             () => Obstacle::PeersSilent,
         }
@@ -82,8 +82,8 @@ impl Ledger {
 
     pub(crate) fn attach_usage(&mut self) {
         let mut node = StableHash::new();
-        node.write(self.roster.endpoint().node.as_bytes());
-        self.usage.attach(self.roster.me().bits(), node.finish());
+        node.write(self.fleet.roster.endpoint().node.as_bytes());
+        self.usage.attach(self.fleet.roster.me().bits(), node.finish());
     }
 
     /// Passes the roster's members and their reachability to the usage replica.
@@ -92,40 +92,47 @@ impl Ledger {
             return;
         }
         let takes_part = self.mailbox.takes_part();
-        let peers = self.roster.everybody().filter(|(id, _, gone)| {
-            let runs = gone.is_none() || self.peers.was_seen_recently(*id, self.time);
-            runs && takes_part && self.support.of(*id) != Some(false)
+        let peers = self.fleet.roster.everybody().filter(|(id, _, gone)| {
+            let runs = gone.is_none() || self.fleet.peers.was_seen_recently(*id, self.fleet.time);
+            runs && takes_part && self.fleet.support.of(*id) != Some(false)
         });
         let peers = peers.map(|(id, _, gone)| PeerView {
             id: id.bits(),
             is_leaving: gone.is_some(),
-            is_reachable: self.attached && self.support.of(id).is_some() && self.is_reachable(id, now),
+            is_reachable: self.fleet.attached
+                && self.fleet.support.of(id).is_some()
+                && self.fleet.is_reachable(id, now),
         });
         let peers: Vec<PeerView> = peers.collect();
         let reachable = peers.iter().filter(|peer| peer.is_reachable);
-        let round_trips = reachable.filter_map(|peer| Some(self.peers.get(ReplicaId::from_bits(peer.id))?.rtt_ms));
-        let (never_seen, is_retired) = (self.roster.never_seen(), self.roster.end().is_some());
+        let round_trips =
+            reachable.filter_map(|peer| Some(self.fleet.peers.get(ReplicaId::from_bits(peer.id))?.rtt_ms));
+        let (never_seen, is_retired) = (self.fleet.roster.never_seen(), self.fleet.roster.end().is_some());
         let view = View {
             has_unknown_pods: never_seen.iter().any(|address| !self.silent_addresses.contains(address)),
-            is_declared_dead: self.roster.is_declared_gone(),
-            is_roster_acked: is_retired && self.roster.all_acked(|id| self.is_reachable(id, now)),
+            is_declared_dead: self.fleet.roster.is_declared_gone(),
+            is_roster_acked: is_retired && self.fleet.roster.all_acked(|id| self.fleet.is_reachable(id, now)),
             resume: self.may_resume_share(now),
-            round_trip: Duration::from_millis(round_trips.max().unwrap_or(0)).min(self.time.interval),
+            round_trip: Duration::from_millis(round_trips.max().unwrap_or(0)).min(self.fleet.time.interval),
             peers,
-            is_complete: (takes_part || !self.attached) && self.roster.knows_all(),
+            is_complete: (takes_part || !self.fleet.attached) && self.fleet.roster.knows_all(),
             is_retired,
-            is_suspended: self.roster.is_clock_off() || self.roster.is_fenced(now),
+            is_suspended: self.fleet.roster.is_clock_off() || self.fleet.roster.is_fenced(now),
         };
-        self.usage.set_view(view, self.time.clock);
+        self.usage.set_view(view, self.fleet.time.clock);
         if self.usage.is_healthy() {
             self.silent_addresses = never_seen;
         }
     }
 
     fn may_resume_share(&self, now: Timestamp) -> Resume {
-        let has_namesake = || self.roster.peers().any(|(_, endpoint)| endpoint.node == self.roster.endpoint().node);
-        match self.roster.directory() {
-            _ if !self.attached || now.since(self.roster.me().started()) < INTRODUCTION || has_namesake() => {
+        let has_namesake =
+            || self.fleet.roster.peers().any(|(_, endpoint)| endpoint.node == self.fleet.roster.endpoint().node);
+        match self.fleet.roster.directory() {
+            _ if !self.fleet.attached
+                || now.since(self.fleet.roster.me().started()) < INTRODUCTION
+                || has_namesake() =>
+            {
                 Resume::Never
             }
             Directory::Static => Resume::Alone,
@@ -136,26 +143,26 @@ impl Ledger {
     /// Warns if a quota's current window has moved, for example to another time zone, and so has lost its usage.
     fn note_if_moved(&mut self, quota: LongQuota, now: Timestamp) {
         if let Some(name) = self.long_quotas.get(&quota).filter(|_| self.usage.has_moved(&quota.period_at(now))) {
-            self.notes.add(Note::WindowMoved { limit: split_name(name).0.into() });
+            self.fleet.notes.add(Note::WindowMoved { limit: split_name(name).0.into() });
         }
     }
 
     /// Runs the periodic work of the usage replica, and warns once if the fleet has started without any usage.
     pub(crate) fn tick_usage(&mut self, now: Timestamp) {
-        self.support.retain(|id| self.roster.knows(id));
+        self.fleet.support.retain(|id| self.fleet.roster.knows(id));
         if self.usage.accounts() > 0 {
-            self.usage.wake(self.time.clock); // Peers may need the rows from this pod's log.
+            self.usage.wake(self.fleet.time.clock); // Peers may need the rows from this pod's log.
         }
         let Some(awake_since) = self.usage.awake_since() else { return };
         self.update_usage_view(now);
-        self.usage.handle_tick(self.time.clock);
+        self.usage.handle_tick(self.fleet.time.clock);
         if self.usage.is_active()
             && let Some((quota, name)) = self.long_quotas.last_key_value()
             && !std::mem::replace(&mut self.has_checked_usage, true)
         {
             if self.usage.counted_since() >= Some(awake_since) {
                 let (unit, window) = (quota.slice().unit(), quota.slice().window_at(now));
-                self.notes.add(Note::CallersRecounted { limit: name.clone(), unit, window });
+                self.fleet.notes.add(Note::CallersRecounted { limit: name.clone(), unit, window });
             }
             Vec::from_iter(self.long_quotas.keys().copied()).into_iter().for_each(|it| self.note_if_moved(it, now));
         }
@@ -163,13 +170,15 @@ impl Ledger {
 
     /// Handles a peer's encoded usage message. Every pod stores all usage, even that of limits that it lacks.
     pub(crate) fn receive_usage(&mut self, from: ReplicaId, bytes: &[u8], now: Timestamp) {
-        let Some(message) = long_windows::Message::decode(bytes).filter(|_| self.roster.knows(from)) else { return };
+        let Some(message) = long_windows::Message::decode(bytes).filter(|_| self.fleet.roster.knows(from)) else {
+            return;
+        };
         if !self.usage.reaches(from.bits()) {
-            self.support.set_supported(from);
-            self.usage.wake(self.time.clock);
+            self.fleet.support.set_supported(from);
+            self.usage.wake(self.fleet.time.clock);
             self.update_usage_view(now);
         }
-        self.usage.handle_message(from.bits(), message, self.time.clock);
+        self.usage.handle_message(from.bits(), message, self.fleet.time.clock);
     }
 
     pub(crate) fn poll_usage_transmit(&mut self) -> Option<Transmit> {
@@ -190,14 +199,14 @@ impl Ledger {
             _ => return,
         };
         let reply = CallerUpdate { given: 0, had: update.given, owed: 0, say, ..*update };
-        self.outbox.send(Target::Replica(from), Message::Totals(reply));
+        self.fleet.send(Target::Replica(from), Message::Totals(reply));
     }
 
     /// Returns whether this replica has just started, and is about to get its share of the long windows.
     pub(crate) fn awaits_usage(&self, now: Timestamp) -> bool {
-        let started = self.roster.me().started();
+        let started = self.fleet.roster.me().started();
         let is_needed = self.usage.awake_since().is_some_and(|since| since.since(started) < STARTUP_WAIT);
-        let patience = if self.usage.is_held_back() { INTRODUCTION + self.time.interval } else { STARTUP_WAIT };
+        let patience = if self.usage.is_held_back() { INTRODUCTION + self.fleet.time.interval } else { STARTUP_WAIT };
         is_needed && self.lacks_usage_share() && (now.since(started) < patience || self.usage.is_loading())
     }
 
@@ -205,7 +214,7 @@ impl Ledger {
     pub(crate) fn usage_blocked(&self, now: Timestamp) -> Option<Blocked> {
         let is_overdue = self.usage.awake_since().is_some_and(|since| now.since(since) >= STARTUP_WAIT);
         (is_overdue && self.lacks_usage_share() && !self.usage.is_loading()).then(|| Blocked {
-            who: self.roster.me().to_string(),
+            who: self.fleet.roster.me().to_string(),
             why:
                 "this pod has no share of budgets and of per-caller windows longer than a minute, because some pod is \
                   unreachable and may have usage that the others lack. It can only borrow from pods that have a share"
@@ -219,12 +228,12 @@ impl Ledger {
     /// Returns whether the peers of this leaving replica have its usage. One whose release is not known yet may be the
     /// only one that stays.
     pub(crate) fn has_passed_on_usage(&self, now: Timestamp) -> bool {
-        let is_new = |id: ReplicaId| self.support.of(id).is_none() && self.is_reachable(id, now);
-        self.usage.has_left() && (self.usage.accounts() == 0 || !self.roster.peers().any(|(id, _)| is_new(id)))
+        let is_new = |id: ReplicaId| self.fleet.support.of(id).is_none() && self.fleet.is_reachable(id, now);
+        self.usage.has_left() && (self.usage.accounts() == 0 || !self.fleet.roster.peers().any(|(id, _)| is_new(id)))
     }
 
     fn lacks_usage_share(&self) -> bool {
-        let is_member = self.attached && self.mailbox.takes_part() && self.roster.end().is_none();
+        let is_member = self.fleet.attached && self.mailbox.takes_part() && self.fleet.roster.end().is_none();
         is_member && !self.long_quotas.is_empty() && !self.usage.is_active()
     }
 }

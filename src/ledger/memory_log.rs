@@ -1,6 +1,6 @@
 //! A usage log in memory, for the simulator. The real one has threads, so it is not deterministic.
 
-use crate::ledger::Ledger;
+use super::Ledger;
 use crate::protocols::long_windows::Record;
 use crate::quota::Timestamp;
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::ledger::Ledger;
+use super::Ledger;
 use crate::membership::roster::Snapshot;
 use crate::message::caller_update::CallerUpdate;
 use crate::message::{Message, ReplicaId, Seat, Target};
@@ -39,17 +39,17 @@ impl Ledger {
     /// per-caller limits gets no share of them and is never asked for their quota.
     pub fn handle_versions(&mut self, own: u8, others: &BTreeMap<ReplicaId, u8>) {
         self.mailbox.set_versions(own, others);
-        self.support.assume(others.keys().map(|id| (*id, self.mailbox.is_supported_by(*id) == Some(true))));
+        self.fleet.support.assume(others.keys().map(|id| (*id, self.mailbox.is_supported_by(*id) == Some(true))));
     }
 
     /// Returns whether this replica has just started and still lacks what it needs to serve per-caller limits: which
     /// peers support them, and which departed replicas those peers took over. Until then it could not locate some
     /// callers' quota and would reject their requests.
     pub(crate) fn awaits_peer_details(&self, now: Timestamp) -> bool {
-        if now.since(self.roster.me().started()) >= STARTUP_WAIT || !self.mailbox.has_caller_limits() {
+        if now.since(self.fleet.roster.me().started()) >= STARTUP_WAIT || !self.mailbox.has_caller_limits() {
             return false;
         }
-        let mut peers = self.roster.peers().map(|(id, _)| id).filter(|id| self.is_reachable(*id, now));
+        let mut peers = self.fleet.roster.peers().map(|(id, _)| id).filter(|id| self.fleet.is_reachable(*id, now));
         peers.any(|id| match self.mailbox.is_supported_by(id) {
             None => true,
             Some(reads) => reads && !self.mailbox.has_reported_takeovers(id),
@@ -59,18 +59,19 @@ impl Ledger {
     /// Returns a snapshot of the members and their reachability, by which per-caller limits are split. It is valid for
     /// windows that start no later than `start`.
     pub(crate) fn snapshot(&mut self, start: Timestamp, now: Timestamp) -> Snapshot {
-        let now = self.time.advance(now);
+        let now = self.fleet.time.advance(now);
         let takes_part = self.mailbox.takes_part();
-        let mut fleet = self.roster.snapshot(start.min(now.plus(MAX_LEAD)), takes_part, now);
+        let mut fleet = self.fleet.roster.snapshot(start.min(now.plus(MAX_LEAD)), takes_part, now);
         // The snapshot fixes the members of these windows. Persist that before any share of them can be spent, so that
         // a restarted process does not take the same shares again.
-        self.store_frozen(fleet.frozen(), now);
+        self.deployments.store_frozen(&mut self.fleet, fleet.frozen(), now);
         fleet.set_contacts(
             |id| match self.mailbox.is_supported_by(id) {
                 Some(false) => None,
                 reads => {
-                    let has_handed_off = self.roster.is_gone(id) && self.mailbox.handoff_targets().contains_key(&id);
-                    Some(takes_part && reads.is_some() && self.is_reachable(id, now) && !has_handed_off)
+                    let has_handed_off =
+                        self.fleet.roster.is_gone(id) && self.mailbox.handoff_targets().contains_key(&id);
+                    Some(takes_part && reads.is_some() && self.fleet.is_reachable(id, now) && !has_handed_off)
                 }
             },
             self.mailbox.handoff_targets(),
@@ -87,9 +88,10 @@ impl Ledger {
             return;
         }
         if self.mailbox.leaving().is_none() {
-            let peers = self.roster.peers().map(|(id, _)| id);
-            let target =
-                peers.filter(|id| self.mailbox.is_supported_by(*id) == Some(true) && self.is_reachable(*id, now)).max();
+            let peers = self.fleet.roster.peers().map(|(id, _)| id);
+            let target = peers
+                .filter(|id| self.mailbox.is_supported_by(*id) == Some(true) && self.fleet.is_reachable(*id, now))
+                .max();
             let Some(target) = target.filter(|_| self.mailbox.takes_part()) else {
                 self.mailbox.set_handed_over(true); // There is no peer to hand off to.
                 return;
@@ -100,22 +102,22 @@ impl Ledger {
         }
         let Some(leaving) = self.mailbox.leaving().cloned() else { return };
         let target = leaving.target;
-        if !self.is_reachable(target, now) {
+        if !self.fleet.is_reachable(target, now) {
             self.mailbox.set_handed_over(true); // Give up, because a handoff never switches to another peer.
             return;
         }
         let seats = leaving.assignments.iter().map(|assignment| Arc::clone(&assignment.seat));
-        seats.for_each(|seat| self.outbox.send(Target::Replica(target), Message::Seat(seat)));
+        seats.for_each(|seat| self.fleet.send(Target::Replica(target), Message::Seat(seat)));
         self.mailbox.schedule_wakeup(Some(now));
     }
 
     /// Takes over a share assignment (the entitlement to one replica's shares of per-caller limits) from a leaving
     /// peer, and announces that to the fleet.
     pub(crate) fn receive_assignment(&mut self, from: ReplicaId, seat: Arc<Seat>) {
-        let me = self.roster.me();
-        if !self.roster.is_leaving() && self.mailbox.receive_seat(from, Arc::clone(&seat)) {
+        let me = self.fleet.roster.me();
+        if !self.fleet.roster.is_leaving() && self.mailbox.receive_seat(from, Arc::clone(&seat)) {
             self.mailbox.set_handoff_target(seat.replica, me);
-            self.outbox.send(Target::Everyone, Message::Heir(vec![seat.replica]));
+            self.fleet.send(Target::Everyone, Message::Heir(vec![seat.replica]));
         }
     }
 
@@ -123,11 +125,11 @@ impl Ledger {
     /// asking for our list, so we reply with it.
     pub(crate) fn receive_takeovers(&mut self, from: ReplicaId, departed: &[ReplicaId]) {
         self.mailbox.mark_takeovers_reported(from);
-        if departed.contains(&from) && !self.roster.is_leaving() {
-            self.outbox.send(Target::Replica(from), Message::Heir(self.takeovers()));
+        if departed.contains(&from) && !self.fleet.roster.is_leaving() {
+            self.fleet.send(Target::Replica(from), Message::Heir(self.takeovers()));
         }
-        if !self.roster.is_gone(from) {
-            let known = departed.iter().filter(|id| **id != from && self.roster.knows(**id));
+        if !self.fleet.roster.is_gone(from) {
+            let known = departed.iter().filter(|id| **id != from && self.fleet.roster.knows(**id));
             known.for_each(|id| self.mailbox.set_handoff_target(*id, from));
         }
     }
@@ -141,13 +143,13 @@ impl Ledger {
     /// theirs.
     pub(crate) fn announce_takeovers(&mut self, now: Timestamp) {
         self.mailbox.drop_seats(now);
-        self.mailbox.retain_known(|id| self.roster.knows(id));
-        let ticks = (TAKEOVER_REPEAT.as_millis() / self.time.interval.as_millis().max(1)).max(1);
-        let is_due = self.time.ticks.is_multiple_of(ticks as u64) && !self.roster.is_leaving();
+        self.mailbox.retain_known(|id| self.fleet.roster.knows(id));
+        let ticks = (TAKEOVER_REPEAT.as_millis() / self.fleet.time.interval.as_millis().max(1)).max(1);
+        let is_due = self.fleet.time.ticks.is_multiple_of(ticks as u64) && !self.fleet.roster.is_leaving();
         let asks = is_due && self.awaits_peer_details(now);
         if asks || (is_due && !self.mailbox.seats().is_empty()) {
-            let of = self.takeovers().into_iter().chain(asks.then_some(self.roster.me()));
-            self.outbox.send(Target::Everyone, Message::Heir(of.collect()));
+            let of = self.takeovers().into_iter().chain(asks.then_some(self.fleet.roster.me()));
+            self.fleet.send(Target::Everyone, Message::Heir(of.collect()));
         }
     }
 
@@ -161,8 +163,8 @@ impl Ledger {
     /// deadlines.
     pub(crate) fn take_work(&mut self, now: Timestamp) -> CallerWork {
         let is_due = self.mailbox.take_due(now);
-        let hands_off = is_due && self.roster.is_leaving() && !self.mailbox.has_handed_over();
-        let prefetches = self.mailbox.take_tick() && self.attached && !self.roster.is_leaving();
+        let hands_off = is_due && self.fleet.roster.is_leaving() && !self.mailbox.has_handed_over();
+        let prefetches = self.mailbox.take_tick() && self.fleet.attached && !self.fleet.roster.is_leaving();
         CallerWork { received: self.mailbox.take_received(), is_due, hands_off, prefetches }
     }
 
@@ -188,7 +190,7 @@ impl Ledger {
     ) -> bool {
         for (to, totals) in totals {
             for totals in self.mailbox.take_delayed(to).into_iter().chain([totals]) {
-                self.outbox.send(Target::Replica(to), Message::Totals(totals));
+                self.fleet.send(Target::Replica(to), Message::Totals(totals));
             }
         }
         self.mailbox.schedule_wakeup(due)

@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::ledger::Ledger;
+use super::Ledger;
 use crate::message::{Message, ReplicaId, Target, Transmit};
 use crate::protocols::slots::{self, PeerView, Semaphores, View};
 use crate::quota::{StableHash, Timestamp};
@@ -19,7 +19,7 @@ impl Ledger {
 
     /// Returns the slots with a recent view. From the first call on, this replica exchanges messages about slots.
     pub(crate) fn use_slots(&mut self, clock: Timestamp) -> &mut Semaphores {
-        let now = self.time.advance(clock);
+        let now = self.fleet.time.advance(clock);
         if self.slots_viewed_at.is_none_or(|at| clock < at || clock.since(at) > MAX_VIEW_AGE) {
             self.slots_viewed_at = Some(clock);
             self.update_slots_view(now);
@@ -35,20 +35,23 @@ impl Ledger {
     /// Passes the roster's members and their reachability to the slots, if they are in use.
     pub(crate) fn update_slots_view(&mut self, now: Timestamp) {
         let Some(viewed_at) = &mut self.slots_viewed_at else { return };
-        *viewed_at = self.time.clock;
-        let takes_part = self.attached && self.mailbox.takes_part();
-        let members = self.roster.everybody().filter(|(id, _, gone)| {
-            let runs = gone.is_none() || self.peers.was_seen_recently(*id, self.time);
-            runs && self.support.of(*id) != Some(false)
+        *viewed_at = self.fleet.time.clock;
+        let takes_part = self.fleet.attached && self.mailbox.takes_part();
+        let members = self.fleet.roster.everybody().filter(|(id, _, gone)| {
+            let runs = gone.is_none() || self.fleet.peers.was_seen_recently(*id, self.fleet.time);
+            runs && self.fleet.support.of(*id) != Some(false)
         });
         let members = members.map(|(id, _, gone)| {
-            let is_reachable = self.support.of(id).is_some() && self.is_reachable(id, now);
+            let is_reachable = self.fleet.support.of(id).is_some() && self.fleet.is_reachable(id, now);
             // An unreachable replica may have joined without this one's knowledge.
-            let has_share = gone.is_none() && (self.roster.has_joined(id) || !is_reachable);
+            let has_share = gone.is_none() && (self.fleet.roster.has_joined(id) || !is_reachable);
             PeerView { id: id.bits(), has_share, is_retired: gone.is_some(), is_reachable }
         });
-        let unknown =
-            self.roster.unresolved().filter(|addr| self.roster.peers().all(|(_, endpoint)| endpoint.addr != *addr));
+        let unknown = self
+            .fleet
+            .roster
+            .unresolved()
+            .filter(|addr| self.fleet.roster.peers().all(|(_, endpoint)| endpoint.addr != *addr));
         let unknown = unknown.map(|addr| PeerView {
             id: placeholder_id(addr),
             has_share: true,
@@ -57,23 +60,24 @@ impl Ledger {
         });
         let peers: Vec<PeerView> = members.chain(unknown).filter(|_| takes_part).collect();
         let reachable = peers.iter().filter(|peer| peer.is_reachable);
-        let round_trips = reachable.filter_map(|peer| Some(self.peers.get(ReplicaId::from_bits(peer.id))?.rtt_ms));
-        let has_joined = self.roster.first().is_some();
+        let round_trips =
+            reachable.filter_map(|peer| Some(self.fleet.peers.get(ReplicaId::from_bits(peer.id))?.rtt_ms));
+        let has_joined = self.fleet.roster.first().is_some();
         let view = View {
-            round_trip: Duration::from_millis(round_trips.max().unwrap_or(0)).min(self.time.interval),
+            round_trip: Duration::from_millis(round_trips.max().unwrap_or(0)).min(self.fleet.time.interval),
             peers,
-            is_discovered: has_joined || self.roster.has_looked(),
-            has_share: has_joined && self.roster.end().is_none() && !self.roster.is_fenced(now),
-            is_retired: self.roster.end().is_some(),
-            is_leaving: self.roster.is_leaving(),
+            is_discovered: has_joined || self.fleet.roster.has_looked(),
+            has_share: has_joined && self.fleet.roster.end().is_none() && !self.fleet.roster.is_fenced(now),
+            is_retired: self.fleet.roster.end().is_some(),
+            is_leaving: self.fleet.roster.is_leaving(),
         };
-        self.slots.set_view(&view, self.time.clock);
+        self.slots.set_view(&view, self.fleet.time.clock);
     }
 
     pub(crate) fn tick_slots(&mut self, now: Timestamp) {
         if self.slots_viewed_at.is_some() {
             self.update_slots_view(now);
-            self.slots.handle_tick(self.time.clock);
+            self.slots.handle_tick(self.fleet.time.clock);
         }
     }
 
@@ -85,12 +89,12 @@ impl Ledger {
 
     /// Handles a peer's encoded message about slots. Every pod takes part, even one without such a limit.
     pub(crate) fn receive_slots(&mut self, from: ReplicaId, bytes: &[u8], now: Timestamp) {
-        let Some(message) = slots::Message::decode(bytes).filter(|_| self.roster.knows(from)) else { return };
+        let Some(message) = slots::Message::decode(bytes).filter(|_| self.fleet.roster.knows(from)) else { return };
         if !self.slots.is_live(from.bits()) {
-            self.support.set_supported(from);
+            self.fleet.support.set_supported(from);
             self.update_slots_view(now);
         }
-        let clock = self.time.clock;
+        let clock = self.fleet.time.clock;
         self.use_slots(clock).handle_message(from.bits(), &message, clock);
     }
 
@@ -102,7 +106,7 @@ impl Ledger {
 
     /// Returns whether this replica has just started, and does not know yet which slots its peers hold.
     pub(crate) fn awaits_slots(&self, now: Timestamp) -> bool {
-        let is_new = now.since(self.roster.me().started()) < super::short_windows::STARTUP_WAIT;
+        let is_new = now.since(self.fleet.roster.me().started()) < super::short_windows::STARTUP_WAIT;
         is_new && self.slots_viewed_at.is_some() && !self.slots.is_ready()
     }
 

@@ -7,11 +7,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::ledger::Ledger;
+use super::Ledger;
+use crate::membership::liveness::UNREACHABLE_AFTER;
 use crate::membership::note::Ignored;
 use crate::membership::roster::{Blocked, Directory};
 use crate::message::ReplicaId;
 use crate::protocols::deployments::limits::{Counters, Switch};
+use crate::protocols::deployments::ops::mismatch::Mismatch;
 use crate::quota::{EPSILON, Key, KeyNo, LimitId, LimitNo, Mode, Quota, Shape, Standing, Timestamp, Unit};
 
 /// One replica's view of the cluster.
@@ -123,24 +125,11 @@ pub struct Overshoot {
     pub expected: u64,
 }
 
-/// A peer that enforces a different quota for a limit.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Mismatch {
-    /// The peer's id.
-    pub peer: ReplicaId,
-    /// The peer's quota.
-    pub theirs: Quota,
-}
-
-/// How long a peer must be unreachable before the status reports it. This is long enough to hide a restart, a garbage
-/// collection pause or a burst of packet loss.
-pub(crate) const UNREACHABLE_AFTER: Duration = Duration::from_secs(5);
-
 impl Ledger {
     /// Returns the full status.
     pub fn status(&self, now: Timestamp) -> Status {
-        let at = self.time.now.max(now);
-        let mut mismatches = self.mismatches(at);
+        let at = self.fleet.time.now.max(now);
+        let mut mismatches = self.deployments.mismatches(&self.fleet, at);
         let limits = self.configured().map(|limit| self.limit_status(limit, &mut mismatches, at)).collect();
         Status { limits, ..self.status_without_limits(now) }
     }
@@ -148,16 +137,21 @@ impl Ledger {
     /// Returns the limit name, quota, current usage and capacity of each quota that has an open window on this replica.
     /// Idle quotas are not visited.
     pub fn in_use(&self, now: Timestamp) -> Vec<(Arc<str>, Quota, u64, u64)> {
-        let now = self.time.now.max(now);
-        let configured = self.limits.active.iter().filter(|key| self.limits[self.limits.keys[**key].limit].configured);
+        let now = self.fleet.time.now.max(now);
+        let configured = self
+            .deployments
+            .limits
+            .active
+            .iter()
+            .filter(|key| self.deployments.limits[self.deployments.limits.keys[**key].limit].configured);
         let usage = configured.map(|&key| {
-            let state = &self.limits.keys[key];
-            let window = self.limits.keys[key].window_at(now);
+            let state = &self.deployments.limits.keys[key];
+            let window = self.deployments.limits.keys[key].window_at(now);
             let quota = state.version_at(window.start()).quota;
             (
-                self.limits[state.limit].name.clone(),
+                self.deployments.limits[state.limit].name.clone(),
                 quota,
-                self.limits.keys[key].used_in(window),
+                self.deployments.limits.keys[key].used_in(window),
                 quota.slices().max_spendable(),
             )
         });
@@ -167,31 +161,32 @@ impl Ledger {
     /// Returns the status without the limits, of which there may be thousands. Health probes use this.
     pub fn status_without_limits(&self, now: Timestamp) -> Status {
         let clock = now;
-        let now = self.time.now.max(now);
-        let endpoint = self.roster.endpoint();
-        let attached = self.roster.directory() != Directory::Alone;
+        let now = self.fleet.time.now.max(now);
+        let endpoint = self.fleet.roster.endpoint();
+        let attached = self.fleet.roster.directory() != Directory::Alone;
         Status {
-            replica: self.roster.me(),
+            replica: self.fleet.roster.me(),
             node: endpoint.node.to_string(),
             addr: attached.then_some(endpoint.addr),
             ready: self.is_ready(now),
-            joined: self.roster.first(),
+            joined: self.fleet.roster.first(),
             has_share: self.has_share(now),
-            leaving: self.roster.is_leaving(),
+            leaving: self.fleet.roster.is_leaving(),
             blocked: self.blocked(clock),
             silent: self.silent(clock),
-            declared_gone: self.roster.is_declared_gone(),
-            clock_behind: self.time.behind(clock),
+            declared_gone: self.fleet.roster.is_declared_gone(),
+            clock_behind: self.fleet.time.behind(clock),
             peers: self
+                .fleet
                 .roster
                 .everybody()
                 .map(|(id, endpoint, gone)| {
-                    let peer = self.peers.get(id);
+                    let peer = self.fleet.peers.get(id);
                     PeerStatus {
                         id,
                         node: endpoint.node.to_string(),
                         addr: endpoint.addr,
-                        reachable: gone.is_none() && self.is_reachable(id, now),
+                        reachable: gone.is_none() && self.fleet.is_reachable(id, now),
                         staleness: peer.map(|peer| now.since(peer.last_seen)),
                         skew_ms: peer.map(|peer| peer.skew_ms),
                         gone,
@@ -199,18 +194,18 @@ impl Ledger {
                 })
                 .collect(),
             limits: Vec::new(),
-            held: self.limits.held(),
+            held: self.deployments.limits.held(),
             ignored: Ignored {
-                future_answer: self.roster.future_answers(),
-                too_many_keys: self.limits.not_held(),
-                ..self.notes.ignored
+                future_answer: self.fleet.roster.future_answers(),
+                too_many_keys: self.deployments.limits.not_held(),
+                ..self.fleet.notes.ignored
             },
         }
     }
 
     /// Returns this replica's id.
     pub const fn me(&self) -> ReplicaId {
-        self.roster.me()
+        self.fleet.roster.me()
     }
 
     /// Returns the ids and addresses of the live peers, sorted by id.
@@ -219,8 +214,9 @@ impl Ledger {
     /// the quota that its last requests refund, and does so only to replicas that it receives messages from. A peer
     /// that does not know it was declared dead is excluded, and is sent only that fact.
     pub fn peers(&self) -> Vec<(ReplicaId, SocketAddr)> {
-        let counted = self.roster.everybody().filter(|(id, _, gone)| {
-            gone.is_none() || (!self.roster.is_unaware(*id) && self.peers.was_seen_recently(*id, self.time))
+        let counted = self.fleet.roster.everybody().filter(|(id, _, gone)| {
+            gone.is_none()
+                || (!self.fleet.roster.is_unaware(*id) && self.fleet.peers.was_seen_recently(*id, self.fleet.time))
         });
         counted.map(|(id, endpoint, _)| (id, endpoint.addr)).collect()
     }
@@ -228,38 +224,38 @@ impl Ledger {
     /// Returns a counter that increases whenever the member list changes, as when a replica is added, joins or is
     /// confirmed dead.
     pub const fn roster_revision(&self) -> u64 {
-        self.roster.revision()
+        self.fleet.roster.revision()
     }
 
     /// Returns the address of a replica on the roster, even if it is gone.
     pub fn address_of(&self, id: ReplicaId) -> Option<SocketAddr> {
-        self.roster.address_of(id)
+        self.fleet.roster.address_of(id)
     }
 
     /// Returns the discovered addresses that have not replied yet.
     pub fn unresolved(&self) -> Vec<SocketAddr> {
-        self.roster.unresolved().collect()
+        self.fleet.roster.unresolved().collect()
     }
 
     /// Returns the problems that block or reduce this replica's share, as of the ledger's latest input. `clock` is the
     /// current clock reading, even if it has stepped back.
     pub fn blocked(&self, clock: Timestamp) -> Vec<Blocked> {
-        let mut blocked = self.roster.blocked();
+        let mut blocked = self.fleet.roster.blocked();
         if let Some(problem) = &self.discovery_problem {
             // The roster may already report that there is no discovery result. Replace that problem with the lookup's
             // own error, which is more specific.
             blocked.retain(|other| other.who != problem.who);
             blocked.insert(0, problem.clone());
         }
-        blocked.extend(self.roster.fenced(self.time.now));
+        blocked.extend(self.fleet.roster.fenced(self.fleet.time.now));
         blocked.extend(self.one_way_failure(clock));
-        blocked.extend(self.usage_blocked(self.time.now));
-        let behind = self.time.behind(clock);
-        blocked.extend((behind > 2 * EPSILON).then(|| Blocked::clock_stepped_back(self.roster.me(), behind)));
+        blocked.extend(self.usage_blocked(self.fleet.time.now));
+        let behind = self.fleet.time.behind(clock);
+        blocked.extend((behind > 2 * EPSILON).then(|| Blocked::clock_stepped_back(self.fleet.roster.me(), behind)));
         for block in &mut blocked {
             let addr = block.who.parse().ok();
             let addr = addr.or_else(|| self.address_of(ReplicaId::parse(&block.who)?));
-            if let Some(why) = addr.and_then(|addr| self.peers.why_rejected(addr)) {
+            if let Some(why) = addr.and_then(|addr| self.fleet.peers.why_rejected(addr)) {
                 block.add_dropped_frames(why);
             }
         }
@@ -268,32 +264,34 @@ impl Ledger {
 
     /// Reports a one-way network failure: this replica receives peers' messages, but none of them receives its own.
     fn one_way_failure(&self, clock: Timestamp) -> Option<Blocked> {
-        let now = self.time.now.max(clock);
-        let peers = self.roster.peers().filter_map(|(id, _)| self.peers.get(id));
+        let now = self.fleet.time.now.max(clock);
+        let peers = self.fleet.roster.peers().filter_map(|(id, _)| self.fleet.peers.get(id));
         let heard: Vec<_> = peers.filter(|peer| now.since(peer.last_seen) < UNREACHABLE_AFTER).collect();
         // A peer confirms receipt by echoing the send time of our latest frame. That is a raw clock reading, which may
         // step back, so compare it with the raw `clock`.
         let unheard_for = heard.iter().map(|peer| clock.min(now).since(peer.echo)).min()?;
         let ever = heard.iter().any(|peer| peer.echo > Timestamp::ZERO);
-        (ever && unheard_for >= UNREACHABLE_AFTER)
-            .then(|| Blocked::outgoing_lost(self.roster.me(), self.roster.endpoint(), heard.len(), unheard_for))
+        (ever && unheard_for >= UNREACHABLE_AFTER).then(|| {
+            Blocked::outgoing_lost(self.fleet.roster.me(), self.fleet.roster.endpoint(), heard.len(), unheard_for)
+        })
     }
 
     /// Returns the peers that have been unreachable for a while but are not confirmed dead. The quota that they own is
     /// unavailable.
     pub fn silent(&self, clock: Timestamp) -> Vec<Blocked> {
-        let now = self.time.now.max(clock);
-        let peers = self.roster.peers().filter(|(id, _)| !self.is_reachable(*id, now));
+        let now = self.fleet.time.now.max(clock);
+        let peers = self.fleet.roster.peers().filter(|(id, _)| !self.fleet.is_reachable(*id, now));
         let silent = peers.filter_map(|(id, endpoint)| {
-            let peer = self.peers.get(id).copied().unwrap_or_default();
+            let peer = self.fleet.peers.get(id).copied().unwrap_or_default();
             // Skip a peer that has never sent anything. `Roster::blocked` reports those.
             let unheard = now.since(peer.last_seen);
             let unechoed = clock.min(now).since(peer.echo);
             let heard = peer.contact.is_some();
             let silent = heard && unheard.max(unechoed) >= UNREACHABLE_AFTER;
             silent.then(|| {
-                let mut silent = Blocked::unreachable_peer(id, endpoint, unheard, unechoed, self.roster.directory());
-                if let Some(why) = self.peers.why_rejected(endpoint.addr) {
+                let mut silent =
+                    Blocked::unreachable_peer(id, endpoint, unheard, unechoed, self.fleet.roster.directory());
+                if let Some(why) = self.fleet.peers.why_rejected(endpoint.addr) {
                     silent.add_dropped_frames(why);
                 }
                 silent
@@ -306,33 +304,39 @@ impl Ledger {
     /// discovery lookup and reached a peer. It is not ready while it is leaving, declared dead, cut off from all peers
     /// since its start, or still learning where callers' quota is held.
     pub fn is_ready(&self, now: Timestamp) -> bool {
-        !self.roster.is_leaving()
-            && !self.roster.is_declared_gone()
-            && !self.roster.is_isolated(now)
+        !self.fleet.roster.is_leaving()
+            && !self.fleet.roster.is_declared_gone()
+            && !self.fleet.roster.is_isolated(now)
             && !self.awaits_peer_details(now)
             && !self.awaits_usage(now)
             && !self.awaits_slots(now)
-            && (self.roster.first().is_some()
-                || (self.roster.has_looked() && self.roster.peers().any(|(id, _)| self.is_reachable(id, now))))
+            && (self.fleet.roster.first().is_some()
+                || (self.fleet.roster.has_looked()
+                    && self.fleet.roster.peers().any(|(id, _)| self.fleet.is_reachable(id, now))))
     }
 
     /// Returns whether this replica has its share of the current window of every configured limit.
     pub fn has_share(&self, now: Timestamp) -> bool {
-        let own = self.limits.iter().filter(|(_, limit)| limit.configured).flat_map(|(_, limit)| &limit.keys);
-        let mut states = own.map(|key| &self.limits.keys[*key]).filter(|state| state.ring.is_in_force(now));
-        self.roster.first().is_some_and(|first| {
-            !self.roster.is_declared_gone()
-                && !self.roster.is_clock_off()
-                && !self.roster.is_fenced(now)
+        let own =
+            self.deployments.limits.iter().filter(|(_, limit)| limit.configured).flat_map(|(_, limit)| &limit.keys);
+        let mut states = own.map(|key| &self.deployments.limits.keys[*key]).filter(|state| state.ring.is_in_force(now));
+        self.fleet.roster.first().is_some_and(|first| {
+            !self.fleet.roster.is_declared_gone()
+                && !self.fleet.roster.is_clock_off()
+                && !self.fleet.roster.is_fenced(now)
                 && states.all(|state| state.slices.latest_step_period(state.window_at(now), now).start() >= first)
         })
     }
 
     /// Returns the status of each quota of a limit in the window that contains `now`, in key order.
     pub fn standings(&self, limit: &str, now: Timestamp) -> Vec<Standing> {
-        let now = self.time.now.max(now);
-        let Some(limit) = self.limits.number_of(LimitId::of(limit)) else { return Vec::new() };
-        self.limits.in_force(limit, now).map(|key| self.quota_status(key, now)).collect()
+        let now = self.fleet.time.now.max(now);
+        let Some(limit) = self.deployments.limits.number_of(LimitId::of(limit)) else { return Vec::new() };
+        self.deployments
+            .limits
+            .in_force(limit, now)
+            .map(|key| self.deployments.quota_status(&self.fleet, key, now))
+            .collect()
     }
 
     /// Returns this replica's counters for each open window of a limit's quotas in `unit`: window start, reserved,
@@ -348,8 +352,8 @@ impl Ledger {
     }
 
     fn open_windows_if(&self, limit: &str, wanted: impl Fn(&Key) -> bool) -> Vec<(Timestamp, u64, u64, u64)> {
-        let Some(limit) = self.limits.number_of(LimitId::of(limit)) else { return Vec::new() };
-        let keys = self.limits[limit].tracked.iter().map(|key| &self.limits.keys[*key]);
+        let Some(limit) = self.deployments.limits.number_of(LimitId::of(limit)) else { return Vec::new() };
+        let keys = self.deployments.limits[limit].tracked.iter().map(|key| &self.deployments.limits.keys[*key]);
         keys.filter(|state| wanted(&state.key))
             .flat_map(|state| {
                 state.open.values().map(|account| {
@@ -363,14 +367,14 @@ impl Ledger {
     /// Returns how far the fleet may exceed a quota in the window that contains `now`, or `None` if the mode has no
     /// bound.
     fn overshoot_of(&self, key: KeyNo, now: Timestamp) -> Option<Overshoot> {
-        let state = &self.limits.keys[key];
+        let state = &self.deployments.limits.keys[key];
         let window = state.window_at(now);
         let mode = state.mode_in(window);
         let quota = state.version_at(window.start()).quota;
         let account = state.open.get(&window.number());
-        let bound = mode.overshoot_bound(quota, self.replicas_in(account, window))?;
+        let bound = mode.overshoot_bound(quota, self.deployments.replicas_in(&self.fleet, account, window))?;
         let expected = match mode {
-            Mode::Sum { .. } => self.expected_sum_overshoot(key, window, now),
+            Mode::Sum { .. } => self.deployments.expected_sum_overshoot(&self.fleet, key, window, now),
             // In the other modes, expect to exceed the limit by what replicas have overspent and no transfer has
             // covered yet.
             _ => account.map_or(0, |account| account.debts(&state.ring)),
@@ -380,11 +384,11 @@ impl Ledger {
 
     /// Returns the number of tracked quotas: those that are configured, being phased out, or configured only on peers.
     pub fn keys_held(&self) -> usize {
-        self.limits.tracked_quotas()
+        self.deployments.limits.tracked_quotas()
     }
 
     fn configured(&self) -> impl Iterator<Item = LimitNo> + '_ {
-        self.limits.numbers().filter(|limit| self.limits[*limit].configured)
+        self.deployments.limits.numbers().filter(|limit| self.deployments.limits[*limit].configured)
     }
 
     fn limit_status(
@@ -393,23 +397,23 @@ impl Ledger {
         mismatches: &mut BTreeMap<LimitNo, Vec<Mismatch>>,
         now: Timestamp,
     ) -> LimitStatus {
-        let limit = &self.limits[number];
-        let quotas = self.limits.in_force(number, now).map(|key| {
-            let state = &self.limits.keys[key];
+        let limit = &self.deployments.limits[number];
+        let quotas = self.deployments.limits.in_force(number, now).map(|key| {
+            let state = &self.deployments.limits.keys[key];
             let mut counters = state.closed;
             for account in state.open.values() {
                 let usage = account.usage(&state.ring);
                 counters.admitted += usage.reserved;
                 counters.refunded += usage.refunded;
             }
-            (self.quota_status(key, now), counters, self.overshoot_of(key, now))
+            (self.deployments.quota_status(&self.fleet, key, now), counters, self.overshoot_of(key, now))
         });
         LimitStatus {
             name: limit.name.to_string(),
             mode: limit.mode,
             quotas: quotas.collect(),
-            switches: self.limits.switches(number, now),
-            parked: self.queues.len(number),
+            switches: self.deployments.limits.switches(number, now),
+            parked: self.deployments.queues.len(number),
             refused: limit.rejected.clone(),
             observed: limit.observed,
             mismatches: mismatches.remove(&number).unwrap_or_default(),

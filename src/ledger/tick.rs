@@ -3,7 +3,7 @@
 //! A tick holds the limiter's lock, which blocks requests, so a large tick is split into steps. Anything that can
 //! happen between two ticks can also happen between two steps.
 
-use crate::ledger::Ledger;
+use super::Ledger;
 use crate::quota::{KeyNo, Timestamp};
 
 /// Work budget of one step of a gossip tick: about half a millisecond. One unit is the work of visiting one peer's
@@ -47,70 +47,84 @@ impl Ledger {
         }
     }
 
+    /// Closes old windows in a ledger that gets no periodic ticks. Usage above the limit is only counted when a window
+    /// closes.
+    pub fn close_all_old(&mut self, now: Timestamp) {
+        let now = self.fleet.time.advance(now);
+        for key in self.deployments.limits.active.clone() {
+            self.deployments.rebalance_standalone(&self.fleet, key, now);
+            self.deployments.close_old(&mut self.fleet, key, now);
+        }
+        self.tick_usage(now);
+    }
+
     /// Starts a tick that [`Ledger::go_on`] then runs step by step.
     pub fn begin_tick(&mut self, now: Timestamp) -> Tick {
-        let now = self.time.advance(now);
-        let elapsed_ms = self.time.tick();
-        let off_ms = self.peers.compare_clocks(self.time, |id| self.roster.is_gone(id));
-        self.roster.handle_clock(off_ms);
+        let now = self.fleet.time.advance(now);
+        let elapsed_ms = self.fleet.time.tick();
+        let off_ms = self.fleet.peers.compare_clocks(self.fleet.time, |id| self.fleet.roster.is_gone(id));
+        self.fleet.roster.handle_clock(off_ms);
         self.on_roster_change(now);
-        self.roster.forget_gone(self.limits.longest().max(self.mailbox.longest()), now);
-        self.limits.switch_all(now);
+        self.fleet.roster.forget_gone(self.deployments.limits.longest().max(self.mailbox.longest()), now);
+        self.deployments.limits.switch_all(now);
         // Drop replaced quotas before any window opens, or they would take a share of their next window.
-        self.limits.forget_versions(|limit| self.queues.is_empty(limit), now);
+        self.deployments.limits.forget_versions(|limit| self.deployments.queues.is_empty(limit), now);
         Tick { elapsed_ms, phase: Phase::Windows(KeyNo::FIRST) }
     }
 
     /// Runs one step of a tick. Returns the remaining work, or `None` if the tick is finished.
     pub fn go_on(&mut self, tick: Tick, now: Timestamp) -> Option<Tick> {
-        let now = self.time.advance(now);
-        let peers = self.reachable(now);
+        let now = self.fleet.time.advance(now);
+        let peers = self.deployments.reachable(&self.fleet, now);
         let mut cost = 0;
         let mut phase = tick.phase;
         while cost < STEP_BUDGET {
             phase = match phase {
-                Phase::Windows(from) => match self.limits.active.range(from..).next().copied() {
+                Phase::Windows(from) => match self.deployments.limits.active.range(from..).next().copied() {
                     Some(key) => {
-                        let written = if self.checkpoint.is_some() { 2 * COST_PER_QUOTA } else { 0 };
+                        let written = if self.deployments.checkpoint.is_some() { 2 * COST_PER_QUOTA } else { 0 };
                         // Count this work against the step's budget (`STEP_BUDGET`). `roll` returns how often it
                         // scanned the member list, as it does to split a new window's quota. Each scan costs two units
                         // per peer.
-                        cost += COST_PER_QUOTA + written + 2 * peers.len() * self.roll(key, now);
-                        if !self.limits.keys[key].open.is_empty() {
-                            self.limits.keys[key].measure(tick.elapsed_ms, now);
-                            self.update_margins(key, now);
-                            self.limits.record_allowance_debts(key);
-                            self.sync_wallets(key, now);
-                            self.rebalance_classes(key, now);
+                        cost += COST_PER_QUOTA
+                            + written
+                            + 2 * peers.len() * self.deployments.roll(&mut self.fleet, key, now);
+                        if !self.deployments.limits.keys[key].open.is_empty() {
+                            self.deployments.limits.keys[key].measure(tick.elapsed_ms, now);
+                            self.deployments.update_margins(&self.fleet, key, now);
+                            self.deployments.limits.record_allowance_debts(key);
+                            self.deployments.sync_wallets(&mut self.fleet, key, now);
+                            self.deployments.rebalance_classes(&self.fleet, key, now);
                         }
                         Phase::Windows(key.next())
                     }
                     None => Phase::Rows,
                 },
                 Phase::Rows => {
-                    self.publish_rows();
-                    cost += self.limits.active.len() * COST_PER_QUOTA / 4;
+                    self.deployments.publish_rows(&mut self.fleet);
+                    cost += self.deployments.limits.active.len() * COST_PER_QUOTA / 4;
                     Phase::Debts(KeyNo::FIRST)
                 }
-                Phase::Debts(from) => match self.limits.indebted.range((from, 0)..).next().copied() {
+                Phase::Debts(from) => match self.deployments.limits.indebted.range((from, 0)..).next().copied() {
                     Some((key, _)) => {
-                        self.request_for_debts(key, &peers, now);
+                        self.deployments.request_for_debts(&mut self.fleet, key, &peers, now);
                         cost += COST_PER_QUOTA + 4 * peers.len();
                         Phase::Debts(key.next())
                     }
                     None => Phase::Rights(KeyNo::FIRST),
                 },
-                Phase::Rights(from) => match self.limits.active.range(from..).next().copied() {
+                Phase::Rights(from) => match self.deployments.limits.active.range(from..).next().copied() {
                     Some(key) => {
-                        cost += COST_PER_QUOTA + peers.len() * self.prefetch(key, &peers, now);
+                        cost +=
+                            COST_PER_QUOTA + peers.len() * self.deployments.prefetch(&mut self.fleet, key, &peers, now);
                         Phase::Rights(key.next())
                     }
                     None => Phase::Others,
                 },
                 Phase::Others => {
-                    if self.roster.is_leaving() {
-                        self.open_entitled(now);
-                        self.hand_off_rights(now);
+                    if self.fleet.roster.is_leaving() {
+                        self.deployments.open_entitled(&mut self.fleet, now);
+                        self.deployments.hand_off_rights(&mut self.fleet, now);
                         self.hand_off_callers(now);
                     }
                     self.announce_takeovers(now);
@@ -118,9 +132,9 @@ impl Ledger {
                     self.tick_slots(now);
                     let delayed = self.mailbox.tick();
                     self.send_caller_updates(delayed, None);
-                    self.relay(now);
-                    self.announce(now);
-                    self.handle_timeout(self.time.clock);
+                    self.deployments.relay(&mut self.fleet, now);
+                    self.fleet.announce(now);
+                    self.handle_timeout(self.fleet.time.clock);
                     return None;
                 }
             };

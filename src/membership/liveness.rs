@@ -145,3 +145,7 @@ impl Peers {
         self.clocks_off
     }
 }
+
+/// How long a peer must be unreachable before the status reports it. This is long enough to hide a restart, a garbage
+/// collection pause or a burst of packet loss.
+pub(crate) const UNREACHABLE_AFTER: Duration = Duration::from_secs(5);

@@ -1,9 +1,65 @@
-//! Membership.
+//! Membership: which replicas exist, which are reachable, and the messages on their way to them. All four protocols
+//! build on it.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
+mod announce;
 pub(crate) mod liveness;
 pub(crate) mod note;
 pub(crate) mod roster;
-pub(crate) mod support;
-pub(crate) mod time;
+mod support;
+mod time;
+
+use std::collections::VecDeque;
+
+use self::liveness::Peers;
+use self::note::Notes;
+use self::roster::Roster;
+use self::support::PeerSupport;
+use self::time::Time;
+use crate::message::{Message, ReplicaId, Target, Transmit};
+use crate::quota::Timestamp;
+
+/// Maximum number of member list (roster) entries sent per tick when the list is large, at 70 bytes each. The entry
+/// that acknowledges a peer's join is exempt and sent immediately. Other changed entries wait for this budget.
+const ROSTER_BUDGET: usize = 4_096;
+
+/// The fleet as one replica sees it.
+#[derive(Debug)]
+pub(crate) struct Fleet {
+    /// Whether this replica has peers or is discovering them.
+    pub(crate) attached: bool,
+    pub(crate) time: Time,
+    pub(crate) roster: Roster,
+    pub(crate) peers: Peers,
+    pub(crate) support: PeerSupport,
+    pub(crate) outbox: VecDeque<Transmit>,
+    /// How many more roster entries may be sent in this tick.
+    roster_budget: usize,
+    pub(crate) notes: Notes,
+}
+
+impl Fleet {
+    pub(crate) fn alone(me: ReplicaId, node: &str, now: Timestamp) -> Self {
+        Self {
+            attached: false,
+            time: Time::starting(now),
+            roster: Roster::alone(me, node, now),
+            peers: Peers::default(),
+            support: PeerSupport::default(),
+            outbox: VecDeque::new(),
+            roster_budget: ROSTER_BUDGET,
+            notes: Notes::default(),
+        }
+    }
+
+    pub(crate) fn send(&mut self, to: Target, message: Message) {
+        self.outbox.push_back(Transmit { to, message });
+    }
+
+    /// Returns whether quota can be exchanged with a peer. Messages must get through in both directions. A peer that
+    /// others declared dead does not qualify, but one that announced its own departure and is still running does.
+    pub(crate) fn is_reachable(&self, id: ReplicaId, now: Timestamp) -> bool {
+        self.peers.is_reachable(id, now, self.time) && !self.roster.is_unaware(id)
+    }
+}

@@ -6,7 +6,8 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::ledger::Ledger;
+use crate::membership::Fleet;
+use crate::protocols::deployments::Deployments;
 use crate::protocols::deployments::queue::{Admission, AdmissionRequest, Ticket, WaitPolicy};
 use crate::quota::{Claim, ClassNo, Denied, KeyNo, LimitNo, Mode, Timestamp, Unit, Window};
 use crate::wallet::BoundaryGuard;
@@ -49,100 +50,106 @@ enum Wait {
     Peers(Duration),
 }
 
-impl Ledger {
+impl Deployments {
     /// Admits, queues or rejects a request that lock-free admission (the fast path) could not admit.
-    pub(crate) fn admit(&mut self, limit: LimitNo, request: AdmissionRequest, now: Timestamp) -> Admission {
-        let now = self.time.advance(now);
+    pub(crate) fn admit(
+        &mut self,
+        fleet: &mut Fleet,
+        limit: LimitNo,
+        request: AdmissionRequest,
+        now: Timestamp,
+    ) -> Admission {
+        let now = fleet.time.advance(now);
         self.limits.switch(limit, now);
-        self.open_for(limit, &request, now);
-        match self.decide(limit, request, now) {
-            Admission::Denied(denied) => self.reject(limit, &request.outside_burst(), denied, now),
+        self.open_for(fleet, limit, &request, now);
+        match self.decide(fleet, limit, request, now) {
+            Admission::Denied(denied) => self.reject(fleet, limit, &request.outside_burst(), denied, now),
             admission => admission,
         }
     }
 
     /// Removes a queued request that its caller has cancelled, and serves those behind it if they fit.
-    pub(crate) fn cancel(&mut self, limit: LimitNo, ticket: Ticket, now: Timestamp) {
-        let now = self.time.advance(now);
+    pub(crate) fn cancel(&mut self, fleet: &mut Fleet, limit: LimitNo, ticket: Ticket, now: Timestamp) {
+        let now = fleet.time.advance(now);
         self.queues.cancel(limit, ticket);
-        self.serve(limit, now);
+        self.serve(fleet, limit, now);
     }
 
     /// Admits queued requests that now fit, and asks peers for quota to cover any overspending. Call it after a refund,
     /// or after a charge that made a balance negative.
-    pub(crate) fn recheck(&mut self, limit: LimitNo, now: Timestamp) {
-        let now = self.time.advance(now);
+    pub(crate) fn recheck(&mut self, fleet: &mut Fleet, limit: LimitNo, now: Timestamp) {
+        let now = fleet.time.advance(now);
         for key in self.limits[limit].tracked.clone() {
-            self.sync_wallets(key, now);
+            self.sync_wallets(fleet, key, now);
             self.limits.record_debts_of(key);
         }
-        self.serve(limit, now);
+        self.serve(fleet, limit, now);
         let tracked = &self.limits[limit].tracked;
         let indebted: Vec<KeyNo> = tracked.iter().copied().filter(|key| self.limits.is_indebted(*key)).collect();
         if !indebted.is_empty() {
-            let peers = self.reachable(now);
-            indebted.into_iter().for_each(|key| self.request_for_debts(key, &peers, now));
+            let peers = self.reachable(fleet, now);
+            indebted.into_iter().for_each(|key| self.request_for_debts(fleet, key, &peers, now));
         }
     }
 
     /// Records that a request used `amount` more than it reserved, but settled only after its window closed. No
     /// transfer can make up for it any more, so it counts as usage above the limit.
-    pub(crate) fn record_late_excess(&mut self, key: KeyNo, at: Timestamp, amount: u64) {
+    pub(crate) fn record_late_excess(&mut self, fleet: &mut Fleet, key: KeyNo, at: Timestamp, amount: u64) {
         let window = self.limits.keys[key].window_at(at);
-        self.record_uncovered(key, window, amount);
+        self.record_uncovered(fleet, key, window, amount);
     }
 
     /// Admits queued requests in order while this replica has quota for them. A request that does not fit blocks only
     /// its own class.
-    pub(crate) fn serve(&mut self, limit: LimitNo, now: Timestamp) {
+    pub(crate) fn serve(&mut self, fleet: &mut Fleet, limit: LimitNo, now: Timestamp) {
         self.limits.switch(limit, now);
-        while let Some(index) = self.first_that_fits(limit, now) {
+        while let Some(index) = self.first_that_fits(fleet, limit, now) {
             let Some(queued) = self.queues.remove(limit, index) else { break };
             let admission = self.admitted(limit, queued.request.class, now);
             self.queues.decide(queued.ticket, admission);
         }
         if !self.queues.is_empty(limit) || self.queues.close(limit) {
-            self.update_queued_bits(limit);
+            self.update_queued_bits(fleet, limit);
         }
     }
 
     /// Reserves the claim of the next queued request and returns its index in the queue. `None` if no class's first
     /// request fits.
-    fn first_that_fits(&mut self, limit: LimitNo, now: Timestamp) -> Option<usize> {
+    fn first_that_fits(&mut self, fleet: &mut Fleet, limit: LimitNo, now: Timestamp) -> Option<usize> {
         let mut firsts = self.queues.firsts(limit);
         if firsts.len() > 1 {
             firsts.sort_by_cached_key(|(_, request)| self.turn_of(limit, request.class, now));
         }
         firsts.into_iter().find_map(|(index, request)| {
-            self.open_for(limit, &request, now);
+            self.open_for(fleet, limit, &request, now);
             self.reserve_all(limit, &request, now).then_some(index)
         })
     }
 
     /// Rejects queued requests that have timed out.
-    pub(crate) fn expire(&mut self, limit: LimitNo, now: Timestamp) {
-        while let Some(index) = self.queues.first_expired(limit, self.time.clock) {
-            self.reject_at(limit, index, now);
+    pub(crate) fn expire(&mut self, fleet: &mut Fleet, limit: LimitNo, now: Timestamp) {
+        while let Some(index) = self.queues.first_expired(limit, fleet.time.clock) {
+            self.reject_at(fleet, limit, index, now);
             // With the expired request gone, a smaller one behind it in the queue may fit. Admit it if so, even if it
             // has timed out too.
-            self.serve(limit, now);
+            self.serve(fleet, limit, now);
         }
     }
 
     /// Rejects every request that is queued for `limit`.
-    pub(crate) fn expire_all(&mut self, limit: LimitNo, now: Timestamp) {
+    pub(crate) fn expire_all(&mut self, fleet: &mut Fleet, limit: LimitNo, now: Timestamp) {
         while !self.queues.is_empty(limit) {
-            self.reject_at(limit, 0, now);
+            self.reject_at(fleet, limit, 0, now);
         }
-        self.serve(limit, now);
+        self.serve(fleet, limit, now);
     }
 
     /// Returns when a limit's queue must next be checked.
-    pub(crate) fn next_deadline(&self, limit: LimitNo) -> Option<Timestamp> {
+    pub(crate) fn next_deadline(&self, fleet: &Fleet, limit: LimitNo) -> Option<Timestamp> {
         let deadline = self.queues.next_deadline(limit)?;
         // Queued requests may fit before the deadline: when a new window starts, or shortly afterwards, when requests
         // are no longer charged to the previous window as well (the boundary guard).
-        let (now, edge) = (self.time.now, Duration::from_millis(self.queues.edge(limit).early_ms));
+        let (now, edge) = (fleet.time.now, Duration::from_millis(self.queues.edge(limit).early_ms));
         let keys = self.limits[limit].keys.iter().map(|key| &self.limits.keys[*key]);
         let changes = keys.flat_map(|state| [state.next_change(now), state.window_at(now).start().plus(edge)]);
         Some(deadline.min(changes.filter(|at| *at > now).min().unwrap_or(Timestamp::NEVER)))
@@ -150,20 +157,23 @@ impl Ledger {
 
     /// Updates the "queued" flag in every open window of a limit. While it is set, new requests cannot use lock-free
     /// admission, so they cannot overtake queued requests.
-    pub(crate) fn update_queued_bits(&mut self, limit: LimitNo) {
+    pub(crate) fn update_queued_bits(&mut self, fleet: &Fleet, limit: LimitNo) {
         for key in &self.limits[limit].keys {
-            self.limits.keys[*key].open.values().for_each(|account| self.update_window_bits(*key, account.window));
+            self.limits.keys[*key]
+                .open
+                .values()
+                .for_each(|account| self.update_window_bits(fleet, *key, account.window));
         }
     }
 
     /// Updates the queued bit, which sends requests to the slow path, on each class's wallet for a window. It is set
     /// for classes with queued requests, and for all classes if the fast path must not be used at all.
-    pub(crate) fn update_window_bits(&self, key: KeyNo, window: Window) {
+    pub(crate) fn update_window_bits(&self, fleet: &Fleet, key: KeyNo, window: Window) {
         let state = &self.limits.keys[key];
         // Keep lock-free admission (the fast path) disabled for a window that has ended. Otherwise requests would spend
         // that window's quota if the clock stepped back.
-        let is_closed = self.roster.is_leaving()
-            || state.is_fast_path_disabled(window, self.time.now)
+        let is_closed = fleet.roster.is_leaving()
+            || state.is_fast_path_disabled(window, fleet.time.now)
             || state.ring.is_in_debt(window.number())
             || self.limits[state.limit].classes.has_guarantees();
         for class in state.ring.classes() {
@@ -172,19 +182,19 @@ impl Ledger {
         }
     }
 
-    fn decide(&mut self, limit: LimitNo, request: AdmissionRequest, now: Timestamp) -> Admission {
+    fn decide(&mut self, fleet: &mut Fleet, limit: LimitNo, request: AdmissionRequest, now: Timestamp) -> Admission {
         for key in self.limits.in_force(limit, now) {
             let state = &self.limits.keys[key];
             let window = state.window_at(now);
             let quota = state.version_at(window.start()).quota;
             let requested = request.claim.amount(quota.unit());
             if requested > state.mode_in(window).largest(quota.largest_claim()) {
-                let standing = Box::new(self.quota_status(key, now));
+                let standing = Box::new(self.quota_status(fleet, key, now));
                 return Admission::Denied(Denied::TooLarge { standing, requested });
             }
         }
         self.record_request_size(limit, &request.claim);
-        let leaving = self.roster.is_leaving();
+        let leaving = fleet.roster.is_leaving();
         // An empty claim may skip the queue: it takes nothing from queued requests and adds no debt.
         let is_free = request.claim == Claim::NOTHING;
         if !leaving
@@ -193,8 +203,8 @@ impl Ledger {
             return self.admitted(limit, request.class, now);
         }
         let shortfall = self.find_shortfall(limit, &request, now);
-        let request = match self.choose_wait(limit, &request, shortfall, now) {
-            None => return Admission::Denied(self.rejection(limit, shortfall, &request, now)),
+        let request = match self.choose_wait(fleet, limit, &request, shortfall, now) {
+            None => return Admission::Denied(self.rejection(fleet, limit, shortfall, &request, now)),
             Some(Wait::Burst) => {
                 self.limits[limit].saturated.entry(request.class).or_default().record_arrival(now);
                 self.mark_full(limit, &request, now);
@@ -206,30 +216,31 @@ impl Ledger {
             }
             Some(Wait::Boundary(wait) | Wait::Peers(wait)) => AdmissionRequest { wait, ..request.outside_burst() },
         };
-        self.enqueue(limit, request, now)
+        self.enqueue(fleet, limit, request, now)
     }
 
     /// Chooses how a request that does not fit yet should wait. `None` means that it is rejected immediately.
     fn choose_wait(
         &mut self,
+        fleet: &Fleet,
         limit: LimitNo,
         request: &AdmissionRequest,
         shortfall: Option<Shortfall>,
         now: Timestamp,
     ) -> Option<Wait> {
-        if self.roster.is_leaving() {
+        if fleet.roster.is_leaving() {
             return None;
         }
         // `observe` mode only reports what it would reject, so it must not delay requests for seconds.
         let may_hold = self.limits[limit].mode != Mode::Observe;
-        if may_hold && self.joins_burst(limit, request, now) {
+        if may_hold && self.joins_burst(fleet, limit, request, now) {
             return Some(Wait::Burst);
         }
         let classes = self.limits[limit].classes.configured().count();
         if !self.queues.has_room(limit, request.class, classes) || request.wait.is_zero() {
             return None;
         }
-        if may_hold && self.is_worth_waiting(limit, request, now) {
+        if may_hold && self.is_worth_waiting(fleet, limit, request, now) {
             return Some(Wait::Refunds);
         }
         if let Some(remaining) = shortfall.and_then(|shortfall| shortfall.guard_remaining(request.edge, now))
@@ -239,74 +250,83 @@ impl Ledger {
         }
         // Just after a token bucket's slice starts, peers may hold more than they have reported.
         if let Some(Shortfall { key, window }) = shortfall {
-            let unreported_for = window.start().plus(self.carry_over_delay(key)).since(now);
+            let unreported_for = window.start().plus(self.carry_over_delay(fleet, key)).since(now);
             if window.start() <= now && !unreported_for.is_zero() {
-                return Some(Wait::Peers(self.transfer_wait(request, now).max(unreported_for).min(request.wait)));
+                return Some(Wait::Peers(
+                    self.transfer_wait(fleet, request, now).max(unreported_for).min(request.wait),
+                ));
             }
         }
-        let is_hopeless = shortfall.is_some_and(|shortfall| self.is_hopeless(shortfall.key, request, now));
-        (self.attached && !is_hopeless).then(|| Wait::Peers(self.transfer_wait(request, now)))
+        let is_hopeless = shortfall.is_some_and(|shortfall| self.is_hopeless(fleet, shortfall.key, request, now));
+        (fleet.attached && !is_hopeless).then(|| Wait::Peers(self.transfer_wait(fleet, request, now)))
     }
 
     fn admitted(&self, limit: LimitNo, class: ClassNo, now: Timestamp) -> Admission {
         Admission::Admitted(now, self.limits.counters_of(limit, class))
     }
 
-    fn enqueue(&mut self, limit: LimitNo, request: AdmissionRequest, now: Timestamp) -> Admission {
-        self.record_unmet_request(limit, &request, false, now);
-        let ticket = self.queues.enqueue(limit, request, self.time.clock);
+    fn enqueue(&mut self, fleet: &mut Fleet, limit: LimitNo, request: AdmissionRequest, now: Timestamp) -> Admission {
+        self.record_unmet_request(fleet, limit, &request, false, now);
+        let ticket = self.queues.enqueue(limit, request, fleet.time.clock);
         if self.queues.is_first_of(limit, request.class, ticket) {
             // The order avoids a lost wake-up: enqueue, set the queued bit, then try the request again. That attempt
             // sees refunds made before the bit was set, and the bit makes later refunds notify the ledger.
-            self.update_queued_bits(limit);
-            self.serve(limit, now);
+            self.update_queued_bits(fleet, limit);
+            self.serve(fleet, limit, now);
             if let Some(admission) = self.queues.decision_of(ticket) {
                 return admission;
             }
         }
-        self.request_for_queue(limit, now);
+        self.request_for_queue(fleet, limit, now);
         Admission::Queued(ticket)
     }
 
     /// Rejects the queued request at this index.
-    pub(crate) fn reject_at(&mut self, limit: LimitNo, index: usize, now: Timestamp) {
+    pub(crate) fn reject_at(&mut self, fleet: &Fleet, limit: LimitNo, index: usize, now: Timestamp) {
         let Some(queued) = self.queues.remove(limit, index) else { return };
         let shortfall = self.find_shortfall(limit, &queued.request, now);
-        let denied = self.rejection(limit, shortfall, &queued.request, now);
-        let admission = self.reject(limit, &queued.request, denied, now);
+        let denied = self.rejection(fleet, limit, shortfall, &queued.request, now);
+        let admission = self.reject(fleet, limit, &queued.request, denied, now);
         self.queues.decide(queued.ticket, admission);
     }
 
     /// Rejects a request. In [`Mode::Observe`], admits and charges it instead.
-    fn reject(&mut self, limit: LimitNo, request: &AdmissionRequest, denied: Denied, now: Timestamp) -> Admission {
+    fn reject(
+        &mut self,
+        fleet: &Fleet,
+        limit: LimitNo,
+        request: &AdmissionRequest,
+        denied: Denied,
+        now: Timestamp,
+    ) -> Admission {
         if self.limits[limit].mode == Mode::Observe {
             self.limits[limit].observed += 1;
             self.charge_all(limit, request, now);
             return self.admitted(limit, request.class, now);
         }
-        self.record_rejection(limit, request, &denied, now);
+        self.record_rejection(fleet, limit, request, &denied, now);
         Admission::Denied(denied)
     }
 
     /// Prepares the windows that a request is charged to: starts tracking them, takes any share that is due, and makes
     /// quota spendable by the request's class.
-    fn open_for(&mut self, limit: LimitNo, request: &AdmissionRequest, now: Timestamp) {
+    fn open_for(&mut self, fleet: &mut Fleet, limit: LimitNo, request: &AdmissionRequest, now: Timestamp) {
         for position in 0..self.limits[limit].keys.len() {
             let key = self.limits[limit].keys[position];
-            self.rebalance_standalone(key, now);
+            self.rebalance_standalone(fleet, key, now);
             for window in self.limits.keys[key].windows(now, request.edge) {
-                let Some(account) = self.open(key, window, now) else { continue };
+                let Some(account) = self.open(fleet, key, window, now) else { continue };
                 account.touched |= window.start() <= now;
                 self.limits.keys[key].record_first_use(window, now);
             }
-            self.allocate_due_shares(key, now);
-            self.carry_over(key, now);
+            self.allocate_due_shares(fleet, key, now);
+            self.carry_over(fleet, key, now);
             // Rebalance again, because a window that has just opened has no quota set aside for its classes yet.
-            self.rebalance_standalone(key, now);
+            self.rebalance_standalone(fleet, key, now);
             let required = required(&request.claim, self.limits.keys[key].key.quota.unit());
             for window in self.limits.keys[key].windows(now, request.edge) {
-                self.sync_wallet(key, window.number(), required);
-                self.fund(key, window.number(), request.class, required, now);
+                self.sync_wallet(fleet, key, window.number(), required);
+                self.fund(fleet, key, window.number(), request.class, required, now);
             }
         }
     }
@@ -377,7 +397,14 @@ impl Ledger {
         ended
     }
 
-    fn record_rejection(&mut self, limit: LimitNo, request: &AdmissionRequest, denied: &Denied, now: Timestamp) {
+    fn record_rejection(
+        &mut self,
+        fleet: &Fleet,
+        limit: LimitNo,
+        request: &AdmissionRequest,
+        denied: &Denied,
+        now: Timestamp,
+    ) {
         if matches!(request.policy, WaitPolicy::Only { is_counted: true }) {
             self.count_rejection(limit, request.class, denied);
         }
@@ -396,7 +423,7 @@ impl Ledger {
             let state = &self.limits.keys[*key];
             state.ring.of(request.class).rejected.fetch_add(state.claimed(&request.claim), Ordering::Relaxed);
         }
-        self.record_unmet_request(limit, request, true, now);
+        self.record_unmet_request(fleet, limit, request, true, now);
     }
 
     /// Counts a rejection in the statistics, once the request has no other limit left to try.

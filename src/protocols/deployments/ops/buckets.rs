@@ -5,16 +5,17 @@
 
 use std::time::Duration;
 
-use crate::ledger::Ledger;
+use crate::membership::Fleet;
+use crate::protocols::deployments::Deployments;
 use crate::quota::{KeyNo, Timestamp, Window};
 
 /// The number of gossip intervals after a slice starts in which peers report what they carried over: one to return
 /// unspent transfers, one to report the result, and one for delay and clock skew.
 const CARRY_OVER_TICKS: u32 = 3;
 
-impl Ledger {
+impl Deployments {
     /// Moves what is left in a token bucket's ended slices to the current one, or back to the peers that paid for it.
-    pub(crate) fn carry_over(&mut self, key: KeyNo, now: Timestamp) {
+    pub(crate) fn carry_over(&mut self, fleet: &mut Fleet, key: KeyNo, now: Timestamp) {
         let state = &self.limits.keys[key];
         if state.carry.is_none() || !state.ring.is_in_force(now) {
             return;
@@ -23,12 +24,12 @@ impl Ledger {
         let ended = state.open.values().take_while(|account| account.window.number() < current);
         // Until the next reports arrive, two replicas may each think that the other overpaid. Without this pause they
         // would pass quota back and forth at network speed.
-        let due = ended.filter(|account| now.since(account.returned_at) >= self.time.interval / 2);
+        let due = ended.filter(|account| now.since(account.returned_at) >= fleet.time.interval / 2);
         let unspent = due.filter(|account| {
             account.returnable(&state.ring) > 0 && self.limits.may_transfer(key, account.window, now)
         });
         for slice in unspent.map(|account| account.window).collect::<Vec<_>>() {
-            self.return_transfers(key, slice, now);
+            self.return_transfers(fleet, key, slice, now);
         }
         let state = &mut self.limits.keys[key];
         if let Some(carry) = &mut state.carry {
@@ -42,10 +43,10 @@ impl Ledger {
 
     /// Transfers what is unspent in an ended slice to the peers that overpaid for it, where it counts like a late refund.
     /// They need not be the senders: transfers can form cycles, in which quota would circulate.
-    fn return_transfers(&mut self, key: KeyNo, slice: Window, now: Timestamp) {
+    fn return_transfers(&mut self, fleet: &mut Fleet, key: KeyNo, slice: Window, now: Timestamp) {
         let state = &self.limits.keys[key];
         let mut peers = state.open[&slice.number()].overpaid(&state.ring);
-        let is_member = |id| self.is_reachable(id, now) && !self.roster.is_gone(id);
+        let is_member = |id| fleet.is_reachable(id, now) && !fleet.roster.is_gone(id);
         peers.retain(|(peer, _)| is_member(self.actors.id_of(*peer)));
         let mut total: u128 = peers.iter().map(|(_, overpaid)| u128::from(*overpaid)).sum();
         for (peer, overpaid) in peers {
@@ -55,17 +56,17 @@ impl Ledger {
             total -= u128::from(overpaid);
             if account.give(peer, overpaid.min(part as u64), &state.ring) > 0 {
                 account.returned_at = now;
-                self.reply_with_row(key, slice, peer, self.actors.id_of(peer));
+                self.reply_with_row(fleet, key, slice, peer, self.actors.id_of(peer));
             }
         }
     }
 
     /// Returns how long after the start of a slice the peers' reports may still lack what they carry over into it. It
     /// is zero for other kinds of window, and without peers.
-    pub(crate) fn carry_over_delay(&self, key: KeyNo) -> Duration {
+    pub(crate) fn carry_over_delay(&self, fleet: &Fleet, key: KeyNo) -> Duration {
         let state = &self.limits.keys[key];
-        match state.slices.lifetime > 1 && self.roster.peers().next().is_some() {
-            true => (self.time.interval * CARRY_OVER_TICKS).min(state.slices.length() / 2),
+        match state.slices.lifetime > 1 && fleet.roster.peers().next().is_some() {
+            true => (fleet.time.interval * CARRY_OVER_TICKS).min(state.slices.length() / 2),
             false => Duration::ZERO,
         }
     }

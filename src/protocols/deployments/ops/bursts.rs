@@ -5,37 +5,45 @@
 
 use std::collections::BTreeMap;
 
-use crate::ledger::Ledger;
+use crate::membership::Fleet;
+use crate::protocols::deployments::Deployments;
 use crate::protocols::deployments::queue::estimate::UsageEstimate;
 use crate::protocols::deployments::queue::{AdmissionRequest, Ticket};
 use crate::protocols::deployments::tuning::{MAX_BURST_AGE_MS, NEW_BURST_DIVISOR};
 use crate::quota::{Claim, ClassNo, KeyNo, LimitNo, Timestamp};
 
-impl Ledger {
+impl Deployments {
     /// Returns whether a request is part of a burst and the limit will probably have capacity for it. Bursts are
     /// tracked per class.
-    pub(crate) fn joins_burst(&mut self, limit: LimitNo, request: &AdmissionRequest, now: Timestamp) -> bool {
+    pub(crate) fn joins_burst(
+        &mut self,
+        fleet: &Fleet,
+        limit: LimitNo,
+        request: &AdmissionRequest,
+        now: Timestamp,
+    ) -> bool {
         if request.burst().is_none() {
             return false;
         }
-        let is_refundable = self.limits.in_force(limit, now).any(|key| self.is_largely_refundable(key, request, now));
+        let is_refundable =
+            self.limits.in_force(limit, now).any(|key| self.is_largely_refundable(fleet, key, request, now));
         let saturation = self.limits[limit].saturated.entry(request.class).or_default();
         saturation.record_cause(is_refundable);
         saturation.first_rejected(now).is_none_or(|first| now.since(first) <= request.wait)
             && self
                 .queues
-                .waited_ms(limit, request.class, self.time.clock)
+                .waited_ms(limit, request.class, fleet.time.clock)
                 .is_none_or(|ms| u64::from(ms) < MAX_BURST_AGE_MS)
             && self.queues.has_room_in_burst(limit, request.class, self.limits[limit].classes.configured().count())
             && self.limits.in_force(limit, now).any(|key| self.burst_refunds(key, request, now) > 0)
-            && self.will_have_capacity(limit, request, self.queues.expected_usage(limit, request.class), now)
+            && self.will_have_capacity(fleet, limit, request, self.queues.expected_usage(limit, request.class), now)
     }
 
     /// Returns whether requests in flight will refund a large part of this replica's share.
-    fn is_largely_refundable(&self, key: KeyNo, request: &AdmissionRequest, now: Timestamp) -> bool {
+    fn is_largely_refundable(&self, fleet: &Fleet, key: KeyNo, request: &AdmissionRequest, now: Timestamp) -> bool {
         let state = &self.limits.keys[key];
         let refunds = state.claimed(&request.expected_refunds()).max(self.burst_refunds(key, request, now));
-        let share = state.slices.max_spendable() / (self.roster.peers().count() as u64 + 1);
+        let share = state.slices.max_spendable() / (fleet.roster.peers().count() as u64 + 1);
         refunds > share / NEW_BURST_DIVISOR
     }
 
@@ -54,22 +62,29 @@ impl Ledger {
 
     /// Updates the usage estimate of a request that was queued during a burst of traffic. Returns whether the request
     /// was still queued as part of the burst. If so, the amount that it reserves on admission follows the new estimate.
-    pub(crate) fn revise(&mut self, limit: LimitNo, ticket: Ticket, estimate: UsageEstimate, now: Timestamp) -> bool {
-        let now = self.time.advance(now);
+    pub(crate) fn revise(
+        &mut self,
+        fleet: &mut Fleet,
+        limit: LimitNo,
+        ticket: Ticket,
+        estimate: UsageEstimate,
+        now: Timestamp,
+    ) -> bool {
+        let now = fleet.time.advance(now);
         let Some(request) = self.queues.revise(limit, ticket, estimate) else { return false };
         if self.queues.is_first_of(limit, request.class, ticket) {
-            self.serve(limit, now);
+            self.serve(fleet, limit, now);
         }
         true
     }
 
     /// Rechecks the requests that are queued in a burst. Rejects those that are no longer expected to fit, and asks for
     /// fresh usage estimates for the others.
-    pub(crate) fn review_burst(&mut self, limit: LimitNo, now: Timestamp) {
+    pub(crate) fn review_burst(&mut self, fleet: &mut Fleet, limit: LimitNo, now: Timestamp) {
         let mut ahead = BTreeMap::new();
         let mut will_fit = |request: &AdmissionRequest| {
             let ahead = ahead.entry(request.class).or_insert(Claim::NOTHING);
-            let fits = request.burst().is_none() || self.will_have_capacity(limit, request, *ahead, now);
+            let fits = request.burst().is_none() || self.will_have_capacity(fleet, limit, request, *ahead, now);
             if fits {
                 *ahead = ahead.zip_with(request.expected_usage(), u64::saturating_add);
             }
@@ -77,9 +92,9 @@ impl Ledger {
         };
         let fits: Vec<bool> = self.queues.queued(limit).map(|queued| will_fit(&queued.request)).collect();
         for index in self.queues.record_review(limit, &fits, now).into_iter().rev() {
-            self.reject_at(limit, index, now);
+            self.reject_at(fleet, limit, index, now);
         }
-        self.serve(limit, now);
+        self.serve(fleet, limit, now);
     }
 
     /// Estimates how much of the current window's reservations will be refunded and so become available to this
@@ -106,7 +121,14 @@ impl Ledger {
 
     /// Returns whether a request will fit once all requests in flight and those queued before it have settled. `ahead`
     /// is the expected usage of the latter.
-    fn will_have_capacity(&self, limit: LimitNo, request: &AdmissionRequest, ahead: Claim, now: Timestamp) -> bool {
+    fn will_have_capacity(
+        &self,
+        fleet: &Fleet,
+        limit: LimitNo,
+        request: &AdmissionRequest,
+        ahead: Claim,
+        now: Timestamp,
+    ) -> bool {
         self.limits.in_force(limit, now).all(|key| {
             let state = &self.limits.keys[key];
             let (unit, window) = (state.key.quota.unit(), state.window_at(now));
@@ -114,14 +136,14 @@ impl Ledger {
             let refunds = self.burst_refunds(key, request, now);
             let coming = state.part_of_free(
                 request.class,
-                refunds.saturating_add(self.allocated_within(key, request.wait, now)),
+                refunds.saturating_add(self.allocated_within(fleet, key, request.wait, now)),
                 now,
             );
             // One replica's share may be smaller than the request's whole reservation. While refunds are expected,
             // require only its expected usage to fit: peers may transfer the rest, or the reservation may be revised
             // down.
             let claim =
-                if refunds > 0 && self.roster.peers().next().is_some() { 0 } else { request.claim.amount(unit) };
+                if refunds > 0 && fleet.roster.peers().next().is_some() { 0 } else { request.claim.amount(unit) };
             let wanted = ahead.amount(unit).saturating_add(request.expected_usage().amount(unit)).max(claim);
             let missing = wanted.saturating_sub(balance.saturating_add(coming));
             // Count on transfers from peers only if the local balance of this quota covers the request, which means
@@ -129,7 +151,8 @@ impl Ledger {
             // already been asked for all that they will transfer.
             missing == 0
                 || balance >= request.claim.amount(unit)
-                    && missing <= self.reachable_rights(key, window, Some(request.class), &self.reachable(now))
+                    && missing
+                        <= self.reachable_rights(fleet, key, window, Some(request.class), &self.reachable(fleet, now))
         })
     }
 }

@@ -3,8 +3,9 @@
 //! Each class spends from its own wallets (counters of spendable quota), and [`ClassShares`] decides what moves between
 //! them. A limit without classes has one wallet per window, and this module does nothing for it.
 
-use crate::ledger::Ledger;
+use crate::membership::Fleet;
 use crate::message::{ClassShare, Message, ReplicaId, Shares, Target};
+use crate::protocols::deployments::Deployments;
 use crate::protocols::deployments::limits::KeyState;
 use crate::protocols::deployments::peers::index::ReplicaIndex;
 use crate::protocols::deployments::queue::AdmissionRequest;
@@ -91,26 +92,34 @@ impl KeyState {
     }
 }
 
-impl Ledger {
+impl Deployments {
     /// Moves quota into a class's wallet (its spendable balance) until it holds a little more than `wanted`, if the
     /// class is entitled to that much.
-    pub(crate) fn fund(&mut self, key: KeyNo, number: u64, class: ClassNo, wanted: u64, now: Timestamp) {
+    pub(crate) fn fund(
+        &mut self,
+        fleet: &mut Fleet,
+        key: KeyNo,
+        number: u64,
+        class: ClassNo,
+        wanted: u64,
+        now: Timestamp,
+    ) {
         if !self.limits.keys[key].ring.has_classes() {
             return;
         }
-        self.init_class_shares(key, number);
+        self.init_class_shares(fleet, key, number);
         let state = &self.limits.keys[key];
         state.ring.pay_debts(number);
         if state.has_guarantees(number) {
             // If any class has a guaranteed share, move quota to this class from any other class without restriction.
             // The guarantees are enforced later, when the request reserves.
-            self.sync_wallet(key, number, wanted);
+            self.sync_wallet(fleet, key, number, wanted);
             self.limits.keys[key].ring.gather(number, class, wanted, |_| 0);
             return;
         }
         let others = state.ring.classes().filter(|other| *other != class);
         let theirs: i64 = others.map(|other| state.ring.of(other).balance(number).max(0)).sum();
-        self.sync_wallet(key, number, wanted.saturating_add(theirs as u64));
+        self.sync_wallet(fleet, key, number, wanted.saturating_add(theirs as u64));
         let state = &self.limits.keys[key];
         let open = state.available_to(class, number, now);
         if open >= wanted {
@@ -124,14 +133,14 @@ impl Ledger {
     /// Redistributes this replica's quota between the classes at each tick. Lends out shares that have gone unused, and
     /// tops up each class to the amount set aside for it. Of the classes that are short of quota, the one with the
     /// lowest usage for its weight gets the rest.
-    pub(crate) fn rebalance_classes(&mut self, key: KeyNo, now: Timestamp) {
+    pub(crate) fn rebalance_classes(&mut self, fleet: &Fleet, key: KeyNo, now: Timestamp) {
         if !self.limits.keys[key].ring.has_classes() {
             return;
         }
         let open = self.limits.keys[key].open.values().filter(|account| account.window.end() > now);
         let numbers: Vec<u64> = open.map(|account| account.window.number()).collect();
         for number in numbers {
-            self.init_class_shares(key, number);
+            self.init_class_shares(fleet, key, number);
             let state = &mut self.limits.keys[key];
             state.ring.pay_debts(number);
             let used = state.used_by_class(number);
@@ -147,25 +156,26 @@ impl Ledger {
                 self.gather(key, number, class, if neediest == Some(class) { u64::MAX } else { kept });
             }
             let window = self.limits.keys[key].open[&number].window;
-            self.update_window_bits(key, window);
+            self.update_window_bits(fleet, key, window);
         }
     }
 
     /// Rebalances the classes in a standalone limiter, which gets no ticks. Call it before windows open or close.
-    pub(crate) fn rebalance_standalone(&mut self, key: KeyNo, now: Timestamp) {
+    pub(crate) fn rebalance_standalone(&mut self, fleet: &Fleet, key: KeyNo, now: Timestamp) {
         let state = &mut self.limits.keys[key];
-        if self.attached || !state.ring.has_classes() {
+        if fleet.attached || !state.ring.has_classes() {
             return;
         }
         // If a window has ended since the last call, its demand determines the class shares of the next one.
         let numbers: Vec<u64> = state.open.values().map(|account| account.window.number()).collect();
         numbers.into_iter().for_each(|number| state.record_demand(number));
-        self.rebalance_classes(key, now);
+        self.rebalance_classes(fleet, key, now);
     }
 
     /// Records that a class's request was queued or rejected on this replica.
     pub(crate) fn record_unmet_request(
         &mut self,
+        fleet: &Fleet,
         limit: LimitNo,
         request: &AdmissionRequest,
         is_rejected: bool,
@@ -178,7 +188,7 @@ impl Ledger {
         let lacks_quota = |key: KeyNo| {
             let unit = self.limits.keys[key].key.quota.unit();
             let wanted = self.queues.amount(limit, request.class, unit).saturating_add(request.claim.amount(unit));
-            self.obtainable(key, request.class, now) / SCARCE_REQUESTS < wanted
+            self.obtainable(fleet, key, request.class, now) / SCARCE_REQUESTS < wanted
         };
         let is_short = is_rejected || self.limits.in_force(limit, now).any(lacks_quota);
         for key in self.limits[limit].keys.clone() {
@@ -194,10 +204,10 @@ impl Ledger {
 
     /// Records a peer's report of each class's usage and demand in a window, so that classes are treated fairly across
     /// the fleet.
-    pub(crate) fn receive_class_report(&mut self, from: ReplicaId, shares: &Shares, now: Timestamp) {
+    pub(crate) fn receive_class_report(&mut self, fleet: &mut Fleet, from: ReplicaId, shares: &Shares, now: Timestamp) {
         let Some((key, window)) = self.limits.find(&shares.key, shares.window) else { return };
-        let Some(actor) = self.actor(from) else { return };
-        self.init_class_shares(key, window.number());
+        let Some(actor) = self.actor(fleet, from) else { return };
+        self.init_class_shares(fleet, key, window.number());
         let classes = &self.limits[self.limits.keys[key].limit].classes;
         let known = shares.classes.iter().filter_map(|share| Some((classes.number_of(share.class)?, *share)));
         let known: Vec<(ClassNo, ClassShare)> = known.collect();
@@ -220,11 +230,12 @@ impl Ledger {
     /// have recently changed. Returns whether anything was sent.
     pub(crate) fn send_class_report(
         &mut self,
+        fleet: &mut Fleet,
         key: KeyNo,
         window: Window,
         to: Option<(ReplicaIndex, ReplicaId)>,
     ) -> bool {
-        let now = self.time.now;
+        let now = fleet.time.now;
         let state = &self.limits.keys[key];
         let Some(account) = state.open.get(&window.number()) else { return false };
         let Some(class_shares) = state.class_shares(window.number()) else { return false };
@@ -254,14 +265,14 @@ impl Ledger {
         let shares = Shares {
             key: account.key,
             window: window.id(),
-            version: self.outbox.next_seq(),
+            version: self.cursors.next_seq(),
             classes: shares.collect(),
             share: handed.map(|handed| handed.share),
         };
         let class_shares = self.limits.keys[key].class_shares_mut(window.number());
         let is_due = to.is_some() || class_shares.is_some_and(|class_shares| class_shares.is_due(uses));
         if is_due {
-            self.outbox.send(to.map_or(Target::Everyone, |(_, id)| Target::Replica(id)), Message::Shares(shares));
+            fleet.send(to.map_or(Target::Everyone, |(_, id)| Target::Replica(id)), Message::Shares(shares));
         }
         is_due
     }
@@ -272,9 +283,8 @@ impl Ledger {
         class.and_then(|class| classes.number_of(class)).unwrap_or(ClassNo::DEFAULT)
     }
 
-    /// Returns the status of each class of a limit.
-    pub fn classes(&self, limit: &str, now: Timestamp) -> Vec<ClassStatus> {
-        let now = self.time.now.max(now);
+    pub(crate) fn classes(&self, fleet: &Fleet, limit: &str, now: Timestamp) -> Vec<ClassStatus> {
+        let now = fleet.time.now.max(now);
         let Some(number) = self.limits.number_of(LimitId::of(limit)) else { return Vec::new() };
         let classes = &self.limits[number].classes;
         let status = classes.configured().map(|(class, name, weight)| ClassStatus {
@@ -305,7 +315,7 @@ impl Ledger {
 
     /// Computes how a window is split between the limit's classes, if it has any and that is not done yet. If the
     /// window's quota is released in steps, the split covers the latest step.
-    pub(crate) fn init_class_shares(&mut self, key: KeyNo, number: u64) {
+    pub(crate) fn init_class_shares(&mut self, fleet: &Fleet, key: KeyNo, number: u64) {
         let state = &self.limits.keys[key];
         let classes = &self.limits[state.limit].classes;
         let Some(account) = state.open.get(&number).filter(|_| classes.len() > 0) else { return };
@@ -331,9 +341,9 @@ impl Ledger {
         }
         let terms = shared.demand.terms(classes.weights());
         let amount = slices.step_amount(latest);
-        let now = self.time.now;
+        let now = fleet.time.now;
         let amount = self.scale_to_provider(key, account.key.quota, amount, release_step.start(), now);
-        let common = self.ceiling(key, account.window, self.time.now);
+        let common = self.ceiling(fleet, key, account.window, fleet.time.now);
         let share = match (account.released_steps, common) {
             (_, Some(ceiling)) => ceiling,
             // This replica joined during the window, so it has only the quota that peers transfer to it.

@@ -5,16 +5,23 @@
 
 use std::time::Duration;
 
-use crate::ledger::Ledger;
+use crate::membership::Fleet;
+use crate::protocols::deployments::Deployments;
 use crate::protocols::deployments::queue::{AdmissionRequest, WaitPolicy};
 use crate::protocols::deployments::tuning::{
     BURST_REFUND_RATIO, FIRST_REFUND_RATIO, MAX_TRANSFER_WAIT, MIN_TRANSFER_WAIT, SCARCE_REQUESTS,
 };
 use crate::quota::{Claim, KeyNo, LimitNo, Timestamp, Unit};
 
-impl Ledger {
+impl Deployments {
     /// Returns whether a request will probably fit before its wait ends.
-    pub(crate) fn is_worth_waiting(&self, limit: LimitNo, request: &AdmissionRequest, now: Timestamp) -> bool {
+    pub(crate) fn is_worth_waiting(
+        &self,
+        fleet: &Fleet,
+        limit: LimitNo,
+        request: &AdmissionRequest,
+        now: Timestamp,
+    ) -> bool {
         let back = request.burst().map(|burst| burst.estimate.back);
         request.policy.is_last()
             && request.wait > MAX_TRANSFER_WAIT
@@ -22,20 +29,20 @@ impl Ledger {
                 let unit = self.limits.keys[key].key.quota.unit();
                 let ahead = self.queues.amount(limit, request.class, unit);
                 let wanted = ahead.saturating_add(request.claim.amount(unit));
-                let supply = self.expected_supply(key, request, ahead, back.map(|back| back.amount(unit)), now);
+                let supply = self.expected_supply(fleet, key, request, ahead, back.map(|back| back.amount(unit)), now);
                 // Peers serve the fleet's oldest request first, so the head of a queue can count on their quota too.
                 supply >= wanted
-                    || ahead == 0 && supply.saturating_add(self.supply_of_peers(key, request, now)) >= wanted
+                    || ahead == 0 && supply.saturating_add(self.supply_of_peers(fleet, key, request, now)) >= wanted
             })
     }
 
     /// Returns how long a request should wait for a transfer of quota that peers are known to have.
-    pub(crate) fn transfer_wait(&self, request: &AdmissionRequest, now: Timestamp) -> Duration {
+    pub(crate) fn transfer_wait(&self, fleet: &Fleet, request: &AdmissionRequest, now: Timestamp) -> Duration {
         if request.wait <= MAX_TRANSFER_WAIT || matches!(request.policy, WaitPolicy::Only { .. }) {
             return request.wait;
         }
-        let peers = self.reachable(now);
-        let slowest = peers.iter().filter_map(|(_, id)| self.peers.get(*id)).map(|peer| peer.rtt_ms).max();
+        let peers = self.reachable(fleet, now);
+        let slowest = peers.iter().filter_map(|(_, id)| fleet.peers.get(*id)).map(|peer| peer.rtt_ms).max();
         Duration::from_millis(4 * slowest.unwrap_or(0)).clamp(MIN_TRANSFER_WAIT, MAX_TRANSFER_WAIT)
     }
 
@@ -44,6 +51,7 @@ impl Ledger {
     /// was supplied with the request.
     fn expected_supply(
         &self,
+        fleet: &Fleet,
         key: KeyNo,
         request: &AdmissionRequest,
         ahead: u64,
@@ -55,26 +63,26 @@ impl Ledger {
         let balance = state.available_to(request.class, window.number(), now);
         let coming = match now.plus(request.wait) <= window.end() {
             true => self.expected_refunds(key, request.wait, ahead, known, now),
-            false => self.allocated_within(key, request.wait, now),
+            false => self.allocated_within(fleet, key, request.wait, now),
         };
         balance.saturating_add(state.part_of_free(request.class, coming, now))
     }
 
     /// Returns whether one replica's share of a window or slice covers only a few such claims.
-    fn is_large(&self, key: KeyNo, claim: &Claim) -> bool {
+    fn is_large(&self, fleet: &Fleet, key: KeyNo, claim: &Claim) -> bool {
         let state = &self.limits.keys[key];
-        state.claimed(claim) * SCARCE_REQUESTS > state.slices.amount / (self.roster.peers().count() as u64 + 1)
+        state.claimed(claim) * SCARCE_REQUESTS > state.slices.amount / (fleet.roster.peers().count() as u64 + 1)
     }
 
     /// Estimates how much of a quota the reachable peers will have for a request within its maximum wait. It is 0 for
     /// a request that is small beside a share: the local forecast then loses little, and fewer waits end in a rejection.
-    fn supply_of_peers(&self, key: KeyNo, request: &AdmissionRequest, now: Timestamp) -> u64 {
-        if !self.is_large(key, &request.claim) {
+    fn supply_of_peers(&self, fleet: &Fleet, key: KeyNo, request: &AdmissionRequest, now: Timestamp) -> u64 {
+        if !self.is_large(fleet, key, &request.claim) {
             return 0;
         }
-        let (state, peers) = (&self.limits.keys[key], self.reachable(now));
-        let balance = self.reachable_rights(key, state.window_at(now), Some(request.class), &peers);
-        let shares = self.allocated_within(key, request.wait, now).saturating_mul(peers.len() as u64);
+        let (state, peers) = (&self.limits.keys[key], self.reachable(fleet, now));
+        let balance = self.reachable_rights(fleet, key, state.window_at(now), Some(request.class), &peers);
+        let shares = self.allocated_within(fleet, key, request.wait, now).saturating_mul(peers.len() as u64);
         let coming = shares.saturating_add(self.refunds_of_peers(key, request.wait, now));
         balance.saturating_add(state.part_of_free(request.class, coming, now))
     }
@@ -96,7 +104,7 @@ impl Ledger {
     }
 
     /// Estimates the new quota that this replica gets from windows that start within the next `wait`.
-    pub(crate) fn allocated_within(&self, key: KeyNo, wait: Duration, now: Timestamp) -> u64 {
+    pub(crate) fn allocated_within(&self, fleet: &Fleet, key: KeyNo, wait: Duration, now: Timestamp) -> u64 {
         let (state, end) = (&self.limits.keys[key], now.plus(wait));
         if end <= state.window_at(now).end() {
             return 0;
@@ -104,7 +112,7 @@ impl Ledger {
         let next = state.window_after(now);
         let length = state.slices.length();
         let starts = 1 + end.since(next.start()).as_millis() / length.as_millis().max(1);
-        let replicas = self.replicas_in(None, next).max(1);
+        let replicas = self.replicas_in(fleet, None, next).max(1);
         let amount = self.scale_to_provider(key, state.key.quota, state.slices.amount, next.start(), now);
         let new = match amount / replicas {
             // Only some replicas get a share of so small a limit, and the others fetch it from them.

@@ -4,7 +4,8 @@
 //! A limit with a guarantee has no fast path. The ledger checks that every request leaves the other classes the unused
 //! part of their guarantees (their *floors*), so it does not matter which class's wallet holds the quota.
 
-use crate::ledger::Ledger;
+use crate::membership::Fleet;
+use crate::protocols::deployments::Deployments;
 use crate::protocols::deployments::limits::KeyState;
 use crate::protocols::deployments::windows::class_shares::ClassShares;
 use crate::quota::{Guarantee, KeyNo, LimitId, LimitNo, Timestamp, Window};
@@ -39,9 +40,9 @@ impl KeyState {
     }
 }
 
-impl Ledger {
+impl Deployments {
     /// Sets the guaranteed shares of a limit's classes. They also apply to the remainder of the open windows.
-    pub(crate) fn configure_guarantees(&mut self, limit: LimitNo, guarantees: &[Guarantee]) {
+    pub(crate) fn configure_guarantees(&mut self, fleet: &Fleet, limit: LimitNo, guarantees: &[Guarantee]) {
         if guarantees.is_empty() && !self.limits[limit].classes.has_guarantees() {
             return;
         }
@@ -50,12 +51,12 @@ impl Ledger {
         for key in self.limits[limit].tracked.clone() {
             self.limits.keys[key].set_guarantees(&guarantees);
         }
-        self.update_queued_bits(limit);
+        self.update_queued_bits(fleet, limit);
     }
 
     /// Returns the amount of each active quota that is guaranteed to a class, in key order.
-    pub(crate) fn guaranteed(&self, limit: &str, class: &str, now: Timestamp) -> Vec<u64> {
-        let now = self.time.now.max(now);
+    pub(crate) fn guaranteed(&self, fleet: &Fleet, limit: &str, class: &str, now: Timestamp) -> Vec<u64> {
+        let now = fleet.time.now.max(now);
         let Some(limit) = self.limits.number_of(LimitId::of(limit)) else { return Vec::new() };
         let millionths = u128::from(self.limits[limit].classes.guarantee_of(class));
         let amounts = self.limits.in_force(limit, now).map(|key| {
@@ -81,10 +82,10 @@ impl Ledger {
 
     /// Resends the per-class usage report to peers that recently received a transfer, in case it was lost. Without it,
     /// a peer would let any class spend quota that is guaranteed to one.
-    pub(crate) fn repeat_transfers(&mut self, key: KeyNo, window: Window) {
+    pub(crate) fn repeat_transfers(&mut self, fleet: &mut Fleet, key: KeyNo, window: Window) {
         let peers = self.limits.keys[key].class_shares_mut(window.number()).map(ClassShares::take_repeats);
         for peer in peers.unwrap_or_default() {
-            self.send_class_report(key, window, Some((peer, self.actors.id_of(peer))));
+            self.send_class_report(fleet, key, window, Some((peer, self.actors.id_of(peer))));
         }
     }
 }

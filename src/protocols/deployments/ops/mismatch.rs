@@ -7,54 +7,53 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::ledger::Ledger;
-use crate::ledger::status::{Mismatch, UNREACHABLE_AFTER};
+use crate::membership::Fleet;
+use crate::membership::liveness::UNREACHABLE_AFTER;
 use crate::membership::note::Note;
 use crate::membership::roster::MAX_MEMBERS;
 use crate::message::{ReplicaId, Row};
+use crate::protocols::deployments::Deployments;
 use crate::protocols::deployments::limits::PeerQuota;
 use crate::protocols::deployments::peers::config::{Configuration, MAX_TOLD, ids_of};
-use crate::quota::{Key, LimitId, LimitNo, Timestamp};
+use crate::quota::{Key, LimitId, LimitNo, Quota, Timestamp};
 
-impl Ledger {
-    /// Returns the configuration summary to send to peers, including quotas that have not taken effect yet.
-    pub fn configuration(&self, now: Timestamp) -> Configuration {
-        let differing = self.configured.differing(|peer| self.is_alive(*peer, now));
+impl Deployments {
+    pub(crate) fn configuration(&self, fleet: &Fleet, now: Timestamp) -> Configuration {
+        let differing = self.configured.differing(|peer| self.is_alive(fleet, *peer, now));
         let quotas = differing.into_iter().flat_map(|part| self.limits.configured_keys(ids_of(part)));
         Configuration { parts: self.configured.own().clone(), quotas: quotas.take(MAX_TOLD).collect() }
     }
 
-    /// Handles a peer's summary of the quotas that it has configured, and reports those that differ from ours.
-    pub fn handle_configured(&mut self, from: ReplicaId, theirs: Configuration) {
+    pub(crate) fn handle_configured(&mut self, fleet: &mut Fleet, from: ReplicaId, theirs: Configuration) {
         let before = self.configured.by(from);
-        if from == self.roster.me() || before == Some(&theirs) {
+        if from == fleet.roster.me() || before == Some(&theirs) {
             return;
         }
         let added = theirs.quotas.iter().filter(|key| before.is_none_or(|before| !before.quotas.contains(key)));
         let added: Vec<Key> = added.copied().collect();
         for (limit, theirs) in self.limits.differing(&added) {
             let limit = Arc::clone(&self.limits[limit].name);
-            self.notes.add(Note::Mismatch { limit, peer: from, theirs });
+            fleet.notes.add(Note::Mismatch { limit, peer: from, theirs });
         }
         // Keep the summaries of peers that are not on the roster yet, since they may still join, unless too many are
         // stored already.
         let is_full = self.configured.is_full();
         self.configured
-            .update(from, theirs, |peer| !self.roster.is_gone(peer) && (!is_full || self.roster.knows(peer)));
+            .update(from, theirs, |peer| !fleet.roster.is_gone(peer) && (!is_full || fleet.roster.knows(peer)));
     }
 
     /// Returns whether a peer has sent something recently and is not known to be gone.
-    fn is_alive(&self, peer: ReplicaId, now: Timestamp) -> bool {
-        let is_recent = self.peers.get(peer).is_some_and(|peer| now.since(peer.last_seen) < UNREACHABLE_AFTER);
-        is_recent && !self.roster.is_gone(peer)
+    fn is_alive(&self, fleet: &Fleet, peer: ReplicaId, now: Timestamp) -> bool {
+        let is_recent = fleet.peers.get(peer).is_some_and(|peer| now.since(peer.last_seen) < UNREACHABLE_AFTER);
+        is_recent && !fleet.roster.is_gone(peer)
     }
 
     /// Returns, for each limit, the live peers whose quotas differ from this replica's.
-    pub(crate) fn mismatches(&self, now: Timestamp) -> BTreeMap<LimitNo, Vec<Mismatch>> {
+    pub(crate) fn mismatches(&self, fleet: &Fleet, now: Timestamp) -> BTreeMap<LimitNo, Vec<Mismatch>> {
         let mut found = BTreeMap::<LimitNo, Vec<Mismatch>>::new();
         for (theirs, peers) in self.configured.configs() {
             for (limit, theirs) in self.limits.differing(&theirs.quotas) {
-                let peers = peers.iter().copied().filter(|peer| self.is_alive(*peer, now));
+                let peers = peers.iter().copied().filter(|peer| self.is_alive(fleet, *peer, now));
                 found.entry(limit).or_default().extend(peers.map(|peer| Mismatch { peer, theirs }));
             }
         }
@@ -63,7 +62,7 @@ impl Ledger {
             let seen = limit
                 .mismatches
                 .iter()
-                .filter(|((peer, _), _)| self.is_alive(*peer, now) && !self.configured.covers(*peer, id));
+                .filter(|((peer, _), _)| self.is_alive(fleet, *peer, now) && !self.configured.covers(*peer, id));
             let seen = seen.filter_map(|((peer, _), other)| Some(Mismatch { peer: *peer, theirs: other.quota? }));
             found.entry(number).or_default().extend(seen);
         }
@@ -72,12 +71,12 @@ impl Ledger {
 
     /// Records that a peer's usage report (row) shows it enforcing a different quota than this replica, unless the
     /// report is for a window that has ended.
-    pub(crate) fn record_mismatch(&mut self, row: &Row, now: Timestamp) {
+    pub(crate) fn record_mismatch(&mut self, fleet: &mut Fleet, row: &Row, now: Timestamp) {
         let quota = row.key.quota;
         let since = row.window.start();
         let is_over = quota.grid().window_at(since).end() <= now;
         let Some(number) = self.limits.number_of(row.key.limit).filter(|_| !is_over) else { return };
-        if !self.limits[number].configured || self.roster.is_gone(row.replica) {
+        if !self.limits[number].configured || fleet.roster.is_gone(row.replica) {
             return;
         }
         let limit = &mut self.limits[number];
@@ -86,7 +85,7 @@ impl Ledger {
             return;
         }
         if known.is_none() {
-            limit.mismatches.retain(|(peer, _), _| !self.roster.is_gone(*peer));
+            limit.mismatches.retain(|(peer, _), _| !fleet.roster.is_gone(*peer));
         }
         if limit.mismatches.len() >= MAX_MEMBERS {
             return;
@@ -98,7 +97,7 @@ impl Ledger {
         let is_new = known.and_then(|known| known.quota) != Some(quota);
         if is_new && self.configured.by(row.replica).is_some() && !self.configured.covers(row.replica, row.key.limit) {
             let limit = Arc::clone(&limit.name);
-            self.notes.add(Note::Mismatch { limit, peer: row.replica, theirs: quota });
+            fleet.notes.add(Note::Mismatch { limit, peer: row.replica, theirs: quota });
         }
     }
 
@@ -111,4 +110,13 @@ impl Ledger {
             *known = PeerQuota { since, quota: None };
         }
     }
+}
+
+/// A peer that enforces a different quota for a limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Mismatch {
+    /// The peer's id.
+    pub peer: ReplicaId,
+    /// The peer's quota.
+    pub theirs: Quota,
 }

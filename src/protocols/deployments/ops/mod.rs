@@ -1,5 +1,5 @@
-//! The operations of the [`Ledger`](crate::ledger::Ledger), such as admitting requests, transferring quota and opening windows.
-//! Only these modules coordinate the ledger's separate parts, such as its limits, queues and member list.
+//! The operations of [`Deployments`](super::Deployments), such as admitting requests, transferring quota and opening
+//! windows. They borrow the fleet to read its members and to send messages.
 
 pub(crate) mod admit;
 pub(crate) mod buckets;

@@ -2,33 +2,37 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::ledger::Ledger;
+use crate::membership::Fleet;
 use crate::membership::note::Note;
+use crate::protocols::deployments::Deployments;
 use crate::protocols::deployments::limits::KeyState;
 use crate::protocols::deployments::persist::format::{Boot, Saved};
 use crate::protocols::deployments::persist::{Checkpoint, StateStore};
 use crate::quota::{KeyNo, Shape, Timestamp};
 
-impl Ledger {
-    /// Resumes from the state that the previous process saved, and starts persisting this process's state to the store.
-    /// Call it before any reservation and before joining a fleet.
-    pub fn keep(&mut self, saved: Option<Saved>, boot: Boot, to: Box<dyn StateStore>, now: Timestamp) {
-        let now = self.time.advance(now);
+impl Deployments {
+    pub(crate) fn keep(
+        &mut self,
+        fleet: &mut Fleet,
+        saved: Option<Saved>,
+        boot: Boot,
+        to: Box<dyn StateStore>,
+        now: Timestamp,
+    ) {
+        let now = fleet.time.advance(now);
         if saved.as_ref().is_some_and(|saved| !saved.is_whole) {
-            self.notes.add(Note::StateDamaged);
+            fleet.notes.add(Note::StateDamaged);
         }
         let mut checkpoint = Checkpoint::new(saved, boot, to, now);
-        self.roster.resume_after(checkpoint.frozen());
+        fleet.roster.resume_after(checkpoint.frozen());
         let is_written = checkpoint.begin();
         self.is_state_closed |= self.checkpoint.replace(checkpoint).is_some();
         if !is_written {
-            self.stop_persisting();
+            self.stop_persisting(fleet);
         }
     }
 
-    /// Saves all unspent quota and releases the state store, so that another process can continue while this one is
-    /// still running. Nothing may be reserved here afterwards.
-    pub fn close_state(&mut self) {
+    pub(crate) fn close_state(&mut self) {
         self.persist_all();
         self.checkpoint = None;
         self.is_state_closed = true;
@@ -46,7 +50,7 @@ impl Ledger {
     /// The timestamp also applies to deployment limits, even to windows that this process never used. So the number of
     /// members in those windows is saved first, from which a restarted process can still compute and take the unused
     /// shares.
-    pub(crate) fn store_frozen(&mut self, frozen: Timestamp, now: Timestamp) {
+    pub(crate) fn store_frozen(&mut self, fleet: &mut Fleet, frozen: Timestamp, now: Timestamp) {
         let Some(checkpoint) = self.checkpoint.as_mut().filter(|checkpoint| frozen > checkpoint.frozen()) else {
             return;
         };
@@ -61,13 +65,13 @@ impl Ledger {
                 let release_steps = (0..slices.release_steps).map(|index| slices.step_period(window, index));
                 for release_step in release_steps.filter(|it| checkpoint.frozen() < it.start() && it.start() <= frozen)
                 {
-                    let place = self.roster.place(&state.key, release_step, now);
+                    let place = fleet.roster.place(&state.key, release_step, now);
                     member_counts.extend(place.map(|place| (release_step.start(), place.replicas)));
                 }
             }
         }
         if !checkpoint.freeze(frozen, member_counts) {
-            self.stop_persisting();
+            self.stop_persisting(fleet);
         }
     }
 
@@ -89,22 +93,22 @@ impl Ledger {
 
     /// Moves quota between the state store and a window's wallet (the in-memory balance that requests spend from), so
     /// that the wallet holds `wanted` if this replica has that much. See [`Checkpoint::sync_wallet`].
-    pub(crate) fn sync_wallet(&mut self, key: KeyNo, number: u64, wanted: u64) {
+    pub(crate) fn sync_wallet(&mut self, fleet: &mut Fleet, key: KeyNo, number: u64, wanted: u64) {
         let Some(checkpoint) = &mut self.checkpoint else { return };
         let KeyState { ring, open, typical, .. } = &mut self.limits.keys[key];
         let Some(account) = open.get_mut(&number).filter(|account| account.is_persisted()) else { return };
         if !checkpoint.sync_wallet(account, ring, *typical, wanted) {
-            self.stop_persisting();
+            self.stop_persisting(fleet);
         }
     }
 
     /// For each unexpired window of a quota, refills the in-memory balance from the state store if it is low, or
     /// persists the surplus if it is high.
-    pub(crate) fn sync_wallets(&mut self, key: KeyNo, now: Timestamp) {
+    pub(crate) fn sync_wallets(&mut self, fleet: &mut Fleet, key: KeyNo, now: Timestamp) {
         if self.checkpoint.is_some() {
             let open = self.limits.keys[key].open.values().filter(|account| account.window.end() > now);
             let numbers: Vec<u64> = open.map(|account| account.window.number()).collect();
-            numbers.into_iter().for_each(|number| self.sync_wallet(key, number, 0));
+            numbers.into_iter().for_each(|number| self.sync_wallet(fleet, key, number, 0));
         }
     }
 
@@ -128,11 +132,11 @@ impl Ledger {
 
     /// Stops saving state, and makes the quota that was set aside on disk spendable again. A restarted process will
     /// find an empty file.
-    pub(crate) fn stop_persisting(&mut self) {
+    pub(crate) fn stop_persisting(&mut self, fleet: &mut Fleet) {
         self.checkpoint = None;
         for key in &self.limits.active {
             self.limits.keys[*key].reclaim_persisted();
         }
-        self.notes.add(Note::StateLost);
+        fleet.notes.add(Note::StateLost);
     }
 }

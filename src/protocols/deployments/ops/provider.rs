@@ -4,17 +4,17 @@
 //! share in later windows. Reports from an upstream or a peer can therefore only lower the fleet's quota, never raise
 //! it above the configured amount.
 
-use crate::ledger::Ledger;
-use crate::message::{Message, Target};
+use crate::membership::Fleet;
+use crate::protocols::deployments::Deployments;
 use crate::protocols::deployments::limits::provider::{ESTIMATE_TTL, Learned, MINUTE, ProviderLimit, UsageSnapshot};
 use crate::quota::{EPSILON, KeyNo, LimitId, LimitNo, Quota, Timestamp, Unit, WindowKind};
 
-impl Ledger {
+impl Deployments {
     /// Takes a snapshot of the fleet's usage when a request is sent, to compare with the rate limit headers of its
     /// response. Those describe the moment when the provider received the request, which may be long before the
     /// response arrives.
-    pub(crate) fn usage_snapshot(&self, limit: LimitNo, now: Timestamp) -> UsageSnapshot {
-        let now = self.time.now.max(now);
+    pub(crate) fn usage_snapshot(&self, fleet: &Fleet, limit: LimitNo, now: Timestamp) -> UsageSnapshot {
+        let now = fleet.time.now.max(now);
         let mut used = [None; 4];
         for key in self.limits.in_force(limit, now) {
             let state = &self.limits.keys[key];
@@ -37,17 +37,17 @@ impl Ledger {
         }
     }
 
-    /// Broadcasts the time until which a limit's upstream wants no requests.
-    pub(crate) fn broadcast_pause(&mut self, limit: LimitId, until: Timestamp) {
-        if self.attached {
-            self.outbox.send(Target::Everyone, Message::Pause(limit, until));
-        }
-    }
-
     /// Records a provider limit that a peer has learned. Ignores expired reports and limits that are not configured
     /// here.
-    pub(crate) fn receive_learned(&mut self, limit: LimitId, unit: Unit, learned: Learned, now: Timestamp) {
-        let now = self.time.now.max(now);
+    pub(crate) fn receive_learned(
+        &mut self,
+        fleet: &Fleet,
+        limit: LimitId,
+        unit: Unit,
+        learned: Learned,
+        now: Timestamp,
+    ) {
+        let now = fleet.time.now.max(now);
         let Some(number) = self.limits.number_of(limit) else { return };
         if learned.at > now.plus(EPSILON * 2) || now.since(learned.at) >= ESTIMATE_TTL {
             return;
@@ -61,8 +61,8 @@ impl Ledger {
 
     /// Returns the known provider limits, each with a flag that is set if this replica learned it directly from the
     /// upstream.
-    pub(crate) fn learned(&self, now: Timestamp) -> Vec<(LimitId, Unit, Learned, bool)> {
-        let now = self.time.now.max(now);
+    pub(crate) fn learned(&self, fleet: &Fleet, now: Timestamp) -> Vec<(LimitId, Unit, Learned, bool)> {
+        let now = fleet.time.now.max(now);
         let limits = self.limits.iter().filter(|(_, limit)| limit.configured);
         let known = limits.flat_map(|(_, limit)| {
             let id = LimitId::of(&limit.name);

@@ -4,8 +4,9 @@
 
 use std::iter;
 
-use crate::ledger::Ledger;
+use crate::membership::Fleet;
 use crate::message::{Message, ReplicaId, Target};
+use crate::protocols::deployments::Deployments;
 use crate::protocols::deployments::limits::KeyState;
 use crate::protocols::deployments::peers::change_log::RowId;
 use crate::protocols::deployments::peers::index::ReplicaIndex;
@@ -41,25 +42,25 @@ impl KeyState {
     }
 }
 
-impl Ledger {
+impl Deployments {
     /// Sends one random peer the usage reports (rows) that it may have missed, including those of dead replicas.
-    pub(crate) fn relay(&mut self, now: Timestamp) {
+    pub(crate) fn relay(&mut self, fleet: &mut Fleet, now: Timestamp) {
         let reachable: Vec<ReplicaId> =
-            self.roster.peers().map(|(id, _)| id).filter(|id| self.is_reachable(*id, now)).collect();
+            fleet.roster.peers().map(|(id, _)| id).filter(|id| fleet.is_reachable(*id, now)).collect();
         if reachable.is_empty() {
             return;
         }
         let to = reachable[self.random.below(reachable.len() as u64) as usize];
         let theirs = self.actors.known(to);
-        let since = self.peers.get(to).map_or(0, |peer| peer.relayed);
+        let since = fleet.peers.get(to).map_or(0, |peer| peer.relayed);
         // Skip the peer's own usage reports. Also skip a change log entry if the same report has changed again since,
         // because the later entry will send it.
-        let changes = self.outbox.changes.after(since).filter(|(change, row)| {
+        let changes = self.cursors.changes.after(since).filter(|(change, row)| {
             Some(row.actor) != theirs && self.limits.keys[row.key].changed(*row) == Some(*change)
         });
         let changes: Vec<(u64, RowId)> = changes.take(MAX_RELAYED_ROWS).collect();
         let Some((last, _)) = changes.last() else { return };
-        if let Some(peer) = self.peers.get_mut(to) {
+        if let Some(peer) = fleet.peers.get_mut(to) {
             peer.relayed = *last;
         }
         let mut chosen: Vec<RowId> = changes.into_iter().map(|(_, row)| row).collect();
@@ -72,20 +73,20 @@ impl Ledger {
         }
         for RowId { key, window, actor } in chosen {
             let window = self.limits.keys[key].open[&window].window;
-            for row in self.rows_of(key, window, actor) {
-                self.outbox.send(Target::Replica(to), Message::Row(row));
+            for row in self.rows_of(fleet, key, window, actor) {
+                fleet.send(Target::Replica(to), Message::Row(row));
             }
         }
     }
 
     /// Returns the next usage report (row) in the round-robin resend, wrapping around after the last one.
     fn next_resent(&mut self) -> Option<RowId> {
-        let turn = self.outbox.next_resent;
+        let turn = self.cursors.next_resent;
         let others = self.limits.active.range(turn.key.next()..).chain(self.limits.active.range(..=turn.key));
         let mut positions =
             iter::once(turn).chain(others.map(|key| RowId { key: *key, window: 0, actor: ReplicaIndex::ME }));
         let next = positions.find_map(|row| self.limits.keys.get(row.key)?.row_from(row))?;
-        self.outbox.next_resent = RowId { actor: ReplicaIndex(next.actor.0 + 1), ..next };
+        self.cursors.next_resent = RowId { actor: ReplicaIndex(next.actor.0 + 1), ..next };
         Some(next)
     }
 }

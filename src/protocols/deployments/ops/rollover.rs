@@ -7,8 +7,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::ledger::Ledger;
+use crate::membership::Fleet;
 use crate::membership::note::Note;
+use crate::protocols::deployments::Deployments;
 use crate::protocols::deployments::limits::{HeldBack, KeyState};
 use crate::protocols::deployments::windows::account::Account;
 use crate::quota::{KeyNo, Shape, Timestamp, Window, WindowKind};
@@ -19,10 +20,10 @@ use crate::wallet::RING;
 /// opening 1,000 in one tick would take 20 ms in a fleet of 300.
 const OPEN_BATCHES: u32 = 8;
 
-impl Ledger {
+impl Deployments {
     /// Opens a quota's next window when it is about to start, allocates the shares that are due, and closes old
     /// windows. Returns the number of scans of the whole member list, which the tick counts against its work budget.
-    pub(crate) fn roll(&mut self, key: KeyNo, now: Timestamp) -> usize {
+    pub(crate) fn roll(&mut self, fleet: &mut Fleet, key: KeyNo, now: Timestamp) -> usize {
         let state = &self.limits.keys[key];
         let window = state.window_at(now);
         let next = state.window_after(now);
@@ -31,12 +32,12 @@ impl Ledger {
         let turn = next.opens().plus(step * (key.0 % OPEN_BATCHES as usize) as u32);
         let opens = in_use && now >= turn && !state.open.contains_key(&next.number());
         if opens {
-            self.open(key, next, now);
+            self.open(fleet, key, next, now);
         }
-        let scans = self.allocate_due_shares(key, now);
+        let scans = self.allocate_due_shares(fleet, key, now);
         self.allocate_withheld(key, now);
-        self.carry_over(key, now);
-        self.close_old(key, now);
+        self.carry_over(fleet, key, now);
+        self.close_old(fleet, key, now);
         let state = &self.limits.keys[key];
         for account in state.open.values().filter(|account| state.is_fast_path_disabled(account.window, now)) {
             // This window has ended, or a limit change cuts it short, but it stays open so that requests can settle.
@@ -52,23 +53,23 @@ impl Ledger {
     ///
     /// Before choosing, this replica takes the shares that it would take at its next tick. A peer whose tick came
     /// earlier has already counted it as a member of those windows, so these shares would otherwise go unused.
-    pub(crate) fn schedule_departure(&mut self, now: Timestamp) {
+    pub(crate) fn schedule_departure(&mut self, fleet: &mut Fleet, now: Timestamp) {
         for key in self.limits.active.clone() {
-            self.roll(key, now);
+            self.roll(fleet, key, now);
         }
-        self.roster.retire(now);
-        self.open_entitled(now);
+        fleet.roster.retire(now);
+        self.open_entitled(fleet, now);
     }
 
     /// Opens every window in which peers may count this replica as a member, even unused ones. A leaving replica must
     /// hand off its share of them, because no other replica can allocate it.
-    pub(crate) fn open_entitled(&mut self, now: Timestamp) {
+    pub(crate) fn open_entitled(&mut self, fleet: &mut Fleet, now: Timestamp) {
         let keys: Vec<KeyNo> = self.limits.iter().flat_map(|(_, limit)| limit.keys.iter().copied()).collect();
         for key in keys {
             let state = &self.limits.keys[key];
             for window in [state.window_at(now), state.window_after(now)] {
-                if self.roster.end().is_some_and(|end| window.start() < end) {
-                    self.open(key, window, now);
+                if fleet.roster.end().is_some_and(|end| window.start() < end) {
+                    self.open(fleet, key, window, now);
                 }
             }
         }
@@ -76,17 +77,23 @@ impl Ledger {
 
     /// Returns whether this leaving replica is still due a share of an upcoming window. It must stay to take that share
     /// and hand it off, because no other replica can.
-    pub(crate) fn awaits_last_share(&self, now: Timestamp) -> bool {
+    pub(crate) fn awaits_last_share(&self, fleet: &Fleet, now: Timestamp) -> bool {
         let mut states = self.limits.active.iter().map(|key| &self.limits.keys[*key]).filter(|state| state.enforced);
         states.any(|state| {
             let next = state.slices.latest_step_period(state.window_at(now), now).end();
-            self.roster.end().is_some_and(|end| next < end) && !self.roster.has_frozen(next)
+            fleet.roster.end().is_some_and(|end| next < end) && !fleet.roster.has_frozen(next)
         })
     }
 
     /// Returns the account (usage and quota) of a window, opening it on first use. `None` if the window has closed, or
     /// is already open under a quota that this one replaced.
-    pub(crate) fn open(&mut self, key: KeyNo, window: Window, now: Timestamp) -> Option<&mut Account> {
+    pub(crate) fn open(
+        &mut self,
+        fleet: &mut Fleet,
+        key: KeyNo,
+        window: Window,
+        now: Timestamp,
+    ) -> Option<&mut Account> {
         let current = self.limits.keys[key].window_at(now);
         // The atomic counters of spendable quota (wallets) exist only for the last few windows, the current one and the
         // next one, so no other window can be opened.
@@ -104,13 +111,13 @@ impl Ledger {
             let version = self.limits.keys[key].version_in(window)?;
             // Each window's spendable balance (wallet) is kept in a ring buffer indexed by window number. Close the
             // older window that may still occupy this window's slot.
-            self.close_before(key, window.number().saturating_sub(RING as u64 - 1), now);
+            self.close_before(fleet, key, window.number().saturating_sub(RING as u64 - 1), now);
             self.limits.keys[key].open_account(version, window, now);
             self.restore_window(key, window.number(), now);
-            self.update_margin(key, window, now);
+            self.update_margin(fleet, key, window, now);
             self.limits.active.insert(key);
-            self.allocate_due_shares(key, now);
-            self.update_window_bits(key, window);
+            self.allocate_due_shares(fleet, key, now);
+            self.update_window_bits(fleet, key, window);
         }
         self.limits.keys[key].open.get_mut(&window.number())
     }
@@ -120,14 +127,14 @@ impl Ledger {
     /// member list.
     ///
     /// Invariant: shares are allocated only here, and never twice for the same period.
-    pub(crate) fn allocate_due_shares(&mut self, key: KeyNo, now: Timestamp) -> usize {
+    pub(crate) fn allocate_due_shares(&mut self, fleet: &mut Fleet, key: KeyNo, now: Timestamp) -> usize {
         let given_before = self.limits.transferred_from_old(key);
         let upstream = self.provider_limit(key);
         let (
             KeyState { ring, open, carry, enforced: own, class_windows: shared, held_back, slices: latest, .. },
             allocated,
         ) = self.limits.with_allocated(key);
-        let roster = &mut self.roster;
+        let roster = &mut fleet.roster;
         let checkpoint = &mut self.checkpoint;
         let mut scans = 0;
         let mut is_lost = false;
@@ -196,40 +203,29 @@ impl Ledger {
             }
         }
         if is_lost {
-            self.stop_persisting();
+            self.stop_persisting(fleet);
         }
         scans
     }
 
-    /// Closes old windows in a ledger that gets no periodic ticks. Usage above the limit is only counted when a window
-    /// closes.
-    pub fn close_all_old(&mut self, now: Timestamp) {
-        let now = self.time.advance(now);
-        for key in self.limits.active.clone() {
-            self.rebalance_standalone(key, now);
-            self.close_old(key, now);
-        }
-        self.tick_usage(now);
-    }
-
     /// Closes the windows of a quota that can receive no more settlements.
-    pub(crate) fn close_old(&mut self, key: KeyNo, now: Timestamp) {
+    pub(crate) fn close_old(&mut self, fleet: &mut Fleet, key: KeyNo, now: Timestamp) {
         let state = &self.limits.keys[key];
         let open = state.open.values().filter(|account| closes(account.window, state.slices.settle_slices) > now);
         let keep = open.map(|account| account.window.number()).min().unwrap_or(u64::MAX);
-        self.close_before(key, keep, now);
+        self.close_before(fleet, key, keep, now);
     }
 
     /// Closes the ended windows of a quota whose number is below `keep`, and adds their usage, and any excess over the
     /// limit, to the counters.
-    pub(crate) fn close_before(&mut self, key: KeyNo, keep: u64, now: Timestamp) {
+    pub(crate) fn close_before(&mut self, fleet: &mut Fleet, key: KeyNo, keep: u64, now: Timestamp) {
         while let Some(account) = self.limits.keys[key].open.first()
             && account.window.number() < keep
             && account.window.end() <= now
         {
             let Some(account) = self.limits.keys[key].open.pop_first() else { break };
             let window = account.window;
-            let over = self.sum_bound(&account);
+            let over = self.sum_bound(fleet, &account);
             let state = &mut self.limits.keys[key];
             let (allowed, uncovered) = match over {
                 Some((limit, bound)) => account.overshot(limit, bound, &state.ring),
@@ -244,7 +240,7 @@ impl Ledger {
             state.close_account(account, allowed);
             self.limits.indebted.remove(&(key, window.number()));
             if uncovered > 0 {
-                self.record_uncovered(key, window, uncovered);
+                self.record_uncovered(fleet, key, window, uncovered);
             }
         }
         if self.limits.keys[key].open.is_empty() {
@@ -255,13 +251,13 @@ impl Ledger {
 
     /// Counts and logs usage above the limit: what responses used beyond their reservations when no replica had quota
     /// left in the window.
-    pub(crate) fn record_uncovered(&mut self, key: KeyNo, window: Window, amount: u64) {
+    pub(crate) fn record_uncovered(&mut self, fleet: &mut Fleet, key: KeyNo, window: Window, amount: u64) {
         let state = &mut self.limits.keys[key];
         state.count_uncovered(amount);
         let limit = state.limit;
         let unit = state.key.quota.unit();
         let limit = Arc::clone(&self.limits[limit].name);
-        self.notes.add(Note::Uncovered { limit, unit, amount, window });
+        fleet.notes.add(Note::Uncovered { limit, unit, amount, window });
     }
 }
 

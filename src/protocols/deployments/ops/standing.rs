@@ -3,14 +3,15 @@
 use std::time::Duration;
 
 use super::admit::{Shortfall, required};
-use crate::ledger::Ledger;
+use crate::membership::Fleet;
+use crate::protocols::deployments::Deployments;
 use crate::protocols::deployments::queue::AdmissionRequest;
 use crate::quota::{ClassNo, Denied, KeyNo, LimitNo, Obstacle, Standing, Timestamp, Window};
 
-impl Ledger {
+impl Deployments {
     /// Returns a quota's status in the window that contains `now`, or in its first window if it has not taken effect
     /// yet.
-    pub(crate) fn quota_status(&self, key: KeyNo, now: Timestamp) -> Standing {
+    pub(crate) fn quota_status(&self, fleet: &Fleet, key: KeyNo, now: Timestamp) -> Standing {
         let state = &self.limits.keys[key];
         let window = state.window_at(now.max(state.ring.from()));
         let quota = state.version_at(window.start()).quota;
@@ -21,18 +22,18 @@ impl Ledger {
                 state.used_in(window),
                 state.balance(window.number()),
                 account.owned(&state.ring),
-                self.reachable_rights(key, window, None, &self.reachable(now)),
+                self.reachable_rights(fleet, key, window, None, &self.reachable(fleet, now)),
             ),
             // This window is not open on this replica yet, so report the state that it would open with.
-            None if !state.mode.has_rights() => (0, self.ceiling(key, window, now).unwrap_or(0) as i64, 0, 0),
+            None if !state.mode.has_rights() => (0, self.ceiling(fleet, key, window, now).unwrap_or(0) as i64, 0, 0),
             None => {
-                let (share, carried) = self.rights_if_opened(key, window, now);
+                let (share, carried) = self.rights_if_opened(fleet, key, window, now);
                 let owned = share as i64 + carried;
-                let rest = if self.attached { limit.saturating_sub(owned.max(0) as u64) } else { 0 };
+                let rest = if fleet.attached { limit.saturating_sub(owned.max(0) as u64) } else { 0 };
                 // Peers' usage is unknown. Assume that the quota that this replica does not own is split evenly among
                 // them, and count only the reachable ones.
-                let others = self.replicas_in(None, window) - 1;
-                let reachable = self.roster.peers().filter(|(id, _)| self.is_reachable(*id, now)).count();
+                let others = self.replicas_in(fleet, None, window) - 1;
+                let reachable = fleet.roster.peers().filter(|(id, _)| fleet.is_reachable(*id, now)).count();
                 let reachable = u128::from(rest) * reachable as u128 / u128::from(others.max(1));
                 (state.used_in(window), owned + state.mode.allowance(share) as i64, owned, reachable as u64)
             }
@@ -60,14 +61,14 @@ impl Ledger {
 
     /// Returns a quota's status for one class of callers. The amounts available here and from reachable peers count
     /// only what that class may use.
-    fn class_quota_status(&self, key: KeyNo, class: ClassNo, now: Timestamp) -> Standing {
-        let standing = self.quota_status(key, now);
+    fn class_quota_status(&self, fleet: &Fleet, key: KeyNo, class: ClassNo, now: Timestamp) -> Standing {
+        let standing = self.quota_status(fleet, key, now);
         let state = &self.limits.keys[key];
         if !state.ring.has_classes() {
             return standing;
         }
         let window = state.window_at(now);
-        let reachable = self.reachable_rights(key, window, Some(class), &self.reachable(now));
+        let reachable = self.reachable_rights(fleet, key, window, Some(class), &self.reachable(fleet, now));
         let spendable = standing.spendable.min(state.available_to(class, window.number(), now));
         Standing { spendable, margin_reachable: standing.margin_reachable.min(reachable), ..standing }
     }
@@ -77,7 +78,7 @@ impl Ledger {
     ///
     /// If the window's quota is released in steps over time, only the first step is included, because computing all of
     /// them is too slow.
-    fn rights_if_opened(&self, key: KeyNo, window: Window, now: Timestamp) -> (u64, i64) {
+    fn rights_if_opened(&self, fleet: &Fleet, key: KeyNo, window: Window, now: Timestamp) -> (u64, i64) {
         let state = &self.limits.keys[key];
         let version = state.version_at(window.start());
         let slices = version.quota.slices();
@@ -85,7 +86,7 @@ impl Ledger {
             return (left, 0);
         }
         let share = |release_step, amount| {
-            let place = self.roster.place(&version, release_step, now);
+            let place = fleet.roster.place(&version, release_step, now);
             let place = place.or_else(|| self.checkpoint.as_ref()?.predecessor_place(&version, release_step));
             let left = self.scale_to_provider(key, version.quota, amount, window.start(), now);
             place.map_or(0, |place| place.share(left))
@@ -101,23 +102,24 @@ impl Ledger {
 
     /// Returns whether a request is not worth queuing because it needs more than twice what this replica and its
     /// reachable peers can spend (docs/algorithm.md section 8).
-    pub(crate) fn is_hopeless(&self, key: KeyNo, request: &AdmissionRequest, now: Timestamp) -> bool {
+    pub(crate) fn is_hopeless(&self, fleet: &Fleet, key: KeyNo, request: &AdmissionRequest, now: Timestamp) -> bool {
         let amount = required(&request.claim, self.limits.keys[key].key.quota.unit());
-        self.obtainable(key, request.class, now) < amount.div_ceil(2)
+        self.obtainable(fleet, key, request.class, now) < amount.div_ceil(2)
     }
 
     /// Returns what a class may spend of the current window on this replica and its reachable peers.
-    pub(crate) fn obtainable(&self, key: KeyNo, class: ClassNo, now: Timestamp) -> u64 {
+    pub(crate) fn obtainable(&self, fleet: &Fleet, key: KeyNo, class: ClassNo, now: Timestamp) -> u64 {
         let state = &self.limits.keys[key];
         let window = state.window_at(now);
         let own = state.available_to(class, window.number(), now);
-        own.saturating_add(self.reachable_rights(key, window, Some(class), &self.reachable(now)))
+        own.saturating_add(self.reachable_rights(fleet, key, window, Some(class), &self.reachable(fleet, now)))
     }
 
     /// Builds the rejection for a request. It names the quota in `shortfall`, or the first active quota if that is
     /// `None`.
     pub(crate) fn rejection(
         &mut self,
+        fleet: &Fleet,
         limit: LimitNo,
         shortfall: Option<Shortfall>,
         request: &AdmissionRequest,
@@ -130,15 +132,15 @@ impl Ledger {
         if let Some(retry_after) = shortfall.and_then(|shortfall| shortfall.guard_remaining(request.edge, now)) {
             let last = self.limits.keys[key].window_at(now).start().minus(Duration::from_millis(1));
             return Denied::Exhausted {
-                standing: Box::new(self.class_quota_status(key, request.class, last)),
+                standing: Box::new(self.class_quota_status(fleet, key, request.class, last)),
                 retry_after,
             };
         }
         let amount = required(&request.claim, self.limits.keys[key].key.quota.unit());
-        let standing = self.class_quota_status(key, request.class, now);
-        let retry_after = self.retry_after(key, &standing, request, now);
+        let standing = self.class_quota_status(fleet, key, request.class, now);
+        let retry_after = self.retry_after(fleet, key, &standing, request, now);
         let standing = Box::new(standing);
-        match self.obstacle(key, &standing, amount, now) {
+        match self.obstacle(fleet, key, &standing, amount, now) {
             Some(why) => Denied::Unreachable { standing, retry_after, why },
             None => Denied::Exhausted { standing, retry_after },
         }
@@ -146,32 +148,46 @@ impl Ledger {
 
     /// Returns why this replica cannot obtain `amount` although the fleet has it, or `None` if the quota is simply
     /// exhausted.
-    fn obstacle(&self, key: KeyNo, standing: &Standing, amount: u64, now: Timestamp) -> Option<Obstacle> {
+    fn obstacle(
+        &self,
+        fleet: &Fleet,
+        key: KeyNo,
+        standing: &Standing,
+        amount: u64,
+        now: Timestamp,
+    ) -> Option<Obstacle> {
         let state = &self.limits.keys[key];
         let in_time = standing.spendable + standing.margin_reachable;
-        if self.roster.is_leaving() {
+        if fleet.roster.is_leaving() {
             Some(Obstacle::Leaving)
         } else if standing.vested.saturating_sub(standing.used) < amount
             || in_time >= amount
-            || !self.attached
+            || !fleet.attached
             || !state.mode_in(state.window_at(now)).has_rights()
         {
             None
-        } else if self.roster.first().is_none() {
+        } else if fleet.roster.first().is_none() {
             Some(Obstacle::NotJoined)
-        } else if self.roster.is_clock_off() {
+        } else if fleet.roster.is_clock_off() {
             Some(Obstacle::ClockOff)
-        } else if self.roster.is_declared_gone() || self.roster.is_fenced(now) {
+        } else if fleet.roster.is_declared_gone() || fleet.roster.is_fenced(now) {
             Some(Obstacle::Excluded)
-        } else if self.roster.peers().any(|(id, _)| !self.is_reachable(id, now)) {
+        } else if fleet.roster.peers().any(|(id, _)| !fleet.is_reachable(id, now)) {
             Some(Obstacle::PeersSilent)
         } else {
-            (self.peers.clocks_off() > 0).then_some(Obstacle::PeerClockOff)
+            (fleet.peers.clocks_off() > 0).then_some(Obstacle::PeerClockOff)
         }
     }
 
     /// Returns the time until the request is expected to fit, plus random jitter (docs/algorithm.md section 6).
-    fn retry_after(&mut self, key: KeyNo, standing: &Standing, request: &AdmissionRequest, now: Timestamp) -> Duration {
+    fn retry_after(
+        &mut self,
+        fleet: &Fleet,
+        key: KeyNo,
+        standing: &Standing,
+        request: &AdmissionRequest,
+        now: Timestamp,
+    ) -> Duration {
         let state = &self.limits.keys[key];
         let slices = standing.quota.slices();
         let window = slices.length();
@@ -181,7 +197,7 @@ impl Ledger {
             Duration::from_millis(100).min(window)
         } else if slices.lifetime > 1 {
             // A bucket's recent usage does not show its level, because the oldest refills are spent first.
-            let at_peers = self.reachable_rights(key, current, None, &self.reachable(now));
+            let at_peers = self.reachable_rights(fleet, key, current, None, &self.reachable(fleet, now));
             let level = state.balance(current.number()).saturating_add_unsigned(at_peers);
             slices.refilled_at(current, amount.saturating_add_signed(-level)).since(now)
         } else {
@@ -196,6 +212,6 @@ impl Ledger {
         let backlog = u128::from(state.demand) * earliest.as_millis() / 1_000;
         let backlog_ms = backlog * window.as_millis() / u128::from(slices.amount);
         let spread_ms = (window.as_millis() / 10).min(backlog_ms) as u64;
-        self.time.behind(self.time.clock) + earliest + Duration::from_millis(self.random.below(spread_ms + 1))
+        fleet.time.behind(fleet.time.clock) + earliest + Duration::from_millis(self.random.below(spread_ms + 1))
     }
 }

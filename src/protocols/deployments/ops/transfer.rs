@@ -7,9 +7,10 @@
 use std::cell::LazyCell;
 use std::time::Duration;
 
-use crate::ledger::Ledger;
+use crate::membership::Fleet;
 use crate::membership::roster::Roster;
 use crate::message::{Message, ReplicaId, RequestKind, RightsRequest, Target};
+use crate::protocols::deployments::Deployments;
 use crate::protocols::deployments::peers::index::ReplicaIndex;
 use crate::protocols::deployments::queue::AdmissionRequest;
 use crate::protocols::deployments::tuning::{MAX_RETRY_INTERVAL_MS, MAX_TRANSFER_WAIT, SCARCE_REQUESTS};
@@ -52,9 +53,9 @@ struct Donor {
     is_doubtful: bool,
 }
 
-impl Ledger {
+impl Deployments {
     /// Asks peers for the quota that a limit's queued requests are missing.
-    pub(crate) fn request_for_queue(&mut self, limit: LimitNo, now: Timestamp) {
+    pub(crate) fn request_for_queue(&mut self, fleet: &mut Fleet, limit: LimitNo, now: Timestamp) {
         let firsts = self.queues.firsts(limit);
         if firsts.is_empty() {
             return;
@@ -62,18 +63,18 @@ impl Ledger {
         // Only one request for quota can be outstanding to each peer per window. Ask first for the class that started
         // waiting last, so that another class's long queue does not occupy all peers.
         let waited =
-            firsts.last().and_then(|(_, request)| self.queues.waited_ms(limit, request.class, self.time.clock));
+            firsts.last().and_then(|(_, request)| self.queues.waited_ms(limit, request.class, fleet.time.clock));
         let waited = u64::from(waited.unwrap_or(0));
         for (_, AdmissionRequest { class, .. }) in firsts.into_iter().rev() {
             for position in 0..self.limits[limit].keys.len() {
                 let key = self.limits[limit].keys[position];
                 for window in self.limits.keys[key].windows(now, self.queues.edge(limit)) {
-                    self.request_for_class(key, window, class, now);
+                    self.request_for_class(fleet, key, window, class, now);
                 }
             }
         }
         let keys = &self.limits[limit].keys;
-        let rtt = keys.iter().map(|key| self.longest_reply_wait(*key, now)).max().unwrap_or_default();
+        let rtt = keys.iter().map(|key| self.longest_reply_wait(fleet, *key, now)).max().unwrap_or_default();
         // A long wait is for refunds, or for quota that is set aside for other classes. Both take time to become
         // available, so ask peers less often as the wait gets longer.
         let pause_ms = match keys.iter().any(|key| self.limits.keys[*key].ring.has_classes()) {
@@ -84,7 +85,7 @@ impl Ledger {
         self.queues.set_retry_at(limit, now.plus(rtt.max(Duration::from_millis(pause_ms.max(2)))));
     }
 
-    fn request_for_class(&mut self, key: KeyNo, window: Window, class: ClassNo, now: Timestamp) {
+    fn request_for_class(&mut self, fleet: &mut Fleet, key: KeyNo, window: Window, class: ClassNo, now: Timestamp) {
         let state = &self.limits.keys[key];
         let wanted = self.queues.amount(state.limit, class, state.key.quota.unit());
         let has = match state.ring.has_classes() {
@@ -95,14 +96,14 @@ impl Ledger {
         if missing > 0 {
             let need = missing as u64;
             let want = need.saturating_add(4 * state.typical);
-            let waiting_ms = self.queues.waited_ms(state.limit, class, self.time.clock).unwrap_or(0);
+            let waiting_ms = self.queues.waited_ms(state.limit, class, fleet.time.clock).unwrap_or(0);
             let wanted = RequestParams { need, want, kind: RequestKind::Parked, class, waiting_ms };
-            self.request_rights(key, window, wanted, &self.reachable(now), now);
+            self.request_rights(fleet, key, window, wanted, &self.reachable(fleet, now), now);
         }
     }
 
     /// Requests quota from peers for each window in which this replica has spent more than it owns.
-    pub(crate) fn request_for_debts(&mut self, key: KeyNo, peers: &[Reachable], now: Timestamp) {
+    pub(crate) fn request_for_debts(&mut self, fleet: &mut Fleet, key: KeyNo, peers: &[Reachable], now: Timestamp) {
         let indebted: Vec<u64> =
             self.limits.indebted.range((key, 0)..=(key, u64::MAX)).map(|(_, number)| *number).collect();
         for number in indebted {
@@ -120,17 +121,17 @@ impl Ledger {
             let is_allowed = state.ring.has_classes() && state.balance(number) >= 0;
             let kind = if is_allowed { RequestKind::Prefetch } else { RequestKind::Debt };
             let wanted = RequestParams { need, want: need, kind, class: ClassNo::DEFAULT, waiting_ms: 0 };
-            self.request_rights(key, window, wanted, peers, now);
+            self.request_rights(fleet, key, window, wanted, peers, now);
         }
     }
 
     /// Requests quota from a peer before this replica runs out. Does nothing if the fleet has little left, because
     /// small amounts spread over many replicas admit no requests (docs/algorithm.md section 8). Returns the number of
     /// scans over all peers, which the tick counts against its work budget.
-    pub(crate) fn prefetch(&mut self, key: KeyNo, peers: &[Reachable], now: Timestamp) -> usize {
+    pub(crate) fn prefetch(&mut self, fleet: &mut Fleet, key: KeyNo, peers: &[Reachable], now: Timestamp) -> usize {
         let state = &self.limits.keys[key];
-        let is_out = self.roster.is_leaving() || self.roster.is_declared_gone();
-        if !self.attached || is_out || !state.enforced || !state.ring.is_in_force(now) {
+        let is_out = fleet.roster.is_leaving() || fleet.roster.is_declared_gone();
+        if !fleet.attached || is_out || !state.enforced || !state.ring.is_in_force(now) {
             return 0;
         }
         let window = state.window_at(now);
@@ -141,7 +142,7 @@ impl Ledger {
         }
         let mut random = self.random;
         let (mut rights, mut best) = (0_u64, None::<(u64, Donor)>);
-        for donor in self.donors(key, window, None, peers) {
+        for donor in self.donors(fleet, key, window, None, peers) {
             rights = rights.saturating_add(donor.hint);
             let spare = donor.hint.saturating_sub(2 * donor.demand * PREFETCH_HORIZON_S);
             // Scale the peer's spare quota by a random 50% to 100%, so that replicas do not all ask the same peer for
@@ -161,7 +162,7 @@ impl Ledger {
             if want > desired / 4 && want > 0 {
                 let class = ClassNo::DEFAULT;
                 let wanted = RequestParams { need: 1, want, kind: RequestKind::Prefetch, class, waiting_ms: 0 };
-                self.send_request(key, window, donor.actor, donor.id, wanted, now);
+                self.send_request(fleet, key, window, donor.actor, donor.id, wanted, now);
             }
         }
         3
@@ -171,48 +172,49 @@ impl Ledger {
     /// or shows why there is none. `class` is the class that the quota is for, if the request names one.
     pub(crate) fn handle_request(
         &mut self,
+        fleet: &mut Fleet,
         from: ReplicaId,
         request: &RightsRequest,
         class: Option<ClassId>,
         now: Timestamp,
     ) {
         let Some((key, window)) = self.limits.find_or_hold(&request.key, request.window, now) else {
-            self.notes.ignored.unknown_key += 1;
+            fleet.notes.ignored.unknown_key += 1;
             return;
         };
-        let Some(actor) = self.actor(from) else { return };
-        if !self.is_reachable(from, now) {
+        let Some(actor) = self.actor(fleet, from) else { return };
+        if !fleet.is_reachable(from, now) {
             // Quota sent to a replica that does not receive our messages would be lost until the window ends.
-            self.notes.ignored.stale_request += 1;
+            fleet.notes.ignored.stale_request += 1;
             return;
         }
-        let Some(account) = self.open(key, window, now) else {
-            self.notes.ignored.closed_window += 1;
+        let Some(account) = self.open(fleet, key, window, now) else {
+            fleet.notes.ignored.closed_window += 1;
             return;
         };
         let exchange = account.request_state(actor);
         if request.seq <= exchange.last_replied {
-            self.notes.ignored.stale_request += 1;
+            fleet.notes.ignored.stale_request += 1;
             return;
         }
         exchange.last_replied = request.seq;
-        self.carry_over(key, now);
+        self.carry_over(fleet, key, now);
         let class = self.class_of(key, class);
-        self.init_class_shares(key, window.number());
-        let amount = self.amount_to_grant(key, window, class, from, request, now);
-        self.sync_wallet(key, window.number(), amount);
+        self.init_class_shares(fleet, key, window.number());
+        let amount = self.amount_to_grant(fleet, key, window, class, from, request, now);
+        self.sync_wallet(fleet, key, window.number(), amount);
         self.release(key, window.number(), class, amount);
         let given = self.limits.keys[key].grant(window.number(), actor, class, amount);
         if given > 0 {
             let limit = self.limits.keys[key].limit;
             self.limits[limit].peers_busy = now;
         }
-        self.reply_with_row(key, window, actor, from);
+        self.reply_with_row(fleet, key, window, actor, from);
     }
 
     /// Transfers this leaving replica's unspent quota to the peers with the highest demand, in proportion to that
     /// demand.
-    pub(crate) fn hand_off_rights(&mut self, now: Timestamp) {
+    pub(crate) fn hand_off_rights(&mut self, fleet: &mut Fleet, now: Timestamp) {
         for key in self.limits.active.clone() {
             let windows: Vec<Window> = self.limits.keys[key].open.values().map(|account| account.window).collect();
             for window in windows.into_iter().filter(|window| window.end() > now) {
@@ -223,16 +225,16 @@ impl Ledger {
                 if owned <= 0 {
                     continue;
                 }
-                self.sync_wallet(key, window.number(), owned as u64);
+                self.sync_wallet(fleet, key, window.number(), owned as u64);
                 if self.limits[self.limits.keys[key].limit].classes.has_guarantees() {
                     // A window that was opened only to be handed off has not been split between the classes yet.
-                    self.init_class_shares(key, window.number());
+                    self.init_class_shares(fleet, key, window.number());
                 }
                 let mut targets: Vec<(u64, ReplicaId)> = Vec::new();
-                let peers: Vec<ReplicaId> = self.roster.peers().map(|(id, _)| id).collect();
+                let peers: Vec<ReplicaId> = fleet.roster.peers().map(|(id, _)| id).collect();
                 for id in peers {
-                    if self.is_reachable(id, now)
-                        && let Some(actor) = self.actor(id)
+                    if fleet.is_reachable(id, now)
+                        && let Some(actor) = self.actor(fleet, id)
                     {
                         let demand = self.limits.keys[key].open[&window.number()]
                             .peers
@@ -249,23 +251,16 @@ impl Ledger {
                     let last = index + 1 == targets.len();
                     let part = (u128::from(owned as u64) * u128::from(demand + 1) / u128::from(weights)) as u64;
                     let part = if last { left } else { part.min(left) };
-                    let actor = self.actor(*id).expect("interned above");
+                    let actor = self.actor(fleet, *id).expect("interned above");
                     left -= self.limits.keys[key].hand_off(window.number(), actor, part, left);
-                    self.reply_with_row(key, window, actor, *id);
+                    self.reply_with_row(fleet, key, window, actor, *id);
                 }
             }
         }
     }
 
-    /// Returns whether this replica has finished leaving: it has transferred all its quota and the reachable peers have
-    /// acknowledged its departure, or no peer is reachable.
-    pub fn has_left(&self, now: Timestamp) -> bool {
-        if !self.roster.is_leaving() || !self.has_passed_on_usage(now) {
-            return false;
-        }
-        if !self.roster.peers().any(|(id, _)| self.is_reachable(id, now)) {
-            return true;
-        }
+    /// Returns whether this leaving replica has no quota left to transfer.
+    pub(crate) fn has_handed_off(&self, fleet: &Fleet, now: Timestamp) -> bool {
         let handed_over = self.limits.active.iter().all(|key| {
             let state = &self.limits.keys[*key];
             state.open.values().all(|account| {
@@ -273,17 +268,13 @@ impl Ledger {
                 account.repeat == 0 && (is_over || account.owned(&state.ring) <= 0)
             })
         });
-        handed_over
-            && !self.awaits_last_share(now)
-            && self.mailbox.has_handed_over()
-            && self.has_released_slots()
-            && self.roster.all_acked(|id| self.is_reachable(id, now))
+        handed_over && !self.awaits_last_share(fleet, now)
     }
 
     /// Returns the reachable peers, sorted by replica index like a window's stored usage reports, so that the two lists
     /// can be merge-joined.
-    pub(crate) fn reachable(&self, now: Timestamp) -> Vec<Reachable> {
-        let peers = self.roster.everybody().filter(|(id, ..)| self.is_reachable(*id, now));
+    pub(crate) fn reachable(&self, fleet: &Fleet, now: Timestamp) -> Vec<Reachable> {
+        let peers = fleet.roster.everybody().filter(|(id, ..)| fleet.is_reachable(*id, now));
         let mut peers: Vec<_> = peers.filter_map(|(id, ..)| Some((self.actors.known(id)?, id))).collect();
         peers.sort_unstable();
         peers
@@ -293,12 +284,13 @@ impl Ledger {
     /// is `None`.
     pub(crate) fn reachable_rights(
         &self,
+        fleet: &Fleet,
         key: KeyNo,
         window: Window,
         class: Option<ClassNo>,
         peers: &[Reachable],
     ) -> u64 {
-        self.donors(key, window, class, peers).fold(0, |sum: u64, donor| sum.saturating_add(donor.hint))
+        self.donors(fleet, key, window, class, peers).fold(0, |sum: u64, donor| sum.saturating_add(donor.hint))
     }
 
     /// Returns those of `peers` that have quota to transfer. A peer that has not reported on this window is assumed to
@@ -306,6 +298,7 @@ impl Ledger {
     /// assumed to have one unit, because some peers do. Its reply corrects the assumption.
     fn donors<'a>(
         &'a self,
+        fleet: &'a Fleet,
         key: KeyNo,
         window: Window,
         class: Option<ClassNo>,
@@ -316,7 +309,7 @@ impl Ledger {
         // The even share that is assumed for a peer that has not reported its balance. Computed lazily, because usually
         // every peer has reported.
         let even = LazyCell::new(move || {
-            let replicas = self.roster.peers().count() as u64 + 1;
+            let replicas = fleet.roster.peers().count() as u64 + 1;
             self.limits.keys[key].version_at(window.start()).quota.largest_claim() / replicas
         });
         let own = self.limits.keys[key].key;
@@ -329,7 +322,7 @@ impl Ledger {
         peers.iter().filter(move |_| escrow).filter_map(move |(actor, id)| {
             while rows.next_if(|row| row.peer < *actor).is_some() {}
             let row = rows.next_if(|row| row.peer == *actor);
-            let assumed = || if self.roster.is_gone(*id) { 0 } else { (*even).max(1) };
+            let assumed = || if fleet.roster.is_gone(*id) { 0 } else { (*even).max(1) };
             let hint = row.map_or_else(assumed, |row| row.spendable.max(0) as u64);
             let is_doubtful = row.is_none() && *even == 0;
             let can = class_shares.and_then(|class_shares| class_shares.can_take_at(*actor, class?));
@@ -362,6 +355,7 @@ impl Ledger {
     /// random. Otherwise splits the needed amount over the peers with the most quota, up to what each has.
     fn request_rights(
         &mut self,
+        fleet: &mut Fleet,
         key: KeyNo,
         window: Window,
         wanted: RequestParams,
@@ -369,13 +363,13 @@ impl Ledger {
         now: Timestamp,
     ) {
         let mut donors: Vec<Donor> = self
-            .donors(key, window, Some(wanted.class).filter(|_| wanted.kind != RequestKind::Debt), peers)
-            .filter(|donor| !self.has_outstanding_request(key, window, donor.actor, donor.id, now))
+            .donors(fleet, key, window, Some(wanted.class).filter(|_| wanted.kind != RequestKind::Debt), peers)
+            .filter(|donor| !self.has_outstanding_request(fleet, key, window, donor.actor, donor.id, now))
             .collect();
         let plenty: Vec<_> = donors.iter().filter(|donor| donor.hint >= wanted.need.saturating_mul(2)).collect();
         if plenty.len() >= 2 {
             let Donor { actor, id, .. } = *plenty[self.random.below(plenty.len() as u64) as usize];
-            self.send_request(key, window, actor, id, wanted, now);
+            self.send_request(fleet, key, window, actor, id, wanted, now);
             return;
         }
         // Ask doubtful peers last, and in order of rank, because the lowest ranks are the ones that get a share.
@@ -386,7 +380,7 @@ impl Ledger {
         for Donor { hint, actor, id, .. } in donors.into_iter().take(MAX_DONORS) {
             let need = rest.min(hint);
             let want = wanted.want - (wanted.need - need);
-            self.send_request(key, window, actor, id, RequestParams { need, want, ..wanted }, now);
+            self.send_request(fleet, key, window, actor, id, RequestParams { need, want, ..wanted }, now);
             rest -= need;
             if rest == 0 {
                 break;
@@ -396,6 +390,7 @@ impl Ledger {
 
     fn send_request(
         &mut self,
+        fleet: &mut Fleet,
         key: KeyNo,
         window: Window,
         actor: ReplicaIndex,
@@ -409,7 +404,7 @@ impl Ledger {
         let request = RightsRequest {
             key: account.key,
             window: window.id(),
-            seq: self.outbox.next_seq(),
+            seq: self.cursors.next_seq(),
             need: wanted.need,
             want: wanted.want.max(wanted.need),
             kind: wanted.kind,
@@ -419,13 +414,14 @@ impl Ledger {
             Some(class) => Message::RequestFor(class, request),
             None => Message::Request(request),
         };
-        self.outbox.send(Target::Replica(id), message);
+        fleet.send(Target::Replica(id), message);
     }
 
     /// Returns whether a request for quota in this window was sent to a peer and has neither been replied to nor timed
     /// out.
     fn has_outstanding_request(
         &self,
+        fleet: &Fleet,
         key: KeyNo,
         window: Window,
         actor: ReplicaIndex,
@@ -434,22 +430,22 @@ impl Ledger {
     ) -> bool {
         let account = self.limits.keys[key].open.get(&window.number());
         let exchange = account.and_then(|account| account.requests.get(&actor));
-        exchange.is_some_and(|exchange| exchange.open_for_ms(self.reply_timeout_ms(id), now.unix_ms()) > 0)
+        exchange.is_some_and(|exchange| exchange.open_for_ms(self.reply_timeout_ms(fleet, id), now.unix_ms()) > 0)
     }
 
     /// Returns how long to wait for a peer's reply.
-    fn reply_timeout_ms(&self, id: ReplicaId) -> u64 {
-        let rtt_ms = self.peers.get(id).map_or(5, |peer| peer.rtt_ms);
+    fn reply_timeout_ms(&self, fleet: &Fleet, id: ReplicaId) -> u64 {
+        let rtt_ms = fleet.peers.get(id).map_or(5, |peer| peer.rtt_ms);
         (2 * rtt_ms).clamp(2, 100)
     }
 
     /// Returns the time until all pending requests to peers for quota in the current window have timed out.
-    fn longest_reply_wait(&self, key: KeyNo, now: Timestamp) -> Duration {
+    fn longest_reply_wait(&self, fleet: &Fleet, key: KeyNo, now: Timestamp) -> Duration {
         let window = self.limits.keys[key].window_at(now);
         let account = self.limits.keys[key].open.get(&window.number());
         let exchanges = account.into_iter().flat_map(|account| account.requests.values());
         let slowest = exchanges.map(|exchange| {
-            exchange.open_for_ms(self.reply_timeout_ms(self.actors.id_of(exchange.peer)), now.unix_ms())
+            exchange.open_for_ms(self.reply_timeout_ms(fleet, self.actors.id_of(exchange.peer)), now.unix_ms())
         });
         Duration::from_millis(slowest.max().unwrap_or(0))
     }
@@ -457,6 +453,7 @@ impl Ledger {
     /// Returns how much of this replica's unspent quota to transfer in reply to a peer's request.
     fn amount_to_grant(
         &self,
+        fleet: &Fleet,
         key: KeyNo,
         window: Window,
         class: ClassNo,
@@ -477,8 +474,8 @@ impl Ledger {
         }
         let owned =
             if state.ring.has_classes() { owned.min(state.available_to(class, window.number(), now)) } else { owned };
-        if let Some(own) = self.queues.waited_ms(state.limit, class, self.time.clock) {
-            let older = (request.waiting_ms, std::cmp::Reverse(from)) > (own, std::cmp::Reverse(self.roster.me()));
+        if let Some(own) = self.queues.waited_ms(state.limit, class, fleet.time.clock) {
+            let older = (request.waiting_ms, std::cmp::Reverse(from)) > (own, std::cmp::Reverse(fleet.roster.me()));
             if request.kind != RequestKind::Parked || !older || self.keeps_for_burst(key, class, own) {
                 return 0;
             }
@@ -486,8 +483,8 @@ impl Ledger {
         if request.kind == RequestKind::Prefetch {
             return request.want.min(owned / 2);
         }
-        let peers = self.reachable(now);
-        if self.is_scarce(key, window, self.reachable_rights(key, window, None, &peers), peers.len()) {
+        let peers = self.reachable(fleet, now);
+        if self.is_scarce(key, window, self.reachable_rights(fleet, key, window, None, &peers), peers.len()) {
             return request.need.min(owned);
         }
         let row = self.actors.known(from).and_then(|actor| state.open[&window.number()].peers.get(&actor));

@@ -3,7 +3,8 @@
 //! The result is advice for operators. No admission decision depends on it.
 
 use super::rollover::closes;
-use crate::ledger::Ledger;
+use crate::membership::Fleet;
+use crate::protocols::deployments::Deployments;
 use crate::protocols::deployments::queue::AdmissionRequest;
 use crate::protocols::deployments::windows::account::Account;
 use crate::quota::{KeyNo, LimitId, LimitNo, Timestamp, Unit};
@@ -16,16 +17,12 @@ const FULL_PERCENT: u128 = 75;
 /// of the limit.
 const UNDERUSED_PERCENT: u128 = 50;
 
-impl Ledger {
-    /// Returns the percentage of a token limit that the fleet used in a recent window, if that is below 50% although
-    /// reservations filled the window and requests on this replica were rejected or waited for refunds.
-    ///
-    /// Returns `None` for token buckets, and while a peer is unreachable, because its usage is unknown then.
-    pub fn underused_percent(&self, limit: &str, now: Timestamp) -> Option<u8> {
-        let now = self.time.now.max(now);
+impl Deployments {
+    pub(crate) fn underused_percent(&self, fleet: &Fleet, limit: &str, now: Timestamp) -> Option<u8> {
+        let now = fleet.time.now.max(now);
         let limit = self.limits.number_of(LimitId::of(limit))?;
         let percent = self.limits.in_force(limit, now).filter_map(|key| self.used_percent_if_full(key, now)).max()?;
-        let is_known = || self.roster.peers().all(|(id, _)| self.is_reachable(id, now));
+        let is_known = || fleet.roster.peers().all(|(id, _)| fleet.is_reachable(id, now));
         (percent < UNDERUSED_PERCENT && is_known()).then_some(percent as u8)
     }
 

@@ -1,6 +1,6 @@
-//! State about other replicas: liveness, their configuration and outgoing messages.
+//! State about other replicas: their indices, their configuration and the changes to send them.
 
 pub(crate) mod change_log;
 pub(crate) mod config;
+pub(crate) mod cursors;
 pub(crate) mod index;
-pub(crate) mod outbox;

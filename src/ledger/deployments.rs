@@ -1,0 +1,164 @@
+//! The ledger's entry points for the limits of deployments. [`Deployments`] documents the internal ones.
+
+use std::sync::Arc;
+
+use super::Ledger;
+use crate::message::{Message, ReplicaId, Row, Target};
+use crate::protocols::deployments::limits::Limits;
+use crate::protocols::deployments::limits::provider::{Learned, ProviderLimit, UsageSnapshot};
+use crate::protocols::deployments::ops::fair_share::ClassStatus;
+use crate::protocols::deployments::peers::config::Configuration;
+use crate::protocols::deployments::persist::StateStore;
+use crate::protocols::deployments::persist::format::{Boot, Saved};
+use crate::protocols::deployments::queue::estimate::UsageEstimate;
+use crate::protocols::deployments::queue::{Admission, AdmissionRequest, Ticket};
+use crate::quota::{Class, ClassNo, Denied, Guarantee, KeyNo, LimitId, LimitNo, Mode, Quota, Timestamp, Unit};
+use crate::wallet::Counter;
+
+impl Ledger {
+    /// Sets the quotas of a limit. See [`Limits::configure`].
+    pub(crate) fn configure(
+        &mut self,
+        name: &Arc<str>,
+        quotas: &[Quota],
+        mode: Mode,
+        now: Timestamp,
+    ) -> (LimitNo, Arc<[Counter]>) {
+        let now = self.fleet.time.advance(now);
+        self.deployments.limits.configure(name, quotas, mode, now)
+    }
+
+    /// Sets the caller classes that share a limit. See [`Limits::configure_classes`].
+    pub(crate) fn configure_classes(&mut self, limit: LimitNo, classes: &[Class], now: Timestamp) {
+        let now = self.fleet.time.advance(now);
+        self.deployments.limits.configure_classes(limit, classes, now);
+    }
+
+    /// Removes every limit that is not in `limits` from the configuration, and updates the configuration that is
+    /// advertised to peers. See [`Limits::configure_only`].
+    pub(crate) fn configure_only(&mut self, limits: &[LimitNo]) {
+        self.deployments.limits.configure_only(limits);
+        self.deployments.configured.set_own(self.deployments.limits.configured_keys(..));
+    }
+
+    /// Returns whether a scheduled quota change has replaced any limit's fast-path counters since the last call, which
+    /// makes cached copies of them stale.
+    pub(crate) fn take_switched(&mut self) -> bool {
+        self.deployments.limits.take_switched()
+    }
+
+    /// Returns the state of all limits.
+    pub(crate) const fn limits(&self) -> &Limits {
+        &self.deployments.limits
+    }
+
+    /// Returns the next queued request that has been admitted or rejected, or needs a fresh usage estimate.
+    pub(crate) fn poll_served(&mut self) -> Option<(Ticket, Admission)> {
+        self.deployments.queues.next_decision()
+    }
+
+    /// Broadcasts the time until which a limit's upstream wants no requests.
+    pub(crate) fn broadcast_pause(&mut self, limit: LimitId, until: Timestamp) {
+        if self.fleet.attached {
+            self.fleet.send(Target::Everyone, Message::Pause(limit, until));
+        }
+    }
+
+    pub(crate) fn admit(&mut self, limit: LimitNo, request: AdmissionRequest, now: Timestamp) -> Admission {
+        self.deployments.admit(&mut self.fleet, limit, request, now)
+    }
+
+    pub(crate) fn cancel(&mut self, limit: LimitNo, ticket: Ticket, now: Timestamp) {
+        self.deployments.cancel(&mut self.fleet, limit, ticket, now);
+    }
+
+    pub(crate) fn recheck(&mut self, limit: LimitNo, now: Timestamp) {
+        self.deployments.recheck(&mut self.fleet, limit, now);
+    }
+
+    pub(crate) fn record_late_excess(&mut self, key: KeyNo, at: Timestamp, amount: u64) {
+        self.deployments.record_late_excess(&mut self.fleet, key, at, amount);
+    }
+
+    pub(crate) fn count_rejection(&mut self, limit: LimitNo, class: ClassNo, denied: &Denied) {
+        self.deployments.count_rejection(limit, class, denied);
+    }
+
+    pub(crate) fn revise(&mut self, limit: LimitNo, ticket: Ticket, estimate: UsageEstimate, now: Timestamp) -> bool {
+        self.deployments.revise(&mut self.fleet, limit, ticket, estimate, now)
+    }
+
+    /// Returns the status of each class of a limit.
+    pub fn classes(&self, limit: &str, now: Timestamp) -> Vec<ClassStatus> {
+        self.deployments.classes(&self.fleet, limit, now)
+    }
+
+    pub(crate) fn configure_guarantees(&mut self, limit: LimitNo, guarantees: &[Guarantee]) {
+        self.deployments.configure_guarantees(&self.fleet, limit, guarantees);
+    }
+
+    pub(crate) fn guaranteed(&self, limit: &str, class: &str, now: Timestamp) -> Vec<u64> {
+        self.deployments.guaranteed(&self.fleet, limit, class, now)
+    }
+
+    /// Returns the configuration summary to send to peers, including quotas that have not taken effect yet.
+    pub fn configuration(&self, now: Timestamp) -> Configuration {
+        self.deployments.configuration(&self.fleet, now)
+    }
+
+    /// Handles a peer's summary of the quotas that it has configured, and reports those that differ from ours.
+    pub fn handle_configured(&mut self, from: ReplicaId, theirs: Configuration) {
+        self.deployments.handle_configured(&mut self.fleet, from, theirs);
+    }
+
+    /// Resumes from the state that the previous process saved, and starts persisting this process's state to the store.
+    /// Call it before any reservation and before joining a fleet.
+    pub fn keep(&mut self, saved: Option<Saved>, boot: Boot, to: Box<dyn StateStore>, now: Timestamp) {
+        self.deployments.keep(&mut self.fleet, saved, boot, to, now);
+    }
+
+    /// Saves all unspent quota and releases the state store, so that another process can continue while this one is
+    /// still running. Nothing may be reserved here afterwards.
+    pub fn close_state(&mut self) {
+        self.deployments.close_state();
+    }
+
+    pub(crate) fn take_state_closed(&mut self) -> bool {
+        self.deployments.take_state_closed()
+    }
+
+    pub(crate) fn usage_snapshot(&self, limit: LimitNo, now: Timestamp) -> UsageSnapshot {
+        self.deployments.usage_snapshot(&self.fleet, limit, now)
+    }
+
+    pub(crate) fn learn(&mut self, limit: LimitNo, snapshot: UsageSnapshot, reported: &[ProviderLimit]) {
+        self.deployments.learn(limit, snapshot, reported);
+    }
+
+    pub(crate) fn receive_learned(&mut self, limit: LimitId, unit: Unit, learned: Learned, now: Timestamp) {
+        self.deployments.receive_learned(&self.fleet, limit, unit, learned, now);
+    }
+
+    pub(crate) fn learned(&self, now: Timestamp) -> Vec<(LimitId, Unit, Learned, bool)> {
+        self.deployments.learned(&self.fleet, now)
+    }
+
+    /// Returns this replica's usage reports (rows) for open windows, most recently changed first. The `chitchat` gossip
+    /// library spreads them to peers that direct datagrams do not reach.
+    pub fn own_rows(&self) -> Vec<Row> {
+        self.deployments.own_rows(&self.fleet)
+    }
+
+    /// Returns a counter that increases whenever a usage report changes, whether this replica's or a peer's.
+    pub const fn changes(&self) -> u64 {
+        self.deployments.changes()
+    }
+
+    /// Returns the percentage of a token limit that the fleet used in a recent window, if that is below 50% although
+    /// reservations filled the window and requests on this replica were rejected or waited for refunds.
+    ///
+    /// Returns `None` for token buckets, and while a peer is unreachable, because its usage is unknown then.
+    pub fn underused_percent(&self, limit: &str, now: Timestamp) -> Option<u8> {
+        self.deployments.underused_percent(&self.fleet, limit, now)
+    }
+}

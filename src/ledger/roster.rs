@@ -1,0 +1,154 @@
+//! Passing of discovery results and member lists to the roster, and the protocols' reaction to its changes.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use super::Ledger;
+use crate::membership::note::Note;
+use crate::membership::roster::{Absence, Blocked, ForgetError, Gone};
+use crate::message::RosterMessage;
+use crate::quota::Timestamp;
+
+/// Maximum number of members in the member list that is published through the `chitchat` gossip library.
+#[cfg(feature = "cluster")]
+const MAX_GOSSIPED_MEMBERS: usize = 200;
+
+impl Ledger {
+    /// Handles a discovery result that lists all addresses. A result without this replica's own address may predate its
+    /// registration, so it is used only to find a running member to join through.
+    pub fn handle_listing(&mut self, addresses: &[SocketAddr], now: Timestamp) {
+        self.apply_listing(addresses, true, now);
+    }
+
+    /// Like [`Ledger::handle_listing`], for a result from a fallback source, such as DNS while the Kubernetes API is
+    /// unreachable. Peers that still reach the API may find this replica missing and declare it dead. So the result
+    /// does not reset the timer after which this replica stops taking shares as a precaution (self-fencing).
+    pub fn handle_fallback_listing(&mut self, addresses: &[SocketAddr], now: Timestamp) {
+        self.apply_listing(addresses, false, now);
+    }
+
+    pub(crate) fn apply_listing(&mut self, addresses: &[SocketAddr], confirms: bool, now: Timestamp) {
+        let now = self.fleet.time.advance(now);
+        let own = self.fleet.roster.endpoint().addr;
+        self.discovery_problem =
+            (self.fleet.attached && !addresses.contains(&own)).then(|| Blocked::unlisted(own, addresses));
+        self.fleet.roster.apply_listing(addresses, confirms, now);
+        self.on_roster_change(now);
+        self.fleet.greet(self.fleet.roster.unknown_listed(addresses));
+    }
+
+    /// Returns the replicas that are missing from discovery and have sent nothing, and since when. A replica that stays
+    /// absent for long enough is declared dead. Peers pass the result to [`Ledger::handle_absences`].
+    pub fn absences(&self, now: Timestamp) -> Vec<Absence> {
+        self.fleet.roster.absences(self.fleet.time.now.max(now))
+    }
+
+    /// Merges a peer's timers of how long replicas have been missing from discovery, so that a new replica continues
+    /// them instead of starting from zero.
+    pub fn handle_absences(&mut self, absences: &[Absence], now: Timestamp) {
+        let now = self.fleet.time.advance(now);
+        absences.iter().for_each(|absence| self.fleet.roster.handle_absence(absence));
+        self.on_roster_change(now);
+    }
+
+    /// Records why a discovery lookup failed and how to fix it. The status shows this until the next result. It has no
+    /// other effect.
+    pub fn handle_no_listing(&mut self, why: String, resolve: String, now: Timestamp) {
+        self.fleet.time.advance(now);
+        self.discovery_problem = Some(Blocked { who: self.fleet.roster.endpoint().addr.to_string(), why, resolve });
+    }
+
+    /// Records the addresses whose frames could not be decrypted or decoded since the last call, with the reasons. The
+    /// status uses them to explain why a peer is unreachable. They also keep a joining replica from giving up its wait
+    /// for that peer, which is evidently running.
+    pub fn handle_rejected(&mut self, rejected: BTreeMap<SocketAddr, &'static str>, now: Timestamp) {
+        let now = self.fleet.time.advance(now);
+        rejected.keys().for_each(|address| self.fleet.roster.handle_rejected(*address, now));
+        self.fleet.peers.handle_rejected(rejected, now);
+    }
+
+    /// Handles the platform's confirmation that replicas are dead (docs/algorithm.md section 3 a).
+    pub fn handle_gone(&mut self, gone: &[Gone], now: Timestamp) {
+        let now = self.fleet.time.advance(now);
+        gone.iter().for_each(|gone| self.fleet.roster.handle_gone(gone, now));
+        self.on_roster_change(now);
+    }
+
+    /// Marks a replica as dead on an operator's instruction. `target` is its id, or a discovered address that has never
+    /// replied.
+    ///
+    /// # Errors
+    /// Returns the reason if nothing was changed.
+    pub fn forget(&mut self, target: &str, now: Timestamp) -> Result<String, ForgetError> {
+        let now = self.fleet.time.advance(now);
+        let forgotten = self.fleet.roster.forget(target, now)?;
+        self.on_roster_change(now);
+        Ok(forgotten)
+    }
+
+    /// Merges another replica's member list into ours, and replies with ours if that replica lacks something in it. A
+    /// peer may have relayed the message.
+    pub(crate) fn handle_roster(&mut self, message: &RosterMessage, now: Timestamp) {
+        let known = self.fleet.roster.knows(message.from);
+        let read = self.fleet.roster.received_revision_of(message.from);
+        let revision = self.fleet.roster.revision();
+        let owed = self.fleet.roster.handle_message(message, now);
+        self.fleet.roster.record_activity(message.from, now);
+        if !known && let Some(contact) = self.fleet.peers.get(message.from).and_then(|peer| peer.contact) {
+            // Process the frame header again, because its sender was not on the roster when it arrived.
+            self.fleet.roster.handle_contact(&contact, now);
+        }
+        self.on_roster_change(now);
+        let has_read = self.fleet.roster.received_revision_of(message.from) > read;
+        let me = self.fleet.roster.me();
+        let is_asked = has_read || !message.members.iter().any(|member| member.id == me);
+        if owed && (is_asked || self.fleet.has_roster_update_for(message.from, now)) {
+            self.fleet.send_roster(message.from, now);
+        }
+        if self.fleet.roster.revision() != revision {
+            self.update_views(now);
+        }
+    }
+
+    /// Returns this replica's whole member list as a gossip message.
+    pub fn roster_message(&mut self) -> Arc<RosterMessage> {
+        self.fleet.roster.message()
+    }
+
+    /// Returns the member list that the `chitchat` gossip library spreads to peers that direct datagrams do not reach.
+    #[cfg(feature = "cluster")]
+    pub(crate) fn gossiped_roster(&mut self) -> Arc<RosterMessage> {
+        self.fleet.roster.message_for_all(MAX_GOSSIPED_MEMBERS)
+    }
+
+    /// Reacts to a roster change: completes the join if possible, then allocates the shares that are due and serves the
+    /// queues.
+    pub(crate) fn on_roster_change(&mut self, now: Timestamp) {
+        let joined = self.fleet.roster.first().is_some();
+        let earliest_start = match joined {
+            true => now,
+            false => {
+                self.mailbox.current_starts(now).chain(self.deployments.limits.first_start(now)).min().unwrap_or(now)
+            }
+        };
+        self.fleet.roster.try_join(earliest_start, now);
+        if !joined && self.fleet.roster.first().is_some() {
+            for key in self.deployments.limits.active.clone() {
+                self.deployments.allocate_due_shares(&mut self.fleet, key, now);
+            }
+            for limit in self.deployments.queues.limits() {
+                self.deployments.serve(&mut self.fleet, limit, now);
+            }
+        }
+        for note in self.fleet.roster.take_notes() {
+            self.fleet.notes.add(Note::Roster(note));
+        }
+    }
+
+    /// Passes the members and their reachability to the protocols that keep their own view of the fleet.
+    pub(crate) fn update_views(&mut self, now: Timestamp) {
+        self.update_usage_view(now);
+        self.update_slots_view(now);
+    }
+}
