@@ -49,13 +49,13 @@ use std::sync::Arc;
 
 pub use self::fields::WireError;
 use self::fields::{
-    Reader, SAME_LIMIT, SAME_QUOTA, SAME_WINDOW, put_key, put_limit, put_number, put_quota, put_replica, put_time,
-    same_as,
+    Reader, SAME_LIMIT, SAME_QUOTA, SAME_WINDOW, put_key, put_limit, put_quota, put_replica, put_time, same_as,
 };
 use crate::ledger::{
     ClassId, Key, Member, Message, ReplicaId, RequestKind, RightsRequest, RosterMessage, Row, WindowId,
 };
 use crate::message::Endpoint;
+use crate::message::leb128::put_number;
 
 /// The newest version that this release reads and writes.
 pub const WIRE_VERSION: u8 = 3;

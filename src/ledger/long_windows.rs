@@ -10,7 +10,7 @@ use crate::membership::roster::{Blocked, Directory};
 use crate::message::caller_update::{CallerOp, CallerUpdate};
 use crate::message::{Message, ReplicaId, Target, Transmit};
 use crate::protocols::long_windows::quota::{LongLimit, LongQuota, LongWindows};
-use crate::protocols::long_windows::{self, AccountKey, LongWindowState, PeerView, Resume, View};
+use crate::protocols::long_windows::{self, AccountKey, LongWindowState, Resume, View};
 use crate::quota::{Obstacle, StableHash, Timestamp, split_name};
 
 /// How long a new pod takes to reach its running peers. One that is silent for longer is not waited for.
@@ -92,28 +92,14 @@ impl Ledger {
             return;
         }
         let takes_part = self.mailbox.takes_part();
-        let peers = self.fleet.roster.everybody().filter(|(id, _, gone)| {
-            let runs = gone.is_none() || self.fleet.peers.was_seen_recently(*id, self.fleet.time);
-            runs && takes_part && self.fleet.support.of(*id) != Some(false)
-        });
-        let peers = peers.map(|(id, _, gone)| PeerView {
-            id: id.bits(),
-            is_leaving: gone.is_some(),
-            is_reachable: self.fleet.attached
-                && self.fleet.support.of(id).is_some()
-                && self.fleet.is_reachable(id, now),
-        });
-        let peers: Vec<PeerView> = peers.collect();
-        let reachable = peers.iter().filter(|peer| peer.is_reachable);
-        let round_trips =
-            reachable.filter_map(|peer| Some(self.fleet.peers.get(ReplicaId::from_bits(peer.id))?.rtt_ms));
+        let peers = self.fleet.peer_views(takes_part, now);
         let (never_seen, is_retired) = (self.fleet.roster.never_seen(), self.fleet.roster.end().is_some());
         let view = View {
             has_unknown_pods: never_seen.iter().any(|address| !self.silent_addresses.contains(address)),
             is_declared_dead: self.fleet.roster.is_declared_gone(),
             is_roster_acked: is_retired && self.fleet.roster.all_acked(|id| self.fleet.is_reachable(id, now)),
             resume: self.may_resume_share(now),
-            round_trip: Duration::from_millis(round_trips.max().unwrap_or(0)).min(self.fleet.time.interval),
+            round_trip: self.fleet.round_trip(&peers),
             peers,
             is_complete: (takes_part || !self.fleet.attached) && self.fleet.roster.knows_all(),
             is_retired,

@@ -5,8 +5,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::Ledger;
+use crate::membership::view::PeerView;
 use crate::message::{Message, ReplicaId, Target, Transmit};
-use crate::protocols::slots::{self, PeerView, Semaphores, View};
+use crate::protocols::slots::{self, Holder, Semaphores, View};
 use crate::quota::{StableHash, Timestamp};
 
 /// The view is renewed before use if it is older than this, as it is after a pause of the process.
@@ -37,39 +38,27 @@ impl Ledger {
         let Some(viewed_at) = &mut self.slots_viewed_at else { return };
         *viewed_at = self.fleet.time.clock;
         let takes_part = self.fleet.attached && self.mailbox.takes_part();
-        let members = self.fleet.roster.everybody().filter(|(id, _, gone)| {
-            let runs = gone.is_none() || self.fleet.peers.was_seen_recently(*id, self.fleet.time);
-            runs && self.fleet.support.of(*id) != Some(false)
-        });
-        let members = members.map(|(id, _, gone)| {
-            let is_reachable = self.fleet.support.of(id).is_some() && self.fleet.is_reachable(id, now);
+        let (roster, known) = (&self.fleet.roster, self.fleet.peer_views(takes_part, now));
+        let members = known.iter().map(|&PeerView { id, is_leaving, is_reachable }| {
             // An unreachable replica may have joined without this one's knowledge.
-            let has_share = gone.is_none() && (self.fleet.roster.has_joined(id) || !is_reachable);
-            PeerView { id: id.bits(), has_share, is_retired: gone.is_some(), is_reachable }
+            let has_share = !is_leaving && (roster.has_joined(ReplicaId::from_bits(id)) || !is_reachable);
+            Holder { id, has_share, is_retired: is_leaving, is_reachable }
         });
-        let unknown = self
-            .fleet
-            .roster
-            .unresolved()
-            .filter(|addr| self.fleet.roster.peers().all(|(_, endpoint)| endpoint.addr != *addr));
-        let unknown = unknown.map(|addr| PeerView {
+        let unknown = roster.unresolved().filter(|addr| takes_part && roster.peers().all(|(_, it)| it.addr != *addr));
+        let unknown = unknown.map(|addr| Holder {
             id: placeholder_id(addr),
             has_share: true,
             is_retired: false,
             is_reachable: false,
         });
-        let peers: Vec<PeerView> = members.chain(unknown).filter(|_| takes_part).collect();
-        let reachable = peers.iter().filter(|peer| peer.is_reachable);
-        let round_trips =
-            reachable.filter_map(|peer| Some(self.fleet.peers.get(ReplicaId::from_bits(peer.id))?.rtt_ms));
-        let has_joined = self.fleet.roster.first().is_some();
+        let has_joined = roster.first().is_some();
         let view = View {
-            round_trip: Duration::from_millis(round_trips.max().unwrap_or(0)).min(self.fleet.time.interval),
-            peers,
-            is_discovered: has_joined || self.fleet.roster.has_looked(),
-            has_share: has_joined && self.fleet.roster.end().is_none() && !self.fleet.roster.is_fenced(now),
-            is_retired: self.fleet.roster.end().is_some(),
-            is_leaving: self.fleet.roster.is_leaving(),
+            round_trip: self.fleet.round_trip(&known),
+            peers: members.chain(unknown).collect(),
+            is_discovered: has_joined || roster.has_looked(),
+            has_share: has_joined && roster.end().is_none() && !roster.is_fenced(now),
+            is_retired: roster.end().is_some(),
+            is_leaving: roster.is_leaving(),
         };
         self.slots.set_view(&view, self.fleet.time.clock);
     }

@@ -7,11 +7,11 @@
 use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use super::permit::Permit;
-use super::shared::{Handle, Waiter};
+use super::shared::Handle;
 use crate::ledger::{
     Admission, BurstWait, Claim, Denied, MAX_TRANSFER_WAIT, Ticket, Timestamp, UsageEstimate, WaitPolicy,
 };
@@ -141,13 +141,7 @@ impl<'a> Future for Acquire<'a> {
             Waiting::Parked(ticket) => {
                 this.revise(ticket);
                 let mut core = handle.deployment.inner.lock();
-                match core.waiters.remove(&ticket) {
-                    Some(Waiter::Decided(admission)) => (this.requested_at, admission),
-                    _ => {
-                        core.waiters.insert(ticket, Waiter::Waiting(cx.waker().clone()));
-                        return Poll::Pending;
-                    }
-                }
+                (this.requested_at, ready!(core.waiters.poll(ticket, cx.waker())))
             }
             Waiting::Done => panic!("Acquire polled after completion"),
         };
@@ -177,7 +171,7 @@ impl Drop for Acquire<'_> {
         let wake = core.take_served();
         drop(core);
         wake.into_iter().for_each(Waker::wake);
-        if let Some(Waiter::Decided(Admission::Admitted(at, charged))) = decided {
+        if let Some(Admission::Admitted(at, charged)) = decided {
             // The request was admitted, but the permit was never returned. Refund it so that the next waiter can use
             // it.
             drop(handle.permit_charged(self.claim, at, charged));

@@ -16,6 +16,7 @@ use super::policy::Policy;
 use super::shared::{Clock, ClockSource, Core, Inner, Limiter};
 use super::slots::SlotsError;
 use super::state::StateFile;
+use super::waiters::Waiters;
 use crate::ledger::{Class, DEFAULT_CLASS, Ledger, MAX_CLASSES, Mode, Quota, ReplicaId, WindowKind};
 use crate::quota::Guarantee;
 
@@ -202,9 +203,9 @@ impl Builder {
         }
         let core = Core {
             ledger,
-            waiters: BTreeMap::new(),
-            usage_waiters: BTreeMap::new(),
-            slot_waiters: BTreeMap::new(),
+            waiters: Waiters::new(),
+            usage_waiters: Waiters::new(),
+            slot_waiters: Waiters::new(),
             slot_limits: BTreeMap::new(),
             usage_log: None,
             known: BTreeMap::new(),

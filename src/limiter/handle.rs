@@ -12,7 +12,7 @@ use std::time::Duration;
 use super::acquire::Acquire;
 use super::permit::{Charge, Permit};
 use super::policy::Policy;
-use super::shared::{Deployment, Handle, Waiter};
+use super::shared::{Deployment, Handle};
 use crate::ledger::{
     Admission, AdmissionRequest, Claim, Denied, ProviderLimit, Quota, Standing, Timestamp, UsageSnapshot, WaitPolicy,
 };
@@ -313,7 +313,7 @@ impl Handle {
         };
         let admission = core.ledger.admit(deployment.limit, request, now);
         if let (Admission::Queued(ticket), Some(waker)) = (&admission, waker) {
-            core.waiters.insert(*ticket, Waiter::Waiting(waker.clone()));
+            core.waiters.park(*ticket, waker);
             core.parked = true;
         }
         let wake = core.take_served();

@@ -23,6 +23,7 @@ mod schedule;
 mod shared;
 mod slots;
 mod state;
+mod waiters;
 
 use std::fmt;
 use std::task::{Context, Poll, Waker};

@@ -10,6 +10,7 @@ use super::callers::Registry;
 use super::journal::{Journal, Writer};
 use super::pause::Pause;
 use super::policy::Policy;
+use super::waiters::Waiters;
 use crate::ledger::{Admission, Ledger, LimitId, Ticket, Timestamp};
 use crate::protocols::{long_windows, slots};
 use crate::quota::{ClassNo, LimitNo};
@@ -57,11 +58,11 @@ pub(super) struct Inner {
 
 pub(super) struct Core {
     pub(super) ledger: Ledger,
-    pub(super) waiters: BTreeMap<Ticket, Waiter>,
+    pub(super) waiters: Waiters<Ticket, Admission>,
     /// The requests that wait for a long per-caller window.
-    pub(super) usage_waiters: BTreeMap<long_windows::Ticket, Waiting<long_windows::Rejection>>,
+    pub(super) usage_waiters: Waiters<long_windows::Ticket, Result<(), long_windows::Rejection>>,
     /// The requests that wait for a slot.
-    pub(super) slot_waiters: BTreeMap<slots::RequestId, Waiting<slots::Rejection>>,
+    pub(super) slot_waiters: Waiters<slots::RequestId, Result<(), slots::Rejection>>,
     /// The limits on requests in flight, by whether they are per caller, and by name.
     pub(super) slot_limits: BTreeMap<(bool, Arc<str>), SlotRecord>,
     /// Set if changed usage is written to the state directory.
@@ -73,27 +74,6 @@ pub(super) struct Core {
     pub(super) driver: Option<Waker>,
     /// Whether a request was queued since the cluster loop last polled for work.
     pub(super) parked: bool,
-}
-
-pub(super) enum Waiter {
-    Waiting(Waker),
-    Decided(Admission),
-}
-
-/// A request that waits for a long window or a slot.
-pub(super) enum Waiting<E> {
-    Parked(Waker),
-    Decided(Result<(), E>),
-}
-
-impl<E> Waiting<E> {
-    /// Stores the decision, and returns the waker to call.
-    fn decide(&mut self, decision: Result<(), E>) -> Option<Waker> {
-        match std::mem::replace(self, Self::Decided(decision)) {
-            Self::Parked(waker) => Some(waker),
-            Self::Decided(_) => None,
-        }
-    }
 }
 
 /// One definition of a per-caller limit on requests in flight.
@@ -227,18 +207,16 @@ impl Core {
     pub(super) fn take_served(&mut self) -> Vec<Waker> {
         let mut wake = Vec::new();
         while let Some((ticket, admission)) = self.ledger.poll_served() {
-            let Some(waiter) = self.waiters.get_mut(&ticket) else { continue };
-            if let (Admission::Queued(_), Waiter::Waiting(waker)) = (&admission, &*waiter) {
-                wake.push(waker.clone());
-            } else if let Waiter::Waiting(waker) = std::mem::replace(waiter, Waiter::Decided(admission)) {
-                wake.push(waker);
-            }
+            wake.extend(match admission {
+                Admission::Queued(_) => self.waiters.waker(&ticket),
+                decided => self.waiters.decide(&ticket, decided),
+            });
         }
         while let Some((ticket, decision)) = self.ledger.usage_mut().poll_decision() {
-            wake.extend(self.usage_waiters.get_mut(&ticket).and_then(|waiter| waiter.decide(decision)));
+            wake.extend(self.usage_waiters.decide(&ticket, decision));
         }
         while let Some((id, decision)) = self.ledger.poll_slot() {
-            wake.extend(self.slot_waiters.get_mut(&id).and_then(|waiter| waiter.decide(decision)));
+            wake.extend(self.slot_waiters.decide(&id, decision));
         }
         wake.extend(self.journal_waker());
         if self.ledger.take_switched() {

@@ -7,8 +7,10 @@ mod announce;
 pub(crate) mod liveness;
 pub(crate) mod note;
 pub(crate) mod roster;
+pub(crate) mod share;
 mod support;
 mod time;
+pub(crate) mod view;
 
 use std::collections::VecDeque;
 

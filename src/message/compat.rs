@@ -1,10 +1,15 @@
-//! How the messages of [`crate::protocols::long_windows`] and [`crate::protocols::slots`] travel as a [`Message`].
+//! How newer messages travel inside [`Message`] and [`CallerOp`]. Those are public and exhaustive, so they cannot gain
+//! a variant, and programs that drive a ledger themselves pass on nothing else.
 //!
-//! `Message` is public and exhaustive, so it cannot gain a variant, and programs that drive a ledger themselves pass on
-//! nothing else. So the encoded message is packed into the list of a [`Message::Heir`], behind a marker that no replica
-//! id equals. On the wire each is an addition of its own, which earlier releases skip.
+//! - A message of long windows or slots is packed into the list of a [`Message::Heir`], behind a marker that no replica
+//!   id equals. On the wire each is an addition of its own, which earlier releases skip.
+//! - A caller's usage report is a [`CallerOp::Received`] with a count that no handoff reaches, so earlier releases
+//!   ignore it. Its three numbers reuse the fields `given`, `had` and `owed`.
 
+use super::caller_update::{CallerOp, CallerUpdate};
+use super::report::{Kind, Usage};
 use super::{Message, ReplicaId};
+use crate::quota::{CallerId, Key, WindowId};
 
 // The markers. Each is the high half of the first id, whose low half is the number of bytes.
 const USAGE: u64 = u64::MAX;
@@ -50,4 +55,27 @@ impl Message {
         bytes.truncate(first.bits() as usize);
         Some(bytes)
     }
+}
+
+/// A report's [`Kind`] is sent in a field that normally counts callers, as this value plus the kind's number. No real
+/// count is this large.
+const FIRST_KIND: u64 = 1 << 34;
+
+pub(crate) const fn encode_report(
+    key: Key,
+    window: WindowId,
+    caller: CallerId,
+    kind: Kind,
+    usage: Usage,
+) -> CallerUpdate {
+    let say = CallerOp::Received { callers: FIRST_KIND + kind as u64 };
+    CallerUpdate { key, window, caller, given: usage.used, had: usage.left, owed: usage.in_flight, say }
+}
+
+/// Returns `None` if the message is not a report.
+pub(crate) fn decode_report(totals: &CallerUpdate) -> Option<(Kind, Usage)> {
+    let CallerOp::Received { callers } = totals.say else { return None };
+    let mut kinds = [Kind::Attached, Kind::Update, Kind::Query, Kind::Summary].into_iter();
+    let kind = kinds.find(|kind| FIRST_KIND + *kind as u64 == callers)?;
+    Some((kind, Usage { used: totals.given, left: totals.had, in_flight: totals.owed }))
 }

@@ -5,7 +5,9 @@
 //! number and gets at most one reply.
 
 pub(crate) mod caller_update;
-mod compat;
+pub(crate) mod compat;
+pub(crate) mod leb128;
+pub(crate) mod report;
 
 use std::fmt;
 use std::net::SocketAddr;

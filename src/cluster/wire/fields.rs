@@ -4,6 +4,7 @@ use std::num::NonZeroU64;
 use std::time::Duration;
 
 use crate::ledger::ReplicaId;
+use crate::message::leb128::{MAX_LENGTH, put_number, take_number};
 use crate::quota::{Key, LimitId, Quota, QuotaError, Timestamp, Unit, WindowId, WindowKind, Zone};
 
 /// Why a payload could not be decoded. The sender is faulty or runs a newer release.
@@ -107,14 +108,6 @@ pub(super) fn put_time(at: Timestamp, out: &mut Vec<u8>) {
     put_number(at.unix_ms(), out);
 }
 
-pub(super) fn put_number(mut number: u64, out: &mut Vec<u8>) {
-    while number >= 0x80 {
-        out.push((number as u8) | 0x80);
-        number >>= 7;
-    }
-    out.push(number as u8);
-}
-
 /// A cursor over the unread bytes. Every method consumes bytes from the front or fails.
 pub(super) struct Reader<'a>(pub(super) &'a [u8]);
 
@@ -167,21 +160,14 @@ impl<'a> Reader<'a> {
     }
 
     pub(super) fn number(&mut self) -> Result<u64, WireError> {
-        let mut number = 0;
-        for shift in (0..64).step_by(7) {
-            let byte = self.byte()?;
-            let bits = u64::from(byte & 0x7f);
-            // Only one bit of the tenth byte fits in 64 bits.
-            if shift == 63 && bits > 1 {
-                return Err(WireError::Number);
-            }
-            number |= bits << shift;
-            if byte & 0x80 == 0 {
-                // Reject a trailing zero byte, so that every number has exactly one encoding.
-                return if byte == 0 && shift > 0 { Err(WireError::Number) } else { Ok(number) };
-            }
+        let before = self.0;
+        let error = if before.len() < MAX_LENGTH { WireError::Truncated } else { WireError::Number };
+        let number = take_number(&mut self.0).ok_or(error)?;
+        match before[..before.len() - self.0.len()] {
+            // Reject a trailing zero byte, so that every number has exactly one encoding.
+            [_, .., 0] => Err(WireError::Number),
+            _ => Ok(number),
         }
-        Err(WireError::Number)
     }
 
     pub(super) fn array<const N: usize>(&mut self) -> Result<[u8; N], WireError> {

@@ -8,8 +8,9 @@
 //! heir = count replica:16*
 //! ```
 
-use super::fields::{Reader, WireError, put_number, put_replica, put_time};
+use super::fields::{Reader, WireError, put_replica, put_time};
 use crate::ledger::{Counted, MAX_MEMBERS, ReplicaId, Seat};
+use crate::message::leb128::put_number;
 
 /// The minimum encoded size of one member: its id and two timestamps.
 const MIN_MEMBER_BYTES: usize = 16 + 1 + 1;

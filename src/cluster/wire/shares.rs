@@ -6,11 +6,10 @@
 //! flags  = 2 limit, 4 quota, 8 window: as in the row before | 16 to a single peer: share and taken are present
 //! ```
 
-use super::fields::{
-    Reader, SAME_LIMIT, SAME_QUOTA, SAME_WINDOW, WireError, put_limit, put_number, put_quota, put_time, same_as,
-};
+use super::fields::{Reader, SAME_LIMIT, SAME_QUOTA, SAME_WINDOW, WireError, put_limit, put_quota, put_time, same_as};
 use super::{unzigzag, zigzag};
 use crate::ledger::{ClassId, ClassShare, Key, MAX_CLASSES, Shares, WindowId};
+use crate::message::leb128::put_number;
 
 const TO_ONE: u8 = 0x10;
 

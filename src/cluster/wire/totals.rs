@@ -9,10 +9,9 @@
 //!         | 96 unplaced: total asked | 112 hand over | 128 handed over: callers seats | 144 received: callers
 //! ```
 
-use super::fields::{
-    Reader, SAME_LIMIT, SAME_QUOTA, SAME_WINDOW, WireError, put_limit, put_number, put_quota, put_time, same_as,
-};
+use super::fields::{Reader, SAME_LIMIT, SAME_QUOTA, SAME_WINDOW, WireError, put_limit, put_quota, put_time, same_as};
 use crate::ledger::{CallerOp, CallerUpdate};
+use crate::message::leb128::put_number;
 use crate::quota::{CallerId, Key, WindowId};
 
 /// Codes for the kind of request or reply about a caller's limit, stored in the high four bits of the flags.

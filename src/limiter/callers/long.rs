@@ -4,10 +4,10 @@
 
 use std::future::Future;
 use std::pin::Pin;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, Waker, ready};
 
 use crate::ledger::LongQuota;
-use crate::limiter::shared::{Core, Inner, Waiting};
+use crate::limiter::shared::{Core, Inner};
 use crate::protocols::long_windows::{AccountKey, Outcome, Rejection, Request, Ticket};
 use crate::quota::{CallerId, Timestamp};
 
@@ -48,7 +48,7 @@ pub(super) struct Decision<'a> {
 
 impl<'a> Decision<'a> {
     fn new(inner: &'a Inner, core: &mut Core, ticket: Ticket, request: Option<Request>) -> Self {
-        core.usage_waiters.insert(ticket, Waiting::Parked(Waker::noop().clone()));
+        core.usage_waiters.park(ticket, Waker::noop());
         Self { inner, ticket: Some(ticket), request }
     }
 }
@@ -58,13 +58,9 @@ impl Future for Decision<'_> {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Some(ticket) = self.ticket else { return Poll::Pending };
-        let mut core = self.inner.lock();
-        if let Some(Waiting::Decided(decision)) = core.usage_waiters.remove(&ticket) {
-            self.ticket = None;
-            return Poll::Ready(decision);
-        }
-        core.usage_waiters.insert(ticket, Waiting::Parked(cx.waker().clone()));
-        Poll::Pending
+        let decision = ready!(self.inner.lock().usage_waiters.poll(ticket, cx.waker()));
+        self.ticket = None;
+        Poll::Ready(decision)
     }
 }
 
@@ -72,7 +68,7 @@ impl Drop for Decision<'_> {
     fn drop(&mut self) {
         let Some(ticket) = self.ticket else { return };
         self.inner.with_core(|core, now| match (core.usage_waiters.remove(&ticket), self.request) {
-            (Some(Waiting::Decided(Ok(()))), Some(Request { key, limit, cost, .. })) => {
+            (Some(Ok(())), Some(Request { key, limit, cost, .. })) => {
                 core.ledger.usage_mut().settle(key, limit, (cost, 0), now);
             }
             (_, Some(request)) => core.ledger.usage_mut().cancel(request.key, ticket),

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError, RwLock};
 use std::task::Waker;
 
 use crate::ledger::{CallerUpdate, ReplicaId, Snapshot};
+use crate::limiter::waiters::Waiters;
 use crate::protocols::short_windows::{Accounts, RejectReason, Ticket};
 use crate::quota::{CallerId, Grid, Key, LimitId, Timestamp, Unit};
 
@@ -33,14 +34,9 @@ pub(super) struct Table {
 
 pub(super) struct Shard {
     pub(super) accounts: Accounts,
-    pub(super) waiters: BTreeMap<Ticket, Waiter>,
+    pub(super) waiters: Waiters<Ticket, Result<(), RejectReason>>,
     /// Tasks that are waiting for the reply to a caller's usage query.
     pub(super) usage_waiters: BTreeMap<(CallerId, u64), Waker>,
-}
-
-pub(super) enum Waiter {
-    Waiting(Waker),
-    Decided(Result<(), RejectReason>),
 }
 
 /// Side effects collected from a shard, to be performed after its lock is released.
@@ -57,7 +53,7 @@ impl Table {
     fn new(key: Key) -> Self {
         let shards = (0..SHARDS).map(|shard| {
             let accounts = Accounts::new(key, shard_capacity(DEFAULT_CALLERS), first_of(shard));
-            Mutex::new(Shard { accounts, waiters: BTreeMap::new(), usage_waiters: BTreeMap::new() })
+            Mutex::new(Shard { accounts, waiters: Waiters::new(), usage_waiters: BTreeMap::new() })
         });
         Self { key, grid: key.quota.grid(), shards: shards.collect(), reports_usage: Once::new() }
     }
@@ -86,10 +82,7 @@ impl Shard {
             unplaced: self.accounts.take_unplaced(),
         };
         for (ticket, decision) in self.accounts.take_decided() {
-            let Some(waiter) = self.waiters.get_mut(&ticket) else { continue };
-            if let Waiter::Waiting(waker) = std::mem::replace(waiter, Waiter::Decided(decision)) {
-                effects.wake.push(waker);
-            }
+            effects.wake.extend(self.waiters.decide(&ticket, decision));
         }
         effects
     }

@@ -4,13 +4,13 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use super::long;
 use super::permit::{CallerPermit, Starts, UNCHARGED, give_back};
 use super::refusal::CallerDenied;
-use super::registry::{MAX_LIMITS, Table, Waiter};
+use super::registry::{MAX_LIMITS, Table};
 use super::template::{Accounts, Caller, CallerLimit, CallerQuota};
 use crate::ledger::LongQuota;
 use crate::protocols::long_windows::{self, Rejection};
@@ -255,7 +255,7 @@ impl Caller {
             let wait = if waker.is_some() && is_driven { WAIT } else { Duration::ZERO };
             let admission = shard.accounts.admit(Request { caller, limit, amount, wait }, fleet, now);
             if let (Admission::Queued(ticket), Some(waker)) = (admission, waker) {
-                shard.waiters.insert(ticket, Waiter::Waiting(waker.clone()));
+                shard.waiters.park(ticket, waker);
             }
             admission
         })
@@ -344,18 +344,9 @@ impl Future for Reserving<'_> {
                 }
             };
         };
-        let mut shard = self.table.shard(self.caller.id);
-        match shard.waiters.remove(&ticket) {
-            Some(Waiter::Decided(decision)) => {
-                drop(shard);
-                self.parked = None;
-                Poll::Ready(decision.map(|()| ticket.start))
-            }
-            _ => {
-                shard.waiters.insert(ticket, Waiter::Waiting(cx.waker().clone()));
-                Poll::Pending
-            }
-        }
+        let decision = ready!(self.table.shard(self.caller.id).waiters.poll(ticket, cx.waker()));
+        self.parked = None;
+        Poll::Ready(decision.map(|()| ticket.start))
     }
 }
 
@@ -366,7 +357,7 @@ impl Drop for Reserving<'_> {
         shard.accounts.cancel(self.caller.id, ticket);
         let decided = shard.waiters.remove(&ticket);
         drop(shard);
-        if let Some(Waiter::Decided(Ok(()))) = decided {
+        if let Some(Ok(())) = decided {
             // The request was admitted, but the result was never returned. Refund it.
             let reserved = self.claim.amount(self.limited().quota.unit());
             give_back(self.of, self.caller.id, self.index, ticket.start, (reserved, 0));

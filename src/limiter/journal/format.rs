@@ -13,6 +13,7 @@
 
 use std::io::{self, Read};
 
+use crate::message::leb128::{put_number, take_number};
 use crate::protocols::long_windows::{AccountKey, Period, Record};
 use crate::quota::Timestamp;
 
@@ -52,12 +53,8 @@ impl Encoded {
             bytes.extend([caller[0], caller[1], period.limit, *writer].iter().flat_map(|word| word.to_le_bytes()));
             bytes.push(period.unit);
             let (start, end) = (period.start.unix_ms(), period.end.unix_ms());
-            for mut number in [start, end.wrapping_sub(start), *charged, *refunded] {
-                while number >= 0x80 {
-                    bytes.push(number as u8 | 0x80);
-                    number >>= 7;
-                }
-                bytes.push(number as u8);
+            for number in [start, end.wrapping_sub(start), *charged, *refunded] {
+                put_number(number, &mut bytes);
             }
             bytes[at] = (bytes.len() - at - 1) as u8;
             bytes.extend(checksum(&bytes[at..]));
@@ -156,16 +153,9 @@ fn decode_record(bytes: &[u8]) -> Option<(Record, &[u8])> {
     let (words, rest) = covered[1..].split_first_chunk::<32>()?;
     let [low, high, limit, writer] = std::array::from_fn(|index| u64::from_le_bytes(words.as_chunks().0[index]));
     let (unit, mut rest) = rest.split_first()?;
-    let mut next = || decode_number(&mut rest);
+    let mut next = || take_number(&mut rest);
     let [start, length, charged, refunded] = [next()?, next()?, next()?, next()?];
     let [start, end] = [start, start.wrapping_add(length)].map(Timestamp::from_unix_ms);
     let key = AccountKey { caller: [low, high], period: Period { limit, unit: *unit, start, end } };
     rest.is_empty().then_some((Record { key, writer, charged, refunded }, after))
-}
-
-/// Decodes a LEB128 number and advances `bytes` past it.
-fn decode_number(bytes: &mut &[u8]) -> Option<u64> {
-    let length = 1 + bytes.iter().take(10).position(|byte| *byte < 0x80)?;
-    let number = bytes.split_off(..length)?.iter().rev().fold(0, |number, byte| number << 7 | u128::from(byte & 0x7f));
-    number.try_into().ok()
 }

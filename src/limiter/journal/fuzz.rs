@@ -2,7 +2,8 @@
 
 use super::format::{self, Contents, Encoded};
 use super::seal::Seal;
-use crate::protocols::long_windows::{LongWindowState, Message, PeerView, Record, Request, View};
+use crate::membership::view::PeerView;
+use crate::protocols::long_windows::{LongWindowState, Message, Record, Request, View};
 use crate::quota::Timestamp;
 
 /// A time within the windows of the corpus.

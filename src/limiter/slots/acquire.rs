@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use super::error::SlotDenied;
 use super::registry::Source;
-use crate::limiter::shared::Waiting;
 use crate::protocols::slots::{Outcome, Rejection, RequestId};
 
 /// The right to have one request in flight. Dropping it releases the slot.
@@ -91,10 +90,7 @@ impl Future for AcquireSlot {
         let (first, Self { source, wait, state, .. }) = (self.source.clone(), &mut *self);
         let outcome = first.inner().with_core(|core, now| {
             let outcome = match *state {
-                State::Queued(id) => match core.slot_waiters.remove(&id) {
-                    Some(Waiting::Decided(decision)) => Outcome::Decided(decision),
-                    _ => Outcome::Queued(id),
-                },
+                State::Queued(id) => core.slot_waiters.remove(&id).map_or(Outcome::Queued(id), Outcome::Decided),
                 _ => {
                     // Reconfiguration takes the same lock, so the limit cannot change before it is applied.
                     *source = source.current();
@@ -103,7 +99,7 @@ impl Future for AcquireSlot {
                 }
             };
             if let Outcome::Queued(id) = outcome {
-                core.slot_waiters.insert(id, Waiting::Parked(cx.waker().clone()));
+                core.slot_waiters.park(id, cx.waker());
             }
             outcome
         });
@@ -128,10 +124,7 @@ impl Drop for AcquireSlot {
         let State::Queued(id) = self.state else { return };
         self.source.inner().with_core(|core, now| {
             let slots = core.ledger.use_slots(now);
-            let decision = match core.slot_waiters.remove(&id) {
-                Some(Waiting::Decided(decision)) => Some(decision),
-                _ => slots.cancel(id, now),
-            };
+            let decision = core.slot_waiters.remove(&id).or_else(|| slots.cancel(id, now));
             if decision == Some(Ok(())) {
                 slots.release(self.source.key(), now);
             }

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use super::hash_of;
+use crate::membership::share::share_by_rank;
 use crate::message::{ReplicaId, Seat};
 use crate::quota::{CallerId, Timestamp, mix};
 
@@ -62,12 +63,9 @@ fn sort_key(id: ReplicaId, caller: CallerId) -> (u64, ReplicaId) {
 }
 
 /// Returns the share of the replica at position `rank` (from 0) in the caller's rendezvous order of `replicas` members.
-///
-/// Counting one more member raises `replicas` by 1 and `rank` by 0 or 1, and neither raises a share. So the shares sum
-/// to at most `amount`, even if replicas count different additional members.
 pub(super) fn share(Shared { amount, .. }: Shared, replicas: u64, rank: u64) -> u64 {
     let holders = replicas.min(HOLDERS);
-    if rank < holders { (amount + holders - 1 - rank) / holders } else { 0 }
+    if rank < holders { share_by_rank(amount, holders, rank) } else { 0 }
 }
 
 /// Returns the value by which rendezvous hashing orders replicas for a caller, lowest first. It does not depend on the

@@ -3,6 +3,7 @@
 //! Taking a share *freezes* the window. Invariant: the members of a frozen window never change on this replica.
 
 use super::{Roster, hash_of};
+use crate::membership::share::share_by_rank;
 use crate::message::ReplicaId;
 use crate::quota::{Key, StableHash, Timestamp, Window};
 
@@ -24,10 +25,7 @@ impl Place {
     /// (invariant A2). Also counting a replica that takes no share can only lower a share. If no such replica is
     /// counted, the shares sum to exactly `amount`.
     pub fn share(self, amount: u64) -> u64 {
-        match self.rank {
-            Some(rank) => (amount + self.replicas - 1 - rank) / self.replicas,
-            None => amount / self.replicas,
-        }
+        share_by_rank(amount, self.replicas, self.rank.unwrap_or(self.replicas - 1))
     }
 }
 

@@ -31,6 +31,7 @@ use super::key::{AccountKey, Period, PodId, Record, Writer};
 use super::message::{Balance, Loan, Message, Next, Range, Reply, Span, Status, Succession, Update};
 use super::rule::Row;
 use super::share::{Share, StoredShare};
+use crate::message::leb128::{put_number, take_number};
 use crate::quota::Timestamp;
 
 impl Message {
@@ -149,13 +150,7 @@ struct Encoder {
 
 impl Encoder {
     fn numbers<const N: usize>(&mut self, numbers: [u64; N]) -> &mut Self {
-        for mut number in numbers {
-            while number >= 0x80 {
-                self.bytes.push(number as u8 | 0x80);
-                number >>= 7;
-            }
-            self.bytes.push(number as u8);
-        }
+        numbers.into_iter().for_each(|number| put_number(number, &mut self.bytes));
         self
     }
 
@@ -214,10 +209,7 @@ struct Decoder<'a> {
 
 impl Decoder<'_> {
     fn number(&mut self) -> Option<u64> {
-        let length = 1 + self.bytes.iter().take(10).position(|byte| byte & 0x80 == 0)?;
-        let (digits, rest) = self.bytes.split_at(length);
-        self.bytes = rest;
-        digits.iter().rev().fold(0, |number, digit| number << 7 | u128::from(digit & 0x7f)).try_into().ok()
+        take_number(&mut self.bytes)
     }
 
     fn word(&mut self) -> Option<u64> {

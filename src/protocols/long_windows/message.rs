@@ -96,7 +96,7 @@ pub(super) struct Succession {
     pub(super) has_your_share: bool,
 }
 
-/// What a pod's share covers in one account.
+/// The amounts that a pod's share covers in one account.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Balance {
     pub(super) key: AccountKey,
@@ -126,7 +126,7 @@ pub(crate) struct Update {
     pub(super) row: Row,
     /// Set if this is a proposal. It holds the rows of the pods that objected to earlier ones.
     pub(super) proposal: Option<Vec<Row>>,
-    /// What the sender's requests in flight have reserved. It is only shown, and decides nothing.
+    /// The amount reserved by the sender's requests in flight. It is only shown, and decides nothing.
     pub(super) in_flight: u64,
 }
 
@@ -139,7 +139,7 @@ pub(crate) struct Reply {
     pub(super) loan: Option<Loan>,
     /// The credit that the sender still has, plus its other loans that may not have arrived.
     pub(super) credit: u64,
-    /// What the sender's requests in flight have reserved.
+    /// The amount reserved by the sender's requests in flight.
     pub(super) in_flight: u64,
     /// The sender is borrowing too, or has no share yet, so it may be able to lend more in a moment.
     pub(super) is_busy: bool,
@@ -180,7 +180,7 @@ impl Range {
     }
 }
 
-/// What the receiver of a `Page` must request next.
+/// The next request that the receiver of a `Page` must make.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Next {
     Nothing = 0,

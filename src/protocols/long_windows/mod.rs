@@ -33,4 +33,4 @@ pub(crate) use self::open::{Rejection, Ticket};
 #[cfg(feature = "tower")]
 pub(crate) use self::replica::reserved::Reserved;
 pub(crate) use self::replica::{LongWindowState, Outcome, Request};
-pub(crate) use self::view::{PeerView, Resume, View};
+pub(crate) use self::view::{Resume, View};

@@ -34,12 +34,12 @@ pub(super) struct Open {
     pub(super) is_objected: bool,
     /// The rows with which peers have objected since the last confirmation. Proposals include them.
     pub(super) objections: Vec<Row>,
-    /// What this pod's requests in flight have reserved.
+    /// The amount reserved by this pod's requests in flight.
     pub(super) in_flight: u64,
     pub(super) waiters: Vec<Waiter>,
     /// The latest round of requests for loans, while there are waiters.
     pub(super) round: Option<Round>,
-    /// What all reachable peers have recently replied.
+    /// The sum of all reachable peers' recent replies.
     pub(super) survey: Temporary<Totals>,
     /// The credit to keep for a request that could not wait for it, and may be repeated.
     pub(super) kept: Temporary<u64>,
@@ -89,7 +89,7 @@ pub(super) enum Purpose {
     Prefetch,
     /// Refund, without a permit, more than the usage that this pod knows of.
     Refund,
-    /// The same for the unused part of a reservation.
+    /// Refund the unused part of a reservation, which is more than the usage that this pod knows of.
     Settle,
 }
 

@@ -8,6 +8,7 @@
 //! `limit - G`. The shares add up to `limit - G`, so all reservations together are within the limit.
 
 use super::key::Writer;
+use crate::membership::share::share_by_rank;
 
 /// A row that has been charged this much stops changing and admits nothing, so that its counters cannot overflow.
 const MAX_CHARGED: u64 = 1 << 62;
@@ -98,7 +99,8 @@ impl Place {
     /// Returns this pod's share of `left`. The first members get the remainder of the division.
     fn share_of(&self, left: i128) -> i128 {
         let Some((members, before)) = self.rank else { return 0 };
-        i128::from(clamp(left) / members * self.parts) + i128::from(before < clamp(left) % members)
+        let inherited = clamp(left) / members * (self.parts - 1);
+        (share_by_rank(clamp(left), members, before) + inherited).into()
     }
 }
 

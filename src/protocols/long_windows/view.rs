@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use super::key::PodId;
+use crate::membership::view::PeerView;
 
-/// What the roster knows about the fleet.
+/// The fleet, as the roster describes it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct View {
     /// The peers that are not known to be dead, sorted by id.
@@ -25,19 +25,10 @@ pub(crate) struct View {
     pub(crate) round_trip: Duration,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct PeerView {
-    pub(crate) id: PodId,
-    /// The peer is gone according to the roster, but still sends messages.
-    pub(crate) is_leaving: bool,
-    /// Messages pass in both directions. A leaving peer is reachable only if it knows that it is gone.
-    pub(crate) is_reachable: bool,
-}
-
 /// Whether this pod may take the share that its log records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Resume {
-    /// It may still find more peers, or another process runs under its node name.
+    /// This pod may still find more peers, or another process runs under its node name.
     #[default]
     Never,
     /// The previous process may have been confirmed dead, so a peer with a share must show that nobody took over.

@@ -7,9 +7,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::report::Usage;
 use crate::message::ReplicaId;
 use crate::message::caller_update::CallerOp;
+use crate::message::report::Usage;
 use crate::quota::{Timestamp, Window};
 use crate::wallet::CallerWallet;
 

@@ -19,7 +19,6 @@ mod account;
 mod accounts;
 pub(crate) mod mailbox;
 mod queue;
-mod report;
 mod shares;
 mod table;
 #[cfg(test)]
@@ -29,4 +28,4 @@ mod usage;
 pub(crate) use self::account::RejectReason;
 pub(crate) use self::accounts::{Accounts, Admission, Charge, Figures, Request};
 pub(crate) use self::queue::Ticket;
-pub(crate) use self::report::Usage;
+pub(crate) use crate::message::report::Usage;

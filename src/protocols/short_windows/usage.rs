@@ -3,8 +3,8 @@
 //! These numbers are only displayed. They never move rights, so a lost or late report cannot break a limit.
 
 use super::account::{Account, PeerState, Reports};
-use super::report::Usage;
 use crate::membership::roster::{Shared, Snapshot};
+use crate::message::report::Usage;
 use crate::quota::Timestamp;
 
 impl Account {

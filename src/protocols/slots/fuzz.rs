@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::message::{Key, Message};
-use super::peers::{PeerView, View};
+use super::peers::{Holder, View};
 use super::replica::{Limit, Semaphores};
 use crate::quota::Timestamp;
 
@@ -14,7 +14,7 @@ use crate::quota::Timestamp;
 /// If one of these properties does not hold.
 pub fn slots_message(mut bytes: &[u8]) {
     let (key, limit) = (Key { limit: 1, caller: 0 }, Limit { slots: 2, is_enforced: true });
-    let peers = vec![PeerView { id: 2, has_share: true, is_retired: false, is_reachable: true }];
+    let peers = vec![Holder { id: 2, has_share: true, is_retired: false, is_reachable: true }];
     let view = View { peers, is_discovered: true, has_share: true, ..View::default() };
     let (mut replica, mut now) = (Semaphores::new(1), Timestamp::from_unix_ms(1_800_000_000_000));
     replica.configure(&[(key, limit)].into(), now);

@@ -38,7 +38,7 @@ pub(super) struct Entry {
 /// A replica's slots in one semaphore.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Holding {
-    /// Its running requests plus its spares.
+    /// The replica's running requests plus its spares.
     pub(super) held: u32,
     pub(super) running: u32,
 }

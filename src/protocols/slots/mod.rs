@@ -23,5 +23,5 @@ mod tests;
 
 pub use self::fuzz::slots_message;
 pub(crate) use self::message::{Key, Message};
-pub(crate) use self::peers::{PeerView, View};
+pub(crate) use self::peers::{Holder, View};
 pub(crate) use self::replica::{Limit, Outcome, Rejection, RequestId, Semaphores};

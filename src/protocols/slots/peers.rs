@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use super::message::{Entry, Holding, Id, Key, Ticket};
 use super::stream::Stream;
+use crate::membership::share::share_by_rank;
 use crate::quota::{Timestamp, mix};
 
 /// A peer stays live for this long after it has become unreachable, so that packet loss does not change the view. No
@@ -23,7 +24,7 @@ pub(super) const REMEMBERED_FOR: Duration = Duration::from_secs(5);
 /// The fleet, as the roster describes it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct View {
-    pub(crate) peers: Vec<PeerView>,
+    pub(crate) peers: Vec<Holder>,
     /// Whether discovery has finished, so that `peers` has every replica that started earlier.
     pub(crate) is_discovered: bool,
     pub(crate) has_share: bool,
@@ -34,8 +35,9 @@ pub(crate) struct View {
     pub(crate) round_trip: Duration,
 }
 
+/// A peer, or a listed address that has not replied, which may hold slots.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct PeerView {
+pub(crate) struct Holder {
     pub(crate) id: Id,
     pub(crate) has_share: bool,
     pub(crate) is_retired: bool,
@@ -44,15 +46,15 @@ pub(crate) struct PeerView {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) enum State {
-    /// It has not been reachable yet. It waits for this replica before it starts a request, so it does not count.
+    /// Never reachable so far. It waits for this replica before it starts a request, so it does not count.
     #[default]
     New,
     Live,
-    /// It counts with its share, or with the slots that it last reported if those are more.
+    /// The peer counts with its share, or with the slots that it last reported if those are more.
     Unreachable,
-    /// It has been unreachable for [`REMEMBERED_FOR`], and counts with its share.
+    /// The peer has been unreachable for [`REMEMBERED_FOR`], and counts with its share.
     Forgotten,
-    /// It has left without any slots.
+    /// The peer has left without any slots.
     Closed,
 }
 
@@ -73,20 +75,20 @@ pub(super) struct Peer {
     pub(super) state: State,
     pub(super) has_share: bool,
     pub(super) is_retired: bool,
-    /// Whether it has sent a snapshot. Any further one shows that it has taken this replica for silent in between.
+    /// Whether the peer has sent a snapshot. A further one shows that it took this replica for silent in between.
     pub(super) has_reset: bool,
-    /// When it was last reachable, or else when it became known.
+    /// When the peer was last reachable, or else when it became known.
     pub(super) reached_at: Timestamp,
     pub(super) stream: Stream,
     pub(super) holdings: BTreeMap<Key, Holding>,
     pub(super) tickets: BTreeMap<Ticket, (Key, Entry)>,
-    /// Whether all of its latest snapshot has arrived.
+    /// Whether all of the peer's latest snapshot has arrived.
     pub(super) is_complete: bool,
     /// The ticket that ended our latest snapshot. Once the peer has seen it, what we know of the peer is recent.
     pub(super) snapshot: Ticket,
-    /// Our latest ticket that it has seen.
+    /// Our latest ticket that the peer has seen.
     pub(super) seen: Ticket,
-    /// Its latest ticket that we have seen.
+    /// The peer's latest ticket that we have seen.
     pub(super) latest: Ticket,
     pub(super) digest: u64,
 }
@@ -207,8 +209,8 @@ impl Peers {
     /// section 2).
     pub(super) fn idle_share(&self, key: Key, limit: u32) -> u32 {
         let position = |id: Id| (mix(hash(id) ^ mix(mix(key.limit ^ mix(0)) ^ key.caller)), id);
-        let before = self.members().filter(|(id, _)| position(*id) < position(self.me)).count() as u32;
-        if self.has_share { limit.saturating_sub(before).div_ceil(self.members().count() as u32) } else { 0 }
+        let before = self.members().filter(|(id, _)| position(*id) < position(self.me)).count() as u64;
+        if self.has_share { share_by_rank(limit.into(), self.members().count() as u64, before) as u32 } else { 0 }
     }
 
     pub(super) fn has_silent(&self) -> bool {

@@ -67,9 +67,9 @@ pub(super) struct Request {
     pub(super) key: Key,
     /// `None` until the replica is ready.
     ticket: Option<Ticket>,
-    /// When it stops queueing. After that has passed, it equals `deadline`.
+    /// When the request stops queueing. Afterwards this equals `deadline`.
     due: Timestamp,
-    /// When it is rejected, even if peers have not replied.
+    /// When the request is rejected, even if peers have not replied.
     deadline: Timestamp,
     is_expired: bool,
 }

@@ -17,13 +17,13 @@ const WINDOW: usize = 16 * Message::MAX_CHANGES;
 pub(super) struct Stream {
     /// The changes that the peer has not acknowledged.
     queue: VecDeque<Change>,
-    /// The sequence number of the first of them.
+    /// The sequence number of the oldest unacknowledged change.
     first: u64,
-    /// How many of them have been sent.
+    /// The number of unacknowledged changes that have been sent.
     sent: usize,
-    /// How many of them should be sent now.
+    /// The number of unacknowledged changes that should be sent now.
     due: usize,
-    /// When the first of them was last sent, and when it was first sent.
+    /// When the oldest unacknowledged change was last sent, and when it was first sent.
     sent_at: Option<(Timestamp, Timestamp)>,
     /// The sequence number of the next change from the peer.
     received: u64,

@@ -59,7 +59,7 @@ pub(crate) enum Outcome {
 pub(crate) struct Figures {
     /// The fleet's reservations minus its refunds.
     pub(crate) used: u64,
-    /// What this pod can spend without a peer.
+    /// The amount that this pod can spend without a peer.
     pub(crate) available: u64,
     /// The shares of unreachable members.
     pub(crate) unreachable: u64,
@@ -106,7 +106,7 @@ pub(crate) struct LongWindowState {
     table: Table,
     max_callers: BTreeMap<u64, usize>,
     open: BTreeMap<AccountKey, Open>,
-    /// What each peer's requests in flight had reserved at its latest update.
+    /// The amount reserved by each peer's requests in flight, as of its latest update.
     reserved: BTreeMap<AccountKey, BTreeMap<PodId, u64>>,
     /// The accounts that need a new entry in the stream.
     changed: BTreeSet<AccountKey>,

@@ -9,7 +9,7 @@ use crate::protocols::long_windows::rule::Row;
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Reserved {
     pub(crate) in_flight: u64,
-    /// Those of pods that have crashed or cannot be reached.
+    /// The reservations of pods that have crashed or cannot be reached.
     pub(crate) lost: u64,
 }
 

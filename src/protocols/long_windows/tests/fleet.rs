@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use crate::membership::view::PeerView;
 use crate::protocols::long_windows::key::PodId;
 use crate::protocols::long_windows::{
-    AccountKey, LongWindowState, Message, Outcome, PeerView, Period, Record, Rejection, Request, Resume, Ticket, View,
+    AccountKey, LongWindowState, Message, Outcome, Period, Record, Rejection, Request, Resume, Ticket, View,
 };
 use crate::quota::{Timestamp, mix};
 

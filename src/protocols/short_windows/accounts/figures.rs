@@ -9,8 +9,9 @@ use super::{Accounts, Left};
 use crate::membership::roster::{Shared, Snapshot};
 use crate::message::ReplicaId;
 use crate::message::caller_update::CallerOp;
+use crate::message::compat::encode_report;
+use crate::message::report::{Kind, Usage};
 use crate::protocols::short_windows::account::Account;
-use crate::protocols::short_windows::report::{self, Kind, Usage};
 use crate::protocols::short_windows::table::AccountKey;
 use crate::quota::{CallerId, Key, Timestamp, WindowId};
 
@@ -173,7 +174,7 @@ impl Accounts {
             Some(account) => account.reports().sent = Some(usage),
             None => {}
         }
-        self.outbox.push((to, report::encode(key, WindowId::starting(name.start), name.caller, kind, usage)));
+        self.outbox.push((to, encode_report(key, WindowId::starting(name.start), name.caller, kind, usage)));
     }
 
     fn report(&mut self, name: AccountKey, may_query: bool, fleet: &Snapshot) {

@@ -14,17 +14,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub(crate) use self::figures::Figures;
 use super::account::{Account, RejectReason};
 use super::queue::{Queue, QueuedRequest, Ticket};
-use super::report;
 use super::shares::Shares;
 use super::table::{AccountKey, AccountTable};
 use crate::membership::roster::Snapshot;
 use crate::message::ReplicaId;
 use crate::message::caller_update::{CallerOp, CallerUpdate};
+use crate::message::compat::decode_report;
 use crate::quota::{CallerId, EPSILON, Key, Timestamp, Window, WindowId};
 use crate::wallet::CallerWallet;
+
+pub(crate) use self::figures::Figures;
 
 /// How long a replica remembers that the caller's primary had too little quota. Meanwhile it rejects requests that need
 /// at least as much, without contacting the primary.
@@ -258,7 +259,7 @@ impl Accounts {
             return;
         }
         let name = AccountKey { start, caller: totals.caller };
-        if let Some(report) = report::decode(totals) {
+        if let Some(report) = decode_report(totals) {
             if self.reports_usage && self.open(name, totals.key.quota.amount(), fleet) {
                 self.receive_usage(from, name, report, fleet);
             }

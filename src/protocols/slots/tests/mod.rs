@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use super::message::{Change, Entry, Holding, Id, Key, Message};
-use super::peers::{PeerView, View};
+use super::peers::{Holder, View};
 use super::replica::{Limit, Outcome, Rejection, RequestId, Semaphores};
 use crate::quota::Timestamp;
 
@@ -93,7 +93,7 @@ impl Fleet {
             self.now = self.now.plus(TICK);
             for me in 0..self.replicas.len() {
                 let peers = (0..self.replicas.len()).filter(|other| *other != me);
-                let peers = peers.map(|it| PeerView {
+                let peers = peers.map(|it| Holder {
                     id: it as Id,
                     has_share: true,
                     is_retired: false,
@@ -343,7 +343,7 @@ fn isolated_replica_waits_for_the_successors_of_its_peers() {
     let mut fleet = Fleet::new(3, 3);
     fleet.isolate(0);
     fleet.run(60);
-    let successor = PeerView { id: 3, has_share: true, is_retired: false, is_reachable: false };
+    let successor = Holder { id: 3, has_share: true, is_retired: false, is_reachable: false };
     for (peers, decision) in [(vec![successor], None), (vec![], Some(Ok(())))] {
         let view = View { peers, is_discovered: true, has_share: true, ..View::default() };
         fleet.replicas[0].set_view(&view, fleet.now);
