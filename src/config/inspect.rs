@@ -2,16 +2,19 @@
 
 use std::path::Path;
 
-use super::callers::Callers;
-use super::check::{callers, rules};
-use super::issuers::Issuer;
-use super::rules::Rules;
-use super::rules::files::{RuleFile, Selection};
-use super::rules::merge::{Kind, Report};
-use super::secret_files::{self, FileError};
-use super::setting::Check;
-use super::tree::Tree;
-use super::{Checked, ConfigError, Environment, Flags, Problem, checked, environment, file_error, understood};
+use super::callers;
+use super::envoy::rules;
+use super::model::callers::Callers;
+use super::model::issuers::Issuer;
+use super::model::pod::Flags;
+use super::model::problem::{ConfigError, Problem};
+use super::model::rules::Rules;
+use super::model::rules::files::{RuleFile, Selection};
+use super::model::rules::merge::{Kind, Report};
+use super::model::secret_files::{self, FileError};
+use super::yaml::setting::Check;
+use super::yaml::tree::Tree;
+use super::{Checked, Environment, checked, environment, file_error, understood};
 
 /// Top-level fields that only a configuration has.
 const CONFIG_FIELDS: [&str; 8] =
@@ -57,7 +60,7 @@ pub fn check_path(path: &Path, offline: bool) -> Result<Vec<String>, ConfigError
     }
     let text = secret_files::text(path, bytes).map_err(|error| file_error(path, error))?;
     let config = understood(&text, &name, env, &Flags::default())?;
-    let mut named = super::capacity::of_deployments(&config);
+    let mut named = super::model::capacity::of_deployments(&config);
     if !offline {
         named.extend(config.proxy.callers.describe_budgets());
         named.extend(config.proxy.callers.describe_slots());
@@ -75,7 +78,10 @@ pub fn check_path(path: &Path, offline: bool) -> Result<Vec<String>, ConfigError
 }
 
 /// Returns a line if any caller's limit or any budget has a time zone. Only a running pod knows whether it is new.
-fn time_zone_note(callers: &super::callers::Callers, deployments: &[std::sync::Arc<super::Deployment>]) -> Vec<String> {
+fn time_zone_note(
+    callers: &super::model::callers::Callers,
+    deployments: &[std::sync::Arc<super::model::deployment::Deployment>],
+) -> Vec<String> {
     let rules = callers.rules.iter().map(|rule| (&rule.quotas, &rule.budgets));
     let own = rules.chain(callers.keys.values().map(|key| (&key.quotas, &key.budgets)));
     let own =
@@ -129,7 +135,7 @@ fn describe_callers(path: &Path, callers: &Callers) -> Vec<String> {
         number => format!(", {}", count(number, "issuer")),
     };
     let summary = format!("{}: fine, callers file with {keys}{issuers} and {rules}", path.display());
-    super::capacity::of_callers(callers)
+    super::model::capacity::of_callers(callers)
         .into_iter()
         .chain(callers.issuers.iter().map(Issuer::describe))
         .chain([summary])

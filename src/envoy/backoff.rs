@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::config::envoy::Backoff;
+use crate::config::model::envoy::Backoff;
 
 /// Returns the delay before a reconnect. `retries` counts the earlier reconnects since rules last arrived.
 pub(super) fn delay(backoff: &Backoff, retries: i32) -> Duration {

@@ -1,6 +1,6 @@
 //! Charging of one call's descriptors: all are reserved concurrently, then charged or released together.
 
-use crate::config::envoy::Charge;
+use crate::config::model::envoy::Charge;
 use crate::{Caller, CallerDenied, CallerPermit, Claim, Denied, Unit};
 
 /// The hits of one descriptor, from the start of a call until its verdict.

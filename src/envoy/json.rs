@@ -6,7 +6,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::message::{Code, Descriptor, Entry, Override, RateLimitResponse, Request, Status};
-use crate::config::rules::Period;
+use crate::config::model::rules::Period;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, default, rename_all = "camelCase")]

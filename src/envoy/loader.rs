@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::CallersError;
-use crate::config::rules::Rules;
-use crate::config::rules::merge::{Document, Kind, Loaded, Report};
+use crate::config::model::rules::Rules;
+use crate::config::model::rules::merge::{Document, Kind, Loaded, Report};
 use crate::telemetry::{ReloadState, Telemetry};
 
 /// Maximum number of problems that the status lists for one file or snapshot.

@@ -7,8 +7,8 @@ use serde_json::Map;
 use super::json;
 use super::message::{self, RuleSet};
 use crate::config::Problem;
-use crate::config::rules::merge::{Document, Domain, Entry};
-use crate::config::rules::{Limit, Period, Rate, Rule};
+use crate::config::model::rules::merge::{Document, Domain, Entry};
+use crate::config::model::rules::{Limit, Period, Rate, Rule};
 
 pub(super) const TYPE_URL: &str = "type.googleapis.com/ratelimit.config.ratelimit.v3.RateLimitConfig";
 

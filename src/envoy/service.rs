@@ -14,9 +14,9 @@ use super::json;
 use super::loader::{Loader, Provider};
 use super::message::{Code, CurrentLimit, Descriptor, Entry, Header, RateLimitResponse, Request, Status};
 use super::metrics::{Charged, Metrics};
-use crate::config::envoy::{Health, ResponseOptions};
-use crate::config::rules::merge::Document;
-use crate::config::rules::{Found, Limit, Period, Rate, Rules};
+use crate::config::model::envoy::{Health, ResponseOptions};
+use crate::config::model::rules::merge::Document;
+use crate::config::model::rules::{Found, Limit, Period, Rate, Rules};
 use crate::telemetry::{CallerUsage, DryRun, ReloadState, Telemetry};
 use crate::{Caller, Callers, CallersError, Limiter, Quota};
 
@@ -110,7 +110,7 @@ impl Service {
     }
 
     /// Returns the service with these settings for its metrics.
-    pub(crate) fn with_metrics(self, settings: crate::config::metrics::Metrics) -> Self {
+    pub(crate) fn with_metrics(self, settings: crate::config::model::metrics::Metrics) -> Self {
         Self { metrics: Metrics::new(settings), ..self }
     }
 

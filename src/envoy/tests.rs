@@ -13,9 +13,9 @@ use tower::ServiceExt;
 use super::charge::Reservation;
 use super::message::{Code, Descriptor, Entry, HealthResponse, RateLimitResponse};
 use super::{Service, grpc, http};
-use crate::config::envoy::{Charge, Health, ResponseOptions};
+use crate::config::model::envoy::{Charge, Health, ResponseOptions};
+use crate::config::model::rules::Rules;
 use crate::config::read_rules;
-use crate::config::rules::Rules;
 use crate::telemetry::Telemetry;
 use crate::{Clock, Limiter, Quota, Timestamp};
 

@@ -25,7 +25,7 @@ use super::loader::Provider;
 use super::message::{DiscoveryRequest, DiscoveryResponse, ErrorDetail, Node};
 use super::resource::{self, TYPE_URL as RULES};
 use super::service::Service;
-use crate::config::envoy::Xds;
+use crate::config::model::envoy::Xds;
 
 const METHOD: &str = "/envoy.service.discovery.v3.AggregatedDiscoveryService/StreamAggregatedResources";
 
@@ -168,8 +168,9 @@ mod tests {
 
     use super::super::message::{self, Descriptor, Entry, Rule as Told, RuleLimit, RuleSet};
     use super::*;
+    use crate::Limiter;
+    use crate::config::model::envoy::ResponseOptions;
     use crate::telemetry::Telemetry;
-    use crate::{Limiter, config::envoy::ResponseOptions};
 
     /// Returns a fake control plane that sends one response per request and closes the stream after the last. It
     /// forwards the requests it receives to the channel.

@@ -49,8 +49,8 @@ use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
-use crate::config::envoy::Xds;
-use crate::config::secret_files;
+use crate::config::model::envoy::Xds;
+use crate::config::model::secret_files;
 use crate::config::{
     Bounds, Classes, Config, Deployment, FailoverSettings, Gossip, Listen, Reserve, Source, Timeouts, Tokenizer,
     Unreported,

@@ -17,8 +17,9 @@ use super::proxy::Proxy;
 use super::upstream::client::Client;
 use super::upstream::clients::{self, Clients};
 use super::watched_files;
-use crate::config::secret_files::FileError;
-use crate::config::{Config, ConfigError, Deployment, Source, Timeouts, stamp_of, summary};
+use crate::config::model::secret_files::FileError;
+use crate::config::model::summary;
+use crate::config::{Config, ConfigError, Deployment, Source, Timeouts, stamp_of};
 use crate::pod::reread::Files;
 use crate::telemetry::{ReloadState, Telemetry};
 

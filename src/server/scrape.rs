@@ -10,7 +10,7 @@ use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 
 use super::admin::Admin;
-use crate::config::metrics::Export;
+use crate::config::model::metrics::Export;
 use crate::envoy::{Format, Service};
 use crate::pod::admin::{CLASSIC_TEXT, OPENMETRICS_TEXT, accepts_openmetrics, metrics};
 use crate::telemetry::classic;

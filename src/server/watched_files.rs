@@ -9,7 +9,7 @@ use super::auth::credentials::Credentials;
 use super::downstream::tls::Tls;
 use crate::cluster::Cluster;
 use crate::config;
-use crate::config::secret_files::{self, FileError, Pair};
+use crate::config::model::secret_files::{self, FileError, Pair};
 use crate::config::{Config, Tls as TlsFiles};
 use crate::envoy::{Provider, Service};
 use crate::pod::reread::{Files, Reread, log};

@@ -16,7 +16,7 @@ PINNED = (Path(__file__).parent / "requirements.txt").read_text().split()
 if f"litellm=={version('litellm')}" not in PINNED:
     pytest.skip("the table describes the newest pinned LiteLLM version", allow_module_level=True)
 
-TABLE = Path(__file__).parents[3] / "src/config/litellm/providers.txt"
+TABLE = Path(__file__).parents[3] / "src/config/model/providers.txt"
 
 # Providers that src/config/litellm/endpoint.rs handles individually.
 FORMS = {"azure", "azure_text", "azure_ai", "bedrock"}

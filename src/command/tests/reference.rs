@@ -431,7 +431,7 @@ fn docs_and_help_list_every_exit_code() {
         "src/command/demo/mod.rs",
         "src/command/demo/report.rs",
         "src/server/mod.rs",
-        "src/config/mod.rs",
+        "src/config/model/problem.rs",
     ] {
         let source = file(path);
         for name in ["fn exit_code(", "async fn interrupted("] {

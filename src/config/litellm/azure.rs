@@ -1,7 +1,7 @@
 //! Construction of Azure URLs from `api_base`, model and API version, following LiteLLM's rules.
 
-use super::provider;
-use crate::config::access::azure_responses;
+use crate::config::model::access::azure_responses;
+use crate::config::model::provider;
 
 /// The default API version.
 const DEFAULT_VERSION: &str = "2025-02-01-preview";

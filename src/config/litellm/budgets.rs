@@ -9,12 +9,13 @@ use serde_saphyr::Spanned;
 
 use super::section::{Map, text_of};
 use super::{Entry, Read, Reader};
-use crate::config::dollars::{Dollars, SharedBudget};
-use crate::config::setting::{FieldsById, Setting};
-use crate::config::tree::Tree;
-use crate::config::{Deployment, zone};
+use crate::config::model::deployment::Deployment;
+use crate::config::model::dollars::{Dollars, SharedBudget};
+use crate::config::yaml::setting::{FieldsById, Setting};
+use crate::config::yaml::tree::Tree;
 use crate::layer::parts::{Price, Rate, price_field};
 use crate::ledger::{WindowKind, Zone};
+use crate::pod::zone;
 use crate::{Budget, Usd};
 
 /// The fields of a deployment's budget, and of the whole proxy's.

@@ -6,15 +6,16 @@ use axum::http::{HeaderName, HeaderValue, Uri};
 use serde_saphyr::Spanned;
 
 use super::section::{Map, json_of, text_of};
-use super::{Entry, Reader, azure, bedrock, identity, provider};
+use super::{Entry, Reader, azure, bedrock, identity};
 use crate::config::Secret;
-use crate::config::access::{Access, CLAUDE_ON_VERTEX};
-use crate::config::check::deployment::upstream_base;
-use crate::config::identity::aws;
-use crate::config::parameters::{is_parameter, rejects_max_tokens};
-use crate::config::pattern::Wildcard;
-use crate::config::scalar::placeholder;
-use crate::config::tree::Tree;
+use crate::config::model::access::{Access, CLAUDE_ON_VERTEX};
+use crate::config::model::deployment::upstream_base;
+use crate::config::model::identity::aws;
+use crate::config::model::parameters::{is_parameter, rejects_max_tokens};
+use crate::config::model::pattern::Wildcard;
+use crate::config::model::provider;
+use crate::config::model::scalar::placeholder;
+use crate::config::yaml::tree::Tree;
 
 /// Unsupported parameters that change a request's destination or identity. An entry that has one is skipped.
 const UNSUPPORTED_ROUTING: [&str; 20] = [

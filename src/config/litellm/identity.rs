@@ -3,9 +3,9 @@
 use super::section::describe_ignored;
 use super::section::{json_of, text_of};
 use super::{Entry, Reader};
-use crate::config::identity::input::variable;
-use crate::config::identity::{AzureProof, SecretSource, aws, azure};
-use crate::config::tree::Tree;
+use crate::config::model::identity::input::variable;
+use crate::config::model::identity::{AzureProof, SecretSource, aws, azure};
+use crate::config::yaml::tree::Tree;
 use crate::config::{Access, Secret, TokenSource};
 
 /// The parameters that are read only if the entry uses an identity of that cloud.

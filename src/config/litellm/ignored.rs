@@ -1,7 +1,8 @@
 //! Detection of LiteLLM settings that quotum ignores, so that they can be reported.
 
 use super::section::{Map, describe_ignored};
-use super::{Entry, Reader, budgets, identity, is_read, limits, own, parallel, provider, retries};
+use super::{Entry, Reader, budgets, identity, is_read, limits, own, parallel, retries};
+use crate::config::model::provider;
 
 /// Ignored `model_info` fields that affect routing, limits or access in LiteLLM, or appear to. Other names are not
 /// reported, because that section also accepts arbitrary descriptions of a model.

@@ -7,10 +7,12 @@ use std::path::{Path, PathBuf};
 use serde_saphyr::{DuplicateKeyPolicy, Location, Spanned};
 
 use super::section::{Map, text_of};
-use crate::config::diagnostics::paste_error;
-use crate::config::tree::Tree;
+use crate::config::model::problem::Problem;
+use crate::config::model::secret_files;
+use crate::config::stamp_of;
 use crate::config::yaml;
-use crate::config::{Problem, secret_files, stamp_of};
+use crate::config::yaml::diagnostics::paste_error;
+use crate::config::yaml::tree::Tree;
 
 /// Maximum number of files in one configuration.
 const MAX_FILES: usize = 100;

@@ -5,10 +5,10 @@ use std::time::Duration;
 use serde_saphyr::Spanned;
 
 use super::{Entry, Reader};
-pub(super) use crate::config::no_limit;
-use crate::config::tree::Tree;
-use crate::config::zone;
+pub(super) use crate::config::model::deployment::no_limit;
+use crate::config::yaml::tree::Tree;
 use crate::ledger::{WindowKind, WindowLength, Zone};
+use crate::pod::zone;
 use crate::{Quota, Unit};
 
 /// LiteLLM's names for a deployment's per-minute limits.

@@ -9,10 +9,11 @@ use std::sync::Arc;
 use serde_saphyr::Spanned;
 
 use super::section::{Map, text_of};
-use super::{Entry, Reader, provider};
-use crate::config::Deployment;
-use crate::config::pattern::{self, Wildcard};
-use crate::config::tree::Tree;
+use super::{Entry, Reader};
+use crate::config::model::deployment::Deployment;
+use crate::config::model::pattern::{self, Wildcard};
+use crate::config::model::provider;
+use crate::config::yaml::tree::Tree;
 
 impl<'a> Reader<'a> {
     /// Returns the providers covered by a wildcard that names no provider, such as `*` or `gpt-*`. Returns an empty

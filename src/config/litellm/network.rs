@@ -8,9 +8,9 @@ use serde_saphyr::Spanned;
 
 use super::section::text_of;
 use super::{Entry, Reader};
-use crate::config::network::UpstreamTls;
-use crate::config::secret_files::FileError;
-use crate::config::tree::Tree;
+use crate::config::model::network::UpstreamTls;
+use crate::config::model::secret_files::FileError;
+use crate::config::yaml::tree::Tree;
 
 impl<'a> Reader<'a> {
     /// Returns whether LiteLLM would ignore the proxy variables.

@@ -5,10 +5,11 @@
 
 use serde_saphyr::Spanned;
 
+use super::Reader;
 use super::section::{Map, text_of};
-use super::{Reader, provider};
 use crate::config::TokenSource;
-use crate::config::tree::Tree;
+use crate::config::model::provider;
+use crate::config::yaml::tree::Tree;
 
 const TOKEN: &str = "Write { command: gcloud auth print-access-token } or { file: /run/token }";
 

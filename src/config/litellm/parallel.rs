@@ -7,9 +7,9 @@ use serde_json::Value;
 
 use super::limits::no_limit;
 use super::{Entry, Reader};
-use crate::config::Deployment;
-use crate::config::setting::FieldsById;
-use crate::config::tree::{json_of, locate};
+use crate::config::model::deployment::Deployment;
+use crate::config::yaml::setting::FieldsById;
+use crate::config::yaml::tree::{json_of, locate};
 use crate::pod::settings;
 use crate::pod::terms::{PARALLEL_ADVICE, ParallelLimit, ParallelSetting};
 

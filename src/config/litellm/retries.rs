@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use super::section::{Map, json_of, text_of};
 use super::{Entry, Reader};
-use crate::config::tree::Tree;
-use crate::config::{FailoverSettings, Fallbacks, Timeouts};
+use crate::config::Fallbacks;
+use crate::config::model::deployment::{FailoverSettings, Timeouts};
+use crate::config::yaml::tree::Tree;
 
 /// The settings that are read in an entry's parameters, in `router_settings` and in `litellm_settings`.
 pub(super) const SETTINGS: [&str; 3] = ["num_retries", "allowed_fails", "cooldown_time"];

@@ -2,8 +2,8 @@
 
 use serde_saphyr::{Location, Spanned};
 
-use crate::config::tree::Tree;
-pub(super) use crate::config::tree::json_of;
+use crate::config::yaml::tree::Tree;
+pub(super) use crate::config::yaml::tree::json_of;
 
 /// A view of a YAML mapping. It is empty if the value is not a mapping.
 #[derive(Clone, Copy, Debug)]

@@ -9,8 +9,8 @@ use serde_saphyr::Spanned;
 use super::limits::no_limit;
 use super::{Entry, Reader};
 use crate::Quota;
-use crate::config::tree::{Tree, json_of, locate};
-use crate::config::{ClassFrom, Classes, Deployment};
+use crate::config::model::deployment::{ClassFrom, Classes, Deployment};
+use crate::config::yaml::tree::{Tree, json_of, locate};
 use crate::pod::terms::{Problem, Terms, class_weights};
 
 impl<'a> Reader<'a> {

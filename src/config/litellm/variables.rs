@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::section::{Map, text_of};
 use crate::config::Environment;
-use crate::config::tree::Tree;
+use crate::config::yaml::tree::Tree;
 
 /// Returns the variables that a file sets. `os.environ/NAME` refers to an earlier variable or to the environment. If
 /// `NAME` is not found, the variable stays unset.

@@ -16,8 +16,8 @@ use self::name::Name;
 pub(crate) use self::text::Format;
 use self::text::Text;
 use super::message::Descriptor;
-use crate::config::metrics::{self as settings, RESPONSE_TIME, RULE_COUNTERS};
-use crate::config::rules::Rules;
+use crate::config::model::metrics::{self as settings, RESPONSE_TIME, RULE_COUNTERS};
+use crate::config::model::rules::Rules;
 
 /// Cardinality limits: for label sets derived from the rules alone, and for those that contain text from requests.
 const MAX_CONFIGURED: usize = 10_000;

@@ -6,7 +6,7 @@
 
 use std::iter;
 
-use crate::config::rules::Rules;
+use crate::config::model::rules::Rules;
 use crate::envoy::message::{Descriptor, Entry};
 
 /// The label value used for all names beyond the cardinality limit.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use axum::http::{HeaderMap, HeaderValue};
 
-use crate::config::callers::{AllowedModels, CLASS, KEY, KeyEntry, KeyHash, USER, shown_value};
+use crate::config::model::callers::{AllowedModels, CLASS, KEY, KeyEntry, KeyHash, USER, shown_value};
 
 /// A caller that the callers file accepts.
 #[derive(Clone, Debug)]

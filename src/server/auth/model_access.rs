@@ -9,7 +9,7 @@ use axum::http::StatusCode;
 
 use super::identity::Identity;
 use super::url_models::url_models;
-use crate::config::callers::AllowedModels;
+use crate::config::model::callers::AllowedModels;
 use crate::layer::Call;
 use crate::layer::parts::refusal::Refusal;
 use crate::layer::parts::{Bulk, Outcome, forbidden_tool_model};

@@ -16,7 +16,7 @@ use axum::routing::get;
 use super::account::{Account, Counter};
 use super::request::{self, Problem, Target, choices};
 use crate::Mode;
-use crate::config::callers::MODEL;
+use crate::config::model::callers::MODEL;
 use crate::envoy::Service;
 use crate::layer::parts::refusal;
 use crate::pod::admin::{self, AdminPod};

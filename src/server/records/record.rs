@@ -13,7 +13,7 @@ use jiff::Timestamp;
 use serde::Serialize;
 
 use crate::Usd;
-use crate::config::callers::KEY;
+use crate::config::model::callers::KEY;
 use crate::layer::parts::{Outcome, Settlement};
 use crate::pod::terminal;
 use crate::server::auth::identity::Identity;

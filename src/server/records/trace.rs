@@ -16,7 +16,7 @@ use super::record::{self, AttemptFields, Record, RequestFields, shortened};
 use super::writer::Writer;
 use crate::Limiter;
 use crate::config::Deployment;
-use crate::config::issuers::TEAM;
+use crate::config::model::issuers::TEAM;
 use crate::layer::parts::{AttemptObserver, Background, Outcome, Owner, Settlement, refusal};
 use crate::layer::{Call, Dialect};
 use crate::server::auth::identity::Identity;

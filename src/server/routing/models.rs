@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::backend::Backend;
 use super::weighted::{Priority, Routes};
-use crate::config::pattern::{self, Wildcard};
+use crate::config::model::pattern::{self, Wildcard};
 
 /// The routing table. A reload builds a new one, and requests in flight keep the one they started with.
 #[derive(Debug, Default)]

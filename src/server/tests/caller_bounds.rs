@@ -259,7 +259,7 @@ async fn key_revoked_during_upload_is_rejected() {
     let callers = Arc::clone(&tenants.bench.proxy.callers);
     // The proxy reads the body after it has accepted the key.
     let body = std::iter::once_with(move || {
-        callers.replace(&crate::config::callers::Callers::default()).unwrap();
+        callers.replace(&crate::config::model::callers::Callers::default()).unwrap();
         Ok::<_, std::io::Error>(ask(10, Some(10)).to_string())
     });
     let body = Body::from_stream(tokio_stream::iter(body));

@@ -8,7 +8,7 @@ use std::io::{self, ErrorKind};
 use axum::http::StatusCode;
 use rustls::{AlertDescription, CertificateError, Error as Tls};
 
-use crate::config::secret_files::is_webpki;
+use crate::config::model::secret_files::is_webpki;
 
 pub(in crate::server) const NO_CLIENT_CERTIFICATE: &str = "client certificate: the server requires one, and none is configured. \
     Set tls.certificate in the deployment, or ssl_certificate in a LiteLLM file.";

@@ -206,7 +206,7 @@ impl ServerCertVerifier for Verifier {
         match verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, self.algorithms.all) {
             // Accept a trusted self-signed certificate even though `openssl req -x509` marks it as a CA. webpki checks
             // the validity period before that flag, and a test asserts this.
-            Err(error) if config::secret_files::is_webpki(&error, &webpki::Error::CaUsedAsEndEntity) => {
+            Err(error) if config::model::secret_files::is_webpki(&error, &webpki::Error::CaUsedAsEndEntity) => {
                 if !self.certificates.iter().any(|trusted| trusted.as_ref() == certificate.as_ref()) {
                     return Err(CertificateError::UnknownIssuer.into());
                 }

@@ -1,9 +1,12 @@
 //! Tests for reading realistic LiteLLM files.
 
-use super::super::{Config, ConfigError, Flags, parse};
+use super::super::parse;
 use super::limits::no_limit;
 use super::*;
-use crate::config::{Timeouts, profile};
+use crate::config::model::deployment::Timeouts;
+use crate::config::model::pod::{Config, Flags};
+use crate::config::model::problem::ConfigError;
+use crate::config::model::profile;
 use crate::layer::parts::Counted;
 use crate::ledger::{WindowKind, Zone};
 use crate::{Portion, Unit};
@@ -134,7 +137,7 @@ fn unmodified_file_becomes_deployments() {
     assert_eq!(config.deployments.len(), 8);
     assert_eq!(config.proxy.credentials, [Secret::new("sk-master")]);
     // With a master key, it listens on all addresses, like LiteLLM.
-    assert_eq!(config.proxy.listen, super::super::Listen::Everywhere(4_000));
+    assert_eq!(config.proxy.listen, crate::config::model::listen::Listen::Everywhere(4_000));
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::time::Duration;
 use axum::http::{HeaderMap, StatusCode};
 use tokio::time::Instant;
 
-use crate::config::callers::{AllowedModels, Callers, KEY, KeyHash, LabelValues, MODEL};
+use crate::config::model::callers::{AllowedModels, Callers, KEY, KeyHash, LabelValues, MODEL};
 use crate::layer::parts::Outcome;
 use crate::layer::parts::refusal::Refusal;
 use crate::server::auth::identity::Identity;

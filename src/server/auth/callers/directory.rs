@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use axum::http::HeaderMap;
 
 use super::{Authenticated, CallerTable, Callers, Key, Limits};
-use crate::config::callers::{KEY, KeyHash, LabelValues, MODEL, describe, jwt_can_have, shown_value};
+use crate::config::model::callers::{KEY, KeyHash, LabelValues, MODEL, describe, jwt_can_have, shown_value};
 use crate::server::budgets::account::{Account, Counter, fullness};
 use crate::server::budgets::request::{Problem, choices};
 use crate::telemetry::AccountUsage;

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasher, RandomState};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use crate::config::callers::LabelValues;
+use crate::config::model::callers::LabelValues;
 
 /// Number of callers in a generation. A caller is remembered until at least this many others of its kind have come.
 const GENERATION: usize = 1_000;

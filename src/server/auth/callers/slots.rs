@@ -6,7 +6,7 @@ use std::sync::Arc;
 use axum::http::HeaderMap;
 
 use super::template::Template;
-use crate::config::callers::{self, KEY, KeyEntry, KeyHash, Observed, display_name};
+use crate::config::model::callers::{self, KEY, KeyEntry, KeyHash, Observed, display_name};
 use crate::layer::parts::CallerLabels;
 use crate::{CallerSlots, Limiter, Slots, SlotsError};
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::config::callers::LabelValues;
+use crate::config::model::callers::LabelValues;
 
 /// All rules with the same labels that set one kind of limit.
 pub(super) struct Template<T> {

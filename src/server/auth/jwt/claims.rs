@@ -6,8 +6,8 @@ use std::sync::Arc;
 use serde_json::Value;
 
 use super::rejection::Rejection;
-use crate::config::callers::{KEY, KeyEntry, KeyHash, USER};
-use crate::config::issuers::{ClaimPath, Issuer, TEAM};
+use crate::config::model::callers::{KEY, KeyEntry, KeyHash, USER};
+use crate::config::model::issuers::{ClaimPath, Issuer, TEAM};
 
 const MAX_LABEL_BYTES: usize = 256;
 

@@ -11,10 +11,10 @@ use rustls::pki_types::CertificateDer;
 use serde_json::Value;
 
 use super::key_set::KeySet;
-use crate::config::forward::ForwardProxies;
-use crate::config::issuers::{Endpoint, KeySource, key_url};
+use crate::config::model::forward::ForwardProxies;
+use crate::config::model::issuers::{Endpoint, KeySource, key_url};
+use crate::config::model::secret_files::{self, FileError};
 use crate::config::origin;
-use crate::config::secret_files::{self, FileError};
 use crate::config::{self, Timeouts};
 use crate::server::upstream::client::{Client, Connector};
 use crate::server::upstream::identity::endpoint;

@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::key_set::KeySet;
 use super::token::Token;
 use super::{claims, json, provider};
-use crate::config::issuers::{ClaimPath, Issuer, KeySource};
+use crate::config::model::issuers::{ClaimPath, Issuer, KeySource};
 
 /// Parses the input as a JWT. Then parses its lines as a header, claims and a key set, because mutations of base64
 /// would rarely be JSON.

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::key_set::KeySet;
 use super::rejection::Rejection;
-use crate::config::issuers::KeySource;
+use crate::config::model::issuers::KeySource;
 use crate::telemetry::IssuerState;
 
 const URL_INTERVAL: Duration = Duration::from_secs(600);

@@ -30,8 +30,8 @@ use self::key_store::KeyStore;
 pub(in crate::server) use self::rejection::Rejection;
 use self::token::Token;
 use crate::config;
-use crate::config::callers::{KeyEntry, KeyHash};
-use crate::config::issuers::Issuer;
+use crate::config::model::callers::{KeyEntry, KeyHash};
+use crate::config::model::issuers::Issuer;
 use crate::telemetry::Telemetry;
 
 /// The longest time for which an accepted JWT is not verified again.

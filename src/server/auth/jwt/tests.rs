@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use super::*;
-use crate::config::issuers::{ClaimPath, Endpoint, KeySource};
+use crate::config::model::issuers::{ClaimPath, Endpoint, KeySource};
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::json;
 use super::rejection::Rejection;
-use crate::config::issuers::Issuer;
+use crate::config::model::issuers::Issuer;
 
 const MAX_BYTES: usize = 16 << 10;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::activity::Verdict;
-use crate::config::envoy::ConnectionAge;
+use crate::config::model::envoy::ConnectionAge;
 
 /// Returns the shutdown time for a connection that starts now. 10% jitter keeps clients from reconnecting together.
 pub(super) fn deadline(age: ConnectionAge) -> Option<Instant> {

@@ -42,7 +42,7 @@ use super::socket::Stream;
 use super::tls::Tls;
 use super::workers::{Thread, Threads};
 use crate::config::Bounds;
-use crate::config::envoy::ConnectionAge;
+use crate::config::model::envoy::ConnectionAge;
 use crate::telemetry::Telemetry;
 
 /// Interval and timeout of HTTP/2 keep-alive pings.

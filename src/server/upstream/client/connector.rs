@@ -14,7 +14,7 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tower::ServiceExt;
 
-use crate::config::forward::{Egress, ForwardProxies, ProxyServer};
+use crate::config::model::forward::{Egress, ForwardProxies, ProxyServer};
 use crate::config::{Timeouts, UpstreamTls};
 use crate::server::upstream::error::{self, Explained};
 use crate::server::upstream::tls::{TlsClient, Trust};

@@ -7,7 +7,7 @@ use jiff::Timestamp;
 
 use super::credential::{Credential, Fetched, read_secret, time_until};
 use super::endpoint::{self, Reply};
-use crate::config::identity::{AwsIdentity, AwsRole, AwsSource, SecretSource};
+use crate::config::model::identity::{AwsIdentity, AwsRole, AwsSource, SecretSource};
 use crate::config::{AwsKeys, Secret};
 use crate::server::upstream::client::Client;
 use crate::server::upstream::sigv4;

@@ -2,7 +2,7 @@
 
 use super::credential::{Fetched, read_secret};
 use super::endpoint;
-use crate::config::identity::{AzureIdentity, AzureProof};
+use crate::config::model::identity::{AzureIdentity, AzureProof};
 use crate::server::upstream::client::Client;
 
 pub(super) async fn fetch(identity: &AzureIdentity, client: &Client) -> Result<Fetched, String> {

@@ -6,7 +6,7 @@ use axum::http::{HeaderValue, Request, header};
 use jiff::Timestamp;
 
 use crate::config::AwsKeys;
-use crate::config::identity::SecretSource;
+use crate::config::model::identity::SecretSource;
 use crate::server::upstream::sigv4;
 
 #[derive(Debug)]

@@ -1,0 +1,517 @@
+//! The parsed callers file: API keys, issuers of JWTs and per-caller limits.
+//!
+//! Invariant: only the hash of an API key is stored.
+
+mod expiry;
+mod key_warnings;
+mod models;
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::Arc;
+
+use axum::http::{HeaderMap, HeaderName, HeaderValue};
+use jiff::Timestamp;
+
+pub use self::expiry::parse_expiry;
+pub use self::models::AllowedModels;
+use super::deployment::Deployment;
+use super::describe::describe_slots;
+use super::issuers::{Issuer, TEAM};
+use crate::pod::terminal;
+use crate::{Budget, Quota};
+
+/// The SHA-256 hash of an API key.
+pub type KeyHash = [u8; 32];
+
+/// One caller of a rule: a value for each of the rule's labels, in their order. The value of `key` is a [`KeyHash`].
+pub type LabelValues = Vec<Vec<u8>>;
+
+/// Number of bytes of an API key's hash that operators are shown: enough to find its line in the callers file.
+const KEY_HASH_BYTES_SHOWN: usize = 4;
+
+/// Maximum number of callers that one warning names.
+const MAX_NAMED: usize = 5;
+
+/// The contents of the callers file.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Callers {
+    pub rules: Vec<PerCallerRule>,
+    pub keys: BTreeMap<KeyHash, Arc<KeyEntry>>,
+    pub issuers: Vec<Issuer>,
+    /// Whether a request that lacks the label of a rule is rejected.
+    pub rejects_missing_labels: bool,
+}
+
+impl Callers {
+    /// Returns whether any rule or key has a limit in dollars.
+    pub(crate) fn has_budgets(&self) -> bool {
+        self.rules.iter().any(|rule| !rule.budgets.is_empty()) || self.keys.values().any(|key| !key.budgets.is_empty())
+    }
+
+    /// Returns a test for whether a caller's dollar limit can apply to a deployment. A rule for some models covers their
+    /// deployments and fallbacks.
+    pub(crate) fn budgets_apply<'a, I>(&self, deployments: I) -> impl Fn(&Deployment) -> bool + use<I>
+    where
+        I: Iterator<Item = &'a Deployment>,
+    {
+        let mut covers_all = self.keys.values().any(|key| !key.budgets.is_empty());
+        let mut listed = BTreeSet::new();
+        for rule in self.rules.iter().filter(|rule| !rule.budgets.is_empty()) {
+            match rule.labels.iter().position(|label| label == MODEL).filter(|_| !rule.only.is_empty()) {
+                Some(at) => listed.extend(rule.only.iter().map(|values| &values[at][..])),
+                None => covers_all = true,
+            }
+        }
+        let covered = deployments.filter(|it| listed.contains(it.charged_model(&it.model).as_bytes()));
+        let models: BTreeSet<String> =
+            covered.flat_map(|it| it.failing.fallbacks.iter().chain([&it.model])).cloned().collect();
+        move |deployment| covers_all || models.contains(&deployment.model)
+    }
+
+    /// Returns the teams that the file names, in a key's labels, an issuer's `teams` or a rule's `only`.
+    pub(crate) fn teams(&self) -> BTreeSet<String> {
+        let of_rules = self.rules.iter().filter_map(|rule| {
+            let at = rule.labels.iter().position(|label| label == TEAM)?;
+            Some(rule.only.iter().map(move |values| String::from_utf8_lossy(&values[at]).into_owned()))
+        });
+        let of_keys = self.keys.values().filter_map(|key| key.labels.get(TEAM));
+        let of_issuers = self.issuers.iter().flat_map(|issuer| &issuer.teams);
+        of_keys.chain(of_issuers).cloned().chain(of_rules.flatten()).collect()
+    }
+
+    /// Returns a line for each rule with enforced dollar limits, and one for all keys with their own.
+    pub(crate) fn describe_budgets(&self) -> Vec<String> {
+        let line = |rule: &PerCallerRule| {
+            let is_enforced = |budget: &&Budget| rule.observed.iter().all(|it| !it.budgets.contains(budget));
+            let budgets: Vec<String> = rule.budgets.iter().filter(is_enforced).map(ToString::to_string).collect();
+            (!budgets.is_empty()).then(|| rule.describe(&budgets.join(", ")))
+        };
+        let keys = self.keys.values().filter(|key| !key.budgets.is_empty()).count();
+        let keys = (keys > 0).then(|| format!("  keys with their own dollar limits: {keys}"));
+        self.rules.iter().filter_map(line).chain(keys).collect()
+    }
+
+    /// Returns a line for each rule that enforces `max_parallel_requests`, and one for all keys with their own.
+    pub(crate) fn describe_slots(&self) -> Vec<String> {
+        let line = |rule: &PerCallerRule| {
+            let limit = rule.max_parallel_requests.filter(|_| rule.observed.iter().all(|it| !it.slots))?;
+            Some(rule.describe(&describe_slots(limit)))
+        };
+        let keys = self.keys.values().filter(|key| key.max_parallel_requests.is_some()).count();
+        let keys = (keys > 0).then(|| format!("  keys with their own max_parallel_requests: {keys}"));
+        self.rules.iter().filter_map(line).chain(keys).collect()
+    }
+
+    /// Returns a line for each rule that blocks callers or restricts their models.
+    pub(crate) fn describe_access(&self) -> Vec<String> {
+        let line = |rule: &PerCallerRule| match (&rule.models, rule.is_blocked) {
+            (_, Some(true)) => Some(rule.describe("blocked")),
+            (models, _) => Some(rule.describe(&format!("models {:?}", Vec::from_iter(models.as_ref()?.names())))),
+        };
+        self.rules.iter().filter_map(line).collect()
+    }
+
+    /// Returns a line for each rule with limits in `observe` mode, and one for all keys with their own.
+    pub(crate) fn describe_dry_run(&self) -> Vec<String> {
+        let line = |rule: &PerCallerRule| {
+            let Observed { quotas, budgets, slots } = rule.observed.as_deref()?;
+            let limits = quotas.iter().map(|quota| quota.readable()).chain(budgets.iter().map(ToString::to_string));
+            let limits: Vec<String> =
+                limits.chain(rule.max_parallel_requests.filter(|_| *slots).map(describe_slots)).collect();
+            Some(rule.describe(&format!("not enforced (mode: observe): {}", limits.join(", "))))
+        };
+        let keys = self.keys.values().filter(|key| key.observed.is_some()).count();
+        let keys = (keys > 0).then(|| format!("  keys with limits that are not enforced (mode: observe): {keys}"));
+        self.rules.iter().filter_map(line).chain(keys).collect()
+    }
+
+    /// Returns a warning for each enforced rule that a dry run switches off for some callers, by replacing it.
+    fn dry_run_warnings(&self, path: &Path) -> Vec<String> {
+        let warning = |(i, general): (usize, &PerCallerRule)| {
+            let enforced = general.enforces().map(|it| it == Some(true));
+            let lifts = |own: [Option<bool>; 2]| own.into_iter().zip(enforced).any(|pair| pair == (Some(false), true));
+            let by_rule = self.rules.iter().any(|rule| rule.labels == general.labels && lifts(rule.enforces()));
+            let by_key = general.labels == [KEY] && self.keys.values().any(|key| lifts(key.enforces()));
+            (by_rule || by_key).then(|| {
+                format!(
+                    "{}: callers[{i}] is not enforced for some callers, because {} in `mode: observe` replaces it. \
+                     Repeat the limits that must stay enforced there, with `mode: strict`.",
+                    path.display(),
+                    if by_rule { "a rule with `only`" } else { "a key's own limit" }
+                )
+            })
+        };
+        self.rules.iter().enumerate().filter(|(_, rule)| rule.only.is_empty()).filter_map(warning).collect()
+    }
+
+    /// Returns warnings about a valid file. They are not errors, because revoking a key must always take effect.
+    pub(crate) fn warnings(&self, path: &Path) -> Vec<String> {
+        let file = path.display();
+        if self.keys.is_empty() && self.issuers.is_empty() {
+            return vec![format!("{file} lists no keys. Only the proxy's other credentials, if any, are accepted.")];
+        }
+        let of_issuers = self.issuers.iter().map(|issuer| issuer.labels().chain([KEY, MODEL]).collect());
+        let label_sets: BTreeSet<BTreeSet<&str>> =
+            self.keys.values().map(|known| known.label_names()).chain(of_issuers).collect();
+        let source = if self.issuers.is_empty() { "key" } else { "key or JWT" };
+        let in_use: BTreeSet<&str> = label_sets.iter().flatten().copied().collect();
+        let in_use = Vec::from_iter(in_use).join(", ");
+        let mut possible = BTreeMap::new();
+        let warning = |(i, template): (usize, &PerCallerRule)| {
+            let matches = |labels: &BTreeSet<&str>| template.labels.iter().all(|label| labels.contains(label.as_str()));
+            if !label_sets.iter().any(matches) {
+                let labels = template.labels.join("` together with `");
+                return Some(format!(
+                    "{file}: callers[{i}].each: no {source} has the label `{labels}`, so this rule has no effect. \
+                     The labels in use are {in_use}."
+                ));
+            }
+            if template.only.is_empty() {
+                return None;
+            }
+            let labels = &template.labels;
+            let possible = possible.entry(labels.clone()).or_insert_with(|| Possible::new(self, labels));
+            let unknown =
+                template.list(|values| !possible.contains(values) && !jwt_can_have(&self.issuers, labels, values))?;
+            let has_prefixes = Issuer::are_several(&self.issuers) && labels.iter().any(|label| label == USER);
+            let hint = if has_prefixes { " With several issuers, the user of a JWT is ISSUER#NAME." } else { "" };
+            Some(format!(
+                "{file}: callers[{i}].only: no {source} has {unknown}, so the rule has no effect there.{hint}"
+            ))
+        };
+        let mut warnings: Vec<String> = self.rules.iter().enumerate().filter_map(warning).collect();
+        let key = |values: &LabelValues| self.keys.get(&values[0][..]);
+        for (i, rule) in self.rules.iter().enumerate().filter(|(_, rule)| rule.labels == [KEY]) {
+            let has_own = |values: &LabelValues| rule.has_limits() && key(values).is_some_and(|key| key.has_limits());
+            warnings.extend(rule.list(has_own).map(|keys| {
+                format!("{file}: callers[{i}].only: {keys} has its own limits, which replace those of this rule.")
+            }));
+            let has_own = |values: &LabelValues| {
+                rule.max_parallel_requests.and(key(values)).is_some_and(|key| key.max_parallel_requests.is_some())
+            };
+            warnings.extend(rule.list(has_own).map(|keys| {
+                format!("{file}: callers[{i}].only: {keys} has its own max_parallel_requests, which replaces this one.")
+            }));
+        }
+        warnings.extend(self.unlimited_warning(path));
+        warnings.extend(self.time_zone_warnings(path));
+        warnings.extend(self.expiry_warnings(path, Timestamp::now()));
+        warnings.extend(self.empty_models_warning(path));
+        warnings.extend(self.dry_run_warnings(path));
+        warnings.extend(self.issuers.iter().flat_map(|issuer| issuer.warnings(path)));
+        warnings
+    }
+
+    /// Returns a warning for each `only` rule whose calendar differs from the general rule's.
+    fn time_zone_warnings(&self, path: &Path) -> impl Iterator<Item = String> {
+        let quotas = |rule: &PerCallerRule| {
+            let own = rule.quotas.iter().map(|quota| ((Some(quota.unit()), quota.window()), quota.kind().zone()));
+            Vec::from_iter(own.chain(rule.budgets.iter().map(|it| ((None, it.window()), it.kind().zone()))))
+        };
+        self.rules.iter().enumerate().filter(|(_, rule)| !rule.only.is_empty()).filter_map(move |(i, rule)| {
+            let general =
+                quotas(self.rules.iter().find(|it| it.only.is_empty() && it.has_limits() && it.labels == rule.labels)?);
+            let differs = |own: &(_, _)| !general.contains(own) && general.iter().any(|other| other.0 == own.0);
+            quotas(rule).iter().any(differs).then(|| {
+                format!(
+                    "{}: callers[{i}] has another time_zone than the general rule, so the usage of a caller that moves \
+                     between them counts from zero.",
+                    path.display()
+                )
+            })
+        })
+    }
+
+    /// Returns warnings about models that the file names and no deployment serves.
+    pub(crate) fn model_warnings<'a>(&self, path: &Path, all: impl IntoIterator<Item = &'a Deployment>) -> Vec<String> {
+        let deployments = Vec::from_iter(all);
+        let mut warnings = Vec::from_iter(self.unknown_models_warning(path, &deployments));
+        if deployments.iter().any(|deployment| deployment.access.wildcard.is_some()) {
+            return warnings;
+        }
+        let models: BTreeSet<_> = deployments.iter().map(|it| it.charged_model(&it.model)).collect();
+        let warning = |(i, rule): (usize, &PerCallerRule)| {
+            let at = rule.labels.iter().position(|label| label == MODEL)?;
+            let unknown = rule.list(|values| !models.contains(&String::from_utf8_lossy(&values[at])))?;
+            Some(format!(
+                "{}: callers[{i}].only: no request is charged to {unknown}. Use the `model` of a deployment, not an \
+                 alias.",
+                path.display()
+            ))
+        };
+        warnings.extend(self.rules.iter().enumerate().filter_map(warning));
+        warnings
+    }
+}
+
+/// The values that requests can have for some labels. `None` stands for any value.
+struct Possible<'a> {
+    patterns: BTreeSet<Vec<Option<&'a [u8]>>>,
+    /// For each kind of pattern, the positions that have a value.
+    masks: BTreeSet<Vec<bool>>,
+}
+
+impl<'a> Possible<'a> {
+    fn new(callers: &'a Callers, labels: &[String]) -> Self {
+        let pattern = |(hash, key): (&'a KeyHash, &'a Arc<KeyEntry>)| -> Option<Vec<Option<&'a [u8]>>> {
+            let value = |label: &String| match label.as_str() {
+                KEY => key.headers.is_empty().then_some(Some(&hash[..])),
+                label if label == MODEL || key.headers.contains_key(label) => Some(None),
+                label => key.labels.get(label).map(|value| Some(value.as_bytes())),
+            };
+            labels.iter().map(value).collect()
+        };
+        let patterns: BTreeSet<_> = callers.keys.iter().filter_map(pattern).collect();
+        let masks = patterns.iter().map(|pattern| pattern.iter().map(Option::is_some).collect()).collect();
+        Self { patterns, masks }
+    }
+
+    fn contains(&self, values: &LabelValues) -> bool {
+        self.masks.iter().any(|mask| {
+            let masked = values.iter().zip(mask).map(|(value, is_fixed)| is_fixed.then_some(&value[..]));
+            self.patterns.contains(&masked.collect::<Vec<_>>())
+        })
+    }
+}
+
+/// Returns whether the claims of a JWT from one of these issuers can give these labels these values. No claim gives
+/// `key` its value.
+pub(crate) fn jwt_can_have(issuers: &[Issuer], labels: &[String], values: &LabelValues) -> bool {
+    issuers.iter().any(|issuer| {
+        labels.iter().zip(values).all(|(label, value)| match label.as_str() {
+            MODEL => true,
+            USER if Issuer::are_several(issuers) && !issuer.shared_names => {
+                value.strip_prefix(issuer.name.as_bytes()).is_some_and(|rest| rest.starts_with(b"#"))
+            }
+            label => issuer.claims.contains_key(label),
+        })
+    })
+}
+
+/// Returns a label's value for display. A key is shown as the start of its hash.
+pub(crate) fn shown_value<'a>(label: &str, value: &'a [u8]) -> Cow<'a, str> {
+    if label != KEY {
+        return String::from_utf8_lossy(value);
+    }
+    value.iter().take(KEY_HASH_BYTES_SHOWN).map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Describes the first few items and counts the others, or returns `None` if there are none.
+fn name_some<T>(mut items: impl Iterator<Item = T>, describe: impl Fn(T) -> String) -> Option<String> {
+    let named: Vec<String> = items.by_ref().take(MAX_NAMED).map(describe).collect();
+    match items.count() {
+        _ if named.is_empty() => None,
+        0 => Some(named.join(", ")),
+        more => Some(format!("{} and {more} more", named.join(", "))),
+    }
+}
+
+/// Returns a caller's name for operators. A key is followed by its name and its user.
+pub(crate) fn display_name(labels: &[String], values: &[&[u8]], key: &KeyEntry) -> String {
+    let shown = labels.iter().zip(values).map(|(label, value)| {
+        let shown = shown_value(label, value);
+        match (label == KEY).then(|| key.owner()).flatten() {
+            Some(owner) => Cow::from(format!("{shown} ({owner})")),
+            None => shown,
+        }
+    });
+    shown.collect::<Vec<Cow<'_, str>>>().join(" x ")
+}
+
+/// Describes a caller for a message, such as "model `gpt-4o` with team `search`".
+pub(crate) fn describe(labels: &[String], values: &[Vec<u8>]) -> String {
+    let part = |(label, value): (&String, &Vec<u8>)| format!("{label} `{}`", shown_value(label, value).escape_debug());
+    labels.iter().zip(values).map(part).collect::<Vec<_>>().join(" with ")
+}
+
+/// Checks the `name` of a key.
+///
+/// # Errors
+/// If it is blank or too long.
+pub fn check_key_name(name: &str) -> Result<(), &'static str> {
+    let is_valid = !name.trim().is_empty() && name.len() <= 256;
+    if is_valid { Ok(()) } else { Err("must be 1 to 256 bytes long, and not blank") }
+}
+
+/// Parses the SHA-256 hash of an API key.
+pub(crate) fn parse_hash(text: &str) -> Option<KeyHash> {
+    // Accept both LiteLLM's plain hex digits and the output of sha256sum, which appends ` -`.
+    let digits = text.trim().trim_end_matches('-').trim();
+    let digits = digits.strip_prefix("sha256:").unwrap_or(digits);
+    if digits.len() != 64 || !digits.is_ascii() {
+        return None;
+    }
+    let mut hash = [0; 32];
+    for (byte, offset) in hash.iter_mut().zip((0..64).step_by(2)) {
+        *byte = u8::from_str_radix(&digits[offset..offset + 2], 16).ok()?;
+    }
+    Some(hash)
+}
+
+/// Limits that apply separately to each value of a label (each team), or to each combination of several labels.
+#[derive(Clone, Debug, PartialEq)]
+pub struct PerCallerRule {
+    /// The labels, in alphabetical order.
+    pub labels: Vec<String>,
+    /// The callers for which this rule's fields replace those of the general rule with the same labels. Empty in a
+    /// general rule.
+    pub only: Vec<LabelValues>,
+    pub quotas: Vec<Quota>,
+    /// The limits in dollars.
+    pub budgets: Vec<Budget>,
+    pub max_parallel_requests: Option<u32>,
+    pub observed: Option<Box<Observed>>,
+    pub models: Option<Arc<AllowedModels>>,
+    pub is_blocked: Option<bool>,
+}
+
+/// The limits of a rule or a key that are in `observe` mode. They are also listed with its other limits.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Observed {
+    pub quotas: Vec<Quota>,
+    pub budgets: Vec<Budget>,
+    /// Whether `max_parallel_requests` is observed.
+    pub slots: bool,
+}
+
+/// Returns whether any of the `limits` is enforced, and whether `max_parallel_requests` is. Each is `None` if absent.
+fn enforces(limits: usize, slots: Option<u32>, observed: Option<&Observed>) -> [Option<bool>; 2] {
+    let (count, has_slots) = observed.map_or((0, false), |it| (it.quotas.len() + it.budgets.len(), it.slots));
+    [(limits > 0).then_some(count < limits), slots.map(|_| !has_slots)]
+}
+
+impl PerCallerRule {
+    fn enforces(&self) -> [Option<bool>; 2] {
+        enforces(self.quotas.len() + self.budgets.len(), self.max_parallel_requests, self.observed.as_deref())
+    }
+
+    /// Returns whether the rule has a limit that is not in `observe` mode.
+    pub(crate) fn rejects(&self) -> bool {
+        self.enforces().contains(&Some(true))
+    }
+
+    /// Returns whether the rule has `limits`.
+    pub(crate) fn has_limits(&self) -> bool {
+        !self.quotas.is_empty() || !self.budgets.is_empty()
+    }
+
+    /// Returns the line of `check-config` that shows this rule with these limits.
+    fn describe(&self, limits: &str) -> String {
+        let only = self.list(|_| true).map(|only| format!(" (only {only})")).unwrap_or_default();
+        format!("  each {}{only}: {limits}", self.labels.join(" x "))
+    }
+
+    /// Describes the callers in `only` that `select` accepts, or returns `None` if there are none.
+    fn list(&self, select: impl Fn(&LabelValues) -> bool) -> Option<String> {
+        name_some(self.only.iter().filter(|values| select(values)), |values| describe(&self.labels, values))
+    }
+}
+
+/// The labels and limits of one API key.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct KeyEntry {
+    /// The name under which operators see the key.
+    pub name: Option<Box<str>>,
+    /// The time from which the key is rejected.
+    pub expires: Option<Timestamp>,
+    /// The models that the key may use. `None` allows all.
+    pub models: Option<AllowedModels>,
+    pub labels: Labels,
+    /// This key's own limits, which replace those of the `each: key` rule.
+    pub quotas: Vec<Quota>,
+    /// Its own limits in dollars.
+    pub budgets: Vec<Budget>,
+    /// Replaces the `max_parallel_requests` of the `each: key` rule.
+    pub max_parallel_requests: Option<u32>,
+    pub observed: Option<Box<Observed>>,
+    /// For a gateway's key: the request header that supplies the value of each label.
+    pub headers: BTreeMap<String, HeaderName>,
+}
+
+impl KeyEntry {
+    fn enforces(&self) -> [Option<bool>; 2] {
+        enforces(self.quotas.len() + self.budgets.len(), self.max_parallel_requests, self.observed.as_deref())
+    }
+
+    /// Returns the key's name and user, as far as it has them.
+    pub(crate) fn owner(&self) -> Option<Cow<'_, str>> {
+        match (self.name.as_deref(), self.labels.get(USER).map(String::as_str)) {
+            (Some(name), Some(user)) if name != user => Some(format!("{name}, {user}").into()),
+            (name, user) => name.or(user).map(Cow::from),
+        }
+    }
+
+    /// Describes the key for a message, such as "2bd806c9 (search-prod)".
+    fn describe(&self, hash: &KeyHash) -> String {
+        terminal::line(&display_name(&[KEY.to_owned()], &[hash], self))
+    }
+
+    /// Returns the time at which the key expired, if it has.
+    pub(crate) fn expired_at(&self) -> Option<Timestamp> {
+        self.expires.filter(|time| *time <= Timestamp::now())
+    }
+
+    /// Returns whether the key has `limits` of its own.
+    pub(crate) fn has_limits(&self) -> bool {
+        !self.quotas.is_empty() || !self.budgets.is_empty()
+    }
+
+    /// Returns a request's value for a label that is not built in. A gateway's header replaces the key's own value.
+    pub(crate) fn label<'a>(&'a self, name: &str, headers: &'a HeaderMap) -> Option<&'a [u8]> {
+        let named = self.headers.get(name).and_then(|header| headers.get(header));
+        named.map(HeaderValue::as_bytes).or_else(|| self.labels.get(name).map(String::as_bytes))
+    }
+
+    /// Returns a request's values for these labels, or `None` if it lacks one of them.
+    pub(crate) fn values<'a>(
+        &'a self,
+        hash: &'a KeyHash,
+        labels: &[String],
+        headers: &'a HeaderMap,
+        model: &'a str,
+    ) -> Option<Vec<&'a [u8]>> {
+        let value = |name: &String| match name.as_str() {
+            MODEL => Some(model.as_bytes()),
+            // A gateway's requests are charged to the users that it names, not to its own key.
+            KEY => self.headers.is_empty().then_some(&hash[..]),
+            name => self.label(name, headers),
+        };
+        labels.iter().map(value).collect()
+    }
+
+    /// Returns the labels that requests with this key can have.
+    fn label_names(&self) -> BTreeSet<&str> {
+        let own = self.labels.0.iter().map(|(name, _)| name).chain(self.headers.keys()).map(String::as_str);
+        own.chain([MODEL]).chain(self.headers.is_empty().then_some(KEY)).collect()
+    }
+}
+
+/// A key's labels with their values. A `BTreeMap` would take more than 500 bytes for each key.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Labels(Box<[(String, String)]>);
+
+impl Labels {
+    pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().map(|(name, _)| name.as_str())
+    }
+
+    pub fn get(&self, name: &str) -> Option<&String> {
+        self.0.iter().find_map(|(label, value)| (label == name).then_some(value))
+    }
+}
+
+impl<T: IntoIterator<Item = (String, String)>> From<T> for Labels {
+    fn from(labels: T) -> Self {
+        Self(labels.into_iter().collect())
+    }
+}
+
+/// Built-in labels. Every API key except a gateway's has `key`, and every request has `model`.
+pub const KEY: &str = "key";
+pub const MODEL: &str = "model";
+/// The label that selects a request's class, and therefore its weight in a deployment's limit.
+pub const CLASS: &str = "class";
+/// The label that names the owner of an API key.
+pub const USER: &str = "user";

@@ -1,0 +1,29 @@
+//! The validated configuration, which every input produces. Start at `pod.rs` and `deployment.rs`.
+
+pub(super) mod access;
+pub mod callers;
+pub(super) mod capacity;
+pub(super) mod deployment;
+pub(super) mod describe;
+pub(super) mod dollars;
+pub mod envoy;
+pub(super) mod fallbacks;
+pub(crate) mod forward;
+pub mod identity;
+pub mod issuers;
+pub(super) mod listen;
+pub mod metrics;
+pub(super) mod native_api;
+pub(super) mod network;
+pub(super) mod parameters;
+pub mod pattern;
+pub(super) mod pod;
+pub(super) mod problem;
+pub(super) mod profile;
+pub(super) mod provider;
+pub mod ratelimit;
+pub(super) mod records;
+pub mod rules;
+pub mod scalar;
+pub(crate) mod secret_files;
+pub(crate) mod summary;

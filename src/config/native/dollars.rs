@@ -1,0 +1,220 @@
+//! Validation of dollar limits and prices.
+//!
+//! Invariant: every deployment that a dollar limit can apply to has a price, unless its model depends on the request.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use serde_saphyr::{Location, Spanned};
+
+use super::file;
+use crate::Budget;
+use crate::config::model::callers::Callers;
+use crate::config::model::deployment::Deployment;
+use crate::config::model::dollars::{Dollars, Pricing, SharedBudget, is_for_embeddings};
+use crate::config::model::problem::Problem;
+use crate::config::model::provider;
+use crate::config::model::secret_files::{self, FileError};
+use crate::config::stamp_of;
+use crate::config::yaml::limits::{budgets, is_budget, number};
+use crate::config::yaml::setting::{Check, Setting, name};
+use crate::config::yaml::tree::Tree;
+use crate::layer::parts::{Listing, Part, Price, Prices, Rate, Tier};
+
+/// The fields of `price` that hold a rate.
+const PARTS: [(&str, Part); 6] = [
+    ("input", Part::Input),
+    ("cached_input", Part::CachedInput),
+    ("cache_write", Part::CacheWrite),
+    ("cache_write_1h", Part::CacheWrite1h),
+    ("output", Part::Output),
+    ("reasoning", Part::Reasoning),
+];
+
+/// No model costs fewer dollars than this for a million tokens, and none costs more for one token.
+const MIN_PLAUSIBLE: f64 = 0.001;
+
+/// Reads a deployment's dollar limits and prices. A budget without a `budget_id` gets its id later, from [`finish`].
+pub(super) fn of_deployment(check: &mut Check<'_>, written: &mut file::Deployment, field: &str) -> Dollars {
+    let limits = budgets(check, written.limits.as_ref(), field);
+    for (i, limit) in written.limits.iter().flat_map(|all| &all.value).enumerate() {
+        if let Some(mode) = &limit.value.mode {
+            let message = "applies to all limits of a deployment. Move it beside `limits`";
+            check.problem(mode.referenced, format!("{field}.limits[{i}].mode"), message);
+        }
+    }
+    let id = written.budget_id.take().map(|id| check.written(id, format!("{field}.budget_id")));
+    let has_limits = written.limits.iter().flat_map(|all| &all.value).any(|limit| is_budget(&limit.value));
+    if let Some(id) = id.as_ref().filter(|_| !has_limits) {
+        check.reject(id, "has no effect, because the deployment has no dollar limit. Add the budget's limits to it");
+    }
+    let id = check.parsed(id, name).unwrap_or_default();
+    let base_model = written.base_model.take().map(|model| check.written(model, format!("{field}.base_model")));
+    let names = Vec::from_iter(check.parsed(base_model, name));
+    let model = written.upstream_model.as_ref().or(written.model.as_ref()).map_or("", |model| &model.value);
+    let own = written.price.as_ref().map(|written| {
+        let (mut price, field, before) = (Price::default(), format!("{field}.price"), check.problems.len());
+        rates(check, &mut price, written, (0, Tier::Standard), &field);
+        let needs_output = !is_for_embeddings(model) && !price.has(Part::Output);
+        for (name, is_missing) in [("input", !price.has(Part::Input)), ("output", needs_output)] {
+            if is_missing && check.problems.len() == before {
+                let message = "is missing. Write the dollars per million tokens, or 0 if they are free";
+                check.problem(written.referenced, format!("{field}.{name}"), message);
+            }
+        }
+        if !price.is_free() && Some(price.rank()) < Rate::per_million(MIN_PLAUSIBLE) {
+            check.warnings.push(format!(
+                "{}: {field} is {price}, so no budget would fill. It looks like a price per token: multiply it by a million.",
+                check.place(written.referenced)
+            ));
+        }
+        Arc::new(price)
+    });
+    let budgets = Vec::from_iter((!limits.is_empty()).then_some(SharedBudget { id, limits }));
+    Dollars { budgets, own, names, ..Dollars::default() }
+}
+
+/// Reads `price`, or one of its sections for a tier or for long prompts.
+fn rates(check: &mut Check<'_>, price: &mut Price, written: &Spanned<Tree>, (above, tier): (u64, Tier), field: &str) {
+    let Tree::Map(entries) = &written.value else {
+        return check.problem(written.referenced, field, "is not a mapping. Write { input: 2.50, output: 10 }");
+    };
+    let scalar = |tree: &Tree| match tree {
+        Tree::Number(number) => Some(*number),
+        Tree::Text(text) => number(text),
+        _ => None,
+    };
+    for (name, value) in entries.iter().filter(|(_, value)| !matches!(value.value, Tree::Nothing)) {
+        let (at, field) = (value.referenced, format!("{field}.{name}"));
+        match (name.as_str(), PARTS.iter().find(|(known, _)| known == name)) {
+            (_, Some((_, part))) => match scalar(&value.value).and_then(Rate::per_million) {
+                Some(rate) => price.set(*part, above, tier, rate),
+                None => check.problem(at, field, "is not a price. Write the dollars per million tokens, such as 2.50"),
+            },
+            ("priority" | "flex", _) if tier == Tier::Standard => {
+                rates(check, price, value, (above, Tier::of(name).unwrap_or_default()), &field);
+            }
+            ("long_context", _) if above == 0 => {
+                let fields = if let Tree::Map(fields) = &value.value { &fields[..] } else { &[] };
+                let tokens = fields.iter().find(|(name, _)| name == "above").and_then(|(_, it)| scalar(&it.value));
+                let hint = "the prompt length in tokens above which these prices apply, such as 200000";
+                if let Some(tokens) =
+                    check.required(tokens.filter(|it| *it >= 1.0), at, &format!("{field}.above"), hint)
+                {
+                    rates(check, price, value, (tokens as u64, tier), &field);
+                }
+            }
+            ("above", _) if above > 0 => {}
+            _ => {
+                let known = PARTS.map(|(name, _)| name).join(", ");
+                check.problem(at, field, format!("unknown field. Use one of {known}, priority, flex, long_context"));
+            }
+        }
+    }
+}
+
+/// Gives a budget without a `budget_id` its deployment's id. Returns an error message if its dollar limits
+/// differ from those of an earlier deployment with the same budget id.
+pub(super) fn finish(
+    deployment: &mut Deployment,
+    shared: &mut BTreeMap<String, (String, Vec<Budget>)>,
+) -> Option<String> {
+    let SharedBudget { id, limits } = deployment.dollars.budgets.first_mut()?;
+    if id.is_empty() {
+        id.clone_from(&deployment.id);
+    }
+    let (first, expected) = shared.entry(id.clone()).or_insert_with(|| (deployment.id.clone(), limits.clone()));
+    (expected != limits).then(|| {
+        format!(
+            "shares the budget `{id}` with deployment `{first}` but has different dollar limits. Use the same dollar \
+             limits in both"
+        )
+    })
+}
+
+/// Returns LiteLLM's name for a deployment's provider, if it is known.
+fn provider_of(deployment: &Deployment) -> Option<String> {
+    let url = deployment.upstream.to_string();
+    let inferred = || match deployment.provider.name {
+        "azure" | "azure-ptu" => Some("azure"),
+        _ if url.contains(".azure.com") || url.contains("/openai/deployments/") => Some("azure"),
+        "vertex" => Some("vertex_ai"),
+        _ if url.contains("aiplatform.googleapis.com") => Some("vertex_ai"),
+        _ if url.contains("bedrock-runtime") => Some("bedrock"),
+        name => provider::name_by_url(&url).or((name != "none").then_some(name)),
+    };
+    deployment.access.provider.clone().or_else(|| inferred().map(str::to_owned))
+}
+
+impl Check<'_> {
+    /// Reads the prices file, and watches it for changes. Returns `None` if it cannot be used.
+    fn prices(&mut self, setting: &Setting) -> Option<Prices> {
+        if self.skip_if_offline(&setting.field, &setting.text) {
+            return None;
+        }
+        let path = Path::new(&setting.text);
+        self.files.push((PathBuf::from(path), stamp_of(path)));
+        let text = secret_files::read(path).and_then(|bytes| secret_files::text(path, bytes));
+        let prices = text.and_then(|text| Prices::parse(&text).map_err(|why| FileError::unusable(path, why)));
+        self.usable(setting, prices)
+    }
+
+    /// Looks up the price of every deployment, and reports the missing ones that a dollar limit needs.
+    pub(super) fn price(&mut self, all: &mut [Deployment], file: Option<&Setting>, callers: &Callers) {
+        let limits_callers = callers.budgets_apply(all.iter());
+        let limits_callers: Vec<bool> = all.iter().map(limits_callers).collect();
+        let prices = file.map_or(Some(Prices::default()), |file| self.prices(file));
+        // Offline, the environment may still name a prices file.
+        let reports = prices.is_some() && !self.is_offline();
+        let prices = Arc::new(prices.unwrap_or_default());
+        let (fields, mut not_by_tokens) = (std::mem::take(&mut self.price_fields), Vec::new());
+        for (deployment, limits_callers) in all.iter_mut().zip(limits_callers) {
+            let provider =
+                (file.is_some() || deployment.dollars.own.is_some()).then(|| provider_of(deployment)).flatten();
+            let Deployment { id, model, upstream_model, access, dollars, .. } = deployment;
+            (dollars.file, dollars.provider) = (Arc::clone(&prices), provider);
+            if let Some(name) = dollars.resolve(upstream_model.as_ref().unwrap_or(model)) {
+                *upstream_model = Some(name.to_owned());
+            }
+            let upstream_model = upstream_model.as_ref().unwrap_or(model);
+            let written = fields.get(id).filter(|_| access.wildcard.is_none());
+            dollars.pricing = match access.wildcard.is_none().then(|| dollars.look_up(upstream_model)) {
+                Some(Some(listing)) => Pricing::Found(listing),
+                _ if written.is_some() => Pricing::Missing,
+                _ => Pricing::PerRequest,
+            };
+            let is_limited = limits_callers || !dollars.budgets.is_empty();
+            let Some((place, field)) = written.filter(|_| reports && is_limited) else { continue };
+            if dollars.pricing == Pricing::Found(Listing::Other) {
+                not_by_tokens.push(model.clone());
+            } else if dollars.lacks_price() {
+                let name = dollars.names.first().unwrap_or(upstream_model);
+                let message = missing_price(name, file, dollars);
+                self.problems.push(Problem { place: place.clone(), field: field.clone(), message, unreadable: false });
+            }
+        }
+        not_by_tokens.dedup();
+        if !not_by_tokens.is_empty() {
+            self.warnings.push(format!(
+                "{}: models that are not priced by tokens, and reject requests under a dollar limit: {}",
+                self.place(Location::UNKNOWN),
+                not_by_tokens.join(", ")
+            ));
+        }
+    }
+}
+
+fn missing_price(model: &str, file: Option<&Setting>, dollars: &Dollars) -> String {
+    let limit =
+        if dollars.budgets.is_empty() { "the callers file has a dollar limit" } else { "it has a dollar limit" };
+    let (own, base_model) = match dollars.inherits {
+        true => ("input_cost_per_token and output_cost_per_token", "model_info.base_model"),
+        false => ("price: { input: ..., output: ... } in dollars per million tokens", "base_model"),
+    };
+    let other = match file {
+        Some(file) => format!("{base_model} to a model that {} lists", file.text),
+        None => "prices_file".to_owned(),
+    };
+    format!("is missing. The deployment needs a price for `{model}`, because {limit}. Write {own}, or set {other}")
+}

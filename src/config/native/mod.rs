@@ -1,0 +1,391 @@
+//! quotum's own file, which can name the other inputs. `file.rs` has its fields. This file validates the node, gossip
+//! and admin sections, and assembles the [`Config`].
+//!
+//! Invariant: a [`Config`] contains only validated values.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_saphyr::{Location, Spanned};
+
+use self::file::File;
+use self::proxy::placeholder_credential;
+use super::model::listen::{ADMIN_PORT, Listen, address_of, is_loopback, loopback};
+use super::model::pod::{Config, Flags, Gossip};
+use super::model::problem::ConfigError;
+use super::model::records::RecordsTarget;
+use super::model::scalar::address;
+use super::yaml::setting::{Check, Setting, name};
+use super::yaml::setting::{Text, name};
+use super::{Environment, Pods, litellm};
+use crate::cluster::{ClusterConfig, KeyRing, Seeds};
+use crate::ledger::MAX_LEAD;
+use crate::pod::kubernetes::{self, ApiServerError};
+use crate::pod::settings;
+
+mod auth;
+mod classes;
+pub(in crate::config) mod deployment;
+mod dollars;
+mod failover;
+pub(super) mod file;
+mod network;
+mod proxy;
+mod slots;
+mod state;
+
+/// Returns the configuration, or all of its errors.
+///
+/// `litellm` is the parsed LiteLLM file, if one was given instead of quotum's own file. Without `env`, only the text is
+/// checked, and the result must not be served.
+pub(in crate::config) fn check(
+    mut file: File,
+    litellm: Option<litellm::Read>,
+    name: &str,
+    env: Option<Environment<'_>>,
+    flags: &Flags,
+) -> Result<Config, ConfigError> {
+    let mut check = Check::new(name, env);
+    let litellm_at = file.litellm_config.as_ref().map_or(Location::UNKNOWN, |path| path.referenced);
+    let names_litellm = file.litellm_config.is_some();
+    let mut litellm = file.litellm_config.and_then(|path| check.litellm(path)).or(litellm).unwrap_or_default();
+    let knows_all_models = !names_litellm || !litellm.deployments.is_empty();
+    let prices_file = check.pick(&None, "", "QUOTUM_PRICES_FILE", file.prices_file, "prices_file");
+    let prices_file = prices_file.or(litellm.money.prices_file.take());
+    if prices_file.is_none() {
+        litellm.disable_budgets(name);
+    }
+    check.price_fields = litellm.money.price_fields;
+    check.slot_fields = litellm.parallel.fields;
+    check.problems.extend(litellm.problems);
+    if let Some(Err(settings::EnvError { variable, problem })) = env.map(settings::parallel) {
+        let setting = Setting { text: String::new(), place: "environment".into(), field: variable.into() };
+        check.reject(&setting, problem);
+    }
+    let names = failover::ModelNames::take(&mut check, &mut file.deployments);
+    let (mut deployments, mut weights) = deployment::deployments(&mut check, file.deployments);
+    let own_ids: BTreeSet<String> = deployments.iter().map(|deployment| deployment.id.clone()).collect();
+    for deployment in litellm.deployments {
+        if own_ids.contains(&deployment.id) {
+            let message = format!(
+                "its deployment `{}` is also listed in this file. Give one of them a different id",
+                deployment.id
+            );
+            check.problem(litellm_at, "litellm_config", message);
+        }
+        deployments.push(deployment);
+    }
+    weights.extend(litellm.weights);
+    slots::share(&mut check, &mut deployments);
+    deployment::fill_weights(&mut deployments, &weights);
+    names.apply(&mut check, &mut deployments, knows_all_models);
+    auth::check_passthrough(&mut check, &deployments);
+    deployment::share_paired_buckets(&mut deployments);
+    let mut rls = check.envoy(file.rls, flags.is_ratelimit);
+    let embedded_stub = deployments.is_empty() && rls.is_none() && !litellm.has_paused;
+    let node = check.node(file.node.name, flags);
+    let state_dir = check.pick(&None, "", "QUOTUM_STATE_DIR", file.node.state_dir, "node.state_dir");
+    let state_dir = state_dir.map(|folder| PathBuf::from(folder.text));
+    let clock_ahead = check.pick(&None, "", "QUOTUM_CLOCK_AHEAD", file.node.clock_ahead, "node.clock_ahead");
+    let clock_ahead = check.within(clock_ahead, (Duration::ZERO, MAX_LEAD));
+    let gossip = check.gossip(file.gossip, flags);
+    let is_open = file.proxy.open;
+    let (network, warnings) = check.network(&mut file.proxy, &litellm.variables, litellm.is_direct);
+    let max_callers = check.pick(&None, "", "QUOTUM_MAX_CALLERS", file.node.max_callers, "node.max_callers");
+    let max_callers = check.parsed(max_callers, parse_max_callers).unwrap_or(crate::DEFAULT_CALLERS);
+    let proxy = check.proxy(file.proxy, litellm.credentials, network, max_callers, flags);
+    check.price(&mut deployments, prices_file.as_ref(), &proxy.callers);
+    let loopback_by_default = embedded_stub && check.problems.is_empty();
+    let admin =
+        check.pick(&flags.admin_listen, "--admin-listen", "QUOTUM_ADMIN_LISTEN", file.admin.listen, "admin.listen");
+    let admin_default = if loopback_by_default { loopback(ADMIN_PORT) } else { Listen::Everywhere(ADMIN_PORT) };
+    let admin = check.listen(admin).unwrap_or(admin_default);
+    let operators =
+        check.pick(&None, "", "QUOTUM_ADMIN_CREDENTIALS_FILE", file.admin.credentials_file, "admin.credentials_file");
+    let admin_credentials_file = operators.inspect(|it| drop(check.credentials(it))).map(|it| it.text.into());
+    let mut remarks = litellm.warnings;
+    let plain_aws = deployments.iter().filter(|it| {
+        let is_aws = it.access.aws.is_some() || matches!(it.access.token, Some(super::TokenSource::Aws(_)));
+        let host = it.upstream.host().unwrap_or_default();
+        (is_aws || host.contains("bedrock"))
+            && !host.contains("-fips")
+            && check.env.is_some_and(super::model::identity::aws::wants_fips)
+    });
+    remarks.extend(plain_aws.map(|it| {
+        format!("{name}: AWS_USE_FIPS_ENDPOINT does not change the URL of `{}`. Write its FIPS endpoint.", it.id)
+    }));
+    let literal = deployments
+        .iter()
+        .filter(|it| it.model.contains('*') && it.access.litellm.is_none() && it.access.wildcard.is_none());
+    remarks.extend(literal.map(|it| {
+        format!(
+            "{name}: the `*` in the model `{}` is no wildcard, and matches only itself. \
+             List each model, or use a LiteLLM file.",
+            it.model.escape_debug()
+        )
+    }));
+    if let Some(rls) = &mut rls {
+        rls.metrics = check.metrics(admin, &mut remarks);
+    }
+    if !check.problems.is_empty() {
+        return Err(ConfigError { problems: check.problems });
+    }
+    remarks.extend(litellm.network_warnings);
+    remarks.append(&mut check.warnings);
+    remarks.extend(warnings.into_iter().filter(|_| !deployments.is_empty()));
+    remarks.extend(proxy.network.blocked(deployments.iter().map(|deployment| &deployment.upstream)));
+    if is_open && (proxy.callers_file.is_some() || proxy.credentials_file.is_some()) {
+        remarks.push(format!(
+            "{name}: proxy.open has no effect, because proxy.callers_file or proxy.credentials_file is set. \
+             Callers need a key."
+        ));
+    }
+    if proxy.usage_log.is_some() && rls.is_some() && deployments.is_empty() {
+        remarks.push(format!(
+            "{name}: proxy.usage_log has no effect, because the rate limit service writes no usage records and this \
+             pod has no deployments."
+        ));
+    }
+    if let Some(RecordsTarget::File(path)) = proxy.usage_log.as_ref().filter(|_| !check.is_offline())
+        && let Some(folder) = path.parent().filter(|it| !it.as_os_str().is_empty() && !it.is_dir())
+    {
+        let folder = folder.display();
+        remarks
+            .push(format!("{name}: proxy.usage_log: the directory {folder} does not exist. A pod needs it to start."));
+    }
+    if let Some(path) = proxy.callers_file.as_ref().filter(|_| !check.is_offline()) {
+        remarks.extend(proxy.callers.warnings(path));
+        remarks.extend(proxy.callers.model_warnings(path, &deployments));
+        if rls.is_some() && deployments.is_empty() && !proxy.callers.describe_slots().is_empty() {
+            remarks.push(format!(
+                "{}: max_parallel_requests has no effect, because the rate limit service does not support it and \
+                 this pod has no deployments.",
+                path.display()
+            ));
+        }
+    }
+    if state_dir.is_none() {
+        remarks.extend(state::warning(name, &proxy.callers, &deployments, rls.as_ref().map(|rls| &rls.rules)));
+    }
+    check.unchecked.extend(litellm.unchecked);
+    if !check.unchecked.is_empty() {
+        remarks.push(format!("{name}: not checked offline: {}", check.unchecked.join(", ")));
+    }
+    let mut deployments: Vec<_> = deployments.into_iter().map(Arc::new).collect();
+    // `collect` reuses the allocation of the much larger `Deployment` values, and this vector is long-lived.
+    deployments.shrink_to_fit();
+    let files = [litellm.files, check.files].concat();
+    Ok(Config {
+        node,
+        state_dir,
+        clock_ahead,
+        gossip,
+        proxy,
+        admin,
+        admin_credentials_file,
+        rls,
+        deployments,
+        embedded_stub,
+        remarks,
+        files,
+    })
+}
+
+impl Check<'_> {
+    /// Reads LiteLLM's file.
+    fn litellm(&mut self, path: Spanned<String>) -> Option<litellm::Read> {
+        let setting = self.written(path, "litellm_config");
+        if self.skip_if_offline(&setting.field, &setting.text) {
+            // The file may contain a master key, so assume that the proxy port requires authentication.
+            return Some(litellm::Read { credentials: vec![placeholder_credential()], ..litellm::Read::default() });
+        }
+        let own = (PathBuf::from(&setting.text), super::stamp_of(Path::new(&setting.text)));
+        let text = self.read(&setting)?;
+        let mut read = litellm::read(&text, &setting.text, self.env);
+        read.files.insert(0, own);
+        Some(read)
+    }
+
+    fn node(&mut self, file: Text, flags: &Flags) -> String {
+        let setting = self.pick(&flags.node, "--node", "QUOTUM_NODE", file, "node.name");
+        self.parsed(setting, name).unwrap_or_else(|| ClusterConfig::new(Seeds::Alone).node)
+    }
+
+    fn gossip(&mut self, file: self::file::Gossip, flags: &Flags) -> Gossip {
+        let defaults = ClusterConfig::new(Seeds::Alone);
+        let cluster = self.pick(&flags.cluster, "--cluster", "QUOTUM_CLUSTER", file.cluster, "gossip.cluster");
+        let cluster = self.parsed(cluster, name).unwrap_or(defaults.cluster);
+        let listen =
+            self.pick(&flags.gossip_listen, "--gossip-listen", "QUOTUM_GOSSIP_LISTEN", file.listen, "gossip.listen");
+        let listen = self.listen(listen).unwrap_or(Listen::Everywhere(defaults.listen.port()));
+        let advertise = self.pick(
+            &flags.gossip_advertise,
+            "--gossip-advertise",
+            "QUOTUM_GOSSIP_ADVERTISE",
+            file.advertise,
+            "gossip.advertise",
+        );
+        let advertise = self.parsed(advertise, |text| match own_address(text, listen)? {
+            at if at.ip().is_unspecified() || at.port() == 0 => {
+                Err(format!("`{text}` is not an address that peers can send to. Use this pod's own IP and port"))
+            }
+            at => Ok(at),
+        });
+        let key_file = self.pick(
+            &flags.gossip_key_file,
+            "--gossip-key-file",
+            "QUOTUM_GOSSIP_KEY_FILE",
+            file.key_file,
+            "gossip.key_file",
+        );
+        let path = key_file.as_ref().map(|setting| PathBuf::from(&setting.text));
+        let keys = key_file.and_then(|setting| self.keys(&setting)).unwrap_or_else(KeyRing::unkeyed);
+        let (seeds, advertise) = self.seeds(file.seeds, flags, listen, advertise);
+        let pods = self.pods(file.pods, &seeds);
+        if (seeds != Seeds::Alone || pods.is_some())
+            && !keys.is_keyed()
+            && !file.insecure
+            && !is_loopback(listen)
+            && !self.is_offline()
+            && self.problems.is_empty()
+        {
+            self.problem(
+                Location::UNKNOWN,
+                "gossip.key_file",
+                "is required when gossip listens on an address other than loopback. Provide a key file, or set \
+                 gossip.insecure: true if only trusted hosts can reach the port",
+            );
+        }
+        let ms = Duration::from_millis;
+        let absent_for = self.pick(&None, "", "QUOTUM_ABSENT_FOR", file.absent_for, "gossip.absent_for");
+        let on_silence = self.pick(&None, "", "QUOTUM_ON_SILENCE", file.on_silence, "gossip.on_silence");
+        let patience = self.pick(&None, "", "QUOTUM_PATIENCE", file.patience, "gossip.patience");
+        let first_window = self.pick(&None, "", "QUOTUM_FIRST_WINDOW", file.first_window, "gossip.first_window");
+        Gossip {
+            cluster,
+            listen,
+            advertise,
+            seeds,
+            pods,
+            interval: self.duration(file.interval, "gossip.interval", defaults.interval, (ms(10), ms(10_000))),
+            keys,
+            key_file: path,
+            insecure: file.insecure,
+            absent_for: self.parsed(absent_for, settings::absent_for).unwrap_or(defaults.absent_for),
+            on_silence: self.parsed(on_silence, settings::on_silence).unwrap_or(defaults.on_silence),
+            patience: self.parsed(patience, settings::patience).unwrap_or(defaults.patience),
+            first_window: self.parsed(first_window, settings::first_window).unwrap_or(defaults.first_window),
+        }
+    }
+
+    fn seeds(
+        &mut self,
+        file: Option<Spanned<Vec<Spanned<String>>>>,
+        flags: &Flags,
+        listen: Listen,
+        advertise: Option<SocketAddr>,
+    ) -> (Seeds, Option<SocketAddr>) {
+        let list = file.as_ref().map(|list| self.place(list.referenced));
+        let entries = match self.pick(&flags.seeds, "--seeds", "QUOTUM_SEEDS", None, "gossip.seeds") {
+            Some(Setting { text, place, field }) => text
+                .split(',')
+                .map(str::trim)
+                .filter(|entry| !entry.is_empty())
+                .map(|entry| Setting { text: entry.into(), place: place.clone(), field: field.clone() })
+                .collect(),
+            None => file
+                .map_or_else(Vec::new, |list| list.value)
+                .into_iter()
+                .enumerate()
+                .map(|(i, entry)| self.written(entry, format!("gossip.seeds[{i}]")))
+                .collect::<Vec<_>>(),
+        };
+        let Some(first) = entries.first() else { return (Seeds::Alone, advertise) };
+        let whole = Setting {
+            text: String::new(),
+            place: list
+                .filter(|_| first.place != "environment" && first.place != "flag")
+                .unwrap_or(first.place.clone()),
+            field: first.field.split('[').next().unwrap_or_default().to_owned(),
+        };
+        let before = self.problems.len();
+        for entry in &entries {
+            if let Err(error) = Seeds::parse(&[&entry.text]) {
+                self.reject(entry, error.to_string());
+            }
+        }
+        if self.problems.len() > before {
+            return (Seeds::Alone, advertise);
+        }
+        let texts: Vec<&str> = entries.iter().map(|entry| entry.text.as_str()).collect();
+        let seeds = Seeds::parse(&texts).map_err(|error| self.reject(&whole, error.to_string()));
+        let seeds = seeds.unwrap_or(Seeds::Alone);
+        let Seeds::Static(addresses) = &seeds else { return (seeds, advertise) };
+        let advertise = advertise.or_else(|| seeds.own(address_of(listen)));
+        match advertise {
+            // The pod's environment may set its address at run time.
+            None if self.is_offline() => {}
+            None => self.reject(
+                &whole,
+                "cannot identify this pod in the static list: exactly one entry must be an address of this \
+                 machine with the port of gossip.listen. Set gossip.advertise (or QUOTUM_GOSSIP_ADVERTISE) to \
+                 this pod's entry",
+            ),
+            Some(own) if !addresses.contains(&own) => {
+                self.reject(
+                    &whole,
+                    format!(
+                        "a static list must include every pod, but gossip.advertise ({own}) is not in it. Add \
+                         that address"
+                    ),
+                );
+            }
+            Some(_) if matches!(listen, Listen::At(at) if at.port() == 0) => {
+                self.reject(
+                    &whole,
+                    "a static list needs a fixed port. Set the port of gossip.listen to the one in the list, not 0",
+                );
+            }
+            Some(_) => {}
+        }
+        (seeds, advertise)
+    }
+
+    /// Returns the settings for discovery through the Kubernetes API server, or `None` if it is not used.
+    fn pods(&mut self, file: Text, seeds: &Seeds) -> Option<Pods> {
+        let setting = self.pick(&None, "", "QUOTUM_PODS", file, "gossip.pods")?;
+        if matches!(seeds, Seeds::Static(_)) {
+            self.reject(
+                &setting,
+                "cannot be combined with a static list of addresses in gossip.seeds. Remove one of the two",
+            );
+            return None;
+        }
+        if let Err(message) = kubernetes::check_selector(&setting.text, "quotum") {
+            self.reject(&setting, message);
+            return None;
+        }
+        match Pods::find(setting.text.clone(), self.env?) {
+            Ok(pods) => Some(pods),
+            Err(ApiServerError::Namespace(error)) => self.usable(&setting, Err(error)),
+            Err(error @ ApiServerError::NotInKubernetes) => {
+                self.reject(&setting, error.to_string());
+                None
+            }
+        }
+    }
+}
+
+fn parse_max_callers(text: &str) -> Result<usize, String> {
+    const MAX: usize = 100_000_000;
+    let number = text.trim().replace('_', "").parse().ok().filter(|number| (1..=MAX).contains(number));
+    number.ok_or_else(|| format!("`{text}` is not valid; it must lie between 1 and {MAX}. Write only digits"))
+}
+
+/// Parses the advertised address. Kubernetes gives a pod only its IP, so the port defaults to the listening port.
+fn own_address(text: &str, listen: Listen) -> Result<SocketAddr, String> {
+    text.parse::<IpAddr>().map_or_else(|_| address(text), |ip| Ok((ip, address_of(listen).port()).into()))
+}

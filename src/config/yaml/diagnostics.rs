@@ -1,0 +1,186 @@
+//! Readable messages for YAML parser errors.
+//!
+//! Invariant: a message never includes a value that could be an API key.
+
+use std::borrow::Cow;
+
+use serde::de::DeserializeOwned;
+use serde_saphyr::{DuplicateKeyPolicy, Error, Location, Options};
+
+use super::location;
+use crate::config::model::problem::Problem;
+use crate::config::yaml;
+
+/// Maximum number of errors reported in one run.
+const MAX_ERRORS: usize = 20;
+
+/// Above this size in bytes, only the first error is reported, with line and column but no field path. Each further
+/// error, and each path, would take another pass over the text.
+const LARGE_FILE_BYTES: usize = 1 << 20;
+
+/// Field names that other programs use, each with quotum's equivalent.
+const FOREIGN_FIELDS: [(&str, &str); 17] = [
+    ("concurrency", "max_parallel_requests"),
+    ("max_concurrency", "max_parallel_requests"),
+    ("max_concurrent_requests", "max_parallel_requests"),
+    ("parallel_requests", "max_parallel_requests"),
+    ("num_retries", "retries"),
+    ("max_retries", "retries"),
+    ("allowed_fails", "allowed_failures"),
+    ("cooldown_time", "cooldown: 30s"),
+    ("alias", "aliases: [NAME]"),
+    ("tpm", "limits: [{ unit: tokens, amount: N, window: 60s }]"),
+    ("rpm", "limits: [{ unit: requests, amount: N, window: 60s }]"),
+    ("api_base", "upstream"),
+    ("base_url", "upstream"),
+    ("url", "upstream"),
+    ("endpoint", "upstream"),
+    ("key", "api_key"),
+    ("timeout", "timeouts: { first_byte: 60s, idle: 60s }"),
+];
+
+/// Deserializes a file in one of quotum's own formats. On failure, returns as many errors as can be found.
+pub(in crate::config) fn parse<T: DeserializeOwned + Default>(text: &str, name: &str) -> Result<T, Vec<Problem>> {
+    parse_with(text, name, &yaml::options(text, DuplicateKeyPolicy::Error))
+}
+
+/// As [`parse`], with these parser options.
+pub(in crate::config) fn parse_with<T: DeserializeOwned + Default>(
+    text: &str,
+    name: &str,
+    options: &Options,
+) -> Result<T, Vec<Problem>> {
+    let mut problems = Vec::new();
+    let mut rest = Cow::from(text);
+    while problems.len() < MAX_ERRORS {
+        let read: Result<Option<T>, _> = serde_saphyr::from_str_with_options(&rest, options.clone());
+        let error = match read {
+            Ok(file) if problems.is_empty() => return Ok(file.unwrap_or_default()),
+            Ok(_) => break,
+            Err(error) => error,
+        };
+        let at = error.location().filter(|at| at.line() > 0);
+        let problem = problem(&rest, name, &error, at);
+        if problems.contains(&problem) {
+            break;
+        }
+        problems.push(problem);
+        if text.len() > LARGE_FILE_BYTES {
+            break;
+        }
+        if at.is_some_and(|at| paste_error(&rest, at.line()).is_some()) {
+            // The rest of the file would be misparsed because of this line.
+            break;
+        }
+        // The parser stops at the first error. To find the next one, remove the invalid field and parse again.
+        match at.and_then(|at| without_field(&rest, at)) {
+            Some(shorter) => rest = shorter.into(),
+            None => break,
+        }
+    }
+    Err(problems)
+}
+
+fn problem(text: &str, name: &str, error: &Error, at: Option<Location>) -> Problem {
+    use Error::{DuplicateMappingKey, SerdeUnknownField};
+    let place = at.map_or_else(|| name.to_owned(), |at| format!("{name}:{}:{}", at.line(), at.column()));
+    let is_name = matches!(error.without_snippet(), SerdeUnknownField { .. } | DuplicateMappingKey { .. });
+    let path = |at| {
+        if text.len() > LARGE_FILE_BYTES { Some("(this line)".into()) } else { location::field_at(text, at, is_name) }
+    };
+    let field = at.and_then(path).unwrap_or_else(|| "(the file)".into());
+    let message = explain(&yaml::message(error), &field);
+    let message = at.and_then(|at| paste_error(text, at.line())).unwrap_or(message);
+    Problem { place, field, message, unreadable: false }
+}
+
+/// Looks for copy-and-paste errors (non-breaking spaces, tabs, Markdown fences) on this line and its neighbors, and
+/// describes the one it finds. The next line is included because the parser reports a tab at the preceding value.
+pub(in crate::config) fn paste_error(text: &str, line: u64) -> Option<String> {
+    let last = usize::try_from(line).ok()?;
+    let mut lines = text.lines().enumerate().take(last + 1).skip(last.saturating_sub(2)).collect::<Vec<_>>();
+    lines.reverse();
+    lines.into_iter().find_map(|(number, line)| {
+        let indent = &line[..line.len() - line.trim_start().len()];
+        let what = match line {
+            _ if line.contains(['\u{a0}', '\u{3000}', '\u{202f}']) => {
+                "contains a non-breaking or wide space, often copied from a web page. Replace it with a normal \
+                 space"
+            }
+            _ if indent.contains('\t') => "is indented with a tab. Use spaces",
+            _ if line.starts_with("```") => "is a Markdown code fence, not YAML. Remove it",
+            _ => return None,
+        };
+        Some(format!("line {} {what}", number + 1))
+    })
+}
+
+/// Returns the text with the field that starts on this line, and its value, blanked out.
+fn without_field(text: &str, at: Location) -> Option<String> {
+    let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
+    let first = usize::try_from(at.line()).ok()?.checked_sub(1)?;
+    let line = lines.get(first)?;
+    let name = line.trim_start().trim_start_matches("- ").split(':').next()?;
+    let depth = line.find(name)?;
+    let is_field = !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+    // A field with a bracket that is closed on a later line cannot be cut out.
+    if !is_field || line.matches(['[', '{']).count() != line.matches([']', '}']).count() {
+        return None;
+    }
+    let kept = line[..depth].trim_end().to_owned();
+    lines[first] = kept;
+    for line in &mut lines[first + 1..] {
+        let indent = line.len() - line.trim_start().len();
+        if !line.trim().is_empty() && indent <= depth {
+            break;
+        }
+        line.clear();
+    }
+    Some(lines.join("\n"))
+}
+
+/// Rewrites a YAML parser message in plain words, with a suggested fix.
+pub(in crate::config) fn explain(message: &str, field: &str) -> String {
+    let name = field.rsplit('.').next().unwrap_or(field);
+    if message.starts_with("invalid i64") || message.starts_with("invalid u64") || message.starts_with("invalid f64") {
+        return "is not a number. Write only digits, such as 100000".into();
+    }
+    if message.starts_with("expected sequence start") {
+        return "is not a list. Write [ ... ], or one item per line starting with a dash".into();
+    }
+    if message.starts_with("expected mapping start") {
+        return match field {
+            "(the file)" => {
+                "is not a YAML mapping. Start the file with `deployments:` and list the deployments below it".into()
+            }
+            _ => "is not a mapping. Write { name: value }, or one field per line below it".into(),
+        };
+    }
+    if !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_digit()) {
+        return "looks like part of a number with a comma. Write only digits, such as 100000".into();
+    }
+    if message.starts_with("duplicate mapping key") {
+        return "duplicate: this field appears twice. Remove one of them".into();
+    }
+    let Some((_, known)) = message.split_once(", expected one of ") else { return message.to_owned() };
+    let other = FOREIGN_FIELDS
+        .iter()
+        .find(|(other, right)| *other == name && known.contains(right.split(':').next().unwrap_or_default()));
+    if let Some((_, right)) = other {
+        return format!("{message}. Write {right} instead");
+    }
+    let alike = known.split(", ").map(|known| known.trim_matches('`')).find(|known| is_similar(known, name));
+    alike.map_or_else(|| message.to_owned(), |known| format!("{message}; did you mean {known}?"))
+}
+
+/// Returns whether two names differ by at most one substituted, missing or extra letter.
+pub(in crate::config) fn is_similar(one: &str, other: &str) -> bool {
+    let (short, long) = if one.len() <= other.len() { (one, other) } else { (other, one) };
+    let same = short.bytes().zip(long.bytes()).take_while(|(one, other)| one == other).count();
+    short.len() > 2
+        && match long.len() - short.len() {
+            0 => short.bytes().skip(same + 1).eq(long.bytes().skip(same + 1)),
+            1 => short.bytes().skip(same).eq(long.bytes().skip(same + 1)),
+            _ => false,
+        }
+}

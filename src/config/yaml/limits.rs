@@ -1,0 +1,246 @@
+//! Reading of `limits` and `max_parallel_requests`, which deployments and callers both have.
+
+use std::mem::discriminant;
+
+use serde::Deserialize;
+use serde_saphyr::{Location, Spanned};
+
+use super::setting::{Check, Text, or_default};
+use super::tree::{Tree, json_of};
+use crate::config::model::scalar::duration;
+use crate::layer::parts::{Profile, paired_bucket};
+use crate::ledger::{QuotaError, WindowKind, WindowLength};
+use crate::pod::{terms, zone};
+use crate::{Budget, BudgetError, Budgets, Quota, Unit, Usd};
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub(in crate::config) struct Limit {
+    pub(in crate::config) unit: Text,
+    /// A whole number, or a fraction in a dollar limit.
+    pub(in crate::config) amount: Text,
+    pub(in crate::config) window: Text,
+    pub(in crate::config) kind: Option<Spanned<Tree>>,
+    /// Options of the window kind. They can also be nested inside `kind`.
+    pub(in crate::config) parts: Option<Spanned<Tree>>,
+    pub(in crate::config) burst: Option<Spanned<Tree>>,
+    pub(in crate::config) time_zone: Option<Spanned<Tree>>,
+    #[serde(deserialize_with = "or_default")]
+    pub(in crate::config) at_once: bool,
+    /// Only in the callers file.
+    pub(in crate::config) mode: Text,
+}
+
+pub(in crate::config) fn quotas(
+    check: &mut Check<'_>,
+    written: Option<Spanned<Vec<Spanned<Limit>>>>,
+    at: Location,
+    field: &str,
+    profile: &Profile,
+) -> Vec<Quota> {
+    quotas_and_buckets(check, written, at, field, profile).0
+}
+
+/// Returns the configured limits, and the token buckets that the provider enforces alongside them.
+pub(in crate::config) fn quotas_and_buckets(
+    check: &mut Check<'_>,
+    written: Option<Spanned<Vec<Spanned<Limit>>>>,
+    at: Location,
+    field: &str,
+    profile: &Profile,
+) -> (Vec<Quota>, Vec<Quota>) {
+    const EXAMPLE: &str = "at least one limit: { unit: tokens, amount: 100000, window: 60s }";
+    let path = format!("{field}.limits");
+    let or_none = if field.starts_with("deployments") { ", or `unlimited: true`" } else { "" };
+    let hint = format!("{EXAMPLE}{or_none}, or max_parallel_requests");
+    let Some(written) = check.required(written, at, &path, &hint) else {
+        return Default::default();
+    };
+    if written.value.is_empty() {
+        check.problem(written.referenced, path, format!("is empty. Write {EXAMPLE}"));
+    }
+    let mut quotas: Vec<Quota> = Vec::new();
+    let mut buckets = Vec::new();
+    for (i, limit) in written.value.into_iter().enumerate().filter(|(_, limit)| !is_budget(&limit.value)) {
+        let at = limit.referenced;
+        let field = format!("{field}.limits[{i}]");
+        let has_explicit_kind = names_kind(&limit.value);
+        let Some(quota) = quota(check, limit.value, at, &field, profile) else { continue };
+        if quota.kind().is_for_callers_only() && field.starts_with("deployments") {
+            let message = format!(
+                "a deployment can have a limit per {} only in dollars (unit: usd). For {}, use kind: day, or a fixed \
+                 window such as 168h",
+                quota.kind().name(),
+                quota.unit()
+            );
+            check.problem(at, format!("{field}.kind"), message);
+            continue;
+        }
+        buckets.extend(paired_bucket(quota).filter(|_| profile.pairs_buckets() && !has_explicit_kind));
+        if quotas.iter().any(|other| same_window(*other, quota)) {
+            let message =
+                format!("duplicates an earlier limit on {} with the same window. Remove one of them", quota.unit());
+            check.problem(at, field, message);
+        } else {
+            quotas.push(quota);
+        }
+    }
+    quotas.shrink_to_fit(); // Long-lived, and there may be 10,000 of these vectors.
+    buckets.retain(|bucket| !quotas.iter().any(|quota| same_window(*quota, *bucket)));
+    (quotas, buckets)
+}
+
+fn names_kind(limit: &Limit) -> bool {
+    limit.kind.is_some() || limit.parts.is_some() || limit.burst.is_some() || limit.time_zone.is_some()
+}
+
+/// Returns whether two limits have the same unit, window length and kind. A fixed and a sliding minute can be combined,
+/// but two fixed minutes cannot.
+fn same_window(one: Quota, other: Quota) -> bool {
+    one.unit() == other.unit()
+        && one.window() == other.window()
+        && discriminant(&one.kind()) == discriminant(&other.kind())
+}
+
+/// Parses one limit. Without a `kind`, it gets the provider's default kind.
+fn quota(check: &mut Check<'_>, written: Limit, at: Location, field: &str, profile: &Profile) -> Option<Quota> {
+    let names_kind = names_kind(&written);
+    let names: Vec<&str> = Unit::ALL.iter().map(|unit| unit.name()).chain(["usd"]).collect();
+    let path = format!("{field}.unit");
+    let unit = check.required(written.unit, at, &path, &format!("one of: {}", names.join(", ")));
+    let unit = unit.map(|unit| check.written(unit, path));
+    let unit = check.parsed(unit, |text| {
+        Unit::from_name(text).ok_or_else(|| format!("`{text}` is not one of: {}", names.join(", ")))
+    });
+    let path = format!("{field}.amount");
+    let amount = check.required(written.amount, at, &path, "the number of units allowed per window, at least 1");
+    let amount_at = amount.as_ref().map_or(at, |amount| amount.referenced);
+    let amount = amount.and_then(|amount| {
+        // YAML also allows underscores and other bases.
+        let message = match amount.value.parse::<i64>().or_else(|_| serde_saphyr::from_str(&amount.value)) {
+            Ok(positive @ 1..) => return Some(positive.unsigned_abs()),
+            Ok(amount) => format!("{amount} would let nothing through. A limit must be at least 1"),
+            Err(_) => "is not a number. Write only digits, such as 100000".to_owned(),
+        };
+        check.problem(amount_at, path, message);
+        None
+    });
+    let kind_at = written.kind.as_ref().map_or(at, |kind| kind.referenced);
+    let beside = [("parts", written.parts), ("burst", written.burst), ("time_zone", written.time_zone)];
+    let kind = kind(written.kind, beside).map_err(|message| {
+        check.problem(kind_at, format!("{field}.kind"), message);
+    });
+    let kind = kind.ok();
+    let path = format!("{field}.window");
+    let window_at = written.window.as_ref().map_or(at, |window| window.referenced);
+    let window = match (written.window, kind) {
+        (Some(window), _) => {
+            let window = check.written(window, path);
+            check.parsed(Some(window), duration)
+        }
+        (None, Some(kind)) if kind.zone().is_some() => kind.nominal_length().map(WindowLength::duration),
+        // The kind is invalid, so we cannot tell whether a window is required.
+        (None, None) => None,
+        (None, Some(_)) => {
+            check.problem(at, path, "is missing. Write the window length, such as 60s");
+            None
+        }
+    };
+    let unit = unit?;
+    let amount = amount?;
+    let window = window?;
+    let kind = kind?;
+    let quota = Quota::new(unit, amount, window).and_then(|quota| quota.of_kind(kind)).map_err(|error| {
+        let (at, part) = match error {
+            QuotaError::Window(_) | QuotaError::Day(_) | QuotaError::Calendar { .. } => (window_at, "window"),
+            QuotaError::Parts(_) | QuotaError::Burst { .. } => (kind_at, "kind"),
+            _ => (amount_at, "amount"),
+        };
+        check.problem(at, format!("{field}.{part}"), error.to_string());
+    });
+    let quota = quota.ok()?;
+    let quota = if names_kind { quota } else { profile.with_default_kind(quota) };
+    Some(if written.at_once { quota.at_once() } else { quota })
+}
+
+fn kind(written: Option<Spanned<Tree>>, beside: [(&str, Option<Spanned<Tree>>); 3]) -> Result<WindowKind, String> {
+    let json = |tree: Spanned<Tree>| json_of(&tree.value);
+    let beside: Vec<_> = beside.into_iter().filter_map(|(name, value)| Some((name, json(value?)))).collect();
+    let beside = beside.iter().map(|(name, value)| (*name, value));
+    terms::kind(written.map(json).as_ref(), beside, |name| zone::parse(name).map_err(|error| error.to_string()))
+}
+
+/// Returns whether a limit is in dollars.
+pub(in crate::config) fn is_budget(limit: &Limit) -> bool {
+    limit.unit.as_ref().is_some_and(|unit| unit.value.eq_ignore_ascii_case("usd"))
+}
+
+/// Parses the dollar limits in a list of limits. `field` is the path of the list's owner.
+pub(in crate::config) fn budgets(
+    check: &mut Check<'_>,
+    written: Option<&Spanned<Vec<Spanned<Limit>>>>,
+    field: &str,
+) -> Vec<Budget> {
+    let Some(written) = written else { return Vec::new() };
+    let limits = written.value.iter().enumerate().filter(|(_, limit)| is_budget(&limit.value));
+    let mut budgets: Vec<Budget> =
+        limits.filter_map(|(i, limit)| budget(check, limit, &format!("{field}.limits[{i}]"))).collect();
+    budgets.sort();
+    let owner = if field.starts_with("deployments") { "deployment" } else { "caller" };
+    if let Some(error) = Budgets::check(owner, &budgets).err().filter(|_| !budgets.is_empty()) {
+        check.problem(written.referenced, format!("{field}.limits"), error.to_string());
+    }
+    budgets
+}
+
+fn budget(check: &mut Check<'_>, limit: &Spanned<Limit>, field: &str) -> Option<Budget> {
+    let (at, written) = (limit.referenced, &limit.value);
+    let path = format!("{field}.amount");
+    let amount = check.required(written.amount.clone(), at, &path, "the dollars allowed per window, such as 200");
+    let amount = amount.map(|amount| check.written(amount, path));
+    let amount = check.parsed(amount, |text| {
+        let dollars = number(text).and_then(Usd::from_dollars);
+        dollars.ok_or_else(|| format!("`{text}` is not an amount of dollars. Write a number such as 200 or 0.5"))
+    });
+    let json = |tree: &Option<Spanned<Tree>>| tree.as_ref().map(|tree| json_of(&tree.value));
+    let beside = [("parts", &written.parts), ("burst", &written.burst), ("time_zone", &written.time_zone)];
+    let beside: Vec<_> = beside.into_iter().filter_map(|(name, value)| Some((name, json(value)?))).collect();
+    let beside = beside.iter().map(|(name, value)| (*name, value));
+    let zone = |name: &str| zone::parse(name).map_err(|error| error.to_string());
+    let kind_at = written.kind.as_ref().map_or(at, |kind| kind.referenced);
+    let kind = terms::budget_kind(json(&written.kind).as_ref(), beside, zone);
+    let kind = kind.map_err(|message| check.problem(kind_at, format!("{field}.kind"), message)).ok()?;
+    let path = format!("{field}.window");
+    let window = match written.window.clone().map(|window| check.written(window, &path)) {
+        Some(window) => check.parsed(Some(window), duration),
+        None => {
+            let length = kind.nominal_length().filter(|_| kind.zone().is_some()).map(WindowLength::duration);
+            check.required(length, at, &path, "the window's length, such as 1h, or `kind: month` instead")
+        }
+    };
+    let budget = Budget::new(amount?, window?, kind).map_err(|error| {
+        let (part, text) = match error {
+            BudgetError::ZeroAmount | BudgetError::AmountTooLarge(_) => ("amount", &written.amount),
+            BudgetError::Burst { .. } => ("kind", &None),
+            _ => ("window", &written.window),
+        };
+        check.problem(text.as_ref().map_or(at, |text| text.referenced), format!("{field}.{part}"), error.to_string());
+    });
+    budget.ok()
+}
+
+/// Parses a number of dollars, which may have a dollar sign and underscores.
+pub(in crate::config) fn number(text: &str) -> Option<f64> {
+    text.trim().trim_start_matches('$').replace('_', "").parse().ok()
+}
+
+/// Parses the `max_parallel_requests` of a deployment, a per-caller rule or a key, whose path is `field`.
+pub(in crate::config) fn slots(check: &mut Check<'_>, written: Option<&Spanned<Tree>>, field: &str) -> Option<u32> {
+    let written = written?;
+    let limit = terms::max_parallel_requests(&json_of(&written.value));
+    limit.map_err(|problem| check.problem(written.referenced, slots_path(field), problem.message)).ok()
+}
+
+pub(in crate::config) fn slots_path(parent: &str) -> String {
+    format!("{parent}.max_parallel_requests")
+}
