@@ -8,9 +8,11 @@ use quotum::Unit;
 
 use crate::limiter::{Limiter, Route};
 use crate::permit::{NO_TOKENS, Permit, cost};
-use crate::pod::account::{Account, Accounts, Cost};
-use crate::pod::direct::{Source, Target, Template};
-use crate::pod::slots::SlotTarget;
+use crate::pod::account::{Account, Accounts};
+use crate::pod::direct::Source;
+use crate::pod::message::Cost;
+use crate::pod::message::SlotTarget;
+use crate::pod::message::{Target, Template};
 use crate::process::{PerProcess, lock};
 use crate::quota::{Quota, Standing};
 use crate::request::{Location, Request};

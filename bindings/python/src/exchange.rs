@@ -18,8 +18,8 @@ use quotum::layer::{
 use crate::background;
 use crate::limiter::{Limiter, Metering};
 use crate::permit::Reservation;
-use crate::pod::direct::End;
-use crate::pod::metered::Estimate;
+use crate::pod::message::End;
+use crate::pod::message::Estimate;
 use crate::pod::{Request, not_reserved};
 use crate::process::{PerProcess, lock};
 use crate::slot::AnySlot;

@@ -11,8 +11,9 @@ use quotum::{Claim, Unit, Usd};
 
 use crate::background;
 use crate::pod::Remote;
-use crate::pod::account::Cost;
-use crate::pod::direct::{End, Held};
+use crate::pod::direct::Held;
+use crate::pod::message::Cost;
+use crate::pod::message::End;
 use crate::process::{PerProcess, lock};
 use crate::quota::dollars;
 

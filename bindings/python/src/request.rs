@@ -10,8 +10,9 @@ use crate::background;
 use crate::denied::denied;
 use crate::permit::{Permit, Reservation, Reserved};
 use crate::pod::Member;
-use crate::pod::account::Cost;
-use crate::pod::direct::{Call, Source, Target};
+use crate::pod::direct::Source;
+use crate::pod::message::Cost;
+use crate::pod::message::{Call, Target};
 use crate::quota::Standing;
 
 /// Where a limit is enforced: in this process, or in the worker that runs the pod's limiter.

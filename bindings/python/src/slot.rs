@@ -11,8 +11,9 @@ use pyo3::prelude::*;
 
 use crate::background::{self, Pending};
 use crate::limiter::{Limiter, Metering};
+use crate::pod::lease::Lease;
+use crate::pod::message::SlotTarget;
 use crate::pod::not_reserved;
-use crate::pod::slots::{Lease, SlotTarget};
 use crate::process::{PerProcess, lock};
 use crate::quota::seconds;
 

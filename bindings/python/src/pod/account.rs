@@ -2,36 +2,10 @@
 //!
 //! Invariant: a request is charged to all of them or to none.
 
-use quotum::{BudgetAccount, BudgetPermit, Budgets, Caller, CallerPermit, Callers, Claim, Limiter, Unit, Usd};
-use serde::{Deserialize, Serialize};
+use quotum::{BudgetAccount, BudgetPermit, Budgets, Caller, CallerPermit, Callers, Limiter};
 
-use super::message::Refusal;
+use super::message::{Cost, Refusal};
 use crate::quota::{Quota, Standing};
-
-/// The amounts that a request reserves or uses. Worker processes send it to one another.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) struct Cost {
-    /// The amount of each unit, in the order of [`Unit::ALL`].
-    amounts: [u64; 4],
-    /// Millionths of a dollar, if the request has a price.
-    micros: Option<u64>,
-    /// Whether the request has a token count.
-    pub(crate) has_tokens: bool,
-}
-
-impl Cost {
-    pub(crate) fn new(claim: Claim, has_tokens: bool, usd: Option<Usd>) -> Self {
-        Self { amounts: Unit::ALL.map(|unit| claim.amount(unit)), micros: usd.map(Usd::micros), has_tokens }
-    }
-
-    pub(crate) fn claim(self) -> Claim {
-        Unit::ALL.into_iter().zip(self.amounts).fold(Claim::tokens(0), |claim, (unit, amount)| claim.with(unit, amount))
-    }
-
-    pub(crate) fn usd(self) -> Option<Usd> {
-        self.micros.map(Usd::from_micros)
-    }
-}
 
 /// The library's handles for one per-caller limit of Python.
 #[derive(Clone, Debug, Default)]

@@ -14,7 +14,8 @@ use tokio::net::TcpListener;
 use tokio::time::sleep;
 
 use super::book::Book;
-use super::{ERROR_RETRY_DELAY, RETRY_DELAY, Shared};
+use super::message::RETRY_DELAY;
+use super::{ERROR_RETRY_DELAY, Shared};
 
 /// The number of failed attempts to bind the admin port before an error is logged. The worker that served the port
 /// before may still be exiting.

@@ -12,17 +12,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use quotum::layer::admission::deployment::Deployment;
-use quotum::layer::admission::selector::{Granted, Rejection, Selector};
-use quotum::layer::parts::{self, Charge, Demand, Ending, Settle, CallerEstimates};
+use quotum::layer::admission::selector::{Granted, Selector};
+use quotum::layer::parts::{self, CallerEstimates, Charge, Demand, Ending, Settle};
 use quotum::layer::{Observer, Report, Usage};
 use quotum::ledger::{UsageSnapshot, WindowLength};
 use quotum::{Builder, Claim, Handle, Limiter, Unit};
 
-use super::OWNER_WORKER;
-use super::context::{Candidate, ReservationContext};
-use super::direct::{Limits, Permits};
-use super::message::{Counts, Declared, Outcome, Payer, Refusal, Reply, Request};
-use super::slots::{SlotTable, SlotTarget};
+use super::context::{Candidate, ReservationContext, refusal};
+use super::direct::Permits;
+use super::message::{Counts, Declared, Limits, OWNER_WORKER, Outcome, Payer, Refusal, Reply, Request};
+use super::slots::SlotTable;
 
 /// How long an unsettled reservation is tracked before it is forgotten and left charged. Longer than any request takes.
 const RESERVATION_TTL: Duration = Duration::from_secs(3_600);
@@ -451,18 +450,6 @@ fn unlimited() -> Result<Deployment, String> {
     declared.deployment(limiter.handle(&declared.id).map_err(|error| error.to_string())?, None)
 }
 
-/// Returns the reply to a request that no deployment admits.
-pub(super) fn refusal(rejection: Option<(&Candidate<'_>, Rejection<'_>)>) -> Reply {
-    match rejection {
-        Some((candidate, Rejection::Denied(_, _, denied))) => Reply::Refused(Refusal::of(candidate.id, &denied)),
-        Some((candidate, Rejection::NoSlot(_, denied))) => {
-            Reply::Refused(Refusal::of_slot(&SlotTarget::Deployment(candidate.id.to_owned()), &denied))
-        }
-        // Deployments are never skipped as unavailable here, so the only other case is an empty list of them.
-        _ => Reply::Wrong("the request names no deployment".to_owned()),
-    }
-}
-
 impl Payer {
     /// Looks this caller up in the limiter.
     ///
@@ -477,7 +464,11 @@ impl Payer {
         let quotas = quotas.collect::<Result<Vec<_>, _>>().map_err(|error| wrong(&error))?;
         let callers = limiter.callers(&self.each, quotas.iter().copied()).map_err(|error| wrong(&error))?;
         let shown = parts::CallerLabels { each: self.each.as_str().into(), who: self.shown.as_str().into() };
-        Ok(parts::Payer { caller: callers.with_fleet_figures().caller(&self.values), estimates: Arc::clone(estimates), shown })
+        Ok(parts::Payer {
+            caller: callers.with_fleet_figures().caller(&self.values),
+            estimates: Arc::clone(estimates),
+            shown,
+        })
     }
 }
 

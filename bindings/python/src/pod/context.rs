@@ -5,13 +5,13 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
 use quotum::layer::admission::deployment::Deployment;
-use quotum::layer::admission::selector;
+use quotum::layer::admission::selector::{self, Rejection};
 use quotum::layer::parts::{Charge, Prompts};
 use quotum::layer::{Call, Observer, Tokenizer};
 use quotum::ledger::{Timestamp, WindowKind};
 use quotum::{Claim, Denied, Handle, Permit};
 
-use super::message::Request;
+use super::message::{Refusal, Reply, Request, SlotTarget};
 
 /// A deployment that may serve a request.
 #[derive(Debug)]
@@ -86,5 +86,17 @@ impl Request {
     pub(super) fn for_selector<'a>(&'a self, call: &'a Call) -> selector::Request<'a> {
         let (class, caller) = (self.class.as_deref(), self.caller.as_deref().map(str::as_bytes));
         selector::Request { call, prompts: &self.prompts, class, caller, sender: 0, gateway_headers: None }
+    }
+}
+
+/// Returns the reply to a request that no deployment admits.
+pub(super) fn refusal(rejection: Option<(&Candidate<'_>, Rejection<'_>)>) -> Reply {
+    match rejection {
+        Some((candidate, Rejection::Denied(_, _, denied))) => Reply::Refused(Refusal::of(candidate.id, &denied)),
+        Some((candidate, Rejection::NoSlot(_, denied))) => {
+            Reply::Refused(Refusal::of_slot(&SlotTarget::Deployment(candidate.id.to_owned()), &denied))
+        }
+        // Deployments are never skipped as unavailable here, so the only other case is an empty list of them.
+        _ => Reply::Wrong("the request names no deployment".to_owned()),
     }
 }

@@ -10,50 +10,16 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quotum::layer::Observer;
-use quotum::layer::parts::{Charge, Ending, Receipt, Settle};
+use quotum::layer::parts::{Charge, Ending, Settle};
 use quotum::{Builder, Handle, Limiter, Policy};
-use serde::{Deserialize, Serialize};
 
-use super::account::{Account, AccountPermit, Accounts, Cost};
-use super::message::{Mode, Refusal, Reply};
-use super::metered::{Deployments, Estimate};
+use super::account::{Account, AccountPermit, Accounts};
+use super::message::Estimate;
+use super::message::{Cost, Deployment, End, Limits, Refusal, Reply, Target, Template};
+use super::metered::Deployments;
 use super::slots::SlotTable;
 use crate::process::lock;
 use crate::quota::{Quota, Standing};
-
-/// The limits of a `Limiter`.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Limits {
-    pub(crate) deployments: BTreeMap<String, Deployment>,
-    /// The per-caller limits, one for each kind of caller and set of windows. Their windows must be registered before
-    /// the pod joins the fleet.
-    pub(crate) templates: Vec<Template>,
-}
-
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Deployment {
-    pub(crate) quotas: Vec<Quota>,
-    #[serde(default)]
-    pub(crate) max_parallel_requests: Option<u32>,
-    pub(crate) mode: Mode,
-    pub(crate) wait: Duration,
-    pub(crate) edge: Duration,
-    /// The weight of each class of callers that shares this deployment's limit.
-    pub(crate) classes: BTreeMap<String, u32>,
-    /// The guaranteed shares of classes, in percent.
-    #[serde(default)]
-    pub(crate) guarantees: BTreeMap<String, f64>,
-}
-
-/// A per-caller limit: the `quotas` that apply separately to each caller of the kind `each`, such as "user".
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Template {
-    pub(crate) each: String,
-    pub(crate) quotas: Vec<Quota>,
-    #[serde(default)]
-    pub(crate) max_parallel_requests: Option<u32>,
-    pub(crate) at_most: Option<usize>,
-}
 
 impl Limits {
     /// Builds a limiter with these limits.
@@ -114,14 +80,6 @@ impl Template {
         }
         Accounts::new(limiter, &self.each, &self.quotas, self.at_most)
     }
-}
-
-/// The limit to reserve from, in a form that can be sent to the worker that runs the limiter.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum Target {
-    /// A deployment id, and the priority class if there is one.
-    Deployment(String, Option<String>),
-    Caller(Template, Vec<String>),
 }
 
 /// The limit to reserve from, as a handle into a limiter that runs in this process.
@@ -211,37 +169,6 @@ impl Held {
             (mut held, _) => held.start(),
         }
     }
-}
-
-/// The outcome that closes a reservation.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-#[expect(clippy::large_enum_variant, reason = "it is passed once and never stored")]
-pub(crate) enum End {
-    Settle(Cost),
-    /// Settle with the usage that a client from `Limiter.wrap` read from its response.
-    Read(Receipt),
-    Refund,
-    /// The full reservation stays charged.
-    Keep,
-}
-
-/// A message from a Python `Limiter` to the worker that runs the pod's limiter.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum Call {
-    /// Adds these limits. A deployment that was already declared gets the new values.
-    Declare(Limits),
-    Reserve {
-        target: Target,
-        cost: Cost,
-        waits: bool,
-    },
-    /// Estimates and reserves the tokens for an HTTP request of a client from `Limiter.wrap`.
-    Meter(Estimate),
-    End {
-        id: u64,
-        end: End,
-    },
-    Standings(Target),
 }
 
 /// The limits and unsettled reservations of all workers' Python `Limiter`s, kept by the worker that runs the pod's

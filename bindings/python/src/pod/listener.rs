@@ -13,10 +13,11 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
+use super::Shared;
 use super::book::Book;
-use super::direct::Call;
+use super::message::Call;
+use super::message::RETRY_DELAY;
 use super::message::{Numbered, Reply, WorkerRequest};
-use super::{RETRY_DELAY, Shared};
 
 /// Maximum number of unwritten replies per worker. A full queue applies backpressure to its requests.
 const MAX_QUEUED_REPLIES: usize = 1_024;

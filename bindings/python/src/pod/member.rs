@@ -10,11 +10,12 @@ use pyo3::prelude::*;
 use quotum::Limiter;
 use quotum::ledger::LimitId;
 
-use super::direct::{Call, End, Limits, Target};
+use super::lease::Lease;
+use super::message::Estimate;
+use super::message::SlotTarget;
+use super::message::{Call, End, Limits, Target};
 use super::message::{Reply, WorkerRequest};
-use super::metered::Estimate;
 use super::scratch::Server;
-use super::slots::{Lease, SlotTarget};
 use super::{Failure, Role, Shared, fleet_identity};
 use crate::denied::denied;
 use crate::process::lock;

@@ -5,14 +5,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quotum::layer::Tokenizer;
-use quotum::layer::parts::Prompts;
+use quotum::layer::parts::{Prompts, Receipt, Settle};
+use quotum::layer::{Reserve, Tokenizer};
+use quotum::{Claim, Slot, Unit, Usd};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::direct::{Call, End};
-use super::slots::SlotTarget;
-use crate::quota::{Amount, Standing, USD};
+use crate::quota::{Amount, Quota, Standing, USD};
 
 /// The unit of a limit on requests in flight, as rejections report it.
 const PARALLEL_REQUESTS: &str = "parallel_requests";
@@ -411,3 +410,123 @@ impl<T: Serialize> Numbered<T> {
         line
     }
 }
+
+/// The amounts that a request reserves or uses. Worker processes send it to one another.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Cost {
+    /// The amount of each unit, in the order of [`Unit::ALL`].
+    amounts: [u64; 4],
+    /// Millionths of a dollar, if the request has a price.
+    micros: Option<u64>,
+    /// Whether the request has a token count.
+    pub(crate) has_tokens: bool,
+}
+
+impl Cost {
+    pub(crate) fn new(claim: Claim, has_tokens: bool, usd: Option<Usd>) -> Self {
+        Self { amounts: Unit::ALL.map(|unit| claim.amount(unit)), micros: usd.map(Usd::micros), has_tokens }
+    }
+
+    pub(crate) fn claim(self) -> Claim {
+        Unit::ALL.into_iter().zip(self.amounts).fold(Claim::tokens(0), |claim, (unit, amount)| claim.with(unit, amount))
+    }
+
+    pub(crate) fn usd(self) -> Option<Usd> {
+        self.micros.map(Usd::from_micros)
+    }
+}
+
+/// The limits of a `Limiter`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Limits {
+    pub(crate) deployments: BTreeMap<String, Deployment>,
+    /// The per-caller limits, one for each kind of caller and set of windows. Their windows must be registered before
+    /// the pod joins the fleet.
+    pub(crate) templates: Vec<Template>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Deployment {
+    pub(crate) quotas: Vec<Quota>,
+    #[serde(default)]
+    pub(crate) max_parallel_requests: Option<u32>,
+    pub(crate) mode: Mode,
+    pub(crate) wait: Duration,
+    pub(crate) edge: Duration,
+    /// The weight of each class of callers that shares this deployment's limit.
+    pub(crate) classes: BTreeMap<String, u32>,
+    /// The guaranteed shares of classes, in percent.
+    #[serde(default)]
+    pub(crate) guarantees: BTreeMap<String, f64>,
+}
+
+/// A per-caller limit: the `quotas` that apply separately to each caller of the kind `each`, such as "user".
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Template {
+    pub(crate) each: String,
+    pub(crate) quotas: Vec<Quota>,
+    #[serde(default)]
+    pub(crate) max_parallel_requests: Option<u32>,
+    pub(crate) at_most: Option<usize>,
+}
+
+/// The limit to reserve from, in a form that can be sent to the worker that runs the limiter.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum Target {
+    /// A deployment id, and the priority class if there is one.
+    Deployment(String, Option<String>),
+    Caller(Template, Vec<String>),
+}
+
+/// The outcome that closes a reservation.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[expect(clippy::large_enum_variant, reason = "it is passed once and never stored")]
+pub(crate) enum End {
+    Settle(Cost),
+    /// Settle with the usage that a client from `Limiter.wrap` read from its response.
+    Read(Receipt),
+    Refund,
+    /// The full reservation stays charged.
+    Keep,
+}
+
+/// A message from a Python `Limiter` to the worker that runs the pod's limiter.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum Call {
+    /// Adds these limits. A deployment that was already declared gets the new values.
+    Declare(Limits),
+    Reserve {
+        target: Target,
+        cost: Cost,
+        waits: bool,
+    },
+    /// Estimates and reserves the tokens for an HTTP request of a client from `Limiter.wrap`.
+    Meter(Estimate),
+    End {
+        id: u64,
+        end: End,
+    },
+    Standings(Target),
+}
+
+/// A request's token counts and target deployment, as determined by the worker that will send it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Estimate {
+    pub(crate) deployment: String,
+    pub(crate) reserve: Reserve,
+    pub(crate) tokenizer: Tokenizer,
+    pub(crate) request: Request,
+}
+
+/// A limit on requests in flight, in a form that can be sent to the owner.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum SlotTarget {
+    Deployment(String),
+    Caller { each: String, limit: u32, values: Vec<String> },
+}
+
+/// The worker number of the process that runs the limiter, used for its own requests.
+pub(super) const OWNER_WORKER: u64 = 0;
+
+/// Retry delay when a worker could neither start the pod's limiter nor connect to a worker that runs it.
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(25);

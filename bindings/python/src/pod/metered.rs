@@ -6,24 +6,14 @@ use std::sync::{Arc, Mutex};
 use quotum::layer::admission::deployment::{Deployment, Settings};
 use quotum::layer::admission::selector::Selector;
 use quotum::layer::parts::{Counting, Profile};
-use quotum::layer::{Metering, Observer, Reserve, Tokenizer};
+use quotum::layer::{Metering, Observer};
 use quotum::{Limiter, Slot};
-use serde::{Deserialize, Serialize};
 
-use super::book::refusal;
+use super::context::refusal;
 use super::context::{Candidate, ReservationContext};
 use super::direct::Held;
-use super::message::{Reply, Request};
+use super::message::{Estimate, Reply};
 use crate::process::lock;
-
-/// A request's token counts and target deployment, as determined by the worker that will send it.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Estimate {
-    pub(crate) deployment: String,
-    pub(crate) reserve: Reserve,
-    pub(crate) tokenizer: Tokenizer,
-    pub(crate) request: Request,
-}
 
 /// A deployment's usage estimators, one for each combination of `reserve` setting and tokenizer that clients use. All
 /// of them reserve from the same limits.

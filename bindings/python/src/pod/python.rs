@@ -20,8 +20,9 @@ use quotum::pod::terms::{PARALLEL_ADVICE, ParallelLimit, max_parallel_requests};
 use serde_json::Value;
 
 use super::book::Book;
+use super::lease::Lease;
+use super::message::SlotTarget;
 use super::message::{self, Outcome, Payer, Reply, Request, WorkerRequest};
-use super::slots::{Lease, SlotTarget};
 use super::{LEFT, Role, Shared, fleet_identity};
 use crate::background::{self, Pending};
 use crate::denied::denied;

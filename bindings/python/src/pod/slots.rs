@@ -6,17 +6,15 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Mutex, OnceLock};
 use std::time::Duration;
 
 use quotum::{CallerSlots, Limiter, Slot, Slots};
-use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::message::{Refusal, Reply, WorkerRequest};
-use super::{OWNER_WORKER, RETRY_DELAY, Role, Shared};
+use super::message::{OWNER_WORKER, RETRY_DELAY, Refusal, Reply, SlotTarget};
 use crate::process::lock;
 
 /// The longest time that the limiter waits for its peers before it grants or denies a slot.
@@ -27,13 +25,6 @@ pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a new owner admits no requests, so that the other workers can reconnect and reclaim their slots first.
 const RECLAIM_TIME: Duration = Duration::from_millis(250);
-
-/// A limit on requests in flight, in a form that can be sent to the owner.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum SlotTarget {
-    Deployment(String),
-    Caller { each: String, limit: u32, values: Vec<String> },
-}
 
 /// The per-caller limits in use, by name and number of slots. The limiter reports a limit only while it is kept.
 pub(crate) type CallerLimits = Mutex<BTreeMap<(String, u32), CallerSlots>>;
@@ -154,63 +145,5 @@ impl SlotTable {
     pub(super) async fn drain(&self) {
         let (ids, mut held) = (self.of_guests(), self.held.subscribe());
         let _ = timeout(DRAIN_TIMEOUT, held.wait_for(|all| !ids.iter().any(|id| all.contains_key(id)))).await;
-    }
-}
-
-/// A slot that the owner holds for this worker. Dropping it releases the slot.
-#[derive(Debug)]
-pub(crate) struct Lease {
-    shared: Arc<Shared>,
-    id: u64,
-}
-
-impl Lease {
-    pub(super) fn new(shared: &Arc<Shared>, id: u64, target: SlotTarget) -> Self {
-        lock(&shared.leases).insert(id, target);
-        Self { shared: shared.clone(), id }
-    }
-}
-
-impl Drop for Lease {
-    fn drop(&mut self) {
-        // The lock is held throughout, so that the release cannot overtake a reclaim.
-        let mut leases = lock(&self.shared.leases);
-        leases.remove(&self.id);
-        match self.shared.role() {
-            Role::Owner(book) => book.slot_table().release(self.id),
-            Role::Guest(link) => link.send(WorkerRequest::ReleaseSlot { id: self.id }),
-            // The owner is gone, and its slots with it.
-            Role::Disconnected(_) => {}
-        }
-    }
-}
-
-impl Shared {
-    /// Acquires a slot through the owner.
-    ///
-    /// # Errors
-    /// The reply to a request that gets no slot.
-    pub(super) async fn slot(
-        self: &Arc<Self>,
-        target: SlotTarget,
-        wait: Option<Duration>,
-    ) -> Result<Lease, Box<Reply>> {
-        match self.request(WorkerRequest::AcquireSlot { target: target.clone(), wait }).await {
-            Reply::Slot { id } => Ok(Lease::new(self, id, target)),
-            other => Err(other.into()),
-        }
-    }
-
-    /// Switches to a new owner, and reclaims the slots of this worker's running requests before it makes new requests.
-    pub(super) fn switch_owner(&self, role: Role) {
-        let leases = lock(&self.leases);
-        for (&id, target) in leases.iter() {
-            match &role {
-                Role::Owner(book) => book.slot_table().reclaim(&book.limiter(), id, target, OWNER_WORKER),
-                Role::Guest(link) => link.send(WorkerRequest::ReclaimSlot { id, target: target.clone() }),
-                Role::Disconnected(_) => {}
-            }
-        }
-        self.role.send_replace(role);
     }
 }

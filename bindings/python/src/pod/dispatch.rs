@@ -1,0 +1,145 @@
+//! Delivery of a worker's request to the owner, and its handling there.
+
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+use quotum::layer::admission::choose::STEP_WAIT;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::admin::Owner;
+use super::book::Book;
+use super::message::{Call, OWNER_WORKER, Refusal, Reply, Target, WorkerRequest};
+use super::slots::ROUND_TRIP;
+use super::{LEFT, OWNER_TIMEOUT, Role, Shared, direct, link};
+use crate::process::lock;
+
+/// Timeout for a reply from the worker that runs the limiter, on top of any time spent waiting for peers. It expires
+/// only if that process is paused or the machine is out of memory.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Shared {
+    /// Sends a request to the worker that runs the pod's limiter, which may be this one. Waits briefly if no worker
+    /// runs it yet.
+    pub(super) async fn request(self: &Arc<Self>, ask: WorkerRequest) -> Reply {
+        let deadline = Instant::now() + OWNER_TIMEOUT;
+        let mut seats = self.role.subscribe();
+        loop {
+            let seat = seats.borrow_and_update().clone();
+            let why = match seat {
+                Role::Owner(book) => return self.check_limited(self.handle_request(&book, ask, OWNER_WORKER).await),
+                Role::Guest(link) => match timeout(self.reply_timeout(&ask), link.request(ask.clone())).await {
+                    Ok(Some(reply)) => return self.check_limited(reply),
+                    Ok(None) => "the worker that ran the limiter has exited".into(),
+                    Err(_) => {
+                        return Reply::Refused(Refusal::owner_unreachable(
+                            "the worker that runs the limiter is not responding",
+                        ));
+                    }
+                },
+                Role::Disconnected(why) => why,
+            };
+            if *why == *LEFT || !matches!(timeout_at(deadline, seats.changed()).await, Ok(Ok(()))) {
+                return Reply::Refused(Refusal::owner_unreachable(&why));
+            }
+        }
+    }
+
+    /// Returns the reply timeout for a request, allowing for a wait at each candidate deployment.
+    fn reply_timeout(&self, ask: &WorkerRequest) -> Duration {
+        if let WorkerRequest::AcquireSlot { wait: Some(wait), .. } = ask {
+            return REPLY_TIMEOUT.saturating_add(*wait);
+        }
+        if let Some(limits) = &self.direct {
+            return REPLY_TIMEOUT.saturating_add(lock(limits).longest_wait());
+        }
+        let (WorkerRequest::Reserve(request) | WorkerRequest::Room(request)) = ask else { return REPLY_TIMEOUT };
+        let declared = self.declared.lock().unwrap_or_else(PoisonError::into_inner);
+        let waits = declared.iter().map(|one| one.burst_wait);
+        let longest = if request.waits { waits.max().unwrap_or_default() } else { Duration::ZERO };
+        let has_slots = declared.iter().any(|one| one.max_parallel_requests.is_some());
+        let step = if has_slots { STEP_WAIT + ROUND_TRIP } else { STEP_WAIT };
+        let fetches = step * request.levels.iter().flatten().count() as u32;
+        (REPLY_TIMEOUT + fetches).saturating_add(longest)
+    }
+
+    /// Turns a "this deployment has no limit" reply (id 0) into an error if this worker has declared limits for the
+    /// deployment. The worker that runs the limiter must have rejected those limits, and the request must not pass
+    /// unlimited.
+    fn check_limited(&self, reply: Reply) -> Reply {
+        let Reply::Granted { id: 0, deployment, .. } = &reply else { return reply };
+        let declared = self.declared.lock().unwrap_or_else(PoisonError::into_inner);
+        if !declared.iter().any(|one| one.id == *deployment) {
+            return reply;
+        }
+        Reply::Wrong(format!("the worker that runs this pod's limiter could not take in the limits of {deployment:?}"))
+    }
+
+    /// Handles a worker's request in the owner, the one worker process that runs the pod's limiter.
+    pub(super) async fn handle_request(self: &Arc<Self>, book: &Arc<Book>, ask: WorkerRequest, worker: u64) -> Reply {
+        let slots = book.slot_table();
+        let needs_slot = || match &ask {
+            WorkerRequest::Reserve(_) | WorkerRequest::Direct(Call::Meter(_)) => {
+                !book.limiter().slot_limits().is_empty()
+            }
+            other => matches!(other, WorkerRequest::AcquireSlot { .. }),
+        };
+        slots.opened(needs_slot).await;
+        match ask {
+            WorkerRequest::Reserve(request) => book.reserve(request, worker).await,
+            WorkerRequest::Pay { request, payers } => book.reserve_for_callers(request, payers, worker).await,
+            WorkerRequest::Room(request) => book.with_capacity_for(request).await,
+            WorkerRequest::Settle { id, outcome } => {
+                book.settle(id, outcome);
+                Reply::Done
+            }
+            WorkerRequest::Told { id, headers, refusal } => {
+                book.learn_from_headers(id, &headers, refusal.as_deref());
+                Reply::Done
+            }
+            WorkerRequest::Late { id } => {
+                book.renew_late(id).await;
+                Reply::Done
+            }
+            WorkerRequest::Declare(declared) => match book.declare(&declared) {
+                Ok(()) => Reply::Done,
+                Err(why) => Reply::Wrong(why),
+            },
+            WorkerRequest::AcquireSlot { target, wait } => {
+                match target.acquire(&book.limiter(), &slots.callers, wait).await {
+                    Ok(slot) => Reply::Slot { id: slots.hold(slot, worker) },
+                    Err(reply) => *reply,
+                }
+            }
+            WorkerRequest::ReleaseSlot { id } => {
+                slots.release(id);
+                Reply::Done
+            }
+            WorkerRequest::ReclaimSlot { id, target } => {
+                slots.reclaim(&book.limiter(), id, &target, worker);
+                Reply::Done
+            }
+            // The listener handles it.
+            WorkerRequest::Cancel => Reply::Done,
+            WorkerRequest::Metrics => Reply::Text(Owner::new(self, book).metrics()),
+            WorkerRequest::Status => Reply::Text(Owner::new(self, book).status()),
+            WorkerRequest::Ready => Reply::Ready(book.limiter().status().ready),
+            WorkerRequest::Direct(Call::Declare(limits)) => {
+                book.declare_direct(limits).map_or_else(Reply::Wrong, |()| Reply::Done)
+            }
+            WorkerRequest::Direct(Call::Reserve { target, cost, waits }) => {
+                match matches!(target, Target::Caller(..)).then(|| book.callers_blocked()).flatten() {
+                    Some(refusal) => Reply::Refused(refusal),
+                    None => book.permits().reserve(book.limiter(), target, cost, waits, worker).await,
+                }
+            }
+            WorkerRequest::Direct(Call::Meter(estimate)) => {
+                book.permits().meter(book.limiter(), estimate, self.telemetry.clone(), slots, worker).await
+            }
+            WorkerRequest::Direct(Call::End { id, end }) => {
+                book.permits().end(id, end);
+                Reply::Done
+            }
+            WorkerRequest::Direct(Call::Standings(target)) => direct::standings(&book.limiter(), target),
+        }
+    }
+}

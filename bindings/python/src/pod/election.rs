@@ -1,0 +1,291 @@
+//! A worker's background task, which becomes the pod's owner or connects to it.
+
+use std::io;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net as std_unix;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use quotum::Limiter;
+use quotum::cluster::{Cluster, ClusterConfig, JoinError, UdpNet};
+use quotum::ledger::FirstWindow;
+use quotum::pod::alone;
+use quotum::pod::file::FileError;
+use quotum::pod::reread::{Files, Reread};
+use quotum::telemetry::Telemetry;
+use tokio::net::{UnixListener, UnixStream};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::admin::{self, Owner};
+use super::book::Book;
+use super::message::{Call, RETRY_DELAY, Reply, WorkerRequest};
+use super::scratch::{Scratch, Server};
+use super::{ERROR_RETRY_DELAY, Failure, LEFT, OWNER_TIMEOUT, Role, Shared, link, listener};
+use crate::process::lock;
+use crate::settings;
+
+/// How long a busy gossip port is assumed to be held by a worker that is still exiting. After that, it is reported as
+/// an error.
+const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Shared {
+    /// Runs the pod's limiter, or connects to the worker that does and tries to take over when that one exits. Returns
+    /// when this worker leaves.
+    pub(super) async fn run(self: Arc<Self>, server: Option<Server>) {
+        let wants_scratch = self.direct.is_some() && self.settings.state_dir.is_none();
+        let scratch = wants_scratch.then(|| Scratch::open(self.identity, server.as_ref())).flatten();
+        let state_dir = self.settings.state_dir.as_deref().or(scratch.as_ref().map(Scratch::path));
+        let mut history = History::default();
+        let mut logged = String::new();
+        let mut in_time = true;
+        while self.stop.borrow().is_none() {
+            let outcome = match listen(&self.name()) {
+                Ok(listener) => self.run_as_owner(listener, state_dir, &mut history).await.map(|left| in_time = left),
+                Err(error) if error.kind() == io::ErrorKind::AddrInUse => self.run_as_guest(&mut history).await,
+                Err(error) => {
+                    Err(RoleError::Persistent(Failure::System(format!("cannot bind the pod's local socket: {error}"))))
+                }
+            };
+            let pause = match outcome {
+                Ok(()) => continue,
+                Err(RoleError::Transient(why)) => {
+                    self.set_disconnected(&why);
+                    RETRY_DELAY
+                }
+                Err(RoleError::Persistent(failure)) => {
+                    let why = failure.message().to_owned();
+                    self.set_disconnected(&why);
+                    // `join()` raises the first failure, so it need not be logged.
+                    let is_raised = self.report_first(Err(failure)) && self.direct.is_some();
+                    if !is_raised && logged != why {
+                        eprintln!("quotum: {why}");
+                        logged = why;
+                    }
+                    ERROR_RETRY_DELAY
+                }
+            };
+            self.until_stopped(sleep(pause)).await;
+        }
+        // A limiter that has left a fleet stays in place, because it rejects requests by itself and can still report
+        // its quota status. In all other cases, disconnect.
+        if self.settings.is_alone() || !matches!(self.role(), Role::Owner(_)) {
+            self.set_disconnected(LEFT);
+        }
+        drop(scratch);
+        self.left.send_replace(Some(in_time));
+    }
+
+    /// Runs a future. Returns `None` if a stop is requested before it completes.
+    async fn until_stopped<T>(&self, future: impl Future<Output = T>) -> Option<T> {
+        let mut stop = self.stop.subscribe();
+        tokio::select! {
+            biased;
+            _ = stop.wait_for(Option::is_some) => None,
+            value = future => Some(value),
+        }
+    }
+
+    fn set_disconnected(&self, why: &str) {
+        self.role.send_replace(Role::Disconnected(why.into()));
+    }
+
+    fn set_role(&self, seat: Role) {
+        self.switch_owner(seat);
+        self.report_first(Ok(()));
+    }
+
+    /// Records the result of an attempt to run the pod's limiter or connect to it, if this was the first attempt.
+    /// Returns whether it was.
+    fn report_first(&self, result: Result<(), Failure>) -> bool {
+        self.first.send_if_modified(|first| first.is_none() && first.replace(result).is_none())
+    }
+
+    /// Returns the name of the pod's socket.
+    fn name(&self) -> String {
+        format!("quotum-{}-{:016x}", rustix::process::getuid().as_raw(), self.identity)
+    }
+
+    fn open_book(&self, state_dir: Option<&Path>) -> Result<Book, String> {
+        let builder = state_dir.into_iter().fold(settings::builder()?, quotum::Builder::state_dir);
+        let builder = builder.node(&self.settings.config.node);
+        match &self.direct {
+            Some(limits) => Book::direct(builder, lock(limits).clone(), self.telemetry.clone()),
+            None => Book::new(builder, &self.declared(), self.telemetry.clone()),
+        }
+    }
+
+    /// Runs the pod's limiter until this worker leaves. Returns whether the other pods acknowledged the leave in time.
+    ///
+    /// Closing `listener` lets another worker take over, so it is closed last, after the gossip port and the state
+    /// directory.
+    async fn run_as_owner(
+        self: &Arc<Self>,
+        listener: UnixListener,
+        state_dir: Option<&Path>,
+        history: &mut History,
+    ) -> Result<bool, RoleError> {
+        let book = Arc::new(self.open_book(state_dir).map_err(|why| history.blocked(Failure::Setting(why)))?);
+        // When taking over from another worker without saved state, there is no record of how much quota that worker
+        // spent.
+        let is_unknown = history.was_guest && state_dir.is_none();
+        if self.settings.is_alone() {
+            if is_unknown {
+                book.forfeit();
+            }
+        } else {
+            let mut config = self.settings.config.clone();
+            if is_unknown {
+                config.first_window = FirstWindow::Wait;
+            }
+            let joined = self
+                .until_stopped(join(&book.limiter(), config, self.settings.key_file.clone(), &self.telemetry))
+                .await;
+            *lock(&self.cluster) = joined.transpose().map_err(|error| {
+                book.close();
+                let why = settings::explain(&error);
+                match error {
+                    JoinError::Bind { .. } | JoinError::Randomness(_) => history.blocked(Failure::System(why)),
+                    _ => RoleError::Persistent(Failure::Setting(why)),
+                }
+            })?;
+        }
+        if history.was_guest {
+            book.slot_table().expect_reclaims();
+        }
+        let stopped = async {
+            self.until_stopped(std::future::pending::<()>()).await;
+            // Without peers, no slot is granted until the next owner has the other workers' slots back.
+            if self.cluster().is_some() {
+                book.slot_table().drain().await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = stopped => {}
+            () = self.serve(&listener, &book) => {}
+        }
+        let cluster = lock(&self.cluster).take();
+        let within = self.stop.borrow().unwrap_or_default();
+        let in_time = match cluster {
+            Some(cluster) => timeout(within, cluster.leave()).await.is_ok(),
+            None => true,
+        };
+        book.close();
+        Ok(in_time)
+    }
+
+    /// Serves limiter requests from this worker and the others, and the admin endpoints, for as long as it is polled.
+    async fn serve(self: &Arc<Self>, listener: &UnixListener, book: &Arc<Book>) {
+        self.set_role(Role::Owner(book.clone()));
+        let admin = async {
+            if let Some(at) = self.settings.admin {
+                admin::serve(at, Owner::new(self, book)).await;
+            }
+        };
+        let drive = async {
+            if self.settings.is_alone() {
+                alone::drive(book.limiter()).await;
+            }
+        };
+        tokio::join!(listener::serve(listener, self.clone(), book.clone()), admin, drive);
+    }
+
+    /// Connects to the worker that runs the limiter, so that requests are forwarded to it. Returns when that worker
+    /// exits or this one leaves.
+    async fn run_as_guest(self: &Arc<Self>, history: &mut History) -> Result<(), RoleError> {
+        // Connecting to a local socket blocks only if the owner's accept queue is full.
+        let stream = std_unix::SocketAddr::from_abstract_name(self.name()).and_then(|address| {
+            let stream = std_unix::UnixStream::connect_addr(&address)?;
+            stream.set_nonblocking(true)?;
+            UnixStream::from_std(stream)
+        });
+        let stream = stream.map_err(|error| {
+            RoleError::Transient(format!("cannot connect to the worker that runs the limiter: {error}"))
+        })?;
+        if !listener::is_same_user(&stream) {
+            let why =
+                "another user's process has bound this pod's local socket name. Stop that process, or set QUOTUM_NODE";
+            return Err(RoleError::Persistent(Failure::System(why.to_owned())));
+        }
+        let (link, gone) = link::open(stream);
+        let declare = match &self.direct {
+            Some(limits) => WorkerRequest::Direct(Call::Declare(lock(limits).clone())),
+            None => WorkerRequest::Declare(self.declared()),
+        };
+        match self.until_stopped(timeout(OWNER_TIMEOUT * 4, link.request(declare))).await {
+            None => return Ok(()),
+            Some(Ok(Some(Reply::Done))) => {}
+            Some(Ok(Some(Reply::Wrong(why)))) => return Err(RoleError::Persistent(Failure::Setting(why))),
+            Some(_) => {
+                return Err(RoleError::Transient("the worker that runs the limiter is not responding".to_owned()));
+            }
+        }
+        *history = History { was_guest: true, blocked_since: None };
+        self.set_role(Role::Guest(link.clone()));
+        if self.until_stopped(gone).await.is_none() {
+            // Flush before leaving: requests are handled in order, so a reply to this one shows that all earlier
+            // settlements have arrived.
+            let _ = timeout(PORT_RELEASE_TIMEOUT, link.request(WorkerRequest::Ready)).await;
+        }
+        self.set_disconnected("the worker that ran the limiter has exited");
+        Ok(())
+    }
+}
+
+/// The results of this worker's earlier attempts to run the pod's limiter or connect to it.
+#[derive(Debug, Default)]
+struct History {
+    was_guest: bool,
+    /// When this worker first failed to open the gossip port or the state directory.
+    blocked_since: Option<Instant>,
+}
+
+impl History {
+    /// Classifies a failure to open the gossip port or the state directory. It is transient at first, because the
+    /// kernel may still be closing the files of a worker that exited.
+    fn blocked(&mut self, failure: Failure) -> RoleError {
+        if self.blocked_since.get_or_insert_with(Instant::now).elapsed() < PORT_RELEASE_TIMEOUT {
+            return RoleError::Transient(failure.message().to_owned());
+        }
+        RoleError::Persistent(failure)
+    }
+}
+
+/// The reason why a worker could neither run the pod's limiter nor connect to the worker that does.
+#[derive(Debug)]
+enum RoleError {
+    /// Expected to resolve by itself.
+    Transient(String),
+    /// Unlikely to resolve until an operator acts.
+    Persistent(Failure),
+}
+
+fn listen(name: &str) -> io::Result<UnixListener> {
+    let listener = std_unix::UnixListener::bind_addr(&std_unix::SocketAddr::from_abstract_name(name)?)?;
+    listener.set_nonblocking(true)?;
+    UnixListener::from_std(listener)
+}
+
+/// Joins a fleet, and keeps reloading the gossip key file for as long as the returned `Cluster` exists.
+async fn join(
+    limiter: &Limiter,
+    config: ClusterConfig,
+    key_file: Option<PathBuf>,
+    telemetry: &Telemetry,
+) -> Result<Arc<Cluster>, JoinError> {
+    let cluster = Arc::new(Cluster::join(limiter, config, UdpNet).await?);
+    if let Some(path) = key_file {
+        let files = Files::new(vec![Reread::key_file(path, &cluster)], report);
+        files.report_to(telemetry);
+        let joined = Arc::downgrade(&cluster);
+        tokio::spawn(files.watch(move || joined.strong_count() > 0));
+    }
+    Ok(cluster)
+}
+
+fn report(what: &'static str, applied: Result<(), FileError>) {
+    if let Err(error) = applied {
+        eprintln!("quotum: the changed {what} cannot be used: {error}. The previous version stays in effect");
+    }
+}
