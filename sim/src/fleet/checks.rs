@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quotum::ledger::{Grid, Key, Obstacle, ReplicaId, WindowId, WindowKind};
 use quotum::{Clock as _, Denied, Limiter, Mode, Quota, Timestamp};
 
-use super::lifecycle::DEPLOYMENT;
+use super::DEPLOYMENT;
 use super::queue::Event;
 use super::world::World;
 use crate::Micros;

@@ -63,7 +63,7 @@ impl World {
         let Some(process) = &mut self.replicas[replica].process else { return };
         let handle = match &process.twin {
             Some(twin) if ticket.is_multiple_of(2) => {
-                twin.handle(super::lifecycle::DEPLOYMENT).expect("the twin has the same deployment")
+                twin.handle(super::DEPLOYMENT).expect("the twin has the same deployment")
             }
             _ => process.handle.clone(),
         };

@@ -3,23 +3,10 @@
 //! Invariant: a fault's effects are undone when it ends, except that processes it started or killed stay that way.
 //! Clocks stay within the range given in the plan.
 
-use std::net::{IpAddr, SocketAddr};
-
 use super::queue::Event;
 use super::world::World;
 use crate::Micros;
 use crate::fault::Fault;
-
-/// Returns the number (slot) of a simulated pod address. This is the inverse of `directory::address`.
-pub(super) fn slot_of(addr: SocketAddr) -> Option<usize> {
-    match addr.ip() {
-        IpAddr::V4(ip) => {
-            let [_, _, high, low] = ip.octets();
-            Some(usize::from(high) << 8 | usize::from(low))
-        }
-        IpAddr::V6(_) => None,
-    }
-}
 
 impl World {
     pub(super) fn begin_fault(&mut self, fault: usize) {

@@ -4,7 +4,6 @@
 //! transferred its quota to its peers or its drain time is over.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 
 use quotum::cluster::ClusterConfig;
 use quotum::cluster::wire::{OLDEST_WIRE_VERSION, WIRE_VERSION};
@@ -12,12 +11,15 @@ use quotum::ledger::{Directory, FirstWindow, Ledger, OnSilence, ReplicaId, Slot}
 use quotum::{Limiter, Timestamp};
 
 use super::caller_load::CallerLoad;
+use super::clock::SharedClock;
+use super::directory::node;
 use super::events::LoopState;
 use super::in_flight::SlotLoad;
-use super::pods;
 use super::queue::Event;
-use super::replica::{Drive, Process, Replica, SharedClock, Woken};
+use super::replica::{Drive, Process, Replica};
+use super::waker::Woken;
 use super::world::World;
+use super::{DEPLOYMENT, pods};
 use crate::canary::Canary;
 
 impl World {
@@ -294,11 +296,6 @@ impl World {
     }
 }
 
-/// Returns the node name for an address.
-pub(super) fn node(addr: SocketAddr) -> String {
-    format!("node-{}", addr.ip())
-}
-
 /// A placeholder deployment for replicas on which [`DEPLOYMENT`] is not configured.
 const OTHER: &str = "other";
 
@@ -306,6 +303,3 @@ const OTHER: &str = "other";
 pub(super) const fn deployment_name(knows: bool) -> &'static str {
     if knows { DEPLOYMENT } else { OTHER }
 }
-
-/// The deployment that all clients use.
-pub(super) const DEPLOYMENT: &str = "gpt-4o";

@@ -8,7 +8,8 @@ use std::time::Duration;
 use quotum::ledger::{OnSilence, Slot, WindowKind};
 use quotum::{Builder, Limiter, Policy, Quota};
 
-use super::lifecycle::{DEPLOYMENT, deployment_name};
+use super::DEPLOYMENT;
+use super::lifecycle::deployment_name;
 use super::queue::Event;
 use super::world::World;
 use crate::Micros;

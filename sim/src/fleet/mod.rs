@@ -4,12 +4,15 @@
 //! (its ledger) directly, and `pods` runs complete production pods. Clients, faults, network and checks are the same on
 //! both.
 //!
+//! `World` holds all state. Each part has its own state in `mod.rs`, and its steps on the world in `steps.rs`.
+//!
 //! Invariant: every random choice comes from a stream derived from the seed.
 
 mod budgets;
 mod caller_load;
 mod checks;
 mod clients;
+mod clock;
 mod directory;
 mod events;
 mod faults;
@@ -20,15 +23,24 @@ mod limits;
 mod measure;
 mod metered;
 mod network;
+mod outcome;
 mod pods;
 mod queue;
 mod replica;
 mod state;
 mod utilization;
+mod waker;
 mod world;
 
-pub(crate) use self::world::{Outcome, RunOptions, run};
+pub(crate) use self::outcome::{Outcome, RunOptions};
+pub(crate) use self::world::run;
 
 /// The fleet's gossip key and cluster name.
 const KEY: [u8; 32] = [7; 32];
 const CLUSTER: &str = "sim";
+
+/// The deployment that all clients use.
+const DEPLOYMENT: &str = "gpt-4o";
+
+/// The oldest wire version that can carry usage.
+const WIRE_VERSION: u8 = 3;

@@ -7,18 +7,19 @@ use std::fmt;
 use std::future::Future;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::task::{Context, Poll, Wake, Waker};
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
 
 use quotum::ledger::ReplicaId;
-use quotum::{Clock, Denied, Handle, Limiter, Permit, Timestamp};
+use quotum::{Denied, Handle, Limiter, Permit};
 
 use super::budgets::BudgetLoad;
 use super::caller_load::CallerLoad;
+use super::clock::SharedClock;
 use super::events::LoopState;
 use super::in_flight::SlotLoad;
 use super::pods::Pod;
+use super::waker::{TicketWaker, Woken};
 use crate::Micros;
 use crate::workload::Request;
 
@@ -146,49 +147,6 @@ impl Waiting {
 impl fmt::Debug for Waiting {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Waiting").field("request", &self.request).finish_non_exhaustive()
-    }
-}
-
-/// The ids (tickets) of queued requests whose wakers have fired, in that order.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Woken(Arc<Mutex<Vec<u64>>>);
-
-impl Woken {
-    pub(super) fn take(&self) -> Vec<u64> {
-        std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner))
-    }
-
-    pub(super) fn waker(&self, ticket: u64) -> Arc<TicketWaker> {
-        Arc::new(TicketWaker { ticket, woken: self.clone() })
-    }
-}
-
-/// The waker of one queued request. It adds the request's id to the list of those to poll again.
-#[derive(Debug)]
-pub(super) struct TicketWaker {
-    ticket: u64,
-    woken: Woken,
-}
-
-impl Wake for TicketWaker {
-    fn wake(self: Arc<Self>) {
-        self.woken.0.lock().unwrap_or_else(PoisonError::into_inner).push(self.ticket);
-    }
-}
-
-/// A manually set clock.
-#[derive(Clone, Debug, Default)]
-pub(super) struct SharedClock(Arc<AtomicU64>);
-
-impl SharedClock {
-    pub(super) fn set(&self, ms: u64) {
-        self.0.store(ms, Ordering::Relaxed);
-    }
-}
-
-impl Clock for SharedClock {
-    fn now(&self) -> Timestamp {
-        Timestamp::from_unix_ms(self.0.load(Ordering::Relaxed))
     }
 }
 

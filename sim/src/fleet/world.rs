@@ -16,46 +16,19 @@ use super::events::Boundary;
 use super::in_flight::SlotOracle;
 use super::kubernetes::{Action, Cluster};
 use super::measure::Measure;
-use super::metered::{MeteredClients, Served};
+use super::metered::MeteredClients;
 use super::network::Links;
+use super::outcome::{Outcome, RunOptions};
 use super::pods::Pods;
 use super::queue::{Event, Queue};
 use super::replica::{EPOCH_MS, Replica};
 use super::state::MemoryStore;
 use crate::Micros;
-use crate::canary::Canary;
-use crate::oracle::{Figures, Oracle, Violation};
+use crate::oracle::Oracle;
 use crate::rng::Rng;
 use crate::scenario::{Layer, Plan};
-use crate::trace::{Line, Trace};
+use crate::trace::Trace;
 use crate::workload::{Arrivals, zipf_weights};
-
-/// Options for a run.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct RunOptions {
-    /// Whether to record a trace line for every event.
-    pub(crate) trace: bool,
-    pub(crate) canary: Option<Canary>,
-    /// Breaks determinism on purpose, to test that the determinism check detects it.
-    pub(crate) entropy: Option<u64>,
-}
-
-/// The result of a run.
-#[derive(Debug, Default)]
-pub(crate) struct Outcome {
-    pub(crate) hash: u64,
-    pub(crate) violation: Option<Violation>,
-    pub(crate) figures: Figures,
-    pub(crate) reached: BTreeSet<&'static str>,
-    /// The amount that the fleet admitted, as a fraction of what an ideal central counter admits. The next field
-    /// compares it with one such counter for each side of a partition.
-    pub(crate) efficiency: Option<f64>,
-    pub(crate) efficiency_of_components: Option<f64>,
-    /// The wait times of requests that were admitted after queueing.
-    pub(crate) waits: Vec<Micros>,
-    pub(crate) served: Served,
-    pub(crate) lines: Vec<Line>,
-}
 
 /// Runs one simulation, as described by `plan`, and returns its figures and any violated invariant.
 pub(crate) fn run(plan: &Plan, options: RunOptions) -> Outcome {

@@ -1,4 +1,4 @@
-//! Planted bugs in the messages about slots. They edit the encoding that src/slots/message.rs documents.
+//! Planted bugs in the messages about slots. They edit the encoding that src/protocols/slots/message.rs documents.
 
 use quotum::ledger::Message;
 

@@ -1,4 +1,4 @@
-//! Planted bugs in the messages that replicate usage. They edit the encoding that src/usage/codec.rs documents.
+//! Planted bugs in the messages that replicate usage. They edit the encoding that src/protocols/long_windows/codec.rs documents.
 
 use std::collections::BTreeMap;
 

@@ -1,119 +1,25 @@
-//! Clients whose requests take the proxy's admission path: the token meter, the selector and the settlement.
-//!
-//! Invariant: the safety oracle records every reservation, and served traffic is counted as the provider counts it.
+//! Arrivals, admissions and settlements of the metered clients.
 
-use std::collections::BTreeMap;
-use std::fmt;
-use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
-use quotum::layer::admission::choose::BURST_WAIT;
-use quotum::layer::admission::deployment::{Deployment, Settings};
-use quotum::layer::admission::selector::{self, Candidate, Rejection, Selector};
-use quotum::layer::parts::refusal::{self, Refusal};
+use quotum::layer::parts::refusal::Refusal;
 use quotum::layer::parts::{Charge, Counted, Prompts};
-use quotum::layer::{Call, Metering, Usage};
-use quotum::{Handle, Permit, Unit};
+use quotum::layer::{Call, Usage};
+use quotum::{Permit, Unit};
 
-use super::queue::Event;
-use super::world::World;
+use super::{Backend, Job, Served, Step};
 use crate::Micros;
+use crate::fleet::queue::Event;
+use crate::fleet::world::World;
 use crate::rng::Rng;
 use crate::traffic::{Clients, MEASURED_WINDOWS, Tokens, Traffic};
 use crate::workload::{End, Request, choose};
 
-/// An action of the clients.
-#[derive(Debug)]
-pub(super) enum Step {
-    /// A new request is sent.
-    Arrive,
-    Retry(Job),
-    /// The response to the request with this ticket ends.
-    End(u64),
-}
-
-/// One request, over all its attempts.
-#[derive(Debug)]
-pub(super) struct Job {
-    number: u64,
-    tokens: Tokens,
-    retries: u64,
-    /// Chooses the pod and the delay of each attempt.
-    rng: Rng,
-}
-
-/// The tokens that the provider counted in the measured windows.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Served {
-    pub(crate) total: u64,
-    pub(crate) largest_request: u64,
-}
-
-type Admission = Pin<Box<dyn Future<Output = Result<Permit<'static>, Refusal>>>>;
-
-/// The clients' state, and each pod's meter.
-#[derive(Default)]
-pub(super) struct MeteredClients {
-    backends: BTreeMap<usize, Rc<Backend>>,
-    waiting: BTreeMap<u64, (Job, Admission)>,
-    /// The replica, the tokens and the charge of each request in flight.
-    in_flight: BTreeMap<u64, (usize, Tokens, Charge)>,
-    jobs: u64,
-    pub(super) served: Served,
-}
-
-impl fmt::Debug for MeteredClients {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("MeteredClients").field("served", &self.served).finish_non_exhaustive()
-    }
-}
-
-struct Backend(Deployment);
-
-impl Candidate for Backend {
-    fn deployment(&self) -> &Deployment {
-        &self.0
-    }
-}
-
-impl Backend {
-    fn new(handle: &Handle, traffic: &Traffic) -> Self {
-        let (profile, Traffic { reserve, tokenizer, .. }) = (traffic.profile(), *traffic);
-        let settings = Settings {
-            metering: Metering { reserve, tokenizer, cached_input: profile.cached_input, ..Metering::default() },
-            counting: profile.counting,
-            model: "",
-            burst_wait: BURST_WAIT,
-            profile,
-        };
-        Self(Deployment::new(handle.clone(), settings, None))
-    }
-
-    async fn admit(self: Rc<Self>, parsed: (Call, Prompts), class: Option<&str>) -> Result<Permit<'static>, Refusal> {
-        let (call, prompts) = &parsed;
-        let request = selector::Request { call, prompts, class, caller: None, sender: 0, gateway_headers: None };
-        let mut selector = Selector::new([[&*self]].into_iter(), request, None).sole_option(true);
-        match (selector.next().await, selector.rejection()) {
-            (Some(granted), _) => Ok(granted.permit),
-            (_, Some((_, Rejection::Denied(_, claim, denied)))) => Err(refusal::denied(&denied, "model", "sim", claim)),
-            _ => unreachable!("only the deployment's limits can reject a request"),
-        }
-    }
-}
-
-/// Returns what the proxy reads from a request with four bytes of text per token.
-fn parse(traffic: &Traffic, tokens: Tokens) -> (Call, Prompts) {
-    let (bytes, counted) = (4 * tokens.prompt, tokens.prompt + tokens.prompt / 16);
-    let (model, body) = Default::default();
-    let call = Call { model, prompt: bytes, cap: traffic.max_tokens, choices: 1, body, hide_usage: false };
-    (call, Prompts::found([bytes, counted, counted]))
-}
-
 impl World {
     /// Schedules the first requests, for a time at which all pods run.
-    pub(super) fn start_metered(&mut self, traffic: &Traffic) {
+    pub(in crate::fleet) fn start_metered(&mut self, traffic: &Traffic) {
         let mut rng = Rng::stream(self.plan.seed, "first requests");
         let count = if let Clients::Workers { count } = traffic.clients { count } else { 1 };
         for _ in 0..count {
@@ -125,7 +31,7 @@ impl World {
         self.queue.push(self.at + after, Event::Metered(Box::new(step)));
     }
 
-    pub(super) fn run_metered_step(&mut self, step: Step) {
+    pub(in crate::fleet) fn run_metered_step(&mut self, step: Step) {
         let Some(traffic) = self.plan.traffic else { return };
         let traffic = &traffic;
         match step {
@@ -165,7 +71,7 @@ impl World {
     }
 
     /// Polls the request with this ticket, if it belongs to these clients, and handles its admission or rejection.
-    pub(super) fn poll_job(&mut self, replica: usize, ticket: u64) {
+    pub(in crate::fleet) fn poll_job(&mut self, replica: usize, ticket: u64) {
         let (Some(traffic), Some(process)) = (self.plan.traffic, &self.replicas[replica].process) else { return };
         let Some((job, mut admission)) = self.metered.waiting.remove(&ticket) else { return };
         match admission.as_mut().poll(&mut Context::from_waker(&Waker::from(process.woken.waker(ticket)))) {
@@ -229,4 +135,12 @@ impl World {
             self.schedule_metered(after, Step::Arrive);
         }
     }
+}
+
+/// Returns what the proxy reads from a request with four bytes of text per token.
+fn parse(traffic: &Traffic, tokens: Tokens) -> (Call, Prompts) {
+    let (bytes, counted) = (4 * tokens.prompt, tokens.prompt + tokens.prompt / 16);
+    let (model, body) = Default::default();
+    let call = Call { model, prompt: bytes, cap: traffic.max_tokens, choices: 1, body, hide_usage: false };
+    (call, Prompts::found([bytes, counted, counted]))
 }

@@ -1,61 +1,17 @@
-//! Simulated discovery: a log of address registrations. Each lookup returns a snapshot of it.
-//!
-//! Invariant: a result may be stale, but it is the exact state at one instant, unless a fault makes discovery omit
-//! addresses.
+//! Discovery lookups of the replicas.
 
-use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 
 use quotum::ledger::Directory;
 
-use super::queue::Event;
-use super::world::World;
-use crate::Micros;
 use crate::canary::Canary;
+use crate::fleet::queue::Event;
+use crate::fleet::world::World;
 use crate::rng::Rng;
-
-/// The log of all registrations and removals, in order.
-#[derive(Debug, Default)]
-pub(super) struct Registry {
-    log: Vec<(Micros, SocketAddr, bool)>,
-    /// How much older than usual lookup results are while a `StaleDirectory` fault is active.
-    pub(super) stale: Micros,
-    pub(super) lies: bool,
-}
-
-impl Registry {
-    pub(super) fn register(&mut self, addr: SocketAddr, at: Micros) {
-        self.log.push((at, addr, true));
-    }
-
-    pub(super) fn remove(&mut self, addr: SocketAddr, at: Micros) {
-        self.log.push((at, addr, false));
-    }
-
-    fn as_of(&self, at: Micros) -> Vec<SocketAddr> {
-        let mut listed = BTreeSet::new();
-        for (_, addr, added) in self.log.iter().take_while(|(when, ..)| *when <= at) {
-            if *added {
-                listed.insert(*addr);
-            } else {
-                listed.remove(addr);
-            }
-        }
-        listed.into_iter().collect()
-    }
-}
-
-/// The UDP port of every replica.
-pub(super) const PORT: u16 = 7_946;
-
-/// Returns the gossip address with this number. A slot is a numbered address at which one process runs at a time.
-pub(super) fn address(slot: usize) -> SocketAddr {
-    SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 0, (slot >> 8) as u8, slot as u8)), PORT)
-}
 
 impl World {
     /// Runs a replica's discovery lookup and schedules the next one.
-    pub(super) fn lookup(&mut self, replica: usize) {
+    pub(in crate::fleet) fn lookup(&mut self, replica: usize) {
         if !self.replicas[replica].is_alive() {
             return;
         }
@@ -75,7 +31,7 @@ impl World {
     }
 
     /// Returns the addresses that a replica's lookup finds at this time.
-    pub(super) fn lookup_result(&mut self, replica: usize) -> Vec<SocketAddr> {
+    pub(in crate::fleet) fn lookup_result(&mut self, replica: usize) -> Vec<SocketAddr> {
         let own = self.replicas[replica].addr;
         let mut addresses = if self.plan.uses_headless_service() {
             let lag = self.pods_rng.below(self.plan.directory_lag + 1) + self.registry.stale;
@@ -96,7 +52,7 @@ impl World {
     }
 
     /// Removes an address from the headless Service, unless a new process is using it.
-    pub(super) fn delist(&mut self, addr: SocketAddr) {
+    pub(in crate::fleet) fn delist(&mut self, addr: SocketAddr) {
         if !self.by_addr.contains_key(&addr) {
             self.registry.remove(addr, self.at);
         }

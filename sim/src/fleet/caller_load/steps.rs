@@ -1,77 +1,22 @@
-//! Workload and checks for per-caller windows of up to a minute. It runs alongside the deployment's clients.
-//!
-//! Invariant: the totals here are computed only from permits, and a dead replica's reservations stay in them.
+//! Requests of callers with short windows, and their checks.
 
-use std::collections::BTreeMap;
-use std::fmt;
-use std::future::Future;
-use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
-use quotum::{Caller, CallerDenied, CallerPermit, Claim, Limiter, Quota, Timestamp, Unit};
+use quotum::{Claim, Unit};
 
-use super::world::World;
-use crate::Micros;
-use crate::rng::Rng;
-
-/// The number of frequent callers, and of all callers. Frequent callers have overlapping requests. The others are so
-/// rare that a replica may have left before their first request.
-const FREQUENT_CALLERS: usize = 3;
-const CALLERS: usize = 60;
-
-/// The number of additional callers that are sticky: each always sends to the same pod address, or to the same few.
-const STICKY_CALLERS: usize = 4;
+use super::{CALLERS, CallerLoad, STICKY_CALLERS};
+use crate::fleet::world::World;
 
 /// Maximum number of waiting and admitted caller requests at one replica.
 const MAX_IN_FLIGHT: usize = 40;
 
-type AcquireFuture = Pin<Box<dyn Future<Output = Result<CallerPermit, CallerDenied>>>>;
-
-/// The callers of one replica, with their waiting and admitted requests.
-pub(super) struct CallerLoad {
-    callers: Vec<Caller>,
-    waiting: Vec<(usize, AcquireFuture)>,
-    held: Vec<(usize, CallerPermit, Micros)>,
-}
-
-/// Fleet-wide record of what each caller has reserved.
-#[derive(Debug)]
-pub(super) struct CallerReservations {
-    rng: Rng,
-    /// The amount reserved, by caller, quota and window start.
-    sums: BTreeMap<(usize, Quota, Timestamp), u64>,
-}
-
-/// The name of the callers' limits.
-const NAME: &str = "user";
-
-impl CallerReservations {
-    pub(super) fn new(seed: u64) -> Self {
-        Self { rng: Rng::stream(seed, "callers"), sums: BTreeMap::new() }
-    }
-}
-
-impl CallerLoad {
-    /// Creates the callers on a replica's limiter.
-    pub(super) fn new(limiter: &Limiter, quotas: &[Quota]) -> Self {
-        let template = (!quotas.is_empty()).then(|| limiter.callers(NAME, quotas.iter().copied()));
-        let template = template.transpose().expect("the plan's caller limits are valid");
-        let callers = template
-            .iter()
-            .flat_map(|template| (0..CALLERS + STICKY_CALLERS).map(move |caller| template.caller([[caller as u8]])));
-        Self { callers: callers.collect(), waiting: Vec::new(), held: Vec::new() }
-    }
-}
-
-impl fmt::Debug for CallerLoad {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("CallerLoad").field("held", &self.held.len()).finish_non_exhaustive()
-    }
-}
+/// The number of frequent callers, and of all callers. Frequent callers have overlapping requests. The others are so
+/// rare that a replica may have left before their first request.
+const FREQUENT_CALLERS: usize = 3;
 
 impl World {
     /// Runs one tick of a replica's callers: settles finished requests, starts new ones and polls the waiting ones.
-    pub(super) fn serve_callers(&mut self, replica: usize) {
+    pub(in crate::fleet) fn serve_callers(&mut self, replica: usize) {
         self.set_clock(replica);
         let serves = self.replicas[replica].serves();
         let slot = self.replicas[replica].slot;

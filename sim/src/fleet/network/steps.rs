@@ -1,79 +1,30 @@
-//! The simulated UDP network, which delays, drops, duplicates and replays datagrams.
-//!
-//! Invariant: only datagrams that were sent arrive, apart from those that a fault forges. No datagram exceeds the
-//! maximum frame size.
-
-use std::net::SocketAddr;
+//! Sending, delivery and forgery of datagrams.
 
 use quotum::cluster::wire::{self, OLDEST_WIRE_VERSION, WIRE_VERSION};
-use quotum::ledger::{Contact, ReplicaId};
+use quotum::ledger::ReplicaId;
 
-use super::budgets::MAX_DELAY;
-use super::queue::Event;
-use super::world::World;
+use super::{Bytes, Datagram};
 use crate::Micros;
-use crate::rng::mix;
+use crate::fleet::budgets::MAX_DELAY;
+use crate::fleet::queue::Event;
+use crate::fleet::world::World;
 
-/// A datagram in flight.
-#[derive(Clone, Debug)]
-pub(super) struct Datagram {
-    pub(super) to: SocketAddr,
-    pub(super) from_slot: usize,
-    pub(super) bytes: Bytes,
-    /// Whether this is a duplicate or a replay, which may have been delivered before.
-    pub(super) repeated: bool,
-    pub(super) delayed: bool,
-}
+const RECEIVER: std::ops::Range<usize> = 32..48;
 
-#[derive(Clone, Debug)]
-pub(super) enum Bytes {
-    /// An encrypted frame, as sent on the wire.
-    Sealed(Vec<u8>),
-    /// An unencrypted frame. Skipping encryption cuts the run time by 80%.
-    Open { contact: Contact, receiver: Option<ReplicaId>, version: u8, payload: Vec<u8> },
-}
+/// Byte offsets of the protocol version and the receiver's id in a gossip datagram's header.
+const VERSION: usize = 3;
 
-/// The network faults that are currently active.
-#[derive(Debug, Default)]
-pub(super) struct Links {
-    pub(super) loss: f64,
-    pub(super) delay: Micros,
-    pub(super) reorder: Micros,
-    pub(super) duplicate: f64,
-    pub(super) replay: f64,
-    pub(super) garbage: f64,
-    pub(super) other_versions: f64,
-    pub(super) one_way: Vec<(usize, usize)>,
-    pub(super) splits: Vec<(usize, u64)>,
-    pub(super) flaps: Vec<(usize, Micros)>,
-    pub(super) slow: Vec<(usize, Micros)>,
-    /// Earlier datagrams, saved for replay.
-    past: Vec<Datagram>,
-    past_cursor: usize,
-}
+/// The deadline for learning peers' protocol versions in gossip intervals, for large fleets that gossip less often. It
+/// equals `ANNOUNCED` at 100 pods, where the interval is 250 ms.
+const ROUNDS: Micros = 40;
 
-impl Links {
-    /// Returns which side of the oldest active partition the pod at address number `slot` is on.
-    pub(super) fn component(&self, slot: usize) -> usize {
-        self.splits.first().map_or(0, |(ways, salt)| component(slot, *ways, *salt))
-    }
-
-    pub(super) fn is_cut(&self, from: usize, to: usize, at: Micros) -> bool {
-        self.one_way.contains(&(from, to))
-            || self.splits.iter().any(|(ways, salt)| component(from, *ways, *salt) != component(to, *ways, *salt))
-            || self.flaps.iter().any(|(slot, period)| {
-                (*slot == from || *slot == to) && (*period == 0 || (at / period).is_multiple_of(2))
-            })
-    }
-}
-
-fn component(slot: usize, ways: usize, salt: u64) -> usize {
-    (mix(salt ^ slot as u64) % ways as u64) as usize
-}
+/// The time after the last membership change by which all pods must know each other's protocol versions, even on lossy
+/// links.
+const ANNOUNCED: Micros = 10_000_000;
 
 impl World {
-    pub(super) fn send_datagram(&mut self, datagram: Datagram) {
-        let Some(to_slot) = super::faults::slot_of(datagram.to) else { return };
+    pub(in crate::fleet) fn send_datagram(&mut self, datagram: Datagram) {
+        let Some(to_slot) = crate::fleet::directory::slot_of(datagram.to) else { return };
         let loss = self.plan.network.loss.max(self.links.loss);
         if self.links.is_cut(datagram.from_slot, to_slot, self.at) || (loss > 0.0 && self.network_rng.chance(loss)) {
             return self.disturb_link(datagram.from_slot, to_slot, self.at);
@@ -204,7 +155,7 @@ impl World {
     }
 
     /// Delivers a datagram to the process at its destination address.
-    pub(super) fn deliver(&mut self, mut datagram: Datagram) {
+    pub(in crate::fleet) fn deliver(&mut self, mut datagram: Datagram) {
         let Some(&replica) = self.by_addr.get(&datagram.to) else { return };
         let slot = self.replicas[replica].slot;
         if !datagram.delayed
@@ -226,15 +177,3 @@ impl World {
         }
     }
 }
-
-/// The time after the last membership change by which all pods must know each other's protocol versions, even on lossy
-/// links.
-const ANNOUNCED: Micros = 10_000_000;
-
-/// The deadline for learning peers' protocol versions in gossip intervals, for large fleets that gossip less often. It
-/// equals `ANNOUNCED` at 100 pods, where the interval is 250 ms.
-const ROUNDS: Micros = 40;
-
-/// Byte offsets of the protocol version and the receiver's id in a gossip datagram's header.
-const VERSION: usize = 3;
-const RECEIVER: std::ops::Range<usize> = 32..48;

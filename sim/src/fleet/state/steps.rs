@@ -1,36 +1,19 @@
-//! A simulated `node.state_dir`: the state that a process leaves for the next process at its address, like a file on a
-//! tmpfs.
+//! Opening of a replica's simulated state file.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::PoisonError;
 
 use quotum::Limiter;
-use quotum::ledger::{Boot, PART, Saved, StateStore};
+use quotum::ledger::{Boot, Saved};
 
-use super::world::World;
+use crate::fleet::world::World;
 
 /// The machine's boot id, which is saved with the state. It is constant because simulated machines never reboot.
 const BOOT: Boot = [1; 16];
 
-/// An in-memory state file, shared by the successive processes at one address.
-#[derive(Clone, Debug, Default)]
-pub(super) struct MemoryStore(Arc<Mutex<Vec<u8>>>);
-
-impl StateStore for MemoryStore {
-    fn write(&mut self, index: usize, part: &[u8; PART]) -> bool {
-        let mut bytes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let end = (index + 1) * PART;
-        if bytes.len() < end {
-            bytes.resize(end, 0);
-        }
-        bytes[end - PART..end].copy_from_slice(part);
-        true
-    }
-}
-
 impl World {
     /// Restores the state that the previous process at this address persisted. The recovered quota is subtracted from
     /// that recorded as lost with that process, so that it is not counted twice.
-    pub(super) fn restore_state(&mut self, replica: usize, limiter: &Limiter) {
+    pub(in crate::fleet) fn restore_state(&mut self, replica: usize, limiter: &Limiter) {
         let slot = self.replicas[replica].slot;
         let pages = self.stores.entry(slot).or_default().clone();
         let saved = Saved::read(&pages.0.lock().unwrap_or_else(PoisonError::into_inner), BOOT);

@@ -1,74 +1,17 @@
-//! Discovery on Kubernetes: the endpoints of the headless Service, DNS caches in front of them, and the API server.
-//!
-//! Every response is a snapshot of the endpoints at one instant. With two caches, a response can be older than the
-//! one before it.
-
-use std::collections::BTreeSet;
-use std::net::SocketAddr;
+//! Publishing of endpoints, and lookups through DNS and the API server.
 
 use quotum::Timestamp;
 use quotum::cluster::discovery::{LOOKUP_EVERY, LOOKUP_EVERY_JOINING};
 use quotum::ledger::Gone;
 
-use super::{Action, Cluster};
 use crate::Micros;
+use crate::fleet::kubernetes::{Action, Cluster};
 use crate::fleet::queue::Event;
 use crate::fleet::world::World;
-use crate::rng::Rng;
 use crate::scenario::Discovery;
 
-/// The published addresses and their cached copies.
-#[derive(Debug, Default)]
-pub(super) struct Endpoints {
-    listed: BTreeSet<SocketAddr>,
-    caches: Vec<CacheEntry>,
-    /// Container terminations that kubelets have reported.
-    ended: Vec<Gone>,
-    /// Addresses at which a process was killed and none has started since.
-    dead: BTreeSet<SocketAddr>,
-    /// The last time at which the endpoints or a cache listed an address in `dead`.
-    dead_listed_at: Option<Micros>,
-}
-
-/// A cached DNS response. An empty address list is a negative response.
-#[derive(Debug, Default)]
-struct CacheEntry {
-    addresses: Vec<SocketAddr>,
-    expires: Micros,
-}
-
-impl Endpoints {
-    pub(super) fn new(discovery: Discovery, rng: &mut Rng) -> Self {
-        let Discovery::Dns { caches } = discovery else { return Self::default() };
-        // Every cache but the first starts with a negative response of random age, so the caches expire at different
-        // times.
-        let entry = |cache| CacheEntry { addresses: Vec::new(), expires: if cache == 0 { 0 } else { rng.below(TTL) } };
-        Self { caches: (0..caches).map(entry).collect(), ..Self::default() }
-    }
-
-    /// Returns the response of one of the caches, or the current endpoints if there is no cache.
-    fn resolve(&mut self, at: Micros, rng: &mut Rng) -> Vec<SocketAddr> {
-        let current = self.listed.iter().copied().collect();
-        let chosen = rng.index(self.caches.len());
-        let Some(entry) = self.caches.get_mut(chosen) else { return current };
-        if entry.expires <= at {
-            *entry = CacheEntry { addresses: current, expires: at + TTL };
-        }
-        entry.addresses.clone()
-    }
-
-    fn lists(&self, addr: &SocketAddr, at: Micros) -> bool {
-        let is_cached = |entry: &CacheEntry| entry.expires > at && entry.addresses.contains(addr);
-        self.listed.contains(addr) || self.caches.iter().any(is_cached)
-    }
-}
-
-impl Cluster {
-    /// Returns the last time at which discovery listed the address of a killed process with no other process there.
-    pub(in crate::fleet) const fn dead_listed_at(&self) -> Option<Micros> {
-        self.endpoints.dead_listed_at
-    }
-}
+/// The minimum and maximum time from the start or end of a container until the endpoints show it.
+const PUBLISHING: (Micros, Micros) = (300_000, 1_500_000);
 
 impl World {
     /// Schedules adding a new process's address to the Service's endpoints. Because of the delay, the process does not
@@ -98,7 +41,7 @@ impl World {
         self.schedule(delay, Action::Publish { slot, is_listed: false });
     }
 
-    pub(super) fn publish(&mut self, slot: usize, is_listed: bool) {
+    pub(in crate::fleet) fn publish(&mut self, slot: usize, is_listed: bool) {
         let addr = self.slots[slot];
         let cluster = self.cluster();
         let is_api = cluster.spec.discovery == Discovery::Api;
@@ -116,7 +59,7 @@ impl World {
         }
     }
 
-    pub(super) fn track_dead_addresses(&mut self) {
+    pub(in crate::fleet) fn track_dead_addresses(&mut self) {
         let at = self.at;
         let endpoints = &mut self.cluster().endpoints;
         if endpoints.dead.iter().any(|addr| endpoints.lists(addr, at)) {
@@ -166,8 +109,9 @@ impl World {
     }
 }
 
-/// The lifetime of a cached DNS response, as kubeadm configures CoreDNS.
-const TTL: Micros = 30_000_000;
-
-/// The minimum and maximum time from the start or end of a container until the endpoints show it.
-const PUBLISHING: (Micros, Micros) = (300_000, 1_500_000);
+impl Cluster {
+    /// Returns the last time at which discovery listed the address of a killed process with no other process there.
+    pub(in crate::fleet) const fn dead_listed_at(&self) -> Option<Micros> {
+        self.endpoints.dead_listed_at
+    }
+}

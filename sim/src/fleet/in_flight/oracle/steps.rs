@@ -1,92 +1,38 @@
-//! Checks limits on requests in flight from the outside, by counting the requests that clients have open.
-//!
-//! Invariant: an excess is excused only by the plan's faults, never by what a replica believes.
+//! Checks of the open requests against the oracle.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 
+use super::{LONG_OUTAGE, RECOVERY, outage};
 use crate::Micros;
 use crate::fault::{Fault, Scheduled};
 use crate::fleet::replica::Process;
 use crate::fleet::world::World;
 use crate::in_flight::{CALLERS, Call};
-use crate::scenario::{Plan, Promise};
-
-/// The shortest outage after which replicas may go over a limit. They wait for 5 s, but the check of reachability adds
-/// to an outage at both ends.
-const LONG_OUTAGE: Micros = 4_000_000;
-
-/// How long replicas may take to get in contact again after an outage.
-const RECOVERY: Micros = 2_000_000;
-
-/// How long an excess may go unreported: until the cut-off replicas have noticed the outage.
-const REPORT_WITHIN: Micros = 2_500_000;
-
-/// How long after an outage has changed its shape all replicas have forgotten the peers that they have lost.
-const SETTLING: Micros = 7_000_000;
+use crate::scenario::Promise;
 
 /// A request may overtake one on another pod that arrived up to this much earlier.
 const ORDER_TOLERANCE: Micros = 500_000;
 
-#[derive(Debug, Default)]
-pub(in crate::fleet) struct SlotOracle {
-    requests: u64,
-    pub(super) is_probing: bool,
-    /// The periods in which a request may start although that exceeds the limit.
-    pub(super) outages: Vec<Range<Micros>>,
-    /// Since when the replicas report less than the excess, for the deployment (`false`) and for callers.
-    unreported_since: BTreeMap<bool, Micros>,
-    /// The time up to which `busy` has been summed, and the slot time used in the measured period.
-    measured_until: Micros,
-    busy: Micros,
-}
+/// How long after an outage has changed its shape all replicas have forgotten the peers that they have lost.
+const SETTLING: Micros = 7_000_000;
 
-impl SlotOracle {
-    pub(in crate::fleet) fn new(plan: &Plan) -> Self {
-        let mut periods: Vec<Range<Micros>> = plan.faults.iter().filter_map(outage).collect();
-        periods.sort_by_key(|period| period.start);
-        // Outages with less than `RECOVERY` in between act like one.
-        periods.dedup_by(|next, earlier| {
-            let joins = next.start <= earlier.end + RECOVERY;
-            earlier.end = earlier.end.max(if joins { next.end } else { 0 });
-            joins
-        });
-        let long = periods.into_iter().filter(|period| period.end - period.start >= LONG_OUTAGE);
-        Self { outages: long.map(|it| it.start + LONG_OUTAGE..it.end + RECOVERY).collect(), ..Self::default() }
-    }
-
-    pub(super) const fn next_number(&mut self) -> u64 {
-        self.requests += 1;
-        self.requests
-    }
-}
-
-/// Returns the period in which a fault can make a running replica seem unreachable.
-fn outage(scheduled: &Scheduled) -> Option<Range<Micros>> {
-    let Scheduled { at, until, .. } = *scheduled;
-    match scheduled.fault {
-        Fault::OneWay { .. } | Fault::Split { .. } | Fault::Flap { .. } | Fault::Pause { .. } => Some(at..until),
-        Fault::Loss(probability) if probability > 0.3 => Some(at..until),
-        Fault::Delay(by) | Fault::Reorder(by) | Fault::Slow { by, .. } if by > 200_000 => Some(at..until + by),
-        Fault::ClockStep { ms, .. } => Some(at.saturating_sub(ms.unsigned_abs() * 1_000)..at),
-        _ => None,
-    }
-}
+/// How long an excess may go unreported: until the cut-off replicas have noticed the outage.
+const REPORT_WITHIN: Micros = 2_500_000;
 
 impl World {
     /// Returns the requests that are open, of one caller or of the deployment.
-    pub(super) fn running(&self, caller: Option<usize>) -> impl Iterator<Item = &Call> {
+    pub(in crate::fleet) fn running(&self, caller: Option<usize>) -> impl Iterator<Item = &Call> {
         let processes = self.replicas.iter().filter_map(|replica| replica.process.as_ref());
         let calls = processes.flat_map(|process| process.slot_load.running.values().map(|(call, _)| call));
         calls.filter(move |call| call.caller == caller)
     }
 
-    pub(super) fn limit_of(&self, caller: Option<usize>) -> usize {
+    pub(in crate::fleet) fn limit_of(&self, caller: Option<usize>) -> usize {
         self.plan.in_flight.as_ref().map_or(0, |it| if caller.is_some() { it.caller_limit } else { it.limit }) as usize
     }
 
     /// Checks the limit and the order of the queue, after a request has started.
-    pub(super) fn check_start(&mut self, replica: usize, call: Call) {
+    pub(in crate::fleet) fn check_start(&mut self, replica: usize, call: Call) {
         let (running, limit) = (self.running(call.caller).count(), self.limit_of(call.caller));
         if call.caller.is_none() {
             // The slot time up to now was used without this request.

@@ -1,99 +1,29 @@
-//! The oracle for budgets: what each caller has reserved, and what the faults so far allow above or below the limit.
-//! docs/simulation.md lists the allowances.
-//!
-//! Invariant: an allowance arises only when a pod is gone, and only from requests that the fault can have affected.
+//! Checks of the budget clients' results against the oracle.
 
-use std::collections::BTreeMap;
-
-use super::copies::{Copies, EVERYTHING, MAX_DELAY};
+use super::{Account, Attempt, Gone, Oracle};
 use crate::Micros;
 use crate::fault::Fault;
+use crate::fleet::budgets::copies::{EVERYTHING, MAX_DELAY};
 use crate::fleet::world::World;
 use crate::scenario::Promise;
 
-/// A caller, and the number of a window.
-pub(super) type AccountName = (usize, usize);
+const MAX_ROUNDS: u64 = 7;
 
-/// The time after a crash by which all peers have the rows that only one of them had.
-const SECOND_CRASH: Micros = 1_000_000;
+/// How long a request asks for loans, and how often it can do so in that time if it gets no replies.
+const MAX_WAIT: Micros = 1_000_000;
 
 /// How long a fleet without faults takes to return unused loans and to confirm all usage.
 const SETTLING: Micros = 2_200_000;
 
-/// How long a request asks for loans, and how often it can do so in that time if it gets no replies.
-const MAX_WAIT: Micros = 1_000_000;
-const MAX_ROUNDS: u64 = 7;
-
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Account {
-    /// Reservations minus refunds.
-    pub(super) reserved: u64,
-    /// How far `reserved` may exceed the limit.
-    pub(super) may_exceed: u64,
-    /// How much of the limit may have become unusable.
-    pub(super) may_lose: u64,
-}
-
-/// One request, whether or not it was admitted.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Attempt {
-    pub(super) account: AccountName,
-    pub(super) replica: usize,
-    pub(super) cost: u64,
-    /// When it was admitted or rejected, and when it was last settled or decided. `Micros::MAX` while it waits.
-    pub(super) decided: Micros,
-    pub(super) changed: Micros,
-    /// Its reservation minus its refund.
-    pub(super) reserved: u64,
-    /// It came from `acquire` while a peer was reachable, so a second pod must have it.
-    pub(super) is_copied: bool,
-    /// The part of `may_exceed` that is due to it.
-    pub(super) excused: u64,
-}
-
-/// A pod that has ended, was declared gone, or was cut off while it left.
-#[derive(Clone, Copy, Debug)]
-struct Gone {
-    at: Micros,
-    /// It left gracefully, and a pod that stays has all of its rows.
-    has_passed_on: bool,
-    /// All of its links worked until then.
-    was_connected: bool,
-    /// Its log returns before any pod can take over its share.
-    has_log: bool,
-}
-
-#[derive(Debug)]
-pub(super) struct Oracle {
-    pub(super) copies: Copies,
-    pub(super) accounts: BTreeMap<AccountName, Account>,
-    pub(super) attempts: Vec<Attempt>,
-    gone: BTreeMap<usize, Gone>,
-    /// Since when all pods have had shares and working links, with all deaths confirmed.
-    healthy_since: Option<Micros>,
-    /// The requests that ended before this time have left no loans or unreported refunds.
-    settled_until: Micros,
-    /// The amount that applies to the whole fleet.
-    pub(super) limit: u64,
-}
-
-impl Oracle {
-    pub(super) fn new(copies: Copies, limit: u64) -> Self {
-        let (accounts, gone) = (BTreeMap::new(), BTreeMap::new());
-        Self { copies, accounts, attempts: Vec::new(), gone, healthy_since: None, settled_until: 0, limit }
-    }
-
-    pub(super) fn is_gone(&self, replica: usize) -> bool {
-        self.gone.contains_key(&replica)
-    }
-}
+/// The time after a crash by which all peers have the rows that only one of them had.
+const SECOND_CRASH: Micros = 1_000_000;
 
 impl World {
     /// Returns the running pods that replicate usage and are not gone.
-    pub(super) fn budget_members(&self) -> Vec<usize> {
+    pub(in crate::fleet) fn budget_members(&self) -> Vec<usize> {
         let is_member = |number: &usize| {
             let replica = &self.replicas[*number];
-            replica.is_alive() && replica.wire >= super::WIRE_VERSION && !self.budget.oracle.is_gone(*number)
+            replica.is_alive() && replica.wire >= crate::fleet::WIRE_VERSION && !self.budget.oracle.is_gone(*number)
         };
         (0..self.replicas.len()).filter(is_member).collect()
     }
@@ -154,7 +84,7 @@ impl World {
         }
     }
 
-    pub(super) fn has_budget_share(&self, replica: usize) -> bool {
+    pub(in crate::fleet) fn has_budget_share(&self, replica: usize) -> bool {
         let process = self.replicas[replica].process.as_ref();
         process.and_then(|process| process.limiter.long_windows()).is_some_and(|windows| windows.has_share)
     }
@@ -253,7 +183,7 @@ impl World {
     }
 
     /// Records an admission, and checks it against the limit.
-    pub(super) fn check_admission(&mut self, number: usize, has_waited: bool) {
+    pub(in crate::fleet) fn check_admission(&mut self, number: usize, has_waited: bool) {
         let (at, Attempt { replica, account: name, cost, .. }) = (self.at, self.budget.oracle.attempts[number]);
         let stays = |peer: &usize| *peer != replica && self.replicas[*peer].leaving.is_none();
         let has_peer = self
@@ -283,7 +213,7 @@ impl World {
     }
 
     /// Checks that all pods have shares, and that the final sequential requests have used all that was left.
-    pub(super) fn check_nothing_is_lost(&mut self, amount: u64, window: usize) {
+    pub(in crate::fleet) fn check_nothing_is_lost(&mut self, amount: u64, window: usize) {
         let at = self.at;
         if let Some(replica) = self.budget_members().into_iter().find(|member| !self.has_budget_share(*member)) {
             self.oracle.violated(at, "every pod gets a share of a budget", || format!("replica {replica} has none"));

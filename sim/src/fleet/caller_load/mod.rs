@@ -1,0 +1,64 @@
+//! Workload and checks for per-caller windows of up to a minute. It runs alongside the deployment's clients.
+//!
+//! Invariant: the totals here are computed only from permits, and a dead replica's reservations stay in them.
+
+mod steps;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::future::Future;
+use std::pin::Pin;
+
+use quotum::{Caller, CallerDenied, CallerPermit, Limiter, Quota, Timestamp};
+
+use crate::Micros;
+use crate::rng::Rng;
+
+const CALLERS: usize = 60;
+
+/// The number of additional callers that are sticky: each always sends to the same pod address, or to the same few.
+const STICKY_CALLERS: usize = 4;
+
+type AcquireFuture = Pin<Box<dyn Future<Output = Result<CallerPermit, CallerDenied>>>>;
+
+/// The callers of one replica, with their waiting and admitted requests.
+pub(super) struct CallerLoad {
+    callers: Vec<Caller>,
+    waiting: Vec<(usize, AcquireFuture)>,
+    held: Vec<(usize, CallerPermit, Micros)>,
+}
+
+/// Fleet-wide record of what each caller has reserved.
+#[derive(Debug)]
+pub(super) struct CallerReservations {
+    rng: Rng,
+    /// The amount reserved, by caller, quota and window start.
+    sums: BTreeMap<(usize, Quota, Timestamp), u64>,
+}
+
+/// The name of the callers' limits.
+const NAME: &str = "user";
+
+impl CallerReservations {
+    pub(super) fn new(seed: u64) -> Self {
+        Self { rng: Rng::stream(seed, "callers"), sums: BTreeMap::new() }
+    }
+}
+
+impl CallerLoad {
+    /// Creates the callers on a replica's limiter.
+    pub(super) fn new(limiter: &Limiter, quotas: &[Quota]) -> Self {
+        let template = (!quotas.is_empty()).then(|| limiter.callers(NAME, quotas.iter().copied()));
+        let template = template.transpose().expect("the plan's caller limits are valid");
+        let callers = template
+            .iter()
+            .flat_map(|template| (0..CALLERS + STICKY_CALLERS).map(move |caller| template.caller([[caller as u8]])));
+        Self { callers: callers.collect(), waiting: Vec::new(), held: Vec::new() }
+    }
+}
+
+impl fmt::Debug for CallerLoad {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("CallerLoad").field("held", &self.held.len()).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,81 @@
+//! Passing of messages through the hooks.
+
+use quotum::ledger::{CallerOp, Message, ReplicaId, Row, Transmit};
+
+use super::corrupt_outgoing;
+use crate::canary::Canary;
+use crate::fleet::events::slot_bugs;
+use crate::fleet::world::World;
+
+impl World {
+    /// Notes whether a replica's outgoing messages include a transfer or a leaving replica's handoff, for the coverage
+    /// report. Then alters them if the run has a planted bug.
+    pub(in crate::fleet) fn outgoing(&mut self, replica: usize, mut transmits: Vec<Transmit>) -> Vec<Transmit> {
+        if transmits.iter().any(|transmit| matches!(&transmit.message, Message::Row(row) if !row.given.is_empty())) {
+            self.reach("rights transferred");
+        }
+        if transmits.iter().any(|transmit| confirms_handoff(&transmit.message)) {
+            self.reach("handoff of callers");
+        }
+        let Some(canary) = self.boundary.canary else { return transmits };
+        let me = self.replicas[replica].id;
+        if canary == Canary::AnswersLost && self.replicas[replica].slot == 0 {
+            transmits.retain(|transmit| !matches!(transmit.message, Message::Roster(_)));
+        }
+        transmits.iter_mut().for_each(|transmit| corrupt_outgoing(canary, me, &mut transmit.message));
+        transmits
+    }
+
+    /// Returns a replica's incoming messages, altered if the run has a planted bug.
+    pub(in crate::fleet) fn incoming(
+        &mut self,
+        replica: usize,
+        from: ReplicaId,
+        mut messages: Vec<Message>,
+    ) -> Vec<Message> {
+        let Some(canary) = self.boundary.canary else { return messages };
+        let me = self.replicas[replica].id;
+        let local = self.replicas[replica].local_ms(self.at, self.plan.phase);
+        if canary == Canary::DeadSpendLost {
+            let dead: Vec<ReplicaId> =
+                self.replicas.iter().filter(|other| !other.is_alive()).map(|other| other.id).collect();
+            messages.retain(|message| !matches!(message, Message::Row(row) if dead.contains(&row.replica)));
+        }
+        if canary == Canary::ReturnsLost {
+            let has_ended = |row: &Row| row.key.quota.grid().window_at(row.window.start()).end().unix_ms() <= local;
+            messages.retain(|message| !matches!(message, Message::Row(row) if has_ended(row)));
+        }
+        let first = self.replicas.iter().map(|other| other.id).find(|id| *id != me);
+        if canary == Canary::CarriedAndKept {
+            let repeated_in_next_slice: Vec<Message> =
+                messages.iter().filter_map(|message| self.boundary.repeated_in_next_slice(message, me)).collect();
+            messages.extend(repeated_in_next_slice);
+        }
+        for message in &mut messages {
+            match message {
+                Message::Row(row) => self.boundary.corrupt_incoming_row(canary, replica, me, from, first, local, row),
+                Message::Request(request) if canary == Canary::RequestAnsweredTwice => {
+                    self.boundary.numbers += 1;
+                    request.seq = self.boundary.numbers;
+                }
+                Message::Totals(totals) if canary == Canary::CallerTransferCountedAgain => {
+                    let sum =
+                        self.boundary.caller_added.entry((replica, from, totals.window, totals.caller)).or_default();
+                    *sum += totals.given;
+                    totals.given = *sum;
+                }
+                _ => {
+                    let is_leaving = self.by_id.get(&from).is_some_and(|it| self.replicas[*it].leaving.is_some());
+                    slot_bugs::corrupt(canary, is_leaving, message);
+                    self.boundary.usage.corrupt(canary, (from, me), message);
+                }
+            }
+        }
+        messages
+    }
+}
+
+/// Returns whether a message confirms that a peer has taken over a leaving replica's quota of per-caller limits.
+fn confirms_handoff(message: &Message) -> bool {
+    matches!(message, Message::Totals(totals) if matches!(totals.say, CallerOp::Received { callers } if callers < u64::MAX))
+}
