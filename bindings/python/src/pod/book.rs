@@ -11,17 +11,21 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
+use quotum::layer::Observer;
 use quotum::layer::admission::deployment::Deployment;
 use quotum::layer::admission::selector::{Granted, Selector};
-use quotum::layer::parts::{self, CallerEstimates, Charge, Demand, Ending, Settle};
-use quotum::layer::{Observer, Report, Usage};
+use quotum::layer::parts::{self, CallerEstimates, Charge, Demand};
 use quotum::ledger::{UsageSnapshot, WindowLength};
-use quotum::{Builder, Claim, Handle, Limiter, Unit};
+use quotum::{Builder, Claim, Handle, Limiter, Slot, Unit};
 
 use super::context::{Candidate, ReservationContext, refusal};
-use super::direct::Permits;
-use super::message::{Counts, Declared, Limits, OWNER_WORKER, Outcome, Payer, Refusal, Reply, Request};
+use super::direct::Held;
+use super::message::{
+    Cost, Counts, Declared, End, Estimate, Limits, OWNER_WORKER, Payer, Refusal, Reply, Request, Target,
+};
+use super::metered::Deployments;
 use super::slots::SlotTable;
+use crate::process::lock;
 
 /// How long an unsettled reservation is tracked before it is forgotten and left charged. Longer than any request takes.
 const RESERVATION_TTL: Duration = Duration::from_secs(3_600);
@@ -29,15 +33,14 @@ const RESERVATION_TTL: Duration = Duration::from_secs(3_600);
 /// The error for a request whose worker exited while it was queued.
 const WORKER_EXITED: &str = "the requesting worker has exited";
 
-/// Reported token counts above this are treated as invalid, as in the library's usage parser.
-const MAX_TOKENS: u64 = 1 << 28;
-
 /// The pod's limiter and its open (not yet settled) reservations.
 #[derive(Debug)]
 pub(crate) struct Book {
     /// A random nonzero id, by which cached handles detect that the limiter was replaced.
     id: u64,
-    permits: Permits,
+    /// The limits of all workers' Python `Limiter`s.
+    direct: Mutex<Limits>,
+    wrapped: Deployments,
     slot_table: SlotTable,
     /// Placeholder for all deployments without limits. It has a private limiter, so peers and metrics never see it.
     unlimited: Arc<Deployment>,
@@ -67,14 +70,15 @@ struct Configured {
 
 #[derive(Debug)]
 struct Open {
-    charge: Charge,
-    /// The deployment and request that were reserved for. `None` for a reservation against per-caller limits.
+    held: Held,
+    /// The deployment and request that were reserved for. Set only for a deployment of LiteLLM.
     context: Option<ReservationContext>,
     /// The fleet's usage at reservation time, to compare with the provider's rate limit headers. `None` unless the
     /// provider's limit is learned from them.
     snapshot: Option<UsageSnapshot>,
     worker: u64,
-    since: Instant,
+    /// When it is forgotten. Only LiteLLM can lose a reservation, because a Python permit ends when it is dropped.
+    expires: Option<Instant>,
 }
 
 impl Book {
@@ -114,7 +118,8 @@ impl Book {
         let next = AtomicU64::new(first | 1);
         Ok(Self {
             id: first | 1,
-            permits: Permits::new(first),
+            direct: Mutex::default(),
+            wrapped: Deployments::default(),
             slot_table: SlotTable::new(first),
             unlimited: Arc::new(unlimited()?),
             configured: RwLock::new(served),
@@ -131,18 +136,22 @@ impl Book {
         self.id
     }
 
-    pub(super) fn permits(&self) -> &Permits {
-        &self.permits
-    }
-
     pub(super) fn slot_table(&self) -> &SlotTable {
         &self.slot_table
     }
 
     /// Adds or updates the limits that a worker's Python `Limiter` was created with.
-    pub(super) fn declare_direct(&self, limits: Limits) -> Result<(), String> {
+    pub(super) fn declare_direct(&self, mut limits: Limits) -> Result<(), String> {
         let mut served = self.configured.write().unwrap_or_else(PoisonError::into_inner);
-        served.limiter = self.permits.declare(&served.limiter, limits)?;
+        let mut declared = lock(&self.direct);
+        for (id, deployment) in &declared.deployments {
+            limits.deployments.entry(id.clone()).or_insert_with(|| deployment.clone());
+        }
+        limits.register(&served.limiter)?;
+        served.limiter =
+            served.limiter.reconfigure(limits.add_to(Limiter::builder())?).map_err(|error| error.to_string())?;
+        self.wrapped.reconfigure(&served.limiter);
+        *declared = limits;
         Ok(())
     }
 
@@ -231,7 +240,7 @@ impl Book {
         }
         let asked = ReservationContext::new(&granted, request);
         let until = asked.until(granted.permit.reserved_at());
-        match self.insert_reservation(asked.charge(granted.permit, &self.observer), Some(asked), worker) {
+        match self.insert_charge(asked.charge(granted.permit, &self.observer), Some(asked), worker) {
             Some(id) => {
                 let slot = granted.slot.map(|slot| self.slot_table.hold(slot, worker));
                 Reply::Granted { id, deployment, until, slot }
@@ -276,7 +285,7 @@ impl Book {
         match parts::reserve(&payers, &demand, &*self.observer).await {
             Ok(paid) => {
                 let charge = Charge::of_callers(paid, self.observer.clone(), (&call, &request.prompts));
-                self.insert_reservation(charge, None, worker)
+                self.insert_charge(charge, None, worker)
                     .map_or_else(|| Reply::Wrong(WORKER_EXITED.to_owned()), |id| Reply::Paid { id })
             }
             Err((rejected, _)) => {
@@ -307,24 +316,57 @@ impl Book {
         if is_full && !request.waits { refusal(selector.rejection()) } else { Reply::Room(room) }
     }
 
+    /// Reserves an amount for a Python `Limiter`.
+    pub(super) async fn reserve_cost(&self, target: Target, cost: Cost, waits: bool, worker: u64) -> Reply {
+        if let Some(refusal) = self.callers_blocked().filter(|_| matches!(target, Target::Caller(..))) {
+            return Reply::Refused(refusal);
+        }
+        let decision = match target.find(&self.limiter()) {
+            Ok(source) if waits => source.acquire(cost).await,
+            Ok(source) => source.try_acquire(cost),
+            Err(why) => return Reply::Wrong(why),
+        };
+        decision.map_or_else(|refusal| Reply::Refused(*refusal), |held| self.reserved(held, None, None, worker))
+    }
+
+    /// Reserves for a request of a client from `Limiter.wrap`.
+    pub(super) async fn meter(&self, estimate: Estimate, worker: u64) -> Reply {
+        match self.wrapped.reserve(&self.limiter(), estimate, self.observer.clone()).await {
+            Ok((held, until, slot)) => self.reserved(held, Some(until), slot, worker),
+            Err(reply) => *reply,
+        }
+    }
+
+    fn reserved(&self, mut held: Held, until: Option<f64>, slot: Option<Slot>, worker: u64) -> Reply {
+        // The worker may send its request as soon as it has the reply.
+        held.start();
+        let waited = held.waited();
+        match self.insert(Open { held, context: None, snapshot: None, worker, expires: None }) {
+            Some(id) => Reply::Reserved { id, waited, until, slot: slot.map(|it| self.slot_table.hold(it, worker)) },
+            None => Reply::Wrong(WORKER_EXITED.to_owned()),
+        }
+    }
+
+    fn insert_charge(&self, charge: Charge, context: Option<ReservationContext>, worker: u64) -> Option<u64> {
+        let snapshot = context.as_ref().and_then(|asked| asked.deployment.profile.mark(&asked.handle));
+        let expires = Some(Instant::now() + RESERVATION_TTL);
+        self.insert(Open { held: Held::Request(Box::new(charge)), context, snapshot, worker, expires })
+    }
+
     /// Stores a reservation until it is settled, and returns its id. If the worker exited while the request was queued,
-    /// refunds the reservation and returns `None`.
-    fn insert_reservation(&self, charge: Charge, asked: Option<ReservationContext>, worker: u64) -> Option<u64> {
-        let id = self.next.fetch_add(1, Ordering::Relaxed);
-        let mark = asked.as_ref().and_then(|asked| asked.deployment.profile.mark(&asked.handle));
+    /// drops the reservation and returns `None`.
+    fn insert(&self, new: Open) -> Option<u64> {
+        let (id, now) = (self.next.fetch_add(1, Ordering::Relaxed), Instant::now());
         let mut open = self.all_open();
-        if !open.workers.contains(&worker) {
-            drop(open);
+        if !open.workers.contains(&new.worker) {
             return None;
         }
-        let reservations = &mut open.reservations;
-        let now = Instant::now();
         while let Some(oldest) =
-            reservations.first_entry().filter(|oldest| now.duration_since(oldest.get().since) > RESERVATION_TTL)
+            open.reservations.first_entry().filter(|it| it.get().expires.is_some_and(|at| at < now))
         {
-            leave_charged(oldest.remove().charge);
+            oldest.remove().held.end(End::Keep);
         }
-        reservations.insert(id, Open { charge, context: asked, snapshot: mark, worker, since: now });
+        open.reservations.insert(id, new);
         Some(id)
     }
 
@@ -347,7 +389,8 @@ impl Book {
         let mut open = self.all_open();
         // If the reservation was settled meanwhile, the new charge is dropped; otherwise the old one is. Dropping
         // refunds it.
-        let before = open.reservations.get_mut(&id).map(|open| mem::replace(&mut open.charge, charge));
+        let before =
+            open.reservations.get_mut(&id).map(|open| mem::replace(&mut open.held, Held::Request(Box::new(charge))));
         drop(open);
         drop(before);
     }
@@ -367,33 +410,9 @@ impl Book {
 
     /// Settles a reservation. Does nothing if the id is unknown: it is already settled, or was issued by a worker that
     /// ran the limiter earlier.
-    pub(crate) fn settle(&self, id: u64, outcome: Outcome) {
+    pub(crate) fn settle(&self, id: u64, end: End) {
         let open = self.all_open().reservations.remove(&id);
-        let Some(Open { mut charge, .. }) = open else { return };
-        if outcome != Outcome::Unsent {
-            charge.start();
-        }
-        match outcome {
-            Outcome::Used { prompt, cached, completion, total } => {
-                let report = if [prompt, cached, completion, total].iter().all(|count| *count <= MAX_TOKENS) {
-                    let total = total.max(prompt + completion);
-                    Report::from(Usage { prompt, cached: cached.min(prompt), completion, total })
-                } else {
-                    Report::Lie
-                };
-                charge.told(report);
-                charge.settle();
-            }
-            Outcome::Unreported => charge.settle(),
-            Outcome::UnreportedText { bytes } => {
-                charge.observation().received(bytes, Report::None);
-                charge.settle();
-            }
-            Outcome::Rejected => charge.finish(Ending::Rejected),
-            Outcome::Failed => charge.finish(Ending::Failed),
-            Outcome::Unsent => charge.finish(Ending::Unsent),
-            Outcome::Abandoned => drop(charge),
-        }
+        open.into_iter().for_each(|open| open.held.end(end));
     }
 
     /// Unregisters a disconnected worker. Its open reservations stay charged, and its queued requests reserve nothing.
@@ -404,7 +423,7 @@ impl Book {
         let gone: Vec<u64> = of_worker.map(|(id, _)| *id).collect();
         let gone: Vec<Open> = gone.iter().filter_map(|id| open.reservations.remove(id)).collect();
         drop(open);
-        gone.into_iter().for_each(|open| leave_charged(open.charge));
+        gone.into_iter().for_each(|open| open.held.end(End::Keep));
     }
 
     /// Returns how many requests were sent too late for the window in which they were reserved.
@@ -414,12 +433,8 @@ impl Book {
 
     /// Returns how many reservations are open.
     pub(crate) fn open(&self) -> usize {
-        self.all_open().reservations.len() + self.permits.open()
+        self.all_open().reservations.len()
     }
-}
-
-fn leave_charged(mut charge: Charge) {
-    charge.start();
 }
 
 /// Marks what this pod can spend of each quota as used, and returns whether there was any. `spendable` can be too high

@@ -4,22 +4,19 @@
 //! The owner (the worker that runs the pod's limiter) reserves for other workers with the same code as for itself. A
 //! reservation that is not settled, because its worker died or forgot it, stays charged.
 
-use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
-use quotum::layer::Observer;
 use quotum::layer::parts::{Charge, Ending, Settle};
+use quotum::layer::{Report, Usage};
 use quotum::{Builder, Handle, Limiter, Policy};
 
 use super::account::{Account, AccountPermit, Accounts};
-use super::message::Estimate;
-use super::message::{Cost, Deployment, End, Limits, Refusal, Reply, Target, Template};
-use super::metered::Deployments;
-use super::slots::SlotTable;
-use crate::process::lock;
+use super::message::{Cost, Deployment, End, Limits, Outcome, Refusal, Reply, Target, Template};
 use crate::quota::{Quota, Standing};
+
+/// Reported token counts above this are treated as invalid, as in the library's usage parser.
+const MAX_TOKENS: u64 = 1 << 28;
 
 impl Limits {
     /// Builds a limiter with these limits.
@@ -29,7 +26,7 @@ impl Limits {
         Ok(limiter)
     }
 
-    fn add_to(&self, builder: Builder) -> Result<Builder, String> {
+    pub(super) fn add_to(&self, builder: Builder) -> Result<Builder, String> {
         self.deployments.iter().try_fold(builder, |builder, (id, deployment)| {
             let Deployment { quotas, max_parallel_requests, mode, wait, edge, classes, guarantees } = deployment;
             let policy = Policy { mode: mode.parse()?, wait: *wait, edge: *edge, limit_id: None };
@@ -49,7 +46,7 @@ impl Limits {
         })
     }
 
-    fn register(&self, limiter: &Limiter) -> Result<(), String> {
+    pub(super) fn register(&self, limiter: &Limiter) -> Result<(), String> {
         self.templates.iter().try_for_each(|template| template.find(limiter).map(drop))
     }
 
@@ -90,7 +87,7 @@ pub(crate) enum Source {
 }
 
 impl Target {
-    fn find(self, limiter: &Limiter) -> Result<Source, String> {
+    pub(super) fn find(self, limiter: &Limiter) -> Result<Source, String> {
         match self {
             Self::Deployment(id, class) => {
                 let handle = limiter.handle(&id).map_err(|error| error.to_string())?;
@@ -134,7 +131,7 @@ impl Source {
 pub(crate) enum Held {
     Deployment(quotum::Permit<'static>),
     Caller(AccountPermit),
-    /// The reservation for an HTTP request of a client from `Limiter.wrap`.
+    /// The reservation for a request of LiteLLM, or of a client from `Limiter.wrap`.
     Request(Box<Charge>),
 }
 
@@ -165,99 +162,37 @@ impl Held {
             (Self::Deployment(permit), End::Refund) => permit.refund(),
             (Self::Caller(permit), End::Refund) => permit.refund(),
             (Self::Request(charge), End::Read(receipt)) => receipt.apply(*charge),
+            (Self::Request(charge), End::Outcome(outcome)) => settle(*charge, outcome),
             (Self::Request(mut charge), End::Refund) => charge.finish(Ending::Unsent),
             (mut held, _) => held.start(),
         }
     }
 }
 
-/// The limits and unsettled reservations of all workers' Python `Limiter`s, kept by the worker that runs the pod's
-/// limiter.
-#[derive(Debug)]
-pub(super) struct Permits {
-    declared: Mutex<Limits>,
-    /// The unsettled reservations by id, each with the number of the worker that made it.
-    open: Mutex<BTreeMap<u64, (Held, u64)>>,
-    next: AtomicU64,
-    wrapped: Deployments,
-}
-
-impl Permits {
-    /// `first` is the first reservation id. It is random, so that ids issued by a worker that ran the limiter earlier
-    /// match nothing.
-    pub(super) fn new(first: u64) -> Self {
-        Self {
-            declared: Mutex::default(),
-            open: Mutex::default(),
-            next: AtomicU64::new(first),
-            wrapped: Deployments::default(),
+fn settle(mut charge: Charge, outcome: Outcome) {
+    if outcome != Outcome::Unsent {
+        charge.start();
+    }
+    match outcome {
+        Outcome::Used { prompt, cached, completion, total } => {
+            let report = if [prompt, cached, completion, total].iter().all(|count| *count <= MAX_TOKENS) {
+                let total = total.max(prompt + completion);
+                Report::from(Usage { prompt, cached: cached.min(prompt), completion, total })
+            } else {
+                Report::Lie
+            };
+            charge.told(report);
+            charge.settle();
         }
-    }
-
-    /// Merges a worker's limits into those already declared, and returns the reconfigured limiter.
-    pub(super) fn declare(&self, limiter: &Limiter, mut limits: Limits) -> Result<Limiter, String> {
-        let mut declared = lock(&self.declared);
-        for (id, deployment) in &declared.deployments {
-            limits.deployments.entry(id.clone()).or_insert_with(|| deployment.clone());
+        Outcome::Unreported => charge.settle(),
+        Outcome::UnreportedText { bytes } => {
+            charge.observation().received(bytes, Report::None);
+            charge.settle();
         }
-        limits.register(limiter)?;
-        let limiter = limiter.reconfigure(limits.add_to(Limiter::builder())?).map_err(|error| error.to_string())?;
-        self.wrapped.reconfigure(&limiter);
-        *declared = limits;
-        Ok(limiter)
-    }
-
-    pub(super) async fn reserve(
-        &self,
-        limiter: Limiter,
-        target: Target,
-        cost: Cost,
-        waits: bool,
-        worker: u64,
-    ) -> Reply {
-        let decision = match target.find(&limiter) {
-            Ok(source) if waits => source.acquire(cost).await,
-            Ok(source) => source.try_acquire(cost),
-            Err(why) => return Reply::Wrong(why),
-        };
-        decision.map_or_else(|refusal| Reply::Refused(*refusal), |held| self.keep(held, None, None, worker))
-    }
-
-    pub(super) async fn meter(
-        &self,
-        limiter: Limiter,
-        estimate: Estimate,
-        observer: Arc<dyn Observer>,
-        slots: &SlotTable,
-        worker: u64,
-    ) -> Reply {
-        match self.wrapped.reserve(&limiter, estimate, observer).await {
-            Ok((held, until, slot)) => self.keep(held, Some(until), slot.map(|slot| slots.hold(slot, worker)), worker),
-            Err(reply) => *reply,
-        }
-    }
-
-    fn keep(&self, mut held: Held, until: Option<f64>, slot: Option<u64>, worker: u64) -> Reply {
-        // The worker may send its request as soon as it has the reply, so from here on the reservation stays charged if
-        // it is dropped.
-        held.start();
-        let (id, waited) = (self.next.fetch_add(1, Ordering::Relaxed), held.waited());
-        lock(&self.open).insert(id, (held, worker));
-        Reply::Reserved { id, waited, until, slot }
-    }
-
-    pub(super) fn end(&self, id: u64, end: End) {
-        let open = lock(&self.open).remove(&id);
-        open.into_iter().for_each(|(held, _)| held.end(end));
-    }
-
-    /// Forgets the reservations of a worker that has disconnected. They stay charged.
-    pub(super) fn abandon(&self, worker: u64) {
-        lock(&self.open).retain(|_, (_, of)| *of != worker);
-    }
-
-    pub(super) fn open(&self) -> usize {
-        lock(&self.open).len()
+        Outcome::Rejected => charge.finish(Ending::Rejected),
+        Outcome::Failed => charge.finish(Ending::Failed),
+        Outcome::Unsent => charge.finish(Ending::Unsent),
+        Outcome::Abandoned => drop(charge),
     }
 }
 

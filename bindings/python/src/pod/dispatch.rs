@@ -8,9 +8,9 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::admin::Owner;
 use super::book::Book;
-use super::message::{Call, OWNER_WORKER, Refusal, Reply, Target, WorkerRequest};
+use super::message::{Call, OWNER_WORKER, Refusal, Reply, WorkerRequest};
 use super::slots::ROUND_TRIP;
-use super::{LEFT, OWNER_TIMEOUT, Role, Shared, direct, link};
+use super::{LEFT, OWNER_TIMEOUT, Role, Shared, direct};
 use crate::process::lock;
 
 /// Timeout for a reply from the worker that runs the limiter, on top of any time spent waiting for peers. It expires
@@ -88,8 +88,8 @@ impl Shared {
             WorkerRequest::Reserve(request) => book.reserve(request, worker).await,
             WorkerRequest::Pay { request, payers } => book.reserve_for_callers(request, payers, worker).await,
             WorkerRequest::Room(request) => book.with_capacity_for(request).await,
-            WorkerRequest::Settle { id, outcome } => {
-                book.settle(id, outcome);
+            WorkerRequest::Settle { id, end } => {
+                book.settle(id, end);
                 Reply::Done
             }
             WorkerRequest::Told { id, headers, refusal } => {
@@ -127,18 +127,9 @@ impl Shared {
                 book.declare_direct(limits).map_or_else(Reply::Wrong, |()| Reply::Done)
             }
             WorkerRequest::Direct(Call::Reserve { target, cost, waits }) => {
-                match matches!(target, Target::Caller(..)).then(|| book.callers_blocked()).flatten() {
-                    Some(refusal) => Reply::Refused(refusal),
-                    None => book.permits().reserve(book.limiter(), target, cost, waits, worker).await,
-                }
+                book.reserve_cost(target, cost, waits, worker).await
             }
-            WorkerRequest::Direct(Call::Meter(estimate)) => {
-                book.permits().meter(book.limiter(), estimate, self.telemetry.clone(), slots, worker).await
-            }
-            WorkerRequest::Direct(Call::End { id, end }) => {
-                book.permits().end(id, end);
-                Reply::Done
-            }
+            WorkerRequest::Direct(Call::Meter(estimate)) => book.meter(estimate, worker).await,
             WorkerRequest::Direct(Call::Standings(target)) => direct::standings(&book.limiter(), target),
         }
     }

@@ -86,7 +86,7 @@ impl Shared {
         }
     }
 
-    fn set_disconnected(&self, why: &str) {
+    pub(super) fn set_disconnected(&self, why: &str) {
         self.role.send_replace(Role::Disconnected(why.into()));
     }
 

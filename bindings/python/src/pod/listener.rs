@@ -108,7 +108,6 @@ async fn read_requests(
     book.abandon(worker);
     shared.workers.fetch_sub(1, Ordering::Relaxed);
     waiting.shutdown().await;
-    book.permits().abandon(worker);
     book.slot_table().abandon(worker);
 }
 

@@ -188,8 +188,8 @@ impl Drop for Remote {
     fn drop(&mut self) {
         let (id, end) = (self.id, self.end);
         match self.member.shared.role() {
-            Role::Owner(book) => book.permits().end(id, end),
-            Role::Guest(link) => link.send(WorkerRequest::Direct(Call::End { id, end })),
+            Role::Owner(book) => book.settle(id, end),
+            Role::Guest(link) => link.send(WorkerRequest::Settle { id, end }),
             // The worker that ran the limiter is gone, so the reservation stays charged.
             Role::Disconnected(_) => {}
         }

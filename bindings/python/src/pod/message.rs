@@ -5,9 +5,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quotum::layer::parts::{Prompts, Receipt, Settle};
+use quotum::layer::parts::{Prompts, Receipt};
 use quotum::layer::{Reserve, Tokenizer};
-use quotum::{Claim, Slot, Unit, Usd};
+use quotum::{Claim, Unit, Usd};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -206,7 +206,7 @@ pub(crate) enum WorkerRequest {
     Room(Request),
     Settle {
         id: u64,
-        outcome: Outcome,
+        end: End,
     },
     /// Reports that a request is being sent too late for the window in which it was reserved, so that the reservation
     /// is moved to the current one.
@@ -284,10 +284,9 @@ impl Reply {
     /// Returns the request that refunds this reply's reservation, if it has one.
     pub(crate) fn refund_request(&self) -> Option<WorkerRequest> {
         match *self {
-            Self::Granted { id, .. } | Self::Paid { id } if id != 0 => {
-                Some(WorkerRequest::Settle { id, outcome: Outcome::Unsent })
+            Self::Granted { id, .. } | Self::Paid { id } | Self::Reserved { id, .. } if id != 0 => {
+                Some(WorkerRequest::Settle { id, end: End::Refund })
             }
-            Self::Reserved { id, .. } => Some(WorkerRequest::Direct(Call::End { id, end: End::Refund })),
             _ => None,
         }
     }
@@ -485,6 +484,8 @@ pub(crate) enum End {
     Settle(Cost),
     /// Settle with the usage that a client from `Limiter.wrap` read from its response.
     Read(Receipt),
+    /// Settle by the outcome that LiteLLM reported.
+    Outcome(Outcome),
     Refund,
     /// The full reservation stays charged.
     Keep,
@@ -502,10 +503,6 @@ pub(crate) enum Call {
     },
     /// Estimates and reserves the tokens for an HTTP request of a client from `Limiter.wrap`.
     Meter(Estimate),
-    End {
-        id: u64,
-        end: End,
-    },
     Standings(Target),
 }
 

@@ -38,7 +38,6 @@ use quotum::telemetry::Telemetry;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use self::admin::Owner;
 use self::book::Book;
 use self::link::Link;
 use self::message::{Declared, Limits, SlotTarget};
@@ -49,7 +48,7 @@ use crate::process::lock;
 use crate::settings::Settings;
 
 pub(crate) use self::member::{LEAVE_TIMEOUT, Member, Membership, Remote, not_reserved};
-pub(crate) use self::message::{Mode, Refusal, Reply, Request};
+pub(crate) use self::message::{Mode, Refusal, Request};
 pub(crate) use self::python::Pod;
 
 /// How long a request waits while no worker runs the pod's limiter. If that worker dies, another takes over within this

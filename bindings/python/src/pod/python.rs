@@ -22,7 +22,7 @@ use serde_json::Value;
 use super::book::Book;
 use super::lease::Lease;
 use super::message::SlotTarget;
-use super::message::{self, Outcome, Payer, Reply, Request, WorkerRequest};
+use super::message::{self, End, Outcome, Payer, Reply, Request, WorkerRequest};
 use super::{LEFT, Role, Shared, fleet_identity};
 use crate::background::{self, Pending};
 use crate::denied::denied;
@@ -342,8 +342,8 @@ where
 
 fn settle(shared: &Shared, id: u64, outcome: Outcome) {
     match shared.role() {
-        Role::Owner(book) => book.settle(id, outcome),
-        Role::Guest(link) => link.send(WorkerRequest::Settle { id, outcome }),
+        Role::Owner(book) => book.settle(id, End::Outcome(outcome)),
+        Role::Guest(link) => link.send(WorkerRequest::Settle { id, end: End::Outcome(outcome) }),
         // The worker that ran the limiter is gone, so the reservation stays charged.
         Role::Disconnected(_) => {}
     }
