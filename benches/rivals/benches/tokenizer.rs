@@ -53,9 +53,9 @@ const DOCUMENTS: [&str; 6] = [
 ];
 
 const CODE: [&str; 4] = [
-    include_str!("../../../src/ledger/windows/account.rs"),
-    include_str!("../../../src/ledger/ops/transfer.rs"),
-    include_str!("../../../src/ledger/ops/send.rs"),
+    include_str!("../../../src/protocols/deployments/windows/account.rs"),
+    include_str!("../../../src/protocols/deployments/ops/transfer.rs"),
+    include_str!("../../../src/protocols/deployments/ops/send.rs"),
     include_str!("../../../src/quota/amount.rs"),
 ];
 
