@@ -33,7 +33,6 @@ pub use crate::record_reader;
 use std::io::Write;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::sync::Arc;
-use std::time::Duration;
 
 use self::auth::credentials;
 use self::downstream::connection;
@@ -43,7 +42,7 @@ use self::downstream::workers;
 use self::records::writer::Writer;
 use self::upstream::clients;
 use crate::cluster::{Cluster, ClusterConfig, Seeds, UdpNet};
-use crate::{Builder, Limiter, Mode, Quota};
+use crate::{Builder, Limiter, Quota};
 use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
@@ -51,12 +50,8 @@ use tokio::sync::watch;
 
 use crate::config::model::envoy::Xds;
 use crate::config::model::secret_files;
-use crate::config::{
-    Bounds, Classes, Config, Deployment, FailoverSettings, Gossip, Listen, Reserve, Source, Timeouts, Tokenizer,
-    Unreported,
-};
+use crate::config::{Bounds, Config, Deployment, Gossip, Listen, Source};
 use crate::envoy;
-use crate::layer::parts::{Counting, Profile};
 use crate::stub::{self, Behaviour, Stub};
 use crate::telemetry::{ReloadState, Telemetry};
 
@@ -283,36 +278,8 @@ async fn bind(at: Listen, what: &'static str) -> Result<TcpListener, StartError>
 fn stub_deployment(stub: SocketAddr) -> Deployment {
     let upstream = axum::http::Uri::builder().scheme("http").authority(stub.to_string()).path_and_query("/v1");
     Deployment {
-        id: "stub".into(),
-        model: "stub".into(),
-        upstream_model: None,
-        upstream: upstream.build().unwrap_or_default(),
-        api_key: None,
-        access: Arc::default(),
-        tls: None,
-        timeouts: Timeouts::default(),
         quotas: vec![Quota::tokens(60_000).per_minute(), Quota::requests(600).per_minute()],
-        max_parallel_requests: None,
-        limit_id: None,
-        classes: Classes::default(),
-        mode: Mode::Strict,
-        wait: crate::layer::admission::choose::WAIT,
-        burst_wait: crate::layer::admission::choose::BURST_WAIT,
-        edge: Duration::from_millis(50),
-        reserve: Reserve::Auto,
-        tokenizer: Tokenizer::Bytes,
-        default_max_tokens: 4_096,
-        unreported: Unreported::Reserved,
-        is_cancellable: false,
-        cached_input: None,
-        counting: Counting::default(),
-        is_output_weight_assumed: false,
-        provider: Profile::none(),
-        stream_options: true,
-        weight: 1,
-        order: 1,
-        failing: FailoverSettings::default(),
-        dollars: Default::default(),
+        ..Deployment::new("stub".into(), "stub".into(), upstream.build().unwrap_or_default())
     }
 }
 

@@ -18,8 +18,11 @@ use serde_saphyr::{DuplicateKeyPolicy, Location, NonFiniteFloatPolicy, Spanned};
 
 use self::issuers::{RawIssuer, issuers};
 use self::only::{Only, spelled};
-pub use super::model::callers::{AllowedModels, Callers, KEY, MODEL, USER, check_key_name, parse_expiry};
-use super::model::callers::{KeyEntry, KeyHash, LabelValues, PerCallerRule, describe, parse_hash};
+pub use super::model::callers::{
+    AllowedModels, Callers, KEY, KeyEntry, KeyHash, LabelValues, MODEL, PerCallerRule, USER, check_key_name,
+    parse_expiry,
+};
+use super::model::callers::{describe, parse_hash};
 use super::model::problem::Problem;
 use super::model::secret_files::{self, FileError};
 use super::model::summary;

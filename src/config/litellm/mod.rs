@@ -24,23 +24,17 @@ mod variables;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use serde_saphyr::{Location, Spanned};
 
 use self::section::{Map, text_of};
 use super::model::access::CLAUDE_ON_VERTEX;
-use super::model::deployment::Deployment;
-use super::model::deployment::{SharedLimits, default_id, tokenizer_of};
+use super::model::deployment::{Deployment, SharedLimits, default_id, tokenizer_of};
 use super::model::network::TlsFiles;
 use super::model::parameters::is_parameter;
 use super::model::problem::Problem;
 use super::yaml::tree::Tree;
-use super::{Environment, Fallbacks, Reserve, Secret, TokenSource, Tokenizer, Unreported};
-use crate::Mode;
-use crate::layer::admission::choose::{BURST_WAIT, WAIT};
-use crate::layer::parts::Counting;
-use crate::layer::parts::Profile;
+use super::{Environment, Fallbacks, Secret, TokenSource, Tokenizer};
 
 /// The valid range of `max_tokens`.
 const MAX_TOKENS: (f64, f64) = (1.0, i32::MAX as f64);
@@ -369,38 +363,22 @@ impl<'a> Reader<'a> {
             None => tokenizer_of(&way.upstream_model, &way.base),
         };
         let id = self.unique_id(entry, id)?;
+        let default = Deployment::new(id, model, way.base);
         let deployment = Deployment {
-            dollars: self.dollars(entry, &id, [base_model.as_ref(), Some(&named)]),
-            id,
-            upstream_model: Some(way.upstream_model).filter(|upstream| *upstream != model),
-            model,
-            upstream: way.base,
+            dollars: self.dollars(entry, &default.id, [base_model.as_ref(), Some(&named)]),
+            upstream_model: Some(way.upstream_model).filter(|upstream| *upstream != default.model),
             api_key: way.api_key,
             access: way.access.into(),
             timeouts,
             tls: self.upstream_tls(entry),
             classes: self.classes(&quotas),
             quotas,
-            max_parallel_requests: None,
-            limit_id: None,
-            mode: Mode::Strict,
-            wait: WAIT,
-            burst_wait: BURST_WAIT,
-            edge: Duration::from_millis(50),
-            reserve: Reserve::Auto,
             tokenizer,
-            default_max_tokens: max_tokens.map_or(4_096, |tokens| (tokens as u64).min(4_096)),
-            unreported: Unreported::Reserved,
-            is_cancellable: false,
-            cached_input: None,
-            counting: Counting::default(),
-            is_output_weight_assumed: false,
-            provider: Profile::none(),
-            stream_options: true,
-            weight: 1,
+            default_max_tokens: max_tokens.map_or(u64::MAX, |tokens| tokens as u64).min(default.default_max_tokens),
             // Entries without an `order` are tried after those with one.
             order: order.map_or(i32::MAX, |order| order as i32),
             failing,
+            ..default
         };
         let mut deployment = self.with_terms(entry, deployment, base_model.as_deref());
         deployment.max_parallel_requests = self.max_parallel_requests(entry, &deployment);

@@ -12,6 +12,7 @@ use axum::http::{HeaderName, Uri};
 use super::access::Access;
 use super::network::UpstreamTls;
 use super::scalar::Secret;
+use crate::layer::admission::choose::{BURST_WAIT, WAIT};
 use crate::layer::parts::{Counting, Profile, is_paired_bucket};
 use crate::layer::{Reserve, Tokenizer, Unreported};
 use crate::ledger::LimitId;
@@ -68,6 +69,42 @@ pub struct Deployment {
 }
 
 impl Deployment {
+    /// Returns a deployment with the default of every other setting.
+    pub(crate) fn new(id: String, model: String, upstream: Uri) -> Self {
+        Self {
+            id,
+            model,
+            upstream_model: None,
+            upstream,
+            api_key: None,
+            access: Arc::default(),
+            tls: None,
+            timeouts: Timeouts::default(),
+            quotas: Vec::new(),
+            max_parallel_requests: None,
+            limit_id: None,
+            classes: Classes::default(),
+            mode: Mode::Strict,
+            wait: WAIT,
+            burst_wait: BURST_WAIT,
+            edge: Duration::from_millis(50),
+            reserve: Reserve::Auto,
+            tokenizer: Tokenizer::Bytes,
+            default_max_tokens: 4_096,
+            unreported: Unreported::Reserved,
+            is_cancellable: false,
+            cached_input: None,
+            counting: Counting::default(),
+            is_output_weight_assumed: false,
+            provider: Profile::none(),
+            stream_options: true,
+            weight: 1,
+            order: 1,
+            failing: FailoverSettings::default(),
+            dollars: Default::default(),
+        }
+    }
+
     /// Returns the model name that per-caller limits are charged under, for a request that named the model `requested`.
     pub(crate) fn charged_model<'a>(&'a self, requested: &'a str) -> Cow<'a, str> {
         let of_pattern = self.access.wildcard.as_ref().and_then(|wildcard| wildcard.canonical(requested));

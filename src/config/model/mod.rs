@@ -1,12 +1,12 @@
 //! The validated configuration, which every input produces. Start at `pod.rs` and `deployment.rs`.
 
 pub(super) mod access;
-pub mod callers;
+pub(crate) mod callers;
 pub(super) mod capacity;
 pub(super) mod deployment;
 pub(super) mod describe;
 pub(super) mod dollars;
-pub mod envoy;
+pub(crate) mod envoy;
 pub(super) mod fallbacks;
 pub(crate) mod forward;
 pub mod identity;

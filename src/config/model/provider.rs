@@ -63,7 +63,8 @@ pub(in crate::config) fn name_by_url(base: &str) -> Option<&'static str> {
 }
 
 /// Endpoint paths that SDKs append to a base URL, and that users often copy along with it.
-const ENDPOINTS: [&str; 5] = ["/chat/completions", "/completions", "/embeddings", "/responses", "/messages"];
+pub(in crate::config) const ENDPOINTS: [&str; 5] =
+    ["/chat/completions", "/completions", "/embeddings", "/responses", "/messages"];
 
 /// Strips a trailing endpoint path, such as `/chat/completions`, from a base URL.
 pub(in crate::config) fn without_endpoint(written: &str) -> &str {

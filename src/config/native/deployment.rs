@@ -5,17 +5,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use axum::http::Uri;
 use serde_saphyr::{Location, Spanned};
 
-use super::{dollars, file};
-use crate::config::model::deployment::{
-    Deployment, SharedLimits, Timeouts, default_id, no_limit, tokenizer_of, upstream_base,
-};
+use super::{auth, dollars, file};
+use crate::config::model::deployment::{Deployment, SharedLimits, default_id, no_limit, tokenizer_of, upstream_base};
+use crate::config::model::provider::ENDPOINTS;
 use crate::config::yaml::limits::{self, quotas_and_buckets};
+use crate::config::yaml::section::Section;
 use crate::config::yaml::setting::{Check, name};
-use crate::config::yaml::tree::{Tree, json_of, locate};
+use crate::config::yaml::tree::{json_of, locate};
 use crate::config::{Reserve, Tokenizer, Unreported};
-use crate::layer::admission::choose::{BURST_WAIT, WAIT};
 use crate::layer::parts::{Counting, Profile, is_paired_bucket};
 use crate::ledger::WindowKind;
 use crate::pod::terms;
@@ -38,18 +38,18 @@ pub(super) fn deployments(
     let mut all = Vec::new();
     let mut weights = Vec::new();
     for (i, spanned) in written.into_iter().enumerate() {
-        let at = spanned.referenced;
+        let (at, path) = (spanned.referenced, format!("deployments[{i}]"));
         let id_at = spanned.value.id.as_ref().map_or(at, |id| id.referenced);
         let limits_at = spanned.value.limits.as_ref().map_or(at, |limits| limits.referenced);
         let mode_at = spanned.value.mode.as_ref().map_or(at, |mode| mode.referenced);
-        let weight = check.bounded_integer(spanned.value.weight.as_ref(), &format!("deployments[{i}].weight"), 0);
+        let weight = check.bounded_integer(spanned.value.weight.as_ref(), &format!("{path}.weight"), 0);
         let slots_at = spanned.value.max_parallel_requests.as_ref().map(|limit| check.place(limit.referenced));
-        let Some(mut deployment) = deployment(check, spanned.value, at, &format!("deployments[{i}]")) else { continue };
+        let Some(mut deployment) = deployment(&mut Section { check, path: &path, at }, spanned.value) else { continue };
         if let Some(first) = ids.insert(deployment.id.clone(), id_at) {
             let first = check.place(first);
             check.problem(
                 id_at,
-                format!("deployments[{i}].id"),
+                format!("{path}.id"),
                 format!(
                     "`{}` is already used by the deployment at {first}. Give each deployment a unique id",
                     deployment.id
@@ -58,15 +58,15 @@ pub(super) fn deployments(
         }
         let (limits, mode) = shared.differences(&deployment);
         let dollars = dollars::finish(&mut deployment, &mut budgets);
-        check.price_fields.insert(deployment.id.clone(), (check.place(at), format!("deployments[{i}].price")));
+        check.price_fields.insert(deployment.id.clone(), (check.place(at), format!("{path}.price")));
         if let Some(place) = slots_at {
-            check.slot_fields.insert(deployment.id.clone(), (place, limits::slots_path(&format!("deployments[{i}]"))));
+            check.slot_fields.insert(deployment.id.clone(), (place, limits::slots_path(&path)));
         }
         for (message, at, name) in
             [(limits, limits_at, "limits"), (dollars, limits_at, "limits"), (mode, mode_at, "mode")]
         {
             if let Some(message) = message {
-                check.problem(at, format!("deployments[{i}].{name}"), message);
+                check.problem(at, format!("{path}.{name}"), message);
             }
         }
         all.push(deployment);
@@ -127,222 +127,172 @@ fn rate(deployment: &Deployment, unit: Unit) -> Option<f64> {
     of_unit.map(|quota| quota.amount() as f64 / quota.window().duration().as_secs_f64()).min_by(f64::total_cmp)
 }
 
-pub(in crate::config) fn deployment(
-    check: &mut Check<'_>,
-    mut written: file::Deployment,
-    at: Location,
-    field: &str,
-) -> Option<Deployment> {
-    let failing = super::failover::failover_settings(check, &mut written, field);
-    let dollars = dollars::of_deployment(check, &mut written, field);
-    let path = format!("{field}.model");
-    let model = check.required(written.model, at, &path, "the model name that callers use, such as gpt-4o");
-    let model = model.map(|model| check.written(model, path));
-    let model = check.parsed(model, name);
-    let path = format!("{field}.upstream");
-    let upstream_at = written.upstream.as_ref().map_or(at, |upstream| upstream.referenced);
-    let upstream =
-        check.required(written.upstream, at, &path, "the API's base URL, such as https://example.invalid/v1");
-    let upstream = upstream.map(|upstream| check.written(upstream, path));
-    let upstream = check.parsed(upstream, upstream_base);
-    let upstream_model = written.upstream_model.map(|model| check.written(model, format!("{field}.upstream_model")));
-    let upstream_model = check.parsed(upstream_model, name);
-    let id = written.id.map(|id| check.written(id, format!("{field}.id")));
-    let id = check.parsed(id, name);
-    let limit_id = written.limit_id.map(|id| check.written(id, format!("{field}.limit_id")));
-    let limit_id = check.parsed(limit_id, name);
-    let has_api_key = written.api_key.is_some();
-    let access = upstream.as_ref().map(|base| super::auth::access(check, written.auth, has_api_key, base, field));
-    let api_key = written.api_key.and_then(|key| super::auth::secret(check, &key, format!("{field}.api_key")));
-    let access = access.map(|access| super::auth::with_headers(check, access, written.headers, field));
-    let tls = check.upstream_tls(written.tls, upstream.as_ref(), field);
-    let timeouts = timeouts(check, written.timeouts, field);
+/// Reads one deployment. Errors are reported in the order in which the fields are read.
+fn deployment(section: &mut Section<'_, '_>, mut written: file::Deployment) -> Option<Deployment> {
+    let mut it = Deployment::new(String::new(), String::new(), Uri::default());
+    it.failing = super::failover::failover_settings(section, &mut written);
+    it.dollars = dollars::of_deployment(section.check, &mut written, section.path);
+    let model = section.required("model", written.model.take(), "the model name that callers use, such as gpt-4o");
+    let model = section.get("model", model, name);
+    let (upstream_at, hint) =
+        (section.locate(&written.upstream), "the API's base URL, such as https://example.invalid/v1");
+    let upstream = section.required("upstream", written.upstream.take(), hint);
+    let upstream = section.get("upstream", upstream, upstream_base);
+    it.upstream_model = section.get("upstream_model", written.upstream_model.take(), name);
+    let id = section.get("id", written.id.take(), name);
+    it.limit_id = section.get("limit_id", written.limit_id.take(), name);
+    read_connection(section, &mut written, &mut it, upstream.as_ref());
     let profiles = Profile::all().each_ref().map(|profile| (profile.name, profile));
-    let profile = check.choice(written.provider, &format!("{field}.provider"), &profiles);
-    let max_parallel_requests = limits::slots(check, written.max_parallel_requests.as_ref(), field);
-    let (mut quotas, paired_buckets) = match written.unlimited.filter(|unlimited| unlimited.value) {
-        Some(unlimited) => {
-            if written.limits.is_some() {
-                check.problem(
-                    unlimited.referenced,
-                    format!("{field}.unlimited"),
-                    "contradicts `limits`. Remove one of them",
-                );
-            }
-            (vec![no_limit()], Vec::new())
-        }
-        None if written.max_parallel_requests.is_some()
-            && written.limits.as_ref().is_none_or(|it| it.value.is_empty()) =>
-        {
-            (vec![no_limit()], Vec::new())
-        }
-        None => quotas_and_buckets(check, written.limits, at, field, profile),
-    };
-    if quotas.is_empty() && !dollars.budgets.is_empty() {
-        quotas.push(no_limit());
-    }
-    let classes = super::classes::classes(check, written.classes, written.class_from, at, field);
-    if max_parallel_requests.is_some() && !classes.weights.is_empty() && quotas == [no_limit()] {
-        check.warnings.push(format!(
-            "{}: {field}.classes has no effect, because classes do not divide max_parallel_requests. Add `limits`, or \
-             set max_parallel_requests in the callers file.",
-            check.place(at)
-        ));
-    } else if max_parallel_requests.is_some() && !classes.weights.is_empty() {
-        check.warnings.push(format!(
-            "{}: {field}.classes do not order the queue for max_parallel_requests, so one class can take all slots. \
-             To prevent that, also set max_parallel_requests in the callers file.",
-            check.place(at)
-        ));
-    }
-    let mode_at = written.mode.as_ref().map(|mode| mode.referenced);
-    let mode = mode(check, written.mode, field);
-    let bucket = quotas.iter().any(|quota| matches!(quota.kind(), WindowKind::Bucket { .. }));
-    if let Some(at) = mode_at.filter(|_| bucket && matches!(mode, Mode::Sum { .. })) {
-        let message = "`sum` cannot be used with `bucket` limits, because it does not carry unused quota over. Use strict \
-             or elastic mode, or another kind of window";
-        check.problem(at, format!("{field}.mode"), message);
-    }
-    let ms = Duration::from_millis;
-    let edge_at = written.edge.as_ref().map(|edge| edge.referenced);
-    let mut edge = check.duration(written.edge, &format!("{field}.edge"), ms(50), (ms(0), ms(2_000)));
-    if let Some(lead) = quotas.iter().map(|quota| quota.lead()).min()
-        && edge > lead
-    {
-        if let Some(at) = edge_at {
-            let message = format!("must be at most {lead:?}, a quarter of the shortest window");
-            check.problem(at, format!("{field}.edge"), message);
-        }
-        edge = lead;
-    }
+    it.provider = section.choice("provider", written.provider.take(), &profiles);
+    let paired_buckets = read_limits(section, &mut written, &mut it);
+    read_policy(section, &mut written, &mut it);
     // `sum` cannot have buckets.
-    if !matches!(mode, Mode::Sum { .. }) {
-        quotas.extend(paired_buckets);
+    if !matches!(it.mode, Mode::Sum { .. }) {
+        it.quotas.extend(paired_buckets);
     }
-    let has_explicit_wait = written.wait.is_some();
-    let wait = check.duration(written.wait, &format!("{field}.wait"), WAIT, (ms(0), ms(60_000)));
-    let default_burst_wait = if has_explicit_wait { wait } else { BURST_WAIT };
-    let burst_wait = check
-        .duration(written.burst_wait, &format!("{field}.burst_wait"), default_burst_wait, (ms(0), ms(60_000)))
-        .max(wait);
-    let reserves = [("auto", Reserve::Auto), ("bound", Reserve::Bound), ("learned", Reserve::Learned)];
-    let reserve = check.choice(written.reserve, &format!("{field}.reserve"), &reserves);
-    let tokenizer_at = written.tokenizer.as_ref().map(|tokenizer| tokenizer.referenced);
-    let tokenizer = check.choice(
-        written.tokenizer,
-        &format!("{field}.tokenizer"),
-        &[
-            ("auto", None),
-            ("o200k", Some(Tokenizer::O200k)),
-            ("cl100k", Some(Tokenizer::Cl100k)),
-            ("bytes", Some(Tokenizer::Bytes)),
-        ],
-    );
-    if let Some(at) = tokenizer_at.filter(|_| tokenizer.is_some_and(|named| named != Tokenizer::Bytes))
-        && !Tokenizer::IS_BUILT_IN
-    {
-        let message = "this build of quotum has no tokenizer. Use `bytes`, or build with the `tokenizer` feature";
-        check.problem(at, format!("{field}.tokenizer"), message);
-    }
-    let charges = [("reserved", Unreported::Reserved), ("counted", Unreported::Counted)];
-    let unreported = check.choice(written.unreported, &format!("{field}.unreported"), &charges);
-    let is_cancellable =
-        check.choice(written.abandoned, &format!("{field}.abandoned"), &[("reserved", false), ("prompt", true)]);
-    let stream_options =
-        check.choice(written.stream_options, &format!("{field}.stream_options"), &[("auto", true), ("never", false)]);
-    let default_max_tokens = written.default_max_tokens.map_or(4_096, |tokens| {
-        if !(1..=MAX_TOKENS).contains(&tokens.value) {
-            let message = format!("{} is out of range; it must lie between 1 and {MAX_TOKENS}", tokens.value);
-            check.problem(tokens.referenced, format!("{field}.default_max_tokens"), message);
-        }
-        tokens.value.unsigned_abs()
-    });
-    let has_cache_weight = written.weights.cached_input.is_some();
-    let cached_input = written.weights.cached_input.and_then(|weight| {
-        let portion = Portion::new(weight.value);
-        if portion.is_err() && weight.value != 1.0 {
-            let message = format!(
-                "{} is not a weight. Write a number from 0 (cached tokens are free) to 1 (they count in full), \
-                 such as 0.1",
-                weight.value
-            );
-            check.problem(weight.referenced, format!("{field}.weights.cached_input"), message);
-        }
-        portion.ok()
-    });
-    let output = check.bounded_integer(written.weights.output.as_ref(), &format!("{field}.weights.output"), 1);
-    let output = output.or_else(|| profile.output_weight(upstream_model.as_deref().or(model.as_deref())));
-    let counting = Counting { output: output.unwrap_or(profile.counting.output), ..profile.counting };
-    const ENDPOINTS: [&str; 5] = ["/chat/completions", "/completions", "/embeddings", "/responses", "/messages"];
+    let tokenizer = read_metering(section, &mut written, &mut it);
+    read_weights(section, written.weights, &mut it, model.as_deref());
     if let Some(end) = upstream.as_ref().and_then(|base| ENDPOINTS.iter().find(|end| base.path().ends_with(**end))) {
         let message = format!("must be a base URL, not the URL of one endpoint. Remove `{end}` from the end");
-        check.problem(upstream_at, format!("{field}.upstream"), message);
+        section.problem("upstream", upstream_at, message);
     }
-    let order = check.bounded_integer(written.order.as_ref(), &format!("{field}.order"), -1_000_000).unwrap_or(1);
-    let model = model?;
-    let upstream = upstream?;
-    let tokenizer = tokenizer.unwrap_or_else(|| tokenizer_of(upstream_model.as_deref().unwrap_or(&model), &upstream));
-    Some(Deployment {
-        id: id.unwrap_or_else(|| default_id(&model, upstream_model.as_deref().unwrap_or(&model), &upstream)),
-        model,
-        upstream_model,
-        access: access?,
-        upstream,
-        api_key,
-        timeouts,
-        tls,
-        quotas,
-        max_parallel_requests,
-        limit_id,
-        classes,
-        mode,
-        wait,
-        burst_wait,
-        edge,
-        reserve,
-        tokenizer,
-        default_max_tokens,
-        unreported,
-        is_cancellable,
-        cached_input: if has_cache_weight { cached_input } else { profile.cached_input },
-        counting,
-        is_output_weight_assumed: output.is_none() && profile.weighs_by_model(),
-        provider: profile,
-        stream_options,
-        weight: 1,
-        order,
-        failing,
-        dollars,
-    })
+    it.order = section.integer("order", written.order, (-1_000_000, 1_000_000)).unwrap_or(it.order);
+    (it.model, it.upstream) = (model?, upstream?);
+    let upstream_model = it.upstream_model.as_deref().unwrap_or(&it.model);
+    it.tokenizer = tokenizer.unwrap_or_else(|| tokenizer_of(upstream_model, &it.upstream));
+    it.id = id.unwrap_or_else(|| default_id(&it.model, upstream_model, &it.upstream));
+    Some(it)
 }
 
-fn mode(check: &mut Check<'_>, written: Option<Spanned<Tree>>, field: &str) -> Mode {
-    let Some(written) = written else { return Mode::Strict };
-    terms::mode(&json_of(&written.value), false).unwrap_or_else(|problems| {
-        for problem in problems {
-            check.problem(locate(&written, &problem.path), problem.field_in(&format!("{field}.mode")), problem.message);
-        }
-        Mode::Strict
-    })
-}
-
-fn timeouts(check: &mut Check<'_>, written: file::Timeouts, field: &str) -> Timeouts {
-    let defaults = Timeouts::default();
+fn read_connection(
+    section: &mut Section<'_, '_>,
+    written: &mut file::Deployment,
+    it: &mut Deployment,
+    base: Option<&Uri>,
+) {
+    let (check, path) = (&mut *section.check, section.path);
+    let access = base.map(|base| auth::access(check, written.auth.take(), written.api_key.is_some(), base, path));
+    it.api_key = written.api_key.take().and_then(|key| auth::secret(check, &key, format!("{path}.api_key")));
+    if let Some(access) = access {
+        it.access = auth::with_headers(check, access, written.headers.take(), path);
+    }
+    it.tls = check.upstream_tls(written.tls.take(), base, path);
     let range = (Duration::from_millis(1), Duration::from_secs(86_400));
-    Timeouts {
-        connect: check.duration(written.connect, &format!("{field}.timeouts.connect"), defaults.connect, range),
-        first_byte: check.duration(
-            written.first_byte,
-            &format!("{field}.timeouts.first_byte"),
-            defaults.first_byte,
-            range,
-        ),
-        idle: check.duration(written.idle, &format!("{field}.timeouts.idle"), defaults.idle, range),
-        keep_alive: check.duration(
-            written.keep_alive,
-            &format!("{field}.timeouts.keep_alive"),
-            defaults.keep_alive,
-            range,
-        ),
+    for (name, text, timeout) in [
+        ("timeouts.connect", written.timeouts.connect.take(), &mut it.timeouts.connect),
+        ("timeouts.first_byte", written.timeouts.first_byte.take(), &mut it.timeouts.first_byte),
+        ("timeouts.idle", written.timeouts.idle.take(), &mut it.timeouts.idle),
+        ("timeouts.keep_alive", written.timeouts.keep_alive.take(), &mut it.timeouts.keep_alive),
+    ] {
+        *timeout = section.duration(name, text, range).unwrap_or(*timeout);
     }
+}
+
+/// Reads the limits and classes. Returns the token buckets that the provider enforces alongside the limits.
+fn read_limits(section: &mut Section<'_, '_>, written: &mut file::Deployment, it: &mut Deployment) -> Vec<Quota> {
+    let (at, field, mut paired_buckets) = (section.at, section.path, Vec::new());
+    it.max_parallel_requests = limits::slots(section.check, written.max_parallel_requests.as_ref(), field);
+    it.quotas = vec![no_limit()];
+    let has_limits = written.limits.as_ref().is_some_and(|limits| !limits.value.is_empty());
+    if let Some(unlimited) = written.unlimited.take().filter(|unlimited| unlimited.value) {
+        if written.limits.is_some() {
+            section.problem("unlimited", unlimited.referenced, "contradicts `limits`. Remove one of them");
+        }
+    } else if has_limits || written.max_parallel_requests.is_none() {
+        (it.quotas, paired_buckets) = quotas_and_buckets(section.check, written.limits.take(), at, field, it.provider);
+    }
+    if it.quotas.is_empty() && !it.dollars.budgets.is_empty() {
+        it.quotas.push(no_limit());
+    }
+    it.classes = super::classes::classes(section.check, written.classes.take(), written.class_from.take(), at, field);
+    let has_both = it.max_parallel_requests.is_some() && !it.classes.weights.is_empty();
+    if has_both && it.quotas == [no_limit()] {
+        section.check.warnings.push(format!(
+            "{}: {field}.classes has no effect, because classes do not divide max_parallel_requests. Add `limits`, or \
+             set max_parallel_requests in the callers file.",
+            section.check.place(at)
+        ));
+    } else if has_both {
+        section.check.warnings.push(format!(
+            "{}: {field}.classes do not order the queue for max_parallel_requests, so one class can take all slots. \
+             To prevent that, also set max_parallel_requests in the callers file.",
+            section.check.place(at)
+        ));
+    }
+    paired_buckets
+}
+
+/// Reads how the limits are enforced, and how long a request waits.
+fn read_policy(section: &mut Section<'_, '_>, written: &mut file::Deployment, it: &mut Deployment) {
+    if let Some(mode) = &written.mode {
+        it.mode = terms::mode(&json_of(&mode.value), false).unwrap_or_else(|problems| {
+            for problem in problems {
+                section.problem(&problem.field_in("mode"), locate(mode, &problem.path), problem.message);
+            }
+            it.mode
+        });
+    }
+    let has_bucket = it.quotas.iter().any(|quota| matches!(quota.kind(), WindowKind::Bucket { .. }));
+    if has_bucket && matches!(it.mode, Mode::Sum { .. }) {
+        let message = "`sum` cannot be used with `bucket` limits, because it does not carry unused quota over. Use \
+             strict or elastic mode, or another kind of window";
+        section.problem("mode", section.locate(&written.mode), message);
+    }
+    let up_to = |seconds| (Duration::ZERO, Duration::from_secs(seconds));
+    it.edge = section.duration("edge", written.edge.clone(), up_to(2)).unwrap_or(it.edge);
+    if let Some(lead) = it.quotas.iter().map(|quota| quota.lead()).min().filter(|lead| it.edge > *lead) {
+        if let Some(edge) = &written.edge {
+            let message = format!("must be at most {lead:?}, a quarter of the shortest window");
+            section.problem("edge", edge.referenced, message);
+        }
+        it.edge = lead;
+    }
+    if let Some(wait) = section.duration("wait", written.wait.take(), up_to(60)) {
+        (it.wait, it.burst_wait) = (wait, wait);
+    }
+    let burst_wait = section.duration("burst_wait", written.burst_wait.take(), up_to(60));
+    it.burst_wait = burst_wait.unwrap_or(it.burst_wait).max(it.wait);
+}
+
+/// Reads how much is reserved and charged. Returns the tokenizer, if one is named.
+fn read_metering(
+    section: &mut Section<'_, '_>,
+    written: &mut file::Deployment,
+    it: &mut Deployment,
+) -> Option<Tokenizer> {
+    use Tokenizer::{Bytes, Cl100k, O200k};
+    let reserves = [("auto", Reserve::Auto), ("bound", Reserve::Bound), ("learned", Reserve::Learned)];
+    it.reserve = section.choice("reserve", written.reserve.take(), &reserves);
+    let tokenizers = [("auto", None), ("o200k", Some(O200k)), ("cl100k", Some(Cl100k)), ("bytes", Some(Bytes))];
+    let tokenizer = section.choice("tokenizer", written.tokenizer.clone(), &tokenizers);
+    if tokenizer.is_some_and(|named| named != Bytes) && !Tokenizer::IS_BUILT_IN {
+        let message = "this build of quotum has no tokenizer. Use `bytes`, or build with the `tokenizer` feature";
+        section.problem("tokenizer", section.locate(&written.tokenizer), message);
+    }
+    let charges = [("reserved", Unreported::Reserved), ("counted", Unreported::Counted)];
+    it.unreported = section.choice("unreported", written.unreported.take(), &charges);
+    it.is_cancellable = section.choice("abandoned", written.abandoned.take(), &[("reserved", false), ("prompt", true)]);
+    it.stream_options =
+        section.choice("stream_options", written.stream_options.take(), &[("auto", true), ("never", false)]);
+    let max_tokens = section.integer("default_max_tokens", written.default_max_tokens.take(), (1, MAX_TOKENS));
+    it.default_max_tokens = max_tokens.unwrap_or(it.default_max_tokens);
+    tokenizer
+}
+
+fn read_weights(section: &mut Section<'_, '_>, written: file::Weights, it: &mut Deployment, model: Option<&str>) {
+    it.cached_input = it.provider.cached_input;
+    if let Some(Spanned { value, referenced, .. }) = written.cached_input {
+        it.cached_input = Portion::new(value).ok();
+        if it.cached_input.is_none() && value != 1.0 {
+            let message = format!(
+                "{value} is not a weight. Write a number from 0 (cached tokens are free) to 1 (they count in full), \
+                 such as 0.1"
+            );
+            section.problem("weights.cached_input", referenced, message);
+        }
+    }
+    let output = section.integer("weights.output", written.output, (1, 1_000_000));
+    let output = output.or_else(|| it.provider.output_weight(it.upstream_model.as_deref().or(model)));
+    it.counting = Counting { output: output.unwrap_or(it.provider.counting.output), ..it.provider.counting };
+    it.is_output_weight_assumed = output.is_none() && it.provider.weighs_by_model();
 }

@@ -9,46 +9,32 @@ use serde_saphyr::Spanned;
 
 use super::file;
 use crate::config::model::deployment::{Deployment, FailoverSettings};
+use crate::config::yaml::section::Section;
 use crate::config::yaml::setting::{Check, Setting, name};
 
-/// Upper bound for retry and failure counts.
-const MAX_COUNT: u32 = 1_000;
+/// The range of retry and failure counts.
+const COUNTS: (i64, i64) = (0, 1_000);
 
 /// Returns the retry and cooldown settings of a deployment.
-pub(super) fn failover_settings(
-    check: &mut Check<'_>,
-    written: &mut file::Deployment,
-    field: &str,
-) -> FailoverSettings {
+pub(super) fn failover_settings(section: &mut Section<'_, '_>, written: &mut file::Deployment) -> FailoverSettings {
     let mut retries_after = BTreeMap::new();
     for (status, retries) in written.retries_by_status.take().unwrap_or_default() {
-        let field = format!("{field}.retries_by_status.{status}");
+        let field = format!("retries_by_status.{status}");
         match status.parse() {
             Ok(status @ (408 | 409 | 429 | 500..=599)) => {
-                retries_after.extend(count(check, Some(&retries), &field).map(|retries| (status, retries)));
+                retries_after.extend(section.integer(&field, Some(retries), COUNTS).map(|count: u32| (status, count)));
             }
-            _ => check.problem(retries.referenced, field, "is never retried. Use 408, 409, 429 or 500 to 599"),
+            _ => section.problem(&field, retries.referenced, "is never retried. Use 408, 409, 429 or 500 to 599"),
         }
     }
-    let cooldown = written.cooldown.take().map(|text| check.written(text, format!("{field}.cooldown")));
     FailoverSettings {
-        retries: count(check, written.retries.as_ref(), &format!("{field}.retries")).unwrap_or_default(),
+        retries: section.integer("retries", written.retries.take(), COUNTS).unwrap_or_default(),
         retries_after,
-        allowed: count(check, written.allowed_failures.as_ref(), &format!("{field}.allowed_failures")),
-        cooldown: check.within(cooldown, (Duration::ZERO, Duration::from_secs(86_400))),
+        allowed: section.integer("allowed_failures", written.allowed_failures.take(), COUNTS),
+        cooldown: section.duration("cooldown", written.cooldown.take(), (Duration::ZERO, Duration::from_secs(86_400))),
         fallbacks: Vec::new(),
         session_affinity: written.session_affinity,
     }
-}
-
-fn count(check: &mut Check<'_>, written: Option<&Spanned<i64>>, field: &str) -> Option<u32> {
-    let written = written?;
-    let count = u32::try_from(written.value).ok().filter(|count| *count <= MAX_COUNT);
-    if count.is_none() {
-        let message = format!("{} is out of range; it must lie between 0 and {MAX_COUNT}", written.value);
-        check.problem(written.referenced, field, message);
-    }
-    count
 }
 
 /// The fallbacks and aliases that the file lists, before they are compared with the models that exist.

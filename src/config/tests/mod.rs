@@ -10,7 +10,13 @@ mod providers;
 mod sizes;
 mod slots;
 
+use std::time::Duration;
+
 use super::*;
+use crate::cluster::Seeds;
+use crate::layer::parts::Counting;
+use crate::ledger::{FirstWindow, OnSilence};
+use crate::{Mode, Quota};
 
 fn nothing(_: &str) -> Option<String> {
     None

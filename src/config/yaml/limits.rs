@@ -1,10 +1,12 @@
 //! Reading of `limits` and `max_parallel_requests`, which deployments and callers both have.
 
 use std::mem::discriminant;
+use std::time::Duration;
 
 use serde::Deserialize;
 use serde_saphyr::{Location, Spanned};
 
+use super::section::Section;
 use super::setting::{Check, Text, or_default};
 use super::tree::{Tree, json_of};
 use crate::config::model::scalar::duration;
@@ -65,7 +67,7 @@ pub(in crate::config) fn quotas_and_buckets(
         let at = limit.referenced;
         let field = format!("{field}.limits[{i}]");
         let has_explicit_kind = names_kind(&limit.value);
-        let Some(quota) = quota(check, limit.value, at, &field, profile) else { continue };
+        let Some(quota) = quota(&mut Section { check, path: &field, at }, limit.value, profile) else { continue };
         if quota.kind().is_for_callers_only() && field.starts_with("deployments") {
             let message = format!(
                 "a deployment can have a limit per {} only in dollars (unit: usd). For {}, use kind: day, or a fixed \
@@ -103,60 +105,37 @@ fn same_window(one: Quota, other: Quota) -> bool {
 }
 
 /// Parses one limit. Without a `kind`, it gets the provider's default kind.
-fn quota(check: &mut Check<'_>, written: Limit, at: Location, field: &str, profile: &Profile) -> Option<Quota> {
+fn quota(section: &mut Section<'_, '_>, written: Limit, profile: &Profile) -> Option<Quota> {
     let names_kind = names_kind(&written);
-    let names: Vec<&str> = Unit::ALL.iter().map(|unit| unit.name()).chain(["usd"]).collect();
-    let path = format!("{field}.unit");
-    let unit = check.required(written.unit, at, &path, &format!("one of: {}", names.join(", ")));
-    let unit = unit.map(|unit| check.written(unit, path));
-    let unit = check.parsed(unit, |text| {
-        Unit::from_name(text).ok_or_else(|| format!("`{text}` is not one of: {}", names.join(", ")))
-    });
-    let path = format!("{field}.amount");
-    let amount = check.required(written.amount, at, &path, "the number of units allowed per window, at least 1");
-    let amount_at = amount.as_ref().map_or(at, |amount| amount.referenced);
-    let amount = amount.and_then(|amount| {
-        // YAML also allows underscores and other bases.
-        let message = match amount.value.parse::<i64>().or_else(|_| serde_saphyr::from_str(&amount.value)) {
-            Ok(positive @ 1..) => return Some(positive.unsigned_abs()),
-            Ok(amount) => format!("{amount} would let nothing through. A limit must be at least 1"),
-            Err(_) => "is not a number. Write only digits, such as 100000".to_owned(),
-        };
-        check.problem(amount_at, path, message);
-        None
-    });
-    let kind_at = written.kind.as_ref().map_or(at, |kind| kind.referenced);
+    let (amount_at, window_at) = (section.locate(&written.amount), section.locate(&written.window));
+    let units = Vec::from_iter(Unit::ALL.iter().map(|unit| unit.name()).chain(["usd"])).join(", ");
+    let unit = section.required("unit", written.unit, &format!("one of: {units}"));
+    let unit = section
+        .get("unit", unit, |text| Unit::from_name(text).ok_or_else(|| format!("`{text}` is not one of: {units}")));
+    let amount = section.required("amount", written.amount, "the number of units allowed per window, at least 1");
+    // YAML also allows underscores and other bases.
+    let amount =
+        section.get("amount", amount, |text| match text.parse::<i64>().or_else(|_| serde_saphyr::from_str(text)) {
+            Ok(positive @ 1..) => Ok(positive.unsigned_abs()),
+            Ok(amount) => Err(format!("{amount} would let nothing through. A limit must be at least 1")),
+            Err(_) => Err("is not a number. Write only digits, such as 100000".to_owned()),
+        });
+    let kind_at = section.locate(&written.kind);
     let beside = [("parts", written.parts), ("burst", written.burst), ("time_zone", written.time_zone)];
-    let kind = kind(written.kind, beside).map_err(|message| {
-        check.problem(kind_at, format!("{field}.kind"), message);
-    });
-    let kind = kind.ok();
-    let path = format!("{field}.window");
-    let window_at = written.window.as_ref().map_or(at, |window| window.referenced);
-    let window = match (written.window, kind) {
-        (Some(window), _) => {
-            let window = check.written(window, path);
-            check.parsed(Some(window), duration)
-        }
-        (None, Some(kind)) if kind.zone().is_some() => kind.nominal_length().map(WindowLength::duration),
-        // The kind is invalid, so we cannot tell whether a window is required.
-        (None, None) => None,
-        (None, Some(_)) => {
-            check.problem(at, path, "is missing. Write the window length, such as 60s");
-            None
-        }
+    let kind = kind(written.kind, beside).map_err(|message| section.problem("kind", kind_at, message)).ok();
+    let window = match written.window {
+        // If the kind is invalid, we cannot tell whether a window is required.
+        None => section.required("window", calendar_length(kind?), "the window length, such as 60s"),
+        window => section.get("window", window, duration),
     };
-    let unit = unit?;
-    let amount = amount?;
-    let window = window?;
     let kind = kind?;
-    let quota = Quota::new(unit, amount, window).and_then(|quota| quota.of_kind(kind)).map_err(|error| {
+    let quota = Quota::new(unit?, amount?, window?).and_then(|quota| quota.of_kind(kind)).map_err(|error| {
         let (at, part) = match error {
             QuotaError::Window(_) | QuotaError::Day(_) | QuotaError::Calendar { .. } => (window_at, "window"),
             QuotaError::Parts(_) | QuotaError::Burst { .. } => (kind_at, "kind"),
             _ => (amount_at, "amount"),
         };
-        check.problem(at, format!("{field}.{part}"), error.to_string());
+        section.problem(part, at, error.to_string());
     });
     let quota = quota.ok()?;
     let quota = if names_kind { quota } else { profile.with_default_kind(quota) };
@@ -194,11 +173,9 @@ pub(in crate::config) fn budgets(
 }
 
 fn budget(check: &mut Check<'_>, limit: &Spanned<Limit>, field: &str) -> Option<Budget> {
-    let (at, written) = (limit.referenced, &limit.value);
-    let path = format!("{field}.amount");
-    let amount = check.required(written.amount.clone(), at, &path, "the dollars allowed per window, such as 200");
-    let amount = amount.map(|amount| check.written(amount, path));
-    let amount = check.parsed(amount, |text| {
+    let (section, written) = (&mut Section { check, path: field, at: limit.referenced }, &limit.value);
+    let amount = section.required("amount", written.amount.clone(), "the dollars allowed per window, such as 200");
+    let amount = section.get("amount", amount, |text| {
         let dollars = number(text).and_then(Usd::from_dollars);
         dollars.ok_or_else(|| format!("`{text}` is not an amount of dollars. Write a number such as 200 or 0.5"))
     });
@@ -207,16 +184,12 @@ fn budget(check: &mut Check<'_>, limit: &Spanned<Limit>, field: &str) -> Option<
     let beside: Vec<_> = beside.into_iter().filter_map(|(name, value)| Some((name, json(value)?))).collect();
     let beside = beside.iter().map(|(name, value)| (*name, value));
     let zone = |name: &str| zone::parse(name).map_err(|error| error.to_string());
-    let kind_at = written.kind.as_ref().map_or(at, |kind| kind.referenced);
     let kind = terms::budget_kind(json(&written.kind).as_ref(), beside, zone);
-    let kind = kind.map_err(|message| check.problem(kind_at, format!("{field}.kind"), message)).ok()?;
-    let path = format!("{field}.window");
-    let window = match written.window.clone().map(|window| check.written(window, &path)) {
-        Some(window) => check.parsed(Some(window), duration),
-        None => {
-            let length = kind.nominal_length().filter(|_| kind.zone().is_some()).map(WindowLength::duration);
-            check.required(length, at, &path, "the window's length, such as 1h, or `kind: month` instead")
-        }
+    let kind = kind.map_err(|message| section.problem("kind", section.locate(&written.kind), message)).ok()?;
+    let hint = "the window's length, such as 1h, or `kind: month` instead";
+    let window = match written.window.clone() {
+        None => section.required("window", calendar_length(kind), hint),
+        window => section.get("window", window, duration),
     };
     let budget = Budget::new(amount?, window?, kind).map_err(|error| {
         let (part, text) = match error {
@@ -224,9 +197,14 @@ fn budget(check: &mut Check<'_>, limit: &Spanned<Limit>, field: &str) -> Option<
             BudgetError::Burst { .. } => ("kind", &None),
             _ => ("window", &written.window),
         };
-        check.problem(text.as_ref().map_or(at, |text| text.referenced), format!("{field}.{part}"), error.to_string());
+        section.problem(part, section.locate(text), error.to_string());
     });
     budget.ok()
+}
+
+/// Returns the nominal length of a calendar window, which needs no `window`.
+fn calendar_length(kind: WindowKind) -> Option<Duration> {
+    kind.nominal_length().filter(|_| kind.zone().is_some()).map(WindowLength::duration)
 }
 
 /// Parses a number of dollars, which may have a dollar sign and underscores.

@@ -3,6 +3,7 @@
 pub(super) mod diagnostics;
 pub(super) mod limits;
 mod location;
+pub(super) mod section;
 pub(super) mod setting;
 pub(super) mod tree;
 

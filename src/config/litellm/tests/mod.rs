@@ -2,11 +2,16 @@
 
 use super::super::parse;
 use super::limits::no_limit;
+use std::time::Duration;
+
 use super::*;
+use crate::Mode;
+use crate::config::Reserve;
 use crate::config::model::deployment::Timeouts;
 use crate::config::model::pod::{Config, Flags};
 use crate::config::model::problem::ConfigError;
 use crate::config::model::profile;
+use crate::config::model::provider;
 use crate::layer::parts::Counted;
 use crate::ledger::{WindowKind, Zone};
 use crate::{Portion, Unit};

@@ -512,6 +512,6 @@ impl<T: IntoIterator<Item = (String, String)>> From<T> for Labels {
 pub const KEY: &str = "key";
 pub const MODEL: &str = "model";
 /// The label that selects a request's class, and therefore its weight in a deployment's limit.
-pub const CLASS: &str = "class";
+pub(crate) const CLASS: &str = "class";
 /// The label that names the owner of an API key.
 pub const USER: &str = "user";
