@@ -6,48 +6,36 @@ use std::path::{Path, PathBuf};
 
 /// The modules without I/O, and what each may import besides the standard library (see ARCHITECTURE.md).
 const PURE: [(&str, &[&str]); 6] = [
-    ("src/quota", &["crate::quota::", "thiserror::"]),
-    ("src/wallet", &["crate::wallet::", "crate::quota::"]),
-    ("src/slots", &["crate::slots::", "crate::quota::"]),
-    ("src/usage", &["crate::usage::", "crate::quota::"]),
-    (
-        "src/ledger",
-        &[
-            "crate::ledger::",
-            "crate::usage::",
-            "crate::slots::",
-            "crate::wallet::",
-            "crate::quota::",
-            "crdts::",
-            "thiserror::",
-        ],
-    ),
-    ("src/callers", &["crate::callers::", "crate::ledger::", "crate::wallet::", "crate::quota::"]),
+    ("src/quota", &["crate::", "thiserror::"]),
+    ("src/wallet", &["crate::"]),
+    ("src/message", &["crate::"]),
+    ("src/membership", &["crate::", "thiserror::"]),
+    ("src/protocols", &["crate::", "crdts::"]),
+    ("src/ledger", &["crate::", "thiserror::"]),
 ];
 
-/// The state machines that make up the ledger, each with its module. They must not import each other.
-const LEDGER_COMPONENTS: [(&str, &str); 10] = [
-    ("ReplicaIndices", "peers::index"),
-    ("PeerConfigs", "peers::config"),
-    ("Checkpoint", "persist"),
-    ("Limits", "limits"),
-    ("Notes", "note"),
-    ("Peers", "peers::liveness"),
-    ("CallerMailbox", "peers::caller_mailbox"),
-    ("Roster", "roster"),
-    ("SendQueue", "peers::outbox"),
-    ("WaitQueues", "queue"),
+/// The state machines that `Fleet` and `Deployments` consist of, each with its module. They must not import each other.
+const COMPONENTS: [(&str, &str); 9] = [
+    ("Notes", "membership::note"),
+    ("Peers", "membership::liveness"),
+    ("Roster", "membership::roster"),
+    ("ReplicaIndices", "protocols::deployments::peers::index"),
+    ("PeerConfigs", "protocols::deployments::peers::config"),
+    ("SendCursors", "protocols::deployments::peers::cursors"),
+    ("Checkpoint", "protocols::deployments::persist"),
+    ("Limits", "protocols::deployments::limits"),
+    ("WaitQueues", "protocols::deployments::queue"),
 ];
 
 /// The top-level modules, lowest layer first. Each may import only those before it. `command` is a separate crate that
 /// imports the library.
-const LAYERS: [&str; 17] = [
+const LAYERS: [&str; 18] = [
     "quota",
     "wallet",
-    "usage",
-    "slots",
+    "message",
+    "membership",
+    "protocols",
     "ledger",
-    "callers",
     "limiter",
     "log_throttle",
     "layer",
@@ -57,6 +45,7 @@ const LAYERS: [&str; 17] = [
     "config",
     "envoy",
     "stub",
+    "record_reader",
     "server",
     "command",
 ];
@@ -130,26 +119,48 @@ fn pure_modules_import_no_io() {
 }
 
 #[test]
-fn ledger_components_do_not_import_each_other() {
+fn components_do_not_import_each_other() {
     let modules = Modules::read();
-    for (component, layer) in LEDGER_COMPONENTS {
-        let path: Vec<String> = ["ledger"].into_iter().chain(layer.split("::")).map(str::to_owned).collect();
+    for (component, layer) in COMPONENTS {
+        let path: Vec<String> = layer.split("::").map(str::to_owned).collect();
         let files: Vec<_> = modules.0.iter().filter(|(name, _)| name.starts_with(&path)).collect();
         assert!(!files.is_empty(), "there is no {layer}: has it moved?");
         for (name, file) in files {
-            let others =
-                LEDGER_COMPONENTS.iter().map(|(other, _)| *other).chain(["Ledger"]).filter(|other| *other != component);
+            let others = COMPONENTS
+                .iter()
+                .map(|(other, _)| *other)
+                .chain(["Fleet", "Deployments"])
+                .filter(|other| *other != component);
             let seen: Vec<&str> = others.filter(|other| file.needed.contains(*other)).collect();
-            assert_eq!(seen, Vec::<&str>::new(), "{name:?}: only Ledger may combine components");
+            assert_eq!(seen, Vec::<&str>::new(), "{name:?}: only Fleet and Deployments may combine components");
         }
     }
 }
 
 #[test]
-fn ledger_operations_are_in_ops() {
-    let is_allowed = |path: &str| path == "src/ledger/mod.rs" || path.starts_with("src/ledger/ops/");
-    let wrong = offenders("src", |source, line| line.starts_with("impl Ledger") && !is_allowed(&source.path));
-    assert_eq!(wrong, Vec::<String>::new(), "move these to src/ledger/ops/");
+fn protocols_and_inputs_do_not_import_each_other() {
+    let modules = Modules::read();
+    // quotum's own file names the other inputs, so `config/native` may import them.
+    for (parent, child, allowed) in [
+        ("protocols", "deployments", &[][..]),
+        ("protocols", "short_windows", &[]),
+        ("protocols", "long_windows", &[]),
+        ("protocols", "slots", &[]),
+        ("config", "model", &[]),
+        ("config", "yaml", &["model"]),
+        ("config", "litellm", &["model", "yaml"]),
+        ("config", "callers", &["model", "yaml"]),
+        ("config", "envoy", &["model", "yaml"]),
+    ] {
+        let path = [parent.to_owned(), child.to_owned()];
+        assert!(modules.0.contains_key(&path[..]), "there is no {path:?}: has it moved?");
+        for file in modules.0.keys().filter(|file| file.starts_with(&path)) {
+            for other in modules.dependencies_of(file).iter().filter(|other| other.starts_with(&path[..1])) {
+                let is_allowed = other.get(1).is_some_and(|it| it == child || allowed.contains(&it.as_str()));
+                assert!(is_allowed, "{file:?} depends on {other:?}");
+            }
+        }
+    }
 }
 
 #[test]
@@ -172,9 +183,15 @@ fn modules_import_only_lower_layers() {
 
 #[test]
 fn files_have_no_import_cycles() {
-    let modules = Modules::read();
+    assert_no_cycles("src/", &[]);
+    assert_no_cycles("sim/src/", &["fleet".into()]);
+    assert_no_cycles("bindings/python/src/", &[]);
+}
+
+fn assert_no_cycles(root: &str, below: &[String]) {
+    let modules = Modules::of_crate(root);
     let needed: BTreeMap<_, _> = modules.0.keys().map(|module| (module, modules.dependencies_of(module))).collect();
-    let cycles = needed.iter().flat_map(|(module, others)| {
+    let cycles = needed.iter().filter(|(module, _)| module.starts_with(below)).flat_map(|(module, others)| {
         let others = others.iter().filter(|other| *other != *module && needed[other].contains(*module));
         others.map(|other| format!("{} and {}", module.join("::"), other.join("::")))
     });
@@ -274,8 +291,12 @@ struct Module {
 
 impl Modules {
     fn read() -> Self {
-        let modules = sources("src").into_iter().map(|source| {
-            let path = source.path.trim_start_matches("src/").trim_end_matches(".rs");
+        Self::of_crate("src/")
+    }
+
+    fn of_crate(root: &str) -> Self {
+        let modules = sources(root).into_iter().map(|source| {
+            let path = source.path.trim_start_matches(root).trim_end_matches(".rs");
             let path = path.trim_end_matches("/mod").trim_end_matches("/main");
             let name: Vec<String> = path.split('/').filter(|part| *part != "lib").map(str::to_owned).collect();
             let module = Module::of(&name, &source);

@@ -27,7 +27,7 @@
 //!            32 digest:8
 //!            33 totals (see totals.rs) | 34 seat, 35 heir (see seat.rs)
 //!            36 class:4 of the request before it | 37 shares (see shares.rs)
-//!            38 limit:8 until | 39 usage (see src/usage/codec.rs) | 42 slots (see src/slots/message.rs)
+//!            38 limit:8 until | 39 usage (see src/protocols/long_windows/codec.rs) | 42 slots (see src/protocols/slots/message.rs)
 //! ```
 //!
 //! A row for a quota of 100,000 tokens per minute takes 55 bytes in version 1. In version 2 it takes 39 if it is the
