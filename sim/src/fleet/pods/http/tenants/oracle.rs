@@ -247,7 +247,13 @@ fn caller_load(
         let late = requests.iter().filter(|other| **other != id && history.replies[**other].ended >= end);
         let late =
             late.filter(|other| history.attempts_of[**other].iter().any(|attempt| (since..end).contains(&attempt.at)));
-        overdrawn = (overdrawn + charged(part)).saturating_sub(min_amount);
+        // A pod cannot tell whether its peers spent a part that the caller skipped, so such a part repays nothing. A
+        // debt is forgotten after one window (docs/guarantees.md).
+        let has_sent = requests.iter().any(|other| (since..end).contains(&history.script.requests[*other].at));
+        let is_recent =
+            |other: &usize| (since.saturating_sub(limit.window)..end).contains(&history.replies[*other].ended);
+        let repaid = if has_sent || !requests.iter().any(is_recent) { min_amount } else { 0 };
+        overdrawn = (overdrawn + charged(part)).saturating_sub(repaid);
         overdrawn += late.map(|other| history.charge(*other, part, None)).sum::<u64>();
         // In a fleet, a request can use more than its own pod's quota even if other pods have some left, so add the
         // largest such request. Those of up to 5% of this part's quota reserve their upper bound, so they cannot.
