@@ -11,6 +11,7 @@ mod dry_run;
 mod history;
 mod issuers;
 mod learned;
+mod recent;
 mod reloads;
 mod requests;
 mod scraped;
@@ -42,6 +43,7 @@ pub use self::dry_run::{DryRun, WouldRefuse, WouldRefuseCaller};
 pub use self::history::{History, Hour};
 pub use self::issuers::{IssuerState, IssuerStatus, Issuers};
 pub use self::learned::LearnedLimit;
+pub use self::recent::RecentTraffic;
 pub use self::reloads::{ReloadState, ReloadStates};
 pub use self::requests::{CLIENT_LEFT, RecordMetrics, RequestMetrics, Series};
 pub use self::scraped::Traffic;
@@ -204,6 +206,9 @@ impl Telemetry {
     /// Counts a request sent to an upstream. docs/metrics.md lists the values of `outcome`.
     pub fn answered(&self, deployment: &str, outcome: &'static str) {
         self.response_counter(deployment, outcome).inc();
+        if ![UpstreamOutcome::Ok.name(), UpstreamOutcome::ClientError.name()].contains(&outcome) {
+            self.requests.count_upstream_error(deployment);
+        }
     }
 
     /// Returns the counter that [`Telemetry::answered`] increments, so that hot paths can cache it.

@@ -42,6 +42,7 @@ const PAGE: &str = concat!(
     include_str!("page/elements.js"),
     include_str!("page/problems.js"),
     include_str!("page/pods.js"),
+    include_str!("page/traffic.js"),
     include_str!("page/chart.js"),
     include_str!("page/limits.js"),
     include_str!("page/callers.js"),
@@ -161,6 +162,7 @@ pub fn status(pod: &dyn AdminPod) -> PodStatus {
     shown.issuers = pod.telemetry().issuers().list();
     shown.usage_log = limiter.usage_log();
     shown.upstreams = pod.telemetry().failing().list();
+    shown.traffic = pod.telemetry().requests().recent();
     shown.callers = pod.telemetry().callers().list();
     shown.budgets = pod.budgets();
     let long = limiter.long_windows().filter(|long| !long.limits.is_empty());

@@ -78,6 +78,9 @@ pub struct LimitUsage {
     /// The amount left.
     #[serde(serialize_with = "amount")]
     pub remaining: f64,
+    /// The part of `remaining` that unreachable pods hold. Only windows of more than a minute have one.
+    #[serde(serialize_with = "amount", skip_serializing_if = "is_zero")]
+    pub unreachable: f64,
     /// The start of the window.
     pub window_start_unix_ms: u64,
     /// The end of the window.

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -13,6 +13,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
+use super::recent::{BUCKETS, Minute, Recent, RecentTraffic};
 use super::scraped::{Labels, labels};
 use crate::Usd;
 use crate::layer::parts::TokenCounts;
@@ -29,10 +30,6 @@ const MAX_ROUTES: usize = 2_000;
 /// The label value of the teams and models beyond those limits.
 const OVERFLOW: &str = "(other)";
 
-/// Histogram buckets in seconds, from a cached embedding to a long response of a reasoning model.
-const BUCKETS: [f64; 16] =
-    [0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.0, 3.0, 5.0, 10.0, 20.0, 30.0, 60.0, 120.0, 300.0, 600.0];
-
 /// Teams get half as many buckets, because there are more of them.
 const TEAM_BUCKETS: [f64; 8] = [0.25, 0.5, 1.0, 3.0, 10.0, 30.0, 120.0, 600.0];
 
@@ -46,6 +43,8 @@ pub struct RequestMetrics {
     by_team: Arc<Families>,
     routes: RwLock<Routes>,
     teams: RwLock<Teams>,
+    started: Instant,
+    recent: Mutex<BTreeMap<String, Arc<Recent>>>,
     /// Client requests whose response has not ended.
     pub in_flight: Gauge,
     /// The state of the output of usage records.
@@ -94,6 +93,8 @@ struct Teams {
 pub struct Series {
     families: Arc<Families>,
     labels: Labels,
+    /// `None` for a team.
+    recent: Option<Arc<Recent>>,
     statuses: Mutex<Vec<(u16, Counter)>>,
     tokens: OnceLock<[Counter; 4]>,
     cost: OnceLock<Dollars>,
@@ -108,6 +109,8 @@ impl Default for RequestMetrics {
             by_team: Families::new(|| Histogram::new(TEAM_BUCKETS)),
             routes: RwLock::default(),
             teams: RwLock::default(),
+            started: Instant::now(),
+            recent: Mutex::default(),
             in_flight: Gauge::default(),
             records: RecordMetrics::default(),
         }
@@ -128,7 +131,11 @@ impl RequestMetrics {
         let series = routes.series.entry(model.to_owned()).or_default().entry(deployment.to_owned());
         Arc::clone(series.or_insert_with(|| {
             routes.count += 1;
-            Series::new(&self.by_route, &[("model", model), ("deployment", deployment)])
+            Series::new(
+                &self.by_route,
+                &[("model", model), ("deployment", deployment)],
+                Some(self.recent_of(deployment)),
+            )
         }))
     }
 
@@ -144,7 +151,7 @@ impl RequestMetrics {
         let team = teams.label(team);
         Arc::clone(teams.series.entry(team.to_owned()).or_insert_with(|| {
             teams.counts[usize::from(teams.listed.contains(team))] += usize::from(team != OVERFLOW);
-            Series::new(&self.by_team, &[("team", team)])
+            Series::new(&self.by_team, &[("team", team)], None)
         }))
     }
 
@@ -159,6 +166,21 @@ impl RequestMetrics {
                 series.counter(&self.by_team.requests, ("status", status));
             }
         }
+    }
+
+    /// Returns the requests of the last minutes, for each deployment that had any.
+    pub fn recent(&self) -> Vec<RecentTraffic> {
+        let (all, now) = (self.recent.lock().unwrap_or_else(PoisonError::into_inner).clone(), Instant::now());
+        all.iter().filter_map(|(deployment, recent)| recent.read(deployment, now)).collect()
+    }
+
+    pub(super) fn count_upstream_error(&self, deployment: &str) {
+        self.recent_of(deployment).update(Instant::now(), |minute| minute.upstream_errors += 1);
+    }
+
+    fn recent_of(&self, deployment: &str) -> Arc<Recent> {
+        let mut all = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        Arc::clone(all.entry(deployment.to_owned()).or_insert_with(|| Recent::new(self.started).into()))
     }
 
     pub(super) fn register(&self, registry: &mut Registry) {
@@ -213,10 +235,11 @@ impl Families {
 }
 
 impl Series {
-    fn new(families: &Arc<Families>, pairs: &[(&str, &str)]) -> Arc<Self> {
+    fn new(families: &Arc<Families>, pairs: &[(&str, &str)], recent: Option<Arc<Recent>>) -> Arc<Self> {
         Arc::new(Self {
             families: Arc::clone(families),
             labels: labels(pairs),
+            recent,
             statuses: Mutex::default(),
             tokens: OnceLock::new(),
             cost: OnceLock::new(),
@@ -229,8 +252,18 @@ impl Series {
         family.get_or_create(&[self.labels.clone(), labels(&[label])].concat()).clone()
     }
 
+    fn update_recent(&self, change: impl FnOnce(&mut Minute)) {
+        if let Some(recent) = &self.recent {
+            recent.update(Instant::now(), change);
+        }
+    }
+
     /// Counts a request that has ended with this status.
     pub fn count(&self, status: u16) {
+        self.update_recent(|minute| {
+            minute.requests += 1;
+            minute.rejected += u64::from(status == 429);
+        });
         let statuses = || self.statuses.lock().unwrap_or_else(PoisonError::into_inner);
         if statuses().iter().find(|(known, _)| *known == status).map(|(_, counter)| counter.inc()).is_none() {
             // Not under the lock, because creating a series waits for a scrape in progress.
@@ -257,6 +290,7 @@ impl Series {
 
     /// Records the duration of a request.
     pub fn observe_duration(&self, time: Duration) {
+        self.update_recent(|minute| minute.observe(time));
         self.observe(&self.duration, &self.families.duration, time);
     }
 

@@ -2,6 +2,8 @@
 //!
 //! Invariant: a pod without such limits reports none of this, and individual callers never get a series.
 
+use std::num::NonZeroU64;
+
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
@@ -30,6 +32,9 @@ pub struct SlotUsage {
     pub fleet_waiting: u64,
     /// Requests in flight on this pod that may be over the limit.
     pub uncovered: u64,
+    /// The slots that this pod cannot use because peers are unreachable, if there are any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unreachable: Option<NonZeroU64>,
     /// Requests that this pod has rejected for lack of a slot.
     pub refused_total: u64,
 }
@@ -52,7 +57,17 @@ pub struct CallerSlotUsage {
 impl From<&SlotStatus> for SlotUsage {
     fn from(status: &SlotStatus) -> Self {
         let SlotStatus { limit, in_flight, waiting, fleet_in_flight, fleet_waiting, uncovered, rejected, .. } = *status;
-        Self { limit, in_flight, waiting, fleet_in_flight, fleet_waiting, uncovered, refused_total: rejected }
+        let unreachable = NonZeroU64::new(status.unreachable);
+        Self {
+            limit,
+            in_flight,
+            waiting,
+            fleet_in_flight,
+            fleet_waiting,
+            uncovered,
+            unreachable,
+            refused_total: rejected,
+        }
     }
 }
 

@@ -79,6 +79,9 @@ pub struct PodStatus {
     pub gossip: Option<Gossip>,
     /// Upstreams whose most recent requests failed, with the cause.
     pub upstreams: Vec<FailingUpstream>,
+    /// This pod's requests in the last minutes, by deployment.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub traffic: Vec<super::recent::RecentTraffic>,
     /// Usage of per-caller limits on this pod.
     pub callers: Vec<CallersStatus>,
     /// The kinds of caller that `/budgets` can list, such as `team` or `model x team`.
@@ -434,6 +437,7 @@ impl From<&Status> for PodStatus {
             discovery_fallback: None,
             gossip: None,
             upstreams: Vec::new(),
+            traffic: Vec::new(),
             callers: Vec::new(),
             caller_kinds: Vec::new(),
             caller_slots: Vec::new(),

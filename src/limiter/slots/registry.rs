@@ -28,6 +28,8 @@ pub struct SlotStatus {
     /// The requests on this replica that may be over the limit, because it was lowered, because it is only observed, or
     /// because unreachable replicas may be using their shares.
     pub uncovered: u64,
+    /// The slots that this replica cannot use because peers are unreachable.
+    pub unreachable: u64,
     /// The requests that this replica has rejected since it started.
     pub rejected: u64,
 }
@@ -52,6 +54,7 @@ impl Limiter {
                 fleet_in_flight: figures.fleet_running,
                 fleet_waiting: figures.fleet_waiting,
                 uncovered: figures.uncovered,
+                unreachable: figures.unreachable,
                 rejected: record.rejected,
             })
         });

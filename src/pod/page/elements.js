@@ -55,11 +55,13 @@ const reportedUsage = (limit) => limit.used - (limit.unreported ?? 0);
 // One limit of a caller, or of a deployment's budget.
 function meter(name, limit) {
   const quota = readableQuota(limit.quota), used = reportedUsage(limit), show = (value) => amount(value, limit.unit);
-  const figures = limit.unreported ? `≥ ${show(used)} used, ≤ ${show(Math.max(0, limit.limit - used))} left` : `${show(used)} used, ${show(limit.remaining)} left`;
+  const held = limit.unreachable ?? 0;
+  const figures = limit.unreported ? `≥ ${show(used)} used, ≤ ${show(Math.max(0, limit.limit - used))} left` : `${show(used)} used, ${show(Math.max(0, limit.remaining - held))} left`;
   return element("div", {},
     line("", `${limit.unreported ? "≥ " : ""}${percent(used, limit.limit)} % of ${quota} used`),
     element("div", { class: "gauge" }, bar(used, limit.limit, `${name}, ${quota}`), limit.observed && dryRunTag()),
-    element("p", { class: "small soft", title: `Resets at ${dateAndTime(limit.resets_at_unix_ms)}` }, `${figures}, resets in ${duration(limit.resets_in_ms)}`));
+    element("p", { class: "small soft", title: `Resets at ${dateAndTime(limit.resets_at_unix_ms)}` }, `${figures}, resets in ${duration(limit.resets_in_ms)}`,
+      held > 0 && ` · ${show(held)} held by unreachable pods`));
 }
 
 // The names of the long lists that are shown in full.

@@ -12,10 +12,12 @@ function quotaPart(status, limit, quota, permille) {
   const unit = words(quota.unit), notes = [];
   if (quota.vested < quota.limit) notes.push(`${abbreviated(quota.vested)} released so far`);
   // If all peers are reachable, this margin is only recent usage that they have not reported yet.
-  if (quota.margin_unreachable && livePeers(status).some((peer) => !peer.reachable)) notes.push(`${abbreviated(quota.margin_unreachable)} held by unreachable pods`);
+  const held = livePeers(status).some((peer) => !peer.reachable) || status.peers.some((peer) => peer.gone_from_unix_ms > quota.window_start_unix_ms) || status.blocked.length
+    ? Math.min(quota.margin_unreachable, quota.remaining) : 0;
+  if (held) notes.push(`${abbreviated(held)} held by unreachable pods`);
   const summary = `${percent(quota.used, quota.limit)} % of ${abbreviated(quota.limit)} ${unit} used, resets in ${duration(quota.resets_in_ms)}`;
   return part(
-    figure(abbreviated(quota.used), quota.used === 1 ? unit.slice(0, -1) : unit, `${abbreviated(quota.remaining)} left`),
+    figure(abbreviated(quota.used), quota.used === 1 ? unit.slice(0, -1) : unit, `${abbreviated(quota.remaining - held)} left`),
     bar(quota.used, quota.limit, `${limit.limit_id}, ${unit}`),
     line("small soft", [summary, ...notes].join(" · ")),
     line("small soft caption", `Peak per minute (dashed: ${readableQuota(quota.quota)})`),
@@ -23,10 +25,12 @@ function quotaPart(status, limit, quota, permille) {
 }
 
 function slotsPart(status, { limit_id: name, slots }) {
+  const usable = Math.max(0, slots.limit - (slots.unreachable ?? 0));
   return part(
     figure(grouped(slots.fleet_in_flight), "in flight"),
-    bar(slots.fleet_in_flight, slots.limit, `${name}, requests in flight`),
-    line("small soft", `${grouped(slots.fleet_in_flight)} of ${grouped(slots.limit)} requests in flight, ${grouped(slots.fleet_waiting)} queued`),
+    bar(slots.fleet_in_flight, usable, `${name}, requests in flight`),
+    line("small soft", `${grouped(slots.fleet_in_flight)} of ${grouped(usable)} requests in flight, ${grouped(slots.fleet_waiting)} queued`,
+      slots.unreachable && ` · ${grouped(slots.unreachable)} held by unreachable pods`),
     livePeers(status).length > 0 && line("small soft", `This pod: ${grouped(slots.in_flight)} in flight, ${grouped(slots.waiting)} queued`),
     slots.uncovered > 0 && line("small warning", `${grouped(slots.uncovered)} on this pod may be over the limit.`));
 }

@@ -37,6 +37,7 @@ function show() {
   if (!isStale) update("condition", condition(status));
   showProblems(status);
   showDryRuns(status);
+  showTraffic(status);
   showPods(status);
   showLimits(status, page.history);
   showCallers(status, kind, page.reports.get(kind));

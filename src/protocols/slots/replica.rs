@@ -59,6 +59,8 @@ pub(crate) struct Figures {
     pub(crate) fleet_waiting: u64,
     /// This replica's requests for which the limit has no room, if silent peers use their shares.
     pub(crate) uncovered: u64,
+    /// The slots that this replica cannot use because of silent peers.
+    pub(crate) unreachable: u64,
 }
 
 /// A request that waits, or a ticket for spares.
@@ -198,7 +200,8 @@ impl Semaphores {
             figures.running += running;
             figures.waiting += u64::from(semaphore.waiting);
             figures.fleet_waiting += semaphore.queued_requests().max(semaphore.waiting as usize) as u64;
-            let Taken { held, spares, .. } = self.peers.taken(*key, semaphore.limit);
+            let Taken { held, spares, silent, .. } = self.peers.taken(*key, semaphore.limit);
+            figures.unreachable += silent.max((semaphore.limit - self.peers.max_held(semaphore.limit)).into());
             let free = u64::from(semaphore.limit).saturating_sub(held - spares);
             figures.uncovered += running.saturating_sub(free.min(self.peers.max_held(semaphore.limit).into()));
         }

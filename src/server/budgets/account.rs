@@ -182,6 +182,7 @@ impl Limit {
     fn usage(&self) -> Option<LimitUsage> {
         let (standing, unreported) = self.caller.standing_with_unreported()?;
         let reserved = self.caller.reserved().next().unwrap_or_default();
+        let is_long = standing.quota.window() > crate::ledger::WindowLength::MINUTE;
         Some(LimitUsage {
             quota: self.describe(),
             unit: self.unit().to_owned(),
@@ -191,6 +192,7 @@ impl Limit {
             reserved: self.amount(reserved.in_flight.saturating_add(reserved.lost).min(used(&standing))),
             unreported: self.amount(unreported),
             remaining: self.amount(standing.remaining()),
+            unreachable: self.amount(if is_long { standing.margin_unreachable } else { 0 }),
             window_start_unix_ms: standing.window_start.unix_ms(),
             resets_at_unix_ms: standing.window_end.unix_ms(),
             resets_in_ms: telemetry::ms(standing.resets_in),
