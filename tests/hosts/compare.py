@@ -49,7 +49,9 @@ def cells(name: str, report: Any) -> list[str]:
     return [cell(found) + doubt for found in report["workloads"]] or ["no service"]
 
 
-def row(name: str, fleet: Fleet, urls: list[str]) -> str:
+def row(name: str, fleet: Fleet, urls: list[str], turn: int) -> str:
+    # Each row's burst gets a window of its own. Several at once would be sent late.
+    time.sleep(turn * fleet.window)
     report, killed = fleet.verify(urls, "--kind", "fixed"), ["-"]
     figures = cells(name, report)
     retry_after = ", ".join(sorted({found["retry_after"] for found in report["workloads"]} - {None}))
@@ -67,13 +69,14 @@ def main() -> None:
         subprocess.run([program, "--version"], check=True)
     print("| limiter | steady | fits | burst | large | slow | store or pod killed | `retry-after` |\n" + "|---" * 8 + "|")
     # Two cores carry three fleets of Python servers at a time, which take 20 minutes. More would distort the figures.
-    for names in (list(ROWS)[:3], list(ROWS)[3:]):
+    batches = {"1": list(ROWS)[:3], "2": list(ROWS)[3:]}
+    for names in (batches[number] for number in sys.argv[1:] or batches):
         with contextlib.ExitStack() as stack, ThreadPoolExecutor(len(names)) as pool:
             fleets = [stack.enter_context(Fleet()) for _ in names]
             urls = [ROWS[name](fleet) for name, fleet in zip(names, fleets)]
             for fleet in fleets:
                 fleet.wait()
-            print(*pool.map(row, names, fleets, urls), sep="\n", flush=True)
+            print(*pool.map(row, names, fleets, urls, range(len(names))), sep="\n", flush=True)
 
 
 if __name__ == "__main__":
