@@ -1,5 +1,6 @@
 //! The checks of the `tenants` scenario: only valid keys reach an upstream, callers stay within their limits,
-//! well-behaved tenants are served, and every 429 is true. docs/simulation.md states them with their conditions.
+//! well-behaved tenants are served, and every 429 is true. docs/internals/simulation.md states them with their
+//! conditions.
 
 use std::collections::BTreeSet;
 
@@ -248,8 +249,15 @@ fn caller_load(
         let late =
             late.filter(|other| history.attempts_of[**other].iter().any(|attempt| (since..end).contains(&attempt.at)));
         // A pod cannot tell whether its peers spent a part that the caller skipped, so such a part repays nothing. A
-        // debt is forgotten after one window (docs/guarantees.md).
-        let has_sent = requests.iter().any(|other| (since..end).contains(&history.script.requests[*other].at));
+        // debt is forgotten after one window (docs/charging.md). A request that another limit rejects
+        // may not reach this one.
+        let reaches = |other: usize| {
+            let reply = &history.replies[other];
+            let is_own = |named: &str| named.ends_with(&format!(";each={}", caller.each));
+            history.attempts_of[other].iter().any(|attempt| (since..end).contains(&attempt.at))
+                || ((since..end).contains(&reply.began) && reply.header("x-quotum-limit").is_some_and(is_own))
+        };
+        let has_sent = requests.iter().any(|other| reaches(*other));
         let is_recent =
             |other: &usize| (since.saturating_sub(limit.window)..end).contains(&history.replies[*other].ended);
         let repaid = if has_sent || !requests.iter().any(is_recent) { min_amount } else { 0 };
@@ -313,6 +321,10 @@ fn may_cool_down(history: &History<'_>, id: usize, deployment: usize) -> bool {
     // The interval between probes starts at the cooldown and doubles, so it is at most that plus the trouble's length.
     let settings = &history.setup.deployments[deployment];
     let cooldown = settings.cooldown.unwrap_or(if settings.allowed_failures.is_some() { 5_000 } else { 1_000 });
+    // Repeated 429s without rate limit headers pause a provider for 10 s (docs/upstreams.md).
+    let throttled = failures(history, id, deployment).filter(|it| it.status == 429 && !it.in_outage).count();
+    let is_paused = settings.provider != "none" && failing.len() > 1 && throttled >= 5;
+    let cooldown = if is_paused { cooldown.max(10_000) } else { cooldown };
     // Only one request probes at a time.
     let is_probing = |it: &Attempt| {
         let is_here = it.deployment == deployment && requests[it.request].pod == request.pod && it.request != id;
