@@ -1,5 +1,5 @@
-//! Transfers of rights (owned quota) between replicas, and requests for them: pull-based escrow (docs/algorithm.md
-//! section 8).
+//! Transfers of rights (owned quota) between replicas, and requests for them: pull-based escrow
+//! (docs/internals/algorithm.md section 8).
 //!
 //! A replica transfers rights only on request or when it leaves, and only from a positive balance. Invariant: its
 //! balance is debited before the transfer is sent, so rights can be lost in transit but never duplicated.
@@ -126,8 +126,8 @@ impl Deployments {
     }
 
     /// Requests quota from a peer before this replica runs out. Does nothing if the fleet has little left, because
-    /// small amounts spread over many replicas admit no requests (docs/algorithm.md section 8). Returns the number of
-    /// scans over all peers, which the tick counts against its work budget.
+    /// small amounts spread over many replicas admit no requests (docs/internals/algorithm.md section 8). Returns the
+    /// number of scans over all peers, which the tick counts against its work budget.
     pub(crate) fn prefetch(&mut self, fleet: &mut Fleet, key: KeyNo, peers: &[Reachable], now: Timestamp) -> usize {
         let state = &self.limits.keys[key];
         let is_out = fleet.roster.is_leaving() || fleet.roster.is_declared_gone();
@@ -162,7 +162,7 @@ impl Deployments {
             if want > desired / 4 && want > 0 {
                 let class = ClassNo::DEFAULT;
                 let wanted = RequestParams { need: 1, want, kind: RequestKind::Prefetch, class, waiting_ms: 0 };
-                self.send_request(fleet, key, window, donor.actor, donor.id, wanted, now);
+                self.send_request(fleet, key, window, donor, wanted, now);
             }
         }
         3
@@ -368,8 +368,8 @@ impl Deployments {
             .collect();
         let plenty: Vec<_> = donors.iter().filter(|donor| donor.hint >= wanted.need.saturating_mul(2)).collect();
         if plenty.len() >= 2 {
-            let Donor { actor, id, .. } = *plenty[self.random.below(plenty.len() as u64) as usize];
-            self.send_request(fleet, key, window, actor, id, wanted, now);
+            let donor = *plenty[self.random.below(plenty.len() as u64) as usize];
+            self.send_request(fleet, key, window, donor, wanted, now);
             return;
         }
         // Ask doubtful peers last, and in order of rank, because the lowest ranks are the ones that get a share.
@@ -377,10 +377,10 @@ impl Deployments {
         let rank = |donor: &Donor| donor.is_doubtful.then(|| Roster::rank_order(donor.id, &own, window));
         donors.sort_by_cached_key(|donor| (std::cmp::Reverse(donor.hint), rank(donor), donor.actor));
         let mut rest = wanted.need;
-        for Donor { hint, actor, id, .. } in donors.into_iter().take(MAX_DONORS) {
-            let need = rest.min(hint);
+        for donor in donors.into_iter().take(MAX_DONORS) {
+            let need = rest.min(donor.hint);
             let want = wanted.want - (wanted.need - need);
-            self.send_request(fleet, key, window, actor, id, RequestParams { need, want, ..wanted }, now);
+            self.send_request(fleet, key, window, donor, RequestParams { need, want, ..wanted }, now);
             rest -= need;
             if rest == 0 {
                 break;
@@ -393,8 +393,7 @@ impl Deployments {
         fleet: &mut Fleet,
         key: KeyNo,
         window: Window,
-        actor: ReplicaIndex,
-        id: ReplicaId,
+        Donor { actor, id, .. }: Donor,
         wanted: RequestParams,
         now: Timestamp,
     ) {
@@ -451,6 +450,7 @@ impl Deployments {
     }
 
     /// Returns how much of this replica's unspent quota to transfer in reply to a peer's request.
+    #[expect(clippy::too_many_arguments, reason = "its one caller has already resolved the key, window and class")]
     fn amount_to_grant(
         &self,
         fleet: &Fleet,
