@@ -330,8 +330,9 @@ fn show_quota(quota: &QuotaStatus, all_reachable: bool, scope: &str, lines: &mut
         write!(lines, "; {} released so far", abbreviated(quota.vested))?;
     }
     // If all peers are reachable, this margin is only recent usage that they have not reported yet.
-    if quota.margin_unreachable > 0 && !all_reachable {
-        write!(lines, "; {} held by unreachable pods", abbreviated(quota.margin_unreachable))?;
+    let held = quota.margin_unreachable.saturating_sub(quota.limit.saturating_sub(quota.vested));
+    if held > 0 && !all_reachable {
+        write!(lines, "; {} held by unreachable pods", abbreviated(held))?;
     }
     writeln!(lines, ")")?;
     let Some(remaining) = quota.remaining else { return Ok(()) };

@@ -68,7 +68,7 @@ impl Issuers {
         self.states.lock().unwrap_or_else(PoisonError::into_inner).iter().map(|state| state.lock().clone()).collect()
     }
 
-    /// Counts a rejected JWT. docs/jwt.md lists the reasons.
+    /// Counts a rejected JWT. docs/callers-file.md lists the reasons.
     pub fn rejected(&self, reason: &'static str) {
         self.rejected.get_or_create(&labels(&[("reason", reason)])).inc();
     }

@@ -25,6 +25,8 @@ pub struct RecentTraffic {
     pub requests: u64,
     /// Requests that ended with 429.
     pub rejected: u64,
+    /// Requests that ended with 5xx, including those that were not sent because the upstream is down.
+    pub failed: u64,
     /// Attempts that failed at the upstream, even if another deployment then served the request.
     pub upstream_errors: u64,
     /// The upper end of the histogram bucket with the median duration. The last bucket also has all longer ones.
@@ -38,6 +40,7 @@ pub(super) struct Minute {
     number: u64,
     pub(super) requests: u64,
     pub(super) rejected: u64,
+    pub(super) failed: u64,
     pub(super) upstream_errors: u64,
     durations: [u64; BUCKETS.len()],
 }
@@ -85,6 +88,7 @@ impl Recent {
             seconds: age - first * 60 + 1,
             requests: sum(&|it| it.requests),
             rejected: sum(&|it| it.rejected),
+            failed: sum(&|it| it.failed),
             upstream_errors: sum(&|it| it.upstream_errors),
             p50_seconds: percentile(50),
             p95_seconds: percentile(95),

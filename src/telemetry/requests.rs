@@ -263,6 +263,7 @@ impl Series {
         self.update_recent(|minute| {
             minute.requests += 1;
             minute.rejected += u64::from(status == 429);
+            minute.failed += u64::from(status >= 500);
         });
         let statuses = || self.statuses.lock().unwrap_or_else(PoisonError::into_inner);
         if statuses().iter().find(|(known, _)| *known == status).map(|(_, counter)| counter.inc()).is_none() {

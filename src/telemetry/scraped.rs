@@ -121,7 +121,9 @@ pub(super) fn limits(registry: &mut Registry, status: &Status) -> Family<Labels,
             limit.get_or_create(&set).set(gauge_value(standing.limit));
             used.get_or_create(&set).set(gauge_value(standing.used));
             spendable.get_or_create(&set).set(gauge_value(standing.spendable));
-            unreachable.get_or_create(&set).set(gauge_value(standing.margin_unreachable));
+            // The margin includes what a long window has not released yet, which no pod holds.
+            let held = standing.margin_unreachable.saturating_sub(standing.limit.saturating_sub(standing.vested));
+            unreachable.get_or_create(&set).set(gauge_value(held));
             admitted.get_or_create(&set).inc_by(counts.admitted);
             refunded.get_or_create(&set).inc_by(counts.refunded);
             overshoot.get_or_create(&set).inc_by(counts.overshoot);

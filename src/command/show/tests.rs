@@ -81,6 +81,14 @@ fn status_shows_requests_in_flight() {
 }
 
 #[test]
+fn unreleased_quota_is_not_shown_as_held_by_unreachable_pods() {
+    let quota = serde_json::json!({"unit": "tokens", "limit": 1_000, "vested": 300, "margin_unreachable": 800});
+    let status = serde_json::json!({"peers": [{}], "limits": [{"quotas": [quota]}]});
+    let lines = show(&serde_json::from_value(status).unwrap());
+    assert!(lines.contains("300 released so far; 100 held by unreachable pods"), "{lines}");
+}
+
+#[test]
 fn large_amounts_and_long_windows_are_readable() {
     let quota = serde_json::json!({
         "unit": "tokens", "quota": "100000000 tokens per 2592000s", "limit": 100_000_000, "vested": 83_333_333,

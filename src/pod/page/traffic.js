@@ -9,11 +9,12 @@ function latency(seconds) {
   return `≤ ${seconds < 1 ? `${seconds * 1000} ms` : duration(seconds * 1000)}`;
 }
 
-function trafficRow({ deployment, seconds = 1, requests = 0, rejected = 0, upstream_errors: errors = 0, p50_seconds: p50, p95_seconds: p95 }) {
+function trafficRow({ deployment, seconds = 1, requests = 0, rejected = 0, failed = 0, upstream_errors: errors = 0, p50_seconds: p50, p95_seconds: p95 }) {
   const perMinute = requests * 60 / Math.max(60, seconds);
+  const share = (count, style) => element("span", { class: count ? style : "" }, grouped(count), count > 0 && ` (${percent(count, requests)}%)`);
   return [deployment || "(no deployment chosen)",
     grouped(Number(perMinute.toFixed(perMinute < 10 ? 1 : 0))),
-    element("span", { class: rejected ? "warning" : "" }, grouped(rejected), rejected > 0 && ` (${percent(rejected, requests)}%)`),
+    share(rejected, "warning"), share(failed, "wrong"),
     element("span", { class: errors ? "wrong" : "" }, grouped(errors)),
     latency(p50), latency(p95)];
 }
@@ -26,5 +27,5 @@ function showTraffic(status) {
   const [shown, button] = shortened("traffic", [...busy, ...idle.map((deployment) => ({ deployment }))], 8);
   $("traffic-section").hidden = !shown.length;
   update("traffic-summary", "Last 5 minutes ", thisPodTag(status));
-  update("traffic", table(null, ["Deployment", "Requests a minute", "Rejected", "Upstream errors", "Median time", "95% within"], shown.map(trafficRow)), button);
+  update("traffic", table(null, ["Deployment", "Requests a minute", "Rejected", "Failed", "Upstream errors", "Median time", "95% within"], shown.map(trafficRow)), button);
 }
