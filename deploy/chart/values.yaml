@@ -16,7 +16,7 @@ config: ""
 gossip:
   cluster: quotum
   # Gossip keys, one per line, each of 64 hex digits: openssl rand -hex 32. An install needs key or existingSecret.
-  # An upgrade without a key keeps the installed one; docs/kubernetes.md describes rotation.
+  # An upgrade without a key keeps the installed one; SECURITY.md describes rotation.
   key: ""
   existingSecret: "" # A Secret with the entry gossip.key.
 
@@ -61,7 +61,7 @@ resources:
     memory: 512Mi
 
 # The size of the state directory, an in-memory emptyDir that counts towards the memory limit. Not used with
-# persistence.enabled. docs/kubernetes.md explains how to size both.
+# persistence.enabled. docs/operating.md explains how to size both.
 stateSizeLimit: 64Mi
 
 # A persistent volume for each pod, so that long per-caller limits and budgets survive the loss of all pods.
