@@ -51,8 +51,8 @@
 //! | `everything_at_once_*` | 4 | three at a time; all of [`EVERYTHING`], every message ever sent, three transfers | seeded random walks |
 //! | `without_*`, `a_*`, `admit_*` | 2-3 | the protocol with one rule removed; a violation must be found | until the first violation |
 //!
-//! Each scenario of docs/algorithm.md section 7 must be reached by a search: H1 and H2 by `four_lives_*`, H3, H4, H5,
-//! H6 and J2 by `two_lives_wait`, J1 by `three_lives_admit_*`, J3 by `three_lives_restart_*`.
+//! Each scenario of docs/internals/algorithm.md section 7 must be reached by a search: H1 and H2 by `four_lives_*`, H3,
+//! H4, H5, H6 and J2 by `two_lives_wait`, J1 by `three_lives_admit_*`, J3 by `three_lives_restart_*`.
 //!
 //! `QUOTUM_MODEL=full cargo test --release -p quotum-sim --test model -- --nocapture` uses larger bounds, which takes
 //! minutes and gigabytes of memory.

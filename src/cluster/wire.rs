@@ -63,7 +63,7 @@ pub const WIRE_VERSION: u8 = 3;
 /// The oldest version that this release reads and writes. Any two consecutive releases can both read it.
 pub const OLDEST_WIRE_VERSION: u8 = 1;
 
-/// Maximum number of replicas in a gossiped member list. This is the bound on |U| in docs/algorithm.md section 1.
+/// Maximum number of replicas in a gossiped member list. This is the bound on |U| in docs/internals/algorithm.md section 1.
 pub const MAX_MEMBERS: usize = 4_096;
 
 /// Encodes the messages of one payload in sequence, omitting fields that repeat the previous message.

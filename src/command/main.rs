@@ -103,7 +103,8 @@ enum Command {
         /// A command, or one of: quickstart, how-it-works, configuration, cli, http-api, caller-limits, api-keys, jwt,
         /// budgets, concurrency, dry-run, providers, routing, litellm-config, cloud-identity, envoy, envoy-settings,
         /// networks, operating, metrics, usage-reports, troubleshooting, performance, sidecar, coding-agents,
-        /// native-apis, verifying.
+        /// native-apis, verifying, usage-records, gateway, guarantees, upgrading, kubernetes, litellm, litellm-reference,
+        /// python, python-reference, embedding, callers-file, charging, upstreams, record-format, rivals, glossary.
         topic: Option<String>,
     },
     /// Declare a replica permanently dead, so that the other pods can take over its share of the limits.
@@ -147,6 +148,21 @@ const PAGES: &[(&str, &str)] = &[
     ("coding-agents", include_str!("../../docs/coding-agents.md")),
     ("native-apis", include_str!("../../docs/native-apis.md")),
     ("verifying", include_str!("../../docs/verifying.md")),
+    ("gateway", include_str!("../../docs/gateway.md")),
+    ("guarantees", include_str!("../../docs/guarantees.md")),
+    ("upgrading", include_str!("../../docs/upgrading.md")),
+    ("kubernetes", include_str!("../../docs/kubernetes.md")),
+    ("litellm", include_str!("../../docs/litellm.md")),
+    ("litellm-reference", include_str!("../../docs/litellm-reference.md")),
+    ("python", include_str!("../../docs/python.md")),
+    ("python-reference", include_str!("../../docs/python-reference.md")),
+    ("embedding", include_str!("../../docs/embedding.md")),
+    ("callers-file", include_str!("../../docs/callers-file.md")),
+    ("charging", include_str!("../../docs/charging.md")),
+    ("upstreams", include_str!("../../docs/upstreams.md")),
+    ("record-format", include_str!("../../docs/record-format.md")),
+    ("rivals", include_str!("../../docs/rivals.md")),
+    ("glossary", include_str!("../../docs/glossary.md")),
 ];
 
 /// Text shown below the flags in `--help`.
@@ -209,7 +225,7 @@ Examples:
   quotum budget user=alice --unit usd --subtract 12.50 Refund part of the caller's usage
   quotum budget --deployment openai --reset            Count the budget's current window from zero
 
-A change applies to the current window, on all pods. Callers and changes need a loopback connection to the pod.
+A change applies to the current window, on all pods. Callers and changes need loopback or QUOTUM_ADMIN_KEY.
 
 Exit codes: 0 success; 64 invalid flags; 1 the pod is unreachable, rejected the request, or did not confirm the change.";
 

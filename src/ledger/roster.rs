@@ -68,7 +68,7 @@ impl Ledger {
         self.fleet.peers.handle_rejected(rejected, now);
     }
 
-    /// Handles the platform's confirmation that replicas are dead (docs/algorithm.md section 3 a).
+    /// Handles the platform's confirmation that replicas are dead (docs/internals/algorithm.md section 3 a).
     pub fn handle_gone(&mut self, gone: &[Gone], now: Timestamp) {
         let now = self.fleet.time.advance(now);
         gone.iter().for_each(|gone| self.fleet.roster.handle_gone(gone, now));

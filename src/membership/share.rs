@@ -1,4 +1,5 @@
-//! The division of an amount among replicas (docs/algorithm.md section 2). Each protocol has its own order of ranks.
+//! The division of an amount among replicas (docs/internals/algorithm.md section 2). Each protocol has its own order of
+//! ranks.
 
 /// Returns the share of the member at `rank`, counted from 0. The first members get the remainder.
 ///

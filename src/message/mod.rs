@@ -83,7 +83,7 @@ impl Endpoint {
     pub const MAX_NODE: usize = 128;
 
     /// Returns whether a process with this name and address proves that an earlier process at `other` is dead, because
-    /// both cannot have bound the port at once (docs/algorithm.md section 3 b).
+    /// both cannot have bound the port at once (docs/internals/algorithm.md section 3 b).
     pub fn excludes(&self, other: &Self) -> bool {
         self.exclusive && other.exclusive && self.addr == other.addr && self.node == other.node
     }
@@ -210,7 +210,8 @@ pub struct RosterMessage {
     /// window that counts a member (`Member::counts`).
     pub revision: u64,
     /// The sender takes no share of a window that starts before this time. A replica that died before the sender
-    /// started may already have split such a window without counting the sender (docs/algorithm.md section 1).
+    /// started may already have split such a window without counting the sender (docs/internals/algorithm.md section
+    /// 1).
     pub floor: Timestamp,
     /// A replica that started before this time is not added to a member list just because another peer mentions it.
     /// This keeps long-dead replicas from coming back after their entries were removed.

@@ -9,7 +9,8 @@ use super::amount::Quota;
 
 /// How strictly a limit is enforced.
 ///
-/// Configure the same mode on all replicas. docs/algorithm.md section 11 describes what happens if they differ.
+/// Configure the same mode on all replicas. docs/internals/algorithm.md section 11 describes what happens if they
+/// differ.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Mode {

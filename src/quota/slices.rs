@@ -1,7 +1,7 @@
 //! Division of a quota into slices, the periods for which rights are allocated.
 //!
 //! Each window kind's guarantee follows if the fleet admits at most the slice's amount for each slice, and never spends
-//! expired rights (docs/algorithm.md section 12). L is the quota's amount and W its window length.
+//! expired rights (docs/internals/algorithm.md section 12). L is the quota's amount and W its window length.
 //!
 //! | kind | guarantee | slice length | amount per slice |
 //! |---|---|---|---|

@@ -6,7 +6,7 @@ use std::fmt;
 use std::time::Duration;
 
 /// The maximum assumed difference between any replica's clock and true time: 2 s. Safety depends on it only when a
-/// replica is confirmed dead (docs/algorithm.md section 1).
+/// replica is confirmed dead (docs/internals/algorithm.md section 1).
 pub const EPSILON: Duration = Duration::from_secs(2);
 
 /// A point in time, in milliseconds since the Unix epoch.

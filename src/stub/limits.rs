@@ -50,7 +50,7 @@ struct Rule {
     header_style: &'static str,
 }
 
-/// Returns a provider's counting rule. This deliberately duplicates quotum's provider profiles (docs/providers.md),
+/// Returns a provider's counting rule. This deliberately duplicates quotum's provider profiles (docs/upstreams.md),
 /// because it is used to test them.
 fn rule(provider: &str) -> Rule {
     let rule = |refills, start, end, header_style| Rule { refills, start, end, header_style };

@@ -1,8 +1,8 @@
 //! Benchmark of per-caller windows longer than a minute: memory, gossip traffic, and the time of a decision.
 //!
 //! `cargo bench -p quotum-bench --bench budgets` takes about a minute and prints the Markdown tables for
-//! docs/performance.md. The pods run in one thread with a manual clock, and exchange real datagrams without delay or
-//! loss. Exits with 1 if memory or traffic grows faster than the number of accounts.
+//! docs/internals/measurements.md. The pods run in one thread with a manual clock, and exchange real datagrams without
+//! delay or loss. Exits with 1 if memory or traffic grows faster than the number of accounts.
 
 use std::collections::BTreeMap;
 use std::future::Future;

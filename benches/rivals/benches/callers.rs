@@ -2,8 +2,8 @@
 //! check, and the memory per caller.
 //!
 //! `cargo bench -p quotum-bench --features rivals --bench callers` takes about 30 s and prints the Markdown tables for
-//! docs/performance.md. Exits with 1 if a million callers exceed the memory target. Times are CPU time and include
-//! reading the clock.
+//! docs/internals/measurements.md. Exits with 1 if a million callers exceed the memory target. Times are CPU time and
+//! include reading the clock.
 
 use std::hint::black_box;
 use std::num::NonZeroU32;

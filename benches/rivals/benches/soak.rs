@@ -6,7 +6,7 @@
 //!
 //! - Every client that did not hang up got the response expected for its fault.
 //! - No request is queued and every reservation is settled. The usage in `/status` matches the stub's records, with
-//!   faults charged as in docs/algorithm.md section 4.
+//!   faults charged as in docs/internals/algorithm.md section 4.
 //! - Memory has not grown since the first third of the load, and file descriptors are back at their initial number.
 //!
 //! Exits with 1 if a check fails.

@@ -46,10 +46,10 @@ const USUAL: [Text; 3] = [
 const DOCUMENTS: [&str; 6] = [
     include_str!("../../../ARCHITECTURE.md"),
     include_str!("../../../README.md"),
-    include_str!("../../../docs/algorithm.md"),
+    include_str!("../../../docs/internals/algorithm.md"),
     include_str!("../../../docs/guarantees.md"),
     include_str!("../../../docs/operating.md"),
-    include_str!("../../../docs/cost.md"),
+    include_str!("../../../docs/internals/cost.md"),
 ];
 
 const CODE: [&str; 4] = [

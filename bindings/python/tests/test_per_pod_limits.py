@@ -1,4 +1,4 @@
-"""Each limit of the installed LiteLLM that stays per pod is logged once and listed in docs/litellm.md.
+"""Each limit of the installed LiteLLM that stays per pod is logged once and listed in docs/litellm-reference.md.
 
 This imports LiteLLM's proxy, so it cannot share a process with the tests of a callback that has none.
 """
@@ -26,8 +26,8 @@ from litellm.proxy.hooks import parallel_request_limiter_v3 as v3
 import quotum.litellm
 from machine import in_a_window_with, until
 
-DOCS = " ".join((Path(__file__).parents[3] / "docs/litellm.md").read_text().replace("`", "").split())
-LISTED = DOCS.partition("These limits stay per pod.")[2].partition("differential.py")[0]
+DOCS = " ".join((Path(__file__).parents[3] / "docs/litellm-reference.md").read_text().replace("`", "").split())
+LISTED = DOCS.partition("These limits stay per pod.")[2].partition("## ")[0]
 MESSAGES = [{"role": "user", "content": "Hello."}]
 
 

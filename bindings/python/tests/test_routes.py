@@ -47,5 +47,5 @@ def test_every_route_is_classified():
 def test_unlimited_routes_are_named_in_a_warning_and_in_the_manual():
     for handler, kind in classified().items():
         assert (_notices.unlimited_kind(handler) is not None) == (kind == "unlimited"), handler
-    manual = " ".join((HERE.parents[2] / "docs/litellm.md").read_text().split())
+    manual = " ".join((HERE.parents[2] / "docs/litellm-reference.md").read_text().split())
     assert [kind for kind in _notices.UNLIMITED if kind not in manual] == []

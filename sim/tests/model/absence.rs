@@ -1,5 +1,5 @@
-//! Exhaustive check of confirming a death by absence from discovery, on the production roster (docs/algorithm.md
-//! section 3 e).
+//! Exhaustive check of confirming a death by absence from discovery, on the production roster
+//! (docs/internals/algorithm.md section 3 e).
 //!
 //! A *suspect* is alive throughout. In each round discovery may or may not list it, and it may or may not reach its
 //! peers. This covers every reason for absence, including a pod past its `deletionTimestamp`. A *veteran* observes it

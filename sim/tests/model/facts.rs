@@ -1,6 +1,6 @@
 //! Predicates on a fleet state: invariant violations, and the situations that a search must reach.
 //!
-//! H1 to H6 and J1 to J3 are the scenarios of docs/algorithm.md section 7.
+//! H1 to H6 and J1 to J3 are the scenarios of docs/internals/algorithm.md section 7.
 
 use stateright::Property;
 
@@ -8,7 +8,7 @@ use super::fleet::{Bounds, Fleet, State};
 use super::replica::{LIMIT, LIVES, Removed, STARTS, TransitionCache, View, bits};
 
 /// Something that can be true of a fleet state: an invariant violation, or a situation that a search must reach. Labels
-/// such as H1 and J1 name the cases in docs/algorithm.md section 7.
+/// such as H1 and J1 name the cases in docs/internals/algorithm.md section 7.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fact {
     /// The quota owned by all replicas, dead or alive, exceeds the limit in a window.

@@ -89,7 +89,8 @@ pub enum Removed {
     TickOfGoodbye,
     /// A leaving replica keeps taking shares after it has announced its departure.
     LeavingStops,
-    /// Discovery omits a replica that registered before the lookup, which breaks assumption D of docs/algorithm.md.
+    /// Discovery omits a replica that registered before the lookup, which breaks assumption D of
+    /// docs/internals/algorithm.md.
     Listing,
     /// A transfer is credited each time its message arrives, instead of once.
     MergeOfTransfers,

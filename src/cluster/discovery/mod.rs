@@ -1,5 +1,5 @@
-//! Peer discovery: finding the other replicas, and evidence that one is dead. docs/algorithm.md section 1 calls this
-//! the *directory*.
+//! Peer discovery: finding the other replicas, and evidence that one is dead. docs/internals/algorithm.md section 1
+//! calls this the *directory*.
 //!
 //! Discovery only reports results. The roster, which tracks the fleet's membership, decides what follows from them.
 //!
@@ -32,7 +32,7 @@ use super::socket::{Net, canonical};
 use crate::ledger::{Directory, Gone, Timestamp};
 
 /// Maximum number of addresses used from a lookup or a static list. This is the bound on the number of replicas, |U|,
-/// in docs/algorithm.md section 1.
+/// in docs/internals/algorithm.md section 1.
 pub const MAX_LISTED: usize = 4_096;
 
 /// A source of replica addresses: a DNS name ([`Dns`]), a static list ([`List`]), none ([`Nowhere`]), a test script

@@ -1,10 +1,7 @@
-//! Tests that the reference pages match the program: endpoints, headers, error codes and metrics.
-
-use std::collections::BTreeMap;
+//! Tests that the reference pages match the program: endpoints, headers and error codes.
 
 use serde_json::json;
 
-use super::monitoring::every_metric;
 use super::reference::{Names, after, file, minimal_config, parsed_debug, quoted, rows};
 
 fn http_page() -> String {
@@ -106,31 +103,4 @@ fn every_header_and_error_code_is_documented() {
     assert_eq!(listed, headers());
     let listed: Names = rows(&page, "status | `code`").iter().flat_map(|row| quoted(&row[1])).collect();
     assert_eq!(listed, error_codes());
-}
-
-#[test]
-fn every_metric_is_documented_with_its_labels() {
-    let mut known = BTreeMap::<String, (String, Names)>::new();
-    for (name, mut labels) in every_metric() {
-        let family = ["_bucket", "_sum", "_count"].iter().find_map(|end| name.strip_suffix(end));
-        let kind = if family.is_some() {
-            "histogram"
-        } else if name.ends_with("_total") {
-            "counter"
-        } else {
-            "gauge"
-        };
-        labels.remove("le");
-        let entry = known.entry(family.unwrap_or(&name).to_owned()).or_default();
-        kind.clone_into(&mut entry.0);
-        entry.1.extend(labels);
-    }
-    let mut listed = BTreeMap::new();
-    for row in rows(&file("docs/metrics.md"), "metric") {
-        for name in quoted(&row[0]) {
-            listed.insert(name, (row[1].clone(), quoted(&row[2]).into_iter().collect::<Names>()));
-        }
-    }
-    assert_eq!(listed, known);
-    assert!(http_page().contains("(metrics.md)"));
 }

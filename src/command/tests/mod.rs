@@ -4,6 +4,7 @@
 mod contract;
 mod deploy;
 mod examples;
+mod generated;
 mod http_reference;
 mod monitoring;
 mod reference;

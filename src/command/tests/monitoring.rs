@@ -24,8 +24,8 @@ fn metrics_in(text: &str) -> BTreeSet<String> {
     words.filter(|word| word.starts_with("quotum_")).map(str::to_owned).collect()
 }
 
-/// Returns the name and labels of every metric, by rendering `/metrics` for a pod on which each one has a sample.
-pub(crate) fn every_metric() -> BTreeMap<String, BTreeSet<String>> {
+/// Returns `/metrics` of a pod on which every metric has a sample.
+pub(crate) fn full_scrape() -> String {
     let quota = Quota::tokens(1_000).per_minute();
     let limiter = Limiter::builder().deployment("a", [quota]).max_parallel_requests("a", 4).build().unwrap();
     let _per_key = limiter.caller_slots("key", 2).unwrap();
@@ -75,7 +75,12 @@ pub(crate) fn every_metric() -> BTreeMap<String, BTreeSet<String>> {
     quotum::layer::Observer::unreported(&telemetry, "none");
     quotum::layer::Observer::refused_to(&telemetry, "key", "2bd806c9");
     let paused = [("a".to_owned(), Duration::from_secs(1))].into();
-    let text = telemetry.render(&status, &paused, &[("key", 1)].into());
+    telemetry.render(&status, &paused, &[("key", 1)].into())
+}
+
+/// Returns the name and labels of every metric.
+pub(crate) fn every_metric() -> BTreeMap<String, BTreeSet<String>> {
+    let text = full_scrape();
     let mut metrics = BTreeMap::<String, BTreeSet<String>>::new();
     for sample in text.lines().filter(|line| !line.starts_with('#')) {
         let (name, rest) = sample.split_at(sample.find(['{', ' ']).unwrap());

@@ -349,7 +349,7 @@ pub(crate) fn variables() -> Names {
 #[test]
 fn documented_variables_match_lookups() {
     let listed: Names = rows(&cli_page(), "variable").iter().flat_map(|row| quoted(&row[0])).collect();
-    assert_eq!(listed, variables());
+    assert_eq!(listed, variables().into_iter().filter(|name| !name.starts_with("QUOTUM_")).collect());
 }
 
 /// Returns the default value of every flag, keyed by command and flag.
@@ -372,36 +372,13 @@ pub(crate) fn flags() -> BTreeMap<(String, String), String> {
 }
 
 #[test]
-fn documented_flags_and_defaults_match_cli() {
-    let page = cli_page();
-    let mut listed = BTreeMap::new();
-    for row in rows(&page, "command | flag") {
-        if let Some(flag) = value(&row[1]) {
-            let default = value(&row[2]).unwrap_or_default().to_owned();
-            listed.insert((value(&row[0]).unwrap().to_owned(), flag.to_owned()), default);
-        }
-    }
-    for row in rows(&page, "variable") {
-        if let Some(flag) = value(&row[2]) {
-            let variable = flag.trim_start_matches('-').to_ascii_uppercase().replace('-', "_");
-            assert_eq!(quoted(&row[0]), [format!("QUOTUM_{variable}")]);
-            listed.insert(("serve".to_owned(), flag.to_owned()), String::new());
-        }
-    }
-    assert_eq!(listed, flags());
-}
-
-#[test]
 fn serve_help_lists_every_variable_and_default() {
     let mut command = Cli::command();
     let serve = command.find_subcommand_mut("serve").unwrap();
     let text = serve.render_long_help().to_string();
-    for row in rows(&cli_page(), "variable").iter().filter(|row| row[0].starts_with("`QUOTUM_")) {
-        for variable in quoted(&row[0]) {
-            let known = if row[2].is_empty() { format!("  {variable} ") } else { format!("[env: {variable}]") };
-            assert!(text.contains(&known), "{known}: {text}");
-        }
-    }
+    let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').map(str::to_owned);
+    let is_ours = |name: &String| name.starts_with("QUOTUM_");
+    assert_eq!(words.filter(is_ours).collect::<Names>(), variables().into_iter().filter(is_ours).collect());
     for arg in serve.get_arguments().filter(|arg| arg.get_id() != "help" && !arg.is_hide_set()) {
         let help = arg.get_help().unwrap().to_string();
         assert!(help.contains("[env: QUOTUM_") && help.contains("[default: "), "{help}");
@@ -423,7 +400,7 @@ fn numbers(text: &str) -> impl Iterator<Item = u8> {
 }
 
 #[test]
-fn docs_and_help_list_every_exit_code() {
+fn help_lists_every_exit_code() {
     // `ExitCode::SUCCESS` and `ExitCode::FAILURE`, which do not appear as numbers in the source.
     let mut codes: BTreeSet<u8> = [0, 1].into();
     for path in [
@@ -447,25 +424,8 @@ fn docs_and_help_list_every_exit_code() {
         }
     }
     assert!(file("src/server/mod.rs").contains("std::process::exit(128 + number)"));
-    let page = cli_page();
-    let (_, table) = page.split_once("\n## Exit codes\n").unwrap();
-    let head = table.lines().find(|line| line.starts_with("| command |")).unwrap();
-    assert_eq!(numbers(head).collect::<BTreeSet<_>>(), codes);
-    let commands: Names = Cli::command().get_subcommands().map(|command| command.get_name().to_owned()).collect();
-    let rows = rows(&page, "command | 0");
-    assert_eq!(rows.iter().map(|row| quoted(&row[0]).remove(0)).collect::<Names>(), commands);
-    let columns: Vec<Vec<u8>> = head.trim_matches('|').split('|').map(|cell| numbers(cell).collect()).collect();
-    for row in rows {
-        let of_command: BTreeSet<u8> = row
-            .iter()
-            .zip(&columns)
-            .skip(1)
-            .filter(|(cell, _)| !cell.is_empty())
-            .flat_map(|(_, codes)| codes.clone())
-            .collect();
-        let name = quoted(&row[0]).remove(0);
-        assert_eq!(exit_codes(&name), of_command, "{name}");
-    }
+    let listed: BTreeSet<u8> = Cli::command().get_subcommands().flat_map(|it| exit_codes(it.get_name())).collect();
+    assert_eq!(listed, codes);
 }
 
 /// Returns the exit codes listed in a command's help text.

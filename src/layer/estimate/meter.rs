@@ -1,4 +1,5 @@
-//! Sizing of a request's reservation from the limits, its upper bound (docs/algorithm.md section 4) and past usage.
+//! Sizing of a request's reservation from the limits, its upper bound (docs/internals/algorithm.md section 4) and past
+//! usage.
 //!
 //! Invariant: an estimate never causes a request that may fit to be rejected as too large.
 

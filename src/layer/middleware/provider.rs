@@ -4,7 +4,7 @@ use crate::Quota;
 use crate::layer::provider::profile::{Profile, paired_bucket};
 use crate::quota::WindowKind;
 
-/// A provider whose way of counting requests is known. docs/providers.md describes each.
+/// A provider whose way of counting requests is known. docs/upstreams.md describes each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Provider {

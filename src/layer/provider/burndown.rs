@@ -1,6 +1,6 @@
 //! Bedrock's output token multiplier ("burndown rate") for each model.
 //!
-//! The figures are those of AWS's page "How tokens are counted in Amazon Bedrock". docs/providers.md lists them.
+//! The figures are those of AWS's page "How tokens are counted in Amazon Bedrock". docs/upstreams.md lists them.
 
 use std::ops::RangeInclusive;
 

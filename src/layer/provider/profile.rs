@@ -1,4 +1,4 @@
-//! Provider profiles: each provider's documented rate-limit behaviour, as a table. docs/providers.md cites the sources.
+//! Provider profiles: each provider's documented rate-limit behaviour, as a table. docs/upstreams.md cites the sources.
 //!
 //! Invariant: the first profile, `none`, changes nothing.
 

@@ -1,4 +1,4 @@
-//! The rules for what an attempt is charged, as one pure function. docs/guarantees.md states them for users, and
+//! The rules for what an attempt is charged, as one pure function. docs/charging.md states them for users, and
 //! `charges.txt` lists their results.
 //!
 //! Invariant: tokens that may have been used are refunded only if the upstream reports that they were not.

@@ -61,7 +61,7 @@ fn special_tokens_are_counted_as_ordinary_text() {
 #[cfg(feature = "tokenizer")]
 #[test]
 fn prose_has_far_fewer_tokens_than_bytes() {
-    let prose = include_str!("../../../docs/algorithm.md");
+    let prose = include_str!("../../../docs/internals/algorithm.md");
     assert!(bound(Tokenizer::O200k, prose) * 3 < prose.len() as u64);
 }
 

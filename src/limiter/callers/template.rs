@@ -120,8 +120,8 @@ impl Limiter {
     ///
     /// Replicas identify the limit by `name`, and each quota by its unit and window. You can call this again with
     /// different amounts, for example to give one caller a custom limit. A higher amount applies immediately. A lower
-    /// one applies immediately in a window longer than a minute, and otherwise from the next window (docs/algorithm.md
-    /// section 14 has one exception).
+    /// one applies immediately in a window longer than a minute, and otherwise from the next window
+    /// (docs/internals/algorithm.md section 14 has one exception).
     ///
     /// Call this before the limiter joins a cluster. Otherwise callers may be rejected until the next short window
     /// starts.

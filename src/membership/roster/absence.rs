@@ -1,4 +1,4 @@
-//! Failure detection by absence from discovery (docs/algorithm.md section 3 e).
+//! Failure detection by absence from discovery (docs/internals/algorithm.md section 3 e).
 //!
 //! A replica is absent while its address is not listed, or while another replica has taken the address over. It is
 //! declared gone once it has been absent, with no message from it, for `absent_for` without interruption. Replicas

@@ -1,5 +1,5 @@
 //! Confirming that a replica is dead, and self-fencing: a replica that peers may declare dead stops taking shares
-//! (docs/algorithm.md section 3).
+//! (docs/internals/algorithm.md section 3).
 //!
 //! Invariant: a dead replica has no share of windows that start at or after its `gone` time. That time only moves
 //! earlier, but stays after the start of every window of which the replica can have taken a share. A replica is never
@@ -176,7 +176,7 @@ impl Roster {
 
     /// Returns whether this replica must stop taking shares because peers may soon declare it dead. That is the case
     /// behind a headless Service, when neither discovery nor a peer has confirmed it for half of `absent_for`
-    /// (docs/algorithm.md section 1).
+    /// (docs/internals/algorithm.md section 1).
     pub(crate) fn is_fenced(&self, now: Timestamp) -> bool {
         self.settings.directory == Directory::Name && now.since(self.confirmed) >= self.settings.absent_for / 2
     }

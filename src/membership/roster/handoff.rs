@@ -1,7 +1,7 @@
 //! The formula for a replica's share of a caller's limit, and the data with which a peer applies it after a handoff.
 //!
 //! Invariant: the shares of one limit sum to at most that limit, including those that a handoff target allocates in
-//! place of a replica that has left (docs/algorithm.md section 14).
+//! place of a replica that has left (docs/internals/algorithm.md section 14).
 
 use std::sync::Arc;
 

@@ -236,8 +236,8 @@ impl Roster {
         {
             // If the replica that replied started after our first discovery lookup, it may have replaced a process at
             // that address that we never heard from. That process may have taken shares of windows that start before
-            // `entry.floor`, so we must take none of those (scenario J3 in docs/algorithm.md section 7). The comparison
-            // allows for each clock being off by `EPSILON`.
+            // `entry.floor`, so we must take none of those (scenario J3 in docs/internals/algorithm.md section 7). The
+            // comparison allows for each clock being off by `EPSILON`.
             if id.started().plus(EPSILON * 2) >= first_lookup {
                 self.floor = self.floor.max(entry.floor);
             }
@@ -284,7 +284,7 @@ impl Roster {
         } else {
             // We are joining without some replies. Recompute our earliest window (`floor`) from the current time,
             // because an unreachable replica may have taken shares and died at any moment since we started (scenario J2
-            // in docs/algorithm.md section 7).
+            // in docs/internals/algorithm.md section 7).
             self.floor = self.floor.max(safe_floor(now));
             let names = missing.iter().map(ToString::to_string).chain(silent.iter().map(ToString::to_string));
             self.notes.push(RosterNote::GaveUp { silent: names.collect() });

@@ -1,9 +1,9 @@
 //! Fleet membership: which replicas share each window.
 //!
-//! Invariant (A2 in docs/algorithm.md section 1): any two replicas with a share of the same window count each other as
-//! members of it. Each replica registers with discovery before it reads the list, so of any two, at least one sees the
-//! other. That one joins only after the other acknowledges it, and the acknowledgement names the first window whose
-//! members the other has not fixed yet.
+//! Invariant (A2 in docs/internals/algorithm.md section 1): any two replicas with a share of the same window count each
+//! other as members of it. Each replica registers with discovery before it reads the list, so of any two, at least one
+//! sees the other. That one joins only after the other acknowledges it, and the acknowledgement names the first window
+//! whose members the other has not fixed yet.
 //!
 //! Terms used in this module:
 //!
@@ -491,8 +491,8 @@ impl Roster {
         self.members.len() + 1 >= MAX_MEMBERS
     }
 
-    /// Adds replica `id` to the roster the first time that any message mentions it (`learn(j)` in docs/algorithm.md
-    /// section 1). Returns whether it is on the roster afterwards.
+    /// Adds replica `id` to the roster the first time that any message mentions it (`learn(j)` in
+    /// docs/internals/algorithm.md section 1). Returns whether it is on the roster afterwards.
     ///
     /// `floor` is the earliest window start at which `id` may take a share, and is set only if the message came from
     /// `id` itself. That replica takes no share before `floor`, nor before the first window in which we tell it that we

@@ -19,7 +19,7 @@ pub struct Place {
 }
 
 impl Place {
-    /// Returns this replica's share of `amount` (docs/algorithm.md section 2).
+    /// Returns this replica's share of `amount` (docs/internals/algorithm.md section 2).
     ///
     /// All replicas' shares sum to at most `amount`, as long as those that take a share count each other as members
     /// (invariant A2). Also counting a replica that takes no share can only lower a share. If no such replica is

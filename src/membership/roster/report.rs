@@ -90,7 +90,7 @@ impl fmt::Display for RosterNote {
     }
 }
 
-/// The evidence that a replica is gone (docs/algorithm.md section 3).
+/// The evidence that a replica is gone (docs/internals/algorithm.md section 3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Proof {

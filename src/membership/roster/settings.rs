@@ -5,7 +5,7 @@ use std::time::Duration;
 /// Maximum number of replicas in the member list. A dead replica stays in it for the longest window plus an hour.
 pub const MAX_MEMBERS: usize = 4_096;
 
-/// How replicas discover each other (docs/algorithm.md section 1).
+/// How replicas discover each other (docs/internals/algorithm.md section 1).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Directory {
     /// No discovery. This replica runs alone.

@@ -117,7 +117,7 @@ impl Snapshot {
         seats.map(|(_, seat)| seat.share(limit)).sum()
     }
 
-    /// Returns this replica's share of a caller's limit (docs/algorithm.md section 14).
+    /// Returns this replica's share of a caller's limit (docs/internals/algorithm.md section 14).
     pub(crate) fn share(&self, limit: Shared) -> u64 {
         let Shared { caller, start, .. } = limit;
         if start < self.first || start >= self.end || start > self.frozen {

@@ -1,4 +1,5 @@
-//! Sponsored joins: joining through a running member instead of waiting for DNS (docs/algorithm.md section 1).
+//! Sponsored joins: joining through a running member instead of waiting for DNS (docs/internals/algorithm.md section
+//! 1).
 //!
 //! A cached DNS response can omit a new pod for longer than a whole rollout takes. It does list the older pods, and
 //! each one's member list (roster) contains every replica that has a share. So the newcomer may join once one running
@@ -85,7 +86,7 @@ impl Roster {
         let is_complete = message.revision >= sender.seen;
         let knows_me = message.members.iter().any(|member| member.id == self.me);
         // Do not join through a leaving replica: two of them could each admit a newcomer that the other never learns of
-        // (scenario H1 in docs/algorithm.md section 7).
+        // (scenario H1 in docs/internals/algorithm.md section 7).
         if is_complete && knows_me && sender.gone.is_none() {
             self.members.entry(sender.id).and_modify(|entry| entry.sponsor = Some(sender.counts));
         }
@@ -97,7 +98,7 @@ impl Roster {
         let from = self.members.values().filter_map(|entry| entry.sponsor).min()?;
         // While joining, we may not know of another new replica that joined through a member which then died without
         // acknowledging us. Only a member that outlived the dead one knows of both new replicas, so wait until a member
-        // reports that death (scenario H2 in docs/algorithm.md section 7).
+        // reports that death (scenario H2 in docs/internals/algorithm.md section 7).
         let is_unreported = |entry: &Entry| entry.gone.is_some() && entry.ack.is_none() && !entry.reported_gone;
         // The member that we join through may have stopped waiting for an address in discovery, and its member list
         // would not show that. So until discovery lists us, we may join only if we know a replica at every address that

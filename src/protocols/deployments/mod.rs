@@ -2,7 +2,7 @@
 //! and asks its peers for more. Start reading at `ops/admit.rs`.
 //!
 //! Invariant: the rights of all replicas in one window never add up to more than the quota, even if messages are lost,
-//! duplicated, reordered or delayed (docs/algorithm.md section 9).
+//! duplicated, reordered or delayed (docs/internals/algorithm.md section 9).
 
 pub(crate) mod collections;
 pub(crate) mod limits;

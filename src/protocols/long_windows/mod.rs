@@ -1,7 +1,7 @@
 //! Replicated usage: the protocol for per-caller windows longer than a minute, and for budgets in dollars.
 //!
 //! Every pod stores the usage of every account as PN-counters, and may spend its share of what is left. So usage
-//! outlives the pods that counted it (docs/algorithm.md section 17).
+//! outlives the pods that counted it (docs/internals/algorithm.md section 17).
 //!
 //! This is a sans-I/O state machine. [`LongWindowState`] takes the time, the fleet's members and peers' messages, and returns
 //! decisions, messages to send and rows to store. Start reading at `rule.rs`.

@@ -1,4 +1,4 @@
-//! The rule that decides what one pod may spend of one account (docs/algorithm.md section 17).
+//! The rule that decides what one pod may spend of one account (docs/internals/algorithm.md section 17).
 //!
 //! A pod's usage is *pending* until every member has accepted it. Pending usage must fit in the pod's share of what is
 //! left, and confirmed usage reduces everybody's share. To get usage confirmed, a pod *proposes* it. A member accepts a

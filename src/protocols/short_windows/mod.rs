@@ -13,7 +13,7 @@
 //!
 //! Invariant: the rights of all replicas for one caller and window never exceed the limit, even if messages are lost,
 //! duplicated or reordered. A replica spends only its share and what it has received. A transfer is debited before it
-//! is sent, and messages carry running totals, so it is credited only once (docs/algorithm.md section 14).
+//! is sent, and messages carry running totals, so it is credited only once (docs/internals/algorithm.md section 14).
 
 mod account;
 mod accounts;

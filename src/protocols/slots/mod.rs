@@ -2,8 +2,8 @@
 //!
 //! A request takes a ticket and sends it to all peers. It starts once they have all seen the ticket, and the slots in
 //! use plus the older tickets leave room for it. This is Lamport's mutual exclusion algorithm, with more than one slot
-//! (docs/algorithm.md section 18). A replica keeps a few unused slots as spares, so that it needs no messages while the
-//! limit is not contended.
+//! (docs/internals/algorithm.md section 18). A replica keeps a few unused slots as spares, so that it needs no messages
+//! while the limit is not contended.
 //!
 //! This is a sans-I/O state machine. [`Semaphores`] takes the time, the fleet's members and peers' messages, and returns
 //! decisions and messages to send. Start reading at `semaphore.rs`.

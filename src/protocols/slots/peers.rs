@@ -205,8 +205,8 @@ impl Peers {
             && (now >= self.replaced_until || knows_successors())
     }
 
-    /// Returns how many slots this replica keeps as spares while it is idle: its part by rank (docs/algorithm.md
-    /// section 2).
+    /// Returns how many slots this replica keeps as spares while it is idle: its part by rank
+    /// (docs/internals/algorithm.md section 2).
     pub(super) fn idle_share(&self, key: Key, limit: u32) -> u32 {
         let position = |id: Id| (mix(hash(id) ^ mix(mix(key.limit ^ mix(0)) ^ key.caller)), id);
         let before = self.members().filter(|(id, _)| position(*id) < position(self.me)).count() as u64;

@@ -59,7 +59,8 @@ fn the_list_has_every_variable_of_both_projects() {
 #[test]
 fn the_documentation_has_the_list() {
     let mut documented = BTreeMap::new();
-    for row in include_str!("../../../docs/envoy-settings.md").lines().filter(|line| line.starts_with("| `")) {
+    let (_, list) = include_str!("../../../docs/envoy-settings.md").split_once("\n## Variables\n").unwrap();
+    for row in list.lines().filter(|line| line.starts_with("| `")) {
         let cells: Vec<&str> = row.split('|').map(str::trim).collect();
         documented.extend(cells[1].split('`').skip(1).step_by(2).map(|name| (name, cells[2])));
     }

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 const TEXT: &str = concat!(
     include_str!("../../../../README.md"),
     include_str!("../../../../ARCHITECTURE.md"),
-    include_str!("../../../../docs/algorithm.md"),
+    include_str!("../../../../docs/internals/algorithm.md"),
     include_str!("../../../../docs/guarantees.md"),
     include_str!("../../../../docs/operating.md"),
     include_str!("../../../../docs/embedding.md"),

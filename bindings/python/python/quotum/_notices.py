@@ -1,4 +1,4 @@
-"""Warnings about what the callback cannot limit or share. Each is logged once, and docs/litellm.md lists them."""
+"""Warnings about what the callback cannot limit or share. Each is logged once, and docs/litellm-reference.md lists them."""
 
 from __future__ import annotations
 

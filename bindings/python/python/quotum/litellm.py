@@ -798,7 +798,7 @@ def _usage(logged: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _outcome(error: BaseException) -> Literal["unsent", "rejected", "failed", "abandoned"]:
-    """Returns what a failed attempt costs: docs/algorithm.md, section 4."""
+    """Returns what a failed attempt costs: docs/internals/algorithm.md, section 4."""
     if _caller_limits.is_hang_up(error):
         return "abandoned"
     cause: BaseException | None = error

@@ -1,6 +1,7 @@
 //! The pod's table of open reservations, kept by the owner (the worker that runs the pod's limiter).
 //!
-//! It selects a deployment for each request and settles by the request's outcome, following docs/algorithm.md section
+//! It selects a deployment for each request and settles by the request's outcome, following docs/internals/algorithm.md
+//! section
 //! 4.
 //!
 //! Invariant: a reservation that is never settled, for example because its worker died, stays charged.

@@ -1,7 +1,7 @@
 //! Carry-over of a token bucket's unspent quota from one slice (refill interval) to the next.
 //!
 //! Only the replica that was allocated quota knows when it expires, so only that replica carries it over. Quota that a
-//! replica received and did not spend therefore goes back when its slice ends (docs/algorithm.md section 12).
+//! replica received and did not spend therefore goes back when its slice ends (docs/internals/algorithm.md section 12).
 
 use std::time::Duration;
 

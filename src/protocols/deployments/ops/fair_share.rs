@@ -1,4 +1,4 @@
-//! Weighted fair sharing of this replica's quota between caller classes (docs/algorithm.md section 15).
+//! Weighted fair sharing of this replica's quota between caller classes (docs/internals/algorithm.md section 15).
 //!
 //! Each class spends from its own wallets (counters of spendable quota), and [`ClassShares`] decides what moves between
 //! them. A limit without classes has one wallet per window, and this module does nothing for it.

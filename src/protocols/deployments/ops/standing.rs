@@ -101,7 +101,7 @@ impl Deployments {
     }
 
     /// Returns whether a request is not worth queuing because it needs more than twice what this replica and its
-    /// reachable peers can spend (docs/algorithm.md section 8).
+    /// reachable peers can spend (docs/internals/algorithm.md section 8).
     pub(crate) fn is_hopeless(&self, fleet: &Fleet, key: KeyNo, request: &AdmissionRequest, now: Timestamp) -> bool {
         let amount = required(&request.claim, self.limits.keys[key].key.quota.unit());
         self.obtainable(fleet, key, request.class, now) < amount.div_ceil(2)
@@ -179,7 +179,8 @@ impl Deployments {
         }
     }
 
-    /// Returns the time until the request is expected to fit, plus random jitter (docs/algorithm.md section 6).
+    /// Returns the time until the request is expected to fit, plus random jitter (docs/internals/algorithm.md section
+    /// 6).
     fn retry_after(
         &mut self,
         fleet: &Fleet,

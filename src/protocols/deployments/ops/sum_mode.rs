@@ -2,7 +2,7 @@
 //! holds back a margin for usage that peers have not reported yet.
 //!
 //! Invariant: at every admission, a replica's net usage is at most the limit minus the margin minus its peers' known
-//! usage (docs/algorithm.md section 11). As in every mode, the wallet enforces this.
+//! usage (docs/internals/algorithm.md section 11). As in every mode, the wallet enforces this.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Persistence of unspent rights (owned quota), so that a restarted process can resume them (docs/algorithm.md section
-//! 13).
+//! Persistence of unspent rights (owned quota), so that a restarted process can resume them
+//! (docs/internals/algorithm.md section 13).
 //!
 //! Invariant: persisted rights are removed from the in-memory balance (the wallet), so they cannot be spent or
 //! transferred while they are stored. A share is recorded as taken before any of it can be spent. A [`StateStore`] does

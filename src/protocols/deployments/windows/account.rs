@@ -3,7 +3,7 @@
 //!
 //! The amount received from a peer is the highest cumulative transfer that the peer has reported. So each unit that a
 //! sender has debited is credited once, and the rights of all replicas together never exceed the sum of the shares
-//! (docs/algorithm.md section 9).
+//! (docs/internals/algorithm.md section 9).
 
 use std::collections::BTreeMap;
 

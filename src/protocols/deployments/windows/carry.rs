@@ -1,12 +1,12 @@
 //! Carry-over of a token bucket's unspent quota. A bucket is refilled in short time *slices*, and each replica gets a
 //! share of each slice, as of a window.
 //!
-//! A share can be spent for a fixed number of slices, and is in one slice's wallet at a time (docs/algorithm.md section
-//! 12). The oldest quota is spent first, so it is enough to track sums: the share allocated in each slice, and how much
-//! of the total is *gone*, meaning used or expired. From slice to slice,
-//! `gone = max(gone, all that has expired by now) + used there`. Allocated quota that is not gone belongs to the
-//! current slice. A late refund lowers its slice's usage, so the same formula gives how much is returned and how much
-//! of it would have expired meanwhile.
+//! A share can be spent for a fixed number of slices, and is in one slice's wallet at a time
+//! (docs/internals/algorithm.md section 12). The oldest quota is spent first, so it is enough to track sums: the share
+//! allocated in each slice, and how much of the total is *gone*, meaning used or expired. From slice to slice, `gone =
+//! max(gone, all that has expired by now) + used there`. Allocated quota that is not gone belongs to the current slice.
+//! A late refund lowers its slice's usage, so the same formula gives how much is returned and how much of it would have
+//! expired meanwhile.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! Passing a share to one successor while the members cannot agree on a new division (docs/algorithm.md section 17).
+//! Passing a share to one successor while the members cannot agree on a new division (docs/internals/algorithm.md
+//! section 17).
 //!
 //! The successor also takes over the pending usage that the share covers. It fetches both from a pod that leaves. After
 //! a restart it has them in its log, and a peer confirms that the share has not been divided up or passed on since.

@@ -1,7 +1,8 @@
 //! The handoff of callers' accounts from a leaving replica to one peer, its handoff target. Both sides are here.
 //!
 //! Invariant: the leaving replica lists its callers and stops allocating shares in the same step. The target can
-//! therefore allocate the leaver's share to every caller that is not on the list (docs/algorithm.md section 14).
+//! therefore allocate the leaver's share to every caller that is not on the list (docs/internals/algorithm.md section
+//! 14).
 
 use super::Accounts;
 use crate::membership::roster::{Leaving, Snapshot};

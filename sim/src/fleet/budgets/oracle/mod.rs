@@ -1,5 +1,5 @@
 //! The oracle for budgets: what each caller has reserved, and what the faults so far allow above or below the limit.
-//! docs/simulation.md lists the allowances.
+//! docs/internals/simulation.md lists the allowances.
 //!
 //! Invariant: an allowance arises only when a pod is gone, and only from requests that the fault can have affected.
 

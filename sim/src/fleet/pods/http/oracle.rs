@@ -19,7 +19,7 @@ pub(super) struct HttpOracle {
     quota: Quota,
     edge_ms: u64,
     /// Whether responses can be lost between upstream and pod. The upstream counts their tokens, but the pod charges
-    /// only the prompt and the output that it received (docs/algorithm.md section 4).
+    /// only the prompt and the output that it received (docs/internals/algorithm.md section 4).
     loses_responses: bool,
     /// Whether the upstream enforces its own limit by a provider's rules. If so, its records are not checked against
     /// the quota.

@@ -1,4 +1,4 @@
-//! Guaranteed minimum shares for classes of callers, on one replica (docs/algorithm.md section 15).
+//! Guaranteed minimum shares for classes of callers, on one replica (docs/internals/algorithm.md section 15).
 //!
 //! A class's *floor* is its unused guarantee: its guaranteed fraction of this replica's share, minus what it has taken.
 //! It does not depend on demand, and it is never lent to other classes.

@@ -1,5 +1,5 @@
-//! Class shares: how much of a replica's quota in a window is set aside for each class of callers (docs/algorithm.md
-//! section 15).
+//! Class shares: how much of a replica's quota in a window is set aside for each class of callers
+//! (docs/internals/algorithm.md section 15).
 //!
 //! This module decides only which class may spend quota, never how much exists. An error here is unfair, but cannot
 //! exceed the limit. Each class's local usage is passed to every call as `used`, because requests change it without a
@@ -531,8 +531,8 @@ mod tests {
     }
 
     proptest! {
-        /// Invariant from docs/algorithm.md section 15: after any usage, transfers and refunds, the remaining quota
-        /// covers everything that is set aside for classes.
+        /// Invariant from docs/internals/algorithm.md section 15: after any usage, transfers and refunds, the remaining
+        /// quota covers everything that is set aside for classes.
         #[test]
         fn reserved_shares_never_exceed_remaining_rights(
             terms in prop::collection::vec((0u32..9, 0u64..2_000), 1..5),
