@@ -98,7 +98,7 @@ impl<'a> Report<'a> {
                 x(step),
                 300.0,
                 "middle",
-                &format!("{:?}", self.options.window * ((step - first) / STEPS) as u32),
+                &format!("{}s", (self.options.window * ((step - first) / STEPS) as u32).as_secs_f64()),
             );
         }
         marks.extend(self.findings.iter().map(|it| text(x(it.steps.start), 52.0, "start", it.workload)));
