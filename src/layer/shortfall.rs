@@ -32,14 +32,14 @@ pub(super) fn retry_after(denied: &Denied, requested: u64, scope: Scope) -> Opti
     let latest = match denied {
         Denied::Unreachable { why: Obstacle::NotJoined | Obstacle::Leaving, .. } => RETRY_ELSEWHERE,
         Denied::Unreachable { why: Obstacle::PeersSilent | Obstacle::NoShare, .. } => RETRY_UNREACHABLE,
-        _ if refunds_can_make_room(denied, requested, scope) => RETRY_AFTER_REFUNDS,
         // Other classes lend out their unused quota as the window passes.
         _ if scope != Scope::Caller && is_held_for_classes(denied.standing(), requested) => {
             RETRY_AFTER_LENDING.max(denied.standing().quota.window().duration() / 10)
         }
         _ => Duration::MAX,
     };
-    Some(denied.retry_after()?.min(latest))
+    let refunded = if refunds_can_make_room(denied, requested, scope) { RETRY_AFTER_REFUNDS } else { Duration::MAX };
+    Some(denied.retry_after()?.min(latest).min(refunded))
 }
 
 /// Returns how much of the unused quota is reserved for other classes.
