@@ -3,6 +3,7 @@
 
 mod fleet;
 
+#[cfg(feature = "server")]
 mod azure;
 mod blockers;
 mod buckets;

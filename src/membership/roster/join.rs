@@ -153,6 +153,7 @@ impl Roster {
     /// process is running there and may hold a share, so joining without it would exceed the limit.
     pub(crate) fn handle_rejected(&mut self, address: SocketAddr, now: Timestamp) {
         self.placeholders.entry(address).and_modify(|placeholder| placeholder.awaited_since = now);
+        self.stale.entry(address).and_modify(|asked| *asked = now);
     }
 
     /// Returns whether none of the pods listed in DNS has replied to this replica. It is probably cut off or
@@ -194,9 +195,12 @@ impl Roster {
     pub(super) fn expect_listed(&mut self, addresses: &BTreeSet<SocketAddr>, now: Timestamp) {
         let answered = self.members.values().filter(|entry| entry.self_described && entry.alive_after_lookup);
         let answered: BTreeSet<SocketAddr> = answered.map(|entry| entry.endpoint.addr).collect();
+        // If no pod has replied, they may all have another gossip key. That shows only once discovery lists this
+        // replica and they contact it, so the time before does not count as waiting.
+        let has_reply = self.members.values().any(|entry| entry.ack.is_some());
         for address in addresses {
             if *address != self.endpoint.addr && !answered.contains(address) && self.placeholders.len() < MAX_MEMBERS {
-                let asked = self.stale.get(address).copied().unwrap_or(now);
+                let asked = self.stale.get(address).copied().filter(|_| has_reply).unwrap_or(now);
                 self.placeholders
                     .entry(*address)
                     .or_insert(Placeholder { awaited_since: asked, ..Placeholder::default() });

@@ -232,3 +232,26 @@ fn a_newcomer_does_not_give_up_on_a_pod_with_another_key() {
     assert!(!fleet.pods[newcomer].limiter.status().ready);
     assert_eq!(fleet.drain_all(1), LIMIT);
 }
+
+/// The DNS cache lasts as long as `patience`, and hides the newcomer from itself and from the member.
+#[test]
+fn time_behind_a_dns_cache_does_not_end_the_wait_for_a_pod_with_another_key() {
+    for is_greeted_first in [true, false] {
+        let mut fleet = running(2, settings());
+        let newcomer = fleet.start(2, Directory::Name, settings());
+        if !is_greeted_first {
+            fleet.cut.extend([(0, newcomer), (newcomer, 0), (1, newcomer), (newcomer, 1)]);
+        }
+        // The pod at address 9 has another key, so no member knows it.
+        let stale = if is_greeted_first { [address(9), address(1)] } else { [address(0), address(1)] };
+        fleet.list(newcomer, &stale);
+        fleet.run_until(fleet.now_ms + 31_000);
+        if is_greeted_first {
+            let rejected = BTreeMap::from([(stale[0], "another key")]);
+            fleet.pods[newcomer].limiter.with_ledger(|ledger, now| ledger.handle_rejected(rejected, now));
+        }
+        fleet.list(newcomer, &[stale[0], stale[1], address(2)]);
+        fleet.run(50);
+        assert!(fleet.pods[newcomer].joined().is_none(), "greeted first: {is_greeted_first}");
+    }
+}
