@@ -332,7 +332,7 @@ impl Cluster {
     /// departure. Returns when everything is transferred and every reachable peer has acknowledged the departure. The
     /// port is then closed.
     ///
-    /// This waits until every [`Endpoint`](crate::Endpoint) has been dropped, because peers count slots only while this pod is
+    /// This waits until every [`Slot`](crate::Slot) has been dropped, because peers count slots only while this pod is
     /// a member. It does not wait for other requests in flight, and their later refunds are lost until the window ends. If
     /// there are any, call [`Cluster::hand_over`], wait for them, and then call this. Use a timeout, because peers may not reply.
     ///

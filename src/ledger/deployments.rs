@@ -1,4 +1,6 @@
-//! The ledger's entry points for the limits of deployments. [`Deployments`] documents the internal ones.
+//! The ledger's entry points for the limits of deployments.
+//!
+//! [`crate::protocols::deployments::Deployments`] documents the internal ones.
 
 use std::sync::Arc;
 

@@ -40,7 +40,7 @@ pub struct Config {
     pub embedded_stub: bool,
     /// Warnings for the operator. They do not prevent startup.
     pub remarks: Vec<String>,
-    /// The files that the configuration was read from, each with a hash of its content ([`stamp_of`]).
+    /// The files that the configuration was read from, each with a hash of its content.
     pub(crate) files: Vec<(PathBuf, Option<u64>)>,
 }
 

@@ -70,7 +70,7 @@ impl<N: TypedIndex, T> IndexVec<N, T> {
         self.entries.get(number.place())
     }
 
-    /// Returns all entries with their numbers, in order, including those in freed entries.
+    /// Returns all entries with their numbers, in order, including freed ones.
     pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = (N, &T)> {
         self.entries.iter().enumerate().map(|(place, entry)| (N::of(place), entry))
     }

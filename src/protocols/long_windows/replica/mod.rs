@@ -1,8 +1,8 @@
 //! One pod's state machine for all accounts.
 //!
-//! Call [`LongWindowState::set_view`] when the roster changes and at every tick, [`LongWindowState::handle_message`] for each message,
-//! [`LongWindowState::handle_tick`] at every gossip interval, and [`LongWindowState::handle_timeout`] when [`LongWindowState::poll_timeout`]
-//! says so. Pass the wall clock's readings as they are. After any of these and after any request, drain [`LongWindowState::poll_transmit`] and [`LongWindowState::poll_decision`].
+//! Call `set_view` when the roster changes and at every tick, `handle_message` for each message, `handle_tick` at every
+//! gossip interval, and `handle_timeout` at the time from `poll_timeout`. Pass the wall clock's readings as they are.
+//! After any of these and after any request, drain `poll_transmit` and `poll_decision`.
 
 mod admit;
 mod backup;

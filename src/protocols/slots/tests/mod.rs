@@ -289,7 +289,7 @@ fn request_is_not_rejected_because_a_newer_one_has_started() {
     assert_eq!(fleet.probe(0, ALICE, 2), Some(Ok(())));
     fleet.acquire(2, ALICE, 2, NO_QUEUE);
     [(2, 0), (0, 2), (2, 1), (2, 3)].into_iter().for_each(|(from, to)| fleet.deliver_link(from, to));
-    // The first client moves to replica 1. Semaphores 2 learns of its new request before it learns of the release.
+    // The first client moves to replica 1. Replica 2 learns of its new request before it learns of the release.
     fleet.release(0, ALICE);
     fleet.acquire(1, ALICE, 2, NO_QUEUE);
     [(1, 0), (0, 1), (1, 2), (2, 1), (1, 3), (3, 1)].into_iter().for_each(|(from, to)| fleet.deliver_link(from, to));
