@@ -229,6 +229,18 @@ fn google_uses_a_key_a_login_the_metadata_server_or_gcloud() {
 }
 
 #[test]
+fn a_failing_google_login_does_not_fall_back_to_another_identity() {
+    let cloud = Cloud::start(HOUR);
+    let folder = Folder::new();
+    fs::create_dir_all(folder.path(".config/gcloud")).unwrap();
+    folder.write(".config/gcloud/application_default_credentials.json", "{");
+    let pod = Pod::start_in(folder, &cloud, &own("google"), &[]);
+    assert_eq!(pod.chat(), "502");
+    until("the cause is in the status", || pod.get("admin", "/status").contains("not valid JSON"));
+    assert!(cloud.state().exchanges.is_empty());
+}
+
+#[test]
 fn token_requests_go_through_the_forward_proxy() {
     // The mock also acts as the forward proxy. The endpoints' hostnames do not resolve, so a direct request would fail.
     let key = json!({"client_email": "e", "private_key": GOOGLE_KEY, "token_uri": "http://google.invalid/token"});
