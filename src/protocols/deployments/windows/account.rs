@@ -62,9 +62,8 @@ pub(crate) struct Account {
     /// The part of the spendable balance that this replica does not own. In `elastic` mode it is the allowed excess. In
     /// `sum` mode it is the fleet-wide ceiling minus the peers' known usage, and may be negative.
     extra: i64,
-    /// The amount that all replicas together may use in `sum` mode, where replicas own no shares and check the fleet's
-    /// known usage instead. `None` in other modes.
-    ceiling: Option<u64>,
+    /// Whether the balance follows the fleet's known usage (`sum` mode) instead of a share.
+    has_ceiling: bool,
     /// Unspent quota carried over from a token bucket's earlier refill intervals (time slices), minus any amount that
     /// was overspent in them.
     pub(crate) carried: i64,
@@ -121,7 +120,7 @@ impl Account {
             released_steps: 0,
             rights: 0,
             extra: 0,
-            ceiling: None,
+            has_ceiling: false,
             carried: 0,
             written_off: 0,
             deducted: 0,
@@ -157,7 +156,7 @@ impl Account {
     /// overspend its share.
     pub(crate) fn allocate(&mut self, share: u64, ring: &Wallets) {
         self.released_steps += 1;
-        if self.ceiling.is_some() {
+        if self.has_ceiling {
             return; // Replicas own no shares in `sum` mode, but the step still counts as processed.
         }
         let allowance = self.mode.allowance(share);
@@ -175,7 +174,7 @@ impl Account {
     /// excess that `elastic` mode allows. A negative value is debt. Always zero in `sum` mode, where replicas own no
     /// quota.
     pub(crate) fn owned(&self, ring: &Wallets) -> i64 {
-        if self.ceiling.is_some() { 0 } else { self.unspent(ring) }
+        if self.has_ceiling { 0 } else { self.unspent(ring) }
     }
 
     /// Returns the unspent quota that this replica owns: what is in memory, plus what is set aside on disk for a
@@ -231,11 +230,8 @@ impl Account {
     /// known usage of all replicas. Returns the amount credited, if the balance rose. The result does not depend on the
     /// order in which peers' updates arrived.
     pub(crate) fn follow(&mut self, ceiling: u64, ring: &Wallets) -> u64 {
-        self.ceiling = Some(ceiling);
-        // Cap the peers' reported usage, which could overflow the balance. Usage beyond the largest possible limit
-        // makes no difference.
-        let known = self.used_by_peers.clamp(0, Quota::MAX_AMOUNT as i64);
-        let extra = ceiling as i64 - known;
+        self.has_ceiling = true;
+        let extra = ceiling as i64 - self.capped_peer_usage();
         let change = extra - self.extra;
         self.extra = extra;
         if change < 0 {
@@ -244,6 +240,11 @@ impl Account {
         }
         ring.credit(self.window.number(), change as u64);
         change as u64
+    }
+
+    /// Returns the peers' reported usage, capped at the largest possible limit so that it cannot overflow the balance.
+    fn capped_peer_usage(&self) -> i64 {
+        self.used_by_peers.clamp(0, Quota::MAX_AMOUNT as i64)
     }
 
     /// Returns how much of this replica's own token bucket refills it used or transferred away in this time slice.
@@ -335,7 +336,7 @@ impl Account {
         Usage {
             reserved: (reserved as u64).max(self.published.reserved),
             refunded: refunded.max(self.published.refunded),
-            owned: if self.ceiling.is_some() { 0 } else { unspent },
+            owned: if self.has_ceiling { 0 } else { unspent },
         }
     }
 
@@ -376,7 +377,7 @@ impl Account {
     /// Discards everything that is spendable here, so no replica can use it in this window. Does nothing in `sum` mode,
     /// where a replica owns no quota and its balance follows the fleet's known usage.
     pub(crate) fn forfeit(&mut self, ring: &Wallets) {
-        if self.ceiling.is_some() {
+        if self.has_ceiling {
             return;
         }
         let balance = ring.take_all(self.window.number()) as i64;
@@ -445,6 +446,8 @@ impl Account {
         given: &[(ReplicaIndex, u64)],
         ring: &Wallets,
     ) -> Merged {
+        // Recover the ceiling from `extra` before the peers' usage changes.
+        let ceiling = self.has_ceiling.then(|| (self.extra + self.capped_peer_usage()) as u64);
         let incoming = PeerRow::of(from, row);
         let mut changed = !self.peers.contains_key(&from);
         let peer = self.peers.get_or_insert_with(&from, || PeerRow { reserved: 0, refunded: 0, ..incoming });
@@ -467,7 +470,7 @@ impl Account {
                 credit = credit.saturating_add(if *to == ReplicaIndex::ME { total - known } else { 0 });
             }
         }
-        if let Some(ceiling) = self.ceiling {
+        if let Some(ceiling) = ceiling {
             // `sum` mode has no transfers. Instead, recompute the balance as the fleet-wide ceiling minus all known
             // usage.
             return Merged { credit: self.follow(ceiling, ring), rejected: 0, changed, is_busy };
