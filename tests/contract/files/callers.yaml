@@ -12,6 +12,9 @@ callers:
     max_parallel_requests: 4
     limits: [{ unit: usd, amount: 200, kind: month, time_zone: Asia/Tokyo }, { unit: tokens, amount: 9000, kind: week, mode: observe }]
   - { each: team, mode: observe, limits: [{ unit: requests, amount: 9000, kind: year }] }
+  - { each: team, only: [interns], models: [m] }
+  - { each: user, only: [mallory], blocked: true }
+missing_label: reject
 issuers:
   - issuer: https://login.example.invalid/realms/acme
     audiences: [quotum]

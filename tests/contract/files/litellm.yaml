@@ -5,6 +5,9 @@ quotum:
     bedrock: { command: print-token }
     vertex_ai: { command: [print, token] }
 general_settings: { custom_auth: auth.check }
+router_settings:
+  optional_pre_call_checks: [session_affinity]
+  model_group_affinity_config: { b: [session_affinity] }
 model_list:
   - model_name: a
     litellm_params: { model: openai/gpt-4o, api_key: k, tpm: 100000, rpm: 600 }

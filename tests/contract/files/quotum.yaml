@@ -7,6 +7,7 @@ deployments:
   - model: m
     upstream: http://127.0.0.1:1/v1
     price: { input: 2.50, cached_input: 1.25, output: 10 }
+    session_affinity: true
     classes: { prod: 7, dev: 3, batch: 0 }
     limits:
       - { unit: tokens, amount: 100000, window: 60s, kind: fixed }
