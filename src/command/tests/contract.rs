@@ -172,8 +172,13 @@ fn released_status_keys_exist() {
     // Fill every list and optional section, so that serializing the status emits all possible keys.
     let status = json!({
         "blocked": [{}], "silent": [{}], "peers": [{}], "discovery_fallback": {}, "gossip": {}, "decision_ns": {}, "pod": {},
-        "upstreams": [{}], "callers": [{"busiest": [{}]}],
-        "limits": [{"quotas": [{}], "switches": [{}], "mismatches": [{}], "learned": [{}], "classes": [{"quotas": [{}]}]}]
+        "upstreams": [{}], "callers": [{"busiest": [{}]}], "issuers": [{}], "usage_log": {}, "traffic": [{}],
+        "caller_kinds": [""], "caller_slots": [{"observed": true, "unreachable": 1}], "would_refuse": [{"callers": [{}]}],
+        "budgets": [{"deployments": [""], "limits": [{"unreachable": 1, "observed": true}]}], "counted_since_unix_ms": 1,
+        "limits": [{
+            "quotas": [{}], "switches": [{}], "mismatches": [{}], "learned": [{}], "classes": [{"quotas": [{}]}],
+            "slots": {"unreachable": 1}, "models": [""], "underused_percent": 1
+        }]
     });
     let status: PodStatus = serde_json::from_value(status).unwrap();
     let mut keys = Names::new();
