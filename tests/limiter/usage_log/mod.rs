@@ -1,5 +1,7 @@
 //! `usage.log`: long per-caller limits and budgets across restarts, damage and disk failures.
 
+mod seal;
+
 use std::fs;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
