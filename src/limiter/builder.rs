@@ -383,8 +383,8 @@ fn check(id: &str, quotas: &[Quota], policy: &Policy) -> Result<(), BuildError> 
         if bucket && matches!(policy.mode, Mode::Sum { .. }) {
             return Err(BuildError::SumOfBucket { deployment: id.to_owned(), quota: *quota });
         }
-        if policy.edge > quota.lead() {
-            return Err(BuildError::Edge { deployment: id.to_owned(), edge: policy.edge, most: quota.lead() });
+        if policy.edge > quota.max_edge() {
+            return Err(BuildError::Edge { deployment: id.to_owned(), edge: policy.edge, most: quota.max_edge() });
         }
     }
     Ok(())

@@ -194,7 +194,7 @@ impl Quota {
     }
 
     /// Returns the lead time: how long before a slice of [`Quota::grid`] starts its shares are fixed. It is 25% of the
-    /// slice, at most 2 s. It is also the maximum for [`Policy::edge`](crate::Policy::edge).
+    /// slice, at most 2 s. A [`Policy::edge`](crate::Policy::edge) of up to this length is valid.
     pub fn lead(self) -> Duration {
         super::window::lead(self.slices().length())
     }

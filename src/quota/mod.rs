@@ -6,6 +6,7 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod amount;
+mod burst;
 mod class;
 mod decision;
 mod error;

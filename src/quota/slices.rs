@@ -122,6 +122,11 @@ impl Slices {
         self.amount * self.lifetime
     }
 
+    /// Returns the percentage of `amount` per `window` that steady load can use.
+    pub(crate) fn steady_percent(&self, amount: u64, window: WindowLength) -> f64 {
+        100.0 * self.amount as f64 * window.ms().get() as f64 / (self.length().as_millis() as f64 * amount as f64)
+    }
+
     /// Returns the latest time at which a request may be charged to `slice`. The boundary guard extends this past the
     /// slice's end by `edge`, which is at most the lead time.
     pub(crate) fn charged_until(&self, slice: Window) -> Timestamp {

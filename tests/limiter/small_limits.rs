@@ -1,5 +1,8 @@
 //! Limits that are smaller than the number of pods, so that most pods have no share and must find one that does.
 
+#[cfg(feature = "server")]
+mod implied_buckets;
+
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;

@@ -18,10 +18,42 @@ fn check_config_prints_what_sliding_windows_and_buckets_can_serve() {
         (deployment(bucket), "the largest request or burst is 7000, and steady load can use 100%"),
         (caller(bucket), "the largest request or burst is 4125, and steady load can use 100%"),
     ] {
-        let folder = Folder::new();
-        std::fs::write(folder.path("file.yaml"), file).unwrap();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_quotum"));
-        let output = command.env_clear().args(["check-config", &folder.path("file.yaml")]).output().unwrap();
-        assert!(String::from_utf8_lossy(&output.stdout).contains(expected), "{output:?}");
+        let output = check_config(&file);
+        assert!(output.contains(expected), "{output}");
+    }
+}
+
+fn check_config(file: &str) -> String {
+    let folder = Folder::new();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_quotum"));
+    let output = command.env_clear().args(["check-config", &folder.write("file.yaml", file)]).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+fn check_openai_limit(fields: &str) -> String {
+    let limits = format!("limits: [{{ unit: requests, {fields} }}]");
+    check_config(&format!(
+        "deployments: [{{ model: m, upstream: 'http://127.0.0.1:9/v1', provider: openai, {limits} }}]"
+    ))
+}
+
+#[test]
+fn check_config_names_a_better_burst() {
+    let output = check_openai_limit("amount: 15, window: 60s, kind: bucket, burst: 15");
+    let advice = "can use 55%\n    Its refill is rounded down. With `burst: 8`, steady load can use 100%.\n";
+    assert!(output.contains(advice), "{output}");
+    for fields in ["amount: 15, window: 60s", "amount: 15, window: 60s, kind: bucket, burst: 8"] {
+        let output = check_openai_limit(fields);
+        assert!(output.contains("can use 100%") && !output.contains("`burst"), "{output}");
+    }
+}
+
+#[test]
+fn check_config_reports_a_daily_limit_that_starts_nearly_empty() {
+    let output = check_openai_limit("amount: 200, window: 1d");
+    assert!(output.contains("starts nearly empty: a new fleet has 24, and needs up to 18 hours"), "{output}");
+    for fields in ["amount: 200, window: 60s", "amount: 200, window: 1d, kind: fixed, at_once: true"] {
+        assert!(!check_openai_limit(fields).contains("nearly empty"), "{fields}");
     }
 }

@@ -90,7 +90,7 @@ pub(super) fn share_paired_buckets(all: &mut [Deployment]) {
     for deployment in all {
         let Some((buckets, edge)) = limits.get(&limit(deployment)) else { continue };
         deployment.quotas.retain(|quota| !buckets.contains(quota));
-        deployment.quotas.extend(buckets.iter().filter(|bucket| *edge <= bucket.lead()));
+        deployment.quotas.extend(buckets.iter().filter(|bucket| *edge <= bucket.max_edge()));
     }
 }
 
@@ -240,7 +240,7 @@ fn read_policy(section: &mut Section<'_, '_>, written: &mut file::Deployment, it
     }
     let up_to = |seconds| (Duration::ZERO, Duration::from_secs(seconds));
     it.edge = section.duration("edge", written.edge.clone(), up_to(2)).unwrap_or(it.edge);
-    if let Some(lead) = it.quotas.iter().map(|quota| quota.lead()).min().filter(|lead| it.edge > *lead) {
+    if let Some(lead) = it.quotas.iter().map(|quota| quota.max_edge()).min().filter(|lead| it.edge > *lead) {
         if let Some(edge) = &written.edge {
             let message = format!("must be at most {lead:?}, a quarter of the shortest window");
             section.problem("edge", edge.referenced, message);

@@ -2,7 +2,6 @@
 //!
 //! Invariant: the first profile, `none`, changes nothing.
 
-use std::num::NonZeroU64;
 use std::time::Duration;
 
 use http::HeaderMap;
@@ -98,8 +97,7 @@ impl Profile {
     /// Applies the provider's default window kind to a quota that specifies none. That is a token bucket if the
     /// provider refills continuously and the quota can be one.
     pub fn with_default_kind(&self, quota: Quota) -> Quota {
-        let burst = NonZeroU64::new(quota.amount()).filter(|_| self.refills);
-        burst.and_then(|burst| quota.of_kind(WindowKind::Bucket { burst }).ok()).unwrap_or(quota)
+        quota.default_bucket().filter(|_| self.refills).unwrap_or(quota)
     }
 
     /// Returns whether a per-minute limit that names no kind is enforced together with its [`paired_bucket`].
@@ -211,16 +209,15 @@ fn pause_end(now: Timestamp, refills: bool, is_used_up: bool) -> Timestamp {
     })
 }
 
-/// Returns a token bucket with the rate and size of a fixed per-minute limit, unless the amount is too small for one.
+/// Returns a token bucket with the rate of a fixed per-minute limit, unless the amount is too small for one.
 pub fn paired_bucket(quota: Quota) -> Option<Quota> {
     let is_fixed_minute = quota.kind() == WindowKind::Fixed && quota.window().duration() == MINUTE;
-    let burst = NonZeroU64::new(quota.amount()).filter(|_| is_fixed_minute)?;
-    quota.of_kind(WindowKind::Bucket { burst }).ok()
+    quota.default_bucket().filter(|_| is_fixed_minute)
 }
 
-/// Returns whether a quota is the [`paired_bucket`] of one of `all`.
+/// Returns whether a quota is the [`paired_bucket`] of one of `all`, or that bucket with the whole amount as its burst.
 pub fn is_paired_bucket(quota: Quota, all: impl IntoIterator<Item = Quota>) -> bool {
-    all.into_iter().any(|other| paired_bucket(other) == Some(quota))
+    all.into_iter().filter_map(paired_bucket).any(|it| it == quota || it.with_burst(it.amount()) == Some(quota))
 }
 
 /// Returns whether the fleet had nearly used up one of its per-minute limits when a request was sent.

@@ -205,10 +205,10 @@ impl Terms {
         self.kind.is_none() && !matches!(self.mode, Some(Mode::Sum { .. })) && self.profile().pairs_buckets()
     }
 
-    /// Returns the token buckets to enforce in addition to these quotas, except those whose lead time is less than
+    /// Returns the token buckets to enforce in addition to these quotas, except those that do not allow this
     /// `edge`.
     pub fn paired_buckets(quotas: &[Quota], edge: Duration) -> Vec<Quota> {
-        quotas.iter().copied().filter_map(paired_bucket).filter(|bucket| edge <= bucket.lead()).collect()
+        quotas.iter().copied().filter_map(paired_bucket).filter(|bucket| edge <= bucket.max_edge()).collect()
     }
 
     /// Returns the policy for these quotas. `default_edge` is clamped to the maximum that the shortest window allows.
@@ -223,7 +223,7 @@ impl Terms {
             let message = "`sum` cannot be combined with `bucket` windows. Use strict or elastic, or another kind";
             return Err(Problem::new(message).under("mode"));
         }
-        let longest = quotas.iter().map(|quota| quota.lead()).min().unwrap_or(Duration::MAX);
+        let longest = quotas.iter().map(|quota| quota.max_edge()).min().unwrap_or(Duration::MAX);
         if self.edge.is_some_and(|edge| edge > longest) {
             let message = format!("must be at most {longest:?}, a quarter of the shortest window");
             return Err(Problem::new(message).under("edge"));
