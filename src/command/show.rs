@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use quotum::pod::terminal;
 use quotum::telemetry::{
-    CallerUsage, CallersStatus, Class, ClassQuota, LearnedLimit, Limit, LimitUsage, Peer, PodStatus, QuotaStatus,
-    ShownMode, SlotUsage, WouldRefuse,
+    CallerUsage, CallersStatus, Class, ClassQuota, Excess, LearnedLimit, Limit, LimitUsage, Peer, PodStatus,
+    QuotaStatus, ShownMode, SlotUsage, WouldRefuse,
 };
 use serde_json::Value;
 
@@ -220,6 +220,9 @@ fn write_problems(status: &PodStatus, lines: &mut String) -> Result {
         // The description names the pod, and the advice has its replica id where that is needed.
         writeln!(lines, "unreachable: {}.\n  To fix: {}", silent.why, silent.resolve)?;
     }
+    for limit in &status.limits {
+        limit.excess.iter().try_for_each(|excess| show_excess(limit, excess, lines))?;
+    }
     for upstream in &status.upstreams {
         writeln!(lines, "upstream of {upstream}{}", this_pod_only(status))?;
     }
@@ -254,6 +257,15 @@ fn write_problems(status: &PodStatus, lines: &mut String) -> Result {
         )?;
     }
     Ok(())
+}
+
+fn show_excess(limit: &Limit, excess: &Excess, lines: &mut String) -> Result {
+    let kind = if limit.mode == ShownMode::Observe { "over the limit in a dry run" } else { "over the limit" };
+    let (quota, amount) = (readable_quota(&excess.quota), abbreviated(excess.amount));
+    let percent = if excess.percent == 0 { "under 1".to_owned() } else { grouped(excess.percent) };
+    let from = format_time(excess.at_unix_ms);
+    writeln!(lines, "{kind}: {} exceeded {quota} by {amount} ({percent}%) in the window from {from}.", limit.limit_id)?;
+    writeln!(lines, "  {}", excess.resolve)
 }
 
 fn show_limit(limit: &Limit, all_reachable: bool, only: &str, lines: &mut String) -> Result {

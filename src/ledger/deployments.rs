@@ -8,6 +8,7 @@ use super::Ledger;
 use crate::message::{Message, ReplicaId, Row, Target};
 use crate::protocols::deployments::limits::Limits;
 use crate::protocols::deployments::limits::provider::{Learned, ProviderLimit, UsageSnapshot};
+use crate::protocols::deployments::ops::excess::Excess;
 use crate::protocols::deployments::ops::fair_share::ClassStatus;
 use crate::protocols::deployments::peers::config::Configuration;
 use crate::protocols::deployments::persist::StateStore;
@@ -78,8 +79,16 @@ impl Ledger {
         self.deployments.recheck(&mut self.fleet, limit, now);
     }
 
-    pub(crate) fn record_late_excess(&mut self, key: KeyNo, at: Timestamp, amount: u64) {
-        self.deployments.record_late_excess(&mut self.fleet, key, at, amount);
+    pub(crate) fn settle_closed(&mut self, key: KeyNo, at: Timestamp, number: u64, reserved: u64, actual: u64) {
+        self.deployments.settle_closed(key, at, number, reserved, actual);
+        if actual > reserved {
+            self.deployments.record_late_excess(&mut self.fleet, key, at, actual - reserved);
+        }
+    }
+
+    #[cfg_attr(not(feature = "pod"), allow(dead_code, reason = "only a pod's status reports it"))]
+    pub(crate) fn excess(&self, limit: &str, now: Timestamp) -> Option<Excess> {
+        self.deployments.excess(limit, self.fleet.time.now.max(now))
     }
 
     pub(crate) fn count_rejection(&mut self, limit: LimitNo, class: ClassNo, denied: &Denied) {

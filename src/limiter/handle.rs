@@ -332,12 +332,14 @@ impl Handle {
         for (counter, number, reserved) in self.charges(reserved, at) {
             let used = actual.amount(counter.unit);
             if used < reserved {
-                let after = counter.ring.refund(number, reserved - used);
-                needs_recheck |= after.is_some_and(|after| after.queued);
+                match counter.ring.refund(number, reserved - used) {
+                    Some(after) => needs_recheck |= after.queued,
+                    None => self.settle_closed(counter, at, number, reserved, used),
+                }
             } else if used > reserved {
                 match counter.ring.charge(number, used - reserved) {
                     Some(after) => needs_recheck |= after.balance < 0,
-                    None => self.overdrawn_late(counter, at, used - reserved),
+                    None => self.settle_closed(counter, at, number, reserved, used),
                 }
             }
         }
@@ -346,10 +348,10 @@ impl Handle {
         }
     }
 
-    /// Records usage above a reservation whose window has closed, so that no peer can cover it.
+    /// Records the usage of a request whose window has closed, so that nothing is refunded or covered by a peer.
     #[cold]
-    fn overdrawn_late(&self, counter: &Counter, at: Timestamp, excess: u64) {
-        self.deployment.inner.lock().ledger.record_late_excess(counter.number, at, excess);
+    fn settle_closed(&self, counter: &Counter, at: Timestamp, number: u64, reserved: u64, used: u64) {
+        self.deployment.inner.lock().ledger.settle_closed(counter.number, at, number, reserved, used);
     }
 
     /// Makes the ledger recheck this limit after a refund or overdraft, and wakes any requests that it decides.

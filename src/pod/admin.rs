@@ -85,6 +85,11 @@ pub trait AdminPod: Send + Sync {
         Vec::new()
     }
 
+    /// Returns whether a deployment is known to have `reserve: bound`.
+    fn reserves_bound(&self, _deployment: &str) -> bool {
+        false
+    }
+
     /// Adds the status fields that are specific to this kind of pod.
     fn complete(&self, _status: &mut PodStatus) {}
 }
@@ -150,6 +155,7 @@ pub fn status(pod: &dyn AdminPod) -> PodStatus {
         limit.deployments = all.map(|all| all.iter().map(|handle| handle.deployment().to_owned()).collect());
         limit.upstream_paused_ms = pauses.get(&limit.limit_id).map(|left| telemetry::ms(*left));
         limit.underused_percent = limiter.with_ledger(|ledger, now| ledger.underused_percent(&limit.limit_id, now));
+        limit.excess = super::excess::of(&limiter, limit, |id| pod.reserves_bound(id));
         limit.learned = learned.remove(&limit.limit_id).unwrap_or_default();
         limit.classes = all.map_or_else(Vec::new, |all| classes(&limiter, all[0]));
     }

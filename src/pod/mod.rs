@@ -7,6 +7,7 @@ pub mod admin;
 pub mod alone;
 mod duration;
 pub(crate) mod embedded;
+mod excess;
 pub mod file;
 pub mod kubernetes;
 pub mod operator;

@@ -99,6 +99,12 @@ impl AdminPod for Admin {
         self.sources.deployment_usage()
     }
 
+    fn reserves_bound(&self, deployment: &str) -> bool {
+        let Some(proxy) = self.sources.proxy.get() else { return false };
+        let models = proxy.models();
+        models.all().any(|it| it.configured.id == deployment && it.configured.reserve == crate::layer::Reserve::Bound)
+    }
+
     fn complete(&self, status: &mut PodStatus) {
         let Some(proxy) = self.sources.proxy.get() else { return };
         status.caller_kinds = proxy.callers.kinds();

@@ -173,12 +173,34 @@ pub struct Limit {
     /// The percentage that was used of a recent window, if reservations filled that window and less than half was used.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub underused_percent: Option<u8>,
+    /// The largest usage above one of the quotas, in the current window or a recent one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub excess: Option<Excess>,
     /// The upstream's own limits, if its responses report them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub learned: Vec<LearnedLimit>,
     /// The classes of callers that share it by weight.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub classes: Vec<Class>,
+}
+
+/// The fleet's usage above a quota.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Excess {
+    /// A description of the quota, such as `100000 tokens per 60s`.
+    pub quota: String,
+    /// The quota's unit.
+    pub unit: String,
+    /// The usage above the quota.
+    pub amount: u64,
+    /// `amount` as a percentage of the quota's amount, rounded down.
+    pub percent: u64,
+    /// The start of the window or slice in which the excess was largest.
+    pub at_unix_ms: u64,
+    /// The settings that prevent it.
+    pub resolve: String,
 }
 
 /// An enforcement mode, serialized as in the configuration.
@@ -496,6 +518,7 @@ impl From<&LimitStatus> for Limit {
             models: Vec::new(),
             upstream_paused_ms: None,
             underused_percent: None,
+            excess: None,
             learned: Vec::new(),
             classes: Vec::new(),
         }

@@ -1,5 +1,8 @@
 //! Windows across a fleet: rollover, late usage updates, small limits, and peers with different limits.
 
+#[cfg(feature = "pod")]
+mod excess;
+
 use quotum::Quota;
 use quotum::ledger::{Directory, Message, RosterSettings};
 

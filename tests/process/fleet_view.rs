@@ -102,3 +102,39 @@ fn a_team_counts_the_rejections_of_its_keys_and_of_deployments() {
         assert!(shown.contains(text), "{shown}");
     }
 }
+
+#[test]
+fn status_shows_an_excess_with_the_settings_that_prevent_it() {
+    let folder = Folder::new();
+    let stub = Running::start(&folder, "stub", &["stub", "--listen", "127.0.0.1:0"]).unwrap();
+    let no_bound = "leave room for server-side history and tools, which have no bound";
+    let max_tokens = "send `max_tokens` with every request";
+    for (settings, unit, amount, excess, advice) in [
+        ("", "tokens", 10_000, "14,000 (140%)", format!("use `reserve: bound`, and {max_tokens}")),
+        ("", "input_tokens", 11_999, "1 (under 1%)", "use `reserve: bound`".to_owned()),
+        ("reserve: bound", "tokens", 10_000, "14,000 (140%)", format!("{max_tokens}, and {no_bound}")),
+        ("reserve: bound", "output_tokens", 10_000, "2,000 (20%)", max_tokens.to_owned()),
+        ("mode: observe", "requests", 1, "1 (100%)", "use `mode: strict`".to_owned()),
+    ] {
+        let config = format!(
+            "proxy: {{ listen: '127.0.0.1:0' }}\nadmin: {{ listen: '127.0.0.1:0' }}\n\
+             deployments: [{{ id: east, model: m, upstream: 'http://{}/v1', \
+             limits: [{{ unit: {unit}, amount: {amount}, window: 100d, at_once: true }}], {settings} }}]",
+            stub.addr("stub")
+        );
+        let pod =
+            Running::start(&folder, "pod", &["serve", "--config", &folder.write("quotum.yaml", &config)]).unwrap();
+        let body = json!({"model": "m", "messages": [{"role": "user", "content": "hello"}]}).to_string();
+        for tokens in [10, 11_990] {
+            assert_eq!(pod.status()["limits"][0]["excess"], Value::Null);
+            let usage = format!("x-stub-prompt-tokens: {tokens}\r\nx-stub-completion-tokens: {tokens}\r\n");
+            let response = http_request(pod.addr("proxy"), "POST", "/v1/chat/completions", &usage, &body);
+            assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+        }
+        until("the excess is reported", || pod.status()["limits"][0]["excess"].is_object());
+        let shown = Command::new(env!("CARGO_BIN_EXE_quotum")).args(["status", "--admin", pod.addr("admin")]).output();
+        let shown = String::from_utf8(shown.unwrap().stdout).unwrap();
+        assert!(shown.contains(&format!(": east exceeded {amount} {unit} per 100d by {excess} in")), "{shown}");
+        assert!(shown.contains(&format!("\n  To prevent it, {advice}.\n")), "{shown}");
+    }
+}

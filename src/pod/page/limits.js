@@ -58,6 +58,10 @@ function limitNotes(limit) {
     notes.push(`The upstream reports a limit of ${abbreviated(one.limit)} ${words(one.unit)} per minute${others}`);
   }
   for (const { from, to, at_unix_ms: at } of limit.switches) notes.push(`Changes from ${readableQuota(from ?? "no limit")} to ${readableQuota(to)} at ${dateAndTime(at)}`);
+  if (limit.excess) {
+    const { quota, amount, percent, at_unix_ms: at, resolve } = limit.excess;
+    notes.push(`Usage exceeded ${readableQuota(quota)} by ${abbreviated(amount)} (${percent || "under 1"}%) in the window from ${dateAndTime(at)}. ${resolve.replaceAll("`", '"')}`);
+  }
   if (limit.underused_percent !== undefined)
     notes.push(`Reservations filled the limit, but only ${limit.underused_percent}% was used. Consider "reserve: learned" or a lower max_tokens.`);
   return notes.map((note) => line("small warning", note));

@@ -11,6 +11,7 @@ pub(crate) mod peers;
 pub(crate) mod persist;
 pub(crate) mod queue;
 pub(crate) mod random;
+mod recent;
 pub(crate) mod tuning;
 pub(crate) mod windows;
 
@@ -21,6 +22,7 @@ use self::peers::index::{ReplicaIndex, ReplicaIndices};
 use self::persist::Checkpoint;
 use self::queue::WaitQueues;
 use self::random::SplitMix64;
+use self::recent::RecentUsage;
 use crate::membership::Fleet;
 use crate::message::ReplicaId;
 use crate::quota::Timestamp;
@@ -38,6 +40,7 @@ pub(crate) struct Deployments {
     is_state_closed: bool,
     cursors: SendCursors,
     random: SplitMix64,
+    recent: RecentUsage,
 }
 
 impl Deployments {
@@ -51,6 +54,7 @@ impl Deployments {
             is_state_closed: false,
             cursors: SendCursors::new(),
             random: SplitMix64(seed),
+            recent: RecentUsage::default(),
         }
     }
 

@@ -237,6 +237,7 @@ impl Deployments {
             if let Some(checkpoint) = &mut self.checkpoint {
                 checkpoint.close(&account);
             }
+            self.recent.record(account.key, window, account.used(&state.ring), now);
             state.close_account(account, allowed);
             self.limits.indebted.remove(&(key, window.number()));
             if uncovered > 0 {
