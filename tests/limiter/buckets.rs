@@ -1,18 +1,52 @@
-//! A token bucket's quota survives transfers between pods.
+//! A token bucket's quota survives transfers between pods, and an overrun is repaid once.
 
 use std::sync::Arc;
 use std::task::Poll;
 
-use quotum::{Claim, Denied, Permit, Quota};
+use quotum::ledger::{Directory, RosterSettings};
+use quotum::{Claim, Denied, Mode, Permit, Portion, Quota};
 
-use crate::fleet::{Fleet, WakeCount, poll};
+use crate::fleet::{Fleet, WakeCount, address, poll};
 
 /// The bucket is refilled by 1,000 tokens at the start of every second, and holds 7,000.
 fn drained_fleet(pods: usize) -> Fleet {
-    let mut fleet = Fleet::joined(Quota::tokens(60_000).per_minute().bucket(8_250), 60_000, pods);
-    fleet.run_until(200_500);
+    let mut fleet = full_fleet(pods, |_| {});
     acquire(&mut fleet, 0, 7_000).unwrap().settle(7_000);
     fleet
+}
+
+fn full_fleet(pods: usize, configure: fn(&mut Fleet)) -> Fleet {
+    let mut fleet = Fleet::new(Quota::tokens(60_000).per_minute().bucket(8_250), 60_000);
+    configure(&mut fleet);
+    for pod in 0..pods {
+        fleet.start(pod, Directory::Static, RosterSettings::default());
+        fleet.list(pod, &(0..pods).map(address).collect::<Vec<_>>());
+    }
+    fleet.run_until(200_500);
+    fleet
+}
+
+/// Takes all that the live pods admit, in steps of 100 tokens, in the middle of each second. Returns the total.
+fn serve(fleet: &mut Fleet, seconds: std::ops::RangeInclusive<u64>) -> u64 {
+    let mut served = 0;
+    for second in seconds {
+        fleet.run_until(200_500 + second * 1_000);
+        for pod in (0..fleet.pods.len()).filter(|pod| fleet.pods[*pod].alive).collect::<Vec<_>>() {
+            let (handle, wakes) = (fleet.pods[pod].handle.clone(), Arc::new(WakeCount::default()));
+            loop {
+                let mut acquiring = handle.acquire(Claim::tokens(100));
+                let mut decision = poll(&mut acquiring, &wakes);
+                fleet.settle();
+                if decision.is_pending() {
+                    decision = poll(&mut acquiring, &wakes);
+                }
+                let Poll::Ready(Ok(permit)) = decision else { break };
+                permit.settle(100);
+                served += 100;
+            }
+        }
+    }
+    served
 }
 
 fn acquire(fleet: &mut Fleet, pod: usize, tokens: u64) -> Result<Permit<'static>, Denied> {
@@ -67,4 +101,83 @@ fn retry_after_is_when_the_fleet_has_saved_enough() {
         fleet.run_until(at);
         assert!(acquire(&mut fleet, pods - 1, 5_000).is_ok());
     }
+}
+
+/// Empties the bucket with a response that ends in second `ends`, and returns what is served in 30 seconds.
+fn served_after_overrun(mut fleet: Fleet, overrun: u64, ends: u64) -> u64 {
+    let permit = acquire(&mut fleet, 0, 7_000).unwrap();
+    let before = serve(&mut fleet, 1..=ends);
+    permit.settle(7_000 + overrun);
+    before + serve(&mut fleet, ends + 1..=30)
+}
+
+#[test]
+fn overrun_is_repaid_once() {
+    for (overrun, ends) in [(500, 0), (3_500, 0), (3_500, 4), (20_000, 2)] {
+        let served = [1, 2, 3, 8].map(|pods| served_after_overrun(full_fleet(pods, |_| {}), overrun, ends));
+        assert_eq!(served, [30_000 - overrun; 4], "{overrun} in second {ends}");
+    }
+}
+
+#[test]
+fn overrun_is_repaid_once_with_classes_and_in_elastic_mode() {
+    let setups: [fn(&mut Fleet); 2] = [
+        |fleet| fleet.classes = vec![("prod", 3), ("batch", 1)],
+        |fleet| fleet.policy.mode = Mode::Elastic { beta: Portion::percent(5) },
+    ];
+    let repaid = setups.map(|setup| {
+        [1, 3, 8].map(|pods| {
+            let [without, with] = [0, 3_500].map(|overrun| served_after_overrun(full_fleet(pods, setup), overrun, 2));
+            without - with
+        })
+    });
+    assert_eq!(repaid, [[3_500; 3]; 2]);
+}
+
+#[test]
+fn overruns_on_several_pods_are_each_repaid_once() {
+    let mut fleet = full_fleet(8, |_| {});
+    let permits = [(0, 3_000), (1, 4_000)].map(|(pod, tokens)| acquire(&mut fleet, pod, tokens).unwrap());
+    for permit in permits {
+        permit.settle(6_000);
+    }
+    assert_eq!(serve(&mut fleet, 1..=20), 15_000);
+}
+
+#[test]
+fn idle_bucket_repays_an_overrun_from_its_refills() {
+    for (ends, second, level) in [(0, 10, 0), (0, 13, 3_000), (4, 13, 3_000), (0, 60, 7_000)] {
+        let levels = [1, 4, 8].map(|pods| {
+            let mut fleet = full_fleet(pods, |_| {});
+            let permit = acquire(&mut fleet, 0, 7_000).unwrap();
+            fleet.run_until(200_500 + ends * 1_000);
+            permit.settle(17_000);
+            serve(&mut fleet, second..=second)
+        });
+        assert_eq!(levels, [level; 3], "in second {second}, after an overrun in second {ends}");
+    }
+}
+
+#[test]
+fn refund_after_a_repaid_overrun_is_spendable() {
+    let served = [1, 4, 8].map(|pods| {
+        let mut fleet = full_fleet(pods, |_| {});
+        let [long, cancelled] = [6_500, 500].map(|tokens| acquire(&mut fleet, 0, tokens).unwrap());
+        long.settle(9_500);
+        assert_eq!(serve(&mut fleet, 1..=3), 0);
+        cancelled.settle(0);
+        serve(&mut fleet, 4..=10)
+    });
+    assert_eq!(served, [7_500; 3]);
+}
+
+#[test]
+fn isolated_debtor_repays_the_rest_when_it_reaches_its_peers() {
+    let mut fleet = full_fleet(4, |_| {});
+    acquire(&mut fleet, 0, 7_000).unwrap().settle(12_000);
+    assert_eq!(serve(&mut fleet, 1..=2), 0);
+    fleet.cut.extend((1..4).flat_map(|peer| [(0, peer), (peer, 0)]));
+    assert_eq!(serve(&mut fleet, 3..=6), 3_000);
+    fleet.cut.clear();
+    assert_eq!(serve(&mut fleet, 7..=20), 12_000);
 }

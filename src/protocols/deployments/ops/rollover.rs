@@ -34,6 +34,7 @@ impl Deployments {
         if opens {
             self.open(fleet, key, next, now);
         }
+        let repays = self.open_for_debt(fleet, key, now);
         let scans = self.allocate_due_shares(fleet, key, now);
         self.allocate_withheld(key, now);
         self.carry_over(fleet, key, now);
@@ -45,7 +46,20 @@ impl Deployments {
             // even if the clock steps back.
             state.ring.set_queued(account.window.number(), true);
         }
-        usize::from(opens) + scans
+        usize::from(opens) + usize::from(repays) + scans
+    }
+
+    /// Opens the current slice of a token bucket that is in debt, and returns whether it did. Without requests, the
+    /// refills would otherwise expire unused, and the debt would be taken from later ones.
+    fn open_for_debt(&mut self, fleet: &mut Fleet, key: KeyNo, now: Timestamp) -> bool {
+        let state = &self.limits.keys[key];
+        if state.carry.is_none() || !state.enforced {
+            return false;
+        }
+        let slice = state.window_at(now);
+        !state.open.contains_key(&slice.number())
+            && state.open.values().any(|account| account.owned(&state.ring) < 0)
+            && self.open(fleet, key, slice, now).is_some()
     }
 
     /// Prepares to leave the fleet: chooses the first window in which this replica takes no share, and opens the

@@ -71,7 +71,7 @@ pub(crate) struct Account {
     /// replica joined a fleet, and joining discarded the quota that it was charged to.
     written_off: i64,
     /// In an ended slice of a token bucket, the value of [`Account::own_use`] at the latest carry-over.
-    pub(crate) deducted: u64,
+    pub(crate) deducted: i64,
     /// When unspent quota of this ended slice of a token bucket last went back to peers.
     pub(crate) returned_at: Timestamp,
     /// Quota that is set aside on disk, so that a restarted process can recover it. It is not in any wallet, so
@@ -249,11 +249,12 @@ impl Account {
 
     /// Returns how much of this replica's own token bucket refills it used or transferred away in this time slice.
     /// Quota received from peers counts as spent first. Received quota cannot be carried over to later slices, because
-    /// only the sender knows when it expires.
+    /// only the sender knows when it expires. It does repay debt that was carried into this slice, so the result can be
+    /// negative, down to minus that debt.
     pub(crate) fn own_use(&self, ring: &Wallets) -> i64 {
         let got = if self.mode.has_rights() { self.received() } else { 0 };
         let used = self.usage(ring).used() as i64;
-        (used + self.given() as i64 - got as i64 - self.written_off).max(0)
+        (used + self.given() as i64 - got as i64 - self.written_off).max(self.carried.min(0))
     }
 
     /// Returns how much of an ended slice of a token bucket should go back to the peers that paid for it.
@@ -267,8 +268,9 @@ impl Account {
             return 0;
         }
         let usage = self.usage(ring);
-        let own_part = self.deducted.min(self.even_part(ring));
-        received.saturating_add(own_part).saturating_sub(usage.used() + self.given()).min(usage.owned.max(0) as u64)
+        let own_part = self.deducted.min(i64::try_from(self.even_part(ring)).unwrap_or(i64::MAX));
+        let paid = received.saturating_add_signed(own_part);
+        paid.saturating_sub(usage.used() + self.given()).min(usage.owned.max(0) as u64)
     }
 
     /// Returns the peers that paid more than an even part of a slice's usage from their own quota, and how much more.

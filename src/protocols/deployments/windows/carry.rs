@@ -6,7 +6,8 @@
 //! allocated in each slice, and how much of the total is *gone*, meaning used or expired. From slice to slice, `gone =
 //! max(gone, all that has expired by now) + used there`. Allocated quota that is not gone belongs to the current slice.
 //! A late refund lowers its slice's usage, so the same formula gives how much is returned and how much of it would have
-//! expired meanwhile.
+//! expired meanwhile. More is gone than was allocated while the replica is in debt, and what peers repay counts as
+//! negative usage.
 
 use std::collections::BTreeMap;
 
@@ -95,8 +96,8 @@ impl Carry {
             // Stop lock-free reservations from this past refill interval, by flagging it as having queued requests.
             // Otherwise its usage could grow after it is read below.
             ring.set_queued(slice, true);
-            account.deducted = account.own_use(ring) as u64;
-            gone = gone.max(self.expired(slice)) + account.deducted as i64;
+            account.deducted = account.own_use(ring);
+            gone = gone.max(self.expired(slice)) + account.deducted;
         }
         gone = gone.max(self.expired(current));
         let allocated: u64 = self.shares.range(..current).map(|(_, share)| share).sum();
