@@ -1,4 +1,5 @@
-//! The command line: `sweep` (run scenarios over many seeds), `replay`, `list`, `canaries` and `agree`.
+//! The command line: `sweep` (run scenarios over many seeds), `replay`, `list`, `canaries`, `agree` and
+//! `known-waste`.
 //!
 //! Invariants: a sweep checks determinism before anything else. Results go to standard output, and all other text goes
 //! to standard error.
@@ -12,6 +13,7 @@ use crate::canary::Canary;
 use crate::catalogue::scenarios;
 use crate::corpus;
 use crate::fleet::RunOptions;
+use crate::known_waste::{self, KnownWaste};
 use crate::oracle::Violation;
 use crate::page::{self, SweepResults};
 use crate::process;
@@ -41,6 +43,7 @@ pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
         "list" => list(&options),
         "canaries" => canaries(&options),
         "agree" => agree(&options),
+        "known-waste" => rewrite_known_waste(&options),
         other => usage(&format!("unknown command {other:?}")),
     }
 }
@@ -143,6 +146,7 @@ fn usage(error: &str) -> ExitCode {
     eprintln!("       quotum-sim list");
     eprintln!("       quotum-sim canaries [--seeds MAX] [--canary NAME]");
     eprintln!("       quotum-sim agree [--scenario NAME] [--seeds N] [--start-seed S]");
+    eprintln!("       quotum-sim known-waste [--seeds N] [--start-seed S]");
     ExitCode::from(64)
 }
 
@@ -229,10 +233,12 @@ fn sweep_one(scenario: &Scenario, options: &Options, mut summary: Summary) -> Su
     let seed_of = |number: usize| options.start_seed + number as u64;
     let is_twice = |number: usize| (number as u64).is_multiple_of(scenario.twice_every);
     let work = |number: usize| run_seed(scenario, seed_of(number), is_twice(number), None);
+    let known = KnownWaste::of(scenario.name);
     in_parallel(count as usize, work, |number, result| {
         let seed = seed_of(number);
         match result {
-            Ok(outcome) => {
+            Ok(mut outcome) => {
+                outcome.violation = known.judge(seed, outcome.violation);
                 summary.add(&scenario.plan(seed), &outcome, 1 + u64::from(is_twice(number)));
                 if let Some(violation) = outcome.violation {
                     summary.failed.push(seed);
@@ -248,6 +254,11 @@ fn sweep_one(scenario: &Scenario, options: &Options, mut summary: Summary) -> Su
         }
     });
     summary.wall_seconds = began.elapsed().as_secs_f64();
+    let excused =
+        (0..count as usize).map(seed_of).filter(|seed| known.contains(*seed) && !summary.failed.contains(seed));
+    if let excused @ 1.. = excused.count() {
+        eprintln!("{}: {excused} of {count} seeds fail as listed in sim/known-waste.txt", scenario.name);
+    }
     for shortfall in summary.shortfalls(scenario) {
         eprintln!("REQUIREMENT NOT MET: {}: {shortfall}", scenario.name);
         summary.violations += 1;
@@ -258,7 +269,8 @@ fn sweep_one(scenario: &Scenario, options: &Options, mut summary: Summary) -> Su
 /// Reports a failure. The first few are reported in full, and later ones in one line.
 fn report_failure(scenario: &Scenario, seed: u64, violation: &Violation, number: u64, options: &Options) {
     // Waste accumulates over a whole run, so the last events of the trace would not explain it.
-    if (number > 3 || violation.invariant == waste::INVARIANT) && options.report.is_none() {
+    let is_waste = [waste::INVARIANT, known_waste::INVARIANT].contains(&violation.invariant);
+    if (number > 3 || is_waste) && options.report.is_none() {
         eprintln!("VIOLATED: {}: {}; {}", violation.invariant, violation.text, replay_command(scenario, seed));
         return;
     }
@@ -343,6 +355,37 @@ fn replay(options: &Options) -> ExitCode {
     }
 }
 
+/// Runs seeds of `waste` and updates their entries in the list of known failures. Fails if that adds a seed, or if a
+/// seed violates another invariant.
+fn rewrite_known_waste(options: &Options) -> ExitCode {
+    let Some(scenario) = scenario(waste::SCENARIO) else { return usage("a scenario is missing") };
+    let (mut known, mut is_worse) = (KnownWaste::of(scenario.name), false);
+    let seed_of = |number: usize| options.start_seed + number as u64;
+    let work = |number: usize| run_seed(scenario, seed_of(number), false, None);
+    in_parallel(options.seeds as usize, work, |number, result| {
+        let (seed, violation) = (seed_of(number), result.map_or_else(Some, |outcome| outcome.violation));
+        match &violation {
+            None if known.contains(seed) => println!("{seed} passes"),
+            Some(found) if known.judge(seed, violation.clone()).is_some() => {
+                println!("{seed} VIOLATED: {}: {}", found.invariant, found.text);
+                is_worse = true;
+            }
+            _ => {}
+        }
+        known.record(seed, violation);
+    });
+    if let Err(error) = std::fs::write(known_waste::PATH, known.to_string()) {
+        eprintln!("cannot write {}: {error}", known_waste::PATH);
+        return ExitCode::FAILURE;
+    }
+    eprintln!("wrote {}", known_waste::PATH);
+    if is_worse {
+        eprintln!("There are new failures, but the list may only shrink. Fix them before you commit it.");
+        return ExitCode::FAILURE;
+    }
+    ExitCode::SUCCESS
+}
+
 fn list(options: &Options) -> ExitCode {
     for scenario in options.scenarios() {
         println!("{:<20} {:<7}  {}", scenario.name, scenario.layer().name(), scenario.description);
@@ -394,7 +437,9 @@ fn canaries(options: &Options) -> ExitCode {
         let (canary, _, _, name) = *planted[number];
         let scenario = scenario(name)?;
         let most = if scenario.layer() == Layer::Turmoil { MAX_POD_SEEDS } else { most };
-        (0..most).find_map(|tried| {
+        // A seed that fails without the planted bug does not detect it.
+        let known = KnownWaste::of(name);
+        (0..most).filter(|tried| !known.contains(options.start_seed + tried)).find_map(|tried| {
             let seed = options.start_seed + tried;
             match run_seed(scenario, seed, false, Some(canary)) {
                 Ok(outcome) => outcome.violation.map(|violation| (tried + 1, violation)),

@@ -27,6 +27,7 @@ mod entropy;
 mod fault;
 mod fleet;
 mod in_flight;
+mod known_waste;
 mod oracle;
 mod page;
 mod process;

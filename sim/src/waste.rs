@@ -4,6 +4,9 @@ use crate::fleet::{self, Outcome, RunOptions};
 use crate::oracle::Violation;
 use crate::scenario::Plan;
 
+/// The scenario that this oracle judges.
+pub(crate) const SCENARIO: &str = "waste";
+
 /// The invariant that this oracle checks.
 pub(crate) const INVARIANT: &str = "the fleet serves what one pod serves";
 

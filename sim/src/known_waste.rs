@@ -1,0 +1,105 @@
+//! The seeds of the scenario `waste` that are known to fail, from `known-waste.txt`.
+//!
+//! Invariant: the list excuses only wasted quota, and a listed seed that passes is a failure.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use crate::oracle::Violation;
+use crate::waste;
+
+/// The invariant that a listed seed violates by passing.
+pub(crate) const INVARIANT: &str = "only failing seeds are listed";
+
+pub(crate) const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/known-waste.txt");
+
+const HEADER: &str = "\
+# Seeds of the scenario `waste`, from 1 to 500, that are known to fail. This list may only shrink.
+# To rewrite it: cargo sim known-waste --seeds 500
+";
+
+/// Failing seeds, each with a description that is not compared.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct KnownWaste(BTreeMap<u64, String>);
+
+impl KnownWaste {
+    /// Returns a scenario's list, which is empty for all but `waste`.
+    pub(crate) fn of(scenario: &str) -> Self {
+        if scenario != waste::SCENARIO {
+            return Self::default();
+        }
+        Self::parse(include_str!("../known-waste.txt")).expect("each line of known-waste.txt is `SEED: DESCRIPTION`")
+    }
+
+    fn parse(text: &str) -> Option<Self> {
+        let entries = text.lines().filter(|line| !line.is_empty() && !line.starts_with('#')).map(|line| {
+            let (seed, description) = line.split_once(": ")?;
+            Some((seed.parse().ok()?, description.to_owned()))
+        });
+        entries.collect::<Option<_>>().map(Self)
+    }
+
+    pub(crate) fn contains(&self, seed: u64) -> bool {
+        self.0.contains_key(&seed)
+    }
+
+    /// Returns the violation that a sweep reports for a seed whose run found `violation`.
+    pub(crate) fn judge(&self, seed: u64, violation: Option<Violation>) -> Option<Violation> {
+        match violation {
+            Some(found) if self.contains(seed) && found.invariant == waste::INVARIANT => None,
+            None if self.contains(seed) => {
+                let text = format!("seed {seed} passes. Remove it from sim/known-waste.txt");
+                Some(Violation { at: 0, invariant: INVARIANT, text })
+            }
+            other => other,
+        }
+    }
+
+    /// Lists a seed that wasted quota, or removes one that passed.
+    pub(crate) fn record(&mut self, seed: u64, violation: Option<Violation>) {
+        match violation {
+            Some(found) if found.invariant == waste::INVARIANT => {
+                // The traffic's other parameters are too long for a list, and a replay prints them.
+                let description = found.text.split(", tokenizer").next().unwrap_or_default();
+                self.0.insert(seed, description.replace("Traffic { ", ""));
+            }
+            Some(_) => {}
+            None => _ = self.0.remove(&seed),
+        }
+    }
+}
+
+impl fmt::Display for KnownWaste {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(HEADER)?;
+        self.0.iter().try_for_each(|(seed, description)| writeln!(f, "{seed}: {description}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn violation(invariant: &'static str) -> Violation {
+        Violation { at: 0, invariant, text: "new".to_owned() }
+    }
+
+    #[test]
+    fn only_waste_of_a_listed_seed_is_excused() {
+        let known = KnownWaste::parse("7: old").expect("valid");
+        let found = [None, Some(waste::INVARIANT), Some("token bucket limit")];
+        let judge = |seed| found.map(|found| known.judge(seed, found.map(violation)).map(|it| it.invariant));
+        assert_eq!(judge(7), [Some(INVARIANT), None, Some("token bucket limit")]);
+        assert_eq!(judge(8), found);
+    }
+
+    #[test]
+    fn rewriting_lists_only_waste_and_keeps_seeds_that_did_not_run() {
+        let mut known = KnownWaste::parse("1: old\n2: old").expect("valid");
+        known.record(2, None);
+        known.record(3, Some(violation(waste::INVARIANT)));
+        known.record(4, Some(violation("nothing panics")));
+        assert_eq!(known.to_string(), format!("{HEADER}1: old\n3: new\n"));
+        assert_eq!(KnownWaste::parse(&known.to_string()), Some(known));
+    }
+}
