@@ -22,6 +22,8 @@ mod reload;
 #[cfg(feature = "tower")]
 mod reserve;
 mod roster;
+#[cfg(feature = "tower")]
+mod scorecard;
 mod slots;
 mod small_limits;
 mod state;

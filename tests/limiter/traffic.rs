@@ -1,8 +1,4 @@
-//! Traffic that fits a limit is served, and what that costs when traffic changes. Print the figures with:
-//!
-//! ```console
-//! cargo test --release --test limiter -- --include-ignored --nocapture traffic::
-//! ```
+//! Traffic that fits a limit is served, and an overload fills it.
 
 use quotum::layer::Tokenizer;
 use quotum::ledger::WindowKind;
@@ -77,28 +73,6 @@ fn burst_after_an_overload_uses_as_much_as_one_on_a_rested_limit() {
     let [rested, soon @ ..] = [30_000, 10_000, 1_000].map(mean_after);
     println!("a burst uses {rested} of a rested limit of 10,000, and {soon:?} 10 s and 1 s after an overload");
     assert!(rested >= 9_500 && soon.iter().all(|used| used + 200 >= rested));
-}
-
-#[test]
-#[ignore = "study: statistics over long simulated load"]
-fn sudden_change_to_long_responses_exceeds_the_limit_until_they_are_learned() {
-    let long: RequestGenerator = |rng| {
-        let usual = CONVERSATIONS[1](rng);
-        Request { output: 10.0 * usual.output, ..usual }
-    };
-    for (is_burst, most) in [(false, 1.55), (true, 1.7)] {
-        let mut simulation = three_pods(Quota::tokens(450_000).per_minute());
-        (0..10).for_each(|_| _ = minute(&mut simulation, 0.9, CONVERSATIONS[1]));
-        let end = simulation.fleet.now_ms + WINDOW_MS;
-        simulation.step();
-        let before = simulation.used;
-        simulation.offer(900_000, if is_burst { 500 } else { WINDOW_MS - 20 }, 3, long);
-        simulation.run_until(end);
-        let first = (simulation.used - before) as f64 / 450_000.0;
-        let later = [(); 3].map(|()| minute(&mut simulation, 2.0, long));
-        println!("outputs ten times as long, twice the limit, burst {is_burst}: uses {first:.2}, then {later:.2?}");
-        assert!(first <= most && later[0] <= 1.2 && later[1].max(later[2]) <= 1.05);
-    }
 }
 
 /// Returns what an ideal limiter of this quota's kind serves of requests of `size` that arrive at `times`.

@@ -1,12 +1,12 @@
-//! How much utilization is gained by waiting for refunds, and how many requests are rejected after waiting.
+//! Waiting for refunds: which requests wait, and how many are rejected after waiting.
 //!
 //! The tests send bursts and sustained load to real meters and limiters on a manual clock. Print the figures with:
 //!
 //! ```console
-//! cargo test --test limiter -- --include-ignored --nocapture waits::
+//! QUOTUM_CI=long cargo test --workspace --test limiter -- --include-ignored --nocapture waits::
 //! ```
 //!
-//! Add `--release` to cover more loads, fleet sizes and wait times.
+//! Without the variable, fewer loads, fleet sizes and wait times are covered.
 
 use std::sync::Arc;
 use std::task::Poll;
@@ -16,8 +16,8 @@ use quotum::layer::{Reserve, Tokenizer};
 use quotum::ledger::{Directory, RosterSettings};
 use quotum::{Claim, Mode, Quota};
 
-use crate::fleet::requests::{Request, Rng, agent, chat, counted, duration_ms, even, rarely_long};
-use crate::fleet::simulation::{Latency, MINUTE, RequestGenerator, STEP_MS, Simulation, WAIT};
+use crate::fleet::requests::{Request, Rng, agent, chat, counted, duration_ms, even};
+use crate::fleet::simulation::{MINUTE, RequestGenerator, STEP_MS, Simulation, WAIT};
 use crate::fleet::{Fleet, WakeCount, address, poll};
 
 const WINDOW_MS: u64 = 60_000;
@@ -42,15 +42,6 @@ fn median(ms: &[u64]) -> u64 {
 
 fn uncapped(rng: &mut Rng) -> Request {
     Request { max_tokens: None, ..even(rng) }
-}
-
-/// Returns a chat request without `max_tokens`, with a median output of `median` tokens.
-fn about(rng: &mut Rng, median: f64, spread: f64) -> Request {
-    Request { max_tokens: None, output: rng.log_normal(median, spread).min(4_096.0), ..chat(rng, 100.0) }
-}
-
-fn long(rng: &mut Rng) -> Request {
-    about(rng, 1_000.0, 0.6)
 }
 
 /// Simulates traffic of `load` times the limit for `windows` windows, and returns the finished simulation.
@@ -82,9 +73,8 @@ fn at_most_30_percent_of_waits_end_in_rejection() {
         ("chats", 60_000, |rng| chat(rng, 400.0)),
         ("coding agents", 1_000_000, agent),
     ];
-    // Debug builds run only as many cases as finish in a few seconds.
-    let (windows, offered) =
-        if cfg!(debug_assertions) { (10, &[(1, 3.0, 5), (3, 3.0, 5)][..]) } else { (200, &OFFERED[..]) };
+    let is_long = std::env::var("QUOTUM_CI").is_ok_and(|extent| extent == "long");
+    let (windows, offered) = if is_long { (200, &OFFERED[..]) } else { (10, &[(1, 3.0, 5), (3, 3.0, 5)][..]) };
     println!("{:30} {:>9}  pods  load  wait   used   waits rejected  median wait", "", "limit");
     for (name, limit, generate) in workloads {
         for (pods, load, wait) in offered {
@@ -98,146 +88,6 @@ fn at_most_30_percent_of_waits_end_in_rejection() {
             );
             assert!(*wait < 5 || rejected_waits <= 0.3, "{rejected_waits} of {waits}");
         }
-    }
-}
-
-/// Sends a burst to fresh pods under several limits. Prints the minimum and maximum utilization over all fleet sizes
-/// and both tokenizers, and asserts that they are within `bounds(limit)`.
-fn bursts(name: &str, generate: RequestGenerator, latency: Latency, bounds: fn(u64) -> (f64, f64)) {
-    // Debug builds run only as many cases as finish in a few seconds.
-    let (fleets, limits) = if cfg!(debug_assertions) { (&[3][..], 3) } else { (&[1, 3, 10][..], 4) };
-    let cells = [4_000, 10_000, 100_000, 1_000_000].into_iter().take(limits).map(|limit| {
-        let (mut min, mut max, mut served, mut refused) = (f64::MAX, 0.0_f64, Vec::new(), Vec::new());
-        for (pods, tokenizer) in fleets.iter().flat_map(|pods| [(*pods, Tokenizer::O200k), (*pods, Tokenizer::Bytes)]) {
-            let mut simulation = Simulation::new(pods, limit, tokenizer, latency);
-            let used = simulation.burst(pods, generate);
-            (min, max) = (min.min(used), max.max(used));
-            served.extend(simulation.served);
-            refused.extend(simulation.rejected);
-        }
-        assert!(min >= bounds(limit).0 && max <= bounds(limit).1, "{name}, {limit}: {min} to {max}");
-        let [served, refused] = [served, refused].map(|ms| median(&ms) as f64 / 1_000.0);
-        format!(
-            "{limit:>9}: uses {min:.2} to {max:.2}; median wait {served:4.1} s if admitted, {refused:4.1} s \
-             if rejected"
-        )
-    });
-    println!("{name}\n{}", cells.collect::<Vec<_>>().join("\n"));
-}
-
-#[test]
-fn a_burst_fills_a_limit_however_its_prompts_are_counted() {
-    // With the smallest limit, outputs are twice as long as the initial estimate, so allow usage of up to 145% there.
-    let bounds = |limit| (0.85, if limit == 4_000 { 1.45 } else { 1.0 });
-    bursts("max_tokens 300, responses in 2 s", even, |_| 2_000.0, bounds);
-    bursts("max_tokens 300, responses in 2 to 6 s", even, duration_ms, bounds);
-    bursts("no max_tokens, responses in 2 s", uncapped, |_| 2_000.0, bounds);
-    bursts("no max_tokens, responses in 2 to 6 s", uncapped, duration_ms, bounds);
-}
-
-#[test]
-fn a_burst_of_chats_fills_a_limit() {
-    let bounds = |limit| (0.7, if limit < 100_000 { 1.65 } else { 1.15 });
-    bursts("chats, no max_tokens", |rng| Request { max_tokens: None, ..chat(rng, 100.0) }, duration_ms, bounds);
-    let capped: RequestGenerator = |rng| {
-        let sample = chat(rng, 400.0);
-        Request { max_tokens: Some(1_000), output: sample.output.min(1_000.0), ..sample }
-    };
-    bursts("chats, max_tokens 1,000", capped, duration_ms, bounds);
-}
-
-#[test]
-fn burst_with_high_max_tokens_fills_a_limit() {
-    let bounds = |limit| (0.7, if limit < 100_000 { 1.25 } else { 1.02 });
-    bursts("chats, max_tokens 4,096", |rng| chat(rng, 400.0), duration_ms, bounds);
-    let used = Simulation::new(3, 1_000_000, Tokenizer::Bytes, duration_ms).burst(3, |rng| chat(rng, 400.0));
-    assert!((0.7..=1.0).contains(&used), "{used}");
-}
-
-#[test]
-fn burst_of_slow_responses_stays_within_a_large_limit() {
-    let bounds = |limit| if limit < 100_000 { (0.7, 2.2) } else { (0.7, 1.0) };
-    bursts("1,000 output tokens, no max_tokens", long, duration_ms, bounds);
-    for limit in [100_000, 1_000_000] {
-        let used = Simulation::new(3, limit, Tokenizer::Bytes, duration_ms).burst(3, long);
-        assert!((0.7..=1.0).contains(&used), "{limit}: {used}");
-    }
-}
-
-/// Runs `bursts` different bursts, each against fresh pods. Returns the minimum and maximum utilization.
-fn different_bursts(bursts: u64, pods: usize, limit: u64, generate: RequestGenerator) -> (f64, f64) {
-    let used = (0..bursts).map(|later| {
-        let tokenizer = [Tokenizer::O200k, Tokenizer::Bytes][later as usize % 2];
-        let mut simulation = Simulation::new(pods, limit, tokenizer, duration_ms);
-        // The start time seeds the request generator.
-        simulation.run_until(simulation.fleet.now_ms + later * STEP_MS);
-        simulation.burst(pods, generate)
-    });
-    used.fold((f64::MAX, 0.0), |(min, max), used| (min.min(used), max.max(used)))
-}
-
-#[test]
-fn burst_fills_a_limit_for_any_seed() {
-    let workloads: [(&str, RequestGenerator, f64); 4] = [
-        ("1,000 output tokens, no max_tokens", long, 1.15),
-        ("chats, max_tokens 4,096", |rng| chat(rng, 400.0), 1.15),
-        ("chats, no max_tokens", |rng| Request { max_tokens: None, ..chat(rng, 100.0) }, 1.16),
-        ("uniform outputs, no max_tokens", uncapped, 1.15),
-    ];
-    // Debug builds run only as many cases as finish in a few seconds.
-    let (workloads, fleets, bursts) =
-        if cfg!(debug_assertions) { (&workloads[..1], &[10][..], 1) } else { (&workloads[..], &[3, 10, 30][..], 12) };
-    for (name, generate, allowed) in workloads {
-        for pods in fleets {
-            let (min, max) = different_bursts(bursts, *pods, 100_000, *generate);
-            println!("{name}, {bursts} bursts at {pods} pods with a limit of 100,000: {min:.2} to {max:.2}");
-            assert!(min >= 0.7 && max <= *allowed, "{name}, {pods} pods: {min} to {max}");
-        }
-    }
-}
-
-#[test]
-fn burst_without_max_tokens_fills_a_limit_with_outputs_of_400_to_2_500() {
-    let workloads: [(&str, RequestGenerator); 5] = [
-        ("1,000 output tokens, low variance", |rng| about(rng, 1_000.0, 0.2)),
-        ("400 output tokens", |rng| about(rng, 400.0, 0.6)),
-        ("700 output tokens, heavy tail", |rng| about(rng, 700.0, 1.0)),
-        ("1,500 output tokens", |rng| about(rng, 1_500.0, 0.6)),
-        ("2,500 output tokens", |rng| about(rng, 2_500.0, 0.4)),
-    ];
-    // Debug builds run only as many cases as finish in a few seconds.
-    let (workloads, limits) = match cfg!(debug_assertions) {
-        true => (&workloads[..1], [(100_000, 1), (1_000_000, 1)]),
-        false => (&workloads[..], [(100_000, 100), (1_000_000, 6)]),
-    };
-    for (name, generate) in workloads {
-        for (limit, bursts) in limits {
-            let (min, max) = different_bursts(bursts, 3, limit, *generate);
-            println!("{name}, no max_tokens, {bursts} bursts at 3 pods, limit {limit}: {min:.2} to {max:.2}");
-            assert!(min >= 0.7 && max <= 1.31, "{name}, {limit}: {min} to {max}");
-        }
-    }
-}
-
-#[test]
-fn burst_of_slow_responses_is_bounded_by_its_reservations() {
-    let cases: [(Option<u64>, f64, Latency, usize); 5] = [
-        // Each request reserves 4,496 tokens and uses 1,100. 22 fit immediately, and refunds admit 16 more after 21 s
-        // and 12 after 42 s.
-        (Some(4_096), 1_000.0, duration_ms, 22 + 16 + 12),
-        (Some(2_000), 1_000.0, duration_ms, 75),
-        (Some(4_096), 500.0, duration_ms, 82),
-        (Some(4_096), 100.0, |_| 21_000.0, 62),
-        (None, 100.0, |_| 21_000.0, 187),
-    ];
-    for (cap, output, latency, served) in cases {
-        let sample = Request { bytes: 400.0, max_tokens: cap, prompt: 100.0, output };
-        let mut simulation = Simulation::new(3, 100_000, Tokenizer::Bytes, latency);
-        (0..200_000 / sample.usage().total as usize).for_each(|request| simulation.send(request % 3, sample));
-        simulation.decide_all();
-        let (seconds, used) = (latency(&sample) / 1_000.0, simulation.used as f64 / 100_000.0);
-        println!("{output} output tokens in {seconds} s, max_tokens {cap:?}, 3 pods, limit 100,000: {used:.2}");
-        assert_eq!(simulation.served.len(), served, "{sample:?}");
     }
 }
 
@@ -255,29 +105,14 @@ fn underused(simulation: &Simulation) -> Option<u8> {
 }
 
 #[test]
-#[ignore = "study: statistics over long simulated load"]
-fn steady_load_of_slow_responses_fills_a_limit_unless_bounds_are_reserved() {
-    let workloads: [(&str, RequestGenerator, Latency, f64); 3] = [
-        ("100 tokens in 21 s", |rng| far_below_max_tokens(rng, 100.0), |_| 21_000.0, 0.2),
-        ("500 tokens in 11 s", |rng| far_below_max_tokens(rng, 500.0), duration_ms, 0.65),
-        ("1,000 tokens in 21 s", |rng| far_below_max_tokens(rng, 1_000.0), duration_ms, 0.7),
-    ];
-    for (name, generate, latency, max) in workloads {
-        let [auto, learned, bound] = [Reserve::Auto, Reserve::Learned, Reserve::Bound].map(|reserve| {
-            let mut simulation = Simulation::new(3, 100_000, Tokenizer::Bytes, latency);
-            simulation.set_reserve(reserve);
-            simulation.run_until(MINUTE + WINDOW_MS);
-            simulation.offer(3 * 150_000, 3 * WINDOW_MS, 3, generate);
-            let warm_up = simulation.used;
-            simulation.offer(5 * 150_000, 5 * WINDOW_MS, 3, generate);
-            let (used, advice) = ((simulation.used - warm_up) as f64 / 500_000.0, underused(&simulation));
-            println!("{name}, {reserve:?}: uses {used:.2}; status reports {advice:?}");
-            assert!(advice.map_or(used > 0.45, |percent| (f64::from(percent) / 100.0 - used).abs() < 0.05), "{name}");
-            used
-        });
-        assert!((0.95..=1.02).contains(&auto), "{name}: {auto}");
-        assert!(bound < max && (0.7..=1.02).contains(&learned), "{name}: {bound}, {learned}");
-    }
+fn reported_underuse_is_the_share_of_the_limit_that_the_fleet_used() {
+    let mut simulation = Simulation::new(3, 100_000, Tokenizer::Bytes, |_| 21_000.0);
+    let generate: RequestGenerator = |rng| far_below_max_tokens(rng, 100.0);
+    simulation.reserve = Reserve::Bound;
+    simulation.run_until(MINUTE + WINDOW_MS);
+    simulation.offer(3 * 150_000, 3 * WINDOW_MS, 3, generate);
+    let (used, reported) = (simulation.used / 3_000, underused(&simulation).expect("bounds waste most of the limit"));
+    assert!(used.abs_diff(reported.into()) < 5, "{used}% used, {reported}% reported");
 }
 
 #[test]
@@ -341,27 +176,6 @@ fn claim_that_will_not_fit_is_rejected_once_responses_have_ended() {
 fn a_burst_fills_a_limit_whose_shares_are_smaller_than_a_reservation() {
     let used = Simulation::new(30, 100_000, Tokenizer::Bytes, |_| 300.0).burst(30, uncapped);
     assert!((0.7..=1.0).contains(&used), "{used}");
-}
-
-#[test]
-fn burst_without_max_tokens_overshoots_on_rare_long_outputs() {
-    // 8% of the outputs have 8,000 tokens and the rest have 100. Reservations are sized by the 90th percentile, which
-    // is 100, so the long outputs overshoot.
-    let used = three_pods().burst(3, |rng| Request { max_tokens: None, ..rarely_long(rng) });
-    println!("8% of outputs 80 times as long, no max_tokens, 3 pods, limit 100,000: {used:.2}");
-    assert!((1.5..=2.1).contains(&used), "{used}");
-}
-
-#[test]
-#[ignore = "study: statistics over long simulated load"]
-fn a_burst_of_thousands_fills_a_large_limit_at_one_pod() {
-    // Chats reserve the 90th percentile of output length, so 10% of them use more and slight overshoot is allowed.
-    for (generate, max) in
-        [(uncapped as RequestGenerator, 1.0), (|rng| Request { max_tokens: None, ..chat(rng, 100.0) }, 1.01)]
-    {
-        let used = Simulation::new(1, 1_000_000, Tokenizer::Bytes, duration_ms).burst(1, generate);
-        assert!((0.9..=max).contains(&used), "{used}");
-    }
 }
 
 fn three_pods() -> Simulation {
@@ -477,7 +291,7 @@ fn sustained_load_is_not_treated_as_a_burst() {
     // Reservations keep the limit full, but responses use little of it.
     let generate: RequestGenerator = |rng| Request { max_tokens: Some(4_096), ..even(rng) };
     let mut simulation = Simulation::new(1, 100_000, Tokenizer::Bytes, |_| 20_000.0);
-    simulation.set_reserve(Reserve::Bound);
+    simulation.reserve = Reserve::Bound;
     simulation.offer(100_000, 2 * WINDOW_MS, 1, generate);
     (simulation.served, simulation.rejected) = (Vec::new(), Vec::new());
     simulation.offer(150_000, 3 * WINDOW_MS, 1, generate);

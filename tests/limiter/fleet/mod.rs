@@ -12,6 +12,8 @@ pub mod faults;
 #[cfg(feature = "tower")]
 pub mod requests;
 #[cfg(feature = "tower")]
+pub mod responses;
+#[cfg(feature = "tower")]
 pub mod simulation;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,27 +1,28 @@
-//! Simulated traffic against pods with real limiters and meters (token estimators), which are called the way the proxy
-//! calls them.
+//! Simulated traffic through the proxy's admission path and settlement, at pods with real limiters.
 
 use std::pin::Pin;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
 use quotum::Quota;
-use quotum::layer::parts::{Charge, Meter, Prompts};
+use quotum::layer::admission::choose::BURST_WAIT;
+pub use quotum::layer::admission::choose::WAIT;
+use quotum::layer::admission::deployment::{Deployment, Settings};
+use quotum::layer::admission::selector::{self, Candidate, Selector};
+use quotum::layer::parts::{Charge, Profile, Prompts};
 use quotum::layer::{Metering, Reserve, Tokenizer};
 use quotum::ledger::{Directory, RosterSettings};
 
 use super::requests::{Request, Rng};
+use super::responses::{Reply, Response};
 use super::{Fleet, WakeCount, address, poll};
 
 /// Start time of the minute in which bursts arrive, in milliseconds.
 pub const MINUTE: u64 = 120_000;
 
 pub const STEP_MS: u64 = 20;
-
-/// The proxy's default time that a request may wait for quota. The next constant is the same during a burst.
-pub const WAIT: Duration = Duration::from_secs(5);
-const BURST_WAIT: Duration = Duration::from_secs(50);
 
 pub type RequestGenerator = fn(&mut Rng) -> Request;
 
@@ -32,20 +33,42 @@ pub type Latency = fn(&Request) -> f64;
 struct PendingRequest {
     since: u64,
     request: Request,
+    reply: Reply,
     decision: Pin<Box<dyn Future<Output = Option<Charge>>>>,
     wakes: Arc<WakeCount>,
     polled_at: Option<u64>,
 }
 
+/// A request that has been admitted or rejected. Times are in milliseconds.
+#[derive(Clone, Copy, Debug)]
+pub struct Decision {
+    pub request: Request,
+    pub reply: Reply,
+    pub arrived: u64,
+    pub admitted: Option<u64>,
+}
+
+struct Backend(Deployment);
+
+impl Candidate for Backend {
+    fn deployment(&self) -> &Deployment {
+        &self.0
+    }
+}
+
 /// A fleet of pods, with the simulated requests that are waiting or in flight at them.
 pub struct Simulation {
     pub fleet: Fleet,
+    /// This and the next two settings are read when the first request is sent.
     pub burst_wait: Duration,
-    meters: Vec<Arc<Meter>>,
+    pub reserve: Reserve,
+    pub profile: &'static Profile,
+    tokenizer: Tokenizer,
+    backends: Vec<Rc<Backend>>,
     pub latency: Latency,
     waiting: Vec<PendingRequest>,
-    /// In-flight requests, with the time at which each response ends.
-    in_flight: Vec<(u64, Request, Charge)>,
+    in_flight: Vec<Response>,
+    pub decisions: Vec<Decision>,
     /// How long each admitted request waited, in milliseconds. The next field has the same for rejected requests.
     pub served: Vec<u64>,
     pub rejected: Vec<u64>,
@@ -77,12 +100,14 @@ impl Simulation {
             fleet.list(slot, &(0..pods).map(address).collect::<Vec<_>>());
         }
         fleet.run_until(MINUTE + 5_000);
-        let metering = Metering { tokenizer, ..Metering::default() };
-        let meters = fleet.pods.iter().map(|pod| Arc::new(Meter::of(&pod.handle, metering))).collect();
         Self {
             fleet,
             burst_wait: BURST_WAIT,
-            meters,
+            reserve: Reserve::Auto,
+            profile: Profile::none(),
+            tokenizer,
+            backends: Vec::new(),
+            decisions: Vec::new(),
             latency,
             waiting: Vec::new(),
             in_flight: Vec::new(),
@@ -93,25 +118,37 @@ impl Simulation {
         }
     }
 
-    /// Replaces each pod's token estimator with a new one that counts prompts by bytes and has this `reserve` setting.
-    pub fn set_reserve(&mut self, reserve: Reserve) {
-        let metering = Metering { reserve, ..Metering::default() };
-        self.meters = self.fleet.pods.iter().map(|pod| Arc::new(Meter::of(&pod.handle, metering))).collect();
+    fn backend(&self, pod: usize) -> Rc<Backend> {
+        let Self { reserve, tokenizer, profile, burst_wait, .. } = *self;
+        let metering = Metering { reserve, tokenizer, cached_input: profile.cached_input, ..Metering::default() };
+        let settings = Settings { metering, counting: profile.counting, model: "", burst_wait, profile };
+        Rc::new(Backend(Deployment::new(self.fleet.pods[pod].handle.clone(), settings, None)))
     }
 
     pub fn send(&mut self, pod: usize, request: Request) {
-        let (handle, meter) = (self.fleet.pods[pod].handle.clone(), Arc::clone(&self.meters[pod]));
-        let burst_wait = self.burst_wait;
+        self.send_for(pod, request, Reply::Whole);
+    }
+
+    pub fn send_for(&mut self, pod: usize, request: Request, reply: Reply) {
+        if self.backends.is_empty() {
+            self.backends = (0..self.fleet.pods.len()).map(|pod| self.backend(pod)).collect();
+        }
+        let backend = Rc::clone(&self.backends[pod]);
         let decision = Box::pin(async move {
-            let (call, counted) = (request.call(), request.prompt as u64 + 8);
-            let prompts = Prompts::found([call.prompt, counted, counted]);
-            let outlook = || meter.outlook(&call, &prompts);
-            let permit = handle.acquire(meter.claim(&call, &prompts)).wait_in_burst(burst_wait, &outlook).await.ok()?;
-            Some(Charge::new(permit.into_owned(), Arc::clone(&meter), Arc::new(()), (&call, &prompts)))
+            let (call, counted, meter) = (&request.call(), request.prompt as u64 + 8, &backend.0.meter);
+            let prompts = &match meter.tokenizer_for(call) {
+                Tokenizer::Bytes => Prompts::new(call),
+                _ => Prompts::found([call.prompt, counted, counted]),
+            };
+            let request =
+                selector::Request { call, prompts, class: None, caller: None, sender: 0, gateway_headers: None };
+            let granted = Selector::new([[&*backend]].into_iter(), request, None).sole_option(true).next().await?;
+            Some(Charge::new(granted.permit, Arc::clone(meter), Arc::new(()), (call, prompts)))
         });
         self.poll_request(PendingRequest {
             since: self.fleet.now_ms,
             request,
+            reply,
             decision,
             wakes: Arc::default(),
             polled_at: None,
@@ -121,15 +158,14 @@ impl Simulation {
     fn poll_request(&mut self, mut pending: PendingRequest) {
         let (now, wakes) = (self.fleet.now_ms, pending.wakes.count());
         let is_woken = pending.polled_at.replace(wakes) != Some(wakes);
-        match if is_woken { poll(&mut pending.decision, &pending.wakes) } else { Poll::Pending } {
-            Poll::Pending => self.waiting.push(pending),
-            Poll::Ready(None) => self.rejected.push(now - pending.since),
-            Poll::Ready(Some(charge)) => {
-                self.served.push(now - pending.since);
-                self.used += pending.request.usage().total;
-                self.in_flight.push((now + (self.latency)(&pending.request) as u64, pending.request, charge));
-            }
-        }
+        let polled = if is_woken { poll(&mut pending.decision, &pending.wakes) } else { Poll::Pending };
+        let Poll::Ready(charge) = polled else { return self.waiting.push(pending) };
+        let PendingRequest { since, request, reply, .. } = pending;
+        self.decisions.push(Decision { request, reply, arrived: since, admitted: charge.is_some().then_some(now) });
+        let Some(charge) = charge else { return self.rejected.push(now - since) };
+        self.served.push(now - since);
+        self.used += request.usage().total;
+        self.in_flight.push(Response::new(charge, &request, reply, now, (self.latency)(&request) as u64));
     }
 
     pub fn step(&mut self) {
@@ -137,10 +173,7 @@ impl Simulation {
         self.messages += self.fleet.sent.drain(..).count();
         self.fleet.pass(STEP_MS);
         let now = self.fleet.now_ms;
-        for (_, request, mut charge) in self.in_flight.extract_if(.., |(ends, ..)| *ends <= now) {
-            charge.told(request.usage().into());
-            charge.settle();
-        }
+        self.in_flight.retain_mut(|response| response.read(now));
         for pod in &self.fleet.pods {
             pod.limiter.with_ledger(|ledger, now| {
                 if ledger.poll_timeout().is_some_and(|due| due <= now) {

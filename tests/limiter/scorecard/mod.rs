@@ -1,0 +1,84 @@
+//! The scorecard, which judges excess and waste together. docs/internals/scorecard.md has the method and the results.
+
+mod provider;
+mod row;
+mod table;
+mod workloads;
+
+use std::{env, fs, thread};
+
+use quotum::layer::Reserve;
+use quotum::layer::parts::Profile;
+
+use self::row::Row;
+use self::workloads::*;
+use crate::fleet::requests::Request;
+use crate::fleet::responses::Reply;
+use crate::fleet::simulation::Decision;
+
+const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/internals/scorecard.md");
+
+const SEEDS: [u64; 4] = [1, 2, 3, 4];
+
+fn at_provider(name: &str, workload: Workload) -> Row {
+    Row { provider: Profile::named(name).expect("a known provider"), ..Row::of(workload) }
+}
+
+fn rows() -> Vec<Row> {
+    let mut rows = Vec::new();
+    for workload in [JOB, CHATS, CHAT_OVERLOAD] {
+        let row = Row::of(workload);
+        rows.extend([3, 1, 10].map(|pods| Row { pods, ..row }));
+        rows.extend([10_000, 100_000, 4_000_000].map(|limit| Row { limit, ..row }));
+        // Vertex counts as a deployment without a provider does.
+        rows.extend(
+            ["openai", "azure", "azure-ptu", "anthropic", "bedrock", "groq"].map(|it| at_provider(it, workload)),
+        );
+        rows.extend([Row { is_sliding: true, ..row }, Row { waits: false, ..row }]);
+    }
+    for row in [COLD_JOB, SHORT_BURST, FIRST_BURST].map(Row::of) {
+        rows.extend([row, Row { pods: 10, ..row }, Row { waits: false, ..row }]);
+    }
+    rows.extend([10_000, 100_000, 1_000_000].map(|limit| Row { limit, ..Row::of(FIRST_UNCAPPED_BURST) }));
+    rows.extend([LATE_JOB, DENSE_JOBS, ONE_LONG].into_iter().chain(OTHERS).map(Row::of));
+    rows.extend([Row { latency: |_| 21_000.0, ..Row::of(SLOW) }, at_provider("anthropic", CACHED_AGENTS)]);
+    rows
+}
+
+fn measure(row: &Row) -> String {
+    let scores = [Reserve::Auto, Reserve::Bound].map(|reserve| {
+        thread::scope(|scope| {
+            SEEDS.map(|seed| scope.spawn(move || row.run(reserve, seed))).map(|run| run.join().unwrap()).into()
+        })
+    });
+    table::line(row, scores)
+}
+
+#[test]
+#[ignore = "study: statistics over long simulated load"]
+fn results_are_the_committed_ones() {
+    let page = fs::read_to_string(PAGE).unwrap();
+    let (text, committed) = page.split_once(table::HEADER).expect("the page ends with the table");
+    print!("\n{}", table::HEADER);
+    let measured: String = rows().iter().map(measure).inspect(|line| print!("{line}")).collect();
+    if env::var_os("QUOTUM_RECORD").is_some() {
+        return fs::write(PAGE, [text, table::HEADER, &measured].concat()).unwrap();
+    }
+    let changed = committed.lines().zip(measured.lines()).filter(|(old, new)| !table::agrees(old, new));
+    let changed: Vec<String> = changed.map(|(old, new)| format!("- {old}\n+ {new}")).collect();
+    assert!(
+        changed.is_empty() && committed.lines().count() == measured.lines().count(),
+        "The scorecard has changed by more than its noise. To accept that, run with QUOTUM_RECORD=1, and state in the \
+         commit what each worse cell has bought.\n{}",
+        changed.join("\n")
+    );
+}
+
+#[test]
+fn excess_in_one_minute_does_not_hide_waste_in_another() {
+    let request = Request { bytes: 0.0, max_tokens: None, prompt: 225_000.0, output: 0.0 };
+    let decision = |arrived, admitted| Decision { request, reply: Reply::Whole, arrived, admitted };
+    let decisions = [[decision(60_000, Some(63_000)); 8], [decision(180_000, None); 8]];
+    let score = Row::of(CHATS).score(decisions.concat(), 60_000);
+    assert_eq!([score.fullest, score.later, score.wasted, score.wait], [4.0, 0.0, 0.5, 3.0]);
+}

@@ -1,0 +1,47 @@
+//! The scorecard as a Markdown table, and its comparison with the committed one.
+
+use super::row::{Row, Score};
+
+pub(super) const HEADER: &str = "\
+| workload | setup | fullest, % | later, % | wasted, % | p95 wait, s | `bound`: fullest | later | wasted | wait |
+|---|---|---:|---:|---:|---:|---:|---:|---:|---:|
+";
+
+/// Returns a row's line, given the scores of all seeds with the default and with `reserve: bound`.
+pub(super) fn line(row: &Row, scores: [Vec<Score>; 2]) -> String {
+    let columns: [fn(&Score) -> f64; 4] =
+        [|it| 100.0 * it.fullest, |it| 100.0 * it.later, |it| 100.0 * it.wasted, |it| it.wait];
+    let cells =
+        scores.iter().flat_map(|seeds| columns.map(|column| cell(&seeds.iter().map(column).collect::<Vec<_>>())));
+    format!("| {} | {} | {} |\n", row.workload.name, row.setup(), cells.collect::<Vec<_>>().join(" | "))
+}
+
+/// Formats the mean of the seeds and its noise, which is two standard errors. A noise of up to 1 is left out.
+fn cell(values: &[f64]) -> String {
+    let count = values.len() as f64;
+    let mean = values.iter().sum::<f64>() / count;
+    let variance = values.iter().map(|value| (value - mean).powi(2)).sum::<f64>() / (count - 1.0);
+    let noise = (2.0 * (variance / count).sqrt()).ceil();
+    if noise > 1.0 { format!("{mean:.0}±{noise}") } else { format!("{mean:.0}") }
+}
+
+/// Returns whether a line has the committed line's names, and every figure within the committed noise.
+pub(super) fn agrees(committed: &str, measured: &str) -> bool {
+    let parse = |cell: &str| {
+        let (mean, noise) = cell.trim().split_once('±').unwrap_or((cell.trim(), "1"));
+        mean.parse::<u64>().ok().zip(noise.parse::<u64>().ok())
+    };
+    let [committed, measured] = [committed, measured].map(|line| line.trim().split('|').collect::<Vec<_>>());
+    committed.len() == measured.len()
+        && committed.iter().zip(measured).all(|(old, new)| match (parse(old), parse(new)) {
+            (Some((old, noise)), Some((new, _))) => old.abs_diff(new) <= noise,
+            _ => *old == new,
+        })
+}
+
+#[test]
+fn only_changes_within_the_committed_noise_agree() {
+    assert_eq!([cell(&[98.0, 102.0]), cell(&[7.0, 7.0])], ["100±4", "7"]);
+    let measured = ["| a | 104 | 8 |", "| a | 105±9 | 7 |", "| a | 100 | 9 |", "| b | 100 | 7 |", "| a | 100 |"];
+    assert_eq!(measured.map(|line| agrees("| a | 100±4 | 7 |", line)), [true, false, false, false, false]);
+}
