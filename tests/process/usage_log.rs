@@ -92,6 +92,8 @@ fn one_pods_file_restores_the_fleet() {
     });
     restart(&mut fleet, "TERM", |fleet| {
         (0..2).for_each(|pod| fs::remove_dir_all(fleet.folder.path(&format!("state-{pod}"))).unwrap());
+        // If the last pod stopped first, this file says that the deployment's whole quota went to the other two.
+        fs::remove_file(fleet.folder.path("state-2/quotum.state")).unwrap();
     });
     assert_eq!(left(&fleet), [REQUESTS - 8; 2]);
 }
