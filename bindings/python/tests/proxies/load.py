@@ -87,7 +87,7 @@ async def offer(
         answers.happened[second] = round(time.time() - minute, 1)
 
     happening = [asyncio.create_task(happen(second, act)) for second, act in (events or {}).items()]
-    limits = httpx.Limits(max_connections=None, max_keepalive_connections=100)
+    limits = httpx.Limits(max_connections=None, max_keepalive_connections=100, keepalive_expiry=1.0)
     async with httpx.AsyncClient(timeout=WAITS, limits=limits, trust_env=False) as client:
 
         async def send(request: Sent) -> None:
