@@ -29,6 +29,7 @@ mod layer {
     mod order;
     mod pod;
     mod requests;
+    mod reservations;
     mod routes;
 }
 

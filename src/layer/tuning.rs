@@ -1,14 +1,15 @@
 //! Tuning constants of usage estimates, each with its unit and the workload or reason that chose it.
 //!
-//! The workloads are in `tests/limiter/reserve.rs` and `tests/limiter/waits.rs` (docs/decisions/0028 and 0037). Add a
-//! constant only with a workload that it was not tuned on.
+//! The workloads are in `tests/limiter/scorecard/workloads.rs` (docs/decisions/0028, 0037 and 0079).
+//! Add a constant only with a workload that it was not tuned on.
 
 /// Divisor of the limit: `reserve: auto` never reserves an upper bound of more than 5%. Workload: responses of 50 to 250
-/// tokens with `max_tokens` of 300, under a limit of 10,000.
+/// tokens with `max_tokens` of 300, under a limit of 10,000. It also caps slow start's surcharge on a prompt.
 pub(super) const SMALL_REQUEST_DIVISOR: u64 = 20;
 
 /// Divisor of the limit: with no usage history, a large request's output is estimated at no more than 2% of the limit.
-/// Workload: 30 simultaneous chats at a new fleet with a limit of 4,000.
+/// Workload: 30 simultaneous chats at a new fleet with a limit of 4,000. It also caps slow start's surcharge on
+/// an output.
 pub(super) const FIRST_OUTPUT_DIVISOR: u64 = 50;
 
 /// Maximum output estimate with no usage history, in tokens. Workload: chats with a median output of 130 tokens, most
@@ -36,6 +37,14 @@ pub(super) const HISTORY: usize = 1_000;
 
 /// Minimum number of responses before small requests reserve a learned output. Not tuned on a workload.
 pub(super) const MIN_HISTORY: usize = 20;
+
+/// A response that uses more than this multiple of its estimate shows that traffic may have changed. Workload: a job
+/// after chats, whose first responses must not prove the rest of its queue.
+pub(super) const OVERRUN_FACTOR: u64 = 2;
+
+/// Requests in flight that each recent response proves, so that concurrency doubles with each round as in TCP's slow
+/// start. Not tuned on a workload.
+pub(super) const SLOW_START_GROWTH: f64 = 2.0;
 
 /// Number of responses between updates of the percentile, to amortize the cost. Not tuned on a workload.
 pub(super) const RELEARN_EVERY: u64 = 16;

@@ -62,6 +62,12 @@ impl Permit<'_> {
         self.handle.replace(self.claim, self.at, actual);
     }
 
+    /// Replaces the reserved amounts as [`Permit::settle_claim`] does, but keeps the permit open.
+    #[cfg(feature = "tower")]
+    pub(crate) fn resize(&mut self, claim: Claim) {
+        self.handle.replace(std::mem::replace(&mut self.claim, claim), self.at, claim);
+    }
+
     /// Refunds the whole reservation. Use this if the request never reached the upstream.
     pub fn refund(mut self) {
         // `Drop` performs the refund in this state.

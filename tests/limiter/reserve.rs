@@ -7,7 +7,7 @@ use quotum::layer::parts::{Charge, Meter, Prompts};
 use quotum::{Handle, Limiter, Quota};
 
 use crate::fleet::ManualClock;
-use crate::fleet::requests::{Request, Rng, counted, even};
+use crate::fleet::requests::{Request, Rng, counted};
 
 const WINDOW_MS: u64 = 60_000;
 const PODS: usize = 3;
@@ -19,7 +19,6 @@ struct Workload {
 }
 
 struct Fleet {
-    clock: ManualClock,
     handle: Handle,
     meters: Vec<Arc<Meter>>,
 }
@@ -28,10 +27,10 @@ impl Fleet {
     fn new(limit: u64) -> Self {
         let clock = ManualClock::default();
         clock.set(WINDOW_MS);
-        let limiter = Limiter::builder().clock(clock.clone()).deployment("d", [Quota::tokens(limit).per_minute()]);
+        let limiter = Limiter::builder().clock(clock).deployment("d", [Quota::tokens(limit).per_minute()]);
         let handle = limiter.build().unwrap().handle("d").unwrap();
         let meters = (0..PODS).map(|_| Arc::new(Meter::of(&handle, Metering::default()))).collect();
-        Self { clock, handle, meters }
+        Self { handle, meters }
     }
 
     fn admit(&self, pod: usize, request: &Request) -> Option<Charge> {
@@ -60,16 +59,6 @@ fn burst(fleet: &Fleet, workload: &Workload) -> f64 {
     let used: u64 = admitted.iter().map(|(_, request)| request.usage().total).sum();
     admitted.into_iter().for_each(|(charge, request)| settle(charge, &request));
     used as f64 / workload.limit as f64
-}
-
-#[test]
-fn a_burst_uses_most_of_a_limit_before_anything_is_learned() {
-    let workload = &Workload { limit: 10_000, generate: even };
-    let fleet = Fleet::new(workload.limit);
-    // The second burst arrives after the first has settled, and gets what is left.
-    let (first, second) = (burst(&fleet, workload), burst(&fleet, workload));
-    println!("a burst uses {first:.2} of the limit, a second one {second:.2}");
-    assert!(first >= 0.7 && first + second <= 1.0, "{first}, {second}");
 }
 
 #[test]

@@ -41,7 +41,8 @@ fn conversations_that_fit_are_served_whatever_their_max_tokens() {
         minute(&mut simulation, 0.95, generate);
         let case = format!("{quota}, max_tokens {:?}", generate(&mut Rng(1)).max_tokens);
         assert!(simulation.rejected.is_empty(), "{case}: {} rejected", simulation.rejected.len());
-        let delayed = simulation.served.iter().filter(|ms| **ms > 250).count();
+        // Surcharges do not always fit into the last 5% of a window, so a few requests wait for a refund.
+        let delayed = simulation.served.iter().filter(|ms| **ms > 2_000).count();
         assert!(delayed * 20 <= simulation.served.len(), "{case}: {delayed} delayed");
     }
 }

@@ -18,6 +18,7 @@ use super::deployment::Deployment;
 use super::metrics::Metrics;
 use crate::layer::dialect::Bulk;
 use crate::layer::dialect::Call;
+use crate::layer::estimate::meter::sizing::Sizing;
 use crate::layer::estimate::prompt_bound::Prompts;
 use crate::layer::price::blocked::Blocked;
 use crate::layer::price::spend::{BudgetPayer, Spend};
@@ -338,25 +339,28 @@ where
             spend = Some(Box::pin(quote.reserve([bill.payers, candidate.budgets()])).await.map_err(Rejection::Budget)?);
         }
         let (deployment, Request { call, prompts, caller, .. }) = (candidate.deployment(), self.request);
-        let claim = deployment.meter.claim(call, prompts);
-        let handle = deployment.handle_for(candidate.class(&self.request), caller, claim);
-        let estimate = || deployment.meter.outlook(call, prompts);
-        let decision = if wait_policy == WaitPolicy::None {
-            let begun = std::time::Instant::now();
-            let decision = handle.probe(claim);
+        let (sizing, estimate) =
+            (Sizing::new(&deployment.meter, call, prompts), deployment.meter.estimate(call, prompts));
+        let handle = deployment.handle_for(candidate.class(&self.request), caller, estimate);
+        let (claim, outlook) = (sizing.claim(estimate), || sizing.outlook());
+        let begun = std::time::Instant::now();
+        let preferred = sizing.preferred_claim(estimate).and_then(|claim| handle.probe(claim).ok());
+        let decision = if preferred.is_some() || wait_policy == WaitPolicy::None {
+            let decision = preferred.map_or_else(|| handle.probe(claim), Ok);
             self.metrics.decided(begun.elapsed());
             decision.map(Permit::into_owned)
         } else {
             let acquire = match wait_policy {
                 WaitPolicy::Full if !deployment.waits_for_refunds => handle.acquire(claim).uncounted(),
                 WaitPolicy::Full => {
-                    handle.acquire(claim).wait_in_burst(deployment.burst_wait.saturating_sub(self.waited), &estimate)
+                    handle.acquire(claim).wait_in_burst(deployment.burst_wait.saturating_sub(self.waited), &outlook)
                 }
                 _ => handle.acquire(claim).tentative(),
             };
             self.timed(acquire).await
         };
-        let permit = decision.map_err(|denied| Rejection::Denied(handle, claim, denied))?;
+        let mut permit = decision.map_err(|denied| Rejection::Denied(handle, claim, denied))?;
+        sizing.admitted(&mut permit);
         self.clear_rejection(candidate);
         Ok(Granted { candidate, handle, permit, spend, slot: None })
     }

@@ -35,7 +35,7 @@ pub struct Prompt {
     /// Tokens that are included in the upper bound but that the prompt probably does not use.
     pub(super) spare: u64,
     /// Whether the request has server-side tools, such as web search, whose results are added to the prompt.
-    pub(super) searches: bool,
+    pub(in crate::layer) searches: bool,
     /// Whether it contains a compaction summary that replaces all earlier messages.
     pub(super) is_compacted: bool,
     /// Whether the request has fields that only LiteLLM understands.

@@ -2,16 +2,13 @@
 //!
 //! Both depend only on the request and the configuration, so one caller's traffic never changes what another reserves.
 
-use super::meter::{Meter, Metering, Reserve};
+use super::meter::{Meter, Metering, Reserve, TOKENS};
 use super::prompt_bound::Prompts;
 use crate::layer::dialect::prompt_size::{FIRST_DENSITIES, Kind};
 use crate::layer::dialect::{Call, ImageTokens};
 use crate::layer::tokenizer::Tokenizer;
 use crate::layer::tuning::{FIRST_OUTPUT, FIRST_OUTPUT_DIVISOR, PROMPT_TOLERANCE_DIVISOR, SMALL_REQUEST_DIVISOR};
 use crate::{Claim, Quota, Unit};
-
-/// The units that count tokens.
-const TOKENS: [Unit; 3] = [Unit::Tokens, Unit::InputTokens, Unit::OutputTokens];
 
 /// A request's possible usage across all deployments that may serve it.
 #[derive(Clone, Copy, Debug, Default)]

@@ -1,18 +1,17 @@
 //! Usage history of a deployment's last 1,000 responses, and the estimates derived from it.
 //!
-//! Invariant: an estimate is never below the mean of the responses it is based on, so responses exceed it only by
-//! chance and not systematically.
-//!
 //! Short responses finish first and free quota for others, so most requests still in flight at the end of a window have
 //! long responses. A plain mean or the 90th percentile would underestimate those. Each response is therefore weighted
-//! by the cube of its length (docs/decisions/0028).
+//! by the cube of its length (docs/decisions/0028). Outputs are first clamped at their 99th percentile, or a single
+//! outlier would outweigh all others.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::layer::dialect::prompt_size::{Densities, FIRST_DENSITIES, KINDS, Kind, Sample, Sizes};
 use crate::layer::tuning::{
-    FIRST_MEAN_DENSITY, FIRST_MEAN_OUTPUT, HISTORY, MIN_HISTORY, PRIOR_PROMPT_SIZE, PRIOR_WEIGHT, RELEARN_EVERY,
+    FIRST_MEAN_DENSITY, FIRST_MEAN_OUTPUT, HISTORY, MIN_HISTORY, OVERRUN_FACTOR, PRIOR_PROMPT_SIZE, PRIOR_WEIGHT,
+    RELEARN_EVERY,
 };
 
 /// One response's usage, as recorded in the history.
@@ -55,7 +54,6 @@ struct Samples {
     ring: Vec<(Used, Option<Sample>)>,
     seen: u64,
     is_established: bool,
-    outputs: CubeWeighted,
     prompts: [CubeWeighted; KINDS.len()],
     /// Unweighted sums of outputs, prompts and prompt bounds.
     sums: [i128; 3],
@@ -79,15 +77,13 @@ impl Samples {
         if self.ring.len() == HISTORY { 0.0 } else { PRIOR_WEIGHT }
     }
 
-    fn long_output(&self) -> Option<u64> {
+    fn outputs(&self) -> Vec<u64> {
         let mut outputs = Vec::with_capacity(self.ring.len());
         outputs.extend(self.ring.iter().filter_map(|(used, _)| used.output));
-        let place = (outputs.len() >= MIN_HISTORY).then(|| outputs.len() * 9 / 10)?;
-        Some((*outputs.select_nth_unstable(place).1).max(1))
+        outputs
     }
 
     fn count(&mut self, times: i128, (used, sample): (Used, Option<Sample>)) {
-        self.outputs.add(times, used.output.unwrap_or(0), 1);
         if let Some(Sample { kind, tokens, size }) = sample {
             self.prompts[kind as usize].add(times, tokens, size);
         }
@@ -221,7 +217,8 @@ impl UsageHistory {
         let sample = sizes.sample(used.prompt, &self.densities());
         let mut samples = self.lock();
         samples.push((used, sample));
-        if samples.seen <= MIN_HISTORY as u64 || samples.seen.is_multiple_of(RELEARN_EVERY) {
+        let is_overrun = used.output > Some(self.output().saturating_mul(OVERRUN_FACTOR));
+        if is_overrun || samples.seen <= MIN_HISTORY as u64 || samples.seen.is_multiple_of(RELEARN_EVERY) {
             self.update_estimates(&samples);
         } else if sample.is_some_and(|sample| sample.kind != Kind::Text) {
             // Update immediately, because samples of other kinds than text may be too rare to batch.
@@ -230,16 +227,20 @@ impl UsageHistory {
     }
 
     fn update_estimates(&self, samples: &Samples) {
-        if let Some(long_output) = samples.long_output() {
-            self.long_output.store(long_output, Ordering::Relaxed);
+        let mut outputs = samples.outputs();
+        let count = outputs.len();
+        if count >= MIN_HISTORY {
+            self.long_output.store((*outputs.select_nth_unstable(count * 9 / 10).1).max(1), Ordering::Relaxed);
         }
+        let longest = (count * 99 / 100).checked_sub(1).map_or(u64::MAX, |place| *outputs.select_nth_unstable(place).1);
         let mut prior_weight = samples.prior_weight();
         if samples.is_established {
-            let outputs = samples.ring.iter().filter(|(used, _)| used.output.is_some()).count();
-            self.established.store(outputs.max(1) as u64, Ordering::Relaxed);
+            self.established.store(count.max(1) as u64, Ordering::Relaxed);
             prior_weight = 0.0;
         }
-        let output = samples.outputs.with(prior_weight, self.guess.load(Ordering::Relaxed) as f64, 1.0).unwrap_or(0.0);
+        let mut weighted = CubeWeighted::default();
+        outputs.into_iter().for_each(|output| weighted.add(1, output.min(longest), 1));
+        let output = weighted.with(prior_weight, self.guess.load(Ordering::Relaxed) as f64, 1.0).unwrap_or(0.0);
         // Subtract an epsilon, so that rounding errors do not raise the estimate when all outputs are equal.
         self.output.store(((output - 1e-6).ceil() as u64).max(1), Ordering::Relaxed);
         self.update_densities(samples);
@@ -281,12 +282,12 @@ mod tests {
     fn initial_estimate_fades_as_history_fills() {
         let history = history();
         assert_eq!(expected(&history), (100, 0.3));
-        learn(&history, 1, 400);
+        learn(&history, 2, 400);
         assert!((300..400).contains(&history.output()), "{:?}", expected(&history));
-        learn(&history, 18, 10);
+        learn(&history, 17, 10);
         assert!(history.output() > 300 && history.long_output().is_none());
         learn(&history, 1, 10);
-        assert_eq!(history.long_output(), Some(10));
+        assert_eq!(history.long_output(), Some(400));
         learn(&history, 1_000, 10);
         assert_eq!(expected(&history), (10, 0.25));
     }
@@ -311,6 +312,18 @@ mod tests {
         learn(&history, 20, 8_000);
         // With eight long responses, the 90th percentile would be 100 and the plain mean 732.
         assert!((7_900..=8_000).contains(&history.output()), "{:?}", expected(&history));
+    }
+
+    #[test]
+    fn longest_percent_of_responses_does_not_raise_the_estimate() {
+        for (short, outliers) in [(1, 1), (19, 1), (90, 1), (990, 10)] {
+            let history = history();
+            learn(&history, short, 100);
+            learn(&history, outliers, 20_000);
+            assert_eq!(history.output(), 100);
+            learn(&history, 1, 20_000);
+            assert!(history.output() > 19_000, "{short}: {}", history.output());
+        }
     }
 
     #[test]

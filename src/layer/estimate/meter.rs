@@ -3,13 +3,16 @@
 //!
 //! Invariant: an estimate never causes a request that may fit to be rejected as too large.
 
+pub(in crate::layer) mod sizing;
+
 use std::sync::{Arc, Mutex, PoisonError};
 
 use serde::{Deserialize, Serialize};
 
 use super::history::{UsageHistory, Used};
-use super::in_flight::{InFlightLoad, Load};
+use super::in_flight::InFlightLoad;
 use super::prompt_bound::Prompts;
+use super::slow_start::SlowStart;
 use crate::layer::dialect::prompt_size::{FIRST_DENSITIES, KINDS, Kind, Sizes};
 use crate::layer::dialect::{Call, ImageTokens, Prompt};
 use crate::layer::provider::accounting::Counting;
@@ -18,10 +21,13 @@ use crate::layer::tuning::{
     FIRST_OUTPUT, FIRST_OUTPUT_DIVISOR, PROMPT_TOLERANCE_DIVISOR, SMALL_REQUEST_DIVISOR, UNSEEN_INPUT_DIVISOR,
 };
 use crate::log_throttle::LogThrottle;
-use crate::{Claim, Handle, Mode, Portion, Quota, Unit, UsageEstimate};
+use crate::{Claim, Handle, Mode, Portion, Quota, Timestamp, Unit};
 
 /// The claim of a request that only counts tokens.
 pub(in crate::layer) const NOTHING: Claim = Claim::tokens(0).with(Unit::Requests, 0);
+
+/// The units that count tokens.
+pub(super) const TOKENS: [Unit; 3] = [Unit::Tokens, Unit::InputTokens, Unit::OutputTokens];
 
 /// How much is reserved for a request's output.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,7 +35,8 @@ pub(in crate::layer) const NOTHING: Claim = Claim::tokens(0).with(Unit::Requests
 pub enum Reserve {
     /// The request's expected usage, based on this deployment's history. An upper bound of at most 5% of each limit is
     /// reserved instead if `max_tokens` is at most 500, or while fewer than 20 responses are known. Output token limits
-    /// always use the expected usage.
+    /// always use the expected usage. While more requests are in flight than recent responses account for, each reserves
+    /// a refundable surcharge too (docs/charging.md).
     #[default]
     Auto,
     /// The request's `max_tokens`, or else [`Metering::default_max_tokens`].
@@ -79,6 +86,13 @@ impl Default for Metering {
     }
 }
 
+impl Metering {
+    /// Returns how many of a prompt's `cached` tokens do not count against the limit.
+    pub(in crate::layer) fn cache_discount(&self, cached: u64) -> u64 {
+        self.cached_input.map_or(0, |weight| cached - weight.of(cached))
+    }
+}
+
 /// Sizes the reservations of a deployment's requests, and learns from their responses.
 #[derive(Debug)]
 pub struct Meter {
@@ -89,6 +103,7 @@ pub struct Meter {
     unreported_log: Mutex<LogThrottle>,
     history: UsageHistory,
     pub(in crate::layer) flight: Arc<InFlightLoad>,
+    slow_start: Arc<SlowStart>,
 }
 
 /// The limits that reservations are sized for.
@@ -111,9 +126,17 @@ impl Meter {
     }
 
     fn with_limits(metering: Metering, limits: Limits) -> Self {
-        let (counting, image_rule, unreported_log, flight) = Default::default();
-        let meter =
-            Self { metering, counting, image_rule, limits, unreported_log, history: UsageHistory::new(1), flight };
+        let (counting, image_rule, unreported_log, flight, slow_start) = Default::default();
+        let meter = Self {
+            metering,
+            counting,
+            image_rule,
+            limits,
+            unreported_log,
+            history: UsageHistory::new(1),
+            flight,
+            slow_start,
+        };
         Self { history: UsageHistory::new(meter.first_output()), ..meter }
     }
 
@@ -163,6 +186,7 @@ impl Meter {
         if let Some(before) = before {
             self.history.copy_from(&before.history);
             self.flight = Arc::clone(&before.flight);
+            self.slow_start = Arc::clone(&before.slow_start);
         }
         self
     }
@@ -180,6 +204,19 @@ impl Meter {
     /// Records a response's usage in the history.
     pub(in crate::layer) fn learn(&self, used: Used, sizes: &Sizes) {
         self.history.learn(used, sizes);
+    }
+
+    /// Records the complete response to a request that was admitted at `began`.
+    pub(in crate::layer) fn record_response(&self, choices: u64, began: Timestamp) {
+        self.slow_start.record_response(choices, began, self.now());
+    }
+
+    /// Returns the time on the limiter's clock. Without a limiter, it stands still.
+    fn now(&self) -> Timestamp {
+        match &self.limits {
+            Limits::Fixed(..) => Timestamp::default(),
+            Limits::Of(handle) => handle.now(),
+        }
     }
 
     pub(in crate::layer) fn sizes(&self, prompts: &Prompts) -> Sizes {
@@ -216,14 +253,14 @@ impl Meter {
         prompts.bound(self.metering.tokenizer, self.image_rule)
     }
 
-    /// Returns the claim that is reserved for a request.
-    pub fn claim(&self, call: &Call, prompts: &Prompts) -> Claim {
+    /// Returns the claim of a request that arrives now, without slow start's surcharge.
+    pub(in crate::layer) fn estimate(&self, call: &Call, prompts: &Prompts) -> Claim {
         self.history.set_guess(self.first_output());
         self.history.record_arrival();
         self.claim_by(call, prompts, self.history.long_output())
     }
 
-    /// Like [`Meter::claim`], assuming `long_output` tokens, if given, for a request without `max_tokens`.
+    /// Like [`Meter::estimate`], assuming `long_output` tokens, if given, for a request without `max_tokens`.
     fn claim_by(&self, call: &Call, prompts: &Prompts, long_output: Option<u64>) -> Claim {
         if prompts.are_only_counted() {
             return NOTHING;
@@ -245,24 +282,6 @@ impl Meter {
     pub fn refundable(&self) -> Claim {
         let reserved = self.flight.sum().reserved;
         reserved.zip_with(self.counting.settled(reserved, Claim::NOTHING), u64::saturating_sub).with(Unit::Requests, 0)
-    }
-
-    /// Returns the usage estimate for a request that does not fit now, for
-    /// [`Acquire::wait_in_burst`](crate::Acquire::wait_in_burst).
-    pub fn outlook(&self, call: &Call, prompts: &Prompts) -> UsageEstimate {
-        let (mean, in_flight) = (self.history.mean(), self.flight.sum());
-        let long_output = self.history.long_output_behind(in_flight.choices, self.assumed_max_tokens());
-        let claim = self.claim_by(call, prompts, long_output);
-        let likely = |Load { reserved, bound, choices }| {
-            let used =
-                Claim::prompt_and_output((bound as f64 * mean.density) as u64, mean.output.saturating_mul(choices));
-            self.counting.settled(reserved, used).with(Unit::Requests, u64::MAX).zip_with(reserved, u64::min)
-        };
-        UsageEstimate {
-            claim,
-            likely: likely(Load { reserved: claim, bound: call.prompt, choices: call.choices }),
-            back: in_flight.reserved.zip_with(likely(in_flight), u64::saturating_sub),
-        }
     }
 
     /// Returns the claim for a request's possible usage, according to the `reserve` setting.
@@ -317,8 +336,7 @@ impl Meter {
     /// One long response is added to the known ones, because a short history may have missed those.
     fn expected_output(&self, call: &Call) -> u64 {
         let Some(known) = self.history.established() else { return self.history.output() };
-        // Without `max_tokens`, a single very long response must not raise every reservation to its length.
-        let max_tokens = call.cap.unwrap_or_else(|| self.assumed_max_tokens());
+        let max_tokens = call.cap.unwrap_or_else(|| self.assumed_max_tokens().max(self.history.output()));
         let (typical, known) = (self.history.output().min(max_tokens) as f64, known as f64);
         let long = self.capacity(&[Unit::Tokens, Unit::OutputTokens]) / FIRST_OUTPUT_DIVISOR;
         let long = (long.min(max_tokens) as f64).max(typical);
@@ -326,7 +344,7 @@ impl Meter {
         ((known * raised + long) / (known + 1.0)).round() as u64
     }
 
-    /// Returns the most that is reserved per choice for a request without `max_tokens`.
+    /// Returns the length of a long response to a request without `max_tokens`.
     fn assumed_max_tokens(&self) -> u64 {
         self.metering.default_max_tokens.max(self.history.long_output().unwrap_or(0))
     }

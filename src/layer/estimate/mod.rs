@@ -6,3 +6,4 @@ pub(super) mod history;
 pub(super) mod in_flight;
 pub(super) mod meter;
 pub(super) mod prompt_bound;
+mod slow_start;

@@ -29,6 +29,9 @@ pub struct Prompts {
     o200k: Option<u64>,
     cl100k: Option<u64>,
     only_counted: bool,
+    /// Whether the upstream runs tools and adds their results to the prompt. Python workers of 0.2.0 do not send it.
+    #[serde(default)]
+    pub(in crate::layer) has_server_tools: bool,
 }
 
 impl Prompts {
@@ -77,6 +80,7 @@ impl Prompts {
         let mut prompts = Self {
             sizes: prompt.sizes(),
             images: prompt.images,
+            has_server_tools: prompt.searches,
             image_tokens: prompt.image_rule(&call.model),
             ..Self::new(call)
         };

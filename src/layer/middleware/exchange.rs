@@ -158,12 +158,19 @@ impl Shared {
         };
         for _ in 0..=MAX_RENEWALS {
             let Some(Granted { candidate: deployment, permit, spend, slot, .. }) = granted else { break };
-            let (claim, observer) = (permit.claim(), Arc::clone(&self.observer));
+            let observer = Arc::clone(&self.observer);
             let mut charge = Charge::new(permit, deployment.0.limits.meter.clone(), observer, (call, prompts));
             charge.attach_spend(spend);
             if callers.is_in_time(&charge).await? {
                 callers.start_attempt(&mut charge);
-                return Ok(Admitted { deployment, claim, charge, slot, callers, waited: selector.waited() });
+                return Ok(Admitted {
+                    deployment,
+                    claim: charge.estimate(),
+                    charge,
+                    slot,
+                    callers,
+                    waited: selector.waited(),
+                });
             }
             drop((charge, slot));
             granted = Box::pin(selector.again(deployment)).await;

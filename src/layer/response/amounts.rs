@@ -21,6 +21,7 @@ use crate::{Claim, Unit};
 /// What an attempt reserved, and the settings that apply to it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Reservation<'a> {
+    /// The reservation without slow start's surcharge.
     pub(super) claim: Claim,
     /// Maximum output tokens across all choices, if the request sets `max_tokens`.
     pub(super) max_output: Option<u64>,
@@ -189,7 +190,7 @@ impl Reservation<'_> {
     }
 
     fn with_cache_discount(&self, usage: Usage) -> Claim {
-        let free = self.metering.cached_input.map_or(0, |weight| usage.cached - weight.of(usage.cached));
+        let free = self.metering.cache_discount(usage.cached);
         Claim::prompt_and_output(usage.prompt - free, usage.completion).with(Unit::Tokens, usage.total - free)
     }
 

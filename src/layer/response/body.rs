@@ -311,6 +311,8 @@ fn record_event(
     } else if event.last {
         // Settle before sending the last event, so that the refund is available to the caller's next request.
         charge.finish(Ending::Complete);
+    } else if event.report != Report::None && !event.only_usage {
+        charge.settle_prompt();
     }
     !(event.only_usage && hide_usage)
 }

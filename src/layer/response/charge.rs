@@ -18,11 +18,12 @@ use crate::layer::dialect::prompt_size::Sizes;
 use crate::layer::dialect::{Call, Report};
 use crate::layer::estimate::history::Used;
 use crate::layer::estimate::in_flight::Load;
-use crate::layer::estimate::meter::{Meter, Metering, NOTHING};
+use crate::layer::estimate::meter::{Meter, Metering, NOTHING, Reserve};
 use crate::layer::estimate::prompt_bound::Prompts;
 use crate::layer::observer::Observer;
 use crate::layer::price::spend::Spend;
 use crate::layer::provider::accounting::Counting;
+use crate::layer::tuning::OVERRUN_FACTOR;
 use crate::{Claim, Mode, Permit, Unit};
 
 /// The permits of a request in flight, and what its response has shown so far. The default charges nothing.
@@ -51,7 +52,16 @@ struct Open {
     began: Option<Instant>,
     meter: Arc<Meter>,
     observer: Arc<dyn Observer>,
+    /// The tokens that were reserved at admission.
+    reserved: u64,
+    /// That reservation without slow start's surcharge. It stands in for usage that is not reported.
+    estimate: Claim,
+    /// The prompt's upper bound in bytes.
+    prompt_bound: u64,
+    /// The request's part of the meter's load in flight.
     load: Load,
+    /// Whether a stream may still settle its prompt ahead of its output.
+    awaits_prompt: bool,
     sizes: Sizes,
     /// Maximum output tokens across all choices, if the request sets `max_tokens`.
     max_output: Option<u64>,
@@ -126,6 +136,11 @@ impl Charge {
         })
     }
 
+    /// Returns the reservation without slow start's surcharge, or an empty claim once it is settled.
+    pub(crate) fn estimate(&self) -> Claim {
+        self.open.as_ref().map_or(NOTHING, |open| open.estimate)
+    }
+
     /// Returns the flag that is set when the request is handed to a connection.
     pub fn written(&self) -> Arc<AtomicBool> {
         self.written.clone()
@@ -166,6 +181,16 @@ impl Settle for Charge {
     fn generating(&mut self) {
         if !std::mem::replace(&mut self.has_first_token, true) {
             self.attempt.iter().for_each(|attempt| attempt.first_token());
+        }
+    }
+
+    fn settle_prompt(&mut self) {
+        // LiteLLM's adapter reports a prompt of 0 at first, and the real one at the end.
+        if let Some(prompt @ 1..) = self.seen.tally.prompt()
+            && let Some(open) = &mut self.open
+            && std::mem::take(&mut open.awaits_prompt)
+        {
+            open.settle_prompt(prompt - open.meter.terms().cache_discount(self.seen.tally.cache_use().0.min(prompt)));
         }
     }
 
@@ -214,6 +239,11 @@ impl Open {
             spend: None,
             began: None,
             sizes: meter.sizes(prompts),
+            reserved: reserved.amount(Unit::Tokens),
+            estimate: meter.without_surcharge(reserved, (call, prompts)),
+            prompt_bound: call.prompt,
+            // Server-side tools add to the prompt after it is first reported.
+            awaits_prompt: meter.terms().reserve == Reserve::Auto && !prompts.has_server_tools,
             meter,
             observer,
             load: Load { reserved, bound: call.prompt, choices: call.choices },
@@ -222,10 +252,27 @@ impl Open {
         }
     }
 
+    /// Replaces the prompt's part of the deployment's reservation by the tokens that the provider counts for it.
+    fn settle_prompt(&mut self, counted: u64) {
+        let Some(permit) = &mut self.permit else { return };
+        let reserved = permit.claim();
+        // The provider's hold on `max_tokens` may overlap with a surcharge on the prompt.
+        let for_output = |claim: Claim| claim.amount(Unit::Tokens).saturating_sub(claim.amount(Unit::InputTokens));
+        let with_prompt = |prompt: u64| {
+            let tokens = for_output(reserved).max(for_output(self.estimate)).saturating_add(prompt);
+            self.meter.keep_final(reserved, reserved.with(Unit::InputTokens, prompt).with(Unit::Tokens, tokens))
+        };
+        // From now on, only the output can be refunded.
+        let rest = Load { reserved: with_prompt(0), bound: 0, ..self.load };
+        self.meter.flight.begin(rest);
+        self.meter.flight.end(std::mem::replace(&mut self.load, rest));
+        permit.resize(with_prompt(counted));
+    }
+
     /// Replaces all reservations by the amounts for this ending.
     fn settle(self, spend: &mut Option<Box<Spend>>, seen: &Observation, ending: Ending) -> Settlement {
         let reservation = Reservation {
-            claim: self.load.reserved,
+            claim: self.estimate,
             max_output: self.max_output,
             choices: self.load.choices,
             metering: self.meter.terms(),
@@ -235,10 +282,13 @@ impl Open {
             quote: spend.as_ref().map(|spend| &spend.quote),
             elapsed: self.began.map(|began| began.elapsed()).unwrap_or_default(),
         };
-        let (amounts, reserved) = (amounts(&reservation, seen, ending), self.load.reserved.amount(Unit::Tokens));
+        let (amounts, reserved) = (amounts(&reservation, seen, ending), self.reserved);
         // A charge of callers alone is left out, because the deployment's charge reports the same request.
-        if self.permit.is_some() {
+        if let Some(permit) = &self.permit {
             self.meter.flight.end(self.load);
+            if amounts.is_some_and(|amounts| self.confirms_estimate(&amounts)) {
+                self.meter.record_response(self.load.choices, permit.reserved_at());
+            }
             amounts.inspect(|amounts| self.record_usage(amounts, seen, ending));
         }
         let Some(Amounts { outcome, tokens, deployment, caller, dollars, .. }) = amounts else {
@@ -254,6 +304,13 @@ impl Open {
         self.callers.into_iter().for_each(|reservation| reservation.settle(caller, &*self.observer));
         let charged = deployment.amount(Unit::Tokens);
         Settlement { outcome, is_abandoned: false, tokens, reserved, charged, charged_to_caller, cost }
+    }
+
+    /// Returns whether a response is evidence for slow start. An error or a stopped stream has an unknown length.
+    fn confirms_estimate(&self, amounts: &Amounts) -> bool {
+        let [used, estimate] = [amounts.deployment, self.estimate].map(|claim| claim.amount(Unit::Tokens));
+        matches!(amounts.outcome, Outcome::Reported | Outcome::Unreported)
+            && used <= estimate.saturating_mul(OVERRUN_FACTOR)
     }
 
     /// Passes the reported usage, or its absence, to the meter and the observer.
@@ -273,12 +330,12 @@ impl Open {
             return self.observer.unreported(why);
         };
         if self.meter.counts() == Counting::default() {
-            self.observer.estimated(self.load.reserved.amount(Unit::Tokens), usage.total);
+            self.observer.estimated(self.reserved, usage.total);
         }
         if usage.total > 0 {
             let output = (self.max_output != Some(0)).then(|| usage.completion.div_ceil(self.load.choices.max(1)));
             let prompt = amounts.deployment.amount(Unit::InputTokens);
-            self.meter.learn(Used { bound: self.load.bound, prompt, output }, &self.sizes);
+            self.meter.learn(Used { bound: self.prompt_bound, prompt, output }, &self.sizes);
         }
     }
 }

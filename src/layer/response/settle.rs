@@ -14,6 +14,9 @@ pub trait Settle {
     /// Records that an event of a stream has generated text.
     fn generating(&mut self) {}
 
+    /// Corrects the prompt's reservation once a running stream has reported it. The final charge is not affected.
+    fn settle_prompt(&mut self) {}
+
     /// Settles the reservation. Only the first call has an effect.
     fn finish(&mut self, ending: Ending);
 

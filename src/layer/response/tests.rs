@@ -9,10 +9,11 @@ use bytes::Bytes;
 use http::{HeaderMap, StatusCode, header};
 
 use self::Reply::{Body, Events, Nothing, Unsent};
+use crate::layer::estimate::in_flight::Load;
 use crate::layer::parts::*;
 use crate::layer::{AnthropicMessages, Call, Dialect, Metering, OpenAiChat, OpenAiResponses, Reserve, Unreported};
 use crate::ledger::Zone;
-use crate::{Budget, Clock, Limiter, Quota, Timestamp, Unit};
+use crate::{Budget, Claim, Clock, Limiter, Quota, Timestamp, Unit};
 
 const USAGE: &str = r#"{"choices":[],"usage":{"prompt_tokens":70,"completion_tokens":40,"total_tokens":110,"prompt_tokens_details":{"cached_tokens":50}}}"#;
 const TEXT: &str = r#"{"choices":[{"delta":{"content":"0123456789"},"message":{"content":"0123456789"}}]}"#;
@@ -107,6 +108,8 @@ async fn run(settings: &str, dialect: &dyn Dialect, reply: Reply, ending: &str) 
         Quote::new(PriceList::only(price), &meter, request, (dialect.path(), &call.body, Bulk::none())).unwrap(),
     );
 
+    // Beside another request, this one reserves a surcharge, which no cell of the table may include.
+    meter.flight.begin(Load { reserved: Claim::NOTHING, bound: 0, choices: 1 });
     let permit = handle.try_acquire(meter.claim(request.0, request.1)).unwrap().into_owned();
     let (mut charge, settlement) =
         (Charge::new(permit, meter.clone(), Arc::new(()), request), Arc::new(OnceLock::new()));

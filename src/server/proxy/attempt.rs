@@ -99,9 +99,9 @@ impl Proxy {
         let plain =
             (without_options || !served.supports_stream_options()).then(|| call.without_stream_options()).flatten();
         let sent_call = plain.as_ref().unwrap_or(call);
-        let claim = granted.permit.claim();
         let mut charge =
             Charge::new(granted.permit, served.limits.meter.clone(), self.telemetry.clone(), (sent_call, prompts));
+        let claim = charge.estimate();
         charge.attach_spend(granted.spend.or_else(|| {
             let bill = Bill { payers: &[], model, path: to.path, bulk: to.bulk };
             served.quote_without_budgets((call, prompts), bill).ok().map(Spend::new)

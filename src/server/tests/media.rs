@@ -17,7 +17,8 @@ async fn bench(fields: &str) -> Bench {
     Bench::of(&format!("deployments: [{{ id: a, model: m, upstream: '{base}/v1', {limits}, {fields} }}]")).await
 }
 
-/// Sends a request whose actual usage is `used`, and returns its reservation in thousands of tokens.
+/// Sends a request whose actual usage is `used`, and returns its reservation in thousands of tokens. Slow start hides
+/// estimates below 5,000.
 async fn reserves(bench: &Bench, (path, mut body): (&str, Value), used: u64) -> u64 {
     (body["model"], body["max_tokens"]) = (json!("m"), json!(1));
     let before = bench.tokens();
@@ -59,8 +60,8 @@ async fn files_and_encrypted_reasoning_reserve_far_fewer_tokens_than_bytes() {
         ("/v1/responses", json!({"type": "image_generation_call", "result": data})),
     ] {
         let (bench, asked) = (bench("").await, parts(path, vec![part]));
-        assert_eq!(reserves(&bench, asked.clone(), 2_000).await, 30, "{path}");
-        assert_eq!(reserves(&bench, asked, 2_000).await, 2, "{path}");
+        assert_eq!(reserves(&bench, asked.clone(), 6_000).await, 30, "{path}");
+        assert_eq!(reserves(&bench, asked, 6_000).await, 6, "{path}");
         assert_eq!(reserves(&bench, text(100), 0).await, 30, "the estimate for text is unchanged");
     }
 }
@@ -115,9 +116,9 @@ async fn client_tools_and_compacted_history_do_not_inflate_the_estimate() {
     body["tools"] = json!(vec![json!({"name": "x".repeat(388)}); 270]);
     assert_eq!(reserves(&bench("").await, (path, body), 0).await, 36);
     let (path, mut body) = text(600);
-    let summary = json!({"role": "assistant", "content": [{"type": "compaction", "content": "x".repeat(10 * KB)}]});
+    let summary = json!({"role": "assistant", "content": [{"type": "compaction", "content": "x".repeat(20 * KB)}]});
     body["messages"].as_array_mut().unwrap().push(summary);
-    assert_eq!(reserves(&bench("").await, (path, body), 0).await, 3);
+    assert_eq!(reserves(&bench("").await, (path, body), 0).await, 6);
 }
 
 #[tokio::test]

@@ -45,13 +45,13 @@ fn rows() -> Vec<Row> {
     rows
 }
 
-fn measure(row: &Row) -> String {
-    let scores = [Reserve::Auto, Reserve::Bound].map(|reserve| {
+fn measure(row: &Row, settings: &[Reserve]) -> String {
+    let scores = settings.iter().map(|reserve| {
         thread::scope(|scope| {
-            SEEDS.map(|seed| scope.spawn(move || row.run(reserve, seed))).map(|run| run.join().unwrap()).into()
+            SEEDS.map(|seed| scope.spawn(move || row.run(*reserve, seed))).map(|run| run.join().unwrap()).into()
         })
     });
-    table::line(row, scores)
+    table::line(row, &scores.collect::<Vec<_>>())
 }
 
 #[test]
@@ -59,9 +59,12 @@ fn measure(row: &Row) -> String {
 fn results_are_the_committed_ones() {
     let page = fs::read_to_string(PAGE).unwrap();
     let (text, committed) = page.split_once(table::HEADER).expect("the page ends with the table");
+    let is_recording = env::var_os("QUOTUM_RECORD").is_some();
+    let is_whole = is_recording || env::var("QUOTUM_CI").is_ok_and(|extent| extent == "long");
+    let settings: &[Reserve] = if is_whole { &[Reserve::Auto, Reserve::Bound] } else { &[Reserve::Auto] };
     print!("\n{}", table::HEADER);
-    let measured: String = rows().iter().map(measure).inspect(|line| print!("{line}")).collect();
-    if env::var_os("QUOTUM_RECORD").is_some() {
+    let measured: String = rows().iter().map(|row| measure(row, settings)).inspect(|line| print!("{line}")).collect();
+    if is_recording {
         return fs::write(PAGE, [text, table::HEADER, &measured].concat()).unwrap();
     }
     let changed = committed.lines().zip(measured.lines()).filter(|(old, new)| !table::agrees(old, new));
@@ -81,4 +84,21 @@ fn excess_in_one_minute_does_not_hide_waste_in_another() {
     let decisions = [[decision(60_000, Some(63_000)); 8], [decision(180_000, None); 8]];
     let score = Row::of(CHATS).score(decisions.concat(), 60_000);
     assert_eq!([score.fullest, score.later, score.wasted, score.wait], [4.0, 0.0, 0.5, 3.0]);
+}
+
+#[test]
+fn job_exceeds_the_limit_by_at_most_15_percent() {
+    let no_waiting = Row { waits: false, ..Row::of(JOB) };
+    for row in [Row::of(JOB), Row::of(LATE_JOB), Row::of(COLD_JOB), at_provider("anthropic", JOB), no_waiting] {
+        let score = row.run(Reserve::Auto, SEEDS[0]);
+        assert!(score.fullest <= 1.15, "{}, {}: {score:?}", row.workload.name, row.setup());
+    }
+}
+
+#[test]
+fn traffic_that_fits_is_served() {
+    for row in [Row::of(CHATS), Row::of(ONE_LONG), Row::of(SHORT_BURST), at_provider("anthropic", CACHED_AGENTS)] {
+        let score = row.run(Reserve::Auto, SEEDS[0]);
+        assert!(score.wasted <= 0.01, "{}: {score:?}", row.workload.name);
+    }
 }

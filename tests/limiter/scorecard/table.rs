@@ -7,8 +7,8 @@ pub(super) const HEADER: &str = "\
 |---|---|---:|---:|---:|---:|---:|---:|---:|---:|
 ";
 
-/// Returns a row's line, given the scores of all seeds with the default and with `reserve: bound`.
-pub(super) fn line(row: &Row, scores: [Vec<Score>; 2]) -> String {
+/// Returns a row's line, given the scores of all seeds for each value of `reserve`.
+pub(super) fn line(row: &Row, scores: &[Vec<Score>]) -> String {
     let columns: [fn(&Score) -> f64; 4] =
         [|it| 100.0 * it.fullest, |it| 100.0 * it.later, |it| 100.0 * it.wasted, |it| it.wait];
     let cells =
@@ -25,14 +25,15 @@ fn cell(values: &[f64]) -> String {
     if noise > 1.0 { format!("{mean:.0}±{noise}") } else { format!("{mean:.0}") }
 }
 
-/// Returns whether a line has the committed line's names, and every figure within the committed noise.
+/// Returns whether a line has the committed line's names, and every figure within the committed noise. It may lack
+/// the last columns.
 pub(super) fn agrees(committed: &str, measured: &str) -> bool {
     let parse = |cell: &str| {
         let (mean, noise) = cell.trim().split_once('±').unwrap_or((cell.trim(), "1"));
         mean.parse::<u64>().ok().zip(noise.parse::<u64>().ok())
     };
-    let [committed, measured] = [committed, measured].map(|line| line.trim().split('|').collect::<Vec<_>>());
-    committed.len() == measured.len()
+    let [committed, measured] = [committed, measured].map(|line| line.trim().split_terminator('|').collect::<Vec<_>>());
+    committed.len() >= measured.len()
         && committed.iter().zip(measured).all(|(old, new)| match (parse(old), parse(new)) {
             (Some((old, noise)), Some((new, _))) => old.abs_diff(new) <= noise,
             _ => *old == new,
@@ -42,6 +43,7 @@ pub(super) fn agrees(committed: &str, measured: &str) -> bool {
 #[test]
 fn only_changes_within_the_committed_noise_agree() {
     assert_eq!([cell(&[98.0, 102.0]), cell(&[7.0, 7.0])], ["100±4", "7"]);
-    let measured = ["| a | 104 | 8 |", "| a | 105±9 | 7 |", "| a | 100 | 9 |", "| b | 100 | 7 |", "| a | 100 |"];
+    let measured =
+        ["| a | 104 | 8 |", "| a | 105±9 | 7 |", "| a | 100 | 9 |", "| b | 100 | 7 |", "| a | 100 | 7 | 0 |"];
     assert_eq!(measured.map(|line| agrees("| a | 100±4 | 7 |", line)), [true, false, false, false, false]);
 }

@@ -403,7 +403,7 @@ impl Book {
         let headers = headers.iter().filter_map(|(name, value)| Some((name.parse().ok()?, value.parse().ok()?)));
         let headers = headers.collect();
         let profile = asked.deployment.profile;
-        let shortage = profile.learn_from(asked.caller, &asked.handle, mark, (&headers, refusal), asked.claim);
+        let shortage = profile.learn_from(asked.caller, &asked.handle, mark, (&headers, refusal), asked.estimate());
         if let Some(shortage) = shortage.filter(|shortage| shortage.unconfirmed.is_none()) {
             asked.handle.pause(shortage.until);
         }

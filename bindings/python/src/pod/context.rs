@@ -60,6 +60,11 @@ impl ReservationContext {
         until.min().unwrap_or(Timestamp::NEVER).unix_ms() as f64 / 1_000.0
     }
 
+    /// Returns the reservation without slow start's surcharge.
+    pub(super) fn estimate(&self) -> Claim {
+        self.deployment.meter.without_surcharge(self.claim, (&self.call, &self.prompts))
+    }
+
     /// Reserves without waiting.
     pub(super) fn try_reserve(&self, claim: Claim) -> Result<Permit<'static>, Denied> {
         self.handle.probe(claim).map(Permit::into_owned)

@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use super::*;
 use crate::Margin;
+use crate::layer::estimate::in_flight::Load;
 use crate::layer::provider::accounting::Counted;
 
 fn meter(reserve: Reserve) -> Meter {
@@ -23,7 +24,7 @@ fn call(prompt: u64, cap: Option<u64>, choices: u64) -> Call {
 }
 
 fn claim(meter: &Meter, call: &Call) -> Claim {
-    meter.claim(call, &Prompts::new(call))
+    meter.estimate(call, &Prompts::new(call))
 }
 
 fn output(meter: &Meter, call: &Call) -> u64 {
@@ -86,7 +87,7 @@ fn generous_max_tokens_is_not_reserved_once_responses_are_known() {
     auto.flight.begin(Load { reserved: NOTHING, bound: 0, choices: 500 });
     assert_eq!(tokens(&auto, 16_384), 100 + 166);
     learn(&auto, 16, 30_000);
-    assert_eq!(output(&auto, &call(400, None, 1)), 4_096);
+    assert_eq!(output(&auto, &call(400, None, 1)), 30_000);
 }
 
 #[test]
@@ -110,7 +111,8 @@ fn prompt_is_tokenized_only_if_the_count_is_used() {
 
 #[test]
 fn queued_request_estimate_depends_on_finished_responses() {
-    let meter = metered(Mode::Strict, Reserve::Auto, [Quota::tokens(1_000_000).per_minute()]);
+    // This mode has no surcharge, which would hide the estimate.
+    let meter = metered(Mode::Observe, Reserve::Auto, [Quota::tokens(1_000_000).per_minute()]);
     let output = |cap| {
         let call = call(200, cap, 1);
         meter.outlook(&call, &Prompts::new(&call)).claim.amount(Unit::Tokens) - 200
@@ -209,4 +211,23 @@ fn learned_output_is_between_one_and_max_tokens() {
     let nothing = self::meter(Reserve::Learned);
     learn(&nothing, 20, 0);
     assert_eq!(output(&nothing, &call(0, None, 1)), 1, "the output estimate is at least one token");
+}
+
+proptest::proptest! {
+    #[test]
+    fn surcharge_fits_the_limit_and_comes_off_again(
+        amounts in [100..1_000_000_u64, 100..1_000_000, 100..100_000],
+        (bytes, cap, choices) in (0..2_000_000_u64, proptest::option::of(0..100_000_u64), 1..100_u64),
+        profile in proptest::sample::select(crate::layer::parts::Profile::all().each_ref().to_vec()),
+    ) {
+        let quotas = [Quota::tokens(amounts[0]), Quota::input_tokens(amounts[1]), Quota::output_tokens(amounts[2])];
+        let meter = metered(Mode::Strict, Reserve::Auto, quotas.map(|it| it.per_minute())).counting(profile.counting);
+        meter.flight.begin(Load { reserved: NOTHING, bound: 0, choices: 1 });
+        let call = call(bytes, cap, choices);
+        let (estimate, reserved) = (claim(&meter, &call), meter.claim(&call, &Prompts::new(&call)));
+        for (unit, amount) in TOKENS.into_iter().zip(amounts) {
+            proptest::prop_assert!(reserved.amount(unit) <= amount.max(estimate.amount(unit)), "{reserved:?}");
+        }
+        proptest::prop_assert_eq!(meter.without_surcharge(reserved, (&call, &Prompts::new(&call))), estimate);
+    }
 }

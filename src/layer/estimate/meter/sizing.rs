@@ -1,0 +1,155 @@
+//! The reservation of one request while it is being admitted: its estimate, and slow start's surcharge.
+//!
+//! Invariant: a surcharge is only reserved, and never charged.
+
+use std::sync::atomic::Ordering;
+
+use super::{Meter, Reserve, TOKENS};
+use crate::layer::dialect::Call;
+use crate::layer::estimate::in_flight::Load;
+use crate::layer::estimate::prompt_bound::Prompts;
+use crate::layer::tuning::{FIRST_OUTPUT_DIVISOR, SMALL_REQUEST_DIVISOR};
+use crate::{Claim, Mode, Permit, Quota, Unit, UsageEstimate};
+
+/// Sizes one request's reservation. Keep it until the request is admitted or rejected.
+#[derive(Debug)]
+pub(in crate::layer) struct Sizing<'a> {
+    meter: &'a Meter,
+    call: &'a Call,
+    prompts: &'a Prompts,
+    /// The requests that were waiting when this one arrived.
+    ahead: u64,
+}
+
+impl<'a> Sizing<'a> {
+    pub(in crate::layer) fn new(meter: &'a Meter, call: &'a Call, prompts: &'a Prompts) -> Self {
+        Self { meter, call, prompts, ahead: meter.slow_start.waiting.fetch_add(call.choices, Ordering::Relaxed) }
+    }
+
+    /// Returns what the request must reserve, given its estimate.
+    pub(in crate::layer) fn claim(&self, estimate: Claim) -> Claim {
+        match self.others() {
+            0 => estimate,
+            others => self.surcharged(estimate, others).unwrap_or(estimate),
+        }
+    }
+
+    /// Returns the larger claim that a pod's only request reserves if the pod has that much. It must not depend on it,
+    /// because no refund would make room: the end of a limit, or a share smaller than the surcharge, would stay unused.
+    pub(in crate::layer) fn preferred_claim(&self, estimate: Claim) -> Option<Claim> {
+        if self.others() == 0 { self.surcharged(estimate, 0) } else { None }
+    }
+
+    /// Returns the number of requests that are in flight, or may be admitted before this one.
+    fn others(&self) -> u64 {
+        let waiting = self.meter.slow_start.waiting.load(Ordering::Relaxed).wrapping_sub(self.call.choices);
+        self.meter.flight.sum().choices.saturating_add(waiting.min(self.ahead))
+    }
+
+    /// Returns an estimate with its surcharge, if it gets one beside this many `others`.
+    fn surcharged(&self, estimate: Claim, others: u64) -> Option<Claim> {
+        if !self.meter.has_slow_start() || self.prompts.are_only_counted() || self.is_proven(others) {
+            return None;
+        }
+        let claim = self.meter.keep_final(estimate, estimate.zip_with(self.unproven(), u64::max));
+        let is_unchanged = |_, quota: Quota| u64::from(claim.amount(quota.unit()) == estimate.amount(quota.unit()));
+        (self.meter.min_of_quotas(&TOKENS, is_unchanged) == Some(0)).then_some(claim)
+    }
+
+    /// Refunds the surcharge of a request that has become proven while it was queued. The responses that made room for
+    /// it are usually the ones that prove it.
+    pub(in crate::layer) fn admitted(&self, permit: &mut Permit<'_>) {
+        if !permit.waited().is_zero() && self.meter.has_slow_start() && self.is_proven(self.meter.flight.sum().choices)
+        {
+            let reserved = permit.claim();
+            permit.resize(self.meter.keep_final(reserved, reserved.zip_with(self.queued_estimate(), u64::min)));
+        }
+    }
+
+    fn queued_estimate(&self) -> Claim {
+        let Self { meter, call, prompts, .. } = *self;
+        meter.claim_by(
+            call,
+            prompts,
+            meter.history.long_output_behind(meter.flight.sum().choices, meter.assumed_max_tokens()),
+        )
+    }
+
+    /// Returns the latest usage estimate of a request that does not fit now.
+    pub(in crate::layer) fn outlook(&self) -> UsageEstimate {
+        let Self { meter, call, .. } = *self;
+        let (mean, in_flight) = (meter.history.mean(), meter.flight.sum());
+        let claim = self.claim(self.queued_estimate());
+        let likely = |Load { reserved, bound, choices }| {
+            let used =
+                Claim::prompt_and_output((bound as f64 * mean.density) as u64, mean.output.saturating_mul(choices));
+            meter.counting.settled(reserved, used).with(Unit::Requests, u64::MAX).zip_with(reserved, u64::min)
+        };
+        UsageEstimate {
+            claim,
+            likely: likely(Load { reserved: claim, bound: call.prompt, choices: call.choices }),
+            back: in_flight.reserved.zip_with(likely(in_flight), u64::saturating_sub),
+        }
+    }
+
+    fn is_proven(&self, others: u64) -> bool {
+        self.meter.slow_start.proves(others, self.meter.now())
+    }
+
+    /// Returns what an unproven request reserves at least: its upper bound, but at most 5% of the limit for the prompt
+    /// and 2% for each choice, or 5% with the weight of output tokens. It never makes a request too large.
+    fn unproven(&self) -> Claim {
+        let Self { meter, call, prompts, .. } = *self;
+        let [for_input, for_output] =
+            [Unit::InputTokens, Unit::OutputTokens].map(|unit| meter.capacity(&[Unit::Tokens, unit]));
+        let prompt = meter.prompt(prompts);
+        let prompt = prompt.bound.min(prompt.expected.max(for_input / SMALL_REQUEST_DIVISOR)).min(for_input);
+        let max_tokens = call.cap.unwrap_or(meter.metering.default_max_tokens.saturating_mul(2));
+        let weighted = meter.capacity(&[Unit::Tokens]) / SMALL_REQUEST_DIVISOR / meter.counting.output;
+        let output = max_tokens.min(for_output / FIRST_OUTPUT_DIVISOR).min(weighted).saturating_mul(call.choices);
+        meter.counting.claim(prompt, meter.fitting(prompt, output))
+    }
+}
+
+impl Drop for Sizing<'_> {
+    fn drop(&mut self) {
+        self.meter.slow_start.waiting.fetch_sub(self.call.choices, Ordering::Relaxed);
+    }
+}
+
+impl Meter {
+    /// Returns the claim that is reserved for a request that arrives now.
+    pub fn claim(&self, call: &Call, prompts: &Prompts) -> Claim {
+        Sizing::new(self, call, prompts).claim(self.estimate(call, prompts))
+    }
+
+    /// Returns the usage estimate for a request that does not fit now, for
+    /// [`Acquire::wait_in_burst`](crate::Acquire::wait_in_burst).
+    pub fn outlook(&self, call: &Call, prompts: &Prompts) -> UsageEstimate {
+        Sizing::new(self, call, prompts).outlook()
+    }
+
+    /// Returns an admitted request's reservation without its surcharge.
+    pub fn without_surcharge(&self, reserved: Claim, (call, prompts): (&Call, &Prompts)) -> Claim {
+        if !self.has_slow_start() {
+            return reserved;
+        }
+        let estimate = self.claim_by(call, prompts, self.history.long_output());
+        self.keep_final(reserved, reserved.zip_with(estimate, u64::min))
+    }
+
+    /// Returns whether requests can get a surcharge. In `observe` mode they never wait for refunds, so it would show
+    /// rejections that an enforced limit does not make.
+    fn has_slow_start(&self) -> bool {
+        self.metering.reserve == Reserve::Auto
+            && self.min_of_quotas(&TOKENS, |mode, _| u64::from(mode != Mode::Observe)) == Some(1)
+    }
+
+    /// Returns `changed`, but with the total tokens of `original` if the provider counts them on arrival.
+    pub(in crate::layer) fn keep_final(&self, original: Claim, changed: Claim) -> Claim {
+        match self.counting.on_arrival(0, 0) {
+            Some(_) => changed.with(Unit::Tokens, original.amount(Unit::Tokens)),
+            None => changed,
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! Slow start for usage estimates (docs/decisions/0079).
+//!
+//! A history is evidence only for about as many requests as have recently ended. A request within that number is
+//! *proven*. Any other may be the start of different traffic, and reserves a surcharge on top of its estimate.
+
+use std::sync::atomic::AtomicU64;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use crate::Timestamp;
+use crate::layer::tuning::{MIN_HISTORY, SLOW_START_GROWTH};
+
+/// The evidence that one pod has for one deployment. A request counts once for each of its choices.
+#[derive(Debug, Default)]
+pub(in crate::layer) struct SlowStart {
+    state: Mutex<State>,
+    /// Requests that are being admitted. Without this count, a whole queue would be proven by the same few responses,
+    /// and be admitted at once when a window starts.
+    pub(super) waiting: AtomicU64,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// The number of recorded responses, up to [`MIN_HISTORY`].
+    responses: usize,
+    /// Moving average of the response time.
+    mean_ms: f64,
+    last_end: Timestamp,
+    /// The value of [`State::recently_ended`] at `last_end`.
+    ended: f64,
+}
+
+impl State {
+    /// Returns about how many requests have ended within one mean response time. The count decays, so that it needs no
+    /// list of times. In steady traffic it equals the number in flight, by Little's law.
+    fn recently_ended(&self, now: Timestamp) -> f64 {
+        self.ended * (-(now.since(self.last_end).as_millis() as f64) / self.mean_ms.max(1.0)).exp()
+    }
+}
+
+impl SlowStart {
+    /// Records a complete response that agrees with its estimate.
+    pub(in crate::layer) fn record_response(&self, choices: u64, began: Timestamp, now: Timestamp) {
+        let mut state = self.lock();
+        state.responses = (state.responses + 1).min(MIN_HISTORY);
+        state.ended = state.recently_ended(now) + choices as f64;
+        state.mean_ms += (now.since(began).as_millis() as f64 - state.mean_ms) / state.responses as f64;
+        state.last_end = now;
+    }
+
+    /// Returns whether a request is proven if `others` are in flight beside it.
+    pub(super) fn proves(&self, others: u64, now: Timestamp) -> bool {
+        let state = self.lock();
+        state.responses == MIN_HISTORY && others < (SLOW_START_GROWTH * state.recently_ended(now)).round() as u64
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the state after responses of 2 s have ended at these times.
+    fn after(ends_ms: impl Iterator<Item = u64>) -> SlowStart {
+        let (slow_start, at) = (SlowStart::default(), Timestamp::from_unix_ms);
+        ends_ms.for_each(|end| slow_start.record_response(1, at(end - 2_000), at(end)));
+        slow_start
+    }
+
+    fn proven(slow_start: &SlowStart, now_ms: u64) -> usize {
+        (0..1_000).filter(|others| slow_start.proves(*others, Timestamp::from_unix_ms(now_ms))).count()
+    }
+
+    #[test]
+    fn steady_traffic_proves_twice_its_concurrency_until_it_stops() {
+        let steady = after((2_000..=30_000).step_by(100));
+        assert_eq!([30_050, 32_050, 40_000].map(|now| proven(&steady, now)), [40, 15, 0]);
+    }
+
+    #[test]
+    fn nothing_is_proven_before_twenty_responses() {
+        assert_eq!([19, 20].map(|count| proven(&after(std::iter::repeat_n(2_000, count)), 2_000)), [0, 40]);
+    }
+}
