@@ -1,4 +1,4 @@
-//! What a deployment holds while responses are in flight: slow start's surcharge, and a stream's reported prompt.
+//! Tests of reservations in flight: slow start's surcharge, and a stream's reported prompt.
 
 use axum::body::Body;
 use axum::http::{Request, StatusCode};

@@ -54,7 +54,7 @@ struct Open {
     observer: Arc<dyn Observer>,
     /// The tokens that were reserved at admission.
     reserved: u64,
-    /// That reservation without slow start's surcharge. It stands in for usage that is not reported.
+    /// The reservation without slow start's surcharge. Charges are based on it if no usage is reported.
     estimate: Claim,
     /// The prompt's upper bound in bytes.
     prompt_bound: u64,
