@@ -8,19 +8,18 @@ import socket
 import statistics
 import subprocess
 import sys
-import threading
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import openai
 
+from mock_upstream import MockUpstream, Request, Response, completion
 from pods import free_address, status_of, until
 
 LIMIT, WINDOW_SECONDS, WINDOWS, CLIENTS = 100_000, 5, 5, 30
 # Requests set no max_tokens, and responses are four times as long as the largest first estimate.
-USAGE = {"prompt_tokens": 300, "completion_tokens": 2_000, "total_tokens": 2_300}
+COMPLETION = completion(300, 2_000)
 arrivals: list[int] = []
 
 
@@ -28,26 +27,11 @@ def window() -> int:
     return int(time.time() // WINDOW_SECONDS)
 
 
-class Upstream(ThreadingHTTPServer):
-    request_queue_size = 256
-
-
-class Handler(BaseHTTPRequestHandler):
-    def do_POST(self) -> None:
-        arrivals.append(window())
-        self.rfile.read(int(self.headers["content-length"]))
-        body = json.dumps({"choices": [{"index": 0, "message": {"content": "ok"}}], "usage": USAGE}).encode()
-        self.send_response(200)
-        if "gzip" in self.headers.get("accept-encoding", ""):
-            self.send_header("content-encoding", "gzip")
-            body = gzip.compress(body)
-        self.send_header("content-type", "application/json")
-        self.send_header("content-length", str(len(body)))
-        self.end_headers()
-        self.wfile.write(body)
-
-    def log_message(self, *_: object) -> None:
-        pass
+def respond(request: Request) -> Response:
+    arrivals.append(window())
+    if "gzip" in request.headers.get("accept-encoding", ""):
+        return Response(gzip.compress(json.dumps(COMPLETION).encode()), headers={"content-encoding": "gzip"})
+    return Response(COMPLETION)
 
 
 def overload(clients: list[openai.OpenAI], user: int, last_window: int) -> None:
@@ -59,14 +43,12 @@ def overload(clients: list[openai.OpenAI], user: int, last_window: int) -> None:
 
 
 def main(quotum: str, example: str, stack: contextlib.ExitStack) -> None:
-    upstream = Upstream(("127.0.0.1", 0), Handler)
-    threading.Thread(target=upstream.serve_forever, daemon=True).start()
     proxies, admins, seeds = (
         [free_address(f"127.59.{net}.{pod}", kind) for pod in (1, 2, 3)]
         for net, kind in enumerate([socket.SOCK_STREAM, socket.SOCK_STREAM, socket.SOCK_DGRAM])
     )
     env = {"TOKENS": str(LIMIT), "WINDOW_SECONDS": str(WINDOW_SECONDS), "QUOTUM_SEEDS": ",".join(seeds)}
-    env["UPSTREAM"] = f"http://127.0.0.1:{upstream.server_port}/v1"
+    env["UPSTREAM"] = stack.enter_context(MockUpstream(respond)).base
     pods = []
     for proxy, admin, seed in zip(proxies, admins, seeds):
         own = {"LISTEN": proxy, "QUOTUM_ADMIN_LISTEN": admin, "QUOTUM_GOSSIP_LISTEN": seed, "QUOTUM_NODE": f"pod-{len(pods)}"}
@@ -84,7 +66,7 @@ def main(quotum: str, example: str, stack: contextlib.ExitStack) -> None:
         pod.terminate()
         assert pod.wait(60) == 0
 
-    used = {number: count * USAGE["total_tokens"] / LIMIT for number, count in Counter(arrivals).items()}
+    used = {number: count * COMPLETION["usage"]["total_tokens"] / LIMIT for number, count in Counter(arrivals).items()}
     whole = [used.get(first + number, 0.0) for number in range(WINDOWS)]
     print(f"share of the limit in each whole window: {whole}")
     assert max(used.values()) <= 1.0, used

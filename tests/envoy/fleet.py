@@ -13,9 +13,10 @@ import socket
 import subprocess
 import threading
 from collections import Counter
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
+
+from mock_upstream import MockUpstream, Request, Response
 
 RULES = """
 domain: DOMAIN
@@ -113,35 +114,18 @@ class Pod:
             self.process.stdout.close()
 
 
-class Upstream(ThreadingHTTPServer):
+class Upstream(MockUpstream):
     """Counts the requests that it receives, and reports the usage that each request specifies."""
-
-    daemon_threads = True
-    request_queue_size = 128
 
     def __init__(self) -> None:
         self.seen: Counter[str] = Counter()
         self.lock = threading.Lock()
-        super().__init__(("127.0.0.1", 0), Answering)
-        threading.Thread(target=self.serve_forever, daemon=True).start()
+        super().__init__(self.respond, keep_alive=True)
 
-
-class Answering(BaseHTTPRequestHandler):
-    protocol_version = "HTTP/1.1"
-    server: Upstream
-
-    def do_GET(self) -> None:
-        with self.server.lock:
-            self.server.seen[self.headers["x-tenant"]] += 1
-        self.send_response(200)
-        for name in ("x-unused", "x-used"):
-            if value := self.headers[name]:
-                self.send_header(name, value)
-        self.send_header("content-length", "0")
-        self.end_headers()
-
-    def log_message(self, format: str, *args: object) -> None:
-        pass
+    def respond(self, request: Request) -> Response:
+        with self.lock:
+            self.seen[request.headers["x-tenant"]] += 1
+        return Response(headers={name: value for name in ("x-unused", "x-used") if (value := request.headers[name])})
 
 
 class Envoy:

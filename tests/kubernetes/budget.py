@@ -36,7 +36,7 @@ class Steps:
 
     def run(self) -> None:
         fleet = self.fleet
-        fleet.install(self.upstream.url, self.client.key)
+        fleet.install(self.upstream.base, self.client.key)
         self.report(f"install: a user could spend {self.spend('install', 'early', SMALL)}")
         self.burst()
         self.step("rollout", fleet.roll)

@@ -7,8 +7,8 @@ import secrets
 import threading
 import time
 from collections.abc import Iterator
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
+from mock_upstream import MockUpstream, Request, Response, completion
 from traffic import HOST
 
 # Dollars per million tokens. Every response uses all of its `max_tokens`, so only the prompt's upper bound makes a
@@ -18,45 +18,22 @@ INPUT_PRICE, OUTPUT_PRICE, PROMPT_TOKENS = 1, 100, 8
 OK, SPENT = "200", "429 insufficient_quota"
 
 
-class Handler(BaseHTTPRequestHandler):
-    """The prompt names the user and the seconds that the response takes."""
-
-    protocol_version, disable_nagle_algorithm = "HTTP/1.1", True
-    server: "Upstream"
-
-    def handle(self) -> None:
-        with contextlib.suppress(OSError):  # A pod was killed.
-            super().handle()
-
-    def do_POST(self) -> None:
-        request = json.loads(self.rfile.read(int(self.headers["content-length"])))
-        user, seconds = request["messages"][0]["content"].split()
-        output = request["max_tokens"]
-        self.server.arrivals.append((time.time(), user, PROMPT_TOKENS * INPUT_PRICE + output * OUTPUT_PRICE))
-        time.sleep(float(seconds))
-        usage = {"prompt_tokens": PROMPT_TOKENS, "completion_tokens": output, "total_tokens": PROMPT_TOKENS + output}
-        choice = {"index": 0, "finish_reason": "length", "message": {"role": "assistant", "content": "ok"}}
-        body = json.dumps({"id": "a", "object": "chat.completion", "model": "gpt-4o", "choices": [choice], "usage": usage})
-        self.send_response(200)
-        self.send_header("content-type", "application/json")
-        self.send_header("content-length", str(len(body)))
-        self.end_headers()
-        self.wfile.write(body.encode())
-
-    def log_message(self, *_: object) -> None:
-        pass
-
-
-class Upstream(ThreadingHTTPServer):
+class Upstream(MockUpstream):
     """Charges each request when it arrives, whether or not its response is delivered."""
 
-    request_queue_size = 256
-
     def __init__(self) -> None:
-        super().__init__((HOST, 0), Handler)
-        self.url = f"http://{HOST}:{self.server_port}/v1"
+        super().__init__(self.respond, HOST, keep_alive=True)
         self.arrivals: list[tuple[float, str, int]] = []  # The time, user and cost of each request.
-        threading.Thread(target=self.serve_forever, daemon=True).start()
+
+    def respond(self, request: Request) -> Response:
+        """The prompt names the user and the seconds that the response takes."""
+        body = request.json()
+        user, seconds = body["messages"][0]["content"].split()
+        self.arrivals.append((time.time(), user, PROMPT_TOKENS * INPUT_PRICE + body["max_tokens"] * OUTPUT_PRICE))
+        time.sleep(float(seconds))
+        response = completion(PROMPT_TOKENS, body["max_tokens"])
+        response["choices"][0]["finish_reason"] = "length"
+        return Response(response)
 
     def costs(self, user: str) -> list[int]:
         return [cost for _, name, cost in list(self.arrivals) if name == user]

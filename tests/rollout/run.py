@@ -94,7 +94,7 @@ class Rollout:
         # The (account, pod) pairs with a rejection since the latest step, and all statuses that pods have returned.
         self.rejected: set[tuple[str, int]] = set()
         self.statuses: set[int | None] = set()
-        common = {"upstream": f"http://127.0.0.1:{self.upstream.server_port}/v1", "price": PRICE, "wait": "200ms"}
+        common = {"upstream": self.upstream.base, "price": PRICE, "wait": "200ms"}
         deployments = [{"model": limit.name, **common, **limit.settings} for limit in OF_DEPLOYMENTS]
         rules = [{"each": "user", "only": accounts(limit, STEPS), **limit.settings} for limit in OF_CALLERS]
         key = {"sha256": hashlib.sha256(GATEWAY_KEY.encode()).hexdigest(), "gateway": {"user": "x-user"}}

@@ -4,12 +4,16 @@ A request was reserved between being sent and arriving. It counts against an int
 slow machine cannot cause a failure.
 """
 
-import json
+import sys
 import threading
 import time
 from collections import Counter, defaultdict
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 from typing import NamedTuple
+
+# This folder has no shell script that could set PYTHONPATH.
+sys.path.append(str(Path(__file__).resolve().parents[1] / "mock"))
+from mock_upstream import MockUpstream, Request, Response, completion
 
 OUTPUT_TOKENS = 10
 
@@ -21,44 +25,26 @@ class Arrival(NamedTuple):
     in_flight: int
 
 
-class Upstream(ThreadingHTTPServer):
-    request_queue_size = 256
-
+class Upstream(MockUpstream):
     def __init__(self) -> None:
-        super().__init__(("127.0.0.1", 0), Handler)
+        super().__init__(self.respond)
         self.lock = threading.Lock()
         self.arrivals: dict[str, list[Arrival]] = defaultdict(list)
         self.in_flight: Counter[str] = Counter()
-        threading.Thread(target=self.serve_forever, daemon=True).start()
 
     def of(self, account: str, since: float = 0) -> list[Arrival]:
         with self.lock:
             return [arrival for arrival in self.arrivals[account] if arrival.sent >= since]
 
-
-class Handler(BaseHTTPRequestHandler):
-    server: Upstream
-
-    def do_POST(self) -> None:
-        request = json.loads(self.rfile.read(int(self.headers["content-length"])))
-        account, sent = request["messages"][0]["content"].split()
-        upstream = self.server
-        with upstream.lock:
-            upstream.in_flight[account] += 1
-            upstream.arrivals[account].append(Arrival(float(sent), time.time(), upstream.in_flight[account]))
+    def respond(self, request: Request) -> Response:
+        account, sent = request.json()["messages"][0]["content"].split()
+        with self.lock:
+            self.in_flight[account] += 1
+            self.arrivals[account].append(Arrival(float(sent), time.time(), self.in_flight[account]))
         time.sleep(0.3 if "slots" in account else 0)  # The response time, so that these requests overlap.
-        with upstream.lock:
-            upstream.in_flight[account] -= 1
-        usage = {"prompt_tokens": 5, "completion_tokens": OUTPUT_TOKENS, "total_tokens": 5 + OUTPUT_TOKENS}
-        body = json.dumps({"choices": [{"index": 0, "message": {"content": "ok"}}], "usage": usage}).encode()
-        self.send_response(200)
-        self.send_header("content-type", "application/json")
-        self.send_header("content-length", str(len(body)))
-        self.end_headers()
-        self.wfile.write(body)
-
-    def log_message(self, *_: object) -> None:
-        pass
+        with self.lock:
+            self.in_flight[account] -= 1
+        return Response(completion(5, OUTPUT_TOKENS))
 
 
 def most_in_fixed_window(arrivals: list[Arrival], seconds: int) -> int:

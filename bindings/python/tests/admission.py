@@ -7,11 +7,9 @@ import hashlib
 import json
 import os
 import re
-import threading
 import uuid
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -20,6 +18,7 @@ import httpx
 import pytest
 
 from file_proxy import check_config, start
+from mock_upstream import MockUpstream, Request, Response, completion
 
 # Otherwise LiteLLM downloads its price list when it is imported.
 os.environ["LITELLM_LOCAL_MODEL_COST_MAP"] = "True"
@@ -51,41 +50,26 @@ class Run:
     charged: list[int] = field(default_factory=list)
 
 
-class Upstream(ThreadingHTTPServer):
+class Upstream(MockUpstream):
     """Reports 10 prompt tokens, 4 of them cached, and `max_tokens` of output. A request with `stop` gets no usage."""
 
     def __init__(self) -> None:
-        super().__init__(("127.0.0.1", 0), Handler)
+        super().__init__(self.respond)
         self.run = Run()
         self.status: Callable[[], Status] = dict
         self.client = httpx.Client(trust_env=False, timeout=TIMEOUT)
-        threading.Thread(target=self.serve_forever, daemon=True).start()
 
-
-class Handler(BaseHTTPRequestHandler):
-    server: Upstream
-
-    def do_POST(self) -> None:
-        body = json.loads(self.rfile.read(int(self.headers["content-length"])))
-        quotas = [quota for limit in self.server.status()["limits"] for quota in limit["quotas"]]
+    def respond(self, request: Request) -> Response:
+        body = request.json()
+        quotas = [quota for limit in self.status()["limits"] for quota in limit["quotas"]]
         daily = [quota for quota in quotas if quota["unit"] == "tokens" and quota["window_ms"] == DAY_MS]
-        self.server.run.charged.append(sum(quota["used"] for quota in daily))
-        self.server.run.outcomes.append(self.path.split("/")[1])
-        choice = {"index": 0, "finish_reason": "stop", "message": {"role": "assistant", "content": "x"}}
-        response = {"id": "1", "object": "chat.completion", "created": 1, "model": "m", "choices": [choice]}
-        if not body.get("stop"):
-            output = body.get("max_tokens", 1)
-            usage = {"prompt_tokens": 10, "completion_tokens": output, "total_tokens": 10 + output}
-            response["usage"] = usage | {"prompt_tokens_details": {"cached_tokens": 4}}
-        text = json.dumps(response).encode()
-        self.send_response(200)
-        self.send_header("content-type", "application/json")
-        self.send_header("content-length", str(len(text)))
-        self.end_headers()
-        self.wfile.write(text)
-
-    def log_message(self, *_: Any) -> None:
-        pass
+        self.run.charged.append(sum(quota["used"] for quota in daily))
+        self.run.outcomes.append(request.path.split("/")[1])
+        response = completion(10, body.get("max_tokens", 1), "m", "x")
+        response["usage"]["prompt_tokens_details"] = {"cached_tokens": 4}
+        if body.get("stop"):
+            del response["usage"]
+        return Response(response)
 
 
 def limits_of(status: Status) -> dict[str, Any]:

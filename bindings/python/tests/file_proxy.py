@@ -5,52 +5,33 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-import threading
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
 from contextlib import contextmanager
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
+
+from mock_upstream import MockUpstream, Request, Response, completion
 
 MESSAGES = [{"role": "user", "content": "hi"}]
 
 
-class Upstream(ThreadingHTTPServer):
+class Upstream(MockUpstream):
     """Records each request body. Responds with 200 for the model `ok`, and with 500 for all others."""
 
     def __init__(self) -> None:
-        super().__init__(("127.0.0.1", 0), Handler)
+        super().__init__(self.respond)
         self.bodies: list[dict[str, Any]] = []
-        self.base = f"http://127.0.0.1:{self.server_port}/v1"
-        threading.Thread(target=self.serve_forever, daemon=True).start()
 
     def take_models(self) -> list[str]:
         models = [body["model"] for body in self.bodies]
         self.bodies.clear()
         return models
 
-
-class Handler(BaseHTTPRequestHandler):
-    server: Upstream
-
-    def do_POST(self) -> None:
-        body = json.loads(self.rfile.read(int(self.headers["content-length"])))
-        self.server.bodies.append(body)
-        choice = {"index": 0, "finish_reason": "stop", "message": {"role": "assistant", "content": "x"}}
-        usage = {"prompt_tokens": 1, "completion_tokens": 1, "total_tokens": 2}
-        success = {"id": "1", "object": "chat.completion", "created": 1, "model": "ok", "choices": [choice], "usage": usage}
-        is_ok = body["model"] == "ok"
-        text = json.dumps(success if is_ok else {"error": {"message": "down"}}).encode()
-        self.send_response(200 if is_ok else 500)
-        self.send_header("content-type", "application/json")
-        self.send_header("content-length", str(len(text)))
-        self.end_headers()
-        self.wfile.write(text)
-
-    def log_message(self, *_: Any) -> None:
-        pass
+    def respond(self, request: Request) -> Response:
+        self.bodies.append(body := request.json())
+        return Response(completion(1, 1, "ok")) if body["model"] == "ok" else Response({"error": {"message": "down"}}, 500)
 
 
 def environment() -> dict[str, str]:

@@ -251,7 +251,6 @@ CASES = dict(TERMS + PRIORITIES + SLOTS) | SELECTION
 def upstream():
     with Upstream() as server:
         yield server
-        server.shutdown()
 
 
 @pytest.mark.parametrize("case", CASES.values(), ids=CASES)

@@ -14,7 +14,6 @@ from machine import until
 def upstream():
     with Upstream() as server:
         yield server
-        server.shutdown()
 
 
 def route(proxy, upstream, model, **fields):

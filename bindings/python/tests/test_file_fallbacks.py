@@ -63,7 +63,6 @@ CASES = {
 def upstream():
     with Upstream() as server:
         yield server
-        server.shutdown()
 
 
 def config_of(case, upstream):

@@ -177,7 +177,6 @@ def test_request_fields_do_not_reach_the_upstream(path, tmp_path):
             # A body may have 256 fields.
             for start in range(0, len(found["removed"]), 200):
                 assert post(proxy, plain | applied | dict.fromkeys(found["removed"][start : start + 200], "hush"), path) == 200
-        upstream.shutdown()
     has_metadata = path in ["/responses", "/messages", "/rerank"]
     assert [body for body in upstream.bodies if body != plain] == [plain | {"metadata": "hush"}] * has_metadata
     log = (tmp_path / "log").read_text()

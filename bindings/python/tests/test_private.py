@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import threading
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
 import pytest
@@ -16,6 +14,7 @@ os.environ["LITELLM_LOCAL_MODEL_COST_MAP"] = "True"
 import litellm
 from litellm.integrations.custom_logger import CustomLogger
 
+from mock_upstream import MockUpstream, Response
 from quotum import _private
 
 
@@ -82,19 +81,6 @@ def test_fallbacks_of_a_request_are_detected(settings: Any, asked: Any, falls_ba
     assert _private.falls_back(router(**settings), {"model": "gpt", **asked}) is falls_back
 
 
-class UnauthorizedUpstream(BaseHTTPRequestHandler):
-    """An upstream that rejects every request with 401."""
-
-    def do_POST(self) -> None:
-        self.rfile.read(int(self.headers["content-length"]))
-        self.send_response(401)
-        self.send_header("content-length", "0")
-        self.end_headers()
-
-    def log_message(self, *about: Any) -> None:
-        pass
-
-
 class AttemptRecorder(CustomLogger):
     """Records the router's routing state for each attempt."""
 
@@ -115,14 +101,12 @@ class AttemptRecorder(CustomLogger):
 
 
 def test_a_retry_names_the_deployment_that_failed(monkeypatch):
-    with ThreadingHTTPServer(("127.0.0.1", 0), UnauthorizedUpstream) as upstream:
-        threading.Thread(target=upstream.serve_forever, daemon=True).start()
+    with MockUpstream(lambda _: Response(status=401)) as upstream:
         recorder = AttemptRecorder()
         monkeypatch.setattr(litellm, "callbacks", [recorder])
-        asked = router(base=f"http://127.0.0.1:{upstream.server_port}", num_retries=1)
+        asked = router(base=upstream.origin, num_retries=1)
         with pytest.raises(litellm.AuthenticationError):
             asyncio.run(asked.acompletion(model="gpt", messages=[{"role": "user", "content": "Hi"}]))
-        upstream.shutdown()
     first, second = recorder.attempts
     assert not first.failed and not first.excluded and first.order is None
     assert set(second.failed) in ({"a"}, {"b"})

@@ -16,6 +16,7 @@ import anthropic
 import openai
 
 import provider
+from mock_upstream import MockUpstream
 from pod import CREDENTIAL, Pod
 
 MESSAGES: list[Any] = [{"role": "user", "content": "How many words?"}]
@@ -37,9 +38,9 @@ class WithProvider(unittest.TestCase):
 
     @classmethod
     def setUpClass(cls) -> None:
-        server, address = provider.start()
+        server = MockUpstream(provider.respond, keep_alive=True)
         cls.addClassCleanup(server.shutdown)
-        cls.pod = Pod(os.environ["QUOTUM"], CONFIG.replace("PROVIDER", address))
+        cls.pod = Pod(os.environ["QUOTUM"], CONFIG.replace("PROVIDER", server.origin))
         cls.addClassCleanup(cls.pod.end)
         cls.openai = openai.OpenAI(base_url=cls.pod.proxy + "/v1", api_key=CREDENTIAL, max_retries=0)
         cls.anthropic = anthropic.Anthropic(base_url=cls.pod.proxy, api_key=CREDENTIAL, max_retries=0)
