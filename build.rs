@@ -1,6 +1,7 @@
 //! Build script that adds the git commit to the version string of release builds.
 //!
-//! `release/build` sets `QUOTUM_VERSION` itself. Debug builds omit the commit, so that committing causes no rebuild.
+//! It is the commit that was checked out when the sources last changed, so that a commit alone causes no rebuild.
+//! `release/build` sets `QUOTUM_VERSION` itself. Debug builds omit the commit.
 
 use std::path::Path;
 use std::process::Command;
@@ -13,14 +14,13 @@ fn main() {
     if std::env::var_os("QUOTUM_VERSION").is_some() || !is_optimised || !Path::new(".git").exists() {
         return;
     }
-    let Ok(output) = Command::new("git").args(["rev-parse", "--git-path", "logs/HEAD", "--short=12", "HEAD"]).output()
-    else {
-        return;
-    };
-    if let Ok(text) = String::from_utf8(output.stdout)
-        && let Some((log, commit)) = text.trim().split_once('\n')
+    for input in ["src", "Cargo.toml", "Cargo.lock"] {
+        println!("cargo::rerun-if-changed={input}");
+    }
+    if let Ok(output) = Command::new("git").args(["rev-parse", "--short=12", "HEAD"]).output()
+        && output.status.success()
     {
-        println!("cargo::rerun-if-changed={log}");
-        println!("cargo::rustc-env=QUOTUM_VERSION={} ({commit})", env!("CARGO_PKG_VERSION"));
+        let commit = String::from_utf8_lossy(&output.stdout);
+        println!("cargo::rustc-env=QUOTUM_VERSION={} ({})", env!("CARGO_PKG_VERSION"), commit.trim());
     }
 }

@@ -120,7 +120,7 @@ impl Options {
     /// Returns the command that repeats this sweep.
     fn sweep_command(&self, folder: &Path) -> String {
         format!(
-            "cargo run --release -p quotum-sim -- sweep --scenario {} --seeds {} --start-seed {} --report {}",
+            "cargo sim sweep --scenario {} --seeds {} --start-seed {} --report {}",
             self.scenario,
             self.seeds,
             self.start_seed,
@@ -139,7 +139,7 @@ impl Options {
 fn usage(error: &str) -> ExitCode {
     eprintln!("{error}");
     eprintln!(
-        "usage: quotum-sim sweep [--scenario NAME|all] [--layer events|turmoil|all] [--seeds N] [--start-seed S] [--json] [--report DIR]"
+        "usage: quotum-sim sweep [--scenario NAME|all] [--layer events|turmoil|all] [--seeds N] [--start-seed S] [--json] [--report DIR] [--canary NAME]"
     );
     eprintln!("       quotum-sim sweep --scenario NAME [--seeds N] [--start-seed S] --resume FILE");
     eprintln!("       quotum-sim replay --scenario NAME --seed S [--trace FILE] [--canary NAME]");
@@ -232,7 +232,7 @@ fn sweep_one(scenario: &Scenario, options: &Options, mut summary: Summary) -> Su
     let count = options.seeds.max(fewest).min(scenario.max_seeds);
     let seed_of = |number: usize| options.start_seed + number as u64;
     let is_twice = |number: usize| (number as u64).is_multiple_of(scenario.twice_every);
-    let work = |number: usize| run_seed(scenario, seed_of(number), is_twice(number), None);
+    let work = |number: usize| run_seed(scenario, seed_of(number), is_twice(number), options.canary);
     let known = KnownWaste::of(scenario.name);
     in_parallel(count as usize, work, |number, result| {
         let seed = seed_of(number);
@@ -274,7 +274,7 @@ fn report_failure(scenario: &Scenario, seed: u64, violation: &Violation, number:
         eprintln!("VIOLATED: {}: {}; {}", violation.invariant, violation.text, replay_command(scenario, seed));
         return;
     }
-    let text = explain(scenario, seed, violation, None);
+    let text = explain(scenario, seed, violation, options.canary);
     match &options.report {
         Some(folder) => {
             let file = folder.join(format!("{}-{seed}.txt", scenario.name));

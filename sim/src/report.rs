@@ -278,7 +278,7 @@ fn kind_of(plan: &Plan) -> &'static str {
 
 /// Returns the command that repeats a seed.
 pub(crate) fn replay_command(scenario: &Scenario, seed: u64) -> String {
-    format!("cargo run --release -p quotum-sim -- replay --scenario {} --seed {seed}", scenario.name)
+    format!("cargo sim replay --scenario {} --seed {seed}", scenario.name)
 }
 
 fn mean(values: &[f64]) -> Option<f64> {
