@@ -3,7 +3,7 @@
 
 Usage: tests/released/run.py [BINARY...]. Without arguments it runs every test binary.
 The tests come from git history. The build reuses that of `cargo test --workspace`. Needs Cargo and Python 3.11.
-exceptions.toml lists the tests that must now fail. Exit code 75: this clone lacks the commit.
+exceptions.toml lists the tests that must now fail.
 """
 
 from __future__ import annotations
@@ -107,8 +107,7 @@ def judge(command: list[str], folder: Path, excepted: list[str]) -> list[str]:
 
 def main(names: list[str]) -> int:
     if subprocess.run(["git", "cat-file", "-e", f"{RELEASE}^{{commit}}"], cwd=ROOT).returncode != 0:
-        print(f"SKIPPED: this clone has no commit {RELEASE}. Run `git fetch --unshallow`.", file=sys.stderr)
-        return 75
+        sys.exit(f"This clone has no commit {RELEASE}. Run `git fetch --unshallow`.")
     target_folder = Path(os.environ.get("CARGO_TARGET_DIR") or ROOT / "target").resolve()
     folder = target_folder / "released-tests"
     targets = stage(folder)
