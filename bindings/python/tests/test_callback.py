@@ -263,6 +263,7 @@ def test_deployments_are_picked_by_weight_as_litellm_does(callback):
         assert ours == pytest.approx(theirs, abs=0.08)
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("count", [2, 50])
 def test_the_hooks_of_a_request_cost_little_beside_litellm_itself(callback, count):
     """Beside a request that LiteLLM answers itself, in turn: a busy machine is busy for both."""

@@ -1,8 +1,10 @@
 """The costs in tests/prices/responses.json are those that LiteLLM computes. A Rust test compares quotum with them."""
 
+import copy
 import json
 import os
 from pathlib import Path
+from unittest import mock
 
 os.environ["LITELLM_LOCAL_MODEL_COST_MAP"] = "True"
 
@@ -17,10 +19,10 @@ SAMPLES = json.loads((FIXTURES / "responses.json").read_text())
 def prices():
     listed = json.loads((FIXTURES / "prices.json").read_text())
     del listed["sample_spec"]
-    litellm.register_model(listed)
-    yield
-    for name in listed:
-        litellm.model_cost.pop(name, None)
+    # Later tests in this process need LiteLLM's own prices.
+    with mock.patch.dict(litellm.model_cost, copy.deepcopy(litellm.model_cost)):
+        litellm.register_model(listed)
+        yield
 
 
 def cost(sample):

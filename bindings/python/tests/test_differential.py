@@ -1,20 +1,13 @@
-"""The callback applies the limits that LiteLLM's limiter applies, and counts the same tokens: see differential.py.
-
-`LITELLM_VERSIONS` names further environments to compare with, separated by colons.
-"""
+"""The callback applies the limits that LiteLLM's limiter applies, and counts the same tokens: see differential.py."""
 
 import json
-import os
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
-VERSIONS = [Path(version) for version in (sys.prefix, *os.environ.get("LITELLM_VERSIONS", "").split(":")) if version]
 
-
-@pytest.mark.parametrize("version", VERSIONS, ids=lambda version: version.name)
+@pytest.mark.proxies  # It runs LiteLLM's proxy application in another process, for about a minute.
 def test_the_callback_agrees_with_litellm_on_200_configurations(version):
     command = [version / "bin/python", Path(__file__).with_name("differential.py"), "200"]
     ran = subprocess.run(command, capture_output=True, text=True, timeout=900)

@@ -27,7 +27,11 @@ def router(base: str = "http://127.0.0.1:9", **settings: Any) -> Any:
 
 
 @pytest.fixture(autouse=True)
-def nothing_is_lost(caplog):
+def nothing_is_lost(caplog, monkeypatch):
+    # Each warning is logged once per process, and earlier tests may have caused it.
+    for question in vars(_private).values():
+        if isinstance(question, _private._Question):
+            monkeypatch.setattr(question, "is_said", False)
     yield
     assert "is not as quotum knows it" not in caplog.text
 

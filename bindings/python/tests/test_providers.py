@@ -4,17 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import re
-from importlib.metadata import version
 from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
 
 from asked import asked, litellm
-
-PINNED = (Path(__file__).parent / "requirements.txt").read_text().split()
-if f"litellm=={version('litellm')}" not in PINNED:
-    pytest.skip("the table describes the newest pinned LiteLLM version", allow_module_level=True)
 
 TABLE = Path(__file__).parents[3] / "src/config/model/providers.txt"
 
@@ -133,8 +128,7 @@ def test_every_provider_is_classified() -> None:
 
 @pytest.mark.parametrize("name", [name for name, (base, _) in rows().items() if base != "-"])
 def test_litellm_sends_requests_to_the_url_in_the_table(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    if name not in known():
-        pytest.skip("this LiteLLM version does not have the provider yet")
+    assert name in known(), "Install the LiteLLM version in requirements.txt, which the table describes."
     base, columns = rows()[name]
     for variable in columns["key"].split(",") + columns.get("base", "").split(","):
         monkeypatch.delenv(variable, raising=False) if variable else None

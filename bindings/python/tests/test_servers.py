@@ -18,6 +18,8 @@ import pytest
 from machine import free_ports, in_a_window_with, until
 from quotum import Denied, Limiter, Quota
 
+pytestmark = pytest.mark.proxies
+
 UVICORN = "uvicorn served:asgi --host 127.0.0.1 --port {port} --timeout-worker-healthcheck 45"
 GUNICORN = "gunicorn --bind 127.0.0.1:{port} --workers 2"
 ASGI = "--worker-class uvicorn.workers.UvicornWorker served:asgi"

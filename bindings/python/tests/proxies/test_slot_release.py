@@ -1,16 +1,11 @@
-"""Every way in which a request can end frees its slot in a real LiteLLM proxy, and only once the upstream's has ended.
-
-`LITELLM_VERSIONS` lists further environments to test, separated by colons.
-"""
+"""Every way in which a request can end frees its slot in a real LiteLLM proxy, and only once the upstream's has ended."""
 
 from __future__ import annotations
 
 import json
-import os
 import socket
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
-from pathlib import Path
 
 import httpx
 import pytest
@@ -18,7 +13,6 @@ import pytest
 from fleet import Proxy, Stub, config, deployment
 from machine import free_ports, starting, until
 
-VERSIONS = [None, *(Path(path) for path in os.environ.get("LITELLM_VERSIONS", "").split(":") if path)]
 MESSAGES = [{"role": "user", "content": "Say something."}]
 CHAT = ("/v1/chat/completions", {"model": "gpt", "messages": MESSAGES})
 ENDPOINTS = {
@@ -134,10 +128,10 @@ def headers(key, stub):
     return {"authorization": f"Bearer {key}", **{f"x-stub-{name.replace('_', '-')}": str(it) for name, it in stub.items()}}
 
 
-@pytest.fixture(scope="module", params=VERSIONS, ids=lambda path: path.name if path else "newest")
-def running(request):
+@pytest.fixture(scope="module")
+def running(version):
     with starting():
-        pod = Pod(request.param)
+        pod = Pod(version)
         try:
             pod.proxy.wait()
         except BaseException:

@@ -1,13 +1,10 @@
 """The callback changes nothing but the limit: real proxies with and without it, and every route that runs a model.
 
-It runs on this environment's LiteLLM, and on those in LITELLM_VERSIONS. Limits are daily ones whose day ends hours from now.
+Limits are daily ones whose day ends hours from now.
 """
 
 import json
-import os
-import sys
 import time
-from pathlib import Path
 from types import SimpleNamespace
 
 import httpx
@@ -18,7 +15,6 @@ from fleet import Proxy, config
 from machine import free_ports, starting, until
 from provider import TOKENS, Provider
 
-VERSIONS = [Path(version) for version in [sys.prefix, *os.environ.get("LITELLM_VERSIONS", "").split(":")] if version]
 DAY = {"daily_reset_time": time.strftime("%H:00", time.gmtime(time.time() + 12 * 3_600)), "tpd": 10**6}
 KEY = {"authorization": "Bearer sk-test"}
 CHAT = {"messages": [{"role": "user", "content": "Hi"}]}
@@ -104,14 +100,14 @@ def settings(provider, callbacks):
     return written
 
 
-@pytest.fixture(scope="module", params=VERSIONS, ids=lambda version: version.name)
-def rig(request):
+@pytest.fixture(scope="module")
+def rig(version):
     provider, admin, proxies = Provider(), f"127.0.0.1:{free_ports(1)[0]}", []
     environment = {"QUOTUM_ADMIN_LISTEN": admin, "LITELLM_LOCAL_ANTHROPIC_BETA_HEADERS": "True"}
     try:
         with starting():
             for callbacks in ([], ["quotum.litellm.handler"]):
-                proxies += [Proxy(settings(provider, callbacks), environment, [], {"in_turn": FILTER}, request.param)]
+                proxies += [Proxy(settings(provider, callbacks), environment, [], {"in_turn": FILTER}, version)]
             plain, limited = (proxy.wait() for proxy in proxies)
         yield SimpleNamespace(provider=provider, plain=plain, limited=limited, admin=admin)
         assert "is not as quotum knows it" not in limited.log.read_text()

@@ -11,7 +11,7 @@ from litellm.proxy import _lazy_features, proxy_server
 
 from quotum import _notices
 
-HERE = Path(__file__).parent
+TESTS = Path(__file__).parents[1]
 
 
 def handlers_of(routes):
@@ -31,7 +31,7 @@ def handlers():
 
 def classified():
     kinds, kind = {}, None
-    for line in (HERE / "litellm_routes.txt").read_text().splitlines():
+    for line in (TESTS / "litellm_routes.txt").read_text().splitlines():
         if line.startswith("["):
             kind = line.strip("[]")
         elif line and not line.startswith("#"):
@@ -47,5 +47,5 @@ def test_every_route_is_classified():
 def test_unlimited_routes_are_named_in_a_warning_and_in_the_manual():
     for handler, kind in classified().items():
         assert (_notices.unlimited_kind(handler) is not None) == (kind == "unlimited"), handler
-    manual = " ".join((HERE.parents[2] / "docs/litellm-reference.md").read_text().split())
+    manual = " ".join((TESTS.parents[2] / "docs/litellm-reference.md").read_text().split())
     assert [kind for kind in _notices.UNLIMITED if kind not in manual] == []

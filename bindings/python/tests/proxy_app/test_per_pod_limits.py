@@ -26,7 +26,7 @@ from litellm.proxy.hooks import parallel_request_limiter_v3 as v3
 import quotum.litellm
 from machine import in_a_window_with, until
 
-DOCS = " ".join((Path(__file__).parents[3] / "docs/litellm-reference.md").read_text().replace("`", "").split())
+DOCS = " ".join((Path(__file__).parents[4] / "docs/litellm-reference.md").read_text().replace("`", "").split())
 LISTED = DOCS.partition("These limits stay per pod.")[2].partition("## ")[0]
 MESSAGES = [{"role": "user", "content": "Hello."}]
 
