@@ -1,12 +1,8 @@
 //! Names, expiry and allowed models of API keys, and `quotum key new`: real processes on loopback.
 
-use std::fs;
-use std::process::Command;
-
 use serde_json::{Value, json};
 
-use crate::harness::fleet::Running;
-use crate::harness::{Folder, http_request, until};
+use crate::harness::{Folder, Pod, combined_output, http_request, output, quotum, status_code, until};
 
 /// The SHA-256 hashes of `alice` and `bob`.
 const ALICE: &str = "2bd806c97f0e00af1a1fc3328fa763a9269723c8db8fac4f93af71db186d6e90";
@@ -15,84 +11,56 @@ const BOB: &str = "81b637d8fcd2c6da6359e6963113a1170de795e4b725b84d1e0b4cfd9ec58
 const ONE_MODEL: &str = "deployments: [{ model: m, upstream: 'STUB', unlimited: true }]";
 
 /// Runs `quotum`, and returns its exit code, standard output and standard error.
-fn quotum(arguments: &[&str]) -> (i32, String, String) {
-    let output = Command::new(env!("CARGO_BIN_EXE_quotum")).env_clear().args(arguments).output().unwrap();
-    let [stdout, stderr] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
-    (output.status.code().unwrap(), stdout, stderr)
+fn run(arguments: &[&str]) -> (i32, String, String) {
+    output(&mut quotum(arguments))
 }
 
-struct Setup {
-    pod: Running,
-    stub: Running,
-    folder: Folder,
+fn start(callers: &str, config: &str, files: &[(&str, &str)]) -> Pod {
+    let config = format!("proxy: {{ callers_file: callers.yaml, uncharged: true }}\n{config}");
+    Pod::with_stub(&config, &[&[("callers.yaml", callers)], files].concat())
 }
 
-impl Setup {
-    /// Starts a pod. `STUB` in `config` and `litellm` stands for the upstream's URL.
-    fn start(callers: &str, config: &str, litellm: Option<&str>) -> Self {
-        let folder = Folder::new();
-        let stub = Running::start(&folder, "stub", &["stub", "--listen", "127.0.0.1:0"]).unwrap();
-        let url = format!("http://{}/v1", stub.addr("stub"));
-        let litellm = litellm.map(|text| folder.write("litellm.yaml", &text.replace("STUB", &url)));
-        let config = format!(
-            "proxy: {{ listen: '127.0.0.1:0', callers_file: '{}', uncharged: true }}\n\
-             admin: {{ listen: '127.0.0.1:0' }}\n{}{}",
-            folder.write("callers.yaml", callers),
-            litellm.map(|path| format!("litellm_config: '{path}'\n")).unwrap_or_default(),
-            config.replace("STUB", &url),
-        );
-        let pod = Running::start(&folder, "pod", &["serve", "--config", &folder.write("quotum.yaml", &config)]);
-        Self { pod: pod.unwrap_or_else(|_| panic!("{}", folder.read("pod.log"))), stub, folder }
-    }
+/// Returns the status and the body of the response.
+fn request(pod: &Pod, key: &str, (method, path): (&str, &str), headers: &str, body: &str) -> (u16, String) {
+    let headers = format!("authorization: Bearer {key}\r\n{headers}");
+    let response = http_request(pod.addr("proxy"), method, path, &headers, body);
+    (status_code(&response), response.split_once("\r\n\r\n").unwrap().1.to_owned())
+}
 
-    /// Returns the status and the body of the response.
-    fn send(&self, key: &str, (method, path): (&str, &str), headers: &str, body: &str) -> (u16, String) {
-        let headers = format!("authorization: Bearer {key}\r\n{headers}");
-        let response = http_request(self.pod.addr("proxy"), method, path, &headers, body);
-        (response[9..12].parse().unwrap(), response.split_once("\r\n\r\n").unwrap().1.to_owned())
-    }
+fn post(pod: &Pod, key: &str, path: &str, mut body: Value) -> (u16, String) {
+    (body["messages"], body["max_tokens"]) = (json!([{"role": "user", "content": "hello"}]), json!(5));
+    request(pod, key, ("POST", path), "", &body.to_string())
+}
 
-    fn post(&self, key: &str, path: &str, mut body: Value) -> (u16, String) {
-        (body["messages"], body["max_tokens"]) = (json!([{"role": "user", "content": "hello"}]), json!(5));
-        self.send(key, ("POST", path), "", &body.to_string())
-    }
+fn chat(pod: &Pod, key: &str, model: &str) -> u16 {
+    post(pod, key, "/v1/chat/completions", json!({"model": model})).0
+}
 
-    fn chat(&self, key: &str, model: &str) -> u16 {
-        self.post(key, "/v1/chat/completions", json!({"model": model})).0
-    }
+fn listed(pod: &Pod, key: &str) -> Vec<String> {
+    let list: Value = serde_json::from_str(&request(pod, key, ("GET", "/v1/models"), "", "").1).unwrap();
+    list["data"].as_array().unwrap().iter().map(|model| model["id"].as_str().unwrap().to_owned()).collect()
+}
 
-    fn listed(&self, key: &str) -> Vec<String> {
-        let list: Value = serde_json::from_str(&self.send(key, ("GET", "/v1/models"), "", "").1).unwrap();
-        list["data"].as_array().unwrap().iter().map(|model| model["id"].as_str().unwrap().to_owned()).collect()
-    }
-
-    fn upstream_requests(&self) -> usize {
-        let response = http_request(self.stub.addr("stub"), "GET", "/_ledger", "", "");
-        serde_json::from_str::<Vec<Value>>(response.split_once("\r\n\r\n").unwrap().1).unwrap().len()
-    }
-
-    fn reload(&self, callers: &str) {
-        fs::rename(self.folder.write("next", callers), self.folder.path("callers.yaml")).unwrap();
-        self.pod.signal("HUP");
-    }
+fn upstream_requests(pod: &Pod) -> usize {
+    pod.stub().get_json("stub", "/_ledger").as_array().unwrap().len()
 }
 
 #[test]
 fn new_key_works_and_is_shown_by_its_name() {
     let flags = ["key", "new", "--team", "search", "--name", "search prod", "--expires", "90d", "--models", "m, n"];
-    let (code, entry, message) = quotum(&flags);
+    let (code, entry, message) = run(&flags);
     let key = message.split_whitespace().find(|word| word.starts_with("sk-")).unwrap();
-    assert!(code == 0 && !entry.contains(key) && !quotum(&flags).2.contains(key), "{entry}");
+    assert!(code == 0 && !entry.contains(key) && !run(&flags).2.contains(key), "{entry}");
     let rule = "callers: [{ each: key, limits: [{ unit: requests, amount: 50, window: 60s }] }]";
-    let setup = Setup::start(&format!("{rule}\nkeys:\n{entry}"), ONE_MODEL, None);
-    assert_eq!([setup.chat(key, "m"), setup.chat(key, "other"), setup.chat("sk-other", "m")], [200, 403, 401]);
-    assert!(setup.pod.chat(&format!("x-goog-api-key: {key}\r\n")).starts_with("HTTP/1.1 200"));
+    let pod = start(&format!("{rule}\nkeys:\n{entry}"), ONE_MODEL, &[]);
+    assert_eq!([chat(&pod, key, "m"), chat(&pod, key, "other"), chat(&pod, "sk-other", "m")], [200, 403, 401]);
+    assert!(pod.chat(&format!("x-goog-api-key: {key}\r\n")).starts_with("HTTP/1.1 200"));
 
-    let admin = setup.pod.addr("admin");
-    until("the status shows the name", || quotum(&["status", "--admin", admin]).1.contains(" (search prod)"));
-    let (code, table, _) = quotum(&["budget", "--admin", admin, "key=search prod"]);
+    let admin = pod.addr("admin");
+    until("the status shows the name", || run(&["status", "--admin", admin]).1.contains(" (search prod)"));
+    let (code, table, _) = run(&["budget", "--admin", admin, "key=search prod"]);
     assert!(code == 0 && table.contains(" (search prod)"), "{table}");
-    let (code, _, message) = quotum(&["budget", "--admin", admin, &format!("key={key}")]);
+    let (code, _, message) = run(&["budget", "--admin", admin, &format!("key={key}")]);
     assert!(code == 1 && message.contains("No key has this name") && !message.contains(key), "{message}");
 }
 
@@ -101,12 +69,12 @@ fn entry_keeps_any_text() {
     let folder = Folder::new();
     for text in ["007", "null", "<<", "a: b #c", "\"'\\\n\t\u{1b}\u{85}\u{2028}\u{ffff}é🔑", "*a &b {[", " x "] {
         let flags = ["--name", text, "--team", text, "--label", &format!("{text}={text}"), "--json"];
-        let printed: Value = serde_json::from_str(&quotum(&[&["key", "new"], &flags[..]].concat()).1).unwrap();
+        let printed: Value = serde_json::from_str(&run(&[&["key", "new"], &flags[..]].concat()).1).unwrap();
         let file = format!("keys:\n{}\n", printed["yaml"].as_str().unwrap());
         let entry = json!({"sha256": printed["entry"]["sha256"], "name": text, "team": text, "labels": {text: text}});
         assert_eq!(printed["entry"], entry);
         assert_eq!(serde_saphyr::from_str::<Value>(&file).unwrap(), json!({"keys": [entry]}));
-        assert_eq!(quotum(&["check-config", &folder.write("callers.yaml", &file)]).0, 0, "{file}");
+        assert_eq!(run(&["check-config", &folder.write("callers.yaml", &file)]).0, 0, "{file}");
     }
 }
 
@@ -123,24 +91,24 @@ fn invalid_flags_create_no_key() {
         (&["--team", "a", "--label", "team=b"], "given twice"),
         (&["--team", ""], "not blank"),
     ] {
-        let (code, entry, message) = quotum(&[&["key", "new"], flags].concat());
+        let (code, entry, message) = run(&[&["key", "new"], flags].concat());
         assert!(code == 64 && entry.is_empty() && message.contains(said) && !message.contains("sk-"), "{message}");
     }
 }
 
 #[test]
 fn key_expires_without_a_reload() {
-    let printed: Value = serde_json::from_str(&quotum(&["key", "new", "--expires", "2s", "--json"]).1).unwrap();
+    let printed: Value = serde_json::from_str(&run(&["key", "new", "--expires", "2s", "--json"]).1).unwrap();
     let (key, entry) = (printed["key"].as_str().unwrap(), &printed["entry"]);
     let others = format!("{{ sha256: {ALICE}, expires: 2001-02-03 }}, {{ sha256: {BOB}, expires: 2999-01-01 }}");
-    let setup = Setup::start(&format!("keys: [{entry}, {others}]"), ONE_MODEL, None);
-    assert_eq!(setup.chat("bob", "m"), 200);
+    let pod = start(&format!("keys: [{entry}, {others}]"), ONE_MODEL, &[]);
+    assert_eq!(chat(&pod, "bob", "m"), 200);
     for route in [("POST", "/v1/messages"), ("GET", "/v1/models"), ("GET", "/v1/files/f"), ("GET", "/nowhere")] {
-        let (status, body) = setup.send("alice", route, "", "");
+        let (status, body) = request(&pod, "alice", route, "", "");
         assert!(status == 401 && body.contains("expired at 2001-02-03T00:00:00Z"), "{route:?}: {body}");
     }
     let said = format!("expired at {}", entry["expires"].as_str().unwrap());
-    until("the key expires", || setup.send(key, ("GET", "/v1/models"), "", "").1.contains(&said));
+    until("the key expires", || request(&pod, key, ("GET", "/v1/models"), "", "").1.contains(&said));
 }
 
 #[test]
@@ -150,8 +118,7 @@ fn check_config_reports_expiry_and_models() {
     let config = folder.write("quotum.yaml", &config.replace("STUB", "http://127.0.0.1:1/v1"));
     let check = |fields: &str| {
         folder.write("callers.yaml", &format!("keys:\n  - {{ sha256: {ALICE}, {fields} }}"));
-        let (code, stdout, stderr) = quotum(&["check-config", &config]);
-        (code, stdout + &stderr)
+        combined_output(&mut quotum(&["check-config", &config]))
     };
     let soon = format!("expires: {}", jiff::Timestamp::now() + jiff::SignedDuration::from_hours(13 * 24));
     for (fields, code, said) in [
@@ -178,15 +145,15 @@ fn no_route_leads_to_a_model_that_is_not_listed() {
   - { model: small, aliases: [cheap], upstream: STUB, unlimited: true }
   - { model: large, aliases: [best], upstream: STUB, api_key: other, unlimited: true }";
     let keys = |models| format!("keys: [{{ sha256: {ALICE}, models: {models} }}, {{ sha256: {BOB}, models: best }}]");
-    let setup = Setup::start(&keys("[sm*]"), deployments, None);
-    let chat = "/v1/chat/completions";
+    let pod = start(&keys("[sm*]"), deployments, &[]);
+    let completions = "/v1/chat/completions";
     for (path, body) in [
-        (chat, json!({"model": "large"})),
-        (chat, json!({"model": "best"})),
-        (chat, json!({"model": "unknown"})),
-        (chat, json!({"model": "small", "Model": "large"})),
-        (chat, json!({"model": "small", "models": ["large"]})),
-        (chat, json!({"model": "small", "fallbacks": ["large"]})),
+        (completions, json!({"model": "large"})),
+        (completions, json!({"model": "best"})),
+        (completions, json!({"model": "unknown"})),
+        (completions, json!({"model": "small", "Model": "large"})),
+        (completions, json!({"model": "small", "models": ["large"]})),
+        (completions, json!({"model": "small", "fallbacks": ["large"]})),
         ("/openai/deployments/large/chat/completions", json!({"model": "small"})),
         ("/v1/responses/input_tokens", json!({"model": "large"})),
         ("/v1/deployments/large/files", json!({})),
@@ -194,33 +161,33 @@ fn no_route_leads_to_a_model_that_is_not_listed() {
         ("/v1/deployments/small/batches", json!({})),
         ("/v1/realtime/sessions", json!({"model": "small"})),
     ] {
-        let (status, text) = setup.post("alice", path, body.clone());
+        let (status, text) = post(&pod, "alice", path, body.clone());
         assert!(status == 403 && text.contains("model_not_allowed"), "{path} {body}: {text}");
     }
-    let (status, text) = setup.post("alice", "/v1/messages/count_tokens", json!({"model": "large"}));
+    let (status, text) = post(&pod, "alice", "/v1/messages/count_tokens", json!({"model": "large"}));
     assert!(status == 403 && text.contains("permission_error") && text.contains("It may use: cheap, small."), "{text}");
     let form = |models: &[&str]| {
         let part = |model| format!("--b\r\ncontent-disposition: form-data; name=\"model\"\r\n\r\n{model}\r\n");
         let body = models.iter().map(part).collect::<String>() + "--b--\r\n";
         let headers = "content-type: multipart/form-data; boundary=b\r\n";
-        setup.send("alice", ("POST", "/v1/audio/transcriptions"), headers, &body).0
+        request(&pod, "alice", ("POST", "/v1/audio/transcriptions"), headers, &body).0
     };
     assert_eq!([form(&["large"]), form(&["small", "large"])], [403, 403]);
-    assert_eq!(setup.upstream_requests(), 0);
+    assert_eq!(upstream_requests(&pod), 0);
 
     assert_ne!(form(&["small"]), 403);
-    assert_eq!([setup.chat("alice", "small"), setup.chat("alice", "cheap")], [200, 200]);
-    assert_eq!([setup.chat("bob", "best"), setup.chat("bob", "large")], [200, 403]);
-    assert_eq!([setup.listed("alice"), setup.listed("bob")], [&["cheap", "small"][..], &["best"]]);
-    let retrieve = |model: &str| setup.send("alice", ("GET", &format!("/v1/models/{model}")), "", "").0;
+    assert_eq!([chat(&pod, "alice", "small"), chat(&pod, "alice", "cheap")], [200, 200]);
+    assert_eq!([chat(&pod, "bob", "best"), chat(&pod, "bob", "large")], [200, 403]);
+    assert_eq!([listed(&pod, "alice"), listed(&pod, "bob")], [&["cheap", "small"][..], &["best"]]);
+    let retrieve = |model: &str| request(&pod, "alice", ("GET", &format!("/v1/models/{model}")), "", "").0;
     assert_eq!([retrieve("small"), retrieve("large"), retrieve("smile")], [200, 403, 404]);
     // Only one of the two accounts serves a model of this key.
-    assert!(!setup.post("alice", "/v1/files", json!({})).1.contains("several_accounts"));
+    assert!(!post(&pod, "alice", "/v1/files", json!({})).1.contains("several_accounts"));
 
-    setup.reload(&keys("[large, lrage]"));
-    until("the new list applies", || setup.chat("alice", "large") == 200);
-    assert_eq!(setup.chat("alice", "small"), 403);
-    until("the typo is logged", || setup.folder.read("pod.log").contains("`lrage` of key 2bd806c9"));
+    pod.reload("callers.yaml", &keys("[large, lrage]"));
+    until("the new list applies", || chat(&pod, "alice", "large") == 200);
+    assert_eq!(chat(&pod, "alice", "small"), 403);
+    until("the typo is logged", || pod.log().contains("`lrage` of key 2bd806c9"));
 }
 
 #[test]
@@ -234,12 +201,12 @@ router_settings: { num_retries: 0, fallbacks: [{ full: [large] }, { paused: [lar
     let keys = format!(
         "keys: [{{ sha256: {ALICE}, models: [full, paused, openai/o3] }}, {{ sha256: {BOB}, models: [full, paused, large] }}]"
     );
-    let setup = Setup::start(&keys, "", Some(litellm));
+    let pod = start(&keys, "litellm_config: litellm.yaml", &[("litellm.yaml", litellm)]);
     let with_fallback =
-        |model: &str| setup.post("alice", "/v1/chat/completions", json!({"model": "full", "fallbacks": [model]})).0;
-    assert_eq!(["full", "paused", "openai/o1"].map(|model| setup.chat("alice", model)), [429, 403, 403]);
+        |model: &str| post(&pod, "alice", "/v1/chat/completions", json!({"model": "full", "fallbacks": [model]})).0;
+    assert_eq!(["full", "paused", "openai/o1"].map(|model| chat(&pod, "alice", model)), [429, 403, 403]);
     assert_eq!([with_fallback("large"), with_fallback("openai/o1")], [429, 429]);
-    assert_eq!(setup.upstream_requests(), 0);
-    assert_eq!([with_fallback("openai/o3"), setup.chat("bob", "full"), setup.chat("bob", "paused")], [200; 3]);
-    assert_eq!(setup.listed("alice"), ["full", "openai/o3"]);
+    assert_eq!(upstream_requests(&pod), 0);
+    assert_eq!([with_fallback("openai/o3"), chat(&pod, "bob", "full"), chat(&pod, "bob", "paused")], [200; 3]);
+    assert_eq!(listed(&pod, "alice"), ["full", "openai/o3"]);
 }

@@ -1,9 +1,6 @@
 //! Prices and dollar limits across reloads: a real process on loopback.
 
-use std::fs;
-
-use crate::harness::fleet::Running;
-use crate::harness::{Folder, until};
+use crate::harness::{Folder, Pod, until};
 
 /// The SHA-256 hash of `alice`.
 const ALICE: &str = "2bd806c97f0e00af1a1fc3328fa763a9269723c8db8fac4f93af71db186d6e90";
@@ -21,26 +18,24 @@ fn callers(limits: &str) -> String {
 #[test]
 fn prices_are_reloaded_and_a_missing_one_is_never_accepted() {
     let folder = Folder::new();
-    let stub = Running::start(&folder, "stub", &["stub", "--listen", "127.0.0.1:0"]).unwrap();
+    let stub = Pod::start_stub(&folder);
     let budget = callers("limits: [{ unit: usd, amount: 10, kind: year }]");
     let config = format!(
-        "proxy: {{ listen: '127.0.0.1:0', callers_file: '{}' }}\nadmin: {{ listen: '127.0.0.1:0' }}\n\
+        "proxy: {{ callers_file: '{}' }}\n\
          prices_file: '{}'\ndeployments: [{{ model: m, upstream: 'http://{}/v1', unlimited: true }}]",
         folder.write("callers.yaml", &budget),
         folder.write("prices.json", &prices("other", 1.0)),
         stub.addr("stub")
     );
-    let serve = ["serve", "--config", &folder.write("quotum.yaml", &config)];
-    assert_eq!(Running::start(&folder, "pod", &serve).unwrap_err(), Some(64));
+    assert_eq!(Pod::try_start(&folder, &config, &[]).unwrap_err(), Some(64));
     assert!(folder.read("pod.log").contains("needs a price for `m`"));
 
     folder.write("callers.yaml", &callers(""));
-    let pod = Running::start(&folder, "pod", &serve).unwrap();
+    let pod = Pod::start(&folder, &config, &[]);
     let reload = |name: &str, text: &str, refusal: Option<&str>| {
-        let reloads = || folder.read("pod.log").matches("configuration reload").count();
+        let reloads = || pod.logged("configuration reload");
         let before = reloads();
-        fs::rename(folder.write("next", text), folder.path(name)).unwrap();
-        pod.signal("HUP");
+        pod.reload(name, text);
         until(&format!("{name} is reloaded with the result {refusal:?}"), || {
             let status = pod.status();
             let shown = status["config_refused"].as_str();

@@ -1,8 +1,6 @@
 //! The output of `check-config` for limits that admit less than their amount suggests.
 
-use std::process::Command;
-
-use crate::harness::Folder;
+use crate::harness::{Folder, output, quotum};
 
 #[test]
 fn check_config_prints_what_sliding_windows_and_buckets_can_serve() {
@@ -25,10 +23,9 @@ fn check_config_prints_what_sliding_windows_and_buckets_can_serve() {
 
 fn check_config(file: &str) -> String {
     let folder = Folder::new();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_quotum"));
-    let output = command.env_clear().args(["check-config", &folder.write("file.yaml", file)]).output().unwrap();
-    assert!(output.status.success(), "{output:?}");
-    String::from_utf8(output.stdout).unwrap()
+    let (code, stdout, stderr) = output(&mut quotum(&["check-config", &folder.write("file.yaml", file)]));
+    assert_eq!(code, 0, "{stdout}{stderr}");
+    stdout
 }
 
 fn check_openai_limit(fields: &str) -> String {

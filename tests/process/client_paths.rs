@@ -6,8 +6,7 @@ use std::thread;
 
 use serde_json::Value;
 
-use crate::harness::fleet::Running;
-use crate::harness::{Folder, http_request};
+use crate::harness::{Folder, Pod, http_request};
 
 const KEY: &str = "authorization: Bearer sk-0123456789abcdef0123456789abcdef\r\n";
 const ANTHROPIC: &str = "anthropic-version: 2023-06-01\r\n";
@@ -32,22 +31,21 @@ fn echo_upstream() -> String {
 }
 
 /// Starts a pod whose models `gpt`, `claude` and `bare` are in three accounts of one upstream.
-fn start(folder: &Folder, uncharged: bool) -> Running {
-    let upstream = echo_upstream();
+fn start(uncharged: bool) -> Pod {
+    let (folder, upstream) = (Folder::new(), echo_upstream());
     let config = format!(
-        "proxy: {{ listen: '127.0.0.1:0', credentials_file: '{}', uncharged: {uncharged} }}\n\
-         admin: {{ listen: '127.0.0.1:0' }}\ndeployments:\n\
+        "proxy: {{ credentials_file: '{}', uncharged: {uncharged} }}\n\
+         deployments:\n\
          - {{ model: gpt, upstream: '{upstream}/gpt/v1', unlimited: true }}\n\
          - {{ model: claude, upstream: '{upstream}/claude/v1', provider: anthropic, unlimited: true }}\n\
          - {{ model: bare, upstream: '{upstream}/bare', unlimited: true }}",
         folder.write("credentials", KEY.rsplit(' ').next().unwrap()),
     );
-    let started = Running::start(folder, "pod", &["serve", "--config", &folder.write("quotum.yaml", &config)]);
-    started.unwrap_or_else(|_| panic!("{}", folder.read("pod.log")))
+    Pod::start(&folder, &config, &[])
 }
 
 /// Returns the head and the body of the response to a request such as `GET /v1/files`.
-fn ask(pod: &Running, request: &str, headers: &str, body: &str) -> (String, String) {
+fn ask(pod: &Pod, request: &str, headers: &str, body: &str) -> (String, String) {
     let (method, path) = request.split_once(' ').unwrap();
     let response = http_request(pod.addr("proxy"), method, path, headers, body);
     let (head, body) = response.split_once("\r\n\r\n").unwrap();
@@ -56,8 +54,7 @@ fn ask(pod: &Running, request: &str, headers: &str, body: &str) -> (String, Stri
 
 #[test]
 fn version_that_an_sdk_adds_to_the_base_url_is_ignored() {
-    let folder = Folder::new();
-    let pod = start(&folder, false);
+    let pod = start(false);
     for (path, model, forwarded) in [
         ("/v1/v1/messages", "claude", "/claude/v1/messages"),
         ("/v1/v1/messages/count_tokens?beta=true", "claude", "/claude/v1/messages/count_tokens?beta=true"),
@@ -80,8 +77,7 @@ fn version_that_an_sdk_adds_to_the_base_url_is_ignored() {
 
 #[test]
 fn anthropic_files_go_to_the_deployment_with_that_provider() {
-    let folder = Folder::new();
-    let (_, response) = ask(&start(&folder, false), "POST /v1/files", &format!("{KEY}{ANTHROPIC}"), "{}");
+    let (_, response) = ask(&start(false), "POST /v1/files", &format!("{KEY}{ANTHROPIC}"), "{}");
     assert_eq!(response, "/claude/v1/files");
 }
 
@@ -89,8 +85,7 @@ fn anthropic_files_go_to_the_deployment_with_that_provider() {
 fn unsupported_requests_get_their_own_reason() {
     let websocket = &*format!("{KEY}upgrade: WebSocket\r\n");
     for uncharged in [false, true] {
-        let folder = Folder::new();
-        let pod = start(&folder, uncharged);
+        let pod = start(uncharged);
         for (request, headers, status, reason) in [
             ("GET /v1/realtime?model=gpt", websocket, 426, "WebSocket is not supported"),
             // A load balancer may remove the header.
@@ -118,8 +113,7 @@ fn unsupported_requests_get_their_own_reason() {
 
 #[test]
 fn bedrock_error_is_in_the_format_of_aws() {
-    let folder = Folder::new();
-    let pod = start(&folder, false);
+    let pod = start(false);
     let signed = "authorization: AWS4-HMAC-SHA256 Credential=a\r\n";
     for (path, headers) in
         [("/model/a%3A0/count-tokens", signed), ("/async-invoke", signed), ("/v1/model/a/count-tokens", KEY)]

@@ -1,22 +1,19 @@
 //! Tests of `quotum demo` at a small scale: its JSON report, limit enforcement, and cleanup of child processes.
 
 use std::fs;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use serde_json::Value;
 
-use crate::harness;
+use crate::harness::linux::{FULL_DISK, alive};
+use crate::harness::{Process, output, quotum, until};
 
 #[test]
 fn two_pods_exceed_the_limit_only_when_isolated() {
-    let output = Command::new(env!("CARGO_BIN_EXE_quotum"))
-        .args(["demo", "--replicas", "2", "--limit", "12000", "--window", "2s", "--windows", "1", "--json"])
-        .stdin(Stdio::null())
-        .output()
-        .unwrap();
-    let errors = String::from_utf8_lossy(&output.stderr);
-    let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{errors}"));
-    assert_eq!(output.status.code(), Some(0), "{report:#} {errors}");
+    let arguments = ["demo", "--replicas", "2", "--limit", "12000", "--window", "2s", "--windows", "1", "--json"];
+    let (code, report, errors) = output(&mut quotum(&arguments));
+    let report: Value = serde_json::from_str(&report).unwrap_or_else(|_| panic!("{errors}"));
+    assert_eq!(code, 0, "{report:#} {errors}");
     assert_eq!(report["replicas"], 2);
     assert_eq!(report["limit_tokens"], 12_000);
     assert_eq!(report["window_seconds"], 2.0);
@@ -47,49 +44,31 @@ fn invalid_demo_arguments_are_rejected() {
         (["--overload", "NaN"], "--overload is above 0 and at most 100"),
         (["--overload", "inf"], "--overload is above 0 and at most 100"),
     ] {
-        let output = Command::new(env!("CARGO_BIN_EXE_quotum")).arg("demo").args(arguments).output().unwrap();
-        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert_eq!(output.status.code(), Some(64), "{arguments:?}: {stderr}");
+        let (code, _, stderr) = output(quotum(&["demo"]).args(arguments));
+        assert_eq!(code, 64, "{arguments:?}: {stderr}");
         assert!(stderr.contains(why), "{arguments:?}: {stderr}");
     }
 }
 
 #[test]
 fn demo_fails_if_its_result_cannot_be_printed() {
-    let full = || fs::File::create("/dev/full").unwrap();
+    let full = || fs::File::create(FULL_DISK).unwrap();
     let arguments = ["demo", "--replicas", "1", "--limit", "2000", "--window", "1s", "--windows", "1"];
-    let mut demo = Command::new(env!("CARGO_BIN_EXE_quotum"));
-    let ended = demo.args(arguments).stdin(Stdio::null()).stdout(full()).stderr(full()).status().unwrap();
+    let ended = quotum(&arguments).stdout(full()).stderr(full()).status().unwrap();
     assert_eq!(ended.code(), Some(2), "expected a failure, but not a panic (exit code 101)");
-}
-
-/// Returns the ids of the live processes that match a predicate on the process id and the parent's id.
-#[cfg(target_os = "linux")]
-fn alive(predicate: impl Fn(u32, u32) -> bool) -> Vec<u32> {
-    let named = fs::read_dir("/proc").unwrap().map(|entry| entry.unwrap().file_name());
-    let processes = named.filter_map(|name| name.to_str()?.parse().ok());
-    let living = processes.filter(|pid| {
-        // The file is missing if the process has just exited.
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-        let mut fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
-        let (state, parent) = (fields.next(), fields.next().and_then(|parent| parent.parse().ok()));
-        state.is_some_and(|state| state != "Z") && parent.is_some_and(|parent| predicate(*pid, parent))
-    });
-    living.collect()
 }
 
 #[test]
 #[cfg(target_os = "linux")]
 fn children_exit_when_the_demo_is_killed() {
-    let mut demo = Command::new(env!("CARGO_BIN_EXE_quotum"));
-    let mut demo = demo.args(["demo", "--replicas", "2"]).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-    let own = demo.id();
+    let demo =
+        Process(quotum(&["demo", "--replicas", "2"]).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
+    let own = demo.0.id();
     let mut children = Vec::new();
-    harness::until("the stub and both pods are running", || {
+    until("the stub and both pods are running", || {
         children = alive(|_, parent| parent == own);
         children.len() == 3
     });
-    demo.kill().unwrap();
-    demo.wait().unwrap();
-    harness::until("all children have exited", || alive(|pid, _| children.contains(&pid)).is_empty());
+    drop(demo);
+    until("all children have exited", || alive(|pid, _| children.contains(&pid)).is_empty());
 }

@@ -1,13 +1,11 @@
 //! Limits in `observe` mode, with real processes: they reject nothing, and count what they would have rejected.
 
-use std::fs;
 use std::io::Read;
-use std::process::Command;
 
-use serde_json::{Value, json};
+use serde_json::json;
 
-use crate::harness::fleet::{Fleet, Running};
-use crate::harness::{Folder, http_request, send, until};
+use crate::harness::fleet::Fleet;
+use crate::harness::{Folder, Pod, combined_output, http_request, send, status_code, until};
 
 /// The SHA-256 hash of `alice`.
 const ALICE: &str = "2bd806c97f0e00af1a1fc3328fa763a9269723c8db8fac4f93af71db186d6e90";
@@ -20,45 +18,29 @@ fn callers(rules: &str) -> String {
     format!("callers: [{rules}]\nkeys: [{{ sha256: {ALICE}, team: search }}]")
 }
 
-struct Pod {
-    pod: Running,
-    stub: Running,
-    folder: Folder,
-}
-
-fn config(folder: &Folder, upstream: &str, deployment: &str, callers: &str) -> String {
-    let text = format!(
-        "proxy: {{ listen: '127.0.0.1:0', callers_file: '{}' }}\nadmin: {{ listen: '127.0.0.1:0' }}\n\
-         deployments: [{{ id: a, model: m, upstream: 'http://{upstream}/v1', {PRICE}, {deployment} }}]",
-        folder.write("callers.yaml", callers),
-    );
-    folder.write("quotum.yaml", &text)
+fn config(deployment: &str) -> String {
+    format!(
+        "proxy: {{ callers_file: callers.yaml }}\n\
+         deployments: [{{ id: a, model: m, upstream: STUB, {PRICE}, {deployment} }}]"
+    )
 }
 
 fn start(deployment: &str, rules: &str) -> Pod {
-    let folder = Folder::new();
-    let stub = Running::start(&folder, "stub", &["stub", "--listen", "127.0.0.1:0"]).unwrap();
-    let config = config(&folder, stub.addr("stub"), deployment, &callers(rules));
-    let pod = Running::start(&folder, "pod", &["serve", "--config", &config]);
-    Pod { pod: pod.unwrap_or_else(|_| panic!("{}", folder.read("pod.log"))), stub, folder }
+    Pod::with_stub(&config(deployment), &[("callers.yaml", &callers(rules))])
 }
 
-fn statuses(pod: &Running, count: usize) -> Vec<u16> {
-    (0..count).map(|_| pod.chat(AS_ALICE)[9..12].parse().unwrap()).collect()
+fn statuses(pod: &Pod, count: usize) -> Vec<u16> {
+    (0..count).map(|_| status_code(&pod.chat(AS_ALICE))).collect()
 }
 
-fn counted(pod: &Running, deployment: &str, each: &str, limit: &str) -> f64 {
+fn counted(pod: &Pod, deployment: &str, each: &str, limit: &str) -> f64 {
     pod.metric(&format!(r#"quotum_would_refuse_total{{deployment="{deployment}",each="{each}",limit="{limit}"}}"#))
-}
-
-fn get(addr: &str, path: &str) -> Value {
-    serde_json::from_str(http_request(addr, "GET", path, "", "").split_once("\r\n\r\n").unwrap().1).unwrap()
 }
 
 #[test]
 fn deployment_counts_what_its_limits_and_budget_would_reject() {
     let limits = "{ unit: requests, amount: 2, window: 100d, at_once: true }, { unit: usd, amount: 3, kind: year }";
-    let Pod { pod, .. } = &start(&format!("mode: observe, limits: [{limits}]"), "");
+    let pod = &start(&format!("mode: observe, limits: [{limits}]"), "");
     assert_eq!(statuses(pod, 5), [200; 5]);
     assert_eq!([counted(pod, "a", "", "rate"), counted(pod, "a", "", "usd per year")], [3.0, 2.0]);
     assert_eq!(pod.status()["budgets"][0]["limits"][0]["used"], 5);
@@ -69,7 +51,7 @@ fn observed_limits_beside_an_enforced_one_reject_nothing_and_stay_out_of_the_hea
     let rule = "{ each: team, limits: [{ unit: requests, amount: 5, kind: year }, \
                 { unit: tokens, amount: 70, kind: year, mode: observe }, \
                 { unit: usd, amount: 1, kind: year, mode: observe }] }";
-    let Pod { pod, .. } = &start("unlimited: true, reserve: bound", rule);
+    let pod = &start("unlimited: true, reserve: bound", rule);
     let first = pod.chat(AS_ALICE);
     assert!(first.contains("x-ratelimit-limit-requests: 5") && !first.contains("x-ratelimit-limit-tokens"), "{first}");
     assert_eq!(statuses(pod, 5), [200, 200, 200, 200, 429]);
@@ -93,10 +75,10 @@ fn usage_of_a_dry_run_is_shared_by_pods_and_kept_when_the_limit_is_enforced() {
     let total: f64 = fleet.pods.iter().map(|pod| counted(pod, "", "team", "requests per year")).sum();
     assert!(total >= 5.0, "{total}");
     let pod = &fleet.pods[0];
-    let limit = || get(pod.addr("admin"), "/budgets")["callers"][0]["limits"][0].clone();
+    let limit = || pod.get_json("admin", "/budgets")["callers"][0]["limits"][0].clone();
     until("all usage is known", || limit()["used"] == 9);
     assert_eq!(limit()["observed"], true);
-    fs::rename(folder.write("next", &rule("strict")), file).unwrap();
+    folder.replace("callers.yaml", rule("strict"));
     pod.signal("HUP");
     until("the limit is enforced", || limit()["observed"].is_null());
     assert!(pod.chat(AS_ALICE).starts_with("HTTP/1.1 429"));
@@ -106,9 +88,9 @@ fn usage_of_a_dry_run_is_shared_by_pods_and_kept_when_the_limit_is_enforced() {
 fn observed_and_enforced_limits_whose_windows_coincide_count_separately() {
     let rule = "{ each: team, limits: [{ unit: requests, amount: 1000, window: 24h }, \
                 { unit: requests, amount: 1000, kind: day, mode: observe }] }";
-    let Pod { pod, .. } = &start("unlimited: true", rule);
+    let pod = &start("unlimited: true", rule);
     assert_eq!(statuses(pod, 3), [200; 3]);
-    let limits = get(pod.addr("admin"), "/budgets")["callers"][0]["limits"].clone();
+    let limits = pod.get_json("admin", "/budgets")["callers"][0]["limits"].clone();
     // Both are lower if midnight has passed.
     assert!([0, 1].iter().all(|at| limits[at]["used"].as_u64().unwrap() <= 3), "{limits}");
 }
@@ -117,14 +99,13 @@ fn observed_and_enforced_limits_whose_windows_coincide_count_separately() {
 fn disconnect_costs_an_exceeded_budget_as_much_as_an_enforced_one() {
     let limits = |mode: &str| format!("[{{ unit: usd, amount: 1, kind: year, mode: {mode} }}]");
     let rule = |mode: &str| format!("{{ each: team, limits: {} }}", limits(mode));
-    let Pod { pod, folder, .. } = &start("unlimited: true, reserve: bound", &rule("observe"));
+    let pod = &start("unlimited: true, reserve: bound", &rule("observe"));
     let body = json!({"model": "m", "messages": [{"role": "user", "content": "a"}], "max_tokens": 200, "stream": true});
     let headers = format!("{AS_ALICE}x-stub-fault: stall\r\n");
     send(pod.addr("proxy"), "POST", "/v1/chat/completions", &headers, &body.to_string()).read_exact(&mut [0]).unwrap();
-    let limit = || get(pod.addr("admin"), "/budgets")["callers"][0]["limits"][0].clone();
+    let limit = || pod.get_json("admin", "/budgets")["callers"][0]["limits"][0].clone();
     until("the upper bound is charged", || limit()["used"] == 10);
-    fs::rename(folder.write("next", &callers(&rule("strict"))), folder.path("callers.yaml")).unwrap();
-    pod.signal("HUP");
+    pod.reload("callers.yaml", &callers(&rule("strict")));
     until("the budget is enforced", || limit()["observed"].is_null());
     let rejection = pod.chat(AS_ALICE);
     assert!(rejection.contains("$10.00 used"), "{rejection}");
@@ -133,7 +114,7 @@ fn disconnect_costs_an_exceeded_budget_as_much_as_an_enforced_one() {
 #[test]
 fn short_windows_are_observed() {
     let rule = "{ each: team, mode: observe, limits: [{ unit: tokens, amount: 5, window: 60s }] }";
-    let Pod { pod, .. } = &start("unlimited: true, reserve: bound", rule);
+    let pod = &start("unlimited: true, reserve: bound", rule);
     assert_eq!(statuses(pod, 3), [200; 3]);
     assert_eq!(counted(pod, "", "team", "tokens per 1m"), 3.0);
 }
@@ -141,12 +122,12 @@ fn short_windows_are_observed() {
 #[test]
 fn requests_beyond_observed_slots_are_counted() {
     let rule = "{ each: team, mode: observe, max_parallel_requests: 2 }";
-    let Pod { pod, stub, .. } = &start("mode: observe, max_parallel_requests: 1", rule);
+    let pod = &start("mode: observe, max_parallel_requests: 1", rule);
     let body = json!({"model": "m", "messages": [{"role": "user", "content": "hello"}]}).to_string();
     let open = (1..=4).map(|count| {
         let headers = format!("{AS_ALICE}x-stub-fault: hang\r\n");
         let request = send(pod.addr("proxy"), "POST", "/v1/chat/completions", &headers, &body);
-        until("the request reaches the upstream", || get(stub.addr("stub"), "/_open")["open"] == count);
+        until("the request reaches the upstream", || pod.stub().get_json("stub", "/_open")["open"] == count);
         request
     });
     let _open: Vec<_> = open.collect();
@@ -157,7 +138,7 @@ fn requests_beyond_observed_slots_are_counted() {
 fn observed_budget_admits_a_request_without_a_price() {
     let budget = "limits: [{ unit: usd, amount: 3, kind: year }]";
     let rule = format!("{{ each: team, mode: observe, {budget} }}");
-    let Pod { pod, .. } = &start(&format!("mode: observe, {budget}"), &rule);
+    let pod = &start(&format!("mode: observe, {budget}"), &rule);
     let body = r#"{"model": "m", "input": "hello"}"#;
     let response = http_request(pod.addr("proxy"), "POST", "/v1/moderations", AS_ALICE, body);
     assert!(!response.contains("model_not_priced"), "{response}");
@@ -168,9 +149,9 @@ fn observed_budget_admits_a_request_without_a_price() {
 fn check_config_shows_a_dry_run_and_rejects_a_misplaced_mode() {
     let folder = Folder::new();
     let check = |deployment: &str, callers: &str| {
-        let config = config(&folder, "127.0.0.1:1", deployment, callers);
-        let output = Command::new(env!("CARGO_BIN_EXE_quotum")).args(["check-config", &config]).output().unwrap();
-        (output.status.success(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+        folder.write("callers.yaml", callers);
+        folder.write("quotum.yaml", &config(deployment).replace("STUB", "http://127.0.0.1:1/v1"));
+        combined_output(&mut folder.quotum(&["check-config", "quotum.yaml"]))
     };
     let (unlimited, limit) = ("unlimited: true", "unit: tokens, amount: 5, window: 60s");
     let rule = |mode: &str| callers(&format!("{{ each: team, mode: {mode}, limits: [{{ {limit} }}] }}"));
@@ -193,7 +174,7 @@ fn check_config_shows_a_dry_run_and_rejects_a_misplaced_mode() {
             "limits[0].mode: applies to all limits",
         ),
     ] {
-        let (success, output) = check(deployment, &callers);
-        assert!(success == is_valid && output.contains(expected), "{output}");
+        let (code, output) = check(deployment, &callers);
+        assert!((code == 0) == is_valid && output.contains(expected), "{output}");
     }
 }

@@ -1,16 +1,21 @@
 //! Tests of fleets of real `quotum` processes on loopback, with a stub upstream that counts tokens independently. They
 //! check enforcement, status and metrics when pods die, foreign datagrams arrive or pods have different limits.
 
-use std::fs;
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{Read, Write};
 use std::net::{TcpStream, UdpSocket};
-use std::process::{Command, Stdio};
 use std::sync::atomic::Ordering;
 
 use serde_json::{Value, json};
 
-use crate::harness::fleet::{Fleet, LIMIT, PORT_IN_USE, Running, free_ports};
-use crate::harness::{Folder, TIMEOUT, http_request, send, until};
+use crate::harness::fleet::{Fleet, LIMIT, free_ports};
+use crate::harness::linux::{FULL_DISK, OTHER_LOOPBACK};
+use crate::harness::{Folder, LOOPBACK, PORT_IN_USE, Pod, TIMEOUT, quotum, send, until};
+
+fn peer(pod: &Pod, id: &str) -> Value {
+    let status = pod.status();
+    let peer = status["peers"].as_array().unwrap().iter().find(|peer| peer["replica"] == id);
+    peer.cloned().unwrap_or_default()
+}
 
 #[test]
 fn three_pods_enforce_one_limit_as_counted_by_the_upstream() {
@@ -67,24 +72,22 @@ fn killed_pod_is_reported_and_replaced_while_the_others_serve() {
     drop(dead);
     for pod in &fleet.pods {
         assert!(pod.serves());
-        until("the killed pod is unreachable", || pod.peer(&id)["reachable"] == false);
-        assert_eq!(pod.peer(&id)["gone_from_unix_ms"], Value::Null, "an unreachable pod is not confirmed dead");
+        until("the killed pod is unreachable", || peer(pod, &id)["reachable"] == false);
+        assert_eq!(peer(pod, &id)["gone_from_unix_ms"], Value::Null, "an unreachable pod is not confirmed dead");
         until("the metrics show an unreachable peer", || pod.metric(r#"quotum_peers{reachable="false"}"#) == 1.0);
         assert_eq!(pod.metric(r#"quotum_peers{reachable="true"}"#), 1.0);
         let unreachable = r#"quotum_rights_unreachable{deployment="a",unit="tokens",window="8640000s"}"#;
         assert!(pod.metric(unreachable) > 0.0);
-        assert!(http_request(pod.addr("admin"), "GET", "/readyz", "", "").starts_with("HTTP/1.1 200"));
+        assert!(pod.is_ready());
         assert!(pod.serves());
     }
     fleet.pods.push(fleet.run(2).unwrap_or_else(|code| panic!("{code:?}: {}", fleet.log(2))));
     let newcomer = &fleet.pods[2];
-    until("the new pod is ready", || {
-        http_request(newcomer.addr("admin"), "GET", "/readyz", "", "").starts_with("HTTP/1.1 200")
-    });
+    until("the new pod is ready", || newcomer.is_ready());
     until("the new pod serves with rights from its peers", || newcomer.serves());
     for pod in &fleet.pods[..2] {
-        until("the restart confirms that the old replica is dead", || pod.peer(&id)["gone_from_unix_ms"].is_u64());
-        assert_eq!(pod.peer(newcomer.addr("replica"))["reachable"], true);
+        until("the restart confirms that the old replica is dead", || peer(pod, &id)["gone_from_unix_ms"].is_u64());
+        assert_eq!(peer(pod, newcomer.addr("replica"))["reachable"], true);
     }
     fleet.exhaust();
     let count = fleet.upstream_tokens();
@@ -157,7 +160,7 @@ fn foreign_datagrams_are_counted_by_reason_and_have_no_effect() {
 }
 
 /// Starts a pod outside the fleet that has `target` as a seed. An empty `key` means no gossip key.
-fn outsider(fleet: &Fleet, target: &str, key: &str) -> Running {
+fn outsider(fleet: &Fleet, target: &str, key: &str) -> Pod {
     let config = fleet.configure(9, LIMIT);
     let key = (!key.is_empty()).then(|| fleet.folder.write("other-key", key));
     loop {
@@ -168,7 +171,7 @@ fn outsider(fleet: &Fleet, target: &str, key: &str) -> Running {
         if let Some(key) = &key {
             arguments.extend(["--gossip-key-file", key]);
         }
-        match Running::start(&fleet.folder, "outsider", &arguments) {
+        match Pod::try_spawn(&fleet.folder, "outsider", &mut quotum(&arguments)) {
             Ok(pod) => return pod,
             Err(PORT_IN_USE) => {}
             Err(code) => panic!("{code:?}: {}", fleet.folder.read("outsider.log")),
@@ -194,9 +197,7 @@ fn limit_mismatch_is_reported_and_the_larger_limit_is_enforced() {
         let named = mismatches.iter().find(|mismatch| mismatch["peer"] == peer).unwrap();
         assert!(named["theirs"].as_str().unwrap().contains(&format!("{theirs} tokens")), "{named}");
     }
-    let admin = format!("http://{}", fleet.pods[0].addr("admin"));
-    let command = Command::new(env!("CARGO_BIN_EXE_quotum")).args(["status", "--admin", &admin]).output().unwrap();
-    let text = String::from_utf8(command.stdout).unwrap();
+    let text = fleet.pods[0].printed_status();
     assert!(text.contains("pod-2 has another limit"), "{text}");
     fleet.exhaust();
     let count = fleet.upstream_tokens();
@@ -204,7 +205,7 @@ fn limit_mismatch_is_reported_and_the_larger_limit_is_enforced() {
 }
 
 /// Starts a single pod on `ip`, retrying if its port is taken. `seeds` builds the seed list from its address and port.
-fn start_single_pod(folder: &Folder, ip: &str, seeds: impl Fn(&str, &str) -> String) -> (Running, String) {
+fn start_single_pod(folder: &Folder, ip: &str, seeds: impl Fn(&str, &str) -> String) -> (Pod, String) {
     loop {
         let socket = UdpSocket::bind((ip, 0)).unwrap();
         let own = socket.local_addr().unwrap().to_string();
@@ -212,7 +213,7 @@ fn start_single_pod(folder: &Folder, ip: &str, seeds: impl Fn(&str, &str) -> Str
         drop(socket);
         let mut arguments = vec!["serve", "--gossip-listen", &own, "--gossip-advertise", &own, "--seeds", &seeds];
         arguments.extend(["--proxy-listen", "127.0.0.1:0", "--admin-listen", "127.0.0.1:0"]);
-        match Running::start(folder, "lone", &arguments) {
+        match Pod::try_spawn(folder, "lone", &mut quotum(&arguments)) {
             Ok(pod) => return (pod, own),
             Err(PORT_IN_USE) => {}
             Err(code) => panic!("{code:?}: {}", folder.read("lone.log")),
@@ -222,7 +223,7 @@ fn start_single_pod(folder: &Folder, ip: &str, seeds: impl Fn(&str, &str) -> Str
 
 /// Asserts that the reason why a pod cannot join or get a share appears in `/status`, `quotum status`, the metrics and,
 /// exactly once, the log. All but the metrics must also give the remedy.
-fn assert_reported_everywhere(pod: &Running, log: impl Fn() -> String, who: &str, why: &str, resolve: &str) {
+fn assert_reported_everywhere(pod: &Pod, who: &str, why: &str, resolve: &str) {
     until(&format!("{why} is in /status"), || {
         let status = pod.status();
         let text = |block: &Value, field: &str| block[field].as_str().unwrap().to_owned();
@@ -230,16 +231,14 @@ fn assert_reported_everywhere(pod: &Running, log: impl Fn() -> String, who: &str
             text(block, "who") == who && text(block, "why").contains(why) && text(block, "resolve").contains(resolve)
         })
     });
-    let admin = format!("http://{}", pod.addr("admin"));
-    let command = Command::new(env!("CARGO_BIN_EXE_quotum")).args(["status", "--admin", &admin]).output().unwrap();
-    let text = String::from_utf8(command.stdout).unwrap();
+    let text = pod.printed_status();
     let mut lines = text.lines().filter(|line| line.starts_with(&format!("blocked {who}: ")));
     assert!(lines.any(|line| line.contains(why) && line.contains(resolve)), "{text}");
     assert_eq!(pod.metric(&format!(r#"quotum_roster_blocked{{replica="{who}"}}"#)), 1.0);
-    let log_count = || log().lines().filter(|line| line.contains("held up by") && line.contains(why)).count();
+    let log_count = || pod.log().lines().filter(|line| line.contains("held up by") && line.contains(why)).count();
     until("the reason is logged", || log_count() > 0);
-    assert_eq!(log_count(), 1, "{}", log());
-    assert!(log().lines().any(|line| line.contains("held up by") && line.contains(resolve)), "{}", log());
+    assert_eq!(log_count(), 1, "{}", pod.log());
+    assert!(pod.log().lines().any(|line| line.contains("held up by") && line.contains(resolve)), "{}", pod.log());
 }
 
 #[test]
@@ -249,10 +248,9 @@ fn unresponsive_seed_is_reported_everywhere() {
     let silent = silent.local_addr().unwrap().to_string();
     let (pod, _) = start_single_pod(&folder, "127.0.0.1", |own, _| format!("{own},{silent}"));
     let resolve = format!("quotum forget {silent}");
-    assert_reported_everywhere(&pod, || folder.read("lone.log"), &silent, "no replica has ever answered", &resolve);
+    assert_reported_everywhere(&pod, &silent, "no replica has ever answered", &resolve);
     let admin = format!("http://{}", pod.addr("admin"));
-    let mut command = Command::new(env!("CARGO_BIN_EXE_quotum"));
-    let forgotten = command.args(["forget", &silent, "--admin", &admin]).status().unwrap();
+    let forgotten = quotum(&["forget", &silent, "--admin", &admin]).status().unwrap();
     assert!(forgotten.success(), "the suggested command should succeed");
     until("the pod is unblocked", || pod.status()["blocked"] == json!([]));
     until("the pod has joined", || pod.status()["joined_at_unix_ms"].is_u64());
@@ -263,15 +261,15 @@ fn unresolvable_seed_name_is_reported_everywhere() {
     let folder = Folder::new();
     let (pod, own) = start_single_pod(&folder, "127.0.0.1", |_, port| format!("quotum.invalid:{port}"));
     let why = "quotum.invalid gives no answer";
-    assert_reported_everywhere(&pod, || folder.read("lone.log"), &own, why, "getent ahosts quotum.invalid");
+    assert_reported_everywhere(&pod, &own, why, "getent ahosts quotum.invalid");
 }
 
 #[test]
 fn seed_name_without_own_address_is_reported_everywhere() {
     let folder = Folder::new();
-    let (pod, own) = start_single_pod(&folder, "127.0.0.2", |_, port| format!("localhost:{port}"));
+    let (pod, own) = start_single_pod(&folder, OTHER_LOOPBACK, |_, port| format!("localhost:{port}"));
     let why = "does not list this replica's own address";
-    assert_reported_everywhere(&pod, || folder.read("lone.log"), &own, why, "publishNotReadyAddresses");
+    assert_reported_everywhere(&pod, &own, why, "publishNotReadyAddresses");
 }
 
 #[test]
@@ -280,7 +278,7 @@ fn peer_missing_from_the_seed_list_is_reported_everywhere() {
     let stranger = outsider(&fleet, &fleet.gossip[0], &"5a".repeat(32));
     let who = stranger.addr("gossip").to_owned();
     let resolve = format!("add {who} to gossip.seeds");
-    assert_reported_everywhere(&fleet.pods[0], || fleet.log(0), &who, "does not name", &resolve);
+    assert_reported_everywhere(&fleet.pods[0], &who, "does not name", &resolve);
 }
 
 #[test]
@@ -290,7 +288,7 @@ fn second_process_on_the_same_port_exits_69_without_affecting_the_first() {
     assert!(fleet.log(0).contains(&fleet.gossip[0]), "{}", fleet.log(0));
     let proxy = fleet.pods[0].addr("proxy");
     let arguments = ["serve", "--proxy-listen", proxy, "--admin-listen", "127.0.0.1:0"];
-    assert_eq!(Running::start(&fleet.folder, "second", &arguments).err(), Some(PORT_IN_USE));
+    assert_eq!(Pod::try_spawn(&fleet.folder, "second", &mut quotum(&arguments)).err(), Some(PORT_IN_USE));
     let log = fleet.folder.read("second.log");
     assert!(log.contains(proxy) && log.contains("proxy"), "{log}");
     for pod in &fleet.pods {
@@ -318,14 +316,14 @@ fn sigterm_drains_streams_hands_over_rights_and_notifies_peers() {
     let mut rest = String::new();
     stream.read_to_string(&mut rest).unwrap();
     assert!(rest.contains("data: [DONE]"), "{rest}");
-    assert_eq!(leaver.child.wait().unwrap().code(), Some(0), "{}", fleet.log(0));
+    assert_eq!(leaver.wait_for_exit(), Some(0), "{}", fleet.log(0));
     let pod = &fleet.pods[0];
     for event in ["started", "joined", "ready", "draining", "left"] {
         let field = format!(r#""event":"{event}""#);
         assert_eq!(fleet.log(0).matches(&field).count(), 1, "{event} should be logged once: {}", fleet.log(0));
     }
     assert!(!fleet.log(0).contains("key_rotated"), "loading the initial keys is not a rotation: {}", fleet.log(0));
-    until("the peer sees the departure", || pod.peer(&id)["gone_from_unix_ms"].is_u64());
+    until("the peer sees the departure", || peer(pod, &id)["gone_from_unix_ms"].is_u64());
     let gone = format!(r#""event":"peer_gone","replica":"{id}""#);
     until("the peer logs the departure", || fleet.log(1).contains(&gone));
     // Each pod used 30 tokens and the stream used 95. The remaining pod owns all the rest.
@@ -361,15 +359,10 @@ fn incomplete_requests_do_not_block_shutdown() {
 fn full_log_disk_does_not_affect_the_pod() {
     let fleet = Fleet::start(&[LIMIT]);
     let config = fleet.configure(1, LIMIT);
-    let mut command = Command::new(env!("CARGO_BIN_EXE_quotum"));
-    command.args(["serve", "--config", &config, "--proxy-listen", "127.0.0.1:0", "--admin-listen", "127.0.0.1:0"]);
-    command.env_clear().env("RUST_LOG", "trace").stdin(Stdio::null()).stdout(Stdio::piped());
-    // Every write to /dev/full fails as if the disk were full.
-    command.stderr(fs::File::options().write(true).open("/dev/full").unwrap());
-    let mut child = command.spawn().unwrap();
-    let mut line = String::new();
-    BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).unwrap();
-    let mut pod = Running { child, line: serde_json::from_str(&line).unwrap() };
+    std::os::unix::fs::symlink(FULL_DISK, fleet.folder.path("full.log")).unwrap();
+    let mut command = quotum(&["serve", "--config", &config]);
+    // `Pod::spawn` would read this endless log after a failure.
+    let mut pod = Pod::try_spawn(&fleet.folder, "full", command.envs(LOOPBACK).env("RUST_LOG", "trace")).unwrap();
     assert!(pod.serves());
     pod.signal("TERM");
     assert_eq!(pod.wait_for_exit(), Some(0));
@@ -382,8 +375,7 @@ fn gossip_key_is_rotated_while_serving_and_never_exposed() {
     let steps = [format!("{old}\n{new}\n"), format!("{new}\n{old}\n"), format!("{new}\n")];
     let reload_count = |number: usize| fleet.log(number).matches("the key file changed").count();
     for (step, keys) in (1..).zip(&steps) {
-        // Renamed into place, because a pod that read the file half written would report a second change.
-        std::fs::rename(fleet.folder.write("next-key", keys), fleet.folder.path("key")).unwrap();
+        fleet.folder.replace("key", keys);
         for (number, pod) in fleet.pods.iter().enumerate() {
             // Pods that have not been signalled yet may reload the file by polling, so any order must work.
             pod.signal("HUP");
@@ -400,7 +392,7 @@ fn gossip_key_is_rotated_while_serving_and_never_exposed() {
         for reason in ["key", "seal", "unsealed"] {
             assert_eq!(pod.metric(&format!(r#"quotum_frames_rejected_total{{reason="{reason}"}}"#)), 0.0, "{reason}");
         }
-        let shown = ["/status", "/metrics"].map(|path| http_request(pod.addr("admin"), "GET", path, "", ""));
+        let shown = ["/status", "/metrics"].map(|path| pod.get("admin", path));
         for text in shown.iter().chain([&fleet.log(number)]) {
             assert!(!text.contains(&old) && !text.contains(&new) && !text.contains("no key\\n"), "{text}");
         }
@@ -416,11 +408,9 @@ fn pod_lingers_after_sigterm_and_exits_on_a_second_signal() {
     let mut pod = fleet.pods.remove(0);
     assert!(pod.serves());
     pod.signal("TERM");
-    until("the pod is not ready", || {
-        http_request(pod.addr("admin"), "GET", "/readyz", "", "").starts_with("HTTP/1.1 503")
-    });
+    until("the pod is not ready", || pod.get("admin", "/readyz").starts_with("HTTP/1.1 503"));
     assert!(pod.serves(), "the pod should keep serving while it lingers");
-    assert!(http_request(pod.addr("admin"), "GET", "/livez", "", "").starts_with("HTTP/1.1 200"));
+    assert!(pod.get("admin", "/livez").starts_with("HTTP/1.1 200"));
     pod.signal("TERM");
     assert_eq!(pod.wait_for_exit(), Some(143), "{}", fleet.log(0));
 }
@@ -439,7 +429,7 @@ fn stream_is_cut_after_the_drain_timeout_and_rights_are_handed_over() {
     assert_eq!(leaver.wait_for_exit(), Some(0), "{}", fleet.log(0));
     assert!(fleet.log(0).contains("longer than proxy.drain"), "{}", fleet.log(0));
     let pod = &fleet.pods[0];
-    until("the peer sees the departure", || pod.peer(&id)["gone_from_unix_ms"].is_u64());
+    until("the peer sees the departure", || peer(pod, &id)["gone_from_unix_ms"].is_u64());
     let spendable = r#"quotum_spendable{deployment="a",unit="tokens",window="8640000s"}"#;
     // The stream's reservation, which is under 250 tokens, stays charged.
     until("the remaining pod owns the rest of the quota", || pod.metric(spendable) > (LIMIT - 250) as f64);
@@ -475,9 +465,7 @@ fn rolling_replacement_under_load_loses_at_most_2_percent_and_never_overshoots()
             old.signal("TERM");
             assert_eq!(old.wait_for_exit(), Some(0), "{}", fleet.log(number));
             let new = fleet.run(number).unwrap_or_else(|code| panic!("{code:?}: {}", fleet.log(number)));
-            until("the new pod is ready", || {
-                http_request(new.addr("admin"), "GET", "/readyz", "", "").starts_with("HTTP/1.1 200")
-            });
+            until("the new pod is ready", || new.is_ready());
             proxies.lock().unwrap().push(new.addr("proxy").to_owned());
             fleet.pods.push(new);
         }
@@ -528,8 +516,8 @@ fn restarted_fleet_waits_for_the_next_window_if_configured() {
 }
 
 /// Returns how many peers with a different limit the pod reports in its status and in its metrics.
-fn mismatch_counts(pod: &Running) -> (usize, usize) {
-    let metrics = http_request(pod.addr("admin"), "GET", "/metrics", "", "");
+fn mismatch_counts(pod: &Pod) -> (usize, usize) {
+    let metrics = pod.metrics();
     let shown = metrics.lines().filter(|line| line.starts_with("quotum_config_mismatch{") && line.ends_with(" 1"));
     (pod.status()["limits"][0]["mismatches"].as_array().unwrap().len(), shown.count())
 }

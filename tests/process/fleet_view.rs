@@ -1,11 +1,9 @@
 //! The data behind the admin page, and `quotum status`: real processes on loopback.
 
-use std::process::Command;
-
 use serde_json::{Value, json};
 
-use crate::harness::fleet::{Fleet, LIMIT, Running};
-use crate::harness::{Folder, http_request, until};
+use crate::harness::fleet::{Fleet, LIMIT};
+use crate::harness::{Folder, Pod, until};
 
 /// The API keys `alice` and `gateway`. The windows outlast any test.
 const CALLERS: &str = "callers:
@@ -19,13 +17,12 @@ keys:
   - { sha256: 4ea5ee68fea05586106890ded5733820bb77d919cda27bc4b8139b7cd33b8889, gateway: { team: x-team } }
 ";
 
-fn budgets(pod: &Running, query: &str) -> Value {
-    let response = http_request(pod.addr("admin"), "GET", &format!("/budgets?{query}"), "", "");
-    serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap()
+fn budgets(pod: &Pod, query: &str) -> Value {
+    pod.get_json("admin", &format!("/budgets?{query}"))
 }
 
 /// Returns the name and usage of each listed caller.
-fn listed(pod: &Running, query: &str) -> Value {
+fn listed(pod: &Pod, query: &str) -> Value {
     let report = budgets(pod, query);
     report["callers"].as_array().unwrap().iter().map(|it| json!([it["name"], it["limits"][0]["used"]])).collect()
 }
@@ -68,15 +65,15 @@ fn quota_that_an_unreachable_pod_holds_is_marked_as_unreported() {
 #[test]
 fn a_team_counts_the_rejections_of_its_keys_and_of_deployments() {
     let folder = Folder::new();
-    let stub = Running::start(&folder, "stub", &["stub", "--listen", "127.0.0.1:0"]).unwrap();
+    let stub = Pod::start_stub(&folder);
     let config = format!(
-        "proxy: {{ listen: '127.0.0.1:0', callers_file: '{}' }}\nadmin: {{ listen: '127.0.0.1:0' }}\n\
+        "proxy: {{ callers_file: '{}' }}\n\
          deployments: [{{ id: east, model: m, aliases: [best], upstream: 'http://{}/v1', \
          limits: [{{ unit: requests, amount: 3, window: 30d, at_once: true }}] }}]",
         folder.write("callers.yaml", CALLERS),
         stub.addr("stub")
     );
-    let pod = Running::start(&folder, "pod", &["serve", "--config", &folder.write("quotum.yaml", &config)]).unwrap();
+    let pod = Pod::start(&folder, &config, &[]);
     let statuses = |headers: &str, count| (0..count).map(|_| pod.chat(headers)[9..12].to_owned()).collect::<Vec<_>>();
     assert_eq!(statuses("authorization: Bearer alice\r\n", 4), ["200", "200", "429", "429"]);
     assert_eq!(statuses("authorization: Bearer gateway\r\nx-team: blue\r\n", 2), ["200", "429"]);
@@ -89,8 +86,7 @@ fn a_team_counts_the_rejections_of_its_keys_and_of_deployments() {
     assert_eq!([&status["caller_kinds"], &status["limits"][0]["models"]], [&json!(["key", "team"]), &json!(["m"])]);
     assert!(status["version"].as_str().unwrap().starts_with(env!("CARGO_PKG_VERSION")));
 
-    let shown = Command::new(env!("CARGO_BIN_EXE_quotum")).args(["status", "--admin", pod.addr("admin")]).output();
-    let shown = String::from_utf8(shown.unwrap().stdout).unwrap();
+    let shown = pod.printed_status();
     for text in [
         "(3 requests per 30d)\n    3 used, 0 left\n",
         "per team (up to 9 each, dry run)",
@@ -106,7 +102,7 @@ fn a_team_counts_the_rejections_of_its_keys_and_of_deployments() {
 #[test]
 fn status_shows_an_excess_with_the_settings_that_prevent_it() {
     let folder = Folder::new();
-    let stub = Running::start(&folder, "stub", &["stub", "--listen", "127.0.0.1:0"]).unwrap();
+    let stub = Pod::start_stub(&folder);
     let no_bound = "leave room for server-side history and tools, which have no bound";
     let max_tokens = "send `max_tokens` with every request";
     for (settings, unit, amount, excess, advice) in [
@@ -117,23 +113,20 @@ fn status_shows_an_excess_with_the_settings_that_prevent_it() {
         ("mode: observe", "requests", 1, "1 (100%)", "use `mode: strict`".to_owned()),
     ] {
         let config = format!(
-            "proxy: {{ listen: '127.0.0.1:0' }}\nadmin: {{ listen: '127.0.0.1:0' }}\n\
-             deployments: [{{ id: east, model: m, upstream: 'http://{}/v1', \
+            "deployments: [{{ id: east, model: m, upstream: 'http://{}/v1', \
              limits: [{{ unit: {unit}, amount: {amount}, window: 100d, at_once: true }}], {settings} }}]",
             stub.addr("stub")
         );
-        let pod =
-            Running::start(&folder, "pod", &["serve", "--config", &folder.write("quotum.yaml", &config)]).unwrap();
+        let pod = Pod::start(&folder, &config, &[]);
         let body = json!({"model": "m", "messages": [{"role": "user", "content": "hello"}]}).to_string();
         for tokens in [10, 11_990] {
             assert_eq!(pod.status()["limits"][0]["excess"], Value::Null);
             let usage = format!("x-stub-prompt-tokens: {tokens}\r\nx-stub-completion-tokens: {tokens}\r\n");
-            let response = http_request(pod.addr("proxy"), "POST", "/v1/chat/completions", &usage, &body);
+            let response = pod.post_chat(&usage, &body);
             assert!(response.starts_with("HTTP/1.1 200"), "{response}");
         }
         until("the excess is reported", || pod.status()["limits"][0]["excess"].is_object());
-        let shown = Command::new(env!("CARGO_BIN_EXE_quotum")).args(["status", "--admin", pod.addr("admin")]).output();
-        let shown = String::from_utf8(shown.unwrap().stdout).unwrap();
+        let shown = pod.printed_status();
         assert!(shown.contains(&format!(": east exceeded {amount} {unit} per 100d by {excess} in")), "{shown}");
         assert!(shown.contains(&format!("\n  To prevent it, {advice}.\n")), "{shown}");
     }

@@ -2,23 +2,23 @@
 
 use std::net::UdpSocket;
 
-use crate::harness::fleet::{PORT_IN_USE, Running, free_ports};
-use crate::harness::{Folder, http_request, until};
+use crate::harness::fleet::free_ports;
+use crate::harness::{Folder, PORT_IN_USE, Pod, http_request, until};
 
 const PATHS: [&str; 7] =
     ["/health", "/health/", "/healthz", "/readyz", "/health/liveliness", "/health/liveness", "/health/readiness?x=1"];
 
 /// Starts a pod that requires an API key, and keeps serving after SIGTERM.
-fn start(folder: &Folder, gossip: &str) -> Result<Running, Option<i32>> {
+fn start(folder: &Folder, gossip: &str) -> Result<Pod, Option<i32>> {
     let config = format!(
-        "proxy: {{ listen: '127.0.0.1:0', credentials_file: '{}', linger: 60s }}\nadmin: {{ listen: '127.0.0.1:0' }}\n\
+        "proxy: {{ credentials_file: '{}', linger: 60s }}\n\
          {gossip}\ndeployments: [{{ model: m, upstream: 'http://127.0.0.1:1/v1', unlimited: true }}]",
         folder.write("credentials", "sk-0123456789abcdef0123456789abcdef"),
     );
-    Running::start(folder, "pod", &["serve", "--config", &folder.write("quotum.yaml", &config)])
+    Pod::try_start(folder, &config, &[])
 }
 
-fn assert_health(pod: &Running, status: u16, body: &str) {
+fn assert_health(pod: &Pod, status: u16, body: &str) {
     for path in PATHS {
         for (method, body) in [("GET", body), ("HEAD", "")] {
             let response = http_request(pod.addr("proxy"), method, path, "", "");
@@ -33,9 +33,9 @@ fn health_needs_no_key_and_fails_while_draining() {
     let folder = Folder::new();
     let pod = start(&folder, "").unwrap();
     assert_health(&pod, 200, r#"{"status":"healthy"}"#);
-    let metrics = http_request(pod.addr("admin"), "GET", "/metrics", "", "");
+    let metrics = pod.metrics();
     assert!(!metrics.contains("quotum_requests_total{"), "{metrics}");
-    assert!(http_request(pod.addr("proxy"), "GET", "/health/services", "", "").starts_with("HTTP/1.1 401"));
+    assert!(pod.get("proxy", "/health/services").starts_with("HTTP/1.1 401"));
 
     pod.signal("TERM");
     until("the pod drains", || pod.status()["leaving"] == true);

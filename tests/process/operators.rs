@@ -1,11 +1,9 @@
 //! `/budgets` and `quotum budget`: seeing and correcting usage, with real processes on loopback.
 
-use std::process::Command;
-
 use serde_json::{Value, json};
 
-use crate::harness::fleet::{Fleet, LIMIT, Running};
-use crate::harness::{Folder, http_request, until};
+use crate::harness::fleet::{Fleet, LIMIT};
+use crate::harness::{Folder, Pod, combined_output, http_request, quotum, until};
 
 /// The API keys `alice`, `bob` and `gateway`.
 const KEYS: &str = "keys:
@@ -24,26 +22,22 @@ const USERS: &str = "  - each: user
 ";
 
 /// Runs `quotum budget` against a pod, and returns the exit code and the output.
-fn budget(pod: &Running, arguments: &str) -> (i32, String) {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_quotum"));
-    command.env_clear().args(["budget", "--admin", pod.addr("admin")]).args(arguments.split_terminator(' '));
-    let output = command.output().unwrap();
-    (output.status.code().unwrap(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+fn budget(pod: &Pod, arguments: &str) -> (i32, String) {
+    combined_output(quotum(&["budget", "--admin", pod.addr("admin")]).args(arguments.split_terminator(' ')))
 }
 
 #[track_caller]
-fn assert_prints(pod: &Running, arguments: &str, code: i32, text: &str) {
+fn assert_prints(pod: &Pod, arguments: &str, code: i32, text: &str) {
     let (actual, printed) = budget(pod, arguments);
     assert!(actual == code && printed.contains(text), "{arguments} exited with {actual}: {printed}");
 }
 
-fn get(pod: &Running, query: &str) -> Value {
-    let response = http_request(pod.addr("admin"), "GET", &format!("/budgets?{query}"), "", "");
-    serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap()
+fn get(pod: &Pod, query: &str) -> Value {
+    pod.get_json("admin", &format!("/budgets?{query}"))
 }
 
 /// Returns `[used, limit]` of the first account in a response, by `UNIT/WINDOW`.
-fn usage(pod: &Running, query: &str) -> Value {
+fn usage(pod: &Pod, query: &str) -> Value {
     let report = get(pod, query);
     let limits = report["callers"][0]["limits"].as_array().or(report["deployments"][0]["limits"].as_array());
     let entry = |it: &Value| {
@@ -53,31 +47,17 @@ fn usage(pod: &Running, query: &str) -> Value {
     Value::Object(limits.unwrap_or_else(|| panic!("{report}")).iter().map(entry).collect())
 }
 
-fn served(pod: &Running, headers: &str, max: usize) -> usize {
+fn served(pod: &Pod, headers: &str, max: usize) -> usize {
     (0..max).take_while(|_| pod.chat(headers).starts_with("HTTP/1.1 200")).count()
 }
 
-/// One pod in front of a stub upstream.
-struct Single {
-    pod: Running,
-    _stub: Running,
-    folder: Folder,
-}
-
-impl Single {
-    /// `deployment` has further fields of the deployment, and `settings` further top-level fields.
-    fn start(rules: &str, deployment: &str, settings: &str) -> Self {
-        let folder = Folder::new();
-        let stub = Running::start(&folder, "stub", &["stub", "--listen", "127.0.0.1:0"]).unwrap();
-        let callers = folder.write("callers.yaml", &format!("callers:\n{rules}{KEYS}"));
-        let config = format!(
-            "proxy: {{ listen: '127.0.0.1:0', callers_file: '{callers}' }}\nadmin: {{ listen: '127.0.0.1:0' }}\n\
-             deployments: [{{ id: east, model: m, aliases: [best], upstream: 'http://{}/v1', {deployment} }}]\n{settings}",
-            stub.addr("stub")
-        );
-        let pod = Running::start(&folder, "pod", &["serve", "--config", &folder.write("quotum.yaml", &config)]);
-        Self { pod: pod.unwrap_or_else(|_| panic!("{}", folder.read("pod.log"))), _stub: stub, folder }
-    }
+/// Starts one pod. `deployment` has further fields of the deployment, and `settings` further top-level fields.
+fn start(rules: &str, deployment: &str, settings: &str) -> Pod {
+    let config = format!(
+        "proxy: {{ callers_file: callers.yaml }}\n\
+         deployments: [{{ id: east, model: m, aliases: [best], upstream: STUB, {deployment} }}]\n{settings}"
+    );
+    Pod::with_stub(&config, &[("callers.yaml", &format!("callers:\n{rules}{KEYS}"))])
 }
 
 #[test]
@@ -115,11 +95,10 @@ fn an_adjustment_on_one_pod_is_enforced_by_another() {
 
 #[test]
 fn usage_follows_a_caller_into_an_only_rule_and_back() {
-    let Single { pod, folder, .. } = &Single::start(USERS, "unlimited: true", "");
+    let pod = &start(USERS, "unlimited: true", "");
     assert_eq!(served(pod, ALICE, 4), 4);
     let reload = |rules: &str, expected: Value| {
-        folder.write("callers.yaml", &format!("callers:\n{rules}{KEYS}"));
-        pod.signal("HUP");
+        pod.reload("callers.yaml", &format!("callers:\n{rules}{KEYS}"));
         until("the pod has reloaded", || usage(pod, "each=user&value=alice") == expected);
     };
     let only = "  - { each: user, only: alice, limits: [{ unit: requests, amount: 12, window: 100d }] }\n";
@@ -136,7 +115,7 @@ fn callers_are_named_by_labels_or_by_the_hash_of_a_key() {
         "{USERS}  - each: [team, model]\n    limits: [{{ unit: requests, amount: 5, kind: month }}, \
          {{ unit: requests, amount: 6, kind: year }}, {{ unit: requests, amount: 4, kind: day }}]\n"
     );
-    let Single { pod, .. } = &Single::start(&rules, "unlimited: true", "");
+    let pod = &start(&rules, "unlimited: true", "");
     let gateway = "authorization: Bearer gateway\r\nx-user: r&d=é\r\n";
     assert_eq!([served(pod, BOB, 2), served(pod, gateway, 3)], [2, 3]);
     assert_prints(pod, "user=r&d=é --json", 0, r#""used": 3,"#);
@@ -180,14 +159,11 @@ fn envoy_descriptors_are_named_by_domain_and_entries() {
     std::fs::create_dir(folder.path("rules")).unwrap();
     let rules = "domain: api\ndescriptors: [{ key: token, rate_limit: { unit: day, requests_per_unit: 3 } }]\n";
     folder.write("rules/api.yaml", rules);
-    let config = format!(
-        "admin: {{ listen: '127.0.0.1:0' }}\nrls: {{ listen: '127.0.0.1:0', http: '127.0.0.1:0', rules: '{}' }}\n",
-        folder.path("rules")
-    );
-    let pod = &Running::start(&folder, "pod", &["serve", "--config", &folder.write("quotum.yaml", &config)]).unwrap();
+    let config = format!("rls: {{ listen: '127.0.0.1:0', http: '127.0.0.1:0', rules: '{}' }}\n", folder.path("rules"));
+    let pod = &Pod::start(&folder, &config, &[]);
     let is_admitted = || {
         let body = json!({"domain": "api", "descriptors": [{"entries": [{"key": "token", "value": "t0p"}]}]});
-        let response = http_request(pod.line["rls"]["http"].as_str().unwrap(), "POST", "/json", "", &body.to_string());
+        let response = http_request(pod.addr("rls/http"), "POST", "/json", "", &body.to_string());
         response.starts_with("HTTP/1.1 200")
     };
     assert!(is_admitted());
@@ -206,7 +182,7 @@ fn dollars_of_callers_and_deployments_are_shown_and_corrected() {
     // A request uses 10 input and 20 output tokens, which cost $0.50.
     let deployment = "price: { input: 10000, output: 20000 }, budget_id: openai, \
                       limits: [{ unit: usd, amount: 1000, kind: year }]";
-    let Single { pod, .. } = &Single::start(rules, deployment, "node: { max_callers: 1000 }");
+    let pod = &start(rules, deployment, "node: { max_callers: 1000 }");
     assert_eq!(served(pod, ALICE, 2), 2);
     until("both requests are settled", || usage(pod, "each=user&value=alice") == json!({"usd/year": [1, 200]}));
     assert_prints(pod, "user=alice --add $11.50", 0, "Changed usage (usd, year) from $1.00 to $12.50.");
@@ -220,8 +196,7 @@ fn dollars_of_callers_and_deployments_are_shown_and_corrected() {
     assert_prints(pod, "--deployment openai --subtract 49.75", 0, "to $950.25.");
     let metric = |name: &str| pod.metric(&format!(r#"quotum_budget_{name}_dollars{{budget="openai",window="year"}}"#));
     assert_eq!([metric("used"), metric("limit")], [950.25, 1000.0]);
-    let status = Command::new(env!("CARGO_BIN_EXE_quotum")).args(["status", "--admin", pod.addr("admin")]).output();
-    let status = String::from_utf8(status.unwrap().stdout).unwrap();
+    let status = pod.printed_status();
     assert!(status.contains("budget of openai\n  95% of $1000.00 per year (UTC) used ($950.25)"), "{status}");
     assert!(status.contains("\n  no limit on tokens or requests\n"), "{status}");
     assert!(status.contains("have been counted since 20"), "{status}");
@@ -232,7 +207,7 @@ fn dollars_of_callers_and_deployments_are_shown_and_corrected() {
 
 #[test]
 fn max_callers_bounds_the_callers_of_a_limit() {
-    let Single { pod, .. } = &Single::start(USERS, "unlimited: true", "node: { max_callers: 2 }");
+    let pod = &start(USERS, "unlimited: true", "node: { max_callers: 2 }");
     let as_user = |user: &str| served(pod, &format!("authorization: Bearer gateway\r\nx-user: {user}\r\n"), 1);
     assert_eq!(["a", "b", "c", "a"].map(as_user), [1, 1, 0, 1]);
     assert_prints(pod, "user=c --unit requests --add 1", 1, "node.max_callers");

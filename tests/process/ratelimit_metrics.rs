@@ -1,14 +1,11 @@
 //! Tests of the metrics compatible with envoyproxy/ratelimit (the reference), scraped from real processes on loopback.
 
-use std::fs::File;
-use std::io::{BufRead, BufReader};
 use std::net::TcpListener;
-use std::process::{Child, Command, Stdio};
 use std::time::SystemTime;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Folder, http_request, signal, until};
+use crate::harness::{Folder, Pod, Variables, http_request, until};
 
 const RULES: &str = "
 domain: d
@@ -32,79 +29,48 @@ const EXPORT: [(&str, &str); 2] = [("USE_PROMETHEUS", "true"), ("PROMETHEUS_ADDR
 const COUNTERS: [&str; 5] = ["total_hits", "within_limit", "near_limit", "over_limit", "shadow_mode"];
 const TIMES: &str = "ratelimit_service_response_time_seconds";
 
-struct Pod {
-    child: Child,
-    addresses: Value,
-    folder: Folder,
+fn start(variables: Variables<'_>) -> Pod {
+    try_start(variables).unwrap_or_else(|log| panic!("{log}"))
 }
 
-impl Pod {
-    fn start(variables: &[(&str, &str)]) -> Self {
-        Self::try_start(variables).unwrap_or_else(|log| panic!("{log}"))
-    }
-
-    fn try_start(variables: &[(&str, &str)]) -> Result<Self, String> {
-        let folder = Folder::new();
-        folder.write("rules.yaml", RULES);
-        let rls = "rls: { rules: rules.yaml, listen: '127.0.0.1:0', http: '127.0.0.1:0' }";
-        folder.write("quotum.yaml", &format!("{rls}\nadmin: {{ listen: '127.0.0.1:0' }}"));
-        let mut command = Command::new(env!("CARGO_BIN_EXE_quotum"));
-        command.env_clear().envs(variables.iter().copied()).current_dir(folder.path(""));
-        command.args(["serve", "--config", "quotum.yaml"]).stdin(Stdio::null()).stdout(Stdio::piped());
-        let child = command.stderr(File::create(folder.path("log")).unwrap()).spawn().unwrap();
-        let mut pod = Self { child, addresses: Value::Null, folder };
-        let mut line = String::new();
-        BufReader::new(pod.child.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
-        pod.addresses = serde_json::from_str(&line).map_err(|_| pod.folder.read("log"))?;
-        until("the pod is ready", || pod.get("/admin", "/readyz").starts_with("HTTP/1.1 200"));
-        Ok(pod)
-    }
-
-    fn address(&self, pointer: &str) -> &str {
-        self.addresses.pointer(pointer).and_then(Value::as_str).unwrap()
-    }
-
-    fn get(&self, port: &str, path: &str) -> String {
-        http_request(self.address(port), "GET", path, "", "")
-    }
-
-    fn scrape(&self) -> String {
-        self.get("/rls/metrics", "/metrics")
-    }
-
-    fn post(&self, request: &Value) -> String {
-        http_request(self.address("/rls/http"), "POST", "/json", "", &request.to_string())
-    }
-
-    fn hit(&self, entries: &[(&str, &str)], hits: u32) {
-        self.post(&json!({"domain": "d", "descriptors": [descriptor(entries)], "hitsAddend": hits}));
-    }
-
-    /// Calls a gRPC method with a message of less than 256 bytes.
-    fn call(&self, method: &str, message: &[u8]) {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        runtime.block_on(async {
-            let stream = tokio::net::TcpStream::connect(self.address("/rls/grpc")).await.unwrap();
-            let (mut client, connection) = h2::client::handshake(stream).await.unwrap();
-            tokio::spawn(connection);
-            let request = axum::http::Request::post(format!("http://quotum/{method}"));
-            let request = request.header("content-type", "application/grpc").body(()).unwrap();
-            let (response, mut body) = client.send_request(request, false).unwrap();
-            body.send_data([&[0, 0, 0, 0, message.len() as u8], message].concat().into(), true).unwrap();
-            assert_eq!(response.await.unwrap().status(), 200);
-        });
-    }
-
-    fn warnings(&self) -> String {
-        self.folder.read("log").lines().filter(|line| line.contains("config_remark")).collect()
-    }
+fn try_start(variables: Variables<'_>) -> Result<Pod, String> {
+    let folder = Folder::new();
+    folder.write("rules.yaml", RULES);
+    let config = "rls: { rules: rules.yaml, listen: '127.0.0.1:0', http: '127.0.0.1:0' }";
+    let pod = Pod::try_start(&folder, config, variables).map_err(|_| folder.read("pod.log"))?;
+    until("the pod is ready", || pod.is_ready());
+    Ok(pod)
 }
 
-impl Drop for Pod {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
+fn scrape(pod: &Pod) -> String {
+    pod.get("rls/metrics", "/metrics")
+}
+
+fn post(pod: &Pod, request: &Value) -> String {
+    http_request(pod.addr("rls/http"), "POST", "/json", "", &request.to_string())
+}
+
+fn hit(pod: &Pod, entries: &[(&str, &str)], hits: u32) {
+    post(pod, &json!({"domain": "d", "descriptors": [descriptor(entries)], "hitsAddend": hits}));
+}
+
+/// Calls a gRPC method with a message of less than 256 bytes.
+fn call(pod: &Pod, method: &str, message: &[u8]) {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async {
+        let stream = tokio::net::TcpStream::connect(pod.addr("rls/grpc")).await.unwrap();
+        let (mut client, connection) = h2::client::handshake(stream).await.unwrap();
+        tokio::spawn(connection);
+        let request = axum::http::Request::post(format!("http://quotum/{method}"));
+        let request = request.header("content-type", "application/grpc").body(()).unwrap();
+        let (response, mut body) = client.send_request(request, false).unwrap();
+        body.send_data([&[0, 0, 0, 0, message.len() as u8], message].concat().into(), true).unwrap();
+        assert_eq!(response.await.unwrap().status(), 200);
+    });
+}
+
+fn warnings(pod: &Pod) -> String {
+    pod.log().lines().filter(|line| line.contains("config_remark")).collect()
 }
 
 fn descriptor(entries: &[(&str, &str)]) -> Value {
@@ -130,10 +96,10 @@ fn scrape_after(variables: &[(&str, &str)], requests: &[(&str, u32)]) -> String 
     let day = || SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs() / 86_400;
     loop {
         let began = day();
-        let pod = Pod::start(&[&EXPORT, variables].concat());
-        requests.iter().for_each(|(key, hits)| pod.hit(&[(key, "x")], *hits));
+        let pod = start(&[&EXPORT, variables].concat());
+        requests.iter().for_each(|(key, hits)| hit(&pod, &[(key, "x")], *hits));
         if day() == began {
-            return pod.scrape();
+            return scrape(&pod);
         }
     }
 }
@@ -158,7 +124,7 @@ fn a_request_that_crosses_a_threshold_is_split() {
 
 #[test]
 fn labels_are_those_of_the_reference() {
-    let pod = Pod::start(&EXPORT);
+    let pod = start(&EXPORT);
     let long = "é".repeat(2_000);
     let shortened = format!("key1=\"detailed_{}\"", "é".repeat(507));
     let cases: [(&[(&str, &str)], &str); 12] = [
@@ -175,13 +141,13 @@ fn labels_are_those_of_the_reference() {
         (&[("route", "a"), ("user", "u")], r#"key1="route_a",key2="user""#),
         (&[("route", "b"), ("user", "u"), ("third", "t")], r#"key1="route_b",key2="user""#),
     ];
-    cases.iter().for_each(|(entries, _)| pod.hit(entries, 1));
+    cases.iter().for_each(|(entries, _)| hit(&pod, entries, 1));
     let mut overridden = descriptor(&[("own", "limit")]);
     overridden["limit"] = json!({"requestsPerUnit": 100, "unit": "MINUTE"});
-    pod.post(&json!({"domain": "d", "descriptors": [overridden]}));
+    post(&pod, &json!({"domain": "d", "descriptors": [overridden]}));
     // An empty label is equivalent to an absent one, so both values map to the same series.
-    ["dot", "dot."].iter().for_each(|value| pod.hit(&[("detailed", value)], 1));
-    let text = pod.scrape();
+    ["dot", "dot."].iter().for_each(|value| hit(&pod, &[("detailed", value)], 1));
+    let text = scrape(&pod);
     for labels in cases.iter().map(|(_, labels)| *labels).chain([r#"key1="own_limit""#]) {
         assert_eq!(rule_counts(&text, labels), [1, 1, 0, 0, 0], "{labels}");
     }
@@ -191,15 +157,14 @@ fn labels_are_those_of_the_reference() {
 #[test]
 fn the_admin_port_shows_no_values() {
     for variables in [&[][..], &EXPORT] {
-        let pod = Pod::start(variables);
+        let pod = start(variables);
         assert_eq!(pod.addresses["rls"]["metrics"].is_null(), variables.is_empty());
-        pod.hit(&[("key", "sk-secret")], 1);
-        pod.hit(&[("detailed", "sk-secret")], 1);
-        let open =
-            http_request(pod.address("/admin"), "GET", "/metrics", "accept: application/openmetrics-text\r\n", "");
+        hit(&pod, &[("key", "sk-secret")], 1);
+        hit(&pod, &[("detailed", "sk-secret")], 1);
+        let open = http_request(pod.addr("admin"), "GET", "/metrics", "accept: application/openmetrics-text\r\n", "");
         assert!(open.ends_with("\n# EOF\n") && open.matches("# EOF").count() == 1, "{open}");
         assert!(open.contains("# TYPE ratelimit_service_rate_limit_total_hits unknown\n"), "{open}");
-        for text in [open, pod.get("/admin", "/metrics")] {
+        for text in [open, pod.metrics()] {
             assert!(!text.contains("secret") && text.contains("\nquotum_config_refused 0"), "{text}");
             assert_eq!([r#"key1="key""#, r#"key1="detailed""#].map(|labels| rule_counts(&text, labels)[0]), [1, 1]);
         }
@@ -208,15 +173,15 @@ fn the_admin_port_shows_no_values() {
 
 #[test]
 fn request_derived_series_are_capped_without_displacing_rule_series() {
-    let pod = Pod::start(&EXPORT);
+    let pod = start(&EXPORT);
     let descriptors: Vec<_> = (0..2_050).map(|n| descriptor(&[("detailed", &n.to_string())])).collect();
-    pod.post(&json!({"domain": "d", "descriptors": descriptors}));
-    pod.hit(&[("detailed", "7")], 1);
-    pod.hit(&[("key", "sk-secret")], 1);
+    post(&pod, &json!({"domain": "d", "descriptors": descriptors}));
+    hit(&pod, &[("detailed", "7")], 1);
+    hit(&pod, &[("key", "sk-secret")], 1);
     for n in 0..105 {
-        pod.post(&json!({"domain": format!("no/such-{n}"), "descriptors": [descriptor(&[("a", "b")])]}));
+        post(&pod, &json!({"domain": format!("no/such-{n}"), "descriptors": [descriptor(&[("a", "b")])]}));
     }
-    let text = pod.scrape();
+    let text = scrape(&pod);
     assert_eq!(text.matches("\nratelimit_service_rate_limit_total_hits{").count(), 2_002);
     let hits = ["__overflow__", "detailed_7", "key_sk-secret"].map(|key| rule_counts(&text, &format!("key1={key:?}")));
     assert_eq!(hits.map(|counts| counts[0]), [50, 2, 1]);
@@ -226,13 +191,13 @@ fn request_derived_series_are_capped_without_displacing_rule_series() {
 
 #[test]
 fn calls_errors_and_loads_are_counted() {
-    let pod = Pod::start(&EXPORT);
+    let pod = start(&EXPORT);
     let method = "envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
-    pod.call(method, b"\x0a\x01d\x12\x0a\x0a\x08\x0a\x03ten\x12\x01x");
-    pod.call(method, b"");
-    pod.call("grpc.health.v1.Health/Check", b"");
-    pod.post(&json!({"domain": "d"}));
-    let text = pod.scrape();
+    call(&pod, method, b"\x0a\x01d\x12\x0a\x0a\x08\x0a\x03ten\x12\x01x");
+    call(&pod, method, b"");
+    call(&pod, "grpc.health.v1.Health/Check", b"");
+    post(&pod, &json!({"domain": "d"}));
+    let text = scrape(&pod);
     assert_eq!(rule_counts(&text, r#"key1="ten""#), [1, 1, 0, 0, 0]);
     assert_eq!(count(&text, r#"ratelimit_service_total_requests{grpc_method="ShouldRateLimit"}"#), 2);
     assert_eq!(count(&text, r#"ratelimit_service_total_requests{grpc_method="Check"}"#), 1);
@@ -246,28 +211,27 @@ fn calls_errors_and_loads_are_counted() {
         assert!(1 << 20 < memory[0] && memory[0] < memory[1], "{memory:?}");
     }
     let loads = || {
-        let text = pod.scrape();
+        let text = scrape(&pod);
         ["success", "error"].map(|result| count(&text, &format!("ratelimit_service_config_load_{result}")))
     };
     assert_eq!(loads(), [1, 0]);
     for (rules, expected) in [("domain: [".to_owned(), [1, 1]), (RULES.replace(": 10 ", ": 11 "), [2, 1])] {
-        std::fs::rename(pod.folder.write("new", &rules), pod.folder.path("rules.yaml")).unwrap();
-        signal(&pod.child, "HUP");
+        pod.reload("rules.yaml", &rules);
         until("the load is counted", || loads() == expected);
     }
-    assert_eq!(rule_counts(&pod.scrape(), r#"key1="ten""#), [1, 1, 0, 0, 0], "a reload keeps the counters");
+    assert_eq!(rule_counts(&scrape(&pod), r#"key1="ten""#), [1, 1, 0, 0, 0], "a reload keeps the counters");
 }
 
 #[test]
 fn the_metrics_port_serves_its_path_and_nothing_else() {
-    let pod = Pod::start(&[EXPORT[0], ("PROMETHEUS_ADDR", "localhost:0"), ("PROMETHEUS_PATH", "/stats/{all}")]);
-    let text = pod.get("/rls/metrics", "/stats/{all}");
+    let pod = start(&[EXPORT[0], ("PROMETHEUS_ADDR", "localhost:0"), ("PROMETHEUS_PATH", "/stats/{all}")]);
+    let text = pod.get("rls/metrics", "/stats/{all}");
     assert!(text.contains("\nquotum_config_refused 0") && text.contains("\nratelimit_service_"), "{text}");
     for path in ["/", "/metrics", "/status", "/readyz", "/stats/x"] {
-        assert!(pod.get("/rls/metrics", path).starts_with("HTTP/1.1 404"), "{path}");
+        assert!(pod.get("rls/metrics", path).starts_with("HTTP/1.1 404"), "{path}");
     }
-    assert!(http_request(pod.address("/rls/metrics"), "POST", "/forget", "", "{}").starts_with("HTTP/1.1 404"));
-    assert_eq!(pod.warnings(), "");
+    assert!(http_request(pod.addr("rls/metrics"), "POST", "/forget", "", "{}").starts_with("HTTP/1.1 404"));
+    assert_eq!(warnings(&pod), "");
 }
 
 #[test]
@@ -277,13 +241,13 @@ fn the_metrics_port_can_be_the_admin_port() {
         let pod = (0..5).find_map(|_| {
             let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
             let [admin, own] = ["127.0.0.1", host].map(|host| format!("{host}:{port}"));
-            Pod::try_start(&[EXPORT[0], ("PROMETHEUS_ADDR", &own), ("QUOTUM_ADMIN_LISTEN", &admin)]).ok()
+            try_start(&[EXPORT[0], ("PROMETHEUS_ADDR", &own), ("QUOTUM_ADMIN_LISTEN", &admin)]).ok()
         });
         let pod = pod.expect("the pod starts");
-        pod.hit(&[("key", "sk-secret")], 1);
-        assert_eq!(rule_counts(&pod.get("/admin", "/metrics"), r#"key1="key_sk-secret""#)[0], 1);
-        assert!(pod.get("/admin", "/status").starts_with("HTTP/1.1 200"));
-        let warnings = pod.warnings();
+        hit(&pod, &[("key", "sk-secret")], 1);
+        assert_eq!(rule_counts(&pod.metrics(), r#"key1="key_sk-secret""#)[0], 1);
+        assert!(pod.get("admin", "/status").starts_with("HTTP/1.1 200"));
+        let warnings = warnings(&pod);
         assert!(warning.map_or(warnings.is_empty(), |warning| warnings.contains(warning)), "{warnings}");
     }
 }
@@ -291,11 +255,11 @@ fn the_metrics_port_can_be_the_admin_port() {
 #[test]
 fn settings_that_are_not_applied_are_reported() {
     for (name, value) in [("DISABLE_STATS", "1"), ("PROMETHEUS_ADDR", "19001"), ("USE_PROMETHEUS", "false")] {
-        let pod = Pod::start(&[EXPORT[0], EXPORT[1], (name, value), ("NEAR_LIMIT_RATIO", "80%")]);
-        let warnings = pod.warnings();
+        let pod = start(&[EXPORT[0], EXPORT[1], (name, value), ("NEAR_LIMIT_RATIO", "80%")]);
+        let warnings = warnings(&pod);
         assert!(warnings.contains(name) && warnings.contains("NEAR_LIMIT_RATIO"), "{warnings}");
         assert!(pod.addresses["rls"]["metrics"].is_null());
-        assert_eq!(pod.get("/admin", "/metrics").contains("ratelimit_service_"), name != "DISABLE_STATS");
+        assert_eq!(pod.metrics().contains("ratelimit_service_"), name != "DISABLE_STATS");
     }
 }
 
@@ -336,9 +300,9 @@ fn a_mapping_file_sets_the_time_unit_and_is_reported_if_it_is_custom() {
     ];
     for (path, in_milliseconds, unit, warning) in cases {
         let own = [("PROMETHEUS_MAPPER_YAML", &*path), ("PROMETHEUS_RESPONSE_TIME_AS_MILLISECONDS", in_milliseconds)];
-        let pod = Pod::start(&[EXPORT, own].concat());
-        let warnings = pod.warnings();
+        let pod = start(&[EXPORT, own].concat());
+        let warnings = warnings(&pod);
         assert!(warnings.contains(warning) && warnings.is_empty() == warning.is_empty(), "{path}: {warnings}");
-        assert!(pod.scrape().contains(&format!("in units of {unit} ms")), "{path}");
+        assert!(scrape(&pod).contains(&format!("in units of {unit} ms")), "{path}");
     }
 }

@@ -1,12 +1,8 @@
 //! Authentication across reloads, and how rejected files are reported: real processes on loopback.
 
-use std::fs::{self, File};
-use std::io::{BufRead, BufReader};
-use std::process::{Child, Command, Output, Stdio};
+use std::fs;
 
-use serde_json::Value;
-
-use crate::harness::{self, Folder, http_request, until};
+use crate::harness::{Pod, combined_output, status_code, until};
 
 /// The SHA-256 hashes of `alice` and `bob`.
 const ALICE: &str = "2bd806c97f0e00af1a1fc3328fa763a9269723c8db8fac4f93af71db186d6e90";
@@ -16,148 +12,66 @@ const LIMITS: &str = "limits: [{ unit: requests, amount: 1000000, window: 60s }]
 const CALLERS_FILE: &str = "callers_file: callers.yaml";
 const EMPTY_FILES: [&str; 6] = ["", " \n\n", "\u{feff}", "# keys: []\n", "\u{feff}# none\r\n", "---\n"];
 
-fn quotum(folder: &Folder, arguments: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_quotum"));
-    command.env_clear().current_dir(folder.path("")).stdin(Stdio::null()).args(arguments);
-    command
-}
-
-fn printed(output: &Output) -> String {
-    String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).into_owned()
-}
-
 fn alice_only() -> String {
     format!("keys: [{{ sha256: {ALICE} }}]\n")
 }
 
-/// A process and the addresses that it printed. It is killed on drop.
-struct Server {
-    child: Child,
-    addresses: Value,
+/// Returns a config with these `proxy` fields and further sections.
+fn config(proxy: &str, more: &str) -> String {
+    format!("proxy: {{ {proxy} }}\ndeployments: [{{ model: m, upstream: STUB, {LIMITS} }}]\n{more}")
 }
 
-impl Server {
-    fn start(folder: &Folder, log: &str, arguments: &[&str]) -> Self {
-        let stderr = File::create(folder.path(log)).unwrap();
-        let child = quotum(folder, arguments).stdout(Stdio::piped()).stderr(stderr).spawn().unwrap();
-        let mut server = Self { child, addresses: Value::Null };
-        let mut line = String::new();
-        BufReader::new(server.child.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
-        server.addresses = serde_json::from_str(&line).unwrap_or_else(|_| panic!("{}", folder.read(log)));
-        server
-    }
-
-    fn address(&self, name: &str) -> &str {
-        self.addresses[name].as_str().unwrap()
-    }
+fn start(proxy: &str, more: &str, files: &[(&str, &str)]) -> Pod {
+    Pod::with_stub(&config(proxy, more), files)
 }
 
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+/// Returns the status code of a chat request.
+fn chat(pod: &Pod, key: Option<&str>) -> u16 {
+    status_code(&pod.chat(&key.map(|key| format!("authorization: Bearer {key}\r\n")).unwrap_or_default()))
+}
+
+fn assert_closed(pod: &Pod) {
+    assert_eq!([None, Some(""), Some("stranger")].map(|key| chat(pod, key)), [401; 3]);
+    for path in ["/v1/models", "/v1/responses/resp_1"] {
+        let response = pod.get("proxy", path);
+        assert!(response.starts_with("HTTP/1.1 401"), "{path}: {response}");
     }
 }
 
-/// A pod in front of a stub upstream.
-struct Pod {
-    server: Server,
-    stub: Server,
-    folder: Folder,
+fn refused(pod: &Pod) -> Option<String> {
+    pod.status()["config_refused"].as_str().map(str::to_owned)
 }
 
-fn config(stub: &Server, proxy: &str, more: &str) -> String {
-    format!(
-        "proxy: {{ listen: '127.0.0.1:0', {proxy} }}\nadmin: {{ listen: '127.0.0.1:0' }}\n\
-         deployments: [{{ model: m, upstream: 'http://{}/v1', {LIMITS} }}]\n{more}",
-        stub.address("stub")
-    )
+fn is_rejected(pod: &Pod, file: &str) -> bool {
+    pod.metrics().contains(&format!("\nquotum_file_refused{{file={file:?}}} 1\n"))
 }
 
-impl Pod {
-    /// Starts a pod with extra `proxy` fields, extra config sections and extra files. `STUB` in a file is replaced by
-    /// the stub's address.
-    fn start(proxy: &str, more: &str, files: &[(&str, &str)]) -> Self {
-        let folder = Folder::new();
-        let stub = Server::start(&folder, "stub.log", &["stub", "--listen", "127.0.0.1:0"]);
-        for (name, text) in files {
-            folder.write(name, &text.replace("STUB", stub.address("stub")));
-        }
-        folder.write("quotum.yaml", &config(&stub, proxy, more));
-        Self { server: Server::start(&folder, "log", &["serve", "--config", "quotum.yaml"]), stub, folder }
-    }
+/// Waits until `/status` reports a rejected file with this error text, then checks that the metrics and
+/// `quotum status` report it too.
+fn await_rejection(pod: &Pod, file: &str, text: &str) {
+    until(&format!("the status has {text:?}"), || refused(pod).is_some_and(|refused| refused.contains(text)));
+    let metrics = pod.metrics();
+    assert!(is_rejected(pod, file) && metrics.contains("\nquotum_config_refused 1\n"), "{file}: {metrics}");
+    let shown = pod.printed_status();
+    assert!(shown.contains(text), "{shown}");
+}
 
-    /// Replaces a file atomically.
-    fn replace(&self, name: &str, text: &str) {
-        fs::rename(self.folder.write("next", text), self.folder.path(name)).unwrap();
-    }
-
-    fn reload(&self, name: &str, text: &str) {
-        self.replace(name, text);
-        harness::signal(&self.server.child, "HUP");
-    }
-
-    /// Returns the status code of a chat request.
-    fn chat(&self, key: Option<&str>) -> u16 {
-        let headers = key.map(|key| format!("authorization: Bearer {key}\r\n")).unwrap_or_default();
-        let body = r#"{"model": "m", "max_tokens": 1, "messages": [{"role": "user", "content": "hi"}]}"#;
-        http_request(self.server.address("proxy"), "POST", "/v1/chat/completions", &headers, body)[9..12]
-            .parse()
-            .unwrap()
-    }
-
-    fn assert_closed(&self) {
-        assert_eq!([None, Some(""), Some("stranger")].map(|key| self.chat(key)), [401; 3]);
-        for path in ["/v1/models", "/v1/responses/resp_1"] {
-            let response = http_request(self.server.address("proxy"), "GET", path, "", "");
-            assert!(response.starts_with("HTTP/1.1 401"), "{path}: {response}");
-        }
-    }
-
-    fn admin(&self, path: &str) -> String {
-        http_request(self.server.address("admin"), "GET", path, "", "").split_once("\r\n\r\n").unwrap().1.to_owned()
-    }
-
-    fn refused(&self) -> Option<String> {
-        serde_json::from_str::<Value>(&self.admin("/status")).unwrap()["config_refused"].as_str().map(str::to_owned)
-    }
-
-    fn is_rejected(&self, file: &str) -> bool {
-        self.admin("/metrics").contains(&format!("\nquotum_file_refused{{file={file:?}}} 1\n"))
-    }
-
-    /// Waits until `/status` reports a rejected file with this error text, then checks that the metrics and
-    /// `quotum status` report it too.
-    fn await_rejection(&self, file: &str, text: &str) {
-        until(&format!("the status has {text:?}"), || self.refused().is_some_and(|refused| refused.contains(text)));
-        let metrics = self.admin("/metrics");
-        assert!(self.is_rejected(file) && metrics.contains("\nquotum_config_refused 1\n"), "{file}: {metrics}");
-        let admin = format!("http://{}", self.server.address("admin"));
-        let shown = printed(&quotum(&self.folder, &["status", "--admin", &admin]).output().unwrap());
-        assert!(shown.contains(text), "{shown}");
-    }
-
-    fn await_no_rejection(&self) {
-        until("no file is rejected", || self.refused().is_none());
-        let metrics = self.admin("/metrics");
-        assert!(metrics.contains("\nquotum_config_refused 0\n") && !metrics.contains("file_refused{"), "{metrics}");
-    }
-
-    fn await_log(&self, text: &str) {
-        until(&format!("the log has {text:?}"), || self.folder.read("log").contains(text));
-    }
+fn await_no_rejection(pod: &Pod) {
+    until("no file is rejected", || refused(pod).is_none());
+    let metrics = pod.metrics();
+    assert!(metrics.contains("\nquotum_config_refused 0\n") && !metrics.contains("file_refused{"), "{metrics}");
 }
 
 #[test]
 fn a_callers_file_without_keys_revokes_every_key() {
-    let pod = Pod::start(CALLERS_FILE, "", &[("callers.yaml", &alice_only())]);
+    let pod = start(CALLERS_FILE, "", &[("callers.yaml", &alice_only())]);
     for text in ["keys: []\n".into(), "keys:\n# - none\n".into(), format!("callers: [{{ each: team, {LIMITS} }}]")] {
         pod.reload("callers.yaml", &alice_only());
-        until("the key works", || pod.chat(Some("alice")) == 200);
+        until("the key works", || chat(&pod, Some("alice")) == 200);
         pod.reload("callers.yaml", &text);
-        until("the key is revoked", || pod.chat(Some("alice")) == 401);
-        pod.assert_closed();
-        assert_eq!(pod.refused(), None);
+        until("the key is revoked", || chat(&pod, Some("alice")) == 401);
+        assert_closed(&pod);
+        assert_eq!(refused(&pod), None);
     }
     pod.await_log("callers.yaml lists no keys");
 }
@@ -165,26 +79,26 @@ fn a_callers_file_without_keys_revokes_every_key() {
 #[test]
 fn a_proxy_that_starts_without_keys_is_closed() {
     for open in ["false", "true"] {
-        let pod = Pod::start(&format!("{CALLERS_FILE}, open: {open}"), "", &[("callers.yaml", "keys: []")]);
-        pod.assert_closed();
-        assert_eq!(pod.folder.read("log").contains("proxy.open has no effect"), open == "true");
+        let pod = start(&format!("{CALLERS_FILE}, open: {open}"), "", &[("callers.yaml", "keys: []")]);
+        assert_closed(&pod);
+        assert_eq!(pod.log().contains("proxy.open has no effect"), open == "true");
         pod.reload("callers.yaml", &alice_only());
-        until("the key works", || pod.chat(Some("alice")) == 200);
+        until("the key works", || chat(&pod, Some("alice")) == 200);
     }
 }
 
 #[test]
 fn an_empty_callers_file_is_rejected_on_reload_and_at_startup() {
-    let pod = Pod::start(CALLERS_FILE, "", &[("callers.yaml", &alice_only())]);
+    let pod = start(CALLERS_FILE, "", &[("callers.yaml", &alice_only())]);
     for text in EMPTY_FILES {
         pod.reload("callers.yaml", text);
-        pod.await_rejection("callers.yaml", "callers.yaml is empty");
-        pod.assert_closed();
-        assert_eq!(pod.chat(Some("alice")), 200);
-        let checked = quotum(&pod.folder, &["check-config", "quotum.yaml"]).output().unwrap();
-        assert!(checked.status.code() == Some(64) && printed(&checked).contains("`keys: []`"), "{checked:?}");
+        await_rejection(&pod, "callers.yaml", "callers.yaml is empty");
+        assert_closed(&pod);
+        assert_eq!(chat(&pod, Some("alice")), 200);
+        let (code, checked) = combined_output(&mut pod.folder.quotum(&["check-config", "quotum.yaml"]));
+        assert!(code == 64 && checked.contains("`keys: []`"), "{checked}");
         pod.reload("callers.yaml", &alice_only());
-        pod.await_no_rejection();
+        await_no_rejection(&pod);
     }
 }
 
@@ -192,25 +106,25 @@ fn an_empty_callers_file_is_rejected_on_reload_and_at_startup() {
 fn revoking_the_last_key_of_a_rule_takes_effect_with_a_warning() {
     let bob = format!("callers: [{{ each: search, {LIMITS} }}]\nkeys:\n  - {{ sha256: {BOB} }}\n");
     let both = format!("{bob}  - {{ sha256: {ALICE}, labels: {{ search: web }} }}\n");
-    let pod = Pod::start(CALLERS_FILE, "", &[("callers.yaml", &both)]);
+    let pod = start(CALLERS_FILE, "", &[("callers.yaml", &both)]);
     let warning = "callers.yaml: callers[0].each: no key has the label `search`";
-    assert_eq!(pod.chat(Some("alice")), 200);
-    assert!(!pod.folder.read("log").contains(warning));
+    assert_eq!(chat(&pod, Some("alice")), 200);
+    assert!(!pod.log().contains(warning));
     pod.reload("callers.yaml", &bob);
     pod.await_log(warning);
-    assert_eq!((pod.chat(Some("alice")), pod.chat(Some("bob")), pod.refused()), (401, 200, None));
-    let checked = quotum(&pod.folder, &["check-config", "quotum.yaml"]).output().unwrap();
-    assert!(checked.status.success() && printed(&checked).contains(warning), "{checked:?}");
+    assert_eq!((chat(&pod, Some("alice")), chat(&pod, Some("bob")), refused(&pod)), (401, 200, None));
+    let (code, checked) = combined_output(&mut pod.folder.quotum(&["check-config", "quotum.yaml"]));
+    assert!(code == 0 && checked.contains(warning), "{checked}");
 }
 
 #[test]
 fn a_configuration_that_loses_its_key_files_does_not_open_the_proxy() {
     for proxy in [CALLERS_FILE, "credentials_file: credentials"] {
-        let pod = Pod::start(proxy, "", &[("callers.yaml", &alice_only()), ("credentials", "alice\n")]);
-        pod.reload("quotum.yaml", &config(&pod.stub, "open: true", ""));
+        let pod = start(proxy, "", &[("callers.yaml", &alice_only()), ("credentials", "alice\n")]);
+        pod.reload("quotum.yaml", &config("open: true", ""));
         pod.await_log("restart_needed");
-        pod.assert_closed();
-        assert_eq!(pod.chat(Some("alice")), 200);
+        assert_closed(&pod);
+        assert_eq!(chat(&pod, Some("alice")), 200);
     }
 }
 
@@ -235,87 +149,87 @@ fn each_file_is_reported_until_that_file_is_valid_again() {
          rls: {{ listen: '127.0.0.1:0', http: '127.0.0.1:0', rules: rules.yaml }}"
     );
     let valid = files.map(|(name, valid, ..)| (name, valid));
-    let pod = Pod::start(proxy, &more, &[&valid[..], &[("tls.crt", &certificate)]].concat());
-    pod.await_no_rejection();
+    let pod = start(proxy, &more, &[&valid[..], &[("tls.crt", &certificate)]].concat());
+    await_no_rejection(&pod);
     for (name, _, invalid, cause) in files {
         pod.reload(name, invalid);
-        pod.await_rejection(name, &format!("{name}{cause}"));
+        await_rejection(&pod, name, &format!("{name}{cause}"));
     }
-    for shown in [pod.admin("/status"), pod.admin("/metrics"), pod.folder.read("log")] {
+    for shown in [pod.get("admin", "/status"), pod.metrics(), pod.log()] {
         assert!(!shown.contains("SECRET"), "{shown}");
     }
     for (i, (name, valid, ..)) in files.iter().enumerate() {
         pod.reload(name, valid);
-        until("the file is accepted", || !pod.is_rejected(name));
+        until("the file is accepted", || !is_rejected(&pod, name));
         for (name, _, _, cause) in &files[i + 1..] {
-            pod.await_rejection(name, &format!("{name}{cause}"));
+            await_rejection(&pod, name, &format!("{name}{cause}"));
         }
     }
-    pod.await_no_rejection();
+    await_no_rejection(&pod);
 
     // Files that vanish are reported without a signal.
     let names = [&files.map(|(name, ..)| name)[..4], &["tls.crt", "quotum.yaml"]].concat();
     let path = |name: &str, suffix: &str| pod.folder.path(&format!("{name}{suffix}"));
     names.iter().for_each(|name| fs::rename(path(name, ""), path(name, ".away")).unwrap());
-    names[..5].iter().for_each(|name| pod.await_rejection(name, &format!("{name} cannot be read: No such file")));
-    pod.await_rejection("quotum.yaml", "quotum.yaml: (the file): the file does not exist");
+    names[..5].iter().for_each(|name| await_rejection(&pod, name, &format!("{name} cannot be read: No such file")));
+    await_rejection(&pod, "quotum.yaml", "quotum.yaml: (the file): the file does not exist");
     names.iter().for_each(|name| fs::rename(path(name, ".away"), path(name, "")).unwrap());
-    pod.await_no_rejection();
+    await_no_rejection(&pod);
 }
 
 #[test]
 fn a_valid_configuration_and_a_valid_callers_file_do_not_clear_each_other() {
-    let pod = Pod::start(CALLERS_FILE, "", &[("callers.yaml", &alice_only())]);
-    pod.reload("quotum.yaml", &config(&pod.stub, CALLERS_FILE, "gossip: { on_silence: SECRET }"));
-    pod.await_rejection("quotum.yaml", "gossip.on_silence: not one of the allowed values");
+    let pod = start(CALLERS_FILE, "", &[("callers.yaml", &alice_only())]);
+    pod.reload("quotum.yaml", &config(CALLERS_FILE, "gossip: { on_silence: SECRET }"));
+    await_rejection(&pod, "quotum.yaml", "gossip.on_silence: not one of the allowed values");
     pod.reload("callers.yaml", "keys: []");
-    until("the key is revoked", || pod.chat(Some("alice")) == 401);
-    pod.await_rejection("quotum.yaml", "gossip.on_silence");
-    assert!(!pod.admin("/status").contains("SECRET"));
+    until("the key is revoked", || chat(&pod, Some("alice")) == 401);
+    await_rejection(&pod, "quotum.yaml", "gossip.on_silence");
+    assert!(!pod.get("admin", "/status").contains("SECRET"));
     // The new config has no callers file and is valid, but the pod keeps using the old callers file until it restarts.
-    pod.replace("callers.yaml", "");
-    pod.reload("quotum.yaml", &config(&pod.stub, "", ""));
-    until("the configuration is accepted", || !pod.is_rejected("quotum.yaml"));
-    pod.await_rejection("callers.yaml", "callers.yaml is empty");
+    pod.folder.replace("callers.yaml", "");
+    pod.reload("quotum.yaml", &config("", ""));
+    until("the configuration is accepted", || !is_rejected(&pod, "quotum.yaml"));
+    await_rejection(&pod, "callers.yaml", "callers.yaml is empty");
 }
 
 #[test]
 fn misplaced_api_key_in_the_callers_file_is_not_leaked() {
-    let pod = Pod::start(CALLERS_FILE, "", &[("callers.yaml", &alice_only())]);
+    let pod = start(CALLERS_FILE, "", &[("callers.yaml", &alice_only())]);
     let texts =
         ["sk_SECRET", "sk_SECRET: a", "keys: [sk_SECRET]", "keys: { sk_SECRET: a }", "keys: [{ sk_SECRET: a }]"];
     for text in texts {
         pod.reload("callers.yaml", text);
-        pod.await_rejection("callers.yaml", "callers.yaml:1:");
-        let status = pod.admin("/status");
+        await_rejection(&pod, "callers.yaml", "callers.yaml:1:");
+        let status = pod.get("admin", "/status");
         assert!(!status.contains("SECRET"), "{status}");
         pod.reload("callers.yaml", &alice_only());
-        pod.await_no_rejection();
+        await_no_rejection(&pod);
     }
-    assert!(!pod.folder.read("log").contains("SECRET"), "{}", pod.folder.read("log"));
+    assert!(!pod.log().contains("SECRET"), "{}", pod.log());
 }
 
 #[test]
 fn included_files_and_token_files_are_reported() {
     let litellm = "include: [models.yaml]\nquotum: { tokens: { azure: { file: token } } }";
     let models = "model_list:\n  - model_name: a\n    \
-                  litellm_params: { model: azure/a, api_base: 'http://STUB', api_version: v1, tenant_id: t }";
+                  litellm_params: { model: azure/a, api_base: STUB, api_version: v1, tenant_id: t }";
     let files = [("litellm.yaml", litellm), ("models.yaml", models), ("token", "")];
-    let pod = Pod::start("", "litellm_config: litellm.yaml", &files);
-    pod.await_rejection("token", "`token` did not provide a token");
-    pod.replace("token", "t.1");
-    pod.await_no_rejection();
+    let pod = start("", "litellm_config: litellm.yaml", &files);
+    await_rejection(&pod, "token", "`token` did not provide a token");
+    pod.folder.replace("token", "t.1");
+    await_no_rejection(&pod);
 
     let models = pod.folder.read("models.yaml");
     pod.reload("models.yaml", "model_list: [");
-    pod.await_rejection("quotum.yaml", "models.yaml:");
+    await_rejection(&pod, "quotum.yaml", "models.yaml:");
     fs::remove_file(pod.folder.path("token")).unwrap();
     fs::remove_file(pod.folder.path("models.yaml")).unwrap();
-    pod.await_rejection("quotum.yaml", "models.yaml cannot be read");
+    await_rejection(&pod, "quotum.yaml", "models.yaml cannot be read");
     pod.reload("models.yaml", &models);
-    until("the configuration is accepted", || !pod.is_rejected("quotum.yaml"));
-    pod.await_rejection("token", "token: No such file");
+    until("the configuration is accepted", || !is_rejected(&pod, "quotum.yaml"));
+    await_rejection(&pod, "token", "token: No such file");
     // A file's error is cleared once no deployment uses the file.
-    pod.reload("quotum.yaml", &config(&pod.stub, "", ""));
-    pod.await_no_rejection();
+    pod.reload("quotum.yaml", &config("", ""));
+    await_no_rejection(&pod);
 }

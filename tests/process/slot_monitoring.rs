@@ -1,11 +1,8 @@
 //! Requests in flight in `/status`, the metrics and `quotum status`: a real process on loopback.
 
-use std::process::Command;
-
 use serde_json::json;
 
-use crate::harness::fleet::Running;
-use crate::harness::{Folder, http_request, send, until};
+use crate::harness::{Folder, Pod, http_request, quotum, send, until};
 
 /// The SHA-256 hashes of `alice` and `bob`.
 const CALLERS: &str = "callers: [{ each: key, max_parallel_requests: 2 }]\nkeys:\n\
@@ -18,15 +15,15 @@ const LIMIT: &str = r#"deployment="gpu \"1\"""#;
 fn running_queued_and_rejected_requests_are_reported() {
     let folder = Folder::new();
     let stub = ["stub", "--listen", "127.0.0.1:0", "--first-byte-ms", "60000"];
-    let stub = Running::start(&folder, "stub", &stub).unwrap();
+    let stub = Pod::spawn(&folder, "stub", &mut quotum(&stub));
     let shared =
         format!("upstream: 'http://{}/v1', limit_id: 'gpu \"1\"', max_parallel_requests: 1", stub.addr("stub"));
     let config = format!(
-        "proxy: {{ listen: '127.0.0.1:0', callers_file: '{}' }}\nadmin: {{ listen: '127.0.0.1:0' }}\n\
+        "proxy: {{ callers_file: '{}' }}\n\
          deployments: [{{ model: patient, wait: 50s, {shared} }}, {{ model: hasty, wait: 0s, {shared} }}]",
         folder.write("callers.yaml", CALLERS),
     );
-    let pod = Running::start(&folder, "pod", &["serve", "--config", &folder.write("quotum.yaml", &config)]).unwrap();
+    let pod = Pod::start(&folder, &config, &[]);
     let (proxy, path) = (pod.addr("proxy"), "/v1/chat/completions");
     let body = |model: &str| json!({"model": model, "messages": [{"role": "user", "content": "hello"}]}).to_string();
     let slots = || pod.status()["limits"][0]["slots"].clone();
@@ -55,8 +52,7 @@ fn running_queued_and_rejected_requests_are_reported() {
     ] {
         assert_eq!(pod.metric(&series), value, "{series}");
     }
-    let shown = Command::new(env!("CARGO_BIN_EXE_quotum")).args(["status", "--admin", pod.addr("admin")]).output();
-    let shown = String::from_utf8(shown.unwrap().stdout).unwrap();
+    let shown = pod.printed_status();
     for text in [
         "gpu \"1\"; 1 requests rejected by this pod\n  1 of 1 requests in flight, 1 queued\n\n",
         "requests in flight per key (up to 2 each)\n  2 in flight in total; 1 rejected by this pod",
@@ -71,10 +67,9 @@ fn running_queued_and_rejected_requests_are_reported() {
 #[test]
 fn a_pod_without_slot_limits_reports_none() {
     let folder = Folder::new();
-    let config = "proxy: { listen: '127.0.0.1:0' }\nadmin: { listen: '127.0.0.1:0' }\n\
-                  deployments: [{ model: m, upstream: 'http://127.0.0.1:1/v1', unlimited: true }]";
-    let pod = Running::start(&folder, "pod", &["serve", "--config", &folder.write("quotum.yaml", config)]).unwrap();
+    let config = "deployments: [{ model: m, upstream: 'http://127.0.0.1:1/v1', unlimited: true }]";
+    let pod = Pod::start(&folder, config, &[]);
     assert!(!pod.status().to_string().contains("slots\":"));
-    let metrics = http_request(pod.addr("admin"), "GET", "/metrics", "", "");
+    let metrics = pod.metrics();
     assert!(metrics.contains("quotum_limit{") && !metrics.contains("in_flight"), "{metrics}");
 }

@@ -1,12 +1,10 @@
 //! `max_parallel_requests` in the config file, a LiteLLM file and the callers file: real processes on loopback.
 
-use std::fs;
 use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
-use std::process::Command;
 
-use crate::harness::fleet::{Fleet, Running};
-use crate::harness::{Folder, http_request, send, until};
+use crate::harness::fleet::Fleet;
+use crate::harness::{Folder, Pod, combined_output, http_request, send, until};
 
 /// The SHA-256 hashes of `alice`, `bob` and `sk-gateway`.
 const ALICE: &str = "2bd806c97f0e00af1a1fc3328fa763a9269723c8db8fac4f93af71db186d6e90";
@@ -19,7 +17,7 @@ const AS_BOB: &str = "authorization: Bearer bob\r\n";
 const UNLIMITED: usize = 8;
 
 /// Opens a stream that stays in flight until it is dropped. The error is the head of a rejection.
-fn open(pod: &Running, headers: &str) -> Result<TcpStream, String> {
+fn open(pod: &Pod, headers: &str) -> Result<TcpStream, String> {
     let body = r#"{"model": "m", "stream": true, "max_tokens": 20, "messages": [{"role": "user", "content": "hi"}]}"#;
     let headers = format!("x-stub-fault: stall\r\n{headers}");
     let stream = send(pod.addr("proxy"), "POST", "/v1/chat/completions", &headers, body);
@@ -29,49 +27,26 @@ fn open(pod: &Running, headers: &str) -> Result<TcpStream, String> {
 }
 
 /// Opens streams until one is rejected.
-fn fill(pod: &Running, headers: &str) -> Vec<TcpStream> {
+fn fill(pod: &Pod, headers: &str) -> Vec<TcpStream> {
     (0..UNLIMITED).map_while(|_| open(pod, headers).ok()).collect()
 }
 
 #[track_caller]
-fn assert_rejected(pod: &Running, headers: &str, limit: &str) {
+fn assert_rejected(pod: &Pod, headers: &str, limit: &str) {
     let head = open(pod, headers).unwrap_err();
     assert!(head.starts_with("HTTP/1.1 429") && head.contains("\nretry-after: 1\n"), "{head}");
     assert!(head.contains(&format!("\nx-quotum-limit: parallel_requests={limit}\n")), "{head}");
 }
 
-/// One pod in front of a stub upstream.
-struct Pod {
-    running: Running,
-    stub: Running,
-    folder: Folder,
+fn start(config: &str, callers: &str) -> Pod {
+    Pod::with_stub(config, &[("callers.yaml", callers)])
 }
 
-impl Pod {
-    /// Starts a pod. `STUB` in the files is replaced by the stub's URL, and `CALLERS` by the callers file's path.
-    fn start(config: &str, callers: &str) -> Self {
-        let folder = Folder::new();
-        let stub = Running::start(&folder, "stub", &["stub", "--listen", "127.0.0.1:0"]).unwrap();
-        folder.write("callers.yaml", callers);
-        let config = folder.write("quotum.yaml", &expand(config, &stub, &folder));
-        let serve = ["serve", "--config", &config, "--proxy-listen", "127.0.0.1:0", "--admin-listen", "127.0.0.1:0"];
-        let running = Running::start(&folder, "pod", &serve).unwrap_or_else(|_| panic!("{}", folder.read("pod.log")));
-        Self { running, stub, folder }
-    }
-
-    /// Replaces a file, and waits until the pod has reloaded its files.
-    fn reload(&self, name: &str, text: &str) {
-        let reloads = || self.folder.read("pod.log").matches("configuration reload").count();
-        let before = reloads();
-        let next = self.folder.write("next", &expand(text, &self.stub, &self.folder));
-        fs::rename(next, self.folder.path(name)).unwrap();
-        self.running.signal("HUP");
-        until("the pod has reloaded", || reloads() > before);
-    }
-}
-
-fn expand(text: &str, stub: &Running, folder: &Folder) -> String {
-    text.replace("STUB", &format!("http://{}/v1", stub.addr("stub"))).replace("CALLERS", &folder.path("callers.yaml"))
+/// Replaces a file, and waits until the pod has reloaded its files.
+fn reload(pod: &Pod, name: &str, text: &str) {
+    let before = pod.logged("configuration reload");
+    pod.reload(name, text);
+    until("the pod has reloaded", || pod.logged("configuration reload") > before);
 }
 
 fn deployment(fields: &str) -> String {
@@ -79,44 +54,44 @@ fn deployment(fields: &str) -> String {
 }
 
 fn with_callers(fields: &str) -> String {
-    format!("proxy: {{ callers_file: 'CALLERS' }}\n{}", deployment(fields))
+    format!("proxy: {{ callers_file: callers.yaml }}\n{}", deployment(fields))
 }
 
 #[test]
 fn reload_adds_raises_lowers_and_removes_a_deployments_limit() {
-    let pod = Pod::start(&deployment("unlimited: true"), "");
-    let reload = |fields: &str| pod.reload("quotum.yaml", &deployment(fields));
-    let earlier = fill(&pod.running, "");
+    let pod = start(&deployment("unlimited: true"), "");
+    let change = |fields: &str| reload(&pod, "quotum.yaml", &deployment(fields));
+    let earlier = fill(&pod, "");
     assert_eq!(earlier.len(), UNLIMITED);
 
-    reload("max_parallel_requests: 2");
-    let mut held = fill(&pod.running, "");
+    change("max_parallel_requests: 2");
+    let mut held = fill(&pod, "");
     assert_eq!(held.len(), 2);
-    assert_rejected(&pod.running, "", "2;deployment=a");
+    assert_rejected(&pod, "", "2;deployment=a");
 
-    reload("max_parallel_requests: 3");
-    held.extend(fill(&pod.running, ""));
+    change("max_parallel_requests: 3");
+    held.extend(fill(&pod, ""));
     assert_eq!(held.len(), 3);
 
-    reload("max_parallel_requests: 0");
-    assert!(pod.running.status()["config_refused"].as_str().unwrap().contains("max_parallel_requests: out of range"));
-    assert_rejected(&pod.running, "", "3;deployment=a");
+    change("max_parallel_requests: 0");
+    assert!(pod.status()["config_refused"].as_str().unwrap().contains("max_parallel_requests: out of range"));
+    assert_rejected(&pod, "", "3;deployment=a");
 
-    reload("max_parallel_requests: 1");
-    assert_rejected(&pod.running, "", "1;deployment=a");
+    change("max_parallel_requests: 1");
+    assert_rejected(&pod, "", "1;deployment=a");
     held.clear();
-    until("the slots are released", || open(&pod.running, "").map(|stream| held.push(stream)).is_ok());
-    assert_rejected(&pod.running, "", "1;deployment=a");
+    until("the slots are released", || open(&pod, "").map(|stream| held.push(stream)).is_ok());
+    assert_rejected(&pod, "", "1;deployment=a");
 
-    reload("unlimited: true");
-    assert_eq!(fill(&pod.running, "").len(), UNLIMITED);
+    change("unlimited: true");
+    assert_eq!(fill(&pod, "").len(), UNLIMITED);
 }
 
 #[test]
 fn observe_mode_does_not_enforce_a_deployments_limit_but_does_enforce_a_callers() {
     let callers = format!("keys: [{{ sha256: {ALICE}, max_parallel_requests: 3 }}, {{ sha256: {BOB} }}]");
-    let pod = Pod::start(&with_callers("max_parallel_requests: 1, mode: observe"), &callers);
-    assert_eq!([AS_ALICE, AS_BOB].map(|key| fill(&pod.running, key).len()), [3, UNLIMITED]);
+    let pod = start(&with_callers("max_parallel_requests: 1, mode: observe"), &callers);
+    assert_eq!([AS_ALICE, AS_BOB].map(|key| fill(&pod, key).len()), [3, UNLIMITED]);
 }
 
 #[test]
@@ -127,22 +102,20 @@ fn litellms_own_setting_is_enforced_only_on_request() {
              litellm_params: {{ model: openai/m, api_base: 'STUB', api_key: k, max_parallel_requests: 2 }}\n{rest}"
         )
     };
-    let pod = Pod::start(&file(""), "");
-    assert_eq!(fill(&pod.running, "").len(), UNLIMITED);
-    assert!(pod.folder.read("pod.log").contains("set QUOTUM_PARALLEL=fleet"));
+    let pod = start(&file(""), "");
+    assert_eq!(fill(&pod, "").len(), UNLIMITED);
+    assert!(pod.log().contains("set QUOTUM_PARALLEL=fleet"));
     for (variable, code, expected) in [
         ("", 0, "litellm_params.max_parallel_requests (m) is not enforced"),
         ("fleet", 0, "max_parallel_requests 2 across all pods"),
         ("yes", 64, "QUOTUM_PARALLEL: `yes` is not one of: fleet"),
     ] {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_quotum"));
-        command.env_clear().env("QUOTUM_PARALLEL", variable).args(["check-config", &pod.folder.path("quotum.yaml")]);
-        let output = command.output().unwrap();
-        let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-        assert!(output.status.code() == Some(code) && printed.contains(expected), "{printed}");
+        let (found, printed) =
+            combined_output(pod.folder.quotum(&["check-config", "quotum.yaml"]).env("QUOTUM_PARALLEL", variable));
+        assert!(found == code && printed.contains(expected), "{printed}");
     }
-    pod.reload("quotum.yaml", &file("environment_variables: { QUOTUM_PARALLEL: fleet }"));
-    assert_eq!(fill(&pod.running, "").len(), 2);
+    reload(&pod, "quotum.yaml", &file("environment_variables: { QUOTUM_PARALLEL: fleet }"));
+    assert_eq!(fill(&pod, "").len(), 2);
 }
 
 #[test]
@@ -151,28 +124,28 @@ fn reload_adds_raises_lowers_and_removes_a_callers_limit() {
         format!("callers: [{rules}]\nkeys: [{{ sha256: {ALICE}, {own} }}, {{ sha256: {BOB} }}]")
     };
     let rule = "{ each: key, max_parallel_requests: 2 }";
-    let pod = Pod::start(&with_callers("unlimited: true"), &file("", ""));
-    assert_eq!(fill(&pod.running, AS_ALICE).len(), UNLIMITED);
+    let pod = start(&with_callers("unlimited: true"), &file("", ""));
+    assert_eq!(fill(&pod, AS_ALICE).len(), UNLIMITED);
 
-    pod.reload("callers.yaml", &file(rule, ""));
-    let [mut alice, bob] = [AS_ALICE, AS_BOB].map(|key| fill(&pod.running, key));
+    reload(&pod, "callers.yaml", &file(rule, ""));
+    let [mut alice, bob] = [AS_ALICE, AS_BOB].map(|key| fill(&pod, key));
     assert_eq!([alice.len(), bob.len()], [2, 2]);
-    assert_rejected(&pod.running, AS_ALICE, "2;each=key");
-    assert!(pod.running.chat(AS_ALICE).contains(r#""code":"rate_limit_exceeded""#));
+    assert_rejected(&pod, AS_ALICE, "2;each=key");
+    assert!(pod.chat(AS_ALICE).contains(r#""code":"rate_limit_exceeded""#));
 
     // The key's running requests count against its own limit too.
-    pod.reload("callers.yaml", &file(rule, "max_parallel_requests: 5"));
-    alice.extend(fill(&pod.running, AS_ALICE));
+    reload(&pod, "callers.yaml", &file(rule, "max_parallel_requests: 5"));
+    alice.extend(fill(&pod, AS_ALICE));
     assert_eq!(alice.len(), 5);
-    assert_rejected(&pod.running, AS_BOB, "2;each=key");
+    assert_rejected(&pod, AS_BOB, "2;each=key");
 
-    pod.reload("callers.yaml", &file(rule, "max_parallel_requests: 1"));
+    reload(&pod, "callers.yaml", &file(rule, "max_parallel_requests: 1"));
     alice.clear();
-    until("the slots are released", || open(&pod.running, AS_ALICE).map(|stream| alice.push(stream)).is_ok());
-    assert_rejected(&pod.running, AS_ALICE, "1;each=key");
+    until("the slots are released", || open(&pod, AS_ALICE).map(|stream| alice.push(stream)).is_ok());
+    assert_rejected(&pod, AS_ALICE, "1;each=key");
 
-    pod.reload("callers.yaml", &file("", ""));
-    assert_eq!([AS_ALICE, AS_BOB].map(|key| fill(&pod.running, key).len()), [UNLIMITED; 2]);
+    reload(&pod, "callers.yaml", &file("", ""));
+    assert_eq!([AS_ALICE, AS_BOB].map(|key| fill(&pod, key).len()), [UNLIMITED; 2]);
 }
 
 #[test]
@@ -185,15 +158,15 @@ fn rules_for_different_labels_all_apply_and_only_replaces_the_general_rule() {
          - {{ each: key, max_parallel_requests: 1 }}\n\
          keys: [{{ sha256: {GATEWAY}, gateway: {{ user: x-user, team: x-team }} }}]"
     );
-    let pod = Pod::start(&with_callers("unlimited: true"), &callers);
+    let pod = start(&with_callers("unlimited: true"), &callers);
     let of =
         |user: &str, team: &str| format!("authorization: Bearer sk-gateway\r\nx-user: {user}\r\nx-team: {team}\r\n");
-    let held = [of("ann", "red"), of("ben", "red"), of("cy", "blue")].map(|caller| fill(&pod.running, &caller));
+    let held = [of("ann", "red"), of("ben", "red"), of("cy", "blue")].map(|caller| fill(&pod, &caller));
     assert_eq!(held.each_ref().map(Vec::len), [2, 1, 1]);
-    assert_rejected(&pod.running, &of("ben", "red"), "3;each=team");
+    assert_rejected(&pod, &of("ben", "red"), "3;each=team");
     // A request that one rule rejects keeps no slot of another.
-    (0..3).for_each(|_| assert_rejected(&pod.running, &of("cy", "blue"), "1;each=user"));
-    assert_eq!(fill(&pod.running, &of("ben", "blue")).len(), 1);
+    (0..3).for_each(|_| assert_rejected(&pod, &of("cy", "blue"), "1;each=user"));
+    assert_eq!(fill(&pod, &of("ben", "blue")).len(), 1);
 }
 
 #[test]
@@ -205,26 +178,26 @@ fn limits_and_slots_are_replaced_separately_and_a_rejection_is_not_charged() {
         requests(3),
         requests(2)
     );
-    let pod = Pod::start(&with_callers("unlimited: true"), &callers);
-    let [alice, bob] = [AS_ALICE, AS_BOB].map(|key| fill(&pod.running, key));
+    let pod = start(&with_callers("unlimited: true"), &callers);
+    let [alice, bob] = [AS_ALICE, AS_BOB].map(|key| fill(&pod, key));
     assert_eq!([alice.len(), bob.len()], [3, 1]);
     // A rejection by the request limit releases the slot, or the last of these would be rejected for lack of one.
-    (0..3).for_each(|_| assert!(open(&pod.running, AS_ALICE).unwrap_err().contains("x-quotum-limit: requests=3;")));
-    (0..3).for_each(|_| assert_rejected(&pod.running, AS_BOB, "1;each=key"));
+    (0..3).for_each(|_| assert!(open(&pod, AS_ALICE).unwrap_err().contains("x-quotum-limit: requests=3;")));
+    (0..3).for_each(|_| assert_rejected(&pod, AS_BOB, "1;each=key"));
     drop(bob);
-    until("the second request is admitted", || open(&pod.running, AS_BOB).is_ok());
+    until("the second request is admitted", || open(&pod, AS_BOB).is_ok());
 }
 
 #[test]
 fn counting_tokens_and_retrieving_a_resource_take_no_slot() {
     let callers = format!("keys: [{{ sha256: {ALICE}, max_parallel_requests: 1 }}]");
-    let pod = Pod::start(&with_callers("unlimited: true"), &callers);
-    let held = fill(&pod.running, AS_ALICE);
+    let pod = start(&with_callers("unlimited: true"), &callers);
+    let held = fill(&pod, AS_ALICE);
     assert_eq!(held.len(), 1);
     let body = r#"{"model": "m", "messages": [{"role": "user", "content": "hi"}]}"#;
     for (method, path, body) in [("POST", "/v1/messages/count_tokens", body), ("GET", "/v1/responses/resp_1", "")] {
         // The stub has neither endpoint.
-        let response = http_request(pod.running.addr("proxy"), method, path, AS_ALICE, body);
+        let response = http_request(pod.addr("proxy"), method, path, AS_ALICE, body);
         assert!(response.starts_with("HTTP/1.1 404") && !response.contains("unknown_url"), "{response}");
     }
 }

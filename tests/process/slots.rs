@@ -3,10 +3,10 @@
 use std::io::Read;
 use std::net::TcpStream;
 
-use serde_json::{Value, json};
+use serde_json::json;
 
-use crate::harness::fleet::{Fleet, PORT_IN_USE, Running, free_ports};
-use crate::harness::{Folder, http_request, send, until};
+use crate::harness::fleet::Fleet;
+use crate::harness::{Pod, http_request, json_body, send, until};
 
 const CHAT: &str = "/v1/chat/completions";
 const HANG: &str = "x-stub-fault: hang\r\n";
@@ -22,39 +22,23 @@ const CALLERS: &str = "keys:
 ";
 const ALICE: &str = "authorization: Bearer alice\r\n";
 const BOB: &str = "authorization: Bearer bob\r\n";
-const WITH_CALLERS: &str = "proxy: { callers_file: 'CALLERS' }\n";
+const WITH_CALLERS: &str = "proxy: { callers_file: callers.yaml }\n";
 
 fn start(deployments: &str) -> Fleet {
     start_fleet(1, "", deployments)
 }
 
 fn start_fleet(pods: usize, settings: &str, deployments: &str) -> Fleet {
-    let folder = Folder::new();
-    folder.write("key", &"5a".repeat(32));
-    let settings = settings.replace("CALLERS", &folder.write("callers.yaml", CALLERS));
-    let stub = Running::start(&folder, "stub", &["stub", "--listen", "127.0.0.1:0"]).unwrap();
-    let mut fleet = Fleet { pods: Vec::new(), stub, gossip: Vec::new(), settings, folder };
+    let mut fleet = Fleet::without_pods(settings);
+    fleet.folder.write("callers.yaml", CALLERS);
     (0..pods).for_each(|number| configure(&fleet, number, deployments));
-    while fleet.pods.len() < pods {
-        fleet.pods.clear();
-        fleet.gossip = free_ports(pods);
-        for number in 0..pods {
-            match fleet.run(number) {
-                Ok(pod) => fleet.pods.push(pod),
-                Err(PORT_IN_USE) => break,
-                Err(code) => panic!("{code:?}: {}", fleet.log(number)),
-            }
-        }
-    }
-    for pod in &fleet.pods {
-        until("the pod has joined", || pod.status()["ready"] == true && pod.status()["has_share"] == true);
-        fleet.until_it_reaches(pod, pods - 1);
-    }
+    fleet.start_pods(pods);
+    until("every pod is ready", || fleet.pods.iter().all(|pod| pod.status()["ready"] == true));
     fleet
 }
 
 fn configure(fleet: &Fleet, number: usize, deployments: &str) {
-    let deployments = deployments.replace("STUB", &format!("http://{}/v1", fleet.stub.addr("stub")));
+    let deployments = fleet.stub.expand(deployments);
     fleet.folder.write(&format!("pod-{number}.yaml"), &format!("{}deployments:\n{deployments}\n", fleet.settings));
 }
 
@@ -65,7 +49,7 @@ fn body(model: &str, stream: bool) -> String {
         .to_string()
 }
 
-fn begin(pod: &Running, model: &str, headers: &str) -> TcpStream {
+fn begin(pod: &Pod, model: &str, headers: &str) -> TcpStream {
     send(pod.addr("proxy"), "POST", CHAT, headers, &body(model, false))
 }
 
@@ -76,7 +60,7 @@ fn finish(mut request: TcpStream) -> String {
     String::from_utf8_lossy(&response).into_owned()
 }
 
-fn chat(pod: &Running, model: &str, headers: &str) -> String {
+fn chat(pod: &Pod, model: &str, headers: &str) -> String {
     finish(begin(pod, model, headers))
 }
 
@@ -94,22 +78,16 @@ fn assert_status(response: &str, status: u16) {
     assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{response}");
 }
 
-fn content(response: &str) -> Value {
-    serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap()
-}
-
-fn from_stub(fleet: &Fleet, path: &str) -> Value {
-    content(&http_request(fleet.stub.addr("stub"), "GET", path, "", ""))
-}
-
 /// Returns the `x-stub-id` of the requests that reached the upstream, in order.
 fn arrivals(fleet: &Fleet) -> Vec<String> {
-    let records = from_stub(fleet, "/_ledger");
+    let records = fleet.stub.get_json("stub", "/_ledger");
     records.as_array().unwrap().iter().map(|record| record["id"].as_str().unwrap().to_owned()).collect()
 }
 
 fn until_open(fleet: &Fleet, count: u64) {
-    until(&format!("the upstream has {count} open requests"), || from_stub(fleet, "/_open")["open"] == count);
+    until(&format!("the upstream has {count} open requests"), || {
+        fleet.stub.get_json("stub", "/_open")["open"] == count
+    });
 }
 
 /// Starts a request that keeps its slot until the returned connection is dropped.
@@ -121,14 +99,14 @@ fn occupy(fleet: &Fleet, model: &str, headers: &str) -> TcpStream {
 }
 
 /// Returns the sum of a field over the pod's limits on requests in flight.
-fn total(pod: &Running, field: &str) -> u64 {
+fn total(pod: &Pod, field: &str) -> u64 {
     let status = pod.status();
     let deployments = status["limits"].as_array().unwrap().iter().map(|limit| &limit["slots"]);
     let callers = status["caller_slots"].as_array().into_iter().flatten();
     deployments.chain(callers).map(|slots| slots[field].as_u64().unwrap()).sum()
 }
 
-fn until_queued(pod: &Running, places: u64) {
+fn until_queued(pod: &Pod, places: u64) {
     until(&format!("{places} places in queues are taken"), || total(pod, "waiting") == places);
 }
 
@@ -146,7 +124,7 @@ fn rejection_has_the_format_of_each_api_and_is_counted_once() {
         for header in ["retry-after: 1", "x-quotum-limit: parallel_requests=1;deployment=llama", "refused-by: quotum"] {
             assert!(response.contains(&format!("{header}\r\n")), "{response}");
         }
-        let error = &content(&response)["error"];
+        let error = &json_body(&response)["error"];
         match path {
             "/v1/messages" => assert_eq!(error["type"], "rate_limit_error"),
             _ => assert_eq!(error["code"], "rate_limit_exceeded"),
@@ -253,7 +231,7 @@ fn sequential_caller_with_one_slot_is_never_rejected_across_pods() {
         let mut request = send(pod.addr("proxy"), "POST", CHAT, ALICE, &body("m", stream));
         read_until(&mut request, if stream { "[DONE]" } else { "total_tokens" });
     }
-    assert_eq!(from_stub(&fleet, "/_open")["peak"], 1);
+    assert_eq!(fleet.stub.get_json("stub", "/_open")["peak"], 1);
 }
 
 #[test]
@@ -262,10 +240,10 @@ fn three_pods_never_exceed_the_limit_at_the_upstream() {
     let busy = [(); 4].map(|()| occupy(&fleet, "m", ""));
     drop(busy);
     until_open(&fleet, 0);
-    let stream = |pod: &Running| send(pod.addr("proxy"), "POST", CHAT, "x-stub-body-ms: 30\r\n", &body("m", true));
+    let stream = |pod: &Pod| send(pod.addr("proxy"), "POST", CHAT, "x-stub-body-ms: 30\r\n", &body("m", true));
     let requests: Vec<TcpStream> = fleet.pods.iter().cycle().take(60).map(stream).collect();
     requests.into_iter().for_each(|request| assert_status(&finish(request), 200));
-    assert_eq!(from_stub(&fleet, "/_open")["peak"], 4);
+    assert_eq!(fleet.stub.get_json("stub", "/_open")["peak"], 4);
 }
 
 #[test]

@@ -1,12 +1,11 @@
 //! Real pods keep the usage of long per-caller limits in `usage.log` when all of them restart.
 
 use std::fs;
-use std::process::Command;
 
 use serde_json::json;
 
-use crate::harness::fleet::{Fleet, LIMIT, Running};
-use crate::harness::{Folder, until};
+use crate::harness::fleet::{Fleet, LIMIT};
+use crate::harness::{Folder, Pod, combined_output, output, quotum, until};
 
 /// The requests that each user may send.
 const REQUESTS: usize = 12;
@@ -45,7 +44,7 @@ fn restart(fleet: &mut Fleet, signal: &str, meanwhile: impl FnOnce(&Fleet)) {
 }
 
 /// Sends a request until it is admitted or the caller's limit is used up. Returns whether it was admitted.
-fn admits(pod: &Running, user: &str, team: &str) -> bool {
+fn admits(pod: &Pod, user: &str, team: &str) -> bool {
     let mut response = String::new();
     until("the request is admitted or finally rejected", || {
         response = pod.chat(&format!("authorization: Bearer gateway\r\nx-user: {user}\r\nx-team: {team}\r\n"));
@@ -102,11 +101,7 @@ fn one_pods_file_restores_the_fleet() {
 fn damage_and_a_newer_version_appear_in_the_log_the_status_and_the_metrics() {
     let folder = Folder::new();
     let mut fleet = start(&folder, 1);
-    let shown = |fleet: &Fleet| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_quotum"));
-        let output = command.env_clear().args(["status", "--admin", fleet.pods[0].addr("admin")]).output().unwrap();
-        String::from_utf8(output.stdout).unwrap()
-    };
+    let shown = |fleet: &Fleet| fleet.pods[0].printed_status();
     assert_eq!(send(&fleet, 5, "alice", "red"), 5);
     restart(&mut fleet, "KILL", |fleet| {
         let mut bytes = fs::read(log_path(fleet, 0)).unwrap();
@@ -130,11 +125,9 @@ fn damage_and_a_newer_version_appear_in_the_log_the_status_and_the_metrics() {
 fn check_config_warns_about_a_limit_longer_than_a_day_without_a_state_directory() {
     let folder = Folder::new();
     let warns = |config: serde_json::Value| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_quotum"));
         let path = folder.write("quotum.yaml", &config.to_string());
-        let output = command.env_clear().args(["check-config", &path]).output().unwrap();
-        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-        assert!(output.status.success(), "{text}");
+        let (code, text) = combined_output(&mut quotum(&["check-config", &path]));
+        assert_eq!(code, 0, "{text}");
         text.contains("Set node.state_dir")
     };
     let deployments = |kind| {
@@ -180,8 +173,7 @@ fn a_changed_time_zone_is_reported_by_check_config_and_at_the_reload() {
     let mut edited: serde_json::Value = serde_json::from_slice(&fs::read(callers(&folder)).unwrap()).unwrap();
     edited["callers"][1]["limits"][0]["time_zone"] = "Asia/Kathmandu".into();
     let path = folder.write("callers.yaml", &edited.to_string());
-    let checked = Command::new(env!("CARGO_BIN_EXE_quotum")).args(["check-config", &path]).output().unwrap();
-    assert!(String::from_utf8(checked.stdout).unwrap().contains("counts its usage from zero"));
+    assert!(output(&mut quotum(&["check-config", &path])).1.contains("counts its usage from zero"));
     fleet.pods[0].signal("HUP");
     until("the reload is reported", || fleet.log(0).contains("callers_recounted"));
 }

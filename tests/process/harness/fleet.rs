@@ -1,99 +1,20 @@
 //! A fleet of `quotum` processes on loopback: pods with a static seed list, and a stub upstream that counts tokens
 //! independently.
 
-use std::fs;
-use std::io::{BufRead, BufReader};
 use std::net::UdpSocket;
-use std::process::{Child, Command, Stdio};
 
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use super::{Folder, http_request, signal, until};
+use super::{Folder, PORT_IN_USE, Pod, quotum, until};
 
 /// The token limit per window. The window is long enough to outlast any test.
 pub const LIMIT: u64 = 6_000;
 
-/// The exit code of `quotum serve` when a port is in use.
-pub const PORT_IN_USE: Option<i32> = Some(69);
-
-/// A process that has printed its listening addresses. It is killed on drop.
-#[derive(Debug)]
-pub struct Running {
-    pub child: Child,
-    pub line: Value,
-}
-
-impl Running {
-    /// Starts `quotum` with its log in `folder`. Returns the exit code as the error if it fails to start.
-    pub fn start(folder: &Folder, name: &str, arguments: &[&str]) -> Result<Self, Option<i32>> {
-        let log = fs::File::create(folder.path(&format!("{name}.log"))).unwrap();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_quotum"));
-        command.env_clear().args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log);
-        let mut child = command.spawn().unwrap();
-        let mut line = String::new();
-        BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).unwrap();
-        match serde_json::from_str(&line) {
-            Ok(line) => Ok(Self { child, line }),
-            Err(_) => Err(child.wait().unwrap().code()),
-        }
-    }
-
-    pub fn addr(&self, what: &str) -> &str {
-        self.line[what].as_str().unwrap()
-    }
-
-    pub fn signal(&self, name: &str) {
-        signal(&self.child, name);
-    }
-
-    /// Waits for the process to exit and returns its exit code.
-    pub fn wait_for_exit(&mut self) -> Option<i32> {
-        self.child.wait().unwrap().code()
-    }
-
-    /// Sends a chat request that reserves at most 50 tokens and uses 30. Returns the raw response.
-    pub fn chat(&self, headers: &str) -> String {
-        let body = json!({"model": "m", "messages": [{"role": "user", "content": "hello"}], "max_tokens": 20});
-        let used = "x-stub-prompt-tokens: 10\r\nx-stub-completion-tokens: 20\r\n";
-        http_request(self.addr("proxy"), "POST", "/v1/chat/completions", &format!("{used}{headers}"), &body.to_string())
-    }
-
-    pub fn serves(&self) -> bool {
-        self.chat("").starts_with("HTTP/1.1 200")
-    }
-
-    pub fn status(&self) -> Value {
-        let response = http_request(self.addr("admin"), "GET", "/status", "", "");
-        serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap()
-    }
-
-    /// Returns the value of a metric series, or 0 if the series is absent.
-    pub fn metric(&self, name_and_labels: &str) -> f64 {
-        let response = http_request(self.addr("admin"), "GET", "/metrics", "", "");
-        let value = response.lines().find_map(|line| line.strip_prefix(name_and_labels)?.strip_prefix(' '));
-        value.map_or(0.0, |value| value.parse().unwrap())
-    }
-
-    pub fn peer(&self, id: &str) -> Value {
-        let status = self.status();
-        let peer = status["peers"].as_array().unwrap().iter().find(|peer| peer["replica"] == id);
-        peer.cloned().unwrap_or_default()
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
 /// A stub upstream and pods with a static seed list.
 #[derive(Debug)]
 pub struct Fleet {
-    // Fields drop in order, so the processes are killed before their log folder is removed.
-    pub pods: Vec<Running>,
-    pub stub: Running,
+    pub pods: Vec<Pod>,
+    pub stub: Pod,
     pub gossip: Vec<String>,
     /// Extra YAML for every pod's config file. `{state}` is replaced by the pod's state directory.
     pub settings: String,
@@ -119,7 +40,7 @@ impl Fleet {
     pub fn without_pods(settings: &str) -> Self {
         let folder = Folder::new();
         folder.write("key", &"5a".repeat(32));
-        let stub = Running::start(&folder, "stub", &["stub", "--listen", "127.0.0.1:0"]).ok().unwrap();
+        let stub = Pod::start_stub(&folder);
         Self { pods: Vec::new(), stub, gossip: Vec::new(), settings: settings.into(), folder }
     }
 
@@ -155,7 +76,7 @@ impl Fleet {
     }
 
     /// Starts pod `number`, with the name, config file and gossip address for that number.
-    pub fn run(&self, number: usize) -> Result<Running, Option<i32>> {
+    pub fn run(&self, number: usize) -> Result<Pod, Option<i32>> {
         let (own, seeds, name) = (&self.gossip[number], self.gossip.join(","), format!("pod-{number}"));
         let config = self.folder.path(&format!("{name}.yaml"));
         let key = self.folder.path("key");
@@ -169,15 +90,14 @@ impl Fleet {
             ["--seeds", &seeds],
             ["--node", &name],
         ];
-        let arguments: Vec<&str> = ["serve"].into_iter().chain(arguments.into_iter().flatten()).collect();
-        Running::start(&self.folder, &name, &arguments)
+        Pod::try_spawn(&self.folder, &name, quotum(&["serve"]).args(arguments.as_flattened()))
     }
 
     pub fn log(&self, number: usize) -> String {
         self.folder.read(&format!("pod-{number}.log"))
     }
 
-    pub fn until_it_reaches(&self, pod: &Running, others: usize) {
+    pub fn until_it_reaches(&self, pod: &Pod, others: usize) {
         let reached = || {
             let status = pod.status();
             status["peers"].as_array().unwrap().iter().filter(|peer| peer["reachable"] == true).count()
@@ -192,10 +112,14 @@ impl Fleet {
 
     /// Returns the total token usage recorded by the stub upstream.
     pub fn upstream_tokens(&self) -> u64 {
-        let response = http_request(self.stub.addr("stub"), "GET", "/_ledger", "", "");
-        let records: Vec<Value> = serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap();
+        let records = self.stub.get_json("stub", "/_ledger");
         let tokens = |record: &Value, what: &str| record[what].as_u64().unwrap();
-        records.iter().map(|record| tokens(record, "prompt_tokens") + tokens(record, "completion_tokens")).sum()
+        records
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|record| tokens(record, "prompt_tokens") + tokens(record, "completion_tokens"))
+            .sum()
     }
 }
 

@@ -1,24 +1,34 @@
-//! Shared code for tests of real processes: temporary folders, HTTP requests, signals and polling.
+//! Shared code for tests of real processes: the pod fixture, temporary folders, commands, HTTP requests and polling.
 
 #![allow(unreachable_pub)]
 
 pub mod fleet;
+pub mod linux;
+mod pod;
 pub mod timing;
 
 use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::PathBuf;
-use std::process::{Child, Command};
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
+
+use serde_json::Value;
+
+pub use pod::{LOOPBACK, PORT_IN_USE, Pod};
+
+/// Names and values of environment variables.
+pub type Variables<'a> = &'a [(&'a str, &'a str)];
 
 /// Generous timeout that only keeps a failing test from hanging.
 pub const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A temporary folder for one test. It is removed on drop.
-#[derive(Debug)]
-pub struct Folder(PathBuf);
+/// A temporary folder for one test. It is removed with its last clone.
+#[derive(Clone, Debug)]
+pub struct Folder(Arc<PathBuf>);
 
 impl Folder {
     pub fn new() -> Self {
@@ -26,13 +36,28 @@ impl Folder {
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let path = std::env::temp_dir().join(format!("quotum-test-{}-{number}", std::process::id()));
         fs::create_dir(&path).unwrap();
-        Self(path)
+        Self(Arc::new(path))
     }
 
     pub fn write(&self, name: &str, text: &str) -> String {
         let path = self.0.join(name);
         fs::write(&path, text).unwrap();
         path.to_str().unwrap().to_owned()
+    }
+
+    /// Writes a file atomically, so that a pod cannot read half of it. Creates its directory.
+    pub fn replace(&self, name: &str, contents: impl AsRef<[u8]>) {
+        let (next, path) = (self.0.join("next"), self.0.join(name));
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(&next, contents).unwrap();
+        fs::rename(next, path).unwrap();
+    }
+
+    /// Returns a [`quotum`] command that runs in this folder.
+    pub fn quotum(&self, arguments: &[&str]) -> Command {
+        let mut command = quotum(arguments);
+        command.current_dir(self.path(""));
+        command
     }
 
     pub fn path(&self, name: &str) -> String {
@@ -46,14 +71,52 @@ impl Folder {
 
 impl Drop for Folder {
     fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.0);
+        if let Some(path) = Arc::get_mut(&mut self.0) {
+            let _ = fs::remove_dir_all(path);
+        }
     }
 }
 
-/// Sends the named signal to a process.
-pub fn signal(child: &Child, name: &str) {
-    let sent = Command::new("kill").args(["-s", name, &child.id().to_string()]).status().unwrap();
-    assert!(sent.success());
+/// A child process that is killed on drop.
+#[derive(Debug)]
+pub struct Process(pub Child);
+
+impl Process {
+    pub fn signal(&self, name: &str) {
+        assert!(Command::new("kill").args(["-s", name, &self.0.id().to_string()]).status().unwrap().success());
+    }
+
+    /// Returns the exit code.
+    pub fn wait_for_exit(&mut self) -> Option<i32> {
+        self.0.wait().unwrap().code()
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// Returns a `quotum` command with an empty environment and no input.
+pub fn quotum(arguments: &[&str]) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_quotum"));
+    command.env_clear().args(arguments).stdin(Stdio::null());
+    command
+}
+
+/// Runs a command, and returns its exit code, standard output and standard error.
+pub fn output(command: &mut Command) -> (i32, String, String) {
+    let output = command.output().unwrap();
+    let [stdout, stderr] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
+    (output.status.code().unwrap(), stdout, stderr)
+}
+
+/// As [`output`], with both streams in one text.
+pub fn combined_output(command: &mut Command) -> (i32, String) {
+    let (code, stdout, stderr) = output(command);
+    (code, stdout + &stderr)
 }
 
 /// Polls until `condition` is true, and panics after [`TIMEOUT`]. Polling is needed because a pod's reaction to gossip,
@@ -80,4 +143,12 @@ pub fn http_request(addr: &str, method: &str, path: &str, headers: &str, body: &
     let mut response = String::new();
     send(addr, method, path, headers, body).read_to_string(&mut response).unwrap();
     response
+}
+
+pub fn status_code(response: &str) -> u16 {
+    response[9..12].parse().unwrap()
+}
+
+pub fn json_body(response: &str) -> Value {
+    serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap()
 }

@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Instant;
 
-use super::fleet::Running;
+use super::Pod;
 
 /// How often to call [`time`] for each case. The lowest result counts.
 pub const ROUNDS: usize = 30;
@@ -12,7 +12,7 @@ pub const ROUNDS: usize = 30;
 const PIPELINED: usize = 200;
 
 /// Returns the microseconds per request, for requests that are pipelined on one connection.
-pub fn time(pod: &Running, head: &str, body: &str, status: u16) -> f64 {
+pub fn time(pod: &Pod, head: &str, body: &str, status: u16) -> f64 {
     let request = |last: &str| format!("{head}host: x\r\ncontent-length: {}\r\n{last}\r\n{body}", body.len());
     let requests = request("").repeat(PIPELINED - 1) + &request("connection: close\r\n");
     let (stream, mut responses) = (TcpStream::connect(pod.addr("proxy")).unwrap(), String::new());

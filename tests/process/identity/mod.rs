@@ -5,14 +5,13 @@
 mod cloud;
 mod selection;
 
-use std::fs::{self, File};
-use std::io::{BufRead, BufReader};
-use std::process::{Child, Command, Stdio};
+use std::fs;
+use std::process::Command;
 
 use cloud::{Cloud, GOOGLE_KEY};
 use serde_json::{Value, json};
 
-use crate::harness::{self, Folder, http_request, until};
+use crate::harness::{Folder, LOOPBACK, Pod, Variables, combined_output, until};
 
 const HOUR: i64 = 3_600;
 const ROLE: &str = "arn:aws:iam::111:role/pod";
@@ -20,8 +19,6 @@ const OTHER_ROLE: &str = "arn:aws:iam::222:role/bedrock";
 
 /// The pod's Kubernetes service account token. It contains characters that must be escaped in a form body.
 const JWT: &str = "jwt.first+&=";
-
-type Variables<'a> = &'a [(&'a str, &'a str)];
 
 const IRSA: Variables =
     &[("AWS_ROLE_ARN", ROLE), ("AWS_WEB_IDENTITY_TOKEN_FILE", "jwt"), ("AWS_ENDPOINT_URL_STS", "CLOUD")];
@@ -64,73 +61,39 @@ fn azure(params: &str) -> String {
 
 /// Returns a `quotum` command whose `PATH` is only the test folder. `CLOUD` in the config and the variables is replaced
 /// by the mock's URL.
-fn quotum(cloud: &Cloud, folder: &Folder, config: &str, variables: Variables) -> Command {
+fn command(cloud: &Cloud, folder: &Folder, config: &str, variables: Variables) -> Command {
     folder.write("config.yaml", &config.replace("CLOUD", &cloud.url));
     folder.write("jwt", &format!("{JWT}\n"));
-    let mut command = Command::new(env!("CARGO_BIN_EXE_quotum"));
-    command.env_clear().current_dir(folder.path("")).stdin(Stdio::null());
+    let mut command = folder.quotum(&[]);
     command.envs(["HOME", "PATH"].map(|name| (name, folder.path(""))));
-    command
-        .envs(["QUOTUM_PROXY_LISTEN", "QUOTUM_ADMIN_LISTEN", "QUOTUM_GOSSIP_LISTEN"].map(|name| (name, "127.0.0.1:0")));
+    command.envs(LOOPBACK).env("QUOTUM_GOSSIP_LISTEN", "127.0.0.1:0");
     // No test may reach a real metadata server.
     command.env("GCE_METADATA_HOST", cloud.url.trim_start_matches("http://"));
     command.envs(variables.iter().map(|(name, value)| (name, value.replace("CLOUD", &cloud.url))));
     command
 }
 
-struct Pod {
-    child: Child,
-    addresses: Value,
-    folder: Folder,
+fn start(cloud: &Cloud, config: &str, variables: Variables) -> Pod {
+    start_in(&Folder::new(), cloud, config, variables)
 }
 
-impl Pod {
-    fn start(cloud: &Cloud, config: &str, variables: Variables) -> Self {
-        Self::start_in(Folder::new(), cloud, config, variables)
-    }
-
-    fn start_in(folder: Folder, cloud: &Cloud, config: &str, variables: Variables) -> Self {
-        let mut command = quotum(cloud, &folder, config, variables);
-        command.args(["serve", "--config", "config.yaml"]).stdout(Stdio::piped());
-        let child = command.stderr(File::create(folder.path("log")).unwrap()).spawn().unwrap();
-        let mut pod = Self { child, addresses: Value::Null, folder };
-        let mut line = String::new();
-        BufReader::new(pod.child.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
-        pod.addresses = serde_json::from_str(&line).unwrap_or_else(|_| panic!("{}", pod.folder.read("log")));
-        pod
-    }
-
-    fn get(&self, port: &str, path: &str) -> String {
-        http_request(self.addresses[port].as_str().unwrap(), "GET", path, "", "")
-    }
-
-    /// Sends a chat request. Returns the credential that the upstream accepted, or the HTTP status code on failure.
-    fn chat(&self) -> String {
-        let body = r#"{"model": "m", "max_tokens": 1, "messages": [{"role": "user", "content": "hi"}]}"#;
-        let response =
-            http_request(self.addresses["proxy"].as_str().unwrap(), "POST", "/v1/chat/completions", "", body);
-        let credential = response.split_once("\"credential\":\"").and_then(|(_, rest)| rest.split('"').next());
-        credential.unwrap_or(&response[9..12]).to_owned()
-    }
-
-    fn replace(&self, name: &str, text: &str) {
-        fs::rename(self.folder.write("next", text), self.folder.path(name)).unwrap();
-    }
+fn start_in(folder: &Folder, cloud: &Cloud, config: &str, variables: Variables) -> Pod {
+    Pod::spawn(folder, "pod", command(cloud, folder, config, variables).args(["serve", "--config", "config.yaml"]))
 }
 
-impl Drop for Pod {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
+/// Sends a chat request. Returns the credential that the upstream accepted, or the HTTP status code on failure.
+fn chat(pod: &Pod) -> String {
+    let response = pod.chat("");
+    let credential = response.split_once("\"credential\":\"").and_then(|(_, rest)| rest.split('"').next());
+    credential.unwrap_or(&response[9..12]).to_owned()
 }
 
 #[test]
 fn irsa_signs_requests_with_keys_from_sts() {
     for config in [bedrock(""), own_aws()] {
         let cloud = Cloud::start(HOUR);
-        let pod = Pod::start(&cloud, &config, &[IRSA, POD_IDENTITY, &[("AWS_ROLE_SESSION_NAME", "pod-1")]].concat());
-        assert_eq!([pod.chat(), pod.chat()], ["key-1 eu-west-1"; 2]);
+        let pod = start(&cloud, &config, &[IRSA, POD_IDENTITY, &[("AWS_ROLE_SESSION_NAME", "pod-1")]].concat());
+        assert_eq!([chat(&pod), chat(&pod)], ["key-1 eu-west-1"; 2]);
         let sent = cloud.exchange_with("Action", "AssumeRoleWithWebIdentity");
         let names = ["Version", "RoleArn", "RoleSessionName", "WebIdentityToken", "authorization"];
         assert_eq!(names.map(|name| &sent[name]), ["2011-06-15", ROLE, "pod-1", JWT, ""]);
@@ -142,7 +105,7 @@ fn irsa_signs_requests_with_keys_from_sts() {
 fn pod_identity_signs_requests_with_keys_from_the_agent() {
     for config in [bedrock(""), own_aws()] {
         let cloud = Cloud::start(HOUR);
-        assert_eq!(Pod::start(&cloud, &config, POD_IDENTITY).chat(), "key-1 eu-west-1");
+        assert_eq!(chat(&start(&cloud, &config, POD_IDENTITY)), "key-1 eu-west-1");
         assert_eq!(cloud.exchange_with("path", "/agent")["authorization"], JWT);
     }
 }
@@ -159,7 +122,7 @@ fn a_role_in_the_environment_or_the_entry_is_assumed() {
         (in_own, POD_IDENTITY.to_vec(), "key-1 eu-west-1", "key-2 eu-west-1"),
     ] {
         let cloud = Cloud::start(HOUR);
-        assert_eq!(Pod::start(&cloud, &config, &variables).chat(), credential);
+        assert_eq!(chat(&start(&cloud, &config, &variables)), credential);
         let sent = cloud.exchange_with("Action", "AssumeRole");
         assert_eq!(["signer", "RoleArn", "ExternalId"].map(|name| &sent[name]), [signer, OTHER_ROLE, "x"]);
     }
@@ -172,7 +135,7 @@ fn a_denied_role_falls_back_to_the_pods_keys_only_if_they_belong_to_it() {
     {
         let cloud = Cloud::start(HOUR);
         let config = bedrock(&format!("aws_role_name: 'arn:aws:iam::{role}'"));
-        assert_eq!(Pod::start(&cloud, &config, POD_IDENTITY).chat(), result, "{role}");
+        assert_eq!(chat(&start(&cloud, &config, POD_IDENTITY)), result, "{role}");
     }
 }
 
@@ -180,7 +143,7 @@ fn a_denied_role_falls_back_to_the_pods_keys_only_if_they_belong_to_it() {
 fn azure_exchanges_the_federated_token_or_a_client_secret() {
     for config in [azure(""), azure("azure_ad_token: oidc/azure/api"), own("azure")] {
         let cloud = Cloud::start(HOUR);
-        assert_eq!(Pod::start(&cloud, &config, AKS).chat(), "token-1");
+        assert_eq!(chat(&start(&cloud, &config, AKS)), "token-1");
         let sent = cloud.exchange_with("path", "/tenant/oauth2/v2.0/token");
         let names = ["grant_type", "client_id", "client_assertion", "scope"];
         let scope = "https://cognitiveservices.azure.com/.default";
@@ -189,7 +152,7 @@ fn azure_exchanges_the_federated_token_or_a_client_secret() {
     }
     let cloud = Cloud::start(HOUR);
     let config = azure("tenant_id: t, client_id: c, client_secret: 's &', azure_scope: 'api://x/.default'");
-    assert_eq!(Pod::start(&cloud, &config, AKS).chat(), "token-1");
+    assert_eq!(chat(&start(&cloud, &config, AKS)), "token-1");
     let sent = cloud.exchange_with("path", "/t/oauth2/v2.0/token");
     assert_eq!(["client_id", "client_secret", "scope"].map(|name| &sent[name]), ["c", "s &", "api://x/.default"]);
 }
@@ -201,22 +164,22 @@ fn google_uses_a_key_a_login_the_metadata_server_or_gcloud() {
     let key = json!({"client_email": "pod@p.invalid", "private_key": GOOGLE_KEY, "token_uri": token_uri}).to_string();
     let folder = Folder::new();
     folder.write("key.json", &key);
-    let pod = Pod::start_in(folder, &cloud, &own("google"), &[("GOOGLE_APPLICATION_CREDENTIALS", "key.json")]);
-    assert_eq!(pod.chat(), "token-1");
+    let pod = start_in(&folder, &cloud, &own("google"), &[("GOOGLE_APPLICATION_CREDENTIALS", "key.json")]);
+    assert_eq!(chat(&pod), "token-1");
     let claims: Value = serde_json::from_str(&cloud.exchange_with("path", "/google")["claims"]).unwrap();
     assert_eq!([&claims["iss"], &claims["aud"]], ["pod@p.invalid", &token_uri]);
     assert_eq!(claims["scope"], "https://www.googleapis.com/auth/cloud-platform");
     let inline = own("{ google: { credentials: os.environ/KEY } }");
-    assert_eq!(Pod::start(&cloud, &inline, &[("KEY", &key)]).chat(), "token-2");
+    assert_eq!(chat(&start(&cloud, &inline, &[("KEY", &key)])), "token-2");
 
     let folder = Folder::new();
     fs::create_dir_all(folder.path(".config/gcloud")).unwrap();
     let login = json!({"client_id": "c", "client_secret": "s", "refresh_token": "r/1", "token_uri": token_uri});
     folder.write(".config/gcloud/application_default_credentials.json", &login.to_string());
-    assert_eq!(Pod::start_in(folder, &cloud, &own("google"), &[]).chat(), "token-3");
+    assert_eq!(chat(&start_in(&folder, &cloud, &own("google"), &[])), "token-3");
     assert_eq!(cloud.exchange_with("grant_type", "refresh_token")["refresh_token"], "r/1");
 
-    assert_eq!(Pod::start(&cloud, &own("google"), &[]).chat(), "token-4");
+    assert_eq!(chat(&start(&cloud, &own("google"), &[])), "token-4");
     cloud.exchange_with("path", "/computeMetadata/v1/instance/service-accounts/default/token");
 
     // Fake `gcloud` with a symlink to `sh`, so that `gcloud auth print-access-token --quiet` runs the script named
@@ -225,7 +188,7 @@ fn google_uses_a_key_a_login_the_metadata_server_or_gcloud() {
     let folder = Folder::new();
     std::os::unix::fs::symlink("/bin/sh", folder.path("gcloud")).unwrap();
     folder.write("auth", "echo \"gcloud:$1\"");
-    assert_eq!(Pod::start_in(folder, &cloud, &own("google"), &[]).chat(), "gcloud:print-access-token");
+    assert_eq!(chat(&start_in(&folder, &cloud, &own("google"), &[])), "gcloud:print-access-token");
 }
 
 #[test]
@@ -234,8 +197,8 @@ fn a_failing_google_login_does_not_fall_back_to_another_identity() {
     let folder = Folder::new();
     fs::create_dir_all(folder.path(".config/gcloud")).unwrap();
     folder.write(".config/gcloud/application_default_credentials.json", "{");
-    let pod = Pod::start_in(folder, &cloud, &own("google"), &[]);
-    assert_eq!(pod.chat(), "502");
+    let pod = start_in(&folder, &cloud, &own("google"), &[]);
+    assert_eq!(chat(&pod), "502");
     until("the cause is in the status", || pod.get("admin", "/status").contains("not valid JSON"));
     assert!(cloud.state().exchanges.is_empty());
 }
@@ -250,7 +213,7 @@ fn token_requests_go_through_the_forward_proxy() {
         [(own_aws(), "key-1 eu-west-1"), (own("{ google: { credentials: os.environ/KEY } }"), "token-1")]
     {
         let cloud = Cloud::start(HOUR);
-        assert_eq!(Pod::start(&cloud, &config, &[IRSA, &proxy].concat()).chat(), credential);
+        assert_eq!(chat(&start(&cloud, &config, &[IRSA, &proxy].concat())), credential);
     }
 }
 
@@ -262,13 +225,13 @@ fn credentials_are_refreshed_without_traffic_and_with_the_rotated_token() {
         (own("azure"), AKS, "client_assertion"),
     ] {
         let cloud = Cloud::start(2);
-        let pod = Pod::start(&cloud, &config, variables);
+        let pod = start(&cloud, &config, variables);
         cloud.exchange_with(field, JWT);
-        pod.replace("jwt", "jwt.second");
+        pod.folder.replace("jwt", "jwt.second");
         cloud.exchange_with(field, "jwt.second");
         cloud.state().lifetime = HOUR;
         until("a refreshed credential is used", || {
-            pod.chat().split(['-', ' ']).nth(1).is_some_and(|number| number != "1")
+            chat(&pod).split(['-', ' ']).nth(1).is_some_and(|number| number != "1")
         });
     }
 }
@@ -281,35 +244,35 @@ fn a_rejected_credential_is_replaced_and_a_failed_refresh_is_reported() {
         (own("azure"), AKS, "401", "returned 400 invalid_client:AADSTS700213"),
     ] {
         let cloud = Cloud::start(HOUR);
-        let pod = Pod::start(&cloud, &config, variables);
-        let first = pod.chat();
+        let pod = start(&cloud, &config, variables);
+        let first = chat(&pod);
         cloud.state().denies = true;
         cloud.state().revoked = 1;
-        assert_eq!(pod.chat(), rejection);
+        assert_eq!(chat(&pod), rejection);
         until("the failure is in the status", || pod.get("admin", "/status").contains(code));
-        assert!(pod.get("admin", "/metrics").contains("\nquotum_credentials_failing 1\n"));
+        assert!(pod.metrics().contains("\nquotum_credentials_failing 1\n"));
         cloud.state().revoked = 0;
-        assert_eq!(pod.chat(), first, "the last credential stays in use");
-        let shown = pod.folder.read("log") + &pod.get("admin", "/status");
-        assert!(shown.contains("token_failing") && pod.folder.read("log").contains(code), "{shown}");
+        assert_eq!(chat(&pod), first, "the last credential stays in use");
+        let shown = pod.log() + &pod.get("admin", "/status");
+        assert!(shown.contains("token_failing") && pod.log().contains(code), "{shown}");
         assert!(
             ["jwt.first", "secret/", "session+", "token-1"].iter().all(|secret| !shown.contains(secret)),
             "{shown}"
         );
         cloud.state().denies = false;
-        until("the refresh works again", || pod.folder.read("log").contains("token_recovered"));
-        assert_eq!(pod.chat(), first.replacen('1', "2", 1));
-        assert!(pod.get("admin", "/metrics").contains("\nquotum_credentials_failing 0\n"));
+        until("the refresh works again", || pod.log().contains("token_recovered"));
+        assert_eq!(chat(&pod), first.replacen('1', "2", 1));
+        assert!(pod.metrics().contains("\nquotum_credentials_failing 0\n"));
     }
 }
 
 #[test]
 fn an_expired_credential_is_not_sent() {
     let cloud = Cloud::start(2);
-    let pod = Pod::start(&cloud, &own_aws(), IRSA);
+    let pod = start(&cloud, &own_aws(), IRSA);
     cloud.exchange_with("RoleArn", ROLE);
     cloud.state().denies = true;
-    until("requests are rejected", || pod.chat() == "502");
+    until("requests are rejected", || chat(&pod) == "502");
 }
 
 #[test]
@@ -322,38 +285,37 @@ fn command_token_is_refreshed_on_expiry_and_after_a_401() {
             |token: &str, lifetime| format!("echo '{}'", json!({"access_token": token, "expires_in": lifetime}));
         let script = format!("if [ -e ran ]; then {}; else : >ran; {}; fi", print("t-2", HOUR), print("t-1", lifetime));
         folder.write("print", &script);
-        let pod = Pod::start_in(folder, &cloud, &own("{ token_command: [/bin/sh, print] }"), &[]);
-        until("the second token is used", || pod.chat() == "t-2");
+        let pod = start_in(&folder, &cloud, &own("{ token_command: [/bin/sh, print] }"), &[]);
+        until("the second token is used", || chat(&pod) == "t-2");
     }
 }
 
 #[test]
 fn token_file_is_reread_after_a_401_and_its_token_is_kept_if_it_is_deleted() {
     let cloud = Cloud::start(HOUR);
-    let pod = Pod::start(&cloud, &own("{ token_file: jwt }"), &[]);
-    assert_eq!(pod.chat(), JWT);
-    pod.replace("jwt", "t-2");
-    until("the new token is used", || pod.chat() == "t-2");
+    let pod = start(&cloud, &own("{ token_file: jwt }"), &[]);
+    assert_eq!(chat(&pod), JWT);
+    pod.folder.replace("jwt", "t-2");
+    until("the new token is used", || chat(&pod) == "t-2");
     fs::remove_file(pod.folder.path("jwt")).unwrap();
     cloud.state().revoked = 2;
-    assert_eq!(pod.chat(), "401");
+    assert_eq!(chat(&pod), "401");
     until("the missing file is reported", || pod.get("admin", "/status").contains("jwt: No such file"));
     cloud.state().revoked = 0;
-    assert_eq!(pod.chat(), "t-2");
+    assert_eq!(chat(&pod), "t-2");
 }
 
 #[test]
 fn a_reload_keeps_the_credential_and_sessions_of_one_role_are_one_account() {
     let cloud = Cloud::start(HOUR);
     let config = own_aws();
-    let pod = Pod::start(&cloud, &config, IRSA);
-    assert_eq!(pod.chat(), "key-1 eu-west-1");
+    let pod = start(&cloud, &config, IRSA);
+    assert_eq!(chat(&pod), "key-1 eu-west-1");
     let more = deployment("second", "{ aws: { region: eu-west-1, session_name: second } }")
         + &deployment("third", &format!("{{ aws: {{ region: eu-west-1, role_arn: '{OTHER_ROLE}' }} }}"));
-    pod.replace("config.yaml", &(config + &more).replace("CLOUD", &cloud.url));
-    harness::signal(&pod.child, "HUP");
+    pod.reload("config.yaml", &(config + &more).replace("CLOUD", &cloud.url));
     until("the new deployments are served", || pod.get("proxy", "/v1/models").contains("third"));
-    assert_eq!(pod.chat(), "key-1 eu-west-1");
+    assert_eq!(chat(&pod), "key-1 eu-west-1");
     assert!(pod.get("proxy", "/v1/files/missing").starts_with("HTTP/1.1 404"));
     assert_eq!(cloud.state().lookups, 2, "one for each role");
 }
@@ -371,10 +333,9 @@ fn check_config_names_the_identity_without_a_request() {
         (own("{ token_command: [print, hidden] }"), &[], "token command `print`,".into()),
     ] {
         let folder = Folder::new();
-        let output =
-            quotum(&cloud, &folder, &config, variables).args(["check-config", "config.yaml"]).output().unwrap();
-        let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        assert!(output.status.success() && printed.contains(&identity), "{printed}");
+        let (code, printed) =
+            combined_output(command(&cloud, &folder, &config, variables).args(["check-config", "config.yaml"]));
+        assert!(code == 0 && printed.contains(&identity), "{printed}");
         assert!(!printed.contains("hidden") && !printed.contains("not read"), "{printed}");
     }
     assert_eq!(cloud.state().exchanges.len(), 0);

@@ -3,8 +3,8 @@
 use serde_json::{Value, json};
 
 use super::issuer::with;
-use super::{Pod, bearer, pyjwt, pyjwt_issuer};
-use crate::harness::{http_request, until};
+use super::{bearer, pyjwt, pyjwt_issuer, start_with};
+use crate::harness::until;
 
 fn rule(each: &str) -> Value {
     json!({"each": each, "limits": [{"unit": "requests", "amount": 50, "window": "100d", "at_once": true}]})
@@ -12,13 +12,10 @@ fn rule(each: &str) -> Value {
 
 #[test]
 fn budgets_know_callers_that_the_file_does_not_list() {
-    let pod = Pod::start_with(&json!({"issuers": [pyjwt_issuer()], "callers": [rule("user"), rule("key")]}), json!({}));
-    let callers = |query: &str| {
-        let response = http_request(pod.running.addr("admin"), "GET", &format!("/budgets?{query}"), "", "");
-        serde_json::from_str::<Value>(response.split_once("\r\n\r\n").unwrap().1).unwrap()["callers"].take()
-    };
+    let pod = start_with(&json!({"issuers": [pyjwt_issuer()], "callers": [rule("user"), rule("key")]}), json!({}));
+    let callers = |query: &str| pod.get_json("admin", &format!("/budgets?{query}"))["callers"].take();
     assert_eq!(callers("each=user&value=alice")[0]["limits"][0]["used"].as_f64(), Some(0.0));
-    until("a request is served", || pod.running.chat(&bearer(&pyjwt("ES256"))).starts_with("HTTP/1.1 200"));
+    until("a request is served", || pod.chat(&bearer(&pyjwt("ES256"))).starts_with("HTTP/1.1 200"));
     assert_eq!(callers("each=user")[0]["name"], "user=alice");
     let prefix = callers("each=key")[0]["value"][0].take();
     let key = callers(&format!("each=key&value={}", prefix.as_str().unwrap()));
@@ -30,7 +27,7 @@ fn budgets_know_callers_that_the_file_does_not_list() {
 fn rules_that_no_jwt_can_match_cause_a_warning() {
     let issuers = [pyjwt_issuer(), with(pyjwt_issuer(), json!({"issuer": "other"}))];
     let rules = [with(rule("user"), json!({"only": ["alice", "other#bob"]})), rule("team")];
-    let log = Pod::start_with(&json!({"issuers": issuers, "callers": rules}), json!({})).log();
+    let log = start_with(&json!({"issuers": issuers, "callers": rules}), json!({})).log();
     assert!(log.contains("no key or JWT has user `alice`, so") && log.contains("ISSUER#NAME"), "{log}");
     assert!(log.contains("no key or JWT has the label `team`"), "{log}");
 }

@@ -1,36 +1,34 @@
 //! The fetching of signing keys, from issuers that rotate them, fail or misbehave.
 
 use std::io::Read;
-use std::process::Command;
 
 use serde_json::json;
 
 use super::issuer::{Issuer, Key, with};
-use super::{API_KEY, Pod, bearer, callers};
+use super::{API_KEY, accepts, bearer, callers, list_models, responds, start, start_with, until_failing};
 use crate::harness::{Folder, send, until};
 use crate::networks::servers::Authority;
 
 #[test]
 fn a_new_key_is_fetched_once_for_all_requests_and_retires_the_old_one() {
     let issuer = Issuer::start();
-    let pod = Pod::start(&[issuer.entry(json!({}))]);
+    let pod = start(&[issuer.entry(json!({}))]);
     let (old, new) = (issuer.jwt(json!({})), Key(2).sign(&issuer.claims(json!({}))));
-    pod.accepts(&old);
+    accepts(&pod, &old);
     issuer.publish(Key(2));
     issuer.is_stalled.send_replace(true);
     let before = issuer.state().requests.len();
-    let waiting: Vec<_> =
-        (0..8).map(|_| send(pod.running.addr("proxy"), "GET", "/v1/models", &bearer(&new), "")).collect();
+    let waiting: Vec<_> = (0..8).map(|_| send(pod.addr("proxy"), "GET", "/v1/models", &bearer(&new), "")).collect();
     until("the pod asks the issuer", || issuer.state().requests.len() > before);
     // Requests with a known key do not wait.
-    pod.accepts(&old);
+    accepts(&pod, &old);
     issuer.is_stalled.send_replace(false);
     for mut stream in waiting {
         let mut response = String::new();
         stream.read_to_string(&mut response).unwrap();
         assert!(response.starts_with("HTTP/1.1 200"), "{response}");
     }
-    pod.responds(&old, 401, "no signing key");
+    responds(&pod, &old, 401, "no signing key");
     assert_eq!(issuer.fetches(), 2);
 }
 
@@ -38,38 +36,36 @@ fn a_new_key_is_fetched_once_for_all_requests_and_retires_the_old_one() {
 fn an_issuer_that_is_down_at_startup_gets_503_until_it_is_back() {
     let issuer = Issuer::start();
     issuer.state().is_down = true;
-    let pod = Pod::start(&[issuer.entry(json!({}))]);
+    let pod = start(&[issuer.entry(json!({}))]);
     let (jwt, failing) = (issuer.jwt(json!({})), format!("quotum_issuer_failing{{issuer=\"{}\"}}", issuer.url));
-    pod.accepts(API_KEY);
-    assert!(pod.responds(&jwt, 503, "\"issuer_unavailable\"").contains("retry-after: 5\r\n"));
-    assert_eq!(pod.running.metric(&failing), 1.0);
-    let mut status = Command::new(env!("CARGO_BIN_EXE_quotum"));
-    let shown = status.env_clear().args(["status", "--admin", pod.running.addr("admin")]).output().unwrap();
-    let shown = String::from_utf8_lossy(&shown.stdout);
+    accepts(&pod, API_KEY);
+    assert!(responds(&pod, &jwt, 503, "\"issuer_unavailable\"").contains("retry-after: 5\r\n"));
+    assert_eq!(pod.metric(&failing), 1.0);
+    let shown = pod.printed_status();
     assert!(shown.contains(&format!("issuer {} (its JWTs are rejected)", issuer.url)), "{shown}");
     issuer.state().is_down = false;
-    until("the JWT is accepted", || pod.get(&jwt).starts_with("HTTP/1.1 200"));
-    assert_eq!(pod.running.metric(&failing), 0.0);
-    assert_eq!(pod.running.status()["issuers"][0]["keys"], 1);
+    until("the JWT is accepted", || list_models(&pod, &jwt).starts_with("HTTP/1.1 200"));
+    assert_eq!(pod.metric(&failing), 0.0);
+    assert_eq!(pod.status()["issuers"][0]["keys"], 1);
 }
 
 #[test]
 fn fetched_keys_outlive_an_outage_and_a_reload() {
     let issuer = Issuer::start();
-    let pod = Pod::start(&[issuer.entry(json!({}))]);
+    let pod = start(&[issuer.entry(json!({}))]);
     let jwt = issuer.jwt(json!({}));
-    pod.accepts(&jwt);
+    accepts(&pod, &jwt);
     issuer.state().is_down = true;
-    pod.responds(&Key(2).sign(&issuer.claims(json!({}))), 503, "cannot get the signing keys");
-    pod.until_failing(&issuer.url, "127.0.0.1");
+    responds(&pod, &Key(2).sign(&issuer.claims(json!({}))), 503, "cannot get the signing keys");
+    until_failing(&pod, &issuer.url, "127.0.0.1");
     // The cached JWT is checked against the new file.
-    pod.reload(&callers(&[issuer.entry(json!({"audiences": "other"}))]));
-    until("the old audience is rejected", || pod.get(&jwt).contains("(`aud`)"));
+    pod.reload("callers.yaml", &callers(&[issuer.entry(json!({"audiences": "other"}))]).to_string());
+    until("the old audience is rejected", || list_models(&pod, &jwt).contains("(`aud`)"));
     let other = issuer.jwt(json!({"aud": "other"}));
-    pod.accepts(&other);
-    pod.reload(&callers(&[]));
-    until("the issuer is removed", || pod.get(&other).starts_with("HTTP/1.1 401"));
-    assert!(pod.running.status()["issuers"].is_null());
+    accepts(&pod, &other);
+    pod.reload("callers.yaml", &callers(&[]).to_string());
+    until("the issuer is removed", || list_models(&pod, &other).starts_with("HTTP/1.1 401"));
+    assert!(pod.status()["issuers"].is_null());
 }
 
 #[test]
@@ -90,10 +86,10 @@ fn a_misbehaving_issuer_is_reported_and_not_trusted() {
         (&empty, 401, "its key set has no RSA"),
         (&slow, 503, "no complete response in 5s"),
     ];
-    let pod = Pod::start(&cases.map(|(issuer, ..)| issuer.entry(json!({}))));
+    let pod = start(&cases.map(|(issuer, ..)| issuer.entry(json!({}))));
     for (issuer, status, said) in cases {
-        pod.responds(&issuer.jwt(json!({})), status, "");
-        pod.until_failing(&issuer.url, said);
+        responds(&pod, &issuer.jwt(json!({})), status, "");
+        until_failing(&pod, &issuer.url, said);
     }
     assert_eq!(good.state().requests, []);
 }
@@ -109,33 +105,33 @@ fn https_needs_a_trusted_ca_and_the_token_goes_only_to_the_configured_origin() {
     let files = json!({"ca_file": folder.write("own", &own.pem), "token_file": folder.write("token", "secret\r\n")});
     let [with_token, with_pointer, with_http] = [&protected, &pointing, &downgrading].map(|it| it.entry(files.clone()));
     let issuers = [with_token, with_pointer, with_http, untrusted.entry(json!({})), elsewhere.entry(json!({}))];
-    let pod = Pod::start_with(&callers(&issuers), json!({"upstream_ca": folder.write("common", &common.pem)}));
+    let pod = start_with(&callers(&issuers), json!({"upstream_ca": folder.write("common", &common.pem)}));
     for issuer in [&protected, &pointing, &elsewhere] {
-        pod.accepts(&issuer.jwt(json!({})));
+        accepts(&pod, &issuer.jwt(json!({})));
     }
-    pod.until_failing(&untrusted.url, "to the issuer's ca_file");
-    pod.until_failing(&downgrading.url, "is an http URL, but the issuer uses https");
+    until_failing(&pod, &untrusted.url, "to the issuer's ca_file");
+    until_failing(&pod, &downgrading.url, "is an http URL, but the issuer uses https");
     assert!(elsewhere.state().requests.iter().all(|(_, authorization)| authorization.is_empty()));
     assert_eq!(plain.state().requests, []);
     // The token is read again for each fetch.
     protected.state().token = Some("rotated");
     protected.publish(Key(2));
     folder.write("token", "rotated");
-    pod.accepts(&Key(2).sign(&protected.claims(json!({}))));
+    accepts(&pod, &Key(2).sign(&protected.claims(json!({}))));
     assert!(!pod.log().contains("secret"), "{}", pod.log());
 }
 
 #[test]
 fn a_key_file_may_appear_late_and_change() {
     let (folder, issuer) = (Folder::new(), Issuer::start());
-    let pod = Pod::start(&[issuer.entry(json!({"jwks_file": folder.path("keys")}))]);
+    let pod = start(&[issuer.entry(json!({"jwks_file": folder.path("keys")}))]);
     let (old, new) = (issuer.jwt(json!({})), Key(2).sign(&issuer.claims(json!({}))));
-    pod.until_failing(&issuer.url, "cannot be read");
+    until_failing(&pod, &issuer.url, "cannot be read");
     assert!(pod.log().contains("jwks_file of the issuer"), "{}", pod.log());
     folder.write("keys", &format!("\u{feff}{}\r\n", json!({"keys": [Key(1).jwk()]})));
-    until("the first key is used", || pod.get(&old).starts_with("HTTP/1.1 200"));
+    until("the first key is used", || list_models(&pod, &old).starts_with("HTTP/1.1 200"));
     folder.write("keys", &json!({"keys": [Key(2).jwk()]}).to_string());
-    until("the removed key is rejected", || pod.get(&old).starts_with("HTTP/1.1 401"));
-    pod.accepts(&new);
+    until("the removed key is rejected", || list_models(&pod, &old).starts_with("HTTP/1.1 401"));
+    accepts(&pod, &new);
     assert_eq!(issuer.state().requests, []);
 }

@@ -12,8 +12,7 @@ use std::fs;
 
 use serde_json::{Value, json};
 
-use crate::harness::fleet::Running;
-use crate::harness::{Folder, http_request, until};
+use crate::harness::{Folder, Pod, http_request, until};
 use crate::networks::servers::upstream;
 
 const API_KEY: &str = "alice";
@@ -42,65 +41,46 @@ fn callers(issuers: &[Value]) -> Value {
 }
 
 /// Writes a configuration with this callers file and further settings under `proxy`, and starts a pod with it.
-fn serve(folder: &Folder, callers: &Value, proxy: Value) -> Result<Running, Option<i32>> {
+fn serve(folder: &Folder, callers: &Value, proxy: Value) -> Result<Pod, Option<i32>> {
     let proxy = issuer::with(json!({"callers_file": folder.write("callers.yaml", &callers.to_string())}), proxy);
     let limits = json!([{"unit": "requests", "amount": 1_000_000, "window": "60s"}]);
     let deployment =
         json!({"model": "m", "upstream": format!("http://127.0.0.1:{}/v1", upstream(None)), "limits": limits});
-    let config = folder.write("config.yaml", &json!({"proxy": proxy, "deployments": [deployment]}).to_string());
-    let arguments = ["serve", "--config", &config, "--proxy-listen", "127.0.0.1:0", "--admin-listen", "127.0.0.1:0"];
-    Running::start(folder, "pod", &arguments)
+    Pod::try_start(folder, &json!({"proxy": proxy, "deployments": [deployment]}).to_string(), &[])
 }
 
-struct Pod {
-    running: Running,
-    folder: Folder,
+fn start(issuers: &[Value]) -> Pod {
+    start_with(&callers(issuers), json!({}))
 }
 
-impl Pod {
-    fn start(issuers: &[Value]) -> Self {
-        Self::start_with(&callers(issuers), json!({}))
-    }
+fn start_with(callers: &Value, proxy: Value) -> Pod {
+    let folder = Folder::new();
+    serve(&folder, callers, proxy).unwrap_or_else(|code| panic!("{code:?}: {}", folder.read("pod.log")))
+}
 
-    fn start_with(callers: &Value, proxy: Value) -> Self {
-        let folder = Folder::new();
-        let running = serve(&folder, callers, proxy);
-        Self { running: running.unwrap_or_else(|code| panic!("{code:?}: {}", folder.read("pod.log"))), folder }
-    }
+/// Returns the raw response to a request that no limit applies to.
+fn list_models(pod: &Pod, credential: &str) -> String {
+    http_request(pod.addr("proxy"), "GET", "/v1/models", &bearer(credential), "")
+}
 
-    /// Returns the raw response to a request that no limit applies to.
-    fn get(&self, credential: &str) -> String {
-        http_request(self.running.addr("proxy"), "GET", "/v1/models", &bearer(credential), "")
-    }
+#[track_caller]
+fn accepts(pod: &Pod, credential: &str) {
+    responds(pod, credential, 200, "");
+}
 
-    #[track_caller]
-    fn accepts(&self, credential: &str) {
-        self.responds(credential, 200, "");
-    }
+#[track_caller]
+fn responds(pod: &Pod, credential: &str, status: u16, text: &str) -> String {
+    let response = list_models(pod, credential);
+    let is_expected = response.starts_with(&format!("HTTP/1.1 {status}")) && response.contains(text);
+    assert!(is_expected, "expected {status} with `{text}`: {response}\n{}", pod.log());
+    response
+}
 
-    #[track_caller]
-    fn responds(&self, credential: &str, status: u16, text: &str) -> String {
-        let response = self.get(credential);
-        let is_expected = response.starts_with(&format!("HTTP/1.1 {status}")) && response.contains(text);
-        assert!(is_expected, "expected {status} with `{text}`: {response}\n{}", self.log());
-        response
-    }
-
-    fn reload(&self, callers: &Value) {
-        fs::rename(self.folder.write("next", &callers.to_string()), self.folder.path("callers.yaml")).unwrap();
-        self.running.signal("HUP");
-    }
-
-    /// Waits until the status of an issuer has a failure with this text.
-    fn until_failing(&self, issuer: &str, text: &str) {
-        until(&format!("the status says `{text}`"), || {
-            let status = self.running.status();
-            let own = status["issuers"].as_array().unwrap().iter().find(|status| status["issuer"] == issuer);
-            own.unwrap()["failing"].as_str().is_some_and(|why| why.contains(text))
-        });
-    }
-
-    fn log(&self) -> String {
-        self.folder.read("pod.log")
-    }
+/// Waits until the status of an issuer has a failure with this text.
+fn until_failing(pod: &Pod, issuer: &str, text: &str) {
+    until(&format!("the status says `{text}`"), || {
+        let status = pod.status();
+        let own = status["issuers"].as_array().unwrap().iter().find(|status| status["issuer"] == issuer);
+        own.unwrap()["failing"].as_str().is_some_and(|why| why.contains(text))
+    });
 }

@@ -4,29 +4,28 @@ use ring::hmac;
 use serde_json::json;
 
 use super::issuer::{Issuer, Key, encode, from_now, with};
-use super::{ALGORITHMS, API_KEY, Pod, bearer, pyjwt, pyjwt_issuer, serve};
-use crate::harness::fleet::Running;
-use crate::harness::{Folder, http_request};
+use super::{ALGORITHMS, API_KEY, accepts, bearer, pyjwt, pyjwt_issuer, responds, serve, start, start_with};
+use crate::harness::{Folder, Pod, http_request};
 
 #[test]
 fn every_algorithm_verifies_the_jwts_of_another_library() {
-    let pod = Pod::start(&[pyjwt_issuer()]);
+    let pod = start(&[pyjwt_issuer()]);
     for algorithm in ALGORITHMS {
         let jwt = pyjwt(algorithm);
-        pod.accepts(&jwt);
+        accepts(&pod, &jwt);
         let [header, _, signature] = jwt.split('.').collect::<Vec<_>>()[..] else { panic!("three parts") };
         let claims = json!({"iss": pyjwt_issuer()["issuer"], "aud": "quotum", "sub": "bob", "exp": from_now(3_600)});
-        pod.responds(&format!("{header}.{}.{signature}", encode(claims.to_string())), 401, "signature is invalid");
+        responds(&pod, &format!("{header}.{}.{signature}", encode(claims.to_string())), 401, "signature is invalid");
     }
-    pod.responds(&pyjwt("PS512"), 401, "(`alg`) is not RS256");
-    pod.responds(&pyjwt("short key"), 401, "2,048 to 8,192 bits");
+    responds(&pod, &pyjwt("PS512"), 401, "(`alg`) is not RS256");
+    responds(&pod, &pyjwt("short key"), 401, "2,048 to 8,192 bits");
 }
 
 #[test]
 fn a_rejection_names_the_failed_check_and_nothing_of_the_jwt() {
     let (issuer, other) = (Issuer::start(), Issuer::start());
     other.publish(Key(2));
-    let pod = Pod::start(&[issuer.entry(json!({})), other.entry(json!({}))]);
+    let pod = start(&[issuer.entry(json!({})), other.entry(json!({}))]);
     let claims = issuer.claims(json!({"sub": "MARKER"})).to_string();
     let unsigned = |alg: &str| format!("{}.{}", encode(json!({"alg": alg, "kid": "1"}).to_string()), encode(&claims));
     let hmac = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &Key(1).public()), unsigned("HS256").as_bytes());
@@ -56,16 +55,16 @@ fn a_rejection_names_the_failed_check_and_nothing_of_the_jwt() {
         ("not.a.jwt".to_owned(), "malformed"),
     ];
     for (jwt, said) in &cases {
-        let response = pod.responds(jwt, 401, said);
+        let response = responds(&pod, jwt, 401, said);
         assert!(response.contains("www-authenticate: Bearer error=\"invalid_token\"\r\n"), "{response}");
         assert!(response.contains("\"invalid_api_key\"") && !response.contains("MARKER"), "{response}");
     }
     assert!(!pod.log().contains("MARKER") && !pod.log().contains("eyJ"), "{}", pod.log());
     assert!(other.state().requests.iter().all(|(path, _)| path != "/jku"));
-    assert_eq!(pod.running.metric("quotum_jwt_rejected_total{reason=\"audience\"}"), 3.0);
+    assert_eq!(pod.metric("quotum_jwt_rejected_total{reason=\"audience\"}"), 3.0);
     // A longer credential is not treated as a JWT.
-    pod.responds(&issuer.jwt(json!({"padding": "x".repeat(12_300)})), 401, "www-authenticate: Bearer\r\n");
-    pod.accepts(API_KEY);
+    responds(&pod, &issuer.jwt(json!({"padding": "x".repeat(12_300)})), 401, "www-authenticate: Bearer\r\n");
+    accepts(&pod, API_KEY);
 }
 
 #[test]
@@ -78,7 +77,7 @@ fn usual_variations_are_accepted() {
         with(Key(2).jwk(), json!({"use": "enc"})), {"kty": "AKP", "alg": "ML-DSA-44"}, {"kty": "oct", "k": "AA"}, 7,
         with(Key(1).jwk(), json!({"x5c": ["AA=="], "use": "sig"})),
     ]});
-    let pod = Pod::start(&[issuer.entry(json!({"issuer": name, "audiences": ["other", "quotum"]}))]);
+    let pod = start(&[issuer.entry(json!({"issuer": name, "audiences": ["other", "quotum"]}))]);
     let claims = |changes| with(issuer.claims(json!({"iss": name})), changes);
     for changes in [
         json!({"aud": "quotum"}),
@@ -88,22 +87,22 @@ fn usual_variations_are_accepted() {
         json!({"nbf": from_now(59)}),
         json!({"padding": "x".repeat(12_000)}),
     ] {
-        pod.accepts(&Key(1).sign(&claims(changes)));
+        accepts(&pod, &Key(1).sign(&claims(changes)));
     }
-    pod.accepts(&Key(1).sign(&claims(json!({"exp": from_now(-2)}))));
+    accepts(&pod, &Key(1).sign(&claims(json!({"exp": from_now(-2)}))));
     let usual = claims(json!({})).to_string();
-    pod.accepts(&Key(1).sign_text(json!({"kid": null, "typ": "at+jwt", "nonce": "n", "ver": 2}), &usual));
-    pod.responds(&Key(2).sign_text(json!({}), &usual), 401, "no signing key");
+    accepts(&pod, &Key(1).sign_text(json!({"kid": null, "typ": "at+jwt", "nonce": "n", "ver": 2}), &usual));
+    responds(&pod, &Key(2).sign_text(json!({}), &usual), 401, "no signing key");
     for header in ["x-api-key", "api-key"] {
         let headers = format!("{header}: {}\r\n", Key(1).sign_text(json!({}), &usual));
-        assert!(http_request(pod.running.addr("proxy"), "GET", "/v1/models", &headers, "").starts_with("HTTP/1.1 200"));
+        assert!(http_request(pod.addr("proxy"), "GET", "/v1/models", &headers, "").starts_with("HTTP/1.1 200"));
     }
 }
 
 #[test]
 fn claims_that_give_no_access_get_403() {
     let issuer = Issuer::start();
-    let pod = Pod::start(&[issuer.entry(json!({
+    let pod = start(&[issuer.entry(json!({
         "claims": {"user": "https://example.invalid/email", "team": "groups", "class": ["app", "tier"]},
         "require": {"groups": "ai-users", "email_verified": true, "realm_access": {"roles": "llm"}},
         "teams": ["research", "sales"],
@@ -115,7 +114,7 @@ fn claims_that_give_no_access_get_403() {
         "https://example.invalid/email": "a@example.invalid", "groups": groups, "app": {"tier": 1},
         "email_verified": true, "realm_access": {"roles": ["offline", "llm"]},
     });
-    pod.accepts(&issuer.jwt(valid.clone()));
+    accepts(&pod, &issuer.jwt(valid.clone()));
     for (changes, said) in [
         (json!({"groups": ["sales"]}), "claim `groups` does not have the value"),
         (json!({"email_verified": false}), "claim `email_verified` does not have the value"),
@@ -129,14 +128,14 @@ fn claims_that_give_no_access_get_403() {
         (json!({"sub": null}), "claim `sub`"),
     ] {
         let jwt = Key(1).sign(&with(issuer.claims(valid.clone()), changes));
-        assert!(pod.responds(&jwt, 403, said).contains("\"permission_denied\""));
+        assert!(responds(&pod, &jwt, 403, said).contains("\"permission_denied\""));
     }
 }
 
 #[test]
 fn a_jwt_is_not_forwarded_upstream() {
-    let pod = Pod::start_with(&json!({"issuers": [pyjwt_issuer()]}), json!({}));
-    let response = pod.running.chat(&bearer(&pyjwt("RS256")));
+    let pod = start_with(&json!({"issuers": [pyjwt_issuer()]}), json!({}));
+    let response = pod.chat(&bearer(&pyjwt("RS256")));
     assert!(response.starts_with("HTTP/1.1 200") && response.contains("x-seen-token: \r\n"), "{response}");
 }
 
@@ -154,8 +153,6 @@ fn invalid_issuers_and_litellms_jwt_setting_prevent_startup() {
     }
     let model = json!({"model_name": "m", "litellm_params": {"model": "openai/m", "api_key": "k"}});
     let litellm = json!({"model_list": [model], "general_settings": {"enable_jwt_auth": true}});
-    let config = folder.write("litellm.yaml", &litellm.to_string());
-    let arguments = ["serve", "--config", &config, "--proxy-listen", "127.0.0.1:0", "--admin-listen", "127.0.0.1:0"];
-    assert!(Running::start(&folder, "pod", &arguments).is_err());
+    assert!(Pod::try_start(&folder, &litellm.to_string(), &[]).is_err());
     assert!(folder.read("pod.log").contains("list their `issuers`"), "{}", folder.read("pod.log"));
 }

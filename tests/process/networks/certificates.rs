@@ -5,8 +5,8 @@ use std::fs;
 use rustls::version::{TLS12, TLS13};
 
 use super::servers::{Authority, Identity, Tls, upstream};
-use super::{Pod, assert_contains, check, config, header, litellm};
-use crate::harness::{Folder, until};
+use super::{assert_contains, assert_unreachable, check, config, header, litellm, reload, succeeds};
+use crate::harness::{Folder, Pod, until};
 
 const UNTRUSTED: &str = "certificate: its issuer is not trusted";
 
@@ -29,7 +29,7 @@ fn every_way_to_name_a_private_ca_works() {
     folder.write("windows.pem", &format!("\u{feff}{}", ca.pem.replace('\n', "\r\n")));
     let base = base(Tls::new(ca.issue()));
     let own = config(&[("m", &base, "")]);
-    Pod::start(&folder, &own, &[]).assert_unreachable(UNTRUSTED);
+    assert_unreachable(&Pod::start(&folder, &own, &[]), UNTRUSTED);
     for (config, variable) in [
         (own.clone(), ("SSL_CERT_FILE", "ca.pem")),
         (own.clone(), ("SSL_CERT_DIR", "absent:certs")),
@@ -41,7 +41,7 @@ fn every_way_to_name_a_private_ca_works() {
         (litellm(&base, "", "environment_variables: { SSL_CERT_FILE: ca.pem }"), ("OTHER", "1")),
     ] {
         let pod = Pod::start(&folder, &config, &[variable]);
-        pod.succeeds("m");
+        succeeds(&pod, "m");
         assert!(!pod.log().contains("not read"), "{}", pod.log());
     }
 }
@@ -51,7 +51,7 @@ fn verification_cannot_be_turned_off() {
     let (folder, ca) = private_ca();
     let pod = Pod::start(&folder, &litellm(&base(Tls::new(ca.issue())), "ssl_verify: false", ""), &[]);
     assert_contains(&pod.log(), "litellm_params.ssl_verify is false, but quotum always verifies certificates.");
-    pod.assert_unreachable(UNTRUSTED);
+    assert_unreachable(&pod, UNTRUSTED);
 }
 
 #[test]
@@ -92,14 +92,14 @@ fn a_self_signed_certificate_must_be_the_configured_one_and_valid() {
         Pod::start(&folder, &config(&[("m", &base(Tls::new(served)), "tls: { ca: own.pem }")]), &[])
     };
     let valid = Identity::self_signed(&["127.0.0.1"], 4000);
-    start(valid.clone(), &valid).succeeds("m");
-    start(Identity::self_signed(&["127.0.0.1"], 4000), &valid).assert_unreachable(UNTRUSTED);
+    succeeds(&start(valid.clone(), &valid), "m");
+    assert_unreachable(&start(Identity::self_signed(&["127.0.0.1"], 4000), &valid), UNTRUSTED);
     for (identity, reason) in [
         (Identity::self_signed(&["127.0.0.1"], 2001), "certificate: certificate expired"),
         (Identity::self_signed(&["other.test"], 4000), "certificate not valid for name"),
         (Identity::self_signed(&[], 4000), "-addext subjectAltName"),
     ] {
-        start(identity.clone(), &identity).assert_unreachable(reason);
+        assert_unreachable(&start(identity.clone(), &identity), reason);
     }
 }
 
@@ -113,7 +113,7 @@ fn missing_or_rejected_client_certificate_is_reported_and_not_charged() {
             ("tls: { ca: ca.pem }", "client certificate: the server requires one"),
             ("tls: { ca: ca.pem, certificate: foreign.pem }", "client certificate: the server rejected it"),
         ] {
-            Pod::start(&folder, &config(&[("m", &base, tls)]), &[]).assert_unreachable(reason);
+            assert_unreachable(&Pod::start(&folder, &config(&[("m", &base, tls)]), &[]), reason);
         }
     }
 }
@@ -138,10 +138,10 @@ fn deployments_at_one_host_keep_their_own_tls_settings() {
     let pod = Pod::start(&folder, &config, &[]);
     for _ in 0..3 {
         for (model, client) in [("a", a.fingerprint()), ("b", b.fingerprint()), ("c", String::new())] {
-            assert_eq!(header(&pod.succeeds(model), "x-seen-client"), client);
+            assert_eq!(header(&succeeds(&pod, model), "x-seen-client"), client);
         }
     }
-    pod.assert_unreachable(UNTRUSTED);
+    assert_unreachable(&pod, UNTRUSTED);
 }
 
 #[test]
@@ -155,13 +155,13 @@ fn a_rotated_client_certificate_is_used_once_it_is_complete() {
         folder.write("tls.crt", &first.certificate);
         folder.write("tls.key", &first.key);
         let pod = Pod::start(&folder, &config, &[]);
-        let shown = || header(&pod.succeeds("m"), "x-seen-client").to_owned();
+        let shown = || header(&succeeds(&pod, "m"), "x-seen-client").to_owned();
         folder.write("tls.crt", &second.certificate);
-        pod.reload("config_refused");
+        reload(&pod, "config_refused");
         assert_contains(&pod.log(), "tls.key is not the key of the first certificate");
         assert_eq!(shown(), first.fingerprint());
         folder.write("tls.key", &second.key);
-        pod.reload("config_changed");
+        reload(&pod, "config_changed");
         assert_eq!(shown(), second.fingerprint());
         if !waits {
             continue;
@@ -181,6 +181,6 @@ fn litellms_client_certificate_is_one_file_with_its_key() {
     let base = base(Tls { clients: Some(&ca), ..Tls::new(ca.issue()) });
     let config =
         |path| litellm(&base, "ssl_verify: ca.pem", &format!("litellm_settings: {{ ssl_certificate: {path} }}"));
-    Pod::start(&folder, &config("client.pem"), &[]).succeeds("m");
-    Pod::start(&folder, &config("absent"), &[("SSL_CERTIFICATE", "client.pem")]).succeeds("m");
+    succeeds(&Pod::start(&folder, &config("client.pem"), &[]), "m");
+    succeeds(&Pod::start(&folder, &config("absent"), &[("SSL_CERTIFICATE", "client.pem")]), "m");
 }

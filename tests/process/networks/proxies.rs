@@ -1,8 +1,8 @@
 //! Forward proxies.
 
 use super::servers::{Authority, Proxy, Tls, upstream};
-use super::{HOST, Pod, assert_contains, check, config, header, litellm};
-use crate::harness::Folder;
+use super::{HOST, assert_contains, assert_unreachable, check, config, header, litellm, reload, succeeds};
+use crate::harness::{Folder, Pod};
 
 /// The credentials `user:s3@cret`, encoded for a URL and, below, for a Basic authorization header.
 const CREDENTIALS: &str = "user:s3%40cret";
@@ -24,7 +24,7 @@ fn https_is_tunnelled_with_http2_inside() {
     let url = format!("{CREDENTIALS}@{}", proxy.address());
     let variables = [("https_proxy", &*url), ("SSL_CERT_FILE", "ca.pem"), ("RUST_LOG", "trace")];
     let pod = Pod::start(&folder, &at("https"), &variables);
-    let response = pod.succeeds("m");
+    let response = succeeds(&pod, "m");
     assert_eq!(header(&response, "x-seen-version"), "HTTP/2.0");
     assert_eq!(header(&response, "x-seen-proxy-credentials"), "false");
     assert_contains(&proxy.seen(), &format!("CONNECT {HOST}:443 HTTP/1.1\r\n"));
@@ -52,7 +52,7 @@ fn token_endpoint_uses_the_proxy_and_ca_of_its_deployment() {
         ("AZURE_CLIENT_ID", "client"),
         ("AZURE_CLIENT_SECRET", "secret"),
     ];
-    let response = Pod::start(&folder, &config, &variables).succeeds("m");
+    let response = succeeds(&Pod::start(&folder, &config, &variables), "m");
     assert_eq!(header(&response, "x-seen-token"), "Bearer t");
     assert_contains(&proxy.seen(), &format!("CONNECT {HOST}:8443 "));
 }
@@ -62,7 +62,7 @@ fn http_is_sent_in_absolute_form() {
     let folder = Folder::new();
     let proxy = Proxy::start(None, Ok(upstream(None)));
     let url = format!("http://{CREDENTIALS}@{}/", proxy.address());
-    Pod::start(&folder, &at("http"), &[("HTTP_PROXY", &url)]).succeeds("m");
+    succeeds(&Pod::start(&folder, &at("http"), &[("HTTP_PROXY", &url)]), "m");
     assert_contains(&proxy.seen(), &format!("POST http://{HOST}/v1/chat/completions HTTP/1.1\r\n"));
     assert_contains(&proxy.seen(), &format!("proxy-authorization: {BASIC}\r\n"));
 }
@@ -79,9 +79,9 @@ fn an_https_proxy_is_verified_and_is_not_shown_the_client_certificate() {
     let url = format!("https://{}", proxy.address());
     let variables = [("ALL_PROXY", &*url)];
     let reason = format!("forward proxy {url} (ALL_PROXY): certificate: its issuer is not trusted");
-    Pod::start(&folder, &at("https"), &variables).assert_unreachable(&reason);
+    assert_unreachable(&Pod::start(&folder, &at("https"), &variables), &reason);
     let config = config(&[("m", &format!("https://{HOST}/v1"), "tls: { ca: ca.pem, certificate: client.pem }")]);
-    let response = Pod::start(&folder, &config, &variables).succeeds("m");
+    let response = succeeds(&Pod::start(&folder, &config, &variables), "m");
     assert_eq!(header(&response, "x-seen-client"), client.fingerprint());
     assert!(!proxy.seen().contains(&client.fingerprint()));
 }
@@ -101,8 +101,8 @@ fn proxy_failure_is_reported_and_not_charged() {
         let timeouts = if status.is_empty() { "timeouts: { connect: 1s }" } else { "" };
         let config = config(&[("m", &format!("{scheme}://{HOST}/v1"), timeouts)]);
         let pod = Pod::start(&folder, &config, &[("ALL_PROXY", &url)]);
-        pod.assert_unreachable(&format!("forward proxy http://{} (ALL_PROXY): {reason}", proxy.address()));
-        assert_no_password(&(pod.log() + &pod.admin("/status")));
+        assert_unreachable(&pod, &format!("forward proxy http://{} (ALL_PROXY): {reason}", proxy.address()));
+        assert_no_password(&(pod.log() + &pod.get("admin", "/status")));
     }
 }
 
@@ -112,8 +112,10 @@ fn unreachable_proxy_is_reported() {
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let url = format!("http://{}", socket.local_addr().unwrap());
-    Pod::start(&Folder::new(), &at("http"), &[("HTTP_PROXY", &url)])
-        .assert_unreachable(&format!("forward proxy {url} (HTTP_PROXY): connection refused"));
+    assert_unreachable(
+        &Pod::start(&Folder::new(), &at("http"), &[("HTTP_PROXY", &url)]),
+        &format!("forward proxy {url} (HTTP_PROXY): connection refused"),
+    );
 }
 
 #[test]
@@ -130,8 +132,8 @@ fn an_unsupported_proxy_blocks_only_the_upstreams_that_need_it() {
     let config = config(&[("m", &format!("https://{HOST}/v1"), ""), ("sidecar", &sidecar, "")]);
     let url = format!("socks5://{CREDENTIALS}@proxy.test:1080");
     let pod = Pod::start(&folder, &config, &[("ALL_PROXY", &url)]);
-    pod.assert_unreachable("forward proxy: ALL_PROXY names a SOCKS proxy");
-    pod.succeeds("sidecar");
+    assert_unreachable(&pod, "forward proxy: ALL_PROXY names a SOCKS proxy");
+    succeeds(&pod, "sidecar");
     for text in [pod.log(), check(&folder, &config, &[("ALL_PROXY", &url)]).1] {
         assert_contains(&text, &format!("which is not supported, so requests to https://{HOST} fail."));
         assert_contains(&text, "is reached directly (loopback)");
@@ -167,10 +169,10 @@ fn litellms_file_can_name_the_proxy_and_a_reload_keeps_it() {
         litellm(&format!("http://{host}/v1"), "", &format!("environment_variables: {{ HTTP_PROXY: '{url}' }}"))
     };
     let pod = Pod::start(&folder, &config(HOST, &proxy.address()), &[]);
-    pod.succeeds("m");
+    succeeds(&pod, "m");
     folder.write("quotum.yaml", &config("second.test", "other.test:1"));
-    pod.reload("config_changed");
-    pod.succeeds("m");
+    reload(&pod, "config_changed");
+    succeeds(&pod, "m");
     assert_contains(&proxy.seen(), "POST http://second.test/v1/");
     assert_contains(&pod.log(), &format!("http://second.test is reached through the proxy http://{}", proxy.address()));
     assert_contains(&pod.log(), "only after a restart: the proxy variables");

@@ -4,8 +4,8 @@ use std::net::{TcpListener, TcpStream};
 use std::process::{Command, Stdio};
 
 use super::servers::{Authority, Tls, upstream};
-use super::{HOST, Pod, Process, config, header};
-use crate::harness::{Folder, until};
+use super::{HOST, assert_unreachable, config, header, succeeds};
+use crate::harness::{Folder, Pod, Process, until};
 
 /// Starts tinyproxy with a password, allowing CONNECT only to `connect_port`. A private `/etc/hosts` resolves [`HOST`].
 fn tinyproxy(folder: &Folder, connect_port: u16) -> (Process, u16) {
@@ -41,12 +41,12 @@ fn requests_pass_through_tinyproxy() {
     for (base, is_http2) in bases.iter().zip([true, false]) {
         let pod = start(base, "user:%73ecret@");
         for _ in 0..5 {
-            let response = pod.succeeds("m");
+            let response = succeeds(&pod, "m");
             assert_eq!(header(&response, "x-seen-version") == "HTTP/2.0", is_http2);
             assert_eq!(header(&response, "x-seen-proxy-credentials"), "false");
         }
         drop(pod);
-        start(base, "").assert_unreachable("407 Proxy Authentication Required. Add a user and password");
+        assert_unreachable(&start(base, ""), "407 Proxy Authentication Required. Add a user and password");
     }
-    start(&format!("https://{HOST}:{plain}/v1"), "user:secret@").assert_unreachable("403 Forbidden for CONNECT");
+    assert_unreachable(&start(&format!("https://{HOST}:{plain}/v1"), "user:secret@"), "403 Forbidden for CONNECT");
 }

@@ -12,8 +12,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
-use super::{Pod, SECRET, Variables};
-use crate::harness::{Folder, TIMEOUT, until};
+use super::{SECRET, start};
+use crate::harness::{Folder, Pod, TIMEOUT, Variables, until};
 
 type Error = Box<dyn std::error::Error>;
 
@@ -22,7 +22,7 @@ async fn with_control_plane(variables: Variables<'_>) -> (Pod, TcpListener) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let xds = [("CONFIG_TYPE", "GRPC_XDS_SOTW"), ("CONFIG_GRPC_XDS_SERVER_URL", address.as_str())];
-    (Pod::start(&[], &[&xds[..], variables].concat()), listener)
+    (start(&[], &[&xds[..], variables].concat()), listener)
 }
 
 /// Accepts the pod's xDS stream.
@@ -118,8 +118,8 @@ async fn call(client: &Client) -> Result<(), h2::Error> {
 
 #[tokio::test]
 async fn a_busy_connection_is_shut_down_at_its_maximum_age() {
-    let pod = Pod::start(&[], &[("GRPC_MAX_CONNECTION_AGE", "500ms"), ("GRPC_MAX_CONNECTION_AGE_GRACE", "1s")]);
-    let client = connect(TcpStream::connect(pod.grpc()).await.unwrap()).await.unwrap();
+    let pod = start(&[], &[("GRPC_MAX_CONNECTION_AGE", "500ms"), ("GRPC_MAX_CONNECTION_AGE_GRACE", "1s")]);
+    let client = connect(TcpStream::connect(pod.addr("rls/grpc")).await.unwrap()).await.unwrap();
     let (unfinished, _body) = begin_call(&client).await.unwrap();
     let calls = async {
         loop {
@@ -155,7 +155,7 @@ async fn only_clients_with_the_required_name_are_served() {
         ("GRPC_CLIENT_TLS_SAN", "envoy.example.test"),
         ("LOG_LEVEL", "debug"),
     ];
-    let pod = Pod::start(&[], &variables);
+    let pod = start(&[], &variables);
     for (name, is_served) in [("envoy.example.test", true), ("*.example.test", true), ("other.example.test", false)] {
         let (certificate, key) = issue(name);
         let mut roots = RootCertStore::empty();
@@ -168,7 +168,7 @@ async fn only_clients_with_the_required_name_are_served() {
         // session.
         for _ in 0..2 {
             let attempt = async {
-                let io = TcpStream::connect(pod.grpc()).await?;
+                let io = TcpStream::connect(pod.addr("rls/grpc")).await?;
                 let client = connect(connector.connect("localhost".try_into()?, io).await?).await?;
                 Ok::<_, Error>(call(&client).await?)
             };

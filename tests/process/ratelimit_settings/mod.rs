@@ -4,23 +4,19 @@
 mod connections;
 mod list;
 
-use std::fs::File;
-use std::io::{BufRead, BufReader};
 use std::os::unix::process::CommandExt;
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 
 use serde_json::Value;
 
-use crate::harness::{self, Folder, until};
-
-type Variables<'a> = &'a [(&'a str, &'a str)];
+use crate::harness::{Folder, Pod, Variables, combined_output};
 
 const SECRET: &str = "hunter2";
 
 /// Returns the command with `name` as `argv[0]`, free loopback ports, and rules read from the folder's `config/`.
 fn command(name: &str, folder: &Folder, arguments: &[&str], variables: Variables<'_>) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_quotum"));
-    command.arg0(name).args(arguments).env_clear().current_dir(folder.path("")).stdin(Stdio::null());
+    let mut command = folder.quotum(arguments);
+    command.arg0(name);
     command.envs([("HOST", "127.0.0.1"), ("PORT", "0"), ("GRPC_HOST", "127.0.0.1"), ("GRPC_PORT", "0")]);
     command.envs([("QUOTUM_ADMIN_LISTEN", "127.0.0.1:0"), ("RUNTIME_ROOT", ".")]).envs(variables.iter().copied());
     command
@@ -38,63 +34,28 @@ fn folder() -> Folder {
     folder
 }
 
-/// A running service. It is killed on drop.
-struct Pod {
-    child: Child,
-    addresses: Value,
-    folder: Folder,
-}
-
-impl Pod {
-    fn start(arguments: &[&str], variables: Variables<'_>) -> Self {
-        let folder = folder();
-        let log = File::create(folder.path("log")).unwrap();
-        let child = command("/bin/ratelimit", &folder, arguments, variables).stdout(Stdio::piped()).stderr(log).spawn();
-        let mut pod = Self { child: child.unwrap(), addresses: Value::Null, folder };
-        let mut line = String::new();
-        BufReader::new(pod.child.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
-        pod.addresses = serde_json::from_str(&line).unwrap_or_else(|_| panic!("{}", pod.log()));
-        pod
-    }
-
-    fn grpc(&self) -> &str {
-        self.addresses["rls"]["grpc"].as_str().unwrap()
-    }
-
-    fn log(&self) -> String {
-        self.folder.read("log")
-    }
-
-    fn await_log(&self, text: &str) {
-        until(&format!("the log has {text:?}"), || self.log().contains(text));
-    }
-}
-
-impl Drop for Pod {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
+fn start(arguments: &[&str], variables: Variables<'_>) -> Pod {
+    let folder = folder();
+    Pod::spawn(&folder, "pod", &mut command("/bin/ratelimit", &folder, arguments, variables))
 }
 
 /// Runs a command that ends by itself. Returns its exit code and all its output.
 fn run(name: &str, arguments: &[&str], variables: Variables<'_>) -> (i32, String) {
-    let output = command(name, &folder(), arguments, variables).output().unwrap();
-    (output.status.code().unwrap(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+    combined_output(&mut command(name, &folder(), arguments, variables))
 }
 
 #[test]
 fn unknown_arguments_are_reported_without_their_values() {
-    let pod = Pod::start(&["--quotaRateLimitServiceAddr=hunter2", "word", "-password", SECRET, "-host=hunter2"], &[]);
+    let pod = start(&["--quotaRateLimitServiceAddr=hunter2", "word", "-password", SECRET, "-host=hunter2"], &[]);
     let log = pod.log();
     assert!(
         log.contains("ignored: --quotaRateLimitServiceAddr=<hidden> word -password <hidden> -host=<hidden>."),
         "{log}"
     );
     assert!(!log.contains(SECRET), "{log}");
-    let response = harness::http_request(pod.addresses["rls"]["http"].as_str().unwrap(), "GET", "/healthcheck", "", "");
+    let response = pod.get("rls/http", "/healthcheck");
     assert!(response.starts_with("HTTP/1.1 200"), "{response}");
-    assert!(!Pod::start(&[], &[]).log().contains("WARN"));
+    assert!(!start(&[], &[]).log().contains("WARN"));
 }
 
 #[test]
@@ -119,7 +80,7 @@ fn the_start_and_check_config_report_unsupported_variables() {
     let variables = [("TRACING_ENABLED", "true"), ("EXTRA_TAGS", "a:hunter2"), ("REDIS_AUTH", SECRET)];
     let (code, checked) = run("quotum", &["check-config", "quotum.yaml"], &variables);
     assert_eq!(code, 0, "{checked}");
-    for output in [checked, Pod::start(&[], &variables).log()] {
+    for output in [checked, start(&[], &variables).log()] {
         assert!(output.contains("TRACING_ENABLED is unsupported. No traces are exported."), "{output}");
         assert!(output.contains("EXTRA_TAGS") && !output.contains("REDIS") && !output.contains(SECRET), "{output}");
     }
@@ -136,21 +97,21 @@ fn log_level_applies_unless_rust_log_is_set() {
         (&[warning, ("LOG_LEVEL", "error")], false, false),
         (&[warning, ("LOG_LEVEL", "fatal"), ("RUST_LOG", "info")], true, true),
     ] {
-        let log = Pod::start(&[], variables).log();
+        let log = start(&[], variables).log();
         assert_eq!(
             (log.contains("started"), log.contains("DEBUG_PORT")),
             (has_info, has_warning),
             "{variables:?}: {log}"
         );
     }
-    let log = Pod::start(&["serve", "--config", "quotum.yaml"], &[("LOG_LEVEL", "error")]).log();
+    let log = start(&["serve", "--config", "quotum.yaml"], &[("LOG_LEVEL", "error")]).log();
     assert!(log.contains("started") && log.contains("LOG_LEVEL applies only"), "{log}");
 }
 
 #[test]
 fn log_format_selects_text_or_json() {
     for (format, is_json) in [("", true), ("JSON", true), ("text", false)] {
-        let log = Pod::start(&[], &[("LOG_FORMAT", format)]).log();
+        let log = start(&[], &[("LOG_FORMAT", format)]).log();
         assert_eq!(serde_json::from_str::<Value>(log.lines().next().unwrap()).is_ok(), is_json, "{log}");
         assert!(!log.contains('\x1b'), "{log}");
     }

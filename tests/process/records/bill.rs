@@ -1,8 +1,7 @@
 //! The budgets, `quotum budget`, `quotum usage` and the metrics, compared with the bill that the stub keeps.
 
-use std::process::Command;
-
 use super::*;
+use crate::harness::{http_request, json_body, output, quotum};
 
 const YEARLY: &str = "limits: [{ unit: usd, amount: 100, kind: year }]";
 
@@ -12,12 +11,12 @@ fn priced(pods: usize) -> Fleet {
     start(pods, "", &[&deployment], &format!("{{ each: team, {YEARLY} }}"))
 }
 
-fn quotum(arguments: &[&str]) -> String {
-    String::from_utf8(Command::new(env!("CARGO_BIN_EXE_quotum")).args(arguments).output().unwrap().stdout).unwrap()
+fn stdout_of(arguments: &[&str]) -> String {
+    output(&mut quotum(arguments)).1
 }
 
 fn get(addr: &str, path: &str, headers: &str) -> Value {
-    serde_json::from_str(http_request(addr, "GET", path, headers, "").split_once("\r\n\r\n").unwrap().1).unwrap()
+    json_body(&http_request(addr, "GET", path, headers, ""))
 }
 
 /// Returns the millionths of a dollar that were billed, and those on which all of quotum's figures agree.
@@ -28,7 +27,7 @@ fn billed_and_charged(fleet: &Fleet, records: usize) -> [u64; 2] {
     let bill = get(stub, "/_bill", "");
     let [input, cached, output] =
         ["input_tokens", "cached_input_tokens", "output_tokens"].map(|it| bill[it].as_u64().unwrap());
-    let json = |arguments: &[&str]| serde_json::from_str::<Value>(&quotum(arguments)).unwrap();
+    let json = |arguments: &[&str]| serde_json::from_str::<Value>(&stdout_of(arguments)).unwrap();
     let report = json(&["usage", &fleet.folder.path("records.jsonl"), "--json", "--wide", "--where", "team=search"]);
     let budgets = json(&["budget", "--json", "--admin", pod.addr("admin")]);
     let own = get(pod.addr("proxy"), "/v1/limits", AS_ALICE);
@@ -46,13 +45,13 @@ fn every_figure_equals_the_bill_if_usage_is_reported_or_the_attempt_is_declined(
     for (fault, errors) in [("none", 0), ("400", 1), ("429", 1), ("500", 1), ("503", 1), ("529", 1), ("overloaded", 1)]
     {
         let fleet = priced(1);
-        let metrics = http_request(fleet.pods[0].addr("admin"), "GET", "/metrics", "", "");
+        let metrics = fleet.pods[0].metrics();
         assert!(metrics.contains("quotum_team_cost_usd_total{team=\"search\"} 0"));
         chat(&fleet.pods[0], "m", false, &format!("{AS_ALICE}x-stub-cached-tokens: 4\r\n"));
         chat(&fleet.pods[0], "m", true, &format!("{AS_ALICE}x-stub-fault: {fault}\r\n"));
         assert_eq!(billed_and_charged(&fleet, 2), [216 + 220 * (1 - errors); 2], "{fault}");
         let csv =
-            |filter| quotum(&["usage", &fleet.folder.path("records.jsonl"), "--csv", "--wide", "--where", filter]);
+            |filter| stdout_of(&["usage", &fleet.folder.path("records.jsonl"), "--csv", "--wide", "--where", filter]);
         assert_eq!(csv("user=alice").rsplit(',').nth(1), Some(&*errors.to_string()), "{fault}");
         assert!(csv("user=bob").contains("\nTOTAL,0,"));
     }
@@ -80,8 +79,7 @@ fn a_stream_that_ends_early_costs_at_least_the_bill() {
 fn a_crashed_pods_reservations_are_shown_apart() {
     let mut fleet = priced(2);
     let _open = stalled_stream(&fleet.pods[1], "m", AS_ALICE);
-    let is_shown =
-        |pod: &Running| quotum(&["budget", "team=search", "--admin", pod.addr("admin")]).contains("RESERVED");
+    let is_shown = |pod: &Pod| stdout_of(&["budget", "team=search", "--admin", pod.addr("admin")]).contains("RESERVED");
     until("the other pod shows the reservation", || is_shown(&fleet.pods[0]));
     fleet.pods.pop();
     let restarted = fleet.run(1).unwrap();
@@ -95,7 +93,8 @@ fn check_config_warns_about_a_price_per_token() {
         let fields =
             format!("model: m, upstream: 'http://h/v1', unlimited: true, price: {{ input: {input}, output: 0 }}");
         let folder = Folder::new();
-        let shown = quotum(&["check-config", &folder.write("quotum.yaml", &format!("deployments: [{{ {fields} }}]"))]);
+        let shown =
+            stdout_of(&["check-config", &folder.write("quotum.yaml", &format!("deployments: [{{ {fields} }}]"))]);
         assert_eq!(shown.contains("price per token"), warns, "{shown}");
     }
 }

@@ -1,32 +1,22 @@
 //! The output of records: rotation, write errors, shutdown, and readers that stall.
 
 use std::fs;
-use std::process::{ChildStdout, Command, Stdio};
 
 use super::*;
+use crate::harness::quotum;
 
 const DEPLOYMENT: [&str; 1] = ["id: a, model: m, upstream: 'STUB', price: { input: 1, output: 3 }, AMPLE"];
 
-/// Runs `quotum` with records on standard output, which is returned after its first line.
-fn with_stdout(fleet: &Fleet, arguments: &[&str]) -> (Running, BufReader<ChildStdout>) {
+/// Runs `quotum` with records on standard output.
+fn with_stdout(fleet: &Fleet, arguments: &[&str]) -> Pod {
     let config = fleet.folder.write("quotum.yaml", &config(fleet, "usage_log: stdout", &DEPLOYMENT, ""));
-    let log = fs::File::create(fleet.folder.path("pod.log")).unwrap();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_quotum"));
-    command.env_clear().args(arguments).args(["--config", &config]).stdin(Stdio::null()).stdout(Stdio::piped());
-    let mut child = command.stderr(log).spawn().unwrap();
-    let mut output = BufReader::new(child.stdout.take().unwrap());
-    (Running { child, line: next_line(&mut output) }, output)
-}
-
-fn next_line(output: &mut BufReader<ChildStdout>) -> Value {
-    serde_json::from_str(&output.lines().next().unwrap().unwrap()).unwrap()
+    Pod::spawn(&fleet.folder, "pod", quotum(arguments).args(["--config", &config]))
 }
 
 #[test]
 fn stalled_reader_delays_neither_requests_nor_shutdown() {
     let fleet = Fleet::without_pods("");
-    let (mut pod, output) =
-        with_stdout(&fleet, &["serve", "--proxy-listen", "127.0.0.1:0", "--admin-listen", "127.0.0.1:0"]);
+    let mut pod = with_stdout(&fleet, &["serve", "--proxy-listen", "127.0.0.1:0", "--admin-listen", "127.0.0.1:0"]);
     // These records take three times the 64 KiB of a pipe.
     let headers = format!("{AS_GATEWAY}x-user: {0}\r\nx-team: {0}\r\n", "\"".repeat(256));
     for _ in 0..130 {
@@ -34,7 +24,7 @@ fn stalled_reader_delays_neither_requests_nor_shutdown() {
     }
     pod.signal("TERM");
     assert_eq!(pod.wait_for_exit(), Some(0));
-    let written: Vec<Value> = output.lines().map(|line| serde_json::from_str(&line.unwrap()).unwrap()).collect();
+    let written: Vec<Value> = pod.stdout.lines().map(|line| serde_json::from_str(&line.unwrap()).unwrap()).collect();
     let written = written.len();
     assert!(fleet.folder.read("pod.log").contains(&format!("\"lost\":{}", 130 - written)), "{written} were written");
 }
@@ -42,11 +32,12 @@ fn stalled_reader_delays_neither_requests_nor_shutdown() {
 #[test]
 fn dev_prints_the_records_of_its_pods() {
     let fleet = Fleet::without_pods("");
-    let (mut dev, mut output) = with_stdout(&fleet, &["dev", "--pods", "2", "--listen", "127.0.0.1:0", "--json"]);
+    let mut dev = with_stdout(&fleet, &["dev", "--pods", "2", "--listen", "127.0.0.1:0", "--json"]);
     for node in ["pod-1", "pod-2"] {
         chat(&dev, "m", false, AS_ALICE);
+        let record = serde_json::from_str(&(&mut dev.stdout).lines().next().unwrap().unwrap()).unwrap();
         // No budget applies, but the price is known.
-        assert_eq!(summary(&next_line(&mut output), &["node", "cost_usd"]), format!("{node} 0.000070"));
+        assert_eq!(summary(&record, &["node", "cost_usd"]), format!("{node} 0.000070"));
     }
     dev.signal("TERM");
     dev.wait_for_exit();
@@ -94,11 +85,10 @@ fn unusable_setting_prevents_the_start() {
         [(&folder.path("missing/records.jsonl")[..], 69, "for usage records"), ("true", 64, "Write `stdout`")]
     {
         let config = format!(
-            "proxy: {{ listen: '127.0.0.1:0', usage_log: {target} }}\nadmin: {{ listen: '127.0.0.1:0' }}\n\
+            "proxy: {{ usage_log: {target} }}\n\
              deployments: [{{ model: m, upstream: 'http://example.invalid/v1', unlimited: true }}]"
         );
-        let serve = ["serve", "--config", &folder.write("quotum.yaml", &config)];
-        assert_eq!(Running::start(&folder, "pod", &serve).unwrap_err(), Some(code));
+        assert_eq!(Pod::try_start(&folder, &config, &[]).unwrap_err(), Some(code));
         assert!(folder.read("pod.log").contains(message), "{}", folder.read("pod.log"));
     }
 }

@@ -5,6 +5,7 @@ use std::io::{Read, Write};
 use std::net::TcpListener;
 
 use super::*;
+use crate::harness::http_request;
 
 const FIXTURE: &str = include_str!("version-1.jsonl");
 
@@ -104,7 +105,7 @@ fn every_response_has_an_id_and_every_rejection_by_a_limit_has_a_record() {
     assert_eq!(pod.metric(r#"quotum_requests_total{model="tiny",deployment="tiny",status="429"}"#), 1.0);
     assert_eq!(pod.metric(r#"quotum_team_requests_total{team="search",status="429"}"#), 1.0);
     assert_eq!(pod.metric(r#"quotum_request_duration_seconds_count{model="tiny",deployment="tiny"}"#), 0.0);
-    assert!(!http_request(pod.addr("admin"), "GET", "/metrics", "", "").contains(MARKER));
+    assert!(!pod.metrics().contains(MARKER));
 }
 
 #[test]

@@ -12,8 +12,8 @@ use std::net::TcpStream;
 
 use serde_json::{Value, json};
 
-use crate::harness::fleet::{Fleet, Running};
-use crate::harness::{Folder, http_request, send, until};
+use crate::harness::fleet::Fleet;
+use crate::harness::{Folder, Pod, send, until};
 
 /// Part of every API key, prompt and query string in these tests.
 const MARKER: &str = "MARKER";
@@ -44,12 +44,12 @@ fn start(pods: usize, proxy: &str, deployments: &[&str], rules: &str) -> Fleet {
 fn config(fleet: &Fleet, proxy: &str, deployments: &[&str], rules: &str) -> String {
     let callers = fleet.folder.write("callers.yaml", &format!("{KEYS}callers: [{rules}]"));
     let deployments: String = deployments.iter().map(|fields| format!("  - {{ {fields} }}\n")).collect();
-    let deployments = deployments.replace("STUB", &format!("http://{}/v1", fleet.stub.addr("stub")));
+    let deployments = fleet.stub.expand(&deployments);
     format!("proxy: {{ callers_file: '{callers}', {proxy} }}\ndeployments:\n{}", deployments.replace("AMPLE", AMPLE))
 }
 
 /// Sends a chat request that the stub answers with 10 prompt tokens and 20 output tokens.
-fn begin(pod: &Running, model: &str, stream: bool, headers: &str) -> TcpStream {
+fn begin(pod: &Pod, model: &str, stream: bool, headers: &str) -> TcpStream {
     let messages = json!([{"role": "user", "content": MARKER}]);
     let body = json!({"model": model, "messages": messages, "max_tokens": 100, "stream": stream});
     let headers = format!("x-stub-prompt-tokens: 10\r\nx-stub-completion-tokens: 20\r\n{headers}");
@@ -57,12 +57,12 @@ fn begin(pod: &Running, model: &str, stream: bool, headers: &str) -> TcpStream {
 }
 
 /// As [`begin`], and returns the response, even if it is cut off.
-fn chat(pod: &Running, model: &str, stream: bool, headers: &str) -> String {
+fn chat(pod: &Pod, model: &str, stream: bool, headers: &str) -> String {
     BufReader::new(begin(pod, model, stream, headers)).lines().map_while(Result::ok).map(|line| line + "\n").collect()
 }
 
 /// Opens a stream that stalls, and returns it once its first token has arrived.
-fn stalled_stream(pod: &Running, model: &str, headers: &str) -> TcpStream {
+fn stalled_stream(pod: &Pod, model: &str, headers: &str) -> TcpStream {
     let stream = begin(pod, model, true, &format!("x-stub-fault: stall\r\n{headers}"));
     let has_text = |line: &String| line.contains(r#""content":""#) && !line.contains(r#""content":"""#);
     assert!(BufReader::new(&stream).lines().map(Result::unwrap).any(|line| has_text(&line)));
@@ -77,8 +77,7 @@ fn abandon(fleet: &Fleet, model: &str, headers: &str) {
 }
 
 fn ledger(fleet: &Fleet) -> Vec<Value> {
-    let response = http_request(fleet.stub.addr("stub"), "GET", "/_ledger", "", "");
-    serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap()
+    serde_json::from_value(fleet.stub.get_json("stub", "/_ledger")).unwrap()
 }
 
 /// Returns all values of a response header.
@@ -105,8 +104,8 @@ fn records(fleet: &Fleet) -> Vec<Value> {
     }
     // A pod writes its records in order, so this rejection's record is its last.
     let last = r#"{"model": "m", "messages": [{"role": "user", "content": "hi"}], "max_tokens": 999999}"#;
-    let send_last = |pod: &Running| {
-        let response = http_request(pod.addr("proxy"), "POST", "/v1/chat/completions", AS_GATEWAY, last);
+    let send_last = |pod: &Pod| {
+        let response = pod.post_chat(AS_GATEWAY, last);
         assert!(response.starts_with("HTTP/1.1 429"), "{response}");
         header(&response, "x-quotum-request-id")[0].to_owned()
     };

@@ -1,8 +1,7 @@
 //! The cost of a usage record. docs/usage-records.md has the command.
 
-use crate::harness::Folder;
-use crate::harness::fleet::Running;
 use crate::harness::timing::{ROUNDS, time};
+use crate::harness::{Folder, Pod};
 
 /// The SHA-256 hash of `alice`.
 const ALICE: &str = "2bd806c97f0e00af1a1fc3328fa763a9269723c8db8fac4f93af71db186d6e90";
@@ -15,11 +14,11 @@ fn cost_of_a_record() {
     // The limit rejects every request, which writes a record without the noise of an upstream.
     let pods = ["none".to_owned(), folder.path("records.jsonl")].map(|target| {
         let config = format!(
-            "proxy: {{ listen: '127.0.0.1:0', callers_file: '{callers}', usage_log: '{target}' }}\n\
-             admin: {{ listen: '127.0.0.1:0' }}\ndeployments: [{{ model: m, upstream: 'http://upstream.invalid/v1', \
+            "proxy: {{ callers_file: '{callers}', usage_log: '{target}' }}\n\
+             deployments: [{{ model: m, upstream: 'http://upstream.invalid/v1', \
              reserve: bound, limits: [{{ unit: tokens, amount: 1, window: 60s }}] }}]"
         );
-        Running::start(&folder, "pod", &["serve", "--config", &folder.write("quotum.yaml", &config)]).unwrap()
+        Pod::start(&folder, &config, &[])
     });
     let head = "POST /v1/chat/completions HTTP/1.1\r\nauthorization: Bearer alice\r\n";
     let body = r#"{"model": "m", "messages": [{"role": "user", "content": "hello"}], "max_tokens": 20}"#;
