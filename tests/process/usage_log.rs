@@ -85,10 +85,12 @@ fn one_pods_file_restores_the_fleet() {
     let folder = Folder::new();
     let mut fleet = start(&folder, 3);
     assert_eq!(send(&fleet, 7, "alice", "red"), 7);
-    until("the last pod has the usage", || {
-        let response = fleet.pods[2].chat("authorization: Bearer gateway\r\nx-user: alice\r\nx-team: red\r\n");
-        response.starts_with("HTTP/1.1 200")
-    });
+    assert!(admits(&fleet.pods[2], "alice", "red"));
+    // An admission does not prove that the pod has received the usage of its peers, which its file must hold.
+    for query in ["/budgets?each=user&value=alice", "/budgets?each=team&value=red"] {
+        let used = || fleet.pods[2].get_json("admin", query)["callers"][0]["limits"][0]["used"].take();
+        until("the last pod has all usage", || used() == 8);
+    }
     restart(&mut fleet, "TERM", |fleet| {
         (0..2).for_each(|pod| fs::remove_dir_all(fleet.folder.path(&format!("state-{pod}"))).unwrap());
         // If the last pod stopped first, this file says that the deployment's whole quota went to the other two.
