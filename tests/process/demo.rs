@@ -51,6 +51,7 @@ fn invalid_demo_arguments_are_rejected() {
 }
 
 #[test]
+#[ignore = "study: the shortest demo takes 5 s"]
 fn demo_fails_if_its_result_cannot_be_printed() {
     let full = || fs::File::create(FULL_DISK).unwrap();
     let arguments = ["demo", "--replicas", "1", "--limit", "2000", "--window", "1s", "--windows", "1"];

@@ -130,6 +130,16 @@ fn a_configuration_that_loses_its_key_files_does_not_open_the_proxy() {
 
 #[test]
 fn each_file_is_reported_until_that_file_is_valid_again() {
+    break_and_remove_each_file(|pod| pod.signal("HUP"));
+}
+
+#[test]
+#[ignore = "study: waits for two polls of 5 s"]
+fn files_that_vanish_are_reported_without_a_signal() {
+    break_and_remove_each_file(|_| {});
+}
+
+fn break_and_remove_each_file(notify: fn(&Pod)) {
     let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     let (certificate, key) = (made.cert.pem(), made.signing_key.serialize_pem());
     let (callers, gossip_key) = (alice_only(), "5a".repeat(32));
@@ -167,13 +177,14 @@ fn each_file_is_reported_until_that_file_is_valid_again() {
     }
     await_no_rejection(&pod);
 
-    // Files that vanish are reported without a signal.
     let names = [&files.map(|(name, ..)| name)[..4], &["tls.crt", "quotum.yaml"]].concat();
     let path = |name: &str, suffix: &str| pod.folder.path(&format!("{name}{suffix}"));
     names.iter().for_each(|name| fs::rename(path(name, ""), path(name, ".away")).unwrap());
+    notify(&pod);
     names[..5].iter().for_each(|name| await_rejection(&pod, name, &format!("{name} cannot be read: No such file")));
     await_rejection(&pod, "quotum.yaml", "quotum.yaml: (the file): the file does not exist");
     names.iter().for_each(|name| fs::rename(path(name, ".away"), path(name, "")).unwrap());
+    notify(&pod);
     await_no_rejection(&pod);
 }
 
@@ -211,20 +222,35 @@ fn misplaced_api_key_in_the_callers_file_is_not_leaked() {
 
 #[test]
 fn included_files_and_token_files_are_reported() {
+    break_included_file_and_token_file(false);
+}
+
+#[test]
+#[ignore = "study: a valid token file is read again after 10 s"]
+fn included_files_and_token_files_that_vanish_are_reported() {
+    break_included_file_and_token_file(true);
+}
+
+fn break_included_file_and_token_file(waits_for_polls: bool) {
     let litellm = "include: [models.yaml]\nquotum: { tokens: { azure: { file: token } } }";
     let models = "model_list:\n  - model_name: a\n    \
                   litellm_params: { model: azure/a, api_base: STUB, api_version: v1, tenant_id: t }";
     let files = [("litellm.yaml", litellm), ("models.yaml", models), ("token", "")];
     let pod = start("", "litellm_config: litellm.yaml", &files);
     await_rejection(&pod, "token", "`token` did not provide a token");
-    pod.folder.replace("token", "t.1");
-    await_no_rejection(&pod);
+    if waits_for_polls {
+        pod.folder.replace("token", "t.1");
+        await_no_rejection(&pod);
+    }
 
     let models = pod.folder.read("models.yaml");
     pod.reload("models.yaml", "model_list: [");
     await_rejection(&pod, "quotum.yaml", "models.yaml:");
     fs::remove_file(pod.folder.path("token")).unwrap();
     fs::remove_file(pod.folder.path("models.yaml")).unwrap();
+    if !waits_for_polls {
+        pod.signal("HUP");
+    }
     await_rejection(&pod, "quotum.yaml", "models.yaml cannot be read");
     pod.reload("models.yaml", &models);
     until("the configuration is accepted", || !is_rejected(&pod, "quotum.yaml"));

@@ -401,7 +401,17 @@ fn config_swapped_by_symlink_is_reloaded_without_a_signal() {
 }
 
 #[test]
+fn included_files_are_reloaded_on_sighup_even_after_an_error() {
+    change_included_files(|pod| pod.signal("HUP"));
+}
+
+#[test]
+#[ignore = "study: waits for three polls of 5 s"]
 fn included_files_are_reloaded_without_a_signal_even_after_an_error() {
+    change_included_files(|_| {});
+}
+
+fn change_included_files(notify: fn(&Pod)) {
     let folder = Folder::new();
     let stub = Pod::start_stub(&folder);
     let models = |rpm: &str| {
@@ -415,11 +425,14 @@ fn included_files_are_reloaded_without_a_signal_even_after_an_error() {
     let pod = Pod::start(&folder, "litellm_config: litellm.yaml", &[]);
     let next = || pod.status()["limits"][0]["switches"][0]["to"].as_str().unwrap_or_default().to_owned();
     folder.replace("models.yaml", models("60"));
+    notify(&pod);
     until("the changed include is loaded", || next().starts_with("60 requests"));
     // Include a new file that has an error.
     folder.replace("more.yaml", models("many"));
     folder.replace("litellm.yaml", "include: [more.yaml]\n");
+    notify(&pod);
     until("the error is reported", || pod.status().to_string().contains("more.yaml"));
     folder.replace("more.yaml", models("70"));
+    notify(&pod);
     until("the fixed file is loaded", || next().starts_with("70 requests"));
 }

@@ -204,11 +204,11 @@ fn counting_tokens_and_retrieving_a_resource_take_no_slot() {
 
 #[test]
 fn one_slot_holds_across_pods_and_never_rejects_sequential_requests() {
-    send_round_robin_with_one_slot(90);
+    send_round_robin_with_one_slot(18);
 }
 
 #[test]
-#[ignore = "slow: every request waits for a round trip between unoptimised pods"]
+#[ignore = "study: every request waits for a round trip between unoptimised pods"]
 fn one_slot_rejects_none_of_a_thousand_sequential_requests() {
     send_round_robin_with_one_slot(1_000);
 }

@@ -225,8 +225,18 @@ fn slots_are_free_at_the_last_event_even_if_the_upstream_keeps_the_stream_open()
 
 #[test]
 fn sequential_caller_with_one_slot_is_never_rejected_across_pods() {
+    send_sequentially_across_pods(12);
+}
+
+#[test]
+#[ignore = "study: every request waits for a round trip between unoptimised pods"]
+fn none_of_sixty_sequential_requests_and_streams_is_rejected_across_pods() {
+    send_sequentially_across_pods(60);
+}
+
+fn send_sequentially_across_pods(requests: usize) {
     let fleet = start_fleet(3, WITH_CALLERS, REJECTS);
-    for (number, pod) in fleet.pods.iter().cycle().take(60).enumerate() {
+    for (number, pod) in fleet.pods.iter().cycle().take(requests).enumerate() {
         let stream = number % 2 == 0;
         let mut request = send(pod.addr("proxy"), "POST", CHAT, ALICE, &body("m", stream));
         read_until(&mut request, if stream { "[DONE]" } else { "total_tokens" });

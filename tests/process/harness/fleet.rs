@@ -68,9 +68,10 @@ impl Fleet {
     pub fn configure(&self, number: usize, limit: u64) -> String {
         let stub = self.stub.addr("stub");
         let settings = self.settings.replace("{state}", &self.folder.path(&format!("state-{number}")));
+        // A request at an exhausted limit can be queued for all of `wait`, 5 s by default. Transfers get 250 ms.
         let text = format!(
-            "{settings}deployments:\n  - id: a\n    model: m\n    upstream: http://{stub}/v1\n    reserve: bound\n    limits:\n      \
-             - {{ unit: tokens, amount: {limit}, window: 100d, at_once: true }}\n"
+            "{settings}deployments:\n  - id: a\n    model: m\n    upstream: http://{stub}/v1\n    reserve: bound\n    \
+             wait: 500ms\n    limits:\n      - {{ unit: tokens, amount: {limit}, window: 100d, at_once: true }}\n"
         );
         self.folder.write(&format!("pod-{number}.yaml"), &text)
     }

@@ -26,6 +26,9 @@ pub type Variables<'a> = &'a [(&'a str, &'a str)];
 /// Generous timeout that only keeps a failing test from hanging.
 pub const TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The pause in [`until`]. Without one, polling takes the CPU from the pods that it waits for.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
 /// A temporary folder for one test. It is removed with its last clone.
 #[derive(Clone, Debug)]
 pub struct Folder(Arc<PathBuf>);
@@ -125,8 +128,17 @@ pub fn until(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + TIMEOUT;
     while !condition() {
         assert!(Instant::now() < deadline, "timed out waiting until {what}");
-        std::thread::yield_now();
+        std::thread::sleep(POLL_INTERVAL);
     }
+}
+
+/// Checks all cases at the same time, so that their waits overlap.
+pub fn in_parallel<T: Send>(cases: impl IntoIterator<Item = T>, check: impl Fn(T) + Sync) {
+    std::thread::scope(|scope| {
+        for case in cases {
+            scope.spawn(|| check(case));
+        }
+    });
 }
 
 /// Opens a connection and sends one request with `connection: close`.

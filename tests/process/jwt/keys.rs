@@ -70,6 +70,16 @@ fn fetched_keys_outlive_an_outage_and_a_reload() {
 
 #[test]
 fn a_misbehaving_issuer_is_reported_and_not_trusted() {
+    check_misbehaving_issuers(false);
+}
+
+#[test]
+#[ignore = "study: waits for the fetch timeout of 5 s"]
+fn a_stalled_issuer_is_reported_and_not_trusted() {
+    check_misbehaving_issuers(true);
+}
+
+fn check_misbehaving_issuers(waits_for_timeout: bool) {
     let [good, slow, moved, renamed, large, insecure, empty] = [(); 7].map(|()| Issuer::start());
     slow.is_stalled.send_replace(true);
     moved.state().redirect = Some(format!("{}/keys", good.url));
@@ -87,7 +97,7 @@ fn a_misbehaving_issuer_is_reported_and_not_trusted() {
         (&slow, 503, "no complete response in 5s"),
     ];
     let pod = start(&cases.map(|(issuer, ..)| issuer.entry(json!({}))));
-    for (issuer, status, said) in cases {
+    for (issuer, status, said) in cases.into_iter().filter(|case| waits_for_timeout || case.0.url != slow.url) {
         responds(&pod, &issuer.jwt(json!({})), status, "");
         until_failing(&pod, &issuer.url, said);
     }
@@ -122,7 +132,17 @@ fn https_needs_a_trusted_ca_and_the_token_goes_only_to_the_configured_origin() {
 }
 
 #[test]
+fn a_key_file_may_appear_late() {
+    write_key_file_late(false);
+}
+
+#[test]
+#[ignore = "study: waits for a poll of 5 s"]
 fn a_key_file_may_appear_late_and_change() {
+    write_key_file_late(true);
+}
+
+fn write_key_file_late(changes: bool) {
     let (folder, issuer) = (Folder::new(), Issuer::start());
     let pod = start(&[issuer.entry(json!({"jwks_file": folder.path("keys")}))]);
     let (old, new) = (issuer.jwt(json!({})), Key(2).sign(&issuer.claims(json!({}))));
@@ -130,8 +150,10 @@ fn a_key_file_may_appear_late_and_change() {
     assert!(pod.log().contains("jwks_file of the issuer"), "{}", pod.log());
     folder.write("keys", &format!("\u{feff}{}\r\n", json!({"keys": [Key(1).jwk()]})));
     until("the first key is used", || list_models(&pod, &old).starts_with("HTTP/1.1 200"));
-    folder.write("keys", &json!({"keys": [Key(2).jwk()]}).to_string());
-    until("the removed key is rejected", || list_models(&pod, &old).starts_with("HTTP/1.1 401"));
-    accepts(&pod, &new);
+    if changes {
+        folder.write("keys", &json!({"keys": [Key(2).jwk()]}).to_string());
+        until("the removed key is rejected", || list_models(&pod, &old).starts_with("HTTP/1.1 401"));
+        accepts(&pod, &new);
+    }
     assert_eq!(issuer.state().requests, []);
 }

@@ -27,6 +27,7 @@ fn a_rejection_names_the_failed_check_and_nothing_of_the_jwt() {
     other.publish(Key(2));
     let pod = start(&[issuer.entry(json!({})), other.entry(json!({}))]);
     let claims = issuer.claims(json!({"sub": "MARKER"})).to_string();
+    let of_other = other.claims(json!({"sub": "MARKER"})).to_string();
     let unsigned = |alg: &str| format!("{}.{}", encode(json!({"alg": alg, "kid": "1"}).to_string()), encode(&claims));
     let hmac = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &Key(1).public()), unsigned("HS256").as_bytes());
     let own_key = json!({"kid": "1", "jwk": Key(2).jwk(), "jku": format!("{}/jku", other.url)});
@@ -36,7 +37,8 @@ fn a_rejection_names_the_failed_check_and_nothing_of_the_jwt() {
         (format!("{}.{}", unsigned("HS256"), encode(hmac)), "(`alg`) is not RS256"),
         (Key(1).sign_text(json!({"alg": "RS256"}), &claims), "does not match the type"),
         (Key(1).sign_text(json!({"crit": ["MARKER"], "MARKER": 1}), &claims), "`crit`"),
-        (Key(1).sign_text(json!({"kid": "MARKER"}), &claims), "no signing key with its key id"),
+        // For the other issuer, because a second unknown key id at one issuer would wait 10 s for its fetch.
+        (Key(2).sign_text(json!({"kid": "MARKER"}), &of_other), "no signing key with its key id"),
         // The other issuer's key, under its own id and under this issuer's.
         (Key(2).sign_text(json!({}), &claims), "no signing key with its key id"),
         (Key(2).sign_text(own_key, &claims), "signature is invalid"),

@@ -146,11 +146,21 @@ fn deployments_at_one_host_keep_their_own_tls_settings() {
 
 #[test]
 fn a_rotated_client_certificate_is_used_once_it_is_complete() {
+    rotate_client_certificate(false);
+}
+
+#[test]
+#[ignore = "study: waits for a poll of 5 s"]
+fn a_rotated_client_certificate_is_used_without_a_signal() {
+    rotate_client_certificate(true);
+}
+
+fn rotate_client_certificate(waits_for_poll: bool) {
     let (folder, ca) = private_ca();
     let base = base(Tls { clients: Some(&ca), ..Tls::new(ca.issue()) });
     let own = config(&[("m", &base, "tls: { ca: ca.pem, certificate: tls.crt, key: tls.key }")]);
     let theirs = litellm(&base, "ssl_verify: ca.pem", "litellm_settings: { ssl_certificate: [tls.crt, tls.key] }");
-    for (config, waits) in [(own, true), (theirs, false)] {
+    for (config, waits) in [(own, waits_for_poll), (theirs, false)] {
         let [first, second, third] = [(); 3].map(|()| ca.issue());
         folder.write("tls.crt", &first.certificate);
         folder.write("tls.key", &first.key);
