@@ -4,7 +4,7 @@ set -euo pipefail
 needs() {
     local program
     for program; do
-        command -v "$program" >/dev/null || { echo "This example needs $program. See examples/README.md." >&2 && exit 75; }
+        command -v "$program" >/dev/null || { echo "This example needs $program. See examples/README.md." >&2 && exit 1; }
     done
 }
 needs quotum curl

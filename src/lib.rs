@@ -134,3 +134,9 @@ struct Pages;
 #[cfg(all(doctest, feature = "server"))]
 #[doc = include_str!("../tests/contract/readme.md")]
 struct FirstReadme;
+
+/// Returns the size of a slow test: small in `cargo test`, and full in the gates that set `QUOTUM_CI`.
+#[cfg(test)]
+fn test_size<T>(small: T, full: T) -> T {
+    if std::env::var_os("QUOTUM_CI").is_some() { full } else { small }
+}

@@ -13,9 +13,8 @@ use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 #[allow(dead_code, unreachable_pub, reason = "the fuzzer uses the rest")]
 #[path = "../fuzz/src/decoders.rs"]
 mod decoders;
-
-/// Number of mutated inputs per fuzz target.
-const MUTATED_INPUTS: u32 = 2_000;
+#[path = "support/size.rs"]
+mod size;
 
 fn corpus(target: &str) -> Vec<Vec<u8>> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus").join(target);
@@ -71,7 +70,7 @@ fn mutate(mut bytes: Vec<u8>, mutations: &[Mutation]) -> Vec<u8> {
 fn replay_and_mutate(target: &str, decode: fn(&[u8])) {
     let corpus = corpus(target);
     corpus.iter().for_each(|bytes| decode(bytes));
-    let config = Config { cases: MUTATED_INPUTS, failure_persistence: None, ..Config::default() };
+    let config = Config { cases: size::size(200, 2_000), failure_persistence: None, ..Config::default() };
     let mut runner = TestRunner::new_with_rng(config, TestRng::deterministic_rng(RngAlgorithm::ChaCha));
     let inputs = (any::<prop::sample::Index>(), prop::collection::vec(mutation(), 1..8));
     let result = runner.run(&inputs, |(which, mutations)| {

@@ -37,6 +37,9 @@ mod resume;
 mod rng;
 mod runner;
 mod scenario;
+#[cfg(test)]
+#[path = "../../tests/support/size.rs"]
+mod size;
 mod tenants;
 mod together;
 mod trace;

@@ -1,15 +1,16 @@
 //! Smoke tests of the simulator: a few seeds, some of them run twice, and a few planted bugs. CI runs all scenarios and
-//! planted bugs in a release build, which is ten times as fast.
+//! planted bugs in an optimised build.
 
 use crate::canary::Canary;
 use crate::catalogue::scenarios;
 use crate::runner::{in_parallel, run_seed, scenario};
+use crate::size::{cases, size};
 
 #[test]
 fn swarm_seeds_have_no_violations() {
     let swarm = scenario("swarm").expect("it exists");
     in_parallel(
-        6,
+        size(1, 6),
         |number| run_seed(swarm, 1 + number as u64, number < 2, None),
         |number, result| {
             let violation = match result {
@@ -84,7 +85,7 @@ fn scenarios_that_break_a_condition_stay_within_its_bound() {
 
 #[test]
 fn kinds_modes_and_limit_changes_have_no_violations() {
-    for name in ["sliding", "bucket", "elastic", "sum", "limit-change", "changes"] {
+    for name in cases(["sliding", "bucket", "elastic", "sum", "limit-change", "changes"]) {
         let outcome = run_seed(scenario(name).expect("it exists"), 1, false, None).expect("nothing panics");
         assert_eq!(outcome.violation, None, "{name}");
     }
@@ -123,7 +124,7 @@ fn planted_bugs_of_kinds_and_modes_are_caught() {
 fn planted_bugs_are_caught() {
     let swarm = scenario("swarm").expect("it exists");
     for canary in
-        [Canary::TransferWithoutDebit, Canary::DoubleSettle, Canary::TransferToAnother, Canary::ChargeOffByOne]
+        cases([Canary::ChargeOffByOne, Canary::TransferWithoutDebit, Canary::DoubleSettle, Canary::TransferToAnother])
     {
         let caught = (1..20).any(|seed| match run_seed(swarm, seed, false, Some(canary)) {
             Ok(outcome) => outcome.violation.is_some(),

@@ -139,6 +139,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(proptest::test_runner::Config::with_cases(crate::test_size(32, 256)))]
+
         #[test]
         fn lost_repeated_and_reordered_datagrams_give_the_roster_or_nothing(
             members in 50u128..400,

@@ -7,5 +7,7 @@ mod gossip;
 #[cfg(feature = "kube")]
 mod kube;
 mod lifecycle;
+#[path = "../support/size.rs"]
+mod size;
 mod slots;
 mod traffic;

@@ -10,6 +10,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use crate::size::size;
 use quotum::cluster::fragment::{self, Kind};
 use quotum::cluster::frame::{Frames, KeyRing, MAX_DATAGRAM};
 use quotum::cluster::{Cluster, ClusterConfig, Datagrams, Net, Seeds};
@@ -169,7 +170,7 @@ impl Fleet {
 
 #[tokio::test(start_paused = true)]
 async fn datagrams_are_at_most_1200_bytes() {
-    let fleet = Fleet::start(8, 120).await;
+    let fleet = Fleet::start(size(3, 8), 120).await;
     for _ in 0..10 {
         fleet.load(10);
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -190,7 +191,8 @@ async fn datagrams_are_at_most_1200_bytes() {
 /// `chitchat`, so they are published in rotation.
 #[tokio::test(start_paused = true)]
 async fn chitchat_delivers_all_rows_when_direct_messages_are_lost() {
-    let fleet = Fleet::start(2, 1_200).await;
+    let limits = size(200, 1_200);
+    let fleet = Fleet::start(2, limits).await;
     fleet.net.wires.lock().unwrap().only_chitchat = true;
     fleet.load(7);
     tokio::time::sleep(Duration::from_millis(400)).await;
@@ -198,5 +200,5 @@ async fn chitchat_delivers_all_rows_when_direct_messages_are_lost() {
     // Allow time for `chitchat` to send 94 kB of usage records at 100 kB/s, and for those that do not fit at once to be
     // published in rotation.
     tokio::time::sleep(Duration::from_secs(6)).await;
-    assert_eq!([fleet.limits_with_usage(0, 14), fleet.limits_with_usage(1, 14)], [1_200, 1_200]);
+    assert_eq!([fleet.limits_with_usage(0, 14), fleet.limits_with_usage(1, 14)], [limits; 2]);
 }

@@ -10,6 +10,7 @@ use quotum::ledger::{Directory, RosterSettings};
 use quotum::{Claim, Quota};
 
 use crate::fleet::{self, Fleet};
+use crate::size::cases;
 
 const LIMIT: u64 = 60_000;
 const MINUTE: u64 = 60_000;
@@ -88,7 +89,7 @@ fn rejected_by_bucket(traffic: &Traffic) -> u64 {
 #[test]
 fn only_both_kinds_together_are_safe_against_both_upstreams() {
     for (fields, expected) in
-        [("", [false, false]), ("kind: fixed", [false, true]), ("kind: bucket, burst: 60000", [true, false])]
+        cases([("", [false, false]), ("kind: fixed", [false, true]), ("kind: bucket, burst: 60000", [true, false])])
     {
         // Load that starts late in a minute is the worst case for a bucket, and early in one for fixed minutes.
         let runs = [114, 62].map(|from| saturate(&mut three_pods(&quotas(fields)), from..300));
@@ -104,7 +105,7 @@ fn only_both_kinds_together_are_safe_against_both_upstreams() {
 #[test]
 fn pods_with_and_without_the_bucket_share_the_limit_during_a_rollout() {
     let (old, new) = (quotas("kind: fixed"), quotas(""));
-    for (from, to) in [(&old, &new), (&new, &old)] {
+    for (from, to) in cases([(&old, &new), (&new, &old)]) {
         let mut fleet = three_pods(from);
         let mut traffic = saturate(&mut fleet, 2..40);
         for (slot, second) in [(0, 40), (1, 130), (2, 220)] {

@@ -7,6 +7,8 @@ use quotum::ledger::{Directory, RosterSettings};
 use quotum::{Claim, Denied, Mode, Permit, Portion, Quota};
 
 use crate::fleet::{Fleet, WakeCount, address, poll};
+use crate::size::cases;
+use crate::size::size;
 
 /// The bucket is refilled by 1,000 tokens at the start of every second, and holds 7,000.
 fn drained_fleet(pods: usize) -> Fleet {
@@ -22,6 +24,8 @@ fn full_fleet(pods: usize, configure: fn(&mut Fleet)) -> Fleet {
         fleet.start(pod, Directory::Static, RosterSettings::default());
         fleet.list(pod, &(0..pods).map(address).collect::<Vec<_>>());
     }
+    fleet.run(5);
+    fleet.pass(size(130_000, 0)); // The last ten seconds fill the bucket.
     fleet.run_until(200_500);
     fleet
 }
@@ -113,7 +117,7 @@ fn served_after_overrun(mut fleet: Fleet, overrun: u64, ends: u64) -> u64 {
 
 #[test]
 fn overrun_is_repaid_once() {
-    for (overrun, ends) in [(500, 0), (3_500, 0), (3_500, 4), (20_000, 2)] {
+    for (overrun, ends) in cases([(500, 0), (3_500, 0), (3_500, 4), (20_000, 2)]) {
         let served = [1, 2, 3, 8].map(|pods| served_after_overrun(full_fleet(pods, |_| {}), overrun, ends));
         assert_eq!(served, [30_000 - overrun; 4], "{overrun} in second {ends}");
     }
@@ -146,7 +150,7 @@ fn overruns_on_several_pods_are_each_repaid_once() {
 
 #[test]
 fn idle_bucket_repays_an_overrun_from_its_refills() {
-    for (ends, second, level) in [(0, 10, 0), (0, 13, 3_000), (4, 13, 3_000), (0, 60, 7_000)] {
+    for (ends, second, level) in cases([(0, 10, 0), (0, 13, 3_000), (4, 13, 3_000), (0, 60, 7_000)]) {
         let levels = [1, 4, 8].map(|pods| {
             let mut fleet = full_fleet(pods, |_| {});
             let permit = acquire(&mut fleet, 0, 7_000).unwrap();

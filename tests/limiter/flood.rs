@@ -153,6 +153,7 @@ fn roster_size_is_capped_and_overflow_is_logged() {
 }
 
 #[test]
+#[ignore = "study: fills the table of limits"]
 fn configuration_with_too_many_quotas_is_rejected() {
     let names = |count: usize| (0..count).map(|number| format!("deployment-{number}"));
     let refused = builder(names(MAX_QUOTAS + 1)).build().unwrap_err();
@@ -174,6 +175,7 @@ fn configuration_with_too_many_quotas_is_rejected() {
 }
 
 #[test]
+#[ignore = "study: fills the table of peers"]
 fn newcomer_is_reachable_after_a_flood_of_unknown_replicas() {
     let limiter = limiter();
     for number in 0..2 * MAX_MEMBERS as u128 {

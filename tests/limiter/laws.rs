@@ -12,6 +12,7 @@ use quotum::{Claim, Limiter, Margin, Mode, Policy, Portion, Quota, Standing};
 
 use crate::fleet::faults::{FaultRun, step};
 use crate::fleet::{self, Fleet, Packet};
+use crate::size::size;
 
 const MINUTE: u64 = 60_000;
 const START: u64 = 1_000 * MINUTE;
@@ -30,8 +31,9 @@ fn minute() -> Quota {
 /// order of message loss, duplication, reordering, delay, joins, leaves, crashes and restarts.
 #[test]
 fn the_sum_of_rights_never_exceeds_the_limit() {
+    let cases = size(40, 400);
     let config =
-        ProptestConfig { cases: 400, max_shrink_iters: 2_000, failure_persistence: None, ..ProptestConfig::default() };
+        ProptestConfig { cases, max_shrink_iters: 2_000, failure_persistence: None, ..ProptestConfig::default() };
     // Use a fixed seed, so that every run tests the same fault schedules. The simulator in `sim/` explores new ones.
     let mut runner = TestRunner::new_with_rng(config, TestRng::deterministic_rng(RngAlgorithm::ChaCha));
     // Track coverage, because the property holds trivially if nothing is spent.
@@ -54,9 +56,9 @@ fn the_sum_of_rights_never_exceeds_the_limit() {
     if let Err(failure) = outcome {
         panic!("{failure}");
     }
-    assert!(spent.get() >= 300, "only {} of 400 schedules spent anything", spent.get());
-    assert!(shared.get() >= 150, "only {} of 400 schedules had two spenders", shared.get());
-    assert!(moved.get() >= 150, "only {} of 400 schedules moved rights", moved.get());
+    assert!(spent.get() >= cases * 3 / 4, "only {} of {cases} schedules spent anything", spent.get());
+    assert!(shared.get() >= cases * 3 / 8, "only {} of {cases} schedules had two spenders", shared.get());
+    assert!(moved.get() >= cases * 3 / 8, "only {} of {cases} schedules moved rights", moved.get());
 }
 
 /// Under random faults, `elastic` mode exceeds the limit by at most its configured fraction `beta`. The total quota

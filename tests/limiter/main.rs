@@ -2,6 +2,8 @@
 //! sockets.
 
 mod fleet;
+#[path = "../support/size.rs"]
+mod size;
 
 #[cfg(feature = "server")]
 mod azure;

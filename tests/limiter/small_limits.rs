@@ -11,6 +11,7 @@ use quotum::ledger::{Directory, Message, RosterSettings};
 use quotum::{Claim, Denied, Quota};
 
 use crate::fleet::{Fleet, WakeCount, address, poll};
+use crate::size::cases;
 
 const MINUTE: u64 = 60_000;
 const START: u64 = 1_000 * MINUTE;
@@ -43,7 +44,7 @@ fn transfer_requests(fleet: &Fleet) -> usize {
 #[test]
 fn an_idle_fleet_admits_exactly_its_limit() {
     let mut wrong = Vec::new();
-    for (limit, pods) in [(2, 5), (1, 3), (3, 3), (7, 3), (1, 10), (3, 10), (7, 10), (1, 30), (3, 30), (7, 30)] {
+    for (limit, pods) in cases([(2, 5), (1, 3), (3, 3), (7, 3), (1, 10), (3, 10), (7, 10), (1, 30), (3, 30), (7, 30)]) {
         for (is_spread, at_once) in [(false, false), (false, true), (true, false), (true, true)] {
             let mut fleet = idle(limit, pods);
             let targets: Vec<usize> = (0..limit as usize).map(|i| if is_spread { i % pods } else { 0 }).collect();

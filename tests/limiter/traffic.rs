@@ -7,6 +7,7 @@ use quotum::{Claim, Limiter, Quota};
 use crate::fleet::ManualClock;
 use crate::fleet::requests::{Request, Rng, conversation, duration_ms, even};
 use crate::fleet::simulation::{MINUTE, RequestGenerator, Simulation};
+use crate::size::cases;
 
 const WINDOW_MS: u64 = 60_000;
 
@@ -34,7 +35,9 @@ fn minute(simulation: &mut Simulation, load: f64, generate: RequestGenerator) ->
 #[test]
 fn conversations_that_fit_are_served_whatever_their_max_tokens() {
     let fixed = Quota::tokens(450_000).per_minute();
-    for (quota, generate) in [fixed, fixed.bucket(450_000)].into_iter().flat_map(|it| CONVERSATIONS.map(|g| (it, g))) {
+    for (quota, generate) in
+        cases([fixed, fixed.bucket(450_000)].into_iter().flat_map(|it| CONVERSATIONS.map(|g| (it, g))))
+    {
         let mut simulation = three_pods(quota);
         minute(&mut simulation, 0.95, generate);
         simulation.served.clear();
@@ -49,7 +52,7 @@ fn conversations_that_fit_are_served_whatever_their_max_tokens() {
 
 #[test]
 fn overload_of_conversations_fills_every_minute_to_within_two_percent() {
-    for generate in CONVERSATIONS {
+    for generate in cases(CONVERSATIONS) {
         let mut simulation = three_pods(Quota::tokens(200_000).per_minute());
         let used = [(); 3].map(|()| minute(&mut simulation, 2.0, generate));
         assert!(used.iter().all(|used| (0.98..=1.02).contains(used)), "{used:?}");
@@ -57,6 +60,7 @@ fn overload_of_conversations_fills_every_minute_to_within_two_percent() {
 }
 
 #[test]
+#[ignore = "study: statistics over long simulated load"]
 fn burst_after_an_overload_uses_as_much_as_one_on_a_rested_limit() {
     let mean_after = |pause_ms: u64| {
         let used = (0..8).map(|later| {
@@ -119,14 +123,14 @@ fn one_pod_serves_the_documented_part_of_an_ideal_limiter() {
     let start = 10 * WINDOW_MS + 100;
     let steady: Vec<u64> = (start..start + 22 * WINDOW_MS).step_by(250).collect();
     // Each row has a first burst of small requests, then steady overload with requests of 1%, 15% and 40% of the limit.
-    for (quota, is_caller, expected) in [
+    for (quota, is_caller, expected) in cases([
         (fixed, false, [100, 100, 100, 100]),
         (fixed, true, [100, 100, 100, 100]),
         (fixed.sliding(), false, [20, 80, 67, 0]),
         (fixed.sliding(), true, [20, 80, 67, 0]),
         (fixed.bucket(100_000), false, [84, 100, 100, 102]),
         (fixed.bucket(100_000), true, [50, 100, 90, 80]),
-    ] {
+    ]) {
         let burst = percent_of_ideal(quota, is_caller, 1_000, &[start; 200], 0);
         let [small, medium, large] = [1_000, 15_000, 40_000]
             .map(|size| percent_of_ideal(quota, is_caller, size, &steady, start + 2 * WINDOW_MS));

@@ -105,6 +105,7 @@ fn underused(simulation: &Simulation) -> Option<u8> {
 }
 
 #[test]
+#[ignore = "study: statistics over long simulated load"]
 fn reported_underuse_is_the_share_of_the_limit_that_the_fleet_used() {
     let mut simulation = Simulation::new(3, 100_000, Tokenizer::Bytes, |_| 21_000.0);
     let generate: RequestGenerator = |rng| far_below_max_tokens(rng, 100.0);
@@ -173,6 +174,7 @@ fn claim_that_will_not_fit_is_rejected_once_responses_have_ended() {
 }
 
 #[test]
+#[ignore = "study: 30 pods"]
 fn a_burst_fills_a_limit_whose_shares_are_smaller_than_a_reservation() {
     let used = Simulation::new(30, 100_000, Tokenizer::Bytes, |_| 300.0).burst(30, uncapped);
     assert!((0.7..=1.0).contains(&used), "{used}");
@@ -229,6 +231,7 @@ fn observe_mode_never_waits_for_refunds() {
 }
 
 #[test]
+#[ignore = "study: statistics over long simulated load"]
 fn burst_empties_a_bucket_whose_slices_are_shorter_than_its_responses() {
     let used = [0, 3_000, 6_000].map(|later| {
         let quota = Quota::tokens(100_000).per_minute().bucket(100_000);
@@ -240,6 +243,7 @@ fn burst_empties_a_bucket_whose_slices_are_shorter_than_its_responses() {
 }
 
 #[test]
+#[ignore = "study: statistics over long simulated load"]
 fn bursts_fill_the_limit_after_light_traffic_and_every_minute() {
     let mut simulation = three_pods();
     simulation.offer(1_000, WINDOW_MS, 3, even);

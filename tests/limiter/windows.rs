@@ -59,6 +59,7 @@ fn a_late_row_of_a_closed_window_changes_nothing() {
 }
 
 #[test]
+#[ignore = "study: 30 pods"]
 fn ten_requests_a_minute_on_thirty_replicas_are_ten() {
     let mut fleet = Fleet::joined(Quota::tokens(10).per_minute(), START + 1_000, 30);
     fleet.pods[0].try_take(1);

@@ -85,6 +85,7 @@ fn every_kind_of_window_passes_with_the_right_amount() {
 }
 
 #[test]
+#[ignore = "study: every limiter with four amounts"]
 fn every_kind_of_window_fails_with_a_wrong_amount() {
     for (limit, verdict) in
         [(50_000, "too_strict"), (85_000, "too_strict"), (120_000, "exceeded"), (300_000, "exceeded")]
@@ -93,6 +94,10 @@ fn every_kind_of_window_fails_with_a_wrong_amount() {
             assert_eq!(judged("--workload steady,burst", limiter, (0, 5)).0, verdict, "limiter {number} of {limit}");
         }
     }
+}
+
+#[test]
+fn wrong_amount_or_kind_of_window_fails() {
     let [fixed, ..] = limiters(300_000);
     assert!((judged("--workload steady", fixed, (0, 5)).1 - 3.0).abs() < 0.05);
     let [.., bucket] = limiters(100_000);

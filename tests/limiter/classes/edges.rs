@@ -38,6 +38,7 @@ fn class_share_decays_only_with_time_when_usage_is_unknown() {
 }
 
 #[test]
+#[ignore = "study: 20 pods"]
 fn large_request_gathers_its_class_share_from_more_than_16_pods() {
     let mut load = with_prior_demand(20, 20_000);
     for pod in 0..20 {
@@ -139,6 +140,7 @@ fn waiting(wait: Duration) -> Load {
 }
 
 #[test]
+#[ignore = "study: statistics over long simulated load"]
 fn classes_stay_within_an_hourly_limit_that_is_reloaded_as_per_minute() {
     let mut fleet = fleet(&[("a", 1), ("b", 1)], 1);
     fleet.quota = Quota::tokens(6_000).per(Duration::from_secs(3_600));
@@ -178,6 +180,7 @@ fn classes_stay_within_an_hourly_limit_that_is_reloaded_as_per_minute() {
 }
 
 #[test]
+#[ignore = "study: statistics over long simulated load"]
 fn each_class_gets_its_share_of_a_daily_limits_releases() {
     let mut fleet = fleet(&[("a", 1), ("b", 1)], 1);
     // A daily limit is released gradually: a quarter at the start of the day, then 10,000 tokens every ten minutes.

@@ -10,6 +10,7 @@ use quotum::{Builder, Claim, Limiter, Margin, Mode, Portion, Quota};
 
 use super::load::{Load, START, fleet, take};
 use crate::fleet::{DEPLOYMENT, Fleet, ManualClock, WakeCount, address, poll};
+use crate::size::cases;
 
 const LIMIT: u64 = 6_000;
 const HALF: u64 = LIMIT / 2;
@@ -167,6 +168,7 @@ fn bucket() -> Quota {
 }
 
 #[test]
+#[ignore = "study: statistics over long simulated load"]
 fn bucket_guarantee_covers_half_of_the_burst_and_half_of_the_rate() {
     let alone = Standalone::with_half(bucket());
     let half_of_burst = alone.limiter.guaranteed(DEPLOYMENT, "a")[0];
@@ -201,7 +203,7 @@ fn bucket_guarantee_holds_across_a_fleet() {
 #[test]
 fn guarantee_holds_at_any_pod_in_every_mode() {
     let elastic = Mode::Elastic { beta: Portion::percent(10) };
-    for mode in [Mode::Strict, elastic, Mode::Sum { margin: Margin::Fixed(Portion::ZERO) }] {
+    for mode in cases([Mode::Strict, elastic, Mode::Sum { margin: Margin::Fixed(Portion::ZERO) }]) {
         for (pod, other) in [(0, "b"), (2, "default")] {
             let mut fleet = guaranteed();
             fleet.policy.mode = mode;

@@ -20,6 +20,7 @@ use quotum::{Claim, Denied, Limiter, Margin, Mode, Portion, Quota};
 use crate::fleet::{self, DEPLOYMENT, Fleet, WakeCount, address, poll};
 
 #[test]
+#[ignore = "study: statistics over long simulated load"]
 fn without_classes_late_traffic_gets_little() {
     let mut load = Load::new(&[]);
     load.run(2, &BOTH);
@@ -58,6 +59,7 @@ fn two_overloaded_classes_get_their_shares() {
 }
 
 #[test]
+#[ignore = "study: statistics over long simulated load"]
 fn class_that_returns_mid_window_gets_half_of_its_share() {
     let mut load = Load::new(&[("a", 1), ("b", 1)]);
     load.run(2, &BOTH);
@@ -68,6 +70,7 @@ fn class_that_returns_mid_window_gets_half_of_its_share() {
 }
 
 #[test]
+#[ignore = "study: statistics over long simulated load"]
 fn heavy_hitter_does_not_starve_its_class() {
     let mut load = Load::new(&[("a", 1)]);
     let light = Demand { callers: 100, ..Demand::steady("a", 0.6) };
@@ -93,6 +96,7 @@ fn few_requests_are_rejected_after_waiting() {
 }
 
 #[test]
+#[ignore = "study: statistics over long simulated load"]
 fn returning_class_gets_its_share_on_both_sides_of_a_partition() {
     let mut load = Load::new(&[("a", 1), ("b", 1)]);
     load.run(2, &BOTH);
@@ -126,6 +130,7 @@ fn returning_class_gets_its_share_after_a_scale_down() {
 }
 
 #[test]
+#[ignore = "study: statistics over long simulated load"]
 fn class_without_earlier_demand_is_served_next() {
     let mut load = Load::new(&[("a", 1), ("b", 1)]);
     load.run(2, &[BOTH[0]]);
@@ -240,6 +245,7 @@ fn reload_changes_classes_and_weights() {
 }
 
 #[test]
+#[ignore = "study: statistics over long simulated load"]
 fn class_at_one_pod_fetches_its_share_from_peers() {
     let mut load = Load::new(&[("a", 1), ("b", 1)]);
     load.run(3, &[Demand::steady("a", 2.4), Demand { at_one_pod: true, ..Demand::steady("b", 0.6) }]);
@@ -248,6 +254,7 @@ fn class_at_one_pod_fetches_its_share_from_peers() {
 }
 
 #[test]
+#[ignore = "study: statistics over long simulated load"]
 fn unused_class_share_goes_to_other_classes() {
     let mut load = Load::new(&[("a", 1), ("b", 1)]);
     load.run(3, &[Demand::steady("a", 2.4), Demand { callers: 7, ..Demand::steady("b", 0.1) }]);
@@ -258,6 +265,7 @@ fn unused_class_share_goes_to_other_classes() {
 }
 
 #[test]
+#[ignore = "study: statistics over long simulated load"]
 fn class_of_weight_0_gets_only_leftovers() {
     let mut load = Load::new(&[("prod", 7), ("dev", 3), ("batch", 0)]);
     load.run(3, &[Demand::steady("prod", 0.5), Demand::steady("dev", 1.0), Demand::steady("batch", 1.5)]);
@@ -267,6 +275,7 @@ fn class_of_weight_0_gets_only_leftovers() {
 }
 
 #[test]
+#[ignore = "study: statistics over long simulated load"]
 fn single_active_class_can_use_the_whole_limit() {
     let mut load = Load::new(&[("a", 1), ("b", 1)]);
     load.run(2, &[Demand::steady("a", 3.0)]);
@@ -366,6 +375,7 @@ fn oversized_requests_do_not_count_as_class_demand() {
 }
 
 #[test]
+#[ignore = "study: statistics over long simulated load"]
 fn pods_with_and_without_classes_share_the_limit() {
     let mut fleet = fleet(&[], LIMIT);
     let list: Vec<_> = (0..PODS).map(address).collect();

@@ -9,6 +9,7 @@ use quotum::{Claim, Quota};
 
 use super::{LIMIT, MINUTE, START, minute, partly_configured, switches};
 use crate::fleet::{self, Fleet};
+use crate::size::cases;
 
 fn seconds(amount: u64, seconds: u64) -> Quota {
     Quota::tokens(amount).per(Duration::from_secs(seconds))
@@ -73,7 +74,7 @@ fn worst(configured_pods: usize, quotas: [Quota; 2], reload_at: [Option<u64>; 3]
 
 #[test]
 fn length_change_admits_at_most_the_larger_limit() {
-    for (configured_pods, reload_at) in [(3, [Some(5), Some(70), None]), (2, [Some(30), None, None])] {
+    for (configured_pods, reload_at) in cases([(3, [Some(5), Some(70), None]), (2, [Some(30), None, None])]) {
         let (in_a_minute, in_20_s) = worst(configured_pods, [minute(LIMIT), seconds(LIMIT, 20)], reload_at);
         assert!(in_20_s <= LIMIT, "{in_20_s} in 20 s, {configured_pods} pods configured");
         assert!(in_a_minute <= 3 * LIMIT, "{in_a_minute} in a minute");
@@ -170,7 +171,7 @@ fn max_in_any_minute(pods: usize, old: Quota, new: Quota) -> u64 {
 fn change_to_or_from_sliding_or_bucket_admits_at_most_the_larger_limit() {
     let fixed = minute(LIMIT / 2);
     let others = [minute(LIMIT).sliding(), minute(LIMIT * 3 / 4).bucket(LIMIT / 4)];
-    for (pods, other) in [1, 3].into_iter().flat_map(|pods| others.map(|other| (pods, other))) {
+    for (pods, other) in cases([1, 3].into_iter().flat_map(|pods| others.map(|other| (pods, other)))) {
         for (old, new) in [(other, fixed), (fixed, other), (others[0], others[1]), (others[1], others[0])] {
             let max = max_in_any_minute(pods, old, new);
             // Two adjacent fixed windows of `LIMIT / 2` also admit this much around their boundary.

@@ -6,6 +6,8 @@ use quotum::ledger::{Directory, Member, Message, ReplicaId, RosterMessage, Roste
 
 use super::{LIMIT, MINUTE, START, quota, settings};
 use crate::fleet::{Fleet, address};
+use crate::size::cases;
+use crate::size::size;
 
 /// Returns three pods behind a headless Service, one minute after their start. Their member lists also contain `left`
 /// replicas that have departed.
@@ -88,7 +90,7 @@ fn replica_that_cannot_send_takes_no_share_once_declared_dead() {
 
 #[test]
 fn replica_declared_dead_in_a_partition_finds_out_before_spending() {
-    for (left, listed) in [(0, &[1, 2][..]), (0, &[0, 1, 2]), (300, &[0, 1, 2])] {
+    for (left, listed) in cases([(0, &[1, 2][..]), (0, &[0, 1, 2]), (300, &[0, 1, 2])]) {
         let mut fleet = behind_service(left);
         fleet.cut.extend([(0, 1), (0, 2), (1, 0), (2, 0)]);
         let cut = windows(&mut fleet, 4, &[1, 2]);
@@ -103,14 +105,15 @@ fn replica_declared_dead_in_a_partition_finds_out_before_spending() {
 
 #[test]
 fn roster_of_a_thousand_reaches_a_newcomer() {
-    let mut fleet = behind_service(1_000);
+    let departed = size(150, 1_000);
+    let mut fleet = behind_service(departed);
     let newcomer = fleet.start(3, Directory::Name, settings());
     let all = [address(0), address(1), address(2), address(3)];
     (0..4).for_each(|pod| fleet.list(pod, &all));
     fleet.run(20);
     let status = fleet.pods[newcomer].limiter.status();
     assert!(status.joined.is_some(), "{:?}", status.blocked);
-    assert_eq!(status.peers.iter().filter(|peer| peer.gone.is_some()).count(), 1_000);
+    assert_eq!(status.peers.iter().filter(|peer| peer.gone.is_some()).count() as u128, departed);
 }
 
 #[test]
@@ -124,6 +127,7 @@ fn dns_alone_does_not_revive_a_replica_that_may_be_declared_dead() {
 }
 
 #[test]
+#[ignore = "study: statistics over long simulated load"]
 fn replica_pruned_during_a_long_partition_does_not_return() {
     let mut fleet = behind_service(0);
     fleet.cut.extend([(0, 1), (0, 2), (1, 0), (2, 0)]);

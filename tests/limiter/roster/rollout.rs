@@ -7,6 +7,7 @@ use quotum::ledger::{Directory, FirstWindow, Ledger, Note, OnSilence, RosterNote
 
 use super::{LIMIT, MINUTE, START, quota, settings};
 use crate::fleet::{Fleet, address};
+use crate::size::cases;
 
 /// Returns pods behind a headless Service that have used up the first window.
 fn running(pods: usize, settings: RosterSettings) -> Fleet {
@@ -49,7 +50,7 @@ fn gave_up(fleet: &Fleet, pod: usize) -> bool {
 
 #[test]
 fn a_rollout_inside_the_dns_cache_neither_repeats_nor_loses_a_window() {
-    for second in [5, 15, 40, 50, 53, 54, 55, 56, 57, 58, 59] {
+    for second in cases([5, 15, 40, 50, 53, 54, 55, 56, 57, 58, 59]) {
         let mut fleet = running(3, settings());
         fleet.run_until(START + second * 1_000);
         roll(&mut fleet, settings());

@@ -15,6 +15,7 @@ use self::workloads::*;
 use crate::fleet::requests::Request;
 use crate::fleet::responses::Reply;
 use crate::fleet::simulation::Decision;
+use crate::size::cases;
 
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/internals/scorecard.md");
 
@@ -89,7 +90,7 @@ fn excess_in_one_minute_does_not_hide_waste_in_another() {
 #[test]
 fn job_exceeds_the_limit_by_at_most_15_percent() {
     let no_waiting = Row { waits: false, ..Row::of(JOB) };
-    for row in [Row::of(JOB), Row::of(LATE_JOB), Row::of(COLD_JOB), at_provider("anthropic", JOB), no_waiting] {
+    for row in cases([Row::of(JOB), Row::of(LATE_JOB), Row::of(COLD_JOB), at_provider("anthropic", JOB), no_waiting]) {
         let score = row.run(Reserve::Auto, SEEDS[0]);
         assert!(score.fullest <= 1.15, "{}, {}: {score:?}", row.workload.name, row.setup());
     }
@@ -97,7 +98,8 @@ fn job_exceeds_the_limit_by_at_most_15_percent() {
 
 #[test]
 fn traffic_that_fits_is_served() {
-    for row in [Row::of(CHATS), Row::of(ONE_LONG), Row::of(SHORT_BURST), at_provider("anthropic", CACHED_AGENTS)] {
+    for row in cases([Row::of(CHATS), Row::of(ONE_LONG), Row::of(SHORT_BURST), at_provider("anthropic", CACHED_AGENTS)])
+    {
         let score = row.run(Reserve::Auto, SEEDS[0]);
         assert!(score.wasted <= 0.01, "{}: {score:?}", row.workload.name);
     }

@@ -12,6 +12,7 @@ use quotum::ledger::{Directory, FirstWindow, LimitId, RosterSettings, Saved, Tim
 use quotum::{BuildError, Claim, Limiter, Quota, Unit};
 
 use crate::fleet::{self, Fleet, ManualClock, address};
+use crate::size::size;
 
 const MINUTE: u64 = 60_000;
 const START: u64 = 1_800_000_000_000;
@@ -267,7 +268,8 @@ fn crash_before_the_next_tick(before: impl FnOnce(&mut Fleet)) {
 #[test]
 fn no_window_is_spent_twice_whichever_replica_dies_and_when() {
     let mut full = 0;
-    for seed in 0..30u64 {
+    let seeds = size(3, 30_u64);
+    for seed in 0..seeds {
         let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) + 1;
         let mut below = |most: u64| {
             state ^= state << 13;
@@ -320,5 +322,5 @@ fn no_window_is_spent_twice_whichever_replica_dies_and_when() {
             full += u64::from(used > LIMIT / 2);
         }
     }
-    assert!(full > 100, "hardly anything was spent: {full}");
+    assert!(full > seeds * 10 / 3, "hardly anything was spent: {full}");
 }

@@ -9,6 +9,7 @@ use quotum::{Claim, Limiter, Permit, Quota};
 
 use super::{MINUTE, START};
 use crate::fleet::Fleet;
+use crate::size::cases;
 
 struct Admin(Limiter, Telemetry);
 
@@ -50,7 +51,7 @@ fn reserve(fleet: &Fleet, pod: usize) -> Permit<'static> {
 
 #[test]
 fn every_pod_reports_the_fleets_excess_for_fifteen_minutes() {
-    for (quota, most) in kinds() {
+    for (quota, most) in cases(kinds()) {
         // After 56 s, the request's window has ended.
         for (over, seconds) in [(0, 1), (500, 1), (500, 56)] {
             let mut fleet = rested(quota);
@@ -70,7 +71,7 @@ fn every_pod_reports_the_fleets_excess_for_fifteen_minutes() {
 
 #[test]
 fn a_response_that_outlasts_its_windows_account_counts_on_its_own_pod() {
-    for (quota, most) in kinds() {
+    for (quota, most) in cases(kinds()) {
         let mut fleet = rested(quota);
         let [long, short] = [0, 0].map(|pod| reserve(&fleet, pod));
         reserve(&fleet, 1).settle(2_000);
@@ -106,7 +107,7 @@ fn slices_add_up_as_their_kind_of_window_defines() {
 
 #[test]
 fn a_limit_that_is_full_and_then_lowered_has_no_excess() {
-    for (quota, _) in kinds() {
+    for (quota, _) in cases(kinds()) {
         let mut fleet = rested(quota);
         for step in 0..100 {
             if step == 50 {

@@ -125,8 +125,8 @@ fn search(depth: usize, interruptions: &'static [usize]) {
 
 #[test]
 fn rule_holds_in_short_runs() {
-    search(3, &[]);
-    search(2, &[1, 3, 5]);
+    search(crate::test_size(2, 3), &[]);
+    search(crate::test_size(1, 2), &[1, 3, 5]);
 }
 
 #[test]

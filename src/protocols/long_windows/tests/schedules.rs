@@ -213,6 +213,8 @@ fn reserve_everything(seed: u64) -> u64 {
 }
 
 proptest::proptest! {
+    #![proptest_config(proptest::test_runner::Config::with_cases(crate::test_size(12, 256)))]
+
     #[test]
     fn request_for_all_that_is_left_is_served_in_a_few_rounds(seed: u64) {
         let slowest = reserve_everything(seed);

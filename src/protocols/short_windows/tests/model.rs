@@ -14,7 +14,9 @@ const CALLER: u128 = 7;
 const LIMIT: u64 = 3;
 
 /// The number of steps explored from each initial state.
-const DEPTH: usize = if cfg!(debug_assertions) { 5 } else { 7 };
+fn max_depth() -> usize {
+    crate::test_size(5, 7)
+}
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
@@ -111,14 +113,14 @@ fn fingerprint(world: &World) -> u64 {
 fn search(beginning: InitialState, planted: &[Step]) -> Result<usize, Vec<Step>> {
     let mut seen = BTreeSet::new();
     let mut paths = vec![Vec::new()];
-    for depth in 0..=DEPTH {
+    for depth in 0..=max_depth() {
         for path in std::mem::take(&mut paths) {
             let mut world = beginning();
             path.iter().for_each(|step| take(&mut world, *step));
             if rights(&mut world) > LIMIT {
                 return Err(path);
             }
-            if seen.insert(fingerprint(&world)) && depth < DEPTH {
+            if seen.insert(fingerprint(&world)) && depth < max_depth() {
                 paths.extend(steps(&world).iter().chain(planted).map(|step| [&path[..], &[*step]].concat()));
             }
         }
@@ -132,7 +134,7 @@ fn rights_never_exceed_the_limit_in_any_order() {
     let beginnings: [InitialState; 3] = [new_caller, prefetch_in_flight, handing_over];
     for beginning in beginnings {
         let states = search(beginning, &[]).unwrap();
-        println!("{states} states in {DEPTH} steps");
+        println!("{states} states in {} steps", max_depth());
         assert!(states > 500);
     }
 }

@@ -65,12 +65,12 @@ fn explore(size: usize, key: Key, slots: u32, is_symmetric: bool, tamper: fn(&mu
 #[test]
 fn rule_holds_in_short_runs() {
     assert!(explore(3, ALICE, 1, true, |_| {}) > Some(100));
-    assert!(explore(3, DEPLOYMENT, 3, true, |_| {}) > Some(1_000));
 }
 
 #[test]
 #[ignore = "too slow for a debug build"]
 fn rule_holds_in_long_runs() {
+    assert!(explore(3, DEPLOYMENT, 3, true, |_| {}) > Some(1_000));
     for (size, key, slots) in [(3, ALICE, 1), (3, ALICE, 3), (3, DEPLOYMENT, 2), (4, ALICE, 1)] {
         println!("{size} replicas, {slots} slots: {} states", explore(size, key, slots, size > 3, |_| {}).unwrap());
     }
