@@ -316,6 +316,11 @@ pub fn slots_message(bytes: &[u8]) {
     quotum::fuzz_slots_message(bytes);
 }
 
+/// Decodes a message about silent members.
+pub fn silence_message(bytes: &[u8]) {
+    quotum::fuzz_silence_message(bytes);
+}
+
 /// Parses a JWT and a key set, and checks that a made-up signature is never accepted.
 pub fn jwt(bytes: &[u8]) {
     quotum::server::fuzz_jwt(bytes);

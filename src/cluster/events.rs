@@ -22,7 +22,7 @@ pub(crate) fn log_note(note: &Note, now: Timestamp) {
             let when = if from < 0.05 { "from now on".to_owned() } else { format!("in {from:.1} s or later") };
             info!(event, replica, "joined the cluster; this pod gets a share of every window that starts {when}");
         }
-        Note::Roster(RosterNote::Gone { .. } | RosterNote::ClockRight) => {
+        Note::Roster(RosterNote::Gone { .. } | RosterNote::ClockRight | RosterNote::Restored { .. }) => {
             info!(event, replica, "{note}");
         }
         _ => warn!(event, replica, "{note}"),
@@ -41,6 +41,8 @@ fn name(note: &Note) -> &'static str {
         Note::Roster(RosterNote::DuplicateNode { .. }) => "duplicate_node",
         Note::Roster(RosterNote::NotListed) => "not_listed",
         Note::Roster(RosterNote::Full) => "roster_full",
+        Note::Roster(RosterNote::Reclaimed { .. }) => "share_reclaimed",
+        Note::Roster(RosterNote::Restored { .. }) => "share_restored",
         Note::Mismatch { .. } => "limit_mismatch",
         Note::StateLost => "state_lost",
         Note::StateDamaged => "state_damaged",

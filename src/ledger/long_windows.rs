@@ -94,6 +94,10 @@ impl Ledger {
         let takes_part = self.mailbox.takes_part();
         let peers = self.fleet.peer_views(takes_part, now);
         let (never_seen, is_retired) = (self.fleet.roster.never_seen(), self.fleet.roster.end().is_some());
+        // A pod that has never replied may hold the only copy of the usage, however long it is silent.
+        let has_usage = self.usage.accounts() > 0 || self.usage.is_active();
+        let knows_all =
+            self.fleet.roster.knows_all() && (has_usage || self.fleet.roster.never_heard().next().is_none());
         let view = View {
             has_unknown_pods: never_seen.iter().any(|address| !self.silent_addresses.contains(address)),
             is_declared_dead: self.fleet.roster.is_declared_gone(),
@@ -101,7 +105,7 @@ impl Ledger {
             resume: self.may_resume_share(now),
             round_trip: self.fleet.round_trip(&peers),
             peers,
-            is_complete: (takes_part || !self.fleet.attached) && self.fleet.roster.knows_all(),
+            is_complete: (takes_part || !self.fleet.attached) && knows_all,
             is_retired,
             is_suspended: self.fleet.roster.is_clock_off() || self.fleet.roster.is_fenced(now),
         };
@@ -205,9 +209,10 @@ impl Ledger {
                 "this pod has no share of budgets and of per-caller windows longer than a minute, because some pod is \
                   unreachable and may have usage that the others lack. It can only borrow from pods that have a share"
                     .into(),
-            resolve: "restore the network to the unreachable pod. If you are sure that it is dead, run quotum forget \
-                      with its id or address"
-                .into(),
+            resolve: format!(
+                "restore the network to the unreachable pod. If you are sure that it is dead, run quotum forget {}",
+                self.fleet.roster.never_heard().next().map_or("with its id or address".into(), |it| it.to_string())
+            ),
         })
     }
 

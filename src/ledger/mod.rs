@@ -47,8 +47,8 @@ pub use self::tick::Tick;
 pub use crate::membership::note::{Ignored, Note};
 pub(crate) use crate::membership::roster::Snapshot;
 pub use crate::membership::roster::{
-    Absence, Blocked, Directory, FirstWindow, ForgetError, Gone, MAX_MEMBERS, OnSilence, Place, Proof, Roster,
-    RosterNote, RosterSettings,
+    Absence, Blocked, Directory, FirstWindow, ForgetError, Gone, LostPods, MAX_MEMBERS, OnSilence, Place, Proof,
+    Roster, RosterNote, RosterSettings,
 };
 pub use crate::message::caller_update::{CallerOp, CallerUpdate};
 pub use crate::message::{
@@ -169,6 +169,9 @@ impl Ledger {
         if let Some(bytes) = message.to_slots() {
             return self.receive_slots(from, &bytes, now);
         }
+        if let Some(bytes) = message.to_silence() {
+            return self.receive_silence(from, &bytes, now);
+        }
         match message {
             Message::Row(row) => self.deployments.handle_row(&mut self.fleet, from, &row, now),
             Message::Request(request) => self.deployments.handle_request(&mut self.fleet, from, &request, None, now),
@@ -214,7 +217,9 @@ impl Ledger {
         if std::mem::replace(&mut self.was_attached, true) {
             return Err(JoinedBefore(()));
         }
+        let lost_pods = self.fleet.roster.lost_pods();
         self.fleet.roster = Roster::new(me, slot, settings, now);
+        self.fleet.roster.set_lost_pods(lost_pods);
         if let Some(checkpoint) = &self.deployments.checkpoint {
             self.fleet.roster.resume_after(checkpoint.frozen());
         }

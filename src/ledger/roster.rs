@@ -6,8 +6,9 @@ use std::sync::Arc;
 
 use super::Ledger;
 use crate::membership::note::Note;
-use crate::membership::roster::{Absence, Blocked, ForgetError, Gone};
-use crate::message::RosterMessage;
+use crate::membership::roster::{Absence, Blocked, ForgetError, Gone, LostPods};
+use crate::message::silence::SilenceMessage;
+use crate::message::{Message, ReplicaId, RosterMessage, Target};
 use crate::quota::Timestamp;
 
 /// Maximum number of members in the member list that is published through the `chitchat` gossip library.
@@ -108,6 +109,38 @@ impl Ledger {
         }
         if self.fleet.roster.revision() != revision {
             self.update_views(now);
+        }
+    }
+
+    pub(crate) const fn set_lost_pods(&mut self, lost_pods: LostPods) {
+        self.fleet.roster.set_lost_pods(lost_pods);
+    }
+
+    /// Returns the replica id or the address of each silent pod whose share this replica has reclaimed.
+    pub fn reclaimed(&self) -> Vec<String> {
+        self.fleet.roster.skipped().collect()
+    }
+
+    /// Runs one tick's work on silent members.
+    pub(crate) fn watch_members(&mut self, now: Timestamp) {
+        if !self.fleet.attached {
+            return;
+        }
+        let next_start = || {
+            let ends = self.deployments.limits.current_ends(now).chain(self.mailbox.current_ends(now));
+            ends.min().unwrap_or(now)
+        };
+        self.fleet.roster.watch_members(self.fleet.time.interval, next_start, now);
+        for (to, message) in self.fleet.roster.silence_messages(now) {
+            self.fleet.send(to, Message::from_silence(&message.encode()));
+        }
+    }
+
+    /// Handles a peer's encoded message about silent members.
+    pub(crate) fn receive_silence(&mut self, from: ReplicaId, bytes: &[u8], now: Timestamp) {
+        let reply = SilenceMessage::decode(bytes).and_then(|it| self.fleet.roster.handle_silence(from, it, now));
+        if let Some(reply) = reply {
+            self.fleet.send(Target::Replica(from), Message::from_silence(&reply.encode()));
         }
     }
 

@@ -241,6 +241,7 @@ impl Ledger {
     /// current clock reading, even if it has stepped back.
     pub fn blocked(&self, clock: Timestamp) -> Vec<Blocked> {
         let mut blocked = self.fleet.roster.blocked();
+        blocked.iter_mut().for_each(|block| self.fleet.roster.explain_silence(block, self.fleet.time.now));
         if let Some(problem) = &self.discovery_problem {
             // The roster may already report that there is no discovery result. Replace that problem with the lookup's
             // own error, which is more specific.
@@ -291,6 +292,7 @@ impl Ledger {
             silent.then(|| {
                 let mut silent =
                     Blocked::unreachable_peer(id, endpoint, unheard, unechoed, self.fleet.roster.directory());
+                self.fleet.roster.explain_silence(&mut silent, now);
                 if let Some(why) = self.fleet.peers.why_rejected(endpoint.addr) {
                     silent.add_dropped_frames(why);
                 }
@@ -300,13 +302,15 @@ impl Ledger {
         silent.collect()
     }
 
-    /// Returns whether this replica is ready for traffic: it has joined or is standalone, or it has completed a
-    /// discovery lookup and reached a peer. It is not ready while it is leaving, declared dead, cut off from all peers
-    /// since its start, or still learning where callers' quota is held.
+    /// Returns whether this replica is ready for traffic: it has joined or is standalone. One that cannot join within
+    /// `patience`, or has `on_silence: closed`, is ready once it has completed a discovery lookup and reached a peer.
+    /// It is not ready while it is leaving, declared dead, cut off from all peers since its start, or still learning
+    /// where callers' quota is held.
     pub fn is_ready(&self, now: Timestamp) -> bool {
         !self.fleet.roster.is_leaving()
             && !self.fleet.roster.is_declared_gone()
             && !self.fleet.roster.is_isolated(now)
+            && !self.fleet.roster.awaits_join(now)
             && !self.awaits_peer_details(now)
             && !self.awaits_usage(now)
             && !self.awaits_slots(now)

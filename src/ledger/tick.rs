@@ -64,6 +64,7 @@ impl Ledger {
         let elapsed_ms = self.fleet.time.tick();
         let off_ms = self.fleet.peers.compare_clocks(self.fleet.time, |id| self.fleet.roster.is_gone(id));
         self.fleet.roster.handle_clock(off_ms);
+        self.watch_members(now);
         self.on_roster_change(now);
         self.fleet.roster.forget_gone(self.deployments.limits.longest().max(self.mailbox.longest()), now);
         self.deployments.limits.switch_all(now);

@@ -165,6 +165,12 @@ impl Limiter {
         Ok(())
     }
 
+    /// Sets what happens to the share of a pod that has gone silent. Call it before joining a fleet, with the same value
+    /// on every pod. The default is [`LostPods::Keep`](crate::ledger::LostPods::Keep).
+    pub fn set_lost_pods(&self, lost_pods: crate::ledger::LostPods) {
+        self.with_ledger(|ledger, _| ledger.set_lost_pods(lost_pods));
+    }
+
     /// Stops requests from waiting for peers. Call this when the cluster loop stops driving the ledger. With a state
     /// directory, it blocks for up to 2 s until the usage so far is on disk.
     pub fn detach(&self) {

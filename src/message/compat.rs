@@ -1,8 +1,8 @@
 //! How newer messages travel inside [`Message`] and [`CallerOp`]. Those are public and exhaustive, so they cannot gain
 //! a variant, and programs that drive a ledger themselves pass on nothing else.
 //!
-//! - A message of long windows or slots is packed into the list of a [`Message::Heir`], behind a marker that no replica
-//!   id equals. On the wire each is an addition of its own, which earlier releases skip.
+//! - A message of long windows, slots or silent members is packed into the list of a [`Message::Heir`], behind a marker
+//!   that no replica id equals. On the wire each is an addition of its own, which earlier releases skip.
 //! - A caller's usage report is a [`CallerOp::Received`] with a count that no handoff reaches, so earlier releases
 //!   ignore it. Its three numbers reuse the fields `given`, `had` and `owed`.
 
@@ -14,6 +14,7 @@ use crate::quota::{CallerId, Key, WindowId};
 // The markers. Each is the high half of the first id, whose low half is the number of bytes.
 const USAGE: u64 = u64::MAX;
 const SLOTS: u64 = u64::MAX - 1;
+const SILENCE: u64 = u64::MAX - 2;
 
 impl Message {
     /// Wraps an encoded usage message.
@@ -38,6 +39,18 @@ impl Message {
     #[doc(hidden)]
     pub fn to_slots(&self) -> Option<Vec<u8>> {
         self.contents(SLOTS)
+    }
+
+    /// Wraps an encoded message about silent members.
+    #[doc(hidden)]
+    pub fn from_silence(bytes: &[u8]) -> Self {
+        Self::wrap(SILENCE, bytes)
+    }
+
+    /// Returns the encoded message about silent members, if this is one.
+    #[doc(hidden)]
+    pub fn to_silence(&self) -> Option<Vec<u8>> {
+        self.contents(SILENCE)
     }
 
     fn wrap(marker: u64, bytes: &[u8]) -> Self {

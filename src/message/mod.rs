@@ -8,6 +8,7 @@ pub(crate) mod caller_update;
 pub(crate) mod compat;
 pub(crate) mod leb128;
 pub(crate) mod report;
+pub(crate) mod silence;
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -301,7 +302,8 @@ pub enum Message {
     /// The departed replicas whose per-caller quota the sender took over (wire version 3 and later). By including its
     /// own id, the sender asks the receiver to reply with its list.
     ///
-    /// This variant also carries the encoded messages about long per-caller windows and slots. Pass it on unchanged.
+    /// This variant also carries the encoded messages about long per-caller windows, slots and silent members. Pass it
+    /// on unchanged.
     Heir(Vec<ReplicaId>),
     /// The time until which a limit's upstream wants no requests (wire version 3 and later). The limiter handles it,
     /// and the ledger ignores it.

@@ -1,11 +1,13 @@
 //! Canonical form of a roster, which reduces the state space for model checking.
 //!
 //! Invariant: for any input, a roster and its canonical form take the same shares and send the same messages, apart
-//! from revision numbers. This holds as long as `absent_for` does not expire and no departed replica is removed.
+//! from revision numbers. This holds as long as `absent_for` does not expire, no departed replica is removed, and no
+//! ledger drives the roster, which would watch for silent members.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::settings::Directory;
+use super::watch::Watch;
 use super::{Entry, Placeholder, Roster};
 use crate::quota::Timestamp;
 
@@ -45,6 +47,7 @@ impl Roster {
             echo: if entry.grants_lease || !self.has_looked() { entry.echo } else { Timestamp::ZERO },
             sponsor: entry.sponsor.filter(|_| !joined),
             reported_gone: entry.reported_gone && !joined && entry.ack.is_none(),
+            watch: Watch::default(),
             ..entry.clone()
         };
         Self {
@@ -53,7 +56,7 @@ impl Roster {
                 .placeholders
                 .iter()
                 .map(|(address, silent)| {
-                    (*address, Placeholder { awaited_since: self.started, absent_since: None, ..*silent })
+                    (*address, Placeholder { awaited_since: self.started, gone: silent.gone, ..Placeholder::default() })
                 })
                 .collect(),
             first_lookup: if joined { Some(self.started) } else { self.first_lookup },

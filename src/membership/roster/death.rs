@@ -2,17 +2,17 @@
 //! (docs/internals/algorithm.md section 3).
 //!
 //! Invariant: a dead replica has no share of windows that start at or after its `gone` time. That time only moves
-//! earlier, but stays after the start of every window of which the replica can have taken a share. A replica is never
-//! declared dead merely because it is unreachable.
+//! earlier, but stays after the start of every window of which the replica can have taken a share. Only with
+//! `lost_pods: reclaim` is a replica declared dead merely because it is unreachable.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::report::{Blocked, ForgetError, Gone, Proof, RosterNote};
-use super::settings::Directory;
+use super::settings::{Directory, LostPods};
 use super::{Entry, Roster, safe_floor};
 use crate::message::{Member, ReplicaId};
-use crate::quota::{EPSILON, Timestamp};
+use crate::quota::{EPSILON, MAX_LEAD, Timestamp};
 
 /// How long a departed replica stays on the roster, in addition to the length of the longest window.
 const REMEMBER_GONE: Duration = Duration::from_secs(3_600);
@@ -35,7 +35,7 @@ impl Roster {
             return Ok(id.to_string());
         }
         let address: SocketAddr = target.parse().map_err(|_| ForgetError::NotATarget(target.to_owned()))?;
-        if !self.dismiss(address, now) {
+        if !self.dismiss(address, now) && !self.silence.written_off.remove(&address) {
             return Err(ForgetError::Unknown(target.to_owned()));
         }
         Ok(address.to_string())
@@ -73,6 +73,7 @@ impl Roster {
                 self.notes.push(RosterNote::Gone { replica: id, proof });
             }
             entry.gone = Some(at);
+            entry.watch.end(at);
             self.latest_gone = self.latest_gone.max(at);
             self.member_changed(id);
             self.update_given_up();
@@ -110,6 +111,7 @@ impl Roster {
             return false;
         };
         placeholder.gone = Some(safe_floor(now));
+        placeholder.watch.end(safe_floor(now));
         self.changed();
         true
     }
@@ -168,6 +170,11 @@ impl Roster {
         if self.own_gone.is_none_or(|known| gone < known) {
             if self.own_gone.is_none() {
                 self.notes.push(RosterNote::DeclaredGone);
+                if self.lost_pods() == LostPods::Reclaim {
+                    // No notice is sent to a dead replica.
+                    let skipped_since = gone.minus(self.settings.absent_for).minus(MAX_LEAD + EPSILON * 2);
+                    self.silence.reclaimed.add(skipped_since..Timestamp::NEVER);
+                }
             }
             self.own_gone = Some(gone);
             self.changed();
@@ -208,6 +215,7 @@ impl Roster {
     pub(crate) fn forget_gone(&mut self, longest: Duration, now: Timestamp) {
         self.placeholders.retain(|_, placeholder| placeholder.gone.is_none_or(|gone| gone.plus(longest) > now));
         let keep = longest + REMEMBER_GONE;
+        self.silence.reclaimed.forget_before(now.minus(keep));
         // A replica that leaves before taking any share has its departure time (`gone`) at the Unix epoch. Count from
         // its last message instead, or it would be removed at once and the next mention would add it back as alive.
         let expired = |entry: &Entry| entry.gone.is_some_and(|gone| gone.max(entry.last_seen).plus(keep) <= now);

@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 
 use super::report::{Blocked, RosterNote};
 use super::settings::{Directory, FirstWindow, MAX_MEMBERS, OnSilence, RosterSettings};
+use super::watch::Watch;
 use super::{Placeholder, Roster, safe_floor};
 use crate::message::ReplicaId;
 use crate::quota::{EPSILON, Timestamp};
@@ -26,15 +27,16 @@ impl Roster {
                     .into(),
             });
         }
-        for address in self.unresolved() {
+        for address in self.unresolved().filter(|address| !self.placeholders[address].is_occupied) {
             blocked.push(Blocked {
                 who: address.to_string(),
                 why: "discovery lists this address, but no replica has ever answered there".into(),
                 resolve: match self.settings.directory {
                     Directory::Name => format!(
-                        "the pod may still be starting, or a DNS cache may still list it. If it is running, \
-                         allow UDP between the pods and give them the same gossip key. If it cannot start, \
-                         delete it, or run: quotum forget {address}"
+                        "the pod may still be starting, or a DNS cache may still list it. If this lasts, the Service's \
+                         selector may match other pods, which do not run quotum. If it is running, allow UDP \
+                         between the pods and give them the same gossip key. If it cannot start, delete it, or \
+                         run: quotum forget {address}"
                     ),
                     _ => format!(
                         "start a pod at that address, remove the address from gossip.seeds, or run: quotum \
@@ -154,6 +156,10 @@ impl Roster {
     pub(crate) fn handle_rejected(&mut self, address: SocketAddr, now: Timestamp) {
         self.placeholders.entry(address).and_modify(|placeholder| placeholder.awaited_since = now);
         self.stale.entry(address).and_modify(|asked| *asked = now);
+        let there = self.members.values_mut().filter(|entry| entry.endpoint.addr == address).map(|it| &mut it.watch);
+        for watch in there.chain(self.placeholders.get_mut(&address).map(|it| &mut it.watch)) {
+            watch.runs_until = now.plus(self.settings.patience);
+        }
     }
 
     /// Returns whether none of the pods listed in DNS has replied to this replica. It is probably cut off or
@@ -201,9 +207,11 @@ impl Roster {
         for address in addresses {
             if *address != self.endpoint.addr && !answered.contains(address) && self.placeholders.len() < MAX_MEMBERS {
                 let asked = self.stale.get(address).copied().filter(|_| has_reply).unwrap_or(now);
-                self.placeholders
-                    .entry(*address)
-                    .or_insert(Placeholder { awaited_since: asked, ..Placeholder::default() });
+                self.placeholders.entry(*address).or_insert(Placeholder {
+                    awaited_since: asked,
+                    watch: Watch::new(asked),
+                    ..Placeholder::default()
+                });
             }
         }
     }
@@ -235,9 +243,15 @@ impl Roster {
         if self.placeholders.is_empty() {
             return;
         }
-        let (Some(first_lookup), Some(entry)) = (self.first_lookup, self.members.get(&id)) else { return };
-        if entry.self_described && entry.alive_after_lookup && self.placeholders.remove(&entry.endpoint.addr).is_some()
+        let (Some(first_lookup), Some(entry)) = (self.first_lookup, self.members.get_mut(&id)) else { return };
+        if entry.self_described
+            && entry.alive_after_lookup
+            && let Some(mut placeholder) = self.placeholders.remove(&entry.endpoint.addr)
         {
+            if entry.watch.skipped.last().is_none() {
+                placeholder.watch.end(entry.floor.min(entry.counted_from));
+                entry.watch.skipped = placeholder.watch.skipped;
+            }
             // If the replica that replied started after our first discovery lookup, it may have replaced a process at
             // that address that we never heard from. That process may have taken shares of windows that start before
             // `entry.floor`, so we must take none of those (scenario J3 in docs/internals/algorithm.md section 7). The
@@ -260,7 +274,7 @@ impl Roster {
         let RosterSettings { on_silence, patience, .. } = self.settings;
         let waits = |asked: Timestamp| on_silence != OnSilence::FairShare || now.since(asked) < patience;
         let missing = self.members.iter().filter(|(_, entry)| entry.ack.is_none() && entry.gone.is_none());
-        if missing.clone().any(|(_, entry)| waits(entry.awaited_since)) {
+        if missing.clone().any(|(_, entry)| waits(entry.awaited_since) && !self.is_overdue(&entry.watch, now)) {
             return;
         }
         let sponsored = self.sponsored_from();
@@ -269,7 +283,8 @@ impl Roster {
         }
         let silent = || self.unresolved().filter(|address| sponsored.is_none() || !self.explains(*address));
         let is_list_complete = self.unlisted().is_empty();
-        if silent().any(|address| waits(self.placeholders[&address].awaited_since))
+        let is_awaited = |it: &Placeholder| waits(it.awaited_since) && !self.is_overdue(&it.watch, now);
+        if silent().any(|address| is_awaited(&self.placeholders[&address]))
             || (!is_list_complete && waits(self.started))
         {
             return;
@@ -290,8 +305,12 @@ impl Roster {
             // because an unreachable replica may have taken shares and died at any moment since we started (scenario J2
             // in docs/internals/algorithm.md section 7).
             self.floor = self.floor.max(safe_floor(now));
-            let names = missing.iter().map(ToString::to_string).chain(silent.iter().map(ToString::to_string));
-            self.notes.push(RosterNote::GaveUp { silent: names.collect() });
+            let ids = missing.iter().filter(|id| !self.members[id].watch.is_skipped()).map(ToString::to_string);
+            let addresses = silent.iter().filter(|address| !self.placeholders[address].watch.is_skipped());
+            let names: Vec<String> = ids.chain(addresses.map(ToString::to_string)).collect();
+            if !names.is_empty() || !is_list_complete {
+                self.notes.push(RosterNote::GaveUp { silent: names });
+            }
             (self.given_up_ids, self.given_up_addresses) = (missing, silent.clone());
             self.floor
         };
@@ -322,14 +341,17 @@ impl Roster {
     /// also records the first window for which that no longer applies (`ranked_from`).
     pub(super) fn update_given_up(&mut self) {
         let members = &self.members;
-        let mut ranked_from = self.ranked_from;
+        let (mut ranked_from, first) = (self.ranked_from, self.first.unwrap_or_default());
         self.given_up_ids.retain(|id| match members.get(id).map(|entry| (entry.ack.or(entry.gone), entry.floor)) {
             Some((None, _)) => true,
             Some((Some(counts_me), floor)) => {
                 // Keep rounding our share down until this peer counts us as a member, and also until `floor`, the
                 // earliest window in which it may take a share. A previous process at its address may have taken shares
                 // of windows before that.
-                ranked_from = ranked_from.max(counts_me).max(floor);
+                let (until, skipped) = (counts_me.max(floor), &members[id].watch.skipped);
+                // The windows that it was left out of are divided without it anyway.
+                let unsure = skipped.gaps(first..until).last().map(|gap| gap.end);
+                ranked_from = ranked_from.max(unsure.unwrap_or(first.min(until)));
                 self.formerly_given_up.push(*id);
                 false
             }

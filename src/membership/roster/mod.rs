@@ -16,14 +16,18 @@
 mod absence;
 mod canonical;
 mod death;
+mod entry;
 mod handoff;
 mod join;
 mod place;
+mod reclaim;
 mod report;
 mod send;
 mod settings;
+mod silence;
 mod snapshot;
 mod sponsor;
+mod watch;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -34,91 +38,15 @@ use crate::message::{Contact, Endpoint, Member, ReplicaId, RosterMessage};
 use crate::quota::{EPSILON, MAX_LEAD, StableHash, Timestamp};
 
 pub use self::absence::Absence;
+use self::entry::{Entry, Placeholder};
 pub(crate) use self::handoff::{Leaving, Shared};
 pub use self::place::Place;
 pub use self::report::{Blocked, ForgetError, Gone, Proof, RosterNote};
-pub use self::settings::{Directory, FirstWindow, MAX_MEMBERS, OnSilence, RosterSettings};
+pub use self::settings::{Directory, FirstWindow, LostPods, MAX_MEMBERS, OnSilence, RosterSettings};
+use self::silence::Silence;
 pub(crate) use self::snapshot::Seats;
 pub(crate) use self::snapshot::Snapshot;
-
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Entry {
-    endpoint: Endpoint,
-    /// The hasher's state after hashing this member's id. Cached, because the hash that ranks the member in each window
-    /// continues from this state.
-    hash: StableHash,
-    /// We count this replica as a member in windows that start at or after this time.
-    counted_from: Timestamp,
-    /// If this replica has left or died, it takes no share of windows that start at or after this time.
-    gone: Option<Timestamp>,
-    /// The start of the first window in which this peer counts us as a member, once it has acknowledged us.
-    ack: Option<Timestamp>,
-    /// Whether this member's node name and address (`endpoint`) came from the member itself, rather than from another peer.
-    self_described: bool,
-    /// Whether this peer has acknowledged a gossip frame that we sent after our first discovery lookup. That proves
-    /// that it has not been replaced by a newer process at the same address.
-    alive_after_lookup: bool,
-    /// Whether this peer's acknowledgement of us as a member was ignored, because it would count us only from a window
-    /// implausibly far in the future.
-    ack_too_far_ahead: bool,
-    /// Whether we have already reported that this peer has the same node name as this replica.
-    duplicate_node_reported: bool,
-    /// The first window start from which this peer takes shares, once it has itself told us that it has joined.
-    first: Option<Timestamp>,
-    /// Whether this peer has itself announced that it left or was declared dead, as opposed to another peer reporting
-    /// it.
-    announced_gone: bool,
-    /// This peer takes no share of windows that start before this time. If it may have started after our first
-    /// discovery lookup, neither do we: it may have replaced a process that we never heard from, and that took shares
-    /// of those windows.
-    floor: Timestamp,
-    /// The latest revision of this peer's member list (roster) that we have received.
-    received_revision: u64,
-    /// The latest revision of our member list (roster) that this peer has acknowledged.
-    acked_revision: u64,
-    /// The latest revision of our member list (roster) that had the same hash as this peer's list. The peer needs no
-    /// updates about other members up to that revision.
-    digest_revision: u64,
-    /// The revision number of our member list (roster) at this entry's last change: the peer was added, sent its own
-    /// name and address, or was declared gone.
-    changed_in: u64,
-    /// When we last received anything new from this peer, directly or relayed by another.
-    last_seen: Timestamp,
-    /// Since when this peer has been missing from discovery (the DNS records of the Kubernetes headless Service).
-    absent_since: Option<Timestamp>,
-    /// When this replica started waiting for this peer's reply in order to join. The join timeout (`patience`) counts
-    /// from this time.
-    awaited_since: Timestamp,
-    /// The time at which we sent the latest gossip frame that this peer has acknowledged (echoed). The peer was
-    /// therefore alive at that time.
-    echo: Timestamp,
-    /// Set if this peer can be our sponsor: a running member that acknowledged us before we joined, and whose member
-    /// list lets us join without waiting for DNS to list us. The value is the start of the first window in which the
-    /// peer takes a share.
-    sponsor: Option<Timestamp>,
-    /// Whether another member told us, before we joined the fleet, that this replica had left or died.
-    reported_gone: bool,
-    /// Whether we joined through this peer before discovery listed us. Until discovery lists us, we take shares of
-    /// windows only while at least one such peer keeps replying.
-    grants_lease: bool,
-}
-
-/// Stands in for the unknown replica at an address that discovery lists, until a replica replies from that address.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-struct Placeholder {
-    /// When we started waiting for a reply from this address. The join timeout (`patience`) counts from here.
-    awaited_since: Timestamp,
-    absent_since: Option<Timestamp>,
-    /// The first window start from which this address no longer counts as a member. Set when an operator forgets it, or
-    /// when discovery drops it before it has replied.
-    gone: Option<Timestamp>,
-}
-
-impl Placeholder {
-    fn counts_in(&self, start: Timestamp) -> bool {
-        self.gone.is_none_or(|gone| gone > start)
-    }
-}
+use self::watch::Watch;
 
 /// One replica's view of fleet membership. Like the ledger, it is a state machine without I/O.
 ///
@@ -184,6 +112,7 @@ pub struct Roster {
     digest: Option<u64>,
     /// Members that left or died before this time are left out of the roster's hash (`digest`).
     digest_cutoff: Timestamp,
+    silence: Silence,
     notes: Vec<RosterNote>,
 }
 
@@ -223,6 +152,7 @@ impl Roster {
             message: None,
             digest: None,
             digest_cutoff: Timestamp::ZERO,
+            silence: Silence::default(),
             notes: Vec::new(),
         }
     }
@@ -314,7 +244,15 @@ impl Roster {
 
     /// Returns how many listed addresses that have not replied count as members of a window that begins at `start`.
     pub(crate) fn unanswered_in(&self, start: Timestamp) -> u64 {
-        self.placeholders.values().filter(|placeholder| placeholder.counts_in(start)).count() as u64
+        self.unknown_in(start).count() as u64
+    }
+
+    /// Returns the silent addresses that are members of a window. An address at which a member of that window is known
+    /// is left out: only one process there can have taken a share of it.
+    fn unknown_in(&self, start: Timestamp) -> impl Iterator<Item = &Placeholder> {
+        let is_taken =
+            move |address| self.members.values().any(|it| it.endpoint.addr == address && it.counts_in(start));
+        self.placeholders.iter().filter(move |(address, it)| it.counts_in(start) && !is_taken(**address)).map(|it| it.1)
     }
 
     // Inputs: the methods that report events, such as incoming messages, to the roster.
@@ -327,6 +265,7 @@ impl Roster {
         let first_lookup = self.first_lookup;
         let Some(entry) = self.members.get_mut(&contact.from) else { return };
         entry.last_seen = entry.last_seen.max(now);
+        entry.watch.hear(now);
         entry.echo = entry.echo.max(contact.echo.map_or(Timestamp::ZERO, |echo| echo.min(now)));
         if !entry.alive_after_lookup
             && first_lookup.is_some_and(|first_lookup| contact.echo.is_some_and(|echo| echo >= first_lookup))
@@ -340,6 +279,10 @@ impl Roster {
     pub(crate) fn record_activity(&mut self, id: ReplicaId, now: Timestamp) {
         if let Some(entry) = self.members.get_mut(&id) {
             entry.last_seen = entry.last_seen.max(now);
+            // To a new replica, even the last messages of a long-dead one are new.
+            if entry.echo > Timestamp::ZERO {
+                entry.watch.hear(now);
+            }
         }
     }
 
@@ -460,7 +403,8 @@ impl Roster {
     /// later window, it keeps taking shares until the first of them does, so that the windows in between are not left
     /// unused.
     pub fn retire(&mut self, now: Timestamp) {
-        let successors = self.members.range(self.me..).filter(|(_, entry)| entry.gone.is_none());
+        let successors =
+            self.members.range(self.me..).filter(|(_, entry)| entry.gone.is_none() && !self.is_quiet(entry));
         let succeeded = successors.map(|(_, entry)| entry.counted_from).min().filter(|_| self.first.is_some());
         self.end_at(self.unfrozen().max(succeeded.unwrap_or_default().min(safe_floor(now))));
     }
@@ -548,6 +492,7 @@ impl Roster {
                 sponsor: None,
                 reported_gone: false,
                 grants_lease: false,
+                watch: Watch::new(now),
             },
         );
         self.member_changed(id);

@@ -66,16 +66,18 @@ impl Roster {
         let mut replicas = 1;
         let mut rank = 0;
         for (id, entry) in &self.members {
-            if entry.counted_from <= start && entry.gone.is_none_or(|gone| gone > start) {
+            if entry.counts_in(start) && !entry.watch.skipped.contains(start) {
                 replicas += 1;
                 let theirs = order(entry.hash, key, window);
                 // Branchless, because a branch would be mispredicted for half of the members.
                 rank += u64::from(theirs < mine) + u64::from(theirs == mine && *id < self.me);
             }
         }
-        let silent = self.unanswered_in(start);
-        replicas += silent;
-        let ranked = silent == 0 && self.given_up_ids.is_empty() && start >= self.ranked_from;
+        replicas += self.unknown_in(start).filter(|it| !it.watch.skipped.contains(start)).count() as u64;
+        let is_skipped = |id| self.members.get(id).is_some_and(|entry| entry.watch.skipped.contains(start));
+        let ranked = self.placeholders.values().all(|it| !it.counts_in(start) || it.watch.skipped.contains(start))
+            && self.given_up_ids.iter().all(is_skipped)
+            && start >= self.ranked_from;
         Some(Place { replicas, rank: ranked.then_some(rank) })
     }
 

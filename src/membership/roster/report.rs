@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::settings::{Directory, MAX_MEMBERS};
+use super::settings::{Directory, LostPods, MAX_MEMBERS};
 use crate::message::{Endpoint, ReplicaId};
 use crate::quota::Timestamp;
 
@@ -52,6 +52,18 @@ pub enum RosterNote {
     NotListed,
     /// The member list has reached its maximum size, so a new replica was ignored and cannot join.
     Full,
+    /// This replica has begun to leave a silent pod out when it divides a window (`lost_pods: reclaim`).
+    #[non_exhaustive]
+    Reclaimed {
+        /// The pod's node name and address, or only its address if it has never replied.
+        pod: String,
+    },
+    /// This replica counts that pod again, because it has returned or because the majority is lost.
+    #[non_exhaustive]
+    Restored {
+        /// The pod's node name and address, or only its address if it has never replied.
+        pod: String,
+    },
 }
 
 impl fmt::Display for RosterNote {
@@ -85,6 +97,12 @@ impl fmt::Display for RosterNote {
             Self::NotListed => {
                 f.write_str("discovery does not list this pod's own address. Check gossip.seeds and gossip.advertise")
             }
+            Self::Reclaimed { pod } => write!(
+                f,
+                "{pod} is silent, so the other pods use its share from the next window on. If it is still serving \
+                 requests, the limits can be exceeded by that share"
+            ),
+            Self::Restored { pod } => write!(f, "{pod} has its share again from the next window on"),
             Self::Full => write!(f, "the roster is full ({MAX_MEMBERS} replicas), so a new pod cannot join"),
         }
     }
@@ -105,6 +123,8 @@ pub enum Proof {
     Platform,
     /// An operator ran `quotum forget`.
     Forgotten,
+    /// A majority did not hear the replica for `absent_for`, with `lost_pods: reclaim`.
+    Lost,
 }
 
 /// A report from the platform, such as Kubernetes, that identifies processes which have ended. It must never identify
@@ -131,6 +151,7 @@ impl fmt::Display for Proof {
             Self::SameSlot => "a new process took over its node name and address",
             Self::Absent => "it was missing from discovery for gossip.absent_for",
             Self::Platform => "the platform reported that it ended",
+            Self::Lost => "it was silent for gossip.absent_for, and gossip.lost_pods is reclaim",
             Self::Forgotten => "an operator declared it dead",
         })
     }
@@ -146,6 +167,8 @@ pub struct Blocked {
     /// The command or change that resolves the problem.
     pub resolve: String,
 }
+
+const UNAVAILABLE: &str = ", so its share of each limit is unavailable";
 
 impl Blocked {
     /// Describes a peer that is unreachable but not confirmed dead.
@@ -174,12 +197,30 @@ impl Blocked {
         };
         Self {
             who: id.to_string(),
-            why: format!("{} at {} {what}, so its share of each limit is unavailable", endpoint.node, endpoint.addr),
+            why: format!("{} at {} {what}{UNAVAILABLE}", endpoint.node, endpoint.addr),
             resolve: format!(
                 "if the pod is running, allow UDP between the pods. {if_dead}. If you are sure that it is \
                  dead, run: quotum forget {id}"
             ),
         }
+    }
+
+    /// Extends the description of a silent pod by what `lost_pods` does about it. `dead_in` is set if it is skipped.
+    pub(crate) fn add_lost_pods(&mut self, lost_pods: LostPods, dead_in: Option<Duration>) {
+        let Some(dead_in) = dead_in else {
+            let advice = match lost_pods {
+                LostPods::Keep => "to use a lost pod's share automatically, set gossip.lost_pods: reclaim",
+                LostPods::Reclaim => "its share is reclaimed only while most pods reach each other, and none hears it",
+            };
+            self.resolve = format!("{advice}. Otherwise, {}", self.resolve);
+            return;
+        };
+        self.why = format!("{}, so the other pods have reclaimed its share", self.why.trim_end_matches(UNAVAILABLE));
+        self.resolve = format!(
+            "if the pod is still serving, allow UDP between the pods, because it exceeds the limits by what it admits. \
+             If it is dead, no action is needed: its share of budgets, long windows and slots follows in {} s",
+            dead_in.as_secs()
+        );
     }
 
     /// Describes one-way connectivity: this replica receives from its peers, but none of them receives from it.

@@ -28,6 +28,18 @@ pub enum OnSilence {
     Closed,
 }
 
+/// What happens to the share of a pod that has gone silent, until it is confirmed dead.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum LostPods {
+    /// The share stays unused. A partition cannot exceed a limit.
+    #[default]
+    Keep,
+    /// A majority of the pods uses the share after a few seconds, and declares the pod dead after `absent_for`. If the
+    /// pod is only cut off, the limit is exceeded by what it spends of its own share.
+    Reclaim,
+}
+
 /// Whether replicas take a share of the window that is already in progress when the whole fleet starts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum FirstWindow {
@@ -49,7 +61,8 @@ pub struct RosterSettings {
     pub absent_for: Duration,
     /// What to do about replicas that discovery lists but that never reply.
     pub on_silence: OnSilence,
-    /// How long to wait for a replica's reply before giving up on it, counted from when it was first contacted.
+    /// How long to wait for a replica's reply before giving up on it, counted from when it was first contacted,
+    /// or from when the running members last heard it.
     pub patience: Duration,
     /// Whether a fleet that has just started may spend the window already in progress, or waits for the next.
     pub first_window: FirstWindow,

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::handoff::{Assignment, HOLDERS, Leaving, Shared, rendezvous_score, share};
+use super::watch::{Periods, Watch};
 use super::{Roster, hash_of};
 use crate::message::{Counted, ReplicaId, Seat};
 use crate::quota::{CallerId, Timestamp};
@@ -25,8 +26,10 @@ pub(crate) struct Snapshot {
     /// The latest window start for which this snapshot may be used to allocate shares.
     frozen: Timestamp,
     /// For each address that discovery lists but that has not replied, the time until which it counts as a member of
-    /// the fleet.
-    unanswered: Vec<Timestamp>,
+    /// the fleet, and the windows that it is left out of.
+    unanswered: Vec<(Timestamp, Periods)>,
+    /// The windows that peers have left this replica out of.
+    reclaimed: Periods,
     /// The replicas that this one gave up waiting for. They might not count it as a member, so they rank before it.
     given_up: Vec<ReplicaId>,
     /// The replicas that this one gave up on earlier. They count it as a member only from `ranked_from` on.
@@ -56,6 +59,8 @@ struct Peer {
     hash: u64,
     counts: Timestamp,
     gone: Timestamp,
+    /// The windows that this replica leaves the peer out of.
+    skipped: Periods,
     /// The replica to contact for this peer's quota: the peer itself, or the one that took over its shares when it
     /// left. `None` if neither is reachable.
     contact: Option<ReplicaId>,
@@ -126,15 +131,23 @@ impl Snapshot {
         let mine = (rendezvous_score(self.hash, caller), self.me);
         let order = || self.counted(start).map(|peer| (rendezvous_score(peer.hash, caller), peer.id));
         let mut before = order().filter(|peer| *peer < mine).count() as u64;
-        let unaware = || self.given_up.iter().chain(self.formerly_given_up.iter().filter(|_| start < self.ranked_from));
+        let is_skipped = |id: ReplicaId| self.peers.iter().any(|peer| peer.id == id && peer.skipped.contains(start));
+        let given_up = || self.given_up.iter().filter(|id| !is_skipped(**id));
+        let unaware = || given_up().chain(self.formerly_given_up.iter().filter(|_| start < self.ranked_from));
         if unaware().next().is_some() && before < HOLDERS {
             // The silent replica may take one of the two shares. The other goes to the older holder, which may never
             // have given up on anyone.
             before = order().min().is_some_and(|(_, id)| id < self.me && unaware().all(|other| *other != id)).into();
         }
-        let silent = self.unanswered.iter().filter(|gone| **gone > start).count() as u64;
-        let unsure = (silent + self.given_up.len() as u64).max(u64::from(start < self.ranked_from));
+        let silent =
+            self.unanswered.iter().filter(|(gone, skipped)| *gone > start && !skipped.contains(start)).count() as u64;
+        let unsure = (silent + given_up().count() as u64).max(u64::from(start < self.ranked_from));
         share(limit, 1 + self.counted(start).count() as u64 + silent, before + unsure)
+    }
+
+    /// Returns whether peers have reclaimed this replica's shares of a window, so that it must not lend them.
+    pub(crate) fn is_reclaimed(&self, start: Timestamp) -> bool {
+        self.reclaimed.contains(start)
     }
 
     /// Returns the caller's primary, which is asked for the caller's quota: the first reachable replica in the caller's
@@ -211,7 +224,7 @@ impl Snapshot {
     }
 
     fn counted(&self, start: Timestamp) -> impl Iterator<Item = &Peer> {
-        self.peers.iter().filter(move |peer| peer.counts <= start && start < peer.gone)
+        self.peers.iter().filter(move |peer| peer.counts <= start && start < peer.gone && !peer.skipped.contains(start))
     }
 }
 
@@ -227,12 +240,19 @@ impl Roster {
         if first <= start && start < end {
             self.max_start = self.max_start.max(Some(start));
         }
+        // A leaving replica hands off its last shares before it would renew the skips for them.
+        let skipped = |watch: &Watch| {
+            let mut watch = watch.clone();
+            watch.end(if self.leaving { end } else { Timestamp::ZERO });
+            watch.skipped
+        };
         let peers = self.members.iter().map(|(id, entry)| Peer {
             id: *id,
             hash: entry.hash.finish(),
             // A peer that gave up waiting for this replica takes shares before the window that it was promised.
             counts: entry.first.unwrap_or(Timestamp::NEVER).min(entry.counted_from),
             gone: entry.gone.unwrap_or(Timestamp::NEVER),
+            skipped: skipped(&entry.watch),
             contact: None,
         });
         // A silent replica and its address are one pod. Counted twice, it would take both shares of every caller.
@@ -244,7 +264,10 @@ impl Roster {
             first,
             end,
             frozen: self.max_start.unwrap_or(Timestamp::ZERO),
-            unanswered: unknown.map(|(_, there)| there.gone.unwrap_or(Timestamp::NEVER)).collect(),
+            unanswered: unknown
+                .map(|(_, there)| (there.gone.unwrap_or(Timestamp::NEVER), skipped(&there.watch)))
+                .collect(),
+            reclaimed: self.silence.reclaimed.clone(),
             given_up: self.given_up_ids.clone(),
             formerly_given_up: self.formerly_given_up.clone(),
             ranked_from: self.ranked_from,
@@ -285,16 +308,22 @@ impl Snapshot {
     /// replica has left. It covers windows that start at or after `oldest`. `None` if this replica currently takes no
     /// shares, or if their size is uncertain because a possible member has not replied.
     fn seat(&self, oldest: Timestamp) -> Option<Seat> {
-        let first = self.first.max(self.ranked_from);
+        let lendable_from = self.reclaimed.last().map_or(Timestamp::ZERO, |period| period.end);
+        let first = self.first.max(self.ranked_from).max(lendable_from);
+        let counts =
+            |skipped: &Periods, gone: Timestamp| skipped.gaps(first.max(oldest)..gone.min(self.end)).count() > 0;
+        let is_skipped = |id| self.peers.iter().any(|peer| peer.id == id && !counts(&peer.skipped, peer.gone));
         if !self.allocates
             || first >= self.end
-            || self.unanswered.iter().any(|gone| *gone > oldest)
-            || !self.given_up.is_empty()
+            || self.unanswered.iter().any(|(gone, skipped)| counts(skipped, *gone))
+            || !self.given_up.iter().copied().all(is_skipped)
         {
             return None;
         }
-        let others = self.peers.iter().filter(|peer| peer.gone > oldest && peer.counts < self.end);
-        let others = others.map(|peer| Counted { replica: peer.id, from: peer.counts, until: peer.gone });
+        let others = self.peers.iter().flat_map(|peer| {
+            let counted = peer.skipped.gaps(peer.counts..peer.gone).filter(|it| it.end > oldest && it.start < self.end);
+            counted.map(|it| Counted { replica: peer.id, from: it.start, until: it.end })
+        });
         Some(Seat { number: 0, replica: self.me, first, end: self.end, others: others.collect() })
     }
 }
@@ -312,6 +341,7 @@ impl Snapshot {
             hash: hash_of(id).finish(),
             counts,
             gone,
+            skipped: Periods::default(),
             contact: reachable.then_some(id),
         });
         Self {
@@ -321,6 +351,7 @@ impl Snapshot {
             end,
             frozen: Timestamp::NEVER,
             unanswered: Vec::new(),
+            reclaimed: Periods::default(),
             given_up: Vec::new(),
             formerly_given_up: Vec::new(),
             ranked_from: Timestamp::ZERO,
@@ -378,7 +409,7 @@ mod tests {
         let (caller, amount) = (CallerId::from_bits(9), 10);
         let mut fleet = Snapshot::for_test((id(0), Timestamp::ZERO, NEVER), []);
         assert_eq!(fleet.share(limit(caller, Timestamp::ZERO, amount)), 10);
-        fleet.unanswered.push(NEVER);
+        fleet.unanswered.push((NEVER, Periods::default()));
         assert_eq!(fleet.share(limit(caller, Timestamp::ZERO, amount)), 5);
         fleet.unanswered.clear();
         fleet.given_up = vec![id(1)];

@@ -47,7 +47,7 @@ impl Roster {
     /// every tick.
     pub fn awaited(&self) -> Vec<SocketAddr> {
         let seeks_sponsor = self.accepts_sponsors() && !self.has_looked() && !self.is_leaving();
-        self.unresolved().chain(self.unknown_stale().filter(|_| seeks_sponsor)).collect()
+        self.unresolved().chain(self.unknown_stale().filter(|_| seeks_sponsor)).chain(self.written_off_due()).collect()
     }
 
     /// Returns the addresses from discovery (`listed`) at which no live replica is known. A replica that has joined

@@ -48,6 +48,8 @@ pub(super) struct Account {
     pub(super) limit: u64,
     /// The largest share allocated here so far. If the share grows, only the difference is credited.
     allocated: u64,
+    /// Whether peers have reclaimed this replica's share. It may then pass on only what it has received.
+    pub(super) is_reclaimed: bool,
     /// Rights that can be spent here, excluding those in the wallet. Negative if usage exceeded the rights.
     balance: i64,
     /// An atomic counter that holds part of this account's quota, so that a caller handle kept by the application can
@@ -184,6 +186,7 @@ impl Account {
         Self {
             limit: 0,
             allocated: 0,
+            is_reclaimed: false,
             balance: 0,
             wallet: None,
             filled: 0,
@@ -236,6 +239,15 @@ impl Account {
     /// Returns the balance that can be spent or transferred.
     pub(super) const fn free(&self) -> u64 {
         if self.balance > 0 { self.balance as u64 } else { 0 }
+    }
+
+    /// Returns the part of the balance that may go to peers.
+    fn lendable(&self) -> u64 {
+        if !self.is_reclaimed {
+            return self.free();
+        }
+        let total = |of: fn(&PeerState) -> u64| self.others.iter().map(of).fold(0, u64::saturating_add);
+        self.free().min(total(|other| other.received).saturating_sub(total(|other| other.given)))
     }
 
     /// Estimates the caller's unspent quota on other replicas. It is the larger of what the primary last reported and
@@ -389,7 +401,7 @@ impl Account {
 
     /// Transfers rights to a waiting peer, if there are enough for its request. Returns the message to send.
     pub(super) fn serve(&mut self, index: usize, waits_here: bool) -> Option<CallerOp> {
-        let free = self.free();
+        let free = self.lendable();
         let need = self.others[index].need;
         let want = self.others[index].want;
         if need == 0 || need > free {
@@ -412,7 +424,7 @@ impl Account {
 
     /// Rejects a waiting peer if its shortfall is at least the given amount. Returns the message to send.
     pub(super) fn reject(&mut self, index: usize, min_shortfall: u64, waits_here: bool) -> Option<CallerOp> {
-        let left = self.free();
+        let left = self.lendable();
         let alone = !self.was_shared && !self.is_contended() && !waits_here;
         let other = &mut self.others[index];
         let denied = std::mem::take(&mut other.need);
@@ -428,7 +440,7 @@ impl Account {
 
     /// Transfers free rights to a peer, up to the given amount.
     pub(super) fn transfer(&mut self, index: usize, max: u64) {
-        let transfer = self.free().min(max);
+        let transfer = self.lendable().min(max);
         self.balance -= transfer as i64;
         if let Some((least, ..)) = &mut self.cached_rejection {
             // The primary gets this quota, so it can now cover a larger request. Raise the amount from which its cached

@@ -88,6 +88,11 @@ impl CallerMailbox {
         self.windows.iter().map(move |window| window.window_at(now).start())
     }
 
+    /// Returns when the current window of each per-caller limit ends.
+    pub(crate) fn current_ends(&self, now: Timestamp) -> impl Iterator<Item = Timestamp> {
+        self.windows.iter().map(move |window| window.window_at(now).end())
+    }
+
     /// Returns the longest window of any per-caller limit.
     pub(crate) fn longest(&self) -> Duration {
         self.windows.last().map_or(Duration::ZERO, |length| length.duration())

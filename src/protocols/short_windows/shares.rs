@@ -47,6 +47,12 @@ impl Shares {
         Self { part, is_closed: false, handed: BTreeMap::new(), received: Vec::new() }
     }
 
+    /// Credits an account with the shares that it does not have yet.
+    pub(super) fn allocate(&self, account: &mut Account, (caller, start): (CallerId, Timestamp), fleet: &Snapshot) {
+        account.is_reclaimed |= fleet.is_reclaimed(start);
+        account.allocate(self.share(account, (caller, start), fleet));
+    }
+
     /// Returns how much of a caller's limit this replica starts the window with: its own share, plus those that it took
     /// over from replicas that have left.
     pub(super) fn share(&self, account: &Account, (caller, start): (CallerId, Timestamp), fleet: &Snapshot) -> u64 {

@@ -5,6 +5,7 @@ mod crashes;
 mod declared_dead;
 mod joining;
 mod leaving;
+mod lost_pods;
 mod rollout;
 
 use quotum::Quota;

@@ -181,6 +181,12 @@ impl Limits {
         keys.map(|key| self.keys[*key].window_at(now).start()).min()
     }
 
+    /// Returns when the current window or release step of each quota ends.
+    pub(crate) fn current_ends(&self, now: Timestamp) -> impl Iterator<Item = Timestamp> {
+        let states = self.all.iter().flat_map(|(_, limit)| &limit.keys).map(|key| &self.keys[*key]);
+        states.map(move |state| state.slices.latest_step_period(state.window_at(now), now).end())
+    }
+
     /// Returns the quotas that a limit's requests at `now` are checked against, sorted by key.
     pub(crate) fn in_force(&self, limit: LimitNo, now: Timestamp) -> impl Iterator<Item = KeyNo> + '_ {
         self.all[limit].keys.iter().copied().filter(move |key| {

@@ -43,7 +43,7 @@ impl Deployments {
     fn is_largely_refundable(&self, fleet: &Fleet, key: KeyNo, request: &AdmissionRequest, now: Timestamp) -> bool {
         let state = &self.limits.keys[key];
         let refunds = state.claimed(&request.expected_refunds()).max(self.burst_refunds(key, request, now));
-        let share = state.slices.max_spendable() / (fleet.roster.peers().count() as u64 + 1);
+        let share = state.slices.max_spendable() / (fleet.roster.sharing_peers().count() as u64 + 1);
         refunds > share / NEW_BURST_DIVISOR
     }
 

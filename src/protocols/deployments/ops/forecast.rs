@@ -71,7 +71,7 @@ impl Deployments {
     /// Returns whether one replica's share of a window or slice covers only a few such claims.
     fn is_large(&self, fleet: &Fleet, key: KeyNo, claim: &Claim) -> bool {
         let state = &self.limits.keys[key];
-        state.claimed(claim) * SCARCE_REQUESTS > state.slices.amount / (fleet.roster.peers().count() as u64 + 1)
+        state.claimed(claim) * SCARCE_REQUESTS > state.slices.amount / (fleet.roster.sharing_peers().count() as u64 + 1)
     }
 
     /// Estimates how much of a quota the reachable peers will have for a request within its maximum wait. It is 0 for

@@ -12,6 +12,7 @@ pub(crate) mod mismatch;
 pub(crate) mod persist;
 pub(crate) mod provider;
 pub(crate) mod receive;
+mod reclaimed;
 pub(crate) mod relay;
 pub(crate) mod rollover;
 pub(crate) mod send;

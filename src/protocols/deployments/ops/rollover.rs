@@ -36,6 +36,7 @@ impl Deployments {
         }
         let repays = self.open_for_debt(fleet, key, now);
         let scans = self.allocate_due_shares(fleet, key, now);
+        self.mark_reclaimed(fleet, key, now);
         self.allocate_withheld(key, now);
         self.carry_over(fleet, key, now);
         self.close_old(fleet, key, now);

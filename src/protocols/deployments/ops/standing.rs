@@ -32,7 +32,8 @@ impl Deployments {
                 let rest = if fleet.attached { limit.saturating_sub(owned.max(0) as u64) } else { 0 };
                 // Peers' usage is unknown. Assume that the quota that this replica does not own is split evenly among
                 // them, and count only the reachable ones.
-                let others = self.replicas_in(fleet, None, window) - 1;
+                let skipped = fleet.roster.skipped_in(window.start());
+                let others = (self.replicas_in(fleet, None, window) - 1).saturating_sub(skipped);
                 let reachable = fleet.roster.peers().filter(|(id, _)| fleet.is_reachable(*id, now)).count();
                 let reachable = u128::from(rest) * reachable as u128 / u128::from(others.max(1));
                 (state.used_in(window), owned + state.mode.allowance(share) as i64, owned, reachable as u64)

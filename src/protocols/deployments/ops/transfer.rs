@@ -199,6 +199,7 @@ impl Deployments {
         }
         exchange.last_replied = request.seq;
         self.carry_over(fleet, key, now);
+        self.mark_reclaimed(fleet, key, now);
         let class = self.class_of(key, class);
         self.init_class_shares(fleet, key, window.number());
         let amount = self.amount_to_grant(fleet, key, window, class, from, request, now);
@@ -216,12 +217,14 @@ impl Deployments {
     /// demand.
     pub(crate) fn hand_off_rights(&mut self, fleet: &mut Fleet, now: Timestamp) {
         for key in self.limits.active.clone() {
+            self.mark_reclaimed(fleet, key, now);
             let windows: Vec<Window> = self.limits.keys[key].open.values().map(|account| account.window).collect();
             for window in windows.into_iter().filter(|window| window.end() > now) {
                 if !self.limits.may_transfer(key, window, now) {
                     continue;
                 }
-                let owned = self.limits.keys[key].owned(window.number());
+                let state = &self.limits.keys[key];
+                let owned = state.open[&window.number()].lendable(&state.ring);
                 if owned <= 0 {
                     continue;
                 }
@@ -265,7 +268,7 @@ impl Deployments {
             let state = &self.limits.keys[*key];
             state.open.values().all(|account| {
                 let is_over = account.window.end() <= now || !self.limits.may_transfer(*key, account.window, now);
-                account.repeat == 0 && (is_over || account.owned(&state.ring) <= 0)
+                account.repeat == 0 && (is_over || account.lendable(&state.ring) <= 0)
             })
         });
         handed_over && !self.awaits_last_share(fleet, now)
@@ -309,7 +312,7 @@ impl Deployments {
         // The even share that is assumed for a peer that has not reported its balance. Computed lazily, because usually
         // every peer has reported.
         let even = LazyCell::new(move || {
-            let replicas = fleet.roster.peers().count() as u64 + 1;
+            let replicas = fleet.roster.sharing_peers().count() as u64 + 1;
             self.limits.keys[key].version_at(window.start()).quota.largest_claim() / replicas
         });
         let own = self.limits.keys[key].key;
@@ -462,7 +465,7 @@ impl Deployments {
         now: Timestamp,
     ) -> u64 {
         let state = &self.limits.keys[key];
-        let owned = state.owned(window.number());
+        let owned = state.open.get(&window.number()).map_or(0, |account| account.lendable(&state.ring));
         if owned <= 0 || !self.limits.may_transfer(key, window, now) {
             return 0;
         }

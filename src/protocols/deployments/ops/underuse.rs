@@ -22,7 +22,7 @@ impl Deployments {
         let now = fleet.time.now.max(now);
         let limit = self.limits.number_of(LimitId::of(limit))?;
         let percent = self.limits.in_force(limit, now).filter_map(|key| self.used_percent_if_full(key, now)).max()?;
-        let is_known = || fleet.roster.peers().all(|(id, _)| fleet.is_reachable(id, now));
+        let is_known = || fleet.roster.sharing_peers().all(|id| fleet.is_reachable(id, now));
         (percent < UNDERUSED_PERCENT && is_known()).then_some(percent as u8)
     }
 

@@ -59,6 +59,8 @@ pub(crate) struct Account {
     /// The quota that this replica owns in this window, spent or not: its shares + transfers received - transfers sent
     /// + quota carried over. Negative only if a token bucket's overspending was charged to its next refill interval.
     rights: i64,
+    /// The part of `rights` that peers have reclaimed. It counts as spent first, and the rest of it is never lent.
+    pub(crate) reclaimed: u64,
     /// The part of the spendable balance that this replica does not own. In `elastic` mode it is the allowed excess. In
     /// `sum` mode it is the fleet-wide ceiling minus the peers' known usage, and may be negative.
     extra: i64,
@@ -119,6 +121,7 @@ impl Account {
             window,
             released_steps: 0,
             rights: 0,
+            reclaimed: 0,
             extra: 0,
             has_ceiling: false,
             carried: 0,
@@ -175,6 +178,15 @@ impl Account {
     /// quota.
     pub(crate) fn owned(&self, ring: &Wallets) -> i64 {
         if self.has_ceiling { 0 } else { self.unspent(ring) }
+    }
+
+    /// Returns the part of [`Account::owned`] that may go to peers.
+    pub(crate) fn lendable(&self, ring: &Wallets) -> i64 {
+        self.owned(ring).min(self.max_lendable())
+    }
+
+    fn max_lendable(&self) -> i64 {
+        if self.reclaimed == 0 { i64::MAX } else { self.rights.saturating_sub_unsigned(self.reclaimed).max(0) }
     }
 
     /// Returns the unspent quota that this replica owns: what is in memory, plus what is set aside on disk for a
@@ -352,7 +364,7 @@ impl Account {
     /// request the unspent quota that these advertise, so none is advertised unless `may_transfer` is set.
     pub(crate) fn publish(&mut self, ring: &Wallets, may_transfer: bool) -> bool {
         let mut usage = self.usage(ring);
-        usage.owned = if may_transfer { usage.owned } else { usage.owned.min(0) };
+        usage.owned = usage.owned.min(if may_transfer { self.max_lendable() } else { 0 });
         let changed = usage != self.published || self.given_changed || self.version == 0;
         if changed {
             self.published = usage;

@@ -51,7 +51,7 @@ impl Accounts {
             for caller in &callers {
                 let Some(account) = self.accounts.get_mut(AccountKey { start, caller: *caller }) else { continue };
                 account.drain_wallet(start);
-                account.allocate(self.shares.share(account, (*caller, start), fleet));
+                self.shares.allocate(account, (*caller, start), fleet);
                 account.is_shared = true;
                 let index = account.index_of(leaving.target);
                 account.others[index].is_handed_over = true;

@@ -450,7 +450,7 @@ impl Accounts {
         }
         let Some(account) = self.accounts.get_mut(name) else { return false };
         account.limit = account.limit.max(limit);
-        account.allocate(self.shares.share(account, (name.caller, name.start), fleet));
+        self.shares.allocate(account, (name.caller, name.start), fleet);
         true
     }
 
@@ -461,7 +461,7 @@ impl Accounts {
         let now = self.now;
         let Some(account) = self.accounts.get_mut(name) else { return };
         let mut queue = self.waiting.remove(&name).unwrap_or_else(|| Queue::new(now));
-        account.allocate(self.shares.share(account, (name.caller, name.start), fleet));
+        self.shares.allocate(account, (name.caller, name.start), fleet);
         let decided = &mut self.decided;
         queue.requests.retain(|parked| {
             let fits = account.take(parked.amount);

@@ -1,0 +1,149 @@
+//! `lost_pods: reclaim`: a majority *skips* silent members when it divides a window, and later declares them dead
+//! (docs/internals/algorithm.md section 19).
+//!
+//! Invariant: a member is skipped only in windows of which it cannot have taken a share if it is dead. A skip is a
+//! lease that every tick renews, so a stalled replica stops skipping.
+
+use std::time::Duration;
+
+use super::report::{Blocked, Proof, RosterNote};
+use super::settings::{LostPods, OnSilence};
+use super::{Roster, safe_floor};
+use crate::message::silence::{SilenceMessage, Subject};
+use crate::message::{ReplicaId, Target};
+use crate::quota::{EPSILON, MAX_LEAD, Timestamp};
+
+impl Roster {
+    pub(crate) const fn lost_pods(&self) -> LostPods {
+        self.silence.lost_pods
+    }
+
+    pub(crate) const fn set_lost_pods(&mut self, lost_pods: LostPods) {
+        self.silence.lost_pods = lost_pods;
+    }
+
+    /// Starts, renews and ends skips, and declares the members dead that have been skipped for `absent_for`.
+    pub(super) fn reclaim(&mut self, now: Timestamp) {
+        let (own_wait, interval) = (self.silence.own_wait(), self.silence.interval);
+        let is_running = now.since(self.silence.last_tick) < own_wait && !self.is_declared_gone();
+        let has_quorum = self.lost_pods() == LostPods::Reclaim && is_running && self.has_quorum(now);
+        // Links return one by one when a partition heals. The first of them must not make a majority against the rest.
+        self.silence.quorum_for = if has_quorum { self.silence.quorum_for + interval } else { Duration::ZERO };
+        let may_skip = self.silence.quorum_for >= own_wait;
+        // `own_wait` covers the lead time and a heartbeat, so a dead member took no share of a window from now on.
+        let lost_after = own_wait + EPSILON * 2;
+        let (absent_for, has_joined) = (self.settings.absent_for, self.first.is_some());
+        let (mut changed, mut dead) = (Vec::new(), Vec::new());
+        for (subject, watch) in self.watches_mut() {
+            let is_lost = may_skip && watch.is_unheard_for(own_wait, now) && watch.silence(now) >= lost_after;
+            if is_lost != watch.is_skipped() {
+                changed.push((subject, is_lost));
+            }
+            // Continuing a peer's timer keeps a rollout from restarting it.
+            let inherited = watch.skipped_by_peer.filter(|since| *since > watch.seen.heard);
+            let since = [watch.seen.skipped, inherited].into_iter().flatten().fold(now, Timestamp::min);
+            watch.seen.skipped = is_lost.then_some(since);
+            if is_lost {
+                // A new replica has no share of earlier windows, but needs their members to find callers' quota.
+                watch.skipped.add(if has_joined { now } else { since }..now.plus(MAX_LEAD + interval * 2));
+                dead.extend((now.since(since) >= absent_for).then_some(subject));
+            } else if has_joined {
+                watch.skipped_by_peer = None;
+            }
+        }
+        for (subject, is_lost) in changed {
+            let pod = self.describe(subject);
+            self.notes.push(if is_lost { RosterNote::Reclaimed { pod } } else { RosterNote::Restored { pod } });
+        }
+        for subject in dead {
+            match subject {
+                Subject::Replica(id) => self.declare_gone(id, safe_floor(now), Proof::Lost),
+                Subject::Address(address) => self.write_off(address, now),
+            }
+        }
+    }
+
+    /// Returns whether this replica may skip members: it hears more than half of all members, or it hears all that
+    /// are not skipped already. The second case keeps a majority's decision while a rollout replaces its pods.
+    fn has_quorum(&self, now: Timestamp) -> bool {
+        let own_wait = self.silence.own_wait();
+        // With `on_silence: closed`, new replicas must not turn a minority into a majority.
+        let votes = |has_joined: bool| i64::from(has_joined || self.settings.on_silence == OnSilence::FairShare);
+        let (mut lead, mut hears_the_rest) = (votes(self.first.is_some()), true);
+        for (subject, watch) in self.watches() {
+            let entry = if let Subject::Replica(id) = subject { self.members.get(&id) } else { None };
+            let is_skipped = watch.is_skipped() || (self.first.is_none() && watch.skipped_by_peer.is_some());
+            hears_the_rest &= is_skipped || watch.silence(now) < own_wait;
+            if now.since(watch.seen.heard) < own_wait {
+                lead += votes(entry.is_some_and(|entry| entry.first.is_some()));
+            } else {
+                // A skipped replica that has also lost its address can be part of no other majority.
+                lead -= i64::from(!is_skipped || entry.is_none_or(|entry| entry.absent_since.is_none()));
+            }
+        }
+        lead > 0 || hears_the_rest
+    }
+
+    /// Returns a notice for each replica that is skipped, or was until just now. It arrives with the first frame that
+    /// reaches the replica again, and so before any request for quota.
+    pub(super) fn reclaim_notices(&self, now: Timestamp) -> impl Iterator<Item = (Target, SilenceMessage)> {
+        self.members.iter().filter(|(_, entry)| entry.gone.is_none()).filter_map(move |(id, entry)| {
+            let period = entry.watch.skipped.last()?;
+            let is_unread = entry.echo.min(now) < period.end.plus(self.silence.own_wait());
+            is_unread.then(|| (Target::Replica(*id), SilenceMessage::Reclaimed(period.clone())))
+        })
+    }
+
+    /// Returns whether peers have reclaimed this replica's share of any window that may still be open.
+    pub(crate) fn was_reclaimed(&self) -> bool {
+        self.silence.reclaimed.last().is_some()
+    }
+
+    /// Returns whether peers have reclaimed this replica's share of a window. It may spend that share, but not lend it.
+    pub(crate) fn is_reclaimed(&self, start: Timestamp) -> bool {
+        self.silence.reclaimed.contains(start)
+    }
+
+    /// Returns how many members this replica leaves out of a window.
+    pub(crate) fn skipped_in(&self, start: Timestamp) -> u64 {
+        self.watches().filter(|(_, watch)| watch.skipped.contains(start)).count() as u64
+    }
+
+    /// Returns the peers that are neither gone nor skipped.
+    pub(crate) fn sharing_peers(&self) -> impl Iterator<Item = ReplicaId> {
+        self.members.iter().filter(|(_, entry)| entry.gone.is_none() && !entry.watch.is_skipped()).map(|(id, _)| *id)
+    }
+
+    /// Returns the replica id or the address of each skipped member.
+    pub(crate) fn skipped(&self) -> impl Iterator<Item = String> {
+        self.watches().filter(|(_, watch)| watch.is_skipped()).map(|(subject, _)| match subject {
+            Subject::Replica(id) => id.to_string(),
+            Subject::Address(address) => address.to_string(),
+        })
+    }
+
+    /// If a problem is about a silent member, adds what `lost_pods` does about it.
+    pub(crate) fn explain_silence(&self, problem: &mut Blocked, now: Timestamp) {
+        let watch = match ReplicaId::parse(&problem.who) {
+            Some(id) => self.members.get(&id).map(|entry| &entry.watch),
+            None => problem.who.parse().ok().and_then(|address| Some(&self.placeholders.get(&address)?.watch)),
+        };
+        if let Some(watch) = watch.filter(|watch| watch.is_unheard_for(self.silence.own_wait(), now)) {
+            let dead_in = watch.seen.skipped.map(|since| self.settings.absent_for.saturating_sub(now.since(since)));
+            problem.add_lost_pods(self.lost_pods(), dead_in);
+        }
+    }
+
+    fn describe(&self, subject: Subject) -> String {
+        match subject {
+            Subject::Replica(id) => match self.members.get(&id) {
+                Some(entry) => format!("{} at {}", entry.endpoint.node, entry.endpoint.addr),
+                None => id.to_string(),
+            },
+            Subject::Address(address) => address.to_string(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

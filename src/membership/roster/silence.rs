@@ -1,0 +1,237 @@
+//! Observation of silent members, shared between replicas (docs/internals/algorithm.md section 19).
+//!
+//! A replica asks its peers about the members that it does not hear. So a broken link is not mistaken for a dead pod,
+//! and a new replica continues the fleet's wait instead of starting its own.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use super::settings::{Directory, FirstWindow, LostPods, OnSilence};
+use super::watch::{Periods, Watch};
+use super::{Entry, Roster, safe_floor};
+use crate::message::silence::{MAX_SUBJECTS, Observation, SilenceMessage, Subject};
+use crate::message::{ReplicaId, Target};
+use crate::quota::{EPSILON, MAX_LEAD, Timestamp};
+
+/// How long a replica listens for a member itself, whatever its peers report: 15 heartbeats at the default interval.
+const OWN_WAIT: Duration = Duration::from_secs(3);
+
+/// The same in ticks, for long intervals. A peer sends at least every second tick.
+const OWN_WAIT_TICKS: u32 = 9;
+
+/// The roster's state about silent members.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct Silence {
+    pub(super) lost_pods: LostPods,
+    pub(super) interval: Duration,
+    pub(super) last_tick: Timestamp,
+    ticks: usize,
+    /// How long this replica has been on the side that may skip members.
+    pub(super) quorum_for: Duration,
+    /// Whether a window starts so soon that waiting longer to join would lose it.
+    is_window_near: bool,
+    /// Listed addresses that no longer count although they never replied. They are still contacted.
+    pub(super) written_off: BTreeSet<SocketAddr>,
+    /// The windows that peers have left this replica out of.
+    pub(super) reclaimed: Periods,
+}
+
+impl Silence {
+    pub(super) fn own_wait(&self) -> Duration {
+        OWN_WAIT.max(self.interval * OWN_WAIT_TICKS)
+    }
+
+    /// Returns after how long a silent member is asked about. The reply then arrives well within [`Self::own_wait`].
+    fn ask_after(&self) -> Duration {
+        self.own_wait() / 3
+    }
+}
+
+impl Roster {
+    /// Runs one tick's work on silent members. `next_start` returns when the next window of any limit starts.
+    pub(crate) fn watch_members(&mut self, interval: Duration, next_start: impl Fn() -> Timestamp, now: Timestamp) {
+        self.silence.interval = interval;
+        self.silence.ticks += 1;
+        self.silence.is_window_near =
+            self.first.is_none() && next_start() <= safe_floor(now).plus(self.silence.own_wait());
+        self.watches_mut().for_each(|(_, watch)| watch.unheard += interval);
+        self.prove_replaced(now);
+        self.reclaim(now);
+        self.follow_occupants(now);
+        let mut written_off = std::mem::take(&mut self.silence.written_off);
+        written_off.retain(|address| self.listed.contains(address) && self.occupant(*address).is_none());
+        self.silence.written_off = written_off;
+        self.silence.last_tick = now;
+    }
+
+    /// Returns this tick's messages about silent members.
+    pub(crate) fn silence_messages(&mut self, now: Timestamp) -> Vec<(Target, SilenceMessage)> {
+        let mut messages: Vec<_> = self.reclaim_notices(now).chain(self.query()).collect();
+        // Peers that count a waiting replica leave its share unused. At a cold start no peer has a share yet, and the
+        // promise would only rule out the running window.
+        let is_late = self.first.is_none() && !self.retired && now.since(self.started) >= MAX_LEAD;
+        if is_late && self.members.values().any(|entry| entry.ack > Some(self.started)) {
+            self.min_first = self.min_first.max(now.plus(MAX_LEAD + OWN_WAIT / 3));
+            messages.push((Target::Everyone, SilenceMessage::Waiting(self.min_first)));
+        }
+        messages
+    }
+
+    /// Asks the next peer in turn about the members that this replica does not hear, if the reply could matter.
+    fn query(&self) -> Option<(Target, SilenceMessage)> {
+        let may_give_up = self.first.is_none() && self.settings.on_silence == OnSilence::FairShare;
+        if self.silence.lost_pods != LostPods::Reclaim && !may_give_up {
+            return None;
+        }
+        let is_quiet = |watch: &Watch| watch.unheard >= self.silence.ask_after();
+        let quiet: Vec<Subject> = self.watches().filter(|(_, watch)| is_quiet(watch)).map(|(it, _)| it).collect();
+        let turn = |count: usize| self.silence.ticks.checked_rem(count);
+        let subjects = quiet.chunks(MAX_SUBJECTS).nth(turn(quiet.len().div_ceil(MAX_SUBJECTS))?)?;
+        let mut peers = self.members.iter().filter(|(_, entry)| entry.gone.is_none() && !is_quiet(&entry.watch));
+        let (peer, _) = peers.nth(turn(peers.clone().count())?)?;
+        Some((Target::Replica(*peer), SilenceMessage::Query(subjects.to_vec())))
+    }
+
+    /// Handles a peer's message, and returns the reply.
+    pub(crate) fn handle_silence(
+        &mut self,
+        from: ReplicaId,
+        message: SilenceMessage,
+        now: Timestamp,
+    ) -> Option<SilenceMessage> {
+        let sender = self.members.get_mut(&from)?;
+        match message {
+            SilenceMessage::Query(subjects) => {
+                let reports = subjects.into_iter().filter_map(|subject| Some((subject, self.report(subject, now)?)));
+                return Some(SilenceMessage::Reply(reports.collect()));
+            }
+            SilenceMessage::Reply(reports) => reports.into_iter().for_each(|report| self.merge_report(report, now)),
+            SilenceMessage::Waiting(until) => sender.counted_from = sender.counted_from.max(until),
+            SilenceMessage::Reclaimed(period) if period.is_empty() => {}
+            SilenceMessage::Reclaimed(period) => self.silence.reclaimed.add(period),
+        }
+        None
+    }
+
+    /// Returns what to reply about a member, or `None` to leave it out.
+    fn report(&self, subject: Subject, now: Timestamp) -> Option<Option<Observation>> {
+        let watch = match subject {
+            Subject::Replica(id) => &self.members.get(&id).filter(|entry| entry.gone.is_none())?.watch,
+            Subject::Address(address) if address == self.endpoint.addr || self.occupant(address).is_some() => {
+                return None;
+            }
+            Subject::Address(address) => match self.placeholders.get(&address).filter(|it| it.gone.is_none()) {
+                Some(placeholder) => &placeholder.watch,
+                // A leaving replica may not learn of every newcomer (scenario H1 in docs/internals/algorithm.md).
+                None => return (self.first.is_some() && self.own_gone.is_none()).then_some(None),
+            },
+        };
+        (now >= watch.runs_until).then_some(Some(watch.seen))
+    }
+
+    fn merge_report(&mut self, (subject, theirs): (Subject, Option<Observation>), now: Timestamp) {
+        let own_wait = self.silence.own_wait();
+        let Some((_, watch)) = self.watches_mut().find(|(it, _)| *it == subject) else { return };
+        match (subject, theirs) {
+            (_, Some(theirs)) if theirs.heard <= now.plus(EPSILON * 2) => watch.merge(theirs, now),
+            (Subject::Address(address), None) if watch.is_unheard_for(own_wait, now) => {
+                // The running fleet does not count this address. With `keep`, that is enough only if its pod is
+                // known to have ended.
+                if self.silence.lost_pods == LostPods::Reclaim || self.has_known(address) {
+                    self.write_off(address, now);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Returns whether joining need not wait any longer for a member, although this replica's own `patience` remains.
+    pub(super) fn is_overdue(&self, watch: &Watch, now: Timestamp) -> bool {
+        // A fleet whose last pod is merely slow to start can still spend the running window, so it waits while it can.
+        let may_be_cold = || {
+            self.settings.first_window == FirstWindow::Admit && self.members.values().all(|entry| entry.first.is_none())
+        };
+        let has_waited =
+            watch.is_unheard_for(self.silence.own_wait(), now) && watch.silence(now) >= self.settings.patience;
+        (has_waited && self.settings.on_silence == OnSilence::FairShare)
+            || (watch.is_skipped() && (self.silence.is_window_near || !may_be_cold()))
+    }
+
+    /// Returns whether this replica is about to join. If it were ready before, a rollout could replace every pod that
+    /// has a share with one that has none.
+    pub(crate) fn awaits_join(&self, now: Timestamp) -> bool {
+        self.first.is_none()
+            && self.settings.on_silence == OnSilence::FairShare
+            && now.since(self.started) < self.settings.patience.saturating_add(MAX_LEAD)
+    }
+
+    /// Returns whether a peer has missed several heartbeats.
+    pub(super) fn is_quiet(&self, entry: &Entry) -> bool {
+        entry.watch.unheard >= self.silence.ask_after()
+    }
+
+    /// Treats a silent address and the replica that is known there as one pod, which stops counting when it is gone.
+    fn follow_occupants(&mut self, now: Timestamp) {
+        for address in self.unresolved().collect::<Vec<_>>() {
+            let watch = self.occupant(address).map(|entry| entry.watch.clone());
+            let Some(placeholder) = self.placeholders.get_mut(&address) else { continue };
+            let was_occupied = std::mem::replace(&mut placeholder.is_occupied, watch.is_some());
+            match watch {
+                Some(watch) => placeholder.watch = watch,
+                None if was_occupied && self.first.is_some() => self.write_off(address, now),
+                None => {}
+            }
+        }
+    }
+
+    /// On a static list, confirms the death of replicas whose address another one has held for `absent_for`.
+    fn prove_replaced(&mut self, now: Timestamp) {
+        let is_suspect = |entry: &Entry| entry.gone.is_none() && (self.is_quiet(entry) || entry.absent_since.is_some());
+        if self.settings.directory == Directory::Static && self.members.values().any(is_suspect) {
+            // A replica that the list omits does not fence itself, so that is no sign of death here.
+            let known = self.members.values().map(|entry| entry.endpoint.addr);
+            self.prove_absence(&known.chain(self.placeholders.keys().copied()).collect(), now);
+        }
+    }
+
+    pub(super) fn write_off(&mut self, address: SocketAddr, now: Timestamp) {
+        if self.dismiss(address, now) {
+            self.silence.written_off.insert(address);
+        }
+    }
+
+    /// Returns the written-off addresses from which no replica is known. They may hold usage that no other pod has.
+    pub(crate) fn never_heard(&self) -> impl Iterator<Item = SocketAddr> {
+        self.silence.written_off.iter().copied().filter(|address| !self.has_known(*address))
+    }
+
+    /// Returns the written-off addresses to contact in this tick, so that two fleets on one list find each other.
+    pub(super) fn written_off_due(&self) -> impl Iterator<Item = SocketAddr> {
+        self.silence.written_off.iter().copied().filter(|_| self.silence.ticks.is_multiple_of(10))
+    }
+
+    fn has_known(&self, address: SocketAddr) -> bool {
+        self.members.values().any(|entry| entry.endpoint.addr == address)
+    }
+
+    /// Returns the newest replica at an address that is not gone.
+    fn occupant(&self, address: SocketAddr) -> Option<&Entry> {
+        self.members.values().rfind(|entry| entry.endpoint.addr == address && entry.gone.is_none())
+    }
+
+    /// Returns every other member that is not gone. A replica and its address appear once.
+    pub(super) fn watches(&self) -> impl Iterator<Item = (Subject, &Watch)> {
+        let replicas = self.members.iter().filter(|(_, entry)| entry.gone.is_none());
+        let addresses = self.placeholders.iter().filter(|(_, it)| it.gone.is_none() && !it.is_occupied);
+        (replicas.map(|(id, entry)| (Subject::Replica(*id), &entry.watch)))
+            .chain(addresses.map(|(address, it)| (Subject::Address(*address), &it.watch)))
+    }
+
+    pub(super) fn watches_mut(&mut self) -> impl Iterator<Item = (Subject, &mut Watch)> {
+        let replicas = self.members.iter_mut().filter(|(_, entry)| entry.gone.is_none());
+        let addresses = self.placeholders.iter_mut().filter(|(_, it)| it.gone.is_none() && !it.is_occupied);
+        (replicas.map(|(id, entry)| (Subject::Replica(*id), &mut entry.watch)))
+            .chain(addresses.map(|(address, it)| (Subject::Address(*address), &mut it.watch)))
+    }
+}

@@ -1,0 +1,100 @@
+//! The record of one member's silence, and of the windows that it was left out of.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use crate::message::silence::Observation;
+use crate::quota::Timestamp;
+
+/// The most periods that are remembered. Each takes over ten seconds to begin, so these outlast a one-minute window.
+const MAX_PERIODS: usize = 16;
+
+/// A set of window starts.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct Periods(Vec<Range<Timestamp>>);
+
+impl Periods {
+    pub(super) fn add(&mut self, mut new: Range<Timestamp>) {
+        self.0.retain(|old| {
+            let is_apart = old.end < new.start || new.end < old.start;
+            if !is_apart {
+                new = new.start.min(old.start)..new.end.max(old.end);
+            }
+            is_apart
+        });
+        self.0.insert(self.0.partition_point(|old| old.start < new.start), new);
+        if self.0.len() > MAX_PERIODS {
+            self.0.remove(0);
+        }
+    }
+
+    pub(super) fn contains(&self, start: Timestamp) -> bool {
+        self.0.iter().any(|period| period.contains(&start))
+    }
+
+    pub(super) fn last(&self) -> Option<&Range<Timestamp>> {
+        self.0.last()
+    }
+
+    pub(super) fn forget_before(&mut self, start: Timestamp) {
+        self.0.retain(|period| period.end > start);
+    }
+
+    /// Returns the parts of `all` that are outside this set.
+    pub(super) fn gaps(&self, all: Range<Timestamp>) -> impl Iterator<Item = Range<Timestamp>> {
+        let starts = [all.start].into_iter().chain(self.0.iter().map(|period| period.end));
+        let ends = self.0.iter().map(|period| period.start).chain([all.end]);
+        starts.zip(ends).map(move |(start, end)| start.max(all.start)..end.min(all.end)).filter(|gap| !gap.is_empty())
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct Watch {
+    /// This replica's observation, merged with those of its peers.
+    pub(super) seen: Observation,
+    /// How long this replica has run without hearing the member. It is counted in ticks, so a stall adds nothing.
+    pub(super) unheard: Duration,
+    /// Undecodable frames came from its address, so until this time a process is assumed to run there.
+    pub(super) runs_until: Timestamp,
+    /// Since when the peer that replied last has skipped it.
+    pub(super) skipped_by_peer: Option<Timestamp>,
+    /// The windows that this replica has left it out of.
+    pub(super) skipped: Periods,
+}
+
+impl Watch {
+    pub(super) fn new(asked: Timestamp) -> Self {
+        Self { seen: Observation { asked, ..Observation::default() }, ..Self::default() }
+    }
+
+    pub(super) fn hear(&mut self, now: Timestamp) {
+        (self.seen.heard, self.unheard) = (self.seen.heard.max(now), Duration::ZERO);
+    }
+
+    pub(super) fn merge(&mut self, theirs: Observation, now: Timestamp) {
+        self.seen.asked = self.seen.asked.min(theirs.asked);
+        self.seen.heard = self.seen.heard.max(theirs.heard.min(now));
+        self.skipped_by_peer = theirs.skipped;
+    }
+
+    /// Returns how long no replica has heard the member, as far as this one knows.
+    pub(super) fn silence(&self, now: Timestamp) -> Duration {
+        now.since(self.seen.asked.max(self.seen.heard))
+    }
+
+    /// Returns whether this replica has listened for `own`, and nothing suggests that the member is running.
+    pub(super) fn is_unheard_for(&self, own: Duration, now: Timestamp) -> bool {
+        self.unheard >= own && now >= self.runs_until
+    }
+
+    pub(super) const fn is_skipped(&self) -> bool {
+        self.seen.skipped.is_some()
+    }
+
+    /// Ends the watch of a member that has no share from `gone` on. If it is skipped, it stays so until then.
+    pub(super) fn end(&mut self, gone: Timestamp) {
+        if let Some(period) = self.seen.skipped.take().and(self.skipped.last()) {
+            self.skipped.add(period.start..period.end.max(gone));
+        }
+    }
+}

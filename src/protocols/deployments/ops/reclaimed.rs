@@ -1,0 +1,29 @@
+//! Shares that peers reclaimed while this replica was cut off. They exist twice, so this replica does not lend them.
+
+use crate::membership::Fleet;
+use crate::protocols::deployments::Deployments;
+use crate::quota::{KeyNo, Timestamp, Window};
+
+impl Deployments {
+    /// Computes how much of each open window of a quota comes from reclaimed shares.
+    pub(crate) fn mark_reclaimed(&mut self, fleet: &Fleet, key: KeyNo, now: Timestamp) {
+        let roster = &fleet.roster;
+        if !roster.was_reclaimed() {
+            return;
+        }
+        for account in self.limits.keys[key].open.values_mut().filter(|account| account.window.end() > now) {
+            let (slices, window) = (account.key.quota.slices(), account.window);
+            let steps =
+                (0..account.released_steps).map(|step| (slices.step_period(window, step), slices.step_amount(step)));
+            let carried = (window.number() + 1).saturating_sub(slices.lifetime)..window.number();
+            let periods = steps.chain(carried.map(|number| (slices.earlier(window, number), slices.amount)));
+            let share = |(period, amount): (Window, u64)| match roster.place(&account.key, period, now) {
+                Some(place) => place.share(amount),
+                None if roster.is_too_early(period) => 0,
+                None => amount,
+            };
+            let reclaimed = periods.filter(|(period, _)| roster.is_reclaimed(period.start())).map(share).sum();
+            account.reclaimed = account.reclaimed.max(reclaimed);
+        }
+    }
+}
