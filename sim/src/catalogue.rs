@@ -11,6 +11,7 @@ mod http;
 mod in_flight;
 mod kinds;
 mod kubernetes;
+mod lost_pods;
 mod pods;
 mod state;
 mod storm;
@@ -31,6 +32,7 @@ use self::efficiency::{
 use self::storm::{SWARM_SOMETIMES, swarm, swarm_amounts, swarm_faults, swarm_waits};
 use crate::Micros;
 use crate::fault::{Fault, Scheduled};
+use crate::lost_pods::Losses;
 use crate::rng::Rng;
 use crate::scenario::{Layer, Network, Plan, Promise, Requires, Scenario, strict_settings};
 use crate::workload::{Costs, Shape, Workload};
@@ -52,6 +54,7 @@ pub(crate) fn scenarios() -> impl Iterator<Item = &'static Scenario> {
         .chain(changes::SCENARIOS)
         .chain(state::SCENARIOS)
         .chain(kubernetes::SCENARIOS)
+        .chain(lost_pods::SCENARIOS)
         .chain(pods::SCENARIOS)
         .chain(http::SCENARIOS)
 }
@@ -404,6 +407,7 @@ fn base_plan(seed: u64, rng: &mut Rng, slots: usize, window_s: u64) -> Plan {
         kubernetes: None,
         utilization: None,
         may_give_up: true,
+        losses: Losses::default(),
     }
 }
 

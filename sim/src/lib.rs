@@ -28,6 +28,7 @@ mod fault;
 mod fleet;
 mod in_flight;
 mod known_waste;
+mod lost_pods;
 mod oracle;
 mod page;
 mod process;

@@ -14,6 +14,7 @@ use crate::budgets::Budgets;
 use crate::changes::Limits;
 use crate::fault::Scheduled;
 use crate::in_flight::InFlight;
+use crate::lost_pods::Losses;
 use crate::tenants::Script;
 use crate::traffic::Traffic;
 use crate::workload::Workload;
@@ -190,6 +191,8 @@ pub(crate) struct Plan {
     /// Whether a new pod may give up waiting for a peer's acknowledgement. If not, giving up is reported as a
     /// violation.
     pub(crate) may_give_up: bool,
+    /// The pods' `lost_pods` settings, and the promises that follow.
+    pub(crate) losses: Losses,
 }
 
 /// A Deployment on Kubernetes.

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use quotum::cluster::ClusterConfig;
 use quotum::cluster::wire::{OLDEST_WIRE_VERSION, WIRE_VERSION};
-use quotum::ledger::{Directory, FirstWindow, Ledger, OnSilence, ReplicaId, Slot};
+use quotum::ledger::{Directory, FirstWindow, Ledger, LostPods, OnSilence, ReplicaId, Slot};
 use quotum::{Limiter, Timestamp};
 
 use super::caller_load::CallerLoad;
@@ -107,6 +107,7 @@ impl World {
                 settings.on_silence = OnSilence::FairShare;
                 settings.patience = std::time::Duration::ZERO;
             }
+            Some(Canary::LossNeverConfirmed) => settings.absent_for *= 100,
             _ => {}
         }
         let addr = self.replicas[number].addr;
@@ -119,6 +120,10 @@ impl World {
             changes.starts(number, set, true_ms);
         }
         let limiter = self.limiter(&clock, version);
+        let reclaims = self.plan.losses.reclaiming >> (number % 64) & 1 == 1;
+        if reclaims != matches!(self.options.canary, Some(Canary::ReclaimIgnored | Canary::KeepIgnored)) {
+            limiter.set_lost_pods(LostPods::Reclaim);
+        }
         if self.plan.persists_state {
             self.restore_state(number, &limiter);
         }

@@ -20,6 +20,7 @@ mod in_flight;
 mod kubernetes;
 mod lifecycle;
 mod limits;
+mod lost_pods_oracle;
 mod measure;
 mod metered;
 mod network;

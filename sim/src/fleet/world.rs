@@ -237,6 +237,7 @@ impl World {
         if self.oracle.violation.is_none() {
             self.check();
             self.check_end();
+            self.check_losses();
         }
         self.oracle.finish();
         if let Some(windows) = self.windows_of_upstreams() {
@@ -271,7 +272,7 @@ impl World {
     /// Returns the interval between invariant checks. It is longer in runs of many windows, and if the gossip
     /// interval is 1 s or more.
     fn check_every(&self) -> Micros {
-        if self.plan.traffic.is_some() {
+        if self.plan.traffic.is_some() || !self.plan.losses.usable.is_empty() {
             return self.plan.window() / 10;
         }
         if self.plan.interval.as_millis() < 1_000 { CHECK_EVERY } else { self.plan.interval.as_micros() as Micros }

@@ -14,6 +14,9 @@ use quotum::{Caller, CallerDenied, CallerPermit, Limiter, Quota, Timestamp};
 use crate::Micros;
 use crate::rng::Rng;
 
+/// The number of frequent callers, and of all callers. Frequent callers have overlapping requests. The others are so
+/// rare that a replica may have left before their first request.
+const FREQUENT_CALLERS: usize = 3;
 const CALLERS: usize = 60;
 
 /// The number of additional callers that are sticky: each always sends to the same pod address, or to the same few.
@@ -34,6 +37,8 @@ pub(super) struct CallerReservations {
     rng: Rng,
     /// The amount reserved, by caller, quota and window start.
     sums: BTreeMap<(usize, Quota, Timestamp), u64>,
+    /// The highest value that each of those sums has had.
+    peaks: BTreeMap<(usize, Quota, Timestamp), u64>,
 }
 
 /// The name of the callers' limits.
@@ -41,7 +46,14 @@ const NAME: &str = "user";
 
 impl CallerReservations {
     pub(super) fn new(seed: u64) -> Self {
-        Self { rng: Rng::stream(seed, "callers"), sums: BTreeMap::new() }
+        Self { rng: Rng::stream(seed, "callers"), sums: BTreeMap::new(), peaks: BTreeMap::new() }
+    }
+
+    /// Returns the smallest fraction of a limit that a frequent caller reached in a window, or 1 without limits.
+    pub(super) fn least_peak(&self, quotas: &[Quota], start: Timestamp) -> f64 {
+        let keys = quotas.iter().flat_map(|quota| (0..FREQUENT_CALLERS).map(|caller| (caller, *quota, start)));
+        keys.map(|key| self.peaks.get(&key).map_or(0.0, |peak| *peak as f64 / key.1.amount() as f64))
+            .fold(1.0, f64::min)
     }
 }
 

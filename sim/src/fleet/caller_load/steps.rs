@@ -4,15 +4,11 @@ use std::task::{Context, Poll, Waker};
 
 use quotum::{Claim, Unit};
 
-use super::{CALLERS, CallerLoad, STICKY_CALLERS};
+use super::{CALLERS, CallerLoad, FREQUENT_CALLERS, STICKY_CALLERS};
 use crate::fleet::world::World;
 
 /// Maximum number of waiting and admitted caller requests at one replica.
 const MAX_IN_FLIGHT: usize = 40;
-
-/// The number of frequent callers, and of all callers. Frequent callers have overlapping requests. The others are so
-/// rare that a replica may have left before their first request.
-const FREQUENT_CALLERS: usize = 3;
 
 impl World {
     /// Runs one tick of a replica's callers: settles finished requests, starts new ones and polls the waiting ones.
@@ -69,7 +65,9 @@ impl World {
             for (quota, start) in permit.charged() {
                 let sum = reserved.entry((*caller, quota, start)).or_default();
                 *sum += permit.claim().amount(quota.unit());
-                if *sum > quota.amount() {
+                let peak = self.reserved.peaks.entry((*caller, quota, start)).or_default();
+                *peak = (*peak).max(*sum);
+                if *sum > quota.amount() + self.plan.losses.extra_halves * quota.amount().div_ceil(2) {
                     over = Some(format!("caller {caller}: {sum} reserved of {quota} in the window from {start:?}"));
                 }
             }

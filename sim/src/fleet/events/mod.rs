@@ -6,6 +6,7 @@
 //! event, each replica's outgoing messages, wake-ups and deadlines have been collected.
 
 mod boundary;
+mod silence_bugs;
 mod slot_bugs;
 mod steps;
 mod usage_bugs;
@@ -72,9 +73,10 @@ fn describe(message: &Message) -> String {
         Message::Digest(digest) => format!("digest {digest:016x}"),
         Message::Totals(totals) => format!("{totals:?}"),
         Message::Seat(seat) => format!("{seat:?}"),
-        Message::Heir(of) => match (message.to_usage(), message.to_slots()) {
-            (Some(bytes), _) => format!("usage {}", hex(&bytes)),
-            (_, Some(bytes)) => format!("slots {}", hex(&bytes)),
+        Message::Heir(of) => match (message.to_usage(), message.to_slots(), message.to_silence()) {
+            (Some(bytes), ..) => format!("usage {}", hex(&bytes)),
+            (.., Some(bytes)) => format!("silence {}", hex(&bytes)),
+            (_, Some(bytes), _) => format!("slots {}", hex(&bytes)),
             _ => format!("handoff target of {of:?}"),
         },
         Message::Pause(limit, until) => format!("{limit:?} pauses until {until:?}"),

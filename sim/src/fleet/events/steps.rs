@@ -44,6 +44,13 @@ impl World {
         if self.options.canary == Some(Canary::ReclaimByTimeout) {
             self.reclaim_unreachable(replica);
         }
+        if self.options.canary == Some(Canary::MinorityStops) {
+            self.with(replica, |ledger, now| {
+                if 2 * ledger.silent(now).len() > ledger.peers().len() {
+                    ledger.leave(now);
+                }
+            });
+        }
         self.refresh_peers(replica);
         self.with(replica, Ledger::handle_tick);
         self.write_usage_log(replica, usize::MAX);
@@ -225,7 +232,7 @@ impl World {
                 self.reach(match proof {
                     Proof::Told => "death reported by a peer",
                     Proof::SameSlot => "death confirmed by restart",
-                    Proof::Absent => "death confirmed by absence",
+                    Proof::Absent | Proof::Lost => "death confirmed by absence",
                     _ => "death confirmed by forget",
                 });
             }

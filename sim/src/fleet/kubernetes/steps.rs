@@ -1,9 +1,10 @@
 //! Reconciliation of the Deployment: starting, replacing and stopping pods.
 
-use quotum::ledger::Ledger;
+use quotum::ledger::{Ledger, MAX_LEAD};
 
 use super::{Action, Cluster};
 use crate::Micros;
+use crate::canary::Canary;
 use crate::fault::Fault;
 use crate::fleet::queue::Event;
 use crate::fleet::world::World;
@@ -125,11 +126,19 @@ impl World {
                 continue;
             }
             self.set_clock(replica);
-            let is_ready = match self.cluster().spec.readiness {
+            let readiness = self.cluster().spec.readiness;
+            let is_ready = match readiness {
+                _ if self.options.canary == Some(Canary::ReadyBeforeJoining) => true,
                 Readiness::Port => self.at >= self.replicas[replica].born + self.cluster().pods[&slot].startup,
                 Readiness::Limiter => (self.replicas[replica].process.as_ref())
                     .is_some_and(|process| process.limiter.with_ledger(|ledger, now| ledger.is_ready(now))),
             };
+            let due = self.replicas[replica].born + (self.plan.settings.patience + MAX_LEAD).as_micros() as Micros;
+            let is_restart = replica >= self.plan.slots && self.replicas[replica].leaving.is_none();
+            if !is_ready && is_restart && self.plan.losses.is_connected && self.at > due + RECONCILE_EVERY {
+                self.oracle
+                    .violated(self.at, "a new pod becomes ready", || format!("replica {replica} is still unready"));
+            }
             if is_ready {
                 let at = self.at;
                 self.cluster().ready_since.insert(replica, at);
@@ -157,7 +166,8 @@ impl World {
         if cluster.pods.len() < self.plan.slots + usize::from(!old.is_empty() && !is_in_place) {
             return self.add_pod();
         }
-        if !new.iter().all(|slot| self.is_available(*slot)) {
+        // A restart in place passes over a lost pod.
+        if !new.iter().all(|slot| self.is_available(*slot) || (is_in_place && cluster.lost.contains(slot))) {
             return;
         }
         match old.into_iter().min_by_key(|slot| self.is_available(*slot)) {

@@ -4,7 +4,7 @@ use quotum::ledger::{CallerOp, Message, ReplicaId, Row, Transmit};
 
 use super::corrupt_outgoing;
 use crate::canary::Canary;
-use crate::fleet::events::slot_bugs;
+use crate::fleet::events::{silence_bugs, slot_bugs};
 use crate::fleet::world::World;
 
 impl World {
@@ -66,6 +66,7 @@ impl World {
                 }
                 _ => {
                     let is_leaving = self.by_id.get(&from).is_some_and(|it| self.replicas[*it].leaving.is_some());
+                    silence_bugs::corrupt(canary, message);
                     slot_bugs::corrupt(canary, is_leaving, message);
                     self.boundary.usage.corrupt(canary, (from, me), message);
                 }

@@ -1,0 +1,28 @@
+//! What a plan with lost pods promises. It follows from the plan's faults, never from what the replicas report.
+
+use std::ops::Range;
+
+use crate::Micros;
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Losses {
+    /// The n-th process has `lost_pods: reclaim` if bit n modulo 64 is set.
+    pub(crate) reclaiming: u64,
+    /// The address numbers of pods that are cut off while they serve. All others together must stay within the limit.
+    pub(crate) cut_off: Vec<usize>,
+    /// How many halves of its limit a caller may get extra.
+    pub(crate) extra_halves: u64,
+    /// Whether every new pod can reach its peers, and so must be ready after `patience` and the lead time.
+    pub(crate) is_connected: bool,
+    pub(crate) usable: Vec<Usable>,
+    /// No window that starts at this time or later may exceed the limit.
+    pub(crate) healed: Option<Micros>,
+}
+
+/// The fractions of their limits that the deployment and each busy caller must get, in windows that start in a period.
+#[derive(Clone, Debug)]
+pub(crate) struct Usable {
+    pub(crate) starts: Range<Micros>,
+    pub(crate) deployment: f64,
+    pub(crate) callers: f64,
+}
