@@ -255,6 +255,7 @@ impl Cluster {
         let local_addr = socket.local_addr().map_err(|source| JoinError::Bind { addr, source })?;
         let discovery = config.seeds.discovery(&net);
         let advertise = advertise(&*net, &*discovery, &config, local_addr).await?;
+        discovery.prefer_family_of(advertise.ip());
 
         let mut random = [0; 16];
         getrandom::fill(&mut random).map_err(JoinError::Randomness)?;

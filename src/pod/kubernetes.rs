@@ -16,6 +16,8 @@ pub struct Pods {
     pub namespace: String,
     /// The API server's URL.
     pub api: String,
+    /// The name of the container that runs quotum.
+    pub container: Option<String>,
 }
 
 /// Failure to determine the API server's address or the pod's namespace.
@@ -54,6 +56,7 @@ impl Pods {
             return Err(ApiServerError::NotInKubernetes);
         };
         let host = if host.contains(':') { format!("[{host}]") } else { host };
+        let container = env("QUOTUM_CONTAINER");
         let namespace = match env("QUOTUM_NAMESPACE") {
             Some(namespace) => namespace,
             None => {
@@ -61,7 +64,7 @@ impl Pods {
                 file::text(path.as_ref(), file::read(path.as_ref())?)?.trim().to_owned()
             }
         };
-        Ok(Self { selector, namespace, api: format!("https://{host}:{port}") })
+        Ok(Self { selector, namespace, api: format!("https://{host}:{port}"), container })
     }
 
     /// Returns seeds that discover peers through the API server, and also through the headless Service `host` if given.
@@ -87,7 +90,7 @@ impl Pods {
             Some(host) => Kube::new(Arc::new(UdpNet), host, port, config),
             None => Kube::by_labels(port, config),
         };
-        Ok(Seeds::By(Arc::new(kube?)))
+        Ok(Seeds::By(Arc::new(kube?.in_container(self.container.clone()))))
     }
 
     /// Stand-in for builds without the `kube` feature.

@@ -4,8 +4,8 @@
 
 use std::fmt;
 use std::io;
-use std::net::SocketAddr;
-use std::sync::Arc;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -28,18 +28,25 @@ pub struct Dns<N> {
     net: Arc<N>,
     host: String,
     port: u16,
+    /// An address of the IP family that this replica gossips in.
+    family: OnceLock<IpAddr>,
 }
 
 impl<N: Net> Dns<N> {
     /// Creates a discovery that resolves `host` through `net`. All replicas gossip on UDP `port`.
     pub fn new(net: Arc<N>, host: &str, port: u16) -> Self {
-        Self { net, host: host.to_owned(), port }
+        Self { net, host: host.to_owned(), port, family: OnceLock::new() }
     }
 
     async fn lookup(&self) -> io::Result<Vec<SocketAddr>> {
         let result = tokio::time::timeout(LOOKUP_TIMEOUT, self.net.lookup(&self.host)).await;
         let ips = result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))?;
-        Ok(ips.into_iter().map(|ip| SocketAddr::new(ip.to_canonical(), self.port)).collect())
+        let addrs = ips.into_iter().map(|ip| SocketAddr::new(ip.to_canonical(), self.port));
+        // A pod with an A and an AAAA record must count once.
+        let (same, other): (Vec<_>, Vec<_>) =
+            addrs.partition(|addr| self.family.get().is_none_or(|own| own.is_ipv4() == addr.is_ipv4()));
+        // If this pod advertises the wrong family, its status must show what the name does list.
+        Ok(if same.is_empty() { other } else { same })
     }
 }
 
@@ -67,6 +74,10 @@ impl<N: Net> Discovery for Dns<N> {
 
     async fn towards(&self) -> io::Result<Option<SocketAddr>> {
         Ok(self.lookup().await?.first().copied())
+    }
+
+    fn prefer_family_of(&self, own: IpAddr) {
+        self.family.get_or_init(|| own);
     }
 }
 

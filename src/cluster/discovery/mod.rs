@@ -15,7 +15,7 @@ mod seeds;
 use std::fmt;
 use std::future::Future;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -75,6 +75,11 @@ pub trait Discovery: fmt::Debug + Send + Sync + 'static {
     async fn towards(&self) -> io::Result<Option<SocketAddr>> {
         Ok(None)
     }
+
+    /// Receives an address of the IP family that this replica gossips in, before the first lookup. A source that has
+    /// both an IPv4 and an IPv6 address for each replica must list only one of them.
+    #[doc(hidden)]
+    fn prefer_family_of(&self, _own: IpAddr) {}
 }
 
 /// The result of a discovery lookup.
@@ -138,8 +143,16 @@ pub(crate) async fn advertised<N: Net>(
     if discovery.directory() == Directory::Alone {
         return Ok(([127, 0, 0, 1], bound.port()).into());
     }
+    // Unlike `[::]`, `0.0.0.0` receives only one family.
+    if bound.is_ipv4() {
+        discovery.prefer_family_of(bound.ip());
+    }
     let towards = discovery.towards().await?;
     let towards = towards.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "discovery returned no address"))?;
+    if bound.is_ipv4() && canonical(towards).is_ipv6() {
+        let problem = format!("discovery returned the IPv6 address {towards}, but {bound} receives only IPv4");
+        return Err(io::Error::new(io::ErrorKind::AddrNotAvailable, problem));
+    }
     let ip = net.local_ip_towards(towards).await?;
     Ok(SocketAddr::new(ip.to_canonical(), bound.port()))
 }

@@ -5,10 +5,11 @@
 
 mod api;
 mod pods;
+mod spec;
 
 use std::fmt;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex as StdMutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -108,6 +109,13 @@ impl<N: Net> Kube<N> {
         let state = Mutex::new(state);
         let fallback = StdMutex::default();
         Ok(Self { api: Api::new(config)?, dns: None, port, state, fallback })
+    }
+
+    /// Names the container that runs quotum in pods whose specification does not set `QUOTUM_CONTAINER`.
+    #[cfg(feature = "pod")]
+    pub(crate) fn in_container(mut self, name: Option<String>) -> Self {
+        self.state.get_mut().pods.container = name;
+        self
     }
 
     /// Waits for a relevant change, for at most the DNS lookup interval, and returns the current pods.
@@ -254,6 +262,14 @@ impl<N: Net> Discovery for Kube<N> {
         match &self.dns {
             Some(dns) => dns.towards().await,
             None => Ok(self.api.address()),
+        }
+    }
+
+    fn prefer_family_of(&self, own: IpAddr) {
+        self.dns.iter().for_each(|dns| dns.prefer_family_of(own));
+        // Only a lookup holds the lock, and none has started.
+        if let Ok(mut state) = self.state.try_lock() {
+            state.pods.family = Some(own);
         }
     }
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
+use super::spec::Spec;
 use crate::cluster::discovery::Answer;
 use crate::ledger::{Gone, Timestamp};
 
@@ -26,7 +27,8 @@ const STATUS_UNKNOWN: &str = "ContainerStatusUnknown";
 #[serde(rename_all = "camelCase", default)]
 pub(super) struct Pod {
     pub(super) metadata: Metadata,
-    pub(super) status: Status,
+    spec: Spec,
+    pub(super) status: Box<Status>,
 }
 
 /// A pod's identity and resource version.
@@ -46,6 +48,9 @@ pub(super) struct Status {
     phase: String,
     #[serde(rename = "podIP")]
     pub(super) pod_ip: String,
+    /// One address for each IP family.
+    #[serde(rename = "podIPs")]
+    pod_ips: Option<Vec<PodIp>>,
     pub(super) container_statuses: Option<Vec<Container>>,
     /// The pod's init containers. Native sidecars are among them.
     init_container_statuses: Option<Vec<Container>>,
@@ -53,10 +58,17 @@ pub(super) struct Status {
     ephemeral_container_statuses: Option<Vec<Container>>,
 }
 
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+struct PodIp {
+    ip: String,
+}
+
 /// The status of one container.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(super) struct Container {
+    name: String,
     state: State,
     last_state: State,
 }
@@ -104,8 +116,11 @@ impl Pod {
         timestamp(self.metadata.deletion_timestamp.as_deref()?)
     }
 
-    fn ip(&self) -> Option<IpAddr> {
-        self.status.pod_ip.parse::<IpAddr>().ok().map(|ip| ip.to_canonical())
+    /// Returns the pod's address in the IP family of `family`, or else its primary address.
+    fn ip(&self, family: Option<IpAddr>) -> Option<IpAddr> {
+        let parse = |text: &str| text.parse::<IpAddr>().ok().map(|ip| ip.to_canonical());
+        let mut all = self.status.pod_ips.iter().flatten().filter_map(|entry| parse(&entry.ip));
+        family.and_then(|own| all.find(|ip| ip.is_ipv4() == own.is_ipv4())).or_else(|| parse(&self.status.pod_ip))
     }
 
     fn containers(&self) -> &[Container] {
@@ -114,7 +129,7 @@ impl Pod {
 
     /// Returns the init and ephemeral containers, which can also run a process at the pod's address.
     fn auxiliary_containers(&self) -> impl Iterator<Item = &Container> {
-        let Status { init_container_statuses, ephemeral_container_statuses, .. } = &self.status;
+        let Status { init_container_statuses, ephemeral_container_statuses, .. } = &*self.status;
         [init_container_statuses, ephemeral_container_statuses].into_iter().flatten().flatten()
     }
 
@@ -137,14 +152,16 @@ impl Pod {
     }
 
     /// Returns a cutoff: any quotum process that started in this pod before it has exited. That is the last exit time
-    /// if all containers have exited, because any of them could run quotum. If only the sole main container has not, it
-    /// is the end of that container's previous run.
-    fn ended_by(&self) -> Option<Timestamp> {
-        self.ended().or_else(|| match self.containers() {
-            [only] if self.auxiliary_containers().all(|other| other.ended().is_some()) => {
-                only.last_state.terminated.as_ref()?.at()
-            }
-            _ => None,
+    /// if all containers have exited. Otherwise it is the end of the latest run of quotum's container: the one with this
+    /// name, or the sole main container if all others have exited.
+    fn ended_by(&self, name: Option<&str>) -> Option<Timestamp> {
+        self.ended().or_else(|| {
+            let named = self.containers().iter().chain(self.auxiliary_containers()).find(|it| Some(&*it.name) == name);
+            let container = named.or_else(|| match self.containers() {
+                [only] if self.auxiliary_containers().all(|other| other.ended().is_some()) => Some(only),
+                _ => None,
+            })?;
+            container.ended().or_else(|| container.last_state.terminated.as_ref()?.at())
         })
     }
 }
@@ -162,6 +179,10 @@ pub(super) enum Event {
 #[derive(Debug)]
 pub(super) struct Pods {
     port: u16,
+    /// An address of the IP family that this replica gossips in.
+    pub(super) family: Option<IpAddr>,
+    /// The container that runs quotum in pods that do not name one.
+    pub(super) container: Option<String>,
     /// Existing pods, by uid.
     by_uid: BTreeMap<String, Pod>,
     /// Address and exit time of exited processes, by pod uid. Included in every result, because we may first learn of a
@@ -174,7 +195,14 @@ pub(super) struct Pods {
 impl Pods {
     /// Creates an empty set of pods that gossip on `port`.
     pub(super) fn new(port: u16) -> Self {
-        Self { port, by_uid: BTreeMap::new(), ended: BTreeMap::new(), now: Timestamp::ZERO }
+        Self {
+            port,
+            family: None,
+            container: None,
+            by_uid: BTreeMap::new(),
+            ended: BTreeMap::new(),
+            now: Timestamp::ZERO,
+        }
     }
 
     /// Moves the clock forward.
@@ -201,7 +229,8 @@ impl Pods {
         let before = (self.listed(), self.ended.clone());
         let (Event::Applied(pod) | Event::Deleted(pod)) = &event;
         let uid = pod.metadata.uid.clone();
-        if let (Some(ip), Some(by)) = (pod.ip(), pod.ended_by()) {
+        let container = pod.spec.quotum_container(self.container.as_deref(), self.port);
+        if let (Some(ip), Some(by)) = (pod.ip(self.family), pod.ended_by(container)) {
             let end = self.ended.entry(uid.clone()).or_insert((SocketAddr::new(ip, self.port), by));
             end.1 = end.1.max(by);
         }
@@ -223,7 +252,7 @@ impl Pods {
     fn listed(&self) -> Vec<SocketAddr> {
         let running = self.by_uid.values().filter(|pod| pod.ended().is_none() && !pod.is_over());
         let running = running.filter(|pod| pod.deadline().is_none_or(|at| at > self.now));
-        running.filter_map(|pod| Some(SocketAddr::new(pod.ip()?, self.port))).collect()
+        running.filter_map(|pod| Some(SocketAddr::new(pod.ip(self.family)?, self.port))).collect()
     }
 
     /// Returns the discovery result: the addresses of pods that may be running, and of processes known to have exited.
@@ -398,6 +427,56 @@ mod tests {
                 "{others}: no main container has started"
             );
             assert!(!proves(&running(), others, &json!([again])), "{others}: the main container is still running");
+        }
+    }
+
+    /// Returns whether an exit of the container `crashed` proves a death, in a pod with `app` and a sidecar `quotum`.
+    fn crash_is_proof(crashed: &str, spec: Value, default: Option<&str>) -> bool {
+        let exit = json!({"terminated": {"reason": "Error", "finishedAt": AT}});
+        let [now, earlier] = ["state", "lastState"].map(|state| {
+            let of =
+                |name: &str| json!([{"name": name, state: if name == crashed { exit.clone() } else { json!({}) }}]);
+            let status =
+                json!({"podIP": "10.0.0.1", "containerStatuses": of("app"), "initContainerStatuses": of("quotum")});
+            let mut pods = Pods { container: default.map(Into::into), ..Pods::new(7946) };
+            pods.list(vec![serde_json::from_value(json!({"spec": spec, "status": status})).unwrap()]);
+            assert_eq!(pods.listed(), [addr("10.0.0.1")], "the container may start again");
+            pods.answer().gone == [Gone::Address { addr: addr("10.0.0.1"), started_by: at() }]
+        });
+        assert_eq!(now, earlier);
+        now
+    }
+
+    #[test]
+    fn only_the_exit_of_quotums_container_proves_a_death() {
+        let named = |name: &str| json!([{"name": name, "env": [{"name": "QUOTUM_CONTAINER", "value": name}]}]);
+        let with_port = json!([{"name": "quotum", "ports": [{"containerPort": 7946, "protocol": "UDP"}]}]);
+        for (spec, default, expected) in [
+            (json!({"initContainers": named("quotum")}), None, Some("quotum")),
+            (json!({"containers": named("app")}), None, Some("app")),
+            (json!({"initContainers": named("quotum")}), Some("app"), Some("quotum")),
+            (json!({"initContainers": with_port}), Some("quotum"), Some("quotum")),
+            (json!({"initContainers": with_port}), Some("app"), None),
+            (json!({"initContainers": named("quotum"), "containers": named("app")}), Some("app"), None),
+            (json!({}), Some("mistyped"), None),
+            (json!({}), None, None),
+        ] {
+            for crashed in ["app", "quotum"] {
+                let is_proof = crash_is_proof(crashed, spec.clone(), default);
+                assert_eq!(is_proof, expected == Some(crashed), "{crashed} in {spec} with {default:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn dual_stack_pod_is_listed_and_confirmed_dead_in_the_advertised_family() {
+        for own in ["10.0.0.1", "fd00::1"].map(addr) {
+            let mut both = pod("a", "10.0.0.1", json!([{"lastState": terminated(AT, "Error")[0]["state"]}]));
+            both.status.pod_ips = serde_json::from_value(json!([{"ip": "10.0.0.1"}, {"ip": "fd00::1"}])).unwrap();
+            let mut pods = Pods { family: Some(own.ip()), ..Pods::new(7946) };
+            pods.list(vec![both, pod("b", "10.0.0.2", running())]);
+            let gone = vec![Gone::Address { addr: own, started_by: at() }];
+            assert_eq!(pods.answer(), Answer { listed: Some(vec![own, addr("10.0.0.2")]), gone });
         }
     }
 
