@@ -184,10 +184,12 @@ These variables have no flag. The config field that each one sets is in parenthe
   QUOTUM_PARALLEL      Set to fleet to apply LiteLLM's max_parallel_requests across all pods [default: not enforced]
   QUOTUM_FIRST_WINDOW  Whether a new fleet admits requests in its first window (gossip.first_window) [default: admit]
   QUOTUM_ABSENT_FOR    How long a pod must be missing to count as dead (gossip.absent_for) [default: 5m]
+  QUOTUM_LOST_PODS     Set to reclaim to let the other pods use a silent pod's share (gossip.lost_pods) [default: keep]
   QUOTUM_ON_SILENCE    What a new pod does if a peer never replies (gossip.on_silence) [default: fair_share]
   QUOTUM_PATIENCE      How long a new pod waits for that reply (gossip.patience) [default: 30s]
   QUOTUM_PODS          Label selector to find pods through the Kubernetes API (gossip.pods) [default: API not used]
   QUOTUM_NAMESPACE     Kubernetes namespace of those pods [default: the service account's]
+  QUOTUM_CONTAINER     The container that runs quotum, in a Kubernetes pod with several [default: the only one]
   QUOTUM_FORWARD_PROXY Set to none to ignore HTTPS_PROXY and similar (proxy.forward_proxy) [default: environment]
   RUST_LOG             Log filter [default: info,chitchat=warn]
 

@@ -16,8 +16,8 @@ use tokio::task::JoinSet;
 use super::admin::{self, AdminPod};
 use super::reread::{self, Files, Reread};
 use super::settings::{self, EnvError};
-use super::{alone, environment, shutdown};
-use crate::cluster::{Cluster, ClusterConfig, JoinError, Seeds, UdpNet};
+use super::{alone, environment, shutdown, startup};
+use crate::cluster::{Cluster, ClusterConfig, JoinError, Seeds};
 use crate::layer::parts::CallerEstimates;
 use crate::layer::{Deployment, Dialect, LimitLayer};
 use crate::telemetry::Telemetry;
@@ -66,7 +66,7 @@ impl Pod {
     ///
     /// It also reloads `QUOTUM_GOSSIP_KEY_FILE` when that changes, serves [`Pod::router`] at `QUOTUM_ADMIN_LISTEN`, and
     /// reads [`Pod::linger`] from `QUOTUM_LINGER` and [`Pod::admin_credentials_file`] from
-    /// `QUOTUM_ADMIN_CREDENTIALS_FILE`.
+    /// `QUOTUM_ADMIN_CREDENTIALS_FILE`. If `QUOTUM_LOST_PODS` is set, it overrides [`Limiter::set_lost_pods`].
     ///
     /// # Errors
     /// If a variable cannot be used, or the pod cannot join.
@@ -81,7 +81,10 @@ impl Pod {
             let problem = "the limiter has no state directory. Build it with Builder::from_env, or unset this variable";
             return Err(invalid("QUOTUM_STATE_DIR", problem.to_owned()));
         }
-        let mut pod = Self::start(limiter, config).await.map_err(name_variable)?.linger(linger);
+        if let Some(lost_pods) = settings::lost_pods(&environment)? {
+            limiter.set_lost_pods(lost_pods);
+        }
+        let mut pod = Self::start_with(limiter, config, listener.as_ref()).await.map_err(name_variable)?.linger(linger);
         pod = credentials_file.into_iter().fold(pod, Self::admin_credentials_file);
         if let Some((path, cluster)) = key_file.zip(pod.cluster.as_ref()) {
             let files = Files::new(vec![Reread::key_file(path, cluster)], reread::log);
@@ -100,11 +103,19 @@ impl Pod {
     /// # Errors
     /// As [`Cluster::join`].
     pub async fn start(limiter: &Limiter, config: ClusterConfig) -> Result<Self, JoinError> {
+        Self::start_with(limiter, config, None).await
+    }
+
+    async fn start_with(
+        limiter: &Limiter,
+        config: ClusterConfig,
+        admin: Option<&TcpListener>,
+    ) -> Result<Self, JoinError> {
         let (mut tasks, mut cluster) = (JoinSet::new(), None);
         if config.seeds == Seeds::Alone {
             tasks.spawn(alone::drive(limiter.clone()));
         } else {
-            cluster = Some(Arc::new(Cluster::join(limiter, config, UdpNet).await?));
+            cluster = Some(Arc::new(startup::join(limiter, config, admin).await?));
         }
         let state = Arc::new(State {
             limiter: Mutex::new(limiter.clone()),

@@ -14,6 +14,7 @@ pub mod operator;
 pub mod reread;
 pub mod settings;
 pub mod shutdown;
+pub mod startup;
 pub mod terminal;
 pub mod terms;
 pub mod zone;

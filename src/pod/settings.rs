@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::kubernetes::{Pods, check_selector};
 use super::{Environment, duration, environment, file};
 use crate::cluster::{ClusterConfig, SeedError, Seeds};
-use crate::ledger::{FirstWindow, OnSilence};
+use crate::ledger::{FirstWindow, LostPods, OnSilence};
 use crate::{Builder, Limiter};
 
 const DAY: Duration = Duration::from_secs(86_400);
@@ -37,6 +37,9 @@ impl ClusterConfig {
     ///
     /// Without `QUOTUM_SEEDS` the seeds are [`Seeds::Alone`], and there is no fleet to join. The key file is read
     /// once; [`Cluster::rekey`](crate::cluster::Cluster::rekey) applies later changes.
+    ///
+    /// `QUOTUM_LOST_PODS` is a setting of the limiter, which [`Pod::from_env`](crate::Pod::from_env) applies. A program
+    /// that joins in another way calls [`Limiter::set_lost_pods`].
     ///
     /// # Errors
     /// Names the first variable whose value cannot be used.
@@ -94,6 +97,14 @@ pub fn cluster(env: Environment<'_>) -> Result<(ClusterConfig, Option<PathBuf>),
     Ok((config, env("QUOTUM_GOSSIP_KEY_FILE").map(PathBuf::from)))
 }
 
+/// Returns the argument for [`Limiter::set_lost_pods`], if one is set.
+///
+/// # Errors
+/// If `QUOTUM_LOST_PODS` is neither `keep` nor `reclaim`.
+pub fn lost_pods(env: Environment<'_>) -> Result<Option<LostPods>, EnvError> {
+    read(env, "QUOTUM_LOST_PODS", parse_lost_pods)
+}
+
 /// Returns the address of the admin endpoints, if one is set.
 ///
 /// # Errors
@@ -143,6 +154,10 @@ pub(crate) fn absent_for(text: &str) -> Result<Duration, String> {
 
 pub(crate) fn patience(text: &str) -> Result<Duration, String> {
     duration_within(text, (Duration::ZERO, DAY))
+}
+
+pub(crate) fn parse_lost_pods(text: &str) -> Result<LostPods, String> {
+    choice(text, &[("keep", LostPods::Keep), ("reclaim", LostPods::Reclaim)])
 }
 
 pub(crate) fn on_silence(text: &str) -> Result<OnSilence, String> {

@@ -41,7 +41,7 @@ use self::downstream::tls;
 use self::downstream::workers;
 use self::records::writer::Writer;
 use self::upstream::clients;
-use crate::cluster::{Cluster, ClusterConfig, Seeds, UdpNet};
+use crate::cluster::{Cluster, ClusterConfig, Seeds};
 use crate::{Builder, Limiter, Quota};
 use serde_json::json;
 use tokio::net::TcpListener;
@@ -52,6 +52,7 @@ use crate::config::model::envoy::Xds;
 use crate::config::model::secret_files;
 use crate::config::{Bounds, Config, Deployment, Gossip, Listen, Source};
 use crate::envoy;
+use crate::pod::startup;
 use crate::stub::{self, Behaviour, Stub};
 use crate::telemetry::{ReloadState, Telemetry};
 
@@ -102,7 +103,12 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
     let telemetry = Arc::new(Telemetry::new());
     let records = start_records(&config, &telemetry)?;
     let limiter = limits(&config).build()?;
-    let cluster = join(&config, &limiter).await?;
+    let cluster = tokio::select! {
+        biased;
+        cluster = join(&config, &limiter, &admin_port) => cluster?,
+        // A pod that still waits for DNS has nothing to transfer.
+        _ = async { tokio::time::sleep(startup::USUAL_JOIN).await; signals.next().await } => return Ok(()),
+    };
     let certified = config.proxy.tls.as_ref().map(|tls| tls.certified.clone());
     let tls = certified.map(tls::Tls::new).transpose()?.map(Arc::new);
     let client = clients::factory(&config.proxy)?;
@@ -283,7 +289,7 @@ fn stub_deployment(stub: SocketAddr) -> Deployment {
     }
 }
 
-async fn join(config: &Config, limiter: &Limiter) -> Result<Option<Arc<Cluster>>, StartError> {
+async fn join(config: &Config, limiter: &Limiter, admin: &TcpListener) -> Result<Option<Arc<Cluster>>, StartError> {
     let gossip = &config.gossip;
     if gossip.seeds == Seeds::Alone && gossip.pods.is_none() {
         tokio::spawn(crate::pod::alone::drive(limiter.clone()));
@@ -304,7 +310,8 @@ async fn join(config: &Config, limiter: &Limiter) -> Result<Option<Arc<Cluster>>
         first_window: gossip.first_window,
         ..ClusterConfig::new(seeds(gossip)?)
     };
-    let joined = Cluster::join(limiter, cluster, UdpNet).await;
+    limiter.set_lost_pods(gossip.lost_pods);
+    let joined = startup::join(limiter, cluster, Some(admin)).await;
     Ok(Some(Arc::new(joined.map_err(StartError::Join)?)))
 }
 

@@ -255,6 +255,7 @@ fn needs_restart(running: &Config, read: &Config) -> Vec<&'static str> {
         ("gossip.key_file", a.key_file != b.key_file),
         ("gossip.insecure", a.insecure != b.insecure),
         ("gossip.absent_for", a.absent_for != b.absent_for),
+        ("gossip.lost_pods", a.lost_pods != b.lost_pods),
         ("gossip.on_silence", a.on_silence != b.on_silence),
         ("gossip.patience", a.patience != b.patience),
         ("gossip.first_window", a.first_window != b.first_window),

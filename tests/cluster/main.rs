@@ -3,6 +3,7 @@
 mod loopback;
 
 mod budgets;
+mod dual_stack;
 mod gossip;
 #[cfg(feature = "kube")]
 mod kube;
@@ -10,4 +11,6 @@ mod lifecycle;
 #[path = "../support/size.rs"]
 mod size;
 mod slots;
+#[cfg(feature = "pod")]
+mod startup;
 mod traffic;

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use quotum::cluster::{ClusterConfig, JoinError, Seeds};
+use quotum::ledger::LostPods;
 use quotum::pod::{environment, settings};
 use quotum::{Builder, EnvError};
 
@@ -23,6 +24,7 @@ pub(crate) struct JoinArguments {
     pub(crate) interval: Option<Duration>,
     pub(crate) patience: Option<Duration>,
     pub(crate) on_silence: Option<String>,
+    pub(crate) lost_pods: Option<String>,
     pub(crate) first_window: Option<String>,
     pub(crate) state_dir: Option<PathBuf>,
 }
@@ -39,6 +41,7 @@ impl JoinArguments {
             "QUOTUM_NODE" => ("node", self.node.clone()),
             "QUOTUM_GOSSIP_KEY_FILE" => ("key_file", self.key_file.clone()),
             "QUOTUM_ON_SILENCE" => ("on_silence", self.on_silence.clone()),
+            "QUOTUM_LOST_PODS" => ("lost_pods", self.lost_pods.clone()),
             "QUOTUM_FIRST_WINDOW" => ("first_window", self.first_window.clone()),
             _ => return None,
         })
@@ -56,6 +59,7 @@ impl JoinArguments {
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
     pub(crate) config: ClusterConfig,
+    pub(crate) lost_pods: LostPods,
     /// The file that the gossip keys were read from.
     pub(crate) key_file: Option<PathBuf>,
     pub(crate) state_dir: Option<PathBuf>,
@@ -71,6 +75,7 @@ impl Settings {
     pub(crate) fn read(passed: &JoinArguments) -> Result<Self, String> {
         let env = |name: &str| passed.argument(name).and_then(|(_, value)| value).or_else(|| environment(name));
         let (mut config, key_file) = settings::cluster(&env).map_err(|error| passed.describe(&error))?;
+        let lost_pods = settings::lost_pods(&env).map_err(|error| passed.describe(&error))?.unwrap_or_default();
         config.insecure = passed.insecure;
         config.interval = passed.interval.unwrap_or(config.interval);
         config.patience = passed.patience.unwrap_or(config.patience);
@@ -83,7 +88,7 @@ impl Settings {
         let state_dir = passed.state_dir.clone().or_else(|| settings::state_dir(&env)).map(std::path::absolute);
         let state_dir = state_dir.transpose().map_err(|error| format!("state_dir: {error}"))?;
         let admin_credentials_file = settings::admin_credentials_file(&env).map_err(|error| error.to_string())?;
-        Ok(Self { config, key_file, state_dir, admin, admin_credentials_file })
+        Ok(Self { config, lost_pods, key_file, state_dir, admin, admin_credentials_file })
     }
 
     /// Returns whether there are no other pods.

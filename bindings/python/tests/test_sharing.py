@@ -175,6 +175,13 @@ def test_an_invalid_variable_is_reported(variable, monkeypatch):
         joined()
 
 
+def test_lost_pods_is_checked_and_the_argument_overrides_the_variable(monkeypatch):
+    monkeypatch.setenv("QUOTUM_LOST_PODS", "later")
+    with pytest.raises(ValueError, match="lost_pods.*QUOTUM_LOST_PODS.*`later` is not one of: keep, reclaim"):
+        joined()
+    joined(lost_pods="reclaim").leave()
+
+
 def test_a_state_directory_without_join_is_reported(tmp_path, monkeypatch, capfd):
     monkeypatch.setenv("QUOTUM_STATE_DIR", str(tmp_path))
     Limiter({"gpt": {"tpm": 10}}).acquire("gpt", 1)

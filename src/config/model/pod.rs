@@ -14,7 +14,7 @@ use super::network::Network;
 use super::records::RecordsTarget;
 use super::scalar::Secret;
 use crate::cluster::{KeyRing, Seeds};
-use crate::ledger::{FirstWindow, OnSilence};
+use crate::ledger::{FirstWindow, LostPods, OnSilence};
 use crate::pod::kubernetes::Pods;
 
 /// The complete configuration of one pod.
@@ -59,6 +59,7 @@ pub struct Gossip {
     pub key_file: Option<PathBuf>,
     pub insecure: bool,
     pub absent_for: Duration,
+    pub lost_pods: LostPods,
     pub on_silence: OnSilence,
     pub patience: Duration,
     pub first_window: FirstWindow,

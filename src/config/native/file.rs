@@ -55,6 +55,7 @@ pub(in crate::config) struct Gossip {
     #[serde(deserialize_with = "or_default")]
     pub(in crate::config) insecure: bool,
     pub(in crate::config) absent_for: Text,
+    pub(in crate::config) lost_pods: Text,
     pub(in crate::config) on_silence: Text,
     pub(in crate::config) patience: Text,
     pub(in crate::config) first_window: Text,

@@ -260,6 +260,7 @@ impl Check<'_> {
         }
         let ms = Duration::from_millis;
         let absent_for = self.pick(&None, "", "QUOTUM_ABSENT_FOR", file.absent_for, "gossip.absent_for");
+        let lost_pods = self.pick(&None, "", "QUOTUM_LOST_PODS", file.lost_pods, "gossip.lost_pods");
         let on_silence = self.pick(&None, "", "QUOTUM_ON_SILENCE", file.on_silence, "gossip.on_silence");
         let patience = self.pick(&None, "", "QUOTUM_PATIENCE", file.patience, "gossip.patience");
         let first_window = self.pick(&None, "", "QUOTUM_FIRST_WINDOW", file.first_window, "gossip.first_window");
@@ -274,6 +275,7 @@ impl Check<'_> {
             key_file: path,
             insecure: file.insecure,
             absent_for: self.parsed(absent_for, settings::absent_for).unwrap_or(defaults.absent_for),
+            lost_pods: self.parsed(lost_pods, settings::parse_lost_pods).unwrap_or_default(),
             on_silence: self.parsed(on_silence, settings::on_silence).unwrap_or(defaults.on_silence),
             patience: self.parsed(patience, settings::patience).unwrap_or(defaults.patience),
             first_window: self.parsed(first_window, settings::first_window).unwrap_or(defaults.first_window),

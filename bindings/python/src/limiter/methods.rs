@@ -199,7 +199,7 @@ impl Limiter {
     #[pyo3(signature = (
         *, seeds = None, listen = None, advertise = None, cluster = None, node = None, key_file = None,
         insecure = false, interval = None, patience = None, on_silence = None, first_window = None,
-        state_dir = None
+        state_dir = None, lost_pods = None
     ))]
     #[expect(clippy::too_many_arguments, reason = "they are keywords in Python")]
     fn join(
@@ -217,6 +217,7 @@ impl Limiter {
         on_silence: Option<String>,
         first_window: Option<String>,
         state_dir: Option<PathBuf>,
+        lost_pods: Option<String>,
     ) -> PyResult<()> {
         let interval = interval.map(|value| seconds("interval", value)).transpose()?;
         let patience = patience.map(|value| seconds("patience", value)).transpose()?;
@@ -231,6 +232,7 @@ impl Limiter {
             interval,
             patience,
             on_silence,
+            lost_pods,
             first_window,
             state_dir,
         };

@@ -66,10 +66,10 @@ impl AdminPod for Owner {
     }
 }
 
-/// Serves the endpoints for as long as it is polled.
-pub(super) async fn serve(address: SocketAddr, owner: Owner) {
+/// Binds the port, retrying until it is free.
+async fn bind(address: SocketAddr) -> TcpListener {
     let mut tries = 0;
-    let listener = loop {
+    loop {
         match TcpListener::bind(address).await {
             Ok(listener) => break listener,
             Err(error) => {
@@ -80,6 +80,14 @@ pub(super) async fn serve(address: SocketAddr, owner: Owner) {
                 sleep(if tries < TRIES { RETRY_DELAY } else { ERROR_RETRY_DELAY }).await;
             }
         }
+    }
+}
+
+/// Serves the endpoints for as long as it is polled. `bound` is the port, if it is open already.
+pub(super) async fn serve(address: SocketAddr, bound: Option<TcpListener>, owner: Owner) {
+    let listener = match bound {
+        Some(listener) => listener,
+        None => bind(address).await,
     };
     let owner = Arc::new(owner);
     let router = admin::router(owner.clone()).into_make_service_with_connect_info::<SocketAddr>();

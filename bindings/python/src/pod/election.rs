@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quotum::Limiter;
-use quotum::cluster::{Cluster, ClusterConfig, JoinError, UdpNet};
+use quotum::cluster::{Cluster, ClusterConfig, JoinError};
 use quotum::ledger::FirstWindow;
-use quotum::pod::alone;
 use quotum::pod::file::FileError;
 use quotum::pod::reread::{Files, Reread};
+use quotum::pod::{alone, startup};
 use quotum::telemetry::Telemetry;
-use tokio::net::{UnixListener, UnixStream};
+use tokio::net::{TcpListener, UnixListener, UnixStream};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::admin::{self, Owner};
@@ -129,6 +129,11 @@ impl Shared {
         // When taking over from another worker without saved state, there is no record of how much quota that worker
         // spent.
         let is_unknown = history.was_guest && state_dir.is_none();
+        // If the port is busy, `admin::serve` retries and reports it.
+        let admin_port = match self.settings.admin {
+            Some(at) => TcpListener::bind(at).await.ok(),
+            None => None,
+        };
         if self.settings.is_alone() {
             if is_unknown {
                 book.forfeit();
@@ -138,9 +143,10 @@ impl Shared {
             if is_unknown {
                 config.first_window = FirstWindow::Wait;
             }
-            let joined = self
-                .until_stopped(join(&book.limiter(), config, self.settings.key_file.clone(), &self.telemetry))
-                .await;
+            let (limiter, key_file) = (book.limiter(), self.settings.key_file.clone());
+            limiter.set_lost_pods(self.settings.lost_pods);
+            let joined =
+                self.until_stopped(join(&limiter, config, admin_port.as_ref(), key_file, &self.telemetry)).await;
             *lock(&self.cluster) = joined.transpose().map_err(|error| {
                 book.close();
                 let why = settings::explain(&error);
@@ -163,7 +169,7 @@ impl Shared {
         tokio::select! {
             biased;
             () = stopped => {}
-            () = self.serve(&listener, &book) => {}
+            () = self.serve(&listener, admin_port, &book) => {}
         }
         let cluster = lock(&self.cluster).take();
         let within = self.stop.borrow().unwrap_or_default();
@@ -176,11 +182,11 @@ impl Shared {
     }
 
     /// Serves limiter requests from this worker and the others, and the admin endpoints, for as long as it is polled.
-    async fn serve(self: &Arc<Self>, listener: &UnixListener, book: &Arc<Book>) {
+    async fn serve(self: &Arc<Self>, listener: &UnixListener, admin_port: Option<TcpListener>, book: &Arc<Book>) {
         self.set_role(Role::Owner(book.clone()));
         let admin = async {
             if let Some(at) = self.settings.admin {
-                admin::serve(at, Owner::new(self, book)).await;
+                admin::serve(at, admin_port, Owner::new(self, book)).await;
             }
         };
         let drive = async {
@@ -271,10 +277,11 @@ fn listen(name: &str) -> io::Result<UnixListener> {
 async fn join(
     limiter: &Limiter,
     config: ClusterConfig,
+    admin_port: Option<&TcpListener>,
     key_file: Option<PathBuf>,
     telemetry: &Telemetry,
 ) -> Result<Arc<Cluster>, JoinError> {
-    let cluster = Arc::new(Cluster::join(limiter, config, UdpNet).await?);
+    let cluster = Arc::new(startup::join(limiter, config, admin_port).await?);
     if let Some(path) = key_file {
         let files = Files::new(vec![Reread::key_file(path, &cluster)], report);
         files.report_to(telemetry);

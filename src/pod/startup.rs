@@ -1,0 +1,65 @@
+//! Health probes of a pod that waits for DNS before it can join.
+//!
+//! Swarm and Consul list only healthy tasks, so the first pod's name resolves only after it has passed a probe.
+
+use std::io;
+use std::os::fd::AsFd;
+use std::time::Duration;
+
+use axum::Router;
+use axum::http::{StatusCode, header};
+use axum::routing::get;
+use tokio::net::TcpListener;
+
+use crate::Limiter;
+use crate::cluster::{Cluster, ClusterConfig, JoinError, UdpNet};
+
+/// A join that takes longer than this is waiting for DNS. Until then, requests stay in the backlog for the real
+/// endpoints. It is half of Kubernetes' default timeout of a probe.
+pub(crate) const USUAL_JOIN: Duration = Duration::from_millis(500);
+
+/// Attempts to join, each of which waits 30 s for DNS. Docker's first health check comes after 30 s by default, and a
+/// cache can hide the new record for another minute.
+const ATTEMPTS: u32 = 4;
+
+/// Joins a fleet. With an admin port, it waits longer for DNS, and meanwhile passes `/livez` and fails all else.
+///
+/// # Errors
+/// As [`Cluster::join`].
+pub async fn join(limiter: &Limiter, config: ClusterConfig, admin: Option<&TcpListener>) -> Result<Cluster, JoinError> {
+    let Some(admin) = admin else { return Cluster::join(limiter, config, UdpNet).await };
+    let attempts = async {
+        let mut attempt = 1;
+        loop {
+            match Cluster::join(limiter, config.clone(), UdpNet).await {
+                Err(JoinError::Advertise { .. }) if attempt < ATTEMPTS => attempt += 1,
+                joined => return joined,
+            }
+        }
+    };
+    let probes = async {
+        tokio::time::sleep(USUAL_JOIN).await;
+        let seeds = &config.seeds;
+        tracing::info!(event = "discovery_waiting", "waiting for {seeds}, to determine this pod's gossip address");
+        // Without a free file descriptor, probes wait until the pod has joined.
+        let _ = serve_probes(admin).await;
+        std::future::pending().await
+    };
+    tokio::select! {
+        biased;
+        joined = attempts => joined,
+        never = probes => never,
+    }
+}
+
+async fn serve_probes(admin: &TcpListener) -> io::Result<()> {
+    let listener = TcpListener::from_std(admin.as_fd().try_clone_to_owned()?.into())?;
+    // A connection that stayed open would never reach the real endpoints.
+    let respond = |status: StatusCode, text: &'static str| {
+        move || std::future::ready((status, [(header::CONNECTION, "close")], text))
+    };
+    let router = Router::new()
+        .route("/livez", get(respond(StatusCode::OK, "alive\n")))
+        .fallback(respond(StatusCode::SERVICE_UNAVAILABLE, "starting: waiting for discovery to list any pod\n"));
+    axum::serve(listener, router).await
+}
