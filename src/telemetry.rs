@@ -97,6 +97,8 @@ pub struct Telemetry {
     budgets: Mutex<(Vec<AccountUsage>, Vec<CallerFill>)>,
     slots: Mutex<Vec<SlotStatus>>,
     unplaced: AtomicU64,
+    /// The number of silent pods whose share is reclaimed.
+    pub(crate) reclaimed: Gauge,
     pub(crate) usage_log: Mutex<crate::UsageLogStatus>,
     history: History,
 }
@@ -144,6 +146,7 @@ impl Default for Telemetry {
             budgets: Mutex::default(),
             slots: Mutex::default(),
             unplaced: AtomicU64::new(0),
+            reclaimed: Gauge::default(),
             usage_log: Mutex::default(),
             history: History::default(),
         }
@@ -335,6 +338,8 @@ impl Telemetry {
             unplaced,
         );
         peers(&mut registry, status);
+        let help = "Silent pods whose share of the limits this pod has reclaimed";
+        registry.register("pods_reclaimed", help, self.reclaimed.clone());
         usage_log::register(&mut registry, &self.usage_log.lock().unwrap_or_else(PoisonError::into_inner));
         if let Some(fallback) = *self.fallback.lock().unwrap_or_else(PoisonError::into_inner) {
             let help = "1 while the Kubernetes API is unavailable and peers are discovered through DNS only";

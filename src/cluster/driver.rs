@@ -228,7 +228,9 @@ impl<N: Net> GossipLoop<N> {
             let rejected = std::mem::take(&mut self.rejected);
             let (blocked, silent, has_share) = limiter.with_ledger(|ledger, now| {
                 ledger.handle_rejected(rejected, now);
-                (ledger.blocked(now), ledger.silent(now), awaits_share && ledger.has_share(now))
+                let (mut blocked, reclaimed) = (ledger.blocked(now), ledger.reclaimed());
+                blocked.retain(|block| !reclaimed.contains(&block.who));
+                (blocked, ledger.silent(now), awaits_share && ledger.has_share(now))
             });
             self.blockers.update(blocked, now);
             self.unreachable_peers.update(silent, now);

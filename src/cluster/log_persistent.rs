@@ -94,7 +94,8 @@ impl ProblemLog {
         let mut news = Vec::new();
         let is_overdue = self.expected_until.take_if(|until| now >= *until).is_some();
         for block in blocked {
-            let key = (block.who.clone(), block.resolve.clone());
+            // The fix may include a countdown.
+            let key = (block.who.clone(), block.resolve.replace(|c: char| c.is_ascii_digit(), ""));
             let (since, logged) = self.known.remove(&key).unwrap_or((now, false));
             let lasts = now.duration_since(since) >= MIN_DURATION;
             known.insert(key, (since, logged || lasts));
@@ -126,6 +127,16 @@ mod tests {
             (!news.is_empty()).then_some(problems.expected_until.map_or("warn", |_| "info"))
         });
         assert_eq!(reports, [None, Some("info"), None, Some("warn"), None]);
+    }
+
+    #[test]
+    fn a_countdown_in_the_fix_does_not_make_a_new_problem() {
+        let (mut problems, start) = (ProblemLog::of(ProblemKind::Peer), Instant::now());
+        let logged = [0, 1, 2, 3].map(|second| {
+            let problem = Blocked { resolve: format!("wait {} s", 100 - second), ..blocked("a", "") };
+            problems.changes(vec![problem], start + Duration::from_secs(second)).0.len()
+        });
+        assert_eq!(logged, [0, 0, 1, 0]);
     }
 
     #[test]

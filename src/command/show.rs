@@ -213,13 +213,14 @@ fn write_problems(status: &PodStatus, lines: &mut String) -> Result {
     for other in &status.duplicate_node {
         writeln!(lines, "duplicate name: replica {other} is also named {}. Give each pod a unique name.", status.node)?;
     }
-    for block in &status.blocked {
+    for block in status.blocked.iter().filter(|it| !status.reclaimed.contains(&it.who)) {
         writeln!(lines, "blocked {}: {}; {}", block.who, block.why, block.resolve)?;
     }
-    for silent in &status.silent {
+    for silent in status.silent.iter().filter(|it| !status.reclaimed.contains(&it.who)) {
         // The description names the pod, and the advice has its replica id where that is needed.
         writeln!(lines, "unreachable: {}.\n  To fix: {}", silent.why, silent.resolve)?;
     }
+    status.reclaimed.iter().try_for_each(|who| show_reclaimed(status, who, lines))?;
     for limit in &status.limits {
         limit.excess.iter().try_for_each(|excess| show_excess(limit, excess, lines))?;
     }
@@ -257,6 +258,15 @@ fn write_problems(status: &PodStatus, lines: &mut String) -> Result {
         )?;
     }
     Ok(())
+}
+
+fn show_reclaimed(status: &PodStatus, who: &str, lines: &mut String) -> Result {
+    let name = status.peers.iter().find(|peer| peer.replica == who).map_or(who, |peer| &peer.node);
+    let Some(problem) = status.silent.iter().chain(&status.blocked).find(|it| it.who == who) else {
+        return writeln!(lines, "reclaimed: {name} is silent, so the other pods use its share.");
+    };
+    let subject = if problem.why.starts_with(name) { String::new() } else { format!("{name}: ") };
+    writeln!(lines, "reclaimed: {subject}{}.\n  To fix: {}", problem.why, problem.resolve)
 }
 
 fn show_excess(limit: &Limit, excess: &Excess, lines: &mut String) -> Result {

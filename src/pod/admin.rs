@@ -144,6 +144,7 @@ pub fn status(pod: &dyn AdminPod) -> PodStatus {
     let mut shown = PodStatus::from(&status);
     shown.would_refuse = pod.telemetry().dry_run().list(&status);
     shown.now_unix_ms = limiter.now().unix_ms();
+    shown.reclaimed = limiter.with_ledger(|ledger, _| ledger.reclaimed());
     shown.ready &= !pod.is_draining();
     shown.leaving |= pod.is_draining();
     shown.add_slots(&limiter.slot_limits());
@@ -199,7 +200,11 @@ pub fn metrics(pod: &dyn AdminPod) -> String {
     let stats = cluster.map(|cluster| cluster.stats());
     telemetry.set_gossip_traffic(stats.as_ref().map(traffic).unwrap_or_default());
     let rejected = stats.map(|stats| stats.frames_rejected).unwrap_or_default();
-    telemetry.render(&limiter.status(), &pauses(&limiter), &rejected)
+    let (mut status, reclaimed) = (limiter.status(), limiter.with_ledger(|ledger, _| ledger.reclaimed()));
+    // A pod whose share is reclaimed must not raise the alert that it blocks the others.
+    status.blocked.retain(|block| !reclaimed.contains(&block.who));
+    telemetry.reclaimed.set(reclaimed.len() as i64);
+    telemetry.render(&status, &pauses(&limiter), &rejected)
 }
 
 /// Returns the status without its limits, so that the cost of a health probe does not grow with their number.

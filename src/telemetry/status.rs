@@ -50,6 +50,8 @@ pub struct PodStatus {
     pub blocked: Vec<Trouble>,
     /// Peers that are unreachable but not confirmed dead.
     pub silent: Vec<Trouble>,
+    /// The replica id or the address of each silent pod whose share this pod has reclaimed.
+    pub reclaimed: Vec<String>,
     /// Whether this replica has been declared dead to the fleet.
     pub declared_gone: bool,
     /// How far the clock is behind its highest earlier reading, after stepping backwards.
@@ -437,6 +439,7 @@ impl From<&Status> for PodStatus {
             leaving: status.leaving,
             blocked: status.blocked.iter().map(Trouble::from).collect(),
             silent: status.silent.iter().map(Trouble::from).collect(),
+            reclaimed: Vec::new(),
             declared_gone: status.declared_gone,
             clock_behind_ms: ms(status.clock_behind),
             duplicate_node: duplicates(status),

@@ -16,6 +16,7 @@ mod guaranteed_share;
 mod health;
 mod identity;
 mod jwt;
+mod lost_pods;
 mod networks;
 mod operators;
 mod pages;

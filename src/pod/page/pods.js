@@ -18,7 +18,8 @@ function differences(status) {
 
 function peerRow(status, peer, differing) {
   if (peer.gone_from_unix_ms !== null) return [peer.node, stateCell("left or dead", "soft"), peer.addr, lastHeard(peer), "", "", ""];
-  const state = peer.reachable ? stateCell("reachable", "good") : stateCell("unreachable", "wrong");
+  const state = peer.reachable ? stateCell("reachable", "good")
+    : status.reclaimed.includes(peer.replica) ? stateCell("share reclaimed", "warning") : stateCell("unreachable", "wrong");
   const uptime = peer.reachable && duration(status.now_unix_ms + (peer.skew_ms ?? 0) - peer.started_unix_ms);
   const offset = peer.skew_ms !== null && `${peer.skew_ms > 0 ? "+" : ""}${grouped(peer.skew_ms)} ms`;
   const ids = [...differing ?? []];
@@ -43,5 +44,6 @@ function showPods(status) {
   const [rows, more] = shortened("pods", [own, ...peers.map((peer) => peerRow(status, peer, differing.get(peer.replica)))], 8);
   update("pods", table("", ["Pod", "State", "Address", "Last heard", "Uptime", "Clock offset", "Deployment limits"], rows), more);
   const unreachable = live.filter((peer) => !peer.reachable).length;
-  update("pods-summary", `${grouped(live.length + 1)} in the fleet${unreachable ? `, ${grouped(unreachable)} unreachable` : ""}, as seen from here`);
+  const reclaimed = status.reclaimed.length ? `, ${plural(status.reclaimed.length, "share")} reclaimed` : "";
+  update("pods-summary", `${grouped(live.length + 1)} in the fleet${unreachable ? `, ${grouped(unreachable)} unreachable` : ""}${reclaimed}, as seen from here`);
 }

@@ -1,0 +1,71 @@
+//! `gossip.lost_pods` in real processes on loopback.
+
+use serde_json::json;
+
+use crate::harness::fleet::Fleet;
+use crate::harness::{Folder, Pod, combined_output, until};
+
+fn config(gossip: &str) -> String {
+    let limits = "[{ unit: requests, amount: 6, window: 1s }]";
+    format!(
+        "gossip: {{ {gossip} }}\ndeployments: [{{ model: m, upstream: 'http://127.0.0.1:1/v1', limits: {limits} }}]"
+    )
+}
+
+/// Starts three pods, kills the last, and waits until the first reports it.
+fn lose_a_pod(gossip: &str) -> Fleet {
+    let mut fleet = Fleet::without_pods("");
+    for number in 0..3 {
+        fleet.folder.write(&format!("pod-{number}.yaml"), &config(gossip));
+    }
+    fleet.start_pods(3);
+    fleet.pods[2].signal("KILL");
+    fleet.pods[0].await_log("peer_silent");
+    fleet
+}
+
+fn await_quota(pod: &Pod, own: u64, unreachable: u64) {
+    until(&format!("the pod holds {own}, and {unreachable} is unreachable"), || {
+        let quota = pod.status()["limits"][0]["quotas"][0].take();
+        quota["spendable"] == own && quota["margin_unreachable"] == unreachable
+    });
+}
+
+#[test]
+fn a_killed_pods_share_is_reclaimed_and_shown() {
+    let fleet = lose_a_pod("lost_pods: reclaim");
+    for pod in &fleet.pods[..2] {
+        await_quota(pod, 3, 0);
+        pod.await_log("share_reclaimed");
+        assert_eq!(pod.status()["reclaimed"], json!([fleet.pods[2].addresses["replica"]]));
+        assert_eq!(pod.metric("quotum_pods_reclaimed"), 1.0);
+        let shown = pod.printed_status();
+        assert!(shown.contains("\nreclaimed: pod-2") && !shown.contains("unavailable"), "{shown}");
+    }
+}
+
+#[test]
+fn by_default_a_killed_pod_keeps_its_share_and_the_advice_names_the_setting() {
+    let fleet = lose_a_pod("");
+    let pod = &fleet.pods[0];
+    await_quota(pod, 2, 2);
+    assert_eq!((pod.status()["reclaimed"].take(), pod.metric("quotum_pods_reclaimed")), (json!([]), 0.0));
+    assert!(pod.printed_status().contains("gossip.lost_pods: reclaim"));
+}
+
+#[test]
+fn a_reload_reports_that_the_setting_needs_a_restart() {
+    let pod = Pod::start(&Folder::new(), &config(""), &[]);
+    pod.reload("quotum.yaml", &config("lost_pods: reclaim"));
+    pod.await_log("gossip.lost_pods");
+}
+
+#[test]
+fn check_config_names_an_invalid_field_or_variable() {
+    let folder = Folder::new();
+    for (field, variable, name) in [("drop", "", "gossip.lost_pods"), ("reclaim", "drop", "QUOTUM_LOST_PODS")] {
+        let path = folder.write("quotum.yaml", &config(&format!("lost_pods: {field}")));
+        let (code, text) = combined_output(folder.quotum(&["check-config", &path]).env("QUOTUM_LOST_PODS", variable));
+        assert!(code == 64 && text.contains(&format!("{name}: `drop` is not one of: keep, reclaim")), "{text}");
+    }
+}
