@@ -1,6 +1,7 @@
 //! Real pods keep the usage of long per-caller limits in `usage.log` when all of them restart.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 
 use serde_json::json;
 
@@ -165,6 +166,33 @@ fn during_an_outage_a_pod_resumes_its_share_from_its_log_but_not_from_a_copy() {
     });
     let response = fleet.pods[0].chat(&request("carol"));
     assert!(response.starts_with("HTTP/1.1 429") && response.contains("no share"), "{response}");
+}
+
+#[test]
+fn a_chmod_is_logged_and_the_documented_restore_is_not() {
+    let folder = Folder::new();
+    let mut fleet = start(&folder, 1);
+    let events = |fleet: &Fleet| ["usage_seal_mismatch", "usage_log_damaged"].map(|event| fleet.pods[0].logged(event));
+    let (log, backup) = (log_path(&fleet, 0), folder.path("backup"));
+    assert_eq!(send(&fleet, 2, "alice", "red"), 2);
+    restart(&mut fleet, "TERM", |_| _ = fs::copy(&log, &backup).unwrap());
+    assert_eq!(events(&fleet), [0, 0]);
+
+    assert_eq!(send(&fleet, 2, "carol", "green"), 2);
+    restart(&mut fleet, "TERM", |_| {
+        let before = fs::metadata(&log).unwrap();
+        until("the file system's coarse clock has advanced", || {
+            fs::set_permissions(&log, before.permissions()).unwrap();
+            fs::metadata(&log).is_ok_and(|it| (it.ctime(), it.ctime_nsec()) != (before.ctime(), before.ctime_nsec()))
+        });
+    });
+    assert_eq!(events(&fleet), [1, 0]);
+
+    restart(&mut fleet, "TERM", |fleet| {
+        fs::copy(&backup, &log).unwrap();
+        fs::remove_file(fleet.folder.path("state-0/usage.seal")).unwrap();
+    });
+    assert_eq!((events(&fleet), left(&fleet)), ([0, 0], [REQUESTS - 2; 2]));
 }
 
 #[test]

@@ -20,6 +20,18 @@ pub struct UsageLogStatus {
     pub failing: Option<String>,
 }
 
+/// Logs that the file is not as its last writer left it.
+#[cfg(feature = "cluster")]
+pub(super) fn log_seal_mismatch(path: &Path) {
+    tracing::warn!(
+        event = "usage_seal_mismatch",
+        "{} does not match usage.seal, after a chmod, a chown, a copy or an interrupted write. Its usage still counts, \
+         but this pod cannot resume its share of budgets and long windows while another pod is unreachable. If this \
+         happens at every start on Kubernetes, set fsGroupChangePolicy: OnRootMismatch",
+        path.display()
+    );
+}
+
 /// The two threads of the writer.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Role {
@@ -47,7 +59,8 @@ impl Health {
                 event = "usage_log_damaged",
                 damaged_blocks,
                 "{} is damaged or truncated. The intact records were restored, and peers supply the rest if they have \
-                 it. Otherwise some callers can use part of their limits again. Check the disk",
+                 it. Otherwise some callers can use part of their limits again. Check the disk, unless you restored a \
+                 backup without deleting usage.seal",
                 path.display()
             );
         }

@@ -56,6 +56,10 @@ impl Journal {
         let (seal, found) = (Seal::read(&folder), fs::metadata(&path).ok());
         let intact = seal.as_ref().zip(found.as_ref()).filter(|(seal, log)| seal.matches(log));
         usage.restore_share(intact.map_or(&[], |(seal, _)| &seal.share));
+        #[cfg(feature = "cluster")]
+        if seal.is_some() && found.is_some() && intact.is_none() {
+            health::log_seal_mismatch(&path);
+        }
         let mut latest_start = None;
         let read = file::read(&folder, |record| {
             latest_start = latest_start.max(Some(record.key.period.start));
