@@ -7,7 +7,7 @@ kind: Kustomization
 resources:
   - base
 # Recommended: Kubernetes discovery. Uncomment the next three lines, and set your namespace in kubernetes/rbac.yaml.
-# With DNS alone, a pod on a lost node or in a crash loop keeps its share of every limit until an operator acts.
+# With DNS alone and `lost_pods: keep`, a pod on a lost node or in a crash loop keeps its share until an operator acts.
 #  - kubernetes/rbac.yaml
 #patches:
 #  - path: kubernetes/deployment.yaml

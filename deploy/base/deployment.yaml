@@ -36,6 +36,8 @@ spec:
         runAsUser: 65532
         runAsGroup: 65532
         fsGroup: 65532
+        # On a persistent volume, a chmod of usage.log at every mount would cost the pod its stored share of budgets.
+        fsGroupChangePolicy: OnRootMismatch
         seccompProfile:
           type: RuntimeDefault
       topologySpreadConstraints:

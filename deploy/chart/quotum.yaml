@@ -6,6 +6,8 @@ gossip:
   # After all pods restart, wait for the next window so that the current one is not spent twice.
   # `admit` serves immediately instead, and may spend the whole limit again.
   first_window: wait
+  # Recommended unless you have budgets: the other pods use a lost pod's share (docs/operating.md).
+  # lost_pods: reclaim
 proxy:
   credentials_file: /etc/quotum/proxy/credentials
   max_bodies: 256MiB # Keep the container's memory limit 256Mi above this.

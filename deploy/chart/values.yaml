@@ -15,6 +15,9 @@ config: ""
 
 gossip:
   cluster: quotum
+  # With `reclaim`, the other pods use a lost pod's share within seconds, and a partition can exceed a limit by that
+  # share. It is recommended unless you have budgets: docs/operating.md. Default: the value in config, or else `keep`.
+  lostPods: "" # keep | reclaim
   # Gossip keys, one per line, each of 64 hex digits: openssl rand -hex 32. An install needs key or existingSecret.
   # An upgrade without a key keeps the installed one; SECURITY.md describes rotation.
   key: ""
@@ -76,7 +79,7 @@ service:
   annotations: {}
 
 # How pods find each other. `kubernetes` is recommended: it adds a Role, mounts the token and watches the API server.
-# With `dns`, a pod on a lost node or in a crash loop keeps its share of every limit until an operator acts.
+# With `dns` and `keep`, a pod on a lost node or in a crash loop keeps its share until an operator acts.
 discovery: dns # dns | kubernetes
 
 networkPolicy:

@@ -14,6 +14,8 @@ spec:
       terminationGracePeriodSeconds: 120
       securityContext:
         fsGroup: 65532
+        # On a persistent volume, a chmod of usage.log at every mount would cost the pod its stored share of budgets.
+        fsGroupChangePolicy: OnRootMismatch
       containers:
         - name: litellm
           envFrom:
@@ -24,6 +26,9 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.name
+            # This container's name. With Kubernetes discovery, its exit releases the pod's share.
+            - name: QUOTUM_CONTAINER
+              value: litellm
             - name: QUOTUM_GOSSIP_ADVERTISE
               valueFrom:
                 fieldRef:

@@ -11,7 +11,7 @@ resources:
   - service-headless.yaml
   - networkpolicy.yaml
 # Recommended: Kubernetes discovery. Uncomment the next two lines (docs/kubernetes.md).
-# With DNS alone, a pod on a lost node or in a crash loop keeps its share of every limit until an operator acts.
+# With DNS alone and `lost_pods: keep`, a pod on a lost node or in a crash loop keeps its share until an operator acts.
 #components:
 #  - kubernetes
 configMapGenerator:
@@ -22,6 +22,8 @@ configMapGenerator:
       - QUOTUM_GOSSIP_KEY_FILE=/etc/quotum/gossip/gossip.key
       # If every pod is lost, the new pods wait for the next window instead of spending this one again.
       - QUOTUM_FIRST_WINDOW=wait
+      # Recommended unless you have budgets: the other pods use a lost pod's share (docs/operating.md).
+      # - QUOTUM_LOST_PODS=reclaim
 secretGenerator:
   - name: quotum-gossip
     files:

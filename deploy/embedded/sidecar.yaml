@@ -12,6 +12,9 @@ spec:
     spec:
       # The time that the gateway needs to stop, plus 15 s for the sidecar to transfer its quota afterwards.
       terminationGracePeriodSeconds: 120
+      securityContext:
+        # On a persistent volume, a chmod of usage.log at every mount would cost the pod its stored share of budgets.
+        fsGroupChangePolicy: OnRootMismatch
       initContainers:
         - name: quotum
           image: quotum
@@ -25,6 +28,9 @@ spec:
           env:
             - name: QUOTUM_NODE
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
+            # This container's name. With Kubernetes discovery, its exit releases the pod's share.
+            - name: QUOTUM_CONTAINER
+              value: quotum
             - name: QUOTUM_GOSSIP_ADVERTISE
               valueFrom: { fieldRef: { fieldPath: status.podIP } }
             - name: QUOTUM_STATE_DIR

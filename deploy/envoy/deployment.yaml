@@ -28,6 +28,8 @@ spec:
         runAsUser: 65532
         runAsGroup: 65532
         fsGroup: 65532
+        # On a persistent volume, a chmod of usage.log at every mount would cost the pod its stored share of budgets.
+        fsGroupChangePolicy: OnRootMismatch
         seccompProfile:
           type: RuntimeDefault
       topologySpreadConstraints:
@@ -71,6 +73,8 @@ spec:
             # If every pod is lost, the new pods wait for the next window instead of spending this one again.
             - name: QUOTUM_FIRST_WINDOW
               value: wait
+            # Recommended: the other pods use a lost pod's share (docs/operating.md).
+            # - { name: QUOTUM_LOST_PODS, value: reclaim }
             # Preserves the current windows when a container restarts in its pod.
             - name: QUOTUM_STATE_DIR
               value: /var/lib/quotum

@@ -64,6 +64,8 @@ data:
                 value: 5s
               - name: QUOTUM_FIRST_WINDOW
                 value: wait
+              # Recommended: the other pods use a lost pod's share (docs/operating.md).
+              # - { name: QUOTUM_LOST_PODS, value: reclaim }
               - name: QUOTUM_STATE_DIR
                 value: /var/lib/quotum
             volumeMounts:

@@ -12,6 +12,8 @@ spec:
           env:
             - name: QUOTUM_PODS
               value: app.kubernetes.io/name=quotum,app.kubernetes.io/instance=quotum
+            - name: QUOTUM_CONTAINER
+              value: quotum
             - name: QUOTUM_NAMESPACE
               valueFrom:
                 fieldRef:

@@ -90,6 +90,7 @@ REFUSED = {
     "key": NEEDED | {"gossip": {"key": "secret"}},
     "drainSeconds": NEEDED | {"drainSeconds": "100s"},
     "discovery": NEEDED | {"discovery": "consul"},
+    "lostPods": NEEDED | {"gossip": {"key": KEY, "lostPods": "drop"}},
     "replicas": NEEDED | {"replicas": 0},
     "callers_file: /etc/quotum/callers/callers.yaml": NEEDED | {"callers": {"file": CALLERS}},
     "certificate: /etc/quotum/tls/tls.crt": NEEDED | {"tls": {"existingSecret": "ours"}},
@@ -285,6 +286,15 @@ def main():
     by_kind = {each["kind"]: each for each in render(CASES["embedded"] | {"discovery": "kubernetes", "embedded": embedded})}
     check("ServiceAccount" not in by_kind and by_kind["RoleBinding"]["subjects"][0]["name"] == "ours", "serviceAccountName")
     check(by_kind["ConfigMap"]["data"]["QUOTUM_PODS"] == "app=ours,quotum-fleet=quotum", "QUOTUM_PODS is not podLabels")
+
+    for name in ("default", "embedded"):
+        check("QUOTUM_LOST_PODS" not in str(render(CASES[name])), f"{name}: an upgrade would override gossip.lost_pods")
+        reclaiming = str(render(CASES[name] | {"gossip": {"key": KEY, "lostPods": "reclaim"}}))
+        check(re.search("QUOTUM_LOST_PODS'(, 'value')?: 'reclaim'", reclaiming), f"{name}: gossip.lostPods is not applied")
+    for path in DEPLOY.rglob("*.yaml"):
+        text = path.read_text()
+        check("fsGroup:" not in text or "fsGroupChangePolicy: OnRootMismatch" in text, f"{path} lacks fsGroupChangePolicy")
+        check("name: QUOTUM_PODS" not in text or "name: QUOTUM_CONTAINER" in text, f"{path} lacks QUOTUM_CONTAINER")
 
     applied = ("deployment.yaml", "services.yaml", "poddisruptionbudget.yaml", "networkpolicy.yaml", "kubernetes/rbac.yaml")
     for file in (*applied, "gateway.yaml"):

@@ -18,7 +18,7 @@ spec:
           annotations:
             summary: "{{ $labels.pod }} cannot reach {{ $value }} peers"
             description: >-
-              Limits are still enforced, but the quota of those peers is unavailable. A removed pod is
+              The quota of those peers is unused, unless quotum_pods_reclaimed counts them. A removed pod is
               confirmed dead within absent_for (5 min), so suspect a network partition, a hung pod or a lost
               node. Run quotum status on both sides.
               See docs/operating.md, QuotumPartitioned.

@@ -10,6 +10,9 @@ data:
   QUOTUM_SEEDS: {{ include "quotum.seeds" . }}
   QUOTUM_GOSSIP_KEY_FILE: /etc/quotum/gossip/gossip.key
   QUOTUM_FIRST_WINDOW: wait
+  {{- with .Values.gossip.lostPods }}
+  QUOTUM_LOST_PODS: {{ . }}
+  {{- end }}
   {{- if eq .Values.discovery "kubernetes" }}
   QUOTUM_PODS: {{ include "quotum.pods" . | quote }}
   {{- end }}

@@ -85,9 +85,7 @@ spec:
         runAsGroup: 65532
         fsGroup: 65532
         {{- end }}
-        {{- if $persistence.enabled }}
         fsGroupChangePolicy: OnRootMismatch
-        {{- end }}
         seccompProfile:
           type: RuntimeDefault
       topologySpreadConstraints:
@@ -121,6 +119,8 @@ spec:
             {{- if eq .Values.discovery "kubernetes" }}
             - name: QUOTUM_PODS
               value: app.kubernetes.io/name=quotum,app.kubernetes.io/instance={{ .Release.Name }}
+            - name: QUOTUM_CONTAINER
+              value: quotum
             - name: QUOTUM_NAMESPACE
               valueFrom:
                 fieldRef:
@@ -142,6 +142,10 @@ spec:
               value: {{ include "quotum.seeds" . }}
             - name: QUOTUM_GOSSIP_KEY_FILE
               value: /etc/quotum/gossip/gossip.key
+            {{- with .Values.gossip.lostPods }}
+            - name: QUOTUM_LOST_PODS
+              value: {{ . }}
+            {{- end }}
             - name: QUOTUM_LINGER
               value: {{ .Values.lingerSeconds }}s
             - name: QUOTUM_DRAIN

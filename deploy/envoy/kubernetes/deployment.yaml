@@ -13,3 +13,5 @@ spec:
           env:
             - name: QUOTUM_PODS
               value: app.kubernetes.io/name=ratelimit
+            - name: QUOTUM_CONTAINER
+              value: ratelimit

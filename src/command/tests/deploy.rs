@@ -278,6 +278,7 @@ fn assert_minimal_discovery_role(manifests: &Manifests, config: &Config) {
         return;
     };
     assert_eq!((pods.api.as_str(), pods.namespace.as_str()), ("https://[fd00::1]:443", "default"));
+    assert_eq!(pods.container.as_deref(), manifests.container()["name"].as_str());
     let labels = manifests.pod()["metadata"]["labels"].clone();
     let labels = labels.as_object().unwrap();
     let asked: BTreeMap<&str, &str> = pods.selector.split(',').map(|pair| pair.split_once('=').unwrap()).collect();
@@ -462,6 +463,8 @@ fn embedded_example_sets_only_known_variables() {
     };
     let config = config::load(None, &variable, &Flags::default()).unwrap_or_else(|error| panic!("{error}"));
     fs::remove_dir_all(key.parent().unwrap()).unwrap();
+    // Only Kubernetes discovery reads this one.
+    assert_eq!(env.remove("QUOTUM_CONTAINER").as_ref(), Some(&container["name"]));
     assert!(env.keys().all(|name| asked.borrow().contains(name)), "{env:?}");
     assert_survives_restarts(&config, container, &pod["spec"]["volumes"]);
     let mount = container["volumeMounts"][0]["mountPath"].as_str().unwrap();
