@@ -31,6 +31,8 @@ class Options:
     workers: int = 1
     # Replaces the QUOTUM_FIRST_WINDOW of deploy/embedded or deploy/envoy.
     first_window: str = ""
+    # The chart's gossip.lostPods.
+    lost_pods: str = ""
 
 
 def replace(text: str, old: str, new: str) -> str:
@@ -138,6 +140,7 @@ class Proxy(Fleet):
 
     def helm(self, verb: str, values: dict) -> None:
         chart = CHECKOUT / "deploy/chart"
+        values = values | {"gossip": values.get("gossip", {}) | {"lostPods": self.options.lost_pods}}
         run("helm", verb, "quotum", chart, "--namespace", self.namespace.name, "--values", "-", stdin=json.dumps(values))
 
     def apply(self) -> None:
@@ -259,6 +262,27 @@ class Sidecar(LiteLLM):
         patch.write_text(replace(patch.read_text(), "image: quotum", "image: quotum:local"))
         commands = replace(commands, "kubectl", f"kubectl --namespace {self.namespace.name}")
         print(run("bash", "-ec", f'cd "$0"\n{commands}', self.folder))
+
+
+class BareSidecar(Fleet):
+    """deploy/embedded/sidecar.yaml beside an idle container. The load goes straight to the sidecar."""
+
+    image, deployment, port = "pause", "litellm", 8080
+
+    def apply(self) -> None:
+        for node in self.namespace.nodes.values():
+            node.load("quotum")
+        limit = {"unit": "tokens", "amount": REQUESTS * TOKENS, "window": f"{self.options.window}s"}
+        deployment = {"model": "gpt-4o", "upstream": self.traffic.upstream_url, "api_key": "a", "edge": f"{EDGE_SECONDS}s"}
+        config = {"proxy": {"open": True}, "deployments": [deployment | {"limits": [limit]}]}
+        self.kubectl("create", "configmap", "quotum", f"--from-literal=quotum.yaml={json.dumps(config)}")
+        self.kubectl("create", "secret", "generic", "quotum-admin", f"--from-literal=key={secrets.token_hex(32)}")
+        patch = self.copy_manifests("embedded") / "sidecar.yaml"
+        text = replace(patch.read_text(), "image: quotum", "image: quotum:local")
+        patch.write_text(replace(text, "127.0.0.1:4100", f"0.0.0.0:{self.port}"))
+        shutil.copy(HERE / "workloads/app.yaml", self.folder)
+        kustomization = {"resources": ["embedded", "app.yaml"], "patches": [{"path": "embedded/sidecar.yaml"}]}
+        self.kustomize(kustomization, {}, {"serviceAccountName": "quotum"})
 
 
 class Envoy(Fleet):

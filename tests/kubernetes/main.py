@@ -12,7 +12,7 @@ import budget
 import gateway
 import scenarios
 import service_accounts
-from fleets import AxumProxy, Embedded, Envoy, Fleet, LiteLLM, Options, Proxy, SecuredProxy, Sidecar
+from fleets import AxumProxy, BareSidecar, Embedded, Envoy, Fleet, LiteLLM, Options, Proxy, SecuredProxy, Sidecar
 from images import Images
 from judge import Judge, report
 from namespace import Namespace
@@ -41,6 +41,7 @@ LONG: dict[str, Case] = {
     "proxy-rollouts": (Proxy, scenarios.rollouts, Options(window=20)),
     "lost-node": (Proxy, scenarios.lost_node, Options(window=20, own_node="one")),
     "lost-node-api": (Proxy, scenarios.lost_node, Options(window=20, own_node="one", discovery="kubernetes")),
+    "lost-node-reclaim": (Proxy, scenarios.reclaimed_node, Options(window=20, own_node="one", lost_pods="reclaim")),
     "absence-rollout": (Proxy, scenarios.rollout_during_absence, Options(window=20, absent_for=150)),
     "absence-rollout-api": (
         Proxy,
@@ -56,6 +57,7 @@ LONG: dict[str, Case] = {
     "reused-address-api": (Proxy, scenarios.reused_address, Options(window=20, own_node="all", discovery="kubernetes")),
     "crash-loop": (Proxy, scenarios.crash_loop, Options(window=20)),
     "crash-loop-api": (Proxy, scenarios.crash_loop, Options(window=20, discovery="kubernetes")),
+    "sidecar-crash-loop-api": (BareSidecar, scenarios.sidecar_crash_loop, Options(window=20, discovery="kubernetes")),
     "force-delete": (Proxy, scenarios.force_delete, Options(window=20)),
     "force-delete-api": (Proxy, scenarios.force_delete, Options(window=20, discovery="kubernetes")),
     "embedded-force-delete-api": (Embedded, scenarios.force_delete, Options(window=20, discovery="kubernetes")),

@@ -181,6 +181,22 @@ def crash_loop(fleet: Proxy, judge: Judge) -> None:
         expect_recovery(fleet, judge, step, absent_since)
 
 
+def sidecar_crash_loop(fleet: Fleet, judge: Judge) -> None:
+    """As `crash_loop`, while the pod's other container keeps running."""
+    namespace = fleet.namespace
+    dead, alive, _ = namespace.pods()
+    with judge.step("an invalid configuration"):
+        fleet.kubectl("patch", "configmap/quotum", "--patch", '{"data": {"quotum.yaml": "mistake: 1"}}')
+        namespace.refresh_volumes()
+        wait_for("config_refused", lambda: "config_refused" in namespace.log(dead.name))
+    with judge.step("the sidecar is in CrashLoopBackOff", floor=95) as step:
+        sidecar = namespace.field(f"pod/{dead.name}", ".status.initContainerStatuses[0].containerID")
+        namespace.nodes[dead.node].kill(sidecar.split("/")[-1], "KILL")
+        step.floor_after = time.time() + 15
+        wait_for("the proof of its death", lambda: "the platform reported that it ended" in namespace.log(alive.name))
+        judge.wait_for_windows(step.floor_after, 3)
+
+
 def forget(fleet: Fleet, pod: Pod) -> None:
     """Runs the command that `quotum status` advises in this pod."""
 
@@ -191,18 +207,34 @@ def forget(fleet: Fleet, pod: Pod) -> None:
     fleet.kubectl("exec", pod.name, "--", *advice()[0].split())
 
 
-def lost_node(fleet: Fleet, judge: Judge) -> None:
+def pod_on_own_node(fleet: Fleet) -> Pod:
     namespace, node = fleet.namespace, fleet.namespace.own_node
     lost = [pod for pod in namespace.pods() if pod.node == node.name]
     if len(lost) != 1:
         raise Failure(f"The scheduler put {len(lost)} pods on {node.name}, and this scenario needs one.")
+    return lost[0]
+
+
+def reclaimed_node(fleet: Fleet, judge: Judge) -> None:
+    """No operator acts. Only the window of the loss and the next may stay below 95%, also while the pod is replaced."""
+    lost = pod_on_own_node(fleet)
+    with judge.step(f"a node is lost at second {judge.wait_for_phase(0.85)}", floor=95) as step:
+        fleet.namespace.own_node.power_off()
+        step.floor_after = time.time() + 15
+        wait_for("share_reclaimed", lambda: "share_reclaimed" in fleet.namespace.log())
+        wait_for("the pod's eviction", lambda: fleet.namespace.deletion_time(lost), interval=5)
+        judge.wait_for_windows(max(time.time(), step.floor_after + fleet.options.absent_for), 3)
+
+
+def lost_node(fleet: Fleet, judge: Judge) -> None:
+    namespace, node, lost = fleet.namespace, fleet.namespace.own_node, pod_on_own_node(fleet)
     with judge.step("a node is lost" + ", then deleted" * (fleet.options.discovery == "dns")) as step:
         node.power_off()
-        wait_for("the pod's eviction", lambda: namespace.deletion_time(lost[0]), interval=5)
-        absent_since = namespace.deletion_time(lost[0])
+        wait_for("the pod's eviction", lambda: namespace.deletion_time(lost), interval=5)
+        absent_since = namespace.deletion_time(lost)
         if fleet.options.discovery == "dns":
             # The address stays in DNS for as long as the Node object exists.
             fleet.kubectl("delete", "node", node.name)
-            fleet.kubectl("wait", "--for=delete", f"pod/{lost[0].name}", "--timeout=300s")
+            fleet.kubectl("wait", "--for=delete", f"pod/{lost.name}", "--timeout=300s")
             absent_since = time.time()
         expect_recovery(fleet, judge, step, absent_since)
