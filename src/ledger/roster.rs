@@ -112,6 +112,11 @@ impl Ledger {
         }
     }
 
+    #[cfg(feature = "pod")]
+    pub(crate) const fn lost_pods(&self) -> LostPods {
+        self.fleet.roster.lost_pods()
+    }
+
     pub(crate) const fn set_lost_pods(&mut self, lost_pods: LostPods) {
         self.fleet.roster.set_lost_pods(lost_pods);
     }
@@ -167,6 +172,10 @@ impl Ledger {
         };
         self.fleet.roster.try_join(earliest_start, now);
         if !joined && self.fleet.roster.first().is_some() {
+            // Only peers with an index are asked for quota, and one whose first frame completed the join has none yet.
+            for id in Vec::from_iter(self.fleet.roster.sharing_peers().filter(|id| self.fleet.is_reachable(*id, now))) {
+                let _ = self.deployments.actor(&mut self.fleet, id);
+            }
             for key in self.deployments.limits.active.clone() {
                 self.deployments.allocate_due_shares(&mut self.fleet, key, now);
             }

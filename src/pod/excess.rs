@@ -1,5 +1,6 @@
 //! Usage above a limit in a pod's status, with the settings that prevent it.
 
+use crate::ledger::LostPods;
 use crate::telemetry::{Excess, Limit, ShownMode};
 use crate::{Limiter, Unit};
 
@@ -9,13 +10,17 @@ pub(super) fn of(limiter: &Limiter, limit: &Limit, reserves_bound: impl Fn(&str)
     let excess = limiter.with_ledger(|ledger, now| ledger.excess(&limit.limit_id, now))?;
     let unit = excess.quota.unit();
     let is_bound = limit.deployments.iter().flatten().all(|id| reserves_bound(id));
+    let mut resolve = advice(limit, unit, is_bound);
+    if limiter.with_ledger(|ledger, _| ledger.lost_pods()) == LostPods::Reclaim {
+        resolve += " With `lost_pods: reclaim`, a pod that was cut off can also cause it.";
+    }
     Some(Excess {
         quota: excess.quota.to_string(),
         unit: unit.name().to_owned(),
         amount: excess.amount,
         percent: excess.percent(),
         at_unix_ms: excess.at.unix_ms(),
-        resolve: advice(limit, unit, is_bound),
+        resolve,
     })
 }
 

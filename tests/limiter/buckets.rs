@@ -130,7 +130,7 @@ fn overrun_is_repaid_once_with_classes_and_in_elastic_mode() {
         |fleet| fleet.policy.mode = Mode::Elastic { beta: Portion::percent(5) },
     ];
     let repaid = setups.map(|setup| {
-        [1, 3, 8].map(|pods| {
+        size([1, 2, 3], [1, 3, 8]).map(|pods| {
             let [without, with] = [0, 3_500].map(|overrun| served_after_overrun(full_fleet(pods, setup), overrun, 2));
             without - with
         })

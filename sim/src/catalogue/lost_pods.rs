@@ -206,7 +206,8 @@ impl Draft {
         let dns_cache = if self.plan.uses_headless_service() { 35 * SECOND } else { 0 };
         let confirmed = deaths[3] + dns_cache + absent_for + RECOVERY;
         self.require(confirmed..NEVER, USABLE, USABLE);
-        if self.all_reclaim() {
+        // While a DNS cache lists them, the four dead pods are no minority among fewer than nine members.
+        if self.all_reclaim() && (dns_cache == 0 || self.plan.slots > deaths.len()) {
             self.require(deaths[3] + RECOVERY..NEVER, USABLE, 0.0);
         }
         self.end_after(confirmed);

@@ -43,10 +43,9 @@ pub(crate) use self::handoff::{Leaving, Shared};
 pub use self::place::Place;
 pub use self::report::{Blocked, ForgetError, Gone, Proof, RosterNote};
 pub use self::settings::{Directory, FirstWindow, LostPods, MAX_MEMBERS, OnSilence, RosterSettings};
-use self::silence::Silence;
 pub(crate) use self::snapshot::Seats;
 pub(crate) use self::snapshot::Snapshot;
-use self::watch::Watch;
+use self::watch::{Silence, Watch};
 
 /// One replica's view of fleet membership. Like the ledger, it is a state machine without I/O.
 ///
@@ -403,10 +402,20 @@ impl Roster {
     /// later window, it keeps taking shares until the first of them does, so that the windows in between are not left
     /// unused.
     pub fn retire(&mut self, now: Timestamp) {
+        self.retire_after(Timestamp::ZERO, now);
+    }
+
+    /// Like [`Roster::retire`], but also takes the shares of windows that start before `end`.
+    pub(crate) fn retire_after(&mut self, end: Timestamp, now: Timestamp) {
         let successors =
             self.members.range(self.me..).filter(|(_, entry)| entry.gone.is_none() && !self.is_quiet(entry));
-        let succeeded = successors.map(|(_, entry)| entry.counted_from).min().filter(|_| self.first.is_some());
-        self.end_at(self.unfrozen().max(succeeded.unwrap_or_default().min(safe_floor(now))));
+        let firsts = successors.map(|(_, entry)| entry.counted_from);
+        // A silent member's unusable share grows with every holder that is missing, so then wait for all successors.
+        let succeeded = if self.has_quiet_member() { firsts.max() } else { firsts.min() };
+        // A successor's first window follows from its own clock, which may be ahead.
+        let latest = safe_floor(now).plus(EPSILON * 2);
+        let end = self.first.map(|_| succeeded.unwrap_or_default().max(end).min(latest));
+        self.end_at(self.unfrozen().max(end.unwrap_or_default()));
     }
 
     /// Leaves the fleet, which cannot be undone. This replica takes no further shares, unless [`Roster::retire`] has
@@ -504,10 +513,19 @@ impl Roster {
             member.gone.into_iter().for_each(|gone| self.accept_own_gone(gone));
             return;
         }
+        let is_new = !self.members.contains_key(&member.id);
         // Pass `None` as the earliest window in which this member may take a share. A message gives that only for its
         // sender, which has already been added.
         if !self.learn(member.id, &member.slot, None, now) {
             return;
+        }
+        // A new replica begins no earlier than the sender counts it, so acknowledge it from then on too. Counting it
+        // in earlier windows would leave a share unused.
+        if is_new
+            && self.first.is_some()
+            && let Some(entry) = self.members.get_mut(&member.id)
+        {
+            entry.counted_from = entry.counted_from.max(member.counts.min(safe_floor(member.id.started())));
         }
         if let Some(gone) = member.gone {
             self.declare_gone(member.id, gone, Proof::Told);

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::report::{Blocked, Proof, RosterNote};
 use super::settings::{LostPods, OnSilence};
-use super::{Roster, safe_floor};
+use super::{Entry, Roster, safe_floor};
 use crate::message::silence::{SilenceMessage, Subject};
 use crate::message::{ReplicaId, Target};
 use crate::quota::{EPSILON, MAX_LEAD, Timestamp};
@@ -63,25 +63,33 @@ impl Roster {
         }
     }
 
-    /// Returns whether this replica may skip members: it hears more than half of all members, or it hears all that
-    /// are not skipped already. The second case keeps a majority's decision while a rollout replaces its pods.
+    /// Returns whether this replica may skip members: it reaches more than half of all members, or all that are not
+    /// skipped already. The second case keeps a majority's decision while a rollout replaces its pods.
     fn has_quorum(&self, now: Timestamp) -> bool {
         let own_wait = self.silence.own_wait();
+        // Only links that work in both directions count. Two majorities then share a pod that reports each to the other.
+        let is_reached = |entry: &&Entry| now.since(entry.echo) < own_wait;
         // With `on_silence: closed`, new replicas must not turn a minority into a majority.
         let votes = |has_joined: bool| i64::from(has_joined || self.settings.on_silence == OnSilence::FairShare);
-        let (mut lead, mut hears_the_rest) = (votes(self.first.is_some()), true);
+        let leaving = self.members.values().filter(|entry| entry.announced_gone).filter(is_reached);
+        let leaving = leaving.filter(|entry| self.occupant(entry.endpoint.addr).filter(is_reached).is_none()).count();
+        let (mut lead, mut reaches_the_rest) = (votes(self.first.is_some()) + leaving as i64, true);
         for (subject, watch) in self.watches() {
             let entry = if let Subject::Replica(id) = subject { self.members.get(&id) } else { None };
-            let is_skipped = watch.is_skipped() || (self.first.is_none() && watch.skipped_by_peer.is_some());
-            hears_the_rest &= is_skipped || watch.silence(now) < own_wait;
-            if now.since(watch.seen.heard) < own_wait {
-                lead += votes(entry.is_some_and(|entry| entry.first.is_some()));
-            } else {
-                // A skipped replica that has also lost its address can be part of no other majority.
-                lead -= i64::from(!is_skipped || entry.is_none_or(|entry| entry.absent_since.is_none()));
+            if let Some(entry) = entry.filter(is_reached) {
+                lead += votes(entry.first.is_some());
+                continue;
             }
+            let is_skipped = watch.is_skipped() || (self.first.is_none() && watch.skipped_by_peer.is_some());
+            let is_new = now.since(watch.seen.asked) < own_wait;
+            reaches_the_rest &= is_skipped || is_new;
+            // A replica that has just introduced itself has had no time to echo a frame. A skipped one that has also
+            // lost its address can be part of no other majority.
+            let is_arriving = is_new && now.since(watch.seen.heard) < own_wait;
+            let is_absent = is_skipped && entry.is_some_and(|entry| entry.absent_since.is_some());
+            lead -= i64::from(!is_arriving && !is_absent);
         }
-        lead > 0 || hears_the_rest
+        lead > 0 || reaches_the_rest
     }
 
     /// Returns a notice for each replica that is skipped, or was until just now. It arrives with the first frame that

@@ -3,50 +3,15 @@
 //! A replica asks its peers about the members that it does not hear. So a broken link is not mistaken for a dead pod,
 //! and a new replica continues the fleet's wait instead of starting its own.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::settings::{Directory, FirstWindow, LostPods, OnSilence};
-use super::watch::{Periods, Watch};
+use super::watch::{OWN_WAIT, Watch};
 use super::{Entry, Roster, safe_floor};
 use crate::message::silence::{MAX_SUBJECTS, Observation, SilenceMessage, Subject};
 use crate::message::{ReplicaId, Target};
 use crate::quota::{EPSILON, MAX_LEAD, Timestamp};
-
-/// How long a replica listens for a member itself, whatever its peers report: 15 heartbeats at the default interval.
-const OWN_WAIT: Duration = Duration::from_secs(3);
-
-/// The same in ticks, for long intervals. A peer sends at least every second tick.
-const OWN_WAIT_TICKS: u32 = 9;
-
-/// The roster's state about silent members.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Silence {
-    pub(super) lost_pods: LostPods,
-    pub(super) interval: Duration,
-    pub(super) last_tick: Timestamp,
-    ticks: usize,
-    /// How long this replica has been on the side that may skip members.
-    pub(super) quorum_for: Duration,
-    /// Whether a window starts so soon that waiting longer to join would lose it.
-    is_window_near: bool,
-    /// Listed addresses that no longer count although they never replied. They are still contacted.
-    pub(super) written_off: BTreeSet<SocketAddr>,
-    /// The windows that peers have left this replica out of.
-    pub(super) reclaimed: Periods,
-}
-
-impl Silence {
-    pub(super) fn own_wait(&self) -> Duration {
-        OWN_WAIT.max(self.interval * OWN_WAIT_TICKS)
-    }
-
-    /// Returns after how long a silent member is asked about. The reply then arrives well within [`Self::own_wait`].
-    fn ask_after(&self) -> Duration {
-        self.own_wait() / 3
-    }
-}
 
 impl Roster {
     /// Runs one tick's work on silent members. `next_start` returns when the next window of any limit starts.
@@ -161,7 +126,9 @@ impl Roster {
     /// Returns whether this replica is about to join. If it were ready before, a rollout could replace every pod that
     /// has a share with one that has none.
     pub(crate) fn awaits_join(&self, now: Timestamp) -> bool {
-        self.first.is_none()
+        // After a wait, a peer that leaves next must have read this replica's first window, to cover those before it.
+        let is_unaware = |it: &Entry| it.gone.is_none() && !self.is_quiet(it) && it.acked_revision < self.own_revision;
+        (self.first.is_none() || (now < self.min_first && self.members.values().any(is_unaware)))
             && self.settings.on_silence == OnSilence::FairShare
             && now.since(self.started) < self.settings.patience.saturating_add(MAX_LEAD)
     }
@@ -169,6 +136,10 @@ impl Roster {
     /// Returns whether a peer has missed several heartbeats.
     pub(super) fn is_quiet(&self, entry: &Entry) -> bool {
         entry.watch.unheard >= self.silence.ask_after()
+    }
+
+    pub(super) fn has_quiet_member(&self) -> bool {
+        self.watches().any(|(_, watch)| watch.unheard >= self.silence.ask_after())
     }
 
     /// Treats a silent address and the replica that is known there as one pod, which stops counting when it is gone.
@@ -216,7 +187,7 @@ impl Roster {
     }
 
     /// Returns the newest replica at an address that is not gone.
-    fn occupant(&self, address: SocketAddr) -> Option<&Entry> {
+    pub(super) fn occupant(&self, address: SocketAddr) -> Option<&Entry> {
         self.members.values().rfind(|entry| entry.endpoint.addr == address && entry.gone.is_none())
     }
 

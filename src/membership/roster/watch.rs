@@ -1,8 +1,11 @@
-//! The record of one member's silence, and of the windows that it was left out of.
+//! Records of how long members have been silent, and of the windows that they were left out of.
 
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::ops::Range;
 use std::time::Duration;
 
+use super::settings::LostPods;
 use crate::message::silence::Observation;
 use crate::quota::Timestamp;
 
@@ -96,5 +99,39 @@ impl Watch {
         if let Some(period) = self.seen.skipped.take().and(self.skipped.last()) {
             self.skipped.add(period.start..period.end.max(gone));
         }
+    }
+}
+
+/// How long a replica listens for a member itself, whatever its peers report: 15 heartbeats at the default interval.
+pub(super) const OWN_WAIT: Duration = Duration::from_secs(3);
+
+/// The same in ticks, for long intervals. A peer sends at least every second tick.
+const OWN_WAIT_TICKS: u32 = 9;
+
+/// The roster's state about silent members.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct Silence {
+    pub(super) lost_pods: LostPods,
+    pub(super) interval: Duration,
+    pub(super) last_tick: Timestamp,
+    pub(super) ticks: usize,
+    /// How long this replica has been on the side that may skip members.
+    pub(super) quorum_for: Duration,
+    /// Whether a window starts so soon that waiting longer to join would lose it.
+    pub(super) is_window_near: bool,
+    /// Listed addresses that no longer count although they never replied. They are still contacted.
+    pub(super) written_off: BTreeSet<SocketAddr>,
+    /// The windows that peers have left this replica out of.
+    pub(super) reclaimed: Periods,
+}
+
+impl Silence {
+    pub(super) fn own_wait(&self) -> Duration {
+        OWN_WAIT.max(self.interval * OWN_WAIT_TICKS)
+    }
+
+    /// Returns after how long a silent member is asked about. The reply then arrives well within [`Self::own_wait`].
+    pub(super) fn ask_after(&self) -> Duration {
+        self.own_wait() / 3
     }
 }

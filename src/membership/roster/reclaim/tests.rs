@@ -148,7 +148,7 @@ fn one_way_links(pods: usize) -> Vec<Cuts> {
 #[test]
 fn three_pods_stay_within_the_stated_excess() {
     assert_eq!(search(&[LostPods::Reclaim; 3], partitions, 2), Worst { deployment: 133, caller: 150 });
-    assert_eq!(search(&[LostPods::Reclaim; 3], one_way_links, 1), Worst { deployment: 150, caller: 150 });
+    assert_eq!(search(&[LostPods::Reclaim; 3], one_way_links, 1), Worst { deployment: 133, caller: 150 });
 }
 
 #[test]
@@ -166,7 +166,7 @@ fn pods_with_keep_take_their_usual_share() {
 #[ignore = "takes minutes: run it with .ci/run usage-model"]
 fn rule_holds_in_long_runs() {
     assert_eq!(search(&[LostPods::Reclaim; 3], partitions, 4), Worst { deployment: 133, caller: 150 });
-    assert_eq!(search(&[LostPods::Reclaim; 3], one_way_links, 2), Worst { deployment: 150, caller: 150 });
-    assert_eq!(search(&[LostPods::Reclaim; 4], one_way_links, 1), Worst { deployment: 133, caller: 150 });
+    assert_eq!(search(&[LostPods::Reclaim; 3], one_way_links, 2), Worst { deployment: 133, caller: 150 });
+    assert_eq!(search(&[LostPods::Reclaim; 4], one_way_links, 1), Worst { deployment: 125, caller: 150 });
     assert_eq!(search(&[LostPods::Reclaim; 5], partitions, 2), Worst { deployment: 140, caller: 200 });
 }

@@ -72,7 +72,13 @@ impl Deployments {
         for key in self.limits.active.clone() {
             self.roll(fleet, key, now);
         }
-        fleet.roster.retire(now);
+        // A window that opens just after now also counts this replica at a peer whose clock is ahead, or that reads
+        // the announcement a tick later.
+        let skews = fleet.roster.peers().filter_map(|(id, _)| u64::try_from(fleet.peers.get(id)?.skew_ms).ok());
+        let announced = skews.max().map_or(now, |ms| now.plus(Duration::from_millis(ms))).plus(fleet.time.interval);
+        let states = self.limits.active.iter().map(|key| &self.limits.keys[*key]).filter(|state| state.enforced);
+        let due = states.map(|state| state.window_after(now)).filter(|next| (now..announced).contains(&next.opens()));
+        fleet.roster.retire_after(due.map(|next| next.start().next()).max().unwrap_or_default(), now);
         self.open_entitled(fleet, now);
     }
 

@@ -102,8 +102,20 @@ impl Accounts {
             let grid = self.key.quota.grid();
             self.shares.received.retain(|old| self.now < grid.window_at(old.start).end().plus(EPSILON));
             self.shares.received.push(received);
+            self.return_inherited(start, fleet);
         }
         self.send_for_shard(start, from, CallerOp::Received { callers: arrived });
+    }
+
+    /// Sends inherited quota to the primaries that recalled it before it arrived, because they will not ask again.
+    fn return_inherited(&mut self, start: Timestamp, fleet: &Snapshot) {
+        for caller in self.accounts.callers(start, |account| account.is_shared && account.is_collected) {
+            let key = AccountKey { start, caller };
+            self.accounts.get_mut(key).into_iter().for_each(|account| account.drain_wallet(start));
+            self.serve(key, None, false, fleet);
+            self.return_rights(key, u64::MAX, fleet);
+            self.fill_wallet(key);
+        }
     }
 
     /// Ends the handoff of a window if the target reports that all of its callers have arrived.
