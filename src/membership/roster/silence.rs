@@ -97,15 +97,14 @@ impl Roster {
 
     fn merge_report(&mut self, (subject, theirs): (Subject, Option<Observation>), now: Timestamp) {
         let own_wait = self.silence.own_wait();
+        // With `keep`, an address that the running fleet does not count is dropped only if its pod is known to have ended.
+        let may_write_off = self.silence.lost_pods == LostPods::Reclaim
+            || matches!(subject, Subject::Address(address) if self.has_known(address));
         let Some((_, watch)) = self.watches_mut().find(|(it, _)| *it == subject) else { return };
         match (subject, theirs) {
             (_, Some(theirs)) if theirs.heard <= now.plus(EPSILON * 2) => watch.merge(theirs, now),
-            (Subject::Address(address), None) if watch.is_unheard_for(own_wait, now) => {
-                // The running fleet does not count this address. With `keep`, that is enough only if its pod is
-                // known to have ended.
-                if self.silence.lost_pods == LostPods::Reclaim || self.has_known(address) {
-                    self.write_off(address, now);
-                }
+            (Subject::Address(address), None) if may_write_off && watch.is_unheard_for(own_wait, now) => {
+                self.write_off(address, now);
             }
             _ => {}
         }
