@@ -107,7 +107,7 @@ impl World {
         if repeated && before.is_some() {
             self.reach("replayed request");
         }
-        let is_recent_release = messages.iter().any(|it| it.to_usage().is_some() || it.to_slots().is_some());
+        let is_recent_release = messages.iter().any(|it| matches!(it, Message::Heir(_) | Message::Totals(_)));
         if let Some(loop_state) = self.loop_state(replica) {
             loop_state.outbox.heard(contact.from, contact.sent_at);
             if is_recent_release {
