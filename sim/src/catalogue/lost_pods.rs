@@ -226,7 +226,9 @@ impl Draft {
         self.plan.losses.cut_off = (0..count).collect();
         self.allow(count as f64 / pods as f64, count as u64);
         if self.rng.chance(0.5) {
-            self.plan.workload.shape = Shape::One; // The other pods' shares stay unspent, and could be lent.
+            // Pods take turns, so a cut-off pod's share may stay unspent. It could lend that, or hand it off at a restart.
+            self.plan.workload.shape = Shape::Bursts;
+            self.add(period.end + 3 * SECOND / 2..NEVER, Fault::Replace { slot: 0, same_slot: true });
         } else {
             self.require(self.at + 3 * SECOND..NEVER, USABLE, 0.0);
         }

@@ -159,7 +159,8 @@ fn returned_pod_spends_its_reclaimed_share_but_does_not_lend_or_hand_it_off() {
             pods.run(1);
             assert!(pods.fleet.pods[2].limiter.with_ledger(|ledger, now| ledger.has_left(now)));
         }
-        assert_eq!([pods.spend(0), pods.spend(2)], [LIMIT, if leaves { 0 } else { LIMIT / 3 }]);
+        let by_others = pods.fleet.pods[1].drain(100) + pods.spend(0);
+        assert_eq!([by_others, pods.spend(2)], [LIMIT, if leaves { 0 } else { LIMIT / 3 }]);
         assert_eq!(pods.next_shares(), LIMIT);
     }
 }
@@ -172,7 +173,7 @@ fn returned_pod_lends_no_reclaimed_refills_of_a_bucket() {
         pods.run(25);
         pods.fleet.cut.clear();
         pods.run(1);
-        pods.spend(0)
+        pods.fleet.pods[1].drain(100) + pods.spend(0)
     });
     assert!(levels[0] > LIMIT / 2 && levels[1].abs_diff(levels[0]) <= 100, "{levels:?}");
 }
