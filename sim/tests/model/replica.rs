@@ -447,8 +447,10 @@ impl Replica {
         let said = self.roster.clone().message();
         let counts = |member: &&Member| member.counts <= start && member.gone.is_none_or(|gone| gone > start);
         let others = said.members.iter().filter(|member| member.id != self.id());
-        let counted = others.filter(counts).fold(0_u8, |counted, member| counted | 1 << life_of(member.id));
-        let counted_slots = self.unresolved();
+        let others = others.filter(counts);
+        let counted = others.clone().fold(0_u8, |counted, member| counted | 1 << life_of(member.id));
+        // A counted replica and its silent address are one member.
+        let counted_slots = others.fold(self.unresolved(), |slots, it| slots & !(1 << (it.slot.addr.port() - 7_000)));
         let least = 1 + u64::from(counted.count_ones() + counted_slots.count_ones());
         let share = match self.roster.freeze(&key, span, now) {
             Some(place) => {
