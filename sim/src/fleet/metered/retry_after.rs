@@ -3,6 +3,8 @@
 //! After each rejection, the request is sent twice more: shortly before the time that it was told, and at that time. The
 //! early attempt must fail, and the other must succeed.
 
+use quotum::ledger::WindowKind;
+
 use super::{Attempt, Job, Step};
 use crate::Micros;
 use crate::canary::Canary;
@@ -37,9 +39,14 @@ impl World {
         };
         let longest = self.plan.quotas.iter().map(|quota| quota.grid().window_at(Default::default()).length()).max();
         let jitter = longest.unwrap_or_default().as_micros() as Micros / 10;
+        // Quota that a replica has just returned to its peers is in none of their reports, which can cost one refill.
+        let buckets = self.plan.quotas.iter().filter(|quota| matches!(quota.kind(), WindowKind::Bucket { .. }));
+        let refill = buckets.map(|quota| quota.grid().window_at(Default::default()).length()).max();
+        let refill = refill.filter(|_| self.plan.slots > 1).unwrap_or_default();
+        let margin = (self.plan.wait + refill).as_micros() as Micros + jitter + SLACK;
         // A refund that gossip has not yet delivered can make room earlier than this replica can know.
         let is_informed = self.metered.settled.iter().all(|(other, at)| *other == replica || at + SLACK <= self.at);
-        if is_informed && let Some(early) = delay.checked_sub(self.plan.wait.as_micros() as Micros + jitter + SLACK) {
+        if is_informed && let Some(early) = delay.checked_sub(margin) {
             self.schedule_metered(early, Step::Retry(Job { attempt: Attempt::Early, rng: job.rng.clone(), ..job }));
         }
         self.schedule_metered(delay, Step::Retry(Job { attempt: Attempt::InTime, ..job }));
