@@ -70,9 +70,7 @@ class Native(unittest.TestCase):
         client = genai.Client(api_key=KEY, http_options={"base_url": url})
         self.assertEqual(client.models.count_tokens(model=GEMINI, contents="a" * 40).total_tokens, 10)
         self.assertIn(f"models/{GEMINI}", [model.name for model in client.models.list()])
-        self.assertRaisesRegex(
-            genai.errors.ClientError, "cannot meter", client.models.embed_content, model=GEMINI, contents="a"
-        )
+        self.assertRaisesRegex(genai.errors.ClientError, "cannot meter", client.batches.list)
         self.check_charge(":generateContent", "/invoke")
 
     def test_sdks_retry_at_the_limit(self):
@@ -108,7 +106,7 @@ class Native(unittest.TestCase):
 
     def test_gemini_cli(self):
         env = {"GOOGLE_GEMINI_BASE_URL": self.start(window="24h"), "GEMINI_API_KEY": KEY, "GEMINI_CLI_TRUST_WORKSPACE": "true"}
-        settings = {"security": {"auth": {"selectedType": "gemini-api-key"}}, "privacy": {"usageStatisticsEnabled": False}}
+        settings = {"security": {"auth": {"selectedType": "gemini-api-key"}}}
         (self.fleet.folder / ".gemini").mkdir()
         (self.fleet.folder / ".gemini/settings.json").write_text(json.dumps(settings))
         self.run_agent("gemini", "--model", GEMINI, "--prompt", "Say hello.", **env)
