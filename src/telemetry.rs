@@ -17,6 +17,7 @@ mod requests;
 mod scraped;
 mod slots;
 mod status;
+mod unmetered;
 mod upstreams;
 mod usage_log;
 
@@ -53,6 +54,7 @@ use self::scraped::{
 };
 pub use self::slots::{CallerSlotUsage, SlotUsage};
 pub use self::status::*;
+pub use self::unmetered::UnmeteredOperation;
 pub use self::upstreams::{FailingUpstream, FailingUpstreams, UpstreamOutcome};
 use crate::layer::Observer;
 use crate::{Claim, SlotStatus, Status, Unit};
@@ -89,6 +91,7 @@ pub struct Telemetry {
     traffic: Mutex<Vec<Traffic>>,
     fallback: Mutex<Option<bool>>,
     failing: FailingUpstreams,
+    pub(crate) unmetered: unmetered::Unmetered,
     callers: BusyCallers,
     issuers: Issuers,
     dry_run: DryRun,
@@ -138,6 +141,7 @@ impl Default for Telemetry {
             traffic: Mutex::default(),
             fallback: Mutex::default(),
             failing: FailingUpstreams::default(),
+            unmetered: unmetered::Unmetered::default(),
             callers: BusyCallers::default(),
             issuers: Issuers::default(),
             dry_run: DryRun::default(),
@@ -373,6 +377,10 @@ impl Telemetry {
 }
 
 impl Observer for Telemetry {
+    fn unmetered(&self, deployment: &str, path: &str) {
+        self.unmetered.record(deployment, path);
+    }
+
     fn nearly_spent(&self, each: &str, _: &str) {
         self.count_nearly_spent(each, 1);
     }

@@ -71,6 +71,8 @@ pub use tokenizer::Tokenizer;
 pub mod parts {
     pub use super::date::parse_go_duration;
     #[cfg(feature = "server")]
+    pub(crate) use super::dialect::native::embeddings::with_model_in_batch;
+    #[cfg(feature = "server")]
     pub use super::dialect::native::{NativeApi, Operation};
     #[cfg(feature = "server")]
     pub(crate) use super::dialect::tool_models::forbidden_tool_model;

@@ -14,6 +14,10 @@ pub trait Observer: Send + Sync + fmt::Debug {
     /// (compressed).
     fn unreported(&self, why: &'static str);
 
+    /// Records the operation of such a response, if its deployment has a limit.
+    #[doc(hidden)]
+    fn unmetered(&self, _deployment: &str, _path: &str) {}
+
     /// Records the amount charged to a caller that has its own limits. `each` is the kind of caller, such as `key`.
     fn used_by(&self, _each: &str, _who: &str, _used: Claim) {}
 
@@ -47,6 +51,10 @@ impl<O: Observer> Observer for Both<O> {
     fn unreported(&self, why: &'static str) {
         self.0.unreported(why);
         self.1.unreported(why);
+    }
+
+    fn unmetered(&self, deployment: &str, path: &str) {
+        self.0.unmetered(deployment, path);
     }
 
     fn used_by(&self, each: &str, who: &str, used: Claim) {

@@ -229,6 +229,12 @@ fn rate_limit_error(denied: &Denied, model: &str, (limit_scope, name): (Scope, &
             "Request too large for {model} ({label} {name}) on {on}: Limit {limit}, Requested {requested}. \
              The input or output tokens must be reduced in order to run successfully."
         ),
+        // A deployment without rate limits has a placeholder quota, whose figures would only confuse.
+        _ if quota.amount() == Quota::MAX_AMOUNT => format!(
+            "Rate limit reached for {model} ({label} {name}): this pod has no share of the current window, because \
+             it is starting, stopping or cut off from its peers. Please try again in {}.",
+            go_duration(retry_after.unwrap_or_default())
+        ),
         _ => format!(
             "Rate limit reached for {model} ({label} {name}) on {on}: Limit {limit}, Used {used}, Requested \
              {requested}{}. Please try again in {}.",

@@ -169,6 +169,7 @@ pub fn status(pod: &dyn AdminPod) -> PodStatus {
     shown.issuers = pod.telemetry().issuers().list();
     shown.usage_log = limiter.usage_log();
     shown.upstreams = pod.telemetry().failing().list();
+    shown.unmetered = pod.telemetry().unmetered.list();
     shown.traffic = pod.telemetry().requests().recent();
     shown.callers = pod.telemetry().callers().list();
     shown.budgets = pod.budgets();

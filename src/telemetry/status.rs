@@ -81,6 +81,9 @@ pub struct PodStatus {
     pub gossip: Option<Gossip>,
     /// Upstreams whose most recent requests failed, with the cause.
     pub upstreams: Vec<FailingUpstream>,
+    /// The operations of limited deployments that had responses without usage in the last hour.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unmetered: Vec<super::unmetered::UnmeteredOperation>,
     /// This pod's requests in the last minutes, by deployment.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub traffic: Vec<super::recent::RecentTraffic>,
@@ -462,6 +465,7 @@ impl From<&Status> for PodStatus {
             discovery_fallback: None,
             gossip: None,
             upstreams: Vec::new(),
+            unmetered: Vec::new(),
             traffic: Vec::new(),
             callers: Vec::new(),
             caller_kinds: Vec::new(),

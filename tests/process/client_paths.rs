@@ -96,10 +96,10 @@ fn unsupported_requests_get_their_own_reason() {
             ("GET /v1/messages/batches", KEY, 404, "Listing batches is disabled"),
             ("GET /v1/chat/completions", KEY, 405, "Listing stored chat completions is disabled"),
             ("GET /v1/fine_tuning/jobs", KEY, 404, "only POST"),
-            ("POST /v1beta/models/gemini-2.5-pro:embedContent?key=k", "", 404, "Gemini API"),
-            ("POST /v1/models/gemini-2.5-pro:embedContent", "", 404, "Gemini API"),
-            ("POST /v1/v1beta/models/gemini-2.5-pro:embedContent", KEY, 404, "Gemini API"),
-            ("POST /v1/projects/p/locations/l/publishers/google/models/g:embedContent", KEY, 404, "Gemini API"),
+            ("POST /v1beta/models/gemini-2.5-pro:predictLongRunning?key=k", "", 404, "Gemini API"),
+            ("POST /v1/models/gemini-2.5-pro:predictLongRunning", "", 404, "Gemini API"),
+            ("POST /v1/v1beta/models/gemini-2.5-pro:predictLongRunning", KEY, 404, "Gemini API"),
+            ("POST /v1/projects/p/locations/l/publishers/google/models/g:predictLongRunning", KEY, 404, "Gemini API"),
             ("POST /upload/v1beta/files", "", 404, "Gemini API"),
         ] {
             let (head, body) = ask(&pod, request, headers, "{}");
@@ -115,9 +115,11 @@ fn unsupported_requests_get_their_own_reason() {
 fn bedrock_error_is_in_the_format_of_aws() {
     let pod = start(false);
     let signed = "authorization: AWS4-HMAC-SHA256 Credential=a\r\n";
-    for (path, headers) in
-        [("/model/a%3A0/count-tokens", signed), ("/async-invoke", signed), ("/v1/model/a/count-tokens", KEY)]
-    {
+    for (path, headers) in [
+        ("/model/a%3A0/invoke-with-bidirectional-stream", signed),
+        ("/async-invoke", signed),
+        ("/v1/model/a/invoke-with-bidirectional-stream", KEY),
+    ] {
         let (head, body) = ask(&pod, &format!("POST {path}"), headers, "{}");
         assert!(head.starts_with("HTTP/1.1 404") && head.contains("x-amzn-errortype: "), "{head}");
         let body: Value = serde_json::from_str(&body).unwrap();

@@ -1,6 +1,7 @@
 //! The validated configuration, which every input produces. Start at `pod.rs` and `deployment.rs`.
 
 pub(super) mod access;
+pub(super) mod api_family;
 pub(crate) mod callers;
 pub(super) mod capacity;
 pub(super) mod deployment;

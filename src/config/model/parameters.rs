@@ -8,7 +8,7 @@ use std::sync::{Mutex, PoisonError};
 use bytes::Bytes;
 use serde_json::{Map, Value};
 
-use crate::layer::parts::{NativeApi, Operation, field, with_unset, without};
+use crate::layer::parts::{Operation, field, with_unset, without};
 
 /// The names of `max_tokens` in the various APIs.
 const CAPS: [&str; 3] = ["max_tokens", "max_completion_tokens", "max_output_tokens"];
@@ -81,10 +81,11 @@ pub(in crate::config) fn with_default(body: Bytes, path: &str, name: &str, json:
         "/messages/count_tokens" if COUNTED.contains(&name) => "messages",
         "/responses/input_tokens" if COUNTED.contains(&name) => "responses",
         _ => match Operation::of(path) {
-            None | Some(Operation::CountTokens) => return body,
-            Some(operation) if operation.has_anthropic_bodies() => "messages",
-            Some(operation) if operation.api() == NativeApi::Gemini => "gemini",
-            Some(_) => "converse",
+            Some(Operation::GenerateContent | Operation::StreamGenerateContent) => "gemini",
+            Some(Operation::Converse | Operation::ConverseStream) => "converse",
+            Some(Operation::CreateInteraction) => "interactions",
+            Some(it) if it.has_anthropic_bodies() && field(&body, "anthropic_version").is_some() => "messages",
+            _ => return body,
         },
     };
     let value = || serde_json::from_str::<Value>(json).unwrap_or_default();
@@ -95,7 +96,7 @@ pub(in crate::config) fn with_default(body: Bytes, path: &str, name: &str, json:
         // Google also accepts names in snake case.
         let outer = if field(&body, "generation_config").is_some() { "generation_config" } else { outer };
         let written: Map<_, _> = field(&body, outer).and_then(|it| serde_json::from_str(&it).ok()).unwrap_or_default();
-        let is_set = written.keys().any(|name| name.replace('_', "").eq_ignore_ascii_case(inner));
+        let is_set = written.keys().any(|name| name.replace('_', "").eq_ignore_ascii_case(&inner.replace('_', "")));
         let value = if name == "stop" && value().is_string() { vec![value()].into() } else { value() };
         return if is_set { body } else { with_nested(body, [outer, inner], value) };
     }
@@ -137,12 +138,14 @@ pub(in crate::config) fn with_default(body: Bytes, path: &str, name: &str, json:
 fn native_field(name: &'static str, endpoint: &str) -> Option<[&'static str; 2]> {
     let (outer, cap) = match endpoint {
         "gemini" => ("generationConfig", "maxOutputTokens"),
+        "interactions" => ("generation_config", "max_output_tokens"),
         "converse" => ("inferenceConfig", "maxTokens"),
         _ => return None,
     };
     match (name, endpoint) {
         _ if CAPS.contains(&name) => Some([outer, cap]),
-        ("temperature", _) | ("seed", "gemini") => Some([outer, name]),
+        ("temperature", _) | ("seed", "gemini") | ("seed" | "top_p", "interactions") => Some([outer, name]),
+        ("stop", "interactions") => Some([outer, "stop_sequences"]),
         ("top_p", _) => Some([outer, "topP"]),
         ("top_k", "gemini") => Some([outer, "topK"]),
         ("stop", _) => Some([outer, "stopSequences"]),

@@ -13,6 +13,8 @@ pub struct Wildcard {
     upstream: String,
     /// Restricts matches to this provider's models. Set when the provider must be inferred from the model name.
     provider: Option<String>,
+    /// If false, the upstream gets the caller's name as it is.
+    renames: bool,
 }
 
 impl Wildcard {
@@ -22,12 +24,23 @@ impl Wildcard {
         let name_wildcards = name.matches('*').count();
         let upstream_wildcards = upstream.matches('*').count();
         let is_clear = name_wildcards > 0 && (upstream_wildcards == 0 || upstream_wildcards >= name_wildcards);
-        is_clear.then(|| Self { name: name.into(), upstream: upstream.into(), provider: provider.map(Into::into) })
+        is_clear.then(|| Self {
+            name: name.into(),
+            upstream: upstream.into(),
+            provider: provider.map(Into::into),
+            renames: true,
+        })
+    }
+
+    /// Creates a pattern whose names reach the upstream unchanged.
+    pub(in crate::config) fn without_renaming(name: &str) -> Option<Self> {
+        Some(Self { renames: false, ..Self::new(name, name, None)? })
     }
 
     /// Returns the upstream model name for a requested name, or `None` if the pattern does not match.
     pub fn upstream_model(&self, requested: &str) -> Option<String> {
-        self.named(requested).or_else(|| self.named(&with_provider(requested)?))
+        let renamed = self.named(requested).or_else(|| self.named(&with_provider(requested)?))?;
+        Some(if self.renames { renamed } else { requested.to_owned() })
     }
 
     /// As [`Wildcard::upstream_model`], without adding the provider's name.
@@ -43,7 +56,7 @@ impl Wildcard {
 
     /// Returns the canonical form shared by all names that map to the same upstream model as `requested`.
     pub(crate) fn canonical(&self, requested: &str) -> Option<String> {
-        if self.provider.is_some() {
+        if self.provider.is_some() || !self.renames {
             return self.upstream_model(requested);
         }
         if !self.upstream.contains('*') {

@@ -57,7 +57,8 @@ pub(super) fn access(
     Arc::new(access)
 }
 
-/// Reports the deployments with `auth: passthrough` that a request could reach with a credential for another origin.
+/// Reports the deployments with `auth: passthrough` that a request could reach with a credential for another origin,
+/// or for another deployment's account.
 pub(super) fn check_passthrough(check: &mut Check<'_>, all: &[Deployment]) {
     let passing: Vec<&Deployment> = all.iter().filter(|it| it.access.is_passthrough).collect();
     for to in passing.iter() {
@@ -66,10 +67,26 @@ pub(super) fn check_passthrough(check: &mut Check<'_>, all: &[Deployment]) {
         if let Some(from) = sources.find(|from| origin_of(&from.model) != Some(origin(&to.upstream))) {
             let message = format!(
                 "`{}` has auth: passthrough, but requests for `{}` bring a credential for another origin. Give it a \
-                 key of its own",
+                 key of its own, or another `model` with `upstream_model`",
                 to.id, from.model
             );
             check.problem(Location::UNKNOWN, "deployments", message);
+        }
+    }
+    let mut by_target = BTreeMap::new();
+    for it in passing.iter().filter(|it| it.access.alias_of.is_none()) {
+        let upstream_model = it.upstream_model.as_ref().unwrap_or(&it.model);
+        let target = (&it.model, upstream_model, it.upstream.path().trim_end_matches('/'));
+        if let Some(first) = by_target.insert(target, it).filter(|first| first.limit_name() != it.limit_name()) {
+            check.warnings.push(format!(
+                "{}: `{}` and `{}` have auth: passthrough and the same model, so quotum cannot tell their accounts \
+                 apart, and one key can use both limits. Give each its own `api_key`. Or give each its own `model` \
+                 with `upstream_model: {upstream_model}`, and set the gateway's base URL for that account to \
+                 .../v1/deployments/MODEL.",
+                check.place(Location::UNKNOWN),
+                first.id,
+                it.id
+            ));
         }
     }
 }

@@ -161,6 +161,7 @@ fn deployment(section: &mut Section<'_, '_>, mut written: file::Deployment) -> O
     let upstream_model = it.upstream_model.as_deref().unwrap_or(&it.model);
     it.tokenizer = tokenizer.unwrap_or_else(|| tokenizer_of(upstream_model, &it.upstream));
     it.id = id.unwrap_or_else(|| default_id(&it.model, upstream_model, &it.upstream));
+    super::wildcards::apply(&mut it);
     Some(it)
 }
 
@@ -292,7 +293,8 @@ fn read_weights(section: &mut Section<'_, '_>, written: file::Weights, it: &mut 
         }
     }
     let output = section.integer("weights.output", written.output, (1, 1_000_000));
-    let output = output.or_else(|| it.provider.output_weight(it.upstream_model.as_deref().or(model)));
+    let names = it.dollars.names.iter().map(String::as_str).chain(it.upstream_model.as_deref().or(model));
+    let output = output.or_else(|| it.provider.output_weight(names));
     it.counting = Counting { output: output.unwrap_or(it.provider.counting.output), ..it.provider.counting };
     it.is_output_weight_assumed = output.is_none() && it.provider.weighs_by_model();
 }

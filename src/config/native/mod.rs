@@ -35,6 +35,7 @@ mod network;
 mod proxy;
 mod slots;
 mod state;
+mod wildcards;
 
 /// Returns the configuration, or all of its errors.
 ///
@@ -116,16 +117,7 @@ pub(in crate::config) fn check(
     remarks.extend(plain_aws.map(|it| {
         format!("{name}: AWS_USE_FIPS_ENDPOINT does not change the URL of `{}`. Write its FIPS endpoint.", it.id)
     }));
-    let literal = deployments
-        .iter()
-        .filter(|it| it.model.contains('*') && it.access.litellm.is_none() && it.access.wildcard.is_none());
-    remarks.extend(literal.map(|it| {
-        format!(
-            "{name}: the `*` in the model `{}` is no wildcard, and matches only itself. \
-             List each model, or use a LiteLLM file.",
-            it.model.escape_debug()
-        )
-    }));
+    remarks.extend(wildcards::warnings(&deployments).iter().map(|warning| format!("{name}: {warning}")));
     if let Some(rls) = &mut rls {
         rls.metrics = check.metrics(admin, &mut remarks);
     }

@@ -40,6 +40,8 @@ pub struct Request<'a> {
     pub caller: Option<&'a [u8]>,
     /// The identity to which candidates attribute this request's upstream failures, if they track health per sender.
     pub sender: u64,
+    /// The provider account whose credential the request brings, for candidates that pass it on.
+    pub account: u64,
     /// The request's headers, if its sender is a gateway that may name a class in them.
     pub gateway_headers: Option<&'a HeaderMap>,
 }

@@ -76,6 +76,8 @@ impl ReadUsage for AnthropicMessages {
                 .map_or(Report::None, |message| Report::in_response(message.get().as_bytes()))
                 .map(Tally::without_output),
             "message_delta" => Report::of(sent.usage),
+            // Bedrock may report the use of the cache only here.
+            "message_stop" => Report::of(sent.usage).map(Tally::without_output),
             _ => Report::None,
         };
         let text_bytes = sent.delta.into_iter().chain(sent.content_block).map(|generated| generated.bytes()).sum();

@@ -107,6 +107,10 @@ struct Part<'a> {
     others: Prompt,
     refers: bool,
     has_url: bool,
+    has_uri: bool,
+    has_mime_type: bool,
+    /// See [`Parsed::syntax`].
+    syntax: u64,
     /// An image's `detail`, which may be next to the image or next to its URL.
     detail: Option<Detail>,
     /// The kind of data in the object, if it can be Gemini's `inlineData` or one of Bedrock's media blocks.
@@ -145,7 +149,7 @@ impl Media {
 
 impl<'a> Part<'a> {
     fn add(&mut self, name: &str, value: Parsed<'a>) {
-        let Parsed { mut prompt, word, detail, media } = value;
+        let Parsed { mut prompt, word, detail, media, mut syntax } = value;
         match name {
             // In tool arguments, `type` may be any JSON value.
             "type" => self.kind = word.map(Text::word).unwrap_or_default(),
@@ -155,14 +159,18 @@ impl<'a> Part<'a> {
             "source" => self.media = Some(Media::File),
             "inlineData" | "inline_data" => prompt = media.map_or(prompt, |media| media.size(prompt)),
             "image" | "audio" | "video" | "document" if media.is_some() => prompt = Media::of(name).size(prompt),
+            _ if TOOL_JSON.contains(&name) => prompt = prompt.plus(Prompt::text(std::mem::take(&mut syntax))),
             _ => {}
         }
+        self.syntax += syntax;
         self.add_prompt(name, Prompt { is_compacted: prompt.is_compacted && name == "content", ..prompt });
     }
 
     fn add_prompt(&mut self, name: &str, value: Prompt) {
         self.refers |= matches!(name, "file_id" | "file_url" | "fileUri" | "file_uri" | "s3Location");
         self.has_url |= name == "url";
+        self.has_uri |= name == "uri";
+        self.has_mime_type |= name == "mime_type";
         if PAYLOAD.contains(&name) {
             self.payload = self.payload.plus(value);
         } else if PACKED.contains(&name) {
@@ -177,6 +185,9 @@ impl<'a> Part<'a> {
             "image_url" | "input_image" | "image" | "computer_screenshot" => {
                 Prompt { images: Images::one(self.detail.unwrap_or_default()), ..Prompt::default() }
             }
+            // These two are parts of Gemini's Interactions API.
+            "audio" | "document" if self.has_uri => self.payload.with_unseen(),
+            "document" if self.has_mime_type => self.payload.packed(1),
             "input_audio" | "audio" => Prompt::text(self.payload.packed(1).files).packed(AUDIO_BYTES_PER_TOKEN),
             "base64" | "redacted_thinking" | "audio_url" => self.payload.packed(1),
             // A video has no upper bound, whether it is inline or referenced.
@@ -207,6 +218,12 @@ const PACKED: [&str; 7] = [
     "redactedContent",
 ];
 
+/// The fields that hold a tool's arguments or result as JSON. The model reads that with its keys and punctuation.
+const TOOL_JSON: [&str; 6] = ["args", "arguments", "input", "json", "response", "result"];
+
+/// The quotes and the separator of a key or a value.
+const PUNCTUATION_BYTES: u64 = 3;
+
 /// Maximum nesting depth, which bounds stack usage.
 const MAX_DEPTH: usize = 127;
 
@@ -220,7 +237,7 @@ impl Prompt {
     pub(super) fn of_fields(fields: &Fields<'_>) -> Option<Self> {
         let mut part = Part::default();
         for (name, value) in fields.values() {
-            part.add(name, Parsed::parse(value.get())?);
+            part.add(name, Parsed { syntax: 0, ..Parsed::parse(value.get())? });
         }
         Some(part.prompt())
     }
@@ -257,6 +274,8 @@ struct Parsed<'a> {
     /// The `detail` field, if the value is an image object.
     detail: Option<Detail>,
     media: Option<Media>,
+    /// The bytes of keys, nulls and punctuation, which `prompt` leaves out.
+    syntax: u64,
 }
 
 impl<'a> Parsed<'a> {
@@ -273,7 +292,7 @@ impl<'a> Parsed<'a> {
     fn read(first: Token<'a>, tokens: &mut Tokens<'a>, depth: usize) -> Option<Self> {
         Some(match first {
             Token::Text(text) => Self { word: Some(text), ..Self::text(text.length? as u64) },
-            Token::Word("null") => Self::default(),
+            Token::Word("null") => Self { syntax: "null".len() as u64, ..Self::default() },
             // In tool definitions, numbers and booleans reach the model as text.
             Token::Word("true" | "false") => Self::text(BOOL_BYTES),
             Token::Word(number) if number.parse::<u64>().is_ok() || number.parse::<i64>().is_ok() => {
@@ -283,19 +302,21 @@ impl<'a> Parsed<'a> {
             Token::End => return None,
             _ if depth == MAX_DEPTH => return None,
             Token::Array => {
-                let mut prompt = Prompt::default();
+                let (mut prompt, mut syntax) = (Prompt::default(), 0);
                 while let Some(first) = tokens.next().filter(|token| !matches!(token, Token::End)) {
-                    prompt = prompt.plus(Self::read(first, tokens, depth + 1)?.prompt);
+                    let element = Self::read(first, tokens, depth + 1)?;
+                    prompt = prompt.plus(element.prompt);
+                    syntax += element.syntax + PUNCTUATION_BYTES;
                 }
-                Self { prompt, ..Self::default() }
+                Self { prompt, syntax, ..Self::default() }
             }
             Token::Object => {
                 let mut part = Part::default();
                 while let Some(Token::Text(name)) = tokens.next() {
-                    name.length?;
+                    part.syntax += name.length? as u64 + 2 * PUNCTUATION_BYTES;
                     part.add(&name.word(), Self::read(tokens.next()?, tokens, depth + 1)?);
                 }
-                Self { detail: part.detail, media: part.media, prompt: part.prompt(), word: None }
+                Self { detail: part.detail, media: part.media, syntax: part.syntax, prompt: part.prompt(), word: None }
             }
         })
     }

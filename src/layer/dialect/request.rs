@@ -63,12 +63,17 @@ fn unparsed(what: &str, line: usize, column: usize) -> BadRequest {
 }
 
 pub(super) fn model(fields: &Fields<'_>) -> Result<String, BadRequest> {
-    let model = fields.get("model").ok_or_else(|| BadRequest::new("model", "you must provide a model parameter"))?;
-    let model = Text::of(model.get()).ok_or_else(|| BadRequest::new("model", "'model' must be a string"))?;
-    if !matches!(model.length, Some(1..=256)) {
-        return Err(BadRequest::new("model", "'model' must be 1 to 256 bytes long"));
+    name(fields, "model")
+}
+
+/// Reads the field that names a request's model or agent.
+pub(super) fn name(fields: &Fields<'_>, field: &'static str) -> Result<String, BadRequest> {
+    let name = fields.get(field).ok_or_else(|| BadRequest::new(field, "you must provide a model parameter"))?;
+    let name = Text::of(name.get()).ok_or_else(|| BadRequest::new(field, format!("'{field}' must be a string")))?;
+    if !matches!(name.length, Some(1..=256)) {
+        return Err(BadRequest::new(field, format!("'{field}' must be 1 to 256 bytes long")));
     }
-    Ok(model.prefix(256).into_owned())
+    Ok(name.prefix(256).into_owned())
 }
 
 pub(super) fn flag(value: Option<Json<'_>>, param: &'static str) -> Result<bool, BadRequest> {

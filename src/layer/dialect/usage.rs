@@ -123,6 +123,12 @@ impl Report {
         serde_json::from_str(usage.get()).map_or(Self::Lie, |fields| Self::of_fields(&fields))
     }
 
+    /// Returns the report of counts that are in no usage object.
+    pub(in crate::layer) fn of_counts(input: u64, output: u64) -> Self {
+        let tally = Tally { input: Some(input), output: Some(output), ..Tally::default() };
+        if input.max(output) > MAX_TOKENS { Self::Lie } else { Self::Told(tally) }
+    }
+
     fn of_fields(usage: &Fields<'_>) -> Self {
         match tally(usage) {
             Ok(tally) if tally == Tally::default() => Self::None,
@@ -223,17 +229,21 @@ fn tally(fields: &Fields<'_>) -> Result<Tally, Lie> {
     // not be added again.
     let inclusive = number(fields, "prompt_tokens")?;
     let exclusive = number(fields, "input_tokens")?.or(number(fields, "inputTokens")?);
-    let gemini = sum(fields, &["promptTokenCount", "toolUsePromptTokenCount"])?;
+    let gemini =
+        sum(fields, &["promptTokenCount", "toolUsePromptTokenCount", "total_input_tokens", "total_tool_use_tokens"])?;
     let beside = |names: &[&str]| if inclusive.is_none() { sum(fields, names) } else { Ok(None) };
     Ok(Tally {
         input: inclusive.or(exclusive).or(gemini),
         cache_written: beside(&["cache_creation_input_tokens", "cacheWriteInputTokens"])?,
         cache_read: beside(&["cache_read_input_tokens", "cacheReadInputTokens"])?,
-        cached: cached.or(number(fields, "cachedContentTokenCount")?),
+        cached: cached.or(sum(fields, &["cachedContentTokenCount", "total_cached_tokens"])?),
         output: number(fields, "completion_tokens")?
             .or(number(fields, "output_tokens")?)
             .or(number(fields, "outputTokens")?)
-            .or(sum(fields, &["candidatesTokenCount", "thoughtsTokenCount"])?),
+            .or(sum(
+                fields,
+                &["candidatesTokenCount", "thoughtsTokenCount", "total_output_tokens", "total_thought_tokens"],
+            )?),
         total: number(fields, "total_tokens")?
             .or(number(fields, "totalTokens")?)
             .or(number(fields, "totalTokenCount")?),

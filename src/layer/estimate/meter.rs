@@ -5,6 +5,7 @@
 
 pub(in crate::layer) mod sizing;
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use serde::{Deserialize, Serialize};
@@ -26,8 +27,11 @@ use crate::{Claim, Handle, Mode, Portion, Quota, Timestamp, Unit};
 /// The claim of a request that only counts tokens.
 pub(in crate::layer) const NOTHING: Claim = Claim::tokens(0).with(Unit::Requests, 0);
 
+/// The most paths whose missing usage is logged separately, because callers choose them.
+const MAX_LOGGED_PATHS: usize = 16;
+
 /// The units that count tokens.
-pub(super) const TOKENS: [Unit; 3] = [Unit::Tokens, Unit::InputTokens, Unit::OutputTokens];
+pub(in crate::layer) const TOKENS: [Unit; 3] = [Unit::Tokens, Unit::InputTokens, Unit::OutputTokens];
 
 /// How much is reserved for a request's output.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -106,7 +110,8 @@ pub struct Meter {
     counting: Counting,
     image_rule: ImageTokens,
     limits: Limits,
-    unreported_log: Mutex<LogThrottle>,
+    /// By the request's path.
+    unreported_log: Mutex<BTreeMap<String, LogThrottle>>,
     history: UsageHistory,
     pub(in crate::layer) flight: Arc<InFlightLoad>,
     slow_start: Arc<SlowStart>,
@@ -161,15 +166,28 @@ impl Meter {
         part.min(FIRST_OUTPUT).min(self.metering.default_max_tokens).max(1)
     }
 
-    /// Logs a response without readable usage, at most once a minute for each reason.
-    pub(in crate::layer) fn log_unreported(&self, reason: &'static str, cause: &str) {
-        let Limits::Of(handle) = &self.limits else { return };
-        let now = tokio::time::Instant::now();
-        let due = self.unreported_log.lock().unwrap_or_else(PoisonError::into_inner).record(reason, now);
+    /// Returns the deployment's id, unless the meter has fixed limits.
+    pub(in crate::layer) fn deployment(&self) -> Option<&str> {
+        if let Limits::Of(handle) = &self.limits { Some(handle.deployment()) } else { None }
+    }
+
+    /// Returns whether one of these units has a limit, other than the placeholder of an unlimited deployment.
+    pub(in crate::layer) fn limits(&self, units: &[Unit]) -> bool {
+        self.min_of_quotas(units, |_, quota| quota.amount()).is_some_and(|amount| amount < Quota::MAX_AMOUNT)
+    }
+
+    /// Logs a response without readable usage, at most once a minute for each path and reason.
+    pub(in crate::layer) fn log_unreported(&self, path: &str, reason: &'static str, cause: &str) {
+        let Some(deployment) = self.deployment() else { return };
+        let mut paths = self.unreported_log.lock().unwrap_or_else(PoisonError::into_inner);
+        let key = if paths.len() < MAX_LOGGED_PATHS || paths.contains_key(path) { path } else { "" };
+        let due = paths.entry(key.to_owned()).or_default().record(reason, tokio::time::Instant::now());
+        drop(paths);
         if let Some(responses) = due {
             tracing::warn!(
                 event = "usage_unreported",
-                deployment = handle.deployment(),
+                deployment,
+                path = (!path.is_empty()).then_some(path),
                 reason,
                 responses,
                 "a response {cause}, so its usage is estimated and the limit may be exceeded or underused"

@@ -100,7 +100,8 @@ impl Shared {
         let Route { deployments, class, labels, .. } = route;
         let prompts = &self.count(&call, prompt, &deployments, &payers).await;
         let (class, caller) = (class.as_deref(), labels.first().map(|caller| caller.who.as_bytes()));
-        let request = selector::Request { call: &call, prompts, class, caller, sender: 0, gateway_headers: None };
+        let request =
+            selector::Request { call: &call, prompts, class, caller, sender: 0, account: 0, gateway_headers: None };
         let mut admitted = match self.admit(request, &deployments, &payers).await {
             Ok(admitted) => admitted,
             Err(refusal) => {

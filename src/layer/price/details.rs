@@ -93,6 +93,18 @@ impl Details {
             self.tier = Tier::of(traffic.trim_start_matches("ON_DEMAND_"));
         }
         self.tokens(usage);
+        if usage.get("total_input_tokens").is_some() {
+            self.read_interaction_usage(usage);
+        }
+    }
+
+    fn read_interaction_usage(&mut self, usage: &Value) {
+        let of = |list, modality| entry(&usage[list], "modality", modality)["tokens"].as_u64().unwrap_or(0);
+        let uncached = |it| of("input_tokens_by_modality", it).saturating_sub(of("cached_tokens_by_modality", it));
+        [self.audio_input, self.image_input] = ["audio", "image"].map(uncached);
+        [self.audio_output, self.image_output] = ["audio", "image"].map(|it| of("output_tokens_by_modality", it));
+        [self.cached, self.reasoning] =
+            ["total_cached_tokens", "total_thought_tokens"].map(|it| usage[it].as_u64().unwrap_or(0));
     }
 
     pub(super) fn read_gemini_usage(&mut self, usage: &Value) {

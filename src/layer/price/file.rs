@@ -133,6 +133,8 @@ impl Prices {
         let model = self.resolve(provider, model).unwrap_or(model).to_lowercase();
         let bare = provider.and_then(|provider| model.strip_prefix(provider)?.strip_prefix('/')).unwrap_or(&model);
         let bare = bare.strip_prefix("responses/").unwrap_or(bare);
+        let in_arn = [":inference-profile/", ":foundation-model/"].iter().find_map(|kind| bare.split_once(kind));
+        let bare = in_arn.map_or(bare, |(_, name)| name);
         let get = |name: &str| {
             let prefixed = provider.and_then(|provider| self.models.get(&format!("{provider}/{name}")));
             let is_same = |listed: &str| provider.is_none_or(|provider| serves(provider, listed));

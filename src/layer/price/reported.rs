@@ -47,8 +47,8 @@ struct Document<'a> {
     usage: Value,
     #[serde(rename = "usageMetadata")]
     gemini_usage: Value,
-    /// Events of OpenAI's Responses API and of Anthropic's API wrap the response in these.
-    #[serde(borrow)]
+    /// Events of the Responses, Interactions and Messages APIs wrap the response in these.
+    #[serde(borrow, alias = "interaction")]
     response: Option<&'a RawValue>,
     #[serde(borrow)]
     message: Option<&'a RawValue>,

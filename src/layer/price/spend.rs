@@ -87,6 +87,10 @@ impl Spend {
         Ok(self)
     }
 
+    pub(in crate::layer) fn has_budgets(&self) -> bool {
+        !self.held.is_empty()
+    }
+
     /// Returns the observed budgets that would have rejected the request.
     pub fn exceeded(&self) -> impl Iterator<Item = (&Owner, Quota)> {
         self.held.iter().filter_map(|held| Some((&held.payer.owner, held.permit.as_ref().err()?.inner.denied.by())))

@@ -216,7 +216,8 @@ enum End {
 impl<B: Body<Data = Bytes>> Metered<B> {
     /// Wraps a body together with its request's reservation.
     #[doc(hidden)]
-    pub fn new(inner: B, charge: Charge, dialect: Arc<dyn Dialect>, form: Form, idle: Duration) -> Self {
+    pub fn new(inner: B, mut charge: Charge, dialect: Arc<dyn Dialect>, form: Form, idle: Duration) -> Self {
+        charge.set_dialect(&dialect);
         let (inner, idle_timeout) = (Some(inner), IdleTimeout::new(idle));
         let mut this = Self { inner, charge, slots: None, dialect, form, idle_timeout, end: End::NotYet };
         if this.is_complete() {

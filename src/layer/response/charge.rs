@@ -15,16 +15,19 @@ use super::observation::{Ending, Observation};
 use super::settle::Settle;
 use super::settlement::{Cost, Outcome, Settlement};
 use crate::layer::dialect::prompt_size::Sizes;
-use crate::layer::dialect::{Call, Report};
+use crate::layer::dialect::{Call, Dialect, Report};
 use crate::layer::estimate::history::Used;
 use crate::layer::estimate::in_flight::Load;
-use crate::layer::estimate::meter::{Meter, Metering, NOTHING, Reserve};
+use crate::layer::estimate::meter::{Meter, Metering, NOTHING, Reserve, TOKENS};
 use crate::layer::estimate::prompt_bound::Prompts;
 use crate::layer::observer::Observer;
 use crate::layer::price::spend::Spend;
 use crate::layer::provider::accounting::Counting;
 use crate::layer::tuning::OVERRUN_FACTOR;
 use crate::{Claim, Mode, Permit, Unit};
+
+/// The most characters of a path that are logged.
+const MAX_SHOWN_PATH: usize = 128;
 
 /// The permits of a request in flight, and what its response has shown so far. The default charges nothing.
 ///
@@ -66,6 +69,8 @@ struct Open {
     /// Maximum output tokens across all choices, if the request sets `max_tokens`.
     max_output: Option<u64>,
     is_cancellable: bool,
+    /// The API of the response, once that has begun.
+    dialect: Option<Arc<dyn Dialect>>,
 }
 
 impl Charge {
@@ -120,6 +125,12 @@ impl Charge {
     /// Attaches the observer of the settlement. It is kept until the charge is dropped.
     pub fn attach_observer(&mut self, attempt: Arc<dyn AttemptObserver>) {
         self.attempt = Some(attempt);
+    }
+
+    pub(super) fn set_dialect(&mut self, dialect: &Arc<dyn Dialect>) {
+        if let Some(open) = &mut self.open {
+            open.dialect = Some(Arc::clone(dialect));
+        }
     }
 
     /// Declares that the upstream stops generating when its connection closes before the response starts.
@@ -249,6 +260,7 @@ impl Open {
             load: Load { reserved, bound: call.prompt, choices: call.choices },
             max_output: call.cap.map(|cap| cap.saturating_mul(call.choices)),
             is_cancellable: false,
+            dialect: None,
         }
     }
 
@@ -289,7 +301,8 @@ impl Open {
             if amounts.is_some_and(|amounts| self.confirms_estimate(&amounts)) {
                 self.meter.record_response(self.load.choices, permit.reserved_at());
             }
-            amounts.inspect(|amounts| self.record_usage(amounts, seen, ending));
+            let has_budgets = spend.as_deref().is_some_and(Spend::has_budgets);
+            amounts.inspect(|amounts| self.record_usage(amounts, seen, ending, has_budgets));
         }
         let Some(Amounts { outcome, tokens, deployment, caller, dollars, .. }) = amounts else {
             // The callers' and the budgets' reservations are refunded when they are dropped.
@@ -314,7 +327,7 @@ impl Open {
     }
 
     /// Passes the reported usage, or its absence, to the meter and the observer.
-    fn record_usage(&self, amounts: &Amounts, seen: &Observation, ending: Ending) {
+    fn record_usage(&self, amounts: &Amounts, seen: &Observation, ending: Ending, has_budgets: bool) {
         let Some(usage) = amounts.usage else {
             let (why, cause) = match ending {
                 _ if seen.head.is_failure() => return,
@@ -323,9 +336,17 @@ impl Open {
                 Ending::Complete => ("silent", "reports no token counts"),
                 _ => return,
             };
-            // Background responses, and APIs without output such as speech, are not expected to report any.
-            if why != "silent" || !(seen.is_in_background() || self.max_output == Some(0)) {
-                self.meter.log_unreported(why, cause);
+            // A background response reports its usage later. APIs without output, such as speech, often have none,
+            // which matters only where tokens are limited.
+            let counts_tokens = has_budgets || self.meter.limits(&TOKENS);
+            if why != "silent" || !(seen.is_in_background() || (self.max_output == Some(0) && !counts_tokens)) {
+                let path = self.dialect.as_ref().map_or("", |dialect| dialect.path());
+                let path: String = path.chars().take(MAX_SHOWN_PATH).collect();
+                self.meter.log_unreported(&path, why, cause);
+                let is_limited = has_budgets || !self.callers.is_empty() || self.meter.limits(&Unit::ALL);
+                if let Some(deployment) = self.meter.deployment().filter(|_| is_limited && !path.is_empty()) {
+                    self.observer.unmetered(deployment, &path);
+                }
             }
             return self.observer.unreported(why);
         };

@@ -8,7 +8,7 @@ use super::body::Form;
 use super::framing::Framing;
 use super::observation::{Ending, Head};
 use super::settle::Settle;
-use crate::layer::dialect::Call;
+use crate::layer::dialect::{Call, Report};
 
 /// Returns the parser for a response, and settles the charge if the status alone determines it.
 ///
@@ -17,6 +17,9 @@ pub fn form(status: StatusCode, headers: &mut HeaderMap, charge: &mut impl Settl
     charge.observation().responded(Some(status.as_u16()));
     if status.is_client_error() && status != StatusCode::REQUEST_TIMEOUT {
         charge.finish(Ending::Rejected);
+    }
+    if call.cap == Some(0) && status.is_success() {
+        charge.observation().received(0, usage_in_headers(headers));
     }
     if encoding(headers).is_some() {
         Form::Unreadable
@@ -29,6 +32,13 @@ pub fn form(status: StatusCode, headers: &mut HeaderMap, charge: &mut impl Settl
     } else {
         Form::whole(!status.is_success())
     }
+}
+
+/// Reads the headers in which Bedrock reports usage. Most of its embedding models report it nowhere else.
+fn usage_in_headers(headers: &HeaderMap) -> Report {
+    let names = ["x-amzn-bedrock-input-token-count", "x-amzn-bedrock-output-token-count"];
+    let [input, output] = names.map(|name| headers.get(name)?.to_str().ok()?.parse().ok());
+    input.map_or(Report::None, |input| Report::of_counts(input, output.unwrap_or(0)))
 }
 
 /// Returns the body's content encoding, unless that is `identity`.

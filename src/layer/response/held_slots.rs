@@ -22,7 +22,9 @@ const MAX_TRAILING: usize = 64 << 10;
 
 /// Returns whether clients stop reading at this event. [`Event::last`] alone only says that no more usage follows.
 pub(super) fn ends_stream(dialect: &dyn Dialect, event: &Event, data: &[u8]) -> bool {
-    event.failed || (event.last && (data == b"[DONE]" || matches!(dialect.path(), "/messages" | "/responses")))
+    event.failed
+        || (event.last
+            && (data == b"[DONE]" || matches!(dialect.path(), "/messages" | "/responses" | ":streamRawPredict")))
 }
 
 /// The slots of a request whose response is in progress.

@@ -40,6 +40,11 @@ impl Identity {
         !self.entry.headers.is_empty()
     }
 
+    /// Returns the key's entry, if it is a gateway's.
+    pub(in crate::server) fn gateway(&self) -> Option<&KeyEntry> {
+        self.is_gateway().then_some(&self.entry)
+    }
+
     /// Returns the user that a gateway's request names.
     pub(in crate::server) fn gateway_user<'a>(&self, headers: &'a HeaderMap) -> Option<&'a HeaderValue> {
         headers.get(self.entry.headers.get(USER)?)

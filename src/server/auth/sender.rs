@@ -9,6 +9,8 @@ pub(in crate::server) struct Sender {
     pub(in crate::server) id: u64,
     /// Whether this is the proxy's only caller. If so, an upstream's 429 to this caller pauses the whole fleet.
     pub(in crate::server) is_only_caller: bool,
+    /// A keyed hash of the provider credential, if the request passes one on.
+    pub(in crate::server) account: u64,
 }
 
 /// Tracks whether all requests to a proxy without authentication have come from one IP address.

@@ -109,8 +109,10 @@ impl Proxy {
         if served.configured.is_cancellable {
             charge.allow_cancellation();
         }
-        let body = sent_call.body_for(served.model_for(call, model).as_deref());
-        let prepared = served.upstream.prepare(*to, &head.parts.headers, body).await;
+        let renamed = served.model_for(call, model);
+        let target = Target { model: renamed.as_deref().or(Some(&call.model)), ..*to };
+        let prepared =
+            served.upstream.prepare(target, &head.parts.headers, sent_call.body_for(renamed.as_deref())).await;
         // Record this on connect, not on response: otherwise a slow or cancelled probe would keep the breaker open for
         // every caller.
         if prepared.is_ok() {
@@ -169,7 +171,11 @@ impl Proxy {
         let outcome = match why {
             Some(RejectionCause::UnusableAccount) => AttemptOutcome::of(Ok(StatusCode::PAYMENT_REQUIRED), true),
             Some(_) => AttemptOutcome::WrongDeployment,
-            None => AttemptOutcome::of(status, charge.was_written()),
+            None => sent
+                .as_ref()
+                .ok()
+                .and_then(AttemptOutcome::of_aws_error)
+                .unwrap_or_else(|| AttemptOutcome::of(status, charge.was_written())),
         };
         let mut pause = None;
         // A rejection of a field that the proxy added does not count against the upstream's health.
@@ -227,6 +233,14 @@ fn record(
         || response.is_some_and(retry_after::shows_exhaustion);
     let own_pause = pause.filter(|_| !is_for_all).map(|pause| pause.min(MAX_PAUSE));
     let rule = cooldown_rule(&served.configured.failing, status, outcome, pause.is_some());
+    if served.configured.access.is_passthrough && outcome != AttemptOutcome::Failed {
+        served.accounts.record(sender, rule, pause, is_for_all);
+        // Rejecting a credential does not show that the upstream can serve requests.
+        if !outcome.is_unexecuted() {
+            health.succeeded(sender.id, epoch);
+        }
+        return pause;
+    }
     let mut shared_pause = pause.filter(|_| is_for_all);
     if rule.is_none() && own_pause.is_none() {
         health.succeeded(sender.id, epoch);

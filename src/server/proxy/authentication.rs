@@ -3,19 +3,17 @@
 use std::net::IpAddr;
 
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, StatusCode, Uri};
+use axum::http::{HeaderMap, StatusCode};
 
 use super::{Head, Proxy};
 use crate::config::Bounds;
 use crate::layer::parts::refusal::Refusal;
-use crate::pod::operator::KEY_HEADER;
 use crate::server::auth::callers::Authenticated;
 use crate::server::auth::credentials::invalid_key;
 use crate::server::auth::model_access::ModelAccess;
 use crate::server::auth::sender::Sender;
 use crate::server::downstream::body_memory::Tenant;
 use crate::server::records::trace::Trace;
-use crate::server::routing::backend::Backend;
 use crate::server::upstream::passthrough;
 
 impl Proxy {
@@ -42,21 +40,6 @@ impl Proxy {
         }
         let caller = Box::pin(self.identify(&head.parts)).await?;
         ModelAccess::new(&self.models(), caller.as_ref().map(|caller| &caller.identity)).check(model)
-    }
-
-    /// Returns the upstream of `backends` to which the request's provider credential is passed, if any.
-    pub(super) fn credential_recipient<'a>(
-        &self,
-        headers: &HeaderMap,
-        backends: impl Iterator<Item = &'a Backend>,
-    ) -> Result<Option<&'a Uri>, Refusal> {
-        match passthrough::recipient(backends.map(|backend| &*backend.configured)) {
-            Some(_) if self.requires_key && !headers.contains_key(KEY_HEADER) => Err(invalid_key(
-                "This model has `auth: passthrough`. Send the provider's key as usual, and your quotum API key in \
-                 `x-quotum-key`.",
-            )),
-            recipient => Ok(recipient),
-        }
     }
 
     fn is_current(&self, head: &Head) -> bool {
@@ -100,17 +83,19 @@ impl Proxy {
     }
 
     /// Returns the sender of an authenticated request.
-    pub(super) fn sender(&self, head: &Head) -> Sender {
+    pub(super) fn sender(&self, head: &Head, passes_credential: bool) -> Sender {
+        let account =
+            if passes_credential { self.credentials.hash(&passthrough::account(&head.parts.headers)) } else { 0 };
         if !self.requires_key {
             let id = self.credentials.hash(&head.from);
-            return Sender { id, is_only_caller: self.addresses.is_only(id) };
+            return Sender { id, account, is_only_caller: self.addresses.is_only(id) };
         }
         let headers = &head.parts.headers;
         let id = match head.identity() {
             Some(identity) => self.credentials.hash(&identity.id(headers)),
             None => head.tenant.credential,
         };
-        Sender { id, is_only_caller: self.callers.count().saturating_add(self.credentials.count()) == 1 }
+        Sender { id, account, is_only_caller: self.callers.count().saturating_add(self.credentials.count()) == 1 }
     }
 
     fn check_header_limits(&self, headers: &HeaderMap) -> Result<(), Refusal> {

@@ -16,8 +16,8 @@ use crate::Slot;
 use crate::layer::admission::callers::{CallerAdmission, MAX_RENEWALS, Payers};
 use crate::layer::admission::selector::{Bill, Request};
 use crate::layer::parts::refusal::{self, Refusal};
-use crate::layer::parts::{self, Charge, Demand, Ending, Metered, Prompt, Prompts, Settle};
-use crate::layer::{Call, Dialect};
+use crate::layer::parts::{self, Charge, Demand, Ending, Metered, Operation, Prompt, Prompts, Settle};
+use crate::layer::{Call, Dialect, Report};
 use crate::server::records::trace::Trace;
 use crate::server::routing::backend::Backend;
 use crate::server::routing::failover::{AttemptOutcome, Failover};
@@ -95,9 +95,10 @@ impl Proxy {
         }
         let class = identity.and_then(|identity| identity.class(headers));
         let gateway_headers = identity.is_some_and(|identity| identity.is_gateway()).then_some(headers);
-        let (sender, has_fallbacks) = (self.sender(head), !overrides.fallbacks.is_empty());
+        let (sender, has_fallbacks) = (self.sender(head, to.credential_for.is_some()), !overrides.fallbacks.is_empty());
         let caller = Some(identity.map_or(&[][..], |identity| identity.id(headers)));
-        let request = Request { call, prompts, class, caller, sender: sender.id, gateway_headers };
+        let request =
+            Request { call, prompts, class, caller, sender: sender.id, account: sender.account, gateway_headers };
         let bill = Bill { payers: &payers.budgets, model: &call.model, path: to.path, bulk: to.bulk };
         let mut failover =
             Failover::new(models, routes, (&overrides.fallbacks, overrides.session), (request, bill), &self.telemetry);
@@ -231,6 +232,11 @@ fn into_metered_response(
     strip_response_headers(&mut head.headers, body.size_hint().exact());
     let headers = &mut head.headers;
     let form = parts::form(status, headers, &mut charge, call);
+    // Unlike OpenAI's responses, an interaction does not repeat that it runs in the background.
+    let is_interaction = status.is_success() && dialect.path() == Operation::CreateInteraction.path();
+    if is_interaction && parts::field(&call.body, "background").as_deref() == Some("true") {
+        charge.observation().received(u64::MAX, Report::None);
+    }
     if status == StatusCode::TOO_MANY_REQUESTS || headers.contains_key(refusal::REFUSED_BY) {
         headers.insert(refusal::REFUSED_BY, HeaderValue::from_static("upstream"));
     }

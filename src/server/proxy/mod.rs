@@ -12,6 +12,7 @@ pub(super) mod overrides;
 mod own_limits;
 pub(super) mod parse;
 pub(super) mod path;
+mod recipient;
 pub(super) mod resource_ids;
 pub(super) mod resources;
 mod unsupported;
@@ -55,8 +56,8 @@ use super::upstream::identity::Tokens;
 use super::upstream::outcome::Outcomes;
 use super::upstream::{Target, Upstream};
 use crate::config::{self, Bounds, Deployment};
-use crate::layer::parts;
 use crate::layer::parts::refusal::{ErrorFormat, Refusal};
+use crate::layer::parts::{self, Operation};
 use crate::layer::{
     AnthropicMessages, BadRequest, Dialect, Family, OpenAiChat, OpenAiCompletions, OpenAiEmbeddings, OpenAiResponses,
     Other,
@@ -261,7 +262,9 @@ impl Proxy {
                 refusal = ticket.evicted() => refusal,
             }
         };
-        self.body_reader.reject(&head.parts, body, refusal, Family::of_caller(&head.parts.headers).into()).await
+        let format = native::error_format(head.parts.uri.path())
+            .unwrap_or_else(|| Family::of_caller(&head.parts.headers).into());
+        self.body_reader.reject(&head.parts, body, refusal, format).await
     }
 
     /// Rejects a request with `refusal`. CORS, header size and authentication errors take precedence over it.
@@ -289,8 +292,9 @@ impl Proxy {
         // The body stays charged to the memory budget until the response starts, because a retry may need it.
         let buffer = ticket.read(head, body).await?;
         let (reader, boundary) = (Arc::clone(dialect), parse::boundary(&head.headers));
-        let native = native::operation(head.uri.path()).filter(|(operation, _)| operation.path() == dialect.path());
-        let model = native.map(|(_, model)| model).or(ApiPath::of(head.uri.path()).model).map(String::from);
+        let operation = Operation::of(dialect.path());
+        let in_native_path = || operation.and_then(|_| native::operation(head.uri.path())?.1);
+        let model = ApiPath::of(head.uri.path()).model.or_else(in_native_path).map(String::from);
         let parse = move |buffer| Parsed::new(buffer, &*reader, boundary.as_deref(), model.as_deref());
         let mut parsed = ticket.parse(buffer, parse).await?.map_err(|bad| match (dialect.is_known(), bad.param) {
             (false, Some("model")) => unknown_url(head, self.with_uncharged),
@@ -317,6 +321,11 @@ impl Proxy {
         let (call, prompt) = (&mut parsed.call, parsed.prompt);
         let first = routes.all().min_by_key(|backend| backend.configured.access.litellm.is_none());
         let first = first.ok_or_else(|| unknown_model(&call.model))?;
+        // A pattern may also match the names of another provider, whose credential the request then brings.
+        let is_open = first.configured.access.is_passthrough && first.configured.model.starts_with('*');
+        if is_open && !recipient::may_be_meant(first, recipient::family_of(head), &models) {
+            return Err(unknown_model(&call.model));
+        }
         let limits_models = || self.callers.limits_models();
         let has_affinity = routes.all().any(|backend| backend.configured.failing.session_affinity);
         let session = has_affinity.then(|| Session::of(&head.headers, &call.body)).flatten();
@@ -329,6 +338,10 @@ impl Proxy {
         let to = Target {
             method: &head.method,
             path: dialect.path(),
+            client_path: head.uri.path(),
+            native: operation.map(Operation::api),
+            model: None,
+            gateway: request_head.identity().and_then(Identity::gateway),
             repeats_version: ApiPath::repeats_version(head.uri.path()),
             query: head.uri.query(),
             family,
@@ -440,9 +453,22 @@ async fn any_other(State(proxy): State<Arc<Proxy>>, request: Request) -> Respons
     }
     let address = ApiPath::of(request.uri().path());
     let path = address.endpoint;
-    if let Some(resource) =
-        StoredResource::of(request.method(), path, proxy.with_uncharged).filter(|_| !has_path_traversal(path))
-    {
+    // The router knows only single prefixes.
+    let known = dialects().into_iter().find(|(known, _)| *known == path.trim_end_matches('/'));
+    if let Some((_, dialect)) = known.filter(|_| request.method() == Method::POST) {
+        return proxy.handle(dialect, request).await;
+    }
+    let of_google = native::stored_path(request.uri().path());
+    let resource = match of_google {
+        Some(path) => StoredResource::of_google(request.method(), path),
+        None => StoredResource::of(request.method(), path, proxy.with_uncharged),
+    };
+    if let Some(resource) = resource.filter(|_| !has_path_traversal(request.uri().path())) {
+        let has_passthrough = || proxy.models().all().any(|it| it.configured.access.is_passthrough);
+        if resources::needs_own_credential(&resource, of_google) && !has_passthrough() {
+            return unknown(State(proxy), request).await;
+        }
+        let request = if of_google.is_some() { native::with_key_in_header(request) } else { request };
         return proxy.handle_resource(resource, request).await;
     }
     let dialect = other(path, request.headers());

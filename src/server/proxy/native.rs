@@ -6,28 +6,48 @@ use axum::extract::Request;
 use axum::http::HeaderValue;
 use percent_encoding::percent_decode_str;
 
+use crate::layer::Dialect;
 use crate::layer::parts::refusal::ErrorFormat;
 use crate::layer::parts::{NativeApi, Operation};
 
-/// Returns the operation and the model of a path. What precedes them, such as a version or a project, is ignored.
-pub(super) fn operation(path: &str) -> Option<(Operation, Cow<'_, str>)> {
-    let forms = [(NativeApi::Gemini, "/models/", ':'), (NativeApi::Bedrock, "/model/", '/')];
-    forms.into_iter().find_map(|(api, before, after)| {
+/// The collections of objects that Google stores.
+const COLLECTIONS: [&str; 3] = ["/interactions", "/cachedContents", "/files"];
+
+/// Returns a path's operation, with its model unless that is in the body. What precedes them, such as a version or a
+/// project, is ignored.
+pub(super) fn operation(path: &str) -> Option<(Operation, Option<Cow<'_, str>>)> {
+    if path.trim_end_matches('/').ends_with("/interactions") {
+        return Some((Operation::CreateInteraction, None));
+    } else if path.ends_with("/models/count-tokens:rawPredict") {
+        return Some((Operation::CountClaudeTokens, None));
+    }
+    [(false, "/models/", ':'), (true, "/model/", '/')].into_iter().find_map(|(is_bedrock, before, after)| {
         let (model, name) = path.split_once(before)?.1.rsplit_once(after)?;
-        let operation = Operation::named(name).filter(|operation| operation.api() == api)?;
-        Some((operation, percent_decode_str(model).decode_utf8_lossy()))
+        let operation = Operation::named(name).filter(|it| (it.api() == NativeApi::Bedrock) == is_bedrock)?;
+        Some((operation, Some(percent_decode_str(model).decode_utf8_lossy())))
     })
+}
+
+/// Returns the path of one of Google's stored objects or their collections, without the version and the project.
+pub(super) fn stored_path(path: &str) -> Option<&str> {
+    let mut rests = path.match_indices('/').map(|(at, _)| &path[at..]);
+    let is_in = |rest: &str, name| rest.strip_prefix(name).is_some_and(|end| end.is_empty() || end.starts_with('/'));
+    let stored = rests.find(|rest| COLLECTIONS.into_iter().any(|name| is_in(rest, name)));
+    stored.filter(|_| error_format(path) == Some(ErrorFormat::Gemini))
 }
 
 /// Returns the error format for any path of these APIs, whether or not its operation is served.
 pub(super) fn error_format(path: &str) -> Option<ErrorFormat> {
-    const GEMINI: [&str; 8] = [
+    const GEMINI: [&str; 11] = [
+        "interactions",
+        "cachedContents",
         "v1alpha",
         "v1beta",
         "v1beta1",
         "publishers",
         "generateContent",
         "embedContent",
+        "predictLongRunning",
         "batchEmbedContents",
         "predict",
     ];
@@ -37,7 +57,7 @@ pub(super) fn error_format(path: &str) -> Option<ErrorFormat> {
     if has(&BEDROCK) || path.split_once("/model/").is_some_and(|(_, rest)| rest.contains('/')) {
         return Some(ErrorFormat::Bedrock);
     }
-    (has(&GEMINI) || operation(path).is_some()).then_some(ErrorFormat::Gemini)
+    operation(path).map(|(it, _)| it.error_format()).or_else(|| has(&GEMINI).then_some(ErrorFormat::Gemini))
 }
 
 /// Moves an API key from Google's query parameter `key` into its header, so that it is handled like any other.

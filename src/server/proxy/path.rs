@@ -59,7 +59,17 @@ impl<'a> ApiPath<'a> {
         Self::below_prefix(path).endpoint.starts_with("/v1/")
     }
 
+    /// Azure's clients add their own prefix to any base URL. A model in the base URL takes precedence.
     fn below_prefix(path: &'a str) -> Self {
+        let outer = Self::below_one_prefix(path);
+        if !outer.endpoint.starts_with("/openai/") {
+            return outer;
+        }
+        let inner = Self::below_one_prefix(outer.endpoint);
+        Self { endpoint: inner.endpoint, model: outer.model.or(inner.model) }
+    }
+
+    fn below_one_prefix(path: &'a str) -> Self {
         // Azure's client sends `/v1/deployments/` if its base URL ends in `/v1`.
         let azure = ["/openai/deployments/", "/v1/deployments/"].into_iter().find_map(|base| path.strip_prefix(base));
         if let Some(rest) = azure {

@@ -2,7 +2,7 @@
 //! carry an id instead of a model (docs/decisions/0030).
 //!
 //! Invariant: a caller can only access a resource by its id. List endpoints, which would show other callers' resources,
-//! are never forwarded.
+//! are forwarded only with the caller's own provider credential.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -37,6 +37,8 @@ pub(in crate::server) enum StoredResource {
     Existing(String),
     /// A resource that the request creates.
     New,
+    /// All resources of one kind.
+    List,
 }
 
 /// Cache from resource id to the deployment that has it. Only an optimisation: on a miss, all accounts are queried.
@@ -66,7 +68,7 @@ impl StoredResource {
         }
         let by_callers = || CALLER_CREATED.iter().chain(BATCHES.iter().filter(move |_| with_uncharged));
         if by_callers().any(|kind| *kind == below) {
-            return (method == Method::POST).then_some(Self::New);
+            return Self::of_collection(method);
         }
         let under = |kind: &&str| below.strip_prefix(*kind)?.strip_prefix('/');
         let (named, makes_new) = match GENERATED.iter().find_map(under) {
@@ -77,11 +79,31 @@ impl StoredResource {
         let id = named.split('/').next().filter(|id| id.starts_with(|first: char| first.is_ascii_alphanumeric()))?;
         (!makes_new).then(|| Self::Existing(id.to_owned()))
     }
+
+    /// Like [`StoredResource::of`], for a path in one of Google's collections.
+    pub(in crate::server) fn of_google(method: &Method, below: &str) -> Option<Self> {
+        let Some((_, named)) = below.get(1..)?.split_once('/') else { return Self::of_collection(method) };
+        let id = match *method {
+            Method::GET | Method::DELETE | Method::PATCH => named,
+            Method::POST => named.strip_suffix("/cancel").or_else(|| named.strip_suffix(":cancel"))?,
+            _ => return None,
+        };
+        let is_id = id.starts_with(|first: char| first.is_ascii_alphanumeric()) && !id.contains('/');
+        is_id.then(|| Self::Existing(id.to_owned()))
+    }
+
+    fn of_collection(method: &Method) -> Option<Self> {
+        match *method {
+            Method::POST => Some(Self::New),
+            Method::GET => Some(Self::List),
+            _ => None,
+        }
+    }
 }
 
-/// Returns whether a request to this path (without its prefix) creates a batch.
-pub(in crate::server) fn creates_batch(below: &str) -> bool {
-    BATCHES.contains(&below)
+/// Returns whether creating a resource at this path (without its prefix) runs a model: a batch, or one of Google's caches.
+pub(in crate::server) fn runs_a_model(below: &str) -> bool {
+    BATCHES.contains(&below) || below == "/cachedContents"
 }
 
 /// Returns whether a path (without its prefix) belongs to a batch API.

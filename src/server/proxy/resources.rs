@@ -15,22 +15,24 @@ use tower_http::timeout::TimeoutBody;
 use super::forward::{failure_response, strip_response_headers};
 use super::parse;
 use super::path::ApiPath;
+use super::recipient::{self, several_accounts};
 use super::resource_ids::{self, StoredResource};
-use super::unsupported::unknown_model;
-use super::{Head, Proxy, other};
+use super::unsupported::{unknown_model, unknown_url};
+use super::{Head, Proxy, native, other};
+use crate::config::Deployment;
 use crate::layer::parts::refusal::Refusal;
-use crate::layer::parts::{self, Bulk, Tap};
+use crate::layer::parts::{self, Bulk, NativeApi, Tap};
 use crate::layer::{Estimate as _, Family};
+use crate::server::auth::identity::Identity;
 use crate::server::auth::model_access::ModelAccess;
 use crate::server::downstream::buffer::Buffer;
 use crate::server::downstream::request_body::Ticket;
 use crate::server::routing::backend::Backend;
 use crate::server::routing::budgets;
-use crate::server::routing::models::Models;
 use crate::server::upstream::client::resending;
 use crate::server::upstream::error::Failure;
 use crate::server::upstream::rejection::{self, PeekedBody};
-use crate::server::upstream::{Target, first_events};
+use crate::server::upstream::{Target, first_events, passthrough};
 
 /// Timeout for each account while searching for the one that has a resource.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(30);
@@ -44,8 +46,9 @@ fn is_only_an_error(text: &str) -> bool {
 }
 
 /// Ranks an unsuccessful result by how informative it is. The caller gets the highest-ranked one.
-fn rank(sent: Result<StatusCode, &Failure>) -> u8 {
+fn rank(sent: Result<StatusCode, &Failure>, is_callers_credential: bool) -> u8 {
     match sent.map(|status| status.as_u16()) {
+        Ok(401 | 403) if is_callers_credential => 2,
         // An authentication error, a redirect or a missing endpoint reveals nothing about the resource.
         Ok(300..=399 | 401 | 403 | 405 | 501) => 0,
         Ok(404) => 1,
@@ -69,8 +72,9 @@ impl Proxy {
         self.authenticate_again(request_head).await?;
         let (head, caller) = (&request_head.parts, request_head.caller.as_ref());
         let address = ApiPath::of(head.uri.path());
+        let of_google = native::stored_path(head.uri.path());
         let boundary = parse::boundary(&head.headers);
-        let reader = (matches!(resource, StoredResource::New) && address.model.is_none())
+        let reader = (matches!(resource, StoredResource::New) && address.model.is_none() && of_google.is_none())
             .then(|| other(address.endpoint, &head.headers));
         let parse = move |buffer: Buffer| {
             let body = Arc::new(buffer).share();
@@ -82,31 +86,71 @@ impl Proxy {
         let _outline = ticket.charge_outline(&body).await?;
         let query = head.uri.query();
         let family = Family::of_caller(&head.headers);
-        let (path, repeats_version) = (address.endpoint, ApiPath::repeats_version(head.uri.path()));
         let models = self.models();
         let access = ModelAccess::new(&models, request_head.identity());
         let named = address.model.map(String::from).or(model);
         named.iter().try_for_each(|model| access.check(model))?;
         access.check_url("", query)?;
-        let credential_for = match named.as_ref().and_then(|model| models.get(model)) {
-            Some(routes) => self.credential_recipient(&head.headers, routes.all())?,
-            None => self.credential_recipient(&head.headers, models.all()).unwrap_or_default(),
+        let routes = named.as_ref().and_then(|model| models.get(model));
+        let meant = match routes {
+            Some(routes) => routes.all().filter(|it| it.configured.access.is_passthrough).collect(),
+            None => recipient::by_family(head, &models),
         };
-        let (method, version) = (&head.method, head.version);
-        let to = Target { method, path, repeats_version, query, family, version, bulk: &bulk, credential_for };
-        if resource_ids::creates_batch(to.path) {
+        // If no upstream gets the credential, the reason is the response, unless a configured account has the resource.
+        let has_credential = passthrough::account(&head.headers).iter().any(Option::is_some);
+        let (credential_for, withheld) = match self.credential_recipient(&head.headers, meant.iter().copied()) {
+            Err(refusal) if routes.is_some() => return Err(refusal),
+            Err(refusal) => (None, Some(refusal)),
+            Ok(None) if has_credential && !meant.is_empty() => (None, Some(several_accounts())),
+            Ok(recipient) => (recipient, None),
+        };
+        let to = Target {
+            method: &head.method,
+            path: of_google.unwrap_or(address.endpoint),
+            client_path: head.uri.path(),
+            native: of_google.map(|_| NativeApi::Gemini),
+            model: None,
+            gateway: request_head.identity().and_then(Identity::gateway),
+            repeats_version: ApiPath::repeats_version(head.uri.path()),
+            query,
+            family,
+            version: head.version,
+            bulk: &bulk,
+            credential_for,
+        };
+        let needs_credential = needs_own_credential(resource, of_google);
+        if needs_credential && !(has_credential && credential_for.is_some()) {
+            return Err(withheld.unwrap_or_else(|| unknown_url(head, self.with_uncharged)));
+        }
+        let is_usable = |it: &&Backend| match it.configured.access.is_passthrough {
+            true => withheld.is_none() && meant.iter().any(|other| std::ptr::eq(*other, *it)),
+            false => !needs_credential,
+        };
+        let runs_a_model = *resource == StoredResource::New && resource_ids::runs_a_model(to.path);
+        if runs_a_model {
             access.check_unrestricted()?;
             self.callers.check_labels(caller, &head.headers)?;
         }
-        let (mut candidates, known) = match resource {
-            StoredResource::Existing(id) => (accounts(access.backends(), to), self.holders.of(id)),
-            StoredResource::New => (vec![account_for_new(&models, access, named, to)?], None),
+        let (mut candidates, known) = match (resource, &named) {
+            (StoredResource::Existing(id), _) => {
+                (accounts(access.backends().filter(is_usable), to), self.holders.of(id))
+            }
+            (_, Some(model)) => {
+                // The first account, so that later requests find the resource.
+                let of_model = routes.ok_or_else(|| unknown_model(model))?.all().filter(is_usable);
+                (accounts_for_new(of_model, to).into_iter().take(1).collect(), None)
+            }
+            (_, None) if withheld.is_some() => (Vec::new(), None),
+            (_, None) => match accounts_for_new(access.backends().filter(is_usable), to) {
+                accounts if accounts.len() > 1 => return Err(several_accounts()),
+                accounts => (accounts, None),
+            },
         };
-        // A batch can use any model of its account, and no response reports its cost.
-        if resource_ids::creates_batch(to.path) {
-            let is_usable = |other: &&Backend| candidates.iter().any(|it| other.upstream.is_same_account(&it.upstream));
+        // A batch or a cache can use any model of its account, and no response reports its cost.
+        if runs_a_model {
+            let is_same = |other: &&Backend| candidates.iter().any(|it| other.upstream.is_same_account(&it.upstream));
             let own = caller.map(|caller| caller.budgets(&head.headers)).unwrap_or_default();
-            let payers: Vec<_> = models.all().filter(is_usable).flat_map(|other| &other.budgets).chain(&own).collect();
+            let payers: Vec<_> = models.all().filter(is_same).flat_map(|other| &other.budgets).chain(&own).collect();
             budgets::check_unpriced(&payers, self.telemetry.dry_run()).map_err(|blocked| blocked.refusal(""))?;
         }
         candidates.sort_by_key(|backend| {
@@ -143,7 +187,7 @@ impl Proxy {
                 }
                 return sent.map_err(|failure| failure_response(&failure));
             }
-            let rank = rank(sent.as_ref().map(Response::status));
+            let rank = rank(sent.as_ref().map(Response::status), backend.configured.access.is_passthrough);
             if best.as_ref().is_none_or(|(best_rank, _)| rank > *best_rank) {
                 best = Some((rank, sent));
             }
@@ -151,9 +195,9 @@ impl Proxy {
                 break;
             }
         }
-        match best {
-            Some((1.., sent)) => sent.map_err(|failure| failure_response(&failure)),
-            _ => Err(resource_not_found(resource)),
+        match (best, withheld) {
+            (Some((2.., sent)), _) | (Some((1, sent)), None) => sent.map_err(|failure| failure_response(&failure)),
+            (_, withheld) => Err(withheld.unwrap_or_else(|| resource_not_found(resource))),
         }
     }
 
@@ -175,8 +219,8 @@ impl Proxy {
 /// Returns one deployment for each distinct provider account that the request can be sent to.
 fn accounts<'a>(all: impl Iterator<Item = &'a Backend>, to: Target<'_>) -> Vec<&'a Backend> {
     let mut accounts: Vec<&Backend> = Vec::new();
-    for backend in all.filter(|backend| backend.configured.serves(to.path) && backend.upstream.fits(to.path, to.query))
-    {
+    let serves = |it: &Deployment| to.native.map_or_else(|| it.serves(to.path), |api| it.serves_native(api));
+    for backend in all.filter(|backend| serves(&backend.configured) && backend.upstream.fits(to.path, to.query)) {
         if !accounts.iter().any(|other| other.upstream.is_same_account(&backend.upstream)) {
             accounts.push(backend);
         }
@@ -184,45 +228,26 @@ fn accounts<'a>(all: impl Iterator<Item = &'a Backend>, to: Target<'_>) -> Vec<&
     accounts
 }
 
-/// Picks the account in which to create a resource: the named model's first account, so that later requests find it, or
-/// otherwise the only account for the caller's API.
-fn account_for_new<'a>(
-    models: &'a Models,
-    access: ModelAccess<'a>,
-    named: Option<String>,
-    to: Target<'_>,
-) -> Result<&'a Backend, Refusal> {
-    let mut backends: Vec<&Backend> = match &named {
-        Some(model) => models.get(model).ok_or_else(|| unknown_model(model))?.all().collect(),
-        None => access.backends().collect(),
-    };
+/// Returns the accounts in which a resource may be created: those of the caller's API, or all if there are none.
+fn accounts_for_new<'a>(all: impl Iterator<Item = &'a Backend>, to: Target<'_>) -> Vec<&'a Backend> {
+    let mut backends: Vec<&Backend> = all.collect();
     if backends.iter().any(|backend| backend.upstream.family() == to.family) {
         backends.retain(|backend| backend.upstream.family() == to.family);
     }
-    let accounts = accounts(backends.into_iter(), to);
-    match accounts[..] {
-        [only] => Ok(only),
-        [first, ..] if named.is_some() => Ok(first),
-        [] => Err(resource_not_found(&StoredResource::New)),
-        _ => Err(several_accounts(accounts.len())),
-    }
+    accounts(backends.into_iter(), to)
+}
+
+/// Returns whether a request is forwarded only with the caller's own credential: a list, or Google's files and caches.
+pub(super) fn needs_own_credential(resource: &StoredResource, of_google: Option<&str>) -> bool {
+    *resource == StoredResource::List || of_google.is_some_and(|path| !path.starts_with("/interactions"))
 }
 
 fn resource_not_found(resource: &StoredResource) -> Refusal {
     let message = match resource {
         StoredResource::Existing(id) => format!("No upstream of this proxy has a resource with the id '{id}'."),
-        StoredResource::New => "No upstream of this proxy can store this resource.".to_owned(),
+        _ => "No upstream of this proxy can store this resource.".to_owned(),
     };
     Refusal::invalid(StatusCode::NOT_FOUND, message, None, Some("not_kept"))
-}
-
-fn several_accounts(count: usize) -> Refusal {
-    let message = format!(
-        "This proxy uses {count} provider accounts, and files and other stored resources belong to one account. \
-         Choose the model that will use this resource: set your client's base URL to .../v1/deployments/MODEL \
-         for this request."
-    );
-    Refusal::invalid(StatusCode::BAD_REQUEST, message, None, Some("several_accounts"))
 }
 
 fn into_response(upstream_response: Response<Body>, backend: &Backend) -> Response<Body> {

@@ -90,8 +90,11 @@ fn reason(head: &Parts) -> Option<String> {
 /// authentication, because no credential would help.
 pub(super) fn other_api(head: &Parts) -> Option<Refusal> {
     let served = match native::error_format(head.uri.path())? {
-        ErrorFormat::Gemini => "Gemini API, it serves generateContent, streamGenerateContent and countTokens",
-        _ => "Amazon Bedrock API, it serves Converse and ConverseStream, and InvokeModel with and without streaming",
+        ErrorFormat::Bedrock => "Amazon Bedrock API, it serves Converse, InvokeModel, their streams and CountTokens",
+        _ => {
+            "Gemini API and Vertex AI, it serves interactions, generateContent, rawPredict, their streams, embeddings \
+             and token counts. Files and caches need `auth: passthrough`"
+        }
     };
     Some(
         websocket(head)

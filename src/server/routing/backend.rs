@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use axum::http::{Response, StatusCode};
 
+use super::accounts::AccountHealth;
 use crate::config::Deployment;
 use crate::layer::admission::deployment;
 use crate::layer::parts::{BudgetPayer, LimitFormat, Shortage};
@@ -25,6 +26,8 @@ pub(in crate::server) struct Backend {
     /// The accounts of the deployment's budgets.
     pub(in crate::server) budgets: Vec<BudgetPayer>,
     pub(in crate::server) upstream: Upstream,
+    /// Empty unless the deployment has `auth: passthrough`.
+    pub(in crate::server) accounts: Arc<AccountHealth>,
     supports_stream_options: AtomicBool,
 }
 
@@ -47,7 +50,8 @@ impl Backend {
         };
         let limits = deployment::Deployment::new(handle, settings, previous.map(|previous| &previous.limits));
         let supports_stream_options = AtomicBool::new(configured.stream_options);
-        Self { configured, limits, budgets, upstream, supports_stream_options }
+        let accounts = previous.filter(|_| configured.access.is_passthrough).map(|it| Arc::clone(&it.accounts));
+        Self { configured, limits, budgets, upstream, accounts: accounts.unwrap_or_default(), supports_stream_options }
     }
 
     /// Returns the upstream's name for the model if it differs from the one in the request. `routed` is the model name
@@ -83,6 +87,8 @@ impl Backend {
         claim: Claim,
     ) -> Option<Shortage> {
         let refusal = (response.status() == StatusCode::TOO_MANY_REQUESTS).then_some(text);
+        // The response describes one of any number of accounts, so it must not lower the limit that they share.
+        let (mark, refusal) = if self.configured.access.is_passthrough { (None, None) } else { (mark, refusal) };
         let caller = (!sender.is_only_caller).then_some(sender.id);
         self.limits.profile.learn_from(caller, &self.limits.handle, mark, (response.headers(), refusal), claim)
     }

@@ -6,7 +6,7 @@
 use std::mem::swap;
 use std::time::Duration;
 
-use axum::http::StatusCode;
+use axum::http::{Response, StatusCode};
 
 use super::affinity::Session;
 use super::backend::Backend;
@@ -16,7 +16,7 @@ use super::weighted::{Levels, Route, Routes};
 use crate::layer::Family;
 use crate::layer::admission::selector::{Bill, Request};
 use crate::layer::parts::Owner;
-use crate::layer::parts::refusal::Refusal;
+use crate::layer::parts::refusal::{AWS_ERROR_TYPE, Refusal};
 use crate::server::upstream::error::Failure;
 use crate::telemetry::Telemetry;
 
@@ -59,6 +59,16 @@ impl AttemptOutcome {
             408 | 409 | 500..=599 => Self::Failed,
             400..=499 => Self::Rejected,
             _ => Self::Final,
+        }
+    }
+
+    /// Classifies the two errors that Bedrock advises to retry, although their status is that of a bad request.
+    pub(in crate::server) fn of_aws_error<B>(response: &Response<B>) -> Option<Self> {
+        let name = response.status().is_client_error().then(|| response.headers().get(AWS_ERROR_TYPE))??;
+        match name.to_str().ok()?.split(':').next()?.rsplit('#').next()? {
+            "ServiceQuotaExceededException" => Some(Self::Unavailable),
+            "ModelStreamErrorException" => Some(Self::Failed),
+            _ => None,
         }
     }
 

@@ -180,24 +180,18 @@ impl Health {
         pause: Option<Duration>,
     ) -> Option<Duration> {
         let (mut state, now) = (self.create(), Instant::now());
-        let number = self.failures.fetch_add(1, Ordering::Relaxed) + 1;
-        let record = state.record(caller, now);
-        record.streak = Some((record.streak.map_or(number, |(first, _)| first), number));
-        record.paused_until = record.paused_until.max(pause.map(|pause| now + pause));
-        if let Some(rule) = rule
-            && record.tally.add(caller, rule, now) > rule.allowed
-        {
-            record.tally = Tally::default();
-            record.breaker.open(now, rule.cooldown.unwrap_or(INITIAL_PROBE_DELAY));
-        }
-        let ends = [record.paused_until, record.breaker.next_probe, record.tally.until];
-        record.expires = ends.into_iter().flatten().fold(now, Instant::max) + RETENTION;
+        state.count_for_caller(caller, self.failures.fetch_add(1, Ordering::Relaxed) + 1, (rule, pause), now);
         if let Some(rule) = rule {
             state.count_for_all(caller, rule, now);
         }
         let pause = pause.filter(|_| state.is_evidence(caller, now))?;
         let others = state.callers.iter().filter(|(other, _)| **other != caller && state.is_evidence(**other, now));
         others.filter_map(|(_, other)| left(other.paused_until, now)).max().map(|other| other.min(pause))
+    }
+
+    /// Like [`Health::failed`], for a failure that says nothing about other callers.
+    pub(in crate::server) fn failed_alone(&self, caller: u64, rule: Option<Rule>, pause: Option<Duration>) {
+        self.create().count_for_caller(caller, 0, (rule, pause), Instant::now());
     }
 
     fn existing(&self) -> Option<MutexGuard<'_, State>> {
@@ -237,6 +231,27 @@ impl State {
             let is_blocked = record.breaker.is_open() || left(record.paused_until, now).is_some();
             !record.streak.is_some_and(|(first, last)| first <= self.worked_after && (last > first || is_blocked))
         })
+    }
+
+    /// Applies the failure with this sequence number to its caller's own breaker and pause.
+    fn count_for_caller(
+        &mut self,
+        caller: u64,
+        number: u64,
+        (rule, pause): (Option<Rule>, Option<Duration>),
+        now: Instant,
+    ) {
+        let record = self.record(caller, now);
+        record.streak = Some((record.streak.map_or(number, |(first, _)| first), number));
+        record.paused_until = record.paused_until.max(pause.map(|pause| now + pause));
+        if let Some(rule) = rule
+            && record.tally.add(caller, rule, now) > rule.allowed
+        {
+            record.tally = Tally::default();
+            record.breaker.open(now, rule.cooldown.unwrap_or(INITIAL_PROBE_DELAY));
+        }
+        let ends = [record.paused_until, record.breaker.next_probe, record.tally.until];
+        record.expires = ends.into_iter().flatten().fold(now, Instant::max) + RETENTION;
     }
 
     /// Counts a failure towards the shared breaker.

@@ -1,5 +1,6 @@
 //! Choice of the deployment that serves a request: weights, failover and circuit breakers.
 
+mod accounts;
 pub(super) mod affinity;
 pub(super) mod backend;
 pub(super) mod budgets;

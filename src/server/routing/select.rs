@@ -39,17 +39,21 @@ impl Candidate for Route<Backend> {
     }
 
     fn availability(&self, request: &Request<'_>) -> Availability {
-        pause(self, request).unwrap_or_else(|| self.health.availability(request.sender))
+        pause(self, request)
+            .unwrap_or_else(|| self.to.accounts.restrict(self.health.availability(request.sender), request))
     }
 
     fn enter(&self, request: &Request<'_>, has_waited: bool) -> Availability {
-        has_waited.then(|| pause(self, request)).flatten().unwrap_or_else(|| self.health.enter(request.sender))
+        has_waited
+            .then(|| pause(self, request))
+            .flatten()
+            .unwrap_or_else(|| self.to.accounts.restrict(self.health.enter(request.sender), request))
     }
 }
 
-/// Returns the longer of the fleet's pause and the sender's own.
+/// Returns the longest pause of the fleet, the sender and its provider account.
 fn pause(route: &Route<Backend>, request: &Request<'_>) -> Option<Availability> {
-    let left = route.to.pause().max(route.health.pause_of(request.sender));
+    let left = route.to.pause().max(route.health.pause_of(request.sender)).max(route.to.accounts.pause_of(request));
     // Providers rate-limit token counting separately, so pauses do not apply to it.
     left.filter(|_| !request.prompts.are_only_counted()).map(Availability::Paused)
 }

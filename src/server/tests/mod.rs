@@ -1,6 +1,7 @@
 //! Tests of the proxy and the admin endpoints. Most call the router directly, with the stub on loopback as the upstream
 //! and a fixed clock.
 
+mod accounts;
 mod admin;
 mod attempts;
 mod billing;

@@ -137,3 +137,74 @@ async fn a_stream_in_one_array_is_charged_its_last_usage() {
     post(&bench, "/v1beta/models/m:streamGenerateContent", &operations(100)[0].1, &[]).await;
     assert_eq!(bench.tokens(), 25);
 }
+
+#[tokio::test]
+async fn each_operation_is_renamed_and_charged_its_usage() {
+    let reply = async |uri: Uri, headers: HeaderMap, body: String| {
+        let reply = headers["x-reply"].to_str().unwrap().to_owned();
+        let kind = if reply.starts_with("data") { "text/event-stream" } else { "application/json" };
+        ([("content-type", kind.to_owned()), ("x-sent", format!("{uri} {body}"))], reply + "\n\n")
+    };
+    let url = upstream(Router::new().fallback(reply)).await + "/v1/projects/p/locations/l";
+    let turn = r#"{"usage":{"total_input_tokens":5,"total_output_tokens":1,"total_thought_tokens":1}}"#;
+    let event = format!(r#"data: {{"event_type":"interaction.completed","interaction":{turn}}}"#);
+    let claude = operations(9)[4].1.clone();
+    let vectors = json!({"predictions": ([3, 4].map(|it| json!({"embeddings": {"statistics": {"token_count": it}}})))});
+    let batch = json!({"requests": [{"model": "models/m", "content": {"parts": [{"text": "a"}]}}]});
+    for (name, path, body, reply, sent) in [
+        ("g", "/v1beta/interactions", json!({"model": "m"}), turn, r#"/l/interactions {"model":"g"}"#),
+        ("g", "/v1/interactions", json!({"agent": "m"}), &event, r#"/l/interactions {"agent":"g"}"#),
+        ("g", "/v1/models/m:predict", json!({"instances": []}), &vectors.to_string(), "/google/models/g:predict"),
+        ("g", "/v1/models/m:batchEmbedContents", batch, r#"{"usageMetadata":{"promptTokenCount":7}}"#, "\"models/g\""),
+        ("claude", "/v1/models/m:rawPredict", claude, turn, "/anthropic/models/claude:rawPredict"),
+    ] {
+        let deployment = &format!("upstream_model: {name}, default_max_tokens: 9");
+        let bench = Bench::with(Extra { upstream: Some(&url), deployment, ..Extra::default() }).await;
+        let response = post(&bench, path, &body, &[("x-reply", reply)]).await;
+        assert!(response.header("x-sent").is_some_and(|it| it.contains(sent)), "{path}: {:?}", response.headers);
+        assert_eq!((bench.tokens(), bench.telemetry.unmetered.list().len()), (7, 0), "{path}");
+        post(&bench, path, &body, &[("x-reply", "{}")]).await;
+        assert!(path.ends_with(&bench.telemetry.unmetered.list()[0].path[1..]), "{path}");
+        assert!(bench.chat(hello(), &[]).await.text.contains("does not translate"));
+    }
+}
+
+#[tokio::test]
+async fn the_keys_of_a_tools_json_count_towards_the_bound() {
+    let (bench, rows) = (Bench::new().await, json!({"rows": vec![json!({"cancelled_at": null}); 50]}));
+    for (path, body) in [
+        (
+            "/v1beta/models/m:generateContent",
+            json!({"contents": [{"parts": [{"functionResponse": {"response": rows}}]}]}),
+        ),
+        ("/model/m/converse", json!({"messages": [{"content": [{"toolResult": {"content": [{"json": rows}]}}]}]})),
+        ("/v1/messages", json!({"model": "m", "messages": [{"content": [{"type": "tool_use", "input": rows}]}]})),
+    ] {
+        let text = post(&bench, path, &body, &[]).await.text;
+        let requested: usize = text.split_once("Requested ").unwrap().1.split('.').next().unwrap().parse().unwrap();
+        assert!(requested - 4_096 >= rows.to_string().len(), "{text}");
+    }
+}
+
+#[tokio::test]
+async fn bedrocks_retryable_errors_fail_over_and_its_headers_are_signed() {
+    let respond = async |uri: Uri, headers: HeaderMap| {
+        let [_, status, name, ..] = uri.path().split('/').collect::<Vec<_>>()[..] else { unreachable!() };
+        (status.parse::<StatusCode>().unwrap(), [("x-amzn-errortype", format!("{name}:x"))], format!("{headers:?}"))
+    };
+    let url = upstream(Router::new().fallback(respond)).await;
+    let auth =
+        "auth: { aws: { region: us-east-1, access_key_id: a, secret_access_key: b } }, unlimited: true, retries: 1";
+    for (error, status) in [
+        ("400/ServiceQuotaExceededException", 200),
+        ("424/ModelStreamErrorException", 200),
+        ("400/ValidationException", 400),
+    ] {
+        let line = |order, path| format!("- {{ model: m, upstream: '{url}/{path}', order: {order}, {auth} }}\n");
+        let bench = Bench::of(&format!("deployments:\n{}{}", line(1, error), line(2, "200/None"))).await;
+        let response =
+            post(&bench, "/model/m/converse", &json!({}), &[("x-amzn-bedrock-request-metadata", "{}")]).await;
+        assert_eq!(response.status, status, "{error}");
+        assert!(response.text.contains("host;x-amz-date;x-amzn-bedrock-request-metadata,"), "{}", response.text);
+    }
+}

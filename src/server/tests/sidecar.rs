@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use super::*;
 
 /// Starts an upstream that responds with `status`. Returns its URL, and the headers of its requests as text.
-async fn recording(status: StatusCode) -> (String, Arc<Mutex<String>>) {
+pub(super) async fn recording(status: StatusCode) -> (String, Arc<Mutex<String>>) {
     let seen = Arc::<Mutex<String>>::default();
     let log = seen.clone();
     let respond = move |headers: HeaderMap| async move {
@@ -75,6 +75,58 @@ fn passthrough_to_an_origin_that_cannot_get_the_credential_is_an_error() {
         );
         let error = parse(&text, "test.yaml", &|_| None, &Flags::default()).err().map(|error| error.to_string());
         assert_eq!(error.map(|error| error.contains("another origin")), (!is_valid).then_some(true), "{text}");
+    }
+}
+
+#[tokio::test]
+async fn azure_gets_the_path_that_the_gateway_built() {
+    let url = upstream(Router::new().fallback(async |uri: axum::http::Uri| uri.to_string())).await;
+    let dated = "/openai/deployments/real/chat/completions?api-version=1";
+    for (upstream, path, expected) in [
+        ("", "/openai/deployments/openai/chat/completions?api-version=1", dated),
+        ("/", "/v1/openai/deployments/openai/chat/completions?api-version=1", dated),
+        ("", "/v1/deployments/openai/openai/deployments/other/chat/completions?api-version=1", dated),
+        ("/openai/deployments/real", "/v1/openai/deployments/openai/chat/completions?api-version=1", dated),
+        ("/openai/deployments/real?api-version=1", "/v1/openai/v1/chat/completions?api-version=2", dated),
+        ("/gateway", "/v1/openai/v1/chat/completions", "/gateway/openai/v1/chat/completions"),
+        ("", "/v1/deployments/openai/openai/files?api-version=1", "/openai/files?api-version=1"),
+        ("", "/v1/deployments/openai/chat/completions", "/chat/completions"),
+    ] {
+        let fields = "model: openai, upstream_model: real, unlimited: true, auth: passthrough";
+        let bench = Bench::of(&format!("deployments: [{{ {fields}, upstream: '{url}{upstream}' }}]")).await;
+        let body = hello().to_string().replace("\"m\"", "\"openai\"");
+        let response = bench.send(request("POST", path, &[("api-key", "k")], body)).await;
+        assert_eq!(TestResponse::of(response).await.text, expected, "{upstream} {path}");
+    }
+}
+
+#[tokio::test]
+async fn a_wildcard_passes_names_unchanged_but_not_another_providers_credential() {
+    let url = upstream(Router::new().fallback(async |body: String| body)).await;
+    let line = |model| format!("- {{ model: '{model}', upstream: '{url}/v1', unlimited: true, auth: passthrough }}\n");
+    let bench = Bench::of(&format!("deployments:\n{}", ["gpt-4o", "openai/*", "*"].map(line).concat())).await;
+    for model in ["gpt-4o-mini", "openai/gpt-5", "new"] {
+        let body = json!({"model": model, "messages": hello()["messages"]});
+        assert_eq!(bench.chat(body, &[]).await.json()["model"], model);
+    }
+    let of_anthropic = request("POST", "/v1/messages", &[("x-api-key", "k")], hello().to_string());
+    assert_eq!(bench.send(of_anthropic).await.status(), 404);
+}
+
+#[test]
+fn ways_around_a_limit_are_reported() {
+    let limited = |more| format!("{more}, limits: [{{ unit: requests, amount: 9, window: 60s }}]");
+    let (first, any) = (limited("model: m, limit_id: m"), "model: '*', unlimited: true".to_owned());
+    for (others, expected) in [
+        (vec![limited("model: m, id: b")], Some("cannot tell their accounts apart")),
+        (vec![limited("model: m-b, upstream_model: m")], None),
+        (vec![any.clone()], Some("`m-20*`")),
+        (vec![any, limited("model: 'm-20*', limit_id: m")], None),
+    ] {
+        let line = |fields| format!("- {{ {fields}, upstream: 'https://a.invalid/v1', auth: passthrough }}\n");
+        let text = format!("deployments:\n{}", others.iter().chain([&first]).map(line).collect::<String>());
+        let remarks = parse(&text, "test.yaml", &|_| None, &Flags::default()).unwrap().remarks.concat();
+        assert!(expected.map_or(remarks.is_empty(), |part| remarks.contains(part)), "{text}{remarks}");
     }
 }
 

@@ -3,6 +3,7 @@
 //! Invariants: a caller's quotum key never reaches an upstream, a caller cannot choose which of the proxy's accounts or
 //! projects is billed, and after a failure it is known whether any bytes were written.
 
+mod azure;
 pub(super) mod client;
 pub(super) mod clients;
 pub(super) mod error;
@@ -30,11 +31,13 @@ use jiff::Timestamp;
 use thread_local::ThreadLocal;
 use tokio::time::{Instant, timeout_at};
 
+use self::azure::{ACCOUNT_LEVEL_PATHS, is_account_level};
 use self::client::{Client, Payload, ResponseBody, StreamPermit};
 use self::error::Failure;
 use self::identity::{Lease, Token};
 
-use crate::config::{CLAUDE_ON_VERTEX, Deployment};
+use crate::config::model::callers::KeyEntry;
+use crate::config::{CLAUDE_ON_VERTEX, ClassFrom, Deployment};
 use crate::layer::Family;
 use crate::layer::parts::{Bulk, NativeApi, Operation, field, with_model};
 use crate::pod::operator::KEY_HEADER;
@@ -48,6 +51,14 @@ pub(crate) struct Target<'a> {
     pub(crate) method: &'a Method,
     /// The path relative to the upstream's base URL.
     pub(crate) path: &'a str,
+    /// The whole path that the caller requested.
+    pub(crate) client_path: &'a str,
+    /// The native API that the path belongs to.
+    pub(crate) native: Option<NativeApi>,
+    /// The upstream's name for the model, unless the request is for a stored resource.
+    pub(crate) model: Option<&'a str>,
+    /// The caller's key, if that is a gateway's.
+    pub(crate) gateway: Option<&'a KeyEntry>,
     /// Whether the caller's path had an extra `/v1` before `path`.
     pub(crate) repeats_version: bool,
     pub(crate) query: Option<&'a str>,
@@ -129,15 +140,7 @@ impl Upstream {
     /// Why the request cannot be sent. Nothing was written.
     pub(super) async fn prepare(&self, to: Target<'_>, headers: &HeaderMap, body: Bytes) -> Result<Prepared, Failure> {
         let body = self.with_azure_deployment(to.path, self.configured.access.with_defaults(to.path, body));
-        let native = Operation::of(to.path).and_then(|operation| native::adapted(&self.configured, operation, &body));
-        let (uri, body) = match (native, self.on_vertex(to.path, &body)) {
-            (Some((path, body)), _) => (with_path(&self.configured.upstream, path, to.query), body),
-            (_, Some((path, body))) => (self.uri(&path, None), body),
-            _ if to.repeats_version && self.lacks_version(to.path) => {
-                (self.uri(&format!("/v1{}", to.path), to.query), body)
-            }
-            _ => (self.uri(to.path, to.query), body),
-        };
+        let (uri, body) = self.address(to, body);
         let body = Payload::from(to.bulk.chunks(body));
         let mut request = Request::new(());
         *request.method_mut() = to.method.clone();
@@ -158,6 +161,34 @@ impl Upstream {
         let deadline = Instant::now() + self.configured.timeouts.first_byte;
         let slot = timeout_at(deadline, self.client.connect(request.uri())).await.unwrap_or(Err(Failure::Slow))?;
         Ok(Prepared { slot, request: request.map(|()| body), lease, deadline })
+    }
+
+    /// Returns a request's URL, unless that is too long, and its body in the form that belongs to that URL.
+    fn address(&self, to: Target<'_>, body: Bytes) -> (Option<Uri>, Bytes) {
+        let at = |path| with_path(&self.configured.upstream, path, to.query, false);
+        let adapt = |operation| native::adapted(&self.configured, (operation, to.client_path), (&body, to.bulk));
+        if let Some((path, body)) = Operation::of(to.path).and_then(adapt) {
+            (at(path), body)
+        } else if to.native.is_some() {
+            (at(native::google_path(&self.configured, to.client_path, to.path)), body)
+        } else if let Some((path, body)) = self.on_vertex(to.path, &body) {
+            (self.uri(&path, None), body)
+        } else if let Some(path) = self.at_azure_resource(to) {
+            (with_path(&self.configured.upstream, path, to.query, to.client_path.contains("/openai/")), body)
+        } else if (to.repeats_version || self.is_anthropic_root()) && self.lacks_version(to.path) {
+            (self.uri(&format!("/v1{}", to.path), to.query), body)
+        } else {
+            (self.uri(to.path, to.query), body)
+        }
+    }
+
+    fn at_azure_resource(&self, to: Target<'_>) -> Option<String> {
+        azure::resource_path(&self.configured, to.client_path, to.path, to.model)
+    }
+
+    /// Returns whether the base URL is Anthropic's as its SDKs and LiteLLM write it, which add the version themselves.
+    fn is_anthropic_root(&self) -> bool {
+        self.configured.upstream.host() == Some("api.anthropic.com")
     }
 
     /// Sends a request immediately and returns once the response headers arrive. Sets `written` if any bytes may have
@@ -185,7 +216,7 @@ impl Upstream {
     pub(crate) fn fits(&self, path: &str, query: Option<&str>) -> bool {
         let base = self.base(path).path_and_query().map_or(0, |base| base.as_str().len());
         // `prepare` may add the version, or the escaped name of a model.
-        let added = if Operation::of(path).is_some() { 8 << 10 } else { "/v1".len() };
+        let added = if Operation::of(path).is_some() || self.lacks_version(path) { 8 << 10 } else { "/v1".len() };
         base + added + path.len() + query.map_or(0, |query| query.len() + 1) <= MAX_TARGET
     }
 
@@ -239,7 +270,17 @@ impl Upstream {
 
     fn joined(&self, path: &str, query: Option<&str>) -> Option<Uri> {
         let base = self.base(path);
-        with_path(base, [base.path().trim_end_matches('/'), path].concat(), query)
+        with_path(base, [base.path().trim_end_matches('/'), path].concat(), query, self.is_azure())
+    }
+
+    /// Returns whether a gateway added this header to tell quotum who its caller is. LiteLLM adds all that it knows
+    /// about the caller, or nothing.
+    fn is_label(&self, name: &HeaderName, to: Target<'_>) -> bool {
+        to.gateway.is_some_and(|gateway| {
+            name.as_str().starts_with("x-litellm-user_api_key")
+                || gateway.headers.values().any(|label| label == name)
+                || matches!(&self.configured.classes.from, ClassFrom::Header(class) if class == name)
+        })
     }
 
     fn headers(&self, from: &HeaderMap, to: Target<'_>) -> HeaderMap {
@@ -248,7 +289,7 @@ impl Upstream {
         let named = named_by_connection(from);
         for (name, value) in from {
             let text = name.as_str();
-            if !is_hop_by_hop(text) && !is_withheld(text) && !is_one_of(&named, text) {
+            if !is_hop_by_hop(text) && !is_withheld(text) && !is_one_of(&named, text) && !self.is_label(name, to) {
                 headers.append(name, value.clone());
             }
         }
@@ -256,10 +297,10 @@ impl Upstream {
         if let Some([bearer, key]) = &self.api_key {
             match to.family {
                 _ if self.configured.access.is_token => headers.insert(header::AUTHORIZATION, bearer.clone()),
-                _ if Operation::of(to.path).is_some_and(|it| it.api() == NativeApi::Gemini) => {
-                    headers.insert("x-goog-api-key", key.clone())
+                _ if to.native == Some(NativeApi::Gemini) => headers.insert("x-goog-api-key", key.clone()),
+                Family::OpenAi if self.is_azure() || self.at_azure_resource(to).is_some() => {
+                    headers.insert(API_KEY, key.clone())
                 }
-                Family::OpenAi if self.is_azure() => headers.insert(API_KEY, key.clone()),
                 Family::OpenAi => headers.insert(header::AUTHORIZATION, bearer.clone()),
                 Family::Anthropic => headers.insert(X_API_KEY, key.clone()),
             };
@@ -280,9 +321,12 @@ impl Upstream {
     }
 }
 
-/// Returns a base URL with another path, and with the caller's query after its own.
-fn with_path(base: &Uri, mut joined: String, query: Option<&str>) -> Option<Uri> {
-    let query = query.map(without_version).filter(|query| !query.is_empty());
+/// Returns a base URL with another path, and with the caller's query after its own. The caller's `api-version` is kept
+/// only for Azure, and only if the base URL has none.
+fn with_path(base: &Uri, mut joined: String, query: Option<&str>, is_azure: bool) -> Option<Uri> {
+    let keeps_version = is_azure && base.query().is_none_or(|own| !own.contains("api-version="));
+    let query = query.map(|query| if keeps_version { query.into() } else { without_version(query) });
+    let query = query.filter(|query| !query.is_empty());
     for (i, query) in base.query().into_iter().chain(query.as_deref()).enumerate() {
         joined.push(if i == 0 { '?' } else { '&' });
         joined.push_str(query);
@@ -292,22 +336,13 @@ fn with_path(base: &Uri, mut joined: String, query: Option<&str>) -> Option<Uri>
     Uri::from_parts(parts).ok()
 }
 
-/// Removes the `api-version` that Azure's clients add to a query. The deployment's base URL has the version to use.
+/// Removes the `api-version` that Azure's clients add to a query.
 fn without_version(query: &str) -> Cow<'_, str> {
     if !query.contains("api-version=") {
         return query.into();
     }
     let others: Vec<&str> = query.split('&').filter(|pair| !pair.starts_with("api-version=")).collect();
     others.join("&").into()
-}
-
-/// Azure endpoints that belong to the account rather than to one deployment.
-const ACCOUNT_LEVEL_PATHS: [&str; 8] =
-    ["/responses", "/batches", "/containers", "/conversations", "/files", "/uploads", "/vector_stores", "/videos"];
-
-fn is_account_level(path: &str) -> bool {
-    let mut rests = ACCOUNT_LEVEL_PATHS.iter().filter_map(|kept| path.strip_prefix(kept));
-    rests.any(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
 /// The API key header of Anthropic's API.
@@ -391,6 +426,10 @@ mod tests {
             let to = Target {
                 method: &Method::POST,
                 path: "/",
+                client_path: "/",
+                native: None,
+                model: None,
+                gateway: None,
                 repeats_version: false,
                 query: None,
                 family,

@@ -1,4 +1,4 @@
-//! The URL and the body with which a request of Gemini's or Bedrock's own API leaves the proxy.
+//! The URL and the body with which a request of Google's or Bedrock's own APIs leaves the proxy.
 //!
 //! Invariant: the model name is escaped, so a caller cannot use it to reach another path.
 
@@ -6,19 +6,50 @@ use axum::body::Bytes;
 use percent_encoding::utf8_percent_encode;
 
 use super::vertex::NAME;
-use crate::config::Deployment;
-use crate::layer::parts::{NativeApi, Operation, field, without};
+use crate::config::{Deployment, GEMINI_ON_VERTEX};
+use crate::layer::parts::{Bulk, NativeApi, Operation, field, with_model_in_batch, with_unset, without};
 
-/// Moves the model from the body back into the URL. Returns the whole path, and the body.
-pub(super) fn adapted(deployment: &Deployment, operation: Operation, body: &Bytes) -> Option<(String, Bytes)> {
+/// Moves the model from the body back into the URL, if it belongs there. Returns the whole path, and the body.
+pub(super) fn adapted(
+    deployment: &Deployment,
+    (operation, client_path): (Operation, &str),
+    (body, bulk): (&Bytes, &Bulk),
+) -> Option<(String, Bytes)> {
+    let (base, name) = (deployment.native_base(operation.api(), client_path), operation.name());
+    match operation {
+        Operation::CreateInteraction => {
+            let path = google_path(deployment, client_path, "/interactions");
+            return Some((path, with_renamed_agent(body).unwrap_or_else(|| body.clone())));
+        }
+        Operation::CountClaudeTokens => return Some((format!("{base}/models/{name}"), body.clone())),
+        _ => {}
+    }
     let model: String = serde_json::from_str(&field(body, "model")?).ok()?;
-    let (base, name, body) = (deployment.native_base(operation.api()), operation.name(), without(body, "model")?);
-    if operation.api() == NativeApi::Gemini {
+    let body = without(body, "model")?;
+    if operation.api() != NativeApi::Bedrock {
         let model = ["models/", "google/"].iter().find_map(|prefix| model.strip_prefix(prefix)).unwrap_or(&model);
-        return Some((format!("{base}/models/{}:{name}", utf8_percent_encode(model, NAME)), body));
+        let batch = (operation == Operation::BatchEmbedContents).then(|| with_model_in_batch(&body, bulk, model));
+        let path = format!("{base}/models/{}:{name}", utf8_percent_encode(model, NAME));
+        return Some((path, batch.flatten().unwrap_or(body)));
     }
     // This field selects who is billed.
     let body = without(&body, "projectIdentifier").filter(|_| !deployment.access.is_passthrough).unwrap_or(body);
     let model = if matches!(&*model, "." | "..") { "_" } else { &model };
     Some((format!("{base}/model/{}/{name}", utf8_percent_encode(model, NAME)), body))
+}
+
+/// Returns the whole path of one of Google's endpoints that belong to no model, such as `/interactions`.
+pub(super) fn google_path(deployment: &Deployment, client_path: &str, endpoint: &str) -> String {
+    let base = deployment.native_base(NativeApi::Gemini, client_path);
+    let base = base.trim_end_matches(GEMINI_ON_VERTEX);
+    match base.rsplit_once('/').filter(|_| endpoint == "/files" && client_path.contains("/upload/")) {
+        Some((root, version)) => format!("{root}/upload/{version}{endpoint}"),
+        None => format!("{base}{endpoint}"),
+    }
+}
+
+/// Moves the upstream's name for an agent from `model`, where routing wrote it, to `agent`.
+fn with_renamed_agent(body: &Bytes) -> Option<Bytes> {
+    let name = field(body, "agent").and(field(body, "model"))?;
+    Some(with_unset(&without(&without(body, "model")?, "agent")?, [("agent", &*name)].into_iter()))
 }

@@ -2,7 +2,7 @@
 //!
 //! Invariants: the credential goes only to the origin of the requested model, and a quotum key goes nowhere.
 
-use axum::http::{HeaderMap, HeaderName, Uri};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri};
 
 use crate::config::{Deployment, origin};
 use crate::pod::operator::KEY_HEADER;
@@ -25,6 +25,11 @@ pub(super) const CREDENTIALS: [&str; 10] = [
 pub(in crate::server) fn recipient<'a>(deployments: impl Iterator<Item = &'a Deployment>) -> Option<&'a Uri> {
     let mut upstreams = deployments.filter(|it| it.access.is_passthrough).map(|it| &it.upstream);
     upstreams.next().filter(|first| upstreams.all(|other| origin(other) == origin(first)))
+}
+
+/// Returns the values that identify the provider account of a request.
+pub(in crate::server) fn account(headers: &HeaderMap) -> [Option<&HeaderValue>; CREDENTIALS.len()] {
+    CREDENTIALS.map(|name| headers.get(name))
 }
 
 /// Copies a request's credential, if it is meant for this deployment.

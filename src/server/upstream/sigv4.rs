@@ -2,8 +2,10 @@
 //!
 //! Invariant: the secret key never leaves this process.
 
+use std::collections::BTreeMap;
+
 use axum::body::Bytes;
-use axum::http::{HeaderValue, Request, header};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Request, header};
 use jiff::Timestamp;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use ring::{digest, hmac};
@@ -59,6 +61,8 @@ pub(in crate::server) fn sign_for<B>(
     let host = if is_usual { uri.host()? } else { uri.authority()?.as_str() };
     let mut signed = vec![("host", host), (DATE, &date)];
     signed.extend(keys.session.as_ref().map(|session| (SESSION, session.reveal())));
+    let of_bedrock = bedrock_headers(request.headers());
+    signed.extend(of_bedrock.iter().map(|(name, value)| (*name, value.as_str())));
     let names = signed.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(";");
     let lines: String = signed.iter().map(|(name, value)| format!("{name}:{value}\n")).collect();
     let mut query: Vec<(&str, &str)> = uri.query().into_iter().flat_map(|query| query.split('&')).map(pair).collect();
@@ -89,6 +93,14 @@ pub(in crate::server) fn sign_for<B>(
         headers.insert(SESSION, session);
     }
     Some(())
+}
+
+/// Returns Bedrock's own headers in their canonical form. AWS rejects some of them unless they are signed.
+fn bedrock_headers(headers: &HeaderMap) -> BTreeMap<&str, String> {
+    let trimmed =
+        |it: &HeaderValue| Vec::from_iter(String::from_utf8_lossy(it.as_bytes()).split_ascii_whitespace()).join(" ");
+    let names = headers.keys().map(HeaderName::as_str).filter(|name| name.starts_with("x-amzn-bedrock-"));
+    names.map(|name| (name, Vec::from_iter(headers.get_all(name).iter().map(trimmed)).join(","))).collect()
 }
 
 fn pair(written: &str) -> (&str, &str) {

@@ -146,7 +146,8 @@ impl Simulation {
                 Tokenizer::Bytes => Prompts::new(call),
                 _ => Prompts::found([call.prompt, counted, counted]),
             };
-            let request = selector::Request { call, prompts, class, caller, sender: 0, gateway_headers: None };
+            let request =
+                selector::Request { call, prompts, class, caller, sender: 0, account: 0, gateway_headers: None };
             let mut selector = Selector::new([[&*backend]].into_iter(), request, None).sole_option(true);
             match (selector.next().await, selector.rejection()) {
                 (Some(granted), _) => Ok(Charge::new(granted.permit, Arc::clone(meter), Arc::new(()), (call, prompts))),

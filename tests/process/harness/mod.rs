@@ -80,6 +80,23 @@ impl Drop for Folder {
     }
 }
 
+/// An upstream in the test's own process, which stops when it is dropped.
+#[derive(Debug)]
+pub struct Upstream {
+    pub url: String,
+    _runtime: tokio::runtime::Runtime,
+}
+
+impl Upstream {
+    pub fn start(router: axum::Router) -> Self {
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        runtime.spawn(axum::serve(listener, router.layer(axum::extract::DefaultBodyLimit::disable())).into_future());
+        Self { url, _runtime: runtime }
+    }
+}
+
 /// A child process that is killed on drop.
 #[derive(Debug)]
 pub struct Process(pub Child);

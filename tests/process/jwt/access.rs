@@ -114,7 +114,7 @@ fn with_an_admin_credentials_file_nothing_else_is_an_operator() {
     let config = json!({
         "admin": {"credentials_file": file},
         "proxy": {"credentials_file": folder.write("credentials", "caller")},
-        "deployments": [{"model": "m*", "upstream": "http://127.0.0.1:1/v1", "unlimited": true}],
+        "deployments": [{"model": "m", "upstream": "http://127.0.0.1:1/v1", "unlimited": true}],
     });
     let pod = Pod::start(&folder, &config.to_string(), &[]);
     let accepted =
@@ -128,7 +128,6 @@ fn with_an_admin_credentials_file_nothing_else_is_an_operator() {
         assert_eq!(code, 0);
         assert_eq!(shown.contains("Callers are not shown"), value.is_empty());
     }
-    assert!(folder.read("pod.log").contains("is no wildcard"));
 }
 
 #[test]

@@ -5,6 +5,7 @@ mod accounting;
 mod bill;
 mod delivery;
 mod fields;
+mod sidecar;
 mod timing;
 
 use std::io::{BufRead, BufReader};

@@ -90,7 +90,7 @@ impl Request {
     /// Converts to the selector's request type. `call` is the result of [`Request::call`].
     pub(super) fn for_selector<'a>(&'a self, call: &'a Call) -> selector::Request<'a> {
         let (class, caller) = (self.class.as_deref(), self.caller.as_deref().map(str::as_bytes));
-        selector::Request { call, prompts: &self.prompts, class, caller, sender: 0, gateway_headers: None }
+        selector::Request { call, prompts: &self.prompts, class, caller, sender: 0, account: 0, gateway_headers: None }
     }
 }
 

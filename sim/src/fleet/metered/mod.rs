@@ -113,7 +113,7 @@ impl Backend {
         caller: Option<&[u8]>,
     ) -> Result<Permit<'static>, Refusal> {
         let (call, prompts) = &parsed;
-        let request = selector::Request { call, prompts, class, caller, sender: 0, gateway_headers: None };
+        let request = selector::Request { call, prompts, class, caller, sender: 0, account: 0, gateway_headers: None };
         let mut selector = Selector::new([[&*self]].into_iter(), request, None).sole_option(true);
         match (selector.next().await, selector.rejection()) {
             (Some(granted), _) => Ok(granted.permit),

@@ -94,7 +94,7 @@ fn call() -> Call {
 }
 
 fn request<'a>(call: &'a Call, prompts: &'a Prompts) -> Request<'a> {
-    Request { call, prompts, class: None, caller: None, sender: 0, gateway_headers: None }
+    Request { call, prompts, class: None, caller: None, sender: 0, account: 0, gateway_headers: None }
 }
 
 /// Groups the upstreams into levels of `per_level` and runs a selection. Returns the name of the upstream that admits

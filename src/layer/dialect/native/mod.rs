@@ -1,16 +1,18 @@
-//! Dialects for the native APIs of Gemini and Bedrock, whose URLs name the model and the operation.
+//! Dialects for the native APIs of Google and Bedrock, whose URLs name the operation and usually the model.
 //!
 //! Inside the proxy, such a request has its model in the body like any other, and `:OPERATION` as its path.
 
 mod bedrock;
+pub(in crate::layer) mod embeddings;
 mod gemini;
+mod interactions;
 mod parts;
 
 use bytes::Bytes;
 use http::StatusCode;
 
 use super::{AnthropicMessages, BadRequest, Bulk, Call, Dialect, Estimate, Event, Prompt, ReadUsage, Report, request};
-use crate::layer::refusal::{ErrorFormat, gemini_error};
+use crate::layer::refusal::{ErrorFormat, Family, gemini_error};
 
 /// A provider's own API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,6 +22,8 @@ pub enum NativeApi {
     Gemini,
     /// Amazon Bedrock's runtime API.
     Bedrock,
+    /// Anthropic's models on Vertex AI.
+    ClaudeOnVertex,
 }
 
 /// An operation of a native API.
@@ -34,13 +38,21 @@ pub enum Operation {
     ConverseStream,
     InvokeModel,
     InvokeModelWithResponseStream,
+    CountBedrockTokens,
+    EmbedContent,
+    BatchEmbedContents,
+    Predict,
+    CreateInteraction,
+    RawPredict,
+    StreamRawPredict,
+    CountClaudeTokens,
 }
 
 use Operation::*;
 
 impl Operation {
     /// Every operation.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 15] = [
         GenerateContent,
         StreamGenerateContent,
         CountTokens,
@@ -48,6 +60,14 @@ impl Operation {
         ConverseStream,
         InvokeModel,
         InvokeModelWithResponseStream,
+        CountBedrockTokens,
+        EmbedContent,
+        BatchEmbedContents,
+        Predict,
+        CreateInteraction,
+        RawPredict,
+        StreamRawPredict,
+        CountClaudeTokens,
     ];
 
     /// Returns the operation with this [`Dialect::path`].
@@ -66,14 +86,21 @@ impl Operation {
 
     pub(crate) fn api(self) -> NativeApi {
         match self {
-            GenerateContent | StreamGenerateContent | CountTokens => NativeApi::Gemini,
-            _ => NativeApi::Bedrock,
+            Converse | ConverseStream | InvokeModel | InvokeModelWithResponseStream | CountBedrockTokens => {
+                NativeApi::Bedrock
+            }
+            RawPredict | StreamRawPredict | CountClaudeTokens => NativeApi::ClaudeOnVertex,
+            _ => NativeApi::Gemini,
         }
     }
 
-    /// Returns whether requests and responses have the bodies of Anthropic's Messages API.
+    /// Returns whether requests and responses have the bodies of Anthropic's Messages API, unless they are embeddings.
     pub(crate) fn has_anthropic_bodies(self) -> bool {
-        matches!(self, InvokeModel | InvokeModelWithResponseStream)
+        matches!(self, InvokeModel | InvokeModelWithResponseStream | RawPredict | StreamRawPredict)
+    }
+
+    fn embeds(self) -> bool {
+        matches!(self, EmbedContent | BatchEmbedContents | Predict)
     }
 }
 
@@ -84,41 +111,58 @@ impl Estimate for Operation {
 
     fn read_outline(&self, body: Bytes, bulk: &Bulk) -> Result<(Call, Prompt), BadRequest> {
         let fields = request::resolved(&body, bulk)?;
-        let (prompt, request::Output { cap, choices }) = match self.api() {
-            NativeApi::Gemini => gemini::request(&fields)?,
-            _ if !self.has_anthropic_bodies() => bedrock::request(&fields)?,
+        let (prompt, request::Output { cap, choices }) = match self {
+            GenerateContent | StreamGenerateContent | CountTokens => gemini::request(&fields)?,
+            Converse | ConverseStream => bedrock::request(&fields)?,
+            CreateInteraction => interactions::request(&fields)?,
+            EmbedContent | BatchEmbedContents | Predict => embeddings::request(&fields)?,
+            CountBedrockTokens | CountClaudeTokens => (Prompt::default(), request::Output { cap: Some(0), choices: 1 }),
             _ if fields.get("anthropic_version").is_some() => {
                 return AnthropicMessages.read_outline(body.clone(), bulk);
             }
-            _ => {
-                let message = "InvokeModel is served only for Claude, with `anthropic_version`. Use Converse instead.";
+            InvokeModel if embeddings::is_request(&fields) => embeddings::request(&fields)?,
+            RawPredict | StreamRawPredict => {
+                let message = "rawPredict is served only for Claude, with `anthropic_version`.";
+                return Err(BadRequest::new("anthropic_version", message));
+            }
+            InvokeModel | InvokeModelWithResponseStream => {
+                let message = "InvokeModel is served only for embeddings, and for Claude with `anthropic_version`. Use \
+                               Converse instead.";
                 return Err(BadRequest::new("anthropic_version", message));
             }
         };
-        let model = request::model(&fields)?;
+        let model = if *self == CreateInteraction { interactions::model(&fields) } else { request::model(&fields) }?;
         Ok((Call { prompt: prompt.bound(&model), model, cap, choices, body: body.clone(), hide_usage: false }, prompt))
     }
 }
 
 impl ReadUsage for Operation {
     fn report(&self, response: &[u8]) -> Report {
-        match self.api() {
-            NativeApi::Gemini => gemini::response(response).report,
-            NativeApi::Bedrock => Report::in_response(response),
+        match self {
+            _ if self.embeds() => embeddings::report(response),
+            CreateInteraction => interactions::response(response).report,
+            _ if self.api() == NativeApi::Gemini => gemini::response(response).report,
+            _ => match Report::in_response(response) {
+                Report::None if *self == InvokeModel => embeddings::report(response),
+                report => report,
+            },
         }
     }
 
     fn event(&self, event: &[u8]) -> Event {
-        match self.api() {
-            NativeApi::Gemini => gemini::event(event),
+        match self {
+            CreateInteraction => interactions::event(event),
+            _ if self.api() == NativeApi::Gemini => gemini::event(event),
             _ if self.has_anthropic_bodies() => AnthropicMessages.event(event),
             _ => bedrock::event(event),
         }
     }
 
     fn text_bytes(&self, response: &[u8]) -> u64 {
-        match self.api() {
-            NativeApi::Gemini => gemini::response(response).text_bytes,
+        match self {
+            _ if self.embeds() => 0,
+            CreateInteraction => interactions::response(response).text_bytes,
+            _ if self.api() == NativeApi::Gemini => gemini::response(response).text_bytes,
             _ if self.has_anthropic_bodies() => AnthropicMessages.text_bytes(response),
             _ => bedrock::event(response).text_bytes,
         }
@@ -135,25 +179,45 @@ impl Dialect for Operation {
             ConverseStream => ":converse-stream",
             InvokeModel => ":invoke",
             InvokeModelWithResponseStream => ":invoke-with-response-stream",
+            CountBedrockTokens => ":count-tokens",
+            EmbedContent => ":embedContent",
+            BatchEmbedContents => ":batchEmbedContents",
+            Predict => ":predict",
+            CreateInteraction => ":interactions",
+            RawPredict => ":rawPredict",
+            StreamRawPredict => ":streamRawPredict",
+            CountClaudeTokens => ":count-tokens:rawPredict",
         }
     }
 
+    fn family(&self) -> Family {
+        if self.api() == NativeApi::ClaudeOnVertex { Family::Anthropic } else { Family::OpenAi }
+    }
+
     fn only_counts(&self) -> bool {
-        *self == CountTokens
+        matches!(self, CountTokens | CountBedrockTokens | CountClaudeTokens)
     }
 
     fn always_streams(&self) -> bool {
-        matches!(self, StreamGenerateContent | ConverseStream | InvokeModelWithResponseStream)
+        matches!(self, StreamGenerateContent | ConverseStream | InvokeModelWithResponseStream | StreamRawPredict)
     }
 
     fn error_format(&self) -> ErrorFormat {
         match self.api() {
             NativeApi::Gemini => ErrorFormat::Gemini,
             NativeApi::Bedrock => ErrorFormat::Bedrock,
+            NativeApi::ClaudeOnVertex => ErrorFormat::Anthropic,
         }
     }
 
     fn cut(&self, why: &str) -> String {
-        format!("data: {}\n\n", gemini_error(StatusCode::BAD_GATEWAY, why, None))
+        match self {
+            RawPredict | StreamRawPredict => AnthropicMessages.cut(why),
+            CreateInteraction => {
+                let error = serde_json::json!({"code": "upstream_cut", "message": why});
+                format!("event: error\ndata: {}\n\n", serde_json::json!({"event_type": "error", "error": error}))
+            }
+            _ => format!("data: {}\n\n", gemini_error(StatusCode::BAD_GATEWAY, why, None)),
+        }
     }
 }

@@ -1,0 +1,71 @@
+//! Wildcards in the model names of quotum's own file.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use crate::config::model::deployment::{Deployment, no_limit};
+use crate::config::origin;
+use crate::config::pattern::{self, Wildcard};
+
+/// The ends that providers add to the name of a model's snapshot.
+const DATES: [&str; 2] = ["-2025-01-01", "-20250101"];
+
+/// Makes a deployment serve all names that its model's name matches, if that has a `*`.
+pub(super) fn apply(deployment: &mut Deployment) {
+    let wildcard = match &deployment.upstream_model {
+        Some(upstream) => Wildcard::new(&deployment.model, upstream, None),
+        None => Wildcard::without_renaming(&deployment.model),
+    };
+    if wildcard.is_some() {
+        Arc::make_mut(&mut deployment.access).wildcard = wildcard;
+    }
+}
+
+fn is_limited(it: &Deployment) -> bool {
+    it.quotas != [no_limit()] || it.max_parallel_requests.is_some() || !it.dollars.budgets.is_empty()
+}
+
+/// Returns warnings about patterns that match less, or more, than their author probably expects.
+pub(super) fn warnings(all: &[Deployment]) -> BTreeSet<String> {
+    let own = || all.iter().filter(|it| it.access.litellm.is_none() && it.model.contains('*'));
+    let mut patterns: Vec<_> = all.iter().filter_map(|it| Some((it.access.wildcard.clone()?, it))).collect();
+    patterns.sort_by_key(|(wildcard, _)| std::cmp::Reverse(wildcard.specificity()));
+    let mut warnings = BTreeSet::new();
+    for it in own() {
+        let name = it.model.escape_debug();
+        if it.access.wildcard.is_none() {
+            warnings.insert(format!(
+                "the `*` in `{name}` is no wildcard, and matches only itself. Write a pattern in `model`, with no `*` or \
+                 just as many in `upstream_model`."
+            ));
+            continue;
+        }
+        let is_here = |other: &Deployment| origin(&other.upstream) == origin(&it.upstream);
+        let serves = |name: String| pattern::find(&patterns, &name).is_some_and(|(_, found)| found.id == it.id);
+        let limited = all.iter().filter(|other| !is_limited(it) && is_limited(other) && is_here(other));
+        let limited = limited.map(|other| other.upstream_model.as_ref().unwrap_or(&other.model).as_str());
+        let escaping: BTreeSet<&str> = limited
+            .filter(|model| !model.contains('*') && DATES.iter().any(|date| serves(format!("{model}{date}"))))
+            .collect();
+        if let Some(first) = escaping.first() {
+            warnings.insert(format!(
+                "the wildcard `{name}` is unlimited, so a dated name such as `{first}{}` escapes its model's limit. Add \
+                 a deployment for `{first}-20*` with the same `limit_id` and limits. This affects: {}.",
+                DATES[0],
+                Vec::from_iter(escaping.iter().copied()).join(", ")
+            ));
+        }
+        let mut passing = all.iter().filter(|other| other.access.is_passthrough && !is_here(other));
+        if it.model == "*"
+            && it.access.is_passthrough
+            && let Some(other) = passing.next()
+        {
+            warnings.insert(format!(
+                "the wildcard `*` also matches unlisted models of the provider of `{}`. If both providers have the same \
+                 API, it gets their credential too. Write a pattern for each provider, such as `gpt-*`.",
+                other.model
+            ));
+        }
+    }
+    warnings
+}

@@ -1,0 +1,86 @@
+//! Requests and responses of Gemini's Interactions API.
+
+use serde::Deserialize;
+use serde_json::value::RawValue;
+
+use super::parts::{content, nested_count};
+use crate::layer::dialect::fields::Fields;
+use crate::layer::dialect::request::{self, MAX_CAP, Output};
+use crate::layer::dialect::text::TextBytes;
+use crate::layer::dialect::{BadRequest, Event, Prompt, Report, json};
+
+/// The fields that refer to content which Google stores.
+const STORED: [&str; 3] = ["previous_interaction_id", "cached_content", "continuation_token"];
+
+/// Returns the name of the request's model or agent, which selects its deployments.
+pub(super) fn model(fields: &Fields<'_>) -> Result<String, BadRequest> {
+    let name = match (fields.get("agent"), fields.get("model")) {
+        (Some(_), Some(_)) => return Err(BadRequest::new("agent", "set either 'agent' or 'model'")),
+        (Some(_), None) => request::name(fields, "agent")?,
+        (None, _) => request::model(fields)?,
+    };
+    Ok(name.strip_prefix("models/").unwrap_or(&name).to_owned())
+}
+
+pub(super) fn request(fields: &Fields<'_>) -> Result<(Prompt, Output), BadRequest> {
+    let mut tools = fields.get("tools").and_then(|tools| json::elements(tools.get())).into_iter().flatten();
+    let runs_at_google = |tool| json::pick(tool, ["type"]) != Some([Some(r#""function""#)]);
+    let beside = Prompt {
+        unseen: u32::from(STORED.iter().any(|name| fields.get(name).is_some())),
+        searches: fields.get("agent").is_some() || tools.any(runs_at_google),
+        ..Prompt::text(request::json_bytes(fields, &["tools", "response_format"]))
+    };
+    let cap = nested_count(fields, &["generation_config"], &["max_output_tokens"], MAX_CAP)?;
+    Ok((content(fields, &["input", "system_instruction"])?.plus(beside), Output { cap, choices: 1 }))
+}
+
+/// Reads an interaction. Its usage counts once it has stopped running.
+pub(super) fn response(json: &[u8]) -> Event {
+    #[derive(Deserialize)]
+    struct Interaction<'a> {
+        status: Option<String>,
+        #[serde(alias = "outputs")]
+        steps: Option<TextBytes>,
+        #[serde(default, borrow)]
+        usage: Option<&'a RawValue>,
+    }
+    let Ok(Interaction { status, steps, usage }) = serde_json::from_slice(json) else { return Event::unread(json) };
+    let usage = usage.filter(|_| !matches!(status.as_deref(), Some("queued" | "in_progress")));
+    Event { report: Report::of(usage), text_bytes: steps.map_or(0, |text| text.0), ..Event::default() }
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct StreamEvent<'a> {
+    event_type: String,
+    delta: Delta,
+    #[serde(borrow)]
+    interaction: Option<&'a RawValue>,
+    /// The usage so far, after a step or a change of the status.
+    #[serde(borrow)]
+    usage: Option<&'a RawValue>,
+}
+
+#[derive(Default, Deserialize)]
+struct Delta {
+    text: Option<TextBytes>,
+    arguments: Option<TextBytes>,
+    content: Option<TextBytes>,
+}
+
+pub(super) fn event(json: &[u8]) -> Event {
+    if json == b"[DONE]" {
+        return Event { last: true, ..Event::default() };
+    }
+    let Ok(StreamEvent { event_type, delta, interaction, usage }) = serde_json::from_slice(json) else {
+        return Event::unread(json);
+    };
+    Event {
+        report: interaction.map_or_else(|| Report::of(usage), |it| response(it.get().as_bytes()).report),
+        text_bytes: [delta.text, delta.arguments, delta.content].into_iter().flatten().map(|text| text.0).sum(),
+        only_usage: false,
+        // The API's first revision names this event without the final `d`.
+        last: event_type.starts_with("interaction.complete"),
+        failed: event_type == "error",
+    }
+}

@@ -1,0 +1,51 @@
+//! Pauses and cooldowns of the provider accounts whose credentials a deployment passes on (docs/decisions/0084).
+//!
+//! Invariant: nothing that is recorded here affects a request with another credential.
+
+use std::time::Duration;
+
+use super::health::{Health, Rule};
+use crate::MAX_PAUSE;
+use crate::layer::admission::selector::{Availability, Request};
+use crate::quota::mix;
+use crate::server::auth::sender::Sender;
+
+/// The state of each account, and of each pair of an account and a caller.
+#[derive(Debug, Default)]
+pub(in crate::server) struct AccountHealth(Health);
+
+fn pair(account: u64, caller: u64) -> u64 {
+    account ^ mix(caller)
+}
+
+impl AccountHealth {
+    /// Records a response. Its `pause` applies to the sender, or with `is_for_all` to all users of the account.
+    pub(in crate::server) fn record(
+        &self,
+        sender: Sender,
+        rule: Option<Rule>,
+        pause: Option<Duration>,
+        is_for_all: bool,
+    ) {
+        let own = pair(sender.account, sender.id);
+        match rule {
+            Some(_) => self.0.failed_alone(own, rule, None),
+            None => self.0.succeeded(own, self.0.epoch()),
+        }
+        if let Some(pause) = pause {
+            self.0.failed_alone(if is_for_all { sender.account } else { own }, None, Some(pause.min(MAX_PAUSE)));
+        }
+    }
+
+    pub(super) fn pause_of(&self, request: &Request<'_>) -> Option<Duration> {
+        self.0.pause_of(request.account).max(self.0.pause_of(pair(request.account, request.sender)))
+    }
+
+    /// Returns the upstream's availability, unless that is good and the request's account is in cooldown.
+    pub(super) fn restrict(&self, upstream: Availability, request: &Request<'_>) -> Availability {
+        match upstream {
+            Availability::Available => self.0.availability(pair(request.account, request.sender)),
+            other => other,
+        }
+    }
+}
