@@ -71,6 +71,7 @@ pub(crate) fn error_codes() -> Names {
         "server/proxy/mod.rs",
         "server/proxy/authentication.rs",
         "server/proxy/forward.rs",
+        "server/proxy/recipient.rs",
         "server/proxy/resources.rs",
         "server/proxy/resource_ids.rs",
         "server/proxy/unsupported.rs",

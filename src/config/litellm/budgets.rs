@@ -102,6 +102,7 @@ impl<'a> Reader<'a> {
             budgets: Vec::from_iter(budget),
             own: (!price.is_empty()).then(|| Arc::new(price)),
             inherits: true,
+            has_base_model: names[0].is_some_and(|name| !name.contains('*')),
             names: names.into_iter().flatten().filter(|name| !name.contains('*')).cloned().collect(),
             ..Dollars::default()
         }

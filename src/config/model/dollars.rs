@@ -25,6 +25,10 @@ pub(crate) struct Dollars {
     pub(in crate::config) inherits: bool,
     /// The names to look up in the prices file before the upstream's name for the model.
     pub(in crate::config) names: Vec<String>,
+    /// Whether the first of them is a `base_model` that the prices file lists.
+    pub(in crate::config) has_base_model: bool,
+    /// The AWS region of a Bedrock deployment.
+    pub(in crate::config) region: Option<String>,
     pub(in crate::config) pricing: Pricing,
     pub(in crate::config) file: Arc<Prices>,
     /// LiteLLM's name for the deployment's provider.
@@ -46,28 +50,44 @@ impl Dollars {
     /// Looks up the price for the model that the upstream knows as `model`.
     pub(in crate::config) fn look_up(&self, model: &str) -> Option<Listing> {
         let mut names = self.names.iter().map(String::as_str).chain([model]);
-        let listed = names.find_map(|name| self.file.find(self.provider.as_deref(), name));
-        let own = match (&self.own, listed) {
-            (None, _) => return listed.cloned(),
+        let listed = names.find_map(|name| {
+            let regional = self.region.as_ref().and_then(|region| self.file.find_in_region(region, name));
+            match (regional, self.file.find(self.provider.as_deref(), name)) {
+                (Some(Listing::Tokens(regional)), Some(Listing::Tokens(usual))) => {
+                    Some(Listing::Tokens(Arc::new(regional.over(usual))))
+                }
+                (regional, usual) => regional.or(usual).cloned(),
+            }
+        });
+        let own = match (&self.own, &listed) {
+            (None, _) => return listed,
             (Some(own), Some(Listing::Tokens(listed))) if self.inherits => Arc::new(own.over(listed)),
             (Some(own), Some(Listing::Tokens(listed))) => Arc::new((**own).clone().with_limits_of(listed)),
             (Some(own), _) => Arc::clone(own),
         };
         let is_complete = own.has(Part::Input) && (own.has(Part::Output) || is_for_embeddings(model));
-        if is_complete { Some(Listing::Tokens(own)) } else { listed.cloned() }
+        if is_complete { Some(Listing::Tokens(own)) } else { listed }
     }
 
-    /// Returns the token prices for a request. `model` returns the upstream's name for the requested model.
-    pub(crate) fn prices(&self, model: impl Fn() -> String) -> Option<PriceList> {
+    /// Returns the price of a request's model. `model` returns the upstream's name for it.
+    pub(crate) fn price(&self, model: impl Fn() -> String) -> Option<Arc<Price>> {
         let listing = match &self.pricing {
             Pricing::Missing => None,
             Pricing::Found(listing) => Some(listing.clone()),
             Pricing::PerRequest => self.look_up(&model()),
         };
-        let Listing::Tokens(own) = listing? else { return None };
+        if let Listing::Tokens(price) = listing? { Some(price) } else { None }
+    }
+
+    /// Returns that price together with those of the other models that may do the request's work.
+    pub(crate) fn prices(&self, model: impl Fn() -> String) -> Option<PriceList> {
+        let own = self.price(&model)?;
         let (file, provider) = (Arc::clone(&self.file), self.provider.clone());
         let is_written = self.own.as_ref().is_some_and(|own| !own.is_empty());
-        Some(PriceList { own, model: self.names.first().cloned().unwrap_or_else(model), is_written, file, provider })
+        let model = self.names.first().cloned().unwrap_or_else(model);
+        let is_regional = || self.region.as_ref().is_some_and(|it| self.file.find_in_region(it, &model).is_some());
+        let is_pinned = self.has_base_model || is_regional();
+        Some(PriceList { own, model, is_written, is_pinned, file, provider })
     }
 
     /// Returns the provider's name for one of LiteLLM's own, such as `claude-opus-latest`, in a LiteLLM file.

@@ -16,20 +16,21 @@ use crate::config::model::dollars::{Dollars, Pricing, SharedBudget, is_for_embed
 use crate::config::model::problem::Problem;
 use crate::config::model::provider;
 use crate::config::model::secret_files::{self, FileError};
-use crate::config::stamp_of;
 use crate::config::yaml::limits::{budgets, is_budget, number};
 use crate::config::yaml::setting::{Check, Setting, name};
 use crate::config::yaml::tree::Tree;
+use crate::config::{TokenSource, stamp_of};
 use crate::layer::parts::{Listing, Part, Price, Prices, Rate, Tier};
 
 /// The fields of `price` that hold a rate.
-const PARTS: [(&str, Part); 6] = [
+const PARTS: [(&str, Part); 7] = [
     ("input", Part::Input),
     ("cached_input", Part::CachedInput),
     ("cache_write", Part::CacheWrite),
     ("cache_write_1h", Part::CacheWrite1h),
     ("output", Part::Output),
     ("reasoning", Part::Reasoning),
+    ("image_output", Part::ImageOutput),
 ];
 
 /// No model costs fewer dollars than this for a million tokens, and none costs more for one token.
@@ -72,7 +73,7 @@ pub(super) fn of_deployment(check: &mut Check<'_>, written: &mut file::Deploymen
         Arc::new(price)
     });
     let budgets = Vec::from_iter((!limits.is_empty()).then_some(SharedBudget { id, limits }));
-    Dollars { budgets, own, names, ..Dollars::default() }
+    Dollars { budgets, own, has_base_model: !names.is_empty(), names, ..Dollars::default() }
 }
 
 /// Reads `price`, or one of its sections for a tier or for long prompts.
@@ -147,6 +148,15 @@ fn provider_of(deployment: &Deployment) -> Option<String> {
     deployment.access.provider.clone().or_else(|| inferred().map(str::to_owned))
 }
 
+/// Returns the AWS region that a deployment's requests are signed for, or that its host names.
+fn region_of(Deployment { access, upstream, .. }: &Deployment) -> Option<String> {
+    match (&access.aws, &access.token) {
+        (Some(keys), _) => Some(keys.region.clone()),
+        (_, Some(TokenSource::Aws(identity))) => Some(identity.region.clone()),
+        _ => upstream.host()?.split('.').skip_while(|label| !label.starts_with("bedrock")).nth(1).map(str::to_owned),
+    }
+}
+
 impl Check<'_> {
     /// Reads the prices file, and watches it for changes. Returns `None` if it cannot be used.
     fn prices(&mut self, setting: &Setting) -> Option<Prices> {
@@ -172,8 +182,11 @@ impl Check<'_> {
         for (deployment, limits_callers) in all.iter_mut().zip(limits_callers) {
             let provider =
                 (file.is_some() || deployment.dollars.own.is_some()).then(|| provider_of(deployment)).flatten();
+            deployment.dollars.region = region_of(deployment).filter(|_| provider.as_deref() == Some("bedrock"));
             let Deployment { id, model, upstream_model, access, dollars, .. } = deployment;
             (dollars.file, dollars.provider) = (Arc::clone(&prices), provider);
+            dollars.has_base_model &=
+                dollars.names.first().is_some_and(|name| prices.find(dollars.provider.as_deref(), name).is_some());
             if let Some(name) = dollars.resolve(upstream_model.as_ref().unwrap_or(model)) {
                 *upstream_model = Some(name.to_owned());
             }

@@ -82,7 +82,10 @@ impl Texts {
             );
             BadRequest::new(param, message)
         })?;
-        Ok(Self { prompt: texts.prompt.plus(Prompt::text(texts.count * TOKENS_PER_TEXT)), ..texts })
+        Ok(Self {
+            prompt: texts.prompt.plus(Prompt::text(texts.count * TOKENS_PER_TEXT)).with_inputs(texts.count),
+            ..texts
+        })
     }
 
     fn read(tokens: &mut Tokens<'_>) -> Option<Self> {

@@ -34,6 +34,8 @@ pub struct Prompt {
     pub(super) unseen: u32,
     /// Tokens that are included in the upper bound but that the prompt probably does not use.
     pub(super) spare: u64,
+    /// Number of inputs that each fit the model's context window, as in a batch of embeddings. 0 if that is unknown.
+    pub(in crate::layer) inputs: u32,
     /// Whether the request has server-side tools, such as web search, whose results are added to the prompt.
     pub(in crate::layer) searches: bool,
     /// Whether it contains a compaction summary that replaces all earlier messages.
@@ -76,10 +78,15 @@ impl Prompt {
             images: self.images.plus(other.images),
             unseen: self.unseen.saturating_add(other.unseen),
             spare: self.spare.saturating_add(other.spare),
+            inputs: self.inputs.max(other.inputs),
             searches: self.searches | other.searches,
             is_compacted: self.is_compacted | other.is_compacted,
             has_litellm_fields: self.has_litellm_fields | other.has_litellm_fields,
         }
+    }
+
+    pub(super) fn with_inputs(self, inputs: u64) -> Self {
+        Self { inputs: u32::try_from(inputs).unwrap_or(0), ..self }
     }
 
     /// Marks the text as ignored by the upstream. It still counts towards the upper bound, but not the estimate.

@@ -70,7 +70,7 @@ impl Demand {
             default_cap = default_cap.max(Some(meter.terms().default_max_tokens));
             is_strict |= meter.terms().reserve == Reserve::Bound;
         }
-        let prompt = prompt.unwrap_or_else(|| prompts.by(Tokenizer::Bytes));
+        let prompt = prompt.unwrap_or_else(|| prompts.bound(Tokenizer::Bytes, ImageTokens::default()));
         let sizes = prompts.sizes(ImageTokens::default());
         let text = sizes.expected_of(Kind::Text, &FIRST_DENSITIES).min(prompt);
         Self {

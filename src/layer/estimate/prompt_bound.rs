@@ -10,6 +10,7 @@ use crate::layer::dialect::prompt_size::{Kind, Sizes};
 use crate::layer::dialect::{Bulk, Call, Dialect, ImageTokens, Images, Prompt};
 use crate::layer::offload::{OffloadPermits, offload};
 use crate::layer::tokenizer::Tokenizer;
+use crate::layer::tuning::DEFAULT_CONTEXT_WINDOW;
 
 /// Maximum bytes tokenized on the runtime thread, which saves two thread switches. This takes at most 1 ms for English
 /// and 5 ms for worst-case text (docs/decisions/0010). Longer bodies are tokenized on a blocking thread.
@@ -32,6 +33,11 @@ pub struct Prompts {
     /// Whether the upstream runs tools and adds their results to the prompt. Python workers of 0.2.0 do not send it.
     #[serde(default)]
     pub(in crate::layer) has_server_tools: bool,
+    /// The number of inputs that must each fit the context window, or 0 if that is unknown.
+    #[serde(default)]
+    inputs: u32,
+    #[serde(default)]
+    context_window: Option<u64>,
 }
 
 impl Prompts {
@@ -81,6 +87,7 @@ impl Prompts {
             sizes: prompt.sizes(),
             images: prompt.images,
             has_server_tools: prompt.searches,
+            inputs: prompt.inputs,
             image_tokens: prompt.image_rule(&call.model),
             ..Self::new(call)
         };
@@ -91,6 +98,17 @@ impl Prompts {
             prompts.cl100k = count(dialect, (call, bulk), Tokenizer::Cl100k, &turns).await;
         }
         prompts
+    }
+
+    /// Limits each input to the largest context window of the models that may read it. `None` is an unknown one.
+    pub(crate) fn within(self, windows: impl IntoIterator<Item = Option<u64>>) -> Self {
+        Self { context_window: windows.into_iter().map(|it| it.unwrap_or(DEFAULT_CONTEXT_WINDOW)).max(), ..self }
+    }
+
+    /// Returns the tokens of the prompt's text, if this tokenizer has counted any of it.
+    pub(in crate::layer) fn counted_text(&self, tokenizer: Tokenizer) -> Option<u64> {
+        let saved = self.bytes.saturating_sub(self.by(tokenizer));
+        (saved > 0).then(|| self.sizes.of[Kind::Text as usize].saturating_sub(saved))
     }
 
     /// Returns the bound for a tokenizer, or the byte-based bound if that tokenizer was not run.
@@ -108,7 +126,9 @@ impl Prompts {
     pub(in crate::layer) fn bound(&self, tokenizer: Tokenizer, image_tokens: ImageTokens) -> u64 {
         let [named, real] = [self.image_tokens, image_tokens.or(self.image_tokens)]
             .map(|image_tokens| self.images.tokens(image_tokens));
-        self.by(tokenizer).saturating_add(real.saturating_sub(named))
+        let bound = self.by(tokenizer).saturating_add(real.saturating_sub(named));
+        let window = self.context_window.unwrap_or(DEFAULT_CONTEXT_WINDOW);
+        if self.inputs == 0 { bound } else { bound.min(window.saturating_mul(self.inputs.into())) }
     }
 
     /// Returns the size of each content kind, for a deployment with this image token rule.

@@ -42,7 +42,7 @@ impl ModelPrice {
         let provider = model.split_once('/').map(|(it, _)| it.to_owned());
         match file.find(None, model).cloned() {
             Some(Listing::Tokens(own)) => {
-                Ok(Self(PriceList { own, model: model.into(), is_written: false, file, provider }))
+                Ok(Self(PriceList { own, model: model.into(), is_written: false, is_pinned: false, file, provider }))
             }
             _ => Err(PriceError(format!("the price file has no token prices for the model {model:?}"))),
         }

@@ -9,7 +9,7 @@ use http::StatusCode;
 
 use crate::layer::refusal::Refusal;
 use crate::layer::response::caller_charge::CallerLabels;
-use crate::{BudgetDenied, BudgetReason, Denied, Obstacle};
+use crate::{BudgetDenied, BudgetReason, Denied, Obstacle, Usd};
 
 /// Retry delay while requests in flight or other pods hold the rest of a budget.
 const RETRY: Duration = Duration::from_secs(1);
@@ -31,8 +31,8 @@ pub enum Blocked {
     UnpricedModel,
     /// The cost of the endpoint's requests does not follow from their tokens.
     UnpricedEndpoint,
-    /// A budget has too little left.
-    Denied(Owner, BudgetDenied),
+    /// A budget has too little left. The amount is what the request would reserve with `max_tokens: 1`.
+    Denied(Owner, BudgetDenied, Usd),
     /// The request's bound does not fit a caller's budget, and another of its requests has reserved an estimate.
     BehindOwn(Owner, BudgetDenied),
     /// The request lets the upstream run this model, which has no price. The name is empty if the upstream chooses.
@@ -42,12 +42,12 @@ pub enum Blocked {
 impl Blocked {
     /// Returns the owner of the budget that has too little left.
     pub fn owner(&self) -> Option<&Owner> {
-        if let Self::Denied(owner, _) | Self::BehindOwn(owner, _) = self { Some(owner) } else { None }
+        if let Self::Denied(owner, ..) | Self::BehindOwn(owner, _) = self { Some(owner) } else { None }
     }
 
     /// Returns when a retry may succeed, or `None` if the budget is spent or the request has no price.
     pub fn retry_after(&self) -> Option<Duration> {
-        let Self::Denied(_, denied) = self else { return matches!(self, Self::BehindOwn(..)).then_some(RETRY) };
+        let Self::Denied(_, denied, _) = self else { return matches!(self, Self::BehindOwn(..)).then_some(RETRY) };
         let (after, resets_in) = (denied.retry_after()?, denied.standing().resets_in);
         if matches!(denied.inner.denied, Denied::Unreachable { why: Obstacle::TooManyCallers, .. }) {
             return Some(after);
@@ -71,7 +71,7 @@ impl Blocked {
                     "it lets the upstream run {other}, which has no price. Use only priced models"
                 ));
             }
-            Self::Denied(owner, denied) | Self::BehindOwn(owner, denied) => (owner, denied),
+            Self::Denied(owner, denied, _) | Self::BehindOwn(owner, denied) => (owner, denied),
         };
         let (label, key, name) = match owner {
             Owner::Caller(labels) => ("limit for each", "each", &labels.each),
@@ -84,8 +84,13 @@ impl Blocked {
                 standing.budget
             ),
             BudgetReason::Spent | BudgetReason::TooLarge if standing.used < standing.limit => {
-                let advice = "A request reserves the most that it can cost, so a lower max_tokens may still fit.";
-                format!("{}. {advice}", denied.explanation())
+                let advice = match self {
+                    Self::Denied(.., least) if *least > standing.remaining() => {
+                        "and its prompt alone may cost more than is left. Send less text or smaller attachments"
+                    }
+                    _ => "so a lower max_tokens may still fit",
+                };
+                format!("{}. A request reserves the most that it can cost, {advice}.", denied.explanation())
             }
             _ => format!("{}.", denied.explanation()),
         };

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::Value;
 
+use super::searches::Searches;
 use crate::layer::dialect::Bulk;
 
 /// A provider's service tier.
@@ -55,6 +56,7 @@ pub struct Details {
     pub(super) reasoning: u64,
     pub(super) audio_output: u64,
     pub(super) image_output: u64,
+    pub(super) searches: Searches,
 }
 
 /// The options of a request.

@@ -11,6 +11,7 @@ use serde_json::{Map, Value};
 
 use super::details::Tier;
 use super::rates::{Part, Price, Rate};
+use super::searches::CONTEXT_SIZES;
 
 /// The start of the field names of each part. A name may continue with a threshold and a tier.
 const FIELDS: [(&str, Part); 11] = [
@@ -106,6 +107,13 @@ impl Prices {
         self.entry(provider, model).map(|(_, listing)| listing)
     }
 
+    /// Looks up Bedrock's price for a model in one region.
+    #[cfg(feature = "server")]
+    pub(crate) fn find_in_region(&self, region: &str, model: &str) -> Option<&Listing> {
+        let model = ["bedrock/", "converse/", "invoke/"].iter().fold(model, |name, it| name.trim_start_matches(it));
+        self.models.get(&format!("bedrock/{region}/{model}").to_lowercase()).map(|(_, listing)| listing)
+    }
+
     /// Returns the provider's name for a model that the file lists as `alias_of` another.
     pub fn resolve(&self, provider: Option<&str>, model: &str) -> Option<&str> {
         let (model, prefix) = (model.to_lowercase(), provider.map(|it| format!("{it}/")).unwrap_or_default());
@@ -198,7 +206,10 @@ fn number(value: &Value) -> Option<f64> {
 
 fn listing(entry: &Map<String, Value>) -> Option<Listing> {
     let mode = entry.get("mode").and_then(Value::as_str);
-    if mode.is_some_and(|mode| !TOKEN_MODES.contains(&mode)) {
+    let rate = |name: &str| Rate::per_token(number(entry.get(name)?)?);
+    let of_images = rate("input_cost_per_token").and(rate("output_cost_per_image_token"));
+    let of_images = of_images.filter(|_| mode == Some("image_generation"));
+    if mode.is_some_and(|mode| !TOKEN_MODES.contains(&mode)) && of_images.is_none() {
         return Some(Listing::Other);
     }
     let mut price = Price::default();
@@ -211,6 +222,9 @@ fn listing(entry: &Map<String, Value>) -> Option<Listing> {
             }
         }
     }
+    if let Some(rate) = of_images.filter(|_| !price.has(Part::Output)) {
+        price.set(Part::Output, 0, Tier::Standard, rate);
+    }
     // Some entries have token prices of zero beside the prices that really apply.
     let charges = |(name, value): (&String, &Value)| name.contains("cost_per_") && number(value) > Some(0.0);
     if price.is_free() && entry.iter().any(charges) {
@@ -221,7 +235,15 @@ fn listing(entry: &Map<String, Value>) -> Option<Listing> {
         (factor >= 1.0).then(|| (factor * 1_000.0).round() as u64)
     };
     (price.fast, price.us_only) = (surcharge("fast"), surcharge("us"));
-    price.max_output = entry.get("max_output_tokens").and_then(Value::as_u64).filter(|tokens| *tokens > 0);
+    let size = |name| entry.get(name).and_then(number).map(|tokens| tokens as u64).filter(|tokens| *tokens > 0);
+    (price.max_output, price.context_window) = (size("max_output_tokens"), size("max_input_tokens"));
+    price.reasons = entry.get("supports_reasoning").and_then(Value::as_bool);
+    let fee = |size| {
+        Rate::per_token(number(&entry.get("search_context_cost_per_query")?[format!("search_context_size_{size}")])?)
+    };
+    let fees = CONTEXT_SIZES.map(fee);
+    price.search.rates = fees.map(|fee| fee.or_else(|| fees.into_iter().max()?).unwrap_or_default());
+    price.search.is_per_query = entry.get("web_search_billing_unit").is_some_and(|unit| unit == "per_query");
     let has_output = price.has(Part::Output) || matches!(mode, Some("embedding" | "moderation"));
     (price.has(Part::Input) && has_output).then(|| Listing::Tokens(Arc::new(price)))
 }

@@ -10,6 +10,22 @@ use super::rates::Price;
 /// Parts of the names of models that only choose another model.
 const ROUTERS: [&str; 3] = ["model-router", "model_router", "openrouter/auto"];
 
+/// Parts of the names of models that cannot reason. The prices file omits `supports_reasoning` for many that can.
+const WITHOUT_REASONING: [&str; 12] = [
+    "gpt-3",
+    "gpt-4",
+    "claude-3-5",
+    "claude-3-haiku",
+    "claude-3-opus",
+    "gemini-1.5",
+    "gemini-2.0-flash",
+    "amazon.nova-micro",
+    "amazon.nova-lite",
+    "amazon.nova-pro",
+    "meta.llama",
+    "mistral-large",
+];
+
 /// The prices that can apply to a request at one deployment.
 #[derive(Clone, Debug)]
 pub struct PriceList {
@@ -19,6 +35,8 @@ pub struct PriceList {
     pub model: String,
     /// Whether the price is written on the deployment, and so applies whatever a response calls the model.
     pub is_written: bool,
+    /// Whether `base_model` or a region selected the price, which then also applies whatever the response says.
+    pub is_pinned: bool,
     /// The prices file, which may be empty.
     pub file: Arc<Prices>,
     /// LiteLLM's name for the deployment's provider.
@@ -28,13 +46,31 @@ pub struct PriceList {
 impl PriceList {
     /// Returns the list of a deployment that has its own price and no prices file.
     pub fn only(own: Price) -> Self {
-        Self { own: Arc::new(own), model: String::new(), is_written: true, file: Arc::default(), provider: None }
+        Self {
+            own: Arc::new(own),
+            model: String::new(),
+            is_written: true,
+            is_pinned: false,
+            file: Arc::default(),
+            provider: None,
+        }
     }
 
     /// Returns whether the chosen model is billed on top. A price for output, or a written zero, covers everything.
     pub(super) fn is_router(&self) -> bool {
         let is_fee = self.own.is_output_free() && !(self.is_written && self.own.is_free());
         is_fee && ROUTERS.iter().any(|router| self.model.to_ascii_lowercase().contains(router))
+    }
+
+    /// Returns whether a response that names the model `reported` may have reasoning. An unknown model may reason.
+    pub(super) fn may_reason(&self, reported: &str) -> bool {
+        let reasons = |name: &str, price: Option<&Price>| {
+            let name = name.to_ascii_lowercase();
+            let cannot = WITHOUT_REASONING.iter().any(|part| name.contains(part)) && !name.contains("think");
+            price.and_then(|price| price.reasons).or(cannot.then_some(false))
+        };
+        let own = reasons(&self.model, Some(&self.own)).filter(|_| !self.is_router());
+        own.max(reasons(reported, self.listed(reported))).unwrap_or(true)
     }
 
     /// Returns whether this is the deployment's model, or another version of it.

@@ -7,6 +7,7 @@ pub(super) mod list;
 pub(super) mod quote;
 pub(super) mod rates;
 mod reported;
+mod searches;
 pub(super) mod spend;
 #[cfg(test)]
 mod tests;

@@ -11,18 +11,22 @@ use super::file::base_name;
 use super::list::PriceList;
 use super::rates::{Part, Price};
 use super::reported::Reported;
+use super::searches::SearchFee;
 use crate::Usd;
 use crate::layer::dialect::other_models::other_models;
+use crate::layer::dialect::prompt_size::{FIRST_DENSITIES, Kind};
 use crate::layer::dialect::{Bulk, Call, Report, Usage};
 use crate::layer::estimate::demand::Demand;
 use crate::layer::estimate::meter::Meter;
 use crate::layer::estimate::prompt_bound::Prompts;
-use crate::layer::tokenizer::Tokenizer;
 use crate::layer::tuning::{FIRST_OUTPUT, LONGEST_OUTPUT};
 
 /// The endpoints whose cost follows from their tokens, as does that of every native `:OPERATION`.
 const PRICED_BY_TOKENS: [&str; 6] =
     ["/chat/completions", "/completions", "/embeddings", "/responses", "/responses/compact", "/messages"];
+
+/// The endpoints whose output is images. Some models price those by tokens.
+const IMAGES: [&str; 2] = ["/images/generations", "/images/edits"];
 
 /// The events at the start of a stream that are read for the model's name. Azure's first event lacks it.
 const FIRST_EVENTS: u8 = 2;
@@ -44,9 +48,12 @@ pub struct Quote {
     pub(in crate::layer) prompt: u64,
     /// The tokenizer's count of them, or else an estimate from the prompt's size.
     pub(in crate::layer) likely_prompt: u64,
+    /// The part of that which is estimated from the bytes of files, and may be far too high.
+    pub(super) of_files: u64,
+    has_server_tools: bool,
     /// Output tokens per choice: `max_tokens`, or else the deployment's `default_max_tokens`.
     pub(super) cap: u64,
-    choices: u64,
+    pub(in crate::layer) choices: u64,
     pub(in crate::layer) is_capped: bool,
     /// Whether the deployment has `reserve: bound`.
     pub(in crate::layer) is_strict: bool,
@@ -63,20 +70,33 @@ impl Quote {
         (call, prompts): (&Call, &Prompts),
         (path, body, bulk): (&str, &Bytes, &Bulk),
     ) -> Result<Self, Blocked> {
+        let makes_images = IMAGES.contains(&path) && prices.own.has(Part::ImageOutput);
         if !prices.own.has(Part::Output) && call.cap != Some(0) {
             return Err(Blocked::UnpricedModel);
-        } else if !prices.own.is_free() && !PRICED_BY_TOKENS.contains(&path) && !path.starts_with(':') {
+        } else if !prices.own.is_free() && !PRICED_BY_TOKENS.contains(&path) && !path.starts_with(':') && !makes_images
+        {
             return Err(Blocked::UnpricedEndpoint);
         }
-        let (asked, demand) = (Details::of_request(body, bulk), Demand::new((call, prompts), [meter]));
-        let is_counted = prompts.by(meter.model_tokenizer()) < prompts.by(Tokenizer::Bytes);
+        let (mut asked, others) = (Details::of_request(body, bulk), other_models(body, bulk));
+        asked.image_output = if makes_images { u64::MAX } else { 0 };
+        if prompts.has_server_tools {
+            bulk.chunks(body.clone()).iter().for_each(|chunk| asked.searches.read_request(chunk));
+        }
+        let prompts = &prompts.within([prices.own.context_window.filter(|_| others.is_empty())]);
+        let (demand, sizes) = (Demand::new((call, prompts), [meter]), meter.sizes(prompts));
+        let [text, files] = [Kind::Text, Kind::Files].map(|kind| sizes.expected_of(kind, &FIRST_DENSITIES));
+        let rest = sizes.expected(&FIRST_DENSITIES).saturating_sub(text.saturating_add(files));
+        let without_files = rest.saturating_add(prompts.counted_text(meter.model_tokenizer()).unwrap_or(text));
+        let likely_prompt = without_files.saturating_add(files).min(demand.prompt);
         Ok(Self {
             asked,
-            others: other_models(body, bulk),
+            others,
             reported: Reported { details: asked, ..Reported::default() },
             events: 0,
             prompt: demand.prompt,
-            likely_prompt: if is_counted { demand.prompt } else { demand.expected_prompt },
+            likely_prompt,
+            of_files: likely_prompt.saturating_sub(without_files),
+            has_server_tools: prompts.has_server_tools,
             cap: call.cap.unwrap_or(meter.terms().default_max_tokens.min(prices.own.max_output.unwrap_or(u64::MAX))),
             choices: call.choices,
             is_capped: call.cap.is_some(),
@@ -114,7 +134,10 @@ impl Quote {
     /// Returns the most that the request can cost with this many output tokens per choice.
     pub(super) fn upper_bound(&self, cap: u64) -> Usd {
         let output = cap.saturating_mul(self.choices);
-        let own = self.prices.own.upper_bound(self.prompt, output, &self.asked);
+        // The number of searches has no bound.
+        let mut asked = self.asked;
+        asked.searches.calls = self.has_server_tools.into();
+        let own = self.prices.own.upper_bound(self.prompt, output, &asked);
         sum(self.other_models().map(|model| self.bound_at(model, self.prompt, output)).chain([own]))
     }
 
@@ -127,11 +150,11 @@ impl Quote {
         sum(self.others.iter().map(|model| self.bound_at(model, prompt, output)).chain([self.cost(prompt, output)]))
     }
 
-    /// Returns the cost of the prompt if all of it is cached, and the cost of an ordinary response if none is.
+    /// Returns the cost of the prompt without its files if all of it is cached, and the cost of an ordinary response.
     pub(super) fn estimates(&self) -> [Usd; 2] {
         let (own, prompt) = (&self.prices.own, self.likely_prompt);
-        let cached = own.cost(prompt, 0, &Details { cached: prompt, ..self.asked });
-        [cached, own.cost(prompt, FIRST_OUTPUT.saturating_mul(self.choices), &self.asked)]
+        let cached = own.cost(prompt - self.of_files, 0, &Details { cached: prompt, ..self.asked });
+        [cached, own.cost(prompt, FIRST_OUTPUT.min(self.cap).saturating_mul(self.choices), &self.asked)]
     }
 
     /// Reads a response or an event. Of a stream, only the first events and those with usage are parsed.
@@ -143,6 +166,14 @@ impl Quote {
         } else if report != Report::None || (self.events <= FIRST_EVENTS && self.reported.model.is_empty()) {
             self.reported.read(json);
         }
+        if self.has_server_tools || (report != Report::None && self.prices.own.search != SearchFee::default()) {
+            self.reported.details.searches.read_response(json);
+        }
+    }
+
+    /// Returns whether the model may generate tokens that a stream does not show.
+    pub(in crate::layer) fn may_reason(&self) -> bool {
+        self.prices.may_reason(&self.reported.model)
     }
 
     /// Returns the id of the response, which is empty if it has none.
@@ -186,7 +217,11 @@ impl Quote {
         if self.has_other_answered() {
             return sum(prices.is_router().then(|| cost(&prices.own)).into_iter().chain([cost(self.price_of(model))]));
         }
-        match (!prices.is_written).then(|| prices.listed(model)).flatten().filter(|listed| !listed.is_free()) {
+        match (!prices.is_written && !prices.is_pinned)
+            .then(|| prices.listed(model))
+            .flatten()
+            .filter(|listed| !listed.is_free())
+        {
             // The deployment's entry may be that of a region, which the response does not name.
             Some(listed) if prices.is_own(model) => cost(listed).max(cost(&prices.own)),
             listed => cost(listed.unwrap_or(&prices.own)),

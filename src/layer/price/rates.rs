@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use super::details::{Details, Tier};
+use super::searches::SearchFee;
 use crate::Usd;
 use crate::layer::dialect::Usage;
 
@@ -92,6 +93,11 @@ pub struct Price {
     pub(super) us_only: Option<u64>,
     /// The most tokens that the model generates for one choice.
     pub(super) max_output: Option<u64>,
+    /// The most tokens of one input.
+    pub(crate) context_window: Option<u64>,
+    /// `None` if the prices file does not say.
+    pub(super) reasons: Option<bool>,
+    pub(super) search: SearchFee,
 }
 
 impl Price {
@@ -124,10 +130,10 @@ impl Price {
         Rate([Part::Input, Part::Output].map(|part| self.rate(part, Tier::Standard, 0).0).iter().sum())
     }
 
-    /// Takes the model's maximum output from its entry in the prices file.
+    /// Takes what the model can do from its entry in the prices file, but no price.
     #[must_use]
     pub fn with_limits_of(self, listed: &Self) -> Self {
-        Self { max_output: listed.max_output, ..self }
+        Self { max_output: listed.max_output, context_window: listed.context_window, reasons: listed.reasons, ..self }
     }
 
     /// Completes the prices of a LiteLLM deployment from the model's entry in the prices file. If the deployment sets
@@ -137,7 +143,8 @@ impl Price {
         let is_complete = self.has(Part::Input) && self.has(Part::Output);
         let inherits = |part: Part| !self.has(part) && (!is_complete || part.is_cache() && !self.is_free());
         let inherited = listed.rates.iter().filter(|((part, ..), _)| inherits(*part));
-        Self { rates: inherited.chain(&self.rates).map(|(key, rate)| (*key, *rate)).collect(), ..*listed }
+        let search = if is_complete && self.is_free() { SearchFee::default() } else { listed.search };
+        Self { search, rates: inherited.chain(&self.rates).map(|(key, rate)| (*key, *rate)).collect(), ..*listed }
     }
 
     /// Returns the rate of the highest threshold that the prompt exceeds, and at that threshold the tier's own.
@@ -187,7 +194,7 @@ impl Price {
             (Part::Reasoning, details.reasoning),
             (Part::Output, output),
         ];
-        self.rounded(sum(prompt, &inputs) + sum(output, &outputs), details.is_fast, details.is_us_only)
+        self.rounded(sum(prompt, &inputs) + sum(output, &outputs), details)
     }
 
     /// Returns the most that a request can cost, given upper bounds of its tokens and the options that it asks for.
@@ -206,12 +213,19 @@ impl Price {
             u128::from(self.rates.iter().filter(|(key, _)| applies(key)).map(|(_, rate)| rate.0).max().unwrap_or(0))
         };
         // An account can also make US-only inference its default.
-        self.rounded(u128::from(prompt) * highest(false) + u128::from(output) * highest(true), asked.is_fast, true)
+        self.rounded(
+            u128::from(prompt) * highest(false) + u128::from(output) * highest(true),
+            &Details { is_us_only: true, ..*asked },
+        )
     }
 
-    fn rounded(&self, units: u128, is_fast: bool, is_us_only: bool) -> Usd {
+    /// Adds surcharges and fees to the cost of tokens.
+    fn rounded(&self, units: u128, &Details { is_fast, is_us_only, searches, .. }: &Details) -> Usd {
         let factors = [self.fast.filter(|_| is_fast), self.us_only.filter(|_| is_us_only)];
         let scaled = factors.iter().fold(units, |units, by| units.saturating_mul(by.unwrap_or(NO_SURCHARGE).into()));
+        let fees = u128::from(searches.billed(self.search))
+            * u128::from(self.search.rates[usize::from(searches.context_size)].0);
+        let scaled = scaled.saturating_add(fees * u128::from(NO_SURCHARGE * NO_SURCHARGE));
         let micros = scaled.div_ceil(u128::from(PER_MICRO * NO_SURCHARGE * NO_SURCHARGE));
         Usd::from_micros(u64::try_from(micros).unwrap_or(u64::MAX))
     }

@@ -78,7 +78,7 @@ impl Spend {
             let caller = &payer.account.0;
             let mut ticket = payer.estimates.as_ref().map(|estimates| estimates.enter(caller.id(), caller.now()));
             let permit = match payer.acquire(&self.quote, ticket.as_mut()).await {
-                Err(Blocked::Denied(_, denied) | Blocked::BehindOwn(_, denied)) if payer.is_observed => Err(denied),
+                Err(Blocked::Denied(_, denied, _) | Blocked::BehindOwn(_, denied)) if payer.is_observed => Err(denied),
                 decided => Ok(decided?),
             };
             let in_flight = permit.as_ref().ok().and_then(|permit| permit.0.in_flight());
@@ -181,20 +181,24 @@ impl BudgetPayer {
 
     /// Reserves the upper bound. If a large one does not fit, the holder of the caller's turn reserves an estimate.
     async fn acquire(&self, quote: &Quote, ticket: Option<&mut Ticket>) -> Result<BudgetPermit, Blocked> {
-        let (account, blocked) = (&self.account, |denied| Blocked::Denied(self.owner.clone(), denied));
+        let (account, blocked) =
+            (&self.account, |denied| Blocked::Denied(self.owner.clone(), denied, quote.upper_bound(1)));
         let most = quote.upper_bound(quote.known_cap().unwrap_or(quote.cap));
         if let Some(ticket) = &ticket {
             repay(&account.0, ticket).await.map_err(|inner| blocked(BudgetDenied { inner, requested: most }))?;
         }
-        if !quote.is_capped && !quote.is_strict {
-            return self.acquire_uncapped(quote, most).await.map_err(blocked);
-        }
-        let denied = match account.acquire(most).await {
+        let decided = match quote.is_capped || quote.is_strict {
+            true => account.acquire(most).await,
+            false => self.acquire_uncapped(quote, most).await,
+        };
+        let denied = match decided {
             Ok(permit) => return Ok(permit),
             Err(denied) => denied,
         };
         let [least, estimate] = quote.estimates();
-        let is_large = quote.cap > FIRST_OUTPUT && most > self.part(SMALL_REQUEST_DIVISOR);
+        let small = self.part(SMALL_REQUEST_DIVISOR);
+        let is_large = (quote.is_capped && quote.cap > FIRST_OUTPUT && most > small)
+            || (quote.of_files > 0 && quote.upper_bound(1) > small);
         let Some(ticket) = ticket.filter(|_| is_large && !quote.is_strict && least <= self.part(1)) else {
             return Err(blocked(denied));
         };

@@ -163,14 +163,9 @@ fn dollars(
         }
         Bound(_) if is_stopped && !quote.is_strict => {
             let received = seen.text_bytes.div_ceil(RECEIVED_BYTES_PER_TOKEN).max(usage.map_or(0, |it| it.completion));
-            let unseen = (reserved.elapsed.as_secs_f64() * UNSEEN_TOKENS_PER_SECOND as f64) as u64;
-            let output = received.saturating_add(unseen.saturating_mul(reserved.choices)).min(quote.longest_output());
-            for_all(
-                quote.cost(
-                    seen.tally.prompt().unwrap_or(quote.likely_prompt.max(tokens.input).min(quote.prompt)),
-                    output,
-                ),
-            )
+            let prompt = seen.tally.prompt().unwrap_or(quote.likely_prompt.max(tokens.input).min(quote.prompt));
+            let unseen_for = if quote.may_reason() { reserved.elapsed } else { Duration::ZERO };
+            for_all(quote.cost(prompt, stopped_output(quote, received, unseen_for)))
         }
         Bound(output) => {
             let most = quote.max_output();
@@ -180,6 +175,12 @@ fn dollars(
         }
         Same | PromptBound => for_all(of_tokens()),
     }
+}
+
+/// Returns the output that is billed for a stopped response, which may have generated unseen tokens for some time.
+pub(super) fn stopped_output(quote: &Quote, received: u64, unseen_for: Duration) -> u64 {
+    let unseen = (unseen_for.as_secs_f64() * UNSEEN_TOKENS_PER_SECOND as f64) as u64;
+    received.saturating_add(unseen.saturating_mul(quote.choices)).min(quote.longest_output())
 }
 
 impl Reservation<'_> {

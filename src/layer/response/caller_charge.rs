@@ -63,6 +63,8 @@ enum Held {
 
 const BEHIND_OWN: &str = "Requests of this caller that are still in flight hold part of the limit. A concurrent request \
                           reserves the upper bound of its prompt plus max_tokens. Wait for a response, or lower max_tokens.";
+const BEHIND_OWN_BY_PROMPT: &str = "Requests of this caller that are still in flight hold part of the limit. A \
+                                    concurrent request reserves the upper bound of its prompt. Wait for a response.";
 const STRICT: &str = "With `reserve: bound`, a request reserves the upper bound of its prompt plus max_tokens.";
 
 /// Reserves in the limits of all payers of a request. Reservations that are dropped before the request is sent are
@@ -179,7 +181,9 @@ impl Payer {
                 let is_behind_own = may_fit && (in_flight > 0 || (may_estimate && !has_turn));
                 // Report the upper bound as Requested only if the request would fit once the caller's other requests
                 // end.
-                return Err((exhausted(denied, is_behind_own), if is_behind_own { claim } else { alone }));
+                let fits_prompt = unit == Unit::OutputTokens || demand.prompt < standing.remaining();
+                let advice = is_behind_own.then_some(if fits_prompt { BEHIND_OWN } else { BEHIND_OWN_BY_PROMPT });
+                return Err((exhausted(denied, advice), if is_behind_own { claim } else { alone }));
             }
             // The estimate does not fit, so try to reserve the remaining quota instead. That amount may be stale.
             let left = Some(standing.remaining()).filter(|left| *left < tried.amount(unit));
@@ -194,13 +198,13 @@ fn last_part(standing: &Standing) -> u64 {
 }
 
 /// Builds the rejection of a request that would fit the limit on its own. It is reported as `Exhausted`, never as
-/// `TooLarge`.
-fn exhausted(CallerDenied { template, denied }: CallerDenied, is_behind_own: bool) -> Rejected {
+/// `TooLarge`. There is `advice` if it may fit once the caller's other requests end.
+fn exhausted(CallerDenied { template, denied }: CallerDenied, advice: Option<&'static str>) -> Rejected {
     let standing = Box::new(*denied.standing());
     let later = denied.retry_after().unwrap_or(standing.resets_in);
-    let retry_after = if is_behind_own { later.min(RETRY_BEHIND_OWN) } else { later };
+    let retry_after = if advice.is_some() { later.min(RETRY_BEHIND_OWN) } else { later };
     let denied = CallerDenied { template, denied: Denied::Exhausted { standing, retry_after } };
-    Rejected { denied, explanation: is_behind_own.then_some(BEHIND_OWN) }
+    Rejected { denied, explanation: advice }
 }
 
 /// Repays the caller's debts on this pod from the current slices of its sliding windows and token buckets.

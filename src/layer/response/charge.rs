@@ -207,7 +207,7 @@ impl Settle for Charge {
 
     fn finish(&mut self, ending: Ending) {
         let Some(mut open) = self.open.take() else { return };
-        let mut spend = open.spend.take();
+        let (mut spend, began) = (open.spend.take(), open.began);
         let windows = spend.as_ref().filter(|_| self.seen.is_in_background()).map(|spend| spend.windows());
         let is_unsent = ending == Ending::Abandoned && !self.was_written();
         let mut settlement = open.settle(&mut spend, &self.seen, if is_unsent { Ending::Unsent } else { ending });
@@ -216,11 +216,11 @@ impl Settle for Charge {
         }
         settlement.is_abandoned = ending == Ending::Abandoned && settlement.outcome == Outcome::Cut;
         let Some(attempt) = &self.attempt else { return };
-        match spend.zip(windows) {
-            Some((spend, windows))
+        match spend.zip(windows.zip(began)) {
+            Some((spend, (windows, began)))
                 if settlement.outcome != Outcome::Reported && !spend.quote.response_id().is_empty() =>
             {
-                attempt.deferred(Background { quote: spend.quote, windows, settlement });
+                attempt.deferred(Background { quote: spend.quote, windows, settlement, began });
             }
             _ => attempt.settled(settlement),
         }

@@ -23,6 +23,7 @@ use crate::server::routing::select::Granted;
 use crate::server::routing::weighted::Route;
 use crate::server::upstream::Target;
 use crate::server::upstream::error::Failure;
+use crate::server::upstream::poll::Poller;
 use crate::server::upstream::rejection::{self, PeekedBody, RejectionCause};
 use crate::server::upstream::{first_events, retry_after};
 use crate::{MAX_PAUSE, Slot};
@@ -128,6 +129,9 @@ impl Proxy {
         let trace = Trace::of(&head.parts).filter(|_| !prompts.are_only_counted());
         if let Some(trace) = trace {
             trace.begin_attempt(&served.configured, Some(*model).filter(|model| *model != call.model), *waited);
+            if let Some(poller) = Poller::of(&served.upstream, *to, &head.parts.headers, &call.body) {
+                trace.set_poller(poller);
+            }
             charge.attach_observer(trace.clone());
         }
         let epoch = route.health.epoch();

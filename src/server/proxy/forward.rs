@@ -69,7 +69,9 @@ impl Proxy {
         if let (Some(trace), Some(backend)) = (Trace::of(&head.parts), routes.all().next()) {
             trace.set_call(&head.parts, (&**dialect, call), &backend.configured);
         }
-        let all = || std::iter::once(routes).chain(overrides.fallbacks.iter().filter_map(|to| models.get(to)));
+        let fallbacks = || overrides.fallbacks.iter().filter_map(|to| Some((to, models.get(to)?)));
+        let named = || std::iter::once((&call.model, routes)).chain(fallbacks());
+        let all = || named().map(|(_, routes)| routes);
         let meters = || all().flat_map(Routes::all).map(|backend| &*backend.limits.meter);
         let for_callers = self.callers.limits_tokens();
         let tokenizers = all().flat_map(Routes::all).map(|Backend { limits, budgets, .. }| {
@@ -80,7 +82,8 @@ impl Proxy {
             }
         });
         let turns = || self.body_reader.turns(head.tenant);
-        let prompts = &Prompts::count_outline(dialect, (call, prompt), to.bulk, tokenizers, turns).await;
+        let prompts = Prompts::count_outline(dialect, (call, prompt), to.bulk, tokenizers, turns).await;
+        let prompts = &prompts.within(named().flat_map(|(name, to)| to.all().map(|it| it.context_window(call, name))));
         // Check the caller's own limits first: they are the most likely to reject, and do so without waiting.
         let demand = Demand::new((call, prompts), meters());
         let model = routes.all().next().map(|backend| backend.configured.charged_model(&call.model));

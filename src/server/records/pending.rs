@@ -1,17 +1,20 @@
-//! The background responses whose record waits for a poll at this pod.
+//! The background responses that this pod created and polls, until one of its polls or a client's shows their cost.
 //!
 //! Invariant: each is reported once, when it is dropped.
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
 use tokio::task::AbortHandle;
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::layer::Report;
 use crate::layer::parts::{Background, Settlement};
+use crate::server::upstream::poll::Poller;
 
 /// How long a poll can settle a response.
 const MAX_WAIT: Duration = Duration::from_secs(3_600);
@@ -19,8 +22,17 @@ const MAX_WAIT: Duration = Duration::from_secs(3_600);
 /// The most responses that wait. Others keep their bound at once.
 const MAX_PENDING: usize = 10_000;
 
-/// The responses by their ids. `None` after shutdown.
-pub(in crate::server) struct Pending(Mutex<Option<BTreeMap<String, Entry>>>);
+/// The range of the time between two polls, which is half of a response's age. The longest is also a poll's timeout.
+const MIN_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_INTERVAL: Duration = Duration::from_secs(60);
+
+const MAX_CONCURRENT_POLLS: usize = 64;
+
+pub(in crate::server) struct Pending {
+    /// The responses by their ids. `None` after shutdown.
+    entries: Mutex<Option<BTreeMap<String, Entry>>>,
+    polls: Semaphore,
+}
 
 struct Entry {
     background: Background,
@@ -30,21 +42,26 @@ struct Entry {
 
 impl Pending {
     pub(super) fn new() -> Arc<Self> {
-        Arc::new(Self(Mutex::new(Some(BTreeMap::new()))))
+        Arc::new(Self { entries: Mutex::new(Some(BTreeMap::new())), polls: Semaphore::new(MAX_CONCURRENT_POLLS) })
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<BTreeMap<String, Entry>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn take(&self, id: &str) -> Option<Entry> {
         self.lock().as_mut()?.remove(id)
     }
 
-    pub(super) fn insert(self: &Arc<Self>, background: Background, report: impl FnOnce(Settlement) + Send + 'static) {
+    pub(super) fn insert(
+        self: &Arc<Self>,
+        background: Background,
+        poller: Option<Box<Poller>>,
+        report: impl FnOnce(Settlement) + Send + 'static,
+    ) {
         let (id, pending) = (background.id().to_owned(), Arc::downgrade(self));
         let expiry = async move {
-            tokio::time::sleep(MAX_WAIT).await;
+            let _ = timeout(MAX_WAIT, keep_polling(&pending, &id, poller)).await;
             drop(pending.upgrade().and_then(|pending| pending.take(&id)));
         };
         let timer = Handle::try_current().ok().map(|runtime| runtime.spawn(expiry).abort_handle());
@@ -60,14 +77,28 @@ impl Pending {
 
     /// Settles a response if this poll's JSON shows its final cost.
     pub(in crate::server) fn polled(&self, id: &str, json: &[u8], report: Report) {
-        if let Some(mut entry) = Background::is_final(json, report).then(|| self.take(id)).flatten() {
-            entry.background.correct(json, report);
+        if let Some(outcome) = Background::outcome(json, report)
+            && let Some(mut entry) = self.take(id)
+        {
+            entry.background.correct(outcome, json, report);
         }
     }
 
     /// Reports all responses at their bounds, and any later ones at once.
     pub(in crate::server) fn close(&self) {
         *self.lock() = None;
+    }
+}
+
+/// Polls a response until its entry is dropped, which aborts the task.
+async fn keep_polling(pending: &Weak<Pending>, id: &str, poller: Option<Box<Poller>>) {
+    let Some(poller) = poller else { return std::future::pending().await };
+    let began = Instant::now();
+    loop {
+        sleep((began.elapsed() / 2).clamp(MIN_INTERVAL, MAX_INTERVAL)).await;
+        let Some(pending) = pending.upgrade() else { return };
+        let _turn = pending.polls.acquire().await;
+        let _ = timeout(MAX_INTERVAL, poller.poll(id, |json, report| pending.polled(id, json, report))).await;
     }
 }
 

@@ -20,6 +20,7 @@ use crate::config::model::issuers::TEAM;
 use crate::layer::parts::{AttemptObserver, Background, Outcome, Owner, Settlement, refusal};
 use crate::layer::{Call, Dialect};
 use crate::server::auth::identity::Identity;
+use crate::server::upstream::poll::Poller;
 use crate::telemetry::{CLIENT_LEFT, Series, Telemetry};
 
 /// The state that the traces of a pod share.
@@ -57,6 +58,8 @@ struct State {
     status: Option<u16>,
     /// `None` unless usage records are enabled.
     draft: Option<Box<Draft>>,
+    /// Set if the latest attempt asks for a background response.
+    poller: Option<Box<Poller>>,
 }
 
 /// The fields of the next record.
@@ -197,6 +200,10 @@ impl Trace {
         }
     }
 
+    pub(in crate::server) fn set_poller(&self, poller: Poller) {
+        self.state().poller = Some(Box::new(poller));
+    }
+
     /// Sets the status of the current attempt, with the upstream's headers if it responded.
     pub(in crate::server) fn set_upstream_status(&self, status: StatusCode, headers: Option<&HeaderMap>) {
         if let Some(draft) = &mut self.state().draft {
@@ -287,7 +294,8 @@ impl AttemptObserver for Trace {
 
     fn deferred(&self, background: Background) {
         let report = self.end_attempt(background.settlement().is_abandoned);
-        self.recorder.pending.insert(background, report);
+        let poller = self.state().poller.take();
+        self.recorder.pending.insert(background, poller, report);
     }
 }
 

@@ -25,7 +25,7 @@ pub(in crate::server) struct Backend {
     pub(in crate::server) limits: deployment::Deployment,
     /// The accounts of the deployment's budgets.
     pub(in crate::server) budgets: Vec<BudgetPayer>,
-    pub(in crate::server) upstream: Upstream,
+    pub(in crate::server) upstream: Arc<Upstream>,
     /// Empty unless the deployment has `auth: passthrough`.
     pub(in crate::server) accounts: Arc<AccountHealth>,
     supports_stream_options: AtomicBool,
@@ -51,7 +51,14 @@ impl Backend {
         let limits = deployment::Deployment::new(handle, settings, previous.map(|previous| &previous.limits));
         let supports_stream_options = AtomicBool::new(configured.stream_options);
         let accounts = previous.filter(|_| configured.access.is_passthrough).map(|it| Arc::clone(&it.accounts));
-        Self { configured, limits, budgets, upstream, accounts: accounts.unwrap_or_default(), supports_stream_options }
+        Self {
+            configured,
+            limits,
+            budgets,
+            upstream: Arc::new(upstream),
+            accounts: accounts.unwrap_or_default(),
+            supports_stream_options,
+        }
     }
 
     /// Returns the upstream's name for the model if it differs from the one in the request. `routed` is the model name
@@ -63,6 +70,11 @@ impl Backend {
         }
         let own = upstream_model.as_deref().or_else(|| (*model != call.model).then_some(model));
         own.map(Cow::from)
+    }
+
+    /// Returns the context window of the request's model, if the prices file has it.
+    pub(in crate::server) fn context_window(&self, call: &Call, routed: &str) -> Option<u64> {
+        self.configured.dollars.price(|| self.model_for(call, routed).unwrap_or(routed.into()).into())?.context_window
     }
 
     /// Takes a snapshot of the fleet's usage before a request, if the provider profile compares it with the remaining

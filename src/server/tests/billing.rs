@@ -9,7 +9,7 @@ use super::*;
 /// either kind, `large` $10 and `huge` $100.
 async fn echoing(fields: &str) -> Bench {
     let reply = async |headers: axum::http::HeaderMap| {
-        let reply = headers["x-reply"].to_str().unwrap().to_owned();
+        let reply = headers.get("x-reply").map_or("{}", |it| it.to_str().unwrap()).to_owned();
         let content_type = if reply.starts_with("data") { "text/event-stream" } else { "application/json" };
         ([("content-type", content_type)], reply + "\n\n")
     };
@@ -122,5 +122,38 @@ async fn one_request_at_a_time_may_reserve_an_estimate_in_a_callers_budget() {
         let bench = serving(&[deployment("a", "m", &format!("{OUTPUT_ONLY}, {fields}"))]).await;
         bench.give_users(&budget(of_user));
         assert_eq!(bench.drain(large.clone(), &headers).await.0, 0, "{fields}");
+    }
+}
+
+#[tokio::test]
+async fn searches_images_and_regions_cost_what_the_file_says() {
+    let (per_prompt, per_query) = ("base_model: searcher", "base_model: per-query");
+    let call = |action| json!({"type": "web_search_call", "action": {"type": action}});
+    let calls = json!({"output": [call("search"), call("open_page"), call("search")]});
+    let grounded = json!({"candidates": [{"groundingMetadata": {"webSearchQueries": ["a", "b", "a", ""]}}]});
+    let usage = |more| json!({"usage": with(json!({"input_tokens": 7, "output_tokens": 3}), more)});
+    let london = "base_model: small, provider: bedrock, auth: { aws: { region: eu-west-2, access_key_id: a, secret_access_key: b } }";
+    for (fields, path, reply, micros) in [
+        (per_prompt, "/responses", calls, 4_010),
+        (per_prompt, "/messages", usage(json!({"server_tool_use": {"web_search_requests": 3}})), 6_010),
+        (per_prompt, "/responses", grounded.clone(), 2_010),
+        (per_query, "/responses", grounded, 2_010),
+        (
+            per_query,
+            "/interactions",
+            usage(json!({"grounding_tool_count": [{"type": "google_search", "count": 4}]})),
+            4_010,
+        ),
+        (per_query, "/responses", json!({}), 10),
+        ("base_model: painter", "/images/generations", json!({}), 97),
+        ("base_model: painter", "/responses", usage(json!({"output_tokens_details": {"image_tokens": 2}})), 68),
+        (london, "/messages", json!({"model": "large"}), 20),
+    ] {
+        let (bench, reply) = (echoing(fields).await, with(usage(json!({})), reply).to_string());
+        let body =
+            with(hello(), json!({"input": "a", "tools": [{"type": "web_search", "search_context_size": "high"}]}));
+        let sent = request("POST", &format!("/v1{path}"), &[AS_ALICE, ("x-reply", &reply)], body.to_string());
+        let response = TestResponse::of(bench.send(sent).await).await;
+        assert_eq!(bench.spent("a"), micros, "{fields} {path}: {}", response.text);
     }
 }

@@ -3,6 +3,7 @@
 
 mod accounts;
 mod admin;
+mod attachments;
 mod attempts;
 mod billing;
 mod budgets;

@@ -12,6 +12,7 @@ pub(super) mod identity;
 mod native;
 pub(super) mod outcome;
 pub(super) mod passthrough;
+pub(super) mod poll;
 pub(super) mod rejection;
 pub(super) mod retry_after;
 pub(super) mod sigv4;
@@ -216,7 +217,12 @@ impl Upstream {
     pub(crate) fn fits(&self, path: &str, query: Option<&str>) -> bool {
         let base = self.base(path).path_and_query().map_or(0, |base| base.as_str().len());
         // `prepare` may add the version, or the escaped name of a model.
-        let added = if Operation::of(path).is_some() || self.lacks_version(path) { 8 << 10 } else { "/v1".len() };
+        let added =
+            if Operation::of(path).is_some() || self.configured.access.is_passthrough || self.configured.is_azure() {
+                8 << 10
+            } else {
+                "/v1".len()
+            };
         base + added + path.len() + query.map_or(0, |query| query.len() + 1) <= MAX_TARGET
     }
 

@@ -1,7 +1,7 @@
 //! The budgets, `quotum budget`, `quotum usage` and the metrics, compared with the bill that the stub keeps.
 
 use super::*;
-use crate::harness::{http_request, json_body, output, quotum};
+use crate::harness::{Upstream, http_request, json_body, output, quotum};
 
 const YEARLY: &str = "limits: [{ unit: usd, amount: 100, kind: year }]";
 
@@ -148,17 +148,76 @@ fn a_native_stream_is_recorded_at_the_written_prices() {
 }
 
 #[test]
-fn a_background_response_that_nobody_polls_is_recorded_at_shutdown() {
-    let runtime = tokio::runtime::Runtime::new().unwrap();
-    let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
-    let upstream = listener.local_addr().unwrap();
+fn a_background_response_that_is_still_running_is_recorded_at_shutdown() {
     let queued = |_: String| async { r#"{"id": "r", "background": true, "status": "queued", "output": []}"# };
-    runtime.spawn(axum::serve(listener, axum::Router::new().fallback(queued)).into_future());
-    let deployment = format!("model: m, upstream: 'http://{upstream}', price: {{ input: 0, output: 10 }}, {YEARLY}");
+    let upstream = Upstream::start(axum::Router::new().fallback(queued));
+    let deployment = format!("model: m, upstream: '{}', price: {{ input: 0, output: 10 }}, {YEARLY}", upstream.url);
     let mut fleet = start(1, "", &[&deployment], "");
     let body = r#"{"model": "m", "input": "a", "background": true}"#;
     http_request(fleet.pods[0].addr("proxy"), "POST", "/v1/responses", AS_ALICE, body);
     fleet.pods[0].signal("TERM");
     assert_eq!(fleet.pods[0].wait_for_exit(), Some(0));
     assert_eq!(records_in(&fleet.folder, "records.jsonl", 1)[0]["cost_usd"], "1.280000");
+}
+
+/// Returns the latest record, once every pod's budget has counted all records.
+fn agreed(fleet: &Fleet, count: usize) -> Value {
+    let mut records = records_in(&fleet.folder, "records.jsonl", count);
+    let sum: f64 = records.iter().map(|it| it["cost_usd"].as_str().unwrap().parse::<f64>().unwrap()).sum();
+    let used = |pod: &Pod| get(pod.addr("admin"), "/budgets", "")["deployments"][0]["limits"][0]["used"].as_f64();
+    until("all pods agree with the records", || fleet.pods.iter().all(|pod| (used(pod).unwrap() - sum).abs() < 1e-7));
+    records.remove(count - 1)
+}
+
+#[test]
+fn the_creating_pod_settles_a_background_response_wherever_it_is_polled() {
+    let respond = async |uri: axum::http::Uri, headers: axum::http::HeaderMap, body: String| {
+        assert_eq!(headers["authorization"], "of-provider");
+        let usage = json!({"input_tokens": 1, "output_tokens": 100});
+        let response = match (body.parse::<Value>(), uri.path().rsplit('/').next()) {
+            (Ok(body), _) => json!({"id": body["input"], "background": true, "status": "queued"}),
+            (_, Some("cancelled")) => json!({"status": "cancelled", "usage": null}),
+            _ => json!({"status": "completed", "usage": usage}),
+        };
+        response.to_string()
+    };
+    let upstream = Upstream::start(axum::Router::new().fallback(respond));
+    let fields = "model: m, auth: passthrough, price: { input: 0, output: 10 }";
+    let fleet = start(3, "", &[&format!("{fields}, upstream: '{}', {YEARLY}", upstream.url)], "");
+    let keys = "x-quotum-key: alice-MARKER\r\nauthorization: of-provider\r\n";
+    let cases =
+        [("responses", "polled"), ("responses", "ignored"), ("interactions", "ignored"), ("responses", "cancelled")];
+    for (number, (api, id)) in cases.into_iter().enumerate() {
+        let body = json!({"model": "m", "input": id, "background": true}).to_string();
+        http_request(fleet.pods[0].addr("proxy"), "POST", &format!("/v1/{api}"), keys, &body);
+        if id == "polled" {
+            assert_eq!(get(fleet.pods[1].addr("proxy"), "/v1/responses/polled", keys)["status"], "completed");
+        }
+        let charge = summary(&agreed(&fleet, number + 1), &["outcome", "cost_usd"]);
+        assert!(charge.starts_with(if id == "cancelled" { "cut 0." } else { "reported 0.001000" }), "{id}: {charge}");
+    }
+}
+
+#[test]
+fn base_model_sets_the_price_and_only_a_model_that_may_reason_pays_for_time() {
+    let mut fleet = Fleet::without_pods("");
+    let shared = format!("upstream: 'STUB', budget_id: all, timeouts: {{ idle: 1s }}, {YEARLY}");
+    let stalls = "price: { input: 0, output: 1 }, headers: { x-stub-fault: stall }";
+    let all = [("huge", "base_model: small"), ("gpt-4o", stalls), ("unknown", stalls)];
+    let all = all.map(|(model, more)| format!("model: {model}, {more}, {shared}"));
+    let records = format!("usage_log: '{}'", fleet.folder.path("records.jsonl"));
+    let config = config(&fleet, &records, &all.each_ref().map(String::as_str), "");
+    let prices = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/prices/models.json");
+    (0..3).for_each(|it| {
+        drop(fleet.folder.write(&format!("pod-{it}.yaml"), &format!("prices_file: '{prices}'\n{config}")))
+    });
+    fleet.start_pods(3);
+    until("every pod is ready", || fleet.pods.iter().all(Pod::is_ready));
+    for (number, (model, micros)) in
+        [("huge", 30..=30), ("gpt-4o", 1..=60), ("unknown", 100..=100)].into_iter().enumerate()
+    {
+        chat(&fleet.pods[number], model, true, AS_ALICE);
+        let cost = summary(&agreed(&fleet, number + 1), &["cost_usd"]);
+        assert!(micros.contains(&cost[2..].parse::<u64>().unwrap()), "{model}: {cost}");
+    }
 }

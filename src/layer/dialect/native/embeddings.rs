@@ -25,11 +25,14 @@ pub(super) fn is_request(fields: &Fields<'_>) -> bool {
 }
 
 pub(super) fn request(fields: &Fields<'_>) -> Result<(Prompt, Output), BadRequest> {
-    let images = IMAGES.iter().filter_map(|name| fields.get(name));
-    let images: usize = images.map(|it| json::elements(it.get()).map_or(1, Iterator::count)).sum();
+    let count = |names: &[&str]| -> usize {
+        let values = names.iter().filter_map(|name| fields.get(name));
+        values.map(|it| json::elements(it.get()).map_or(1, Iterator::count)).sum()
+    };
+    let images = count(&IMAGES);
     let image = Prompt { images: Images::one(Detail::Auto), ..Prompt::default() };
     let prompt = std::iter::repeat_n(image, images).fold(content(fields, &INPUTS)?, Prompt::plus);
-    Ok((prompt, Output { cap: Some(0), choices: 1 }))
+    Ok((prompt.with_inputs((count(&INPUTS) + images) as u64), Output { cap: Some(0), choices: 1 }))
 }
 
 #[derive(Default, Deserialize)]

@@ -131,6 +131,7 @@ impl Estimate for Operation {
                 return Err(BadRequest::new("anthropic_version", message));
             }
         };
+        let prompt = prompt.with_inputs(prompt.inputs.max(1).into());
         let model = if *self == CreateInteraction { interactions::model(&fields) } else { request::model(&fields) }?;
         Ok((Call { prompt: prompt.bound(&model), model, cap, choices, body: body.clone(), hide_usage: false }, prompt))
     }
