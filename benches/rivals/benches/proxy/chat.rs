@@ -10,7 +10,7 @@ use quotum_bench::{Ask, Failure};
 use serde_json::{Value, json};
 
 /// English with some code and tables. Its quotes and line breaks become JSON escapes.
-const TEXT: &str = concat!(
+pub(crate) const TEXT: &str = concat!(
     include_str!("../../../../README.md"),
     include_str!("../../../../ARCHITECTURE.md"),
     include_str!("../../../../docs/internals/algorithm.md"),

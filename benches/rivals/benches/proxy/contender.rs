@@ -135,7 +135,7 @@ impl Contender {
     }
 }
 
-fn folder() -> std::io::Result<Folder> {
+pub(crate) fn folder() -> std::io::Result<Folder> {
     static NEXT: AtomicUsize = AtomicUsize::new(0);
     Folder::new(&format!("proxy-{}", NEXT.fetch_add(1, Ordering::Relaxed)))
 }

@@ -5,6 +5,7 @@
 
 mod chat;
 mod client;
+mod company;
 mod concurrency;
 mod contender;
 mod cost;
@@ -23,7 +24,7 @@ use crate::upstream::Scheme;
 const USAGE: &str = "\
 usage: cargo bench -p quotum-bench --bench proxy -- [OPTION...] [FILTER...]
 
-Runs the cases whose name contains a FILTER, or all of them (about 5 minutes).
+Runs the cases whose name contains a FILTER, or all of them (about 8 minutes).
 
   --list             print the names of the cases
   --quick            check in seconds that every case runs; the figures mean nothing
@@ -44,6 +45,7 @@ struct Extent {
     turn: Duration,
     /// Events with content in one stream.
     events: u64,
+    max_pods: usize,
     idle_streams: usize,
     burst_streams: usize,
     /// How long streams may take to start before they count as stalled.
@@ -55,6 +57,7 @@ const FULL: Extent = Extent {
     stream_rounds: 5,
     turn: Duration::from_millis(500),
     events: 50,
+    max_pods: usize::MAX,
     idle_streams: 1_000,
     burst_streams: 2_000,
     stall: Duration::from_secs(10),
@@ -65,6 +68,7 @@ const QUICK: Extent = Extent {
     stream_rounds: 1,
     turn: Duration::from_millis(60),
     events: 4,
+    max_pods: 2,
     idle_streams: 50,
     burst_streams: 150,
     stall: Duration::from_secs(3),
@@ -75,12 +79,13 @@ enum Case {
     Cost(Workload),
     Memory(Scheme),
     Burst,
+    Company(company::Setup),
 }
 
 impl Case {
     fn all() -> Vec<Self> {
         let costs = Workload::all().into_iter().map(Self::Cost);
-        costs.chain(Scheme::ALL.map(Self::Memory)).chain([Self::Burst]).collect()
+        costs.chain(Scheme::ALL.map(Self::Memory)).chain([Self::Burst]).chain(company::ALL.map(Self::Company)).collect()
     }
 
     fn name(self) -> String {
@@ -88,6 +93,7 @@ impl Case {
             Self::Cost(workload) => workload.name(),
             Self::Memory(scheme) => format!("memory-{}", scheme.name()),
             Self::Burst => "burst".to_owned(),
+            Self::Company(setup) => format!("company-{}", setup.name),
         }
     }
 
@@ -96,6 +102,7 @@ impl Case {
             Self::Cost(_) => cost::HEADER,
             Self::Memory(_) => concurrency::MEMORY_HEADER,
             Self::Burst => concurrency::BURST_HEADER,
+            Self::Company(_) => company::HEADER,
         }
     }
 }
@@ -206,6 +213,7 @@ async fn run() -> Result<(), Failure> {
             Case::Cost(workload) => cost::compare(&programs, workload, extent).await,
             Case::Memory(scheme) => concurrency::memory(&programs, scheme, extent).await,
             Case::Burst => concurrency::burst(&programs, extent).await,
+            Case::Company(setup) => company::compare(&programs, setup, extent).await,
         };
         let measured = measured.map_err(|error| format!("{}: {error}", case.name()))?;
         goals.extend(measured.into_iter().map(|goal| (case.name(), goal)));

@@ -28,6 +28,9 @@ use crate::chat::Completion;
 /// The time between two events of a stream.
 const EVENT_INTERVAL: Duration = Duration::from_millis(20);
 
+/// A request with this header uses 500 input and 150 output tokens, and its body is read but not parsed.
+pub(crate) const FIXED_REPLY: &str = "x-fixed-reply";
+
 /// Concurrent streams on one HTTP/2 connection: a common limit.
 const MAX_STREAMS: u32 = 100;
 
@@ -178,7 +181,10 @@ where
 type ResponseBody = Either<Full<Bytes>, Events>;
 
 async fn respond(request: Request<Incoming>, state: Arc<State>) -> Result<Response<ResponseBody>, Failure> {
-    let completion = Completion::new(&request.into_body().collect().await?.to_bytes())?;
+    let is_fixed = request.headers().contains_key(FIXED_REPLY);
+    let body = request.into_body().collect().await?;
+    let fixed = || format!("{:2000}", r#"{"model":"m","messages":[],"max_tokens":150}"#).into();
+    let completion = Completion::new(&if is_fixed { fixed() } else { body.to_bytes() })?;
     state.traffic.send_modify(|traffic| {
         traffic.requests += 1;
         traffic.last_request = Some(Instant::now());
