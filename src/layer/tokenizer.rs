@@ -6,6 +6,8 @@
 //! counting endpoint (platform.claude.com, "Token counting"), and other providers add undocumented text to a prompt.
 //! For those models the byte count is the bound, because every token is at least one byte.
 
+pub(super) mod cache;
+
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde::{Deserialize, Serialize};
@@ -58,7 +60,7 @@ pub(super) const MAX_COUNTED: usize = 256 << 10;
 
 /// Weight of a non-ASCII byte against [`MAX_COUNTED`]. A mix of all scripts takes 4,500 us/kB, while ASCII takes at
 /// most 152 (docs/decisions/0010). With this weight, at most 51 KiB of worst-case text is tokenized, in 240 ms.
-const NON_ASCII_WEIGHT: usize = 5;
+pub(super) const NON_ASCII_WEIGHT: usize = 5;
 
 impl Tokenizer {
     /// Whether the Cargo feature `tokenizer` is enabled. Without it, every tokenizer counts bytes.

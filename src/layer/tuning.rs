@@ -87,3 +87,7 @@ pub(super) const MIN_TIME_TO_REFUNDS: std::time::Duration = std::time::Duration:
 
 /// The context window of a model that no prices file describes, in tokens. It is the largest that Gemini has had.
 pub(super) const DEFAULT_CONTEXT_WINDOW: u64 = 2_000_000;
+
+/// The most bytes per token that are assumed before a text is tokenized. Prose and code have 3 to 5, and only long runs of
+/// one character have more than this.
+pub(super) const MAX_BYTES_PER_TOKEN: u64 = 16;

@@ -11,8 +11,9 @@ fn is_unsafe(c: char) -> bool {
 }
 
 fn replace(text: &str, kept: &[char], escaped: impl Fn(char) -> String) -> String {
-    let mut out = String::with_capacity(text.len());
-    for c in text.chars() {
+    let plain = text.bytes().position(|byte| !matches!(byte, b' '..=b'~')).unwrap_or(text.len());
+    let mut out = String::with_capacity(text.len()) + &text[..plain];
+    for c in text[plain..].chars() {
         if is_unsafe(c) && !kept.contains(&c) { out.push_str(&escaped(c)) } else { out.push(c) }
     }
     out

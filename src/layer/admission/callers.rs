@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::choose::MAX_HOLD;
 use super::metrics::Metrics;
-use crate::layer::estimate::demand::Demand;
+use crate::layer::estimate::demand::{Capacity, Demand};
 use crate::layer::observer::Observer;
 use crate::layer::price::blocked::Owner;
 use crate::layer::price::spend::BudgetPayer;
@@ -17,7 +17,7 @@ use crate::layer::response::caller_charge::{CallerLabels, CallerReservation, Pay
 use crate::layer::response::charge::Charge;
 use crate::layer::response::observation::Ending;
 use crate::layer::response::settle::Settle;
-use crate::{Caller, Slot, Slots, Standing};
+use crate::{Caller, Slot, Slots, Standing, Unit, Usd};
 
 /// Maximum number of times that a request reserves again because its window ended before it was sent. Once is usually
 /// enough.
@@ -47,6 +47,20 @@ impl Payers {
         for Payer { shown, .. } in enforced.iter().chain(only_observed) {
             observer.refused_by_any(&shown.each, &shown.who);
         }
+    }
+
+    /// Returns whether any of the limits counts the tokens of a prompt.
+    pub fn count_tokens(&self) -> bool {
+        let mut quotas = self.enforced.iter().chain(&self.observed).flat_map(|payer| payer.caller.quotas());
+        !self.budgets.is_empty() || quotas.any(|quota| matches!(quota.unit(), Unit::Tokens | Unit::InputTokens))
+    }
+
+    /// Returns whether a spent limit rejects a request whatever a tokenizer counts, and none finds its bytes too large.
+    pub fn reject_any_count(&self, uncounted: &Demand, least_cost: impl Fn() -> Usd) -> bool {
+        let callers = || self.enforced.iter().map(|payer| (&payer.caller, Capacity::of(payer.caller.quotas())));
+        let is_spent = callers().any(|(caller, capacity)| caller.is_short_of(|quota| uncounted.least(capacity, quota)))
+            || self.budgets.iter().any(|payer| payer.is_short_of(&least_cost));
+        is_spent && callers().all(|(_, capacity)| capacity.fits(uncounted.alone(capacity)))
     }
 
     /// Returns the quota status of each enforced limit.

@@ -49,10 +49,10 @@ impl<'a> Text<'a> {
         if self.length == Some(self.raw.len()) {
             return truncated(self.raw, max).into();
         }
-        let (mut decoded, mut rest) = (String::new(), self.raw);
+        let (mut decoded, mut rest) = (String::with_capacity(self.raw.len().min(max)), self.raw);
         loop {
             let plain = truncated(rest, max - decoded.len());
-            let plain = plain.split('\\').next().unwrap_or_default();
+            let plain = &plain[..memchr::memchr(b'\\', plain.as_bytes()).unwrap_or(plain.len())];
             decoded.push_str(plain);
             rest = &rest[plain.len()..];
             match escape(rest.as_bytes()) {
@@ -128,13 +128,21 @@ impl<'a> Tokens<'a> {
         }
     }
 
+    /// Like [`Tokens::text`], without measuring the string. It stops only at quotes, which are rarer than escapes.
+    fn skip_text(&mut self) -> Option<Text<'a>> {
+        let rest = self.json.as_bytes().get(self.at..)?;
+        let is_unescaped = |quote: &usize| rest[..*quote].iter().rev().take_while(|it| **it == b'\\').count() % 2 == 0;
+        self.at += memchr::memchr_iter(b'"', rest).find(is_unescaped)? + 1;
+        Some(Text { raw: "", length: None })
+    }
+
     /// Returns the JSON of the next value, or `None` at the end of the enclosing array or object.
     fn value(&mut self) -> Option<&'a str> {
-        let first = self.next().filter(|token| *token != Token::End)?;
+        let first = self.read(Self::skip_text).filter(|token| *token != Token::End)?;
         let start = self.start;
         let mut depth = usize::from(matches!(first, Token::Array | Token::Object));
         while depth > 0 {
-            match self.next()? {
+            match self.read(Self::skip_text)? {
                 Token::Array | Token::Object => depth += 1,
                 Token::End => depth -= 1,
                 Token::Text(_) | Token::Word(_) => {}
@@ -142,12 +150,9 @@ impl<'a> Tokens<'a> {
         }
         self.json.get(start..self.at)
     }
-}
 
-impl<'a> Iterator for Tokens<'a> {
-    type Item = Token<'a>;
-
-    fn next(&mut self) -> Option<Token<'a>> {
+    /// Returns the next token. `text` reads the rest of a string.
+    fn read(&mut self, text: impl FnOnce(&mut Self) -> Option<Text<'a>>) -> Option<Token<'a>> {
         let bytes = self.json.as_bytes();
         loop {
             let byte = *bytes.get(self.at)?;
@@ -157,7 +162,7 @@ impl<'a> Iterator for Tokens<'a> {
                 b'[' => Token::Array,
                 b'{' => Token::Object,
                 b']' | b'}' => Token::End,
-                b'"' => Token::Text(self.text()?),
+                b'"' => Token::Text(text(self)?),
                 _ => {
                     while self.at < bytes.len() && !matches!(bytes[self.at], b',' | b']' | b'}' | ..=b' ') {
                         self.at += 1;
@@ -166,6 +171,14 @@ impl<'a> Iterator for Tokens<'a> {
                 }
             });
         }
+    }
+}
+
+impl<'a> Iterator for Tokens<'a> {
+    type Item = Token<'a>;
+
+    fn next(&mut self) -> Option<Token<'a>> {
+        self.read(Self::text)
     }
 }
 

@@ -12,8 +12,10 @@ const MAX_NAMES: usize = 32;
 /// Returns the models of Anthropic's advisor tool and `fallbacks`, and of OpenRouter's `models`. A name is empty if the
 /// upstream chooses the model, or if it cannot be read.
 pub(in crate::layer) fn other_models(body: &Bytes, bulk: &Bulk) -> Vec<String> {
-    let Ok(fields) = request::resolved(body, bulk) else { return Vec::new() };
-    let list = |name| fields.get(name).and_then(|list| json::elements(list.get())).into_iter().flatten();
+    let Ok(fields) = request::fields(body) else { return Vec::new() };
+    // Resolving a value validates it again, which the long messages do not need.
+    let value = |name| fields.get(name).map(|json| bulk.resolve(json.get()).unwrap_or(json.get()));
+    let list = |name| value(name).and_then(json::elements).into_iter().flatten();
     let is_advisor = |tool: &&str| match json::pick(tool, ["type"]) {
         Some([kind]) => kind.and_then(Text::of).is_some_and(|kind| kind.prefix(7) == "advisor"),
         // The upstream may read either of two `type` fields.
@@ -25,7 +27,7 @@ pub(in crate::layer) fn other_models(body: &Bytes, bulk: &Bulk) -> Vec<String> {
     };
     let mut entries = list("tools").filter(is_advisor).chain(list("fallbacks")).chain(list("models"));
     let mut names: Vec<String> = entries.by_ref().take(MAX_NAMES).map(name).collect();
-    if entries.next().is_some() || fields.get("fallbacks").is_some_and(|choice| choice.get().starts_with('"')) {
+    if entries.next().is_some() || value("fallbacks").is_some_and(|choice| choice.starts_with('"')) {
         names.push(String::new());
     }
     names

@@ -9,7 +9,8 @@
 
 use super::fields::Json;
 use super::json::{Text, elements, pick};
-use crate::layer::tokenizer::{CHUNK_BYTES, MAX_COUNTED, Tokenizer};
+use crate::layer::tokenizer::cache::{Count, cached};
+use crate::layer::tokenizer::{CHUNK_BYTES, MAX_COUNTED, NON_ASCII_WEIGHT, Tokenizer};
 
 /// Tracks by how many tokens the byte-based bound can be lowered, and the remaining tokenizing budget.
 #[derive(Debug)]
@@ -35,28 +36,42 @@ impl Saving {
         prompt.saturating_sub(self.saved)
     }
 
-    fn text(&mut self, text: Text<'_>) {
-        // Decode only as much as the budget allows. The rest keeps its byte count.
-        let text = text.prefix(self.left + CHUNK_BYTES);
-        self.saved += (text.len() as u64).saturating_sub(self.tokenizer.bound(&text, &mut self.left));
+    /// Tokenizes a JSON value, if it is a string.
+    fn text(&mut self, json: &str) {
+        if !json.starts_with('"') || self.tokenizer == Tokenizer::Bytes {
+            return;
+        }
+        // Any budget that covers the whole text gives the same count.
+        let budget = self.left.min(json.len().saturating_mul(NON_ASCII_WEIGHT));
+        let Count { saved, cost } = cached((self.tokenizer as u8, budget, json), || {
+            // Decode only as much as the budget allows. The rest keeps its byte count.
+            let (text, mut left) =
+                (Text::of(json).map(|it| it.prefix(budget + CHUNK_BYTES)).unwrap_or_default(), budget);
+            let saved = text.len() as u64 - self.tokenizer.bound(&text, &mut left);
+            Count { saved: saved as u32, cost: (budget - left) as u32 }
+        });
+        self.saved += u64::from(saved);
+        self.left = self.left.saturating_sub(cost as usize);
     }
 
     /// Tokenizes a string or an array of strings. A prompt given as token ids saves nothing.
     pub(super) fn texts(&mut self, value: Option<Json<'_>>) {
         let Some(json) = value.map(Json::get) else { return };
-        let many = elements(json).into_iter().flatten().map_while(Text::of);
-        Text::of(json).into_iter().chain(many).for_each(|text| self.text(text));
+        let many = elements(json).into_iter().flatten().take_while(|it| it.starts_with('"'));
+        [json].into_iter().chain(many).for_each(|text| self.text(text));
     }
 
     /// Tokenizes the contents of messages.
     pub(super) fn messages(&mut self, value: Option<Json<'_>>) {
         for message in value.and_then(|value| elements(value.get())).into_iter().flatten() {
             let Some([Some(role), name, Some(content)]) = pick(message, ["role", "name", "content"]) else { continue };
-            let Some(role) = Text::of(role).filter(|role| VERBATIM_ROLES.contains(&&*role.word())) else { continue };
-            let plain = [Some(role), name.and_then(Text::of), Text::of(content)];
+            if !Text::of(role).is_some_and(|role| VERBATIM_ROLES.contains(&&*role.word())) {
+                continue;
+            }
+            let plain = [Some(role), name, Some(content)];
             let parts = elements(content).into_iter().flatten().filter_map(|part| {
                 let [kind, text] = pick(part, ["type", "text"])?;
-                TEXTS.contains(&&*Text::of(kind?)?.word()).then(|| Text::of(text?))?
+                TEXTS.contains(&&*Text::of(kind?)?.word()).then_some(text?)
             });
             plain.into_iter().flatten().chain(parts).for_each(|text| self.text(text));
         }
@@ -83,6 +98,20 @@ mod tests {
     fn saved(dialect: &dyn Dialect, body: &str) -> u64 {
         let (call, bound) = bounds(dialect, body);
         call.prompt - bound
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn the_cache_changes_no_count(texts in proptest::collection::vec("[ab é\n\"\\\\]{0,30}", 1..6), budget in 0..200_usize) {
+            for (tokenizer, budget) in [(Tokenizer::Cl100k, MAX_COUNTED), (Tokenizer::Cl100k, budget), (Tokenizer::O200k, budget)] {
+                let (mut saving, mut left, mut saved) = (Saving { tokenizer, left: budget, saved: 0 }, budget, 0);
+                for text in texts.iter().chain(&texts) {
+                    saving.text(&serde_json::to_string(text).unwrap());
+                    saved += text.len() as u64 - tokenizer.bound(text, &mut left);
+                }
+                assert_eq!((saving.saved, saving.left), (saved, left));
+            }
+        }
     }
 
     #[test]

@@ -46,7 +46,7 @@ pub(super) fn not_utf8(valid: &[u8]) -> BadRequest {
 
 /// Returns the error for a body that is not a valid JSON object. The body is not quoted, because it may contain a
 /// prompt.
-fn not_json(error: &serde_json::Error) -> BadRequest {
+pub(super) fn not_json(error: &serde_json::Error) -> BadRequest {
     let what = match error.classify() {
         serde_json::error::Category::Eof => "is incomplete".to_owned(),
         serde_json::error::Category::Data => not_fields(error),

@@ -40,7 +40,7 @@ pub fn outline(body: &Bytes, boundary: Option<&str>) -> Result<(Bytes, Bulk), Ba
     if text.len() > MAX_DEPTH && json::is_deeper(text, MAX_DEPTH) {
         return Err(BadRequest::new(None, "The body of your request is too deeply nested."));
     }
-    let fields = request::fields(body)?;
+    let fields = Fields::parse(text).map_err(|error| request::not_json(&error))?;
     let marked: Vec<_> = fields
         .iter()
         .map(|(name, json)| {

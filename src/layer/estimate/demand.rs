@@ -7,7 +7,10 @@ use super::prompt_bound::Prompts;
 use crate::layer::dialect::prompt_size::{FIRST_DENSITIES, Kind};
 use crate::layer::dialect::{Call, ImageTokens};
 use crate::layer::tokenizer::Tokenizer;
-use crate::layer::tuning::{FIRST_OUTPUT, FIRST_OUTPUT_DIVISOR, PROMPT_TOLERANCE_DIVISOR, SMALL_REQUEST_DIVISOR};
+use crate::layer::tuning::{
+    FIRST_OUTPUT, FIRST_OUTPUT_DIVISOR, MAX_BYTES_PER_TOKEN, PROMPT_TOLERANCE_DIVISOR, REMAINDER_DIVISOR,
+    SMALL_REQUEST_DIVISOR,
+};
 use crate::{Claim, Quota, Unit};
 
 /// A request's possible usage across all deployments that may serve it.
@@ -18,6 +21,8 @@ pub struct Demand {
     pub(in crate::layer) expected_prompt: u64,
     /// A likely lower bound on the prompt's tokens.
     min_prompt: u64,
+    /// The fewest tokens that a tokenizer would count in the prompt.
+    pub(in crate::layer) least_count: u64,
     /// Maximum tokens per choice: `max_tokens`, or else the deployments' `default_max_tokens`.
     cap: u64,
     /// Whether the request sets `max_tokens`. Otherwise its output has no true bound.
@@ -77,6 +82,7 @@ impl Demand {
             prompt,
             expected_prompt: sizes.expected(&FIRST_DENSITIES).min(prompt),
             min_prompt: sizes.tokens.saturating_add(text - text / PROMPT_TOLERANCE_DIVISOR),
+            least_count: (sizes.of[Kind::Text as usize] / MAX_BYTES_PER_TOKEN).min(prompt),
             cap: call.cap.or(default_cap).unwrap_or(Metering::default().default_max_tokens),
             is_capped: call.cap.is_some(),
             choices: call.choices,
@@ -100,6 +106,18 @@ impl Demand {
             false => self.cap.min(capacity.for_part(Unit::OutputTokens) / SMALL_REQUEST_DIVISOR).max(1),
         };
         Claim::prompt_and_output(self.prompt, cap.saturating_mul(self.choices))
+    }
+
+    /// Returns the reservation if the caller has no other request in flight.
+    pub(in crate::layer) fn alone(&self, capacity: Capacity) -> Claim {
+        let bound = self.bound(capacity);
+        if self.is_strict || capacity.is_small(bound) { bound } else { self.estimate(capacity) }
+    }
+
+    /// Returns the least that must be left of a quota for the request, whatever a tokenizer counts.
+    pub(in crate::layer) fn least(&self, capacity: Capacity, quota: Quota) -> u64 {
+        let estimate = Self { expected_prompt: self.least_count, ..*self }.estimate(capacity);
+        estimate.amount(quota.unit()).min(quota.for_callers().map_or(0, |it| it.amount() / REMAINDER_DIVISOR).max(1))
     }
 
     /// Returns the expected usage. It is clamped to the capacity, unless the prompt is very unlikely to fit.

@@ -74,30 +74,45 @@ impl Prompts {
         wanted: impl IntoIterator<Item = Tokenizer>,
         turns: impl Fn() -> Option<OffloadPermits>,
     ) -> Self {
+        Self::uncounted(&**dialect, (call, prompt)).counted(dialect, (call, bulk), wanted, turns).await
+    }
+
+    /// Returns the bounds that need no tokenizer.
+    pub(crate) fn uncounted(dialect: &dyn Dialect, (call, prompt): (&Call, Prompt)) -> Self {
         if dialect.only_counts() {
             return Self { only_counted: true, ..Self::new(call) };
         }
-        let mut o200k = false;
-        let mut cl100k = false;
-        for tokenizer in wanted {
-            o200k |= tokenizer == Tokenizer::O200k;
-            cl100k |= tokenizer == Tokenizer::Cl100k;
-        }
-        let mut prompts = Self {
+        Self {
             sizes: prompt.sizes(),
             images: prompt.images,
             has_server_tools: prompt.searches,
             inputs: prompt.inputs,
             image_tokens: prompt.image_rule(&call.model),
             ..Self::new(call)
-        };
+        }
+    }
+
+    /// Adds the bounds of the `wanted` tokenizers.
+    pub(crate) async fn counted(
+        mut self,
+        dialect: &Arc<dyn Dialect>,
+        (call, bulk): (&Call, &Bulk),
+        wanted: impl IntoIterator<Item = Tokenizer>,
+        turns: impl Fn() -> Option<OffloadPermits>,
+    ) -> Self {
+        let mut o200k = false;
+        let mut cl100k = false;
+        for tokenizer in wanted.into_iter().filter(|_| !self.only_counted) {
+            o200k |= tokenizer == Tokenizer::O200k;
+            cl100k |= tokenizer == Tokenizer::Cl100k;
+        }
         if o200k {
-            prompts.o200k = count(dialect, (call, bulk), Tokenizer::O200k, &turns).await;
+            self.o200k = count(dialect, (call, bulk), Tokenizer::O200k, &turns).await;
         }
         if cl100k {
-            prompts.cl100k = count(dialect, (call, bulk), Tokenizer::Cl100k, &turns).await;
+            self.cl100k = count(dialect, (call, bulk), Tokenizer::Cl100k, &turns).await;
         }
-        prompts
+        self
     }
 
     /// Limits each input to the largest context window of the models that may read it. `None` is an unknown one.
@@ -160,7 +175,7 @@ async fn count(
 /// Returns the worst-case cost of tokenizing this body, in equivalent bytes of ASCII.
 fn cost(body: &[u8]) -> usize {
     // A JSON escape such as `\u4e2d` stands for up to three bytes.
-    let escapes = body.windows(2).filter(|pair| pair == br"\u").count();
+    let escapes = memchr::memmem::find_iter(body, br"\u").count();
     let non_ascii = body.iter().filter(|byte| !byte.is_ascii()).count() + 3 * escapes;
     body.len() + non_ascii * (NON_ASCII_FACTOR - 1)
 }

@@ -70,13 +70,16 @@ struct Request {
 }
 
 impl Details {
-    /// Reads the options in a request's body.
-    pub(super) fn of_request(body: &Bytes, bulk: &Bulk) -> Self {
+    /// Reads the options in a request's body. The whole body is searched for long cache lifetimes and for audio only
+    /// if they have their own prices.
+    pub(super) fn of_request(body: &Bytes, bulk: &Bulk, [prices_long_cache, prices_audio]: [bool; 2]) -> Self {
         // These are the ends of JSON strings, which may be at any depth. Quotes within a prompt's text are escaped.
         let chunks = bulk.chunks(body.clone());
         let has = |end: &str| chunks.iter().any(|chunk| memchr::memmem::find(chunk, end.as_bytes()).is_some());
-        let may_cache_long = ["1h\"", "12h\"", "24h\"", "\\u0031", "\\u0032", "\\u0068"].into_iter().any(has);
-        let may_have_audio = ["audio\"", "file\"", "_url\"", "\"audio/", "\"video/", "AUDIO\""].into_iter().any(has);
+        let may_cache_long =
+            prices_long_cache && ["1h\"", "12h\"", "24h\"", "\\u0031", "\\u0032", "\\u0068"].into_iter().any(has);
+        let may_have_audio =
+            prices_audio && ["audio\"", "file\"", "_url\"", "\"audio/", "\"video/", "AUDIO\""].into_iter().any(has);
         let mut details = Self { may_cache_long, may_have_audio, ..Self::default() };
         if let Ok(request) = serde_json::from_slice::<Request>(body) {
             details.options(

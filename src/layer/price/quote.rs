@@ -50,6 +50,8 @@ pub struct Quote {
     pub(in crate::layer) likely_prompt: u64,
     /// The part of that which is estimated from the bytes of files, and may be far too high.
     pub(super) of_files: u64,
+    /// The fewest tokens that a tokenizer would count.
+    least_prompt: u64,
     has_server_tools: bool,
     /// Output tokens per choice: `max_tokens`, or else the deployment's `default_max_tokens`.
     pub(super) cap: u64,
@@ -77,7 +79,10 @@ impl Quote {
         {
             return Err(Blocked::UnpricedEndpoint);
         }
-        let (mut asked, others) = (Details::of_request(body, bulk), other_models(body, bulk));
+        let others = other_models(body, bulk);
+        let may_cost = |parts| prices.own.has_any(parts) || !others.is_empty() || prices.is_router();
+        let priced = [[Part::CacheWrite1h, Part::CacheWrite12h], [Part::AudioInput, Part::AudioOutput]].map(may_cost);
+        let mut asked = Details::of_request(body, bulk, priced);
         asked.image_output = if makes_images { u64::MAX } else { 0 };
         if prompts.has_server_tools {
             bulk.chunks(body.clone()).iter().for_each(|chunk| asked.searches.read_request(chunk));
@@ -96,6 +101,7 @@ impl Quote {
             prompt: demand.prompt,
             likely_prompt,
             of_files: likely_prompt.saturating_sub(without_files),
+            least_prompt: demand.least_count,
             has_server_tools: prompts.has_server_tools,
             cap: call.cap.unwrap_or(meter.terms().default_max_tokens.min(prices.own.max_output.unwrap_or(u64::MAX))),
             choices: call.choices,
@@ -155,6 +161,11 @@ impl Quote {
         let (own, prompt) = (&self.prices.own, self.likely_prompt);
         let cached = own.cost(prompt - self.of_files, 0, &Details { cached: prompt, ..self.asked });
         [cached, own.cost(prompt, FIRST_OUTPUT.min(self.cap).saturating_mul(self.choices), &self.asked)]
+    }
+
+    /// Returns the least that the request reserves, whatever a tokenizer counts.
+    pub fn least_cost(&self) -> Usd {
+        self.prices.own.cost(self.least_prompt, 0, &self.asked)
     }
 
     /// Reads a response or an event. Of a stream, only the first events and those with usage are parsed.

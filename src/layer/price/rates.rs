@@ -111,6 +111,11 @@ impl Price {
         self.rates.contains_key(&(part, 0, Tier::Standard))
     }
 
+    /// Returns whether one of these parts has a rate of its own, in any tier and for any length.
+    pub(super) fn has_any(&self, parts: [Part; 2]) -> bool {
+        self.rates.keys().any(|(part, ..)| parts.contains(part))
+    }
+
     /// Returns whether no rate is set.
     pub fn is_empty(&self) -> bool {
         self.rates.is_empty()

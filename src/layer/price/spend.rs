@@ -179,6 +179,13 @@ impl BudgetPayer {
         Usd::from_micros(smallest.unwrap_or(0) / divisor)
     }
 
+    /// Returns whether an enforced budget has too little left even for an estimate of this cost.
+    pub(in crate::layer) fn is_short_of(&self, cost: impl Fn() -> Usd) -> bool {
+        let (most, lacks) =
+            (self.part(REMAINDER_DIVISOR), |amount: Usd| self.account.0.is_short_of(|_| amount.micros()));
+        !self.is_observed && lacks(most) && Some(cost().min(most)).is_some_and(|it| it.micros() > 0 && lacks(it))
+    }
+
     /// Reserves the upper bound. If a large one does not fit, the holder of the caller's turn reserves an estimate.
     async fn acquire(&self, quote: &Quote, ticket: Option<&mut Ticket>) -> Result<BudgetPermit, Blocked> {
         let (account, blocked) =

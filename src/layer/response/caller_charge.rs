@@ -141,9 +141,7 @@ impl Payer {
 
     async fn reserve(&self, demand: &Demand) -> Result<(CallerPermit, Option<Ticket>), (Rejected, Claim)> {
         let (caller, capacity) = (&self.caller, Capacity::of(self.caller.quotas()));
-        let bound = demand.bound(capacity);
-        // The reservation if the caller has no other request in flight.
-        let alone = if demand.is_strict || capacity.is_small(bound) { bound } else { demand.estimate(capacity) };
+        let (bound, alone) = (demand.bound(capacity), demand.alone(capacity));
         if !capacity.limits_tokens() || !capacity.fits(alone) {
             let explain = |denied: CallerDenied| {
                 let is_too_large = matches!(denied.denied, Denied::TooLarge { .. });

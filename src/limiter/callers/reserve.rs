@@ -277,12 +277,24 @@ impl Caller {
             {
                 return denied;
             }
-            let (usage, needed) = (self.standing(limited, false).1, needed(limited.quota));
-            if needed > limited.amount || usage.used.saturating_sub(usage.in_flight) <= limited.amount - needed {
+            let needed = needed(limited.quota);
+            if !self.lacks(limited, needed) {
                 return denied;
             }
             self.denied_by(limited, Claim::NOTHING.with(limited.quota.unit(), needed), RejectReason::Exhausted)
         })
+    }
+
+    /// Returns whether settled usage leaves less than `needed` of a quota that could admit that much.
+    fn lacks(&self, limited: &CallerQuota, needed: u64) -> bool {
+        let usage = self.standing(limited, false).1;
+        needed <= limited.amount && usage.used.saturating_sub(usage.in_flight) > limited.amount - needed
+    }
+
+    /// Returns whether some quota is short of `needed` until its window ends.
+    #[cfg(feature = "tower")]
+    pub(crate) fn is_short_of(&self, needed: impl Fn(Quota) -> u64) -> bool {
+        self.of.limits.iter().any(|limited| self.lacks(limited, needed(limited.quota)))
     }
 
     /// Returns the number of pods that may serve this caller.

@@ -32,7 +32,7 @@ use crate::pod::operator::presented;
 use crate::server::routing::budgets;
 use crate::server::start_error::StartError;
 use crate::telemetry::Telemetry;
-use crate::{Budget, Budgets, CallersError, Limiter, Quota, Unit};
+use crate::{Budget, Budgets, CallersError, Limiter, Quota};
 
 /// The callers listed in the callers file, and their limits.
 pub(crate) struct Callers {
@@ -58,7 +58,6 @@ struct CallerTable {
     issuers: Vec<Issuer>,
     /// All headers that any gateway uses to identify the end user of a request.
     identity_headers: HashSet<HeaderName>,
-    limits_tokens: bool,
     limits_models: bool,
 }
 
@@ -134,10 +133,6 @@ impl Callers {
             keys.push((*hash, Key { known: known.clone(), own }));
         }
         let identity_headers = read.keys.values().flat_map(|known| known.headers.values().cloned()).collect();
-        let own = read.keys.values().flat_map(|known| &known.quotas);
-        let mut quotas = read.rules.iter().flat_map(|template| &template.quotas).chain(own);
-        let limits_tokens =
-            read.has_budgets() || quotas.any(|quota| matches!(quota.unit(), Unit::Tokens | Unit::InputTokens));
         let (slot_rules, keys) = (SlotRules::new(&self.limiter, read)?, keys.into_iter().collect());
         // The issuers change first, so that a JWT of a removed issuer is never paired with the new table.
         self.verifier.set_issuers(&read.issuers);
@@ -150,7 +145,6 @@ impl Callers {
             keys,
             issuers,
             identity_headers,
-            limits_tokens,
             limits_models,
         };
         *self.known.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(known);
@@ -271,11 +265,6 @@ impl Callers {
         let CallerTable { keys, issuers, .. } = &*self.known();
         let names_users = keys.len() == 1 && keys.values().any(|key| key.known.headers.contains_key(USER));
         if names_users || !issuers.is_empty() { usize::MAX } else { keys.len() }
-    }
-
-    /// Returns whether any caller has a limit that counts prompt tokens.
-    pub(in crate::server) fn limits_tokens(&self) -> bool {
-        self.known().limits_tokens
     }
 
     /// Returns whether callers have enforced limits that depend on the requested model.

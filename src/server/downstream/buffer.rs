@@ -13,8 +13,9 @@ use memmap2::{MmapMut, MmapOptions};
 use super::body_memory::Lease;
 use crate::layer::parts::MAX_INLINE;
 
-/// Largest body that is stored on the heap, which avoids the system calls of a mapping.
-const MAX_HEAP_BODY: usize = 128 << 10;
+/// Largest body that is stored on the heap, which avoids the system calls and page faults of a mapping. The text of
+/// a usual context window fits.
+const MAX_HEAP_BODY: usize = 1 << 20;
 
 /// Once bodies take this many bytes of heap in total, only those up to `MAX_INLINE` are stored on the heap.
 const MAX_HEAP: usize = 16 << 20;

@@ -16,7 +16,7 @@ use crate::Slot;
 use crate::layer::admission::callers::{CallerAdmission, MAX_RENEWALS, Payers};
 use crate::layer::admission::selector::{Bill, Request};
 use crate::layer::parts::refusal::{self, Refusal};
-use crate::layer::parts::{self, Charge, Demand, Ending, Metered, Operation, Prompt, Prompts, Settle};
+use crate::layer::parts::{self, Charge, Ending, Metered, Operation, Prompt, Settle};
 use crate::layer::{Call, Dialect, Report};
 use crate::server::records::trace::Trace;
 use crate::server::routing::backend::Backend;
@@ -69,27 +69,19 @@ impl Proxy {
         if let (Some(trace), Some(backend)) = (Trace::of(&head.parts), routes.all().next()) {
             trace.set_call(&head.parts, (&**dialect, call), &backend.configured);
         }
-        let fallbacks = || overrides.fallbacks.iter().filter_map(|to| Some((to, models.get(to)?)));
-        let named = || std::iter::once((&call.model, routes)).chain(fallbacks());
-        let all = || named().map(|(_, routes)| routes);
-        let meters = || all().flat_map(Routes::all).map(|backend| &*backend.limits.meter);
-        let for_callers = self.callers.limits_tokens();
-        let tokenizers = all().flat_map(Routes::all).map(|Backend { limits, budgets, .. }| {
-            if for_callers || !budgets.is_empty() {
-                limits.meter.model_tokenizer()
-            } else {
-                limits.meter.tokenizer_for(call)
-            }
-        });
-        let turns = || self.body_reader.turns(head.tenant);
-        let prompts = Prompts::count_outline(dialect, (call, prompt), to.bulk, tokenizers, turns).await;
-        let prompts = &prompts.within(named().flat_map(|(name, to)| to.all().map(|it| it.context_window(call, name))));
-        // Check the caller's own limits first: they are the most likely to reject, and do so without waiting.
-        let demand = Demand::new((call, prompts), meters());
         let model = routes.all().next().map(|backend| backend.configured.charged_model(&call.model));
         let model = model.as_deref().unwrap_or(&call.model);
         let (caller, identity) = (head.caller.as_ref(), head.identity());
         let payers = self.callers.payers(caller, headers, model);
+        let (prompts, demand) = self
+            .size((dialect, head), (call, prompt, to.bulk), &payers, || {
+                let fallbacks = overrides.fallbacks.iter().filter_map(|to| Some((to, models.get(to)?)));
+                let named = std::iter::once((&call.model, routes)).chain(fallbacks);
+                named.flat_map(|(model, routes)| routes.all().map(|backend| (model.as_str(), backend)))
+            })
+            .await;
+        let prompts = &prompts;
+        // Check the caller's own limits first: they are the most likely to reject, and do so without waiting.
         let mut held = CallerAdmission::new(&payers, demand, &call.model, family, &*self.telemetry).await?;
         if let Some(trace) = Trace::of(&head.parts) {
             trace.add_would_refuse(|| {

@@ -15,6 +15,7 @@ pub(super) mod path;
 mod recipient;
 pub(super) mod resource_ids;
 pub(super) mod resources;
+mod sizing;
 mod unsupported;
 
 use std::collections::BTreeMap;

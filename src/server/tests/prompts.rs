@@ -65,3 +65,25 @@ fn unknown_tokenizer_error_lists_the_valid_ones() {
     let told = format!("{:?}", parse(text, "test.yaml", &|_| None, &Flags::default()).unwrap_err());
     assert!(told.contains("auto, o200k, cl100k, bytes"), "{told}");
 }
+
+#[tokio::test]
+async fn a_spent_caller_is_rejected_without_tokenizing_unless_the_count_matters() {
+    use super::budgets::{AS_ALICE, budget, deployment, serving};
+    // The text has 4,000 bytes and 1,000 tokens.
+    let body = json!({"model": "m", "max_tokens": 1, "messages": [{"role": "user", "content": " the".repeat(1_000)}]});
+    let tokens = |amount| format!("limits: [{{ unit: tokens, amount: {amount}, window: 60s }}]");
+    for (limits, used, expected) in [
+        (tokens(10_000), "9900", "Requested 4016"),
+        (tokens(10_000), "8800", "chat.completion"),
+        (tokens(3_000), "3000", "Requested 1077. Please try again"),
+        (budget(1.0), "9900", "$0.4016"),
+        (budget(1.0), "8800", "chat.completion"),
+    ] {
+        let fields = "unlimited: true, reserve: bound, tokenizer: cl100k, price: { input: 100, output: 100 }";
+        let bench = serving(&[deployment("a", "m", fields)]).await;
+        bench.give_users(&limits);
+        bench.chat(hello(), &[AS_ALICE, ("x-stub-prompt-tokens", used), ("x-stub-completion-tokens", "0")]).await;
+        let response = bench.chat(body.clone(), &[AS_ALICE]).await;
+        assert!(response.text.contains(expected), "{limits} {used}: {}", response.text);
+    }
+}

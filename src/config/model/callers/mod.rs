@@ -45,11 +45,6 @@ pub struct Callers {
 }
 
 impl Callers {
-    /// Returns whether any rule or key has a limit in dollars.
-    pub(crate) fn has_budgets(&self) -> bool {
-        self.rules.iter().any(|rule| !rule.budgets.is_empty()) || self.keys.values().any(|key| !key.budgets.is_empty())
-    }
-
     /// Returns a test for whether a caller's dollar limit can apply to a deployment. A rule for some models covers their
     /// deployments and fallbacks.
     pub(crate) fn budgets_apply<'a, I>(&self, deployments: I) -> impl Fn(&Deployment) -> bool + use<I>

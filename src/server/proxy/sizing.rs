@@ -1,0 +1,45 @@
+//! The bounds of a request's prompt at all deployments that may serve it.
+//!
+//! Invariant: a prompt is tokenized only if its count can change what is reserved.
+
+use std::sync::Arc;
+
+use super::{Head, Proxy};
+use crate::layer::admission::callers::Payers;
+use crate::layer::admission::selector::Bill;
+use crate::layer::parts::{Bulk, Demand, Prompt, Prompts};
+use crate::layer::{Call, Dialect, Tokenizer};
+use crate::server::routing::backend::Backend;
+
+impl Proxy {
+    /// Sizes a prompt. `backends` returns each deployment with the model name that selects it.
+    pub(super) async fn size<'a, I: Iterator<Item = (&'a str, &'a Backend)>>(
+        &self,
+        (dialect, head): (&Arc<dyn Dialect>, &Head),
+        (call, prompt, bulk): (&Call, Prompt, &Bulk),
+        payers: &Payers,
+        backends: impl Fn() -> I,
+    ) -> (Prompts, Demand) {
+        let mut prompts = Prompts::uncounted(&**dialect, (call, prompt));
+        prompts = prompts.within(backends().map(|(model, backend)| backend.context_window(call, model)));
+        let demand = |prompts: &Prompts| Demand::new((call, prompts), backends().map(|(_, it)| &*it.limits.meter));
+        let for_callers = payers.count_tokens();
+        let wanted = |Backend { limits, budgets, .. }: &Backend| match for_callers || !budgets.is_empty() {
+            true => limits.meter.model_tokenizer(),
+            false => limits.meter.tokenizer_for(call),
+        };
+        let is_wanted = |tokenizer: &Tokenizer| backends().any(|(_, backend)| wanted(backend) == *tokenizer);
+        let tokenizers = [Tokenizer::O200k, Tokenizer::Cl100k].map(|it| Some(it).filter(is_wanted));
+        let least_cost = || {
+            let bill = |model| Bill { payers: &[], model, path: dialect.path(), bulk };
+            let quotes =
+                backends().map(|(model, backend)| backend.quote_without_budgets((call, &prompts), bill(model)));
+            quotes.flatten().map(|quote| quote.least_cost()).min().unwrap_or_default()
+        };
+        if tokenizers != [None; 2] && !payers.reject_any_count(&demand(&prompts), least_cost) {
+            let turns = || self.body_reader.turns(head.tenant);
+            prompts = prompts.counted(dialect, (call, bulk), tokenizers.into_iter().flatten(), turns).await;
+        }
+        (prompts, demand(&prompts))
+    }
+}
