@@ -32,22 +32,22 @@ impl Default for Client {
 impl Client {
     /// Returns a client for plain HTTP.
     pub(crate) fn new() -> Self {
-        Self::trusting(RootCertStore::empty())
+        Self::with_tls(None)
     }
 
     /// Returns a client that also speaks HTTPS, and trusts the public and the system's certificate authorities.
-    pub(crate) fn with_system_roots() -> Self {
-        let mut roots = RootCertStore { roots: webpki_roots::TLS_SERVER_ROOTS.to_vec() };
-        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        Self::trusting(roots)
+    pub(crate) fn with_system_roots() -> Result<Self> {
+        Ok(Self::with_tls(Some(quotum::server::client_tls()?)))
     }
 
-    fn trusting(roots: RootCertStore) -> Self {
+    fn with_tls(tls: Option<ClientConfig>) -> Self {
         let mut connector = HttpConnector::new();
-        connector.enforce_http(roots.is_empty());
+        connector.enforce_http(tls.is_none());
         connector.set_nodelay(true);
         connector.set_connect_timeout(Some(Duration::from_secs(5)));
-        let tls = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+        let tls = tls.unwrap_or_else(|| {
+            ClientConfig::builder().with_root_certificates(RootCertStore::empty()).with_no_client_auth()
+        });
         // Some servers close an idle connection after 2 s, and a request sent at that moment would fail.
         let client = HyperClient::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())

@@ -15,7 +15,10 @@ const COMPRESSED: [(&[u8], &str, &str); 5] = [
 ];
 
 /// Returns the input as UTF-8. A byte order mark is kept, and later skipped like any other prefix of a line.
-pub(super) fn utf8<'a>(mut input: impl Read + 'a) -> io::Result<Box<dyn BufRead + 'a>> {
+///
+/// # Errors
+/// If its start cannot be read.
+pub fn utf8<'a>(mut input: impl Read + 'a) -> io::Result<Box<dyn BufRead + 'a>> {
     let mut start = Vec::new();
     input.by_ref().take(8).read_to_end(&mut start)?;
     if let Some((_, format, command)) = COMPRESSED.iter().find(|(magic, ..)| start.starts_with(magic)) {

@@ -9,6 +9,7 @@ mod record;
 
 use std::io::{self, BufRead, Read};
 
+pub use self::encoding::utf8;
 pub use self::line::Entry;
 pub use self::record::Record;
 

@@ -24,6 +24,7 @@ pub use self::fd_limit::raise_open_files;
 pub use self::lifecycle::{LEAVE_WITHIN, Pod, builder};
 pub use self::start_error::StartError;
 pub use self::upstream::client::Client;
+pub use self::upstream::tls::client_tls;
 // For the target in fuzz/.
 pub use self::auth::jwt::fuzz::jwt as fuzz_jwt;
 // Aliases that keep the released module paths working.

@@ -48,6 +48,7 @@ class Fleet(contextlib.ExitStack):
         self.window, self.upstream = window, new_address()
         self.seeds = [new_address() for _ in range(pods)]
         self.admins: list[str] = []
+        self.lost_pods, self.model = "keep", MODEL
         self.processes: list[subprocess.Popen[bytes]] = []
         self.probes: list[tuple[str, str]] = []
 
@@ -83,7 +84,7 @@ class Fleet(contextlib.ExitStack):
         self.admins.append(admin)
         self.probes.append((admin, "/readyz"))
         own = {"QUOTUM_NODE": f"pod-{number}", "QUOTUM_GOSSIP_LISTEN": self.seeds[number], "QUOTUM_ADMIN_LISTEN": admin}
-        return own | {"QUOTUM_SEEDS": ",".join(self.seeds)}
+        return own | {"QUOTUM_SEEDS": ",".join(self.seeds), "QUOTUM_LOST_PODS": self.lost_pods}
 
     def proxy(self, deployments: list[dict[str, Any]] | None = None, user_header: str = "") -> str:
         """Starts `quotum serve`. With `user_header`, it requires KEY and counts each user."""
@@ -98,6 +99,16 @@ class Fleet(contextlib.ExitStack):
             proxy["callers_file"] = self.write({"keys": [key], "callers": [rule]})
         config = self.write({"proxy": proxy, "deployments": deployments or [usual]})
         self.start(QUOTUM, "serve", "--config", config, **self._pod_variables())
+        return proxy["listen"]
+
+    def limited_proxy(self, provider: str = "none", is_per_key: bool = False) -> str:
+        """Starts `quotum serve` with its own key for the upstream, and with the limit on the deployment or on KEY."""
+        limited = {"limits": [{"unit": "tokens", "amount": LIMIT, "window": f"{self.window}s"}]}
+        key = {"sha256": hashlib.sha256(KEY.encode()).hexdigest()} | (limited if is_per_key else {})
+        deployment = {"model": self.model, "upstream": f"http://{self.upstream}/v1", "provider": provider}
+        proxy = {"listen": new_address(), "callers_file": self.write({"keys": [key]})}
+        config = {"proxy": proxy, "deployments": [deployment | ({"unlimited": True} if is_per_key else limited)]}
+        self.start(QUOTUM, "serve", "--config", self.write(config), **self._pod_variables())
         return proxy["listen"]
 
     def litellm(self, upstream: str, kind: str = "python", params: dict[str, Any] | None = None, **sections: Any) -> str:
@@ -149,7 +160,7 @@ class Fleet(contextlib.ExitStack):
 
     def verify(self, urls: list[str], *flags: str) -> Any:
         """Returns the report of `quotum verify`."""
-        command = [QUOTUM, "verify", "--url", ",".join(urls), "--model", MODEL, "--limit", str(LIMIT), "--json", *flags]
+        command = [QUOTUM, "verify", "--url", ",".join(urls), "--model", self.model, "--limit", str(LIMIT), "--json", *flags]
         command += ["--window", f"{self.window}s", "--listen", self.upstream, "--header", f"authorization: Bearer {KEY}"]
         result = subprocess.run(command, capture_output=True, text=True, timeout=30 * self.window)
         return json.loads(result.stdout) if result.stdout else {"verdict": "none", "message": result.stderr, "workloads": []}

@@ -53,7 +53,7 @@ impl Run {
             used.push((number(record, "arrived_unix_ms")?, tokens));
         }
         let admitted = used.iter().filter(|(at, _)| is_measured(*at)).count();
-        let offered = outcomes.iter().map(|outcome| (outcome.sent_unix_ms, outcome.arrival.tokens())).collect();
+        let offered = outcomes.iter().map(|it| (it.sent_unix_ms, it.arrival.prompt + it.arrival.output)).collect();
         let [used, offered] = [used, offered].map(|it| per_interval(it, first, window_ms, options.windows as usize));
         let windows = (first..).step_by(window_ms as usize).zip(used).collect();
         let mut run = Self {

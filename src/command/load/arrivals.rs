@@ -12,13 +12,19 @@ pub(crate) struct Arrival {
     pub(crate) max_tokens: u64,
     /// How long the upstream takes to respond.
     pub(crate) service: Duration,
-    /// A random number that selects the replica and whether the request uses streaming.
+    pub(crate) is_stream: bool,
+    /// A random number that selects the replica, and in the demo whether the request uses streaming.
     pub(crate) random_bits: u64,
 }
 
 impl Arrival {
-    pub(crate) fn tokens(&self) -> u64 {
-        self.prompt + self.output
+    pub(crate) fn url_among<'a>(&self, urls: &'a [String]) -> &'a str {
+        &urls[(self.random_bits % urls.len() as u64) as usize]
+    }
+
+    /// Returns the tokens of the prompt and of the output, and `max_tokens`.
+    pub(crate) fn tokens(&self) -> [u64; 3] {
+        [self.prompt, self.output, self.max_tokens]
     }
 }
 

@@ -83,7 +83,7 @@ impl Load {
 
     pub(crate) async fn send(self, id: String, arrival: Arrival) -> Result<Outcome> {
         let (headers, body) = self.requests.request(&id, &arrival)?;
-        let url = &self.urls[usize::try_from(arrival.random_bits % self.urls.len() as u64)?];
+        let url = arrival.url_among(&self.urls);
         let (sent_unix_ms, sent) = (unix_now()?, Instant::now());
         let exchange = async {
             let (head, body) =

@@ -3,12 +3,14 @@
 //! A rejection is needless if the request could be added to everything that was admitted, earlier or later, without
 //! breaking the rule. So a gateway that uses its whole limit has none, whichever requests it prefers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use quotum::layer::parts::Counting;
 use quotum::stub::Record;
 use serde::Serialize;
 
+use super::counting::{counted, held};
 use super::options::{self, Options};
 use super::rule::{Rule, STEPS, max};
 use crate::load::figures::{ms, per_interval, quantile, rounded};
@@ -16,6 +18,9 @@ use crate::load::{Kind, Outcome};
 
 /// A request that takes longer to reach the stub counts as delayed.
 const DELAY_MS: u64 = 1_000;
+
+/// Separates a request's id from the number of its repetition.
+pub(super) const RETRY: &str = "retry";
 
 /// The requests of one workload, with their responses.
 pub(super) struct Run {
@@ -65,6 +70,9 @@ pub(super) struct Judge<'a> {
     /// The start of the clock's window in which the first request arrived.
     origin_ms: u64,
     pub(super) usage: Vec<f64>,
+    counting: Counting,
+    /// What the provider holds for requests in flight at each step, beyond their usage.
+    held: Vec<f64>,
     /// When each request first reached the stub.
     arrivals: BTreeMap<&'a str, u64>,
 }
@@ -73,11 +81,21 @@ impl<'a> Judge<'a> {
     pub(super) fn new(options: &'a Options, runs: &'a [Run], records: &'a [Record], time: Range<u64>) -> Self {
         let origin_ms = time.start - time.start % options.window_ms();
         let arrivals = records.iter().rev().map(|it| (&*it.id, it.arrived_unix_ms)).collect();
-        let mut judge = Self { options, runs, origin_ms, usage: Vec::new(), arrivals };
+        let counting = options.counting();
+        let mut judge = Self { options, runs, origin_ms, usage: Vec::new(), counting, held: Vec::new(), arrivals };
         let steps = (time.end.saturating_sub(origin_ms) / options.window_ms() + 1) as usize * STEPS;
-        let tokens =
-            records.iter().map(|it| (it.arrived_unix_ms, it.prompt_tokens + it.completion_tokens.unwrap_or(0)));
-        judge.usage = judge.per_step(tokens, steps);
+        let sent: BTreeMap<_, _> = runs.iter().flat_map(|run| &run.outcomes).map(|it| (&*it.id, it.arrival)).collect();
+        let planned = |it: &Record| it.id.split(RETRY).next().and_then(|id| sent.get(id)).copied().unwrap_or_default();
+        let tokens = |it: &Record| [it.prompt_tokens, it.completion_tokens.unwrap_or(0), planned(it).max_tokens];
+        judge.usage =
+            judge.per_step(records.iter().map(|it| (it.arrived_unix_ms, counted(counting, tokens(it)))), steps);
+        judge.held = vec![0.0; steps];
+        for record in records {
+            let ended = record.arrived_unix_ms + planned(record).service.as_millis() as u64;
+            for step in judge.step(record.arrived_unix_ms)..=judge.step(ended) {
+                judge.held[step] += held(counting, tokens(record)) as f64 / options.limit as f64;
+            }
+        }
         judge
     }
 
@@ -91,19 +109,26 @@ impl<'a> Judge<'a> {
         (step as usize).min(self.usage.len() - 1)
     }
 
-    /// Returns a rule under which the gateway passes, or else the one that best explains its rejections.
+    /// Returns a rule under which the gateway passes, or else one that it never exceeds. If it exceeds all, returns the
+    /// kind of window that the fewest workloads exceed.
     pub(super) fn verdict(&self) -> (Rule, Vec<Finding>) {
-        let judged = self.rules().into_iter().enumerate().map(|(rank, rule)| {
+        let mut judged = Vec::new();
+        for (rank, rule) in self.rules().into_iter().enumerate() {
             let findings: Vec<Finding> = (0..self.runs.len()).map(|run| self.finding(&rule, run)).collect();
-            let fails = findings.iter().any(|it| it.is_exceeded || it.is_too_strict);
+            let exceeded = findings.iter().filter(|it| it.is_exceeded).count();
+            if exceeded == 0 && !findings.iter().any(|it| it.is_too_strict) {
+                return (rule, findings);
+            }
             // A gateway with the wrong amount still follows its rule, at the amount of its peak.
             let unexplained = |(run, it): (&Run, &Finding)| self.needless(&rule, run, &it.steps, it.peak).1;
             let misfit = self.runs.iter().zip(&findings).map(unexplained).sum::<f64>() / self.runs.len() as f64;
             // Another rule must be clearly better than the first, because one of so many is a little better by chance.
-            let cost = if fails { 1.0 + misfit + if rank == 0 { 0.0 } else { 0.1 } } else { 0.0 };
-            (cost, (rule, findings))
-        });
-        judged.min_by(|one, other| one.0.total_cmp(&other.0)).map_or((Rule::Sliding, Vec::new()), |(_, best)| best)
+            judged.push((exceeded, misfit + if rank == 0 { 0.0 } else { 0.1 }, rule, findings));
+        }
+        judged.sort_by(|one, other| (one.0 > 0).cmp(&(other.0 > 0)).then(one.1.total_cmp(&other.1)));
+        let mut kinds = BTreeSet::new();
+        let best_of_each_kind = judged.into_iter().filter(|(_, _, rule, _)| kinds.insert(rule.name()));
+        best_of_each_kind.min_by_key(|it| it.0).map_or((Rule::Sliding, Vec::new()), |(.., rule, found)| (rule, found))
     }
 
     fn rules(&self) -> Vec<Rule> {
@@ -129,7 +154,10 @@ impl<'a> Judge<'a> {
         let end = self.runs.get(number + 1).map_or(self.usage.len(), |next| self.step(next.start_ms));
         let steps = self.step(run.start_ms)..end;
         let peak_of = |usage: &[f64]| max(steps.clone().filter(|it| usage[*it] > 0.0).map(|it| rule.level(usage, it)));
-        let offered = self.per_step(run.outcomes.iter().map(|it| (it.sent_unix_ms, it.arrival.tokens())), end);
+        let offered = self.per_step(
+            run.outcomes.iter().map(|it| (it.sent_unix_ms, counted(self.counting, it.arrival.tokens()))),
+            end,
+        );
         let (peak, (needlessly_rejected, wasted)) = (peak_of(&self.usage), self.needless(rule, run, &steps, 1.0));
         let (requests, needlessly_delayed) = (run.outcomes.len(), self.delayed(rule, run));
         // Under overload a gateway cannot know what will fit until responses end, so it may queue.
@@ -153,7 +181,14 @@ impl<'a> Judge<'a> {
     }
 
     fn size(&self, outcome: &Outcome) -> f64 {
-        outcome.arrival.tokens() as f64 / self.options.limit as f64
+        counted(self.counting, outcome.arrival.tokens()) as f64 / self.options.limit as f64
+    }
+
+    /// Returns the room that a request needs at a step, including what the provider holds for it and for others.
+    fn needed(&self, outcome: &Outcome, step: usize) -> f64 {
+        self.size(outcome)
+            + self.held[step]
+            + held(self.counting, outcome.arrival.tokens()) as f64 / self.options.limit as f64
     }
 
     /// Returns the number of needless rejections under `scale` times the limit, and the fraction that they waste.
@@ -161,7 +196,7 @@ impl<'a> Judge<'a> {
         let (mut usage, mut count, mut wasted) = (self.usage.clone(), 0, 0.0);
         for outcome in run.outcomes.iter().filter(|it| it.kind == Kind::Rejected) {
             let (step, size) = (self.step(outcome.sent_unix_ms), self.size(outcome));
-            if rule.room(&usage, step, scale) >= size {
+            if rule.room(&usage, step, scale) >= self.needed(outcome, step) {
                 (usage[step], count, wasted) = (usage[step] + size, count + 1, wasted + size);
             }
         }
@@ -178,7 +213,7 @@ impl<'a> Judge<'a> {
             };
             let (sent, arrived, size) = (self.step(outcome.sent_unix_ms), self.step(*arrived), self.size(outcome));
             usage[arrived] -= size;
-            let fits = rule.room(&usage, sent, 1.0) >= size;
+            let fits = rule.room(&usage, sent, 1.0) >= self.needed(outcome, sent);
             usage[if fits { sent } else { arrived }] += size;
             count += usize::from(fits);
         }

@@ -2,6 +2,7 @@
 //!
 //! Invariant: no load is sent until one request through each URL has reached the stub.
 
+mod counting;
 mod gateway;
 mod judge;
 mod options;
@@ -9,6 +10,7 @@ mod report;
 mod rule;
 #[cfg(test)]
 mod tests;
+mod trace;
 mod workload;
 
 use std::process::ExitCode;
@@ -18,8 +20,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use self::gateway::Gateway;
-use self::judge::{Judge, Run};
+use self::gateway::{Gateway, PROBE};
+use self::judge::{Judge, RETRY, Run};
 pub(crate) use self::options::{HELP, Options};
 use self::report::Report;
 use self::workload::Workload;
@@ -50,8 +52,7 @@ fn prepare(options: &Options) -> Result<(Arc<Gateway>, Vec<Workload>)> {
     let may_be_bucket = matches!(options.kind, options::Kind::Auto | options::Kind::Bucket);
     ensure!(options.burst.is_none() || may_be_bucket, "--burst applies only to a token bucket");
     let mut random = Random(getrandom::u64().context("cannot get a random seed")?);
-    let prepared =
-        (Gateway::new(&options.model, options.headers()?, random.next()), workload::plan(options, &mut random)?);
+    let prepared = (Gateway::new(options, random.next())?, workload::plan(options, &mut random)?);
     if let Some(path) = &options.chart {
         let file = std::fs::File::options().append(true).create(true).open(path);
         file.with_context(|| format!("cannot write {}", path.display()))?;
@@ -68,7 +69,7 @@ async fn verify(options: &Options, gateway: Arc<Gateway>, workloads: &[Workload]
     tokio::spawn(axum::serve(listener, gateway.clone().upstream()).into_future());
     let timeout = options.window * 2 + Duration::from_secs(30);
     let load = Load {
-        client: Client::with_system_roots(),
+        client: Client::with_system_roots()?,
         urls: options.url.clone().into(),
         requests: gateway.clone(),
         timeout,
@@ -109,16 +110,25 @@ async fn probe(load: &Load) -> Result<()> {
     for (random_bits, url) in (0..).zip(load.urls.iter()) {
         let arrival = Arrival { prompt: 15, output: 1, max_tokens: 1, random_bits, ..Arrival::default() };
         let url = url.split('?').next().unwrap_or(url);
-        match load.clone().send(format!("probe{random_bits}"), arrival).await.context(url.to_owned())?.kind {
+        match load.clone().send(format!("{PROBE}{random_bits}"), arrival).await.context(url.to_owned())?.kind {
             Kind::Admitted => {}
             Kind::Rejected => bail!("{url} rejected the first request with 429. Try again once its limit is unused"),
-            Kind::Failed(why) => bail!(
-                "the first request to {url} failed, so no load was sent: {why}\nCheck --model, that --header has the \
-                 gateway's key, and that the model's upstream is the stub."
-            ),
+            Kind::Failed(why) => {
+                bail!("the first request to {url} failed, so no load was sent: {why}\n{}", advice(&why))
+            }
         }
     }
     Ok(())
+}
+
+fn advice(failure: &str) -> &'static str {
+    if failure.starts_with(|first: char| first.is_ascii_digit()) {
+        "Check --model, that --header has the gateway's key, and that the model's upstream is the stub."
+    } else if failure.contains("certificate") {
+        "Set SSL_CERT_FILE to the gateway's certificate or its authority, and use a host name that it is valid for."
+    } else {
+        "Check the scheme, the host and the port in --url, and that the gateway is running."
+    }
 }
 
 async fn show_progress(gateway: Arc<Gateway>, expected: u64) {
@@ -146,7 +156,7 @@ async fn check_retry_after(load: &Load, outcomes: &[Outcome], window: Duration) 
         }
         sleep_until(instant_of(due)?).await;
         let retry = Arrival { service: Duration::ZERO, ..last.arrival };
-        match load.clone().send(format!("{}retry{number}", last.id), retry).await? {
+        match load.clone().send(format!("{}{RETRY}{number}", last.id), retry).await? {
             // The gateway queued the early retry.
             Outcome { kind: Kind::Admitted, took, .. } if took > wait / 2 => return Ok(Some("true")),
             Outcome { kind: Kind::Admitted, .. } => return Ok(Some(result)),

@@ -8,6 +8,7 @@ use anyhow::{Context, Result, ensure};
 use axum::http::{HeaderMap, HeaderName, Uri};
 use clap::{Args, ValueEnum, value_parser};
 use quotum::config::scalar;
+use quotum::layer::parts::{Counting, Profile};
 
 pub(crate) const HELP: &str = "\
 First give the gateway a model whose only upstream is http://127.0.0.1:4010/v1, with a token limit and no fallback.
@@ -40,6 +41,12 @@ pub(crate) struct Options {
     /// Capacity of a token bucket, if it differs from the limit.
     #[arg(long, value_parser = value_parser!(u64).range(1..))]
     pub(super) burst: Option<u64>,
+    /// Count tokens as this provider does, instead of as input plus output.
+    #[arg(long, default_value = "none", value_parser = Profile::all().each_ref().map(|it| it.name))]
+    pub(super) provider: String,
+    /// The comma-separated HTTP statuses with which the gateway rejects a request at its limit.
+    #[arg(long, value_name = "STATUS", default_value = "429,403,503", value_delimiter = ',', value_parser = value_parser!(u16).range(400..600))]
+    pub(super) reject_status: Vec<u16>,
     /// The percentage of either error that still passes.
     #[arg(long, default_value_t = 5, value_parser = value_parser!(u8).range(..100))]
     pub(super) tolerance: u8,
@@ -49,6 +56,15 @@ pub(crate) struct Options {
     /// Replay a CSV file of arrival times, input tokens and output tokens instead.
     #[arg(long, conflicts_with = "workload")]
     pub(super) trace: Option<PathBuf>,
+    /// The title or number of the trace's column of arrival times.
+    #[arg(long, value_name = "COLUMN", requires = "trace")]
+    pub(super) time_column: Option<String>,
+    /// The title or number of the trace's column of input tokens.
+    #[arg(long, value_name = "COLUMN", requires = "trace")]
+    pub(super) input_column: Option<String>,
+    /// The title or number of the trace's column of output tokens.
+    #[arg(long, value_name = "COLUMN", requires = "trace")]
+    pub(super) output_column: Option<String>,
     /// A header for every request, such as 'authorization: Bearer KEY'. Can be repeated.
     #[arg(long)]
     header: Vec<String>,
@@ -78,11 +94,21 @@ pub(super) enum Shape {
     Burst,
     Large,
     Slow,
+    Stream,
+    Job,
 }
 
 impl Options {
     pub(super) fn window_ms(&self) -> u64 {
         self.window.as_secs() * 1_000
+    }
+
+    pub(super) fn counting(&self) -> Counting {
+        let profile = Profile::named(&self.provider).unwrap_or(Profile::none());
+        Counting {
+            output: profile.output_weight([&*self.model]).unwrap_or(profile.counting.output),
+            ..profile.counting
+        }
     }
 
     /// Parses `--header`. The error does not quote it, because it may have a key.

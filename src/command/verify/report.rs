@@ -53,13 +53,15 @@ impl<'a> Report<'a> {
     }
 
     fn title(&self) -> String {
-        format!("{} tokens per {:?}, judged as a {}", self.options.limit, self.options.window, self.rule.name())
+        let Options { limit, window, provider, .. } = self.options;
+        let counted = if provider == "none" { String::new() } else { format!(" as {provider} counts them") };
+        format!("{limit} tokens per {window:?}{counted}, judged as a {}", self.rule.name())
     }
 
     pub(super) fn json(&self) -> Value {
         let ((_, verdict, message), Options { limit, window, .. }) = (self.verdict(), self.options);
         json!({"version": 1, "verdict": verdict, "message": message, "limit_tokens": limit, "rule": self.rule.name(),
-               "window_seconds": window.as_secs(), "workloads": self.findings})
+               "window_seconds": window.as_secs(), "provider": self.options.provider, "workloads": self.findings})
     }
 
     pub(super) fn table(&self) -> String {

@@ -49,14 +49,28 @@ fn limiters(limit: u64) -> [Limiter; 5] {
     ]
 }
 
-/// Returns the verdict and the first workload's peak. Requests are sent `lag` late, and arrive after `delay`.
-fn judged(flags: &str, mut admits: Limiter, (lag, delay): (u64, u64)) -> (&'static str, f64) {
+/// Returns the verdict and the first workload's peak.
+fn judged(flags: &str, admits: Limiter, timing: (u64, u64)) -> (&'static str, f64) {
+    let (verdict, findings) = findings(flags, admits, |it| it.prompt + it.output, timing);
+    (verdict, findings[0].peak)
+}
+
+/// The tokens that a limiter counts for a request.
+type Count = fn(&Arrival) -> u64;
+
+/// Requests are sent `lag` late, and arrive after `delay`.
+fn findings(
+    flags: &str,
+    mut admits: Limiter,
+    count: Count,
+    (lag, delay): (u64, u64),
+) -> (&'static str, Vec<judge::Finding>) {
     let (options, mut start_ms) = (options(&format!("--url gateway.invalid {flags}")), MINUTE);
     let (mut runs, mut records) = (Vec::new(), Vec::new());
     for Workload { name, windows, arrivals } in workload::plan(&options, &mut Random(1)).unwrap() {
         let outcomes = arrivals.into_iter().enumerate().map(|(number, arrival)| {
             let (id, sent_unix_ms) = (format!("{name}{number}"), start_ms + arrival.at.as_millis() as u64 + lag);
-            let kind = if admits(sent_unix_ms, arrival.tokens()) { Kind::Admitted } else { Kind::Rejected };
+            let kind = if admits(sent_unix_ms, count(&arrival)) { Kind::Admitted } else { Kind::Rejected };
             records.extend((kind == Kind::Admitted).then(|| Record {
                 id: id.clone(),
                 path: "",
@@ -74,7 +88,7 @@ fn judged(flags: &str, mut admits: Limiter, (lag, delay): (u64, u64)) -> (&'stat
     }
     let report = Report::new(&options, &runs, &Judge::new(&options, &runs, &records, 0..start_ms));
     roxmltree::Document::parse(&report.chart()).unwrap();
-    (report.verdict().1, report.findings[0].peak)
+    (report.verdict().1, report.findings)
 }
 
 #[test]
@@ -109,6 +123,55 @@ fn wrong_amount_or_kind_of_window_fails() {
     assert!((judged("--workload steady", fixed, (0, 5)).1 - 3.0).abs() < 0.05);
     let [.., bucket] = limiters(100_000);
     assert_eq!(judged("--workload steady --kind sliding", bucket, (0, 5)).0, "exceeded");
+}
+
+#[test]
+fn only_the_workloads_that_break_a_limiters_own_rule_are_called_exceeded() {
+    let faults: [(&str, Count, &[&str]); 3] = [
+        ("steady", |it| it.prompt + it.max_tokens, &[]),
+        ("large,stream", |it| if it.is_stream { 0 } else { it.prompt + it.output }, &["stream"]),
+        ("large,job", |it| it.prompt + it.output.min(400), &["job"]),
+    ];
+    for (workloads, count, expected) in faults {
+        let [fixed, _, _, sliding, bucket] = limiters(100_000);
+        for limiter in [fixed, sliding, bucket] {
+            let (verdict, found) = findings(&format!("--workload {workloads}"), limiter, count, (0, 5));
+            assert_eq!(Vec::from_iter(found.iter().filter(|it| it.is_exceeded).map(|it| it.workload)), expected);
+            assert_ne!(verdict, "pass");
+        }
+    }
+}
+
+#[test]
+fn a_limiter_passes_only_with_its_own_providers_counting() {
+    let providers: [(&str, Count); 3] = [
+        ("openai", |it| it.prompt.max(it.max_tokens)),
+        ("azure", |it| it.prompt + it.max_tokens),
+        ("bedrock", |it| it.prompt + 5 * it.output),
+    ];
+    for (own, count) in providers {
+        for provider in ["none", "openai", "azure", "bedrock"] {
+            let ([.., bucket], flags) =
+                (limiters(100_000), format!("--workload stream --provider {provider} --kind bucket"));
+            assert_eq!(findings(&flags, bucket, count, (0, 5)).0 == "pass", provider == own, "{own} as {provider}");
+        }
+    }
+}
+
+#[test]
+fn a_response_that_did_not_reach_the_stub_is_a_rejection_or_names_its_cause() {
+    use crate::load::Requests;
+    for (flags, status, body, expected) in [
+        ("", 503, "", "Rejected"),
+        ("", 402, "", "--reject-status 402"),
+        ("--reject-status 402", 402, "", "Rejected"),
+        ("", 200, r#"{"content":"word word "}"#, "cache"),
+    ] {
+        let gateway = Gateway::new(&options(&format!("--url gateway.invalid {flags}")), 1).unwrap();
+        let response = axum::http::Response::builder().status(status).body(body.into()).unwrap();
+        let results = format!("{:?}", [(); 10].map(|()| gateway.classify("a1", &Arrival::default(), &response)));
+        assert!(results.contains(expected), "{results}");
+    }
 }
 
 #[test]

@@ -90,6 +90,15 @@ impl Trust {
     }
 }
 
+/// Returns the TLS settings of a command, which trusts the same certificates as a proxy without any configuration.
+///
+/// # Errors
+/// If rustls cannot offer its default protocol versions with ring.
+pub fn client_tls() -> Result<ClientConfig, Error> {
+    let [_, TlsClient(config)] = Trust::with(&rustls_native_certs::load_native_certs().certs)?.clients(None);
+    Ok(Arc::unwrap_or_clone(config))
+}
+
 /// Returns the operating system's certificates. A machine without any is normal, so errors are not reported.
 fn system_store() -> Vec<CertificateDer<'static>> {
     // With one of these variables the library would load only what they name.
