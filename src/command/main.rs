@@ -104,7 +104,8 @@ enum Command {
         /// budgets, concurrency, dry-run, providers, routing, litellm-config, cloud-identity, envoy, envoy-settings,
         /// networks, operating, metrics, usage-reports, troubleshooting, performance, sidecar, coding-agents,
         /// native-apis, verifying, usage-records, gateway, guarantees, upgrading, kubernetes, litellm, litellm-reference,
-        /// python, python-reference, embedding, callers-file, charging, upstreams, record-format, rivals, glossary.
+        /// python, python-reference, embedding, callers-file, charging, upstreams, record-format, rivals, glossary,
+        /// batch-jobs, python-frameworks, without-kubernetes.
         topic: Option<String>,
     },
     /// Declare a replica permanently dead, so that the other pods can take over its share of the limits.

@@ -230,7 +230,7 @@ fn write_problems(status: &PodStatus, lines: &mut String) -> Result {
     for it in &status.unmetered {
         let (requests, only) = (format_requests(it.responses), this_pod_only(status));
         writeln!(lines, "no usage reported: {} at {}, for {requests}{only}.", it.path, it.deployment)?;
-        writeln!(lines, "  Estimates were charged, so the limit may be exceeded or underused.")?;
+        writeln!(lines, "  Their tokens are unknown, so the limit may be exceeded or underused.")?;
     }
     for problem in status.credentials_failing.iter().flat_map(|problems| problems.lines()) {
         writeln!(lines, "credential refresh failed: {problem}")?;

@@ -6,8 +6,9 @@
 /// Maximum length of a string that is kept. Every key and keyword that quotum reads is shorter.
 const MAX_STRING: usize = 256;
 
-/// Maximum size of an array that is kept, excluding its long strings.
-const MAX_ARRAY: usize = 16 << 10;
+/// Maximum size of an array that is kept, without its long strings, its vectors and white space. The token counts of
+/// Vertex AI's largest batch of embeddings fit.
+const MAX_ARRAY: usize = 32 << 10;
 
 /// Maximum size of a second-level object that is kept. In an event, such an object holds the whole response with its
 /// usage. Deeper objects are treated like arrays.
@@ -28,6 +29,8 @@ pub struct JsonElider {
     object: Option<usize>,
     /// Whether the open array is too long, so that input is discarded until it ends.
     leaving_out: bool,
+    /// Where the innermost array's content begins in `kept`, and its length, while it has only numbers.
+    vector: Option<(usize, usize)>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -86,6 +89,20 @@ impl JsonElider {
     }
 
     fn value(&mut self, byte: u8) {
+        let is_separated = || matches!(self.kept.last(), Some(b'[' | b'{' | b',' | b':' | b' ' | b'\n'));
+        if self.array.is_some() && matches!(byte, b' ' | b'\n' | b'\r' | b'\t') && is_separated() {
+            return;
+        }
+        self.vector = match byte {
+            b'[' => Some((self.kept.len() + 1, 0)),
+            b'0'..=b'9' | b',' | b'.' | b'-' | b'+' | b'e' | b'E' => {
+                self.vector.map(|(start, length)| (start, length + 1))
+            }
+            _ => None,
+        };
+        if let Some((start, _)) = self.vector.filter(|(_, length)| *length > MAX_STRING) {
+            return self.kept.truncate(start);
+        }
         match byte {
             b'"' => self.state = State::String { start: self.kept.len() },
             b'[' | b'{' => {
@@ -159,8 +176,7 @@ mod tests {
         let text = format!(
             r#"{{"b":"{bulk}","s":"a\"]b","data":[{{"x":[1]}},"{bulk}"],"all":[[{vector}1],{{"]":2}}],"usage":{{"total_tokens":7,"iterations":[{{"n":1}}]}}}}"#
         );
-        let left =
-            r#"{"b":"","s":"a\"]b","data":[{"x":[1]},""],"all":[],"usage":{"total_tokens":7,"iterations":[{"n":1}]}}"#;
+        let left = r#"{"b":"","s":"a\"]b","data":[{"x":[1]},""],"all":[[],{"]":2}],"usage":{"total_tokens":7,"iterations":[{"n":1}]}}"#;
         for size in [1, 2, 3, 7, 1_000, text.len()] {
             assert_eq!(elided(text.as_bytes().chunks(size)), left, "chunks of {size}");
         }

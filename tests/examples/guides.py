@@ -19,6 +19,8 @@ import time
 from pathlib import Path
 
 GUIDES = {
+    "gateway": ["Run it on one machine"],
+    "envoy": ["Getting started"],
     "api-keys": ["Create a key"],
     "batch-jobs": ["With the proxy"],
     "budgets": ["Give each user a monthly budget", "See and correct usage", "Share a budget between deployments"],

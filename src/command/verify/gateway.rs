@@ -122,7 +122,8 @@ impl Requests for Gateway {
         let mut body = json!({"model": self.options.model, "messages": messages, "max_tokens": arrival.max_tokens});
         if arrival.is_stream {
             body["stream"] = true.into();
-            if arrival.url_among(&self.options.url).contains("/chat/completions") {
+            // OpenAI's clients do not ask for a stream's usage by default, so only half of these do.
+            if arrival.random_bits >> 63 == 0 && arrival.url_among(&self.options.url).contains("/chat/completions") {
                 body["stream_options"] = json!({"include_usage": true});
             }
         }

@@ -84,6 +84,7 @@ fn trace(path: &Path, options: &Options, random: &mut Random) -> Result<Workload
     let Trace { rows, columns: [time, input, output] } = trace::read(&bytes, named)?;
     print_error(format_args!("The trace has times in {time}, input tokens in {input}, and output tokens in {output}."));
     let (first, last) = rows.first().zip(rows.last()).context("it has no requests")?;
+    print_error(format_args!("Its {} requests arrive within {:.1} s.", rows.len(), last[0] - first[0]));
     let windows = ((last[0] - first[0]) / options.window.as_secs_f64() + 1.0) as u32;
     ensure!(windows <= MAX_WINDOWS, "it lasts {windows} windows, and {MAX_WINDOWS} are allowed. Times are in seconds");
     let arrival = |&[at, prompt, output]: &[f64; 3]| Arrival {

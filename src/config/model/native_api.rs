@@ -57,7 +57,7 @@ impl Deployment {
     }
 
     /// Returns whether the URL is that of an OpenAI-compatible API beside a provider's own.
-    pub(super) fn has_openai_path(&self) -> bool {
+    pub(crate) fn has_openai_path(&self) -> bool {
         let path = self.upstream.path().trim_end_matches('/');
         ["/openai", "/openai/v1", OPENAI_ON_VERTEX].iter().any(|end| path.ends_with(end))
     }
@@ -78,8 +78,9 @@ impl Deployment {
     }
 
     pub(crate) fn serves_native(&self, api: NativeApi) -> bool {
-        let is_unknown =
-            self.provider == Profile::none() && self.access.provider.as_ref().is_none_or(|it| it == "litellm_proxy");
+        let is_unknown = self.provider == Profile::none()
+            && self.access.provider.as_ref().is_none_or(|it| it == "litellm_proxy")
+            && !matches!(self.upstream.host(), Some("api.openai.com" | "api.anthropic.com"));
         let has_any_publisher =
             || self.access.wildcard.is_some() && self.is_vertex() && api == NativeApi::ClaudeOnVertex;
         self.native_api().map_or(is_unknown, |own| own == api || has_any_publisher())

@@ -44,6 +44,11 @@ pub(super) fn warnings(all: &[Deployment]) -> BTreeSet<String> {
         let serves = |name: String| pattern::find(&patterns, &name).is_some_and(|(_, found)| found.id == it.id);
         let limited = all.iter().filter(|other| !is_limited(it) && is_limited(other) && is_here(other));
         let limited = limited.map(|other| other.upstream_model.as_ref().unwrap_or(&other.model).as_str());
+        for model in limited.clone().filter(|model| !model.contains('*') && all.iter().all(|it| it.model != *model)) {
+            warnings.extend(serves(model.to_owned()).then(|| {
+                format!("the wildcard `{name}` serves `{model}` without its limit. Add that name to the `aliases` of its deployment.")
+            }));
+        }
         let escaping: BTreeSet<&str> = limited
             .filter(|model| !model.contains('*') && DATES.iter().any(|date| serves(format!("{model}{date}"))))
             .collect();

@@ -215,7 +215,8 @@ const PAYLOAD: [&str; 10] =
     ["image_url", "source", "url", "data", "input_audio", "audio", "audio_url", "file_id", "file_url", "video_url"];
 
 /// The fields that hold a file or encrypted reasoning, whatever the part's type.
-const PACKED: [&str; 7] = [
+const PACKED: [&str; 8] = [
+    "bytesBase64Encoded",
     "file_data",
     "encrypted_content",
     "encrypted_index",

@@ -177,7 +177,7 @@ impl Meter {
     }
 
     /// Logs a response without readable usage, at most once a minute for each path and reason.
-    pub(in crate::layer) fn log_unreported(&self, path: &str, reason: &'static str, cause: &str) {
+    pub(crate) fn log_unreported(&self, path: &str, reason: &'static str, cause: &str) {
         let Some(deployment) = self.deployment() else { return };
         let mut paths = self.unreported_log.lock().unwrap_or_else(PoisonError::into_inner);
         let key = if paths.len() < MAX_LOGGED_PATHS || paths.contains_key(path) { path } else { "" };
@@ -190,7 +190,7 @@ impl Meter {
                 path = (!path.is_empty()).then_some(path),
                 reason,
                 responses,
-                "a response {cause}, so its usage is estimated and the limit may be exceeded or underused"
+                "a response {cause}, so its usage is unknown and the limit may be exceeded or underused"
             );
         }
     }

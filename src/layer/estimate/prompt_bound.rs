@@ -38,6 +38,9 @@ pub struct Prompts {
     inputs: u32,
     #[serde(default)]
     context_window: Option<u64>,
+    /// The context window that the request enables, if that is larger than the listed one.
+    #[serde(default)]
+    pub(crate) extended_window: u64,
 }
 
 impl Prompts {
@@ -142,7 +145,7 @@ impl Prompts {
         let [named, real] = [self.image_tokens, image_tokens.or(self.image_tokens)]
             .map(|image_tokens| self.images.tokens(image_tokens));
         let bound = self.by(tokenizer).saturating_add(real.saturating_sub(named));
-        let window = self.context_window.unwrap_or(DEFAULT_CONTEXT_WINDOW);
+        let window = self.context_window.unwrap_or(DEFAULT_CONTEXT_WINDOW).max(self.extended_window);
         if self.inputs == 0 { bound } else { bound.min(window.saturating_mul(self.inputs.into())) }
     }
 

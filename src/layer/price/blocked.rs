@@ -86,7 +86,8 @@ impl Blocked {
             BudgetReason::Spent | BudgetReason::TooLarge if standing.used < standing.limit => {
                 let advice = match self {
                     Self::Denied(.., least) if *least > standing.remaining() => {
-                        "and its prompt alone may cost more than is left. Send less text or smaller attachments"
+                        "and its input alone may cost more than is left. Send less text, smaller attachments or no \
+                         search tool"
                     }
                     _ => "so a lower max_tokens may still fit",
                 };

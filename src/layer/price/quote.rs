@@ -142,7 +142,7 @@ impl Quote {
         let output = cap.saturating_mul(self.choices);
         // The number of searches has no bound.
         let mut asked = self.asked;
-        asked.searches.calls = self.has_server_tools.into();
+        asked.searches.calls = asked.searches.are_offered.into();
         let own = self.prices.own.upper_bound(self.prompt, output, &asked);
         sum(self.other_models().map(|model| self.bound_at(model, self.prompt, output)).chain([own]))
     }

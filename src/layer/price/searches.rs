@@ -23,7 +23,11 @@ pub(super) struct SearchFee {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Searches {
     pub(super) calls: u16,
+    /// The calls that a stream has reported one by one, before its total.
+    streamed_calls: u16,
     google_queries: u16,
+    /// Whether the request offers a search tool.
+    pub(super) are_offered: bool,
     /// An index into [`CONTEXT_SIZES`].
     pub(super) context_size: u8,
 }
@@ -31,34 +35,42 @@ pub(super) struct Searches {
 impl Searches {
     /// Returns the number of fees.
     pub(super) fn billed(self, fee: SearchFee) -> u16 {
-        self.calls.max(if fee.is_per_query { self.google_queries } else { self.google_queries.min(1) })
+        self.calls.max(self.streamed_calls).max(if fee.is_per_query {
+            self.google_queries
+        } else {
+            self.google_queries.min(1)
+        })
     }
 
-    /// Reads the size that a request's JSON asks for, at any depth.
+    /// Reads a request's search tool and its size, at any depth.
     pub(super) fn read_request(&mut self, json: &[u8]) {
+        let tools = ["\"web_search", "\"google_search", "\"googleSearch"];
+        self.are_offered |= tools.iter().any(|name| memmem::find(json, name.as_bytes()).is_some());
         let Some(at) = memmem::find(json, b"\"search_context_size\"") else { return };
         let value = json[at..].split(|byte| *byte == b'"').nth(3);
         self.context_size = CONTEXT_SIZES.iter().position(|size| Some(size.as_bytes()) == value).unwrap_or(0) as u8;
     }
 
-    /// Reads a response or an event. Each has the total so far.
+    /// Reads a response or an event.
     pub(super) fn read_response(&mut self, json: &[u8]) {
         let names = ["\"web_search_", "\"webSearchQueries\"", "\"grounding_tool_count\""];
         if names.iter().all(|name| memmem::find(json, name.as_bytes()).is_none()) {
             return;
         }
         let outer: Value = serde_json::from_slice(json).unwrap_or_default();
+        if outer["type"] == "response.output_item.done" && is_search_call(&outer["item"])
+            || outer["content_block"]["type"] == "web_search_tool_result"
+                && outer["content_block"]["content"].is_array()
+        {
+            self.streamed_calls = self.streamed_calls.saturating_add(1);
+        }
         let raise = |count: &mut u16, to: u64| *count = u16::try_from(to).unwrap_or(0).max(*count);
         for response in list(&outer).chain([&outer, &outer["response"], &outer["interaction"]]) {
             let usage = &response["usage"];
             for details in ["server_tool_use", "prompt_tokens_details"] {
                 raise(&mut self.calls, usage[details]["web_search_requests"].as_u64().unwrap_or(0));
             }
-            // OpenAI does not bill opening a page, or finding text in one.
-            let calls =
-                list(&response["output"]).filter(|it| it["type"] == "web_search_call" && it["status"] != "failed");
-            let calls = calls.filter(|it| it["action"]["type"].as_str().is_none_or(|kind| kind == "search"));
-            raise(&mut self.calls, calls.count() as u64);
+            raise(&mut self.calls, list(&response["output"]).filter(|it| is_search_call(it)).count() as u64);
             let queries =
                 list(&response["candidates"]).flat_map(|it| list(&it["groundingMetadata"]["webSearchQueries"]));
             let queries: BTreeSet<_> = queries.filter_map(Value::as_str).filter(|query| !query.is_empty()).collect();
@@ -68,6 +80,13 @@ impl Searches {
             }
         }
     }
+}
+
+/// OpenAI does not bill opening a page, or finding text in one.
+fn is_search_call(item: &Value) -> bool {
+    item["type"] == "web_search_call"
+        && item["status"] != "failed"
+        && item["action"]["type"].as_str().is_none_or(|kind| kind == "search")
 }
 
 fn list(value: &Value) -> impl Iterator<Item = &Value> {

@@ -15,7 +15,7 @@ function problems(status) {
     all.push([`The upstream of ${one.deployment} is failing (${grouped(one.in_a_row)} in a row on this pod): ${why}.`]);
   }
   for (const { deployment, path, responses } of status.unmetered ?? [])
-    all.push([`${path} at ${deployment} reported no usage for ${plural(responses, "request")} on this pod.`, "Estimates were charged, so the limit may be exceeded or underused."]);
+    all.push([`${path} at ${deployment} reported no usage for ${plural(responses, "request")} on this pod.`, "Their tokens are unknown, so the limit may be exceeded or underused."]);
   for (const problem of linesOf(status.credentials_failing)) all.push([`A credential refresh failed on this pod: ${problem}`]);
   for (const { issuer, failing } of status.issuers ?? []) {
     if (failing) all.push([`This pod cannot fetch the signing keys of the issuer ${issuer}: ${failing}`]);

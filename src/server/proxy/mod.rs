@@ -58,7 +58,7 @@ use super::upstream::outcome::Outcomes;
 use super::upstream::{Target, Upstream};
 use crate::config::{self, Bounds, Deployment};
 use crate::layer::parts::refusal::{ErrorFormat, Refusal};
-use crate::layer::parts::{self, Operation};
+use crate::layer::parts::{self, NativeApi, Operation};
 use crate::layer::{
     AnthropicMessages, BadRequest, Dialect, Family, OpenAiChat, OpenAiCompletions, OpenAiEmbeddings, OpenAiResponses,
     Other,
@@ -295,7 +295,9 @@ impl Proxy {
         let (reader, boundary) = (Arc::clone(dialect), parse::boundary(&head.headers));
         let operation = Operation::of(dialect.path());
         let in_native_path = || operation.and_then(|_| native::operation(head.uri.path())?.1);
-        let model = ApiPath::of(head.uri.path()).model.or_else(in_native_path).map(String::from);
+        let model = ApiPath::of(head.uri.path()).model.or_else(in_native_path);
+        let is_googles = operation.is_some_and(|it| it.api() != NativeApi::Bedrock);
+        let model = model.map(|name| if is_googles { self.models().google_name(&name) } else { &name }.to_owned());
         let parse = move |buffer| Parsed::new(buffer, &*reader, boundary.as_deref(), model.as_deref());
         let mut parsed = ticket.parse(buffer, parse).await?.map_err(|bad| match (dialect.is_known(), bad.param) {
             (false, Some("model")) => unknown_url(head, self.with_uncharged),
@@ -322,11 +324,7 @@ impl Proxy {
         let (call, prompt) = (&mut parsed.call, parsed.prompt);
         let first = routes.all().min_by_key(|backend| backend.configured.access.litellm.is_none());
         let first = first.ok_or_else(|| unknown_model(&call.model))?;
-        // A pattern may also match the names of another provider, whose credential the request then brings.
-        let is_open = first.configured.access.is_passthrough && first.configured.model.starts_with('*');
-        if is_open && !recipient::may_be_meant(first, recipient::family_of(head), &models) {
-            return Err(unknown_model(&call.model));
-        }
+        recipient::check_pattern(head, &call.model, routes, &models)?;
         let limits_models = || self.callers.limits_models();
         let has_affinity = routes.all().any(|backend| backend.configured.failing.session_affinity);
         let session = has_affinity.then(|| Session::of(&head.headers, &call.body)).flatten();

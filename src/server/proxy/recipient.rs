@@ -3,25 +3,27 @@
 //! Invariant: if two origins could be meant, neither gets the credential.
 
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, StatusCode, Uri};
+use axum::http::{HeaderMap, StatusCode, Uri, header};
 
 use super::{Proxy, native};
-use crate::config::ApiFamily;
+use crate::config::{ApiFamily, origin};
 use crate::layer::Family;
 use crate::layer::parts::refusal::{ErrorFormat, Refusal};
 use crate::pod::operator::KEY_HEADER;
 use crate::server::auth::credentials::invalid_key;
 use crate::server::routing::backend::Backend;
 use crate::server::routing::models::Models;
+use crate::server::routing::weighted::Routes;
 use crate::server::upstream::passthrough;
 
 /// Returns the API family that a request's path and headers show.
-pub(super) fn family_of(request: &Parts) -> ApiFamily {
+fn family_of(request: &Parts) -> ApiFamily {
     let (path, headers) = (request.uri.path(), &request.headers);
     match native::error_format(path) {
         Some(ErrorFormat::Bedrock) => ApiFamily::Bedrock,
         Some(_) if path.contains("/projects/") || path.contains("/publishers/") => ApiFamily::Vertex,
         Some(_) => ApiFamily::Gemini,
+        None if headers.contains_key("x-goog-api-key") => ApiFamily::Gemini,
         None if Family::of_caller(headers) == Family::Anthropic || path.contains("/v1/messages") => {
             ApiFamily::Anthropic
         }
@@ -31,21 +33,57 @@ pub(super) fn family_of(request: &Parts) -> ApiFamily {
 }
 
 /// Returns whether a client of this family may mean a deployment. Others with the same URL can show its family.
-pub(super) fn may_be_meant(backend: &Backend, family: ApiFamily, models: &Models) -> bool {
+fn may_be_meant(backend: &Backend, family: ApiFamily, models: &Models) -> bool {
     let same = models.all().filter(|other| other.configured.upstream == backend.configured.upstream);
     backend.configured.has_family(family).or_else(|| same.filter_map(|it| it.configured.has_family(family)).max())
         != Some(false)
 }
 
+/// Returns whether a request's client may mean a deployment.
+fn is_candidate(request: &Parts, backend: &Backend, models: &Models) -> bool {
+    let (family, it) = (family_of(request), &backend.configured);
+    let is_only_origin = || models.all().all(|other| origin(&other.configured.upstream) == origin(&it.upstream));
+    may_be_meant(backend, family, models)
+        || match family {
+            // Most providers also accept OpenAI's own clients.
+            ApiFamily::OpenAi => is_only_origin() || (it.is_azure() && has_azure_token(&request.headers)),
+            // Groq's paths are those of Azure's v1 API.
+            ApiFamily::Azure => it.has_openai_path() && !request.headers.contains_key("api-key"),
+            ApiFamily::Gemini => is_only_origin() && may_be_meant(backend, ApiFamily::Vertex, models),
+            _ => false,
+        }
+}
+
+/// Returns whether the bearer token has the form of a JWT, or of one of Azure's two kinds of key.
+fn has_azure_token(headers: &HeaderMap) -> bool {
+    let token = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()?.rsplit(' ').next());
+    token.is_some_and(|it| {
+        it.starts_with("eyJ") || (matches!(it.len(), 32 | 84) && it.chars().all(char::is_alphanumeric))
+    })
+}
+
+/// Rejects a model that only a pattern of another API's provider matches, because that would get its credential.
+pub(super) fn check_pattern(
+    request: &Parts,
+    model: &str,
+    routes: &Routes<Backend>,
+    models: &Models,
+) -> Result<(), Refusal> {
+    let mut patterns =
+        routes.all().filter(|it| it.configured.access.is_passthrough && it.configured.access.wildcard.is_some());
+    if patterns.all(|it| is_candidate(request, it, models)) {
+        return Ok(());
+    }
+    let message = format!(
+        "The model `{model}` is not listed, and the pattern that matches it belongs to a provider with another API."
+    );
+    Err(Refusal::invalid(StatusCode::NOT_FOUND, message, Some("model"), Some("model_not_found")))
+}
+
 /// Returns the deployments with `auth: passthrough` that a request without a model may mean.
 pub(super) fn by_family<'a>(request: &Parts, models: &'a Models) -> Vec<&'a Backend> {
-    let mut family = family_of(request);
-    // OpenAI's own clients can call Azure too.
-    if family == ApiFamily::OpenAi && models.all().all(|it| it.configured.has_family(family) == Some(false)) {
-        family = ApiFamily::Azure;
-    }
     let passing = models.all().filter(|it| it.configured.access.is_passthrough);
-    let mut meant: Vec<_> = passing.filter(|it| may_be_meant(it, family, models)).collect();
+    let mut meant: Vec<_> = passing.filter(|it| is_candidate(request, it, models)).collect();
     // Vertex AI has an origin for each location.
     let location = request.uri.path().split('/').skip_while(|segment| *segment != "locations").nth(1);
     let is_there = |it: &&Backend| location.is_some_and(|location| it.configured.is_at_location(location));

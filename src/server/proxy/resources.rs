@@ -22,7 +22,7 @@ use super::{Head, Proxy, native, other};
 use crate::config::Deployment;
 use crate::layer::parts::refusal::Refusal;
 use crate::layer::parts::{self, Bulk, NativeApi, Tap};
-use crate::layer::{Estimate as _, Family};
+use crate::layer::{Estimate as _, Family, Observer as _};
 use crate::server::auth::identity::Identity;
 use crate::server::auth::model_access::ModelAccess;
 use crate::server::downstream::buffer::Buffer;
@@ -92,9 +92,13 @@ impl Proxy {
         named.iter().try_for_each(|model| access.check(model))?;
         access.check_url("", query)?;
         let routes = named.as_ref().and_then(|model| models.get(model));
-        let meant = match routes {
-            Some(routes) => routes.all().filter(|it| it.configured.access.is_passthrough).collect(),
-            None => recipient::by_family(head, &models),
+        let meant = match (&named, routes) {
+            (Some(model), Some(routes)) => {
+                recipient::check_pattern(head, model, routes, &models)?;
+                routes.all().filter(|it| it.configured.access.is_passthrough).collect()
+            }
+            (Some(_), None) => Vec::new(),
+            (None, _) => recipient::by_family(head, &models),
         };
         // If no upstream gets the credential, the reason is the response, unless a configured account has the resource.
         let has_credential = passthrough::account(&head.headers).iter().any(Option::is_some);
@@ -102,6 +106,9 @@ impl Proxy {
             Err(refusal) if routes.is_some() => return Err(refusal),
             Err(refusal) => (None, Some(refusal)),
             Ok(None) if has_credential && !meant.is_empty() => (None, Some(several_accounts())),
+            Ok(None) if routes.is_none() && models.all().any(|it| it.configured.access.is_passthrough) => {
+                (None, named.as_deref().map(unknown_model))
+            }
             Ok(recipient) => (recipient, None),
         };
         let to = Target {
@@ -184,6 +191,9 @@ impl Proxy {
             if sent.as_ref().is_ok_and(|upstream_response| upstream_response.status().is_success()) {
                 if let StoredResource::Existing(id) = resource {
                     self.holders.insert(id, &backend.configured.id);
+                } else if runs_a_model && of_google.is_some() {
+                    backend.limits.meter.log_unreported(to.path, "silent", "has created a cache");
+                    self.telemetry.unmetered(&backend.configured.id, to.path);
                 }
                 return sent.map_err(|failure| failure_response(&failure));
             }

@@ -11,6 +11,13 @@ use crate::layer::parts::{Bulk, Demand, Prompt, Prompts};
 use crate::layer::{Call, Dialect, Tokenizer};
 use crate::server::routing::backend::Backend;
 
+/// The context window that Anthropic's beta `context-1m` enables. The prices file lists the usual one.
+const LONG_CONTEXT: u64 = 1_000_000;
+
+fn has_long_context(betas: &[u8]) -> bool {
+    memchr::memmem::find(betas, b"context-1m-").is_some()
+}
+
 impl Proxy {
     /// Sizes a prompt. `backends` returns each deployment with the model name that selects it.
     pub(super) async fn size<'a, I: Iterator<Item = (&'a str, &'a Backend)>>(
@@ -22,6 +29,15 @@ impl Proxy {
     ) -> (Prompts, Demand) {
         let mut prompts = Prompts::uncounted(&**dialect, (call, prompt));
         prompts = prompts.within(backends().map(|(model, backend)| backend.context_window(call, model)));
+        let betas = head.parts.headers.get_all("anthropic-beta").into_iter().any(|it| has_long_context(it.as_bytes()))
+            || backends()
+                .flat_map(|(_, it)| &it.configured.access.headers)
+                .any(|(_, it)| has_long_context(it.as_bytes()));
+        // At Bedrock and Vertex AI, the betas are in the body.
+        let in_body = || bulk.chunks(call.body.clone()).iter().any(|chunk| has_long_context(chunk));
+        if betas || (dialect.path().starts_with(':') && in_body()) {
+            prompts.extended_window = LONG_CONTEXT;
+        }
         let demand = |prompts: &Prompts| Demand::new((call, prompts), backends().map(|(_, it)| &*it.limits.meter));
         let for_callers = payers.count_tokens();
         let wanted = |Backend { limits, budgets, .. }: &Backend| match for_callers || !budgets.is_empty() {

@@ -44,6 +44,15 @@ impl Models {
         self.named.get(name).or_else(|| pattern::find(&self.patterns, name).map(|(_, routes)| routes))
     }
 
+    /// Removes a prefix that Google would not get, so that a pattern cannot serve a limited model under a longer name.
+    pub(in crate::server) fn google_name<'a>(&self, name: &'a str) -> &'a str {
+        let mut bare = name;
+        while let Some(rest) = bare.strip_prefix("models/").or_else(|| bare.strip_prefix("google/")) {
+            bare = rest;
+        }
+        if !self.named.contains_key(name) && self.get(bare).is_some() { bare } else { name }
+    }
+
     pub(in crate::server) fn all(&self) -> impl Iterator<Item = &Backend> {
         self.named.values().chain(self.patterns.iter().map(|(_, routes)| routes)).flat_map(Routes::all)
     }

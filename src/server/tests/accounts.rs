@@ -68,3 +68,23 @@ async fn a_stored_object_needs_a_model_if_two_providers_have_its_api() {
         }
     }
 }
+
+#[tokio::test]
+async fn a_credential_for_an_unlisted_model_or_another_api_goes_nowhere() {
+    let [(openai, at_openai), (azure, at_azure)] = [recording(StatusCode::OK).await, recording(StatusCode::OK).await];
+    let all = [passing("gpt-*", &format!("{openai}/v1"), ""), passing("chat", &azure, "provider: azure")];
+    let bench = Bench::of(&format!("deployments:\n{}", all.concat())).await;
+    for (method, path, credential) in [
+        ("POST", "/openai/deployments/gpt-5/chat/completions", ("api-key", "k")),
+        ("GET", "/v1/deployments/gpt-5/openai/files", ("api-key", "k")),
+        ("GET", "/v1/deployments/mistyped/files/f", ("authorization", "Bearer k")),
+        ("GET", "/v1/responses/r", ("authorization", "Bearer eyJhbGci")),
+        ("GET", "/v1/files/f", ("x-goog-api-key", "k")),
+    ] {
+        let status = bench.send(request(method, path, &[credential], hello().to_string())).await.status();
+        assert!(
+            status.is_client_error() && [&at_openai, &at_azure].iter().all(|it| it.lock().unwrap().is_empty()),
+            "{path}"
+        );
+    }
+}

@@ -137,3 +137,14 @@ async fn the_context_window_caps_neither_a_batch_nor_reported_usage() {
     }
     assert_eq!(bench.spent("a"), 300_000);
 }
+
+#[tokio::test]
+async fn a_request_that_enables_a_longer_context_reserves_for_it() {
+    let (bench, (path, body)) = (bench(0.2).await, requests("", 300_000, Some(1)).remove(2));
+    for (beta, status) in [("context-1m-2025-08-07", 429), ("other", 200)] {
+        assert_eq!(
+            bench.send(request("POST", path, &[AS_ALICE, ("anthropic-beta", beta)], body.clone())).await.status(),
+            status
+        );
+    }
+}

@@ -157,3 +157,14 @@ async fn searches_images_and_regions_cost_what_the_file_says() {
         assert_eq!(bench.spent("a"), micros, "{fields} {path}: {}", response.text);
     }
 }
+
+#[tokio::test]
+async fn a_stream_without_usage_pays_for_the_searches_that_it_showed() {
+    let (bench, event) = (
+        echoing("base_model: searcher").await,
+        r#"data: {"type":"response.output_item.done","item":{"type":"web_search_call"}}"#,
+    );
+    let body = json!({"model": "m", "input": "a", "max_output_tokens": 1, "tools": [{"type": "web_search"}]});
+    TestResponse::of(bench.send(request("POST", "/v1/responses", &[("x-reply", event)], body.to_string())).await).await;
+    assert_eq!(bench.spent("a") / 1_000, 1);
+}

@@ -208,3 +208,13 @@ async fn bedrocks_retryable_errors_fail_over_and_its_headers_are_signed() {
         assert!(response.text.contains("host;x-amz-date;x-amzn-bedrock-request-metadata,"), "{}", response.text);
     }
 }
+
+#[tokio::test]
+async fn a_large_batch_of_embeddings_is_counted_under_any_spelling_of_its_model() {
+    let one = json!({"embeddings": {"values": vec![-0.012_345_6; 256], "statistics": {"truncated": false, "token_count": 2}}});
+    let url = upstream(Router::new().fallback(format!("{:#}", json!({"predictions": vec![one; 250]})))).await;
+    let more = &format!("  - {{ model: '*', upstream: '{url}', unlimited: true }}");
+    let bench = Bench::with(Extra { upstream: Some(&url), more, ..Extra::default() }).await;
+    assert!(post(&bench, "/v1/models/google/m:predict", &json!({}), &[]).await.text.len() > 1 << 20);
+    assert_eq!(bench.tokens(), 500);
+}

@@ -5,7 +5,7 @@
 use percent_encoding::utf8_percent_encode;
 
 use super::vertex::NAME;
-use crate::config::Deployment;
+use crate::config::{ApiFamily, Deployment};
 
 /// Azure endpoints that belong to the account rather than to one deployment.
 pub(super) const ACCOUNT_LEVEL_PATHS: [&str; 8] =
@@ -26,7 +26,8 @@ pub(super) fn resource_path(to: &Deployment, client_path: &str, endpoint: &str, 
     let prefix = client_path.trim_end_matches('/').strip_suffix(endpoint.trim_end_matches('/'))?;
     // The client's base URL may name a model.
     let prefix = prefix.strip_prefix("/v1/deployments/").map_or(prefix, |it| it.trim_start_matches(|char| char != '/'));
-    let api = match prefix.split_once("/openai").filter(|_| to.is_azure() || to.access.is_passthrough) {
+    let may_be_azure = || to.access.is_passthrough && to.has_family(ApiFamily::Azure).is_none();
+    let api = match prefix.split_once("/openai").filter(|_| to.is_azure() || may_be_azure()) {
         Some((_, "/v1")) => "/openai/v1".to_owned(),
         Some(_) => match model.filter(|model| !is_account_level(endpoint) && !matches!(*model, "." | "..")) {
             Some(model) => format!("/openai/deployments/{}", utf8_percent_encode(model, NAME)),

@@ -45,6 +45,11 @@ pub(super) fn times(cells: &[&str], is_in_ms: bool) -> Result<Vec<f64>, usize> {
 }
 
 fn number(cell: &str, is_in_ms: bool) -> Option<f64> {
+    if cell.len() == "20260101100000".len()
+        && let Ok(time) = Timestamp::strptime("%Y%m%d%H%M%S %z", format!("{cell} +0000"))
+    {
+        return Some(seconds(time));
+    }
     let number = cell.replace(',', ".").parse::<f64>().ok()? / if is_in_ms { 1e3 } else { 1.0 };
     [1.0, 1e3, 1e6, 1e9].map(|unit| number / unit).into_iter().find(|seconds| seconds.abs() < MAX_SECONDS)
 }

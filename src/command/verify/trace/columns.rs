@@ -9,15 +9,15 @@ const ROLES: [&str; 3] = ["time", "input", "output"];
 const WORDS: [[&str; 2]; 3] = [
     [
         "time timestamp ts t date datetime arrival arrived created start started second seconds offset",
-        "at utc local unix epoch s sec ms millis milliseconds stamp request event generated",
+        "at utc local unix epoch s sec ms millis milliseconds stamp event generated",
     ],
     ["input prompt context request prefill in", OF_TOKENS],
     ["output completion generated response decode out", OF_TOKENS],
 ];
-const OF_TOKENS: &str = "token tokens count num n number of total usage len length size gen ai llm";
+const OF_TOKENS: &str = "token tokens count num n number of total usage len length gen ai llm";
 
 /// The words of titles whose numbers are no tokens, or not all of them.
-const MISLEADING: &str = "cost spend usd price status cached cache latency duration bytes total id";
+const MISLEADING: &str = "cost spend usd price status cached cache latency duration bytes total id max";
 
 /// Splits a title at punctuation and in camel case.
 fn words(title: &str) -> Vec<String> {

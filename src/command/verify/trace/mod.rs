@@ -62,16 +62,18 @@ fn records(bytes: &[u8]) -> Result<Vec<StringRecord>> {
     let text = String::from_utf8_lossy(&decoded).replace("\r\n", "\n").replace('\r', "\n");
     let split = |separator: u8| {
         let mut reader = csv::ReaderBuilder::new();
-        reader.has_headers(false).flexible(true).trim(csv::Trim::All).comment(Some(b'#')).delimiter(separator);
-        reader.from_reader(text.as_bytes()).into_records().flatten().filter(|it| !it.as_slice().is_empty())
+        reader.has_headers(false).flexible(true).trim(csv::Trim::All).delimiter(separator);
+        reader.from_reader(text.as_bytes()).into_records().flatten().filter(|it| {
+            !it.as_slice().is_empty() && (!it.as_slice().starts_with('#') || columns::is_header(it, [None; 3]))
+        })
     };
     // The last of equals wins. Commas also occur in numbers and dates.
     let fitting = |separator: &u8| split(*separator).take(2 * MAX_TITLES).filter(|record| record.len() >= 3).count();
     let separator = b",|;\t".iter().copied().max_by_key(fitting).filter(|it| fitting(it) > 0);
-    // The reader gives a record the position of any empty lines and comments before it.
+    // The reader gives a record the position of any empty lines before it.
     let with_line = |mut record: StringRecord| {
         let mut at = record.position()?.clone();
-        let skipped = text.get(at.byte() as usize..)?.lines().take_while(|it| it.is_empty() || it.starts_with('#'));
+        let skipped = text.get(at.byte() as usize..)?.lines().take_while(|it| it.is_empty());
         at.set_line(at.line() + skipped.count() as u64);
         record.set_position(Some(at));
         Some(record)
@@ -95,6 +97,7 @@ mod tests {
             "Date,Request tokens,Response tokens\n1/2/2026 11:59:59 PM,1200,2\n1/3/2026 12:00:01 AM,30,4",
             "Date,Request tokens,Response tokens\n02/01/26 23:59:59,1200,2\n03/01/26 00:00:01,30,4",
             "@timestamp,input,output\n\"Dec 9, 2026 @ 10:00:01.500\",1200,2\n\"Dec 9, 2026 @ 10:00:03.500\",30,4",
+            "# time,output,input\n20260101100059,2,1200\n20260101100101,4,30",
             "time_ms,input,output\n0,1200,2\n2000,30,4",
             "10:00:01 1200 2\n10:00:03 30 4",
         ] {
@@ -113,6 +116,7 @@ mod tests {
         for (text, message) in [
             (two_inputs, "line 2: column 2 (input_tokens) and column 3 (prompt_tokens)"),
             ("time,input_cost,output_cost\n0,1,1", "--input-column"),
+            ("time,max_tokens,output\n0,1,1", "--input-column"),
             ("0,200,1200,40", "--time-column"),
             ("time,input,output\r\n\r\n0,,1", "line 3, column 2 (input)"),
             ("0,1,1\n1,1,40.000", "line 2, column 3"),
