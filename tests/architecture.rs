@@ -329,7 +329,8 @@ impl Modules {
             .expect("the crate root matches every path");
         let (module, rest) = path.split_at(end);
         match rest.first().and_then(|name| self.0[module].imports.get(name)) {
-            Some(from) if from != path => self.defining_module(&[from, &rest[1..]].concat()),
+            // An import such as `anyhow::anyhow` hides the name of its own crate.
+            Some(from) if !from.starts_with(&path[..=end]) => self.defining_module(&[from, &rest[1..]].concat()),
             _ => module.to_vec(),
         }
     }
