@@ -123,7 +123,8 @@ class Transparency(unittest.TestCase):
         self.fleet.probes.append((self.admin, "/readyz"))
         self.fleet.wait()
         for method in ("get_access_token", "_ensure_access_token_async"):
-            self.enterContext(mock.patch(f"litellm.llms.vertex_ai.vertex_llm_base.VertexBase.{method}", return_value=("t", "p")))
+            target = f"litellm.llms.vertex_ai.vertex_llm_base.VertexBase.{method}"
+            self.enterContext(mock.patch(target, return_value=("t", "p")))
 
     def charged(self):
         [quota] = get(self.admin, "/status")["limits"][0]["quotas"]

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use super::details::{Details, Tier};
-use super::searches::SearchFee;
+use super::searches::CONTEXT_SIZES;
 use crate::Usd;
 use crate::layer::dialect::Usage;
 
@@ -81,6 +81,15 @@ impl Part {
     const fn is_cache(self) -> bool {
         matches!(self, Self::CachedInput | Self::CacheWrite | Self::CacheWrite1h | Self::CacheWrite12h)
     }
+}
+
+/// A model's fee for a search.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct SearchFee {
+    /// For each of [`CONTEXT_SIZES`].
+    pub(super) rates: [Rate; CONTEXT_SIZES.len()],
+    /// Whether Google bills each query. Otherwise it bills one fee for a prompt with any number of them.
+    pub(super) is_per_query: bool,
 }
 
 /// The prices of one model.
@@ -228,7 +237,7 @@ impl Price {
     fn rounded(&self, units: u128, &Details { is_fast, is_us_only, searches, .. }: &Details) -> Usd {
         let factors = [self.fast.filter(|_| is_fast), self.us_only.filter(|_| is_us_only)];
         let scaled = factors.iter().fold(units, |units, by| units.saturating_mul(by.unwrap_or(NO_SURCHARGE).into()));
-        let fees = u128::from(searches.billed(self.search))
+        let fees = u128::from(searches.billed(self.search.is_per_query))
             * u128::from(self.search.rates[usize::from(searches.context_size)].0);
         let scaled = scaled.saturating_add(fees * u128::from(NO_SURCHARGE * NO_SURCHARGE));
         let micros = scaled.div_ceil(u128::from(PER_MICRO * NO_SURCHARGE * NO_SURCHARGE));

@@ -1,23 +1,12 @@
-//! The web searches that a response reports, and their fee.
+//! The web searches that a response reports.
 
 use std::collections::BTreeSet;
 
 use memchr::memmem;
 use serde_json::Value;
 
-use super::rates::Rate;
-
 /// The values of `search_context_size`. The first is the default.
 pub(super) const CONTEXT_SIZES: [&str; 3] = ["medium", "low", "high"];
-
-/// A model's fee for a search.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct SearchFee {
-    /// For each of [`CONTEXT_SIZES`].
-    pub(super) rates: [Rate; 3],
-    /// Whether Google bills each query. Otherwise it bills one fee for a prompt with any number of them.
-    pub(super) is_per_query: bool,
-}
 
 /// The searches of one response.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -34,8 +23,8 @@ pub(super) struct Searches {
 
 impl Searches {
     /// Returns the number of fees.
-    pub(super) fn billed(self, fee: SearchFee) -> u16 {
-        self.calls.max(self.streamed_calls).max(if fee.is_per_query {
+    pub(super) fn billed(self, is_per_query: bool) -> u16 {
+        self.calls.max(self.streamed_calls).max(if is_per_query {
             self.google_queries
         } else {
             self.google_queries.min(1)
