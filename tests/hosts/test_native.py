@@ -70,7 +70,9 @@ class Native(unittest.TestCase):
         client = genai.Client(api_key=KEY, http_options={"base_url": url})
         self.assertEqual(client.models.count_tokens(model=GEMINI, contents="a" * 40).total_tokens, 10)
         self.assertIn(f"models/{GEMINI}", [model.name for model in client.models.list()])
-        self.assertRaisesRegex(genai.errors.ClientError, "cannot meter", client.batches.list)
+        # Under `/v1`, this path belongs to OpenAI's API.
+        with self.assertRaisesRegex(genai.errors.ClientError, "cannot meter"):
+            client.batches.list(config={"http_options": {"api_version": "v1beta"}})
         self.check_charge(":generateContent", "/invoke")
 
     def test_sdks_retry_at_the_limit(self):

@@ -160,4 +160,5 @@ class Transparency(unittest.TestCase):
     def test_providers_and_clients_see_no_difference(self):
         asyncio.run(self.compare_all())
         unmetered = {it["path"] for it in get(self.admin, "/status")["unmetered"]}
-        self.assertEqual(unmetered, {"/images/generations", "/audio/speech", "/audio/transcriptions", "/moderations"})
+        without_usage = {"/images/generations", "/audio/speech", "/audio/transcriptions", "/moderations", "/cachedContents"}
+        self.assertEqual(unmetered, without_usage)

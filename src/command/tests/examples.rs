@@ -64,7 +64,7 @@ fn all_documented_examples_are_valid() {
     assert!(examples.len() > 30, "{}", examples.len());
     for example in &examples {
         let result = match example.language.as_str() {
-            "" => Ok(()), // A diagram or command output.
+            "" | "text" => Ok(()), // A diagram or command output.
             "rust" | "rust,no_run" => check_rust(&example.page),
             "rust,ignore" if is_compiled_elsewhere(&example.text) => Ok(()),
             "yaml" => check_yaml(&example.text),
