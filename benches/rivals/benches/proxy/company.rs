@@ -201,7 +201,9 @@ pub(crate) async fn compare(programs: &Programs, setup: Setup, extent: &Extent) 
     while first.ask(&traffic.next()).await?.status() != 200 && Instant::now() < deadline {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    traffic.clone().send(first.clone(), 2 * extent.turn).await?;
+    for callers in nginx.iter().map(|nginx| &nginx.callers).chain([&first]) {
+        traffic.clone().send(callers.clone(), 2 * extent.turn).await?;
+    }
 
     let (mut own, mut theirs, mut responses) = (Vec::new(), Vec::new(), Vec::new());
     let flood = setup.has_flood.then(|| Traffic::new(FLOOD));
