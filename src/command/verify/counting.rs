@@ -11,7 +11,7 @@ pub(super) fn counted(counting: Counting, [prompt, output, max_tokens]: [u64; 3]
     }
 }
 
-/// Returns how much more than that the provider holds until then.
+/// Returns the tokens that the provider reserves while a request is in flight, beyond its final count.
 pub(super) fn held(counting: Counting, tokens @ [prompt, _, max_tokens]: [u64; 3]) -> u64 {
     if counting.counted == Counted::Held { (prompt + max_tokens).saturating_sub(counted(counting, tokens)) } else { 0 }
 }

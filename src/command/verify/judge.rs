@@ -71,7 +71,7 @@ pub(super) struct Judge<'a> {
     origin_ms: u64,
     pub(super) usage: Vec<f64>,
     counting: Counting,
-    /// What the provider holds for requests in flight at each step, beyond their usage.
+    /// The part of the limit that the provider reserves for requests in flight at each step, beyond their usage.
     held: Vec<f64>,
     /// When each request first reached the stub.
     arrivals: BTreeMap<&'a str, u64>,
