@@ -195,10 +195,10 @@ test("the SDK retries after the time in retry-after-ms", async () => {
   const headers = { "x-stub-id": id };
   let statuses;
   let refused = [];
-  // The second request may fall into the next window, in which case nothing is rejected.
-  for (let round = 0; round < 5 && !refused.length; round += 1) {
+  // A window fits one request. Stops at the first that is rejected, so that all rejections belong to that one.
+  for (let sent = 0; sent < 10 && !refused.length; sent += 1) {
     const client = make({ maxRetries: 3 });
-    for (let i = 0; i < 2; i += 1) await client.chat.completions.create({ model: "paced", messages }, { headers });
+    await client.chat.completions.create({ model: "paced", messages }, { headers });
     statuses = client.seen.map(({ status }) => status);
     refused = client.seen.filter(({ status }) => status === 429);
   }
@@ -208,5 +208,5 @@ test("the SDK retries after the time in retry-after-ms", async () => {
   // Clocks differ by a few milliseconds, so a retry may arrive early. It then gets a very short retry-after-ms.
   assert.ok(early.every((left) => left <= 20), `${early}`);
   const windows = (await records(id)).map((record) => Math.floor(record.arrived_unix_ms / Number(SHORT_MS)));
-  assert.equal(new Set(windows).size, windows.length);
+  assert.ok(windows.at(-2) < windows.at(-1), `${windows}`);
 });

@@ -186,11 +186,10 @@ class Errors(WithAnthropic):
 
 class Retries(WithAnthropic):
     def test_the_sdk_comes_back_when_it_was_told_to(self):
-        for _ in range(5):
+        # A window fits one request. Stops at the first that is rejected, so that all rejections belong to that one.
+        for _ in range(10):
             client = self.make(max_retries=3)
-            for _ in range(2):
-                # One request a window: the second of them is refused at first.
-                client.messages.create(**self.asked(model="paced"))
+            client.messages.create(**self.asked(model="paced"))
             refused = [headers for status, headers in client.seen if status == 429]
             if refused:
                 break

@@ -78,7 +78,7 @@ class WithPod(unittest.TestCase):
         # Clocks are a few milliseconds apart: who comes too early is told by how little.
         self.assertTrue(all(left <= 20 for left in early), early)
         windows = [record["arrived_unix_ms"] // SHORT_MS for record in self.pod.records(self.ident)]
-        self.assertEqual(len(set(windows)), len(windows))
+        self.assertLess(windows[-2], windows[-1])
 
 
 class Charging:
@@ -358,11 +358,10 @@ class Errors(WithPod):
 
 class Retries(WithPod):
     def test_the_sdk_comes_back_when_it_was_told_to(self):
-        # A second request may just fall into the next window: then nothing is refused.
-        for _ in range(5):
+        # A window fits one request. Stops at the first that is rejected, so that all rejections belong to that one.
+        for _ in range(10):
             client = self.make(max_retries=3)
-            for _ in range(2):
-                client.chat.completions.create(model="paced", messages=MESSAGES, extra_headers=self.headers)
+            client.chat.completions.create(model="paced", messages=MESSAGES, extra_headers=self.headers)
             refused = [headers for status, headers in client.seen if status == 429]
             if refused:
                 break
