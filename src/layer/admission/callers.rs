@@ -44,9 +44,25 @@ impl Payers {
     pub fn count_rejection(&self, observer: &dyn Observer) {
         let Self { enforced, observed, .. } = self;
         let only_observed = observed.iter().filter(|payer| enforced.iter().all(|other| other.shown != payer.shown));
-        for Payer { shown, .. } in enforced.iter().chain(only_observed) {
+        for shown in enforced.iter().chain(only_observed).map(|payer| &payer.shown).chain(&self.without_rate_limits()) {
             observer.refused_by_any(&shown.each, &shown.who);
         }
+    }
+
+    /// Returns the callers that have only budgets or slots, once each.
+    fn without_rate_limits(&self) -> Vec<CallerLabels> {
+        let with_budgets = self.budgets.iter().filter_map(|payer| match &payer.owner {
+            Owner::Caller(caller) => Some(caller),
+            Owner::Deployment(_) => None,
+        });
+        let mut found = Vec::new();
+        for caller in with_budgets.chain(self.slots.iter().map(|(_, caller)| caller)) {
+            let has_rate_limit = self.enforced.iter().chain(&self.observed).any(|payer| payer.shown == *caller);
+            if !has_rate_limit && !found.contains(caller) {
+                found.push(caller.clone());
+            }
+        }
+        found
     }
 
     /// Returns whether any of the limits counts the tokens of a prompt.
@@ -214,6 +230,9 @@ impl<'a> CallerAdmission<'a> {
     /// Starts an attempt. From here on the caller is charged together with the deployment, even if it disconnects.
     pub fn start_attempt(&mut self, charge: &mut Charge) {
         charge.attach_callers(std::mem::take(&mut self.reservations));
+        if !self.demand.is_free {
+            charge.report_usage_of(self.payers.without_rate_limits(), self.demand);
+        }
     }
 
     /// Settles an attempt. If it was not sent, the caller keeps its reservations for the next one.

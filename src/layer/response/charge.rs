@@ -10,12 +10,13 @@ use tokio::time::Instant;
 use super::amounts::{Amounts, Reservation, amounts};
 use super::attempt::AttemptObserver;
 use super::background::Background;
-use super::caller_charge::CallerReservation;
+use super::caller_charge::{CallerLabels, CallerReservation};
 use super::observation::{Ending, Observation};
 use super::settle::Settle;
 use super::settlement::{Cost, Outcome, Settlement};
 use crate::layer::dialect::prompt_size::Sizes;
 use crate::layer::dialect::{Call, Dialect, Report};
+use crate::layer::estimate::demand::Demand;
 use crate::layer::estimate::history::Used;
 use crate::layer::estimate::in_flight::Load;
 use crate::layer::estimate::meter::{Meter, Metering, NOTHING, Reserve, TOKENS};
@@ -49,6 +50,8 @@ struct Open {
     /// The reservation in the deployment's limits.
     permit: Option<Permit<'static>>,
     callers: Vec<CallerReservation>,
+    /// The callers whose tokens are only reported, and the request's size for them.
+    reported: Option<Box<(Vec<CallerLabels>, Demand)>>,
     /// The price, if it is known, and the reservations in budgets.
     spend: Option<Box<Spend>>,
     /// When the attempt began. It is read only if there is a price.
@@ -106,6 +109,13 @@ impl Charge {
     pub fn attach_callers(&mut self, permits: Vec<CallerReservation>) {
         if let Some(open) = &mut self.open {
             open.callers = permits;
+        }
+    }
+
+    /// Also reports the request's usage for these callers, which have no reservation of tokens.
+    pub(crate) fn report_usage_of(&mut self, callers: Vec<CallerLabels>, demand: Demand) {
+        if let Some(open) = self.open.as_mut().filter(|_| !callers.is_empty()) {
+            open.reported = Some(Box::new((callers, demand)));
         }
     }
 
@@ -247,6 +257,7 @@ impl Open {
         Self {
             permit: None,
             callers: Vec::new(),
+            reported: None,
             spend: None,
             began: None,
             sizes: meter.sizes(prompts),
@@ -290,7 +301,12 @@ impl Open {
             metering: self.meter.terms(),
             counting: self.meter.counts(),
             is_cancellable: self.is_cancellable,
-            demand: self.callers.first().map(|caller| caller.demand).unwrap_or_default(),
+            demand: self
+                .callers
+                .first()
+                .map(|caller| caller.demand)
+                .or(self.reported.as_ref().map(|it| it.1))
+                .unwrap_or_default(),
             quote: spend.as_ref().map(|spend| &spend.quote),
             elapsed: self.began.map(|began| began.elapsed()).unwrap_or_default(),
         };
@@ -315,6 +331,9 @@ impl Open {
         self.permit.into_iter().for_each(|permit| permit.settle_claim(deployment));
         let charged_to_caller = (!self.callers.is_empty()).then(|| caller.amount(Unit::Tokens));
         self.callers.into_iter().for_each(|reservation| reservation.settle(caller, &*self.observer));
+        for shown in self.reported.iter().flat_map(|it| &it.0) {
+            self.observer.used_by(&shown.each, &shown.who, caller);
+        }
         let charged = deployment.amount(Unit::Tokens);
         Settlement { outcome, is_abandoned: false, tokens, reserved, charged, charged_to_caller, cost }
     }

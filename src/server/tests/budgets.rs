@@ -64,6 +64,18 @@ pub(super) fn assert_spent(response: &TestResponse, limit: &str) {
     assert!(named.starts_with("usd=") && named.ends_with(limit), "{named}");
 }
 
+#[tokio::test]
+async fn status_counts_a_callers_requests_once_with_any_kind_of_limit() {
+    let all = "max_parallel_requests: 9, limits: [{ unit: usd, amount: 9, kind: month }, { unit: requests, amount: 9, window: 60s }]";
+    for limits in [&budget(9.0), "max_parallel_requests: 9", all] {
+        let bench = serving(&[deployment("a", "m", &format!("{OUTPUT_ONLY}, {}", budget(0.002)))]).await;
+        bench.give_users(limits);
+        bench.drain(hello(), &[AS_ALICE, ALL_OUTPUT]).await;
+        let total = bench.telemetry.callers().list()[0].total;
+        assert_eq!((total.requests, total.tokens, total.rejected()), (2, 220, 1), "{limits}");
+    }
+}
+
 fn uncapped() -> Value {
     json!({"model": "m", "messages": hello()["messages"]})
 }
