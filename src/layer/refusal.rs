@@ -374,11 +374,12 @@ pub fn is_rate_limit(name: &HeaderName) -> bool {
 
 /// Adds rate-limit headers, in the API's format, that show the remaining quota.
 ///
-/// If a unit has several quotas, the one with the least remaining is shown.
+/// If a unit has several quotas, the one with the least remaining is shown. The largest amount stands for no limit.
 pub fn set_standings(headers: &mut HeaderMap, standings: &[Standing], family: Family) {
     for (unit, openai_names, anthropic_names) in &HEADERS {
         let of_unit = standings.iter().filter(|standing| standing.quota.unit() == *unit);
-        let Some(standing) = of_unit.min_by_key(|standing| standing.remaining()) else { continue };
+        let limited = of_unit.filter(|standing| standing.quota.amount() != Quota::MAX_AMOUNT);
+        let Some(standing) = limited.min_by_key(|standing| standing.remaining()) else { continue };
         if family == Family::Anthropic {
             set(headers, anthropic_names, standing, |text| {
                 text.push_str(&date::rfc3339(standing.window_end.unix_ms()))

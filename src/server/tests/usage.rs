@@ -19,6 +19,13 @@ async fn response_is_settled_to_its_reported_usage() {
 }
 
 #[tokio::test]
+async fn deployment_without_rate_limits_has_no_limit_headers() {
+    let bench = budgets::serving(&[budgets::deployment("a", "m", "unlimited: true")]).await;
+    let response = bench.chat(hello(), &[]).await;
+    assert_eq!((response.status, response.header("x-ratelimit-limit-requests")), (StatusCode::OK, None));
+}
+
+#[tokio::test]
 async fn stream_is_settled_and_unrequested_usage_is_hidden() {
     let bench = Bench::new().await;
     let response = bench.chat(streaming(), &[THIRTY]).await;
