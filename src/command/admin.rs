@@ -1,12 +1,14 @@
 //! The `status` and `forget` commands, which call the admin endpoints of a running pod.
 
 use std::io::IsTerminal;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::Context;
 use axum::body::Bytes;
 use axum::http::Method;
-use quotum::pod::terminal;
+use quotum::config::environment;
+use quotum::pod::{settings, terminal};
 use serde_json::{Value, json};
 
 use crate::client::Client;
@@ -14,6 +16,29 @@ use crate::{print, show, try_print};
 
 /// Timeout for a request. A healthy pod responds within milliseconds.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The flag that selects the pod.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Target {
+    /// URL or host:port of the pod's admin port [default: QUOTUM_ADMIN_LISTEN, or else 127.0.0.1:9090].
+    #[arg(long)]
+    admin: Option<String>,
+}
+
+impl Target {
+    /// Returns the flag's value, or else the address of a pod with the same environment, as under `kubectl exec`.
+    pub(crate) fn address(&self) -> String {
+        self.admin.clone().unwrap_or_else(|| local_address(settings::admin(&environment).ok().flatten()).to_string())
+    }
+}
+
+/// Returns the address at which this machine reaches an admin port. Loopback is preferred, because it authorizes operators.
+fn local_address(listen: Option<SocketAddr>) -> SocketAddr {
+    match listen.filter(|listen| listen.port() != 0) {
+        Some(listen) if !listen.ip().is_unspecified() => listen,
+        listen => (Ipv4Addr::LOCALHOST, listen.map_or(9090, |listen| listen.port())).into(),
+    }
+}
 
 /// Fetches a pod's status and formats it as JSON or as human-readable text.
 async fn status(admin: &str, as_json: bool) -> anyhow::Result<String> {
@@ -24,7 +49,18 @@ async fn status(admin: &str, as_json: bool) -> anyhow::Result<String> {
     }
     let status = serde_json::from_slice(&response)
         .with_context(|| format!("{admin} did not return a quotum status. Check that --admin is a pod's admin port"))?;
-    Ok(show::show(&status))
+    let text = show::show(&status);
+    let is_default = admin == base_url(&Target { admin: None }.address());
+    Ok(if is_default { text } else { with_admin_flag(&text, &admin) })
+}
+
+/// Adds `--admin` to the `quotum forget` commands that a status suggests, so that they reach the same pod.
+fn with_admin_flag(status: &str, admin: &str) -> String {
+    let lines = status.lines().map(|line| match line.rsplit_once(' ') {
+        Some((start, _)) if start.ends_with("run: quotum forget") => format!("{line} --admin {admin}"),
+        _ => line.to_owned(),
+    });
+    lines.collect::<Vec<_>>().join("\n")
 }
 
 /// Prints a pod's status. With `watch`, refreshes it every second until interrupted or stdout is closed.
@@ -119,6 +155,19 @@ mod tests {
             "{message}"
         );
         assert!(message.ends_with("set --admin to the admin port of a running one."), "{message}");
+    }
+
+    #[test]
+    fn default_address_follows_the_listen_address() {
+        for (listen, expected) in [
+            ("", "127.0.0.1:9090"),
+            ("127.0.0.1:0", "127.0.0.1:9090"),
+            ("[::]:9191", "127.0.0.1:9191"),
+            ("0.0.0.0:9191", "127.0.0.1:9191"),
+            ("[::1]:9191", "[::1]:9191"),
+        ] {
+            assert_eq!(local_address(listen.parse().ok()).to_string(), expected);
+        }
     }
 
     #[test]

@@ -41,9 +41,8 @@ pub(crate) struct Options {
     /// Window of the limit to change, such as `month` or `1h`. Needed if several limits have the unit.
     #[arg(long, requires = "change")]
     window: Option<String>,
-    /// URL or host:port of the pod's admin port.
-    #[arg(long, default_value = "http://127.0.0.1:9090")]
-    admin: String,
+    #[command(flatten)]
+    admin: admin::Target,
     /// Print the pod's /budgets response as JSON.
     #[arg(long)]
     json: bool,
@@ -96,7 +95,7 @@ pub(crate) async fn run(options: Options) -> anyhow::Result<()> {
     let change = options.change()?;
     let method = if change.is_some() { Method::POST } else { Method::GET };
     let path = format!("/budgets?{}", options.query());
-    let response = admin::request(&options.admin, method, &path, change.unwrap_or_default()).await?;
+    let response = admin::request(&options.admin.address(), method, &path, change.unwrap_or_default()).await?;
     let report: BudgetReport = serde_json::from_slice(&response)
         .context("the response is not from quotum. Check that --admin is a pod's admin port")?;
     let text = if options.json { terminal::json(String::from_utf8_lossy(&response).trim_end()) } else { show(&report) };

@@ -78,9 +78,8 @@ enum Command {
     /// Show limits, usage, peers and problems, as seen by one pod.
     #[command(after_help = help::ADMIN_COMMAND)]
     Status {
-        /// URL or host:port of the pod's admin port.
-        #[arg(long, default_value = "http://127.0.0.1:9090")]
-        admin: String,
+        #[command(flatten)]
+        admin: admin::Target,
         /// Print the pod's /status response as JSON.
         #[arg(long)]
         json: bool,
@@ -113,9 +112,8 @@ enum Command {
     Forget {
         /// The replica's id, or the address of an unreachable entry in the seed list.
         replica: String,
-        /// URL or host:port of the pod's admin port.
-        #[arg(long, default_value = "http://127.0.0.1:9090")]
-        admin: String,
+        #[command(flatten)]
+        admin: admin::Target,
     },
 }
 
@@ -367,12 +365,12 @@ async fn run(command: Command) -> ExitCode {
         Command::Verify(options) => verify::run(options).await,
         Command::Dev(options) => dev::run(options).await,
         Command::CheckConfig { file, offline } => check_config(&file, offline),
-        Command::Status { admin, json, watch } => to_exit_code(admin::show_status(&admin, json, watch).await),
+        Command::Status { admin, json, watch } => to_exit_code(admin::show_status(&admin.address(), json, watch).await),
         Command::Budget(options) => to_exit_code(budget::run(options).await),
         Command::Usage(options) => usage::run(options),
         Command::Key(command) => key::run(command),
         Command::Help { topic } => help(topic.as_deref()),
-        Command::Forget { replica, admin } => to_exit_code(admin::forget(&replica, &admin).await),
+        Command::Forget { replica, admin } => to_exit_code(admin::forget(&replica, &admin.address()).await),
     }
 }
 

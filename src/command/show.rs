@@ -96,6 +96,9 @@ fn write_status(status: &PodStatus, lines: &mut String) -> Result {
                 usage.quota
             )?;
         }
+        if status.peers.iter().any(|peer| !peer.reachable && peer.gone_from_unix_ms.is_none()) {
+            writeln!(lines, "  unreachable pods may hold part of what is left")?;
+        }
     }
     if let Some(since) = status.counted_since_unix_ms {
         writeln!(lines, "\nbudgets and long per-caller limits have been counted since {}", format_time(since))?;

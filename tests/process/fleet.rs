@@ -250,7 +250,9 @@ fn unresponsive_seed_is_reported_everywhere() {
     let resolve = format!("quotum forget {silent}");
     assert_reported_everywhere(&pod, &silent, "no replica has ever answered", &resolve);
     let admin = format!("http://{}", pod.addr("admin"));
-    let forgotten = quotum(&["forget", &silent, "--admin", &admin]).status().unwrap();
+    let shown = String::from_utf8(quotum(&["status", "--admin", &admin]).output().unwrap().stdout).unwrap();
+    let (_, suggested) = shown.lines().find_map(|line| line.split_once("run: quotum ")).unwrap();
+    let forgotten = quotum(&Vec::from_iter(suggested.split(' '))).status().unwrap();
     assert!(forgotten.success(), "the suggested command should succeed");
     until("the pod is unblocked", || pod.status()["blocked"] == json!([]));
     until("the pod has joined", || pod.status()["joined_at_unix_ms"].is_u64());

@@ -112,7 +112,7 @@ async fn probe(load: &Load) -> Result<()> {
         let url = url.split('?').next().unwrap_or(url);
         match load.clone().send(format!("{PROBE}{random_bits}"), arrival).await.context(url.to_owned())?.kind {
             Kind::Admitted => {}
-            Kind::Rejected => bail!("{url} rejected the first request with 429. Try again once its limit is unused"),
+            Kind::Rejected => bail!("{url} rejected the first request. Try again once its limit is unused"),
             Kind::Failed(why) => {
                 bail!("the first request to {url} failed, so no load was sent: {why}\n{}", advice(&why))
             }

@@ -218,7 +218,8 @@ impl Blocked {
         self.why = format!("{}, so the other pods have reclaimed its share", self.why.trim_end_matches(UNAVAILABLE));
         self.resolve = format!(
             "if the pod is still serving, allow UDP between the pods, because it exceeds the limits by what it admits. \
-             If it is dead, no action is needed: its share of budgets, long windows and slots follows in {} s",
+             If it is dead, no action is needed: its share of rate limits is used in new windows, and its share of \
+             budgets, long windows and slots follows in {} s",
             dead_in.as_secs()
         );
     }
