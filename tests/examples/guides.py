@@ -6,6 +6,9 @@ Usage: tests/examples/guides.py QUOTUM [PAGE...]
 In the sections that GUIDES lists, a `yaml` block that starts with `# NAME` is saved as that file, a `console` block is run,
 and a block without a language is the whole output of the commands since the last such block. Each page gets its own folder,
 shell, and network and process namespaces. Needs curl, jq, openssl and iproute2.
+
+A page in SETUPS is run by a function of setups.sh instead. The Rust guide needs the example `axum_proxy` beside QUOTUM. The
+pages in SLOW take minutes and run only if they are named. LiteLLM's guide needs `litellm` with quotum's package on PATH.
 """
 
 import difflib
@@ -38,10 +41,22 @@ GUIDES = {
     "usage-reports": ["Report usage by team"],
 }
 
-# Text that differs between runs: dates, durations and random ids.
+# Each page's function, and the section whose last output block it must print.
+SETUPS = {
+    "embedding": ("rust_proxy", "Check the result"),
+    "kubernetes": ("fleet_status", "Check the result"),
+    "litellm": ("litellm_pods", "Quick start"),
+    "sidecar": ("fleet_status", "Check the result"),
+    "verifying": ("verified_fleet", "Read the result"),
+}
+SLOW = {"litellm", "verifying"}
+
+# Text that differs between runs: dates, durations, random ids, and the measurements in a row of `quotum verify`.
 VARIABLE = [
     r"\d{4}-\d\d-\d\d[T ][\d:.]+",
     r"(?<= in )[\d.]+ (s|min|h|days)\b",
+    r"(?<=Waiting )\d+",
+    r" +\d+% +\d+ +\d+ +\d+%  (true|-   )",
     r"(?<=It resets in ).+",
     r"(?<=retry-after: )\d+",
     r'(?<=_ms": )\d+',
@@ -53,15 +68,20 @@ VARIABLE = [
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 UNSHARE = ["unshare", "--user", "--map-root-user", "--net", "--pid", "--fork", "--kill-child"]
 SETUP = "set -e; exec 2>&1; ip link set lo up; mkfifo started; exec 3<>started\n"
+BLOCK = re.compile(r"^```(\w*)\n(.*?)^```", re.M | re.S)
 END = "(end of block)"
 
 
 def example(page: Path) -> tuple[str, str]:
     """Returns a page's example as a shell script, and its expected output."""
     sections = dict(section.split("\n", 1) for section in page.read_text().split("\n## "))
+    if page.stem in SETUPS:
+        function, heading = SETUPS[page.stem]
+        outputs = [text for language, text in BLOCK.findall(sections[heading]) if language in ("", "text")]
+        return f'{SETUP}PAGE={shlex.quote(str(page.resolve()))}; . "$ROOT/tests/examples/setups.sh"; {function}', outputs[-1]
     script, expected = SETUP, ""
     for heading in GUIDES[page.stem]:
-        blocks = re.findall(r"^```(\w*)\n(.*?)^```", sections.get(heading, ""), re.M | re.S)
+        blocks = BLOCK.findall(sections.get(heading, ""))
         if all(language for language, _ in blocks):
             sys.exit(f"{page} shows no output under '{heading}'. Add it, or update GUIDES.")
         for language, text in blocks:
@@ -76,15 +96,16 @@ def example(page: Path) -> tuple[str, str]:
     return script, expected
 
 
-def run(quotum: Path, script: str) -> tuple[str, str]:
+def run(quotum: Path, script: str, timeout: int) -> tuple[str, str]:
     """Returns a script's output and its servers' log. The servers end with the process namespace."""
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "quotum").symlink_to(quotum)
         log = Path(folder, "log")
         log.touch()
         environment = {"PATH": f"{folder}:{os.environ['PATH']}:/usr/sbin", "HOME": folder}
+        environment |= {"ROOT": str(DOCS.parent), "BINARIES": str(quotum.parent)}
         command = [*UNSHARE, "bash", "-c", script]
-        shell = subprocess.run(command, cwd=folder, env=environment, input="", capture_output=True, text=True, timeout=60)
+        shell = subprocess.run(command, cwd=folder, env=environment, input="", capture_output=True, text=True, timeout=timeout)
         status = f"(exit code {shell.returncode})\n" if shell.returncode else ""
         return shell.stdout + shell.stderr + status, log.read_text()
 
@@ -98,7 +119,7 @@ def check(quotum: Path, page: Path) -> bool:
     deadline = time.monotonic() + 30
     while True:
         start = time.time()
-        output, log = run(quotum, script)
+        output, log = run(quotum, script, 600 if page.stem in SLOW else 120)
         difference = "\n".join(difflib.unified_diff(masked(expected), masked(output), str(page), "output", lineterm=""))
         if not difference:
             return True
@@ -112,7 +133,7 @@ def check(quotum: Path, page: Path) -> bool:
 def main() -> None:
     if len(sys.argv) < 2:
         sys.exit(__doc__)
-    pages = [Path(page) for page in sys.argv[2:]] or [DOCS / f"{name}.md" for name in GUIDES]
+    pages = [Path(page) for page in sys.argv[2:]] or [DOCS / f"{name}.md" for name in [*GUIDES, *SETUPS] if name not in SLOW]
     failed = [page.name for page in pages if not check(Path(sys.argv[1]).resolve(), page)]
     if failed:
         sys.exit(f"The output differs from these pages: {', '.join(failed)}")

@@ -6,6 +6,7 @@ import os
 import re
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -23,6 +24,18 @@ EXAMPLES = [
 def test_an_example_runs(example: str) -> None:
     environment = {name: value for name, value in os.environ.items() if not name.startswith("QUOTUM_")}
     subprocess.run([sys.executable, "-c", example], check=True, env=environment)
+
+
+def test_the_guide_shows_the_output_of_its_last_example() -> None:
+    section = (ROOT / "docs/python.md").read_text().split("## Check the result")[1]
+    example, expected = re.findall(r"^```\w*\n(.*?)^```", section, re.M | re.S)
+    while True:
+        start = time.time()
+        output = subprocess.check_output([sys.executable, "-c", example], env={}, text=True)
+        # The limit resets at a full minute, so a run near one is repeated.
+        if (start - 1) // 60 == (time.time() + 1) // 60:
+            break
+    assert output.split("Try again in")[0] == expected.split("Try again in")[0]
 
 
 def test_the_pages_have_examples() -> None:

@@ -13,6 +13,7 @@ from mock_upstream import MockUpstream, Response, completion
 
 PAGE = (Path(__file__).parents[3] / "docs/python-frameworks.md").read_text()
 SETUP, LANGCHAIN, LANGCHAIN_ANTHROPIC, PYDANTIC_AI, AGENTS = re.findall(r"^```py\n(.*?)^```", PAGE, re.M | re.S)
+[REASON] = re.findall(r"`(the quota of .*)`", PAGE)
 
 
 class Recipes(unittest.TestCase):
@@ -38,7 +39,7 @@ class Recipes(unittest.TestCase):
         for call in calls:
             self.assertEqual(eval(call, names), "ok")
         for call in calls:
-            with self.assertRaisesRegex(Exception, "requests per day .* has too little left for this request"):
+            with self.assertRaisesRegex(Exception, re.escape(REASON).replace("600", str(len(calls))).replace("60s", "day .*")):
                 eval(call, names)
         self.assertEqual(self.received, len(calls))
         with self.assertRaisesRegex(TypeError, "docs/python-frameworks.md"):
