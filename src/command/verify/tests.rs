@@ -183,7 +183,9 @@ fn a_needless_delay_fails_and_a_busy_machine_gives_no_verdict() {
 
 #[tokio::test]
 async fn only_one_request_is_sent_unless_it_reaches_the_stub() {
-    for (status, message) in [(200, "without reaching the stub"), (401, "--header"), (307, "307"), (429, "429")] {
+    for (status, message) in
+        [(200, "without reaching the stub"), (401, "--header"), (307, "307"), (429, "rejected the first request")]
+    {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (options, requests) =
             (options(&format!("--url {0},{0}", listener.local_addr().unwrap())), Arc::new(AtomicUsize::new(0)));

@@ -249,8 +249,7 @@ impl Callers {
             self.telemetry.ignored_name();
         }
         let Some(Authenticated { identity, table }) = caller else { return Payers::default() };
-        let slots = table.slot_rules.of((&identity.hash, &identity.entry), headers, model);
-        Payers { slots, ..table.payers(identity, headers, model) }
+        table.payers(identity, headers, model)
     }
 
     /// Counts a request that some limit rejected, for each caller that it would have been charged to.
@@ -319,7 +318,7 @@ impl CallerTable {
     fn payers(&self, Identity { hash, entry, .. }: &Identity, headers: &HeaderMap, model: &str) -> Payers {
         let own = entry.has_limits().then(|| self.keys.get(hash)?.own.as_ref()).flatten();
         let templates = self.templates.iter().filter(|template| own.is_none() || template.labels != [KEY]);
-        let mut payers = Payers::default();
+        let mut payers = Payers { slots: self.slot_rules.of((hash, entry), headers, model), ..Payers::default() };
         if let Some(own) = own {
             own.add_payers(&[KEY.to_owned()], &[&hash[..]], entry, &mut payers);
         }
