@@ -24,6 +24,12 @@ STARTUP_SECONDS = 600
 _ports = itertools.count(10_000)
 
 
+def has_share(admin: str) -> bool:
+    """A pod that has stopped waiting for a slow peer is ready, but has no share until the next window."""
+    with urllib.request.urlopen(f"http://{admin}/status", timeout=60) as response:
+        return bool(json.load(response)["has_share"])
+
+
 def new_address() -> str:
     return f"127.0.0.1:{next(_ports)}"
 
@@ -71,7 +77,7 @@ class Fleet(contextlib.ExitStack):
     def wait(self) -> None:
         deadline = time.monotonic() + STARTUP_SECONDS
         # LiteLLM's Rust server has no health check, and returns 501 once it listens.
-        while any(status_of(*probe) not in (200, 501) for probe in self.probes):
+        while any(status_of(*probe) not in (200, 501) for probe in self.probes) or not all(map(has_share, self.admins)):
             assert time.monotonic() < deadline and all(it.poll() is None for it in self.processes), self.logs()
             time.sleep(0.5)
 
