@@ -34,6 +34,9 @@ def call(fleet, number, stop, outcomes):
             try:
                 url = f"{lengths.choice(fleet.urls())}/v1/chat/completions"
                 response = client.post(url, json=BODY, headers=headers)
+                if response.status_code == 429 and "shutting down" in response.text and not url.startswith(tuple(fleet.urls())):
+                    outcomes.append("shutting down")  # A pod that has left the load balancer rejects its queue.
+                    continue
                 outcomes.append("complete" if "[DONE]" in response.text else str(response.status_code))
             except httpx.TransportError:
                 outcomes.append("lost")
@@ -96,4 +99,4 @@ def test_three_proxies_share_four_slots():
         print(json.dumps({**figures, "after_rollout": after_rollout, "after_kill": Counter(outcomes)}))
         assert peak == SLOTS
         assert used >= 0.95
-        assert after_rollout.keys() <= {"complete", "lost"}
+        assert after_rollout.keys() <= {"complete", "lost", "shutting down"}
