@@ -108,7 +108,8 @@ class Native(unittest.TestCase):
 
     def test_gemini_cli(self):
         env = {"GOOGLE_GEMINI_BASE_URL": self.start(window="24h"), "GEMINI_API_KEY": KEY, "GEMINI_CLI_TRUST_WORKSPACE": "true"}
-        settings = {"security": {"auth": {"selectedType": "gemini-api-key"}}}
+        # The stub repeats one word, which the CLI would discard as a loop.
+        settings = {"security": {"auth": {"selectedType": "gemini-api-key"}}, "model": {"disableLoopDetection": True}}
         (self.fleet.folder / ".gemini").mkdir()
         (self.fleet.folder / ".gemini/settings.json").write_text(json.dumps(settings))
         self.run_agent("gemini", "--model", GEMINI, "--prompt", "Say hello.", **env)
