@@ -54,7 +54,9 @@ litellm_pods() {
     cd "$ROOT" && eval "$(block console 2)"
 }
 
+# The report starts with an empty line, which the page leaves out.
 verified_fleet() {
     three_pods test
-    eval "$(block console 1) --kind fixed --workload fits,burst,stream" 2>>log
+    eval "$(block console 1) --kind fixed --workload fits,burst,stream" 2>>log | sed '1{/^$/d}'
+    return "${PIPESTATUS[0]}"
 }
