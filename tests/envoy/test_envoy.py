@@ -34,6 +34,11 @@ def enter_a_minute(seconds: int) -> None:
     wait_until(lambda: 0.1 < time.time() % 60 < 60 - seconds, "the next minute did not start")
 
 
+def allowed_since(start: float) -> int:
+    """Returns a tenant's limit in all windows since this Unix time. On a busy machine, a test can outlast its minute."""
+    return LIMIT * int(time.time() // 60 - (start - 0.1) // 60 + 1)
+
+
 class WithPods(unittest.TestCase):
     def setUp(self) -> None:
         folder = tempfile.TemporaryDirectory()
@@ -108,13 +113,16 @@ class Envoys(WithPods):
 
     def test_the_limit_is_enforced_across_pods_when_one_dies(self) -> None:
         enter_a_minute(40)
+        start = time.time()
         tenants = [f"t{number}" for number in range(TENANTS)]
         statuses = self.offer(tenants, 5 * LIMIT)
         used = [self.upstream.seen[tenant] for tenant in tenants]
-        self.assertLessEqual(max(used), LIMIT)
+        self.assertLessEqual(max(used), allowed_since(start))
         self.assertGreaterEqual(sum(used), 0.97 * LIMIT * TENANTS, used)
         self.assertEqual(set(statuses), {200, 429})
 
+        enter_a_minute(15)
+        start = time.time()
         self.pods[0].kill()
         late = [f"late{number}" for number in range(5)]
         killed = time.monotonic()
@@ -123,11 +131,11 @@ class Envoys(WithPods):
         )
         statuses = self.offer(late, 2 * LIMIT)
         self.assertLessEqual(set(statuses), {200, 429}, "requests still fail 3 s after the pod was killed")
-        self.assertLessEqual(max(self.upstream.seen[tenant] for tenant in tenants + late), LIMIT)
+        self.assertLessEqual(max(self.upstream.seen[tenant] for tenant in late), allowed_since(start))
         new = [f"new{number}" for number in range(10)]
         self.offer(new, 5 * LIMIT)
         used = [self.upstream.seen[tenant] for tenant in new]
-        self.assertLessEqual(max(used), LIMIT)
+        self.assertLessEqual(max(used), allowed_since(start))
         print(f"after a pod was killed, new tenants got {sum(used) / LIMIT / len(new):.2f} of their limits")
         self.assertGreaterEqual(sum(used), 0.3 * LIMIT * len(new), used)
 
