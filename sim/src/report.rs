@@ -121,7 +121,9 @@ impl Summary {
         };
         at_least("mean efficiency", mean(&self.efficiencies), requires.efficiency);
         at_least("mean efficiency of components", mean(&self.components), requires.efficiency_of_components);
-        for (what, share) in requires.sometimes {
+        // A sweep with fewer seeds than the scenario needs can miss a rare case by chance.
+        let cases = if self.seeds < requires.seeds { &[] } else { requires.sometimes };
+        for (what, share) in cases {
             let reached = self.reached.get(what).copied().unwrap_or(0) as f64 / self.seeds as f64;
             at_least(&format!("the fraction of seeds that reached {what:?}"), Some(reached), *share);
         }
@@ -291,3 +293,16 @@ const MIN_SEEDS: u64 = 50;
 /// How much simulated time before a violation the failure report shows events for.
 const CONTEXT: crate::Micros = 1_500_000;
 const MAX_LINES: usize = 40;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn coverage_is_required_only_of_enough_seeds() {
+        let slots = crate::catalogue::scenarios().find(|scenario| scenario.name == "slots").unwrap();
+        let missed = |seeds| Summary { seeds, ..Summary::default() }.shortfalls(slots).len();
+        assert_eq!(missed(slots.requires.seeds - 1), 0);
+        assert_eq!(missed(slots.requires.seeds), slots.requires.sometimes.len());
+    }
+}

@@ -47,7 +47,8 @@ pub(crate) struct Requires {
     pub(crate) uncovered: bool,
     /// Coverage: named cases, each with the minimum fraction of seeds in which it must occur.
     pub(crate) sometimes: &'static [(&'static str, f64)],
-    /// The fewest seeds that cover the scenario's cases. A sweep over all scenarios runs at least this many.
+    /// The fewest seeds that cover the scenario's cases. Coverage is not checked in a smaller sweep, and a sweep over
+    /// all scenarios runs at least this many.
     pub(crate) seeds: u64,
 }
 
