@@ -82,6 +82,18 @@ impl Accounts {
         marked.len() + 1
     }
 
+    /// Returns spare quota that this replica fetched after its handoff began, because the handoff may not include it.
+    /// It goes to the caller's primary or, if no peer can be the primary, to the handoff target.
+    pub(super) fn pass_on(&mut self, key: AccountKey, fleet: &Snapshot) {
+        let Some(leaving) = fleet.leaving() else { return };
+        let peer_waits = self.accounts.get(key).is_some_and(|account| account.others.iter().any(|it| it.need > 0));
+        if !peer_waits && !self.waiting.contains_key(&key) {
+            let primary = fleet.primary(key.caller, key.start);
+            let peer = if primary == fleet.me() { leaving.target } else { primary };
+            self.return_rights_to(peer, key, u64::MAX, fleet);
+        }
+    }
+
     /// Handles a leaving replica's summary of one window, and replies with the number of its callers that have arrived.
     /// Once all have, this replica allocates the leaver's share to any other caller. The summary is ignored until the
     /// share assignments in the bit mask `seats` have arrived, and if this replica is leaving too.

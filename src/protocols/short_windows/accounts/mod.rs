@@ -285,6 +285,7 @@ impl Accounts {
             !matches!(totals.say, CallerOp::Recall | CallerOp::Unplaced { .. } | CallerOp::Full);
         let unacknowledged = account.merge_totals(index, totals.given, totals.had);
         account.others[index].owed = totals.owed;
+        let was_requested = account.others[index].requested_at.is_some();
         let (mut denied, mut again) = (None, false);
         match totals.say {
             CallerOp::Ask { need, want } => {
@@ -324,7 +325,7 @@ impl Accounts {
                 let other = &mut account.others[index];
                 // Mark the initial shares as recalled only if this is a reply to our recall. A refund that the peer
                 // returns unasked says nothing about them.
-                account.is_collected |= other.requested_at.is_some();
+                account.is_collected |= was_requested;
                 (other.requested_at, other.may_hold_rights) = (None, left > 0 || unacknowledged > 0);
             }
         }
@@ -334,6 +335,13 @@ impl Accounts {
             account.reject_until(least, why, now.plus(REJECTION_TTL));
         }
         self.serve(name, denied, again, fleet);
+        // Only replies are passed on, or two leaving replicas could return the same quota to each other forever.
+        if self.shares.is_closed
+            && was_requested
+            && matches!(totals.say, CallerOp::Give { .. } | CallerOp::Return { .. })
+        {
+            self.pass_on(name, fleet);
+        }
         self.fill_wallet(name);
     }
 
@@ -499,12 +507,15 @@ impl Accounts {
 
     /// Returns unused rights to the caller's primary, up to the given amount.
     fn return_rights(&mut self, name: AccountKey, max: u64, fleet: &Snapshot) {
-        let primary = fleet.primary(name.caller, name.start);
+        self.return_rights_to(fleet.primary(name.caller, name.start), name, max, fleet);
+    }
+
+    fn return_rights_to(&mut self, peer: ReplicaId, name: AccountKey, max: u64, fleet: &Snapshot) {
         let Some(account) = self.accounts.get_mut(name) else { return };
-        if primary == fleet.me() || account.free() == 0 || max == 0 {
+        if peer == fleet.me() || account.free() == 0 || max == 0 {
             return;
         }
-        let index = account.index_of(primary);
+        let index = account.index_of(peer);
         account.transfer(index, max);
         let left = account.free();
         self.send(name, index, CallerOp::Return { left }, fleet);

@@ -425,6 +425,29 @@ fn new_callers_have_their_limit_after_all_replicas_were_replaced() {
 }
 
 #[test]
+fn quota_fetched_after_the_handoff_does_not_leave_with_the_replica() {
+    for (replicas, is_listed, caller) in [1, 2, 3].into_iter().flat_map(|it| (0..8).map(move |n| (it, n < 4, n))) {
+        let mut world = World::new(replicas, 100);
+        if is_listed {
+            world.request(0, caller, 1, WAIT);
+            world.deliver_all();
+        }
+        world.join(Timestamp::from_unix_ms(BEGIN + 4 * WINDOW), 0);
+        world.leave(0, replicas);
+        while !world.hand_over(0, usize::MAX) {
+            world.deliver_all();
+        }
+        world.request(0, caller, 1, WAIT);
+        world.deliver_all();
+        world.end(0);
+        let used = |world: &World| world.held.iter().map(|held| held.amount).sum::<u64>();
+        world.request(replicas, caller, 100 - used(&world), WAIT);
+        world.deliver_all();
+        assert_eq!(used(&world), 100, "caller {caller} with {replicas} replicas");
+    }
+}
+
+#[test]
 fn incomplete_handoff_allocates_no_shares() {
     let mut world = World::new(1, 100);
     for caller in 0..10 {
