@@ -117,8 +117,12 @@ def main() -> int:
         images.build(image)
     cluster = Cluster(arguments.state, images)
     report("cluster", f"ready; logs go to {out}")
+    # Each start of LiteLLM keeps a core busy for half a minute, which would delay other scenarios' requests into the next window.
+    heavy = [name for name in names if name.startswith("litellm-")]
+    problems: dict[str, list[str]] = {}
     with ThreadPoolExecutor(arguments.jobs) as pool:
-        problems = dict(zip(names, pool.map(lambda name: play(name, cluster, out, arguments.utilisation), names)))
+        for batch in ([name for name in names if name not in heavy], heavy):
+            problems.update(zip(batch, pool.map(lambda name: play(name, cluster, out, arguments.utilisation), batch)))
     for name in names:
         for problem in problems[name]:
             print(f"FAILED {name}: {problem}")
