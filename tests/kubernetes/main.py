@@ -117,7 +117,7 @@ def main() -> int:
         images.build(image)
     cluster = Cluster(arguments.state, images)
     report("cluster", f"ready; logs go to {out}")
-    # Each start of LiteLLM keeps a core busy for half a minute, which would delay other scenarios' requests into the next window.
+    # Each start of LiteLLM keeps a core busy for half a minute, which would delay other scenarios' requests.
     heavy = [name for name in names if name.startswith("litellm-")]
     problems: dict[str, list[str]] = {}
     with ThreadPoolExecutor(arguments.jobs) as pool:
