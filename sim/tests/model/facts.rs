@@ -164,11 +164,11 @@ fn of_window(fleet: &Fleet, state: &State, book: &mut TransitionCache, window: u
     let holders =
         (0..state.started).filter(|life| held[usize::from(*life)].is_some()).fold(0, |mask, life| mask | 1 << life);
     let excepted = bits(holders).fold(0, |mask, life| mask | state.processes[usize::from(life)].excepted);
-    let mut total = 0;
-    for life in (0..state.started).filter(|life| excepted & (1 << life) == 0) {
-        total += fleet.rights(state, book, life, window);
-    }
-    facts.add(Fact::OverLimit, total > LIMIT as i64);
+    // The exception covers a dead process's share, including units that it transferred, but not units that it received.
+    let spent_again: i64 =
+        bits(excepted).filter_map(|life| held[usize::from(life)]).map(|it| i64::from(it.share)).sum();
+    let total: i64 = (0..state.started).map(|life| fleet.rights(state, book, life, window)).sum();
+    facts.add(Fact::OverLimit, total > LIMIT as i64 + spent_again);
     for a in bits(holders) {
         for b in bits(holders & !(1 << a)) {
             let (of_a, of_b) = (&state.processes[usize::from(a)], &state.processes[usize::from(b)]);
