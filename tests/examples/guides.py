@@ -56,7 +56,7 @@ VARIABLE = [
     r"\d{4}-\d\d-\d\d[T ][\d:.]+",
     r"(?<= in )[\d.]+ (s|min|h|days)\b",
     r"(?<=Waiting )\d+",
-    r" +\d+% +\d+ +\d+ +\d+%  (true    |too long|-       )",
+    r" +\d+% +\d+ +\d+ +\d+%  (true|-   )",
     r"(?<=It resets in ).+",
     r"(?<=retry-after: )\d+",
     r'(?<=_ms": )\d+',
