@@ -13,7 +13,7 @@ use crate::layer::observer::Observer;
 use crate::layer::price::blocked::Owner;
 use crate::layer::price::spend::BudgetPayer;
 use crate::layer::refusal::{self, Family, Refusal};
-use crate::layer::response::caller_charge::{CallerLabels, CallerReservation, Payer, observe, reserve};
+use crate::layer::response::caller_charge::{Attempt, CallerLabels, CallerReservation, Payer, observe, reserve_for};
 use crate::layer::response::charge::Charge;
 use crate::layer::response::observation::Ending;
 use crate::layer::response::settle::Settle;
@@ -131,7 +131,7 @@ impl<'a> CallerAdmission<'a> {
         for caller in this.take_slots().await? {
             this.would_refuse(caller, None);
         }
-        this.reserve_enforced().await?;
+        this.reserve_enforced(Attempt::First).await?;
         if !payers.observed.is_empty() {
             for (caller, quota) in Box::pin(observe(&payers.observed, &demand, &mut this.reservations)).await {
                 this.would_refuse(caller, Some(quota));
@@ -177,7 +177,7 @@ impl<'a> CallerAdmission<'a> {
             self.slots.clear();
             let Some(granted) = decision.await else { return Ok(None) };
             self.take_slots().await?;
-            self.renew().await.map(|()| Some(granted))
+            self.reserve_again(Attempt::First).await.map(|()| Some(granted))
         })
         .await
     }
@@ -188,8 +188,8 @@ impl<'a> CallerAdmission<'a> {
         self.exceeded.push((owner, quota));
     }
 
-    async fn reserve_enforced(&mut self) -> Result<(), Refusal> {
-        match reserve(&self.payers.enforced, &self.demand, self.metrics).await {
+    async fn reserve_enforced(&mut self, attempt: Attempt) -> Result<(), Refusal> {
+        match reserve_for(attempt, &self.payers.enforced, &self.demand, self.metrics).await {
             Ok(reservations) => self.reservations = reservations,
             Err((mut rejected, claim)) => {
                 Box::pin(rejected.denied.refresh(&self.payers.callers(), FLEET_USAGE_TIMEOUT)).await;
@@ -199,13 +199,17 @@ impl<'a> CallerAdmission<'a> {
         Ok(())
     }
 
-    /// Reserves again, for another attempt or in a new window. A reservation that is still held is refunded first.
+    /// Reserves for another attempt, after an upstream's error. A reservation that is still held is refunded first.
     ///
     /// # Errors
     /// As [`CallerAdmission::new`].
     pub async fn renew(&mut self) -> Result<(), Refusal> {
+        self.reserve_again(Attempt::Further).await
+    }
+
+    async fn reserve_again(&mut self, attempt: Attempt) -> Result<(), Refusal> {
         self.reservations.clear();
-        self.reserve_enforced().await?;
+        self.reserve_enforced(attempt).await?;
         observe(&self.payers.observed, &self.demand, &mut self.reservations).await;
         Ok(())
     }
@@ -222,7 +226,7 @@ impl<'a> CallerAdmission<'a> {
         }
         self.metrics.late();
         if !is_current(self) {
-            Box::pin(self.renew()).await?;
+            Box::pin(self.reserve_again(Attempt::First)).await?;
         }
         Ok(charge.is_current() && is_current(self))
     }

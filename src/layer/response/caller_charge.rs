@@ -67,12 +67,31 @@ const BEHIND_OWN_BY_PROMPT: &str = "Requests of this caller that are still in fl
                                     concurrent request reserves the upper bound of its prompt. Wait for a response.";
 const STRICT: &str = "With `reserve: bound`, a request reserves the upper bound of its prompt plus max_tokens.";
 
+/// Which of a request's attempts a reservation is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::layer) enum Attempt {
+    First,
+    /// One after an upstream's error. If it is rejected, the client usually gets that error and no time to come back,
+    /// so it takes no turn in the caller's backlog.
+    Further,
+}
+
 /// Reserves in the limits of all payers of a request. Reservations that are dropped before the request is sent are
 /// refunded.
 ///
 /// # Errors
 /// Returns the limit that rejected the request, and the claim made against it. Nothing is charged.
 pub async fn reserve(
+    payers: &[Payer],
+    demand: &Demand,
+    observer: &dyn Observer,
+) -> Result<Vec<CallerReservation>, (Rejected, Claim)> {
+    reserve_for(Attempt::First, payers, demand, observer).await
+}
+
+/// Like [`reserve`], for any attempt.
+pub(in crate::layer) async fn reserve_for(
+    attempt: Attempt,
     payers: &[Payer],
     demand: &Demand,
     observer: &dyn Observer,
@@ -85,7 +104,7 @@ pub async fn reserve(
         let shown = &payer.shown;
         let (permit, ticket) = payer.reserve(demand).await.map_err(|(rejected, claim)| {
             observer.refused_to(&shown.each, &shown.who);
-            (payer.with_retry_time(rejected, &payers[index + 1..], demand), claim)
+            (payer.with_retry_time(rejected, &payers[index + 1..], demand, attempt), claim)
         })?;
         paid.push(CallerReservation {
             _in_flight: permit.in_flight(),
@@ -123,12 +142,14 @@ pub async fn observe<'a>(
 
 impl Payer {
     /// Gives a rejection its turn in the caller's backlog, or replaces it if a later payer's limit is spent for longer.
-    fn with_retry_time(&self, mut rejected: Rejected, later: &[Self], demand: &Demand) -> Rejected {
+    fn with_retry_time(&self, mut rejected: Rejected, later: &[Self], demand: &Demand, attempt: Attempt) -> Rejected {
         let (caller, standing) = (&self.caller, *rejected.denied.denied.standing());
         let (estimate, share) =
             (demand.estimate(Capacity::of(caller.quotas())), standing.limit.div_ceil(caller.pods()));
         let room = Room { usage: estimate.amount(standing.quota.unit()), now: share, per_slice: share };
-        self.estimates.backlogs.spread(caller.id(), &mut rejected.denied.denied, room, caller.now());
+        if attempt == Attempt::First {
+            self.estimates.backlogs.spread(caller.id(), &mut rejected.denied.denied, room, caller.now());
+        }
         let least = |quota: Quota| {
             estimate
                 .amount(quota.unit())
