@@ -160,6 +160,16 @@ fn the_delay_covers_every_limit_that_is_short() {
     assert!(denied.denied.retry_after() > Some(Duration::from_secs(3_400)));
 }
 
+#[tokio::test]
+async fn a_request_does_not_count_against_itself_in_its_rejection() {
+    let clock = not_waiting(limit()).fleet.pods[0].clock.clone();
+    let requests = Quota::requests(1).per(Duration::from_secs(10));
+    let limiter = quotum::Limiter::builder().clock(clock).build().unwrap();
+    let caller = limiter.callers("key", [limit(), requests]).unwrap().caller(["a"]);
+    caller.acquire(Claim::tokens(1)).await.unwrap().start();
+    assert_eq!(caller.acquire(Claim::tokens(20_000)).await.unwrap_err().denied.by(), requests);
+}
+
 #[test]
 fn the_delay_counts_on_refunds_as_far_as_they_reach() {
     let mut simulation = not_waiting(limit());

@@ -113,7 +113,14 @@ impl Caller {
                 // Boxed, so that it does not enlarge the future of a request that has only short windows.
                 Accounts::Long(quota) => Box::pin(self.acquire_long(limited, quota, claim)).await,
             };
-            permit.hold(index, start.map_err(|reason| self.denied(limited, claim, reason))?);
+            match start {
+                Ok(start) => permit.hold(index, start),
+                Err(reason) => {
+                    // Refund first, or the rejection would count the request's own reservations as usage.
+                    drop(permit);
+                    return Err(self.denied(limited, claim, reason));
+                }
+            }
         }
         if let Some(limited) = self.of.limits.iter().find(|limited| limited.table().is_none())
             && let Err(why) = Box::pin(self.back_up(&permit)).await
