@@ -411,7 +411,11 @@ fn check_429(history: &History<'_>, id: usize, verdict: &mut Verdict) -> Result<
             // learned from the upstream's 429s.
             return ensure(may_be_paused(history, id, number), || "the deployment is far below its limit".into());
         };
-        let (view, others) = load(history, id, number, limit);
+        let (mut view, others) = load(history, id, number, limit);
+        if history.setup.deployments[number].reserve == "auto" {
+            // Slow start reserves up to twice `default_max_tokens` (docs/charging.md).
+            view.expected_output = view.expected_output.max(2 * history.setup.default_max_tokens);
+        }
         let limits = history.setups(None, 0, view.to).filter_map(|setup| setup.deployments[number].tight).collect();
         let own = (0..history.replies.len()).filter(|other| history.script.requests[*other].tenant == request.tenant);
         (view, limits, others, own.collect())
@@ -429,7 +433,9 @@ fn check_429(history: &History<'_>, id: usize, verdict: &mut Verdict) -> Result<
     // The same caller's earlier rejections come first, at this pod's share of the rate.
     let is_ahead = |other: &usize| {
         let (sent, answer) = (&history.script.requests[*other], &history.replies[*other]);
-        *other != id && sent.pod == request.pod && answer.status == Some(429) && answer.began <= reply.began
+        // A client can hang up between the pod's decision and the arrival of its 429.
+        let may_be_rejected = answer.status.map_or(history.attempts_of[*other].is_empty(), |status| status == 429);
+        *other != id && sent.pod == request.pod && may_be_rejected && answer.began <= reply.began
     };
     let backlog: u64 = siblings.into_iter().filter(is_ahead).map(|other| history.ceiling(other, view)).sum();
     let slices = (backlog * history.script.versions[0].loaded.len() as u64).div_ceil(figures.limit);
