@@ -80,6 +80,17 @@ fn rejected_requests_destroy_no_quota() {
 }
 
 #[test]
+fn a_pod_that_collects_more_than_it_uses_lets_no_quota_expire() {
+    let mut fleet = full_fleet(2, |_| {});
+    acquire(&mut fleet, 0, 3_000).unwrap().settle(3_000);
+    assert!(acquire(&mut fleet, 0, 5_000).is_err());
+    // Three refills fill the bucket only if each pod has paid half.
+    fleet.run_until(203_500);
+    acquire(&mut fleet, 1, 7_000).unwrap().settle(7_000);
+    assert!(acquire(&mut fleet, 0, 1).is_err());
+}
+
+#[test]
 fn late_refund_of_transferred_quota_can_be_spent_until_it_expires() {
     // Of a refund of the refills of seconds 1 to 3, all is valid in second 5, and one refill in second 9.
     for (second, spendable) in [(5, 5_000), (9, 7_000)] {

@@ -72,8 +72,8 @@ pub(crate) struct Account {
     /// Usage in this time slice that is no longer deducted from a token bucket's unspent quota. It happened before the
     /// replica joined a fleet, and joining discarded the quota that it was charged to.
     written_off: i64,
-    /// In an ended slice of a token bucket, the value of [`Account::own_use`] at the latest carry-over.
-    pub(crate) deducted: i64,
+    /// In an ended slice of a token bucket, the value of [`Account::own_use`] at the latest carry-over, if there was one.
+    pub(crate) deducted: Option<i64>,
     /// When unspent quota of this ended slice of a token bucket last went back to peers.
     pub(crate) returned_at: Timestamp,
     /// Quota that is set aside on disk, so that a restarted process can recover it. It is not in any wallet, so
@@ -126,7 +126,7 @@ impl Account {
             has_ceiling: false,
             carried: 0,
             written_off: 0,
-            deducted: 0,
+            deducted: None,
             returned_at: Timestamp::ZERO,
             persisted: 0,
             store_index: None,
@@ -271,16 +271,19 @@ impl Account {
 
     /// Returns how much of an ended slice of a token bucket should go back to the peers that paid for it.
     ///
-    /// That is all received quota that was neither used nor passed on. Late refunds also go to those peers until this
-    /// replica pays an even part of the slice's usage. Otherwise its own quota would expire unused while theirs runs
-    /// out. Returning this amount never raises [`Account::own_use`] above what the carry-over has already deducted.
+    /// That is all received quota that was neither used nor passed on. Its own quota and late refunds also go to those
+    /// peers until this replica pays an even part of the slice's usage. Otherwise its own quota would expire unused while
+    /// theirs runs out. After a carry-over, returning this amount never raises [`Account::own_use`] above what that has
+    /// deducted, because the rest may have been spent in a later slice.
     pub(crate) fn returnable(&self, ring: &Wallets) -> u64 {
         let received = self.received();
         if received == 0 {
             return 0;
         }
         let usage = self.usage(ring);
-        let own_part = self.deducted.min(i64::try_from(self.even_part(ring)).unwrap_or(i64::MAX));
+        // A share that peers have reclaimed must not reach them again.
+        let max_own_use = self.deducted.unwrap_or(if self.reclaimed == 0 { i64::MAX } else { 0 });
+        let own_part = max_own_use.min(i64::try_from(self.even_part(ring)).unwrap_or(i64::MAX));
         let paid = received.saturating_add_signed(own_part);
         paid.saturating_sub(usage.used() + self.given()).min(usage.owned.max(0) as u64)
     }
@@ -398,7 +401,7 @@ impl Account {
         let owned = (balance - self.extra).max(0);
         self.rights -= owned;
         self.extra -= balance - owned;
-        (self.carried, self.deducted) = (0, 0);
+        (self.carried, self.deducted) = (0, Some(0));
         self.written_off += self.own_use(ring);
     }
 
