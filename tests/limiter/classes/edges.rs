@@ -38,6 +38,26 @@ fn class_share_decays_only_with_time_when_usage_is_unknown() {
 }
 
 #[test]
+fn quota_that_a_rejected_request_collected_is_lent_like_the_rest_of_its_class_share() {
+    let mut load = with_prior_demand(3, 90_000);
+    for pod in 0..3 {
+        take(&load, pod, "a", 100);
+    }
+    // The retries of a request that never fits keep class `b` from being idle.
+    let (b, wakes) = (load.fleet.pods[0].handle.class("b").expect("configured"), Arc::new(WakeCount::default()));
+    for _ in 0..8 {
+        let mut large = b.acquire(Claim::tokens(50_000));
+        while poll(&mut large, &wakes).is_pending() {
+            load.fleet.settle();
+            load.fleet.run(1);
+        }
+        pass(&mut load, 5);
+    }
+    let [a, b] = ["a", "b"].map(|class| (0..3).map(|pod| take(&load, pod, class, 100)).sum::<u64>());
+    assert!(a >= 29_000 && b >= 14_000, "a third of 45,000 should be left for `b` after 40 s: {a} and {b}");
+}
+
+#[test]
 #[ignore = "study: 20 pods"]
 fn large_request_gathers_its_class_share_from_more_than_16_pods() {
     let mut load = with_prior_demand(20, 20_000);

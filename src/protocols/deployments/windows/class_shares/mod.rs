@@ -82,7 +82,7 @@ struct ClassState {
     /// quota is released in steps. It is subtracted to get the usage within the step.
     before: i64,
     /// The total of quota that was received from peers for this class and released to other classes, because this class
-    /// stayed idle. It is stored as a negative number.
+    /// did not use it. It is stored as a negative number.
     forgiven: i64,
     /// The class's usage on peers, and its demand there (used plus rejected).
     used_by_peers: u64,
@@ -242,7 +242,6 @@ impl ClassShares {
             let used_by_all: u128 = all.clone().map(|index| u128::from(self.used(number(index), used))).sum();
             let asked = all.map(|index| self.classes[index].term.asked).sum();
             let part = self.part_for(asked, index, split);
-            let taken = self.taken(number(index), used);
             let stake = &mut self.classes[index];
             stake.part = part;
             let whole = u128::from(stake.part) * u128::from(self.amount) / u128::from(ONE_MILLION);
@@ -251,10 +250,24 @@ impl ClassShares {
             let used_here = used.get(index).copied().unwrap_or(0);
             stake.asked_at = if used_here > stake.seen { now } else { stake.asked_at };
             stake.seen = used_here;
-            if taken < 0 && stake.guaranteed == 0 && now.since(stake.asked_at).as_millis() >= length_ms / 6 {
-                stake.forgiven += taken;
-            }
+            let unlent = whole * u128::from(ONE_MILLION - stake.lent) / u128::from(ONE_MILLION);
+            self.release_received(number(index), unlent.saturating_sub(used_by_all) as u64, used, now);
         }
+    }
+
+    /// Releases to all classes the unused quota that peers transferred for one. After a short pause of the class, it
+    /// keeps at most what is `left` of its share in the whole fleet. After 1/6 of the window it keeps none of that quota.
+    fn release_received(&mut self, class: ClassNo, left: u64, used: &[i64], now: Timestamp) {
+        let (index, received) = (usize::from(class.0), -self.taken(class, used));
+        if received <= 0 || self.classes[index].guaranteed > 0 {
+            return;
+        }
+        let released = match now.since(self.classes[index].asked_at) {
+            idle if idle >= self.release_step.length() / 6 => received,
+            idle if idle >= SHORT_FOR => self.reserved(class, used).saturating_sub(left).min(received as u64) as i64,
+            _ => 0,
+        };
+        self.classes[index].forgiven -= released;
     }
 
     /// Returns the fraction of the limit, in millionths, to set aside for entry `index` of `classes`: 125% of the
