@@ -46,7 +46,8 @@ impl Backlogs {
     /// Postpones a rejection's retry to the first slice that the caller's earlier rejections have not filled.
     pub(super) fn spread(&self, caller: impl Hash, denied: &mut Denied, room: Room, now: Timestamp) {
         let Denied::Exhausted { standing, retry_after } = denied else { return };
-        if *retry_after >= MAX_OBEYED_DELAY {
+        // A window that has ended rejects only during the boundary guard, and says nothing about the new one.
+        if *retry_after >= MAX_OBEYED_DELAY || standing.window_end <= now {
             return;
         }
         let key = BuildHasherDefault::<DefaultHasher>::default().hash_one((caller, standing.quota));
@@ -80,5 +81,25 @@ impl Backlogs {
         if table.turns.len() < MAX_CALLERS || table.turns.contains_key(&key) {
             table.turns.insert(key, Turn { promised: turn.promised.saturating_add(room.usage), ..turn });
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Limiter, Quota};
+
+    #[test]
+    fn a_rejection_during_the_boundary_guard_is_not_postponed() {
+        let callers = Limiter::builder().build().unwrap().callers("key", [Quota::requests(1).per_minute()]).unwrap();
+        let (standing, backlogs) = (callers.caller(["a"]).standings()[0], Backlogs::default());
+        let spread = |now, retry_after| {
+            let mut denied = Denied::Exhausted { standing: Box::new(standing), retry_after };
+            backlogs.spread("a", &mut denied, Room { usage: 1, now: 0, per_slice: 1 }, now);
+            denied.retry_after()
+        };
+        let ms = Duration::from_millis;
+        spread(standing.window_end.minus(ms(1_000)), ms(3_000));
+        assert_eq!(spread(standing.window_end.plus(ms(30)), ms(20)), Some(ms(20)));
     }
 }
