@@ -251,7 +251,9 @@ impl ClassShares {
             stake.asked_at = if used_here > stake.seen { now } else { stake.asked_at };
             stake.seen = used_here;
             let unlent = whole * u128::from(ONE_MILLION - stake.lent) / u128::from(ONE_MILLION);
-            self.release_received(number(index), unlent.saturating_sub(used_by_all) as u64, used, now);
+            // Without the class's earlier demand, as in a replica that has just joined, its share is unknown.
+            let left = if asked == 0 { u64::MAX } else { unlent.saturating_sub(used_by_all) as u64 };
+            self.release_received(number(index), left, used, now);
         }
     }
 
