@@ -33,7 +33,7 @@ impl Limits {
     pub(crate) fn transferred_from_old(&self, key: KeyNo) -> u64 {
         let state = &self.keys[key];
         let first = state.window_at(state.ring.from());
-        if state.open.get(&first.number()).is_none_or(|account| account.released_steps > 0) {
+        if state.open.get(&first.number()).is_none_or(|account| account.released_steps() > 0) {
             return 0; // The first window is not open, or is already allocated.
         }
         let Some(both) = self.overlap(key, first).filter(|both| both.new == key) else { return 0 };

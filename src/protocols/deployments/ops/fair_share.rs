@@ -320,7 +320,7 @@ impl Deployments {
         let classes = &self.limits[state.limit].classes;
         let Some(account) = state.open.get(&number).filter(|_| classes.len() > 0) else { return };
         let slices = account.key.quota.slices();
-        let latest = account.released_steps.saturating_sub(1);
+        let latest = account.released_steps().saturating_sub(1);
         let release_step = slices.step_period(account.window, latest);
         let Some(shared) = state.class_windows.as_ref() else { return };
         if shared.shares(number).is_some_and(|class_shares| class_shares.release_step() == release_step) {
@@ -344,7 +344,7 @@ impl Deployments {
         let now = fleet.time.now;
         let amount = self.scale_to_provider(key, account.key.quota, amount, release_step.start(), now);
         let common = self.ceiling(fleet, key, account.window, fleet.time.now);
-        let share = match (account.released_steps, common) {
+        let share = match (account.released_steps(), common) {
             (_, Some(ceiling)) => ceiling,
             // This replica joined during the window, so it has only the quota that peers transfer to it.
             (0, None) => 0,

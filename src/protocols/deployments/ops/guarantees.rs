@@ -74,7 +74,7 @@ impl Deployments {
         let (Some(account), Some(shared), 1..) = (open.get(&number), shared, total) else { return };
         let replicas =
             self.checkpoint.as_ref().and_then(|checkpoint| checkpoint.replicas_at(account.window.start())).unwrap_or(1);
-        let share = account.key.quota.slices().released(account.released_steps).div_ceil(replicas.max(1));
+        let share = account.key.quota.slices().released(account.released_steps()).div_ceil(replicas.max(1));
         let left = account.rights().max(0) as u64;
         let covered = u128::from(left) * u128::from(Guarantee::WHOLE) / u128::from(total);
         shared.restore(number, u128::from(share.max(left)).min(covered) as u64);

@@ -84,7 +84,7 @@ impl Deployments {
             return;
         }
         let slices = account.key.quota.slices();
-        for index in 0..account.released_steps {
+        for index in 0..account.released_steps() {
             let release_step = slices.step_period(account.window, index);
             allocated.record(Shape::of(&account.key), state.enforced, release_step, now);
         }

@@ -189,9 +189,9 @@ impl Deployments {
         let can_be_charged = |account: &&mut Account| now < latest.charged_until(account.window).min(ring.until());
         for account in open.values_mut().filter(can_be_charged) {
             let slices = account.key.quota.slices();
-            while account.released_steps < slices.release_steps {
-                let release_step = slices.step_period(account.window, account.released_steps);
-                let due = if account.released_steps == 0 { account.window.opens() } else { release_step.start() };
+            while account.released_steps() < slices.release_steps {
+                let release_step = slices.step_period(account.window, account.released_steps());
+                let due = if account.released_steps() == 0 { account.window.opens() } else { release_step.start() };
                 if now < due {
                     break;
                 }
@@ -209,12 +209,12 @@ impl Deployments {
                         break;
                     }
                 }
-                let amount = slices.step_amount(account.released_steps);
+                let amount = slices.step_amount(account.released_steps());
                 let Some(share) = share(account, release_step, amount) else { break };
                 if let Some(carry) = carry {
                     carry.allocate(account.window.number(), share);
                 }
-                let is_first = account.released_steps == 0 && account.window.start() == ring.from();
+                let is_first = account.released_steps() == 0 && account.window.start() == ring.from();
                 let missing = if is_first { given_before } else { 0 };
                 let share = share.unwrap_or(0).saturating_sub(missing);
                 account.allocate(share, ring);

@@ -44,6 +44,9 @@ pub(crate) struct Merged {
     pub(crate) is_busy: bool,
 }
 
+/// [`Account::deducted`] before a slice's first carry-over, when only the balance limits what the slice may use.
+const NOT_CARRIED_OVER: i64 = i64::MAX;
+
 /// This replica's bookkeeping for one window of one quota: what it owns, has used and has transferred, and what peers
 /// have reported.
 #[derive(Debug)]
@@ -54,8 +57,8 @@ pub(crate) struct Account {
     pub(crate) mode: Mode,
     pub(crate) window: Window,
     /// The number of release steps processed so far. A long window's quota is not available all at once but released in
-    /// steps over time, and this replica may have had no share of some.
-    pub(crate) released_steps: u32,
+    /// steps over time, and this replica may have had no share of some. A window has at most 144.
+    pub(crate) released_steps: u16,
     /// The quota that this replica owns in this window, spent or not: its shares + transfers received - transfers sent
     /// + quota carried over. Negative only if a token bucket's overspending was charged to its next refill interval.
     rights: i64,
@@ -72,8 +75,9 @@ pub(crate) struct Account {
     /// Usage in this time slice that is no longer deducted from a token bucket's unspent quota. It happened before the
     /// replica joined a fleet, and joining discarded the quota that it was charged to.
     written_off: i64,
-    /// In an ended slice of a token bucket, the value of [`Account::own_use`] at the latest carry-over, if there was one.
-    pub(crate) deducted: Option<i64>,
+    /// In an ended slice of a token bucket, the value of [`Account::own_use`] at the latest carry-over, or
+    /// [`NOT_CARRIED_OVER`].
+    pub(crate) deducted: i64,
     /// When unspent quota of this ended slice of a token bucket last went back to peers.
     pub(crate) returned_at: Timestamp,
     /// Quota that is set aside on disk, so that a restarted process can recover it. It is not in any wallet, so
@@ -126,7 +130,7 @@ impl Account {
             has_ceiling: false,
             carried: 0,
             written_off: 0,
-            deducted: None,
+            deducted: NOT_CARRIED_OVER,
             returned_at: Timestamp::ZERO,
             persisted: 0,
             store_index: None,
@@ -207,9 +211,13 @@ impl Account {
         self.mode.has_rights() && self.key.quota.lifetime() == 1
     }
 
+    pub(crate) fn released_steps(&self) -> u32 {
+        self.released_steps.into()
+    }
+
     /// Returns the time up to which this window's quota has been allocated. A long window's quota is released in steps.
     pub(crate) fn allocated_until(&self) -> Timestamp {
-        match self.released_steps {
+        match self.released_steps() {
             0 => self.window.start(),
             dealt => self.key.quota.slices().step_period(self.window, dealt - 1).end(),
         }
@@ -282,7 +290,7 @@ impl Account {
         }
         let usage = self.usage(ring);
         // A share that peers have reclaimed must not reach them again.
-        let max_own_use = self.deducted.unwrap_or(if self.reclaimed == 0 { i64::MAX } else { 0 });
+        let max_own_use = if self.deducted == NOT_CARRIED_OVER && self.reclaimed > 0 { 0 } else { self.deducted };
         let own_part = max_own_use.min(i64::try_from(self.even_part(ring)).unwrap_or(i64::MAX));
         let paid = received.saturating_add_signed(own_part);
         paid.saturating_sub(usage.used() + self.given()).min(usage.owned.max(0) as u64)
@@ -401,7 +409,7 @@ impl Account {
         let owned = (balance - self.extra).max(0);
         self.rights -= owned;
         self.extra -= balance - owned;
-        (self.carried, self.deducted) = (0, Some(0));
+        (self.carried, self.deducted) = (0, 0);
         self.written_off += self.own_use(ring);
     }
 

@@ -96,9 +96,8 @@ impl Carry {
             // Stop lock-free reservations from this past refill interval, by flagging it as having queued requests.
             // Otherwise its usage could grow after it is read below.
             ring.set_queued(slice, true);
-            let own_use = account.own_use(ring);
-            account.deducted = Some(own_use);
-            gone = gone.max(self.expired(slice)) + own_use;
+            account.deducted = account.own_use(ring);
+            gone = gone.max(self.expired(slice)) + account.deducted;
         }
         gone = gone.max(self.expired(current));
         let allocated: u64 = self.shares.range(..current).map(|(_, share)| share).sum();
