@@ -71,8 +71,8 @@ const STRICT: &str = "With `reserve: bound`, a request reserves the upper bound 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::layer) enum Attempt {
     First,
-    /// One after an upstream's error. If it is rejected, the client usually gets that error and no time to come back,
-    /// so it takes no turn in the caller's backlog.
+    /// A retry or fallback after an upstream's error. If it is rejected, the client usually gets that error instead of
+    /// a 429, so it takes no turn in the caller's backlog.
     Further,
 }
 

@@ -289,7 +289,7 @@ impl Account {
             return 0;
         }
         let usage = self.usage(ring);
-        // A share that peers have reclaimed must not reach them again.
+        // Peers already spend a share that they have reclaimed, so sending it to them would let them spend it twice.
         let max_own_use = if self.deducted == NOT_CARRIED_OVER && self.reclaimed > 0 { 0 } else { self.deducted };
         let own_part = max_own_use.min(i64::try_from(self.even_part(ring)).unwrap_or(i64::MAX));
         let paid = received.saturating_add_signed(own_part);
