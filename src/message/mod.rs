@@ -238,6 +238,8 @@ pub struct Member {
     /// If the replica has left or is confirmed dead, it takes no share of windows that start at or after this time.
     pub gone: Option<Timestamp>,
     /// The sender's acknowledgement: the latest revision of replica `id`'s roster (member list) that it has read.
+    ///
+    /// In the sender's entry about itself, this is the revision that a new replica must have read to join through it.
     pub seen: u64,
 }
 

@@ -293,9 +293,12 @@ impl TransitionCache {
             return *known;
         }
         let mut message = RosterMessage::clone(&replica.roster.clone().message());
-        // Revision numbers only pace retransmission. Clear them, so that otherwise equal messages count as one.
-        message.revision = 0;
-        message.members.iter_mut().for_each(|member| member.seen = 0);
+        // Revision numbers pace retransmission. Clear them, so that otherwise equal messages count as one. Keep only
+        // whether the sender's own is ahead of the message's, which means that it is no sponsor.
+        let (from, revision) = (message.from, std::mem::take(&mut message.revision));
+        for member in &mut message.members {
+            member.seen = u64::from(member.id == from && member.seen > revision);
+        }
         let floor = message.floor;
         let message = Arc::new(message);
         let next = self.messages.len() as u32;

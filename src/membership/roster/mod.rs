@@ -72,6 +72,9 @@ pub struct Roster {
     /// The earliest window start from which this replica may take shares if it has to join the fleet again (a lower
     /// bound for `first`). Peers were already told that it takes no share of earlier windows.
     min_first: Timestamp,
+    /// The first window start of an earlier join that this replica withdrew after it had taken a share. Peers must keep
+    /// counting it as a member from then on, so it never announces a later first window.
+    held_from: Option<Timestamp>,
     /// The start of the latest window of which this replica has taken a share.
     max_start: Option<Timestamp>,
     /// Whether this replica has announced its departure. It may still admit requests until it leaves.
@@ -131,6 +134,7 @@ impl Roster {
             floor: safe_floor(now),
             first: None,
             min_first: Timestamp::ZERO,
+            held_from: None,
             max_start: None,
             retired: false,
             leaving: false,

@@ -208,9 +208,11 @@ impl Roster {
         let me = Member {
             id: self.me,
             slot: self.endpoint.clone(),
-            counts: self.first.unwrap_or(Timestamp::ZERO),
+            counts: self.first.map_or(Timestamp::ZERO, |first| self.held_from.unwrap_or(first)),
             gone: self.own_gone,
-            seen: self.revision,
+            // A replica that has joined twice does not know who took shares in between, so no newcomer may join through
+            // it. Every release that joins through a peer first waits for the revision in this field.
+            seen: self.revision + u64::from(self.held_from.is_some()),
         };
         let index = members.partition_point(|member| member.id < self.me);
         members.insert(index, me);

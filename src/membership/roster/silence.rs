@@ -34,8 +34,9 @@ impl Roster {
     pub(crate) fn silence_messages(&mut self, now: Timestamp) -> Vec<(Target, SilenceMessage)> {
         let mut messages: Vec<_> = self.reclaim_notices(now).chain(self.query()).collect();
         // Peers that count a waiting replica leave its share unused. At a cold start no peer has a share yet, and the
-        // promise would only rule out the running window.
-        let is_late = self.first.is_none() && !self.retired && now.since(self.started) >= MAX_LEAD;
+        // promise would only rule out the running window. A replica that holds a share must stay counted.
+        let is_waiting = self.first.is_none() && self.held_from.is_none() && !self.retired;
+        let is_late = is_waiting && now.since(self.started) >= MAX_LEAD;
         if is_late && self.members.values().any(|entry| entry.ack > Some(self.started)) {
             self.min_first = self.min_first.max(now.plus(MAX_LEAD + OWN_WAIT / 3));
             messages.push((Target::Everyone, SilenceMessage::Waiting(self.min_first)));

@@ -82,7 +82,8 @@ impl Roster {
         for member in message.members.iter().filter(|member| member.gone.is_some()) {
             self.members.entry(member.id).and_modify(|entry| entry.reported_gone = true);
         }
-        // A large roster arrives in parts, and only the last part carries the sender's current revision.
+        // A large roster arrives in parts, and only the last part carries the sender's current revision. A sender that
+        // cannot be a sponsor names a revision that no part carries.
         let is_complete = message.revision >= sender.seen;
         let knows_me = message.members.iter().any(|member| member.id == self.me);
         // Do not join through a leaving replica: two of them could each admit a newcomer that the other never learns of
@@ -165,6 +166,7 @@ impl Roster {
     /// Undoes a join that was made through a running member, and starts over like a replica that has not read discovery
     /// yet.
     fn join_again(&mut self) {
+        self.held_from = self.held_from.or(self.first.filter(|first| self.has_frozen(*first)));
         self.min_first = self.first.take().unwrap_or(self.min_first);
         self.first_lookup = None;
         self.members.values_mut().for_each(|entry| (entry.sponsor, entry.alive_after_lookup) = (None, false));

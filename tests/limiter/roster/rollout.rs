@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use quotum::Claim;
-use quotum::ledger::{Directory, FirstWindow, Ledger, Note, OnSilence, RosterNote, RosterSettings};
+use quotum::ledger::{Directory, FirstWindow, Ledger, Message, Note, OnSilence, RosterNote, RosterSettings};
 
 use super::{LIMIT, MINUTE, START, quota, settings};
 use crate::fleet::{Fleet, address};
@@ -105,6 +105,82 @@ fn an_unlisted_newcomer_takes_no_share_after_its_sponsor_crashed_and_restarted()
     fleet.run_until(START + 2 * MINUTE + 1_000);
     assert_eq!(fleet.pods[newcomer].drain(1), LIMIT / 2);
     assert_eq!(fleet.pods[restarted].drain(1), LIMIT / 2);
+}
+
+/// Returns a fleet in its second window. Pod 2 joined through pod 0 before DNS listed it, and both have taken their
+/// shares. Pod 0 has then crashed, so pod 2 has withdrawn its join. Pod 1 is idle and has received no gossip
+/// since before the window, so it has not taken its share yet.
+fn withdrawn_with_a_share() -> Fleet {
+    let mut fleet = Fleet::new(quota(), START + 45_000);
+    for (slot, listed) in [(0, &[address(0)][..]), (1, &[address(0), address(1)]), (2, &[address(0)])] {
+        fleet.start(slot, Directory::Name, settings());
+        fleet.list(slot, listed);
+        fleet.run(5);
+    }
+    fleet.run_until(START + 57_000);
+    fleet.cut.extend([(0, 1), (2, 1)]);
+    fleet.run_until(START + MINUTE + 1_000);
+    assert!(fleet.pods[0].try_take(LIMIT / 3) && fleet.pods[2].try_take(1));
+    fleet.kill(0);
+    fleet.pods[2].limiter.forget(&fleet.pods[0].id.to_string()).expect("it is a member");
+    fleet.run(1);
+    assert_eq!(fleet.pods[2].joined(), None);
+    fleet
+}
+
+/// Runs the fleet while pod 1 receives everything from pod 2 but its usage, which would make pod 1 take its share.
+fn run_losing_rows(fleet: &mut Fleet, ticks: usize) {
+    for _ in 0..ticks {
+        fleet.sent.clear();
+        fleet.run(1);
+        for packet in std::mem::take(&mut fleet.sent) {
+            if (packet.from, packet.to) == (2, 1) && !matches!(packet.message, Some(Message::Row(_))) {
+                fleet.force(&packet);
+            }
+        }
+    }
+}
+
+fn rejoin(fleet: &mut Fleet) {
+    fleet.list(2, &[address(1), address(2)]);
+    run_losing_rows(fleet, 5);
+    assert!(fleet.pods[2].joined() > Some(START + MINUTE));
+    fleet.cut.clear();
+}
+
+#[test]
+fn a_pod_that_waits_to_join_again_still_counts_in_the_window_of_its_share() {
+    let mut fleet = withdrawn_with_a_share();
+    run_losing_rows(&mut fleet, 30);
+    assert_eq!(fleet.pods[2].joined(), None);
+    fleet.drain_all(1);
+    assert_eq!(fleet.used(START + MINUTE), LIMIT);
+}
+
+#[test]
+fn a_pod_that_has_joined_again_still_counts_in_the_window_of_its_share() {
+    let mut fleet = withdrawn_with_a_share();
+    rejoin(&mut fleet);
+    fleet.drain_all(1);
+    assert_eq!(fleet.used(START + MINUTE), LIMIT);
+    fleet.run_until(START + 2 * MINUTE + 1_000);
+    assert_eq!(fleet.drain_all(1), LIMIT);
+}
+
+/// It does not know who took shares between its two joins, although it announces the first window of the earlier one.
+#[test]
+fn a_pod_that_has_joined_again_is_no_sponsor() {
+    let mut fleet = withdrawn_with_a_share();
+    rejoin(&mut fleet);
+    stop(&mut fleet, 1);
+    let newcomer = fleet.start(3, Directory::Name, settings());
+    fleet.list(newcomer, &[address(2)]);
+    fleet.run(10);
+    assert_eq!(fleet.pods[newcomer].joined(), None);
+    fleet.list(newcomer, &[address(2), address(3)]);
+    fleet.run_until(START + 2 * MINUTE + 1_000);
+    assert!(fleet.pods[newcomer].joined().is_some());
+    assert_eq!(fleet.drain_all(1), LIMIT);
 }
 
 /// Two newcomers that DNS does not list yet each reach only one member, and both members then crash. Neither newcomer
