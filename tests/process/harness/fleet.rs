@@ -60,7 +60,11 @@ impl Fleet {
             }
         }
         for pod in &self.pods {
-            until("every pod has its share", || pod.status()["has_share"] == true);
+            // `has_share` covers only the deployments. Budgets and long windows can be used once the pod is ready.
+            until("every pod is ready and has its share", || {
+                let status = pod.status();
+                status["ready"] == true && status["has_share"] == true
+            });
             self.until_it_reaches(pod, count - 1);
         }
     }
