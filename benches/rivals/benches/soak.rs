@@ -1,7 +1,7 @@
 //! Soak test of the proxy under faults. It checks that no request is lost and no resource leaks.
 //!
-//! `cargo build --release && cargo bench -p quotum-bench --bench soak` takes about 75 s. `-- --quick` shortens the load
-//! to 6 s. Two real pods share all limits, in front of a stub that injects every kind of fault. One pod gets 200
+//! `cargo build --release && cargo bench -p quotum-bench --bench soak` takes about 160 s. `-- --quick` shortens the
+//! load to 6 s. Two real pods share all limits, in front of a stub that injects every kind of fault. One pod gets 200
 //! concurrent streams and 500 requests/s, and some clients hang up. The test then checks on that pod:
 //!
 //! - Every client that did not hang up got the response expected for its fault.
@@ -21,8 +21,9 @@ use http_body_util::BodyExt;
 use quotum_bench::{Ask, Callers, Failure, Folder, Process, free_addrs, open_loop, quotum};
 use serde_json::{Value, json};
 
-/// The duration of the load.
-const FULL: Duration = Duration::from_secs(60);
+/// The duration of the load. The pod's connections, and its memory with them, grow for about 45 s, which must be within
+/// the first third.
+const FULL: Duration = Duration::from_secs(150);
 const QUICK: Duration = Duration::from_secs(6);
 
 /// The number of concurrent streams, and the duration of each.
