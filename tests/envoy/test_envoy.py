@@ -18,20 +18,20 @@ LIMIT = 100
 BUDGET = 1_000
 
 
-def wait_until(condition: Callable[[], bool], what: str) -> None:
-    deadline = time.monotonic() + 60
+def wait_until(condition: Callable[[], bool], what: str, timeout: float = 60) -> None:
+    deadline = time.monotonic() + timeout
     while not condition():
         if time.monotonic() > deadline:
             raise TimeoutError(what)
         time.sleep(0.05)
 
 
-def enter_a_minute(seconds: int) -> None:
-    """Waits for the next minute if fewer than `seconds` remain, so that a test's count stays in one window.
+def enter_a_window(seconds: int, length: int = 60) -> None:
+    """Waits for the next window if fewer than `seconds` remain, so that a test's count stays in one window.
 
-    Also skips the start of a minute, because the pods' clock can lag by up to 4 ms.
+    Also skips the start of a window, because the pods' clock can lag by up to 4 ms.
     """
-    wait_until(lambda: 0.1 < time.time() % 60 < 60 - seconds, "the next minute did not start")
+    wait_until(lambda: 0.1 < time.time() % length < length - seconds, "the next window did not start", timeout=seconds + 60)
 
 
 def allowed_since(start: float) -> int:
@@ -60,7 +60,7 @@ class Replaced(WithPods):
         return sum(self.pods[turn % 3].admits("hourly", tenant, 1) for turn in range(hits))
 
     def test_hourly_limits_survive_replacing_every_pod(self) -> None:
-        wait_until(lambda: time.time() % 3600 < 3540, "the next hour did not start")
+        enter_a_window(60, length=3_600)
         tenants = [f"t{number}" for number in range(10)]
         self.assertEqual([self.offer(tenant, 60) for tenant in tenants], [60] * 10)
         for pod in self.pods:
@@ -112,7 +112,7 @@ class Envoys(WithPods):
         return statuses
 
     def test_the_limit_is_enforced_across_pods_when_one_dies(self) -> None:
-        enter_a_minute(40)
+        enter_a_window(40)
         start = time.time()
         tenants = [f"t{number}" for number in range(TENANTS)]
         statuses = self.offer(tenants, 5 * LIMIT)
@@ -121,7 +121,7 @@ class Envoys(WithPods):
         self.assertGreaterEqual(sum(used), 0.97 * LIMIT * TENANTS, used)
         self.assertEqual(set(statuses), {200, 429})
 
-        enter_a_minute(15)
+        enter_a_window(15)
         start = time.time()
         self.pods[0].kill()
         late = [f"late{number}" for number in range(5)]
@@ -141,7 +141,7 @@ class Envoys(WithPods):
 
     def test_hourly_limits_are_enforced_under_faults(self) -> None:
         """One pod is killed and replaced, and another is paused and resumed."""
-        wait_until(lambda: time.time() % 3600 < 3500, "the next hour did not start")
+        enter_a_window(100, length=3_600)
         tenants = [f"t{number}" for number in range(10)]
         self.offer(tenants, LIMIT // 2, "/hourly")
 
@@ -172,7 +172,7 @@ class Envoys(WithPods):
         self.assertEqual(over, {})
 
     def test_estimates_are_refunded_and_late_charges_apply_on_all_pods(self) -> None:
-        enter_a_minute(20)
+        enter_a_window(20)
         clients = [self.enterContext(Client(envoy)) for envoy in self.envoys]
         statuses = [clients[turn % 2].ask("/estimated", "e", estimate=100, unused=90) for turn in range(120)]
         passed = statuses.count(200)
