@@ -167,6 +167,31 @@ fn a_pod_that_has_joined_again_still_counts_in_the_window_of_its_share() {
     assert_eq!(fleet.drain_all(1), LIMIT);
 }
 
+#[test]
+fn a_pod_that_reloads_between_its_joins_still_counts_in_the_window_of_its_share() {
+    let mut fleet = withdrawn_with_a_share();
+    fleet.reload(2, [quota()]);
+    run_losing_rows(&mut fleet, 30);
+    rejoin(&mut fleet);
+    fleet.drain_all(1);
+    assert_eq!(fleet.used(START + MINUTE), LIMIT);
+}
+
+/// Peers count it in a window that starts between its joins, so that window loses its share.
+#[test]
+fn a_pod_that_waits_to_join_again_leaves_at_most_its_share_unused() {
+    let mut fleet = withdrawn_with_a_share();
+    fleet.cut.clear();
+    fleet.run_until(START + 2 * MINUTE + 1_000);
+    assert_eq!(fleet.pods[2].joined(), None);
+    fleet.drain_all(1);
+    let used = fleet.used(START + 2 * MINUTE);
+    assert!((LIMIT / 2..=LIMIT).contains(&used), "{used}");
+    fleet.list(2, &[address(1), address(2)]);
+    fleet.run_until(START + 3 * MINUTE + 1_000);
+    assert_eq!(fleet.drain_all(1), LIMIT);
+}
+
 /// It does not know who took shares between its two joins, although it announces the first window of the earlier one.
 #[test]
 fn a_pod_that_has_joined_again_is_no_sponsor() {
