@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import json
 import os
 import re
@@ -273,3 +274,21 @@ def test_the_guides_example_runs(program):
     }
     subprocess.run([sys.executable, "-c", example], check=True, env=os.environ | settings)
     assert program.received == ["guide"]
+
+
+@pytest.mark.skipif(sys.version_info >= (3, 12), reason="Python no longer collects garbage inside ContextVar.set")
+@pytest.mark.parametrize("correlates", [False, True])
+def test_a_streams_finalizer_sets_context_variables_only_for_log_correlation(program, monkeypatch, correlates):
+    """Python crashes if it runs such a finalizer while it sets another context variable."""
+    monkeypatch.setattr(litellm, "request_correlation_in_logs", correlates)
+
+    async def abandon():
+        params = program.entry("chat")["litellm_params"]
+        stream = await litellm.acompletion(**params, **CHAT, stream=True)
+        context = contextvars.copy_context() if correlates else contextvars.Context()
+        before = dict(context)
+        context.run(stream.__del__)
+        await stream.aclose()
+        return dict(context) != before
+
+    assert asyncio.run(abandon()) == correlates

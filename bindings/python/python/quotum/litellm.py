@@ -35,7 +35,7 @@ import litellm
 import openai.resources  # noqa: F401
 from litellm.integrations.custom_logger import CustomLogger
 
-from . import _callers, _caller_limits, _calls, _candidates, _in_flight, _long_wait, _middleware, _notices, _parallel, _private, _refusals, _request_body, _routers, _shutdown, _sync, _unreserved, _watch, _websocket
+from . import _callers, _caller_limits, _calls, _candidates, _in_flight, _long_wait, _middleware, _notices, _parallel, _private, _refusals, _request_body, _routers, _shutdown, _stream_finalizer, _sync, _unreserved, _watch, _websocket
 from ._candidates import id_of as _id, order_of as _order
 from ._refusals import refusal as _refusal
 from ._denied import Denied
@@ -126,6 +126,7 @@ class Callback(CustomLogger):
         self._caller_limits = _caller_limits.CallerLimits(self.pod)
         self._parallel = _parallel.ParallelLimits(self.pod)
         _private.install_middleware(_middleware.Middleware)
+        _stream_finalizer.skip_unused_restore()
         self._last_filter = _candidates.LastFilter(self, self._choose)
         # What is said once.
         self._is_passed_on = False
