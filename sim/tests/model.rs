@@ -55,7 +55,7 @@
 //! H4, H5, H6 and J2 by `two_lives_wait`, J1 by `three_lives_admit_*`, J3 by `three_lives_restart_*`.
 //!
 //! `QUOTUM_MODEL=full cargo test --release -p quotum-sim --test model -- --nocapture` uses larger bounds, which takes
-//! minutes and gigabytes of memory.
+//! about an hour of CPU time, and up to 15 GB for each test thread. Its larger search of restarts is not exhaustive.
 
 #![allow(unreachable_pub, reason = "a test binary has no reachable items")]
 
@@ -329,7 +329,8 @@ fn three_lives_restart_in_any_slot_j3() {
     let bounds = Bounds { reaches, ..RESTART };
     if is_full() {
         let bounds = Bounds { gives_up: true, instants: &[0, 1, 2, 3], ..bounds };
-        holds("three lives, restart", rule(Wait, FAST_FIRST), bounds, Until::Exhausted { states: 5_000_000 });
+        // All states of these bounds need more than 20 GB.
+        holds("three lives, restart", rule(Wait, FAST_FIRST), bounds, Until::Steps(20_000_000));
     }
     holds("three lives, restart", rule(Wait, FAST_FIRST), bounds, Until::Exhausted { states: 900_000 });
 }
@@ -338,7 +339,7 @@ fn three_lives_restart_in_any_slot_j3() {
 fn three_lives_with_all_old_messages() {
     if is_full() {
         let bounds = Bounds { instants: &[0, 1, 3], ..NEWCOMER };
-        holds("three lives, newcomer", rule(Wait, FAST_FIRST), bounds, Until::Exhausted { states: 1_000_000 });
+        holds("three lives, newcomer", rule(Wait, FAST_FIRST), bounds, Until::Exhausted { states: 300_000 });
     }
     holds("three lives, newcomer", rule(Wait, SLOW_FIRST), NEWCOMER, Until::Exhausted { states: 100_000 });
 }
