@@ -14,6 +14,9 @@ use crate::{Denied, Timestamp};
 /// Bounds the memory. The rejections of further callers are not spread.
 const MAX_CALLERS: usize = 10_000;
 
+/// How far the system's coarse clock can be behind: one tick of a kernel that runs at 100 Hz.
+const CLOCK_LAG: Duration = Duration::from_millis(10);
+
 /// The turns that this pod has given to rejected requests, by hash of the caller and the quota.
 #[derive(Debug, Default)]
 pub(super) struct Backlogs(Mutex<Table>);
@@ -48,6 +51,10 @@ impl Backlogs {
         let Denied::Exhausted { standing, retry_after } = denied else { return };
         // A window that has ended rejects only during the boundary guard, and says nothing about the new one.
         if *retry_after >= MAX_OBEYED_DELAY || standing.window_end <= now {
+            return;
+        }
+        // A punctual retry can seem early, and would then be put behind its own turn.
+        if *retry_after <= CLOCK_LAG {
             return;
         }
         let key = BuildHasherDefault::<DefaultHasher>::default().hash_one((caller, standing.quota));
@@ -101,5 +108,21 @@ mod tests {
         let ms = Duration::from_millis;
         spread(standing.window_end.minus(ms(1_000)), ms(3_000));
         assert_eq!(spread(standing.window_end.plus(ms(30)), ms(20)), Some(ms(20)));
+    }
+
+    #[test]
+    fn a_retry_that_the_clock_sees_just_before_its_turn_is_not_postponed() {
+        let ms = Duration::from_millis;
+        let quota = Quota::requests(1).per(ms(2_000));
+        let callers = Limiter::builder().build().unwrap().callers("key", [quota]).unwrap();
+        let (standing, backlogs) = (callers.caller(["a"]).standings()[0], Backlogs::default());
+        let spread = |left| {
+            let mut denied = Denied::Exhausted { standing: Box::new(standing), retry_after: left };
+            backlogs.spread("a", &mut denied, Room { usage: 1, now: 0, per_slice: 1 }, standing.window_end.minus(left));
+            denied.retry_after()
+        };
+        assert_eq!(spread(ms(1_000)), Some(ms(1_000)));
+        assert_eq!(spread(ms(3)), Some(ms(3)));
+        assert!(spread(ms(500)) > Some(ms(2_500)), "another request is postponed");
     }
 }
