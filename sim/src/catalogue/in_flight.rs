@@ -25,7 +25,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
                 ("slots: no long outage", 0.4),
                 ("slots: all were in use", 0.8),
                 ("slots: all were free at the end", 0.7),
-                ("slots: over the limit in a long outage", 0.01),
+                // About 1.3% of seeds reach this. A sweep of 500 fresh seeds must not miss the minimum by chance.
+                ("slots: over the limit in a long outage", 0.002),
             ],
             seeds: 200,
             ..Requires::NOTHING
