@@ -53,7 +53,7 @@ impl Backlogs {
         if *retry_after >= MAX_OBEYED_DELAY || standing.window_end <= now {
             return;
         }
-        // A punctual retry can seem early, and would then be put behind its own turn.
+        // By a lagging clock, a retry that is on time seems early. It must not be postponed like a new request.
         if *retry_after <= CLOCK_LAG {
             return;
         }
