@@ -205,6 +205,15 @@ impl Account {
         }
     }
 
+    /// Records a limit that a request or a peer has named. A higher one also raises the peers' shares, so their earlier
+    /// replies that nothing is left no longer hold.
+    pub(super) fn raise_limit(&mut self, limit: u64) {
+        if limit > self.limit {
+            (self.limit, self.cached_rejection) = (limit, None);
+            self.others.iter_mut().for_each(|other| other.may_hold_rights = true);
+        }
+    }
+
     /// Raises this replica's share to `share`, and credits the difference.
     pub(super) fn allocate(&mut self, share: u64) {
         if share > self.allocated {

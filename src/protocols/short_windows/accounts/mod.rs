@@ -286,6 +286,8 @@ impl Accounts {
         let unacknowledged = account.merge_totals(index, totals.given, totals.had);
         account.others[index].owed = totals.owed;
         let was_requested = account.others[index].requested_at.is_some();
+        // A peer that has not heard of a raised limit may have more than it says.
+        let is_outdated = totals.key.quota.amount() < account.limit;
         let (mut denied, mut again) = (None, false);
         match totals.say {
             CallerOp::Ask { need, want } => {
@@ -302,8 +304,10 @@ impl Accounts {
             }
             CallerOp::Recall => {
                 (account.is_shared, account.is_collected) = (true, true);
-                let waits = self.waiting.get(&name).is_some_and(|queue| !queue.requests.is_empty());
-                account.transfer(index, if waits { 0 } else { u64::MAX });
+                // The recall itself can bring more than the queue needs, for example by naming a raised limit.
+                let queued = self.waiting.get(&name).into_iter().flat_map(|queue| &queue.requests);
+                let needed = queued.map(|parked| parked.amount).fold(0, u64::saturating_add);
+                account.transfer(index, account.free().saturating_sub(needed));
                 self.send(name, index, CallerOp::Return { left: 0 }, fleet);
             }
             CallerOp::Give { left, denied: least, alone } => {
@@ -312,7 +316,7 @@ impl Accounts {
                 if let Some(reports) = &mut account.reports {
                     reports.came_with_rights = true;
                 }
-                denied = (least > 0).then_some((least, RejectReason::Exhausted));
+                denied = (least > 0 && !is_outdated).then_some((least, RejectReason::Exhausted));
             }
             CallerOp::Full => {
                 account.others[index].requested_at = None;
@@ -326,7 +330,7 @@ impl Accounts {
                 // Mark the initial shares as recalled only if this is a reply to our recall. A refund that the peer
                 // returns unasked says nothing about them.
                 account.is_collected |= was_requested;
-                (other.requested_at, other.may_hold_rights) = (None, left > 0 || unacknowledged > 0);
+                (other.requested_at, other.may_hold_rights) = (None, left > 0 || unacknowledged > 0 || is_outdated);
             }
         }
         if let Some((least, why)) = denied
@@ -457,7 +461,7 @@ impl Accounts {
             self.accounts.open(name, self.start_before(name.start), self.max_callers);
         }
         let Some(account) = self.accounts.get_mut(name) else { return false };
-        account.limit = account.limit.max(limit);
+        account.raise_limit(limit);
         self.shares.allocate(account, (name.caller, name.start), fleet);
         true
     }

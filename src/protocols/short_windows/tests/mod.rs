@@ -4,6 +4,7 @@ mod figures;
 mod model;
 mod outside;
 mod prefetch;
+mod raises;
 mod schedules;
 mod spread;
 
