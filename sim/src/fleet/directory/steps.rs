@@ -39,6 +39,7 @@ impl World {
         } else {
             self.slots.clone()
         };
+        self.note_listing(replica, &addresses);
         let lies = self.registry.lies || self.options.canary == Some(Canary::IncompleteList);
         if lies && self.plan.settings.directory != Directory::Alone {
             // The fleet forms two fixed groups, unless the seed puts all of it into one.

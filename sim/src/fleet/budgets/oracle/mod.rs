@@ -1,11 +1,12 @@
 //! The oracle for budgets: what each caller has reserved, and what the faults so far allow above or below the limit.
 //! docs/internals/simulation.md lists the allowances.
 //!
-//! Invariant: an allowance arises only when a pod is gone, and only from requests that the fault can have affected.
+//! Invariant: an allowance arises only when a pod is gone, and only from requests that the fault can have affected, or
+//! when discovery hides live pods.
 
 mod steps;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::copies::Copies;
 use crate::Micros;
@@ -58,6 +59,8 @@ pub(super) struct Oracle {
     pub(super) accounts: BTreeMap<AccountName, Account>,
     pub(super) attempts: Vec<Attempt>,
     gone: BTreeMap<usize, Gone>,
+    /// The pods from which a stale discovery answer hid the running fleet, so that they could start another.
+    misled: BTreeSet<usize>,
     /// Since when all pods have had shares and working links, with all deaths confirmed.
     healthy_since: Option<Micros>,
     /// The requests that ended before this time have left no loans or unreported refunds.
@@ -68,8 +71,8 @@ pub(super) struct Oracle {
 
 impl Oracle {
     pub(super) fn new(copies: Copies, limit: u64) -> Self {
-        let (accounts, gone) = (BTreeMap::new(), BTreeMap::new());
-        Self { copies, accounts, attempts: Vec::new(), gone, healthy_since: None, settled_until: 0, limit }
+        let (accounts, gone, misled) = (BTreeMap::new(), BTreeMap::new(), BTreeSet::new());
+        Self { copies, accounts, attempts: Vec::new(), gone, misled, healthy_since: None, settled_until: 0, limit }
     }
 
     pub(super) fn is_gone(&self, replica: usize) -> bool {

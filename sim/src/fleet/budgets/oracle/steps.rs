@@ -1,5 +1,7 @@
 //! Checks of the budget clients' results against the oracle.
 
+use std::net::SocketAddr;
+
 use super::{Account, Attempt, Gone, Oracle};
 use crate::Micros;
 use crate::fault::Fault;
@@ -182,6 +184,21 @@ impl World {
         }
     }
 
+    /// Records a discovery answer that breaks condition D of docs/internals/algorithm.md: it lists a new pod's reused
+    /// address, so it looks current, but leads to none of the older pods that run.
+    pub(in crate::fleet) fn note_listing(&mut self, replica: usize, listed: &[SocketAddr]) {
+        if self.plan.budgets.is_none() || self.has_budget_share(replica) {
+            return;
+        }
+        let is_listed = |pod: &usize| listed.contains(&self.replicas[*pod].addr);
+        let older = self.budget_members().into_iter().filter(|pod| *pod < replica);
+        let (seen, hidden): (Vec<usize>, Vec<usize>) = older.partition(is_listed);
+        let misled = &mut self.budget.oracle.misled;
+        if is_listed(&replica) && !hidden.is_empty() && seen.iter().all(|pod| misled.contains(pod)) {
+            misled.insert(replica);
+        }
+    }
+
     /// Records an admission, and checks it against the limit.
     pub(in crate::fleet) fn check_admission(&mut self, number: usize, has_waited: bool) {
         let (at, Attempt { replica, account: name, cost, .. }) = (self.at, self.budget.oracle.attempts[number]);
@@ -193,7 +210,8 @@ impl World {
             .any(|it| self.budget.oracle.copies.works(replica, *it, at));
         // Groups that discovery hides from each other can each use the limit.
         let lies = self.plan.faults.iter().any(|scheduled| scheduled.fault == Fault::LyingDirectory);
-        let groups = if lies { 2 } else { 1 };
+        let misled = self.budget.oracle.misled.len() as u64;
+        let groups = 1 + u64::from(lies) + misled;
         let oracle = &mut self.budget.oracle;
         let excused = if oracle.is_gone(replica) { cost } else { 0 };
         let attempt = &mut oracle.attempts[number];
@@ -202,6 +220,7 @@ impl World {
         (account.reserved, account.may_exceed) = (account.reserved + cost, account.may_exceed + excused);
         let (Account { reserved, may_exceed, .. }, limit) = (*account, oracle.limit);
         self.reached.extend(lies.then_some("budget: allowance for incomplete discovery"));
+        self.reached.extend((misled > 0).then_some("budget: allowance for a stale answer that hides the fleet"));
         self.reached.extend((excused > 0).then_some("budget: allowance for a live pod that counts as gone"));
         self.reached.extend((reserved > limit).then_some("budget: over the limit, as allowed"));
         if reserved > limit * groups + may_exceed {
