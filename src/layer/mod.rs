@@ -40,8 +40,10 @@ mod json_elide;
 mod middleware;
 mod observer;
 mod offload;
+mod poll_queue;
 mod price;
 mod provider;
+mod queued_usage;
 #[doc(hidden)]
 pub mod refusal;
 mod rejected;

@@ -264,17 +264,23 @@ fn rate_limit_error(denied: &Denied, model: &str, (limit_scope, name): (Scope, &
 }
 
 /// Returns the 429 for a request that found no free slot at a deployment.
-pub fn no_slot(denied: &SlotDenied, model: &str, deployment: &str) -> Refusal {
-    slot_error(denied, model, ("deployment", "deployment"), deployment)
+pub fn no_slot(denied: &SlotDenied, model: &str, deployment: &str, after: Duration) -> Refusal {
+    slot_error(denied, model, ("deployment", "deployment"), deployment, after)
 }
 
 /// Returns the 429 for a caller that has its maximum number of requests in flight. `each` names the per-caller limit.
 pub fn no_caller_slot(denied: &SlotDenied, model: &str, each: &str) -> Refusal {
-    slot_error(denied, model, ("limit for each", "each"), each)
+    slot_error(denied, model, ("limit for each", "each"), each, denied.retry_after())
 }
 
-fn slot_error(denied: &SlotDenied, model: &str, (label, header_key): (&str, &str), name: &str) -> Refusal {
-    let (limit, after) = (denied.limit, denied.retry_after());
+fn slot_error(
+    denied: &SlotDenied,
+    model: &str,
+    (label, header_key): (&str, &str),
+    name: &str,
+    after: Duration,
+) -> Refusal {
+    let limit = denied.limit;
     let cause = match denied.reason {
         SlotReason::Full => "",
         SlotReason::QueueFull => "; too many requests are already queued",

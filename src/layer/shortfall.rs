@@ -6,7 +6,7 @@ use crate::quota::MAX_OBEYED_DELAY;
 use crate::{Denied, Obstacle, Standing};
 
 /// Retry delay after a rejection by a pod that is joining or leaving. The retry may reach another pod.
-const RETRY_ELSEWHERE: Duration = Duration::from_secs(1);
+pub(super) const RETRY_ELSEWHERE: Duration = Duration::from_secs(1);
 
 /// Retry delay while quota is reserved for other classes. Long windows use 10% of their length instead.
 const RETRY_AFTER_LENDING: Duration = Duration::from_secs(1);
@@ -24,7 +24,10 @@ pub(super) enum Scope {
 /// Returns when the client should try again. `None` means never.
 pub(super) fn retry_after(denied: &Denied, requested: u64, scope: Scope) -> Option<Duration> {
     let latest = match denied {
-        Denied::Unreachable { why: Obstacle::NotJoined | Obstacle::Leaving, .. } => RETRY_ELSEWHERE,
+        Denied::Unreachable { why: Obstacle::NotJoined, .. } => RETRY_ELSEWHERE,
+        Denied::Unreachable { why: Obstacle::Leaving, .. } if scope == Scope::Caller => RETRY_ELSEWHERE,
+        // The selector has set the time of the request's turn.
+        Denied::Unreachable { why: Obstacle::Leaving, .. } => MAX_OBEYED_DELAY,
         // Other classes lend out their unused quota as the window passes.
         _ if scope != Scope::Caller && is_held_for_classes(denied.standing(), requested) => {
             RETRY_AFTER_LENDING.max(denied.standing().quota.window().duration() / 10)

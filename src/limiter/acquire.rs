@@ -67,7 +67,13 @@ impl<'a> Acquire<'a> {
         self
     }
 
-    /// Shortens the wait of a request that has already waited.
+    /// Returns how long the request may stay queued, or `None` if it is not queued.
+    #[cfg(feature = "tower")]
+    pub(crate) fn wait_length(&self) -> Option<crate::protocols::deployments::queue::WaitLength> {
+        if let Waiting::Parked(ticket) = self.state { Some(ticket.length) } else { None }
+    }
+
+    /// Shortens the wait of a request that has already waited, and puts it ahead of those that arrived after it.
     #[cfg(feature = "tower")]
     pub(crate) fn after(mut self, waited: Duration) -> Self {
         self.waited = waited;

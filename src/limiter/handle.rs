@@ -126,8 +126,13 @@ impl Handle {
     /// Returns whether requests may wait, which they may not in a pod that is shutting down.
     #[cfg(feature = "tower")]
     pub(crate) fn can_queue(&self) -> bool {
-        let ledger = &self.deployment.inner.lock().ledger;
-        ledger.is_driven() && !ledger.fleet().roster.is_leaving()
+        self.deployment.inner.can_queue()
+    }
+
+    /// Returns the number of pods that share the limit.
+    #[cfg(feature = "tower")]
+    pub(crate) fn pods(&self) -> usize {
+        self.deployment.inner.lock().ledger.fleet().roster.sharing_peers().count() + 1
     }
 
     /// Returns the status of each quota in its current window, in the sort order of [`Quota`].
@@ -321,7 +326,8 @@ impl Handle {
             claim,
             class: deployment.class,
             edge: deployment.edge,
-            wait: waiter.map_or(Duration::ZERO, |(_, waited)| deployment.policy.wait.saturating_sub(waited)),
+            wait: waiter.map_or(Duration::ZERO, |_| deployment.policy.wait),
+            waited: waiter.map_or(Duration::ZERO, |(_, waited)| waited),
             policy,
         };
         let admission = core.ledger.admit(deployment.limit, request, now);

@@ -171,6 +171,13 @@ impl Deployment {
 }
 
 impl Inner {
+    /// Returns whether requests may wait: a driver runs the timers, and the pod is not shutting down.
+    #[cfg(feature = "tower")]
+    pub(super) fn can_queue(&self) -> bool {
+        let ledger = &self.lock().ledger;
+        ledger.is_driven() && !ledger.fleet().roster.is_leaving()
+    }
+
     pub(super) fn lock(&self) -> MutexGuard<'_, Core> {
         // Ignore poisoning. A panic under the lock is a bug for tests to find, and should not cause an outage.
         self.core.lock().unwrap_or_else(PoisonError::into_inner)

@@ -14,6 +14,7 @@ mod records;
 mod reload;
 mod routing;
 mod scrape;
+mod settings_version;
 mod start_error;
 #[cfg(test)]
 mod tests;

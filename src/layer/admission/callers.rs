@@ -1,23 +1,27 @@
 //! A request's hold on its caller's limits, from admission through all its attempts.
 //!
-//! Invariant: a request holds all of its caller's slots and reservations, or none.
+//! Invariant: a queued request keeps its caller's slots, and holds none of its quota.
 
-use std::pin::Pin;
-use std::task::Poll;
+use std::mem::take;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use super::choose::MAX_HOLD;
+use super::candidate::Rejection;
 use super::metrics::Metrics;
+use super::wait_time::{MaxWaits, Stopwatch};
 use crate::layer::estimate::demand::{Capacity, Demand};
 use crate::layer::observer::Observer;
-use crate::layer::price::blocked::Owner;
+use crate::layer::price::blocked::{Blocked, Owner};
 use crate::layer::price::spend::BudgetPayer;
+use crate::layer::queued_usage::QueuedAmounts;
 use crate::layer::refusal::{self, Family, Refusal};
-use crate::layer::response::caller_charge::{Attempt, CallerLabels, CallerReservation, Payer, observe, reserve_for};
+use crate::layer::response::caller_charge::{
+    CallerLabels, CallerRejection, CallerReservation, Payer, observe, try_reserve,
+};
 use crate::layer::response::charge::Charge;
 use crate::layer::response::observation::Ending;
 use crate::layer::response::settle::Settle;
-use crate::{Caller, Slot, Slots, Standing, Unit, Usd};
+use crate::{BudgetDenied, Caller, Claim, Slot, Slots, Standing, Unit, Usd};
 
 /// Maximum number of times that a request reserves again because its window ended before it was sent. Once is usually
 /// enough.
@@ -94,92 +98,195 @@ impl Payers {
 pub struct CallerAdmission<'a> {
     payers: &'a Payers,
     demand: Demand,
-    /// The requested model and the API's error format, for rejections.
-    model: &'a str,
-    family: Family,
     metrics: &'a dyn Metrics,
-    /// Empty while an attempt has them.
-    reservations: Vec<CallerReservation>,
-    slots: Vec<Slot>,
+    /// The request waits at several deployments at once, and each of those waits may reserve.
+    state: Mutex<State>,
+    /// How long the request has waited for its caller's refunds before it tried any deployment.
+    pub(super) waited: Duration,
     /// The observed limits that would have rejected the request. `None` is a limit on requests in flight.
     pub exceeded: Vec<(Owner, Option<crate::Quota>)>,
 }
 
+#[derive(Debug, Default)]
+struct State {
+    /// Empty while an attempt has them, and while the request is queued.
+    reservations: Vec<CallerReservation>,
+    slots: Vec<Slot>,
+    /// The request's part of its caller's queued usage, while it is queued.
+    queued: Option<Vec<QueuedAmounts>>,
+}
+
+/// The caller's reservations while the request tries one deployment. Dropping it leaves them for the next deployment,
+/// unless the request is queued.
+pub(super) struct CallerHold<'a>(&'a CallerAdmission<'a>, Vec<CallerReservation>);
+
+impl CallerHold<'_> {
+    /// Keeps the reservations for the attempt of a request that has been admitted.
+    pub(super) fn keep(self) {
+        self.0.state().queued = None;
+    }
+}
+
+impl Drop for CallerHold<'_> {
+    fn drop(&mut self) {
+        let mut state = self.0.state();
+        if state.queued.is_none() && state.reservations.is_empty() {
+            state.reservations = take(&mut self.1);
+        }
+    }
+}
+
 // Futures are boxed where they would otherwise enlarge the future of requests without such limits.
 impl<'a> CallerAdmission<'a> {
-    /// Acquires the caller's slots, and reserves in its limits. It does not queue.
+    /// Creates the admission of a request that has these `reservations` so far.
+    pub fn of(
+        payers: &'a Payers,
+        demand: Demand,
+        reservations: Vec<CallerReservation>,
+        metrics: &'a dyn Metrics,
+    ) -> Self {
+        let state = Mutex::new(State { reservations, ..State::default() });
+        Self { payers, demand, metrics, state, waited: Duration::ZERO, exceeded: Vec::new() }
+    }
+
+    /// Acquires the caller's slots for a new request for `model`, and then does [`CallerAdmission::reserve`].
     ///
     /// # Errors
     /// The response of the limit that rejected the request.
-    pub async fn new(
-        payers: &'a Payers,
-        demand: Demand,
-        model: &'a str,
-        family: Family,
-        metrics: &'a dyn Metrics,
-    ) -> Result<Self, Refusal> {
-        let mut this = Self {
-            payers,
-            demand,
-            model,
-            family,
-            metrics,
-            reservations: Vec::new(),
-            slots: Vec::new(),
-            exceeded: Vec::new(),
-        };
-        for caller in this.take_slots().await? {
-            this.would_refuse(caller, None);
-        }
-        this.reserve_enforced(Attempt::First).await?;
-        if !payers.observed.is_empty() {
-            for (caller, quota) in Box::pin(observe(&payers.observed, &demand, &mut this.reservations)).await {
-                this.would_refuse(caller, Some(quota));
-            }
-        }
-        Ok(this)
+    pub async fn begin(&mut self, model: &str, family: Family, max: impl FnOnce() -> MaxWaits) -> Result<(), Refusal> {
+        self.acquire_slots(Vec::new(), model).await?;
+        let Err(rejection) = self.reserve(max).await else { return Ok(()) };
+        let (mut rejected, claim) = rejection.finish(self.metrics);
+        Box::pin(rejected.denied.refresh(&self.payers.callers(), FLEET_USAGE_TIMEOUT)).await;
+        let mut refusal = refusal::denied_caller(&rejected, model, claim, family);
+        refusal::set_wait(&mut refusal.headers, self.waited);
+        Err(refusal)
     }
 
-    /// Returns the observed limits that have no free slot.
-    async fn take_slots(&mut self) -> Result<Vec<&'a CallerLabels>, Refusal> {
-        let (is_free, mut exceeded) = (self.demand.is_free, Vec::new());
-        for (slots, caller) in self.payers.slots.iter().filter(|_| !is_free) {
-            let slot = Box::pin(slots.acquire()).await.map_err(|denied| {
-                self.metrics.refused_to(&caller.each, &caller.who);
-                refusal::no_caller_slot(&denied, self.model, &caller.each)
-            })?;
-            exceeded.extend(slot.is_over_limit().then_some(caller));
-            self.slots.push(slot);
-        }
-        Ok(exceeded)
-    }
-
-    /// Awaits a deployment's decision. After a minute the request releases its caller's slots and quota, and takes them
-    /// again when it is admitted.
+    /// Acquires those of the caller's slots that the request has not `kept` from before a reload.
     ///
     /// # Errors
-    /// As [`CallerAdmission::new`].
-    pub async fn until_turn<T>(
-        &mut self,
-        mut decision: Pin<&mut impl Future<Output = Option<T>>>,
-    ) -> Result<Option<T>, Refusal> {
-        if self.slots.is_empty() && self.reservations.is_empty() {
-            return Ok(decision.await);
-        }
-        if let Poll::Ready(decided) = std::future::poll_fn(|cx| Poll::Ready(decision.as_mut().poll(cx))).await {
-            return Ok(decided);
-        }
-        Box::pin(async {
-            if let Ok(decided) = tokio::time::timeout(MAX_HOLD, decision.as_mut()).await {
-                return Ok(decided);
+    /// If the caller has its maximum number of requests.
+    pub async fn acquire_slots(&mut self, mut kept: Vec<Slot>, model: &str) -> Result<(), Refusal> {
+        let is_free = self.demand.is_free;
+        for (slots, caller) in self.payers.slots.iter().filter(|_| !is_free) {
+            if let Some(index) = kept.iter().position(|slot| slots.includes(slot)) {
+                self.state().slots.push(kept.swap_remove(index));
+                continue;
             }
-            self.reservations.clear();
-            self.slots.clear();
-            let Some(granted) = decision.await else { return Ok(None) };
-            self.take_slots().await?;
-            self.reserve_again(Attempt::First).await.map(|()| Some(granted))
-        })
-        .await
+            let slot = Box::pin(slots.acquire()).await.map_err(|denied| {
+                self.metrics.refused_to(&caller.each, &caller.who);
+                refusal::no_caller_slot(&denied, model, &caller.each)
+            })?;
+            if slot.is_over_limit() {
+                self.would_refuse(caller, None);
+            }
+            self.state().slots.push(slot);
+        }
+        Ok(())
+    }
+
+    /// Reserves for a new request. It waits if only the caller's requests in flight hold the quota.
+    ///
+    /// # Errors
+    /// If a limit is spent, or the refunds do not come in time.
+    pub async fn reserve(&mut self, max: impl FnOnce() -> MaxWaits) -> Result<(), Box<CallerRejection<'a>>> {
+        let Self { payers, demand, .. } = *self;
+        let mut reservations = match try_reserve(&payers.enforced, &demand).await {
+            Ok(reservations) => reservations,
+            Err(rejection) => Box::pin(self.wait_for_refunds(rejection, max())).await?,
+        };
+        if !payers.observed.is_empty() {
+            for (caller, quota) in Box::pin(observe(&payers.observed, &demand, &mut reservations)).await {
+                self.would_refuse(caller, Some(quota));
+            }
+        }
+        self.state().reservations = reservations;
+        Ok(())
+    }
+
+    async fn wait_for_refunds(
+        &mut self,
+        mut rejection: Box<CallerRejection<'a>>,
+        max: MaxWaits,
+    ) -> Result<Vec<CallerReservation>, Box<CallerRejection<'a>>> {
+        let (mut stopwatch, mut place, mut queued) = (Stopwatch::default(), None, None);
+        let decision = loop {
+            let (Payer { caller, estimates, .. }, is_for_refunds) = (rejection.payer, rejection.awaits_refunds());
+            let (queue, left) = (estimates.poll_queues.of(caller.id()), stopwatch.left(max, is_for_refunds));
+            if !(is_for_refunds || rejection.awaits_report()) || left.is_zero() || !caller.can_queue() {
+                break Err(rejection);
+            }
+            if queued.is_none() {
+                queued = self.count_as_queued(None, Duration::ZERO, true).ok().filter(|_| !max.is_overloaded(queue));
+            }
+            place = queued.as_ref().and_then(|_| queue.join(place, stopwatch.waited()));
+            let Some(place) = &mut place else { break Err(rejection) };
+            stopwatch.start();
+            _ = tokio::time::timeout(left, place.next_check()).await;
+            if is_for_refunds {
+                stopwatch.count_as_burst();
+            }
+            match try_reserve(&self.payers.enforced, &self.demand).await {
+                Err(again) => rejection = again,
+                reserved => break reserved,
+            }
+        };
+        self.waited = stopwatch.stop().inspect(|waited| self.metrics.waited(*waited)).unwrap_or_default();
+        decision
+    }
+
+    /// Returns the request's reservations, and reserves again if it has none. `None` if it needs none.
+    pub(super) async fn hold(&'a self) -> Result<Option<CallerHold<'a>>, Box<CallerRejection<'a>>> {
+        let Payers { enforced, observed, budgets, .. } = self.payers;
+        if enforced.is_empty() && observed.is_empty() {
+            return Ok((!budgets.is_empty()).then(|| CallerHold(self, Vec::new())));
+        }
+        let mut reservations = self.take_reservations();
+        if reservations.is_empty() {
+            reservations = Box::pin(try_reserve(enforced, &self.demand)).await?;
+            Box::pin(observe(observed, &self.demand, &mut reservations)).await;
+        }
+        Ok(Some(CallerHold(self, reservations)))
+    }
+
+    /// Refunds the reservations of a request that has to wait, and counts its expected usage and `cost` instead.
+    ///
+    /// # Errors
+    /// If the request `is_new` to the queue, and the caller's queued requests are expected to use up a limit.
+    pub(super) fn enqueue(
+        &self,
+        (mean_output, cost): (Option<u64>, impl Fn() -> Usd),
+        waited: Duration,
+        is_new: bool,
+    ) -> Result<(), Rejection<'a>> {
+        if self.state().queued.is_some() {
+            return Ok(());
+        }
+        drop(self.take_reservations());
+        let mut amounts = self.count_as_queued(mean_output, waited, is_new).map_err(Rejection::Caller)?;
+        for BudgetPayer { account, owner, estimates, .. } in self.payers.budgets.iter().filter(|it| !it.is_observed) {
+            let (Some(estimates), requested) = (estimates, cost()) else { continue };
+            let blocked = |inner| Box::new(Blocked::BehindQueued(owner.clone(), BudgetDenied { inner, requested }));
+            let added = estimates.queued.add(&account.0, Claim::tokens(requested.micros()), waited, is_new);
+            amounts.push(added.map_err(blocked).map_err(Rejection::Budget)?);
+        }
+        self.state().queued = Some(amounts);
+        Ok(())
+    }
+
+    fn count_as_queued(
+        &self,
+        mean_output: Option<u64>,
+        waited: Duration,
+        is_new: bool,
+    ) -> Result<Vec<QueuedAmounts>, Box<CallerRejection<'a>>> {
+        let add = |payer: &'a Payer| {
+            let usage = self.demand.while_queued(Capacity::of(payer.caller.quotas()), mean_output);
+            let added = payer.estimates.queued.add(&payer.caller, usage, waited, is_new);
+            added.map_err(|denied| CallerRejection::behind_queued(payer, self.demand, denied, usage))
+        };
+        self.payers.enforced.iter().filter(|_| !self.demand.is_free).map(add).collect()
     }
 
     fn would_refuse(&mut self, caller: &CallerLabels, quota: Option<crate::Quota>) {
@@ -188,98 +295,57 @@ impl<'a> CallerAdmission<'a> {
         self.exceeded.push((owner, quota));
     }
 
-    async fn reserve_enforced(&mut self, attempt: Attempt) -> Result<(), Refusal> {
-        match reserve_for(attempt, &self.payers.enforced, &self.demand, self.metrics).await {
-            Ok(reservations) => self.reservations = reservations,
-            Err((mut rejected, claim)) => {
-                Box::pin(rejected.denied.refresh(&self.payers.callers(), FLEET_USAGE_TIMEOUT)).await;
-                return Err(refusal::denied_caller(&rejected, self.model, claim, self.family));
-            }
-        }
-        Ok(())
-    }
-
-    /// Reserves for another attempt, after an upstream's error. A reservation that is still held is refunded first.
-    ///
-    /// # Errors
-    /// As [`CallerAdmission::new`].
-    pub async fn renew(&mut self) -> Result<(), Refusal> {
-        self.reserve_again(Attempt::Further).await
-    }
-
-    async fn reserve_again(&mut self, attempt: Attempt) -> Result<(), Refusal> {
-        self.reservations.clear();
-        self.reserve_enforced(attempt).await?;
-        observe(&self.payers.observed, &self.demand, &mut self.reservations).await;
-        Ok(())
-    }
-
     /// Returns whether a request sent now is covered by the windows that it reserved in. If not, drop `charge` and
-    /// reserve at the deployment again. The caller's own reservations are renewed here.
-    ///
-    /// # Errors
-    /// If the caller's window ended and its limit rejects the request in the new window.
-    pub async fn is_in_time(&mut self, charge: &Charge) -> Result<bool, Refusal> {
-        let is_current = |this: &Self| this.reservations.iter().all(CallerReservation::is_current);
-        if charge.is_current() && is_current(self) {
-            return Ok(true);
+    /// select a deployment again, which also renews the caller's reservations.
+    pub fn is_in_time(&self, charge: &Charge) -> bool {
+        let is_current = self.state().reservations.iter().all(CallerReservation::is_current);
+        if is_current && charge.is_current() {
+            return true;
         }
         self.metrics.late();
-        if !is_current(self) {
-            Box::pin(self.reserve_again(Attempt::First)).await?;
+        if !is_current {
+            drop(self.take_reservations());
         }
-        Ok(charge.is_current() && is_current(self))
+        false
     }
 
     /// Starts an attempt. From here on the caller is charged together with the deployment, even if it disconnects.
-    pub fn start_attempt(&mut self, charge: &mut Charge) {
-        charge.attach_callers(std::mem::take(&mut self.reservations));
+    pub fn start_attempt(&self, charge: &mut Charge) {
+        charge.attach_callers(self.take_reservations());
         if !self.demand.is_free {
             charge.report_usage_of(self.payers.without_rate_limits(), self.demand);
         }
     }
 
     /// Settles an attempt. If it was not sent, the caller keeps its reservations for the next one.
-    pub fn end_attempt(&mut self, charge: &mut Charge, ending: Ending) {
+    pub fn end_attempt(&self, charge: &mut Charge, ending: Ending) {
         if ending == Ending::Unsent {
-            self.reservations = charge.take_callers();
+            self.state().reservations = charge.take_callers();
         }
         charge.finish(ending);
     }
 
+    /// Takes the reservations that no attempt has. Dropping them refunds them.
+    pub fn take_reservations(&self) -> Vec<CallerReservation> {
+        take(&mut self.state().reservations)
+    }
+
+    /// Takes the caller's slots. Dropping them releases them.
+    pub fn take_slots(&self) -> Vec<Slot> {
+        take(&mut self.state().slots)
+    }
+
     /// Refunds what no attempt has taken, and updates [`Payers::standings`] with the fleet's usage. Returns the slots,
     /// which the response must hold.
-    pub async fn into_slots(mut self) -> Vec<Slot> {
-        self.reservations.clear();
+    pub async fn finish(&self) -> Vec<Slot> {
+        let State { slots, .. } = take(&mut *self.state());
         if !self.payers.enforced.is_empty() {
             Box::pin(Caller::refresh_all(&self.payers.callers(), FLEET_USAGE_TIMEOUT)).await;
         }
-        self.slots
+        slots
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::layer::dialect::Call;
-    use crate::layer::estimate::prompt_bound::Prompts;
-
-    #[tokio::test(start_paused = true)]
-    async fn a_slot_is_free_after_a_minute_in_the_queue_and_taken_again_at_the_turn() {
-        let slots = crate::Limiter::builder().build().unwrap().caller_slots("key", 1).unwrap().caller(["a"]);
-        let labels = CallerLabels { each: "key".into(), who: "a".into() };
-        let payers = Payers { slots: vec![(slots.clone(), labels)], ..Payers::default() };
-        let (model, body) = Default::default();
-        let call = Call { model, prompt: 10, cap: Some(10), choices: 1, body, hide_usage: false };
-        let demand = Demand::new((&call, &Prompts::new(&call)), std::iter::empty());
-        let mut held = CallerAdmission::new(&payers, demand, "m", Family::Anthropic, &()).await.unwrap();
-        let queued = async {
-            tokio::time::sleep(Duration::from_secs(59)).await;
-            let is_free_early = slots.try_acquire().is_ok();
-            tokio::time::sleep(Duration::from_secs(2)).await;
-            Some((is_free_early, slots.try_acquire().is_ok()))
-        };
-        assert_eq!(held.until_turn(std::pin::pin!(queued)).await.unwrap(), Some((false, true)));
-        assert!(slots.try_acquire().is_err());
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

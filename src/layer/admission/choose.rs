@@ -15,9 +15,6 @@ pub const WAIT: Duration = Duration::from_secs(5);
 /// (docs/decisions/0037).
 pub const BURST_WAIT: Duration = Duration::from_secs(50);
 
-/// How long a queued request may hold its caller's slots, quota and dollars.
-pub(super) const MAX_HOLD: Duration = Duration::from_secs(60);
-
 /// Maximum duration of a [`Step::Wait`].
 pub const STEP_WAIT: Duration = crate::ledger::MAX_TRANSFER_WAIT;
 

@@ -1,10 +1,11 @@
 //! The admission state of one deployment (limits, classes, token meter and waits).
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crate::layer::backlog::Backlogs;
 use crate::layer::estimate::meter::{Meter, Metering};
+use crate::layer::poll_queue::PollQueues;
 use crate::layer::provider::accounting::Counting;
 use crate::layer::provider::profile::Profile;
 use crate::{Claim, Handle};
@@ -32,6 +33,9 @@ pub struct Deployment {
     /// If false, a request waits only for quota from peers.
     pub(in crate::layer) waits_for_refunds: bool,
     pub(in crate::layer) backlogs: Backlogs,
+    pub(super) poll_queues: PollQueues,
+    /// The expected usage of the queued requests that this pod has rejected because it is stopping.
+    pub(super) drained: Mutex<Claim>,
 }
 
 impl Deployment {
@@ -40,7 +44,16 @@ impl Deployment {
         let Settings { metering, counting, model, burst_wait, profile } = settings;
         let meter = Meter::of(&handle, metering).counting(counting).of_model(model);
         let meter = Arc::new(meter.after(previous.map(|previous| &*previous.meter)));
-        Self { handle, meter, burst_wait, profile, waits_for_refunds: true, backlogs: Backlogs::default() }
+        Self {
+            handle,
+            meter,
+            burst_wait,
+            profile,
+            waits_for_refunds: true,
+            backlogs: Backlogs::default(),
+            poll_queues: PollQueues::default(),
+            drained: Mutex::new(Claim::NOTHING),
+        }
     }
 
     /// Returns the handle through which this caller reserves quota. An unknown class maps to the default class.

@@ -2,7 +2,11 @@
 //! deployment with capacity.
 
 pub mod callers;
+mod candidate;
 pub mod choose;
 pub mod deployment;
 pub mod metrics;
+mod reserve;
 pub mod selector;
+mod wait;
+pub mod wait_time;

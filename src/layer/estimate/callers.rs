@@ -10,6 +10,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use crate::layer::backlog::Backlogs;
+use crate::layer::poll_queue::PollQueues;
+use crate::layer::queued_usage::QueuedUsage;
 use crate::quota::CallerId;
 use crate::{Claim, Quota, Standing, Timestamp};
 
@@ -18,6 +20,9 @@ use crate::{Claim, Quota, Standing, Timestamp};
 pub struct CallerEstimates {
     table: Mutex<Table>,
     pub(in crate::layer) backlogs: Backlogs,
+    /// The requests that wait for their caller's quota.
+    pub(in crate::layer) poll_queues: PollQueues,
+    pub(in crate::layer) queued: Arc<QueuedUsage>,
 }
 
 #[derive(Debug, Default)]

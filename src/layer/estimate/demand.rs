@@ -120,6 +120,11 @@ impl Demand {
         estimate.amount(quota.unit()).min(quota.for_callers().map_or(0, |it| it.amount() / REMAINDER_DIVISOR).max(1))
     }
 
+    /// Returns what a queued request counts as. A deployment's `mean_output` can only lower it.
+    pub(in crate::layer) fn while_queued(&self, capacity: Capacity, mean_output: Option<u64>) -> Claim {
+        Self { cap: self.cap.min(mean_output.unwrap_or(u64::MAX)), ..*self }.estimate(capacity)
+    }
+
     /// Returns the expected usage. It is clamped to the capacity, unless the prompt is very unlikely to fit.
     pub(in crate::layer) fn estimate(&self, capacity: Capacity) -> Claim {
         let output =

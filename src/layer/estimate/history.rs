@@ -195,6 +195,12 @@ impl UsageHistory {
         Mean { output: output as u64, density }
     }
 
+    /// Returns the mean output, unless no response has ended yet.
+    pub(in crate::layer) fn known_mean_output(&self) -> Option<u64> {
+        let is_known = !self.lock().ring.is_empty();
+        is_known.then(|| self.mean().output)
+    }
+
     /// Returns a high output estimate, at most `max`, for a request that is queued behind `in_flight` choices. It is
     /// available from the first response on.
     ///

@@ -18,6 +18,7 @@ use super::route::{NotSent, Route};
 use crate::layer::admission::callers::{CallerAdmission, MAX_RENEWALS, Payers};
 use crate::layer::admission::metrics::Metrics;
 use crate::layer::admission::selector::{self, Bill, Granted, Selector};
+use crate::layer::admission::wait_time::MaxWaits;
 use crate::layer::dialect::{Bulk, Call, Dialect, Prompt};
 use crate::layer::estimate::callers::CallerEstimates;
 use crate::layer::estimate::demand::Demand;
@@ -56,7 +57,7 @@ struct Admitted<'a> {
     claim: Claim,
     charge: Charge,
     slot: Option<Slot>,
-    callers: CallerAdmission<'a>,
+    callers: &'a CallerAdmission<'a>,
     waited: Duration,
 }
 
@@ -102,7 +103,9 @@ impl Shared {
         let (class, caller) = (class.as_deref(), labels.first().map(|caller| caller.who.as_bytes()));
         let request =
             selector::Request { call: &call, prompts, class, caller, sender: 0, account: 0, gateway_headers: None };
-        let mut admitted = match self.admit(request, &deployments, &payers).await {
+        let demand = Demand::new((&call, prompts), deployments.iter().map(|it| &*it.0.limits.meter));
+        let mut callers = CallerAdmission::of(&payers, demand, Vec::new(), &*self.metrics);
+        let mut admitted = match self.admit(request, &deployments, (&payers, &mut callers)).await {
             Ok(admitted) => admitted,
             Err(refusal) => {
                 if refusal.is_by_limit() {
@@ -119,7 +122,7 @@ impl Shared {
 
         let Admitted { deployment, slot, callers, waited, mut charge, .. } = admitted;
         let form = format::form(head.status, &mut head.headers, &mut charge, &call);
-        let slots = slot.into_iter().chain(callers.into_slots().await).collect();
+        let slots = slot.into_iter().chain(callers.finish().await).collect();
         // The rejection of an inner layer keeps the headers of its own limit.
         if !head.headers.contains_key(refusal::LIMIT) {
             let mut standings = deployment.0.limits.handle.standings();
@@ -141,31 +144,28 @@ impl Shared {
     }
 
     /// Reserves in the caller's limits, and then at the first deployment with capacity.
-    async fn admit<'a>(
+    async fn admit<'a, 'p: 'a>(
         &'a self,
         request: selector::Request<'a>,
         deployments: &'a [Deployment],
-        payers: &'a Payers,
+        (payers, callers): (&'a Payers, &'a mut CallerAdmission<'p>),
     ) -> Result<Admitted<'a>, Refusal> {
         let (selector::Request { call, prompts, .. }, family) = (request, self.dialect.family());
-        let demand = Demand::new((call, prompts), deployments.iter().map(|it| &*it.0.limits.meter));
-        let mut callers = CallerAdmission::new(payers, demand, &call.model, family, &*self.metrics).await?;
+        callers.begin(&call.model, family, || MaxWaits::of(deployments.iter().map(|it| &it.0.limits))).await?;
+        let callers = &*callers;
         let bill = Bill { payers: &payers.budgets, model: &call.model, path: self.dialect.path(), bulk: Bulk::none() };
         let selector = Selector::new(deployments.chunks(1), request, Some(&*self.metrics));
-        let mut selector = selector.with_budgets(bill).sole_option(deployments.len() == 1);
-        let decision = async {
-            match selector.next().await {
-                None => Box::pin(selector.wait()).await,
-                granted => granted,
-            }
-        };
-        let mut granted = callers.until_turn(std::pin::pin!(decision)).await?;
+        let mut selector = selector.with_budgets(bill).with_callers(callers).sole_option(deployments.len() == 1);
+        let mut granted = selector.next().await;
         for _ in 0..=MAX_RENEWALS {
+            if granted.is_none() {
+                granted = Box::pin(selector.wait()).await;
+            }
             let Some(Granted { candidate: deployment, permit, spend, slot, .. }) = granted else { break };
             let observer = Arc::clone(&self.observer);
             let mut charge = Charge::new(permit, deployment.0.limits.meter.clone(), observer, (call, prompts));
             charge.attach_spend(spend);
-            if callers.is_in_time(&charge).await? {
+            if callers.is_in_time(&charge) {
                 callers.start_attempt(&mut charge);
                 return Ok(Admitted {
                     deployment,

@@ -35,6 +35,8 @@ pub enum Blocked {
     Denied(Owner, BudgetDenied, Usd),
     /// The request's bound does not fit a caller's budget, and another of its requests has reserved an estimate.
     BehindOwn(Owner, BudgetDenied),
+    /// The request would have to wait, and the caller's queued requests are expected to use the rest of its budget.
+    BehindQueued(Owner, BudgetDenied),
     /// The request lets the upstream run this model, which has no price. The name is empty if the upstream chooses.
     UnpricedOther(String),
 }
@@ -42,12 +44,29 @@ pub enum Blocked {
 impl Blocked {
     /// Returns the owner of the budget that has too little left.
     pub fn owner(&self) -> Option<&Owner> {
-        if let Self::Denied(owner, ..) | Self::BehindOwn(owner, _) = self { Some(owner) } else { None }
+        if let Self::Denied(owner, ..) | Self::BehindOwn(owner, _) | Self::BehindQueued(owner, _) = self {
+            Some(owner)
+        } else {
+            None
+        }
+    }
+
+    /// Returns whether the request may fit once the requests in flight have ended.
+    pub(in crate::layer) fn awaits_refunds(&self) -> bool {
+        match self {
+            Self::Denied(_, denied, _) => denied.reason() != BudgetReason::Unavailable && self.retry_after().is_some(),
+            _ => matches!(self, Self::BehindOwn(..)),
+        }
     }
 
     /// Returns when a retry may succeed, or `None` if the budget is spent or the request has no price.
     pub fn retry_after(&self) -> Option<Duration> {
-        let Self::Denied(_, denied, _) = self else { return matches!(self, Self::BehindOwn(..)).then_some(RETRY) };
+        let denied = match self {
+            Self::Denied(_, denied, _) => denied,
+            Self::BehindOwn(..) => return Some(RETRY),
+            Self::BehindQueued(_, denied) => return denied.retry_after(),
+            _ => return None,
+        };
         let (after, resets_in) = (denied.retry_after()?, denied.standing().resets_in);
         if matches!(denied.inner.denied, Denied::Unreachable { why: Obstacle::TooManyCallers, .. }) {
             return Some(after);
@@ -71,7 +90,9 @@ impl Blocked {
                     "it lets the upstream run {other}, which has no price. Use only priced models"
                 ));
             }
-            Self::Denied(owner, denied, _) | Self::BehindOwn(owner, denied) => (owner, denied),
+            Self::Denied(owner, denied, _) | Self::BehindOwn(owner, denied) | Self::BehindQueued(owner, denied) => {
+                (owner, denied)
+            }
         };
         let (label, key, name) = match owner {
             Owner::Caller(labels) => ("limit for each", "each", &labels.each),
@@ -79,6 +100,10 @@ impl Blocked {
         };
         let (standing, retry_after) = (denied.standing(), self.retry_after());
         let cause = match denied.reason() {
+            _ if matches!(self, Self::BehindQueued(..)) => format!(
+                "this caller's queued requests are expected to use the rest of the budget of {}. Send fewer at once.",
+                standing.budget
+            ),
             BudgetReason::Spent | BudgetReason::TooLarge if retry_after.is_some() => format!(
                 "requests in flight have reserved the rest of the budget of {}. Please try again in 1s.",
                 standing.budget

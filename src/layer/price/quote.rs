@@ -162,6 +162,12 @@ impl Quote {
         [cached, own.cost(prompt, FIRST_OUTPUT.min(self.cap).saturating_mul(self.choices), &self.asked)]
     }
 
+    /// Returns what a queued request counts as. A deployment's `mean_output` can only lower it.
+    pub(in crate::layer) fn while_queued(&self, mean_output: Option<u64>) -> Usd {
+        let output = FIRST_OUTPUT.min(self.cap).min(mean_output.unwrap_or(u64::MAX));
+        self.prices.own.cost(self.likely_prompt, output.saturating_mul(self.choices), &self.asked)
+    }
+
     /// Returns the least that the request reserves, whatever a tokenizer counts.
     pub fn least_cost(&self) -> Usd {
         self.prices.own.cost(self.least_prompt, 0, &self.asked)

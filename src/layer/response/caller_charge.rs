@@ -65,15 +65,66 @@ const BEHIND_OWN: &str = "Requests of this caller that are still in flight hold 
                           reserves the upper bound of its prompt plus max_tokens. Wait for a response, or lower max_tokens.";
 const BEHIND_OWN_BY_PROMPT: &str = "Requests of this caller that are still in flight hold part of the limit. A \
                                     concurrent request reserves the upper bound of its prompt. Wait for a response.";
+const BEHIND_QUEUED: &str = "The request would have to wait, and this caller's queued requests are expected to use the \
+                             rest of the limit. Send fewer at once.";
 const STRICT: &str = "With `reserve: bound`, a request reserves the upper bound of its prompt plus max_tokens.";
 
-/// Which of a request's attempts a reservation is for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::layer) enum Attempt {
-    First,
-    /// A retry or fallback after an upstream's error. If it is rejected, the client usually gets that error instead of
-    /// a 429, so it takes no turn in the caller's backlog.
-    Further,
+/// A rejection by one of a request's payers. It is not counted and has no turn in a backlog, because the request may
+/// still wait.
+#[derive(Debug)]
+pub struct CallerRejection<'a> {
+    pub(in crate::layer) payer: &'a Payer,
+    /// The payers that were not asked.
+    later: &'a [Payer],
+    demand: Demand,
+    pub(in crate::layer) rejected: Rejected,
+    claim: Claim,
+}
+
+impl<'a> CallerRejection<'a> {
+    /// Returns the rejection of a request that its caller has no quota left to queue.
+    pub(in crate::layer) fn behind_queued(
+        payer: &'a Payer,
+        demand: Demand,
+        denied: CallerDenied,
+        claim: Claim,
+    ) -> Box<Self> {
+        Box::new(Self {
+            payer,
+            later: &[],
+            demand,
+            rejected: Rejected { denied, explanation: Some(BEHIND_QUEUED) },
+            claim,
+        })
+    }
+
+    pub(in crate::layer) fn denied(&self) -> &Denied {
+        &self.rejected.denied.denied
+    }
+
+    /// Returns whether the request may fit once the caller's requests in flight have ended.
+    pub(in crate::layer) fn awaits_refunds(&self) -> bool {
+        let (caller, Denied::Exhausted { standing, .. }) = (&self.payer.caller, self.denied()) else { return false };
+        let alone = self.demand.alone(Capacity::of(caller.quotas())).amount(standing.quota.unit());
+        let needed = if self.demand.is_strict { alone } else { alone.min(last_part(standing)) };
+        let is_behind_own = matches!(self.rejected.explanation, Some(BEHIND_OWN | BEHIND_OWN_BY_PROMPT));
+        caller.unspent().any(|(it, unspent, in_flight)| {
+            it.quota == standing.quota && unspent >= needed.max(1) && (in_flight > 0 || is_behind_own)
+        })
+    }
+
+    /// Returns whether tokens are missing that no pod has reported yet. Usually a peer has just reserved them.
+    pub(in crate::layer) fn awaits_report(&self) -> bool {
+        matches!(self.denied(), Denied::Exhausted { standing, retry_after }
+            if standing.quota.unit() != Unit::Requests && standing.margin_unreachable > 0 && *retry_after < standing.resets_in)
+    }
+
+    /// Makes the rejection final: counts it, and sets its retry time. Returns it with the claim that did not fit.
+    pub fn finish(self, observer: &dyn Observer) -> (Rejected, Claim) {
+        let Self { payer, later, demand, rejected, claim } = self;
+        observer.refused_to(&payer.shown.each, &payer.shown.who);
+        (payer.with_retry_time(rejected, later, &demand), claim)
+    }
 }
 
 /// Reserves in the limits of all payers of a request. Reservations that are dropped before the request is sent are
@@ -86,16 +137,14 @@ pub async fn reserve(
     demand: &Demand,
     observer: &dyn Observer,
 ) -> Result<Vec<CallerReservation>, (Rejected, Claim)> {
-    reserve_for(Attempt::First, payers, demand, observer).await
+    try_reserve(payers, demand).await.map_err(|rejection| rejection.finish(observer))
 }
 
-/// Like [`reserve`], for any attempt.
-pub(in crate::layer) async fn reserve_for(
-    attempt: Attempt,
-    payers: &[Payer],
+/// Like [`reserve`], for a request that may wait after a rejection.
+pub(in crate::layer) async fn try_reserve<'a>(
+    payers: &'a [Payer],
     demand: &Demand,
-    observer: &dyn Observer,
-) -> Result<Vec<CallerReservation>, (Rejected, Claim)> {
+) -> Result<Vec<CallerReservation>, Box<CallerRejection<'a>>> {
     let mut paid = Vec::with_capacity(payers.len());
     if demand.is_free {
         return Ok(paid);
@@ -103,8 +152,7 @@ pub(in crate::layer) async fn reserve_for(
     for (index, payer) in payers.iter().enumerate() {
         let shown = &payer.shown;
         let (permit, ticket) = payer.reserve(demand).await.map_err(|(rejected, claim)| {
-            observer.refused_to(&shown.each, &shown.who);
-            (payer.with_retry_time(rejected, &payers[index + 1..], demand, attempt), claim)
+            Box::new(CallerRejection { payer, later: &payers[index + 1..], demand: *demand, rejected, claim })
         })?;
         paid.push(CallerReservation {
             _in_flight: permit.in_flight(),
@@ -142,14 +190,12 @@ pub async fn observe<'a>(
 
 impl Payer {
     /// Gives a rejection its turn in the caller's backlog, or replaces it if a later payer's limit is spent for longer.
-    fn with_retry_time(&self, mut rejected: Rejected, later: &[Self], demand: &Demand, attempt: Attempt) -> Rejected {
+    fn with_retry_time(&self, mut rejected: Rejected, later: &[Self], demand: &Demand) -> Rejected {
         let (caller, standing) = (&self.caller, *rejected.denied.denied.standing());
         let (estimate, share) =
             (demand.estimate(Capacity::of(caller.quotas())), standing.limit.div_ceil(caller.pods()));
         let room = Room { usage: estimate.amount(standing.quota.unit()), now: share, per_slice: share };
-        if attempt == Attempt::First {
-            self.estimates.backlogs.spread(caller.id(), &mut rejected.denied.denied, room, caller.now());
-        }
+        self.estimates.backlogs.spread(caller.id(), &mut rejected.denied.denied, room, caller.now());
         let least = |quota: Quota| {
             estimate
                 .amount(quota.unit())

@@ -304,6 +304,28 @@ impl Caller {
         self.of.limits.iter().any(|limited| self.lacks(limited, needed(limited.quota)))
     }
 
+    /// Returns the status of each quota, with what is left of it after settled usage, and what requests in flight hold.
+    #[cfg(feature = "tower")]
+    pub(crate) fn unspent(&self) -> impl Iterator<Item = (Standing, u64, u64)> {
+        self.of.limits.iter().map(|limited| {
+            let (standing, usage) = self.standing(limited, false);
+            (standing, limited.amount.saturating_sub(usage.used.saturating_sub(usage.in_flight)), usage.in_flight)
+        })
+    }
+
+    /// Returns the rejection by one of the caller's quotas for a reason that the limiter does not know.
+    #[cfg(feature = "tower")]
+    pub(crate) fn exhausted(&self, standing: Standing, retry_after: Duration) -> CallerDenied {
+        let denied = Denied::Exhausted { standing: Box::new(standing), retry_after };
+        CallerDenied { template: Arc::clone(&self.of.name), denied }
+    }
+
+    /// Returns whether requests may wait, which they may not in a pod that is shutting down.
+    #[cfg(feature = "tower")]
+    pub(crate) fn can_queue(&self) -> bool {
+        self.of.inner.can_queue()
+    }
+
     /// Returns the number of pods that may serve this caller.
     #[cfg(feature = "tower")]
     pub(crate) fn pods(&self) -> u64 {

@@ -17,7 +17,7 @@ use crate::protocols::slots::{Outcome, Rejection, RequestId};
 /// Drop it when the upstream's response has ended, and before you send the last byte to your caller. The caller's next
 /// request may reach another replica immediately.
 #[must_use = "the slot is released when it is dropped"]
-pub struct Slot(Source);
+pub struct Slot(pub(super) Source);
 
 impl Slot {
     /// Returns whether the fleet has more requests in flight than a limit in `observe` mode allows. Peers' requests are

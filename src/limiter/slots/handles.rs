@@ -145,6 +145,12 @@ impl Slots {
         self.0.current().count_rejection();
     }
 
+    /// Returns whether a slot is one of these, even if their number has changed since it was acquired.
+    #[cfg(feature = "tower")]
+    pub(crate) fn includes(&self, slot: &Slot) -> bool {
+        self.0.key() == slot.0.key()
+    }
+
     /// Returns the number of slots. It is [`MAX_PARALLEL_REQUESTS`](crate::MAX_PARALLEL_REQUESTS) if the limit has been
     /// removed.
     pub fn limit(&self) -> u32 {

@@ -30,6 +30,7 @@ use crate::layer::parts::refusal::Refusal;
 use crate::layer::parts::{BudgetPayer, CallerEstimates, CallerLabels, Outcome, Owner, Payer};
 use crate::pod::operator::presented;
 use crate::server::routing::budgets;
+use crate::server::settings_version::SettingsVersions;
 use crate::server::start_error::StartError;
 use crate::telemetry::Telemetry;
 use crate::{Budget, Budgets, CallersError, Limiter, Quota};
@@ -47,6 +48,8 @@ pub(crate) struct Callers {
     verifier: Verifier,
     known: RwLock<Arc<CallerTable>>,
     deployments: RwLock<Arc<[Arc<Deployment>]>>,
+    /// Advances whenever the callers or the deployments are replaced.
+    pub(in crate::server) versions: SettingsVersions,
 }
 
 #[derive(Default)]
@@ -108,6 +111,7 @@ impl Callers {
             missing_labels: MissingLabelLog::default(),
             known: RwLock::default(),
             deployments: RwLock::default(),
+            versions: SettingsVersions::default(),
         };
         callers.replace(&config.callers)?;
         Ok(callers)
@@ -148,6 +152,7 @@ impl Callers {
             limits_models,
         };
         *self.known.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(known);
+        self.versions.advance();
         self.telemetry.requests().set_listed_teams(read.teams());
         Ok(())
     }
@@ -191,6 +196,7 @@ impl Callers {
 
     pub(in crate::server) fn set_deployments(&self, deployments: &[Arc<Deployment>]) {
         *self.deployments.write().unwrap_or_else(PoisonError::into_inner) = deployments.into();
+        self.versions.advance();
     }
 
     /// Returns the caller of a request, or `None` if the callers file does not list its API key.

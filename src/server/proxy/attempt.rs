@@ -11,7 +11,6 @@ use super::{Head, Proxy};
 use crate::config::FailoverSettings;
 use crate::layer::admission::callers::CallerAdmission;
 use crate::layer::admission::selector::Bill;
-use crate::layer::parts::refusal::Refusal;
 use crate::layer::parts::{Charge, Ending, Prompts, Settle, Shortage, Spend};
 use crate::layer::{Call, Dialect};
 use crate::server::auth::sender::Sender;
@@ -21,6 +20,7 @@ use crate::server::routing::failover::AttemptOutcome;
 use crate::server::routing::health::{Epoch, Rule};
 use crate::server::routing::select::Granted;
 use crate::server::routing::weighted::Route;
+use crate::server::settings_version::SettingsVersion;
 use crate::server::upstream::Target;
 use crate::server::upstream::error::Failure;
 use crate::server::upstream::poll::Poller;
@@ -54,6 +54,7 @@ pub(in crate::server) struct Outgoing<'a> {
     /// The API of a stream, if its opening events are held back because another attempt could replace it.
     pub(in crate::server) held_stream: Option<&'a dyn Dialect>,
     pub(in crate::server) sender: Sender,
+    pub(in crate::server) version: SettingsVersion<'a>,
     /// How long the request has been queued so far.
     pub(in crate::server) waited: Duration,
 }
@@ -75,24 +76,22 @@ pub(in crate::server) struct Attempt {
 
 impl Attempt {
     /// Returns whether the request never reached the upstream, in which case the caller keeps its reservation.
-    pub(in crate::server) fn was_free(&self) -> bool {
+    fn was_free(&self) -> bool {
         self.outcome.is_unexecuted() && self.sent.is_err()
     }
 }
 
 impl Proxy {
-    /// Makes one attempt. Returns `None`, with the deployment's reservation refunded, if the window ended before the
-    /// request could be sent. `without_options` omits the `stream_options` that the proxy adds.
-    ///
-    /// # Errors
-    /// If the caller's window ended and its limit rejects the request in the new window.
+    /// Makes one attempt. Returns `None`, with the deployment's reservation refunded, if the window ended or the
+    /// settings changed before the request could be sent. `without_options` omits the `stream_options` that the proxy
+    /// adds.
     pub(in crate::server) async fn attempt(
         &self,
         outgoing: &Outgoing<'_>,
         granted: Granted<'_>,
-        held: &mut CallerAdmission<'_>,
+        held: &CallerAdmission<'_>,
         without_options: bool,
-    ) -> Result<Option<Attempt>, Refusal> {
+    ) -> Option<Attempt> {
         // Borrowed, because copies would enlarge the future of every request.
         let Outgoing { head, call, prompts, to, model, retries: own_retries, has_fallbacks, sender, waited, .. } =
             outgoing;
@@ -120,9 +119,9 @@ impl Proxy {
             route.health.connected();
         }
         // Last check before sending: a reservation whose window ended while connecting does not cover the request.
-        if prepared.is_ok() && !held.is_in_time(&charge).await? {
+        if prepared.is_ok() && (outgoing.version.is_outdated() || !held.is_in_time(&charge)) {
             // The connection returns to the pool, where the next attempt finds it.
-            return Ok(None);
+            return None;
         }
         held.start_attempt(&mut charge);
         // Token counting uses no tokens, and has no record.
@@ -212,7 +211,7 @@ impl Proxy {
             // it.
             held.end_attempt(&mut attempt.charge, Ending::Failed);
         }
-        Ok(Some(attempt))
+        Some(attempt)
     }
 }
 

@@ -2,6 +2,7 @@
 //!
 //! Every attempt that reaches an upstream is reserved and charged separately, to its deployment and to its caller.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use axum::body::Body;
@@ -14,15 +15,17 @@ use super::unsupported::unavailable_model;
 use super::{Head, Proxy};
 use crate::Slot;
 use crate::layer::admission::callers::{CallerAdmission, MAX_RENEWALS, Payers};
-use crate::layer::admission::selector::{Bill, Request};
+use crate::layer::admission::selector::{Bill, Rejection, Request};
+use crate::layer::admission::wait_time::MaxWaits;
 use crate::layer::parts::refusal::{self, Refusal};
 use crate::layer::parts::{self, Charge, Ending, Metered, Operation, Prompt, Settle};
 use crate::layer::{Call, Dialect, Report};
 use crate::server::records::trace::Trace;
 use crate::server::routing::backend::Backend;
-use crate::server::routing::failover::{AttemptOutcome, Failover};
+use crate::server::routing::failover::{AttemptOutcome, Failover, Progress};
 use crate::server::routing::models::Models;
 use crate::server::routing::weighted::{Route, Routes};
+use crate::server::settings_version::SettingsVersion;
 use crate::server::upstream::error::{Failure, MAX_RESENDS};
 use crate::server::upstream::rejection::{PeekedBody, RejectionCause};
 use crate::server::upstream::{Target, is_hop_by_hop, is_one_of, named_by_connection};
@@ -55,6 +58,16 @@ fn next_step(outcome: AttemptOutcome, why: Option<RejectionCause>, status: Optio
     }
 }
 
+/// What a request keeps when it is routed again, because the settings were reloaded before it was sent.
+#[derive(Debug)]
+pub(in crate::server) struct Rerouted {
+    caller_slots: Vec<Slot>,
+    progress: Progress,
+}
+
+/// The response to a request, unless it must be routed again.
+pub(in crate::server) type Forwarded = ControlFlow<Response<Body>, Box<Rerouted>>;
+
 impl Proxy {
     /// Forwards a validated request and returns the response, or the rejection if no deployment admits it.
     pub(in crate::server) async fn exchange(
@@ -64,7 +77,8 @@ impl Proxy {
         (call, prompt): (&Call, Prompt),
         to: Target<'_>,
         (models, routes, overrides): (&Models, &Routes<Backend>, &Overrides<'_>),
-    ) -> Result<Response<Body>, Refusal> {
+        (version, rerouted): (SettingsVersion<'_>, Option<Box<Rerouted>>),
+    ) -> Result<Forwarded, Refusal> {
         let (family, headers) = (dialect.family(), &head.parts.headers);
         if let (Some(trace), Some(backend)) = (Trace::of(&head.parts), routes.all().next()) {
             trace.set_call(&head.parts, (&**dialect, call), &backend.configured);
@@ -73,16 +87,22 @@ impl Proxy {
         let model = model.as_deref().unwrap_or(&call.model);
         let (caller, identity) = (head.caller.as_ref(), head.identity());
         let payers = self.callers.payers(caller, headers, model);
-        let (prompts, demand) = self
-            .size((dialect, head), (call, prompt, to.bulk), &payers, || {
-                let fallbacks = overrides.fallbacks.iter().filter_map(|to| Some((to, models.get(to)?)));
-                let named = std::iter::once((&call.model, routes)).chain(fallbacks);
-                named.flat_map(|(model, routes)| routes.all().map(|backend| (model.as_str(), backend)))
-            })
-            .await;
+        let backends = || {
+            let fallbacks = overrides.fallbacks.iter().filter_map(|to| Some((to, models.get(to)?)));
+            let named = std::iter::once((&call.model, routes)).chain(fallbacks);
+            named.flat_map(|(model, routes)| routes.all().map(|backend| (model.as_str(), backend)))
+        };
+        let (prompts, demand) = self.size((dialect, head), (call, prompt, to.bulk), &payers, backends).await;
         let prompts = &prompts;
-        // Check the caller's own limits first: they are the most likely to reject, and do so without waiting.
-        let mut held = CallerAdmission::new(&payers, demand, &call.model, family, &*self.telemetry).await?;
+        let mut held = CallerAdmission::of(&payers, demand, Vec::new(), &*self.telemetry);
+        let progress = if let Some(rerouted) = rerouted {
+            held.acquire_slots(rerouted.caller_slots, &call.model).await?;
+            rerouted.progress
+        } else {
+            // Check the caller's own limits first, because they are the most likely to reject.
+            held.begin(&call.model, family, || MaxWaits::of(backends().map(|(_, backend)| &backend.limits))).await?;
+            Progress::default()
+        };
         if let Some(trace) = Trace::of(&head.parts) {
             trace.add_would_refuse(|| {
                 held.exceeded.drain(..).map(|(owner, quota)| (owner, DryRun::of(quota))).collect()
@@ -95,14 +115,14 @@ impl Proxy {
         let request =
             Request { call, prompts, class, caller, sender: sender.id, account: sender.account, gateway_headers };
         let bill = Bill { payers: &payers.budgets, model: &call.model, path: to.path, bulk: to.bulk };
-        let mut failover =
-            Failover::new(models, routes, (&overrides.fallbacks, overrides.session), (request, bill), &self.telemetry);
-        let mut granted = held.until_turn(std::pin::pin!(failover.begin())).await?;
+        let (settings, choices) = ((models, routes, version), (&*overrides.fallbacks, overrides.session));
+        let mut failover = Failover::new(settings, choices, (request, bill, &held), progress, &self.telemetry);
+        let mut granted = failover.reserve().await;
         // The deployment that just rejected `stream_options`, if any.
         let mut strict_route: Option<&Route<Backend>> = None;
         let (mut attempts, mut resends, mut renewals) = (0, 0, 0);
         // Futures on rare paths are boxed, so that they do not enlarge the future of every request.
-        while let Some(current) = granted {
+        while let Some(current) = granted.filter(|_| !version.is_outdated()) {
             self.check_access(head, failover.model()).await?;
             let exceeded = failover.count_dry_run(&current);
             if let Some(trace) = Trace::of(&head.parts) {
@@ -114,14 +134,25 @@ impl Proxy {
             let without_options = strict_route.is_some_and(|strict| std::ptr::eq(strict, route));
             let (model, retries, waited) = (failover.model(), overrides.retries, failover.waited());
             let held_stream = failover.has_another_attempt(route, retries, attempts).then_some(&**dialect);
-            let outgoing =
-                Outgoing { held_stream, head, call, prompts, to, model, retries, has_fallbacks, sender, waited };
-            let Some(attempt) = self.attempt(&outgoing, current, &mut held, without_options).await? else {
+            let outgoing = Outgoing {
+                held_stream,
+                head,
+                call,
+                prompts,
+                to,
+                model,
+                retries,
+                has_fallbacks,
+                sender,
+                version,
+                waited,
+            };
+            let Some(attempt) = self.attempt(&outgoing, current, &held, without_options).await else {
                 renewals += 1;
                 if renewals > MAX_RENEWALS {
                     return Err(failure_response(&Failure::Slow));
                 }
-                granted = held.until_turn(Box::pin(failover.reserve_again_or_wait(route)).as_mut()).await?;
+                granted = Box::pin(failover.again(route)).await;
                 continue;
             };
             let status = attempt.sent.as_ref().ok().map(Response::status);
@@ -130,36 +161,35 @@ impl Proxy {
             strict_route = (step == Step::RetryWithoutOptions).then_some(route);
             granted = match step {
                 Step::Return => None,
-                Step::RetryWithoutOptions => Box::pin(failover.reserve_again_or_wait(route)).await,
+                Step::RetryWithoutOptions => Box::pin(failover.again(route)).await,
                 _ => Box::pin(failover.next_attempt(attempt.outcome, attempt.retries, attempt.pause)).await,
             };
             // The upstream closed the connection or refused the stream without processing the request.
             if granted.is_none() && matches!(attempt.sent, Err(Failure::Unprocessed)) && resends < MAX_RESENDS {
                 (granted, resends) = (Box::pin(failover.again(route)).await, resends + 1);
             }
-            let renewed = match granted.is_some() && !attempt.was_free() {
-                true => Box::pin(held.renew()).await,
-                false => Ok(()),
-            };
-            if let Err(refusal) = renewed {
-                // These errors concern the proxy's own field or API key and would mislead the caller, so return the
-                // rate limit error.
-                if step == Step::RetryWithoutOptions || status == Some(StatusCode::UNAUTHORIZED) {
-                    return Err(refusal);
-                }
-                drop(granted);
-            } else if granted.is_some() || step == Step::RetryWithoutOptions {
+            if granted.is_some() || failover.is_interrupted || step == Step::RetryWithoutOptions {
                 continue;
-            } else if step == Step::FailOverOrReject
-                && !failover.is_out_of_budget()
+            }
+            let replaces_error = |rejection: &Rejection<'_>| match rejection {
+                // A 401 concerns the proxy's own API key, and would mislead the caller.
+                Rejection::Caller(_) => status == Some(StatusCode::UNAUTHORIZED),
+                _ => !rejection.is_out_of_budget(),
+            };
+            if step == Step::FailOverOrReject
+                && failover.rejection().is_some_and(replaces_error)
                 && let Some(refusal) = failover.refusal(family)
             {
                 return Err(refusal);
             }
-            let caller_slots = held.into_slots().await;
+            let caller_slots = held.finish().await;
             let mut response = self.respond(attempt, dialect, call, &route.to, (&payers, caller_slots));
             refusal::set_wait(response.headers_mut(), failover.waited());
-            return Ok(response);
+            return Ok(ControlFlow::Break(response));
+        }
+        if version.is_outdated() {
+            let rerouted = Rerouted { caller_slots: held.take_slots(), progress: failover.into_progress() };
+            return Ok(ControlFlow::Continue(Box::new(rerouted)));
         }
         self.check_access(head, &call.model).await?;
         Err(failover.refusal(family).unwrap_or_else(|| unavailable_model(&call.model, routes, to.path)))

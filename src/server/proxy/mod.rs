@@ -20,6 +20,7 @@ mod unsupported;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
+use std::ops::ControlFlow;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
@@ -32,6 +33,7 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::routing::{MethodRouter, any, get, post};
 use tower_http::cors::{AllowHeaders, AllowMethods, AllowOrigin, CorsLayer, ExposeHeaders};
 
+use self::forward::{Forwarded, Rerouted};
 use self::overrides::Overrides;
 use self::parse::Parsed;
 use self::path::{ApiPath, BASES};
@@ -143,8 +145,8 @@ impl Proxy {
         Ok(Arc::new(proxy))
     }
 
-    /// Replaces the deployments. Requests in flight are unaffected, and deployments that remain keep their learned
-    /// state.
+    /// Replaces the deployments. Queued requests are routed again, those in flight are unaffected, and deployments
+    /// that remain keep their learned state.
     ///
     /// # Errors
     /// If the limiter does not know one of the deployments. Nothing is changed in that case.
@@ -304,6 +306,25 @@ impl Proxy {
             _ => bad_request(bad),
         })?;
         let _outline = ticket.charge_outline(&parsed.call.body).await?;
+        // Routing removes LiteLLM's fields from the body.
+        let (original, mut rerouted) = (parsed.call.body.clone(), None);
+        loop {
+            match self.route((dialect, operation), request_head, &mut parsed, rerouted).await? {
+                ControlFlow::Break(response) => return Ok(response),
+                ControlFlow::Continue(kept) => (parsed.call.body, rerouted) = (original.clone(), Some(kept)),
+            }
+        }
+    }
+
+    /// Checks and forwards a parsed request with the latest settings.
+    async fn route(
+        &self,
+        (dialect, operation): (&Arc<dyn Dialect>, Option<Operation>),
+        request_head: &mut Head,
+        parsed: &mut Parsed,
+        rerouted: Option<Box<Rerouted>>,
+    ) -> Result<Forwarded, Refusal> {
+        let version = self.callers.versions.latest();
         self.authenticate_again(request_head).await?;
         let (head, models) = (&request_head.parts, self.models());
         let access = ModelAccess::new(&models, request_head.identity());
@@ -351,7 +372,9 @@ impl Proxy {
         if !routes.all().all(|backend| backend.upstream.fits(to.path, to.query)) {
             return Err(too_long());
         }
-        let result = self.exchange(dialect, request_head, (call, prompt), to, (&models, routes, &overrides)).await;
+        let result = self
+            .exchange(dialect, request_head, (call, prompt), to, (&models, routes, &overrides), (version, rerouted))
+            .await;
         if result.as_ref().is_err_and(Refusal::is_by_limit) {
             let model = routes.all().next().map(|backend| backend.configured.charged_model(&call.model));
             self.callers.count_rejection(

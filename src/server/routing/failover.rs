@@ -3,7 +3,6 @@
 //! Invariants: a request that may have been executed is sent again only if the configuration enables retries or
 //! fallbacks, and every attempt has its own reservation.
 
-use std::mem::swap;
 use std::time::Duration;
 
 use axum::http::{Response, StatusCode};
@@ -14,9 +13,11 @@ use super::models::Models;
 use super::select::{Granted, RouteSelector};
 use super::weighted::{Levels, Route, Routes};
 use crate::layer::Family;
-use crate::layer::admission::selector::{Bill, Request};
+use crate::layer::admission::callers::CallerAdmission;
+use crate::layer::admission::selector::{Bill, Model, Rejection, Request};
 use crate::layer::parts::Owner;
 use crate::layer::parts::refusal::{AWS_ERROR_TYPE, Refusal};
+use crate::server::settings_version::SettingsVersion;
 use crate::server::upstream::error::Failure;
 use crate::telemetry::Telemetry;
 
@@ -78,34 +79,35 @@ impl AttemptOutcome {
     }
 }
 
-/// The failover state of one request: the deployments, retries and fallbacks that are left to try.
-pub(in crate::server) struct Failover<'a> {
-    models: &'a Models,
-    request: Request<'a>,
-    /// Its model is the one that `routes` belongs to.
-    bill: Bill<'a>,
-    telemetry: &'a Telemetry,
-    routes: &'a Routes<Backend>,
-    search: RouteSelector<'a>,
-    /// The selector for the requested model, saved while fallbacks are tried. If they all reject the request, the
-    /// caller gets this model's rejection. If its budgets are spent, a fallback that is only full takes its place.
-    first: Option<Box<Saved<'a>>>,
-    /// The earliest fallback that had no free slot. The request queues there if `first` has no slot to wait for.
-    busy: Option<Box<Saved<'a>>>,
-    /// Number of retries so far for the current model.
-    retried: u32,
-    fallbacks: std::slice::Iter<'a, String>,
-    session: Option<Session>,
+/// The part of a request's failover state that outlasts a reload.
+#[derive(Debug, Default)]
+pub(in crate::server) struct Progress {
+    waited: Duration,
+    was_queued: bool,
+    /// The rank of the model of each retry so far.
+    retries: Vec<usize>,
+    /// The models before this rank may have executed the request, and have no retries left.
+    first_rank: usize,
     /// The observed budgets that would have rejected an attempt so far.
     exceeded: Vec<Owner>,
 }
 
-/// The failover state of a model that is not being tried at the moment.
-struct Saved<'a> {
+/// The failover state of one request: the deployments, retries and fallbacks that are left to try.
+pub(in crate::server) struct Failover<'a> {
+    models: &'a Models,
+    version: SettingsVersion<'a>,
+    request: Request<'a>,
+    bill: Bill<'a>,
+    telemetry: &'a Telemetry,
+    /// The deployments of the requested model.
     routes: &'a Routes<Backend>,
-    model: &'a str,
     search: RouteSelector<'a>,
-    retried: u32,
+    fallbacks: &'a [String],
+    tried_fallbacks: usize,
+    session: Option<Session>,
+    progress: Progress,
+    /// Whether a reload has ended a wait.
+    pub(in crate::server) is_interrupted: bool,
 }
 
 fn levels(routes: &Routes<Backend>, session: Option<Session>) -> Levels<'_, Backend> {
@@ -114,66 +116,75 @@ fn levels(routes: &Routes<Backend>, session: Option<Session>) -> Levels<'_, Back
 
 impl<'a> Failover<'a> {
     pub(in crate::server) fn new(
-        models: &'a Models,
-        routes: &'a Routes<Backend>,
+        (models, routes, version): (&'a Models, &'a Routes<Backend>, SettingsVersion<'a>),
         (fallbacks, session): (&'a [String], Option<Session>),
-        (request, bill): (Request<'a>, Bill<'a>),
+        (request, bill, callers): (Request<'a>, Bill<'a>, &'a CallerAdmission<'a>),
+        progress: Progress,
         telemetry: &'a Telemetry,
     ) -> Self {
-        let fallbacks = fallbacks.iter();
-        let is_sole_option = fallbacks.len() == 0 && routes.all().nth(1).is_none();
-        let search = RouteSelector::new(levels(routes, session), request, Some(telemetry))
+        let mut search = RouteSelector::new(levels(routes, session), request, Some(telemetry))
             .with_budgets(bill)
-            .sole_option(is_sole_option);
-        let (first, busy, exceeded) = (None, None, Vec::new());
-        Self { models, request, bill, telemetry, routes, search, first, busy, retried: 0, fallbacks, session, exceeded }
+            .with_callers(callers)
+            .after(progress.waited, progress.was_queued)
+            .sole_option(fallbacks.is_empty() && routes.all().nth(1).is_none());
+        search.skip_to(progress.first_rank);
+        let tried_fallbacks = progress.first_rank.saturating_sub(1);
+        Self {
+            models,
+            version,
+            request,
+            bill,
+            telemetry,
+            routes,
+            search,
+            fallbacks,
+            tried_fallbacks,
+            session,
+            progress,
+            is_interrupted: false,
+        }
+    }
+
+    pub(in crate::server) fn into_progress(self) -> Progress {
+        Progress { waited: self.search.waited(), was_queued: self.search.was_queued(), ..self.progress }
     }
 
     /// Counts and returns the observed budgets that would have rejected this attempt, once for each request.
     pub(in crate::server) fn count_dry_run(&mut self, granted: &Granted<'_>) -> Vec<(Owner, String)> {
-        let counts = (&mut self.exceeded, self.telemetry.dry_run());
-        granted.candidate.to.count_dry_run((&self.request, self.bill), granted.spend.as_deref(), counts)
+        let bill = Bill { model: self.model(), ..self.bill };
+        let counts = (&mut self.progress.exceeded, self.telemetry.dry_run());
+        granted.candidate.to.count_dry_run((&self.request, bill), granted.spend.as_deref(), counts)
     }
 
-    /// Reserves at the first deployment that admits the request. If none does, waits at one that will soon have
-    /// capacity.
-    pub(in crate::server) async fn begin(&mut self) -> Option<Granted<'a>> {
-        if let Some(granted) = self.search.next().await {
-            return Some(granted);
+    /// Reserves at the first untried deployment or fallback that admits the request. If none does, waits at all that
+    /// have rejected it, until a reload.
+    pub(in crate::server) async fn reserve(&mut self) -> Option<Granted<'a>> {
+        let version = self.version;
+        tokio::select! {
+            biased;
+            granted = self.search_all() => return granted,
+            () = version.outdated() => {}
+        }
+        self.is_interrupted = true;
+        None
+    }
+
+    async fn search_all(&mut self) -> Option<Granted<'a>> {
+        loop {
+            if let Some(granted) = self.search.next().await {
+                return Some(granted);
+            }
+            let Some(name) = self.fallbacks.get(self.tried_fallbacks) else { break };
+            self.tried_fallbacks += 1;
+            self.switch_to(Model { name, rank: self.tried_fallbacks });
         }
         // Boxed, so that this rare path does not enlarge the future of every request.
-        Box::pin(self.begin_elsewhere()).await
+        Box::pin(self.search.wait()).await
     }
 
-    async fn begin_elsewhere(&mut self) -> Option<Granted<'a>> {
-        if let Some(granted) = self.fall_back().await {
-            return Some(granted);
-        }
-        let prefers_current = self.prefers_current();
-        if let Some(first) = self.first.take().filter(|_| !prefers_current) {
-            let last = self.switch_to(first);
-            self.keep_if_busy(last);
-        }
-        if let Some(granted) = self.search.wait().await {
-            return Some(granted);
-        }
-        let busy = self.busy.take().filter(|_| !self.search.lacks_slot())?;
-        self.first = Some(self.switch_to(busy));
-        self.search.wait_for_slot().await
-    }
-
-    /// Makes `other` the model that is being tried, and returns the previous one.
-    fn switch_to(&mut self, mut other: Box<Saved<'a>>) -> Box<Saved<'a>> {
-        swap(&mut self.routes, &mut other.routes);
-        swap(&mut self.bill.model, &mut other.model);
-        swap(&mut self.search, &mut other.search);
-        swap(&mut self.retried, &mut other.retried);
-        other
-    }
-
-    fn keep_if_busy(&mut self, fallback: Box<Saved<'a>>) {
-        if self.busy.is_none() && fallback.search.lacks_slot() {
-            self.busy = Some(fallback);
+    fn switch_to(&mut self, model: Model<'a>) {
+        if let Some(routes) = self.models.get(model.name) {
+            self.search.switch_to(model, levels(routes, self.session));
         }
     }
 
@@ -185,99 +196,43 @@ impl<'a> Failover<'a> {
         retries: u32,
         retry_after: Option<Duration>,
     ) -> Option<Granted<'a>> {
-        if outcome.is_unexecuted()
-            && let Some(granted) = self.search.next().await
-        {
-            return Some(granted);
-        }
-        if matches!(outcome, AttemptOutcome::Unavailable | AttemptOutcome::Failed) && self.retried < retries {
-            self.retried += 1;
-            if let Some(granted) = self.retry(retry_after).await {
-                return Some(granted);
+        let (model, retried) = (self.search.model(), self.retried());
+        if matches!(outcome, AttemptOutcome::Unavailable | AttemptOutcome::Failed) && retried < retries {
+            let granted = self.search.next().await;
+            // Moving a request that was not executed to an untried deployment is not a retry.
+            if granted.is_none() || !outcome.is_unexecuted() {
+                self.progress.retries.push(model.rank);
             }
+            if granted.is_some() {
+                return granted;
+            }
+            let backoff = (INITIAL_BACKOFF * (1 << retried.min(4))).min(MAX_BACKOFF);
+            tokio::time::sleep(retry_after.filter(|it| *it <= MAX_RETRY_AFTER).unwrap_or_default().max(backoff)).await;
+            self.switch_to(model);
         } else if !outcome.is_unexecuted() {
             // The request may only go on to a further fallback, not to a deployment that it has passed over.
-            self.busy = None;
-            self.search.forget_slots();
-            self.first.iter_mut().for_each(|first| first.search.forget_slots());
+            self.progress.first_rank = model.rank + 1;
+            self.search.skip_to(model.rank + 1);
         }
-        if let Some(granted) = self.fall_back().await {
-            return Some(granted);
-        }
-        if let Some(earlier) = self.first.take_if(|first| first.search.lacks_slot()).or_else(|| self.busy.take()) {
-            self.switch_to(earlier);
-        }
-        self.search.wait_for_slot().await
+        self.reserve().await
     }
 
-    /// Reserves again at the same deployment, and queues if its slot has gone to another request.
+    /// Reserves again for a request that its deployment has not processed. Tries that deployment first.
     pub(in crate::server) async fn again(&mut self, route: &'a Route<Backend>) -> Option<Granted<'a>> {
         match self.search.again(route).await {
-            Some(granted) => Some(granted),
-            None => self.search.wait_for_slot().await,
+            None => self.reserve().await,
+            granted => granted,
         }
     }
 
-    /// Reserves again after the window ended before sending, or after the upstream rejected a field that the proxy
-    /// added. Tries the same deployment, then the others, and then waits like a new request.
-    pub(in crate::server) async fn reserve_again_or_wait(&mut self, route: &'a Route<Backend>) -> Option<Granted<'a>> {
-        if let Some(granted) = self.search.again(route).await {
-            return Some(granted);
-        }
-        match self.search.next().await {
-            Some(granted) => Some(granted),
-            None => self.search.wait_at(route).await,
-        }
+    /// Returns the number of retries so far at the current model.
+    fn retried(&self) -> u32 {
+        self.progress.retries.iter().filter(|rank| **rank == self.search.model().rank).count() as u32
     }
 
-    /// Reserves at a deployment that has not been tried yet. If there is none, backs off and starts over with all of
-    /// them.
-    async fn retry(&mut self, retry_after: Option<Duration>) -> Option<Granted<'a>> {
-        if let Some(granted) = self.search.next().await {
-            return Some(granted);
-        }
-        let wait = (INITIAL_BACKOFF * (1 << (self.retried - 1).min(4))).min(MAX_BACKOFF);
-        tokio::time::sleep(
-            retry_after
-                .filter(|retry_after| *retry_after <= MAX_RETRY_AFTER)
-                .map_or(wait, |retry_after| retry_after.max(wait)),
-        )
-        .await;
-        self.search = RouteSelector::new(levels(self.routes, self.session), self.request, Some(self.telemetry))
-            .with_budgets(self.bill);
-        self.search.next().await
-    }
-
-    /// Reserves at a deployment of the next fallback model that admits the request.
-    async fn fall_back(&mut self) -> Option<Granted<'a>> {
-        loop {
-            let model = self.fallbacks.next()?;
-            let Some(routes) = self.models.get(model) else { continue };
-            let (bill, is_first) = (Bill { model, ..self.bill }, self.first.is_none() || self.prefers_current());
-            let search =
-                RouteSelector::new(levels(routes, self.session), self.request, Some(self.telemetry)).with_budgets(bill);
-            let before = self.switch_to(Box::new(Saved { routes, model, search, retried: 0 }));
-            if is_first {
-                self.first = Some(before);
-            } else {
-                self.keep_if_busy(before);
-            }
-            if let Some(granted) = self.search.next().await {
-                return Some(granted);
-            }
-        }
-    }
-
-    /// Returns whether the saved model is out of budget, while the current one may admit the request later.
-    fn prefers_current(&self) -> bool {
-        self.first.as_ref().is_some_and(|first| first.search.is_out_of_budget() == Some(true))
-            && self.search.is_out_of_budget() == Some(false)
-    }
-
-    /// Returns whether [`Failover::refusal`] would report a spent budget or a missing price.
-    pub(in crate::server) fn is_out_of_budget(&self) -> bool {
-        let first = self.first.as_ref().and_then(|first| first.search.is_out_of_budget());
-        !self.prefers_current() && first.or(self.search.is_out_of_budget()) == Some(true)
+    /// Returns the rejection that [`Failover::refusal`] would report.
+    pub(in crate::server) fn rejection(&self) -> Option<&Rejection<'a>> {
+        self.search.peek_rejection()
     }
 
     /// Returns whether a failure at `route` may be followed by another attempt. `retries` are the request's own, and
@@ -288,30 +243,30 @@ impl<'a> Failover<'a> {
         retries: Option<u32>,
         earlier: usize,
     ) -> bool {
-        let failing = &route.to.configured.failing;
+        let (failing, model) = (&route.to.configured.failing, self.search.model());
         let retries =
             retries.unwrap_or_else(|| failing.retries_after.values().copied().fold(failing.retries, u32::max));
-        let earlier = if self.bill.model == self.request.call.model { earlier } else { 0 };
-        self.retried < retries || self.fallbacks.len() > 0 || self.routes.all().nth(earlier + 1).is_some()
+        let (routes, earlier) =
+            if model.rank == 0 { (Some(self.routes), earlier) } else { (self.models.get(model.name), 0) };
+        self.retried() < retries
+            || model.rank < self.fallbacks.len()
+            || routes.is_some_and(|routes| routes.all().nth(earlier + 1).is_some())
     }
 
     /// Returns the model that is being tried: the requested one or a fallback.
     pub(in crate::server) fn model(&self) -> &'a str {
-        self.bill.model
+        self.search.model().name
     }
 
-    /// Returns how long the request has waited for rights.
+    /// Returns how long the request has been queued.
     pub(in crate::server) fn waited(&self) -> Duration {
-        self.search.waited() + self.first.as_ref().map_or(Duration::ZERO, |first| first.search.waited())
+        self.search.waited()
     }
 
     /// Returns the error response for a request that no deployment admitted, and counts it. `None` if there was no
     /// rejection.
     pub(in crate::server) fn refusal(&mut self, family: Family) -> Option<Refusal> {
-        let refusal = |search: &mut RouteSelector<'a>| search.refusal(&self.request.call.model, family);
-        let prefers_current = self.prefers_current();
-        let first = self.first.as_mut().filter(|_| !prefers_current);
-        first.and_then(|first| refusal(&mut first.search)).or_else(|| refusal(&mut self.search))
+        self.search.refusal(&self.request.call.model, family)
     }
 }
 

@@ -10,7 +10,7 @@ use super::backend::Backend;
 use super::weighted::{Priority, Routes};
 use crate::config::model::pattern::{self, Wildcard};
 
-/// The routing table. A reload builds a new one, and requests in flight keep the one they started with.
+/// The routing table. A reload builds a new one, with which queued requests are routed again.
 #[derive(Debug, Default)]
 pub(in crate::server) struct Models {
     named: BTreeMap<String, Routes<Backend>>,

@@ -1,6 +1,6 @@
 //! The HTTP response for a request that no deployment admits.
 
-use super::{Candidate, Rejection, Selector};
+use super::{Candidate, Rejection, Selector, retry};
 use crate::layer::price::blocked::Owner;
 use crate::layer::refusal::{self, Family, Refusal};
 use crate::layer::response::settlement::Outcome;
@@ -14,11 +14,19 @@ where
     /// Returns [`Selector::rejection`] as a response to a request for `model`, and counts it.
     pub fn refusal(&mut self, model: &str, family: Family) -> Option<Refusal> {
         let (candidate, rejection) = self.rejection()?;
-        let (deployment, metrics) = (candidate.deployment(), self.metrics);
+        let (deployment, metrics) = (candidate.deployment(), self.reserver.metrics);
         let id = deployment.handle.deployment();
         let is_callers_budget =
             matches!(&rejection, Rejection::Budget(blocked) if matches!(blocked.owner(), Some(Owner::Caller(_))));
+        let at_turn = |after| retry::turn_after_stop(deployment, &self.reserver).map_or(after, |turn| turn.max(after));
         let mut refusal = match rejection {
+            Rejection::Cooldown => return None,
+            Rejection::Caller(rejection) => {
+                let (rejected, claim) = rejection.finish(metrics);
+                let mut refusal = refusal::denied_caller(&rejected, model, claim, family);
+                refusal::set_wait(&mut refusal.headers, self.waited());
+                return Some(refusal);
+            }
             Rejection::Denied(_, claim, denied) => {
                 refusal::denied_in_flight(&denied, (model, id), claim, deployment.meter.refundable())
             }
@@ -30,10 +38,10 @@ where
                 }
                 blocked.refusal(model)
             }
-            Rejection::NoSlot(_, denied) => refusal::no_slot(&denied, model, id),
+            Rejection::NoSlot(_, denied) => refusal::no_slot(&denied, model, id, at_turn(denied.retry_after())),
             Rejection::Paused(left) => {
                 metrics.refused(id, "upstream_paused");
-                refusal::upstream_backoff(model, id, left).recorded(Outcome::Unavailable)
+                refusal::upstream_backoff(model, id, at_turn(left)).recorded(Outcome::Unavailable)
             }
             Rejection::Unreachable(left) => {
                 metrics.refused(id, "upstream_unreachable");
@@ -44,7 +52,7 @@ where
         if !is_callers_budget {
             refusal::set_deployment(&mut refusal.headers, id);
         }
-        refusal::set_wait(&mut refusal.headers, self.waited);
+        refusal::set_wait(&mut refusal.headers, self.waited());
         Some(refusal)
     }
 }

@@ -1,14 +1,22 @@
 //! The retry time of a request that a deployment has finally rejected.
 
-use super::Request;
+use std::sync::PoisonError;
+use std::time::Duration;
+
 use crate::layer::admission::deployment::Deployment;
+use crate::layer::admission::reserve::Reserver;
 use crate::layer::backlog::Room;
+use crate::layer::shortfall::RETRY_ELSEWHERE;
 use crate::membership::liveness::UNREACHABLE_AFTER;
 use crate::quota::MAX_OBEYED_DELAY;
-use crate::{Denied, Handle, Obstacle};
+use crate::{Denied, Handle, Obstacle, Unit};
 
 /// Corrects the limiter's retry time by what only the admission path knows: expected refunds, and earlier rejections.
-pub(super) fn correct(denied: &mut Denied, deployment: &Deployment, handle: &Handle, request: &Request<'_>) {
+pub(super) fn correct(denied: &mut Denied, deployment: &Deployment, handle: &Handle, reserver: &Reserver<'_>) {
+    if let Denied::Unreachable { why: Obstacle::Leaving, retry_after, .. } = denied {
+        *retry_after = turn_after_stop(deployment, reserver).unwrap_or(RETRY_ELSEWHERE.min(*retry_after));
+    }
+    let request = &reserver.request;
     let Some(prospects) = handle.prospects(denied.by()) else { return };
     match denied {
         Denied::Unreachable { why: Obstacle::PeersSilent, retry_after, .. } => {
@@ -38,4 +46,30 @@ pub(super) fn correct(denied: &mut Denied, deployment: &Deployment, handle: &Han
         }
         _ => {}
     }
+}
+
+/// Returns about when a queued request would have been served, if its pod is stopping. A client that retried at once
+/// would queue at the next pod to stop, and SDKs retry only twice. Call it once for each request, oldest first.
+pub(super) fn turn_after_stop(deployment: &Deployment, reserver: &Reserver<'_>) -> Option<Duration> {
+    let (Deployment { handle, meter, .. }, request) = (deployment, &reserver.request);
+    if !reserver.was_queued() || handle.can_queue() {
+        return None;
+    }
+    let usage = meter.outlook(request.call, request.prompts).likely;
+    let queued = {
+        let mut drained = deployment.drained.lock().unwrap_or_else(PoisonError::into_inner);
+        *drained = drained.zip_with(usage, u64::saturating_add);
+        *drained
+    };
+    // The other pods are assumed to have queues of the same length.
+    let rounds = |unit, per_round: u64| queued.amount(unit) as f64 * handle.pods() as f64 / per_round.max(1) as f64;
+    let for_quota = handle.standings().into_iter().filter_map(|standing| {
+        let (unit, slices) = (standing.quota.unit(), standing.quota.slices());
+        let later = rounds(unit, slices.amount) - standing.remaining() as f64 / slices.amount as f64;
+        (later > 0.0).then(|| standing.resets_in.as_secs_f64() + later.floor() * slices.length().as_secs_f64())
+    });
+    let for_slot =
+        handle.slots().map(|it| rounds(Unit::Requests, it.limit().into()) * meter.time_to_refunds().as_secs_f64());
+    let seconds = for_quota.chain(for_slot).fold(RETRY_ELSEWHERE.as_secs_f64(), f64::max);
+    Some(Duration::from_secs_f64(seconds.min(MAX_OBEYED_DELAY.as_secs_f64())))
 }

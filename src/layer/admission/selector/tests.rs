@@ -1,12 +1,14 @@
 //! Tests of upstream health and rejection counting. Cases common to the proxy and the LiteLLM callback are in
 //! `bindings/python/tests/test_admission.py`.
 
+use tokio::time::Instant;
+
 use super::Availability::{Available, Cooldown, Paused, Unreachable};
 use super::*;
-use crate::layer::Metering;
-use crate::layer::admission::deployment::Settings;
-use crate::layer::parts::{Counting, Profile};
-use crate::{Builder, Clock, Limiter, Policy, Quota, Timestamp};
+use crate::layer::admission::deployment::{Deployment, Settings};
+use crate::layer::parts::{Counting, Profile, Prompts};
+use crate::layer::{Call, Metering};
+use crate::{Builder, Claim, Clock, Limiter, Policy, Quota, Timestamp};
 
 /// A clock that follows tokio's paused time, starting 30 s into a minute.
 struct Virtual(Instant);

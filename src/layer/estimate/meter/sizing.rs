@@ -129,6 +129,11 @@ impl Meter {
         Sizing::new(self, call, prompts).outlook()
     }
 
+    /// Returns the mean output of one choice, unless no response has ended yet.
+    pub(in crate::layer) fn mean_output(&self) -> Option<u64> {
+        self.history.known_mean_output()
+    }
+
     /// Returns an admitted request's reservation without its surcharge.
     pub fn without_surcharge(&self, reserved: Claim, (call, prompts): (&Call, &Prompts)) -> Claim {
         if !self.has_slow_start() {

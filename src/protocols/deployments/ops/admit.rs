@@ -221,7 +221,9 @@ impl Deployments {
                 self.mark_full(limit, &request, now);
                 request.until_turn()
             }
-            Some(Wait::Boundary(wait) | Wait::Peers(wait)) => AdmissionRequest { wait, ..request.outside_burst() },
+            Some(Wait::Boundary(wait) | Wait::Peers(wait)) => {
+                AdmissionRequest { wait: wait.saturating_add(request.waited), ..request.outside_burst() }
+            }
         };
         self.enqueue(fleet, limit, request, now)
     }
@@ -244,25 +246,25 @@ impl Deployments {
             return Some(Wait::Burst);
         }
         let classes = self.limits[limit].classes.configured().count();
-        if !self.queues.has_room(limit, request.class, classes) || request.wait.is_zero() {
+        if !self.queues.has_room(limit, request, classes) || request.wait.is_zero() {
             return None;
         }
+        let rest = &AdmissionRequest { wait: request.wait.saturating_sub(request.waited), ..*request };
         if may_hold && self.waits_long(limit, request, now) {
-            let queued =
-                (self.queues.expected_usage(limit, request.class), self.queues.usage_of_rivals(limit, request.class));
-            if self.turn_comes(fleet, limit, request, queued, now) {
+            let ahead = self.queues.ahead_of(limit, request, fleet.time.clock, AdmissionRequest::expected_usage);
+            if self.turn_comes(fleet, limit, rest, (ahead, self.queues.usage_of_rivals(limit, request.class)), now) {
                 return Some(Wait::Turn);
             }
         }
         // `is_worth_waiting` guesses at refunds and is not reviewed, so a wrong guess costs the whole wait.
         let may_guess = request.wait <= MAX_BURST_AGE || request.burst().is_none();
-        if may_hold && may_guess && self.is_worth_waiting(fleet, limit, request, now) {
+        if may_hold && may_guess && self.is_worth_waiting(fleet, limit, rest, now) {
             return Some(Wait::Refunds);
         }
         if let Some(remaining) = shortfall.and_then(|shortfall| shortfall.guard_remaining(request.edge, now))
             && matches!(request.outside_burst().policy, WaitPolicy::Only { .. } | WaitPolicy::Last)
         {
-            return Some(Wait::Boundary(request.wait.max(remaining)));
+            return Some(Wait::Boundary(rest.wait.max(remaining)));
         }
         // Just after a token bucket's slice starts, peers may hold more than they have reported.
         if let Some(Shortfall { key, window }) = shortfall {

@@ -22,21 +22,24 @@ impl Deployments {
         request: &AdmissionRequest,
         now: Timestamp,
     ) -> bool {
-        if request.burst().is_none() {
+        if request.burst().is_none_or(|burst| burst.wait <= request.waited) {
             return false;
         }
         let is_refundable =
             self.limits.in_force(limit, now).any(|key| self.is_largely_refundable(fleet, key, request, now));
         let saturation = self.limits[limit].saturated.entry(request.class).or_default();
         saturation.record_cause(is_refundable);
-        saturation.first_rejected(now).is_none_or(|first| now.since(first) <= request.wait)
+        // A request that has waited before is judged as of its arrival.
+        let (arrived, clock) = (now.minus(request.waited), fleet.time.clock);
+        let ahead = || self.queues.ahead_of(limit, request, clock, AdmissionRequest::expected_usage);
+        saturation.first_rejected(now).is_none_or(|first| arrived.since(first) <= request.wait)
             && self
                 .queues
-                .waited_ms(limit, request.class, fleet.time.clock)
+                .waited_ms(limit, request.class, clock.minus(request.waited))
                 .is_none_or(|ms| u64::from(ms) < MAX_BURST_AGE_MS)
             && self.queues.has_room_in_burst(limit, request.class, self.limits[limit].classes.configured().count())
             && self.limits.in_force(limit, now).any(|key| self.burst_refunds(key, request, now) > 0)
-            && self.will_have_capacity(fleet, limit, request, self.queues.expected_usage(limit, request.class), now)
+            && self.will_have_capacity(fleet, limit, request, ahead(), now)
     }
 
     /// Returns whether requests in flight will refund a large part of this replica's share.

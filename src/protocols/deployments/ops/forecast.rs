@@ -27,7 +27,7 @@ impl Deployments {
             && request.wait > MAX_TRANSFER_WAIT
             && self.limits.in_force(limit, now).all(|key| {
                 let unit = self.limits.keys[key].key.quota.unit();
-                let ahead = self.queues.amount(limit, request.class, unit);
+                let ahead = self.queues.ahead_of(limit, request, fleet.time.clock, |it| it.claim).amount(unit);
                 let wanted = ahead.saturating_add(request.claim.amount(unit));
                 let supply = self.expected_supply(fleet, key, request, ahead, back.map(|back| back.amount(unit)), now);
                 // Peers serve the fleet's oldest request first, so the head of a queue can count on their quota too.

@@ -1,7 +1,7 @@
 //! Queues of requests that are waiting for quota, and the decisions on them.
 //!
-//! Each limit has one FIFO queue. A queued request holds no reservation. The ledger decides when it fits, and the
-//! limiter wakes its caller.
+//! Each limit has one queue in order of arrival, so a request that has waited for something else gets its place back.
+//! A queued request holds no reservation. The ledger decides when it fits, and the limiter wakes its caller.
 
 pub(crate) mod estimate;
 
@@ -10,13 +10,30 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use self::estimate::{BurstWait, UsageEstimate};
-use super::tuning::{MAX_IN_BURST, MAX_QUEUED, REVIEW_INTERVAL};
+use super::tuning::{MAX_IN_BURST, MAX_QUEUED, MAX_TRANSFER_WAIT, REVIEW_INTERVAL};
 use crate::quota::{Claim, ClassNo, Denied, LimitNo, Timestamp, Unit};
 use crate::wallet::{BoundaryGuard, Counter};
 
-/// The id of a queued request.
+/// The id of a queued request. Tickets sort in the order of their queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct Ticket(u64);
+pub(crate) struct Ticket {
+    /// When the request began to wait. It times out if the clock steps back to before this time, so that such a step
+    /// ends the wait instead of prolonging it.
+    since: Timestamp,
+    number: u64,
+    pub(crate) length: WaitLength,
+}
+
+/// How long a request may stay queued.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) enum WaitLength {
+    /// No longer than a transfer from peers can take.
+    Brief,
+    /// Up to `wait`.
+    Ordinary,
+    /// Up to `burst_wait`, which is longer.
+    Burst,
+}
 
 /// A request for admission: its claim and how it may wait.
 #[derive(Clone, Copy, Debug)]
@@ -26,8 +43,10 @@ pub(crate) struct AdmissionRequest {
     pub(crate) class: ClassNo,
     /// The margin around a window boundary within which a request is charged to both windows, and must fit in both.
     pub(crate) edge: BoundaryGuard,
-    /// How long the request may stay queued. Zero means that it is never queued.
+    /// How long the request may wait in total. Zero means that it is never queued.
     pub(crate) wait: Duration,
+    /// How long it has waited before, in this queue or for something else.
+    pub(crate) waited: Duration,
     /// What the request may wait for in the queue: only transfers from peers, or also refunds and the next window.
     pub(crate) policy: WaitPolicy,
 }
@@ -114,9 +133,6 @@ pub(crate) enum Admission {
 pub(crate) struct Queued {
     pub(crate) ticket: Ticket,
     pub(crate) request: AdmissionRequest,
-    /// When the request was queued. It times out once the clock is outside `since..deadline`, so a clock that steps
-    /// back to before this time ends the wait instead of prolonging it.
-    since: Timestamp,
     deadline: Timestamp,
     /// Whether the last periodic check of the requests queued in a traffic burst predicted that there will be no quota
     /// for this one. A second such prediction in a row rejects the request.
@@ -126,7 +142,7 @@ pub(crate) struct Queued {
 impl Queued {
     /// Returns the request with the part of its wait that is left.
     pub(crate) fn remaining(&self, clock: Timestamp) -> AdmissionRequest {
-        AdmissionRequest { wait: self.request.wait.saturating_sub(clock.since(self.since)), ..self.request }
+        AdmissionRequest { wait: self.request.wait.saturating_sub(clock.since(self.ticket.since)), ..self.request }
     }
 }
 
@@ -207,9 +223,11 @@ impl WaitQueues {
         firsts
     }
 
-    /// Returns whether the queue can take another request of `class`. `classes` is the limit's number of classes.
-    pub(crate) fn has_room(&self, limit: LimitNo, class: ClassNo, classes: usize) -> bool {
-        self.fits_in_queue(limit, class, classes, MAX_QUEUED)
+    /// Returns whether the queue can take a request. `classes` is the limit's number of classes. A request that returns
+    /// to the queue may use the capacity for bursts, because newer ones may have filled its place.
+    pub(crate) fn has_room(&self, limit: LimitNo, request: &AdmissionRequest, classes: usize) -> bool {
+        let capacity = if request.waited > MAX_TRANSFER_WAIT { MAX_IN_BURST } else { MAX_QUEUED };
+        self.fits_in_queue(limit, request.class, classes, capacity)
     }
 
     /// Like [`Self::has_room`], with the larger capacity that applies in a burst.
@@ -229,12 +247,17 @@ impl WaitQueues {
         self.is_driven && (self.len(limit) < capacity || own() < capacity / classes.max(1))
     }
 
-    /// Adds a request to the end of a limit's queue.
+    /// Adds a request to a limit's queue, behind those that arrived before it.
     pub(crate) fn enqueue(&mut self, limit: LimitNo, request: AdmissionRequest, clock: Timestamp) -> Ticket {
-        let ticket = Ticket(self.next_ticket);
+        let wait = request.burst().map_or(request.wait, |burst| burst.wait);
+        let left = wait.saturating_sub(request.waited).max(Duration::from_millis(1));
+        let length = match left <= MAX_TRANSFER_WAIT {
+            true => WaitLength::Brief,
+            false if wait > request.wait => WaitLength::Burst,
+            false => WaitLength::Ordinary,
+        };
+        let ticket = Ticket { since: clock.minus(request.waited), number: self.next_ticket, length };
         self.next_ticket += 1;
-        let deadline =
-            clock.plus(request.burst().map_or(request.wait, |burst| burst.wait).max(Duration::from_millis(1)));
         let queue = self.queues.entry(limit);
         let queue = queue.or_insert_with(|| Queue {
             queued: VecDeque::new(),
@@ -244,7 +267,8 @@ impl WaitQueues {
         if request.burst().is_some() {
             queue.review = queue.review.min(clock.plus(REVIEW_INTERVAL));
         }
-        queue.queued.push_back(Queued { ticket, request, since: clock, deadline, failed_review: false });
+        let place = queue.queued.partition_point(|queued| queued.ticket < ticket);
+        queue.queued.insert(place, Queued { ticket, request, deadline: clock.plus(left), failed_review: false });
         ticket
     }
 
@@ -308,7 +332,7 @@ impl WaitQueues {
 
     /// Returns the index of the first request that has timed out.
     pub(crate) fn first_expired(&self, limit: LimitNo, clock: Timestamp) -> Option<usize> {
-        self.queued(limit).position(|queued| !(queued.since..queued.deadline).contains(&clock))
+        self.queued(limit).position(|queued| !(queued.ticket.since..queued.deadline).contains(&clock))
     }
 
     /// Returns when a limit's queue next needs attention: to time out a request, ask peers for quota again, or
@@ -342,6 +366,19 @@ impl WaitQueues {
             .fold(Claim::NOTHING, |sum, queued| sum.zip_with(queued.request.expected_usage(), u64::saturating_add))
     }
 
+    /// Returns the total `amount` of the queued requests that would be ahead of `request` in its class.
+    pub(crate) fn ahead_of(
+        &self,
+        limit: LimitNo,
+        request: &AdmissionRequest,
+        clock: Timestamp,
+        amount: impl Fn(&AdmissionRequest) -> Claim,
+    ) -> Claim {
+        let since = clock.minus(request.waited);
+        let ahead = self.of(limit, request.class).take_while(|queued| queued.ticket.since <= since);
+        ahead.fold(Claim::NOTHING, |sum, queued| sum.zip_with(amount(&queued.request), u64::saturating_add))
+    }
+
     /// Returns the total expected usage of the other classes' queued requests.
     pub(crate) fn usage_of_rivals(&self, limit: LimitNo, class: ClassNo) -> Claim {
         let rivals = self.queued(limit).filter(|queued| queued.request.class != class);
@@ -357,7 +394,7 @@ impl WaitQueues {
     /// Returns how many milliseconds the first queued request of a class has waited, or `None` if there is none.
     pub(crate) fn waited_ms(&self, limit: LimitNo, class: ClassNo, clock: Timestamp) -> Option<u32> {
         let first = self.of(limit, class).next()?;
-        Some(clock.since(first.since).as_millis().min(u128::from(u32::MAX)) as u32)
+        Some(clock.since(first.ticket.since).as_millis().min(u128::from(u32::MAX)) as u32)
     }
 
     /// Returns whether a class's first queued request expects refunds from this replica's requests in flight. Only a
