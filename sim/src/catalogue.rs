@@ -9,6 +9,7 @@ mod classes;
 mod efficiency;
 mod http;
 mod in_flight;
+mod jobs;
 mod kinds;
 mod kubernetes;
 mod lost_pods;
@@ -404,6 +405,7 @@ fn base_plan(seed: u64, rng: &mut Rng, slots: usize, window_s: u64) -> Plan {
         http: None,
         tenants: None,
         together: None,
+        jobs: None,
         kubernetes: None,
         utilization: None,
         may_give_up: true,

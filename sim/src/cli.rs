@@ -400,7 +400,7 @@ fn agree(options: &Options) -> ExitCode {
     // Skip plans with HTTP proxies. The fast simulator (event layer) has none, so it would queue different requests.
     let comparable = |scenario: &&Scenario| {
         let plan = scenario.plan(1);
-        plan.http.is_none() && plan.tenants.is_none() && plan.together.is_none()
+        plan.http.is_none() && plan.tenants.is_none() && plan.together.is_none() && plan.jobs.is_none()
     };
     let light = |scenario: &&Scenario| options.scenario != "all" || !HEAVY.contains(&scenario.name);
     for scenario in

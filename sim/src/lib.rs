@@ -28,6 +28,7 @@ mod entropy;
 mod fault;
 mod fleet;
 mod in_flight;
+mod jobs;
 mod known_waste;
 mod lost_pods;
 mod oracle;

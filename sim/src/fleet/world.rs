@@ -32,6 +32,9 @@ use crate::workload::{Arrivals, zipf_weights};
 
 /// Runs one simulation, as described by `plan`, and returns its figures and any violated invariant.
 pub(crate) fn run(plan: &Plan, options: RunOptions) -> Outcome {
+    if let Some(script) = &plan.jobs {
+        return super::pods::run_jobs(plan, script, options);
+    }
     if let Some(script) = &plan.together {
         return super::pods::run_together(plan, script, options);
     }

@@ -35,6 +35,7 @@ use crate::Micros;
 use crate::canary::Canary;
 use crate::scenario::Plan;
 
+pub(super) use self::http::jobs::run as run_jobs;
 pub(super) use self::http::tenants::run as run_tenants;
 pub(super) use self::http::together::run as run_together;
 

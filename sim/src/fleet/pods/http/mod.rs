@@ -4,6 +4,7 @@
 //! signal are replaced.
 
 mod callers;
+pub(super) mod jobs;
 mod net;
 mod oracle;
 mod steps;

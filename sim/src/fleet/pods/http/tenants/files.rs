@@ -9,7 +9,7 @@ use crate::tenants::{ALIAS, Limit, SECOND_MODEL, SMALL_MAX_BODY, Setup};
 
 pub(in crate::fleet) const GATEWAY_KEY: &str = "sk-gateway";
 
-pub(super) fn key(tenant: usize) -> String {
+pub(in crate::fleet) fn key(tenant: usize) -> String {
     format!("sk-{tenant}-secret")
 }
 
@@ -17,7 +17,7 @@ pub(in crate::fleet) fn sha256(key: &str) -> String {
     digest(&SHA256, key.as_bytes()).as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn limits(limits: &[Limit]) -> String {
+pub(in crate::fleet) fn limits(limits: &[Limit]) -> String {
     let one = |Limit { unit, amount, window, parts }: &Limit| {
         let kind = parts.map(|parts| format!(", kind: sliding, parts: {parts}")).unwrap_or_default();
         format!("{{ unit: {unit}, amount: {amount}, window: {window}ms{kind} }}")

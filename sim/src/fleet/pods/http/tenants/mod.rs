@@ -8,7 +8,7 @@ pub(super) mod files;
 mod history;
 pub(super) mod net;
 mod oracle;
-mod upstream;
+pub(super) mod upstream;
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -36,11 +36,11 @@ use crate::scenario::Plan;
 use crate::tenants::{Script, Version};
 use crate::trace::Trace;
 
-const CONFIG_FILE: &str = "quotum.yaml";
-const CALLERS_FILE: &str = "callers.yaml";
+pub(super) const CONFIG_FILE: &str = "quotum.yaml";
+pub(super) const CALLERS_FILE: &str = "callers.yaml";
 
 /// Pods start this many milliseconds before the script, so that they are ready for its first request.
-const WARM_UP: u64 = 3_000;
+pub(super) const WARM_UP: u64 = 3_000;
 
 /// Runs a script of requests, reloads and outages, and checks what the clients and upstreams saw.
 pub(in crate::fleet) fn run(plan: &Plan, script: &Script, options: RunOptions) -> Outcome {
@@ -88,9 +88,9 @@ pub(in crate::fleet) fn run(plan: &Plan, script: &Script, options: RunOptions) -
 }
 
 /// A running pod.
-struct Running {
-    address: Address,
-    reload: Box<dyn Fn()>,
+pub(super) struct Running {
+    pub(super) address: Address,
+    pub(super) reload: Box<dyn Fn()>,
     _serving: Serving,
 }
 
@@ -108,7 +108,8 @@ async fn play(plan: &Plan, script: Arc<Script>, start_unix_ms: u64, options: Run
     write(folder.path(), &script.versions[0], canary);
     let mut pods = Vec::new();
     for number in 0..plan.slots {
-        pods.push(start(plan, number, folder.path(), clock, &wire, &upstreams).await);
+        let upstreams = upstreams.clone();
+        pods.push(start(plan, number, folder.path(), clock, &wire, move || Client::over(upstreams.clone())).await);
     }
 
     let mut clients = Vec::new();
@@ -157,7 +158,14 @@ fn write(folder: &Path, version: &Version, canary: Option<Canary>) {
 }
 
 /// Starts a pod as `quotum serve` does, without signals and the admin port.
-async fn start(plan: &Plan, number: usize, folder: &Path, clock: Time, wire: &Wire, upstreams: &Upstreams) -> Running {
+pub(super) async fn start(
+    plan: &Plan,
+    number: usize,
+    folder: &Path,
+    clock: Time,
+    wire: &Wire,
+    client: impl Fn() -> Client + Send + Sync + 'static,
+) -> Running {
     let source = Source { path: Some(folder.join(CONFIG_FILE)), flags: Flags::default() };
     let config = source.load().unwrap_or_else(|error| panic!("the generated configuration is invalid: {error}"));
     let builder = quotum::server::builder(&config.deployments).clock(clock);
@@ -171,8 +179,7 @@ async fn start(plan: &Plan, number: usize, folder: &Path, clock: Time, wire: &Wi
         let net = PodNet { wire: wire.clone(), ip: slots[number].ip(), replica: number };
         Some(Arc::new(Cluster::join(&limiter, settings, net).await.expect("a pod can join")))
     };
-    let upstreams = upstreams.clone();
-    let client = move |_| Client::over(upstreams.clone());
+    let client = move |_| client();
     let pod = Pod::new(&config, limiter, cluster, &client).expect("a pod can start");
     let (address, port) = mpsc::unbounded_channel();
     let serving = pod.serve(Port(port));
@@ -180,7 +187,7 @@ async fn start(plan: &Plan, number: usize, folder: &Path, clock: Time, wire: &Wi
 }
 
 /// Delivers the pods' datagrams after 1 to 3 ms.
-async fn carry(wire: Wire, mut rng: Rng) {
+pub(super) async fn carry(wire: Wire, mut rng: Rng) {
     loop {
         let (sent, wire, delay) = (wire.next_sent().await, wire.clone(), rng.between(1, 3));
         tokio::spawn(async move {

@@ -22,7 +22,7 @@ use super::net::{BUFFER, Chunks, FIRST_PORT, Time, pause};
 use crate::tenants::{Api, Request, Script};
 
 /// The header with a request's id.
-pub(super) const ID: &str = "x-test-id";
+pub(in crate::fleet) const ID: &str = "x-test-id";
 
 /// The number of steps in which a stream is generated.
 const STEPS: u64 = 4;
@@ -178,7 +178,7 @@ fn text(tokens: u64) -> String {
     "ab ".repeat(tokens as usize)
 }
 
-fn error(status: u16, retry_after_ms: Option<u64>) -> Response<Body> {
+pub(in crate::fleet) fn error(status: u16, retry_after_ms: Option<u64>) -> Response<Body> {
     let mut response = response(status, "application/json", r#"{"error":{"message":"The request failed."}}"#.into());
     if let Some(ms) = retry_after_ms {
         response.headers_mut().insert("retry-after-ms", ms.into());
@@ -186,7 +186,7 @@ fn error(status: u16, retry_after_ms: Option<u64>) -> Response<Body> {
     response
 }
 
-fn response(status: u16, content_type: &str, body: Body) -> Response<Body> {
+pub(in crate::fleet) fn response(status: u16, content_type: &str, body: Body) -> Response<Body> {
     let response = Response::builder().status(status).header(http::header::CONTENT_TYPE, content_type);
     response.body(body).expect("the script's statuses are valid")
 }

@@ -1,0 +1,231 @@
+//! The checks of the `jobs` scenario. Times are in ms, and events in the same ms may have happened in either order.
+
+use std::collections::BTreeSet;
+
+use quotum::Unit;
+
+use super::files;
+use super::traffic::{Attempt, Call, NOTICE};
+use crate::jobs::{Allowance, Caller, Change, Request, Script};
+use crate::oracle::Violation;
+
+/// How long a pod may take for a decision that needs its peers.
+const DECISION: u64 = 2_000;
+
+/// Callers' limits have no boundary guard, and a request may wait this long for a transfer after reserving in them.
+const TRANSFER: u64 = 250;
+
+#[derive(Default)]
+pub(super) struct Verdict {
+    pub(super) violations: Vec<Violation>,
+    pub(super) reached: BTreeSet<&'static str>,
+}
+
+struct Oracle<'a> {
+    script: &'a Script,
+    pods: u64,
+    start_unix_ms: u64,
+    calls: &'a [Call],
+    verdict: Verdict,
+}
+
+pub(super) fn check(script: &Script, pods: u64, start_unix_ms: u64, calls: &[Call]) -> Verdict {
+    let mut oracle = Oracle { script, pods, start_unix_ms, calls, verdict: Verdict::default() };
+    for (id, call) in calls.iter().enumerate() {
+        for attempt in &call.attempts {
+            oracle.check_sending(call, attempt);
+            oracle.check_deployment_limits(call, attempt);
+            oracle.check_caller_limits(call, attempt);
+        }
+        oracle.check_wait(call);
+        oracle.check_idleness(call);
+        if calls[id + 1..].iter().all(|later| later.request != call.request) {
+            oracle.check_result(call);
+        }
+    }
+    oracle.verdict
+}
+
+impl<'a> Oracle<'a> {
+    fn check_sending(&mut self, call: &Call, attempt: &Attempt) {
+        let at = attempt.at;
+        let current = [at, at + 1].map(|before| files::settings(self.script, attempt.deployment, before));
+        if !current.contains(&attempt.settings) {
+            self.violated(
+                "requests are sent with the current settings",
+                at,
+                call,
+                &format!("they are {:?}", current[1]),
+            );
+        }
+        if self.is_revoked(call, at) {
+            self.violated("nothing is sent for a removed key", at, call, "the key was removed");
+        }
+        if at > call.ended {
+            self.violated("nothing is sent for a client that has left", at, call, "the call had ended");
+        }
+        if call.attempts.iter().any(|earlier| earlier.is_served && earlier.at < at) {
+            self.violated("a request is served once", at, call, "an upstream had accepted it");
+        }
+    }
+
+    /// Checks guarantees 1 and 2, and the slots. Reservations can be seen from outside only in limits on requests.
+    fn check_deployment_limits(&mut self, call: &Call, attempt: &Attempt) {
+        let (deployment, at) = (&self.script.deployments[attempt.deployment], attempt.at);
+        let limit = deployment.limit;
+        let here = self.attempts().filter(|(_, it)| it.deployment == attempt.deployment && it.at <= at);
+        let age = if limit.parts.is_some() { limit.window - 1 } else { (self.start_unix_ms + at) % limit.window };
+        let counted = here.clone().filter(|(_, it)| at - it.at <= age);
+        let used = match limit.unit {
+            Unit::Requests => Some(counted.count() as u64),
+            _ => (self.script.reserve == "bound").then(|| self.usage(counted)),
+        };
+        if let Some(used) = used {
+            self.at_most("jobs: a deployment's limit was used up", used, limit.amount, at, call);
+        }
+        if let Some(slots) = deployment.slots {
+            self.at_most("jobs: a deployment's slots were all in use", self.open(here, at), slots, at, call);
+        }
+    }
+
+    /// Checks guarantee 3, and the slots.
+    fn check_caller_limits(&mut self, call: &Call, attempt: &Attempt) {
+        let (script, caller, at) = (self.script, self.caller(call), attempt.at);
+        let team =
+            Vec::from_iter(self.attempts().filter(|(of, it)| it.at <= at && self.caller(of).team == caller.team));
+        let largest = team.iter().map(|(of, _)| self.request(of).bound()).max().unwrap_or(0);
+        let excess = if script.reserve == "bound" { 0 } else { self.pods * largest };
+        for (kind, amount) in &script.teams[caller.team].limits {
+            let from = match kind {
+                Allowance::TokensPerWindow(window) => {
+                    (at + TRANSFER).saturating_sub((self.start_unix_ms + at) % window)
+                }
+                Allowance::MonthlyTokens | Allowance::MonthlyBudget => 0,
+            };
+            let used = self.usage(team.iter().copied().filter(|(_, it)| it.at >= from));
+            self.at_most("jobs: a team's limit was used up", used, amount + excess, at, call);
+        }
+        if let Some(slots) = caller.slots {
+            let own = team.into_iter().filter(|(of, _)| self.request(of).caller == self.request(call).caller);
+            self.at_most("jobs: a caller's slots were all in use", self.open(own, at), slots, at, call);
+        }
+    }
+
+    fn check_wait(&mut self, call: &Call) {
+        let (queued, waited) = (call.sent + 1..call.waited_until(), call.waited_until() - call.sent);
+        let is_paused = self.attempts().any(|(_, it)| !it.is_served && queued.contains(&it.at));
+        let is_reloaded = self.script.reloads.iter().any(|(at, _)| queued.contains(at));
+        self.reach("jobs: a request waited over a minute", waited > 60_000);
+        self.reach("jobs: a request waited during a pause", is_paused);
+        self.reach("jobs: a request waited during a reload", is_reloaded);
+        self.reach("jobs: a queued client left", call.reply.is_none() && call.attempts.is_empty());
+        if waited > self.script.wait + DECISION {
+            self.violated("no request waits longer than its wait", queued.end, call, &format!("it waited {waited} ms"));
+        }
+        if waited > DECISION && lacks_own_slot(call) {
+            self.violated("a queued request keeps its caller's slot", call.ended, call, "a newer request took it");
+        }
+    }
+
+    /// Checks that no deployment gets nothing for a whole window and another slice, while the call waits for one.
+    fn check_idleness(&mut self, call: &Call) {
+        let (script, until) = (self.script, call.waited_until());
+        if !script.teams[self.caller(call).team].is_allowed || self.is_revoked(call, until) {
+            return;
+        }
+        for (number, deployment) in script.deployments.iter().enumerate() {
+            let attempts = self.attempts().filter(|(_, it)| it.deployment == number).map(|(_, it)| it.at..it.at);
+            let mut busy = Vec::from_iter(attempts.chain(deployment.pauses.clone()).filter(|it| it.start < until));
+            busy.push(until..until);
+            busy.sort_by_key(|period| period.start);
+            let mut from = call.sent;
+            for period in busy {
+                if period.start > from + deployment.limit.window + deployment.limit.slice().1 + DECISION {
+                    let why = format!("d{number} got nothing from {from} to {} ms", period.start);
+                    return self.violated("no deployment idles beside a queue", period.start, call, &why);
+                }
+                from = from.max(period.end);
+            }
+        }
+    }
+
+    /// Checks a request's last call.
+    fn check_result(&mut self, call: &Call) {
+        let (caller, fits) = (self.caller(call), 2 * self.script.work <= self.script.wait);
+        self.reach("jobs: the work fits twice into the wait", fits);
+        let is_justified = match call.status() {
+            None => self.request(call).patience.is_some(),
+            Some(200) => call.attempts.iter().any(|it| it.is_served),
+            Some(401) => self.is_revoked(call, call.ended + 1),
+            Some(429) if lacks_own_slot(call) => self.exceeds_own_slots(call),
+            Some(429) => {
+                let is_from_provider = call.attempts.last().is_some_and(|it| !it.is_served);
+                is_from_provider || !fits || !self.script.teams[caller.team].is_allowed
+            }
+            Some(_) => false,
+        };
+        if !is_justified {
+            self.violated(
+                "a job that fits its wait is served",
+                call.ended,
+                call,
+                "nothing justifies the last response",
+            );
+        }
+    }
+
+    fn exceeds_own_slots(&self, call: &Call) -> bool {
+        let own = self.calls.iter().filter(|it| self.request(it).caller == self.request(call).caller);
+        let open = own.filter(|it| it.sent <= call.sent + NOTICE && call.sent <= it.ended + NOTICE).count() as u64;
+        let Caller { slots, workers, .. } = self.caller(call);
+        slots.is_some_and(|slots| open.min(workers.unwrap_or(open)) > slots)
+    }
+
+    fn request(&self, call: &Call) -> &'a Request {
+        &self.script.requests[call.request]
+    }
+
+    fn caller(&self, call: &Call) -> Caller {
+        self.script.callers[self.request(call).caller]
+    }
+
+    fn is_revoked(&self, call: &Call, before: u64) -> bool {
+        self.script.count(Change::Revoke(self.request(call).caller), before) > 0
+    }
+
+    fn attempts(&self) -> impl Iterator<Item = (&'a Call, &'a Attempt)> + Clone + use<'a> {
+        self.calls.iter().flat_map(|call| call.attempts.iter().map(move |attempt| (call, attempt)))
+    }
+
+    fn usage(&self, attempts: impl Iterator<Item = (&'a Call, &'a Attempt)>) -> u64 {
+        attempts.filter(|(_, it)| it.is_served).map(|(call, _)| self.request(call).usage()).sum()
+    }
+
+    /// Counts the attempts that are still in flight. One whose client has left holds no slot.
+    fn open(&self, attempts: impl Iterator<Item = (&'a Call, &'a Attempt)>, at: u64) -> u64 {
+        attempts.filter(|(call, it)| it.is_served && at < call.ended.min(it.at + self.request(call).takes)).count()
+            as u64
+    }
+
+    fn reach(&mut self, situation: &'static str, is_reached: bool) {
+        self.verdict.reached.extend(is_reached.then_some(situation));
+    }
+
+    fn at_most(&mut self, situation: &'static str, used: u64, limit: u64, at: u64, call: &Call) {
+        self.reach(situation, used * 10 > limit * 9);
+        if used > limit {
+            self.violated("no limit is exceeded", at, call, &format!("{situation}, with {used} of {limit}"));
+        }
+    }
+
+    fn violated(&mut self, invariant: &'static str, at: u64, call: &Call, why: &str) {
+        let calls = Vec::from_iter(self.calls.iter().filter(|it| it.request == call.request));
+        let text = format!("{why}: {:?} made {calls:?}", self.request(call));
+        self.verdict.violations.push(Violation { at: at * 1_000, invariant, text });
+    }
+}
+
+/// Returns whether a call was rejected by its caller's `max_parallel_requests`.
+fn lacks_own_slot(call: &Call) -> bool {
+    call.reply.as_ref().is_some_and(|it| it.limit.starts_with("parallel_requests") && !it.limit.contains("deployment"))
+}

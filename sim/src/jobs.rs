@@ -1,0 +1,126 @@
+//! The script of the scenario `jobs`, in which requests are queued while providers pause, files change and clients
+//! leave. Times are in ms since the script began.
+
+use std::ops::Range;
+
+use quotum::Unit;
+
+use crate::tenants::Limit;
+
+/// The percentage of each limit that [`Classes::Guaranteed`] keeps for chats.
+pub(crate) const GUARANTEED: u64 = 20;
+
+/// The most tokens that a pod adds to a prompt's bytes for the chat template.
+pub(crate) const FRAMING: u64 = 32;
+
+#[derive(Clone, Debug)]
+pub(crate) struct Script {
+    pub(crate) deployments: Vec<Deployment>,
+    pub(crate) reserve: &'static str,
+    pub(crate) classes: Classes,
+    pub(crate) wait: u64,
+    /// How long the deployments need for the bounds of all requests, including the providers' pauses.
+    pub(crate) work: u64,
+    pub(crate) teams: Vec<Team>,
+    pub(crate) callers: Vec<Caller>,
+    pub(crate) requests: Vec<Request>,
+    /// All pods reload at these times, which are in order.
+    pub(crate) reloads: Vec<(u64, Change)>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Deployment {
+    pub(crate) is_fallback: bool,
+    pub(crate) order: u64,
+    pub(crate) limit: Limit,
+    pub(crate) slots: Option<u64>,
+    pub(crate) retries: u64,
+    /// In these periods the provider responds with 429, and asks for the rest of the period.
+    pub(crate) pauses: Vec<Range<u64>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Classes {
+    None,
+    Weighted,
+    Guaranteed,
+}
+
+/// A team's limits, all in tokens. A token costs a cent.
+#[derive(Clone, Debug)]
+pub(crate) struct Team {
+    pub(crate) limits: Vec<(Allowance, u64)>,
+    /// Whether the limits allow all of the team's requests.
+    pub(crate) is_allowed: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Allowance {
+    MonthlyTokens,
+    MonthlyBudget,
+    TokensPerWindow(u64),
+}
+
+/// A program with its own API key.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Caller {
+    pub(crate) team: usize,
+    pub(crate) class: &'static str,
+    /// Its key's `max_parallel_requests`.
+    pub(crate) slots: Option<u64>,
+    /// How many requests the program keeps open, if it limits that.
+    pub(crate) workers: Option<u64>,
+    /// The only pod that it reaches. Otherwise each call goes to a random pod.
+    pub(crate) pod: Option<usize>,
+    pub(crate) max_retries: u32,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Request {
+    pub(crate) caller: usize,
+    pub(crate) at: u64,
+    /// The prompt's bytes, which are also its tokens.
+    pub(crate) prompt: u64,
+    pub(crate) max_tokens: u64,
+    pub(crate) output: u64,
+    pub(crate) takes: u64,
+    /// The client leaves for good if a call lasts this long.
+    pub(crate) patience: Option<u64>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Change {
+    /// This deployment gets a new `api_key`.
+    ApiKey(usize),
+    /// This deployment gets a new `upstream`.
+    Upstream(usize),
+    /// This caller's key is removed.
+    Revoke(usize),
+}
+
+impl Request {
+    pub(crate) fn bound(&self) -> u64 {
+        self.prompt + FRAMING + self.max_tokens
+    }
+
+    pub(crate) fn usage(&self) -> u64 {
+        self.prompt + self.output
+    }
+}
+
+impl Deployment {
+    /// Returns how many requests with this bound fit into a slice, beside the guaranteed share.
+    pub(crate) fn room(&self, bound: u64, classes: Classes, pods: u64) -> u64 {
+        let amount = self.limit.slice().0;
+        // Each pod rounds its part of the guaranteed share up.
+        let kept = if classes == Classes::Guaranteed { amount * GUARANTEED / 100 + pods } else { 0 };
+        (amount - kept) / if self.limit.unit == Unit::Requests { 1 } else { bound }
+    }
+}
+
+impl Script {
+    /// Returns how often a change was made before a time.
+    pub(crate) fn count(&self, change: Change, before: u64) -> usize {
+        self.reloads.iter().filter(|(at, made)| *made == change && *at < before).count()
+    }
+}
