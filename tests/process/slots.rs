@@ -283,12 +283,15 @@ fn other_deployments_and_fallbacks_come_before_the_queue_which_takes_the_first_f
          - { model: other, upstream: STUB, max_parallel_requests: 1, wait: 25s }",
     );
     let pod = &fleet.pods[0];
-    let [_at_a, at_b, _at_fallback] = [(); 3].map(|()| occupy(&fleet, "m", ""));
-    let queued = begin(pod, "m", "");
-    until_queued(pod, 2);
-    drop(at_b);
-    assert_status(&finish(queued), 200);
-    assert_eq!(["waiting", "in_flight", "refused_total"].map(|field| total(pod, field)), [0, 2, 0]);
+    let [_at_a, at_b, at_fallback] = [(); 3].map(|()| occupy(&fleet, "m", ""));
+    let _occupied_again = [at_b, at_fallback].map(|running| {
+        let queued = begin(pod, "m", "");
+        until_queued(pod, 3);
+        drop(running);
+        assert_status(&finish(queued), 200);
+        assert_eq!(["waiting", "in_flight", "refused_total"].map(|field| total(pod, field)), [0, 2, 0]);
+        occupy(&fleet, "m", "")
+    });
 }
 
 #[test]

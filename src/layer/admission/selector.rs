@@ -224,7 +224,9 @@ where
         let mut target = Target { candidate, model, handle };
         let decision = self.reserver.reserve(&mut target, wait, (None, &mut None), tolerates).await;
         self.stop_stopwatch();
-        let granted = decision.map_err(|rejection| self.insert(Obstacle::new(target, rejection, wait)))?;
+        let is_last_resort = tolerates(Availability::Cooldown);
+        let obstacle = |rejection| Obstacle { is_last_resort, ..Obstacle::new(target, rejection, wait) };
+        let granted = decision.map_err(|rejection| self.insert(obstacle(rejection)))?;
         self.record_success(model);
         Ok(granted)
     }
@@ -261,5 +263,5 @@ fn is_not_paused(availability: Availability) -> bool {
     !matches!(availability, Availability::Paused(_))
 }
 
-#[cfg(all(test, feature = "pod"))]
+#[cfg(all(test, feature = "server"))]
 mod tests;

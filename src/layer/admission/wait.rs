@@ -33,18 +33,20 @@ pub(super) struct Obstacle<'a, C> {
     pub(super) is_final: bool,
     /// Whether the rejection is so old that a wait starts with another try.
     pub(super) is_stale: bool,
+    /// Whether the candidate was chosen despite its cooldown.
+    pub(super) is_last_resort: bool,
 }
 
 impl<'a, C: Candidate> Obstacle<'a, C> {
     pub(super) fn new(target: Target<'a, C>, rejection: Rejection<'a>, wait: QuotaWait) -> Self {
         let end = target.candidate.deployment().handle.now().plus(rejection.ends_in());
         let is_final = wait == QuotaWait::Queue && matches!(rejection, Rejection::Denied(..));
-        Self { target, rejection, end, is_final, is_stale: false }
+        Self { target, rejection, end, is_final, is_stale: false, is_last_resort: false }
     }
 
     fn update(&mut self, rejection: Rejection<'a>, wait: QuotaWait) {
         let new = Self::new(Target { ..self.target }, rejection, wait);
-        *self = Self { is_final: self.is_final || new.is_final, ..new };
+        *self = Self { is_final: self.is_final || new.is_final, is_last_resort: self.is_last_resort, ..new };
     }
 }
 
@@ -129,8 +131,10 @@ impl<'a> Waits<'_, 'a> {
             {
                 place = None;
             }
+            let was_last_resort = obstacle.is_last_resort;
             let is_last_resort = |availability| {
-                availability == Availability::Cooldown && is_expected && self.expected.load(Relaxed) == 1
+                availability == Availability::Cooldown
+                    && (was_last_resort || is_expected && self.expected.load(Relaxed) == 1)
             };
             match reserver.reserve(&mut obstacle.target, wait, (slot, &mut place), is_last_resort).await {
                 Ok(granted) => return Some(granted),

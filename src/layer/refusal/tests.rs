@@ -96,12 +96,13 @@ fn unreachable_caller_quota_is_neither_used_nor_remaining() {
 
 #[test]
 fn unreachable_quota_gives_a_short_retry_after() {
-    for (why, seconds) in [(Obstacle::Leaving, "1"), (Obstacle::NotJoined, "1")] {
+    for (why, seconds) in [(Obstacle::Leaving, "60"), (Obstacle::NotJoined, "1")] {
         let standing = standing([0, 0, 0, 3_000]);
         let rejection = Denied::Unreachable { retry_after: standing.resets_in, standing, why };
         let refusal = denied(&rejection, "m", "d", Claim::tokens(100));
         assert_eq!(refusal.headers[header::RETRY_AFTER], seconds);
-        assert!(refusal.message.ends_with(&format!("try again in {seconds}s.")), "{}", refusal.message);
+        let delay = go_duration(Duration::from_secs(seconds.parse().unwrap()));
+        assert!(refusal.message.ends_with(&format!("try again in {delay}.")), "{}", refusal.message);
     }
 }
 

@@ -11,6 +11,7 @@ use http_body::Body as _;
 
 use super::attempt::{Attempt, Outgoing, UpstreamResponse};
 use super::overrides::Overrides;
+use super::rerouted::{Forwarded, Rerouted};
 use super::unsupported::unavailable_model;
 use super::{Head, Proxy};
 use crate::Slot;
@@ -57,16 +58,6 @@ fn next_step(outcome: AttemptOutcome, why: Option<RejectionCause>, status: Optio
         _ => Step::FailOver,
     }
 }
-
-/// What a request keeps when it is routed again, because the settings were reloaded before it was sent.
-#[derive(Debug)]
-pub(in crate::server) struct Rerouted {
-    caller_slots: Vec<Slot>,
-    progress: Progress,
-}
-
-/// The response to a request, unless it must be routed again.
-pub(in crate::server) type Forwarded = ControlFlow<Response<Body>, Box<Rerouted>>;
 
 impl Proxy {
     /// Forwards a validated request and returns the response, or the rejection if no deployment admits it.

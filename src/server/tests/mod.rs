@@ -31,6 +31,7 @@ mod other_endpoints;
 mod prompts;
 mod providers;
 mod provisioned;
+mod queued;
 mod refusals;
 mod released_log;
 mod routing;

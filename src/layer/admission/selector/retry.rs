@@ -66,7 +66,7 @@ pub(super) fn turn_after_stop(deployment: &Deployment, reserver: &Reserver<'_>) 
     let for_quota = handle.standings().into_iter().filter_map(|standing| {
         let (unit, slices) = (standing.quota.unit(), standing.quota.slices());
         let later = rounds(unit, slices.amount) - standing.remaining() as f64 / slices.amount as f64;
-        (later > 0.0).then(|| standing.resets_in.as_secs_f64() + later.floor() * slices.length().as_secs_f64())
+        (later > 0.0).then(|| standing.resets_in.as_secs_f64() + (later.ceil() - 1.0) * slices.length().as_secs_f64())
     });
     let for_slot =
         handle.slots().map(|it| rounds(Unit::Requests, it.limit().into()) * meter.time_to_refunds().as_secs_f64());

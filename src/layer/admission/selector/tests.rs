@@ -68,6 +68,10 @@ impl Upstream {
         self
     }
 
+    fn pause(&self, length: Duration) {
+        self.deployment.handle.pause(self.limiter.now().plus(length));
+    }
+
     fn used(&self) -> u64 {
         self.deployment.handle.standings()[0].used
     }
@@ -83,7 +87,8 @@ impl Candidate for Upstream {
     }
 
     fn availability(&self, _: &Request<'_>) -> Availability {
-        self.availability
+        let handle = &self.deployment.handle;
+        handle.paused_until().map_or(self.availability, |until| Paused(until.since(handle.now())))
     }
 
     fn enter(&self, _: &Request<'_>, has_waited: bool) -> Availability {
@@ -120,6 +125,16 @@ async fn select(upstreams: &[Upstream], per_level: usize) -> String {
         Rejection::Denied(..) => format!("{name} is full"),
         other => format!("{name} is {other:?}"),
     }
+}
+
+/// Starts this many requests, 10 ms apart. Returns the result of each, with the second in which it was decided.
+async fn job(upstreams: &[Upstream], requests: u32) -> Vec<(String, u64)> {
+    let begun = Instant::now();
+    let one = async |number| {
+        tokio::time::sleep(Duration::from_millis(10) * number).await;
+        (select(upstreams, 1).await, begun.elapsed().as_secs())
+    };
+    futures_util::future::join_all((0..requests).map(one)).await
 }
 
 #[tokio::test(start_paused = true)]
@@ -203,10 +218,10 @@ async fn request_waits_at_candidate_with_earliest_capacity() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pause_that_begins_during_the_wait_rejects_the_request() {
+async fn a_pause_that_outlasts_the_wait_rejects_the_request() {
     let full = Upstream::with("a", Available, secs(60), secs(40)).full();
-    let upstreams = [Upstream { on_entry: [Available, Paused(secs(7))], ..full }];
-    assert_eq!(select(&upstreams, 1).await, "a is Paused(7s)");
+    let upstreams = [Upstream { on_entry: [Available, Paused(secs(11))], ..full }];
+    assert_eq!(job(&upstreams, 1).await, [("a is Paused(11s)".into(), 30)]);
     assert_eq!(upstreams[0].used(), 0);
 }
 
@@ -253,7 +268,7 @@ async fn request_waits_for_quota_without_a_slot_and_then_queues_for_one() {
 #[tokio::test(start_paused = true)]
 async fn waits_for_a_slot_and_for_quota_share_one_deadline() {
     // The slot is free after 25 s, and the next window starts after 30 s.
-    for (wait, expected, seconds) in [(40, "a", 30), (28, "a is full", 28)] {
+    for (wait, expected, seconds) in [(40, "a", 30), (28, "a is full", 25)] {
         let upstreams = [Upstream::with_slot("a", secs(60), secs(wait)).full()];
         let (slot, begun) = (upstreams[0].limiter.slots("a").unwrap().try_acquire().unwrap(), Instant::now());
         let other_request = async {
@@ -290,4 +305,50 @@ async fn request_queues_at_a_last_resort_in_cooldown() {
     assert_eq!(tokio::join!(biased; select(&upstreams, 1), async { drop(slot) }).0, "a");
     // Now the window's one request is used up.
     assert_eq!(select(&upstreams, 1).await, "a");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_queue_waits_out_a_pause_and_keeps_its_order() {
+    let upstreams = [Upstream::with("a", Available, secs(10), secs(540)).full()];
+    let pauses = async {
+        tokio::time::sleep(secs(19)).await;
+        upstreams[0].pause(secs(3));
+    };
+    assert_eq!(tokio::join!(job(&upstreams, 4), pauses).0, [10, 22, 30, 40].map(|at| ("a".into(), at)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_request_waits_only_for_a_pause_that_ends_in_time() {
+    for (wait, expected) in [(5, ("a", 3)), (2, ("a is Paused(3s)", 0)), (0, ("a is Paused(3s)", 0))] {
+        let upstreams = [Upstream::with("a", Available, secs(60), secs(wait))];
+        upstreams[0].pause(secs(3));
+        assert_eq!(job(&upstreams, 1).await, [(expected.0.into(), expected.1)]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_queue_is_served_by_every_candidate_and_counts_once() {
+    let upstreams = ["a", "b"].map(|name| Upstream::with(name, Available, secs(10), secs(540)).full());
+    let queued = async {
+        tokio::time::sleep(secs(5)).await;
+        upstreams.iter().map(|it| it.limiter.status().limits[0].parked).sum::<usize>()
+    };
+    let (decided, queued) = tokio::join!(job(&upstreams, 6), queued);
+    assert_eq!((decided.iter().map(|(_, at)| *at).collect::<Vec<_>>(), queued), (vec![10, 10, 20, 20, 30, 30], 6));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stopping_pod_sends_each_queued_request_back_at_its_turn() {
+    let upstream = Upstream::with("a", Available, secs(10), secs(540)).full();
+    let (call, prompts) = (call(), Prompts::default());
+    let retry_after = async || {
+        let mut selector = Selector::new([[&upstream]].into_iter(), request(&call, &prompts), None).sole_option(true);
+        assert!(selector.next().await.is_none());
+        let refusal = selector.refusal("m", crate::layer::Family::OpenAi).unwrap();
+        refusal.headers["retry-after"].to_str().unwrap().parse::<u64>().unwrap()
+    };
+    let stops = async { upstream.limiter.with_ledger(|ledger, now| _ = ledger.leave(now)) };
+    let queued = futures_util::future::join_all((0..8).map(|_| retry_after()));
+    assert_eq!(tokio::join!(biased; queued, stops).0, [10, 20, 30, 40, 50, 60, 60, 60]);
+    assert_eq!(retry_after().await, 1, "a new request may try another pod at once");
 }
