@@ -238,17 +238,19 @@ class Payment:
         self.event: Mapping[str, Any] = {}
         # Whether an attempt has got a response with this reservation, so that another one needs its own.
         self.is_used = False
+        # Whether a wait has failed, during which the pod may have released the first reservation.
+        self.may_be_released = False
 
     async def reserve(self) -> None:
         """Reserves in all limits or in none, unless it has a reservation. Raises Denied if one is exhausted."""
-        if self.is_used:
-            end(self._pod, self.held, "rejected")
-            self.held, self.is_used = (), False
-        if self.held:
+        if self.is_used or self.may_be_released:
+            end(self._pod, self.held, "rejected" if self.is_used else "unsent")
+            self.held, self.is_used, self.may_be_released = (), False, False
+        if len(self.held) == len(self._limits):
             return
-        held: list[Held] = []
+        held, self.held = list(self.held), ()
         try:
-            for counting, payers in self._limits.items():
+            for counting, payers in list(self._limits.items())[len(held) :]:
                 counted = json.dumps([{**payer, "counts": counting.tokens} for payer in payers])
                 held.append(Held(await self._pod.pay(counted, *self._request), counting))
         except BaseException:
@@ -256,10 +258,10 @@ class Payment:
             raise
         self.held = tuple(held)
 
-    def refund(self) -> None:
-        """Gives up a reservation that no attempt has used."""
-        end(self._pod, self.held, "unsent")
-        self.held = ()
+    def keep_first(self) -> None:
+        """Refunds a queued request's reservations, except the one that the pod itself releases and takes again."""
+        end(self._pod, self.held[1:], "unsent")
+        self.held = self.held[:1]
 
     def charge_bound(self) -> None:
         """Charges what the upstream may have generated. Another attempt has to reserve again."""

@@ -17,7 +17,7 @@ from litellm.integrations.custom_logger import CustomLogger
 
 from . import _private
 
-__all__ = ["Call", "LastFilter", "allowed", "are_interchangeable", "id_of", "order_of"]
+__all__ = ["Call", "LastFilter", "allowed", "are_interchangeable", "id_of", "may_fall_back", "order_of"]
 
 # The settings in which copies of one deployment differ. The choice among those is quotum's own.
 _OWN_SETTINGS = {"id", "api_base", "api_key", "tpm", "rpm", "itpm", "otpm", "tpd", "rpd", "weight", "order", "quotum"}
@@ -37,7 +37,8 @@ class Call:
 
 @dataclass
 class _Trial:
-    deployments: list[Any]
+    # None stands for those that the filter is given.
+    deployments: list[Any] | None
     has_reached_filter: bool = False
 
 
@@ -77,7 +78,7 @@ class LastFilter(CustomLogger):
     async def _filter(self, model: str, deployments: list[Any], messages: Any, kwargs: dict[str, Any]) -> list[Any]:
         if (trial := _trial.get()) is not None:
             trial.has_reached_filter = True
-            return trial.deployments
+            return deployments if trial.deployments is None else trial.deployments
         is_last = self._owner not in litellm.callbacks or litellm.callbacks[-1] in (self, self._owner)
         return await self._choose(Call(model, deployments, messages, kwargs, is_last))
 
@@ -122,8 +123,19 @@ async def allowed(router: Any, call: Call) -> list[Any] | None:
     return [one for one in left if id_of(one) == preferred and order_of(one) == min(map(order_of, left))] or left
 
 
+async def may_fall_back(router: Any, call: Call, model: str, deployment: Any) -> bool:
+    """Whether LiteLLM would send a call to this deployment of a fallback. It may be in cooldown, or closed to the caller."""
+    if not await _private.allows_fallback(router, model, call.kwargs):
+        return False
+    if id_of(deployment) == model != deployment.get("model_name"):
+        return True  # No filter runs for a deployment that is named by its id.
+    order = order_of(deployment)
+    there = Call(model, [], call.messages, _private.at_fallback(call.kwargs, model))
+    return id_of(deployment) in map(id_of, await _select(router, there, None if order == math.inf else int(order)) or ())
+
+
 async def _select(router: Any, call: Call, order: float | None) -> list[Any] | None:
-    trial = _Trial(call.deployments)
+    trial = _Trial(call.deployments or None)
     token = _trial.set(trial)
     try:
         selected = await _private.healthy_deployments(router, call.model, call.messages, call.kwargs, order)

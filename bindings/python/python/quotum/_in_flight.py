@@ -15,7 +15,7 @@ import itertools
 import re
 import weakref
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from . import _private
 from ._denied import Denied
@@ -24,12 +24,12 @@ from ._quotum import HeldSlot
 __all__ = [
     "Hold",
     "Middleware",
+    "check_client",
+    "client",
     "finish",
     "hold_for_caller",
     "logged",
-    "resume_callers",
     "supersede",
-    "suspend_callers",
     "unless_disconnected",
 ]
 
@@ -53,6 +53,13 @@ _CLOSE_TIMEOUT = 1.0
 _MAX_SEARCHES = 20
 
 
+class Client(Protocol):
+    has_left: bool
+
+    async def watch(self) -> None:
+        """Sets `has_left` and returns when the client disconnects. It may also return because it cannot tell."""
+
+
 class _Request:
     """An HTTP request to the proxy. All of its tasks share this object."""
 
@@ -63,8 +70,8 @@ class _Request:
         # The slots of the callers by name, and LiteLLM's object for the API key.
         self.callers: dict[str, HeldSlot] = {}
         self.auth: Any = None
-        # The function that acquires each of those slots.
-        self.sources: dict[str, Callable[[], Awaitable[HeldSlot]]] = {}
+        # Whether the client disconnected while the request was queued.
+        self.has_left = False
         self.has_body = self.is_disconnected = self.is_over = False
 
     async def receive(self) -> Any:
@@ -89,10 +96,11 @@ class _Request:
                     hold.on_chunk()
         await self._send(message)
 
-    async def disconnected(self) -> None:
-        """Returns when the client has disconnected."""
+    async def watch(self) -> None:
         while not self.is_disconnected:
             await self.receive()
+        # The server also reports a disconnect after a complete response.
+        self.has_left |= not self.is_over
 
     def end(self, is_complete: bool = False) -> list[asyncio.Task[None]]:
         """Releases each slot once its upstream request has ended. Returns the tasks that close abandoned ones."""
@@ -324,41 +332,43 @@ async def hold_for_caller(name: str, auth: Any, acquire: Callable[[], Awaitable[
     """Holds a caller's slot for all attempts of the current request. LiteLLM may run its hooks twice for one request."""
     request, task = _current(), asyncio.current_task()
     if request is not None and name not in request.callers:
-        request.callers[name], request.auth, request.sources[name] = await acquire(), auth, acquire
+        request.callers[name], request.auth = await acquire(), auth
         request.release_callers()
     elif request is None and task is not None:
         slot = await acquire()
         task.add_done_callback(lambda _: slot.release())
 
 
-def suspend_callers() -> None:
-    """Releases the callers' slots of the current request until `resume_callers`."""
-    while (request := _current()) is not None and request.callers:
-        request.callers.popitem()[1].release()
+def client() -> Client | None:
+    """Returns the client of the current HTTP request, if watching it would not consume the request's body."""
+    request = _current()
+    return request if request is not None and request.has_body else None
 
 
-async def resume_callers() -> None:
-    if (request := _current()) is not None:
-        for name, acquire in request.sources.items():
-            await hold_for_caller(name, request.auth, acquire)
+def check_client(client: Client | None) -> None:
+    """Raises Denied if the client has left a queue. LiteLLM would otherwise retry the request, or send it to a fallback."""
+    if client is not None and client.has_left:
+        raise Denied("the client disconnected while the request was queued", reason="disconnected")
 
 
-async def unless_disconnected(waiting: asyncio.Future[_Result], discard: Callable[[_Result], None]) -> _Result:
+async def unless_disconnected(
+    client: Client | None, waiting: asyncio.Future[_Result], discard: Callable[[_Result], None], on_queued: Callable[[], None]
+) -> _Result:
     """Awaits a place in a queue, and leaves the queue if the client disconnects. LiteLLM does not by default.
 
     `discard` is called with a result that arrives together with a cancellation.
     """
-    request, watcher = _current(), None
+    watcher = None
     try:
-        if not waiting.done() and request is not None and request.has_body:
+        if not waiting.done():
             await asyncio.wait([waiting], timeout=_WATCH_AFTER)
-            if not waiting.done():
-                watcher = asyncio.ensure_future(request.disconnected())
+        if not waiting.done():
+            on_queued()
+            if client is not None:
+                watcher = asyncio.ensure_future(client.watch())
                 either: list[asyncio.Future[Any]] = [waiting, watcher]
                 await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
-                # The server also reports a disconnect after a complete response.
-                if request.is_disconnected and not request.is_over:
-                    raise Denied("the client disconnected while the request was queued", reason="disconnected")
+                check_client(client)
         return await waiting
     except BaseException:
         if not waiting.cancel() and not waiting.cancelled() and waiting.exception() is None:

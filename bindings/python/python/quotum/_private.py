@@ -29,6 +29,8 @@ from . import _routers
 from ._shutdown import let_uvicorn_return
 
 __all__ = [
+    "allows_fallback",
+    "at_fallback",
     "caller_limits",
     "carried",
     "carry",
@@ -41,11 +43,13 @@ __all__ = [
     "deployments",
     "end_in_order",
     "excluding",
+    "fallback_groups",
     "falls_back",
     "filters_later",
     "has_hung_up",
     "has_provider_budgets",
     "healthy_deployments",
+    "history",
     "install_middleware",
     "is_collector",
     "is_free_for_caller",
@@ -273,7 +277,7 @@ def _falls_back(router_fallbacks: Any, request: Mapping[str, Any]) -> bool:
 
 # Whether LiteLLM falls back to another model if the requested model rejects the request.
 falls_back = _Question(
-    "requests are not queued to wait for refunds from requests in flight",
+    "every request is treated as if it had fallbacks",
     lambda router, request: True,
     lambda router, request: _falls_back(router.settings().fallbacks, request),  # 1.109 and later
     lambda router, request: _falls_back(router.fallbacks, request),
@@ -326,6 +330,66 @@ may_serve = _Question(
     ),
     lambda router, request: _may_serve(router, router, router.get_model_from_alias, request),
 )
+
+
+def _fallback_groups(
+    router: Any, settings: Any, resolve: Callable[[str], Any], request: Mapping[str, Any], after: str
+) -> dict[str, list[Any]]:
+    from litellm.router_utils.fallback_event_handlers import get_fallback_model_group
+
+    rules = request.get("fallbacks") or (request.get("router_settings_override") or {}).get("fallbacks") or settings.fallbacks
+    listed = [one for one in rules or () if isinstance(one, str) or isinstance(one.get("model"), str)]
+    depths = (request.get("max_fallbacks"), getattr(settings, "max_fallbacks", None), 5)
+    models: list[str] = []
+
+    def visit(entry: Any, depth: int) -> None:
+        model = entry if isinstance(entry, str) else str(entry.get("model"))
+        if model not in models:
+            models.append(model)
+            for other in (listed or get_fallback_model_group(rules or [], model)[0] or ()) if depth > 0 else ():
+                visit(other, depth - 1)
+
+    visit(str(request.get("model")), next(depth for depth in depths if depth is not None))
+    reached = next((index for index, model in enumerate(models) if after in (model, resolve(model))), 0)
+    everything = deployments(router)
+    return {model: _named(everything, resolve(model) or model) for model in models[reached + 1 :]}
+
+
+# The fallbacks that LiteLLM tries for a request after one of its models, in that order, each with its deployments.
+fallback_groups: _Question[dict[str, list[Any]]] = _Question(
+    "requests with fallbacks are not queued",
+    lambda router, request, after: {"unknown": []},
+    # 1.109 and later
+    lambda router, request, after: _fallback_groups(
+        router, router.settings(), lambda model: router.registry().resolve(model, kind="alias"), request, after
+    ),
+    lambda router, request, after: _fallback_groups(router, router, router.get_model_from_alias, request, after),
+)
+
+_no_fallback_checks = _Question("a request may leave its queue for a fallback that its caller cannot use", lambda: True)
+
+
+async def allows_fallback(router: Any, model: str, request: Mapping[str, Any]) -> bool:
+    """Whether a request's caller has access to a fallback, and a budget for it."""
+    try:
+        settings = router.settings() if hasattr(router, "registry") else router
+        for check in (settings.fallback_access_check, settings.fallback_budget_check):
+            if check is not None and not await check(model=model, request_kwargs=request, llm_router=router):
+                return False
+    except Exception as error:
+        return _no_fallback_checks.give_up([type(error).__name__])
+    return True
+
+
+def at_fallback(request: Mapping[str, Any], model: str) -> dict[str, Any]:
+    """Returns a request as the router's filters get it at a fallback."""
+    return {**{name: value for name, value in request.items() if name != "_target_order"}, "model": model}
+
+
+def history(request: Mapping[str, Any]) -> tuple[str | None, bool]:
+    """Returns the model that a routed call asked for, and whether one of its attempts has failed."""
+    notes = request.get("litellm_metadata") or request.get("metadata") or {}
+    return notes.get("original_model_group"), bool(notes.get("previous_models"))
 
 
 class Steering(NamedTuple):
@@ -646,4 +710,5 @@ def try_all(router: Any) -> None:
     picks_by_weight(router, model, {})
     falls_back(router, {"model": model})
     may_serve(router, {"model": model})
+    fallback_groups(router, {"model": model}, model)
     _has_notes(router)

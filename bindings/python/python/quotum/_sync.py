@@ -37,11 +37,14 @@ class Hooks(Protocol):
     def _usable(self, deployments: Sequence[Any]) -> dict[str, Any]:
         """Returns the deployments by name, or nothing if none has limits. Raises Denied if none may be used."""
 
+    def _open_levels(self, deployments: Sequence[Any]) -> list[dict[str, Any]]: ...
+
 
 class _Reservation:
     def __init__(self, by_name: Mapping[str, Any], number: int, name: str, until: float, slot: HeldSlot | None = None) -> None:
         self.number, self.name, self.until, self.id = number, name, until, id_of(by_name[name])
-        self.is_sent = False
+        self.model = by_name[name].get("model_name")
+        self.is_sent = self.is_for_fallback = False
         if slot is not None:
             _slots[number] = slot
 
@@ -53,7 +56,7 @@ class _Call:
         self.reservation: _Reservation | None = None
         self._falls_back = _private.falls_back(router, request)
         # Waiting would block the server's event loop, and so the responses that it waits for.
-        self._waits = not self._falls_back and _routers.server() is None
+        self._waits = _routers.server() is None
 
     @functools.cached_property
     def _body(self) -> tuple[str, str]:
@@ -62,29 +65,53 @@ class _Call:
     def excluded(self) -> list[Any]:
         """Returns the ids of the model's full deployments. If all are full, it waits for one, or raises Denied."""
         group = _private.may_serve(self._router, {"model": self.model, "disable_fallbacks": True})
+        if any(id_of(one) == self.model != one.get("model_name") for one in group):
+            self._falls_back = False  # The router does not call `check` for an id.
         try:
             by_name = self._hooks._usable(group)
             if not by_name:
                 return []
             room = self._hooks.pod.room_blocking(list(by_name), *self._body, self._waits) if len(by_name) > 1 else []
-            usable = {id_of(by_name[name]) for name in room or [self._reserve(by_name).name]}
-            return [id_of(one) for one in group if id_of(one) not in usable]
+            if room:
+                return [id_of(one) for one in group if id_of(one) not in {id_of(by_name[name]) for name in room}]
+            held = self._reserve(by_name, self.model)
+            if held.is_for_fallback:
+                # The router gets there after `check` has rejected its choices at the models before.
+                group = [one for one in _private.deployments(self._router) if one.get("model_name") == held.model]
+            return [id_of(one) for one in group if id_of(one) != held.id]
         except Denied:
-            names_id = any(id_of(one) == self.model != one.get("model_name") for one in group)
-            if self._falls_back and not names_id:
-                return []  # The router falls back after `check` has rejected its choice. It does not check an id.
+            if self._falls_back:
+                return []  # The router falls back after `check` has rejected its choice.
             raise
 
-    def check(self, by_name: Mapping[str, Any]) -> None:
+    def check(self, by_name: Mapping[str, Any], model: str) -> None:
         held = self.reservation
-        if held is None or held.is_sent or held.name not in by_name or time.time() >= held.until:
+        if held is not None and not held.is_sent and held.name in by_name and time.time() < held.until:
+            return
+        if held is None or held.is_sent or not held.is_for_fallback or held.name in by_name or not by_name:
             self.end()
-            if by_name:
-                self._reserve(by_name)
+            if not by_name or not self._reserve(by_name, model).is_for_fallback:
+                return
+        # A rejection here keeps the fallback's reservation.
+        here = _Reservation(by_name, *self._hooks.pod.reserve_blocking([list(by_name)], *self._body, False))
+        self.end()
+        self.reservation = here
 
-    def _reserve(self, by_name: Mapping[str, Any]) -> _Reservation:
-        self.reservation = _Reservation(by_name, *self._hooks.pod.reserve_blocking(list(by_name), *self._body, self._waits))
-        return self.reservation
+    def _reserve(self, by_name: Mapping[str, Any], model: str) -> _Reservation:
+        """Reserves at these deployments of a model, or at one of its fallbacks if that has room first."""
+        groups = _private.fallback_groups(self._router, self._request, model) if self._falls_back and self._waits else {}
+        # A fallback that is not in the router counts as free.
+        waits, levels, everywhere = self._waits and all(groups.values()), [list(by_name)], dict(by_name)
+        for level in (level for group in groups.values() if waits for level in self._hooks._open_levels(group)):
+            levels.append([name for name in level if name not in everywhere])
+            everywhere |= level
+        try:
+            held = _Reservation(everywhere, *self._hooks.pod.reserve_blocking(levels, *self._body, waits))
+        except Denied:
+            self._waits &= not waits
+            raise
+        self.reservation, held.is_for_fallback = held, held.name not in by_name
+        return held
 
     def end(self, response: Any = None) -> None:
         """Ends the latest attempt. LiteLLM's log events settle a failure and a stream."""
@@ -117,7 +144,7 @@ def check(hooks: Hooks, deployment: Mapping[str, Any]) -> None:
     """Reserves at the router's choice. Raises Denied if it is full."""
     by_name = hooks._usable([deployment])
     if (call := _call.get()) is not None:
-        call.check(by_name)
+        call.check(by_name, str(deployment.get("model_name")))
     elif by_name:
         # The request of any other method is unknown. It is charged afterwards, and rejected once the limit is spent.
         hooks.pod.room_blocking(list(by_name), "embeddings", json.dumps({"model": "unnamed", "input": "?"}), False)

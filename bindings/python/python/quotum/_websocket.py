@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextvars
 import json
 from collections.abc import Awaitable, Callable, Mapping
@@ -15,6 +16,9 @@ from ._quotum import Pod
 __all__ = ["Socket", "Turn", "current"]
 
 _LAST_EVENTS = ("response.completed", "response.incomplete", "response.failed")
+
+# How many frames are read ahead while a turn is queued, in order to see a disconnect behind them.
+_MAX_UNREAD = 16
 
 
 @dataclass
@@ -45,6 +49,9 @@ class Socket:
         self._turns: list[Turn] = []
         # The other frames that an error event may refer to. A client must not get a turn refunded by provoking one.
         self._other_frames = 0
+        self._unread: list[Any] = []
+        self._reading = asyncio.Lock()
+        self.has_left = False
 
     def connect(self, deployment: str, first: Turn, reserve: Callable[[str, str], Awaitable[Turn]]) -> None:
         """Starts metering. `first` is the reservation with which the deployment was chosen."""
@@ -61,9 +68,18 @@ class Socket:
         while self._turns:
             self._turns.pop().end(None, outcome)
 
+    async def watch(self) -> None:
+        """Reads ahead until the client disconnects."""
+        while not self.has_left and len(self._unread) < _MAX_UNREAD:
+            async with self._reading:
+                self._unread.append(message := await self._receive())
+            if message["type"] == "websocket.disconnect":
+                self.has_left, self._unread = True, [message]
+
     async def receive(self) -> Any:
         while True:
-            message = await self._receive()
+            async with self._reading:
+                message = self._unread.pop(0) if self._unread else await self._receive()
             event = _event(message)
             if event.get("type") != "response.create":
                 self._other_frames += message["type"] == "websocket.receive"
@@ -76,7 +92,8 @@ class Socket:
             try:
                 turn = await self._reserve(*_request_body.of_call(str(request.get("model") or ""), request, None))
             except Denied as denied:
-                await self._send(rejection(denied))
+                if not self.has_left:
+                    await self._send(rejection(denied))
                 continue
             self._turns.append(turn)
             return message

@@ -35,7 +35,7 @@ import litellm
 import openai.resources  # noqa: F401
 from litellm.integrations.custom_logger import CustomLogger
 
-from . import _callers, _caller_limits, _calls, _candidates, _in_flight, _long_wait, _middleware, _notices, _parallel, _private, _refusals, _request_body, _routers, _shutdown, _stream_finalizer, _sync, _unreserved, _watch, _websocket
+from . import _callers, _caller_limits, _calls, _candidates, _in_flight, _middleware, _notices, _parallel, _private, _refusals, _request_body, _routers, _shutdown, _stream_finalizer, _sync, _unreserved, _waiting, _watch, _websocket
 from ._candidates import id_of as _id, order_of as _order
 from ._refusals import refusal as _refusal
 from ._denied import Denied
@@ -90,8 +90,9 @@ _attempt: _calls.Variable[_Attempt | None] = _calls.Variable(None)
 _asked: _calls.Variable[tuple[str, str, int] | None] = _calls.Variable(None)
 # The priority of who asks, among those that share a deployment's limits, and what tells it from others with that one.
 _asker: contextvars.ContextVar[tuple[str | None, str | None]] = contextvars.ContextVar("quotum_asker", default=(None, None))
-# Whether the request waits for answers to end if no deployment has room. One with fallbacks goes on to them instead.
+# Whether the request may wait if no deployment has room. That needs its router, which knows its fallbacks.
 _waits: contextvars.ContextVar[bool] = contextvars.ContextVar("quotum_waits", default=False)
+_journey: _calls.Variable[_waiting.Journey | None] = _calls.Variable(None)
 # Whether the request runs a model, as opposed to reading a stored resource, for example.
 _takes_slot: _calls.Variable[bool] = _calls.Variable(True)
 # The rejection of this request's first attempt, and its model.
@@ -238,6 +239,11 @@ class Callback(CustomLogger):
             raise _limit_of_0(limited[0])
         return usable
 
+    def _open_levels(self, deployments: Sequence[Any]) -> list[dict[str, Any]]:
+        """Returns deployments by name in the order in which they are asked, without those that have a limit of 0."""
+        self._limited(deployments)
+        return [{name: one for one in level if (name := self._name(one)) not in self._paused} for level in _levels(deployments, {})]
+
     def _name(self, deployment: Mapping[str, Any]) -> str:
         """Returns the name that all pods have for a deployment.
 
@@ -288,7 +294,8 @@ class Callback(CustomLogger):
         _asker.set(_callers.asker(user_api_key_dict) if self._holds_callers else (None, None))
         router = _private.router()
         falls_back = router is not None and _private.falls_back(router, data)
-        _waits.set(router is not None and not falls_back)
+        _waits.set(router is not None)
+        _journey.set(_waiting.Journey(self, router, data, falls_back))
         payment, task = await self._pay(user_api_key_dict, data, call_type, falls_back), asyncio.current_task()
         _paying.set(payment)
         _private.carry(data, _PAYING, _held(payment))
@@ -335,13 +342,14 @@ class Callback(CustomLogger):
         _calls.for_routing(call.kwargs)
         if _unreserved.auth.get() is None and _routers.server() is None and _routers.live() and call.deployments:
             _private.select_router(_id(call.deployments[0]))
-            _waits.set(_private.router() is _routers.current() and not _private.falls_back(_private.router(), {**call.kwargs, "model": call.model}))
+            _waits.set(_private.router() is _routers.current())
         model, steering, rejected = call.model, _private.steering(call.kwargs), _rejected.get()
         if steering.order is not None and rejected is not None and rejected[1] == model:
             # After a rejection LiteLLM tries each further `order`, and reports the last one's error. The first attempt has
             # already tried all that it may use, and its rejection names the deployment that has room first.
             raise _refusal(model, rejected[0])
         _rejected.set(None)
+        _check_client(model)
         _in_flight.supersede(call.kwargs)
         # Here, because a rejection in a later hook would put the deployment into LiteLLM's cooldown.
         await self._pay_for_retry(model)
@@ -375,8 +383,13 @@ class Callback(CustomLogger):
         model, deployments, kwargs = call.model, call.deployments, call.kwargs
         self._supersede()
         _asked.set(None)
-        limited = self._limited(deployments)
+        journey = (_journey.get() if _calls.is_request() else None) or _waiting.of_routed_call(self, _private.router(), call)
+        _journey.set(journey)
+        current = journey.enter(call)
+        call, deployments = journey.call, journey.call.deployments
+        limited = self._limited(current)
         if not limited:
+            journey.release()
             return deployments
         self._check()
         router, waits = _private.router(), _waits.get()
@@ -397,8 +410,9 @@ class Callback(CustomLogger):
             # It must not wait at a deployment that LiteLLM drops afterwards.
             waits = waits and (allowed is not None or len(deployments) == 1 or not _private.filters_later(router, kwargs))
             by_name = {self._name(deployment): deployment for deployment in deployments}
-            room = await self.pod.room([list(by_name)], self._api(by_name, api), body, *_asker.get(), waits)
-            if room:
+            room = [] if journey.has_reserved(by_name) else await self.pod.room([list(by_name)], self._api(by_name, api), body, *_asker.get(), waits)
+            # Leaving for a fallback from a later hook would start a cooldown, so a request without a choice reserves here.
+            if len(room) > 1 or (room and not (waits and journey.falls_back)):
                 _asked.set((api, body, len(room)))
                 return [by_name[name] for name in room]
         levels = _levels(deployments, kwargs)
@@ -406,7 +420,7 @@ class Callback(CustomLogger):
             # LiteLLM will say so itself.
             return deployments
         by_name = {self._name(deployment): deployment for level in levels for deployment in level}
-        names = [[self._name(deployment) for deployment in level] for level in levels]
+        names = [{self._name(deployment): _id(deployment) for deployment in level} for level in levels]
         attempt = await self._admit(names, api, body, waits)
         return [by_name[attempt.deployment]]
 
@@ -417,9 +431,9 @@ class Callback(CustomLogger):
         model = str(deployment.get("model_name"))
         try:
             attempt, name = _attempt.get(), self._name(deployment)
-            if self._limited([deployment]) and (attempt is None or attempt.deployment != name):
+            if self._limited([self._journey().current(deployment) or deployment]) and (attempt is None or attempt.deployment != name):
                 # Losing a race for the last slot is normal under load, and must not start a cooldown.
-                await self._reserve(name, asked[0], asked[1], _waits.get() and (asked[2] == 1 or self._has_slots([name])))
+                await self._reserve(name, _id(deployment), asked[0], asked[1], _waits.get() and (asked[2] == 1 or self._has_slots([name])))
         except Denied as denied:
             # Another deployment had room a moment ago: LiteLLM may try again.
             raise _refusal(model, denied, retry=asked[2] > 1) from None
@@ -432,18 +446,31 @@ class Callback(CustomLogger):
         except Denied as denied:
             raise _refusal(str(deployment.get("model_name")), denied) from None
 
-    async def async_pre_call_deployment_hook(self, kwargs: dict[str, Any], call_type: Any) -> None:
-        about = kwargs.get("model_info")
-        _calls.for_sending(kwargs, about.get("id") if isinstance(about, Mapping) else None)
+    async def async_pre_call_deployment_hook(self, kwargs: dict[str, Any], call_type: Any) -> dict[str, Any] | None:
+        about, model = kwargs.get("model_info"), str(kwargs.get("model"))
+        about = about if isinstance(about, Mapping) else {}
+        _calls.for_sending(kwargs, about.get("id"))
+        _check_client(model)
+        await self._before_sending(kwargs, about, call_type)
+        if (payment := _paying.get()) is not None:
+            _private.carry(kwargs, _PAYING, payment.held)
+        try:
+            return self._journey().changes.updated(self._names.get(str(about.get("original_model_id") or about.get("id")), ""), kwargs)
+        except Denied as denied:
+            if (attempt := _attempt.get()) is not None:
+                attempt.sent = False
+            self._supersede()
+            raise _refusal(model, denied) from None
+
+    async def _before_sending(self, kwargs: dict[str, Any], about: Mapping[str, Any], call_type: Any) -> None:
         embeds = not _calls.is_request() and "embedding" in str(call_type)
         payment = _paying.get()
         if payment is not None:
             await self._pay_for_retry(str(kwargs.get("model")))
             payment.event = _private.log_entry(kwargs)
-            _private.carry(kwargs, _PAYING, payment.held)
         elif _calls.is_request() or _websocket.current.get() is not None:
             _private.carry(kwargs, _PAYING, ())
-        if not isinstance(about, Mapping) or not about.get("id"):
+        if not about.get("id"):
             return
         model = str(kwargs.get("model"))
         try:
@@ -474,7 +501,7 @@ class Callback(CustomLogger):
                 # The filter may also have had to guess an embedding's input.
                 api, body = _body(model, kwargs, kwargs.get("messages"), embeds)
                 _in_flight.supersede(kwargs)
-                attempt = await self._reserve(name, api, body, _waits.get())
+                attempt = await self._reserve(name, number, api, body, _waits.get())
             if socket is not None and "websocket" in kwargs:
                 socket.connect(name, self._as_turn(attempt), functools.partial(self._reserve_turn, number, dict(kwargs)))
                 _private.carry(kwargs, _STASH, 0)
@@ -501,7 +528,7 @@ class Callback(CustomLogger):
             self.pod.late(attempt.number)
             attempt.until = math.inf
 
-    async def _reserve(self, name: str, api: str, body: str, waits: bool) -> _Attempt:
+    async def _reserve(self, name: str, number: Any, api: str, body: str, waits: bool) -> _Attempt:
         self._check()
         before = _attempt.get()
         if before is not None and before.hold is not None and not before.sent:
@@ -510,12 +537,12 @@ class Callback(CustomLogger):
         self._supersede()
         if name in self._paused:
             raise _limit_of_0(name)
-        return await self._admit([[name]], api, body, waits)
+        return await self._admit([{name: number}], api, body, waits)
 
-    async def _admit(self, levels: list[list[str]], api: str, body: str, waits: bool) -> _Attempt:
+    async def _admit(self, levels: list[dict[str, Any]], api: str, body: str, waits: bool) -> _Attempt:
         names = [name for level in levels for name in level]
-        waiting = self.pod.reserve(levels, self._api(names, api), body, *_asker.get(), waits)
-        attempt = _Attempt(*await _long_wait.at_turn(waiting, _paying.get(), self._discard, self._has_slots(names)))
+        ask = _waiting.Ask(self._api(names, api), body, *_asker.get())
+        attempt = _Attempt(*await self._journey().reserve(levels, ask, waits, _paying.get()))
         _attempt.set(attempt)
         if (response := _refusals.current.get()) is not None:
             # If a later step of the router rejects the request, LiteLLM calls no hook in this task.
@@ -523,11 +550,17 @@ class Callback(CustomLogger):
         return attempt
 
     async def _reserve_turn(self, number: str, kwargs: Mapping[str, Any], api: str, body: str) -> _websocket.Turn:
+        # A turn is a call of its own. It cannot fall back, and LiteLLM checks its caller's limits.
+        payment = _paying.get()
+        _journey.set(None)
+        _paying.set(None)
         try:
             name = self._unfiltered(number, kwargs)
-            return self._as_turn(await self._reserve(name, api, body, True) if name else _Attempt(0, "", math.inf))
+            return self._as_turn(await self._reserve(name, number, api, body, True) if name else _Attempt(0, "", math.inf))
         except (ValueError, RuntimeError) as error:
             raise Denied(f"the limits cannot be checked: {error}", reason="unreachable", retry_after=1.0) from error
+        finally:
+            _paying.set(payment)
 
     def _as_turn(self, attempt: _Attempt) -> _websocket.Turn:
         """Takes a reservation away from the hooks, because the frames of its WebSocket settle it."""
@@ -535,10 +568,11 @@ class Callback(CustomLogger):
         _asked.set(None)
         return _websocket.Turn(self.pod, attempt.number, attempt.hold.detach() if attempt.hold else lambda: None)
 
-    def _discard(self, granted: tuple[Any, ...]) -> None:
-        self.pod.ended(granted[0], "unsent")
-        for slot in granted[3:]:
-            slot.release()
+    def _journey(self) -> _waiting.Journey:
+        """Returns the journey of the selected call. One that names its deployment may not have started it yet."""
+        if (journey := _journey.get()) is None:
+            _journey.set(journey := _waiting.Journey(self, _private.router(), {}, False))
+        return journey
 
     def _has_slots(self, names: Iterable[str]) -> bool:
         return any(self._limits[name][_SLOTS] is not None for name in names if name in self._limits)
@@ -704,6 +738,7 @@ class Callback(CustomLogger):
         attempt, payment = _attempt.get(), _paying.get()
         if (response := _refusals.current.get()) is not None:
             response.failed_with(original_exception)
+        self._journey().release()
         outcome = _outcome(original_exception) if attempt is None or attempt.sent else "unsent"
         if attempt is not None:
             self.pod.ended(attempt.number, outcome)
@@ -717,6 +752,13 @@ class Callback(CustomLogger):
         else:
             _caller_limits.end(self.pod, _held(payment), "rejected")
         _paying.set(None)
+
+
+def _check_client(model: str) -> None:
+    try:
+        _in_flight.check_client(_websocket.current.get() or _in_flight.client())
+    except Denied as denied:
+        raise _refusal(model, denied) from None
 
 
 def _held(payment: _caller_limits.Payment | None) -> tuple[_caller_limits.Held, ...]:

@@ -241,6 +241,7 @@ impl Book {
         };
         match granted {
             Some(granted) => self.granted(granted, &request, worker),
+            None if request.is_probe => Reply::Room(Vec::new()),
             None => refusal(selector.rejection()),
         }
     }

@@ -137,6 +137,12 @@ pub(crate) struct Request {
     /// Whether to queue for refunds from in-flight requests if no deployment has capacity.
     #[serde(default)]
     pub(crate) waits: bool,
+    /// The id of the request's reservation in its caller's limits, which is released while the request is queued.
+    #[serde(default)]
+    pub(crate) paid: Option<u64>,
+    /// Whether a lack of capacity is answered with an empty [`Reply::Room`], which does not count as a rejection.
+    #[serde(default)]
+    pub(crate) is_probe: bool,
 }
 
 /// A caller to be charged, and its limits (per minute by default).

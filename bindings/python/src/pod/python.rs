@@ -138,8 +138,9 @@ impl Pod {
     /// limits requests in flight, the tuple has the request's slot as a fourth item.
     ///
     /// `priority` is the caller's class, and `caller` identifies it within that class. With `waits`, the request queues
-    /// for refunds from in-flight requests if no deployment has capacity.
-    #[pyo3(signature = (levels, api, body, priority = None, caller = None, waits = false))]
+    /// for refunds from in-flight requests if no deployment has capacity. Meanwhile it does not hold `paid`, a result
+    /// of `pay`, and after a rejection that reservation may be empty. With `is_probe`, an empty list replaces `Denied`.
+    #[pyo3(signature = (levels, api, body, priority = None, caller = None, waits = false, paid = None, is_probe = false))]
     #[expect(clippy::too_many_arguments, reason = "they are keywords in Python")]
     fn reserve<'py>(
         &self,
@@ -150,9 +151,11 @@ impl Pod {
         priority: Option<String>,
         caller: Option<String>,
         waits: bool,
+        paid: Option<u64>,
+        is_probe: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
         self.submit(py, levels, api, body, move |request| {
-            WorkerRequest::Reserve(Request { class: priority, caller, waits, ..request })
+            WorkerRequest::Reserve(Request { class: priority, caller, waits, paid, is_probe, ..request })
         })
     }
 
@@ -195,13 +198,13 @@ impl Pod {
     fn reserve_blocking(
         &self,
         py: Python<'_>,
-        names: Vec<String>,
+        levels: Vec<Vec<String>>,
         api: &str,
         body: &str,
         waits: bool,
     ) -> PyResult<ReplyValue> {
         let ask = move |request| WorkerRequest::Reserve(Request { waits, ..request });
-        background::wait(py, self.decision(vec![names], api, body, ask))?
+        background::wait(py, self.decision(levels, api, body, ask))?
     }
 
     /// Like `room`, for a synchronous call.

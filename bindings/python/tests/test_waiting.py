@@ -1,0 +1,299 @@
+"""Requests that are queued in the callback, with LiteLLM's real router: fallbacks, clients that leave, and changed models.
+
+Most tests fill a deployment's only slot, so that the test decides when a queued request gets its turn.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import threading
+import uuid
+from collections import defaultdict
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
+
+import pytest
+
+os.environ["LITELLM_LOCAL_MODEL_COST_MAP"] = os.environ["LITELLM_LOCAL_ANTHROPIC_BETA_HEADERS"] = "True"
+
+import litellm
+
+import quotum.litellm
+from machine import in_a_window_with, until
+from mock_upstream import MockUpstream, Response, completion
+from quotum._middleware import Middleware
+
+CHAT = {"messages": [{"role": "user", "content": "Hello."}], "max_tokens": 500}
+ONE_SLOT = {"max_parallel_requests": 1, "wait": 40}
+TO_SPARE = [{"chat": ["spare"]}]
+
+
+class Gateway:
+    """A callback, a router, and an upstream whose accounts respond only once they are opened."""
+
+    def __init__(self):
+        self.callback, self.upstream = quotum.litellm.Callback(), MockUpstream(self.respond)
+        self.received, self.keys, self.gates = [], [], defaultdict(threading.Event)
+
+    def respond(self, request):
+        self.keys.append(request.headers["authorization"].removeprefix("Bearer "))
+        self.received.append(account := request.path.split("/")[1])
+        if account == "broken" or not request.path.endswith("/chat/completions"):
+            return Response({"error": {"message": "No."}}, 400)
+        self.gates[account].wait()
+        return Response(completion(10, 20))
+
+    def entry(self, account, name=None, terms=ONE_SLOT, **params):
+        self.gates.setdefault(account, threading.Event())
+        params = {"model": "openai/gpt-4o", "api_base": f"{self.upstream.origin}/{account}", "api_key": "old", **params}
+        return {"model_name": name or account, "litellm_params": params, "model_info": {"id": f"id-{account}", "quotum": terms}}
+
+    def route(self, *entries, **settings):
+        self.router = litellm.Router(model_list=list(entries), num_retries=0, **settings)
+        self.callback._poll(True)
+
+    def open(self, *accounts):
+        for account in accounts or list(self.gates):
+            self.gates[account].set()
+
+    def status(self):
+        return json.loads(self.callback.pod.status())
+
+    def queued(self):
+        return sum(limit.get("parked", 0) + limit.get("slots", {}).get("waiting", 0) for limit in self.status()["limits"])
+
+    async def until(self, holds):
+        await asyncio.to_thread(until, holds, 20.0)
+
+    def ask(self, model="chat", how="proxy", gone=None, who=None, **more):
+        """Starts a request, and returns its future."""
+        if how == "sync":
+            return asyncio.wrap_future(ThreadPoolExecutor(1).submit(self.router.completion, model, **CHAT, **more))
+        if how == "router":
+            return asyncio.create_task(self.router.acompletion(model, **CHAT, **more))
+        incoming = [{"type": "http.request"}]
+
+        async def app(scope, receive, send):
+            await receive()
+            data = {"model": model, **CHAT, **more, "litellm_call_id": uuid.uuid4().hex}
+            await self.callback.async_pre_call_hook(who or SimpleNamespace(), None, data, "acompletion")
+            await asyncio.create_task(self.router.acompletion(**data))
+
+        async def receive():
+            if not incoming:
+                await (gone or asyncio.Event()).wait()
+            return incoming.pop() if incoming else {"type": "http.disconnect"}
+
+        return asyncio.create_task(Middleware(app)({"type": "http"}, receive, None))
+
+    async def fill(self, *models):
+        running = [self.ask(model) for model in models]
+        await self.until(lambda: len(self.received) == len(models))
+        return running
+
+    async def queue(self, request):
+        """Returns a request that was just started, once it is queued."""
+        before = self.queued()
+        await self.until(lambda: self.queued() > before or request.done())
+        assert not request.done(), request.result()
+        return request
+
+
+@pytest.fixture
+def gateway(monkeypatch):
+    monkeypatch.setenv("QUOTUM_NODE", uuid.uuid4().hex)
+    for name in ("input", "success", "failure", "_async_success", "_async_failure"):
+        monkeypatch.setattr(litellm, f"{name}_callback", [])
+    gateway = Gateway()
+    monkeypatch.setattr(litellm, "callbacks", [gateway.callback])
+    monkeypatch.setattr(quotum._private, "caller_limits", lambda who, *_: asyncio.sleep(0, getattr(who, "limits", [])))
+    monkeypatch.setattr(quotum._private, "token_rate_limit_type", lambda: "total")
+    in_a_window_with(60.0, 86_400.0)
+    with gateway.upstream:
+        yield gateway
+        gateway.open()
+    gateway.callback.pod.leave()
+
+
+@pytest.mark.parametrize("strategy", ["simple-shuffle", "least-busy"])
+@pytest.mark.parametrize("how", ["proxy", "router", "sync"])
+@pytest.mark.parametrize("accounts", [["chat"], ["east", "west"]], ids=len)
+def test_a_burst_that_fits_its_model_is_served_despite_a_small_fallback(gateway, accounts, how, strategy):
+    terms = {"reserve": "bound", "wait": 40}
+    entries = [gateway.entry(account, "chat", terms, tpd=3_200 // len(accounts)) for account in accounts]
+    gateway.route(*entries, gateway.entry("spare", terms=terms, rpd=2), fallbacks=TO_SPARE, routing_strategy=strategy)
+
+    async def main():
+        burst = [gateway.ask(how=how) for _ in range(12)]
+        await gateway.until(lambda: len(gateway.received) + gateway.queued() + sum(it.done() for it in burst) >= 12)
+        gateway.open()
+        await asyncio.gather(*burst)
+
+    asyncio.run(main())
+    assert (len(gateway.received), gateway.received.count("spare")) == (12, 2)
+    assert gateway.status()["pod"]["open"] == 0
+
+
+@pytest.mark.parametrize("fallbacks", [[{"chat": ["spare", "last"]}], [*TO_SPARE, {"spare": ["chat", "last"]}]], ids=str)
+@pytest.mark.parametrize("free", ["chat", "spare", "last"])
+@pytest.mark.parametrize("how", ["proxy", "router"])
+def test_a_queue_drains_through_whichever_model_has_room(gateway, how, free, fallbacks):
+    gateway.route(*map(gateway.entry, ("chat", "spare", "last")), fallbacks=fallbacks)
+
+    async def main():
+        running = await gateway.fill("chat", "spare", "last")
+        queued = [await gateway.queue(gateway.ask(how=how)) for _ in range(3)]
+        gateway.open(free)
+        await asyncio.gather(*queued)
+        gateway.open()
+        await asyncio.gather(*running)
+
+    asyncio.run(main())
+    assert gateway.received[3:] == [free] * 3
+
+
+@pytest.mark.parametrize("how", ["proxy", "router"])
+def test_a_request_waits_at_its_fallback_after_its_provider_has_failed(gateway, how):
+    gateway.route(gateway.entry("broken"), gateway.entry("chat"), fallbacks=[{"broken": ["chat"]}, {"chat": ["broken"]}])
+
+    async def main():
+        requests = [*await gateway.fill("chat"), await gateway.queue(gateway.ask("broken", how))]
+        gateway.open()
+        await asyncio.gather(*requests)
+
+    asyncio.run(main())
+    assert gateway.received == ["chat", "broken", "chat"]
+
+
+@pytest.mark.parametrize("obstacle", ["cooldown", "tags", "access", "a limit of 0"])
+def test_a_fallback_that_litellm_would_not_use_does_not_end_the_wait(gateway, obstacle):
+    params = {"tags": {"tags": ["other"]}, "a limit of 0": {"rpd": 0}}.get(obstacle, {})
+    gateway.route(
+        gateway.entry("chat", tags=["own"]),
+        gateway.entry("spare", terms={}, **params),
+        fallbacks=TO_SPARE,
+        enable_tag_filtering=obstacle == "tags",
+        fallback_access_check=lambda **_: asyncio.sleep(0, obstacle != "access"),
+    )
+    if obstacle == "cooldown":
+        gateway.router.cooldown_cache.add_deployment_to_cooldown("id-spare", Exception(), 429, 600)
+
+    async def main():
+        requests = [*await gateway.fill("chat"), await gateway.queue(gateway.ask(metadata={"tags": ["own"]}))]
+        gateway.open()
+        await asyncio.gather(*requests)
+
+    asyncio.run(main())
+    assert gateway.received == ["chat", "chat"]
+
+
+@pytest.mark.parametrize("has_fallback", [False, True])
+def test_a_request_whose_client_has_left_is_sent_nowhere(gateway, has_fallback):
+    gone = asyncio.Event()
+    gateway.route(
+        gateway.entry("chat", terms={"reserve": "bound", "wait": 40}, tpd=1_000),
+        gateway.entry("spare", terms={}),
+        fallbacks=TO_SPARE if has_fallback else [],
+        # The fallback becomes usable just as the client leaves.
+        fallback_access_check=lambda **_: asyncio.sleep(0, gone.is_set()),
+    )
+    gateway.open("spare")
+
+    async def main():
+        [running], queued = await gateway.fill("chat"), await gateway.queue(gateway.ask(gone=gone))
+        gone.set()
+        with pytest.raises(litellm.RateLimitError, match="disconnected"):
+            await queued
+        await gateway.until(lambda: gateway.queued() == 0)
+        gateway.open()
+        await running
+
+    asyncio.run(main())
+    assert gateway.received == ["chat"]
+
+
+def test_a_websockets_queued_turns_end_with_its_connection(gateway):
+    gateway.route(entry := gateway.entry("chat"))
+    frames = asyncio.Queue()
+
+    async def app(scope, receive, send):
+        await gateway.callback.async_pre_call_deployment_hook({"model_info": entry["model_info"], "websocket": None}, None)
+        assert (await receive())["type"] == "websocket.receive"
+        assert (await receive())["type"] == "websocket.disconnect"
+
+    async def main():
+        for _ in range(3):
+            frames.put_nowait({"type": "websocket.receive", "text": '{"type": "response.create", "input": "Hello."}'})
+        scope = {"type": "websocket", "path": "/v1/responses"}
+        connection = await gateway.queue(asyncio.create_task(Middleware(app)(scope, frames.get, None)))
+        frames.put_nowait({"type": "websocket.disconnect"})
+        await connection
+
+    asyncio.run(main())
+
+
+async def after_change(gateway, full, entries, ask, free=()):
+    """Replaces the router's models while a request is queued. Returns the request's exception, if any."""
+    running, queued = await gateway.fill(*full), await gateway.queue(ask())
+    gateway.router.set_model_list(entries)
+    gateway.open(*free)
+    await asyncio.wait([queued])
+    gateway.open()
+    await asyncio.gather(*running)
+    return queued.exception()
+
+
+@pytest.mark.parametrize("case", ["chat", "generated id", "named id", "fallback", "responses", "messages", "embedding"])
+def test_a_queued_request_is_sent_with_the_rotated_key(gateway, case):
+    def entries(key):
+        about = {"model_info": {"quotum": ONE_SLOT}} if case == "generated id" else {}
+        return [gateway.entry(name, api_key=key) | about for name in ("chat", "spare")]
+
+    gateway.route(*entries("old"), fallbacks=TO_SPARE if case == "fallback" else [])
+    ask = {
+        "named id": lambda: gateway.ask("id-chat"),
+        "responses": lambda: asyncio.create_task(gateway.router.aresponses(model="chat", input="Hello.")),
+        "messages": lambda: asyncio.create_task(gateway.router.aanthropic_messages(model="chat", **CHAT)),
+        "embedding": lambda: asyncio.create_task(gateway.router.aembedding("chat", "Hello.")),
+    }.get(case, gateway.ask)
+    asyncio.run(after_change(gateway, ["chat", "spare"], entries("new"), ask, ["spare" if case == "fallback" else "chat"]))
+    assert gateway.keys == ["old", "old", "new"]
+
+
+def test_a_queued_request_is_sent_to_the_new_address(gateway):
+    gateway.route(old := gateway.entry("chat"))
+    moved = gateway.entry("moved", "chat", rpd=50) | {"model_info": old["model_info"]}
+    assert asyncio.run(after_change(gateway, ["chat"], [moved], gateway.ask)) is None
+    assert gateway.received == ["chat", "moved"]
+
+
+def test_a_rotated_key_is_not_sent_to_a_requests_own_address(gateway):
+    gateway.route(gateway.entry("chat"))
+    own = {"api_base": gateway.entry("own")["litellm_params"]["api_base"]}
+    asyncio.run(after_change(gateway, ["chat"], [gateway.entry("chat", api_key="new")], lambda: gateway.ask(**own)))
+    assert "new" not in gateway.keys
+
+
+@pytest.mark.parametrize("change", [None, {"model": "openai/gpt-4o-mini"}, {"rpd": 0}], ids=str)
+def test_a_queued_request_is_not_sent_to_a_deployment_that_is_gone(gateway, change):
+    gateway.route(gateway.entry("chat"))
+    error = asyncio.run(after_change(gateway, ["chat"], [gateway.entry("chat", **change)] if change else [], gateway.ask))
+    assert "changed or removed" in str(error) and error.headers["retry-after"] == "1"
+    assert gateway.received == ["chat"] and gateway.status()["pod"]["open"] == 0
+
+
+def test_a_queued_request_moves_on_from_a_removed_deployment(gateway):
+    gateway.route(gateway.entry("east", "chat"), gateway.entry("west", "chat"))
+
+    async def main():
+        (east, west), queued = await gateway.fill("id-east", "id-west"), await gateway.queue(gateway.ask())
+        gateway.router.set_model_list([gateway.entry("west", "chat")])
+        gateway.open("east")
+        await east
+        gateway.open()
+        await asyncio.gather(west, queued)
+
+    asyncio.run(main())
+    assert gateway.received[2:] == ["west"]
