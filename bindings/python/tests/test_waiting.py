@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
 import threading
 import uuid
 from collections import defaultdict
@@ -126,8 +127,11 @@ def test_a_burst_that_fits_its_model_is_served_despite_a_small_fallback(gateway,
     gateway.route(*entries, gateway.entry("spare", terms=terms, rpd=2), fallbacks=TO_SPARE, routing_strategy=strategy)
 
     async def main():
-        burst = [gateway.ask(how=how) for _ in range(12)]
-        await gateway.until(lambda: len(gateway.received) + gateway.queued() + sum(it.done() for it in burst) >= 12)
+        burst = []
+        # They arrive in turn, because one that loses a race after a routing strategy's pick needs a retry.
+        for _ in range(12):
+            burst.append(gateway.ask(how=how))
+            await gateway.until(lambda: len(gateway.received) + gateway.queued() + sum(it.done() for it in burst) >= len(burst))
         gateway.open()
         await asyncio.gather(*burst)
 
@@ -248,8 +252,8 @@ async def after_change(gateway, full, entries, ask, free=()):
 @pytest.mark.parametrize("case", ["chat", "generated id", "named id", "fallback", "responses", "messages", "embedding"])
 def test_a_queued_request_is_sent_with_the_rotated_key(gateway, case):
     def entries(key):
-        about = {"model_info": {"quotum": ONE_SLOT}} if case == "generated id" else {}
-        return [gateway.entry(name, api_key=key) | about for name in ("chat", "spare")]
+        listed = [gateway.entry(name, api_key=key) for name in ("chat", "spare")]
+        return [one | {"model_info": {"quotum": ONE_SLOT}} if case == "generated id" else one for one in listed]
 
     gateway.route(*entries("old"), fallbacks=TO_SPARE if case == "fallback" else [])
     ask = {
@@ -297,3 +301,68 @@ def test_a_queued_request_moves_on_from_a_removed_deployment(gateway):
 
     asyncio.run(main())
     assert gateway.received[2:] == ["west"]
+
+
+def caller(*kinds):
+    """Returns a caller with 1,200 tokens a day in each kind of limit, which covers the reservations of two requests."""
+    amounts = {"tokens_per_unit": 1_200, "window_size": 86_400}
+    return SimpleNamespace(limits=[{"key": kind, "value": "one", "rate_limit": amounts} for kind in kinds])
+
+
+def test_queued_requests_leave_their_callers_tokens_to_others_and_wait_for_them_at_their_turn(gateway):
+    gateway.route(gateway.entry("other", terms={"reserve": "bound"}, rpd=50), gateway.entry("chat"))
+    who = caller("team")
+
+    async def main():
+        [running], queued = await gateway.fill("chat"), await gateway.queue(gateway.ask(who=who))
+        others = [gateway.ask("other", who=who) for _ in range(2)]
+        await gateway.until(lambda: len(gateway.received) == 3 or any(it.done() for it in others))
+        gateway.open("chat")
+        await running
+        # Another caller's request gets the slot, although it arrives later.
+        await gateway.ask()
+        assert gateway.received == ["chat", "other", "other", "chat"] and not queued.done()
+        gateway.open()
+        await asyncio.gather(queued, *others)
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("kinds", [["team"], ["team", "team_otpm"]], ids=len)
+@pytest.mark.parametrize("route", ["its model", "a fallback", "a fallback after a failed wait"])
+def test_a_request_that_was_queued_is_charged_to_its_caller(gateway, route, kinds):
+    has_failed, asked = route == "a fallback after a failed wait", []
+    gateway.route(
+        gateway.entry("chat", terms={**ONE_SLOT, "wait": 0.2} if has_failed else ONE_SLOT),
+        gateway.entry("spare"),
+        fallbacks=TO_SPARE,
+        fallback_access_check=lambda **_: asyncio.sleep(0, asked.append(1) or not has_failed or len(asked) > 1),
+    )
+
+    async def main():
+        running = await gateway.fill("chat", *(() if has_failed else ["spare"]))
+        request = gateway.ask(who=caller(*kinds))
+        if not has_failed:
+            await gateway.queue(request)
+        gateway.open("chat" if route == "its model" else "spare")
+        await request
+        gateway.open()
+        await asyncio.gather(*running)
+
+    asyncio.run(main())
+    charged = dict(re.findall(r'quotum_caller_tokens_total{each="(.*)"} (.*)', gateway.callback.pod.metrics()))
+    assert charged == {"team": "30", **({"team (output)": "20"} if "team_otpm" in kinds else {})}
+
+
+def test_a_callers_reservation_that_the_pod_has_lost_is_made_again(gateway):
+    gateway.route(gateway.entry("chat"))
+    gateway.open()
+
+    async def main():
+        data = {"model": "chat", **CHAT, "litellm_call_id": "one"}
+        await gateway.callback.async_pre_call_hook(caller("team"), None, data, "acompletion")
+        gateway.callback.pod.ended(quotum.litellm._paying.get().held[0].number, "unsent")
+        await gateway.router.acompletion(**data)
+
+    asyncio.run(main())
+    assert 'quotum_caller_tokens_total{each="team"} 30' in gateway.callback.pod.metrics()

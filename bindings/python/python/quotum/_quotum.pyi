@@ -390,6 +390,7 @@ class Pod:
         waits: bool = False,
         paid: int | None = None,
         is_probe: bool = False,
+        waited: float = 0.0,
     ) -> Future[list[str] | tuple[int, str, float] | tuple[int, str, float, HeldSlot]]: ...
     @property
     def shares_parallel(self) -> bool: ...

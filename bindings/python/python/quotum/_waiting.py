@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import json
+import time
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple, Protocol
@@ -68,8 +69,8 @@ class Journey:
         self.call = _candidates.Call(str(self._first), [], None, {})
         self.changes = Changes(router, hooks._name)
         self._kept: _Kept | None = None
-        # The deployments for which the call has waited in vain.
-        self._given_up: set[str] = set()
+        # When the call was first queued, unless it has been admitted since.
+        self._queued_at: float | None = None
 
     def has_reserved(self, names: Iterable[str]) -> bool:
         return self._kept is not None and self._kept.granted[1] in names
@@ -97,19 +98,23 @@ class Journey:
 
     async def reserve(self, levels: list[dict[str, Any]], ask: Ask, waits: bool, payment: Payment | None) -> Granted:
         """Reserves at one of the current model's deployments, or raises Denied. Each level maps their names to their ids."""
+        granted = await self._at_model(levels, ask, waits, payment)
+        self._queued_at = None
+        self.release()
+        return granted
+
+    async def _at_model(self, levels: list[dict[str, Any]], ask: Ask, waits: bool, payment: Payment | None) -> Granted:
         own = [name for level in levels for name in level]
         if (kept := self._kept) is not None and self.has_reserved(own):
             if kept.ask.without_model() == ask.without_model():
                 return self._take(kept)
             self.release()
-        waits = waits and self._kept is None and not self._given_up.issuperset(own)
+        waits = waits and self._kept is None
         if waits and self.falls_back:
             if granted := await self._wait_with_fallbacks(levels, ask, payment):
                 return granted
             waits = False
-        granted = await self._reserve(levels, ask, waits, payment)
-        self.release()
-        return granted
+        return await self._reserve(levels, ask, waits, payment)
 
     async def _wait_with_fallbacks(self, levels: list[dict[str, Any]], ask: Ask, payment: Payment | None) -> Granted | None:
         """Returns a reservation at the current model, or None as soon as a fallback has room."""
@@ -146,16 +151,16 @@ class Journey:
                 await payment.reserve()
             names = [list(level) for level in levels if level]
             paid = payment.held[0].number if payment is not None and payment.held else None
-            decision = self._hooks.pod.reserve(names, *ask, waits, paid, is_probe)
-            if not decision.done():
+            waited = time.monotonic() - self._queued_at if waits and self._queued_at is not None else 0.0
+            decision = self._hooks.pod.reserve(names, *ask, waits, paid, is_probe, waited)
+            if (waits or is_probe) and not decision.done():
                 self.changes.watch(number for level in levels for number in level.values())
             try:
-                granted = await self._turn(decision, payment)
+                granted = await self._turn(decision, waits, payment)
             except Denied as denied:
                 if denied.reason == "unpaid":
-                    continue  # The worker that held the caller's reservation has exited.
+                    continue  # The pod no longer knows the caller's reservation.
                 if self._is_usable(name := denied.deployment):
-                    self._given_up.update(*names if waits else ())
                     raise
             else:
                 if not granted or self._is_usable(name := granted[1]):
@@ -164,11 +169,18 @@ class Journey:
             if not any(levels := _without(levels, name)):
                 raise changed(name)
 
-    async def _turn(self, decision: asyncio.Future[Any], payment: Payment | None) -> Granted:
+    async def _turn(self, decision: asyncio.Future[Any], waits: bool, payment: Payment | None) -> Granted:
         """Awaits the pod's decision. A call that is admitted has all of its caller's reservations, and its client."""
         client, granted = _websocket.current.get() or _in_flight.client(), ()
+        began = time.monotonic()
+
+        def on_queued() -> None:
+            if waits and self._queued_at is None:
+                self._queued_at = began
+            if payment is not None:
+                payment.keep_first()
+
         try:
-            on_queued = payment.keep_first if payment is not None else lambda: None
             granted = await _in_flight.unless_disconnected(client, decision, self._discard, on_queued)
             if payment is not None:
                 await payment.reserve()
@@ -211,13 +223,13 @@ def _without(levels: list[dict[str, Any]], name: str) -> list[dict[str, Any]]:
 _latest: contextvars.ContextVar[tuple[Any, Journey] | None] = contextvars.ContextVar("quotum_journey", default=None)
 
 
-def of_routed_call(hooks: Hooks, router: Any, call: _candidates.Call) -> Journey:
+def of_routed_call(hooks: Hooks, router: Any, call: _candidates.Call, waits: bool) -> Journey:
     """Returns the journey of a call that no hook sees before the router does."""
     trace, latest = call.kwargs.get("litellm_trace_id"), _latest.get()
     first, has_failed = _private.history(call.kwargs)
     if has_failed and latest is not None and latest[0] == trace:
         return latest[1]
     request = {**call.kwargs, "model": first if first and has_failed else call.model}
-    journey = Journey(hooks, router, request, router is not None and _private.falls_back(router, request))
+    journey = Journey(hooks, router, request, waits and _private.falls_back(router, request))
     _latest.set((trace, journey))
     return journey

@@ -383,7 +383,7 @@ class Callback(CustomLogger):
         model, deployments, kwargs = call.model, call.deployments, call.kwargs
         self._supersede()
         _asked.set(None)
-        journey = (_journey.get() if _calls.is_request() else None) or _waiting.of_routed_call(self, _private.router(), call)
+        journey = (_journey.get() if _calls.is_request() else None) or _waiting.of_routed_call(self, _private.router(), call, _waits.get())
         _journey.set(journey)
         current = journey.enter(call)
         call, deployments = journey.call, journey.call.deployments

@@ -13,17 +13,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use quotum::layer::Observer;
+use quotum::layer::admission::callers::CallerAdmission;
 use quotum::layer::admission::deployment::Deployment;
-use quotum::layer::admission::selector::{Granted, Selector};
-use quotum::layer::parts::{self, CallerEstimates, Charge, Demand};
+use quotum::layer::admission::selector::{Granted, Rejection, Selector};
+use quotum::layer::parts::{CallerEstimates, Charge};
 use quotum::ledger::{UsageSnapshot, WindowLength};
 use quotum::{Builder, Claim, Handle, Limiter, Slot, Unit};
 
-use super::context::{Candidate, ReservationContext, refusal};
+use super::context::{Candidate, Payment, ReservationContext, refusal};
 use super::direct::Held;
-use super::message::{
-    Cost, Counts, Declared, End, Estimate, Limits, OWNER_WORKER, Payer, Refusal, Reply, Request, Target,
-};
+use super::message::{Cost, Declared, End, Estimate, Limits, OWNER_WORKER, Refusal, Reply, Request, Target};
 use super::metered::Deployments;
 use super::slots::SlotTable;
 use crate::process::lock;
@@ -32,7 +31,7 @@ use crate::process::lock;
 const RESERVATION_TTL: Duration = Duration::from_secs(3_600);
 
 /// The error for a request whose worker exited while it was queued.
-const WORKER_EXITED: &str = "the requesting worker has exited";
+pub(super) const WORKER_EXITED: &str = "the requesting worker has exited";
 
 /// The pod's limiter and its open (not yet settled) reservations.
 #[derive(Debug)]
@@ -76,6 +75,8 @@ struct Open {
     held: Held,
     /// The deployment and request that were reserved for. Set only for a deployment of LiteLLM.
     context: Option<ReservationContext>,
+    /// Set only for the limits of a caller of LiteLLM.
+    payment: Option<Arc<Payment>>,
     /// The fleet's usage at reservation time, to compare with the provider's rate limit headers. `None` unless the
     /// provider's limit is learned from them.
     snapshot: Option<UsageSnapshot>,
@@ -210,7 +211,7 @@ impl Book {
     }
 
     /// Returns the deployments that may serve a request, grouped by priority level.
-    fn candidates<'a>(&self, request: &'a Request) -> Vec<Vec<Candidate<'a>>> {
+    pub(super) fn candidates<'a>(&self, request: &'a Request) -> Vec<Vec<Candidate<'a>>> {
         let served = self.configured.read().unwrap_or_else(PoisonError::into_inner);
         let candidate = |id: &'a String| {
             let deployment = served.deployments.get(id).map_or(&self.unlimited, |(_, deployment)| deployment);
@@ -230,19 +231,29 @@ impl Book {
         self.no_callers_before.store(running.end().unix_ms(), Ordering::Relaxed);
     }
 
-    /// Reserves at the first deployment that admits the request.
-    pub(crate) async fn reserve(&self, request: Request, worker: u64) -> Reply {
+    /// Reserves at the first deployment that admits the request. If none does, `refuse` makes the reply.
+    pub(super) async fn select(
+        &self,
+        request: &Request,
+        callers: Option<&CallerAdmission<'_>>,
+        worker: u64,
+        refuse: impl FnOnce(Option<(&Candidate<'_>, Rejection<'_>)>) -> Reply,
+    ) -> Reply {
         let (levels, call) = (self.candidates(&request), request.call());
         let is_sole_option = request.waits && levels.iter().flatten().count() == 1;
         let mut selector = Selector::new(levels.iter(), request.for_selector(&call), None).sole_option(is_sole_option);
+        if let Some(callers) = callers {
+            selector = selector.with_callers(callers);
+        }
+        selector = selector.after(request.waited, !request.waited.is_zero());
         let granted = match selector.next().await {
             None if request.waits => selector.wait().await,
             granted => granted,
         };
         match granted {
-            Some(granted) => self.granted(granted, &request, worker),
+            Some(granted) => self.granted(granted, request, worker),
             None if request.is_probe => Reply::Room(Vec::new()),
-            None => refusal(selector.rejection()),
+            None => refuse(selector.rejection()),
         }
     }
 
@@ -254,7 +265,7 @@ impl Book {
         }
         let asked = ReservationContext::new(&granted, request);
         let until = asked.until(granted.permit.reserved_at());
-        match self.insert_charge(asked.charge(granted.permit, &self.observer), Some(asked), worker) {
+        match self.insert_charge(asked.charge(granted.permit, &self.observer), Some(asked), None, worker) {
             Some(id) => {
                 let slot = granted.slot.map(|slot| self.slot_table.hold(slot, worker));
                 Reply::Granted { id, deployment, until, slot }
@@ -270,47 +281,6 @@ impl Book {
         let barred = until.saturating_sub(self.limiter().now().unix_ms());
         let why = "caller usage for this minute is unknown, because the worker that ran this pod's limiter has died";
         (barred > 0).then(|| Refusal::blocked(why, Duration::from_millis(barred)))
-    }
-
-    /// Reserves against the per-caller limits of all `payers`, or none. The estimate is based on the deployments in
-    /// `request.levels`, any of which may serve the request.
-    pub(crate) async fn reserve_for_callers(&self, mut request: Request, payers: Vec<Payer>, worker: u64) -> Reply {
-        let limiter = self.limiter();
-        if let Some(refusal) = self.callers_blocked() {
-            return Reply::Refused(refusal);
-        }
-        let counts = payers.first().map_or(Counts::Total, |payer| payer.counts);
-        // If the limit counts only input or only output tokens, do not reserve the other kind. The LiteLLM callback
-        // also omits it when it settles.
-        match counts {
-            Counts::Input => request.cap = Some(0),
-            Counts::Output if !request.prompts.are_only_counted() => request.prompts = parts::Prompts::default(),
-            Counts::Output | Counts::Total => {}
-        }
-        let found = payers.iter().map(|payer| payer.find(&limiter, &self.estimates)).collect::<Result<Vec<_>, _>>();
-        let payers = match found {
-            Ok(payers) => payers,
-            Err(why) => return Reply::Wrong(why),
-        };
-        let call = request.call();
-        let candidates = self.candidates(&request);
-        let meters = candidates.iter().flatten().map(|candidate| &*candidate.deployment.meter);
-        let demand = Demand::new((&call, &request.prompts), meters);
-        match parts::reserve(&payers, &demand, &*self.observer).await {
-            Ok(paid) => {
-                let charge = Charge::of_callers(paid, self.observer.clone(), (&call, &request.prompts));
-                self.insert_charge(charge, None, worker)
-                    .map_or_else(|| Reply::Wrong(WORKER_EXITED.to_owned()), |id| Reply::Paid { id })
-            }
-            Err((rejected, _)) => {
-                for payer in &payers {
-                    self.observer.refused_by_any(&payer.shown.each, &payer.shown.who);
-                }
-                let mut refusal = Refusal::of_caller(&rejected.denied);
-                refusal.message.extend(rejected.explanation.iter().flat_map(|explanation| [". ", *explanation]));
-                Reply::Refused(refusal)
-            }
-        }
     }
 
     /// Returns the deployments that would admit the request now. If there are none, rejects it unless it may be queued.
@@ -355,16 +325,34 @@ impl Book {
         // The worker may send its request as soon as it has the reply.
         held.start();
         let waited = held.waited();
-        match self.insert(Open { held, context: None, snapshot: None, worker, expires: None }) {
+        match self.insert(Open { held, context: None, payment: None, snapshot: None, worker, expires: None }) {
             Some(id) => Reply::Reserved { id, waited, until, slot: slot.map(|it| self.slot_table.hold(it, worker)) },
             None => Reply::Wrong(WORKER_EXITED.to_owned()),
         }
     }
 
-    fn insert_charge(&self, charge: Charge, context: Option<ReservationContext>, worker: u64) -> Option<u64> {
+    /// Calls `change` on an open reservation in a caller's limits, and postpones its expiry.
+    pub(super) fn with_payment<T>(&self, id: u64, change: impl FnOnce(&mut Charge) -> T) -> Option<(Arc<Payment>, T)> {
+        let mut all = self.all_open();
+        let Open { held: Held::Request(charge), payment: Some(payment), expires, .. } =
+            all.reservations.get_mut(&id)?
+        else {
+            return None;
+        };
+        *expires = Some(Instant::now() + RESERVATION_TTL);
+        Some((Arc::clone(payment), change(charge)))
+    }
+
+    pub(super) fn insert_charge(
+        &self,
+        charge: Charge,
+        context: Option<ReservationContext>,
+        payment: Option<Arc<Payment>>,
+        worker: u64,
+    ) -> Option<u64> {
         let snapshot = context.as_ref().and_then(|asked| asked.deployment.profile.mark(&asked.handle));
         let expires = Some(Instant::now() + RESERVATION_TTL);
-        self.insert(Open { held: Held::Request(Box::new(charge)), context, snapshot, worker, expires })
+        self.insert(Open { held: Held::Request(Box::new(charge)), context, payment, snapshot, worker, expires })
     }
 
     /// Stores a reservation until it is settled, and returns its id. If the worker exited while the request was queued,
@@ -478,28 +466,6 @@ fn unlimited() -> Result<Deployment, String> {
     let declared = Declared { id: "unlimited".into(), rpm: Some(quotum::Quota::MAX_AMOUNT), ..Declared::default() };
     let limiter = declared.add_to(Limiter::builder())?.build().map_err(|error| error.to_string())?;
     declared.deployment(limiter.handle(&declared.id).map_err(|error| error.to_string())?, None)
-}
-
-impl Payer {
-    /// Looks this caller up in the limiter.
-    ///
-    /// # Errors
-    /// If one of its limits is invalid.
-    pub(super) fn find(&self, limiter: &Limiter, estimates: &Arc<CallerEstimates>) -> Result<parts::Payer, String> {
-        let wrong = |why: &dyn std::fmt::Display| format!("the limits of each {}: {why}", self.each);
-        let written = [(Unit::Tokens, self.tpm), (Unit::Requests, self.rpm)].into_iter();
-        let written = written.filter_map(|(unit, amount)| Some((unit, amount?)));
-        let window = Duration::from_secs(self.seconds.unwrap_or(60));
-        let quotas = written.map(|(unit, amount)| quotum::Quota::new(unit, amount, window));
-        let quotas = quotas.collect::<Result<Vec<_>, _>>().map_err(|error| wrong(&error))?;
-        let callers = limiter.callers(&self.each, quotas.iter().copied()).map_err(|error| wrong(&error))?;
-        let shown = parts::CallerLabels { each: self.each.as_str().into(), who: self.shown.as_str().into() };
-        Ok(parts::Payer {
-            caller: callers.with_fleet_figures().caller(&self.values),
-            estimates: Arc::clone(estimates),
-            shown,
-        })
-    }
 }
 
 #[cfg(test)]

@@ -4,9 +4,10 @@
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
+use quotum::layer::admission::callers::Payers;
 use quotum::layer::admission::deployment::Deployment;
 use quotum::layer::admission::selector::{self, Rejection};
-use quotum::layer::parts::{Charge, Prompts};
+use quotum::layer::parts::{Charge, Demand, Prompts};
 use quotum::layer::{Call, Observer, Tokenizer};
 use quotum::ledger::{Timestamp, WindowKind};
 use quotum::{Claim, Denied, Handle, Permit};
@@ -24,6 +25,13 @@ impl selector::Candidate for Candidate<'_> {
     fn deployment(&self) -> &Deployment {
         &self.deployment
     }
+}
+
+/// What is needed to make a caller's reservation again, after its request was queued.
+#[derive(Debug)]
+pub(super) struct Payment {
+    pub(super) payers: Payers,
+    pub(super) demand: Demand,
 }
 
 /// The deployment and request of a reservation, stored so that it can be settled or moved to a later window.

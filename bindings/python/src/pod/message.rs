@@ -137,6 +137,9 @@ pub(crate) struct Request {
     /// Whether to queue for refunds from in-flight requests if no deployment has capacity.
     #[serde(default)]
     pub(crate) waits: bool,
+    /// How long the request has been queued before. It keeps its deadline and its place.
+    #[serde(default)]
+    pub(crate) waited: Duration,
     /// The id of the request's reservation in its caller's limits, which is released while the request is queued.
     #[serde(default)]
     pub(crate) paid: Option<u64>,

@@ -22,6 +22,7 @@ mod listener;
 mod member;
 pub(crate) mod message;
 pub(crate) mod metered;
+mod paid;
 mod python;
 mod scratch;
 pub(crate) mod slots;

@@ -140,7 +140,10 @@ impl Pod {
     /// `priority` is the caller's class, and `caller` identifies it within that class. With `waits`, the request queues
     /// for refunds from in-flight requests if no deployment has capacity. Meanwhile it does not hold `paid`, a result
     /// of `pay`, and after a rejection that reservation may be empty. With `is_probe`, an empty list replaces `Denied`.
-    #[pyo3(signature = (levels, api, body, priority = None, caller = None, waits = false, paid = None, is_probe = false))]
+    /// A request that queues again passes the seconds that it has `waited`.
+    #[pyo3(signature = (
+        levels, api, body, priority = None, caller = None, waits = false, paid = None, is_probe = false, waited = 0.0
+    ))]
     #[expect(clippy::too_many_arguments, reason = "they are keywords in Python")]
     fn reserve<'py>(
         &self,
@@ -153,9 +156,11 @@ impl Pod {
         waits: bool,
         paid: Option<u64>,
         is_probe: bool,
+        waited: f64,
     ) -> PyResult<Bound<'py, PyAny>> {
+        let waited = Duration::try_from_secs_f64(waited).unwrap_or_default();
         self.submit(py, levels, api, body, move |request| {
-            WorkerRequest::Reserve(Request { class: priority, caller, waits, paid, is_probe, ..request })
+            WorkerRequest::Reserve(Request { class: priority, caller, waits, waited, paid, is_probe, ..request })
         })
     }
 
