@@ -310,7 +310,8 @@ def caller(*kinds):
 
 
 def test_queued_requests_leave_their_callers_tokens_to_others_and_wait_for_them_at_their_turn(gateway):
-    gateway.route(gateway.entry("other", terms={"reserve": "bound"}, rpd=50), gateway.entry("chat"))
+    bound = {"reserve": "bound"}
+    gateway.route(gateway.entry("other", terms=bound, rpd=50), gateway.entry("chat", terms=ONE_SLOT | bound))
     who = caller("team")
 
     async def main():
