@@ -372,13 +372,15 @@ _no_fallback_checks = _Question("a request may leave its queue for a fallback th
 async def allows_fallback(router: Any, model: str, request: Mapping[str, Any]) -> bool:
     """Whether a request's caller has access to a fallback, and a budget for it."""
     try:
-        settings = router.settings() if hasattr(router, "registry") else router
-        for check in (settings.fallback_access_check, settings.fallback_budget_check):
-            if check is not None and not await check(model=model, request_kwargs=request, llm_router=router):
-                return False
+        if hasattr(router, "registry"):  # 1.109 and later
+            context = importlib.import_module("litellm.router_api").RoutingContext(router)
+            checks = [context.fallback_access_allowed, context.fallback_budget_allowed]
+        else:
+            given = (router.fallback_access_check, router.fallback_budget_check)
+            checks = [functools.partial(check, llm_router=router) for check in given if check is not None]
+        return all([await check(model=model, request_kwargs=request) for check in checks])
     except Exception as error:
         return _no_fallback_checks.give_up([type(error).__name__])
-    return True
 
 
 def at_fallback(request: Mapping[str, Any], model: str) -> dict[str, Any]:
