@@ -61,7 +61,8 @@ impl<'a> Oracle<'a> {
         if self.is_revoked(call, at) {
             self.violated("nothing is sent for a removed key", at, call, "the key was removed");
         }
-        if at > call.ended {
+        // A pod treats the end of its input as a half-close for 10 ms, because such a client may still read the response.
+        if at > call.ended + if call.reply.is_none() { NOTICE } else { 0 } {
             self.violated("nothing is sent for a client that has left", at, call, "the call had ended");
         }
         if call.attempts.iter().any(|earlier| earlier.is_served && earlier.at < at) {
