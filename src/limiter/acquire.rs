@@ -27,8 +27,8 @@ pub struct Acquire<'a> {
     policy: WaitPolicy,
     state: Waiting,
     requested_at: Timestamp,
-    /// The part of `wait` that the request has used up before.
-    waited: Duration,
+    /// How long the request has waited before, and how long it may wait in total, if that is not up to the policy.
+    resumed: Option<[Duration; 2]>,
     wait_in_burst: Option<(Duration, &'a EstimateFn<'a>)>,
 }
 
@@ -48,7 +48,7 @@ impl<'a> Acquire<'a> {
             policy: WaitPolicy::Only { is_counted: true },
             state: Waiting::NotAsked,
             requested_at: Timestamp::ZERO,
-            waited: Duration::ZERO,
+            resumed: None,
             wait_in_burst: None,
         }
     }
@@ -73,10 +73,10 @@ impl<'a> Acquire<'a> {
         if let Waiting::Parked(ticket) = self.state { Some(ticket.length) } else { None }
     }
 
-    /// Shortens the wait of a request that has already waited, and puts it ahead of those that arrived after it.
+    /// Continues a request that has `waited` for part of its `wait`, ahead of those that arrived after it.
     #[cfg(feature = "tower")]
-    pub(crate) fn after(mut self, waited: Duration) -> Self {
-        self.waited = waited;
+    pub(crate) fn after(mut self, waited: Duration, wait: Duration) -> Self {
+        self.resumed = Some([waited, wait]);
         self
     }
 
@@ -145,7 +145,7 @@ impl<'a> Future for Acquire<'a> {
                     WaitPolicy::Burst(BurstWait { wait, estimate: estimate(), is_last: this.policy.is_last() })
                 });
                 let (handle, requested_at, admission) =
-                    handle.admit(this.claim, Some((cx.waker(), this.waited)), policy);
+                    handle.admit(this.claim, Some((cx.waker(), this.resumed)), policy);
                 this.handle = handle;
                 // NotAsked => Parked
                 if let Admission::Queued(ticket) = admission {

@@ -310,11 +310,11 @@ impl Handle {
     }
 
     /// The slow path, which decides under the ledger lock. Returns the latest handle, the time and the decision. The
-    /// request may be queued only if `waiter` is given: its waker, and the part of its wait that it has used up.
+    /// request may be queued only if `waiter` is given: its waker, and any wait so far with the maximum.
     pub(super) fn admit(
         &self,
         claim: Claim,
-        waiter: Option<(&Waker, Duration)>,
+        waiter: Option<(&Waker, Option<[Duration; 2]>)>,
         policy: WaitPolicy,
     ) -> (&Self, Timestamp, Admission) {
         let mut core = self.deployment.inner.lock();
@@ -322,14 +322,9 @@ impl Handle {
         let handle = self.current();
         let deployment = &handle.deployment;
         let now = deployment.inner.clock.now();
-        let request = AdmissionRequest {
-            claim,
-            class: deployment.class,
-            edge: deployment.edge,
-            wait: waiter.map_or(Duration::ZERO, |_| deployment.policy.wait),
-            waited: waiter.map_or(Duration::ZERO, |(_, waited)| waited),
-            policy,
-        };
+        let [waited, wait] =
+            waiter.map_or([Duration::ZERO; 2], |(_, it)| it.unwrap_or([Duration::ZERO, deployment.policy.wait]));
+        let request = AdmissionRequest { claim, class: deployment.class, edge: deployment.edge, wait, waited, policy };
         let admission = core.ledger.admit(deployment.limit, request, now);
         if let (Admission::Queued(ticket), Some((waker, _))) = (&admission, waiter) {
             core.waiters.park(*ticket, waker);

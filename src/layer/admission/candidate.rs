@@ -141,6 +141,15 @@ impl Rejection<'_> {
         }
     }
 
+    /// Returns whether requests in flight hold what the request needs of a budget or a caller's limit.
+    pub(super) fn awaits_refunds(&self) -> bool {
+        match self {
+            Self::Budget(blocked) => blocked.awaits_refunds(),
+            Self::Caller(rejection) => rejection.awaits_refunds(),
+            _ => false,
+        }
+    }
+
     /// Returns whether a budget is spent, or needs a price that is missing.
     pub fn is_out_of_budget(&self) -> bool {
         matches!(self, Self::Budget(blocked) if blocked.retry_after().is_none())

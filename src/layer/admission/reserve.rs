@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use super::callers::{CallerAdmission, CallerHold};
 use super::candidate::{Availability, Bill, Candidate, Granted, Rejection, Request};
 use super::metrics::Metrics;
-use super::wait_time::Stopwatch;
+use super::wait_time::{MaxWaits, Stopwatch};
 use crate::layer::estimate::meter::sizing::Sizing;
 use crate::layer::poll_queue::Place;
 use crate::layer::price::blocked::Owner;
@@ -185,7 +185,8 @@ impl<'a> Reserver<'a> {
             let mut acquire = match (wait, handle.acquire(claim)) {
                 (QuotaWait::Queue, acquire) if !deployment.waits_for_refunds => acquire.uncounted(),
                 (QuotaWait::Queue, acquire) => {
-                    acquire.after(self.stopwatch.waited()).wait_in_burst(deployment.burst_wait, &outlook)
+                    let wait = self.stopwatch.ordinary_wait(MaxWaits::at(deployment));
+                    acquire.after(self.stopwatch.waited(), wait).wait_in_burst(deployment.burst_wait, &outlook)
                 }
                 (_, acquire) => acquire.tentative(),
             };

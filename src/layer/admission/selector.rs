@@ -68,8 +68,12 @@ where
     /// Makes each reservation include the caller's limits. `callers` has those reservations after each success.
     pub fn with_callers(mut self, callers: &'a CallerAdmission<'a>) -> Self {
         self.reserver.callers = Some(callers);
-        self.reserver.stopwatch.add(callers.waited);
-        self.reserver.stopwatch.count_as_burst();
+        self.after_burst(callers.waited)
+    }
+
+    /// Continues a request that has `waited` for refunds, which does not count against `wait`.
+    pub fn after_burst(mut self, waited: Duration) -> Self {
+        self.reserver.stopwatch.add_burst(waited);
         self
     }
 
@@ -99,6 +103,11 @@ where
     /// Returns how long the request has waited so far.
     pub fn waited(&self) -> Duration {
         self.reserver.stopwatch.waited()
+    }
+
+    /// Returns the part of [`Selector::waited`] that does not count against `wait`.
+    pub fn time_in_burst(&self) -> Duration {
+        self.reserver.stopwatch.time_in_burst()
     }
 
     /// Returns whether the request has waited for more than a transfer from peers.

@@ -114,7 +114,13 @@ impl<'a> Waits<'_, 'a> {
                             }
                         }
                     }
-                    (_, Some(left)) => _ = timeout(left, next_check(&mut place)).await,
+                    (rejection, Some(left)) => {
+                        let is_for_refunds = rejection.awaits_refunds();
+                        _ = timeout(left, next_check(&mut place)).await;
+                        if is_for_refunds {
+                            reserver.stopwatch.count_as_burst();
+                        }
+                    }
                     (_, None) => next_check(&mut place).await,
                 }
             }
@@ -172,11 +178,7 @@ impl<'a> Waits<'_, 'a> {
     fn time_left<C: Candidate>(&self, obstacle: &Obstacle<'a, C>, queue: PollQueue<'_>) -> Option<Duration> {
         let (deployment, rejection) = (obstacle.target.candidate.deployment(), &obstacle.rejection);
         let (max, was_queued) = (MaxWaits::at(deployment), self.reserver.was_queued());
-        let is_for_refunds = match rejection {
-            Rejection::Budget(blocked) => blocked.awaits_refunds(),
-            Rejection::Caller(rejection) => rejection.awaits_refunds(),
-            _ => false,
-        };
+        let is_for_refunds = rejection.awaits_refunds();
         let left = self.reserver.stopwatch.left(max, is_for_refunds).min(LONGEST_WAIT);
         let ends_in_time = match rejection {
             Rejection::Denied(..) => true,

@@ -53,6 +53,11 @@ impl Stopwatch {
         self.earlier += waited;
     }
 
+    pub(super) fn add_burst(&mut self, waited: Duration) {
+        self.add(waited);
+        *self.burst_ms.get_mut() += waited.as_millis() as u64;
+    }
+
     pub(super) fn start(&self) {
         self.started.get_or_init(Instant::now);
     }
@@ -72,9 +77,17 @@ impl Stopwatch {
         self.burst_ms.store(self.waited().as_millis() as u64, Ordering::Relaxed);
     }
 
+    pub(super) fn time_in_burst(&self) -> Duration {
+        Duration::from_millis(self.burst_ms.load(Ordering::Relaxed))
+    }
+
+    /// Returns how long the request may wait in total for anything but a burst's refunds.
+    pub(super) fn ordinary_wait(&self, max: MaxWaits) -> Duration {
+        max.wait.saturating_add(self.time_in_burst()).min(max.burst_wait)
+    }
+
     /// Returns how much longer the request may wait for refunds, or for anything else.
     pub(super) fn left(&self, max: MaxWaits, is_for_refunds: bool) -> Duration {
-        let ordinary = max.wait.saturating_add(Duration::from_millis(self.burst_ms.load(Ordering::Relaxed)));
-        if is_for_refunds { max.burst_wait } else { ordinary.min(max.burst_wait) }.saturating_sub(self.waited())
+        if is_for_refunds { max.burst_wait } else { self.ordinary_wait(max) }.saturating_sub(self.waited())
     }
 }

@@ -83,6 +83,7 @@ impl AttemptOutcome {
 #[derive(Debug, Default)]
 pub(in crate::server) struct Progress {
     waited: Duration,
+    time_in_burst: Duration,
     was_queued: bool,
     /// The rank of the model of each retry so far.
     retries: Vec<usize>,
@@ -125,7 +126,8 @@ impl<'a> Failover<'a> {
         let mut search = RouteSelector::new(levels(routes, session), request, Some(telemetry))
             .with_budgets(bill)
             .with_callers(callers)
-            .after(progress.waited, progress.was_queued)
+            .after_burst(progress.time_in_burst)
+            .after(progress.waited.saturating_sub(progress.time_in_burst), progress.was_queued)
             .sole_option(fallbacks.is_empty() && routes.all().nth(1).is_none());
         search.skip_to(progress.first_rank);
         let tried_fallbacks = progress.first_rank.saturating_sub(1);
@@ -146,7 +148,12 @@ impl<'a> Failover<'a> {
     }
 
     pub(in crate::server) fn into_progress(self) -> Progress {
-        Progress { waited: self.search.waited(), was_queued: self.search.was_queued(), ..self.progress }
+        Progress {
+            waited: self.search.waited(),
+            time_in_burst: self.search.time_in_burst(),
+            was_queued: self.search.was_queued(),
+            ..self.progress
+        }
     }
 
     /// Counts and returns the observed budgets that would have rejected this attempt, once for each request.

@@ -352,3 +352,15 @@ async fn a_stopping_pod_sends_each_queued_request_back_at_its_turn() {
     assert_eq!(tokio::join!(biased; queued, stops).0, [10, 20, 30, 40, 50, 60, 60, 60]);
     assert_eq!(retry_after().await, 1, "a new request may try another pod at once");
 }
+
+#[tokio::test(start_paused = true)]
+async fn time_in_a_burst_counts_only_against_burst_wait() {
+    let (call, prompts) = (call(), Prompts::default());
+    for (in_burst, otherwise, is_served) in [(9, 0, true), (0, 9, false), (49, 0, false)] {
+        let mut upstream = Upstream::with("a", Available, secs(2), secs(5)).full();
+        upstream.deployment.burst_wait = secs(50);
+        let selector = Selector::new([[&upstream]].into_iter(), request(&call, &prompts), None).sole_option(true);
+        let mut selector = selector.after_burst(secs(in_burst)).after(secs(otherwise), true);
+        assert_eq!(selector.next().await.is_some(), is_served, "{in_burst}, {otherwise}");
+    }
+}
