@@ -92,7 +92,8 @@ impl Refusal {
 
     /// Renders the error in the format that the API's SDKs expect.
     pub fn response<B: From<String>>(mut self, format: impl Into<ErrorFormat>) -> Response<B> {
-        let (format, is_final) = (format.into(), self.headers.contains_key(SHOULD_RETRY));
+        let (format, is_final) =
+            (format.into(), self.headers.contains_key(SHOULD_RETRY) && !self.headers.contains_key(RETRY_AFTER_MS));
         // These SDKs retry every 429, whatever its headers say.
         if is_final && matches!(format, ErrorFormat::Gemini | ErrorFormat::Bedrock) {
             self.status = StatusCode::BAD_REQUEST;
@@ -153,6 +154,7 @@ impl Refusal {
         let ms = u64::try_from(after.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX).max(1);
         self.headers.insert(header::RETRY_AFTER, HeaderValue::from(ms.div_ceil(1_000)));
         self.headers.insert(RETRY_AFTER_MS, HeaderValue::from(ms));
+        forbid_long_sleep(&mut self.headers, after);
         self
     }
 }
@@ -356,6 +358,13 @@ pub const REQUEST_ID: HeaderName = HeaderName::from_static("x-quotum-request-id"
 pub const DEPLOYMENT: HeaderName = HeaderName::from_static("x-quotum-deployment");
 const RETRY_AFTER_MS: HeaderName = HeaderName::from_static("retry-after-ms");
 const SHOULD_RETRY: HeaderName = HeaderName::from_static("x-should-retry");
+
+/// Forbids an automatic retry after a `delay` of over ten minutes, because some SDKs sleep for any `retry-after`.
+pub fn forbid_long_sleep(headers: &mut HeaderMap, delay: Duration) {
+    if delay > Duration::from_secs(600) {
+        headers.insert(SHOULD_RETRY, HeaderValue::from_static("false"));
+    }
+}
 
 /// Sets the header that names a deployment, replacing that of an upstream quotum.
 pub fn set_deployment(headers: &mut HeaderMap, id: &str) {

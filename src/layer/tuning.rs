@@ -46,6 +46,19 @@ pub(super) const OVERRUN_FACTOR: u64 = 2;
 /// start. Not tuned on a workload.
 pub(super) const SLOW_START_GROWTH: f64 = 2.0;
 
+/// How long a caller's outputs are remembered, and the longest window in which its slow start applies.
+pub(super) const CALLER_HISTORY: std::time::Duration = std::time::Duration::from_secs(60);
+
+/// A caller's proven request reserves this multiple of its longest recent output. Workload: steady chats under a key.
+pub(super) const CALLER_OUTPUT_FACTOR: f64 = 1.5;
+
+/// Divisor of a caller's limit: a proven request reserves at least 0.5% of it, so at most 200 are in flight.
+pub(super) const PROVEN_OUTPUT_DIVISOR: u64 = 200;
+
+/// A caller whose debt lasts for the first number of windows has no slow start for the second number. Smaller debts
+/// leave it within 110% of its limit over that time. Workload: tiny and long responses in turn.
+pub(super) const SUSPENSION_WINDOWS: (u32, u32) = (2, 30);
+
 /// Number of responses between updates of the percentile, to amortize the cost. Not tuned on a workload.
 pub(super) const RELEARN_EVERY: u64 = 16;
 

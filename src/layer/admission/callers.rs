@@ -7,9 +7,12 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use super::candidate::Rejection;
+use super::deployment::Deployment;
 use super::metrics::Metrics;
 use super::wait_time::{MaxWaits, Stopwatch};
+use crate::layer::dialect::Call;
 use crate::layer::estimate::demand::{Capacity, Demand};
+use crate::layer::estimate::prompt_bound::Prompts;
 use crate::layer::observer::Observer;
 use crate::layer::price::blocked::{Blocked, Owner};
 use crate::layer::price::spend::BudgetPayer;
@@ -149,13 +152,21 @@ impl<'a> CallerAdmission<'a> {
         Self { payers, demand, metrics, state, waited: Duration::ZERO, exceeded: Vec::new() }
     }
 
-    /// Acquires the caller's slots for a new request for `model`, and then does [`CallerAdmission::reserve`].
+    /// Acquires the caller's slots for a new request that these `deployments` may serve, and then does
+    /// [`CallerAdmission::reserve`].
     ///
     /// # Errors
     /// The response of the limit that rejected the request.
-    pub async fn begin(&mut self, model: &str, family: Family, max: impl FnOnce() -> MaxWaits) -> Result<(), Refusal> {
+    pub async fn begin<'d, I: Iterator<Item = &'d Deployment>>(
+        &mut self,
+        (call, prompts): (&Call, &Prompts),
+        family: Family,
+        deployments: impl Fn() -> I,
+    ) -> Result<(), Refusal> {
+        let model = &call.model;
         self.acquire_slots(Vec::new(), model).await?;
-        let Err(rejection) = self.reserve(max).await else { return Ok(()) };
+        let Err(mut rejection) = self.reserve(|| MaxWaits::of(deployments())).await else { return Ok(()) };
+        rejection.not_before(deployments().map(|it| it.full_for(call, prompts)).min().unwrap_or_default());
         let (mut rejected, claim) = rejection.finish(self.metrics);
         Box::pin(rejected.denied.refresh(&self.payers.callers(), FLEET_USAGE_TIMEOUT)).await;
         let mut refusal = refusal::denied_caller(&rejected, model, claim, family);
@@ -190,14 +201,16 @@ impl<'a> CallerAdmission<'a> {
     ///
     /// # Errors
     /// If a limit is spent, or the refunds do not come in time.
-    pub async fn reserve(&mut self, max: impl FnOnce() -> MaxWaits) -> Result<(), Box<CallerRejection<'a>>> {
+    pub async fn reserve(&mut self, max: impl Fn() -> MaxWaits) -> Result<(), Box<CallerRejection<'a>>> {
         let Self { payers, demand, .. } = *self;
         let mut reservations = match try_reserve(&payers.enforced, &demand).await {
             Ok(reservations) => reservations,
             Err(rejection) => Box::pin(self.wait_for_refunds(rejection, max())).await?,
         };
         if !payers.observed.is_empty() {
-            for (caller, quota) in Box::pin(observe(&payers.observed, &demand, &mut reservations)).await {
+            for (caller, quota) in
+                Box::pin(observe(&payers.observed, &demand, &mut reservations, !max().burst_wait.is_zero())).await
+            {
                 self.would_refuse(caller, Some(quota));
             }
         }
@@ -245,7 +258,7 @@ impl<'a> CallerAdmission<'a> {
         let mut reservations = self.take_reservations();
         if reservations.is_empty() {
             reservations = Box::pin(try_reserve(enforced, &self.demand)).await?;
-            Box::pin(observe(observed, &self.demand, &mut reservations)).await;
+            Box::pin(observe(observed, &self.demand, &mut reservations, false)).await;
         }
         Ok(Some(CallerHold(self, reservations)))
     }

@@ -4,11 +4,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crate::layer::backlog::Backlogs;
+use crate::layer::dialect::Call;
 use crate::layer::estimate::meter::{Meter, Metering};
+use crate::layer::estimate::prompt_bound::Prompts;
 use crate::layer::poll_queue::PollQueues;
 use crate::layer::provider::accounting::Counting;
 use crate::layer::provider::profile::Profile;
-use crate::{Claim, Handle};
+use crate::{Claim, Handle, Mode};
 
 /// The settings of a deployment that are not stored in the limiter.
 #[derive(Debug)]
@@ -54,6 +56,21 @@ impl Deployment {
             poll_queues: PollQueues::default(),
             drained: Mutex::new(Claim::NOTHING),
         }
+    }
+
+    /// Returns for how long the deployment is at least paused, or too full for a request even after this pod's refunds.
+    /// It is zero if the request could wait for that long.
+    pub fn full_for(&self, call: &Call, prompts: &Prompts) -> Duration {
+        let (outlook, now, policy) = (self.meter.outlook(call, prompts), self.handle.now(), self.handle.policy());
+        let standings = self.handle.standings().into_iter().filter(|_| policy.mode != Mode::Observe);
+        let ends = standings.filter_map(|it| {
+            let (unit, window) = (it.quota.unit(), it.quota.grid().window_at(now));
+            let (used, needed) = (it.used.saturating_sub(outlook.back.amount(unit)), outlook.likely.amount(unit));
+            let is_full = needed <= it.limit && used.saturating_add(needed) > it.vested;
+            is_full.then(|| it.quota.slices().covered_at(window, used, needed, now).plus(policy.edge))
+        });
+        let end = ends.chain(self.handle.paused_until()).max();
+        end.map(|end| end.since(now)).filter(|left| *left > policy.wait).unwrap_or_default()
     }
 
     /// Returns the handle through which this caller reserves quota. An unknown class maps to the default class.

@@ -1,7 +1,9 @@
 //! Per-caller state on this pod: requests in flight, debts, and one turn for a request that reserves only an estimate.
 //!
-//! Only the turn's holder can use more than it reserved, so a pod exceeds a caller's limit by at most one request's
-//! upper bound. The ledger blocks a caller in debt until its window ends. Sliding windows and token buckets consist of
+//! Of the requests with `max_tokens`, only the turn's holder can use more than it reserved, so they exceed a caller's
+//! limit by at most one upper bound per pod.
+//!
+//! The ledger blocks a caller in debt until its window ends. Sliding windows and token buckets consist of
 //! several short slices, each of which would allow that excess again, so their debts are kept here until later slices
 //! repay them.
 
@@ -9,11 +11,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use super::caller_history::CallerHistory;
 use crate::layer::backlog::Backlogs;
 use crate::layer::poll_queue::PollQueues;
 use crate::layer::queued_usage::QueuedUsage;
 use crate::quota::CallerId;
-use crate::{Claim, Quota, Standing, Timestamp};
+use crate::{Claim, Quota, Standing, Timestamp, Unit};
 
 /// The estimates of all callers on one pod. Keep it across reloads.
 #[derive(Debug, Default)]
@@ -27,7 +30,7 @@ pub struct CallerEstimates {
 
 #[derive(Debug, Default)]
 struct Table {
-    /// Only callers with requests in flight or with debts.
+    /// Only callers with requests in flight, with debts or with a history.
     callers: BTreeMap<CallerId, State>,
     /// The end and the start of each window in which a caller's budget was reported as nearly spent.
     warned: BTreeSet<(Timestamp, Timestamp, CallerId)>,
@@ -43,12 +46,16 @@ struct State {
     /// The ticket that holds the turn, and the time after which its request counts in no current window.
     turn: Option<(u64, Timestamp)>,
     debts: Vec<Debt>,
+    /// The choices of the requests without `max_tokens` that are in flight or are reserving.
+    uncapped: u64,
+    history: Option<Box<CallerHistory>>,
 }
 
 #[derive(Debug)]
 struct Debt {
     quota: Quota,
     amount: u64,
+    /// When it is forgotten. That is never if slow start has caused it.
     until: Timestamp,
 }
 
@@ -59,6 +66,7 @@ pub(in crate::layer) struct Ticket {
     caller: CallerId,
     number: u64,
     reserved: Claim,
+    uncapped: u64,
 }
 
 /// Returns how long usage counts against a sliding window or a token bucket.
@@ -74,15 +82,26 @@ impl CallerEstimates {
     pub(in crate::layer) fn enter(self: &Arc<Self>, caller: CallerId, now: Timestamp) -> Ticket {
         let mut table = self.lock();
         if table.callers.len() >= table.sweep_at {
-            table.callers.retain(|_, state| state.requests > 0 || state.debts.iter().any(|debt| now < debt.until));
+            table.callers.retain(|_, state| {
+                state.requests > 0
+                    || state.debts.iter().any(|debt| now < debt.until)
+                    || state.history.as_ref().is_some_and(|it| !it.has_expired(now))
+            });
             table.sweep_at = 2 * table.callers.len() + 64;
         }
-        let new = || State { requests: 0, reserved: Claim::NOTHING, turn: None, debts: Vec::new() };
+        let new = || State {
+            requests: 0,
+            reserved: Claim::NOTHING,
+            turn: None,
+            debts: Vec::new(),
+            uncapped: 0,
+            history: None,
+        };
         let state = table.callers.entry(caller).or_insert_with(new);
         state.requests += 1;
         state.debts.retain(|debt| now < debt.until);
         table.last_ticket += 1;
-        Ticket { estimates: Arc::clone(self), caller, number: table.last_ticket, reserved: Claim::NOTHING }
+        Ticket { estimates: Arc::clone(self), caller, number: table.last_ticket, reserved: Claim::NOTHING, uncapped: 0 }
     }
 }
 
@@ -122,7 +141,55 @@ impl Ticket {
 
     /// Records a debt: usage that exceeded a sliding window or a token bucket.
     pub(in crate::layer) fn owe(&self, quota: Quota, amount: u64, now: Timestamp) {
-        self.with(|state| state.debts.push(Debt { quota, amount, until: now.plus(span(quota)) }));
+        self.owe_until(quota, amount, now.plus(span(quota)));
+    }
+
+    /// Records a debt that is forgotten at `until`. Returns whether it is the first with this quota and end.
+    pub(in crate::layer) fn owe_until(&self, quota: Quota, amount: u64, until: Timestamp) -> bool {
+        amount > 0
+            && self.with(|state| {
+                if let Some(debt) = state.debts.iter_mut().find(|debt| (debt.quota, debt.until) == (quota, until)) {
+                    debt.amount = debt.amount.saturating_add(amount);
+                    return false;
+                }
+                state.debts.push(Debt { quota, amount, until });
+                true
+            })
+    }
+
+    /// Returns the debts that are never forgotten, in one unit.
+    pub(in crate::layer) fn lasting_debt(&self, unit: Unit) -> u64 {
+        self.with(|state| {
+            let lasting = state.debts.iter().filter(|debt| debt.until == Timestamp::NEVER && debt.quota.unit() == unit);
+            lasting.map(|debt| debt.amount).fold(0, u64::saturating_add)
+        })
+    }
+
+    /// Counts a request without `max_tokens` as in flight. Returns its output for each choice, if it is proven.
+    pub(in crate::layer) fn begin_uncapped(&mut self, choices: u64, now: Timestamp) -> Option<u64> {
+        self.uncapped = choices;
+        self.with(|state| {
+            state.uncapped = state.uncapped.saturating_add(choices);
+            state.history.as_ref()?.proven_output(state.uncapped.saturating_sub(1), now)
+        })
+    }
+
+    /// Records the complete response to such a request. It is evidence only if the time at which it `began` is given.
+    pub(in crate::layer) fn record_response(&self, output: u64, began: Option<Timestamp>, now: Timestamp) {
+        self.with(|state| {
+            let history = state.history.get_or_insert_default();
+            history.record_output(output.div_ceil(self.uncapped.max(1)), now);
+            began.inspect(|began| history.responses.record(self.uncapped, *began, now));
+        });
+    }
+
+    pub(in crate::layer) fn suspend_slow_start(&self, until: Timestamp) {
+        self.with(|state| state.history.get_or_insert_default().suspended_until = until);
+    }
+
+    /// Returns another ticket of the same caller, without its expired debts.
+    pub(in crate::layer) fn sibling(&self, now: Timestamp) -> Self {
+        self.estimates.enter(self.caller, now)
     }
 
     /// Sets whether the caller's budget is nearly spent in a current window. Returns whether it has just become so.
@@ -160,9 +227,10 @@ impl Drop for Ticket {
         let mut table = self.estimates.lock();
         let Some(state) = table.callers.get_mut(&self.caller) else { return };
         state.requests -= 1;
+        state.uncapped = state.uncapped.saturating_sub(self.uncapped);
         state.reserved = state.reserved.zip_with(self.reserved, u64::saturating_sub);
         state.turn.take_if(|(holder, _)| *holder == self.number);
-        if state.requests == 0 && state.debts.is_empty() {
+        if state.requests == 0 && state.debts.is_empty() && state.history.is_none() {
             table.callers.remove(&self.caller);
         }
     }

@@ -8,8 +8,8 @@ use crate::layer::dialect::prompt_size::{FIRST_DENSITIES, Kind};
 use crate::layer::dialect::{Call, ImageTokens};
 use crate::layer::tokenizer::Tokenizer;
 use crate::layer::tuning::{
-    FIRST_OUTPUT, FIRST_OUTPUT_DIVISOR, MAX_BYTES_PER_TOKEN, PROMPT_TOLERANCE_DIVISOR, REMAINDER_DIVISOR,
-    SMALL_REQUEST_DIVISOR,
+    FIRST_OUTPUT, FIRST_OUTPUT_DIVISOR, MAX_BYTES_PER_TOKEN, PROMPT_TOLERANCE_DIVISOR, PROVEN_OUTPUT_DIVISOR,
+    REMAINDER_DIVISOR, SMALL_REQUEST_DIVISOR,
 };
 use crate::{Claim, Quota, Unit};
 
@@ -27,7 +27,7 @@ pub struct Demand {
     cap: u64,
     /// Whether the request sets `max_tokens`. Otherwise its output has no true bound.
     pub(in crate::layer) is_capped: bool,
-    choices: u64,
+    pub(in crate::layer) choices: u64,
     /// Whether one of the deployments has `reserve: bound`.
     pub(in crate::layer) is_strict: bool,
     /// Whether the request only counts tokens, which costs nothing.
@@ -106,6 +106,12 @@ impl Demand {
             false => self.cap.min(capacity.for_part(Unit::OutputTokens) / SMALL_REQUEST_DIVISOR).max(1),
         };
         Claim::prompt_and_output(self.prompt, cap.saturating_mul(self.choices))
+    }
+
+    /// Returns the reservation of a request whose caller's history proves this `output` for each choice.
+    pub(in crate::layer) fn proven(&self, capacity: Capacity, output: u64) -> Claim {
+        let output = output.max(capacity.for_part(Unit::OutputTokens) / PROVEN_OUTPUT_DIVISOR);
+        Self { cap: self.cap.min(output), ..*self }.bound(capacity)
     }
 
     /// Returns the reservation if the caller has no other request in flight.

@@ -14,24 +14,37 @@ use crate::layer::tuning::{MIN_HISTORY, SLOW_START_GROWTH};
 pub(in crate::layer) struct SlowStart {
     /// The moving average of the response time in milliseconds, or 0 before the first response.
     pub(in crate::layer) response_ms: AtomicU64,
-    state: Mutex<State>,
+    state: Mutex<RecentResponses>,
     /// Requests that are being admitted. Without this count, a whole queue would be proven by the same few responses,
     /// and be admitted at once when a window starts.
     pub(super) waiting: AtomicU64,
 }
 
+/// The rate and the duration of the responses that are evidence.
 #[derive(Debug, Default)]
-struct State {
+pub(super) struct RecentResponses {
     /// The number of recorded responses, up to [`MIN_HISTORY`].
     responses: usize,
     /// Moving average of the response time.
     mean_ms: f64,
     last_end: Timestamp,
-    /// The value of [`State::recently_ended`] at `last_end`.
+    /// The value of [`Self::recently_ended`] at `last_end`.
     ended: f64,
 }
 
-impl State {
+impl RecentResponses {
+    pub(super) fn record(&mut self, choices: u64, began: Timestamp, now: Timestamp) {
+        self.responses = (self.responses + 1).min(MIN_HISTORY);
+        self.ended = self.recently_ended(now) + choices as f64;
+        self.mean_ms += (now.since(began).as_millis() as f64 - self.mean_ms) / self.responses as f64;
+        self.last_end = now;
+    }
+
+    /// Returns whether they prove a request beside this many `others` in flight.
+    pub(super) fn prove(&self, others: u64, now: Timestamp) -> bool {
+        others < (SLOW_START_GROWTH * self.recently_ended(now)).round() as u64
+    }
+
     /// Returns about how many requests have ended within one mean response time. The count decays, so that it needs no
     /// list of times. In steady traffic it equals the number in flight, by Little's law.
     fn recently_ended(&self, now: Timestamp) -> f64 {
@@ -44,20 +57,16 @@ impl SlowStart {
     pub(in crate::layer) fn record_response(&self, choices: u64, began: Timestamp, now: Timestamp) {
         let (mean, latest) = (self.response_ms.load(Ordering::Relaxed), now.since(began).as_millis() as u64);
         self.response_ms.store(if mean == 0 { latest } else { (mean * 7 + latest) / 8 }, Ordering::Relaxed);
-        let mut state = self.lock();
-        state.responses = (state.responses + 1).min(MIN_HISTORY);
-        state.ended = state.recently_ended(now) + choices as f64;
-        state.mean_ms += (now.since(began).as_millis() as f64 - state.mean_ms) / state.responses as f64;
-        state.last_end = now;
+        self.lock().record(choices, began, now);
     }
 
     /// Returns whether a request is proven if `others` are in flight beside it.
     pub(super) fn proves(&self, others: u64, now: Timestamp) -> bool {
         let state = self.lock();
-        state.responses == MIN_HISTORY && others < (SLOW_START_GROWTH * state.recently_ended(now)).round() as u64
+        state.responses == MIN_HISTORY && state.prove(others, now)
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, RecentResponses> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

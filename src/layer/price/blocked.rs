@@ -9,7 +9,7 @@ use http::StatusCode;
 
 use crate::layer::refusal::Refusal;
 use crate::layer::response::caller_charge::CallerLabels;
-use crate::{BudgetDenied, BudgetReason, Denied, Obstacle, Usd};
+use crate::{BudgetDenied, BudgetReason, Denied, Usd};
 
 /// Retry delay while requests in flight or other pods hold the rest of a budget.
 const RETRY: Duration = Duration::from_secs(1);
@@ -68,8 +68,8 @@ impl Blocked {
             _ => return None,
         };
         let (after, resets_in) = (denied.retry_after()?, denied.standing().resets_in);
-        if matches!(denied.inner.denied, Denied::Unreachable { why: Obstacle::TooManyCallers, .. }) {
-            return Some(after);
+        if matches!(denied.inner.denied, Denied::Unreachable { .. }) {
+            return Some(after.max(RETRY));
         }
         // A budget gives a retry time before the end of its window only if refunds can make room.
         (denied.reason() == BudgetReason::Unavailable || after < resets_in || resets_in <= RETRY).then_some(RETRY)

@@ -1,11 +1,14 @@
 //! All-or-nothing reservation of a request in its per-caller limits.
 //!
 //! A request reserves its upper bound. Only the request that holds its caller's turn on this pod may reserve an
-//! estimate instead (`estimate/callers.rs`, docs/decisions/0057).
+//! estimate instead (`estimate/callers.rs`, docs/decisions/0057). A request without `max_tokens` has no true bound, and
+//! may reserve less under slow start.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::caller_debt::{self, repay};
+use super::caller_slow_start::{Seen, Uncapped};
 use crate::layer::backlog::Room;
 use crate::layer::estimate::callers::{CallerEstimates, Ticket, span};
 use crate::layer::estimate::demand::{Capacity, Demand};
@@ -45,6 +48,7 @@ pub struct CallerReservation {
     held: Held,
     /// Declared after `held`, so that the report it makes on drop includes the refund.
     _in_flight: Option<InFlight>,
+    uncapped: Option<Box<Uncapped>>,
     /// `None` if the payer has no token limits.
     ticket: Option<Ticket>,
     pub(super) demand: Demand,
@@ -119,6 +123,15 @@ impl<'a> CallerRejection<'a> {
             if standing.quota.unit() != Unit::Requests && standing.margin_unreachable > 0 && *retry_after < standing.resets_in)
     }
 
+    /// Postpones the retry until the request's deployments have room.
+    pub fn not_before(&mut self, delay: Duration) {
+        if let Denied::Exhausted { retry_after, .. } | Denied::Unreachable { retry_after, .. } =
+            &mut self.rejected.denied.denied
+        {
+            *retry_after = delay.max(*retry_after);
+        }
+    }
+
     /// Makes the rejection final: counts it, and sets its retry time. Returns it with the claim that did not fit.
     pub fn finish(self, observer: &dyn Observer) -> (Rejected, Claim) {
         let Self { payer, later, demand, rejected, claim } = self;
@@ -151,12 +164,14 @@ pub(in crate::layer) async fn try_reserve<'a>(
     }
     for (index, payer) in payers.iter().enumerate() {
         let shown = &payer.shown;
-        let (permit, ticket) = payer.reserve(demand).await.map_err(|(rejected, claim)| {
+        let mut uncapped = None;
+        let (permit, ticket) = payer.reserve(demand, Some(&mut uncapped)).await.map_err(|(rejected, claim)| {
             Box::new(CallerRejection { payer, later: &payers[index + 1..], demand: *demand, rejected, claim })
         })?;
         paid.push(CallerReservation {
             _in_flight: permit.in_flight(),
             held: Held::Permit(permit),
+            uncapped,
             ticket,
             demand: *demand,
             shown: Some(shown.clone()),
@@ -166,24 +181,28 @@ pub(in crate::layer) async fn try_reserve<'a>(
 }
 
 /// Like [`reserve`] for limits in `observe` mode, which reject nothing. Adds the reservations to `paid`, and returns
-/// the limits that would have rejected the request.
+/// the limits that would have rejected the request. If it `may_wait`, they exclude those that it would have waited for.
 pub async fn observe<'a>(
     payers: &'a [Payer],
     demand: &Demand,
     paid: &mut Vec<CallerReservation>,
+    may_wait: bool,
 ) -> Vec<(&'a CallerLabels, Quota)> {
     let mut exceeded = Vec::new();
     for payer in payers.iter().filter(|_| !demand.is_free) {
-        let (_in_flight, held, ticket) = match payer.reserve(demand).await {
+        let (_in_flight, held, ticket) = match payer.reserve(demand, None).await {
             Ok((permit, ticket)) => (permit.in_flight(), Held::Observed(permit), ticket),
             Err((rejected, claim)) => {
-                exceeded.push((&payer.shown, rejected.denied.denied.by()));
+                let rejection = CallerRejection { payer, later: &[], demand: *demand, rejected, claim };
+                if !(may_wait && rejection.awaits_refunds()) {
+                    exceeded.push((&payer.shown, rejection.denied().by()));
+                }
                 (None, Held::Exceeded(payer.caller.clone(), claim), None)
             }
         };
         let is_shown = paid.iter().flat_map(|it| &it.shown).any(|shown| shown.each == payer.shown.each);
         let shown = (!is_shown).then(|| payer.shown.clone());
-        paid.push(CallerReservation { held, _in_flight, ticket, demand: *demand, shown });
+        paid.push(CallerReservation { held, _in_flight, uncapped: None, ticket, demand: *demand, shown });
     }
     exceeded
 }
@@ -194,7 +213,9 @@ impl Payer {
         let (caller, standing) = (&self.caller, *rejected.denied.denied.standing());
         let (estimate, share) =
             (demand.estimate(Capacity::of(caller.quotas())), standing.limit.div_ceil(caller.pods()));
-        let room = Room { usage: estimate.amount(standing.quota.unit()), now: share, per_slice: share };
+        // Any pod can fetch what the requests in flight leave of this window.
+        let unspent = caller.unspent().find(|(it, ..)| it.quota == standing.quota).map_or(0, |(_, unspent, _)| unspent);
+        let room = Room { usage: estimate.amount(standing.quota.unit()), now: unspent.max(share), per_slice: share };
         self.estimates.backlogs.spread(caller.id(), &mut rejected.denied.denied, room, caller.now());
         let least = |quota: Quota| {
             estimate
@@ -206,7 +227,12 @@ impl Payer {
         if denied == rejected.denied { rejected } else { denied.into() }
     }
 
-    async fn reserve(&self, demand: &Demand) -> Result<(CallerPermit, Option<Ticket>), (Rejected, Claim)> {
+    /// Reserves for a request. Slow start applies only if there is a place for its state, `uncapped`.
+    async fn reserve(
+        &self,
+        demand: &Demand,
+        uncapped: Option<&mut Option<Box<Uncapped>>>,
+    ) -> Result<(CallerPermit, Option<Ticket>), (Rejected, Claim)> {
         let (caller, capacity) = (&self.caller, Capacity::of(self.caller.quotas()));
         let (bound, alone) = (demand.bound(capacity), demand.alone(capacity));
         if !capacity.limits_tokens() || !capacity.fits(alone) {
@@ -220,14 +246,26 @@ impl Payer {
         let mut ticket = self.estimates.enter(caller.id(), now);
         if ticket.debt().is_some() {
             // Boxed, so that this rare path does not enlarge every request's future.
-            Box::pin(repay(caller, &ticket)).await.map_err(|denied| (denied.into(), alone))?;
+            Box::pin(repay(caller, &ticket))
+                .await
+                .map_err(|denied| (caller_debt::rejection(denied, &ticket), alone))?;
         }
+        let mut uncapped = uncapped.and_then(|place| Some(place.insert(Uncapped::begin(caller, demand, &mut ticket)?)));
         let may_estimate = !demand.is_strict && !capacity.is_small(bound);
         let has_turn = may_estimate && ticket.take_turn(now);
-        let claim = if has_turn { alone } else { bound };
+        let proven = uncapped.as_mut().and_then(|uncapped| {
+            // The turn's estimate also covers a large prompt.
+            uncapped.proven = uncapped.proven.filter(|_| !has_turn);
+            uncapped.proven
+        });
+        let claim = if has_turn { alone } else { proven.unwrap_or(bound) };
         let mut tried = claim;
         loop {
-            let denied = match caller.acquire(tried).await {
+            let decision = match uncapped.as_mut().filter(|_| proven.is_some()) {
+                Some(uncapped) => Box::pin(uncapped.acquire(tried, bound)).await,
+                None => caller.acquire(tried).await,
+            };
+            let denied = match decision {
                 Ok(permit) => {
                     ticket.hold(tried, counts_until(&permit, caller.now()));
                     return Ok((permit, Some(ticket)));
@@ -272,26 +310,6 @@ fn exhausted(CallerDenied { template, denied }: CallerDenied, advice: Option<&'s
     Rejected { denied, explanation: advice }
 }
 
-/// Repays the caller's debts on this pod from the current slices of its sliding windows and token buckets.
-pub(in crate::layer) async fn repay(caller: &Caller, ticket: &Ticket) -> Result<(), CallerDenied> {
-    while let Some((quota, owed)) = ticket.debt() {
-        let Some(limit) = caller.only(quota) else {
-            // The limit has been removed from the configuration.
-            ticket.repay(quota, owed);
-            continue;
-        };
-        let left = limit.standings().iter().map(Standing::remaining).fold(owed, u64::min);
-        let (claim, amount) = (|amount| Claim::NOTHING.with(quota.unit(), amount), left.max(1));
-        match limit.acquire(claim(amount)).await {
-            // A concurrent request may have repaid some of the debt in the meantime.
-            Ok(permit) => permit.settle_claim(claim(ticket.repay(quota, amount))),
-            Err(denied) if (1..amount).contains(&denied.denied.standing().remaining()) => {}
-            Err(denied) => return Err(denied),
-        }
-    }
-    Ok(())
-}
-
 /// Returns the time at which a reservation made now stops counting against any token limit.
 pub(in crate::layer) fn counts_until(permit: &CallerPermit, now: Timestamp) -> Timestamp {
     let of_tokens = permit.charged().filter(|(quota, _)| quota.unit() != Unit::Requests);
@@ -314,15 +332,17 @@ impl CallerReservation {
     /// Returns whether all enforced windows that the reservation was charged to are still current.
     pub(crate) fn is_current(&self) -> bool {
         !matches!(&self.held, Held::Permit(permit) if !permit.is_current())
+            && self.uncapped.as_deref().is_none_or(Uncapped::is_current)
     }
 
     /// Replaces the reservation with the actual usage.
-    pub(in crate::layer) fn settle(self, actual: Claim, observer: &dyn Observer) {
+    pub(super) fn settle(self, actual: Claim, seen: Seen, observer: &dyn Observer) {
         self.shown.inspect(|shown| observer.used_by(&shown.each, &shown.who, actual));
         match (self.held, &self.ticket) {
-            (Held::Permit(permit) | Held::Observed(permit), Some(ticket)) => {
-                permit.settle_or_owe(actual, |quota, amount, now| ticket.owe(quota, amount, now));
-            }
+            (Held::Permit(permit) | Held::Observed(permit), Some(ticket)) => match self.uncapped {
+                Some(uncapped) => uncapped.settle(permit, ticket, actual, seen),
+                None => permit.settle_or_owe(actual, |quota, amount, now| ticket.owe(quota, amount, now)),
+            },
             (Held::Permit(permit) | Held::Observed(permit), None) => permit.settle_claim(actual),
             (Held::Exceeded(caller, _), _) => caller.charge(actual),
         }

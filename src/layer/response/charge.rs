@@ -11,6 +11,7 @@ use super::amounts::{Amounts, Reservation, amounts};
 use super::attempt::AttemptObserver;
 use super::background::Background;
 use super::caller_charge::{CallerLabels, CallerReservation};
+use super::caller_slow_start::Seen;
 use super::observation::{Ending, Observation};
 use super::settle::Settle;
 use super::settlement::{Cost, Outcome, Settlement};
@@ -330,7 +331,11 @@ impl Open {
         let cost = spend.as_mut().map(|spend| spend.settle(dollars, !seen.is_in_background(), &*self.observer));
         self.permit.into_iter().for_each(|permit| permit.settle_claim(deployment));
         let charged_to_caller = (!self.callers.is_empty()).then(|| caller.amount(Unit::Tokens));
-        self.callers.into_iter().for_each(|reservation| reservation.settle(caller, &*self.observer));
+        let shown = Seen {
+            tokens: Claim::prompt_and_output(tokens.input, tokens.output),
+            is_reported: outcome == Outcome::Reported,
+        };
+        self.callers.into_iter().for_each(|reservation| reservation.settle(caller, shown, &*self.observer));
         for shown in self.reported.iter().flat_map(|it| &it.0) {
             self.observer.used_by(&shown.each, &shown.who, caller);
         }

@@ -7,6 +7,8 @@ mod aws_events;
 pub(super) mod background;
 pub(super) mod body;
 pub(super) mod caller_charge;
+pub(super) mod caller_debt;
+mod caller_slow_start;
 pub(super) mod charge;
 pub(super) mod format;
 pub(super) mod framing;

@@ -15,7 +15,7 @@ use super::template::{Accounts, Caller, CallerLimit, CallerQuota};
 use crate::ledger::LongQuota;
 use crate::protocols::long_windows::{self, Rejection};
 use crate::protocols::short_windows::{Admission, Figures, RejectReason, Request, Ticket, Usage};
-use crate::quota::{Claim, Denied, Obstacle, Quota, Standing, Timestamp};
+use crate::quota::{Claim, Denied, MAX_OBEYED_DELAY, Obstacle, Quota, Standing, Timestamp};
 
 /// How long a request waits for the replica that holds its caller's rights. It is long because no other replica can
 /// reply instead. With one of 30 replicas paused for 100 ms per second, a wait of 20 ms rejects 0.4% of all requests,
@@ -358,8 +358,11 @@ impl Caller {
                 Denied::Exhausted { standing, retry_after }
             }
             RejectReason::Unanswered => {
-                let is_lost = is_short && self.of.inner.lock().ledger.fleet().has_lost_peer(now);
-                let retry_after = if is_lost { retry_after } else { retry_after.min(RETRY) };
+                // In a long window, refunds at the reachable pods may make room without the lost one.
+                let reachable = standing.spendable.saturating_add(standing.margin_reachable);
+                let is_lost = (is_short || reachable.saturating_add(usage.in_flight) < requested)
+                    && self.of.inner.lock().ledger.fleet().has_lost_peer(now);
+                let retry_after = retry_after.min(if is_lost { MAX_OBEYED_DELAY } else { RETRY });
                 let why = match &limited.accounts {
                     Accounts::Short(_) => Obstacle::PeersSilent,
                     Accounts::Long(quota) => self.of.inner.lock().ledger.usage_obstacle(&long::account(

@@ -20,6 +20,14 @@ impl Caller {
         self.of.inner.now_for_callers()
     }
 
+    /// Returns a handle for the same caller, restricted to these quotas, if it has any of them.
+    pub(crate) fn subset(&self, includes: impl Fn(Quota) -> bool) -> Option<Self> {
+        let included = self.of.limits.iter().filter(|limited| includes(limited.quota));
+        let limits: Box<[_]> = included.map(|limited| CallerQuota { wallet: None, ..limited.clone() }).collect();
+        let of = |limits| CallerLimit { inner: Arc::clone(&self.of.inner), name: Arc::clone(&self.of.name), limits };
+        (!limits.is_empty()).then(|| Self::new(self.id, Arc::new(of(limits))))
+    }
+
     /// Returns a handle for the same caller, restricted to the quota with the same unit and windows as `quota`.
     pub(crate) fn only(&self, quota: Quota) -> Option<Self> {
         let slice = quota.for_callers()?;
@@ -33,12 +41,22 @@ impl CallerPermit {
     /// Like [`CallerPermit::settle_claim`], but sliding windows and buckets never go into debt. Usage above the
     /// reservation is charged to their current slice, and any amount that this replica's rights do not cover is passed
     /// to `owe`.
-    pub(crate) fn settle_or_owe(mut self, actual: Claim, mut owe: impl FnMut(Quota, u64, Timestamp)) {
+    pub(crate) fn settle_or_owe(self, actual: Claim, owe: impl FnMut(Quota, u64, Timestamp)) {
+        self.settle_or_owe_in(|quota| !quota.lookback().is_zero(), actual, owe);
+    }
+
+    /// Like [`CallerPermit::settle_or_owe`], for the quotas that `is_owed` selects.
+    pub(crate) fn settle_or_owe_in(
+        mut self,
+        is_owed: fn(Quota) -> bool,
+        actual: Claim,
+        mut owe: impl FnMut(Quota, u64, Timestamp),
+    ) {
         let Some(of) = self.of.take() else { return };
         for (index, (limited, start)) in of.limits.iter().zip(self.starts).enumerate() {
             let (quota, unit) = (limited.quota, limited.quota.unit());
             let (reserved, used) = (self.claim().amount(unit), actual.amount(unit));
-            if used <= reserved || quota.lookback().is_zero() {
+            if used <= reserved || !is_owed(quota) {
                 super::permit::give_back(&of, self.caller, index, start, (reserved, used));
                 continue;
             }

@@ -17,7 +17,6 @@ use super::{Head, Proxy};
 use crate::Slot;
 use crate::layer::admission::callers::{CallerAdmission, MAX_RENEWALS, Payers};
 use crate::layer::admission::selector::{Bill, Rejection, Request};
-use crate::layer::admission::wait_time::MaxWaits;
 use crate::layer::parts::refusal::{self, Refusal};
 use crate::layer::parts::{self, Charge, Ending, Metered, Operation, Prompt, Settle};
 use crate::layer::{Call, Dialect, Report};
@@ -29,7 +28,7 @@ use crate::server::routing::weighted::{Route, Routes};
 use crate::server::settings_version::SettingsVersion;
 use crate::server::upstream::error::{Failure, MAX_RESENDS};
 use crate::server::upstream::rejection::{PeekedBody, RejectionCause};
-use crate::server::upstream::{Target, is_hop_by_hop, is_one_of, named_by_connection};
+use crate::server::upstream::{Target, is_hop_by_hop, is_one_of, named_by_connection, retry_after};
 use crate::telemetry::DryRun;
 
 /// Response headers that are dropped because clients would associate them with this proxy's host, not the upstream's.
@@ -91,7 +90,7 @@ impl Proxy {
             rerouted.progress
         } else {
             // Check the caller's own limits first, because they are the most likely to reject.
-            held.begin(&call.model, family, || MaxWaits::of(backends().map(|(_, backend)| &backend.limits))).await?;
+            held.begin((call, prompts), family, || backends().map(|(_, backend)| &backend.limits)).await?;
             Progress::default()
         };
         if let Some(trace) = Trace::of(&head.parts) {
@@ -230,7 +229,9 @@ fn into_metered_response(
     call: &Call,
     backend: &Backend,
 ) -> Result<Response<Metered<PeekedBody>>, Refusal> {
+    let delay = retry_after::of(&upstream_response);
     let (mut head, body) = upstream_response.into_parts();
+    refusal::forbid_long_sleep(&mut head.headers, delay.unwrap_or_default());
     let status = head.status;
     if status.is_redirection() {
         // The caller's SDK would follow the redirect and bypass every limit.

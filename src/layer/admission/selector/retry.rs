@@ -42,7 +42,8 @@ pub(super) fn correct(denied: &mut Denied, deployment: &Deployment, handle: &Han
             let usage = outlook.likely.amount(unit);
             let room =
                 Room { usage, now: left(standing).unwrap_or(0).saturating_add(usage), per_slice: prospects.per_slice };
-            deployment.backlogs.spread((request.class, request.caller), denied, room, handle.now());
+            let caller = (request.class, request.caller, request.sender, request.account);
+            deployment.backlogs.spread(caller, denied, room, handle.now());
         }
         _ => {}
     }
