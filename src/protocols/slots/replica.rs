@@ -322,12 +322,17 @@ impl Semaphores {
         } else {
             semaphore.waiting -= 1;
         }
+        // Peers recognize a start by the rise in held slots, so an unpublished release must not cancel it out.
+        let released = Some(semaphore.own).filter(|own| starts && own.held < semaphore.published.held);
         if starts {
             semaphore.own.held += count;
             semaphore.own.running += u32::from(!is_spare);
         }
         // No peer waits for the news that a ticket has started, because it counted those slots already.
         let is_urgent = semaphore.own.held < semaphore.published.held + count && semaphore.is_awaited();
+        if let Some(holding) = released {
+            self.broadcast(Change::Update { key, ticket: 0, holding }, false);
+        }
         self.publish(key, ticket, is_urgent);
         Some((key, is_spare))
     }

@@ -219,6 +219,31 @@ fn request_is_not_rejected_because_another_is_counted_on_two_replicas() {
 }
 
 #[test]
+fn release_does_not_hide_the_start_of_a_later_request() {
+    let mut fleet = Fleet::new(3, 1);
+    assert_eq!([1, 2].map(|replica| fleet.probe(replica, ALICE, 2)), [Some(Ok(())); 2]);
+    fleet.run(1);
+    // One client moves from replica 2 to 0. Replica 1 replies while the other client's request still runs there.
+    fleet.release(2, ALICE);
+    fleet.acquire(0, ALICE, 2, NO_QUEUE);
+    fleet.deliver_link(0, 1);
+    fleet.deliver_link(1, 0);
+    // The other client moves to replica 2, which then holds as many slots as it last published.
+    fleet.now = fleet.now.plus(TICK);
+    fleet.release(1, ALICE);
+    fleet.acquire(2, ALICE, 2, NO_QUEUE);
+    [(2, 1), (1, 2), (2, 0)].into_iter().for_each(|(from, to)| fleet.deliver_link(from, to));
+    // After a loss, replica 0 repeats its ticket and its reply in one message.
+    fleet.collect();
+    fleet.links.remove(&(0, 2));
+    fleet.replicas[0].handle_timeout(fleet.now);
+    fleet.deliver_link(0, 2);
+    fleet.deliver_link(2, 0);
+    fleet.deliver();
+    assert_eq!(fleet.started().len(), 2);
+}
+
+#[test]
 fn brief_outage_delays_a_request_but_does_not_reject_it() {
     for stalled in 1..3 {
         let mut fleet = Fleet::new(3, 1);
