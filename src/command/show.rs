@@ -219,6 +219,9 @@ fn write_problems(status: &PodStatus, lines: &mut String) -> Result {
     for block in status.blocked.iter().filter(|it| !status.reclaimed.contains(&it.who)) {
         writeln!(lines, "blocked {}: {}; {}", block.who, block.why, block.resolve)?;
     }
+    for closed in &status.closed {
+        writeln!(lines, "closed: {}.\n  To open it now, {}.", closed.why, closed.resolve)?;
+    }
     for silent in status.silent.iter().filter(|it| !status.reclaimed.contains(&it.who)) {
         // The description names the pod, and the advice has its replica id where that is needed.
         writeln!(lines, "unreachable: {}.\n  To fix: {}", silent.why, silent.resolve)?;

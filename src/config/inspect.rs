@@ -15,6 +15,8 @@ use super::model::secret_files::{self, FileError};
 use super::yaml::setting::Check;
 use super::yaml::tree::Tree;
 use super::{Checked, Environment, checked, environment, file_error, understood};
+use crate::ledger::FirstWindow;
+use crate::membership::closed::{hours_and_minutes, longest_closure};
 
 /// Top-level fields that only a configuration has.
 const CONFIG_FIELDS: [&str; 8] =
@@ -61,6 +63,7 @@ pub fn check_path(path: &Path, offline: bool) -> Result<Vec<String>, ConfigError
     let text = secret_files::text(path, bytes).map_err(|error| file_error(path, error))?;
     let config = understood(&text, &name, env, &Flags::default())?;
     let mut named = super::model::capacity::of_deployments(&config);
+    named.extend(first_window_warnings(&name, &config));
     if !offline {
         named.extend(config.proxy.callers.describe_budgets());
         named.extend(config.proxy.callers.describe_slots());
@@ -75,6 +78,25 @@ pub fn check_path(path: &Path, offline: bool) -> Result<Vec<String>, ConfigError
     let Checked { deployments, understood, remarks } = checked(config);
     let note = if offline { " (checked offline)" } else { "" };
     Ok([understood, remarks, named, vec![format!("{name}: fine{note}, {}", count(deployments, "deployment"))]].concat())
+}
+
+/// Returns a warning for each deployment that a new fleet can keep closed for over a minute. It does not depend on the
+/// seeds, because manifests set those outside the file. A running pod warns only if a window is in fact closed.
+pub(super) fn first_window_warnings(name: &str, config: &super::Config) -> Vec<String> {
+    let deployments = config.deployments.iter().filter(|_| config.gossip.first_window == FirstWindow::Wait);
+    let warnings = deployments.filter_map(|deployment| {
+        let closures = deployment.quotas.iter().filter_map(|it| Some((longest_closure(*it, deployment.mode)?, it)));
+        let (longest, quota) = closures.max_by_key(|(longest, _)| *longest)?;
+        let later = if quota.slices().release_steps > 1 { ", and then gets only the later releases" } else { "" };
+        Some(format!(
+            "{name}: with first_window: wait, a new fleet rejects every request to `{}` ({quota}) for up to {}{later}. \
+             To serve at once, start it with QUOTUM_FIRST_WINDOW=admit (gossip.first_window), which counts the window \
+             from zero.",
+            deployment.id,
+            hours_and_minutes(longest)
+        ))
+    });
+    warnings.collect()
 }
 
 /// Returns a line if any caller's limit or any budget has a time zone. Only a running pod knows whether it is new.

@@ -20,6 +20,7 @@
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
+mod closed;
 mod deployments;
 mod long_windows;
 mod memory_log;
@@ -93,6 +94,9 @@ pub struct Ledger {
     was_attached: bool,
     /// The problem with the latest discovery lookup, if there was one.
     discovery_problem: Option<Blocked>,
+    /// See [`Ledger::expect_daily_limits`].
+    expects_daily_limits: bool,
+    closed_log: closed::ClosedLog,
     fleet: Fleet,
     deployments: Deployments,
     /// Messages and handoffs of the per-caller windows of up to a minute. The limiter holds their accounts.
@@ -126,6 +130,8 @@ impl Ledger {
         Self {
             was_attached: false,
             discovery_problem: None,
+            expects_daily_limits: false,
+            closed_log: closed::ClosedLog::default(),
             fleet: Fleet::alone(me, node, now),
             deployments: Deployments::alone(me, seed),
             mailbox: CallerMailbox::default(),

@@ -9,7 +9,7 @@ use crate::membership::note::Note;
 use crate::membership::roster::{Absence, Blocked, ForgetError, Gone, LostPods};
 use crate::message::silence::SilenceMessage;
 use crate::message::{Message, ReplicaId, RosterMessage, Target};
-use crate::quota::Timestamp;
+use crate::quota::{Timestamp, WindowLength};
 
 /// Maximum number of members in the member list that is published through the `chitchat` gossip library.
 #[cfg(feature = "cluster")]
@@ -160,6 +160,13 @@ impl Ledger {
         self.fleet.roster.message_for_all(MAX_GOSSIPED_MEMBERS)
     }
 
+    /// Makes `first_window: admit` cover limits of up to 24 hours that are added after the join. Call it before joining,
+    /// if the limits are still being loaded.
+    #[doc(hidden)]
+    pub const fn expect_daily_limits(&mut self) {
+        self.expects_daily_limits = true;
+    }
+
     /// Reacts to a roster change: completes the join if possible, then allocates the shares that are due and serves the
     /// queues.
     pub(crate) fn on_roster_change(&mut self, now: Timestamp) {
@@ -167,7 +174,9 @@ impl Ledger {
         let earliest_start = match joined {
             true => now,
             false => {
-                self.mailbox.current_starts(now).chain(self.deployments.limits.first_start(now)).min().unwrap_or(now)
+                let known = self.mailbox.current_starts(now).chain(self.deployments.limits.first_start(now));
+                let expected = self.expects_daily_limits.then(|| now.minus(WindowLength::DAY.duration()));
+                known.chain(expected).min().unwrap_or(now)
             }
         };
         self.fleet.roster.try_join(earliest_start, now);

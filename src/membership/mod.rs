@@ -4,6 +4,7 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod announce;
+pub(crate) mod closed;
 pub(crate) mod liveness;
 pub(crate) mod note;
 pub(crate) mod roster;

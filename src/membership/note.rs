@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::sync::Arc;
 
-use super::roster::RosterNote;
+use super::roster::{Blocked, RosterNote};
 use crate::message::ReplicaId;
 use crate::quota::{Quota, Unit, Window};
 
@@ -107,6 +107,12 @@ pub enum Note {
         /// The name of the per-caller limit or budget.
         limit: Arc<str>,
     },
+    /// No replica has a share of a window of over a minute, because it began before the fleet did.
+    #[non_exhaustive]
+    WindowClosed {
+        /// The limit, for how long it is closed, and how to open it.
+        problem: Blocked,
+    },
 }
 
 impl fmt::Display for Note {
@@ -120,6 +126,7 @@ impl fmt::Display for Note {
                      quota. Configure the same limits on all pods"
                 )
             }
+            Self::WindowClosed { problem } => write!(f, "{}. To open it now, {}", problem.why, problem.resolve),
             Self::StateLost => f.write_str(
                 "the state file could not be written. If this pod restarts, it loses its unused quota for the \
                  current windows. Check whether the state directory is full",

@@ -145,6 +145,7 @@ pub fn status(pod: &dyn AdminPod) -> PodStatus {
     shown.would_refuse = pod.telemetry().dry_run().list(&status);
     shown.now_unix_ms = limiter.now().unix_ms();
     shown.reclaimed = limiter.with_ledger(|ledger, _| ledger.reclaimed());
+    shown.closed = limiter.with_ledger(|ledger, now| ledger.closed(now)).iter().map(Into::into).collect();
     shown.ready &= !pod.is_draining();
     shown.leaving |= pod.is_draining();
     shown.add_slots(&limiter.slot_limits());

@@ -48,6 +48,9 @@ pub struct PodStatus {
     pub leaving: bool,
     /// Replicas that prevent this pod from getting all or part of its share.
     pub blocked: Vec<Trouble>,
+    /// Limits that reject every request, because a window of over a minute began before the fleet did.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub closed: Vec<Trouble>,
     /// Peers that are unreachable but not confirmed dead.
     pub silent: Vec<Trouble>,
     /// The replica id or the address of each silent pod whose share this pod has reclaimed.
@@ -111,11 +114,11 @@ pub struct PodStatus {
     pub pod: Option<Workers>,
 }
 
-/// A problem with a peer, and how to fix it.
+/// A problem with a peer or a limit, and how to fix it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Trouble {
-    /// A replica's id, or an address.
+    /// A replica's id, an address, or a limit's id.
     pub who: String,
     /// A description of the problem.
     pub why: String,
@@ -440,6 +443,7 @@ impl From<&Status> for PodStatus {
             joined_at_unix_ms: status.joined.map(|at| at.unix_ms()),
             has_share: status.has_share,
             leaving: status.leaving,
+            closed: Vec::new(),
             blocked: status.blocked.iter().map(Trouble::from).collect(),
             silent: status.silent.iter().map(Trouble::from).collect(),
             reclaimed: Vec::new(),

@@ -130,6 +130,13 @@ fn status_shows_class_usage() {
 }
 
 #[test]
+fn a_closed_limit_gets_advice() {
+    let status = serde_json::json!({"closed": [{"why": "gpt rejects", "resolve": "restart"}]});
+    let lines = show(&serde_json::from_value(status).unwrap());
+    assert!(lines.ends_with("\nclosed: gpt rejects.\n  To open it now, restart."), "{lines}");
+}
+
+#[test]
 fn an_underused_limit_gets_advice() {
     let shown = |underused_percent| {
         let limit = Limit { limit_id: "gpt".into(), underused_percent, ..Limit::default() };

@@ -83,3 +83,17 @@ fn api_server_discovery_requires_kubernetes() {
     let outside = problems(&format!("{name}{}", one_deployment("")));
     assert!(outside.contains("KUBERNETES_SERVICE_HOST"), "{outside}");
 }
+
+#[test]
+fn check_says_for_how_long_wait_can_close_a_deployment() {
+    let warnings = |first_window: &str, window: &str, extra: &str| {
+        let deployment = one_deployment(extra).replace("60s", window);
+        let config = read(&format!("gossip: {{ first_window: {first_window} }}\n{deployment}")).unwrap();
+        crate::config::inspect::first_window_warnings("q.yaml", &config).concat()
+    };
+    assert!(warnings("wait", "24h, at_once: true", "").contains("for up to 24 h. "));
+    assert!(warnings("wait", "24h", "").contains("for up to 10 min, and then"));
+    assert_eq!(warnings("wait", "60s", ""), "");
+    assert_eq!(warnings("wait", "24h", "    mode: observe\n"), "");
+    assert_eq!(warnings("admit", "24h", ""), "");
+}

@@ -324,6 +324,15 @@ impl Roster {
         self.changed();
     }
 
+    /// Returns the earliest window start from which any known replica takes shares, once this one has joined.
+    pub(crate) fn earliest_first(&self) -> Option<Timestamp> {
+        Some(self.members.values().filter_map(|entry| entry.first).fold(self.first?, Timestamp::min))
+    }
+
+    pub(crate) const fn first_window(&self) -> FirstWindow {
+        self.settings.first_window
+    }
+
     /// Returns whether this joining replica may take a share of the window already in progress (`first_window: admit`).
     /// Every address that discovery ever listed must have replied, and no known replica may have left or died. Then
     /// either the whole fleet is new, or the peers that are already running name a later first window for this replica

@@ -1,6 +1,7 @@
 //! Membership scenarios that decide which replicas share a window: joins, leaves, crashes and rollouts.
 
 mod absence;
+mod closed;
 mod crashes;
 mod declared_dead;
 mod joining;

@@ -4,6 +4,7 @@
 pub(crate) mod admit;
 pub(crate) mod buckets;
 pub(crate) mod bursts;
+mod closed;
 pub(crate) mod excess;
 pub(crate) mod fair_share;
 pub(crate) mod forecast;
