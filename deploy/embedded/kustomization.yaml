@@ -21,6 +21,7 @@ configMapGenerator:
       - QUOTUM_SEEDS=quotum-headless:7946
       - QUOTUM_GOSSIP_KEY_FILE=/etc/quotum/gossip/gossip.key
       # If every pod is lost, the new pods wait for the next window instead of spending this one again.
+      # So does a new fleet, which closes a daily limit for up to a day. With live traffic, start with `admit`.
       - QUOTUM_FIRST_WINDOW=wait
       # Recommended unless you have budgets: the other pods use a lost pod's share (docs/operating.md).
       # - QUOTUM_LOST_PODS=reclaim
