@@ -309,13 +309,16 @@ def caller(*kinds):
     return SimpleNamespace(limits=[{"key": kind, "value": "one", "rate_limit": amounts} for kind in kinds])
 
 
-def test_queued_requests_leave_their_callers_tokens_to_others_and_wait_for_them_at_their_turn(gateway):
+@pytest.mark.parametrize("kinds", [["team"], ["team_itpm", "team_otpm"]], ids=len)
+def test_queued_requests_leave_their_callers_tokens_to_others_and_wait_for_them_at_their_turn(gateway, kinds):
     bound = {"reserve": "bound"}
     gateway.route(gateway.entry("other", terms=bound, rpd=50), gateway.entry("chat", terms=ONE_SLOT | bound))
-    who = caller("team")
+    who = caller(*kinds)
 
     async def main():
         [running], queued = await gateway.fill("chat"), await gateway.queue(gateway.ask(who=who))
+        # The running request has one reservation, and the queued one keeps only an empty one.
+        await gateway.until(lambda: gateway.status()["pod"]["open"] == 2)
         others = [gateway.ask("other", who=who) for _ in range(2)]
         await gateway.until(lambda: len(gateway.received) == 3 or any(it.done() for it in others))
         gateway.open("chat")
@@ -367,3 +370,115 @@ def test_a_callers_reservation_that_the_pod_has_lost_is_made_again(gateway):
 
     asyncio.run(main())
     assert 'quotum_caller_tokens_total{each="team"} 30' in gateway.callback.pod.metrics()
+
+
+async def behind_own_requests(gateway, who, **more):
+    """Fills a caller's limits with two requests. Returns them, and a third that has reached the caller's queue."""
+    pod, decisions = gateway.callback.pod, []
+
+    class Recording:
+        def __getattr__(self, name):
+            return getattr(pod, name)
+
+        def pay(self, *arguments):
+            decisions.append(pod.pay(*arguments))
+            return decisions[-1]
+
+    running = [gateway.ask(who=who) for _ in range(2)]
+    await gateway.until(lambda: len(gateway.received) == 2)
+    gateway.callback.pod = Recording()
+    third = gateway.ask(who=who, max_completion_tokens=1_100, **more)
+    await gateway.until(lambda: third.done() or not all(it.done() for it in decisions))
+    return running, third
+
+
+@pytest.mark.parametrize("kinds", [["team"], ["team", "team_otpm"], ["team_itpm", "team_otpm"]], ids=str)
+@pytest.mark.parametrize("limits", [{}, {"rpd": 50}], ids=str)
+def test_a_request_waits_for_its_callers_refunds(gateway, limits, kinds):
+    gateway.route(gateway.entry("chat", terms={}, **limits))
+
+    async def main():
+        running, third = await behind_own_requests(gateway, caller(*kinds))
+        assert not third.done() and len(gateway.received) == 2
+        gateway.open()
+        await asyncio.gather(*running, third)
+
+    asyncio.run(main())
+    assert gateway.status()["pod"]["open"] == 0
+    assert not re.search(r"quotum_caller_re[fj]\S* [1-9]", gateway.callback.pod.metrics())
+
+
+@pytest.mark.parametrize("terms", [{"wait": "0s"}, {"wait": "0s", "burst_wait": "100ms"}], ids=str)
+@pytest.mark.parametrize("limits", [{}, {"rpd": 50}], ids=str)
+def test_a_models_own_waits_end_the_wait_for_a_callers_refunds(gateway, limits, terms):
+    gateway.route(gateway.entry("chat", terms=terms, **limits))
+
+    async def main():
+        running, third = await behind_own_requests(gateway, caller("team"))
+        await gateway.until(third.done)
+        assert "still in flight" in str(third.exception())
+        gateway.open()
+        await asyncio.gather(*running)
+
+    asyncio.run(main())
+
+
+def test_a_request_whose_client_leaves_its_callers_queue_is_not_sent(gateway):
+    gateway.route(gateway.entry("chat", terms={}))
+
+    async def main():
+        running, third = await behind_own_requests(gateway, caller("team"), gone=(gone := asyncio.Event()))
+        gone.set()
+        with pytest.raises(litellm.RateLimitError, match="disconnected"):
+            await third
+        gateway.open()
+        await asyncio.gather(*running)
+
+    asyncio.run(main())
+    assert len(gateway.received) == 2 and gateway.status()["pod"]["open"] == 0
+
+
+def test_time_in_a_deployments_queue_shortens_the_wait_for_a_callers_refunds(gateway):
+    gateway.route(gateway.entry("chat", terms={"reserve": "bound", "wait": 40}, rpd=50))
+    payers = json.dumps([{"each": "team", "values": ["one"], "shown": "one", "tpm": 1_000, "seconds": 86_400}])
+    request = (payers, "chat", json.dumps({"model": "chat", **CHAT}), ["id-chat"])
+
+    async def main():
+        await gateway.callback.pod.pay(*request)
+        with pytest.raises(quotum.Denied, match="still in flight"):
+            await asyncio.wait_for(gateway.callback.pod.pay(*request, waits=True, waited=39.9), 20.0)
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(("delay", "should_retry"), [(600.0, None), (600.5, "false"), (64_977.0, "false")])
+def test_a_client_is_told_not_to_sleep_for_over_ten_minutes(delay, should_retry):
+    sent = []
+
+    async def app(scope, receive, send):
+        error = quotum._refusals.refusal("chat", quotum.Denied("spent", retry_after=delay))
+        assert error.headers.get("x-should-retry") == should_retry
+        await send({"type": "http.response.start", "status": error.status_code, "headers": [(b"x-should-retry", b"true")]})
+
+    asyncio.run(Middleware(app)({"type": "http"}, None, lambda message: asyncio.sleep(0, sent.append(message))))
+    headers = {name.decode(): value.decode() for name, value in sent[0]["headers"]}
+    assert (sent[0]["status"], headers.get("x-should-retry")) == (429, should_retry)
+    assert delay <= int(headers["retry-after"]) < delay + 1
+
+
+@pytest.mark.parametrize("has_fallback", [False, True])
+def test_a_callers_rejection_covers_its_full_deployments(gateway, has_fallback):
+    entries = gateway.entry("chat", terms={}, rpd=1), gateway.entry("spare", terms={})
+    gateway.route(*entries, fallbacks=TO_SPARE if has_fallback else [])
+    gateway.open()
+    who = SimpleNamespace(limits=[{"key": "team", "value": "one", "rate_limit": {"requests_per_unit": 1}}])
+    in_a_window_with(150.0, 86_400.0)
+    in_a_window_with(10.0)
+
+    async def main():
+        await gateway.ask(who=who)
+        with pytest.raises(litellm.RateLimitError, match="team") as rejected:
+            await gateway.ask(who=who)
+        assert (int(rejected.value.headers["retry-after"]) <= 120) == has_fallback
+
+    asyncio.run(main())

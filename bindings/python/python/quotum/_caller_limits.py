@@ -6,9 +6,7 @@ maps them to quotum's counters, and counts tokens as LiteLLM does. A limit that 
 
 from __future__ import annotations
 
-import asyncio
 import functools
-import json
 import logging
 from collections.abc import Mapping, Sequence
 from typing import Any, Literal, NamedTuple
@@ -23,8 +21,9 @@ from ._quotum import Pod
 __all__ = [
     "TOOL_CALL",
     "CallerLimits",
+    "Counting",
     "Held",
-    "Payment",
+    "Limits",
     "end",
     "generates_text",
     "is_hang_up",
@@ -226,52 +225,6 @@ def _add(payers: list[Payer], new: Payer) -> None:
                     known[unit] = min(new[unit], known.get(unit, new[unit]))
             return
     payers.append(new)
-
-
-class Payment:
-    """One request's reservations in its caller's limits. All tasks of the request share this object."""
-
-    def __init__(self, pod: Pod, limits: Limits, api: str, body: str, deployments: list[str]) -> None:
-        self._pod, self._limits, self._request = pod, limits, (api, body, deployments)
-        self.held: tuple[Held, ...] = ()
-        # LiteLLM's log entry of the request, once an attempt has started.
-        self.event: Mapping[str, Any] = {}
-        # Whether an attempt has got a response with this reservation, so that another one needs its own.
-        self.is_used = False
-        # Whether a wait has failed, during which the pod may have released the first reservation.
-        self.may_be_released = False
-
-    async def reserve(self) -> None:
-        """Reserves in all limits or in none, unless it has a reservation. Raises Denied if one is exhausted."""
-        if self.is_used or self.may_be_released:
-            end(self._pod, self.held, "rejected" if self.is_used else "unsent")
-            self.held, self.is_used, self.may_be_released = (), False, False
-        if len(self.held) == len(self._limits):
-            return
-        held, self.held = list(self.held), ()
-        try:
-            for counting, payers in list(self._limits.items())[len(held) :]:
-                counted = json.dumps([{**payer, "counts": counting.tokens} for payer in payers])
-                held.append(Held(await self._pod.pay(counted, *self._request), counting))
-        except BaseException:
-            end(self._pod, held, "unsent")
-            raise
-        self.held = tuple(held)
-
-    def keep_first(self) -> None:
-        """Refunds a queued request's reservations, except the one that the pod itself releases and takes again."""
-        end(self._pod, self.held[1:], "unsent")
-        self.held = self.held[:1]
-
-    def charge_bound(self) -> None:
-        """Charges what the upstream may have generated. Another attempt has to reserve again."""
-        end(self._pod, self.held, "unreported")
-        self.held = ()
-
-    def task_ended(self, task: asyncio.Task[Any]) -> None:
-        """Settles a request whose client has hung up. LiteLLM calls no hook if that happens before the first chunk."""
-        if task.cancelled() or _private.has_hung_up(self.event):
-            end(self._pod, self.held, "unreported" if self.event else "unsent")
 
 
 def is_hang_up(error: BaseException) -> bool:

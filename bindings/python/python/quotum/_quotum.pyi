@@ -391,12 +391,23 @@ class Pod:
         paid: int | None = None,
         is_probe: bool = False,
         waited: float = 0.0,
+        waited_for_caller: float = 0.0,
     ) -> Future[list[str] | tuple[int, str, float] | tuple[int, str, float, HeldSlot]]: ...
     @property
     def shares_parallel(self) -> bool: ...
     def parallel_limit(self, values: str) -> tuple[int | None, str | None]: ...
     def caller_slot(self, each: str, values: list[str], limit: int) -> Future[HeldSlot]: ...
-    def pay(self, payers: str, api: str, body: str, deployments: list[str] | None = None) -> Awaitable[int]: ...
+    def pay(
+        self,
+        payers: str,
+        api: str,
+        body: str,
+        deployments: list[str] | None = None,
+        undeclared_waits: str = "{}",
+        waits: bool = False,
+        is_probe: bool = False,
+        waited: float = 0.0,
+    ) -> Future[Any]: ...
     @staticmethod
     def usage(response: str) -> tuple[int, int, int, int] | None: ...
     def room(

@@ -17,6 +17,8 @@ __all__ = ["Response", "current", "headers_of", "refusal"]
 
 _PREFIX = "quotum: "
 _PRINTABLE = "".join(map(chr, range(32, 127)))
+# Some SDKs sleep for any `retry-after`. Beyond this many seconds, they are told to fail instead.
+_LONGEST_SLEEP = 600
 
 
 def headers_of(denied: Denied) -> dict[str, str]:
@@ -26,9 +28,9 @@ def headers_of(denied: Denied) -> dict[str, str]:
         headers["x-quotum-limit"] = f"{denied.limit};{scope}"
     elif denied.limit:
         headers["x-quotum-limit"] = f"{denied.deployment}: {denied.limit}"
-    if denied.retry_after is None:
+    if denied.retry_after is None or denied.retry_after > _LONGEST_SLEEP:
         headers["x-should-retry"] = "false"
-    else:
+    if denied.retry_after is not None:
         headers["retry-after"] = str(max(1, math.ceil(denied.retry_after)))
         headers["retry-after-ms"] = str(max(1, math.ceil(denied.retry_after * 1_000)))
     return {name: quote(value, safe=_PRINTABLE) for name, value in headers.items()}

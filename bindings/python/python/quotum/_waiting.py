@@ -12,15 +12,14 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import json
-import time
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple, Protocol
 
-from . import _candidates, _in_flight, _private, _websocket
-from ._caller_limits import Payment
+from . import _candidates, _private
 from ._changes import Changes, changed
 from ._denied import Denied
+from ._payment import Payment, Stopwatch
 from ._quotum import Pod
 
 __all__ = ["Ask", "Journey", "of_routed_call"]
@@ -69,8 +68,7 @@ class Journey:
         self.call = _candidates.Call(str(self._first), [], None, {})
         self.changes = Changes(router, hooks._name)
         self._kept: _Kept | None = None
-        # When the call was first queued, unless it has been admitted since.
-        self._queued_at: float | None = None
+        self.stopwatch = Stopwatch()
 
     def has_reserved(self, names: Iterable[str]) -> bool:
         return self._kept is not None and self._kept.granted[1] in names
@@ -99,7 +97,7 @@ class Journey:
     async def reserve(self, levels: list[dict[str, Any]], ask: Ask, waits: bool, payment: Payment | None) -> Granted:
         """Reserves at one of the current model's deployments, or raises Denied. Each level maps their names to their ids."""
         granted = await self._at_model(levels, ask, waits, payment)
-        self._queued_at = None
+        self.stopwatch.reset()
         self.release()
         return granted
 
@@ -148,18 +146,18 @@ class Journey:
         payment = payment if waits else None
         while True:
             if payment is not None:
-                await payment.reserve()
+                await payment.reserve(waits=True)
             names = [list(level) for level in levels if level]
             paid = payment.held[0].number if payment is not None and payment.held else None
-            waited = time.monotonic() - self._queued_at if waits and self._queued_at is not None else 0.0
-            decision = self._hooks.pod.reserve(names, *ask, waits, paid, is_probe, waited)
+            waited = (self.stopwatch.waited["deployment"], self.stopwatch.waited["caller"]) if waits else (0.0, 0.0)
+            decision = self._hooks.pod.reserve(names, *ask, waits, paid, is_probe, *waited)
             if (waits or is_probe) and not decision.done():
                 self.changes.watch(number for level in levels for number in level.values())
             try:
                 granted = await self._turn(decision, waits, payment)
             except Denied as denied:
                 if denied.reason == "unpaid":
-                    continue  # The pod no longer knows the caller's reservation.
+                    continue  # The call lacks one of its caller's reservations.
                 if self._is_usable(name := denied.deployment):
                     raise
             else:
@@ -171,19 +169,12 @@ class Journey:
 
     async def _turn(self, decision: asyncio.Future[Any], waits: bool, payment: Payment | None) -> Granted:
         """Awaits the pod's decision. A call that is admitted has all of its caller's reservations, and its client."""
-        client, granted = _websocket.current.get() or _in_flight.client(), ()
-        began = time.monotonic()
-
-        def on_queued() -> None:
-            if waits and self._queued_at is None:
-                self._queued_at = began
-            if payment is not None:
-                payment.keep_first()
-
+        granted: Granted = ()
         try:
-            granted = await _in_flight.unless_disconnected(client, decision, self._discard, on_queued)
-            if payment is not None:
-                await payment.reserve()
+            on_queued = payment.keep_first if payment is not None else lambda: None
+            granted = await self.stopwatch.wait("deployment" if waits else None, decision, self._discard, on_queued)
+            if payment is not None and not await payment.try_complete():
+                raise Denied("the caller's limits have no room", reason="unpaid")
         except BaseException:
             self._discard(granted)
             if payment is not None:

@@ -35,7 +35,7 @@ import litellm
 import openai.resources  # noqa: F401
 from litellm.integrations.custom_logger import CustomLogger
 
-from . import _callers, _caller_limits, _calls, _candidates, _in_flight, _middleware, _notices, _parallel, _private, _refusals, _request_body, _routers, _shutdown, _stream_finalizer, _sync, _unreserved, _waiting, _watch, _websocket
+from . import _callers, _caller_limits, _calls, _candidates, _in_flight, _middleware, _notices, _parallel, _payment, _private, _refusals, _request_body, _routers, _shutdown, _stream_finalizer, _sync, _unreserved, _waiting, _watch, _websocket
 from ._candidates import id_of as _id, order_of as _order
 from ._refusals import refusal as _refusal
 from ._denied import Denied
@@ -98,7 +98,7 @@ _takes_slot: _calls.Variable[bool] = _calls.Variable(True)
 # The rejection of this request's first attempt, and its model.
 _rejected: _calls.Variable[tuple[Denied, str] | None] = _calls.Variable(None)
 # What the request holds of its caller's limits, through all of its attempts.
-_paying: _calls.Variable[_caller_limits.Payment | None] = _calls.Variable(None)
+_paying: _calls.Variable[_payment.Payment | None] = _calls.Variable(None)
 
 
 class Callback(CustomLogger):
@@ -191,9 +191,9 @@ class Callback(CustomLogger):
         limits = {name: _limits(deployment, self._parallel) for name, deployment in by_name.items()}
         self._paused = (self._paused - limits.keys()) | {name for name in limits if _is_paused(limits[name])}
         for name, its in limits.items():
-            if its[-1] and not _is_limited(its) and self._limits.get(name) != its:
+            if its[-1] and not _payment.sets_only_waits(its[-1]) and not _is_limited(its) and self._limits.get(name) != its:
                 model = by_name[name].get("model_name")
-                _log.warning("A deployment of %s has model_info.quotum but no limit, so it has no effect. Set tpm, rpm or max_parallel_requests.", model)
+                _log.warning("A deployment of %s has model_info.quotum but no limit, so it has no effect apart from its waits. Set tpm, rpm or max_parallel_requests.", model)
         try:
             limited = [name for name in by_name if _is_limited(limits[name]) and name not in self._paused]
             declared = [_declared(name, by_name[name], limits[name]) for name in limited]
@@ -302,7 +302,7 @@ class Callback(CustomLogger):
         if payment is not None and task is not None:
             task.add_done_callback(payment.task_ended)
 
-    async def _pay(self, who: Any, data: dict[str, Any], call_type: str, falls_back: bool) -> _caller_limits.Payment | None:
+    async def _pay(self, who: Any, data: dict[str, Any], call_type: str, falls_back: bool) -> _payment.Payment | None:
         """Reserves in the caller's limits."""
         if not self._holds_callers:
             return None
@@ -317,11 +317,10 @@ class Callback(CustomLogger):
                 self._declare(_model_list())
             router = _private.router()
             serving = _private.may_serve(router, data) if router is not None and call_type != _caller_limits.TOOL_CALL else []
-            # Also declares those that have changed.
-            self._limited(serving)
-            names = [self._name(deployment) for deployment in serving]
-            payment = _caller_limits.Payment(self.pod, limits, *_body(model, data, data.get("messages")), names)
-            await payment.reserve()
+            by_name = {self._name(deployment): deployment for deployment in serving}
+            # `_limited` also declares those that have changed.
+            payment = _payment.Payment(self.pod, limits, _body(model, data, data.get("messages")), by_name, self._limited(serving), self._journey().stopwatch)
+            await payment.reserve(waits=True)
             return payment
         except Denied as denied:
             raise _refusal(model, denied) from None
@@ -352,7 +351,7 @@ class Callback(CustomLogger):
         _check_client(model)
         _in_flight.supersede(call.kwargs)
         # Here, because a rejection in a later hook would put the deployment into LiteLLM's cooldown.
-        await self._pay_for_retry(model)
+        await self._pay_for_retry(model, waits=True)
         try:
             return await self._filter(call)
         except Denied as denied:
@@ -368,12 +367,12 @@ class Callback(CustomLogger):
             # The hook before the call asks nothing of LiteLLM's router. It reserves, or refuses.
             return call.deployments
 
-    async def _pay_for_retry(self, model: str) -> None:
+    async def _pay_for_retry(self, model: str, waits: bool) -> None:
         """Reserves in the caller's limits again, if an earlier attempt has used the reservation."""
         payment = _paying.get()
         try:
             if payment is not None:
-                await payment.reserve()
+                await payment.reserve(waits)
         except Denied as denied:
             raise _refusal(model, denied, in_retry_loop=True) from None
         except Exception as error:
@@ -466,7 +465,7 @@ class Callback(CustomLogger):
         embeds = not _calls.is_request() and "embedding" in str(call_type)
         payment = _paying.get()
         if payment is not None:
-            await self._pay_for_retry(str(kwargs.get("model")))
+            await self._pay_for_retry(str(kwargs.get("model")), waits=False)
             payment.event = _private.log_entry(kwargs)
         elif _calls.is_request() or _websocket.current.get() is not None:
             _private.carry(kwargs, _PAYING, ())
@@ -761,7 +760,7 @@ def _check_client(model: str) -> None:
         raise _refusal(model, denied) from None
 
 
-def _held(payment: _caller_limits.Payment | None) -> tuple[_caller_limits.Held, ...]:
+def _held(payment: _payment.Payment | None) -> tuple[_caller_limits.Held, ...]:
     return () if payment is None else payment.held
 
 

@@ -19,6 +19,7 @@ use quotum::layer::admission::selector::{Granted, Rejection, Selector};
 use quotum::layer::parts::{CallerEstimates, Charge};
 use quotum::ledger::{UsageSnapshot, WindowLength};
 use quotum::{Builder, Claim, Handle, Limiter, Slot, Unit};
+use serde_json::Value;
 
 use super::context::{Candidate, Payment, ReservationContext, refusal};
 use super::direct::Held;
@@ -125,7 +126,7 @@ impl Book {
             direct: Mutex::default(),
             wrapped: Deployments::default(),
             slot_table: SlotTable::new(first),
-            unlimited: Arc::new(unlimited()?),
+            unlimited: Arc::new(unlimited(Value::Null)?),
             configured: RwLock::new(served),
             open,
             next,
@@ -245,7 +246,7 @@ impl Book {
         if let Some(callers) = callers {
             selector = selector.with_callers(callers);
         }
-        selector = selector.after(request.waited, !request.waited.is_zero());
+        selector = selector.after_burst(request.waited_for_caller).after(request.waited, !request.waited.is_zero());
         let granted = match selector.next().await {
             None if request.waits => selector.wait().await,
             granted => granted,
@@ -462,9 +463,12 @@ fn charge_spendable(handle: &Handle) -> bool {
 }
 
 /// Returns a deployment that admits every request.
-fn unlimited() -> Result<Deployment, String> {
-    let declared = Declared { id: "unlimited".into(), rpm: Some(quotum::Quota::MAX_AMOUNT), ..Declared::default() };
+pub(super) fn unlimited(terms: Value) -> Result<Deployment, String> {
+    let declared =
+        Declared { id: "unlimited".into(), rpm: Some(quotum::Quota::MAX_AMOUNT), terms, ..Declared::default() };
     let limiter = declared.add_to(Limiter::builder())?.build().map_err(|error| error.to_string())?;
+    // This lets requests wait here for their caller's refunds. None waits for its quota, so it needs no timer.
+    limiter.with_ledger(|ledger, _| ledger.drive());
     declared.deployment(limiter.handle(&declared.id).map_err(|error| error.to_string())?, None)
 }
 
@@ -472,7 +476,7 @@ fn unlimited() -> Result<Deployment, String> {
 mod tests {
     use quotum::Portion;
     use quotum::ledger::WindowKind;
-    use serde_json::{Value, json};
+    use serde_json::json;
 
     use super::*;
 

@@ -4,6 +4,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use quotum::layer::admission::choose::{BURST_WAIT, STEP_WAIT};
+use quotum::pod::terms::Terms;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::admin::Owner;
@@ -58,9 +59,15 @@ impl Shared {
             let in_burst = matches!(ask, WorkerRequest::Direct(Call::Meter(estimate)) if estimate.request.waits);
             return REPLY_TIMEOUT.saturating_add(if in_burst { BURST_WAIT } else { lock(limits).longest_wait() });
         }
-        let (WorkerRequest::Reserve(request) | WorkerRequest::Room(request)) = ask else { return REPLY_TIMEOUT };
+        let (WorkerRequest::Reserve(request) | WorkerRequest::Room(request) | WorkerRequest::Pay { request, .. }) = ask
+        else {
+            return REPLY_TIMEOUT;
+        };
         let declared = self.declared.lock().unwrap_or_else(PoisonError::into_inner);
-        let waits = declared.iter().map(|one| one.burst_wait);
+        let undeclared = request.undeclared_waits.values().flat_map(Terms::read).map(|terms| terms.burst_wait());
+        // A caller's refunds are also waited for at deployments without any settings.
+        let default = (request.paid.is_some() || matches!(ask, WorkerRequest::Pay { .. })).then_some(BURST_WAIT);
+        let waits = declared.iter().map(|one| one.burst_wait).chain(undeclared).chain(default);
         let longest = if request.waits { waits.max().unwrap_or_default() } else { Duration::ZERO };
         let has_slots = declared.iter().any(|one| one.max_parallel_requests.is_some());
         let step = if has_slots { STEP_WAIT + ROUND_TRIP } else { STEP_WAIT };

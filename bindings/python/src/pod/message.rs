@@ -140,6 +140,12 @@ pub(crate) struct Request {
     /// How long the request has been queued before. It keeps its deadline and its place.
     #[serde(default)]
     pub(crate) waited: Duration,
+    /// How long it has also waited for its caller's refunds, which counts only against `burst_wait`.
+    #[serde(default)]
+    pub(crate) waited_for_caller: Duration,
+    /// The `wait` and `burst_wait` of those deployments that set one, but have no limits and so are not declared.
+    #[serde(default)]
+    pub(crate) undeclared_waits: BTreeMap<String, Value>,
     /// The id of the request's reservation in its caller's limits, which is released while the request is queued.
     #[serde(default)]
     pub(crate) paid: Option<u64>,

@@ -3,19 +3,23 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quotum::layer::Tokenizer;
 use quotum::layer::admission::callers::{CallerAdmission, Payers};
-use quotum::layer::admission::selector::Rejection;
-use quotum::layer::parts::{self, CallerEstimates, Charge, Demand, Rejected};
+use quotum::layer::admission::deployment::Deployment;
+use quotum::layer::admission::selector::{Rejection, Selector};
+use quotum::layer::admission::wait_time::MaxWaits;
+use quotum::layer::parts::{self, CallerEstimates, Charge, Demand};
 use quotum::{Limiter, Unit};
+use serde_json::json;
 
-use super::book::{Book, WORKER_EXITED};
-use super::context::{Payment, refusal};
+use super::book::{Book, WORKER_EXITED, unlimited};
+use super::context::{Candidate, Payment, refusal};
 use super::message::{Counts, End, Payer, Refusal, Reply, Request};
 
 impl Book {
     /// Reserves against the per-caller limits of all `payers`, or none. The estimate is based on the deployments in
     /// `request.levels`, any of which may serve the request.
-    pub(crate) async fn reserve_for_callers(&self, mut request: Request, payers: Vec<Payer>, worker: u64) -> Reply {
+    pub(crate) async fn reserve_for_callers(&self, request: Request, payers: Vec<Payer>, worker: u64) -> Reply {
         let limiter = self.limiter();
         if let Some(refusal) = self.callers_blocked() {
             return Reply::Refused(refusal);
@@ -23,9 +27,13 @@ impl Book {
         let counts = payers.first().map_or(Counts::Total, |payer| payer.counts);
         // If the limit counts only input or only output tokens, do not reserve the other kind. The LiteLLM callback
         // also omits it when it settles.
+        let (mut call, mut prompts) = (request.call(), request.prompts);
         match counts {
-            Counts::Input => request.cap = Some(0),
-            Counts::Output if !request.prompts.are_only_counted() => request.prompts = parts::Prompts::default(),
+            Counts::Input => call.cap = Some(0),
+            Counts::Output if !prompts.are_only_counted() => {
+                prompts = parts::Prompts::default();
+                call.prompt = prompts.by(Tokenizer::Bytes);
+            }
             Counts::Output | Counts::Total => {}
         }
         let found = payers.iter().map(|payer| payer.find(&limiter, &self.estimates)).collect::<Result<Vec<_>, _>>();
@@ -33,18 +41,44 @@ impl Book {
             Ok(enforced) => Payers { enforced, ..Payers::default() },
             Err(why) => return Reply::Wrong(why),
         };
-        let call = request.call();
         let candidates = self.candidates(&request);
         let meters = candidates.iter().flatten().map(|candidate| &*candidate.deployment.meter);
-        let demand = Demand::new((&call, &request.prompts), meters);
-        match parts::reserve(&payers.enforced, &demand, &*self.observer).await {
-            Ok(paid) => {
-                let charge = Charge::of_callers(paid, self.observer.clone(), (&call, &request.prompts));
-                self.insert_charge(charge, None, Some(Arc::new(Payment { payers, demand })), worker)
-                    .map_or_else(|| Reply::Wrong(WORKER_EXITED.to_owned()), |id| Reply::Paid { id })
+        let demand = Demand::new((&call, &prompts), meters);
+        let mut callers = CallerAdmission::of(&payers, demand, Vec::new(), &());
+        let refuse = |rejection: Rejection<'_>| self.refuse_callers(&payers, rejection, &request);
+        let refused = match self.stand_in_after_queue(&request) {
+            Some(stand_in) => resume(&request, &callers, stand_in, refuse).await,
+            None => {
+                let max = || MaxWaits::of(self.waiting_at(&request).iter().map(Arc::as_ref));
+                callers.reserve(max).await.err().map(Rejection::Caller).map(refuse)
             }
-            Err((rejected, _)) => self.refuse_callers(&payers, &rejected),
+        };
+        let paid = callers.take_reservations();
+        drop(callers);
+        refused.unwrap_or_else(|| {
+            let charge = Charge::of_callers(paid, self.observer.clone(), (&call, &prompts));
+            self.insert_charge(charge, None, Some(Arc::new(Payment { payers, demand })), worker)
+                .map_or_else(|| Reply::Wrong(WORKER_EXITED.to_owned()), |id| Reply::Paid { id })
+        })
+    }
+
+    /// Returns the deployments whose waits apply to a request. Invalid waits of an undeclared one are ignored.
+    fn waiting_at(&self, request: &Request) -> Vec<Arc<Deployment>> {
+        let undeclared = |id| unlimited(request.undeclared_waits.get(id)?.clone()).ok().map(Arc::new);
+        let candidates = self.candidates(request).into_iter().flatten().filter(|_| request.waits);
+        candidates.map(|candidate| undeclared(candidate.id).unwrap_or(candidate.deployment)).collect()
+    }
+
+    /// Returns a deployment without limits that has the longest waits of a request, if that has been queued before.
+    fn stand_in_after_queue(&self, request: &Request) -> Option<Arc<Deployment>> {
+        if request.waited.is_zero() {
+            return None;
         }
+        let deployments = self.waiting_at(request);
+        let wait = deployments.iter().map(|it| it.handle.policy().wait).max()?;
+        let mut stand_in = unlimited(json!({ "wait": format!("{}ms", wait.as_millis()) })).ok()?;
+        stand_in.burst_wait = deployments.iter().map(|it| it.burst_wait).max()?;
+        Some(Arc::new(stand_in))
     }
 
     /// Reserves at the first deployment that admits the request. Its caller's reservation is empty while it is queued.
@@ -53,7 +87,7 @@ impl Book {
         let Some((payment, reservations)) = self.with_payment(id, Charge::take_callers) else { return unpaid() };
         let callers = CallerAdmission::of(&payment.payers, payment.demand, reservations, &());
         let reply = self.select(&request, Some(&callers), worker, |rejection| match rejection {
-            Some((_, Rejection::Caller(it))) => self.refuse_callers(&payment.payers, &it.finish(&*self.observer).0),
+            Some((_, it @ Rejection::Caller(_))) => self.refuse_callers(&payment.payers, it, &request),
             other => refusal(other),
         });
         let reply = reply.await;
@@ -68,12 +102,37 @@ impl Book {
         }
     }
 
-    fn refuse_callers(&self, payers: &Payers, rejected: &Rejected) -> Reply {
+    fn refuse_callers(&self, payers: &Payers, rejection: Rejection<'_>, request: &Request) -> Reply {
+        let Rejection::Caller(mut rejection) = rejection else { return refusal(None) };
+        if request.is_probe {
+            return Reply::Room(Vec::new());
+        }
+        let (call, candidates) = (request.call(), self.candidates(request));
+        let delays = candidates.iter().flatten().map(|it| it.deployment.full_for(&call, &request.prompts));
+        rejection.not_before(delays.min().unwrap_or_default());
+        let (rejected, _) = rejection.finish(&*self.observer);
         payers.count_rejection(&*self.observer);
         let mut refusal = Refusal::of_caller(&rejected.denied);
         refusal.message.extend(rejected.explanation.iter().flat_map(|explanation| [". ", *explanation]));
         Reply::Refused(refusal)
     }
+}
+
+/// Reserves for a request that has been queued before, and returns the reply if that fails. Unlike a new request, it
+/// keeps its deadline and its place, and a long queue does not reject it.
+async fn resume(
+    request: &Request,
+    callers: &CallerAdmission<'_>,
+    stand_in: Arc<Deployment>,
+    refuse: impl FnOnce(Rejection<'_>) -> Reply,
+) -> Option<Reply> {
+    let (levels, call) = ([vec![Candidate { id: "", deployment: stand_in }]], request.call());
+    let selector = Selector::new(levels.iter(), request.for_selector(&call), None).with_callers(callers);
+    let mut selector = selector.after_burst(request.waited).after(Duration::ZERO, true);
+    if selector.next().await.is_some() || selector.wait().await.is_some() {
+        return None;
+    }
+    Some(selector.rejection().map_or_else(|| refusal(None), |(_, rejection)| refuse(rejection)))
 }
 
 /// Tells a worker to reserve in its caller's limits again. That reservation has expired, or an earlier owner made it.

@@ -140,9 +140,10 @@ impl Pod {
     /// `priority` is the caller's class, and `caller` identifies it within that class. With `waits`, the request queues
     /// for refunds from in-flight requests if no deployment has capacity. Meanwhile it does not hold `paid`, a result
     /// of `pay`, and after a rejection that reservation may be empty. With `is_probe`, an empty list replaces `Denied`.
-    /// A request that queues again passes the seconds that it has `waited`.
+    /// A request that queues again passes the seconds that it has `waited` here, and `waited_for_caller` in `pay`.
     #[pyo3(signature = (
-        levels, api, body, priority = None, caller = None, waits = false, paid = None, is_probe = false, waited = 0.0
+        levels, api, body, priority = None, caller = None, waits = false, paid = None, is_probe = false, waited = 0.0,
+        waited_for_caller = 0.0
     ))]
     #[expect(clippy::too_many_arguments, reason = "they are keywords in Python")]
     fn reserve<'py>(
@@ -157,16 +158,23 @@ impl Pod {
         paid: Option<u64>,
         is_probe: bool,
         waited: f64,
+        waited_for_caller: f64,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let waited = Duration::try_from_secs_f64(waited).unwrap_or_default();
+        let [waited, waited_for_caller] =
+            [waited, waited_for_caller].map(|it| Duration::try_from_secs_f64(it).unwrap_or_default());
         self.submit(py, levels, api, body, move |request| {
-            WorkerRequest::Reserve(Request { class: priority, caller, waits, waited, paid, is_probe, ..request })
+            let request = Request { waits, waited, waited_for_caller, ..request };
+            WorkerRequest::Reserve(Request { class: priority, caller, paid, is_probe, ..request })
         })
     }
 
     /// Reserves against all of the per-caller limits in `payers` (a JSON list), or none. Returns an awaitable of the
     /// reservation id, or raises `Denied`. `deployments` are those that may serve the request.
-    #[pyo3(signature = (payers, api, body, deployments = None))]
+    /// `undeclared_waits` is a JSON object with the waits of those that have no limits. The rest is as in `reserve`.
+    #[pyo3(signature = (
+        payers, api, body, deployments = None, undeclared_waits = "{}", waits = false, is_probe = false, waited = 0.0
+    ))]
+    #[expect(clippy::too_many_arguments, reason = "they are keywords in Python")]
     fn pay<'py>(
         &self,
         py: Python<'py>,
@@ -174,10 +182,20 @@ impl Pod {
         api: &str,
         body: &str,
         deployments: Option<Vec<String>>,
+        undeclared_waits: &str,
+        waits: bool,
+        is_probe: bool,
+        waited: f64,
     ) -> PyResult<Bound<'py, PyAny>> {
         let payers: Vec<Payer> =
             serde_json::from_str(payers).map_err(|error| PyValueError::new_err(error.to_string()))?;
-        self.submit(py, Vec::from_iter(deployments), api, body, move |request| WorkerRequest::Pay { request, payers })
+        let undeclared_waits =
+            serde_json::from_str(undeclared_waits).map_err(|error| PyValueError::new_err(error.to_string()))?;
+        let waited = Duration::try_from_secs_f64(waited).unwrap_or_default();
+        self.submit(py, Vec::from_iter(deployments), api, body, move |request| WorkerRequest::Pay {
+            request: Request { undeclared_waits, waits, is_probe, waited, ..request },
+            payers,
+        })
     }
 
     /// Returns an awaitable of the deployments that have capacity. Raises `Denied` if there are none, unless `waits` is
