@@ -153,6 +153,7 @@ class Fleet:
         is_quotum: bool = True,
         version: Path | None = None,
         modules: dict[str, str] | None = None,
+        environment: dict[str, str] | None = None,
     ) -> None:
         self.stub = Stub()
         self.is_quotum = is_quotum
@@ -166,6 +167,7 @@ class Fleet:
                     "QUOTUM_SEEDS": ",".join(seeds),
                     "QUOTUM_GOSSIP_LISTEN": own,
                     "QUOTUM_ADMIN_LISTEN": f"127.0.0.1:{admin}",
+                    **(environment or {}),
                 },
                 version=version,
                 modules=modules or {},
