@@ -52,6 +52,8 @@ pub(crate) enum Clients {
     Workers { count: u64 },
     /// One such worker, whose `retry-after` values are checked.
     Single,
+    /// Batches of this many requests at once, each at an idle limit. Their `retry-after` values are checked.
+    Parallel { count: u64 },
     /// Requests arrive independently, and each is retried at most `retries` times.
     Poisson { per_second: f64, retries: u64 },
 }

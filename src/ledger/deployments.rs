@@ -101,8 +101,9 @@ impl Ledger {
         limit: LimitNo,
         class: ClassNo,
         quota: crate::quota::Quota,
+        response_time: std::time::Duration,
     ) -> Option<crate::protocols::deployments::ops::standing::Prospects> {
-        self.deployments.prospects(&self.fleet, limit, class, quota)
+        self.deployments.prospects(&self.fleet, limit, class, quota, response_time)
     }
 
     pub(crate) fn revise(&mut self, limit: LimitNo, ticket: Ticket, estimate: UsageEstimate, now: Timestamp) -> bool {

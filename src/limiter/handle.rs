@@ -118,9 +118,13 @@ impl Handle {
     }
 
     #[cfg(feature = "tower")]
-    pub(crate) fn prospects(&self, quota: Quota) -> Option<crate::protocols::deployments::ops::standing::Prospects> {
+    pub(crate) fn prospects(
+        &self,
+        quota: Quota,
+        response_time: Duration,
+    ) -> Option<crate::protocols::deployments::ops::standing::Prospects> {
         let deployment = &self.current().deployment;
-        deployment.inner.lock().ledger.prospects(deployment.limit, deployment.class, quota)
+        deployment.inner.lock().ledger.prospects(deployment.limit, deployment.class, quota, response_time)
     }
 
     /// Returns whether requests may wait, which they may not in a pod that is shutting down.

@@ -343,3 +343,34 @@ fn a_burst_waits_at_a_pod_whose_share_another_has_fetched() {
     fleet.run(10);
     assert!(matches!(poll(&mut later, &wakes), Poll::Ready(Ok(_))));
 }
+
+#[test]
+fn burst_of_slow_responses_that_fits_is_served_if_it_reaches_the_pods_in_turn() {
+    let mut failed = Vec::new();
+    for start in crate::size::cases([10_000, 25_000, 40_000, 50_000, 57_000, 59_000, 59_500, 59_800]) {
+        let mut simulation = Simulation::with(
+            3,
+            Quota::tokens(100_000).per_minute(),
+            Tokenizer::Bytes,
+            |_| 15_000.0,
+            |fleet| {
+                fleet.policy.edge = Duration::from_millis(250);
+            },
+        );
+        for number in 0..84 {
+            simulation.run_until(MINUTE + start + 10 * number);
+            simulation
+                .send(number as usize / 28, Request { bytes: 400.0, max_tokens: None, prompt: 100.0, output: 200.0 });
+        }
+        simulation.decide_all();
+        // The end of a minute can cost a round of responses, so that the last request runs out of `burst_wait`.
+        failed.extend(
+            simulation
+                .rejected
+                .first()
+                .filter(|waited| **waited < 50_000 || simulation.rejected.len() > 1)
+                .map(|waited| (start, simulation.rejected.len(), *waited)),
+        );
+    }
+    assert_eq!(failed, [], "the start of each burst, its rejections, and the first one's wait");
+}

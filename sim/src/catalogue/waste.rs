@@ -31,6 +31,17 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         draw: retry_after,
         requires: Requires { sometimes: &[("retry succeeded", 0.5), ("early retry failed", 0.3)], ..Requires::NOTHING },
     },
+    Scenario {
+        name: "retry-after-parallel",
+        description: "no faults, parallel clients: `retry-after` is short if they fit, and one of them then succeeds",
+        max_seeds: u64::MAX,
+        twice_every: 25,
+        draw: retry_after_parallel,
+        requires: Requires {
+            sometimes: &[("retry succeeded", 0.3), ("a batch that fits was rejected", 0.1)],
+            ..Requires::NOTHING
+        },
+    },
 ];
 
 const CLASSES: [&[(&str, u32)]; 3] = [&[("a", 1)], &[("a", 1), ("b", 1)], &[("prod", 7), ("dev", 3), ("batch", 0)]];
@@ -102,6 +113,24 @@ fn retry_after(seed: u64) -> Plan {
     plan.wait = rng.pick(&[WAIT, Duration::from_millis(250)]);
     plan.settings.first_window = FirstWindow::Admit;
     plan.end = 6 * plan.window() - plan.phase;
+    plan.storm = plan.end;
+    plan
+}
+
+fn retry_after_parallel(seed: u64) -> Plan {
+    let (mut plan, rng) = (retry_after(seed), &mut Rng::stream(seed, "parallel"));
+    plan.quotas = quotas(rng, Quota::tokens(100_000).per(Duration::from_secs(20)), Profile::none());
+    let (largest, (parts, count)) =
+        (plan.quotas[0].largest_claim(), rng.pick(&[(20, 6), (50, 15), (400, 60), (20, 40)]));
+    plan.traffic = plan.traffic.map(|single| Traffic {
+        provider: Profile::none().name,
+        reserve: rng.pick(&[Reserve::Auto, Reserve::Auto, Reserve::Bound]),
+        sizes: Sizes::Equal { prompt: largest / parts, output: 100 },
+        max_tokens: Some(largest / 5),
+        clients: Clients::Parallel { count },
+        ..single
+    });
+    plan.end += 4 * plan.window();
     plan.storm = plan.end;
     plan
 }

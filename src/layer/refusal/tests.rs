@@ -120,3 +120,17 @@ fn durations_use_openai_format() {
         assert_eq!(go_duration(Duration::from_millis(ms)), text);
     }
 }
+
+#[test]
+fn a_long_delay_forbids_a_retry_but_stays_a_429_in_every_api() {
+    for format in [ErrorFormat::OpenAi, ErrorFormat::Anthropic, ErrorFormat::Gemini, ErrorFormat::Bedrock] {
+        let [short, long] =
+            [600, 601].map(|it| upstream_backoff("m", "d", Duration::from_secs(it)).response::<String>(format));
+        assert_eq!(
+            [&short, &long].map(|it| (it.status().as_u16(), it.headers().contains_key(SHOULD_RETRY))),
+            [(429, false), (429, true)]
+        );
+        assert_eq!(long.headers().get(AWS_ERROR_TYPE), short.headers().get(AWS_ERROR_TYPE));
+        assert_eq!(long.headers()[header::RETRY_AFTER], "601");
+    }
+}

@@ -359,8 +359,7 @@ impl Caller {
             }
             RejectReason::Unanswered => {
                 // In a long window, refunds at the reachable pods may make room without the lost one.
-                let reachable = standing.spendable.saturating_add(standing.margin_reachable);
-                let is_lost = (is_short || reachable.saturating_add(usage.in_flight) < requested)
+                let is_lost = (is_short || standing.spendable.saturating_add(usage.in_flight) < requested)
                     && self.of.inner.lock().ledger.fleet().has_lost_peer(now);
                 let retry_after = retry_after.min(if is_lost { MAX_OBEYED_DELAY } else { RETRY });
                 let why = match &limited.accounts {

@@ -277,3 +277,22 @@ async fn status_500_charges_the_prompt_bound_and_503_the_estimate() {
         assert!(expected.contains(&charged), "{status}: {charged}");
     }
 }
+
+#[tokio::test]
+async fn slow_start_lowers_reservations_only_in_short_windows_and_without_max_tokens() {
+    let with_daily = format!("{LIMIT} }}, {{ unit: tokens, amount: 25000, window: 1d");
+    // Without slow start, about 19 requests of 1,025 tokens fit the minute. The day has room for about 24.
+    for (limit, fields, max_tokens, expected) in [
+        (LIMIT, "", None, 30..=30),
+        (&with_daily, "", None, 23..=25),
+        (LIMIT, "", Some(1_000), 18..=20),
+        (LIMIT, "reserve: bound, default_max_tokens: 1000", None, 18..=20),
+    ] {
+        let tenants = Tenants::new(limit, fields).await;
+        for _ in 0..15 {
+            TestResponse::of(tenants.start("alice", &ask(10, None), (10, 10)).await).await;
+        }
+        let admitted = tenants.at_once(&ask(10, max_tokens), (10, 10)).await;
+        assert!(expected.contains(&admitted), "{admitted}: {limit}, {fields}, {max_tokens:?}");
+    }
+}

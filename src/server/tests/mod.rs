@@ -34,6 +34,7 @@ mod provisioned;
 mod queued;
 mod refusals;
 mod released_log;
+mod retry_times;
 mod routing;
 mod settlement;
 mod sidecar;

@@ -10,6 +10,8 @@
 
 pub mod faults;
 #[cfg(feature = "tower")]
+pub mod keys;
+#[cfg(feature = "tower")]
 pub mod requests;
 #[cfg(feature = "tower")]
 pub mod responses;

@@ -7,14 +7,17 @@ use std::task::Poll;
 use std::time::Duration;
 
 use quotum::Quota;
+use quotum::layer::admission::callers::CallerAdmission;
 use quotum::layer::admission::choose::BURST_WAIT;
 pub use quotum::layer::admission::choose::WAIT;
 use quotum::layer::admission::deployment::{Deployment, Settings};
 use quotum::layer::admission::selector::{self, Candidate, Rejection, Selector};
-use quotum::layer::parts::{Charge, Profile, Prompts};
+use quotum::layer::admission::wait_time::MaxWaits;
+use quotum::layer::parts::{Charge, Demand, Profile, Prompts};
 use quotum::layer::{Metering, Reserve, Tokenizer};
 use quotum::ledger::{Directory, RosterSettings};
 
+use super::keys::Key;
 use super::requests::{Request, Rng};
 use super::responses::{Reply, Response};
 use super::{Fleet, WakeCount, address, poll};
@@ -80,6 +83,8 @@ pub struct Simulation {
     pub used: u64,
     /// How many messages the pods have sent.
     pub messages: usize,
+    /// The key that all requests use, if it has a limit.
+    pub key: Option<Key>,
 }
 
 impl Simulation {
@@ -121,6 +126,7 @@ impl Simulation {
             rejected: Vec::new(),
             used: 0,
             messages: 0,
+            key: None,
         }
     }
 
@@ -140,6 +146,7 @@ impl Simulation {
             self.backends = (0..self.fleet.pods.len()).map(|pod| self.backend(pod)).collect();
         }
         let (backend, (class, caller)) = (Rc::clone(&self.backends[pod]), self.sender);
+        let payers = self.key.as_ref().map(|key| Rc::clone(&key.payers[pod])).unwrap_or_default();
         let decision = Box::pin(async move {
             let (call, counted, meter) = (&request.call(), request.prompt as u64 + 8, &backend.0.meter);
             let prompts = &match meter.tokenizer_for(call) {
@@ -148,9 +155,16 @@ impl Simulation {
             };
             let request =
                 selector::Request { call, prompts, class, caller, sender: 0, account: 0, gateway_headers: None };
-            let mut selector = Selector::new([[&*backend]].into_iter(), request, None).sole_option(true);
+            let mut callers = CallerAdmission::of(&payers, Demand::new((call, prompts), [&**meter]), Vec::new(), &());
+            callers.reserve(|| MaxWaits::of([&backend.0])).await.map_err(|_| None)?;
+            let mut selector =
+                Selector::new([[&*backend]].into_iter(), request, None).with_callers(&callers).sole_option(true);
             match (selector.next().await, selector.rejection()) {
-                (Some(granted), _) => Ok(Charge::new(granted.permit, Arc::clone(meter), Arc::new(()), (call, prompts))),
+                (Some(granted), _) => {
+                    let mut charge = Charge::new(granted.permit, Arc::clone(meter), Arc::new(()), (call, prompts));
+                    callers.start_attempt(&mut charge);
+                    Ok(charge)
+                }
                 (_, Some((_, Rejection::Denied(.., denied)))) => Err(denied.retry_after()),
                 _ => Err(None),
             }
@@ -168,6 +182,7 @@ impl Simulation {
     fn poll_request(&mut self, mut pending: PendingRequest) {
         let (now, wakes) = (self.fleet.now_ms, pending.wakes.count());
         let is_woken = pending.polled_at.replace(wakes) != Some(wakes);
+        let _runtime = self.key.as_ref().filter(|_| is_woken).map(|key| key.runtime.enter());
         let polled = if is_woken { poll(&mut pending.decision, &pending.wakes) } else { Poll::Pending };
         let Poll::Ready(charge) = polled else { return self.waiting.push(pending) };
         let charge = charge.map_err(|retry_after| self.retry_afters.extend(retry_after)).ok();
@@ -183,6 +198,7 @@ impl Simulation {
         self.fleet.settle();
         self.messages += self.fleet.sent.drain(..).count();
         self.fleet.pass(STEP_MS);
+        self.key.iter().for_each(|key| key.pass(STEP_MS));
         let now = self.fleet.now_ms;
         self.in_flight.retain_mut(|response| response.read(now));
         for pod in &self.fleet.pods {

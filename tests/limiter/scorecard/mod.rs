@@ -25,6 +25,12 @@ fn at_provider(name: &str, workload: Workload) -> Row {
     Row { provider: Profile::named(name).expect("a known provider"), ..Row::of(workload) }
 }
 
+fn of_a_key(workload: Workload) -> Row {
+    let row = Row { is_of_key: true, ..Row::of(workload) };
+    let slowly = |request: &Request| (14_500.0 + 6.0 * request.output).max(15_000.0);
+    if workload.name.starts_with("Slow") { Row { latency: slowly, ..row } } else { row }
+}
+
 fn rows() -> Vec<Row> {
     let mut rows = Vec::new();
     for workload in [JOB, CHATS, CHAT_OVERLOAD] {
@@ -51,6 +57,7 @@ fn rows() -> Vec<Row> {
         Row::of(LONG_BATCH),
     ];
     rows.extend(batches.map(|row| Row { wait: Some(std::time::Duration::from_secs(600)), ..row }));
+    rows.extend(OF_A_KEY.map(of_a_key));
     rows
 }
 
@@ -110,5 +117,32 @@ fn traffic_that_fits_is_served() {
     {
         let score = row.run(Reserve::Auto, SEEDS[0]);
         assert!(score.wasted <= 0.01, "{}: {score:?}", row.workload.name);
+    }
+}
+
+#[test]
+fn traffic_far_below_a_keys_limit_is_served() {
+    for row in cases([0, 4, 6].map(|index| of_a_key(OF_A_KEY[index]))) {
+        let (decisions, _) = row.decisions(Reserve::Auto, SEEDS[0]);
+        let rejected = decisions.iter().filter(|decision| decision.admitted.is_none()).count();
+        assert!(100 * rejected <= decisions.len(), "{}: {rejected} of {}", row.workload.name, decisions.len());
+    }
+}
+
+#[test]
+#[ignore = "study: half an hour of simulated load"]
+fn a_key_that_alternates_tiny_and_long_responses_gets_at_most_110_percent() {
+    for workload in [alternating::<1_000>(), alternating::<2_000>(), alternating::<4_000>()] {
+        for pods in [1, 3] {
+            let (decisions, _) = Row { pods, ..of_a_key(workload) }.decisions(Reserve::Auto, SEEDS[0]);
+            let mut minutes = std::collections::BTreeMap::<u64, u64>::new();
+            for Decision { request, admitted, .. } in decisions {
+                admitted.inspect(|at| *minutes.entry(at / 60_000).or_default() += request.usage().total);
+            }
+            let [total, fullest] = [minutes.values().sum(), *minutes.values().max().unwrap()].map(|it: u64| it / 1_000);
+            println!("{pods} pods: {}% in total, and {fullest}% in the fullest minute", total / 30);
+            assert!(fullest > 110, "slow start was not misled: {minutes:?}");
+            assert!(total <= 110 * 30, "{minutes:?}");
+        }
     }
 }

@@ -8,6 +8,7 @@ use quotum::{Policy, Quota};
 
 use super::provider::{Level, WINDOW_MS, counted};
 use super::workloads::{MEASURED, Traffic, Workload};
+use crate::fleet::keys::Key;
 use crate::fleet::requests::{Request, Rng};
 use crate::fleet::responses::Reply;
 use crate::fleet::simulation::{Decision, Latency, MINUTE, Simulation};
@@ -19,6 +20,8 @@ pub(super) struct Row {
     pub(super) pods: usize,
     pub(super) provider: &'static Profile,
     pub(super) is_sliding: bool,
+    /// Whether the limit is that of the key which sends all requests. The deployment then has plenty.
+    pub(super) is_of_key: bool,
     /// If false, requests wait only for quota from peers, as in a tower layer without `burst_wait`.
     pub(super) waits: bool,
     /// The deployment's `wait`, if it is set. The ideal limiter then queues as long.
@@ -48,6 +51,7 @@ impl Row {
             pods: 3,
             provider: Profile::none(),
             is_sliding: false,
+            is_of_key: false,
             waits: true,
             wait: None,
             latency,
@@ -60,6 +64,7 @@ impl Row {
             Some(format!("{}k", self.limit / 1_000)),
             (self.pods != 3).then(|| format!("{} pod{}", self.pods, if self.pods == 1 { "" } else { "s" })),
             (self.provider != Profile::none()).then(|| format!("`{}`", self.provider.name)),
+            self.is_of_key.then(|| "a key's".to_owned()),
             self.is_sliding.then(|| "sliding".to_owned()),
             self.wait.map(|wait| format!("`wait: {wait:?}`")),
             (!self.waits).then(|| "no waiting".to_owned()),
@@ -77,13 +82,20 @@ impl Row {
     }
 
     pub(super) fn run(&self, reserve: Reserve, seed: u64) -> Score {
+        let (decisions, start) = self.decisions(reserve, seed);
+        self.score(decisions, start)
+    }
+
+    /// Runs the workload. Returns every decision, and the time at which the measurement begins.
+    pub(super) fn decisions(&self, reserve: Reserve, seed: u64) -> (Vec<Decision>, u64) {
         let cost = |request: &Request, reply| self.cost(request, reply);
         let mut traffic = Traffic { rng: Rng(seed), cost: &cost, reply: Reply::Whole, arrivals: Vec::new() };
         (self.workload.traffic)(&mut traffic);
         let Traffic { mut rng, mut arrivals, .. } = traffic;
         arrivals.sort_by(|a, b| a.0.total_cmp(&b.0));
 
-        let mut simulation = Simulation::with(self.pods, self.quota(), Tokenizer::Bytes, self.latency, |fleet| {
+        let quota = if self.is_of_key { Quota::tokens(1_000 * self.limit).per_minute() } else { self.quota() };
+        let mut simulation = Simulation::with(self.pods, quota, Tokenizer::Bytes, self.latency, |fleet| {
             fleet.second_quota = paired_bucket(self.quota()).filter(|_| self.provider.pairs_buckets());
             fleet.policy.edge = Policy::default().edge;
             fleet.policy.wait = self.wait.unwrap_or(fleet.policy.wait);
@@ -91,6 +103,7 @@ impl Row {
                 fleet.policy.wait = Policy::default().wait;
             }
         });
+        simulation.key = self.is_of_key.then(|| Key::new(&simulation.fleet, self.quota()));
         (simulation.reserve, simulation.profile) = (reserve, self.provider);
         simulation.burst_wait = self.wait.unwrap_or(simulation.burst_wait);
         if !self.waits {
@@ -104,7 +117,7 @@ impl Row {
             simulation.send_for(rng.between(0.0, self.pods as f64) as usize, request, reply);
         }
         simulation.decide_all();
-        self.score(simulation.decisions, start)
+        (simulation.decisions, start)
     }
 
     /// Scores decisions, which are in the order in which they were made. The measurement begins at `start`.

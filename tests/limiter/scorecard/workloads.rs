@@ -155,6 +155,36 @@ pub(super) const FIRST_UNCAPPED_BURST: Workload =
         it.burst(OVERLOAD, 5.0, &sized(100.0, 1_000.0, 0.6, None))
     });
 
+fn short_chat(max_tokens: Option<u64>) -> impl Fn(&mut Rng) -> Request {
+    sized(100.0, 160.0, 0.6, max_tokens)
+}
+
+/// Traffic under a key's limit, in pairs: one that fits, and one that looks the same until its responses end.
+pub(super) const OF_A_KEY: [Workload; 8] = [
+    workload("Slow chats at 36%, no `max_tokens`", 100_000, |it| it.steady(0.36, MEASURED, &short_chat(None))),
+    workload("Slow chats at 18%, then a job, no `max_tokens`", 100_000, |it| {
+        it.steady(0.18, ALWAYS, &short_chat(None)).burst(OVERLOAD, 5.0, &job(None))
+    }),
+    workload("Slow chats at 70%, no `max_tokens`", 100_000, |it| it.steady(0.7, MEASURED, &short_chat(None))),
+    workload("Slow chats at 55%, then a job, no `max_tokens`", 100_000, |it| {
+        it.steady(0.55, ALWAYS, &short_chat(None)).burst(OVERLOAD, 5.0, &job(None))
+    }),
+    workload("100 short chats at once, no `max_tokens`", 100_000, |it| it.burst(0.3, 5.0, &short_chat(None))),
+    workload("100 outputs of 3,000 at once, no `max_tokens`", 100_000, |it| it.burst(3.3, 5.0, &job(None))),
+    workload("100 short chats at once", 100_000, |it| it.burst(0.3, 5.0, &short_chat(Some(4_096)))),
+    workload("100 outputs of 3,000 at once", 100_000, |it| it.burst(3.3, 5.0, &job(Some(4_096)))),
+];
+
+/// In each minute of half an hour, tiny responses that prove as many long ones as they can.
+pub(super) fn alternating<const OUTPUT: u32>() -> Workload {
+    workload("Tiny and long responses in turn", 100_000, |it| {
+        (0..30).map(|minute| 60.0 * f64::from(minute)).fold(it, |it, at| {
+            it.add(0.03, at + 1.0..at + 3.0, &sized(5.0, 5.0, 0.0, None));
+            it.add(f64::from(OUTPUT) / 500.0, at + 3.4..at + 3.6, &sized(5.0, OUTPUT.into(), 0.0, None))
+        })
+    })
+}
+
 /// The workloads that run only at their own limit.
 pub(super) const OTHERS: [Workload; 20] = [
     workload("Chats, then a job, no `max_tokens`", 450_000, |it| it.background(None).burst(OVERLOAD, 5.0, &job(None))),

@@ -148,6 +148,10 @@ impl Shared {
             }
             let (limiter, key_file) = (book.limiter(), self.settings.key_file.clone());
             limiter.set_lost_pods(self.settings.lost_pods);
+            if self.direct.is_none() {
+                // LiteLLM may load a model with a daily limit from its database after the pod has joined.
+                limiter.with_ledger(|ledger, _| ledger.expect_daily_limits());
+            }
             let joined =
                 self.until_stopped(join(&limiter, config, admin_port.as_ref(), key_file, &self.telemetry)).await;
             *lock(&self.cluster) = joined.transpose().map_err(|error| {

@@ -51,11 +51,9 @@ class Case:
     seconds: int
     max_tokens: int | None = None
     stream: bool = False
-    # Set only where docs/litellm.md names it as the cure.
-    wait: str | None = None
 
     def __str__(self) -> str:
-        parts = (self.shape, *self.limits.split(), f"{self.seconds}s", self.max_tokens, self.stream and "stream", self.wait)
+        parts = (self.shape, *self.limits.split(), f"{self.seconds}s", self.max_tokens, self.stream and "stream")
         return "-".join(str(part) for part in parts if part)
 
     def arrivals(self) -> list[float]:
@@ -66,9 +64,8 @@ class Case:
 
     def models(self, base: str) -> Iterator[dict[str, Any]]:
         limits = {"tpm": TPM, "rpm": RPM} if "model" in self.limits else {}
-        about = {"quotum": {"wait": self.wait}} if self.wait else {}
         for name in [str(self), f"{self}-spare"] if "fallback" in self.limits else [str(self)]:
-            yield deployment(base, number=f"id-{name}", model=name, name="openai/gpt-4o", about=about, **limits)
+            yield deployment(base, number=f"id-{name}", model=name, name="openai/gpt-4o", **limits)
 
 
 CASES = [
@@ -81,9 +78,9 @@ CASES = [
     Case("burst", "key", 4),
     Case("burst", "key", 15, stream=True),
     Case("burst", "team", 15),
-    Case("burst", "model", 15, stream=True, wait="2m"),
+    Case("burst", "model", 15, stream=True),
     Case("burst", "model fallback", 15),
-    Case("burst", "key team model", 15, wait="2m"),
+    Case("burst", "key team model", 15),
     Case("burst", "key team model fallback", 4, stream=True),
     Case("burst", "team model", 15, max_tokens=300),
     Case("burst", "key model", 15, max_tokens=4_096),

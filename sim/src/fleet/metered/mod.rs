@@ -19,7 +19,7 @@ use quotum::layer::{Call, Metering};
 use quotum::{Handle, Permit};
 
 use crate::rng::Rng;
-use crate::traffic::{Tokens, Traffic};
+use crate::traffic::{Clients, Tokens, Traffic};
 
 /// An action of the clients.
 #[derive(Debug)]
@@ -48,6 +48,8 @@ enum Attempt {
     First,
     Early,
     InTime,
+    /// The retry of a parallel request, which was rejected when this many had been admitted.
+    After(u64),
 }
 
 /// The tokens that the provider counted in the measured windows.
@@ -67,6 +69,7 @@ pub(super) struct MeteredClients {
     /// The replica, the tokens and the charge of each request in flight.
     in_flight: BTreeMap<u64, (usize, Tokens, Charge)>,
     jobs: u64,
+    admitted: u64,
     /// When each replica last settled a request.
     settled: BTreeMap<usize, crate::Micros>,
     canary: Option<crate::canary::Canary>,
@@ -100,7 +103,12 @@ impl Backend {
             metering: Metering { reserve, tokenizer, cached_input: profile.cached_input, ..Metering::default() },
             counting: profile.counting,
             model: "",
-            burst_wait: BURST_WAIT,
+            // Parallel clients have a configured `wait`, which also applies in a burst.
+            burst_wait: if matches!(traffic.clients, Clients::Parallel { .. }) {
+                handle.policy().wait
+            } else {
+                BURST_WAIT
+            },
             profile,
         };
         Self(Deployment::new(handle.clone(), settings, None))

@@ -1,7 +1,7 @@
-//! The oracle for `retry-after`, in a healthy fleet with a single client.
+//! The oracle for `retry-after`, in a healthy fleet.
 //!
-//! After each rejection, the request is sent twice more: shortly before the time that it was told, and at that time. The
-//! early attempt must fail, and the other must succeed.
+//! After each rejection, a single client sends its request twice more: shortly before the time that it was given, and at
+//! that time. The early attempt must fail, and the other must succeed.
 
 use quotum::ledger::WindowKind;
 
@@ -9,17 +9,37 @@ use super::{Attempt, Job, Step};
 use crate::Micros;
 use crate::canary::Canary;
 use crate::fleet::world::World;
+use crate::traffic::{Clients, Traffic};
 
 const INVARIANT: &str = "retry-after is true";
 
 /// The boundary guard and a few gossip rounds.
 const SLACK: Micros = 500_000;
 
+/// The longest delay that counts on refunds, given responses of under a second: 2 s, and some slack.
+const UNTIL_REFUNDS: Micros = 2_000_000 + SLACK;
+
 impl World {
+    /// Parallel requests compete, so a retry may fail, but only if another request has been admitted in its place. And if
+    /// the whole batch needs at most half of the limit, nothing but refunds is worth waiting for.
+    pub(super) fn check_parallel_retry(&mut self, traffic: &Traffic, job: Job, retry_after: Micros) {
+        let (Clients::Parallel { count }, admitted) = (traffic.clients, self.metered.admitted) else { return };
+        if matches!(job.attempt, Attempt::After(earlier) if earlier == admitted) && self.metered.in_flight.is_empty() {
+            self.oracle.violated(self.at, INVARIANT, || format!("{job:?} was rejected again, with no other admitted"));
+        }
+        if self.plan.quotas.iter().all(|quota| 2 * count * traffic.counted(job.tokens) <= quota.largest_claim()) {
+            self.reach("a batch that fits was rejected");
+            if retry_after > UNTIL_REFUNDS {
+                self.oracle.violated(self.at, INVARIANT, || format!("{job:?} fits, but must wait {retry_after} us"));
+            }
+        }
+        self.schedule_metered(retry_after, Step::Retry(Job { attempt: Attempt::After(admitted), ..job }));
+    }
+
     pub(super) fn check_admitted_retry(&mut self, job: &Job) {
         match job.attempt {
             Attempt::Early => self.oracle.violated(self.at, INVARIANT, || format!("{job:?} succeeded much earlier")),
-            Attempt::InTime => self.reach("retry succeeded"),
+            Attempt::InTime | Attempt::After(_) => self.reach("retry succeeded"),
             Attempt::First => {}
         }
     }
@@ -30,7 +50,7 @@ impl World {
             Attempt::InTime => {
                 return self.oracle.violated(self.at, INVARIANT, || format!("{job:?} was rejected again"));
             }
-            Attempt::First => {}
+            Attempt::First | Attempt::After(_) => {}
         }
         let delay = match self.metered.canary {
             Some(Canary::RetryAfterHalved) => retry_after / 2,

@@ -21,10 +21,21 @@ impl World {
     /// Schedules the first requests, for a time at which all pods run.
     pub(in crate::fleet) fn start_metered(&mut self, traffic: &Traffic) {
         let mut rng = Rng::stream(self.plan.seed, "first requests");
-        let count = if let Clients::Workers { count } = traffic.clients { count } else { 1 };
+        let count = match traffic.clients {
+            Clients::Workers { count } => count,
+            Clients::Parallel { count } => return self.schedule_batch(count),
+            _ => 1,
+        };
         for _ in 0..count {
             self.schedule_metered(self.plan.start_spread + rng.below(traffic.response_time), Step::Arrive);
         }
+    }
+
+    /// Schedules requests for one moment, at which the limit has been idle for over a window.
+    fn schedule_batch(&mut self, count: u64) {
+        let (window, mut rng) = (self.plan.window(), Rng::stream(self.plan.seed ^ self.at, "batch"));
+        let after = self.plan.start_spread + 2 * window + rng.below(window);
+        (0..count).for_each(|_| self.schedule_metered(after + rng.below(20_000), Step::Arrive));
     }
 
     pub(super) fn schedule_metered(&mut self, after: Micros, step: Step) {
@@ -40,7 +51,7 @@ impl World {
                 let number = self.metered.jobs;
                 let mut rng = Rng::stream(crate::rng::mix(self.plan.seed) ^ number, "request");
                 let retries = match traffic.clients {
-                    Clients::Workers { .. } | Clients::Single => u64::MAX,
+                    Clients::Workers { .. } | Clients::Single | Clients::Parallel { .. } => u64::MAX,
                     Clients::Poisson { per_second, retries } => {
                         self.schedule_metered(rng.exponential(1e6 / per_second) as Micros, Step::Arrive);
                         retries
@@ -89,6 +100,12 @@ impl World {
     fn start_job(&mut self, traffic: &Traffic, replica: usize, ticket: u64, job: &Job, permit: Permit<'static>) {
         let (reserved, counted) = (permit.claim().amount(Unit::Tokens), traffic.counted(job.tokens));
         self.check_admitted_retry(job);
+        self.metered.admitted += 1;
+        if let Clients::Parallel { count } = traffic.clients
+            && self.metered.admitted.is_multiple_of(count)
+        {
+            self.schedule_batch(count);
+        }
         self.trace.note(&[9, replica as u64, job.number, reserved]);
         self.line(Some(replica), || format!("admits request {} for {reserved}, which counts {counted}", job.number));
         self.waits.push(permit.waited().as_micros() as Micros);
@@ -115,6 +132,9 @@ impl World {
         match retry_after_ms.filter(|_| job.retries > 0) {
             Some(ms) if matches!(traffic.clients, Clients::Single) => {
                 self.check_rejected_retry(replica, job, ms * 1_000)
+            }
+            Some(ms) if matches!(traffic.clients, Clients::Parallel { .. }) => {
+                self.check_parallel_retry(traffic, job, ms * 1_000)
             }
             Some(ms) => {
                 let own_delay = traffic.retry_delay.map(|delay| job.rng.between(delay * 3 / 4, delay));

@@ -17,7 +17,7 @@ pub(super) fn correct(denied: &mut Denied, deployment: &Deployment, handle: &Han
         *retry_after = turn_after_stop(deployment, reserver).unwrap_or(RETRY_ELSEWHERE.min(*retry_after));
     }
     let request = &reserver.request;
-    let Some(prospects) = handle.prospects(denied.by()) else { return };
+    let Some(prospects) = handle.prospects(denied.by(), deployment.meter.time_to_refunds()) else { return };
     match denied {
         Denied::Unreachable { why: Obstacle::PeersSilent, retry_after, .. } => {
             // A pod that has only just gone silent is likely to come back.
@@ -25,21 +25,31 @@ pub(super) fn correct(denied: &mut Denied, deployment: &Deployment, handle: &Han
                 (*retry_after).min(if prospects.has_lost_peer { MAX_OBEYED_DELAY } else { UNREACHABLE_AFTER });
         }
         Denied::Exhausted { standing, retry_after } => {
-            let (unit, outlook) = (standing.quota.unit(), deployment.meter.outlook(request.call, request.prompts));
+            let (unit, mut outlook) = (standing.quota.unit(), deployment.meter.outlook(request.call, request.prompts));
+            // Queued requests, and those that peers have admitted with this pod's quota, are taken to refund as much
+            // as this one will.
+            let (claim, usage) = (outlook.claim.amount(unit), outlook.likely.amount(unit));
+            let unused = |amount: u64| (amount as f64 * (1.0 - usage as f64 / claim.max(1) as f64)) as u64;
+            let queued =
+                prospects.queued.amount(unit).saturating_sub(unused(prospects.queued_without_estimate.amount(unit)));
+            let queued = prospects.queued.with(unit, queued);
+            outlook.back = outlook.back.with(unit, outlook.back.amount(unit).saturating_add(unused(prospects.lent)));
+            // As in a burst, a claim need not fit one pod's share, because the peers get refunds too.
+            if handle.pods() > 1 && claim > unused(standing.limit / handle.pods() as u64) {
+                outlook.claim = outlook.claim.with(unit, usage);
+            }
             let left = |it: &crate::Standing| {
                 let unit = it.quota.unit();
                 let available =
                     (it.spendable + it.margin_reachable).saturating_add(outlook.back.amount(unit).min(it.used));
-                available.checked_sub(
-                    prospects.queued.amount(unit).saturating_add(it.debt).saturating_add(outlook.claim.amount(unit)),
-                )
+                available
+                    .checked_sub(queued.amount(unit).saturating_add(it.debt).saturating_add(outlook.claim.amount(unit)))
             };
             if outlook.back.amount(unit) > 0
                 && handle.standings().iter().chain([&**standing]).all(|it| left(it).is_some())
             {
                 *retry_after = (*retry_after).min(deployment.meter.time_to_refunds());
             }
-            let usage = outlook.likely.amount(unit);
             let room =
                 Room { usage, now: left(standing).unwrap_or(0).saturating_add(usage), per_slice: prospects.per_slice };
             let caller = (request.class, request.caller, request.sender, request.account);

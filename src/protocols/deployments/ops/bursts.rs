@@ -38,8 +38,25 @@ impl Deployments {
                 .waited_ms(limit, request.class, clock.minus(request.waited))
                 .is_none_or(|ms| u64::from(ms) < MAX_BURST_AGE_MS)
             && self.queues.has_room_in_burst(limit, request.class, self.limits[limit].classes.configured().count())
-            && self.limits.in_force(limit, now).any(|key| self.burst_refunds(key, request, now) > 0)
+            && self.expects_refunds(limit, request, now)
             && self.will_have_capacity(fleet, limit, request, ahead(), now)
+    }
+
+    /// Returns the first queued request of a class, unless rejections show that its traffic does not fit.
+    fn first_of_fitting_burst(&self, limit: LimitNo, class: ClassNo, now: Timestamp) -> Option<&AdmissionRequest> {
+        let has_rejected = self.limits[limit].saturated.get(&class).is_some_and(|it| it.first_rejected(now).is_some());
+        self.queues.first_of(limit, class).filter(|_| !has_rejected)
+    }
+
+    /// Returns whether refunds will come, from requests in flight or from those queued ahead. At the start of a window
+    /// there are only the latter.
+    fn expects_refunds(&self, limit: LimitNo, request: &AdmissionRequest, now: Timestamp) -> bool {
+        let first = self.first_of_fitting_burst(limit, request.class, now);
+        self.limits.in_force(limit, now).any(|key| {
+            let claimed = |claim: Claim| self.limits.keys[key].claimed(&claim);
+            self.burst_refunds(key, request, now) > 0
+                || first.is_some_and(|first| claimed(first.expected_usage()) < claimed(first.claim))
+        })
     }
 
     /// Returns whether requests in flight will refund a large part of this replica's share.
@@ -123,8 +140,11 @@ impl Deployments {
         // requests refund the same fraction of their reservations as `request`.
         let claim = request.claim.amount(unit);
         let unused = claim.saturating_sub(request.expected_usage().amount(unit));
+        // Peers show no activity until their responses end, which in a burst can take longer than `wait`.
+        let burst = request.burst().filter(|_| self.first_of_fitting_burst(state.limit, request.class, now).is_some());
+        let silence = burst.map_or(request.wait, |burst| burst.wait.max(request.wait));
         let at_peers =
-            u128::from(self.net_transferred(key, request.wait, now)) * u128::from(unused) / u128::from(claim.max(1));
+            u128::from(self.net_transferred(key, silence, now)) * u128::from(unused) / u128::from(claim.max(1));
         here.saturating_add(at_peers as u64)
     }
 

@@ -240,13 +240,16 @@ impl Deployments {
         limit: LimitNo,
         class: ClassNo,
         quota: crate::quota::Quota,
+        response_time: Duration,
     ) -> Option<Prospects> {
         let now = fleet.time.now;
         let is_named = |key: &KeyNo| self.limits.keys[*key].version_at(now).quota == quota;
         let key = self.limits.in_force(limit, now).find(is_named)?;
         Some(Prospects {
+            lent: self.net_transferred(key, response_time, now),
             per_slice: (quota.slices().amount as f64 * self.own_part(fleet, key, now)).ceil() as u64,
             queued: self.queues.expected_usage(limit, class),
+            queued_without_estimate: self.queues.claims_without_estimate(limit, class),
             has_lost_peer: fleet.has_lost_peer(now),
         })
     }
@@ -259,5 +262,9 @@ pub(crate) struct Prospects {
     pub(crate) per_slice: u64,
     /// The expected usage of the queued requests.
     pub(crate) queued: crate::quota::Claim,
+    /// The part of that which is whole reservations, because those requests have no usage estimate.
+    pub(crate) queued_without_estimate: crate::quota::Claim,
     pub(crate) has_lost_peer: bool,
+    /// The quota that peers have fetched from this replica, unless they have been idle for a response time.
+    pub(crate) lent: u64,
 }

@@ -480,7 +480,12 @@ impl Deployments {
         let owned =
             if state.ring.has_classes() { owned.min(state.available_to(class, window.number(), now)) } else { owned };
         if let Some(own) = self.queues.waited_ms(state.limit, class, fleet.time.clock) {
-            let older = (request.waiting_ms, std::cmp::Reverse(from)) > (own, std::cmp::Reverse(fleet.roster.me()));
+            // The peer's request has aged in transit, so two queues of about the same age would both refuse. The replica
+            // that wins a tie is therefore credited with the transit time of both directions.
+            let transit =
+                fleet.peers.get(from).filter(|_| from < fleet.roster.me()).map_or(0, |peer| peer.rtt_ms as u32);
+            let older = (request.waiting_ms.saturating_add(transit), std::cmp::Reverse(from))
+                > (own, std::cmp::Reverse(fleet.roster.me()));
             if request.kind != RequestKind::Parked || !older || self.keeps_for_burst(key, class, own) {
                 return 0;
             }

@@ -366,6 +366,13 @@ impl WaitQueues {
             .fold(Claim::NOTHING, |sum, queued| sum.zip_with(queued.request.expected_usage(), u64::saturating_add))
     }
 
+    /// Returns the total claim of a class's queued requests that have no usage estimate.
+    #[cfg(feature = "tower")]
+    pub(crate) fn claims_without_estimate(&self, limit: LimitNo, class: ClassNo) -> Claim {
+        let plain = self.of(limit, class).filter(|queued| queued.request.burst().is_none());
+        plain.fold(Claim::NOTHING, |sum, queued| sum.zip_with(queued.request.claim, u64::saturating_add))
+    }
+
     /// Returns the total `amount` of the queued requests that would be ahead of `request` in its class.
     pub(crate) fn ahead_of(
         &self,

@@ -1,0 +1,42 @@
+//! One key's limit in a simulated fleet.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use quotum::Quota;
+use quotum::layer::admission::callers::Payers;
+use quotum::layer::parts::{CallerLabels, Payer};
+use tokio::runtime::{Builder, Runtime};
+
+use super::Fleet;
+
+/// Pods exchange a caller's quota only if they know that their peers understand it.
+const WIRE_VERSION: u8 = 3;
+
+pub struct Key {
+    /// The key's limit at each pod.
+    pub payers: Vec<Rc<Payers>>,
+    /// Has the timers of the requests that wait for the key's refunds. Its clock is paused.
+    pub runtime: Runtime,
+}
+
+impl Key {
+    pub fn new(fleet: &Fleet, quota: Quota) -> Self {
+        let versions = fleet.pods.iter().map(|pod| (pod.id, WIRE_VERSION)).collect();
+        let payers = fleet.pods.iter().map(|pod| {
+            pod.limiter.with_ledger(|ledger, _| ledger.handle_versions(WIRE_VERSION, &versions));
+            let caller = pod.limiter.callers("key", [quota]).unwrap().with_fleet_figures().caller(["a"]);
+            let shown = CallerLabels { each: "key".into(), who: "a".into() };
+            Rc::new(Payers {
+                enforced: vec![Payer { caller, estimates: Default::default(), shown }],
+                ..Payers::default()
+            })
+        });
+        let runtime = Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+        Self { payers: payers.collect(), runtime }
+    }
+
+    pub fn pass(&self, ms: u64) {
+        self.runtime.block_on(tokio::time::advance(Duration::from_millis(ms)));
+    }
+}
