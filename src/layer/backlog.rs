@@ -71,13 +71,17 @@ impl Backlogs {
         }
         let known = table.turns.get(&key).filter(|turn| now < turn.due && (first..=last).contains(&turn.start));
         let mut turn = known.copied().unwrap_or(Turn { start: first, due: earliest, promised: 0 });
-        let filled = match turn.start == standing.window_start {
+        // A bucket carries what it has now, and its refunds, into later slices.
+        let is_carried =
+            turn.start == first && standing.quota.lifetime() > 1 && room.now > room.per_slice.max(room.usage);
+        let has_current_room = turn.start == standing.window_start || is_carried;
+        let filled = match has_current_room {
             true => u64::from(turn.promised > 0 && turn.promised.saturating_add(room.usage) > room.now),
             false => turn.promised / room.per_slice.max(1),
         };
         if filled > 0 && turn.start < last {
             let start = turn.start.plus(length.saturating_mul(filled.try_into().unwrap_or(u32::MAX))).min(last);
-            let promised = if turn.start == standing.window_start { 0 } else { turn.promised % room.per_slice.max(1) };
+            let promised = if has_current_room { 0 } else { turn.promised % room.per_slice.max(1) };
             turn = Turn { start, due: start, promised };
         }
         if turn.start > first {

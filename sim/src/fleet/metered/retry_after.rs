@@ -29,7 +29,11 @@ impl World {
         }
         if self.plan.quotas.iter().all(|quota| 2 * count * traffic.counted(job.tokens) <= quota.largest_claim()) {
             self.reach("a batch that fits was rejected");
-            if retry_after > UNTIL_REFUNDS {
+            // Each pod of a fleet promises only its own part of a slice, so it may name the next one.
+            let quota = self.plan.quotas[0];
+            let slice = quota.grid().window_at(Default::default()).length().as_micros() as Micros;
+            let is_sliced = self.plan.slots > 1 && quota.kind() != WindowKind::Fixed;
+            if retry_after > UNTIL_REFUNDS + if is_sliced { slice } else { 0 } {
                 self.oracle.violated(self.at, INVARIANT, || format!("{job:?} fits, but must wait {retry_after} us"));
             }
         }

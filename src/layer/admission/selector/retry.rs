@@ -40,8 +40,10 @@ pub(super) fn correct(denied: &mut Denied, deployment: &Deployment, handle: &Han
             }
             let left = |it: &crate::Standing| {
                 let unit = it.quota.unit();
-                let available =
-                    (it.spendable + it.margin_reachable).saturating_add(outlook.back.amount(unit).min(it.used));
+                // What peers have reserved of lent quota is not yet in their reports.
+                let unreported = it.margin_unreachable.min(prospects.lent);
+                let available = (it.spendable + it.margin_reachable)
+                    .saturating_add(outlook.back.amount(unit).min(it.used.saturating_add(unreported)));
                 available
                     .checked_sub(queued.amount(unit).saturating_add(it.debt).saturating_add(outlook.claim.amount(unit)))
             };
