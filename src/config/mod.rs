@@ -28,6 +28,7 @@ pub(crate) use self::model::api_family::ApiFamily;
 pub use self::model::deployment::{ClassFrom, Classes, Deployment, FailoverSettings, Timeouts};
 pub use self::model::fallbacks::Fallbacks;
 pub use self::model::identity::AwsKeys;
+pub(crate) use self::model::key_issuers::{OriginProviders, key_issuer};
 pub use self::model::listen::{Listen, Tls};
 pub(crate) use self::model::native_api::GEMINI_ON_VERTEX;
 pub use self::model::network::{Network, UpstreamTls};

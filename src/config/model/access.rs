@@ -55,6 +55,8 @@ pub struct Access {
     pub is_token: bool,
     /// Whether each request brings the provider's credential.
     pub is_passthrough: bool,
+    /// Whether the upstream is a relay that may be sent any provider's key.
+    pub takes_any_key: bool,
     /// Whether the upstream has only Gemini's or Bedrock's own API.
     pub is_native_only: bool,
     /// Headers for every request. They replace those of the caller.

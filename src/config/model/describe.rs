@@ -18,6 +18,7 @@ pub(in crate::config) fn describe_deployment(deployment: &Deployment) -> String 
         (Some(source), ..) => format!(", {source}"),
         (None, Some(_), _) => ", AWS access keys".to_owned(),
         (None, None, Some(_)) => String::new(),
+        _ if access.takes_any_key => ", the caller's credential of any provider".to_owned(),
         _ if access.is_passthrough => ", the caller's credential".to_owned(),
         (None, None, None) => ", no API key".to_owned(),
     };

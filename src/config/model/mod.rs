@@ -12,6 +12,7 @@ pub(super) mod fallbacks;
 pub(crate) mod forward;
 pub mod identity;
 pub mod issuers;
+pub(super) mod key_issuers;
 pub(super) mod listen;
 pub mod metrics;
 pub(super) mod native_api;

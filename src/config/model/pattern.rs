@@ -67,6 +67,11 @@ impl Wildcard {
         Some(segments.into_iter().fold(self.name.clone(), |name, segment| name.replacen('*', segment, 1)))
     }
 
+    /// Returns whether the names that it matches can be different models at the upstream.
+    pub(crate) fn has_several_models(&self) -> bool {
+        self.upstream.contains('*')
+    }
+
     /// Returns whether two patterns match the same names.
     pub(crate) fn matches_same_names(&self, other: &Self) -> bool {
         (&self.name, &self.provider) == (&other.name, &other.provider)

@@ -166,6 +166,13 @@ fn apply(
             access.is_passthrough = true;
             return Ok(());
         }
+        ("passthrough", Tree::Text(keys)) if keys == "any_key" => {
+            (access.is_passthrough, access.takes_any_key) = (true, true);
+            return Ok(());
+        }
+        ("passthrough", _) => {
+            return Err("has an unknown setting. Write passthrough, or { passthrough: any_key } for a relay".into());
+        }
         ("api_key", _) => {
             return Err("api_key takes no settings here. Set the deployment's own api_key field instead".into());
         }

@@ -67,7 +67,8 @@ pub(super) fn warnings(all: &[Deployment]) -> BTreeSet<String> {
         {
             warnings.insert(format!(
                 "the wildcard `*` also matches unlisted models of the provider of `{}`. If both providers have the same \
-                 API, it gets their credential too. Write a pattern for each provider, such as `gpt-*`.",
+                 API, it gets their credential too, unless quotum recognises both the key and the upstream. \
+                 Write a pattern for each provider, such as `gpt-*`.",
                 other.model
             ));
         }

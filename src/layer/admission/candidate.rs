@@ -82,14 +82,14 @@ pub trait Candidate {
         Ok(None)
     }
 
-    /// Returns the upstream's availability. Called before reserving.
-    fn availability(&self, _request: &Request<'_>) -> Availability {
+    /// Returns the upstream's availability for the `model` that selected it. Called before reserving.
+    fn availability(&self, _request: &Request<'_>, _model: &str) -> Availability {
         Availability::Available
     }
 
     /// Checks availability again after reserving, and may claim a circuit breaker's single probe. `has_waited` is true
     /// if the request has been queued, so that the result of [`Candidate::availability`] may be stale.
-    fn enter(&self, _request: &Request<'_>, _has_waited: bool) -> Availability {
+    fn enter(&self, _request: &Request<'_>, _model: &str, _has_waited: bool) -> Availability {
         Availability::Available
     }
 }

@@ -80,7 +80,7 @@ impl<'a> Reserver<'a> {
         tolerates: impl Fn(Availability) -> bool,
     ) -> Result<Granted<'a, C>, Rejection<'a>> {
         let Target { candidate, model, .. } = *target;
-        check(candidate.availability(&self.request), &tolerates)?;
+        check(candidate.availability(&self.request, model.name), &tolerates)?;
         let mut extras = match wait {
             QuotaWait::PeersFirst => None,
             _ => Some(self.reserve_extras(candidate, model, slot).await?),
@@ -93,11 +93,11 @@ impl<'a> Reserver<'a> {
         let Extras { callers, spend, slot } = match extras {
             Some(extras) => extras,
             None => {
-                check(candidate.availability(&self.request), &tolerates)?;
+                check(candidate.availability(&self.request, model.name), &tolerates)?;
                 self.reserve_extras(candidate, model, None).await?
             }
         };
-        check(candidate.enter(&self.request, !self.stopwatch.waited().is_zero()), &tolerates)?;
+        check(candidate.enter(&self.request, model.name, !self.stopwatch.waited().is_zero()), &tolerates)?;
         if slot.as_ref().is_some_and(Slot::is_over_limit) {
             self.metrics.would_refuse(&Owner::Deployment(limit_id(candidate).into()), None);
         }

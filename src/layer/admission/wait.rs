@@ -133,7 +133,7 @@ impl<'a> Waits<'_, 'a> {
             };
             // When a pause ends, it does so for the whole queue, which need not wait for this request's round trips.
             if matches!(obstacle.rejection, Rejection::Paused(_))
-                && candidate.availability(&reserver.request) == Availability::Available
+                && candidate.availability(&reserver.request, obstacle.target.model.name) == Availability::Available
             {
                 place = None;
             }

@@ -193,7 +193,11 @@ impl Proxy {
                 Err(Failure::Unprocessed) => {}
                 Err(_) if !charge.was_written() => route.health.unreachable(),
                 Ok(_) if only_counts && status == Ok(StatusCode::TOO_MANY_REQUESTS) => route.health.responded(),
-                sent => pause = record(route, (*sender, epoch), sent.as_ref().ok(), outcome, shortage),
+                sent => {
+                    let of_model = served.model_account(sender.account, model);
+                    let of_model = of_model.filter(|_| text.is_empty() || !rejection::lacks_credit(&text));
+                    pause = record(route, (*sender, of_model, epoch), sent.as_ref().ok(), outcome, shortage);
+                }
             }
         }
         let retries = own_retries.unwrap_or_else(|| retries(&served.configured.failing, &sent));
@@ -216,10 +220,10 @@ impl Proxy {
 }
 
 /// Updates the upstream's circuit breakers and pauses with the result of a sent request. Returns how long the sender
-/// should wait before trying this upstream again.
+/// should wait before trying this upstream again. A 429 or a pause applies only to the account `of_model`, if given.
 fn record(
     route: &Route<Backend>,
-    (sender, epoch): (Sender, Epoch),
+    (sender, of_model, epoch): (Sender, Option<u64>, Epoch),
     response: Option<&UpstreamResponse>,
     outcome: AttemptOutcome,
     shortage: Option<Shortage>,
@@ -236,6 +240,16 @@ fn record(
         || response.is_some_and(retry_after::shows_exhaustion);
     let own_pause = pause.filter(|_| !is_for_all).map(|pause| pause.min(MAX_PAUSE));
     let rule = cooldown_rule(&served.configured.failing, status, outcome, pause.is_some());
+    if let Some(account) = of_model {
+        let is_throttled = pause.is_some() || (response.is_some() && outcome == AttemptOutcome::Unavailable);
+        served.accounts.record(Sender { account, ..sender }, rule.filter(|_| is_throttled), pause, is_for_all);
+        if is_throttled {
+            if outcome == AttemptOutcome::Final {
+                health.succeeded(sender.id, epoch);
+            }
+            return pause;
+        }
+    }
     if served.configured.access.is_passthrough && outcome != AttemptOutcome::Failed {
         served.accounts.record(sender, rule, pause, is_for_all);
         // Rejecting a credential does not show that the upstream can serve requests.

@@ -370,6 +370,8 @@ impl Proxy {
             bulk: &parsed.bulk,
             credential_for: self.credential_recipient(&head.headers, routes.all())?,
         };
+        let fallbacks = overrides.fallbacks.iter().filter_map(|model| models.get(model)).flat_map(|it| it.all());
+        recipient::check_keys(head, routes.all().chain(fallbacks), &models)?;
         if !routes.all().all(|backend| backend.upstream.fits(to.path, to.query)) {
             return Err(too_long());
         }

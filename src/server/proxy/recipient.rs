@@ -1,12 +1,13 @@
 //! The upstream that a request's provider credential is meant for (docs/decisions/0084).
 //!
-//! Invariant: if two origins could be meant, neither gets the credential.
+//! Invariants: if two origins could be meant, neither gets the credential. A key that plainly belongs to one provider
+//! never reaches an upstream that is known to be another's.
 
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode, Uri, header};
 
 use super::{Proxy, native};
-use crate::config::{ApiFamily, origin};
+use crate::config::{ApiFamily, key_issuer, origin};
 use crate::layer::Family;
 use crate::layer::parts::refusal::{ErrorFormat, Refusal};
 use crate::pod::operator::KEY_HEADER;
@@ -78,6 +79,34 @@ pub(super) fn check_pattern(
         "The model `{model}` is not listed, and the pattern that matches it belongs to a provider with another API."
     );
     Err(Refusal::invalid(StatusCode::NOT_FOUND, message, Some("model"), Some("model_not_found")))
+}
+
+/// Rejects a request that would bring one provider's key to another at any of these deployments.
+pub(super) fn check_keys<'a>(
+    request: &Parts,
+    backends: impl Iterator<Item = &'a Backend>,
+    models: &Models,
+) -> Result<(), Refusal> {
+    for deployment in backends.map(|backend| &backend.configured) {
+        let headers =
+            deployment.access.is_passthrough.then(|| passthrough::passed(&request.headers)).into_iter().flatten();
+        let words = headers.flat_map(|(_, value)| value.as_bytes().split(|byte| b" \t,\"'".contains(byte)));
+        // A query is forwarded to every deployment.
+        let query = form_urlencoded::parse(request.uri.query().unwrap_or_default().as_bytes());
+        let in_query = query.filter(|(name, _)| name.to_ascii_lowercase().ends_with("key") || name == "access_token");
+        for issuer in words.filter_map(key_issuer).chain(in_query.filter_map(|(_, key)| key_issuer(key.as_bytes()))) {
+            let Some(provider) = models.providers.other_than(issuer, &deployment.upstream) else { continue };
+            let message = format!(
+                "This request has a key of {issuer}, but the upstream of deployment `{}` is {provider}'s, so nothing was \
+                 sent. The proxy's operator can add a deployment at {issuer} for this model. For a request without a \
+                 model, set the base URL to .../v1/deployments/MODEL. If the upstream is a relay that takes such keys, \
+                 give it `auth: {{ passthrough: any_key }}`.",
+                deployment.id
+            );
+            return Err(Refusal::invalid(StatusCode::BAD_REQUEST, message, None, Some("foreign_api_key")));
+        }
+    }
+    Ok(())
 }
 
 /// Returns the deployments with `auth: passthrough` that a request without a model may mean.

@@ -153,6 +153,7 @@ impl Proxy {
                 accounts => (accounts, None),
             },
         };
+        recipient::check_keys(head, candidates.iter().copied(), &models)?;
         // A batch or a cache can use any model of its account, and no response reports its cost.
         if runs_a_model {
             let is_same = |other: &&Backend| candidates.iter().any(|it| other.upstream.is_same_account(&it.upstream));

@@ -1,4 +1,5 @@
 //! Pauses and cooldowns of the provider accounts whose credentials a deployment passes on (docs/decisions/0084).
+//! Behind a wildcard, each model counts as an account of its own.
 //!
 //! Invariant: nothing that is recorded here affects a request with another credential.
 
@@ -6,13 +7,16 @@ use std::time::Duration;
 
 use super::health::{Health, Rule};
 use crate::MAX_PAUSE;
-use crate::layer::admission::selector::{Availability, Request};
+use crate::layer::admission::selector::Availability;
 use crate::quota::mix;
 use crate::server::auth::sender::Sender;
 
 /// The state of each account, and of each pair of an account and a caller.
 #[derive(Debug, Default)]
 pub(in crate::server) struct AccountHealth(Health);
+
+/// A request's provider account, and behind a wildcard also that account's model.
+pub(super) type Accounts = [Option<u64>; 2];
 
 fn pair(account: u64, caller: u64) -> u64 {
     account ^ mix(caller)
@@ -37,15 +41,16 @@ impl AccountHealth {
         }
     }
 
-    pub(super) fn pause_of(&self, request: &Request<'_>) -> Option<Duration> {
-        self.0.pause_of(request.account).max(self.0.pause_of(pair(request.account, request.sender)))
+    pub(super) fn pause_of(&self, accounts: Accounts, caller: u64) -> Option<Duration> {
+        let keys = accounts.into_iter().flatten().flat_map(|account| [account, pair(account, caller)]);
+        keys.filter_map(|key| self.0.pause_of(key)).max()
     }
 
-    /// Returns the upstream's availability, unless that is good and the request's account is in cooldown.
-    pub(super) fn restrict(&self, upstream: Availability, request: &Request<'_>) -> Availability {
-        match upstream {
-            Availability::Available => self.0.availability(pair(request.account, request.sender)),
+    /// Returns the upstream's availability, unless that is good and one of the accounts is in cooldown.
+    pub(super) fn restrict(&self, upstream: Availability, accounts: Accounts, caller: u64) -> Availability {
+        accounts.into_iter().flatten().fold(upstream, |so_far, account| match so_far {
+            Availability::Available => self.0.availability(pair(account, caller)),
             other => other,
-        }
+        })
     }
 }

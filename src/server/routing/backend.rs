@@ -1,6 +1,7 @@
 //! Runtime state of one deployment: its limit, its meter and its upstream.
 
 use std::borrow::Cow;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -9,6 +10,7 @@ use axum::http::{Response, StatusCode};
 
 use super::accounts::AccountHealth;
 use crate::config::Deployment;
+use crate::config::model::pattern::Wildcard;
 use crate::layer::admission::deployment;
 use crate::layer::parts::{BudgetPayer, LimitFormat, Shortage};
 use crate::layer::{Call, Metering};
@@ -26,7 +28,7 @@ pub(in crate::server) struct Backend {
     /// The accounts of the deployment's budgets.
     pub(in crate::server) budgets: Vec<BudgetPayer>,
     pub(in crate::server) upstream: Arc<Upstream>,
-    /// Empty unless the deployment has `auth: passthrough`.
+    /// Empty unless the deployment has `auth: passthrough` or a wildcard.
     pub(in crate::server) accounts: Arc<AccountHealth>,
     supports_stream_options: AtomicBool,
 }
@@ -72,6 +74,18 @@ impl Backend {
         own.map(Cow::from)
     }
 
+    /// Returns the deployment's wildcard, if it stands for several models, each with its own limits at the provider.
+    fn wildcard_of_models(&self) -> Option<&Wildcard> {
+        self.configured.access.wildcard.as_ref().filter(|wildcard| wildcard.has_several_models())
+    }
+
+    /// Returns the key of one model's pauses in an account, if the deployment serves several models.
+    pub(in crate::server) fn model_account(&self, account: u64, routed: &str) -> Option<u64> {
+        let model = self.wildcard_of_models()?.upstream_model(routed);
+        let account = self.configured.access.is_passthrough.then_some(account);
+        Some(BuildHasherDefault::<DefaultHasher>::default().hash_one((account, model)))
+    }
+
     /// Returns the context window of the request's model, if the prices file has it.
     pub(in crate::server) fn context_window(&self, call: &Call, routed: &str) -> Option<u64> {
         self.configured.dollars.price(|| self.model_for(call, routed).unwrap_or(routed.into()).into())?.context_window
@@ -87,7 +101,9 @@ impl Backend {
     /// quota.
     pub(in crate::server) fn should_read_body(&self, status: StatusCode) -> bool {
         let reports_limits = matches!(self.limits.profile.limit_format, LimitFormat::RateLimits { .. });
-        RejectionCause::may_have_cause(status) || reports_limits && status == StatusCode::TOO_MANY_REQUESTS
+        // Behind a wildcard, only the body shows whether a 429 concerns one model or the account's credit.
+        let reads_429 = reports_limits || self.wildcard_of_models().is_some();
+        RejectionCause::may_have_cause(status) || reads_429 && status == StatusCode::TOO_MANY_REQUESTS
     }
 
     /// Updates the learned provider limit from a response. `text` is the body of an error response.
@@ -99,8 +115,9 @@ impl Backend {
         claim: Claim,
     ) -> Option<Shortage> {
         let refusal = (response.status() == StatusCode::TOO_MANY_REQUESTS).then_some(text);
-        // The response describes one of any number of accounts, so it must not lower the limit that they share.
-        let (mark, refusal) = if self.configured.access.is_passthrough { (None, None) } else { (mark, refusal) };
+        // The response describes one of many accounts or models, so it must not lower the limit that they share.
+        let is_shared = self.configured.access.is_passthrough || self.wildcard_of_models().is_some();
+        let (mark, refusal) = if is_shared { (None, None) } else { (mark, refusal) };
         let caller = (!sender.is_only_caller).then_some(sender.id);
         self.limits.profile.learn_from(caller, &self.limits.handle, mark, (response.headers(), refusal), claim)
     }

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::backend::Backend;
 use super::weighted::{Priority, Routes};
+use crate::config::OriginProviders;
 use crate::config::model::pattern::{self, Wildcard};
 
 /// The routing table. A reload builds a new one, with which queued requests are routed again.
@@ -16,10 +17,13 @@ pub(in crate::server) struct Models {
     named: BTreeMap<String, Routes<Backend>>,
     /// Wildcard patterns, most specific first.
     patterns: Vec<(Wildcard, Routes<Backend>)>,
+    pub(in crate::server) providers: OriginProviders,
 }
 
 impl Models {
     pub(in crate::server) fn new(deployments: impl IntoIterator<Item = (Box<Backend>, Priority)>) -> Self {
+        let deployments = Vec::from_iter(deployments);
+        let providers = OriginProviders::of(deployments.iter().map(|(backend, _)| &*backend.configured));
         let mut named: BTreeMap<String, Vec<_>> = BTreeMap::new();
         let mut patterns: Vec<(Wildcard, Vec<_>)> = Vec::new();
         for (backend, priority) in deployments {
@@ -34,6 +38,7 @@ impl Models {
         }
         patterns.sort_by_key(|(wildcard, _)| Reverse(wildcard.specificity()));
         Self {
+            providers,
             named: named.into_iter().map(|(name, all)| (name, Routes::new(all))).collect(),
             patterns: patterns.into_iter().map(|(wildcard, all)| (wildcard, Routes::new(all))).collect(),
         }

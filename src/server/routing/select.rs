@@ -1,5 +1,6 @@
 //! The proxy's side of deployment selection (`layer::admission::selector`): upstream health, classes and prices.
 
+use super::accounts::Accounts;
 use super::backend::Backend;
 use super::weighted::{Levels, RoundRobin, Route};
 use crate::config::ClassFrom;
@@ -38,22 +39,33 @@ impl Candidate for Route<Backend> {
         self.to.quote(request, bill)
     }
 
-    fn availability(&self, request: &Request<'_>) -> Availability {
-        pause(self, request)
-            .unwrap_or_else(|| self.to.accounts.restrict(self.health.availability(request.sender), request))
+    fn availability(&self, request: &Request<'_>, model: &str) -> Availability {
+        let accounts = accounts(&self.to, request, model);
+        pause(self, request, accounts).unwrap_or_else(|| {
+            self.to.accounts.restrict(self.health.availability(request.sender), accounts, request.sender)
+        })
     }
 
-    fn enter(&self, request: &Request<'_>, has_waited: bool) -> Availability {
+    fn enter(&self, request: &Request<'_>, model: &str, has_waited: bool) -> Availability {
+        let accounts = accounts(&self.to, request, model);
         has_waited
-            .then(|| pause(self, request))
+            .then(|| pause(self, request, accounts))
             .flatten()
-            .unwrap_or_else(|| self.to.accounts.restrict(self.health.enter(request.sender), request))
+            .unwrap_or_else(|| self.to.accounts.restrict(self.health.enter(request.sender), accounts, request.sender))
     }
 }
 
-/// Returns the longest pause of the fleet, the sender and its provider account.
-fn pause(route: &Route<Backend>, request: &Request<'_>) -> Option<Availability> {
-    let left = route.to.pause().max(route.health.pause_of(request.sender)).max(route.to.accounts.pause_of(request));
+fn accounts(backend: &Backend, request: &Request<'_>, model: &str) -> Accounts {
+    [Some(request.account), backend.model_account(request.account, model)]
+}
+
+/// Returns the longest pause of the fleet, the sender, its provider account and its model.
+fn pause(route: &Route<Backend>, request: &Request<'_>, accounts: Accounts) -> Option<Availability> {
+    let left = route
+        .to
+        .pause()
+        .max(route.health.pause_of(request.sender))
+        .max(route.to.accounts.pause_of(accounts, request.sender));
     // Providers rate-limit token counting separately, so pauses do not apply to it.
     left.filter(|_| !request.prompts.are_only_counted()).map(Availability::Paused)
 }

@@ -37,12 +37,16 @@ pub(super) fn copy(deployment: &Deployment, recipient: Option<&Uri>, from: &Head
     if !deployment.access.is_passthrough || recipient.map(origin) != Some(origin(&deployment.upstream)) {
         return;
     }
-    let own_key = from.get(KEY_HEADER).map(|key| key.as_bytes());
-    for name in CREDENTIALS {
-        let value = from.get(name).filter(|value| value.as_bytes().rsplit(|byte| *byte == b' ').next() != own_key);
-        if let Some(mut value) = value.cloned() {
-            value.set_sensitive(true);
-            to.insert(HeaderName::from_static(name), value);
-        }
+    for (name, value) in passed(from) {
+        let mut value = value.clone();
+        value.set_sensitive(true);
+        to.insert(HeaderName::from_static(name), value);
     }
+}
+
+/// Returns the headers of a request that are passed on as its credential.
+pub(in crate::server) fn passed(headers: &HeaderMap) -> impl Iterator<Item = (&'static str, &HeaderValue)> {
+    let own_key = headers.get(KEY_HEADER).map(|key| key.as_bytes());
+    let present = CREDENTIALS.into_iter().filter_map(|name| Some((name, headers.get(name)?)));
+    present.filter(move |(_, value)| value.as_bytes().rsplit(|byte| *byte == b' ').next() != own_key)
 }

@@ -42,6 +42,12 @@ fn is_account_unusable(text: &str) -> bool {
         .is_some_and(|message| UNUSABLE_ACCOUNT.iter().any(|start| message.starts_with(start)))
 }
 
+/// Returns whether the body of a 429 reports a lack of credit, and not a rate limit.
+pub(in crate::server) fn lacks_credit(text: &str) -> bool {
+    let body: serde_json::Value = serde_json::from_str(text).unwrap_or_default();
+    ["type", "code"].iter().any(|field| body["error"][field] == "insufficient_quota") || is_account_unusable(text)
+}
+
 /// A recognised cause of an upstream error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::server) enum RejectionCause {

@@ -86,12 +86,12 @@ impl Candidate for Upstream {
         &self.deployment
     }
 
-    fn availability(&self, _: &Request<'_>) -> Availability {
+    fn availability(&self, _: &Request<'_>, _: &str) -> Availability {
         let handle = &self.deployment.handle;
         handle.paused_until().map_or(self.availability, |until| Paused(until.since(handle.now())))
     }
 
-    fn enter(&self, _: &Request<'_>, has_waited: bool) -> Availability {
+    fn enter(&self, _: &Request<'_>, _: &str, has_waited: bool) -> Availability {
         self.on_entry[usize::from(has_waited)]
     }
 }

@@ -1,0 +1,126 @@
+//! The provider that has issued an API key, and the providers that an upstream is known to be (docs/decisions/0084).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::LazyLock;
+
+use axum::http::Uri;
+
+use super::access::origin;
+use super::deployment::Deployment;
+use super::provider;
+
+/// The prefixes that only one provider's keys have. Many use `sk-`, and anyone can issue a JWT.
+const PREFIXES: [(&str, &str); 14] = [
+    ("sk-ant-", "anthropic"),
+    ("sk-proj-", "openai"),
+    ("sk-svcacct-", "openai"),
+    ("sk-admin-", "openai"),
+    ("AIza", "google"),
+    ("ya29.", "google"),
+    ("ABSK", "bedrock"),
+    ("bedrock-api-key-", "bedrock"),
+    ("gsk_", "groq"),
+    ("sk-or-v1-", "openrouter"),
+    ("xai-", "xai"),
+    ("pplx-", "perplexity"),
+    ("csk-", "cerebras"),
+    ("nvapi-", "nvidia_nim"),
+];
+
+/// The provider of each public host in providers.txt. Where several names share a host, the first counts.
+static HOSTS: LazyLock<BTreeMap<&str, &str>> = LazyLock::new(|| {
+    let mut hosts = BTreeMap::new();
+    for it in provider::all() {
+        if let Some(host) = it.base.and_then(|base| base.strip_prefix("https://")?.split('/').next()) {
+            hosts.entry(host).or_insert(it.name);
+        }
+    }
+    hosts
+});
+
+/// Returns the provider that a key plainly belongs to.
+pub(crate) fn key_issuer(key: &[u8]) -> Option<&'static str> {
+    PREFIXES.iter().find(|(prefix, _)| key.starts_with(prefix.as_bytes())).map(|(_, issuer)| *issuer)
+}
+
+fn by_host(upstream: &Uri) -> Option<&'static str> {
+    let host = upstream.host()?.trim_end_matches('.').to_ascii_lowercase();
+    let domains = std::iter::successors(Some(host.as_str()), |name| Some(name.split_once('.')?.1));
+    domains.into_iter().find_map(|domain| match domain {
+        _ if domain.ends_with(".googleapis.com") => Some("google"),
+        _ if ["openai.azure.", "services.ai.azure.", "cognitiveservices.azure."]
+            .iter()
+            .any(|it| domain.starts_with(it)) =>
+        {
+            Some("azure")
+        }
+        "ai.azure.com" | "api.cognitive.microsoft.com" => Some("azure"),
+        "amazonaws.com" | "api.aws" if host.contains("bedrock-runtime") || host.contains("bedrock-mantle") => {
+            Some("bedrock")
+        }
+        _ => HOSTS.get(domain).copied(),
+    })
+}
+
+/// The host decides if it is known, because `provider` may only name a way of counting.
+fn provider_of(deployment: &Deployment) -> Option<&'static str> {
+    by_host(&deployment.upstream).or(match deployment.provider.name {
+        "none" => None,
+        "vertex" => Some("google"),
+        "azure-ptu" => Some("azure"),
+        name => Some(name),
+    })
+}
+
+/// The known providers of each origin, by host and port. Relays that take any key are left out.
+#[derive(Debug, Default)]
+pub(crate) struct OriginProviders(BTreeMap<(Option<String>, u16), BTreeSet<&'static str>>);
+
+fn address(upstream: &Uri) -> (Option<String>, u16) {
+    let (_, host, port) = origin(upstream);
+    (host, port)
+}
+
+impl OriginProviders {
+    pub(crate) fn of<'a>(deployments: impl Iterator<Item = &'a Deployment>) -> Self {
+        let (mut known, mut relays) = (BTreeMap::<_, BTreeSet<_>>::new(), BTreeSet::new());
+        for it in deployments {
+            known.entry(address(&it.upstream)).or_default().extend(provider_of(it));
+            relays.extend(it.access.takes_any_key.then(|| address(&it.upstream)));
+        }
+        known.retain(|origin, _| !relays.contains(origin));
+        Self(known)
+    }
+
+    /// Returns the upstream's provider, if that is known and is not `issuer`.
+    pub(crate) fn other_than(&self, issuer: &str, upstream: &Uri) -> Option<&'static str> {
+        self.0.get(&address(upstream)).filter(|known| !known.contains(issuer))?.first().copied()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hosts_name_their_provider_and_every_issuer_has_one() {
+        for (host, expected) in [
+            ("API.OpenAI.com.", Some("openai")),
+            ("eu.api.openai.com", Some("openai")),
+            ("api.anthropic.com:443", Some("anthropic")),
+            ("generativelanguage.googleapis.com", Some("google")),
+            ("us-east5-aiplatform.googleapis.com", Some("google")),
+            ("a.openai.azure.us", Some("azure")),
+            ("bedrock-runtime.us-east-1.amazonaws.com", Some("bedrock")),
+            ("api.mistral.ai", Some("mistral")),
+            ("relay.elb.amazonaws.com", None),
+            ("api.openai.com.example.invalid", None),
+            ("localhost:11434", None),
+        ] {
+            assert_eq!(by_host(&format!("https://{host}/v1").parse().unwrap()), expected, "{host}");
+        }
+        for (_, issuer) in PREFIXES {
+            assert!(matches!(issuer, "google" | "bedrock") || HOSTS.values().any(|it| *it == issuer), "{issuer}");
+        }
+    }
+}
