@@ -96,6 +96,8 @@ pub mod parts {
     pub use super::price::spend::{BudgetPayer, Spend};
     pub use super::provider::accounting::{Counted, Counting};
     pub use super::provider::limit_headers::LimitFormat;
+    #[cfg(feature = "server")]
+    pub(crate) use super::provider::model_ids;
     pub use super::provider::profile::{Profile, Shortage, is_paired_bucket, paired_bucket};
     pub use super::refusal;
     pub use super::rejected::Rejected;

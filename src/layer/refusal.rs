@@ -410,15 +410,17 @@ fn set_period(headers: &mut HeaderMap, standing: &Standing) {
     let quota = standing.quota;
     // For a token bucket the limit header shows its capacity, which refills over the lifetime of its slices.
     let period = standing.window_end.since(standing.window_start).saturating_mul(quota.lifetime() as u32);
-    if period == Duration::from_secs(60) {
-        return;
-    }
     let name = match quota.unit() {
         Unit::Tokens => "x-ratelimit-renewalperiod-tokens",
         Unit::Requests => "x-ratelimit-renewalperiod-requests",
         Unit::InputTokens => "x-ratelimit-renewalperiod-input-tokens",
         Unit::OutputTokens => "x-ratelimit-renewalperiod-output-tokens",
     };
+    if period == Duration::from_secs(60) {
+        // The upstream's period does not describe our limit.
+        headers.remove(name);
+        return;
+    }
     let seconds = u64::try_from(period.as_millis().div_ceil(1_000)).unwrap_or(u64::MAX);
     headers.insert(HeaderName::from_static(name), HeaderValue::from(seconds));
 }

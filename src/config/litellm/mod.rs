@@ -34,7 +34,7 @@ use super::model::network::TlsFiles;
 use super::model::parameters::is_parameter;
 use super::model::problem::Problem;
 use super::yaml::tree::Tree;
-use super::{Environment, Fallbacks, Secret, TokenSource, Tokenizer};
+use super::{Environment, Fallbacks, Secret, TokenSource};
 
 /// The valid range of `max_tokens`.
 const MAX_TOKENS: (f64, f64) = (1.0, i32::MAX as f64);
@@ -358,10 +358,7 @@ impl<'a> Reader<'a> {
         }
         let id = id.unwrap_or_else(|| default_id(&model, &named, &way.base));
         // As in LiteLLM, `base_model` identifies the model when the deployment's name does not.
-        let tokenizer = match &base_model {
-            Some(base) => Tokenizer::of_model(base.split_once('/').map_or(&**base, |(_, model)| model)),
-            None => tokenizer_of(&way.upstream_model, &way.base),
-        };
+        let tokenizer = tokenizer_of(base_model.as_deref(), &way.upstream_model, &way.base);
         let id = self.unique_id(entry, id)?;
         let default = Deployment::new(id, model, way.base);
         let deployment = Deployment {

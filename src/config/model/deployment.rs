@@ -111,6 +111,11 @@ impl Deployment {
         of_pattern.map_or_else(|| self.access.alias_of.as_deref().unwrap_or(requested).into(), Cow::from)
     }
 
+    /// Returns whether it has a rate limit, a limit on parallel requests or a budget.
+    pub(crate) fn is_limited(&self) -> bool {
+        self.quotas != [no_limit()] || self.max_parallel_requests.is_some() || !self.dollars.budgets.is_empty()
+    }
+
     /// Returns the name of its limit, which other deployments may share.
     pub(in crate::config) fn limit_name(&self) -> &str {
         self.limit_id.as_ref().unwrap_or(&self.id)
@@ -243,9 +248,13 @@ impl SharedLimits {
     }
 }
 
-/// Returns the tokenizer for an upstream model name. On Azure the user chooses that name, so it does not identify the
-/// model and bytes are counted instead.
-pub(in crate::config) fn tokenizer_of(upstream_model: &str, upstream: &Uri) -> Tokenizer {
+/// Returns the tokenizer of `base_model`, or else of the upstream's model name. On Azure the user chooses that name, so
+/// it does not identify the model and bytes are counted instead.
+pub(in crate::config) fn tokenizer_of(base_model: Option<&str>, upstream_model: &str, upstream: &Uri) -> Tokenizer {
+    if let Some(base) = base_model {
+        // Prices files put a provider and a region first, as in `azure/eu/gpt-4o`.
+        return Tokenizer::of_model(base.rsplit_once('/').map_or(base, |(_, model)| model));
+    }
     let is_azure = upstream.host().is_some_and(|host| host.to_ascii_lowercase().ends_with(".azure.com"))
         || upstream.path().contains("/openai/deployments/");
     if is_azure { Tokenizer::Bytes } else { Tokenizer::of_model(upstream_model) }

@@ -159,7 +159,8 @@ fn deployment(section: &mut Section<'_, '_>, mut written: file::Deployment) -> O
     it.order = section.integer("order", written.order, (-1_000_000, 1_000_000)).unwrap_or(it.order);
     (it.model, it.upstream) = (model?, upstream?);
     let upstream_model = it.upstream_model.as_deref().unwrap_or(&it.model);
-    it.tokenizer = tokenizer.unwrap_or_else(|| tokenizer_of(upstream_model, &it.upstream));
+    let base_model = it.dollars.names.first().map(String::as_str);
+    it.tokenizer = tokenizer.unwrap_or_else(|| tokenizer_of(base_model, upstream_model, &it.upstream));
     it.id = id.unwrap_or_else(|| default_id(&it.model, upstream_model, &it.upstream));
     super::wildcards::apply(&mut it);
     Some(it)

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::config::model::deployment::{Deployment, no_limit};
+use crate::config::model::deployment::Deployment;
 use crate::config::origin;
 use crate::config::pattern::{self, Wildcard};
 
@@ -19,10 +19,6 @@ pub(super) fn apply(deployment: &mut Deployment) {
     if wildcard.is_some() {
         Arc::make_mut(&mut deployment.access).wildcard = wildcard;
     }
-}
-
-fn is_limited(it: &Deployment) -> bool {
-    it.quotas != [no_limit()] || it.max_parallel_requests.is_some() || !it.dollars.budgets.is_empty()
 }
 
 /// Returns warnings about patterns that match less, or more, than their author probably expects.
@@ -42,7 +38,7 @@ pub(super) fn warnings(all: &[Deployment]) -> BTreeSet<String> {
         }
         let is_here = |other: &Deployment| origin(&other.upstream) == origin(&it.upstream);
         let serves = |name: String| pattern::find(&patterns, &name).is_some_and(|(_, found)| found.id == it.id);
-        let limited = all.iter().filter(|other| !is_limited(it) && is_limited(other) && is_here(other));
+        let limited = all.iter().filter(|other| !it.is_limited() && other.is_limited() && is_here(other));
         let limited = limited.map(|other| other.upstream_model.as_ref().unwrap_or(&other.model).as_str());
         for model in limited.clone().filter(|model| !model.contains('*') && all.iter().all(|it| it.model != *model)) {
             warnings.extend(serves(model.to_owned()).then(|| {

@@ -103,3 +103,15 @@ fn deployments_that_share_a_limit_with_azure_have_the_same_quotas() {
         assert_eq!(config.deployments[0].quotas.len(), count);
     }
 }
+
+#[test]
+fn base_model_selects_the_tokenizer_in_both_files() {
+    use crate::config::Tokenizer::{Bytes, Cl100k, O200k};
+    let tokenizer = |text: String| read(&text).unwrap().deployments[0].tokenizer;
+    for (base, expected) in [("gpt-4o", O200k), ("azure/eu/gpt-4o", O200k), ("azure/gpt-4", Cl100k), ("claude", Bytes)]
+    {
+        assert_eq!(tokenizer(own(&format!("LIMITS, base_model: {base}"))), expected, "{base}");
+        assert_eq!(tokenizer(litellm("openai/prod", &format!("base_model: {base}"))), expected, "{base}");
+    }
+    assert_eq!(tokenizer(own("LIMITS, base_model: gpt-4o, tokenizer: bytes")), Bytes);
+}

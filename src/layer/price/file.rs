@@ -12,6 +12,7 @@ use serde_json::{Map, Value};
 use super::details::Tier;
 use super::rates::{Part, Price, Rate};
 use super::searches::CONTEXT_SIZES;
+use crate::layer::provider::model_ids::profile_model;
 
 /// The start of the field names of each part. A name may continue with a threshold and a tier.
 const FIELDS: [(&str, Part); 11] = [
@@ -30,9 +31,6 @@ const FIELDS: [(&str, Part); 11] = [
 
 /// The values of `mode` whose usage is priced by tokens.
 const TOKEN_MODES: [&str; 5] = ["chat", "completion", "responses", "embedding", "moderation"];
-
-/// Prefixes of Bedrock's cross-region inference profiles.
-const BEDROCK_REGIONS: [&str; 7] = ["us", "eu", "apac", "jp", "au", "global", "us-gov"];
 
 /// Parses the name of a price field: its part, the prompt length above which it applies, and its tier.
 pub fn price_field(name: &str) -> Option<(Part, u64, Tier)> {
@@ -188,7 +186,7 @@ fn without_version<'a>(provider: &str, model: &'a str) -> Option<&'a str> {
     if model.starts_with("ft:") {
         return model.rsplitn(4, ':').nth(3);
     }
-    if let Some((_, rest)) = model.split_once('.').filter(|(region, _)| BEDROCK_REGIONS.contains(region)) {
+    if let Some(rest) = profile_model(model) {
         return Some(rest);
     }
     let has_versions = provider.starts_with("vertex_ai") || provider == "gemini";

@@ -1,11 +1,15 @@
 //! Bedrock's output token multiplier ("burndown rate") for each model.
 //!
-//! The figures are those of AWS's page "How tokens are counted in Amazon Bedrock". docs/upstreams.md lists them.
+//! The figures are those of AWS's page "How tokens are counted in Amazon Bedrock" and of its model cards.
+//! docs/upstreams.md lists them.
 
 use std::ops::RangeInclusive;
 
 /// A model's major and minor version.
 type Version = (u8, u8);
+
+/// Ends the range of a model's latest known multiplier, which newer versions inherit.
+const NEWEST: Version = (u8::MAX, u8::MAX);
 
 /// The models of one or more vendors.
 struct Family {
@@ -19,26 +23,26 @@ struct Family {
 
 /// The first family that matches wins.
 #[rustfmt::skip]
-static FAMILIES: [Family; 4] = [
+static FAMILIES: [Family; 5] = [
     Family {
         names: &["anthropic", "claude"],
         models: &[
             ("",       (3, 0)..=(4, 7), 5),
             ("",       (4, 8)..=(4, 8), 15),
-            ("sonnet", (5, 0)..=(5, 0), 10),
-            ("opus",   (5, 0)..=(5, 0), 10),
-            ("opus",   (5, 5)..=(5, 5), 10),
-            ("fable",  (5, 1)..=(5, 1), 10),
+            ("sonnet", (5, 0)..=NEWEST, 10),
+            ("opus",   (5, 0)..=NEWEST, 10),
+            ("fable",  (5, 1)..=NEWEST, 10),
         ],
         // The highest, so that a new model cannot exceed its quota.
         default: 15,
     },
     Family { names: &["oss"], models: &[], default: 1 },
-    Family { names: &["openai", "gpt"], models: &[("", (5, 6)..=(5, 6), 10)], default: 1 },
+    Family { names: &["openai", "gpt"], models: &[("", (5, 6)..=NEWEST, 10)], default: 1 },
+    Family { names: &["kimi", "moonshot", "moonshotai"], models: &[("", (3, 0)..=NEWEST, 10)], default: 1 },
     Family {
         names: &[
-            "ai21", "amazon", "cohere", "deepseek", "google", "meta", "minimax", "mistral", "moonshot", "moonshotai",
-            "nvidia", "qwen", "twelvelabs", "writer", "xai", "zai",
+            "ai21", "amazon", "cohere", "deepseek", "google", "meta", "minimax", "mistral", "nvidia", "qwen",
+            "twelvelabs", "writer", "xai", "zai",
         ],
         models: &[],
         default: 1,
@@ -73,7 +77,9 @@ pub(in crate::layer) fn multiplier(id: &str) -> Option<u64> {
 
 /// Returns the first number of an id, with the one that directly follows it. A date is too large to be either.
 fn version(words: &[&str]) -> Option<Version> {
-    let mut numbers = words.iter().map(|word| word.parse::<u8>().ok()).skip_while(Option::is_none);
+    // Kimi's versions are written as `k3.1`.
+    let mut numbers =
+        words.iter().map(|word| word.trim_start_matches('k').parse::<u8>().ok()).skip_while(Option::is_none);
     Some((numbers.next()??, numbers.next().flatten().unwrap_or(0)))
 }
 
@@ -108,9 +114,27 @@ mod tests {
     }
 
     #[test]
+    fn a_newer_version_inherits_the_latest_multiplier() {
+        for (id, expected) in [
+            ("us.openai.gpt-6-astra", 10),
+            ("openai.gpt-7.1", 10),
+            ("anthropic.claude-sonnet-5-5", 10),
+            ("anthropic.claude-opus-6", 10),
+            ("anthropic.claude-fable-5-2", 10),
+            ("moonshot.kimi-k2-thinking", 1),
+            ("moonshotai.kimi-k2.5", 1),
+            ("global.moonshotai.kimi-k3", 10),
+            ("us.moonshotai.kimi-k3.1-highspeed", 10),
+            ("kimi-k4", 10),
+        ] {
+            assert_eq!(multiplier(id), Some(expected), "{id}");
+        }
+    }
+
+    #[test]
     fn an_unknown_claude_model_has_the_highest_multiplier() {
         let highest = FAMILIES.iter().map(Family::highest).max();
-        for id in ["claude-opus-4-10", "claude-sonnet-5-5", "claude-haiku-5", "anthropic.claude-new-v1:3", "claude"] {
+        for id in ["claude-opus-4-10", "claude-haiku-5", "anthropic.claude-new-v1:3", "claude"] {
             assert_eq!(multiplier(id), highest, "{id}");
         }
     }

@@ -3,4 +3,5 @@
 pub(super) mod accounting;
 pub(super) mod burndown;
 pub(super) mod limit_headers;
+pub(crate) mod model_ids;
 pub(super) mod profile;

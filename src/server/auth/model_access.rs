@@ -36,7 +36,7 @@ impl<'a> ModelAccess<'a> {
         self.identity.into_iter().flat_map(|it| it.entry.models.iter().chain(it.models.iter().map(|list| &**list)))
     }
 
-    fn allows(self, model: &str) -> bool {
+    pub(in crate::server) fn allows(self, model: &str) -> bool {
         self.lists().all(|allowed| match self.models.get(model) {
             Some(routes) => routes.all().all(|backend| allowed.allows(&backend.configured, model)),
             None => allowed.contains(model),
@@ -96,6 +96,11 @@ impl<'a> ModelAccess<'a> {
         names.extend(self.lists().flat_map(AllowedModels::names).filter(|it| self.models.get(it).is_some()));
         names.retain(|name| self.allows(name));
         names
+    }
+
+    /// Returns the names that a list of models shows. Clients would offer a pattern as if it were a model.
+    pub(in crate::server) fn listed_names(self) -> BTreeSet<&'a str> {
+        self.names().into_iter().filter(|name| !self.models.is_pattern(name)).collect()
     }
 
     /// Returns the deployments of the models that the caller may use. One may appear several times.

@@ -246,7 +246,7 @@ fn into_metered_response(
         let message = "The upstream responded with an unexpected protocol upgrade.";
         return Err(Refusal::upstream(StatusCode::BAD_GATEWAY, message, "upstream_cut"));
     }
-    strip_response_headers(&mut head.headers, body.size_hint().exact());
+    strip_response_headers(&mut head.headers, body.size_hint().exact(), backend);
     let headers = &mut head.headers;
     let form = parts::form(status, headers, &mut charge, call);
     // Unlike OpenAI's responses, an interaction does not repeat that it runs in the background.
@@ -263,13 +263,15 @@ fn into_metered_response(
 }
 
 /// Removes the response headers that must not reach callers, and a `content-length` that does not match the body.
-pub(in crate::server) fn strip_response_headers(headers: &mut HeaderMap, length: Option<u64>) {
+pub(in crate::server) fn strip_response_headers(headers: &mut HeaderMap, length: Option<u64>, backend: &Backend) {
     let named = named_by_connection(headers);
     let gone = headers.keys().filter(|name| {
         let text = name.as_str();
         // CORS is controlled by `proxy.cors_origins`, not by the upstream.
         let is_theirs = HOST_SCOPED_HEADERS.contains(name) || text.starts_with("access-control-");
-        is_hop_by_hop(text) || refusal::is_rate_limit(name) || is_theirs || is_one_of(&named, text)
+        // With passthrough, the limits are those of the caller's own account. Ours overwrite them unit by unit.
+        let is_private = refusal::is_rate_limit(name) && !backend.configured.access.is_passthrough;
+        is_hop_by_hop(text) || is_private || is_theirs || is_one_of(&named, text)
     });
     let gone: Vec<HeaderName> = gone.cloned().collect();
     for name in gone {

@@ -17,6 +17,7 @@ mod rerouted;
 pub(super) mod resource_ids;
 pub(super) mod resources;
 mod sizing;
+mod spelling;
 mod unsupported;
 
 use std::collections::BTreeMap;
@@ -306,6 +307,7 @@ impl Proxy {
             (false, Some("model")) => unknown_url(head, self.with_uncharged),
             _ => bad_request(bad),
         })?;
+        spelling::rename_model(&mut parsed.call, operation, &self.models(), request_head.identity());
         let _outline = ticket.charge_outline(&parsed.call.body).await?;
         // Routing removes LiteLLM's fields from the body.
         let (original, mut rerouted) = (parsed.call.body.clone(), None);
@@ -353,6 +355,7 @@ impl Proxy {
         let mut overrides =
             Overrides::take(&first.configured, (call, &prompt), dialect.path(), limits_models).map_err(bad_request)?;
         overrides.session = session;
+        spelling::rename_fallbacks(&mut overrides.fallbacks, &models);
         access.restrict(&mut overrides.fallbacks);
         access.check_fields(call, &parsed.bulk)?;
         let family = dialect.family();

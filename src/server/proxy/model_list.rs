@@ -24,7 +24,7 @@ pub(super) async fn all(State(proxy): State<Arc<Proxy>>, request: Request) -> Re
         return refusal.response(family);
     }
     let models = proxy.models();
-    let names = ModelAccess::new(&models, head.identity()).names();
+    let names = ModelAccess::new(&models, head.identity()).listed_names();
     let listed: Vec<_> = names.iter().map(|name| listed(name, family)).collect();
     json_response(match family {
         Family::OpenAi => json!({"object": "list", "data": listed}),
@@ -58,7 +58,7 @@ pub(super) async fn of_gemini(State(proxy): State<Arc<Proxy>>, request: Request)
         return refusal.response(operation.error_format());
     }
     let models = proxy.models();
-    let mut names = ModelAccess::new(&models, head.identity()).names();
+    let mut names = ModelAccess::new(&models, head.identity()).listed_names();
     names.retain(|name| models.get(name).is_some_and(|to| to.all().any(|it| it.configured.serves(operation.path()))));
     let listed = |name| json!({"name": format!("models/{name}"), "supportedGenerationMethods": [operation.name()]});
     json_response(json!({"models": names.into_iter().map(listed).collect::<Vec<_>>()}))

@@ -263,7 +263,7 @@ fn resource_not_found(resource: &StoredResource) -> Refusal {
 
 fn into_response(upstream_response: Response<Body>, backend: &Backend) -> Response<Body> {
     let (mut head, body) = upstream_response.into_parts();
-    strip_response_headers(&mut head.headers, body.size_hint().exact());
+    strip_response_headers(&mut head.headers, body.size_hint().exact(), backend);
     parts::refusal::set_deployment(&mut head.headers, &backend.configured.id);
     let mut response = Response::new(Body::new(TimeoutBody::new(backend.upstream.idle(), body)));
     (*response.status_mut(), *response.headers_mut()) = (head.status, head.headers);

@@ -218,3 +218,23 @@ async fn a_large_batch_of_embeddings_is_counted_under_any_spelling_of_its_model(
     assert!(post(&bench, "/v1/models/google/m:predict", &json!({}), &[]).await.text.len() > 1 << 20);
     assert_eq!(bench.tokens(), 500);
 }
+
+#[tokio::test]
+async fn bedrock_counts_the_tokens_of_an_inference_profile_by_its_model() {
+    let url = upstream(Router::new().fallback(async |uri: Uri| uri.to_string())).await;
+    let arn = "model: m, upstream_model: 'arn:aws:bedrock:eu-west-1:1:inference-profile/eu.a.b'";
+    for (fields, name) in [("model: us.a.b", "us.a.b"), ("model: 'global.a.*'", "global.a.b"), (arn, "m")] {
+        let text = format!("deployments: [{{ {fields}, upstream: '{url}', provider: bedrock, unlimited: true }}]");
+        let (bench, body) = (Bench::of(&text).await, json!({"input": {"converse": {"messages": []}}}));
+        for name in [name, "a.b"] {
+            let response = post(&bench, &format!("/model/{name}/count-tokens"), &body, &[]).await;
+            assert_eq!(response.text, "/model/a.b/count-tokens", "{fields}: {name}");
+        }
+        assert!(
+            post(&bench, &format!("/model/{name}/converse"), &json!({}), &[]).await.text.ends_with(".a.b/converse")
+        );
+        for path in ["/model/a.b/converse", "/model/c.d/count-tokens"] {
+            assert_eq!(post(&bench, path, &body, &[]).await.status, 404, "{fields}: {path}");
+        }
+    }
+}

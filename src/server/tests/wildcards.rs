@@ -1,4 +1,4 @@
-//! LiteLLM wildcards: models that are matched by a name pattern.
+//! Wildcards: models that are matched by a name pattern.
 
 use super::*;
 
@@ -36,7 +36,7 @@ async fn a_name_is_served_by_the_most_specific_pattern() {
     let found = TestResponse::of(bench.send(request("GET", "/v1/models/openai/o3", &[], "")).await).await;
     assert_eq!(found.json()["id"], "openai/o3");
     let listed = TestResponse::of(bench.send(request("GET", "/v1/models", &[], "")).await).await.text;
-    assert!(listed.contains("openai/*") && listed.contains("openai/one"), "{listed}");
+    assert!(!listed.contains('*') && listed.contains("openai/one"), "{listed}");
 }
 
 #[tokio::test]
@@ -48,4 +48,74 @@ async fn all_models_of_a_pattern_share_its_limit() {
         statuses.push(asked(&bench, model).await.0);
     }
     assert_eq!(statuses, [200, 200, 200, 200, 200, 429, 429]);
+}
+
+const LIMITS: &str = "limits: [{ unit: requests, amount: 100, window: 60s }]";
+
+#[tokio::test]
+async fn no_spelling_of_a_limited_model_reaches_an_unlimited_wildcard() {
+    let any = "model: '*', upstream: 'STUB/v1'";
+    let renaming = "model: 'x/*', upstream_model: '*', upstream: 'STUB/v1'";
+    let elsewhere = format!("model: '*', upstream: '{}/v1'", stub().await);
+    for (limited, wildcard, requested, expected) in [
+        ("g-1", any, "models/g-1", "limited"),
+        ("g-1", any, "google/models/G-1", "limited"),
+        ("g-1", any, "projects/p/locations/l/publishers/google/models/g-1", "limited"),
+        ("models/g-1", any, "g-1", "limited"),
+        ("Prod", any, "prod", "limited"),
+        ("g-*", any, "models/g-1", "limited"),
+        ("google/g-*", any, "g-1", "limited"),
+        ("g-1", renaming, "x/g-1", "limited"),
+        ("a.b", any, "arn:aws:bedrock:us-east-1::foundation-model/a.b", "limited"),
+        ("us.a.b", any, "arn:aws:bedrock:us-east-1:1:inference-profile/us.a.b", "limited"),
+        ("us.a.b", any, "global.a.b", "free"),
+        ("g-1", any, "models/g-2", "free"),
+        ("g-1", any, "tunedModels/g-1", "free"),
+        ("*", "model: 'g-*', upstream: 'STUB/v1'", "g-1", "free"),
+        ("g-1", elsewhere.as_str(), "google/g-1", "free"),
+        ("g-1", "model: '*', upstream: 'STUB/v1', api_key: other", "models/g-1", "free"),
+    ] {
+        let bench = Bench::of(&format!(
+            "deployments: [{{ id: limited, model: '{limited}', upstream: 'STUB/v1', {LIMITS} }}, \
+             {{ id: free, {wildcard}, unlimited: true }}]"
+        ))
+        .await;
+        let response = bench.chat(json!({"model": requested, "messages": hello()["messages"]}), &[]).await;
+        let served = (response.status.as_u16(), response.header("x-quotum-deployment"));
+        assert_eq!(served, (200, Some(expected)), "{requested} beside {limited}");
+    }
+}
+
+#[tokio::test]
+async fn a_requests_fallback_does_not_escape_by_its_spelling() {
+    let bench = Bench::of(
+        "model_list:
+  - { model_name: g, litellm_params: { model: openai/g, api_base: 'STUB/v1', rpm: 1 } }
+  - { model_name: '*', litellm_params: { model: 'openai/*', api_base: 'STUB/v1' } }",
+    )
+    .await;
+    for (fallback, status) in [("models/g", 200), ("models/g", 429), ("other", 200)] {
+        let body = json!({"model": "g", "messages": hello()["messages"], "fallbacks": [fallback]});
+        assert_eq!(bench.chat(body, &[]).await.status, status, "{fallback}");
+    }
+}
+
+#[tokio::test]
+async fn passthrough_keeps_the_rate_limit_headers_that_quotum_does_not_replace() {
+    const SENT: [(&str, &str); 3] = [
+        ("x-ratelimit-limit-requests", "7"),
+        ("x-ratelimit-renewalperiod-requests", "10"),
+        ("anthropic-ratelimit-unified-status", "allowed"),
+    ];
+    let url = upstream(Router::new().fallback(async || (SENT, "{}"))).await;
+    for (auth, limits, expected) in [
+        ("auth: passthrough", "unlimited: true", [Some("7"), Some("10"), Some("allowed")]),
+        ("auth: passthrough", LIMITS, [Some("100"), None, Some("allowed")]),
+        ("api_key: k", "unlimited: true", [None; 3]),
+    ] {
+        let bench =
+            Bench::of(&format!("deployments: [{{ model: '*', upstream: '{url}/v1', {auth}, {limits} }}]")).await;
+        let response = bench.chat(hello(), &[("authorization", "Bearer k")]).await;
+        assert_eq!(SENT.map(|(name, _)| response.header(name)), expected, "{auth}, {limits}");
+    }
 }

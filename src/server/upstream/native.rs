@@ -7,6 +7,7 @@ use percent_encoding::utf8_percent_encode;
 
 use super::vertex::NAME;
 use crate::config::{Deployment, GEMINI_ON_VERTEX};
+use crate::layer::parts::model_ids::profile_model;
 use crate::layer::parts::{Bulk, NativeApi, Operation, field, with_model_in_batch, with_unset, without};
 
 /// Moves the model from the body back into the URL, if it belongs there. Returns the whole path, and the body.
@@ -34,7 +35,9 @@ pub(super) fn adapted(
     }
     // This field selects who is billed.
     let body = without(&body, "projectIdentifier").filter(|_| !deployment.access.is_passthrough).unwrap_or(body);
-    let model = if matches!(&*model, "." | "..") { "_" } else { &model };
+    // Bedrock counts tokens only for a model's own id.
+    let model = profile_model(&model).filter(|_| operation == Operation::CountBedrockTokens).unwrap_or(&model);
+    let model = if matches!(model, "." | "..") { "_" } else { model };
     Some((format!("{base}/model/{}/{name}", utf8_percent_encode(model, NAME)), body))
 }
 
