@@ -428,8 +428,11 @@ def test_a_priority_takes_its_part_of_a_deployments_limit(callback, monkeypatch)
     assert shared == {"default": (500, 2), "prod": (900, 1), "dev": (100, 1)}
 
 
-def test_what_answers_say_of_a_providers_limit_is_learned(callback):
+@pytest.mark.parametrize("is_wildcard", [False, True])
+def test_what_answers_say_of_a_providers_limit_is_learned(callback, is_wildcard):
     deployment = a_deployment("one", {"quotum": {"provider": "openai"}}, tpm=100_000)
+    if is_wildcard:
+        deployment["litellm_params"]["model"] = "openai/*"
     callback.router.model_list.append(deployment)
     told = {"llm_provider-x-ratelimit-limit-tokens": "100000", "x-ratelimit-remaining-tokens": "15000", "llm_provider-date": "now"}
     usage = SimpleNamespace(prompt_tokens=9, completion_tokens=1, total_tokens=10)
@@ -442,7 +445,7 @@ def test_what_answers_say_of_a_providers_limit_is_learned(callback):
 
     asyncio.run(request())
     [limit] = json.loads(callback.pod.status())["limits"]
-    assert limit["learned"] == [{"unit": "tokens", "limit": 100_000, "used_by_others": 50_000}]
+    assert limit.get("learned", []) == ([] if is_wildcard else [{"unit": "tokens", "limit": 100_000, "used_by_others": 50_000}])
 
 
 def exchanged(callback, deployment: dict[str, Any], output: int | None) -> None:

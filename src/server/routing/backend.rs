@@ -12,6 +12,7 @@ use super::accounts::AccountHealth;
 use crate::config::Deployment;
 use crate::config::model::pattern::Wildcard;
 use crate::layer::admission::deployment;
+use crate::layer::parts::model_ids::normalized;
 use crate::layer::parts::{BudgetPayer, LimitFormat, Shortage};
 use crate::layer::{Call, Metering};
 use crate::ledger::UsageSnapshot;
@@ -81,7 +82,7 @@ impl Backend {
 
     /// Returns the key of one model's pauses in an account, if the deployment serves several models.
     pub(in crate::server) fn model_account(&self, account: u64, routed: &str) -> Option<u64> {
-        let model = self.wildcard_of_models()?.upstream_model(routed);
+        let model = self.wildcard_of_models()?.upstream_model(routed).map(|name| normalized(&name));
         let account = self.configured.access.is_passthrough.then_some(account);
         Some(BuildHasherDefault::<DefaultHasher>::default().hash_one((account, model)))
     }

@@ -398,10 +398,16 @@ impl Book {
         drop(before);
     }
 
+    fn is_wildcard(&self, id: &str) -> bool {
+        let served = self.configured.read().unwrap_or_else(PoisonError::into_inner);
+        served.deployments.get(id).is_some_and(|(declared, _)| declared.model_ids.iter().any(|it| it.contains('*')))
+    }
+
     /// Learns the provider's current limits from a response's rate limit headers.
     pub(crate) fn learn_from_headers(&self, id: u64, headers: &BTreeMap<String, String>, refusal: Option<&str>) {
         let found = self.all_open().reservations.get(&id).and_then(|open| Some((open.context.clone()?, open.snapshot)));
-        let Some((asked, mark)) = found else { return };
+        // A response from behind a wildcard describes one of many models, so it must not lower their shared limit.
+        let Some((asked, mark)) = found.filter(|(it, _)| !self.is_wildcard(it.handle.deployment())) else { return };
         let headers = headers.iter().filter_map(|(name, value)| Some((name.parse().ok()?, value.parse().ok()?)));
         let headers = headers.collect();
         let profile = asked.deployment.profile;

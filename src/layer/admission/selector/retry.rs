@@ -33,7 +33,9 @@ pub(super) fn correct(denied: &mut Denied, deployment: &Deployment, handle: &Han
             let queued =
                 prospects.queued.amount(unit).saturating_sub(unused(prospects.queued_without_estimate.amount(unit)));
             let queued = prospects.queued.with(unit, queued);
-            outlook.back = outlook.back.with(unit, outlook.back.amount(unit).saturating_add(unused(prospects.lent)));
+            // A small unused part may only be an error of the estimate, and the peers' requests may have ended.
+            let at_peers = if usage <= claim / 2 { unused(prospects.lent) } else { 0 };
+            outlook.back = outlook.back.with(unit, outlook.back.amount(unit).saturating_add(at_peers));
             // As in a burst, a claim need not fit one pod's share, because the peers get refunds too.
             if handle.pods() > 1 && claim > unused(standing.limit / handle.pods() as u64) {
                 outlook.claim = outlook.claim.with(unit, usage);
