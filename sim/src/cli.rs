@@ -257,7 +257,7 @@ fn sweep_one(scenario: &Scenario, options: &Options, mut summary: Summary) -> Su
     let excused =
         (0..count as usize).map(seed_of).filter(|seed| known.contains(*seed) && !summary.failed.contains(seed));
     if let excused @ 1.. = excused.count() {
-        eprintln!("{}: {excused} of {count} seeds fail as listed in sim/known-waste.txt", scenario.name);
+        eprintln!("{}: {excused} of {count} seeds fail as listed in sim/known-*.txt", scenario.name);
     }
     for shortfall in summary.shortfalls(scenario) {
         eprintln!("REQUIREMENT NOT MET: {}: {shortfall}", scenario.name);

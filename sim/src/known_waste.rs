@@ -1,11 +1,13 @@
-//! The seeds of the scenario `waste` that are known to fail, from `known-waste.txt`.
+//! The seeds that are known to fail: those of `waste` from `known-waste.txt`, and those of `retry-after-parallel` from
+//! `known-retries.txt`.
 //!
-//! Invariant: the list excuses only wasted quota, and a listed seed that passes is a failure.
+//! Invariant: a list excuses only wasted quota or a wrong retry time, and a listed seed that passes is a failure.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
 use crate::oracle::Violation;
+use crate::traffic::RETRY_INVARIANT;
 use crate::waste;
 
 /// The invariant that a listed seed violates by passing.
@@ -23,12 +25,14 @@ const HEADER: &str = "\
 pub(crate) struct KnownWaste(BTreeMap<u64, String>);
 
 impl KnownWaste {
-    /// Returns a scenario's list, which is empty for all but `waste`.
+    /// Returns a scenario's list, which is empty for most.
     pub(crate) fn of(scenario: &str) -> Self {
-        if scenario != waste::SCENARIO {
-            return Self::default();
-        }
-        Self::parse(include_str!("../known-waste.txt")).expect("each line of known-waste.txt is `SEED: DESCRIPTION`")
+        let list = match scenario {
+            waste::SCENARIO => include_str!("../known-waste.txt"),
+            "retry-after-parallel" => include_str!("../known-retries.txt"),
+            _ => "",
+        };
+        Self::parse(list).expect("each line of a list is `SEED: DESCRIPTION`")
     }
 
     fn parse(text: &str) -> Option<Self> {
@@ -46,9 +50,11 @@ impl KnownWaste {
     /// Returns the violation that a sweep reports for a seed whose run found `violation`.
     pub(crate) fn judge(&self, seed: u64, violation: Option<Violation>) -> Option<Violation> {
         match violation {
-            Some(found) if self.contains(seed) && found.invariant == waste::INVARIANT => None,
+            Some(found) if self.contains(seed) && [waste::INVARIANT, RETRY_INVARIANT].contains(&found.invariant) => {
+                None
+            }
             None if self.contains(seed) => {
-                let text = format!("seed {seed} passes. Remove it from sim/known-waste.txt");
+                let text = format!("seed {seed} passes. Remove it from its list, sim/known-*.txt");
                 Some(Violation { at: 0, invariant: INVARIANT, text })
             }
             other => other,

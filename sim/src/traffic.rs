@@ -13,6 +13,9 @@ use crate::rng::Rng;
 pub(crate) const WARM_UP_WINDOWS: u64 = 2;
 pub(crate) const MEASURED_WINDOWS: u64 = 10;
 
+/// The invariant that clients with checked retry times report.
+pub(crate) const RETRY_INVARIANT: &str = "retry-after is true";
+
 /// A deployment's metering and its clients.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Traffic {

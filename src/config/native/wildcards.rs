@@ -63,7 +63,7 @@ pub(super) fn warnings(all: &[Deployment]) -> BTreeSet<String> {
         {
             warnings.insert(format!(
                 "the wildcard `*` also matches unlisted models of the provider of `{}`. If both providers have the same \
-                 API, it gets their credential too, unless quotum recognises both the key and the upstream. \
+                 API, it gets their credential too, at least if that has no well-known prefix. \
                  Write a pattern for each provider, such as `gpt-*`.",
                 other.model
             ));

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::caller_debt::{self, repay};
-use super::caller_slow_start::{Seen, Uncapped};
+use super::caller_slow_start::{Seen, Uncapped, is_short};
 use crate::layer::backlog::Room;
 use crate::layer::estimate::callers::{CallerEstimates, Ticket, span};
 use crate::layer::estimate::demand::{Capacity, Demand};
@@ -248,7 +248,7 @@ impl Payer {
             // Boxed, so that this rare path does not enlarge every request's future.
             Box::pin(repay(caller, &ticket))
                 .await
-                .map_err(|denied| (caller_debt::rejection(denied, &ticket), alone))?;
+                .map_err(|denied| (caller_debt::rejection(denied, caller, &ticket), alone))?;
         }
         let mut uncapped = uncapped.and_then(|place| Some(place.insert(Uncapped::begin(caller, demand, &mut ticket)?)));
         let may_estimate = !demand.is_strict && !capacity.is_small(bound);
@@ -258,11 +258,11 @@ impl Payer {
             uncapped.proven = uncapped.proven.filter(|_| !has_turn);
             uncapped.proven
         });
-        let claim = if has_turn { alone } else { proven.unwrap_or(bound) };
+        let mut claim = if has_turn { alone } else { proven.unwrap_or(bound) };
         let mut tried = claim;
         loop {
-            let decision = match uncapped.as_mut().filter(|_| proven.is_some()) {
-                Some(uncapped) => Box::pin(uncapped.acquire(tried, bound)).await,
+            let decision = match uncapped.as_mut().filter(|it| it.proven.is_some()) {
+                Some(uncapped) => Box::pin(uncapped.acquire(tried, demand)).await,
                 None => caller.acquire(tried).await,
             };
             let denied = match decision {
@@ -273,6 +273,11 @@ impl Payer {
                 Err(denied) => denied,
             };
             let standing = denied.denied.standing();
+            // Near the end of a long window, the reservation without slow start may still fit.
+            if let Some(uncapped) = uncapped.as_mut().filter(|it| it.proven.is_some() && !is_short(standing.quota)) {
+                (uncapped.proven, claim, tried) = (None, bound, bound);
+                continue;
+            }
             let unit = standing.quota.unit();
             if unit == Unit::Requests || matches!(denied.denied, Denied::Unreachable { .. }) {
                 return Err((denied.into(), claim));

@@ -48,11 +48,14 @@ pub(super) async fn repay_until_done(caller: Caller, quota: Quota, ticket: Ticke
 }
 
 /// Returns the rejection of a request whose caller's debts have taken the rest of a window.
-pub(super) fn rejection(mut denied: CallerDenied, ticket: &Ticket) -> Rejected {
+pub(super) fn rejection(mut denied: CallerDenied, caller: &Caller, ticket: &Ticket) -> Rejected {
     let Denied::Exhausted { standing, retry_after } = &mut denied.denied else { return denied.into() };
     let debt = ticket.lasting_debt(standing.quota.unit());
-    if let windows @ 1.. = u32::try_from(debt / standing.limit.max(1)).unwrap_or(u32::MAX) {
+    // Two pods hold a caller's limit, and the half of a lost one repays nothing.
+    let rate = standing.limit - standing.margin_unreachable.min(standing.limit / 2);
+    if let windows @ 1.. = u32::try_from(debt / rate.max(1)).unwrap_or(u32::MAX) {
         *retry_after = standing.window_end.since(standing.window_start).saturating_mul(windows) + standing.resets_in;
     }
-    Rejected { denied, explanation: (debt > 0).then_some(IN_DEBT) }
+    let last = caller.or_later(denied.clone(), |_| 1);
+    Rejected { explanation: (debt > 0 && last == denied).then_some(IN_DEBT), denied: last }
 }

@@ -32,7 +32,7 @@ pub(super) struct Seen {
     pub(super) is_reported: bool,
 }
 
-fn is_short(quota: Quota) -> bool {
+pub(super) fn is_short(quota: Quota) -> bool {
     quota.window().duration() <= CALLER_HISTORY
 }
 
@@ -51,11 +51,12 @@ impl Uncapped {
         Some(Box::new(Self { caller: caller.clone(), began, runtime, proven, long: None }))
     }
 
-    /// Reserves the `proven` claim in the short windows, whose permit it returns, and the `bound` in the others.
-    pub(super) async fn acquire(&mut self, proven: Claim, bound: Claim) -> Result<CallerPermit, CallerDenied> {
+    /// Reserves the `proven` claim in the short windows, whose permit it returns, and in the others what the request
+    /// would reserve if they were the caller's only limits.
+    pub(super) async fn acquire(&mut self, proven: Claim, demand: &Demand) -> Result<CallerPermit, CallerDenied> {
         let Some(long) = self.caller.subset(|quota| !is_short(quota)) else { return self.caller.acquire(proven).await };
-        let short = self.caller.subset(is_short);
-        let needed = |quota: Quota| bound.amount(quota.unit());
+        let (short, bound) = (self.caller.subset(is_short), demand.bound(Capacity::of(long.quotas())));
+        let needed = |quota: Quota| proven.amount(quota.unit());
         let permit =
             short.as_ref().unwrap_or(&self.caller).acquire(proven).await.map_err(|it| long.or_later(it, needed))?;
         let long = long.acquire(bound).await?;

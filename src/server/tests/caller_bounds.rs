@@ -280,11 +280,11 @@ async fn status_500_charges_the_prompt_bound_and_503_the_estimate() {
 
 #[tokio::test]
 async fn slow_start_lowers_reservations_only_in_short_windows_and_without_max_tokens() {
-    let with_daily = format!("{LIMIT} }}, {{ unit: tokens, amount: 25000, window: 1d");
-    // Without slow start, about 19 requests of 1,025 tokens fit the minute. The day has room for about 24.
+    let with_daily = format!("{LIMIT} }}, {{ unit: tokens, amount: 60000, window: 1d");
+    // Without slow start, about 19 requests of 1,025 tokens fit the minute. The day alone has room for 20 of 3,025.
     for (limit, fields, max_tokens, expected) in [
         (LIMIT, "", None, 30..=30),
-        (&with_daily, "", None, 23..=25),
+        (&with_daily, "", None, 19..=22),
         (LIMIT, "", Some(1_000), 18..=20),
         (LIMIT, "reserve: bound, default_max_tokens: 1000", None, 18..=20),
     ] {
@@ -294,5 +294,20 @@ async fn slow_start_lowers_reservations_only_in_short_windows_and_without_max_to
         }
         let admitted = tenants.at_once(&ask(10, max_tokens), (10, 10)).await;
         assert!(expected.contains(&admitted), "{admitted}: {limit}, {fields}, {max_tokens:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_debt_delays_only_its_caller_and_does_not_hide_a_spent_day() {
+    for (daily, expected) in [(1_000_000, "is being repaid"), (50_000, "per day")] {
+        let tenants = Tenants::new(&format!("{LIMIT} }}, {{ unit: tokens, amount: {daily}, window: 1d"), "").await;
+        for _ in 0..15 {
+            TestResponse::of(tenants.start("alice", &ask(10, None), (10, 10)).await).await;
+        }
+        tenants.at_once(&ask(10, None), (10, 4_000)).await;
+        let rejected = TestResponse::of(tenants.start("alice", &ask(10, None), (10, 10)).await).await;
+        assert!(rejected.text.contains(expected), "{}", rejected.text);
+        assert!(rejected.header("retry-after").unwrap().parse::<u64>().unwrap() > 240, "{}", rejected.text);
+        assert_eq!(tenants.start("bob", &ask(10, None), (10, 10)).await.status(), 200);
     }
 }

@@ -9,9 +9,7 @@ use super::{Attempt, Job, Step};
 use crate::Micros;
 use crate::canary::Canary;
 use crate::fleet::world::World;
-use crate::traffic::{Clients, Traffic};
-
-const INVARIANT: &str = "retry-after is true";
+use crate::traffic::{Clients, RETRY_INVARIANT as INVARIANT, Traffic};
 
 /// The boundary guard and a few gossip rounds.
 const SLACK: Micros = 500_000;

@@ -347,7 +347,7 @@ async fn a_stopping_pod_sends_each_queued_request_back_at_its_turn() {
         let refusal = selector.refusal("m", crate::layer::Family::OpenAi).unwrap();
         refusal.headers["retry-after"].to_str().unwrap().parse::<u64>().unwrap()
     };
-    let stops = async { upstream.limiter.with_ledger(|ledger, now| _ = ledger.leave(now)) };
+    let stops = async { upstream.limiter.with_ledger(|ledger, now| ledger.leave(now)) };
     let queued = futures_util::future::join_all((0..8).map(|_| retry_after()));
     assert_eq!(tokio::join!(biased; queued, stops).0, [10, 20, 30, 40, 50, 60, 60, 60]);
     assert_eq!(retry_after().await, 1, "a new request may try another pod at once");
