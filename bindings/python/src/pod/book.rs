@@ -240,7 +240,7 @@ impl Book {
         worker: u64,
         refuse: impl FnOnce(Option<(&Candidate<'_>, Rejection<'_>)>) -> Reply,
     ) -> Reply {
-        let (levels, call) = (self.candidates(&request), request.call());
+        let (levels, call) = (self.candidates(request), request.call());
         let is_sole_option = request.waits && levels.iter().flatten().count() == 1;
         let mut selector = Selector::new(levels.iter(), request.for_selector(&call), None).sole_option(is_sole_option);
         if let Some(callers) = callers {
