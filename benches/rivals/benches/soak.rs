@@ -184,6 +184,8 @@ fn config(upstream: SocketAddr, gossip: &[SocketAddr], own: SocketAddr) -> Strin
     };
     let ample = 1_000_000_000_000;
     let deployments: String = ["exact", "broken", "pausing"].iter().map(|id| deployment(id, ample, "100d")).collect();
+    // Requests wait out the last deployment's pauses of 1 s. Their queue must level off within a third of a quick run.
+    let deployments = deployments + "    wait: 1200ms\n";
     let seeds = gossip.iter().map(|addr| format!("'{addr}'")).collect::<Vec<_>>().join(", ");
     format!(
         "gossip: {{ cluster: soak, listen: '{own}', advertise: '{own}', seeds: [{seeds}] }}\n\
