@@ -18,13 +18,13 @@ pub(super) struct Uncapped {
     began: Timestamp,
     /// Runs the repayment of a debt. A request can be settled on any thread.
     runtime: Handle,
-    /// What the request reserves in short windows, if it is proven and that is less than its bound.
+    /// The request's claim in short windows, if it is proven and that is less than its bound.
     pub(super) proven: Option<Claim>,
     /// A proven request's bound in the caller's longer windows.
     long: Option<(CallerPermit, Option<InFlight>)>,
 }
 
-/// What a response has shown of its tokens.
+/// The token counts that a response has shown.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Seen {
     pub(super) tokens: Claim,

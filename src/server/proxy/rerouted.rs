@@ -8,7 +8,7 @@ use axum::http::Response;
 use crate::Slot;
 use crate::server::routing::failover::Progress;
 
-/// What a request keeps when it is routed again, because the settings were reloaded before it was sent.
+/// The state of a request that is routed again, because the settings were reloaded before it was sent.
 #[derive(Debug)]
 pub(in crate::server) struct Rerouted {
     pub(super) caller_slots: Vec<Slot>,

@@ -17,7 +17,7 @@ __all__ = ["Response", "current", "headers_of", "refusal"]
 
 _PREFIX = "quotum: "
 _PRINTABLE = "".join(map(chr, range(32, 127)))
-# Some SDKs sleep for any `retry-after`. Beyond this many seconds, they are told to fail instead.
+# Some SDKs sleep for any `retry-after`. Beyond this many seconds, a header forbids the retry.
 _LONGEST_SLEEP = 600
 
 

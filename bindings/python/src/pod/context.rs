@@ -27,7 +27,7 @@ impl selector::Candidate for Candidate<'_> {
     }
 }
 
-/// What is needed to make a caller's reservation again, after its request was queued.
+/// The data for repeating a caller's reservation, after its request was queued.
 #[derive(Debug)]
 pub(super) struct Payment {
     pub(super) payers: Payers,

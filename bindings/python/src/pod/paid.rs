@@ -135,7 +135,7 @@ async fn resume(
     Some(selector.rejection().map_or_else(|| refusal(None), |(_, rejection)| refuse(rejection)))
 }
 
-/// Tells a worker to reserve in its caller's limits again. That reservation has expired, or an earlier owner made it.
+/// Makes a worker reserve in its caller's limits again. That reservation has expired, or an earlier owner made it.
 fn unpaid() -> Reply {
     let refusal = Refusal::blocked("the caller's reservation is unknown", Duration::ZERO);
     Reply::Refused(Refusal { reason: "unpaid".to_owned(), ..refusal })
