@@ -68,6 +68,16 @@ fn http_is_sent_in_absolute_form() {
 }
 
 #[test]
+fn connection_to_a_proxy_that_does_not_announce_keep_alive_is_not_reused() {
+    let (folder, proxy) = (Folder::new(), Proxy::start(None, Ok(upstream(None))));
+    let pod = Pod::start(&folder, &at("http"), &[("HTTP_PROXY", &format!("http://{}", proxy.address()))]);
+    for _ in 0..20 {
+        succeeds(&pod, "m");
+    }
+    assert_eq!(proxy.seen().matches("POST ").count(), 20);
+}
+
+#[test]
 fn an_https_proxy_is_verified_and_is_not_shown_the_client_certificate() {
     let (folder, ca) = (Folder::new(), Authority::new("ca"));
     let client = ca.issue();

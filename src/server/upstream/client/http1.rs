@@ -116,7 +116,10 @@ impl StreamPermit {
             // The 407 comes from the forward proxy, so the request never reached the upstream.
             return Err(Failure::Unreachable(proxy.if_unauthorized.clone()));
         }
-        self.keep_alive = Some(keep_alive(response.headers()).unwrap_or(self.pool.keep_alive()));
+        // tinyproxy closes after every response without saying so, which would cut the next request.
+        let may_close = connection.forward_proxy.is_some() && !announces_keep_alive(response.headers());
+        let default = if may_close { Duration::ZERO } else { self.pool.keep_alive() };
+        self.keep_alive = Some(keep_alive(response.headers()).unwrap_or(default));
         Ok(response.map(|body| ResponseBody { body, _slot: self }))
     }
 }
@@ -170,6 +173,12 @@ fn host_header(origin: &Uri) -> Result<HeaderValue, BoxError> {
         Some(port) => format!("{host}:{port}").try_into()?,
         None => host.try_into()?,
     })
+}
+
+fn announces_keep_alive(headers: &HeaderMap) -> bool {
+    let values = ["connection", "proxy-connection"].into_iter().flat_map(|name| headers.get_all(name));
+    let mut options = values.filter_map(|value| value.to_str().ok()).flat_map(|value| value.split(','));
+    options.any(|option| option.trim().eq_ignore_ascii_case("keep-alive"))
 }
 
 /// Returns how long a connection may be idle after a response with a header such as `keep-alive: timeout=5, max=100`.
