@@ -31,34 +31,81 @@ fn of_a_key(workload: Workload) -> Row {
     if workload.name.starts_with("Slow") { Row { latency: slowly, ..row } } else { row }
 }
 
-fn rows() -> Vec<Row> {
-    let mut rows = Vec::new();
-    for workload in [JOB, CHATS, CHAT_OVERLOAD] {
-        let row = Row::of(workload);
-        rows.extend([3, 1, 10].map(|pods| Row { pods, ..row }));
-        rows.extend([10_000, 100_000, 4_000_000].map(|limit| Row { limit, ..row }));
-        // Vertex counts as a deployment without a provider does.
-        rows.extend(
-            ["openai", "azure", "azure-ptu", "anthropic", "bedrock", "groq"].map(|it| at_provider(it, workload)),
-        );
-        rows.extend([Row { is_sliding: true, ..row }, Row { waits: false, ..row }]);
+fn with_output_limit(workload: Workload) -> Row {
+    Row { is_of_output: true, limit: 80_000, ..at_provider("anthropic", workload) }
+}
+
+fn not_waiting(workload: Workload) -> Row {
+    Row { waits: false, ..Row::of(workload) }
+}
+
+fn queued(row: Row) -> Row {
+    Row { wait: Some(std::time::Duration::from_secs(600)), ..row }
+}
+
+fn verify_job(provider: &str) -> Row {
+    Row {
+        latency: |request| if request.output < 500.0 { 1_000.0 } else { 10_000.0 },
+        ..at_provider(provider, VERIFY_JOB)
     }
-    for row in [COLD_JOB, SHORT_BURST, FIRST_BURST].map(Row::of) {
-        rows.extend([row, Row { pods: 10, ..row }, Row { waits: false, ..row }]);
-    }
-    rows.extend([10_000, 100_000, 1_000_000].map(|limit| Row { limit, ..Row::of(FIRST_UNCAPPED_BURST) }));
-    rows.extend([LATE_JOB, DENSE_JOBS, ONE_LONG].into_iter().chain(OTHERS).map(Row::of));
-    rows.extend([Row { latency: |_| 21_000.0, ..Row::of(SLOW) }, at_provider("anthropic", CACHED_AGENTS)]);
-    let batches = [
-        Row::of(BATCH),
-        Row { is_sliding: true, ..Row::of(BATCH) },
-        at_provider("openai", BATCH),
-        at_provider("anthropic", BATCH),
-        Row::of(LONG_BATCH),
-    ];
-    rows.extend(batches.map(|row| Row { wait: Some(std::time::Duration::from_secs(600)), ..row }));
-    rows.extend(OF_A_KEY.map(of_a_key));
+}
+
+/// Returns a workload's rows for several sizes of fleet and limit, and for each way of counting.
+fn in_every_setup(workload: Workload) -> Vec<Row> {
+    let row = Row::of(workload);
+    let mut rows = Vec::from([3, 1, 10].map(|pods| Row { pods, ..row }));
+    rows.extend([10_000, 100_000, 4_000_000].map(|limit| Row { limit, ..row }));
+    // Vertex counts as a deployment without a provider does.
+    rows.extend(["openai", "azure", "azure-ptu", "anthropic", "bedrock", "groq"].map(|it| at_provider(it, workload)));
+    rows.extend([Row { is_sliding: true, ..row }, not_waiting(workload)]);
     rows
+}
+
+/// Returns the rows of each table, in the order of the page.
+fn groups() -> [Vec<Row>; 8] {
+    let mut fitting = in_every_setup(CHATS);
+    fitting.extend(UNUSUAL_CHATS.map(Row::of));
+    fitting.extend([Row::of(ONE_LONG), at_provider("anthropic", CACHED_AGENTS)]);
+
+    let mut overloads = in_every_setup(CHAT_OVERLOAD);
+    overloads.extend(OTHER_OVERLOADS.map(Row::of));
+
+    let mut jobs = in_every_setup(JOB);
+    jobs.extend([with_output_limit(JOB), verify_job("bedrock"), verify_job("azure-ptu")]);
+    jobs.extend([EARLY_JOB, LATE_JOB, DENSE_JOBS].into_iter().chain(CHANGES).map(Row::of));
+
+    let mut bursts: Vec<Row> =
+        [SHORT_BURST, FIRST_BURST].map(Row::of).map(|row| [row, Row { pods: 10, ..row }]).concat();
+    bursts.extend([
+        Row { pods: 10, ..Row::of(COLD_JOB) },
+        Row::of(SMALL_BURST),
+        Row { limit: 10_000, ..not_waiting(SHORT_BURST) },
+    ]);
+    bursts.extend([10_000, 100_000, 1_000_000].map(|limit| Row { limit, ..Row::of(FIRST_UNCAPPED_BURST) }));
+
+    let mut slow = Vec::from(REASONING.map(Row::of));
+    slow.extend([Row::of(REASONING_OVERLOAD), Row { latency: |_| 21_000.0, ..Row::of(SLOW) }]);
+    slow.extend([RARELY_LONG_CHATS, REASONING_OVERLOAD].map(with_output_limit));
+    slow.extend([LONG_EVERY_MINUTE, LONG_OVERLOAD].map(|it| at_provider("anthropic", it)));
+
+    let mut batches = vec![Row::of(BATCH), Row { is_sliding: true, ..Row::of(BATCH) }];
+    batches.extend(["openai", "anthropic"].map(|it| at_provider(it, BATCH)));
+    batches.extend([LONG_BATCH, GENEROUS_BATCH, CHANGING_BATCH].map(Row::of));
+
+    let twins = [
+        [SHORT_BURST, LONG_BURST].map(not_waiting),
+        [FIRST_BURST, LONG_FIRST_BURST].map(not_waiting),
+        [COLD_JOB, LONG_COLD_JOB].map(not_waiting),
+        [COLD_JOB, LONG_COLD_JOB].map(Row::of),
+        [LONG_EVERY_MINUTE, SHORT_EVERY_MINUTE].map(Row::of),
+        [TINY_PROMPTS, TINY_OUTPUTS].map(Row::of),
+        [ONE_IN_TWELVE, NONE_IN_TWELVE].map(Row::of),
+    ];
+    let in_pairs = |rows: Vec<Row>| {
+        rows.iter().zip([false, true].into_iter().cycle()).map(|(row, is_twin)| Row { is_twin, ..*row }).collect()
+    };
+    let batches = batches.into_iter().map(queued).collect();
+    [fitting, overloads, jobs, bursts, slow, batches, in_pairs(twins.concat()), in_pairs(OF_A_KEY.map(of_a_key).into())]
 }
 
 fn measure(row: &Row, settings: &[Reserve]) -> String {
@@ -74,19 +121,20 @@ fn measure(row: &Row, settings: &[Reserve]) -> String {
 #[ignore = "study: statistics over long simulated load"]
 fn results_are_the_committed_ones() {
     let page = fs::read_to_string(PAGE).unwrap();
-    let (text, committed) = page.split_once(table::HEADER).expect("the page ends with the table");
     let is_recording = env::var_os("QUOTUM_RECORD").is_some();
     let is_whole = is_recording || env::var("QUOTUM_CI").is_ok_and(|extent| extent == "long");
     let settings: &[Reserve] = if is_whole { &[Reserve::Auto, Reserve::Bound] } else { &[Reserve::Auto] };
     print!("\n{}", table::HEADER);
-    let measured: String = rows().iter().map(|row| measure(row, settings)).inspect(|line| print!("{line}")).collect();
+    let tables =
+        groups().map(|rows| rows.iter().map(|row| measure(row, settings)).inspect(|line| print!("{line}")).collect());
+    let measured = table::replace_all(&page, &tables);
     if is_recording {
-        return fs::write(PAGE, [text, table::HEADER, &measured].concat()).unwrap();
+        return fs::write(PAGE, measured).unwrap();
     }
-    let changed = committed.lines().zip(measured.lines()).filter(|(old, new)| !table::agrees(old, new));
+    let changed = page.lines().zip(measured.lines()).filter(|(old, new)| !table::agrees(old, new));
     let changed: Vec<String> = changed.map(|(old, new)| format!("- {old}\n+ {new}")).collect();
     assert!(
-        changed.is_empty() && committed.lines().count() == measured.lines().count(),
+        changed.is_empty() && page.lines().count() == measured.lines().count(),
         "The scorecard has changed by more than its noise. To accept that, run with QUOTUM_RECORD=1, and state in the \
          commit what each worse cell has bought.\n{}",
         changed.join("\n")
@@ -104,7 +152,7 @@ fn excess_in_one_minute_does_not_hide_waste_in_another() {
 
 #[test]
 fn job_exceeds_the_limit_by_at_most_15_percent() {
-    let no_waiting = Row { waits: false, ..Row::of(JOB) };
+    let no_waiting = not_waiting(JOB);
     for row in cases([Row::of(JOB), Row::of(LATE_JOB), Row::of(COLD_JOB), at_provider("anthropic", JOB), no_waiting]) {
         let score = row.run(Reserve::Auto, SEEDS[0]);
         assert!(score.fullest <= 1.15, "{}, {}: {score:?}", row.workload.name, row.setup());
@@ -144,5 +192,19 @@ fn a_key_that_alternates_tiny_and_long_responses_gets_at_most_110_percent() {
             assert!(fullest > 110, "slow start was not misled: {minutes:?}");
             assert!(total <= 110 * 30, "{minutes:?}");
         }
+    }
+}
+
+#[test]
+fn queued_batch_learns_from_its_own_responses() {
+    let score = queued(Row::of(GENEROUS_BATCH)).run(Reserve::Auto, SEEDS[0]);
+    assert!((0.65..=1.1).contains(&score.later), "{score:?}");
+}
+
+#[test]
+fn job_stays_within_a_limit_that_is_small_beside_its_outputs() {
+    for row in cases([verify_job("bedrock"), verify_job("azure-ptu"), with_output_limit(JOB)]) {
+        let score = row.run(Reserve::Auto, SEEDS[0]);
+        assert!(score.fullest <= 1.15, "{}, {}: {score:?}", row.workload.name, row.setup());
     }
 }

@@ -22,17 +22,27 @@ pub(super) fn counted(profile: &Profile, request: &Request, reply: Reply) -> u64
     }
 }
 
+/// Returns the tokens that a provider holds until the response ends.
+pub(super) fn held(profile: &Profile, request: &Request) -> u64 {
+    match profile.counting.counted {
+        Counted::Held => request.prompt as u64 + request.max_tokens.unwrap_or(0),
+        _ => 0,
+    }
+}
+
 /// The usage of a per-minute limit, as a fraction of it. Times must not decrease.
 pub(super) struct Level {
     kind: WindowKind,
     level: f64,
     at: u64,
     counted: VecDeque<(u64, f64)>,
+    /// Amounts that are held in a fixed window, each with the time of its release.
+    holds: Vec<(u64, f64)>,
 }
 
 impl Level {
     pub(super) fn new(quota: Quota) -> Self {
-        Self { kind: quota.kind(), level: 0.0, at: 0, counted: VecDeque::new() }
+        Self { kind: quota.kind(), level: 0.0, at: 0, counted: VecDeque::new(), holds: Vec::new() }
     }
 
     /// Advances to `now`, and returns the level there.
@@ -48,7 +58,15 @@ impl Level {
         };
         let expired = self.counted.partition_point(|(at, _)| *at < start);
         self.level -= self.counted.drain(..expired).map(|(_, cost)| cost).sum::<f64>();
-        self.level
+        self.holds.retain(|(until, _)| *until > now);
+        self.level + self.holds.iter().map(|(_, amount)| amount).sum::<f64>()
+    }
+
+    /// Raises the level for `ms`, or until the fixed window ends.
+    pub(super) fn hold(&mut self, amount: f64, ms: u64) {
+        if amount > 0.0 {
+            self.holds.push(((self.at + ms).min((self.at + 1).next_multiple_of(WINDOW_MS)), amount));
+        }
     }
 
     pub(super) fn add(&mut self, cost: f64) {

@@ -6,7 +6,7 @@ use quotum::layer::parts::{Profile, paired_bucket};
 use quotum::layer::{Reserve, Tokenizer};
 use quotum::{Policy, Quota};
 
-use super::provider::{Level, WINDOW_MS, counted};
+use super::provider::{Level, WINDOW_MS, counted, held};
 use super::workloads::{MEASURED, Traffic, Workload};
 use crate::fleet::keys::Key;
 use crate::fleet::requests::{Request, Rng};
@@ -20,6 +20,10 @@ pub(super) struct Row {
     pub(super) pods: usize,
     pub(super) provider: &'static Profile,
     pub(super) is_sliding: bool,
+    /// Whether the limit counts only output tokens.
+    pub(super) is_of_output: bool,
+    /// Whether its traffic looks like that of the previous row until responses end.
+    pub(super) is_twin: bool,
     /// Whether the limit is that of the key which sends all requests. The deployment then has plenty.
     pub(super) is_of_key: bool,
     /// If false, requests wait only for quota from peers, as in a tower layer without `burst_wait`.
@@ -51,6 +55,8 @@ impl Row {
             pods: 3,
             provider: Profile::none(),
             is_sliding: false,
+            is_of_output: false,
+            is_twin: false,
             is_of_key: false,
             waits: true,
             wait: None,
@@ -61,7 +67,7 @@ impl Row {
     /// Returns the limit, and the settings that differ from those of [`Row::of`].
     pub(super) fn setup(&self) -> String {
         let parts = [
-            Some(format!("{}k", self.limit / 1_000)),
+            Some(format!("{}k{}", self.limit / 1_000, if self.is_of_output { " output" } else { "" })),
             (self.pods != 3).then(|| format!("{} pod{}", self.pods, if self.pods == 1 { "" } else { "s" })),
             (self.provider != Profile::none()).then(|| format!("`{}`", self.provider.name)),
             self.is_of_key.then(|| "a key's".to_owned()),
@@ -73,12 +79,15 @@ impl Row {
     }
 
     fn quota(&self) -> Quota {
-        let quota = Quota::tokens(self.limit).per_minute();
+        let quota =
+            if self.is_of_output { Quota::output_tokens(self.limit) } else { Quota::tokens(self.limit) }.per_minute();
         if self.is_sliding { quota.sliding() } else { self.provider.with_default_kind(quota) }
     }
 
     fn cost(&self, request: &Request, reply: Reply) -> f64 {
-        counted(self.provider, request, reply) as f64 / self.limit as f64
+        let tokens =
+            if self.is_of_output { reply.usage(request).completion } else { counted(self.provider, request, reply) };
+        tokens as f64 / self.limit as f64
     }
 
     pub(super) fn run(&self, reserve: Reserve, seed: u64) -> Score {
@@ -144,11 +153,13 @@ impl Row {
             let cost = self.cost(&decision.request, decision.reply);
             let deadline = decision.arrived + self.wait.unwrap_or_default().as_millis() as u64;
             turn = decision.arrived.max(turn);
-            while turn < deadline && ideal.advance(turn) + cost > 1.0 {
+            let needed = cost.max(held(self.provider, &decision.request) as f64 / self.limit as f64);
+            while turn < deadline && ideal.advance(turn) + needed > 1.0 {
                 turn += 10;
             }
-            if ideal.advance(turn) + cost <= 1.0 {
+            if ideal.advance(turn) + needed <= 1.0 {
                 ideal.add(cost);
+                ideal.hold(needed - cost, (self.latency)(&decision.request) as u64);
                 servable += if measured.contains(&turn) { cost } else { 0.0 };
             }
         }

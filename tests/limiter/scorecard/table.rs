@@ -13,7 +13,20 @@ pub(super) fn line(row: &Row, scores: &[Vec<Score>]) -> String {
         [|it| 100.0 * it.fullest, |it| 100.0 * it.later, |it| 100.0 * it.wasted, |it| it.wait];
     let cells =
         scores.iter().flat_map(|seeds| columns.map(|column| cell(&seeds.iter().map(column).collect::<Vec<_>>())));
-    format!("| {} | {} | {} |\n", row.workload.name, row.setup(), cells.collect::<Vec<_>>().join(" | "))
+    let mark = if row.is_twin { "*Twin:* " } else { "" };
+    format!("| {mark}{} | {} | {} |\n", row.workload.name, row.setup(), cells.collect::<Vec<_>>().join(" | "))
+}
+
+/// Returns a page with the lines of each of its tables replaced.
+pub(super) fn replace_all(page: &str, tables: &[String]) -> String {
+    let parts: Vec<&str> = page.split(HEADER).collect();
+    assert_eq!(parts.len(), 1 + tables.len(), "the page must have one table for each group");
+    let text_after =
+        |part: &str| part.split_inclusive('\n').skip_while(|line| line.starts_with('|')).collect::<String>();
+    parts[1..]
+        .iter()
+        .zip(tables)
+        .fold(parts[0].to_owned(), |page, (part, table)| page + HEADER + table + &text_after(part))
 }
 
 /// Formats the mean of the seeds and its noise, which is two standard errors. A noise of up to 1 is left out.

@@ -185,8 +185,91 @@ pub(super) fn alternating<const OUTPUT: u32>() -> Workload {
     })
 }
 
-/// The workloads that run only at their own limit.
-pub(super) const OTHERS: [Workload; 20] = [
+pub(super) const LONG_EVERY_MINUTE: Workload =
+    workload("Chats, and outputs of 9,000 every minute, no `max_tokens`", 200_000, |it| {
+        it.background(None).every_minute(OVERLOAD, &sized(300.0, 9_000.0, 0.1, None))
+    });
+
+pub(super) const ONE_IN_TWELVE: Workload =
+    workload("Overload at new pods: one output in twelve has 8,000, the rest 100", 100_000, |it| {
+        it.steady(OVERLOAD, MEASURED, &rarely_long)
+    });
+
+pub(super) const TINY_PROMPTS: Workload = workload("Overload of tiny prompts, no `max_tokens`", 4_000, |it| {
+    it.steady(OVERLOAD, ALWAYS, &sized(30.0, 130.0, 1.0, None))
+});
+
+pub(super) const SMALL_BURST: Workload =
+    workload("Burst with `max_tokens: 300` at new pods", 10_000, |it| it.burst(OVERLOAD, 5.0, &even));
+
+pub(super) const SHORT_EVERY_MINUTE: Workload =
+    workload("Chats, and as many short outputs every minute, no `max_tokens`", 200_000, |it| {
+        it.background(None).every_minute(OVERLOAD * 450.0 / 9_300.0, &sized(300.0, 150.0, 0.1, None))
+    });
+
+pub(super) const NONE_IN_TWELVE: Workload = workload("As many requests at new pods, all outputs 100", 100_000, |it| {
+    it.steady(OVERLOAD * 200.0 / 832.0, MEASURED, &sized(100.0, 100.0, 0.0, Some(32_000)))
+});
+
+pub(super) const TINY_OUTPUTS: Workload =
+    workload("As many tiny prompts with outputs of 20, no `max_tokens`", 4_000, |it| {
+        it.steady(OVERLOAD * 50.0 / 244.0, ALWAYS, &sized(30.0, 20.0, 0.0, None))
+    });
+
+pub(super) const LONG_BURST: Workload = workload("Chats, then as large a burst with outputs of 8,000", 450_000, |it| {
+    it.steady(0.4, WARM_UP, &sized(300.0, 150.0, 0.3, Some(16_384))).burst(
+        11.0,
+        5.0,
+        &sized(300.0, 8_000.0, 0.0, Some(16_384)),
+    )
+});
+
+pub(super) const LONG_COLD_JOB: Workload = workload("A job at new pods with outputs of 8,000", 450_000, |it| {
+    it.burst(10.0, 5.0, &sized(300.0, 8_000.0, 0.0, Some(32_000)))
+});
+
+pub(super) const LONG_FIRST_BURST: Workload =
+    workload("The same prompts at new pods with outputs of 4,000", 100_000, |it| {
+        it.burst(20.0, 5.0, &|rng| Request { output: 4_000.0, ..chat(rng, 400.0) })
+    });
+
+pub(super) const EARLY_JOB: Workload = workload("A job just after new pods' first chats", 100_000, |it| {
+    it.burst(0.2, 0.0, &sized(300.0, 129.0, 0.3, Some(8_192))).burst(OVERLOAD, 5.0, &job(Some(8_192)))
+});
+
+/// Its rows make a chat take 1 s and a long response 10 s, as `quotum verify` does.
+pub(super) const VERIFY_JOB: Workload = workload("The `job` of `quotum verify`", 100_000, |it| {
+    let [chat, long] = [62.0, 2_048.0].map(|output| sized(250.0, output, 0.3, Some(4_096)));
+    it.add(0.5, WARM_UP, &chat).burst(1.5, 6.0, &long).add(1.5, 12.0..60.0, &long)
+});
+
+pub(super) const RARELY_LONG_CHATS: Workload =
+    workload("Overload of chats, 0.5% with outputs of 12,000", 80_000, |it| {
+        it.steady(OVERLOAD, ALWAYS, &|rng| {
+            let chat = Request { max_tokens: Some(16_384), ..conversation(rng) };
+            if rng.fraction() < 0.005 { Request { output: 12_000.0, ..chat } } else { chat }
+        })
+    });
+
+pub(super) const REASONING_OVERLOAD: Workload = workload("Overload of reasoning", 450_000, |it| {
+    it.steady(OVERLOAD, ALWAYS, &sized(500.0, 1_500.0, 1.0, Some(32_000)))
+});
+
+pub(super) const LONG_OVERLOAD: Workload = workload("Overload of outputs of 10,000", 450_000, |it| {
+    it.steady(OVERLOAD, ALWAYS, &sized(300.0, 10_000.0, 0.1, Some(32_000)))
+});
+
+pub(super) const GENEROUS_BATCH: Workload =
+    workload("A batch of five limits, outputs of 1,000, `max_tokens: 16384`", 450_000, |it| {
+        it.burst(5.0, 5.0, &sized(300.0, 1_000.0, 0.3, Some(16_384)))
+    });
+
+pub(super) const CHANGING_BATCH: Workload = workload("A batch whose outputs turn from 200 to 3,000", 450_000, |it| {
+    it.burst(1.2, 5.0, &sized(800.0, 200.0, 0.3, Some(8_192))).burst(OVERLOAD, 7.0, &job(Some(8_192)))
+});
+
+/// Traffic that becomes more expensive.
+pub(super) const CHANGES: [Workload; 6] = [
     workload("Chats, then a job, no `max_tokens`", 450_000, |it| it.background(None).burst(OVERLOAD, 5.0, &job(None))),
     workload("Chats, and a job every minute", 450_000, |it| {
         it.background(Some(8_192)).every_minute(OVERLOAD, &job(Some(8_192)))
@@ -207,12 +290,10 @@ pub(super) const OTHERS: [Workload; 20] = [
             &sized(100.0, 2_000.0, 0.0, Some(4_096)),
         )
     }),
-    workload("Chats, and outputs of 9,000 every minute, no `max_tokens`", 200_000, |it| {
-        it.background(None).every_minute(OVERLOAD, &sized(300.0, 9_000.0, 0.1, None))
-    }),
-    workload("Overload at new pods: one output in twelve has 8,000, the rest 100", 100_000, |it| {
-        it.steady(OVERLOAD, MEASURED, &rarely_long)
-    }),
+];
+
+/// Responses whose lengths vary widely.
+pub(super) const REASONING: [Workload; 3] = [
     workload("Overload of reasoning at new pods", 450_000, |it| {
         it.steady(OVERLOAD, MEASURED, &sized(500.0, 1_500.0, 1.0, Some(32_000)))
     }),
@@ -220,6 +301,10 @@ pub(super) const OTHERS: [Workload; 20] = [
         it.steady(OVERLOAD, MEASURED, &sized(500.0, 1_500.0, 1.0, None))
     }),
     workload("Reasoning at 70%", 450_000, |it| it.steady(0.7, ALWAYS, &sized(500.0, 1_500.0, 1.0, Some(32_000)))),
+];
+
+/// Chats that fit, but whose usage is hard to know.
+pub(super) const UNUSUAL_CHATS: [Workload; 3] = [
     workload("Chats at 95%, no `max_tokens`", 450_000, |it| it.chats(0.95, None)),
     workload("Chats at 70% without reported usage", 450_000, |it| {
         it.replying(Reply::WithoutUsage).chats(0.7, Some(32_000))
@@ -227,14 +312,14 @@ pub(super) const OTHERS: [Workload; 20] = [
     workload("Chats at 80%, of which 20% disconnect", 450_000, |it| {
         it.chats(0.64, Some(16_384)).replying(Reply::Disconnect).chats(0.16, Some(16_384))
     }),
+];
+
+/// Overloads of other requests than chats.
+pub(super) const OTHER_OVERLOADS: [Workload; 4] = [
     workload("Overload of coding agents", 100_000, |it| it.steady(OVERLOAD, ALWAYS, &agent)),
     workload("Overload of coding agents whose first event reports a prompt of 0", 450_000, |it| {
         it.replying(Reply::ZeroPrompt).steady(OVERLOAD, ALWAYS, &agent)
     }),
     workload("Overload of varied chats", 60_000, |it| it.steady(OVERLOAD, ALWAYS, &|rng| chat(rng, 400.0))),
-    workload("Overload of tiny prompts, no `max_tokens`", 4_000, |it| {
-        it.steady(OVERLOAD, ALWAYS, &sized(30.0, 130.0, 1.0, None))
-    }),
     workload("Overload with `max_tokens: 300`", 10_000, |it| it.steady(OVERLOAD, ALWAYS, &even)),
-    workload("Burst with `max_tokens: 300` at new pods", 10_000, |it| it.burst(OVERLOAD, 5.0, &even)),
 ];
