@@ -1,7 +1,8 @@
 //! The seeds that are known to fail: those of `waste` from `known-waste.txt`, and those of `retry-after-parallel` from
 //! `known-retries.txt`.
 //!
-//! Invariant: a list excuses only wasted quota or a wrong retry time, and a listed seed that passes is a failure.
+//! Invariant: a list excuses only a wrong retry time, or wasted quota down to the seed's floor. A listed seed that
+//! passes is a failure.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,11 +17,19 @@ pub(crate) const INVARIANT: &str = "only failing seeds are listed";
 pub(crate) const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/known-waste.txt");
 
 const HEADER: &str = "\
-# Seeds of the scenario `waste`, from 1 to 500, that are known to fail. This list may only shrink.
+# Seeds of the scenario `waste`, from 1 to 500, that are known to fail. This list may only shrink, and a floor may only rise.
 # To rewrite it: cargo sim known-waste --seeds 500
 ";
 
-/// Failing seeds, each with a description that is not compared.
+/// How many points a new floor lies below the measured percentage, which any change of timing moves a little.
+const FLOOR_MARGIN: u64 = 5;
+
+/// Returns the percentage that follows `label` in a text.
+fn percent_after(label: &str, text: &str) -> Option<u64> {
+    text.split_once(label)?.1.split_once('%')?.0.parse().ok()
+}
+
+/// Failing seeds, each with a description. For `waste`, it begins with the least that the fleet must serve.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct KnownWaste(BTreeMap<u64, String>);
 
@@ -47,12 +56,21 @@ impl KnownWaste {
         self.0.contains_key(&seed)
     }
 
+    fn floor(&self, seed: u64) -> Option<u64> {
+        percent_after("floor ", self.0.get(&seed)?)
+    }
+
     /// Returns the violation that a sweep reports for a seed whose run found `violation`.
     pub(crate) fn judge(&self, seed: u64, violation: Option<Violation>) -> Option<Violation> {
         match violation {
-            Some(found) if self.contains(seed) && [waste::INVARIANT, RETRY_INVARIANT].contains(&found.invariant) => {
-                None
-            }
+            Some(found) if self.contains(seed) && found.invariant == RETRY_INVARIANT => None,
+            Some(found) if found.invariant == waste::INVARIANT => match self.floor(seed) {
+                Some(floor) if percent_after("served ", &found.text) >= Some(floor) => None,
+                Some(floor) => {
+                    Some(Violation { text: format!("below its floor of {floor}%, {}", found.text), ..found })
+                }
+                None => Some(found),
+            },
             None if self.contains(seed) => {
                 let text = format!("seed {seed} passes. Remove it from its list, sim/known-*.txt");
                 Some(Violation { at: 0, invariant: INVARIANT, text })
@@ -67,7 +85,9 @@ impl KnownWaste {
             Some(found) if found.invariant == waste::INVARIANT => {
                 // The traffic's other parameters are too long for a list, and a replay prints them.
                 let description = found.text.split(", tokenizer").next().unwrap_or_default();
-                self.0.insert(seed, description.replace("Traffic { ", ""));
+                let floor = percent_after("served ", description).map(|served| served.saturating_sub(FLOOR_MARGIN));
+                let floor = floor.max(self.floor(seed)).unwrap_or_default();
+                self.0.insert(seed, format!("floor {floor}%; {}", description.replace("Traffic { ", "")));
             }
             Some(_) => {}
             None => _ = self.0.remove(&seed),
@@ -87,25 +107,27 @@ mod tests {
     use super::*;
 
     fn violation(invariant: &'static str) -> Violation {
-        Violation { at: 0, invariant, text: "new".to_owned() }
+        Violation { at: 0, invariant, text: "served 70%".to_owned() }
     }
 
     #[test]
     fn only_waste_of_a_listed_seed_is_excused() {
-        let known = KnownWaste::parse("7: old").expect("valid");
+        let known = KnownWaste::parse("7: floor 70%\n9: floor 71%").expect("valid");
         let found = [None, Some(waste::INVARIANT), Some("token bucket limit")];
         let judge = |seed| found.map(|found| known.judge(seed, found.map(violation)).map(|it| it.invariant));
         assert_eq!(judge(7), [Some(INVARIANT), None, Some("token bucket limit")]);
         assert_eq!(judge(8), found);
+        assert_eq!(judge(9)[1], Some(waste::INVARIANT));
     }
 
     #[test]
     fn rewriting_lists_only_waste_and_keeps_seeds_that_did_not_run() {
-        let mut known = KnownWaste::parse("1: old\n2: old").expect("valid");
+        let mut known = KnownWaste::parse("1: old\n2: old\n5: floor 68%").expect("valid");
         known.record(2, None);
         known.record(3, Some(violation(waste::INVARIANT)));
+        known.record(5, Some(violation(waste::INVARIANT)));
         known.record(4, Some(violation("nothing panics")));
-        assert_eq!(known.to_string(), format!("{HEADER}1: old\n3: new\n"));
+        assert_eq!(known.to_string(), format!("{HEADER}1: old\n3: floor 65%; served 70%\n5: floor 68%; served 70%\n"));
         assert_eq!(KnownWaste::parse(&known.to_string()), Some(known));
     }
 }

@@ -12,6 +12,14 @@ pub(super) const SMALL_REQUEST_DIVISOR: u64 = 20;
 /// an output.
 pub(super) const FIRST_OUTPUT_DIVISOR: u64 = 50;
 
+/// Divisor of the limit: under a small limit, slow start reserves at most 10% of it for an output. Workload: a job after
+/// chats at Bedrock, and a burst of short responses that looks the same.
+pub(super) const UNPROVEN_OUTPUT_DIVISOR: u64 = 10;
+
+/// A request that has waited for longer than the default `burst_wait` is part of a batch, whose responses so far are no
+/// longer only its shortest. Workload: a queued batch of five limits.
+pub(super) const BATCH_WAIT: std::time::Duration = std::time::Duration::from_secs(50);
+
 /// Maximum output estimate with no usage history, in tokens. Workload: chats with a median output of 130 tokens, most
 /// of which stay below this. A `max_tokens` up to this is reserved in full, because an estimate would gain little.
 pub(super) const FIRST_OUTPUT: u64 = 500;

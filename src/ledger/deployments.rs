@@ -79,6 +79,10 @@ impl Ledger {
         self.deployments.recheck(&mut self.fleet, limit, now);
     }
 
+    pub(crate) fn charge_bucket(&mut self, counter: &crate::wallet::Counter, amount: u64, now: Timestamp) -> bool {
+        self.deployments.charge_bucket(&mut self.fleet, counter, amount, now)
+    }
+
     pub(crate) fn settle_closed(&mut self, key: KeyNo, at: Timestamp, number: u64, reserved: u64, actual: u64) {
         self.deployments.settle_closed(key, at, number, reserved, actual);
         if actual > reserved {

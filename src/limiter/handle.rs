@@ -328,7 +328,10 @@ impl Handle {
         let now = deployment.inner.clock.now();
         let [waited, wait] =
             waiter.map_or([Duration::ZERO; 2], |(_, it)| it.unwrap_or([Duration::ZERO, deployment.policy.wait]));
-        let request = AdmissionRequest { claim, class: deployment.class, edge: deployment.edge, wait, waited, policy };
+        // Only the layer states a wait so far. For other callers, `wait_in_burst` keeps the claim outside a burst.
+        let is_always_revised = matches!((waiter, policy), (Some((_, Some(_))), WaitPolicy::Burst(_)));
+        let (class, edge) = (deployment.class, deployment.edge);
+        let request = AdmissionRequest { claim, class, edge, wait, waited, policy, is_always_revised };
         let admission = core.ledger.admit(deployment.limit, request, now);
         if let (Admission::Queued(ticket), Some((waker, _))) = (&admission, waiter) {
             core.waiters.park(*ticket, waker);
@@ -346,7 +349,7 @@ impl Handle {
     /// can stay in registers.
     #[inline(never)]
     pub(super) fn replace(&self, reserved: Claim, at: Timestamp, actual: Claim) {
-        let mut needs_recheck = false;
+        let (mut needs_recheck, mut has_overrun) = (false, false);
         for (counter, number, reserved) in self.charges(reserved, at) {
             let used = actual.amount(counter.unit);
             if used < reserved {
@@ -355,15 +358,40 @@ impl Handle {
                     None => self.settle_closed(counter, at, number, reserved, used),
                 }
             } else if used > reserved {
+                has_overrun = true;
                 match counter.ring.charge(number, used - reserved) {
                     Some(after) => needs_recheck |= after.balance < 0,
+                    None if self.charge_bucket(counter, used - reserved) => needs_recheck = true,
                     None => self.settle_closed(counter, at, number, reserved, used),
                 }
             }
         }
+        if has_overrun {
+            needs_recheck |= self.charge_new_buckets(reserved, at, actual);
+        }
         if needs_recheck {
             self.recheck();
         }
+    }
+
+    /// Charges an overrun to the token buckets that a reload has started since `at`. Returns whether there are any.
+    fn charge_new_buckets(&self, reserved: Claim, at: Timestamp, actual: Claim) -> bool {
+        let mut is_charged = false;
+        for counter in self.current().deployment.counters.iter() {
+            let overrun = actual.amount(counter.unit).saturating_sub(reserved.amount(counter.unit));
+            if overrun > 0 && self.charges(reserved, at).all(|(charged, ..)| charged.number != counter.number) {
+                is_charged |= self.charge_bucket(counter, overrun);
+            }
+        }
+        is_charged
+    }
+
+    /// Charges an overrun to a token bucket as of now, because the provider's bucket still lacks those tokens. Returns
+    /// `false` for other kinds of window, and for a bucket that has ended.
+    #[cold]
+    fn charge_bucket(&self, counter: &Counter, amount: u64) -> bool {
+        let inner = &self.deployment.inner;
+        inner.lock().ledger.charge_bucket(counter, amount, inner.clock.now())
     }
 
     /// Records the usage of a request whose window has closed, so that nothing is refunded or covered by a peer.

@@ -192,3 +192,17 @@ fn the_delay_names_the_next_window_once_a_pod_has_been_down_for_a_while() {
     simulation.run_until(MINUTE + 12_000);
     assert!((47.0..55.0).contains(&delays(&mut simulation, 1)[0]));
 }
+
+#[test]
+fn slow_start_ends_although_responses_outlast_their_slice() {
+    for pods in crate::size::cases([3, 1, 7]) {
+        let quota = Quota::tokens(100_000).per(Duration::from_secs(10)).sliding();
+        let mut simulation = Simulation::with(pods, quota, Tokenizer::Bytes, |_| 3_300.0, |_| {});
+        let request = |_: &mut _| Request { bytes: 896.0, max_tokens: Some(32_000), prompt: 224.0, output: 2.0 };
+        simulation.offer(4 * 57_000, 40_000, pods, request);
+        let before = simulation.used;
+        simulation.offer(3 * 57_000, 30_000, pods, request);
+        let served = (simulation.used - before) * 100 / (3 * 57_000);
+        assert!(served >= 90, "{pods} pods serve {served}%");
+    }
+}

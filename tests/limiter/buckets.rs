@@ -128,7 +128,7 @@ fn served_after_overrun(mut fleet: Fleet, overrun: u64, ends: u64) -> u64 {
 
 #[test]
 fn overrun_is_repaid_once() {
-    for (overrun, ends) in cases([(500, 0), (3_500, 0), (3_500, 4), (20_000, 2)]) {
+    for (overrun, ends) in cases([(3_500, 15), (500, 0), (3_500, 0), (3_500, 4), (20_000, 2)]) {
         let served = [1, 2, 3, 8].map(|pods| served_after_overrun(full_fleet(pods, |_| {}), overrun, ends));
         assert_eq!(served, [30_000 - overrun; 4], "{overrun} in second {ends}");
     }
@@ -140,13 +140,38 @@ fn overrun_is_repaid_once_with_classes_and_in_elastic_mode() {
         |fleet| fleet.classes = vec![("prod", 3), ("batch", 1)],
         |fleet| fleet.policy.mode = Mode::Elastic { beta: Portion::percent(5) },
     ];
-    let repaid = setups.map(|setup| {
-        size([1, 2, 3], [1, 3, 8]).map(|pods| {
-            let [without, with] = [0, 3_500].map(|overrun| served_after_overrun(full_fleet(pods, setup), overrun, 2));
-            without - with
-        })
-    });
-    assert_eq!(repaid, [[3_500; 3]; 2]);
+    for ends in cases([15, 2]) {
+        let repaid = setups.map(|setup| {
+            size([1, 2, 3], [1, 3, 8]).map(|pods| {
+                let [without, with] =
+                    [0, 3_500].map(|overrun| served_after_overrun(full_fleet(pods, setup), overrun, ends));
+                without - with
+            })
+        });
+        assert_eq!(repaid, [[3_500; 3]; 2], "in second {ends}");
+    }
+}
+
+#[test]
+fn overrun_is_repaid_once_when_a_reload_replaces_the_bucket() {
+    // The reload is in second 2. The new bucket starts three seconds later, and both apply for a while.
+    for (pods, ends) in cases([(1, 25), (3, 1), (1, 1), (1, 3), (3, 3), (1, 8), (3, 8), (3, 25)]) {
+        let [without, with] = [0, 30_000].map(|overrun| {
+            let mut fleet = full_fleet(pods, |_| {});
+            let mut permit = acquire(&mut fleet, 0, 7_000).ok();
+            let in_second = |second| {
+                let served = serve(&mut fleet, second..=second);
+                if second == 2 {
+                    (0..pods).for_each(|pod| fleet.reload(pod, [Quota::tokens(60_000).per_minute().bucket(9_250)]));
+                }
+                permit.take_if(|_| second == ends).into_iter().for_each(|permit| permit.settle(7_000 + overrun));
+                served
+            };
+            (1..=70).map(in_second).sum::<u64>()
+        });
+        // What the old bucket repays before the new one starts is repaid again.
+        assert!((30_000..=33_000).contains(&(without - with)), "{pods} pods, second {ends}: {}", without - with);
+    }
 }
 
 #[test]

@@ -239,7 +239,11 @@ impl Meter {
 
     /// Records the complete response to a request that was admitted at `began`.
     pub(in crate::layer) fn record_response(&self, choices: u64, began: Timestamp) {
-        self.slow_start.record_response(choices, began, self.now());
+        let slice_ms = self.min_of_quotas(&TOKENS, |_, quota| match quota.kind() {
+            crate::quota::WindowKind::Sliding { .. } => quota.slices().length().as_millis() as u64,
+            _ => u64::MAX,
+        });
+        self.slow_start.record_response(choices, began, self.now(), slice_ms.filter(|ms| *ms < u64::MAX).unwrap_or(0));
     }
 
     /// Returns when the requests in flight will probably have ended.

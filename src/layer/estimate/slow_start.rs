@@ -3,8 +3,10 @@
 //! A history is evidence only for about as many requests as have recently ended. A request within that number is
 //! *proven*. Any other may be the start of different traffic, and reserves a surcharge on top of its estimate.
 
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use crate::Timestamp;
 use crate::layer::tuning::{MIN_HISTORY, SLOW_START_GROWTH};
@@ -18,6 +20,9 @@ pub(in crate::layer) struct SlowStart {
     /// Requests that are being admitted. Without this count, a whole queue would be proven by the same few responses,
     /// and be admitted at once when a window starts.
     pub(super) waiting: AtomicU64,
+    /// The ascending tickets of those that are queued. A request does not count the ones behind it, or a queue that
+    /// never empties would keep its own surcharge.
+    queue: Mutex<VecDeque<u64>>,
 }
 
 /// The rate and the duration of the responses that are evidence.
@@ -54,16 +59,42 @@ impl RecentResponses {
 
 impl SlowStart {
     /// Records a complete response that agrees with its estimate.
-    pub(in crate::layer) fn record_response(&self, choices: u64, began: Timestamp, now: Timestamp) {
+    ///
+    /// A sliding window admits its queue in one group every `slice_ms`. A response stays evidence for that much longer,
+    /// but at most twice as long, or it would fade before the next group and concurrency would not grow.
+    pub(in crate::layer) fn record_response(&self, choices: u64, began: Timestamp, now: Timestamp, slice_ms: u64) {
         let (mean, latest) = (self.response_ms.load(Ordering::Relaxed), now.since(began).as_millis() as u64);
         self.response_ms.store(if mean == 0 { latest } else { (mean * 7 + latest) / 8 }, Ordering::Relaxed);
-        self.lock().record(choices, began, now);
+        self.lock().record(choices, began.minus(Duration::from_millis(slice_ms.min(latest))), now);
     }
 
     /// Returns whether a request is proven if `others` are in flight beside it.
     pub(super) fn proves(&self, others: u64, now: Timestamp) -> bool {
-        let state = self.lock();
-        state.responses == MIN_HISTORY && state.prove(others, now)
+        self.lock().prove(others, now)
+    }
+
+    /// Adds a request to the end of the queue, and returns its ticket.
+    pub(super) fn enqueue(&self) -> u64 {
+        let mut queue = self.queue();
+        let ticket = queue.back().map_or(0, |last| last + 1);
+        queue.push_back(ticket);
+        ticket
+    }
+
+    pub(super) fn dequeue(&self, ticket: u64) {
+        let mut queue = self.queue();
+        if let Ok(index) = queue.binary_search(&ticket) {
+            queue.remove(index);
+        }
+    }
+
+    pub(super) fn queued_behind(&self, ticket: u64) -> u64 {
+        let queue = self.queue();
+        (queue.len() - queue.partition_point(|other| *other <= ticket)) as u64
+    }
+
+    fn queue(&self) -> MutexGuard<'_, VecDeque<u64>> {
+        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn lock(&self) -> MutexGuard<'_, RecentResponses> {
@@ -78,7 +109,7 @@ mod tests {
     /// Returns the state after responses of 2 s have ended at these times.
     fn after(ends_ms: impl Iterator<Item = u64>) -> SlowStart {
         let (slow_start, at) = (SlowStart::default(), Timestamp::from_unix_ms);
-        ends_ms.for_each(|end| slow_start.record_response(1, at(end - 2_000), at(end)));
+        ends_ms.for_each(|end| slow_start.record_response(1, at(end - 2_000), at(end), 0));
         slow_start
     }
 
@@ -93,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_proven_before_twenty_responses() {
-        assert_eq!([19, 20].map(|count| proven(&after(std::iter::repeat_n(2_000, count)), 2_000)), [0, 40]);
+    fn each_response_proves_two_requests() {
+        assert_eq!([0, 1, 20].map(|count| proven(&after(std::iter::repeat_n(2_000, count)), 2_000)), [0, 2, 40]);
     }
 }

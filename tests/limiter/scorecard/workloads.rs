@@ -229,7 +229,7 @@ pub(super) const LONG_COLD_JOB: Workload = workload("A job at new pods with outp
 });
 
 pub(super) const LONG_FIRST_BURST: Workload =
-    workload("The same prompts at new pods with outputs of 4,000", 100_000, |it| {
+    workload("Burst of the same prompts with outputs of 4,000", 100_000, |it| {
         it.burst(20.0, 5.0, &|rng| Request { output: 4_000.0, ..chat(rng, 400.0) })
     });
 

@@ -71,7 +71,8 @@ fn every_pod_reports_the_fleets_excess_for_fifteen_minutes() {
 
 #[test]
 fn a_response_that_outlasts_its_windows_account_counts_on_its_own_pod() {
-    for (quota, most) in cases(kinds()) {
+    let [fixed, sliding, _] = kinds();
+    for (quota, most) in cases([fixed, sliding]) {
         let mut fleet = rested(quota);
         let [long, short] = [0, 0].map(|pod| reserve(&fleet, pod));
         reserve(&fleet, 1).settle(2_000);
@@ -81,6 +82,17 @@ fn a_response_that_outlasts_its_windows_account_counts_on_its_own_pod() {
         short.settle(100);
         assert_eq!(excess(&fleet), [2_100, 0, 0], "{quota}");
     }
+}
+
+#[test]
+fn a_buckets_late_overrun_counts_on_every_pod_when_it_is_reported() {
+    let [.., (bucket, most)] = kinds();
+    let mut fleet = rested(bucket);
+    let long = reserve(&fleet, 0);
+    fleet.run_until(START + 9 * MINUTE);
+    long.settle(1_000 + most + 500);
+    fleet.run(5);
+    assert_eq!(excess(&fleet), [500; 3]);
 }
 
 #[test]

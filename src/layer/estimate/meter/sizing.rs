@@ -2,13 +2,14 @@
 //!
 //! Invariant: a surcharge is only reserved, and never charged.
 
+use std::sync::OnceLock;
 use std::sync::atomic::Ordering;
 
 use super::{Meter, Reserve, TOKENS};
 use crate::layer::dialect::Call;
 use crate::layer::estimate::in_flight::Load;
 use crate::layer::estimate::prompt_bound::Prompts;
-use crate::layer::tuning::{FIRST_OUTPUT_DIVISOR, SMALL_REQUEST_DIVISOR};
+use crate::layer::tuning::{BATCH_WAIT, FIRST_OUTPUT_DIVISOR, SMALL_REQUEST_DIVISOR, UNPROVEN_OUTPUT_DIVISOR};
 use crate::{Claim, Mode, Permit, Quota, Unit, UsageEstimate};
 
 /// Sizes one request's reservation. Keep it until the request is admitted or rejected.
@@ -19,11 +20,14 @@ pub(in crate::layer) struct Sizing<'a> {
     prompts: &'a Prompts,
     /// The requests that were waiting when this one arrived.
     ahead: u64,
+    /// Its number in slow start's queue, once it has not fitted at once.
+    ticket: OnceLock<u64>,
 }
 
 impl<'a> Sizing<'a> {
     pub(in crate::layer) fn new(meter: &'a Meter, call: &'a Call, prompts: &'a Prompts) -> Self {
-        Self { meter, call, prompts, ahead: meter.slow_start.waiting.fetch_add(call.choices, Ordering::Relaxed) }
+        let ahead = meter.slow_start.waiting.fetch_add(call.choices, Ordering::Relaxed);
+        Self { meter, call, prompts, ahead, ticket: OnceLock::new() }
     }
 
     /// Returns what the request must reserve, given its estimate.
@@ -43,7 +47,8 @@ impl<'a> Sizing<'a> {
     /// Returns the number of requests that are in flight, or may be admitted before this one.
     fn others(&self) -> u64 {
         let waiting = self.meter.slow_start.waiting.load(Ordering::Relaxed).wrapping_sub(self.call.choices);
-        self.meter.flight.sum().choices.saturating_add(waiting.min(self.ahead))
+        let behind = self.ticket.get().map_or(0, |ticket| self.meter.slow_start.queued_behind(*ticket));
+        self.meter.flight.sum().choices.saturating_add(waiting.saturating_sub(behind).min(self.ahead))
     }
 
     /// Returns an estimate with its surcharge, if it gets one beside this many `others`.
@@ -59,6 +64,10 @@ impl<'a> Sizing<'a> {
     /// Refunds the surcharge of a request that has become proven while it was queued. The responses that made room for
     /// it are usually the ones that prove it.
     pub(in crate::layer) fn admitted(&self, permit: &mut Permit<'_>) {
+        // A batch arrives before its first response, so no later arrival would establish the history.
+        if permit.waited() > BATCH_WAIT {
+            self.meter.history.record_arrival();
+        }
         if !permit.waited().is_zero() && self.meter.has_slow_start() && self.is_proven(self.meter.flight.sum().choices)
         {
             let reserved = permit.claim();
@@ -78,6 +87,7 @@ impl<'a> Sizing<'a> {
     /// Returns the latest usage estimate of a request that does not fit now.
     pub(in crate::layer) fn outlook(&self) -> UsageEstimate {
         let Self { meter, call, .. } = *self;
+        self.ticket.get_or_init(|| meter.slow_start.enqueue());
         let (mean, in_flight) = (meter.history.mean(), meter.flight.sum());
         let claim = self.claim(self.queued_estimate());
         let likely = |Load { reserved, bound, choices }| {
@@ -97,7 +107,9 @@ impl<'a> Sizing<'a> {
     }
 
     /// Returns what an unproven request reserves at least: its upper bound, but at most 5% of the limit for the prompt
-    /// and 2% for each choice, or 5% with the weight of output tokens. It never makes a request too large.
+    /// and 2% for each choice, or 5% with the weight of output tokens. Outputs do not shrink with the limit, so with
+    /// `max_tokens` a choice may always reserve `default_max_tokens`, up to 10% of the limit. It never makes
+    /// a request too large.
     fn unproven(&self) -> Claim {
         let Self { meter, call, prompts, .. } = *self;
         let [for_input, for_output] =
@@ -105,14 +117,19 @@ impl<'a> Sizing<'a> {
         let prompt = meter.prompt(prompts);
         let prompt = prompt.bound.min(prompt.expected.max(for_input / SMALL_REQUEST_DIVISOR)).min(for_input);
         let max_tokens = call.cap.unwrap_or(meter.metering.default_max_tokens.saturating_mul(2));
-        let weighted = meter.capacity(&[Unit::Tokens]) / SMALL_REQUEST_DIVISOR / meter.counting.output;
-        let output = max_tokens.min(for_output / FIRST_OUTPUT_DIVISOR).min(weighted).saturating_mul(call.choices);
+        let weighted = meter.capacity(&[Unit::Tokens]) / meter.counting.output;
+        let floor = meter.metering.default_max_tokens.min(weighted.min(for_output) / UNPROVEN_OUTPUT_DIVISOR);
+        let cap = (for_output / FIRST_OUTPUT_DIVISOR)
+            .min(weighted / SMALL_REQUEST_DIVISOR)
+            .max(call.cap.map_or(0, |_| floor));
+        let output = max_tokens.min(cap).saturating_mul(call.choices);
         meter.counting.claim(prompt, meter.fitting(prompt, output))
     }
 }
 
 impl Drop for Sizing<'_> {
     fn drop(&mut self) {
+        self.ticket.get().inspect(|ticket| self.meter.slow_start.dequeue(**ticket));
         self.meter.slow_start.waiting.fetch_sub(self.call.choices, Ordering::Relaxed);
     }
 }

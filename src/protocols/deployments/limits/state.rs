@@ -200,6 +200,12 @@ impl KeyState {
         self.open.get(&number).map_or(0, |account| account.owned(&self.ring))
     }
 
+    /// Returns how much of its overruns this replica has yet to repay to a token bucket.
+    pub(crate) fn bucket_debt(&self, now: Timestamp) -> u64 {
+        let next = self.window_at(now).number() + 1;
+        self.carry.as_ref().map_or(0, |carry| carry.left_for(next, 0, &self.open, &self.ring).min(0).unsigned_abs())
+    }
+
     /// Returns how much a request adds to the demand estimate: the amount it claims, capped at the largest amount that
     /// could ever be admitted.
     pub(crate) fn claimed(&self, claim: &Claim) -> u64 {

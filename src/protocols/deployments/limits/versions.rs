@@ -369,6 +369,8 @@ impl Limits {
                 self.end(old, until);
                 let next = self.push_key(Key { limit: id, quota }, limit, true, from);
                 self.keys[next].follows = Some(old);
+                let debt = self.keys[old].bucket_debt(now);
+                self.keys[next].carry.iter_mut().for_each(|carry| carry.add_initial_debt(debt));
                 self.switching.insert(limit);
             } else if self.keys[old].enforced {
                 left.push(old);

@@ -8,6 +8,7 @@ use std::time::Duration;
 use crate::membership::Fleet;
 use crate::protocols::deployments::Deployments;
 use crate::quota::{KeyNo, Timestamp, Window};
+use crate::wallet::Counter;
 
 /// The number of gossip intervals after a slice starts in which peers report what they carried over: one to return
 /// unspent transfers, one to report the result, and one for delay and clock skew.
@@ -39,6 +40,21 @@ impl Deployments {
         if state.owned(current) < 0 {
             self.limits.indebted.insert((key, current));
         }
+    }
+
+    /// Charges a token bucket's current slice, or its first one if it has yet to start. Returns whether it did.
+    pub(crate) fn charge_bucket(&mut self, fleet: &mut Fleet, counter: &Counter, amount: u64, now: Timestamp) -> bool {
+        let (now, key) = (fleet.time.advance(now), counter.number);
+        let state = &mut self.limits.keys[key];
+        let Some(carry) = state.carry.as_mut().filter(|_| now < state.ring.until()) else { return false };
+        if now < state.ring.from() {
+            carry.add_initial_debt(amount);
+            return true;
+        }
+        let slice = state.window_at(now);
+        self.open(fleet, key, slice, now);
+        self.carry_over(fleet, key, now);
+        counter.ring.charge(slice.number(), amount).is_some()
     }
 
     /// Transfers what is unspent in an ended slice to the peers that overpaid for it, where it counts like a late refund.

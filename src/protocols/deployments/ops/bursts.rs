@@ -80,8 +80,8 @@ impl Deployments {
             && self.queues.awaits_local_refunds(state.limit, class)
     }
 
-    /// Updates the usage estimate of a request that was queued during a burst of traffic. Returns whether the request
-    /// was still queued as part of the burst. If so, the amount that it reserves on admission follows the new estimate.
+    /// Updates the usage estimate of a queued request. Returns whether the amount that it reserves on admission follows
+    /// the new estimate.
     pub(crate) fn revise(
         &mut self,
         fleet: &mut Fleet,

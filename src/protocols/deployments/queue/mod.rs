@@ -49,6 +49,8 @@ pub(crate) struct AdmissionRequest {
     pub(crate) waited: Duration,
     /// What the request may wait for in the queue: only transfers from peers, or also refunds and the next window.
     pub(crate) policy: WaitPolicy,
+    /// Whether its claim follows its usage estimate in every wait, and not only in a burst.
+    pub(crate) is_always_revised: bool,
 }
 
 /// What a request may wait for, and whether the ledger counts its rejection in the statistics. Both depend on whether
@@ -83,6 +85,11 @@ impl AdmissionRequest {
             WaitPolicy::Burst(burst) => Some(burst),
             _ => None,
         }
+    }
+
+    /// Returns whether the request is regularly asked for a new usage estimate while it is queued.
+    const fn is_revised(&self) -> bool {
+        self.is_always_revised || self.burst().is_some()
     }
 
     /// Returns the same request, with its wait policy for bursts, if it has one, replaced by the ordinary wait policy.
@@ -264,7 +271,7 @@ impl WaitQueues {
             retry_at: Timestamp::NEVER,
             review: Timestamp::NEVER,
         });
-        if request.burst().is_some() {
+        if request.is_revised() {
             queue.review = queue.review.min(clock.plus(REVIEW_INTERVAL));
         }
         let place = queue.queued.partition_point(|queued| queued.ticket < ticket);
@@ -272,8 +279,7 @@ impl WaitQueues {
         ticket
     }
 
-    /// Updates the usage estimate of a request that is queued for refunds during a burst of traffic, and returns the
-    /// updated request.
+    /// Updates the usage estimate of a queued request and returns the request, unless its claim is fixed.
     pub(crate) fn revise(
         &mut self,
         limit: LimitNo,
@@ -282,9 +288,10 @@ impl WaitQueues {
     ) -> Option<AdmissionRequest> {
         let queued = &mut self.queues.get_mut(&limit)?.queued;
         let index = queued.binary_search_by_key(&ticket, |queued| queued.ticket).ok()?;
-        let request = &mut queued[index].request;
-        let WaitPolicy::Burst(burst) = &mut request.policy else { return None };
-        burst.estimate = estimate;
+        let request = Some(&mut queued[index].request).filter(|request| request.is_revised())?;
+        if let WaitPolicy::Burst(burst) = &mut request.policy {
+            burst.estimate = estimate;
+        }
         request.claim = estimate.claim;
         Some(*request)
     }
@@ -305,7 +312,7 @@ impl WaitQueues {
         for (index, (queued, fits)) in queue.queued.iter_mut().zip(fits).enumerate() {
             if std::mem::replace(&mut queued.failed_review, !fits) && !fits {
                 given_up.push(index);
-            } else if queued.request.burst().is_some() {
+            } else if queued.request.is_revised() {
                 queue.review = now.plus(REVIEW_INTERVAL);
                 self.decided.push_back((queued.ticket, Admission::Queued(queued.ticket)));
             }
@@ -313,9 +320,15 @@ impl WaitQueues {
         given_up
     }
 
-    /// Removes the request at this index from a limit's queue.
+    /// Removes the request at this index from a limit's queue. The request that is then first in its class is asked
+    /// for a new usage estimate, because a stale one would block the class until the next review.
     pub(crate) fn remove(&mut self, limit: LimitNo, index: usize) -> Option<Queued> {
-        self.queues.get_mut(&limit)?.queued.remove(index)
+        let removed = self.queues.get_mut(&limit)?.queued.remove(index)?;
+        let first = self.of(limit, removed.request.class).next().filter(|first| first.request.is_always_revised);
+        if let Some(ticket) = first.map(|first| first.ticket).filter(|ticket| *ticket > removed.ticket) {
+            self.decided.push_back((ticket, Admission::Queued(ticket)));
+        }
+        Some(removed)
     }
 
     /// Removes the request with this ticket from a limit's queue, if it is still there.
@@ -422,7 +435,10 @@ impl WaitQueues {
 
     /// Removes and returns the admission or rejection of one queued request, if it has been decided.
     pub(crate) fn decision_of(&mut self, ticket: Ticket) -> Option<Admission> {
-        let index = self.decided.iter().position(|(decided, _)| *decided == ticket)?;
+        let index = self
+            .decided
+            .iter()
+            .position(|(decided, admission)| *decided == ticket && !matches!(admission, Admission::Queued(_)))?;
         self.decided.remove(index).map(|(_, admission)| admission)
     }
 

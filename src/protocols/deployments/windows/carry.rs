@@ -38,6 +38,11 @@ impl Carry {
         Self { lifetime, next: first, shares: BTreeMap::new(), gone: 0, loose: 0 }
     }
 
+    /// Makes a bucket that has not started yet repay `amount` from its first refills.
+    pub(crate) fn add_initial_debt(&mut self, amount: u64) {
+        self.gone = self.gone.saturating_add_unsigned(amount).min(u32::MAX.into());
+    }
+
     /// Returns the token bucket's refill intervals (slices) before `slice` of which this replica has not taken its
     /// share, and whose quota has not expired. Expired ones are skipped permanently.
     pub(crate) fn unallocated(&mut self, slice: u64) -> std::ops::Range<u64> {
