@@ -240,6 +240,23 @@ impl Oracle {
         self.permits.insert(permit, HeldPermit { replica, request: *request, reserved_ms });
     }
 
+    /// Returns the replica, the quota, the slice and the amount of each overrun that a permit causes in a token bucket.
+    pub(crate) fn bucket_overruns(&self, permit: u64) -> Vec<(usize, usize, u64, i64)> {
+        let Some(HeldPermit { replica, request, reserved_ms }) = self.permits.get(&permit) else { return Vec::new() };
+        let overruns = self.charged_windows(*reserved_ms).into_iter().filter_map(|(index, slice)| {
+            let quota = self.quotas[index];
+            let overrun = amount_of(quota.unit(), request, true) - amount_of(quota.unit(), request, false);
+            (overrun > 0 && matches!(quota.kind(), WindowKind::Bucket { .. }))
+                .then_some((*replica, index, slice, overrun))
+        });
+        overruns.collect()
+    }
+
+    /// Records that a replica must count an overrun in this slice, because the request's own slice has closed.
+    pub(crate) fn charged_late(&mut self, at: Micros, replica: usize, quota: usize, slice: u64, overrun: i64) {
+        self.charge(at, replica, quota, slice, 0, overrun);
+    }
+
     /// Records that a client settled, refunded or dropped its permit. `arrived_ms` is the true time at which the
     /// request reached the upstream.
     pub(crate) fn ended(&mut self, at: Micros, permit: u64, end: End, arrived_ms: u64) {

@@ -20,7 +20,10 @@ from pathlib import Path
 
 from pods import GATEWAY_KEY, PODS, Fleet, until
 from upstream import (
+    LATE,
+    LATE_SECONDS,
     OUTPUT_TOKENS,
+    OVERRUN_REQUESTS,
     Arrival,
     Upstream,
     most_above_refill,
@@ -99,6 +102,7 @@ class Rollout:
         rules = [{"each": "user", "only": accounts(limit, STEPS), **limit.settings} for limit in OF_CALLERS]
         key = {"sha256": hashlib.sha256(GATEWAY_KEY.encode()).hexdigest(), "gateway": {"user": "x-user"}}
         deployments.append({"model": "open", "unlimited": True, **common})
+        deployments.append({"model": LATE, "limits": [BUCKET], **common})
         self.fleet = Fleet(folder, deployments, {"callers": rules, "keys": [key]})
 
     def client(self, limit: Limit, pod: int) -> None:
@@ -146,11 +150,22 @@ class Rollout:
                 )
         assert self.statuses <= {200, 429, None}, f"pods responded with {self.statuses}"
 
+    def check_late_overrun(self) -> None:
+        """Pod 0 reports an overrun after its slice has closed. The released pods repay it with their shares."""
+        until("a long request is served", lambda: self.fleet.send(0, LATE, LATE, {"x-user": LATE}) == 200)
+        until("the bucket has been refilled", lambda: self.fleet.send(0, LATE, "repaid", {"x-user": LATE}) == 200)
+        seconds = self.upstream.of("repaid")[0].arrived - self.upstream.of(LATE)[0].arrived - LATE_SECONDS
+        print(f"a late overrun of {OVERRUN_REQUESTS} s of refill closed a full bucket for {seconds:.1f} s", flush=True)
+        # The bucket holds three requests and gains one a second. A slow machine can only prolong this.
+        assert seconds >= OVERRUN_REQUESTS - 3, "the overrun was forgiven"
+
     def run(self, released: str, current: str) -> None:
         self.step("three released pods start", list(PODS), released)
         for verb, binary in [("upgraded", current), ("rolled back", released)]:
             for pod in PODS:
                 self.step(f"pod {pod} is {verb}", [pod], binary)
+                if (verb, pod) == ("upgraded", 0):
+                    self.check_late_overrun()
         self.step("all pods are upgraded at once", list(PODS), current)
         self.step("all pods are rolled back at once", list(PODS), released)
         for limit in OF_DEPLOYMENTS + OF_CALLERS:

@@ -16,6 +16,8 @@ sys.path.append(str(Path(__file__).resolve().parents[1] / "mock"))
 from mock_upstream import MockUpstream, Request, Response, completion
 
 OUTPUT_TOKENS = 10
+# This account's response outlasts its slice of a bucket, and exceeds its `max_tokens` by that of this many requests.
+LATE, LATE_SECONDS, OVERRUN_REQUESTS = "late", 8, 15
 
 
 class Arrival(NamedTuple):
@@ -44,7 +46,9 @@ class Upstream(MockUpstream):
         time.sleep(0.3 if "slots" in account else 0)  # The response time, so that these requests overlap.
         with self.lock:
             self.in_flight[account] -= 1
-        return Response(completion(5, OUTPUT_TOKENS))
+        if account == LATE:
+            time.sleep(LATE_SECONDS)
+        return Response(completion(5, OUTPUT_TOKENS * (1 + OVERRUN_REQUESTS if account == LATE else 1)))
 
 
 def most_in_fixed_window(arrivals: list[Arrival], seconds: int) -> int:

@@ -14,6 +14,7 @@ use super::queue::Event;
 use super::world::World;
 use crate::Micros;
 use crate::central::amount_of;
+use crate::workload::End;
 use crate::workload::Request;
 
 /// The quota that a replica owns (its rights), as entries of (index in the plan's quotas, window number, amount).
@@ -62,6 +63,21 @@ impl World {
             }
         }
         all
+    }
+
+    /// Tells the oracle that a permit has ended.
+    pub(super) fn end_permit(&mut self, ticket: u64, end: End, arrived_ms: u64) {
+        for (replica, index, slice, overrun) in self.oracle.bucket_overruns(ticket) {
+            let Some(process) = self.replicas[replica].process.as_ref().filter(|_| end == End::Settled) else { break };
+            let (quota, open) = (self.plan.quotas[index], self.open_windows(&process.limiter));
+            if open.iter().all(|(of, number, _)| (*of, *number) != (index, slice))
+                && let Some(standing) = process.handle.standings().iter().find(|standing| standing.quota == quota)
+            {
+                let current = quota.grid().window_at(standing.window_start).number();
+                self.oracle.charged_late(self.at, replica, index, current, overrun);
+            }
+        }
+        self.oracle.ended(self.at, ticket, end, arrived_ms);
     }
 
     /// Checks that each replica's recorded usage equals the simulator's own count, and that the quota owned by all

@@ -239,7 +239,7 @@ impl World {
             self.reach("late settlement");
         }
         // Record the end in the simulator's own count first, because the refund can admit queued requests.
-        self.oracle.ended(self.at, ticket, request.end, arrived_ms);
+        self.end_permit(ticket, request.end, arrived_ms);
         let end = request.end;
         self.line(Some(replica), || {
             format!("ends request {}: {end:?}, {} of {} used", request.number, request.actual(), request.reserved())

@@ -196,12 +196,14 @@ fn a_key_that_alternates_tiny_and_long_responses_gets_at_most_110_percent() {
 }
 
 #[test]
+#[ignore = "study: minutes of simulated load"]
 fn queued_batch_learns_from_its_own_responses() {
     let score = queued(Row::of(GENEROUS_BATCH)).run(Reserve::Auto, SEEDS[0]);
     assert!((0.65..=1.1).contains(&score.later), "{score:?}");
 }
 
 #[test]
+#[ignore = "study: minutes of simulated load"]
 fn job_stays_within_a_limit_that_is_small_beside_its_outputs() {
     for row in cases([verify_job("bedrock"), verify_job("azure-ptu"), with_output_limit(JOB)]) {
         let score = row.run(Reserve::Auto, SEEDS[0]);

@@ -152,7 +152,7 @@ impl World {
         self.set_clock(replica);
         let sent_ms = self.true_ms() - traffic.duration(Tokens { prompt, output }) / 1_000;
         // The oracle comes first, because the refund can admit queued requests.
-        self.oracle.ended(self.at, ticket, End::Settled, sent_ms);
+        self.end_permit(ticket, End::Settled, sent_ms);
         charge.told(Usage { prompt, cached: 0, completion: output, total: prompt + output }.into());
         charge.settle();
         self.metered.settled.insert(replica, self.at);
