@@ -3,6 +3,8 @@
 //! Invariants: at most [`MAX_KEPT`] bytes are kept of any input, valid JSON stays valid, and short values outside long
 //! arrays are unchanged.
 
+use super::json_searches::SearchCounter;
+
 /// Maximum length of a string that is kept. Every key and keyword that quotum reads is shorter.
 const MAX_STRING: usize = 256;
 
@@ -31,6 +33,9 @@ pub struct JsonElider {
     leaving_out: bool,
     /// Where the innermost array's content begins in `kept`, and its length, while it has only numbers.
     vector: Option<(usize, usize)>,
+    /// Whether an array or an object has been removed.
+    has_left_out: bool,
+    searches: Box<SearchCounter>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -89,6 +94,10 @@ impl JsonElider {
     }
 
     fn value(&mut self, byte: u8) {
+        self.searches.punctuation(byte, self.depth);
+        if byte == b'}' && self.depth == 1 && self.has_left_out {
+            self.keep(self.searches.last_field().unwrap_or_default().as_bytes());
+        }
         let is_separated = || matches!(self.kept.last(), Some(b'[' | b'{' | b',' | b':' | b' ' | b'\n'));
         if self.array.is_some() && matches!(byte, b' ' | b'\n' | b'\r' | b'\t') && is_separated() {
             return;
@@ -132,12 +141,13 @@ impl JsonElider {
             && self.kept.len() - start > MAX_ARRAY
         {
             self.kept.truncate(start + 1);
-            self.leaving_out = true;
+            (self.leaving_out, self.has_left_out) = (true, true);
         }
     }
 
     /// Appends part of a string. A string that grows too long is replaced by an empty one.
     fn string(&mut self, start: usize, chunk: &[u8]) {
+        self.searches.part_of_string(chunk);
         if self.leaving_out || self.kept.len() == start {
             return;
         }
@@ -155,6 +165,7 @@ impl JsonElider {
             return;
         }
         self.state = State::Value;
+        self.searches.end_of_string(self.depth);
         let is_left_empty = self.kept.len() == start;
         self.keep(if is_left_empty { b"\"\"" } else { b"\"" });
     }

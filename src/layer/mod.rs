@@ -37,6 +37,7 @@ mod date;
 mod dialect;
 mod estimate;
 mod json_elide;
+mod json_searches;
 mod middleware;
 mod observer;
 mod offload;
@@ -114,4 +115,6 @@ pub mod parts {
     pub use super::response::settlement::{Cost, Outcome, Settlement, TokenCounts};
     pub use super::response::sse::Events;
     pub use super::response::tap::Tap;
+    #[cfg(feature = "server")]
+    pub(crate) use super::response::{late_usage::LateUsage, stored::StoredBackground};
 }

@@ -96,8 +96,9 @@ impl Ledger {
         let (never_seen, is_retired) = (self.fleet.roster.never_seen(), self.fleet.roster.end().is_some());
         // A pod that has never replied may hold the only copy of the usage, however long it is silent.
         let has_usage = self.usage.accounts() > 0 || self.usage.is_active();
-        let knows_all =
-            self.fleet.roster.knows_all() && (has_usage || self.fleet.roster.never_heard().next().is_none());
+        let may_lack_usage =
+            || self.fleet.roster.never_heard().next().is_some() || self.fleet.roster.may_have_hidden_peers(now);
+        let knows_all = self.fleet.roster.knows_all() && (has_usage || !may_lack_usage());
         let view = View {
             has_unknown_pods: never_seen.iter().any(|address| !self.silent_addresses.contains(address)),
             is_declared_dead: self.fleet.roster.is_declared_gone(),
@@ -196,7 +197,13 @@ impl Ledger {
     pub(crate) fn awaits_usage(&self, now: Timestamp) -> bool {
         let started = self.fleet.roster.me().started();
         let is_needed = self.usage.awake_since().is_some_and(|since| since.since(started) < STARTUP_WAIT);
-        let patience = if self.usage.is_held_back() { INTRODUCTION + self.fleet.time.interval } else { STARTUP_WAIT };
+        // The view follows the end of the wait for hidden peers with the next tick.
+        let awaits_peers = self.fleet.roster.may_have_hidden_peers(now.minus(self.fleet.time.interval * 2));
+        let patience = if self.usage.is_held_back() && !awaits_peers {
+            INTRODUCTION + self.fleet.time.interval
+        } else {
+            STARTUP_WAIT
+        };
         is_needed && self.lacks_usage_share() && (now.since(started) < patience || self.usage.is_loading())
     }
 

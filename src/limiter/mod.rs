@@ -36,6 +36,8 @@ pub use self::budgets::{
 pub use self::builder::Builder;
 #[cfg(feature = "tower")]
 pub(crate) use self::callers::InFlight;
+#[cfg(feature = "server")]
+pub(crate) use self::callers::stored::{StoredAccount, Voucher};
 pub use self::callers::{Caller, CallerDenied, CallerPermit, Callers, CallersError, DEFAULT_CALLERS};
 pub use self::error::BuildError;
 use self::journal::Journal;

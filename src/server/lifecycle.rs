@@ -5,6 +5,7 @@
 
 use std::fmt;
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,12 +14,14 @@ use tokio::task::{JoinError, JoinSet};
 
 use super::admin::Admin;
 use super::auth::credentials::Credentials;
+use super::background_files;
 use super::downstream::connection::{Endpoints, ListenerConfig};
 use super::downstream::listener::{self, Listener};
 use super::downstream::tls::Tls;
 use super::downstream::workers::Threads;
 use super::proxy::{Proxy, health};
 use super::records::layer::with_ids_only;
+use super::records::pending::Pending;
 use super::start_error::StartError;
 use super::upstream::client::Client;
 use super::upstream::clients::Clients;
@@ -40,6 +43,7 @@ pub struct Pod {
     pub(super) proxy: Arc<Proxy>,
     pub(super) admin: Arc<Admin>,
     pub(super) clients: Clients,
+    state_dir: Option<PathBuf>,
     bounds: Bounds,
     linger: Duration,
     drain: Duration,
@@ -91,7 +95,19 @@ impl Pod {
         let bounds = config.proxy.bounds;
         let linger = config.proxy.linger;
         let drain = config.proxy.drain.unwrap_or(Duration::MAX);
-        Ok(Self { limiter, cluster, telemetry, credentials, proxy, admin, clients, bounds, linger, drain })
+        Ok(Self {
+            limiter,
+            cluster,
+            telemetry,
+            credentials,
+            proxy,
+            admin,
+            clients,
+            state_dir: config.state_dir.clone(),
+            bounds,
+            linger,
+            drain,
+        })
     }
 
     /// Starts serving proxy requests on `listener`.
@@ -102,6 +118,9 @@ impl Pod {
     /// As [`Pod::serve`], on these threads, and with TLS if there is a certificate.
     pub(super) fn serve_with(&self, listener: impl Listener, tls: Option<Arc<Tls>>, threads: Threads) -> Serving {
         let mut serving = self.begin();
+        if let Some(folder) = self.state_dir.clone() {
+            tokio::spawn(background_files::resume(folder, self.limiter.clone(), self.proxy.clone()));
+        }
         let listener_config =
             ListenerConfig { threads, ..ListenerConfig::new(tls, self.bounds, self.telemetry.clone()) };
         let admin = self.admin.clone();
@@ -115,6 +134,8 @@ impl Pod {
         Serving {
             admin: self.admin.clone(),
             cluster: self.cluster.clone(),
+            pending: self.proxy.recorder.pending.clone(),
+            state_dir: self.state_dir.clone(),
             stop: watch::Sender::new(false),
             ports: JoinSet::new(),
             linger: self.linger,
@@ -128,6 +149,8 @@ impl Pod {
 pub struct Serving {
     admin: Arc<Admin>,
     cluster: Option<Arc<Cluster>>,
+    pending: Arc<Pending>,
+    state_dir: Option<PathBuf>,
     stop: watch::Sender<bool>,
     /// One accept loop per port. They normally run until `stop` is set.
     ports: JoinSet<io::Result<()>>,
@@ -165,6 +188,12 @@ impl Serving {
             tracing::warn!(event = "cut_off", ?drain, "aborting requests in flight: they took longer than proxy.drain");
             self.ports.shutdown().await;
         }
+        // Before leaving, so that peers still get the corrected charges.
+        let mut running = self.pending.close().await;
+        if let Some(folder) = &self.state_dir {
+            background_files::store(folder, &self.admin.limiter(), &mut running);
+        }
+        drop(running);
         if let Some(cluster) = &self.cluster {
             shutdown::leave(cluster).await;
         }

@@ -5,6 +5,7 @@
 
 mod admin;
 mod auth;
+mod background_files;
 mod budgets;
 mod downstream;
 mod fd_limit;
@@ -117,7 +118,6 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
     let client = clients::factory(&config.proxy)?;
     clients::log_egress(&config.proxy, &[], &config.deployments);
     let pod = Pod::with_clients(&config, limiter, cluster, &client, telemetry.clone())?;
-    let pending = Arc::clone(&pod.proxy.recorder.pending);
     if let Some(writer) = &records {
         pod.proxy.recorder.writer.get_or_init(|| writer.clone());
     }
@@ -206,7 +206,6 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
         limiter.with_ledger(|ledger, _| ledger.close_state());
     }
     limiter.flush_usage_log();
-    pending.close();
     if let Some(writer) = records {
         signals.exit_during(writer.flush(|| telemetry.requests().in_flight.get())).await;
     }

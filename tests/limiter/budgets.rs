@@ -151,3 +151,24 @@ fn invalid_budgets_are_described_in_dollars() {
     let twice = limiter.budgets("user", hours(1).chain(hours(1))).unwrap_err().to_string();
     assert!(twice.starts_with("each user has two budgets with the same window ($1.00 per hour)"), "{twice}");
 }
+
+#[test]
+fn a_pod_that_dns_lists_alone_waits_for_peers_before_it_counts_from_zero() {
+    use quotum::ledger::{Directory, RosterSettings};
+
+    for (directory, waits) in [(Directory::Name, true), (Directory::Static, false)] {
+        let mut fleet = crate::fleet::Fleet::new(Quota::tokens(1_000).per_minute(), may(10));
+        fleet.start(0, directory, RosterSettings::default());
+        let limiter = fleet.pods[0].limiter.clone();
+        let alice = limiter.budgets("user", [Budget::usd(1).per_month(Zone::UTC)]).unwrap().caller(["alice"]);
+        fleet.list(0, &[crate::fleet::address(0)]);
+        for (ms, is_open) in [(2_500, !waits), (3_500, true)] {
+            fleet.run_until(may(10) + ms);
+            assert_eq!(
+                [limiter.status().ready, alice.try_acquire(usd(0.1)).is_ok()],
+                [is_open; 2],
+                "{directory:?}, {ms} ms"
+            );
+        }
+    }
+}

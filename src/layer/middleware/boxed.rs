@@ -7,12 +7,14 @@ use bytes::Bytes;
 use http::{Request, Response};
 use http_body::Body;
 use http_body_util::combinators::UnsyncBoxBody;
-use http_body_util::{BodyExt, Full};
+use http_body_util::{BodyExt, Either, Full};
 use tower_layer::Layer;
 use tower_service::Service;
 
+use super::exchange::Answer;
 use super::service::{Limit, LimitLayer};
 use crate::layer::response::body::BoxError;
+use crate::layer::response::late_usage::LateUsage;
 
 /// The layer that [`LimitLayer::boxed`] returns.
 #[derive(Clone, Debug)]
@@ -58,6 +60,10 @@ where
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
         let response = self.0.shared.clone().serve(self.0.take_ready(), request);
-        Box::pin(async move { Ok(response.await?.map(BodyExt::boxed_unsync)) })
+        let boxed = |body: Answer<A>| match body {
+            Either::Left(metered) => LateUsage::new(metered).boxed_unsync(),
+            rejection => rejection.boxed_unsync(),
+        };
+        Box::pin(async move { Ok(response.await?.map(boxed)) })
     }
 }

@@ -121,7 +121,7 @@ impl Shared {
 
         let Admitted { deployment, slot, callers, waited, mut charge, .. } = admitted;
         let form = format::form(head.status, &mut head.headers, &mut charge, &call);
-        let slots = slot.into_iter().chain(callers.finish().await).collect();
+        let slots = callers.finish().await;
         // The rejection of an inner layer keeps the headers of its own limit.
         if !head.headers.contains_key(refusal::LIMIT) {
             let mut standings = deployment.0.limits.handle.standings();
@@ -129,7 +129,7 @@ impl Shared {
             refusal::set_standings(&mut head.headers, &standings, self.dialect.family());
         }
         refusal::set_wait(&mut head.headers, waited);
-        let metered = Metered::new(body, charge, self.dialect.clone(), form, self.idle).holding(slots);
+        let metered = Metered::new(body, charge, self.dialect.clone(), form, self.idle).with_slots(slot, slots);
         Ok(Response::from_parts(head, Either::Left(metered)))
     }
 

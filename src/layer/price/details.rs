@@ -4,14 +4,15 @@
 //! that its tokens are charged at the ordinary rate.
 
 use bytes::Bytes;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::searches::Searches;
 use crate::layer::dialect::Bulk;
 
 /// A provider's service tier.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the variants are the providers' names")]
 pub enum Tier {
@@ -41,9 +42,12 @@ impl Tier {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Details {
     pub(super) tier: Option<Tier>,
+    /// Whether the request sets `stream`, and does not run in the background.
+    pub(super) is_stream: bool,
     pub(super) is_fast: bool,
     pub(super) is_us_only: bool,
-    /// Whether the request may write to a cache for an hour or longer, and whether it may contain or ask for audio.
+    /// Whether the request may write to a cache for an hour or longer, and whether it may contain audio or video, or
+    /// ask for audio.
     pub(super) may_cache_long: bool,
     pub(super) may_have_audio: bool,
     pub(super) cached: u64,
@@ -53,6 +57,9 @@ pub struct Details {
     pub(super) written_12h: u64,
     pub(super) audio_input: u64,
     pub(super) image_input: u64,
+    pub(super) video_input: u64,
+    /// The input that Google's tools have added.
+    pub(super) tool_input: u64,
     pub(super) reasoning: u64,
     pub(super) audio_output: u64,
     pub(super) image_output: u64,
@@ -67,6 +74,10 @@ struct Request {
     native_tier: Option<Value>,
     speed: Option<Value>,
     inference_geo: Option<Value>,
+    #[serde(default)]
+    stream: Value,
+    #[serde(default)]
+    background: Value,
 }
 
 impl Details {
@@ -82,6 +93,7 @@ impl Details {
             prices_audio && ["audio\"", "file\"", "_url\"", "\"audio/", "\"video/", "AUDIO\""].into_iter().any(has);
         let mut details = Self { may_cache_long, may_have_audio, ..Self::default() };
         if let Ok(request) = serde_json::from_slice::<Request>(body) {
+            details.is_stream = request.stream == true && (request.background.is_null() || request.background == false);
             details.options(
                 [&request.service_tier.or(request.native_tier), &request.speed, &request.inference_geo]
                     .map(Option::as_ref),
@@ -106,7 +118,8 @@ impl Details {
     fn read_interaction_usage(&mut self, usage: &Value) {
         let of = |list, modality| entry(&usage[list], "modality", modality)["tokens"].as_u64().unwrap_or(0);
         let uncached = |it| of("input_tokens_by_modality", it).saturating_sub(of("cached_tokens_by_modality", it));
-        [self.audio_input, self.image_input] = ["audio", "image"].map(uncached);
+        self.tool_input = usage["total_tool_use_tokens"].as_u64().unwrap_or(0);
+        [self.audio_input, self.image_input, self.video_input] = ["audio", "image", "video"].map(uncached);
         [self.audio_output, self.image_output] = ["audio", "image"].map(|it| of("output_tokens_by_modality", it));
         [self.cached, self.reasoning] =
             ["total_cached_tokens", "total_thought_tokens"].map(|it| usage[it].as_u64().unwrap_or(0));
@@ -119,9 +132,11 @@ impl Details {
             return;
         }
         let of = |list, modality| entry(&usage[list], "modality", modality)["tokenCount"].as_u64().unwrap_or(0);
-        let uncached =
-            |modality| of("promptTokensDetails", modality).saturating_sub(of("cacheTokensDetails", modality));
-        [self.audio_input, self.image_input] = ["AUDIO", "IMAGE"].map(uncached);
+        // The Gemini API's embeddings use the second spelling.
+        let input = |modality| of("promptTokensDetails", modality).max(of("promptTokenDetails", modality));
+        let uncached = |modality| input(modality).saturating_sub(of("cacheTokensDetails", modality));
+        self.tool_input = usage["toolUsePromptTokenCount"].as_u64().unwrap_or(0);
+        [self.audio_input, self.image_input, self.video_input] = ["AUDIO", "IMAGE", "VIDEO"].map(uncached);
         [self.audio_output, self.image_output] = ["AUDIO", "IMAGE"].map(|it| of("candidatesTokensDetails", it));
         [self.cached, self.reasoning] =
             ["cachedContentTokenCount", "thoughtsTokenCount"].map(|it| usage[it].as_u64().unwrap_or(0));
@@ -170,6 +185,7 @@ impl Details {
         );
         set(&mut self.audio_input, &[&input["audio_tokens"]]);
         set(&mut self.image_input, &[&input["image_tokens"]]);
+        set(&mut self.video_input, &[&input["video_tokens"]]);
         set(&mut self.reasoning, &[&output["reasoning_tokens"]]);
         set(&mut self.audio_output, &[&output["audio_tokens"]]);
         set(&mut self.image_output, &[&output["image_tokens"]]);

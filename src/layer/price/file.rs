@@ -6,6 +6,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
+use jiff::Timestamp;
+use jiff::civil::DateTime;
+use jiff::tz::TimeZone;
 use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
@@ -15,7 +18,7 @@ use super::searches::CONTEXT_SIZES;
 use crate::layer::provider::model_ids::profile_model;
 
 /// The start of the field names of each part. A name may continue with a threshold and a tier.
-const FIELDS: [(&str, Part); 11] = [
+const FIELDS: [(&str, Part); 12] = [
     ("input_cost_per_token", Part::Input),
     ("cache_read_input_token_cost", Part::CachedInput),
     ("cache_creation_input_token_cost", Part::CacheWrite),
@@ -23,6 +26,7 @@ const FIELDS: [(&str, Part); 11] = [
     ("cache_creation_input_token_cost_above_12hr", Part::CacheWrite12h),
     ("input_cost_per_audio_token", Part::AudioInput),
     ("input_cost_per_image_token", Part::ImageInput),
+    ("input_cost_per_video_token", Part::VideoInput),
     ("output_cost_per_token", Part::Output),
     ("output_cost_per_reasoning_token", Part::Reasoning),
     ("output_cost_per_audio_token", Part::AudioOutput),
@@ -31,6 +35,9 @@ const FIELDS: [(&str, Part); 11] = [
 
 /// The values of `mode` whose usage is priced by tokens.
 const TOKEN_MODES: [&str; 5] = ["chat", "completion", "responses", "embedding", "moderation"];
+
+/// The most entries of one model's `scheduled_pricing`.
+const MAX_CHANGES: usize = 100;
 
 /// Parses the name of a price field: its part, the prompt length above which it applies, and its tier.
 pub fn price_field(name: &str) -> Option<(Part, u64, Tier)> {
@@ -80,7 +87,7 @@ impl Prices {
             if let Some(target) = entry.get("alias_of").and_then(Value::as_str) {
                 aliases.insert(name.to_lowercase(), target.to_owned());
             }
-            let Some(listing) = listing(&entry) else { continue };
+            let Some(listing) = scheduled_listing(&entry) else { continue };
             let provider = entry.get("litellm_provider").and_then(Value::as_str).unwrap_or_default();
             if let Listing::Tokens(price) = &listing
                 && !price.is_output_free()
@@ -130,7 +137,7 @@ impl Prices {
         let provider = provider.or_else(|| Some(&self.entry(None, model)?.0)).unwrap_or_default();
         let of = |is_same: fn(&str, &str) -> bool| {
             let prices = self.highest.iter().filter(|(listed, _)| is_same(provider, listed));
-            prices.map(|(_, price)| &**price).max_by_key(|price| price.rank())
+            prices.map(|(_, price)| &**price.current()).max_by_key(|price| price.rank())
         };
         of(is_variant).or_else(|| of(serves))
     }
@@ -202,6 +209,38 @@ fn number(value: &Value) -> Option<f64> {
     value.as_f64().or_else(|| value.as_str()?.trim().parse().ok())
 }
 
+/// Reads an entry with its `scheduled_pricing`, whose fields replace the entry's from their `effective_at` on.
+fn scheduled_listing(entry: &Map<String, Value>) -> Option<Listing> {
+    let Some(changes) = entry.get("scheduled_pricing").filter(|it| !it.is_null()) else { return listing(entry) };
+    let time =
+        |text: &str| text.parse().ok().or_else(|| TimeZone::UTC.to_timestamp(text.parse::<DateTime>().ok()?).ok());
+    let changes = changes.as_array().filter(|all| all.len() <= MAX_CHANGES)?.iter();
+    let mut changes: Vec<_> =
+        changes.map(|it| Some((time(it["effective_at"].as_str()?)?, it.as_object()?))).collect::<Option<_>>()?;
+    changes.sort_by_key(|(from, _)| *from);
+    let (mut fields, mut earlier) = (entry.clone(), Vec::new());
+    for (from, change) in changes {
+        if from > Timestamp::now() {
+            earlier.push((listing(&fields)?, from));
+        }
+        fields.extend(change.clone());
+    }
+    Some(earlier.into_iter().rfold(listing(&fields)?, |next, (before, until)| match (before, next) {
+        (Listing::Tokens(mut price), Listing::Tokens(next)) => {
+            Arc::make_mut(&mut price).next = Some((until, next));
+            Listing::Tokens(price)
+        }
+        _ => Listing::Other,
+    }))
+}
+
+/// Returns whether a field that is not the rate of a [`Part`] changes the bill, but no cost that is computed here.
+fn is_unapplied(name: &str, value: &Value) -> bool {
+    ["cost", "pric", "multiplier", "discount"].iter().any(|word| name.contains(word))
+        && !["tiered_pricing", "scheduled_pricing", "search_context_cost_per_query"].contains(&name)
+        && number(value) != Some(0.0)
+}
+
 fn listing(entry: &Map<String, Value>) -> Option<Listing> {
     let mode = entry.get("mode").and_then(Value::as_str);
     let rate = |name: &str| Rate::per_token(number(entry.get(name)?)?);
@@ -217,9 +256,16 @@ fn listing(entry: &Map<String, Value>) -> Option<Listing> {
         for (name, value) in fields.iter().filter(|(_, value)| !value.is_null()) {
             if let Some((part, above, tier)) = price_field(name) {
                 price.set(part, above.max(start), tier, Rate::per_token(number(value)?)?);
+            } else if is_unapplied(name, value) {
+                price.unapplied.push(name.escape_debug().to_string());
             }
         }
     }
+    let factors = entry.get("provider_specific_entry").and_then(Value::as_object).into_iter().flatten();
+    let factors = factors.filter(|(name, value)| value.is_number() && !["fast", "us"].contains(&name.as_str()));
+    price.unapplied.extend(factors.map(|(name, _)| format!("provider_specific_entry.{}", name.escape_debug())));
+    price.unapplied.sort_unstable();
+    price.unapplied.dedup();
     if let Some(rate) = of_images.filter(|_| !price.has(Part::Output)) {
         price.set(Part::Output, 0, Tier::Standard, rate);
     }

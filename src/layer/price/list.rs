@@ -80,7 +80,7 @@ impl PriceList {
 
     pub(super) fn listed(&self, model: &str) -> Option<&Price> {
         match self.file.find(self.provider.as_deref(), model)? {
-            Listing::Tokens(price) => Some(price),
+            Listing::Tokens(price) => Some(price.current()),
             Listing::Other => None,
         }
     }

@@ -1,7 +1,7 @@
 //! What one request can cost at one deployment, and what its response did cost.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 
@@ -66,11 +66,12 @@ impl Quote {
     /// # Errors
     /// If the prices do not determine its cost.
     pub fn new(
-        prices: PriceList,
+        mut prices: PriceList,
         meter: &Meter,
         (call, prompts): (&Call, &Prompts),
         (path, body, bulk): (&str, &Bytes, &Bulk),
     ) -> Result<Self, Blocked> {
+        prices.own = Arc::clone(prices.own.current());
         let makes_images = IMAGES.contains(&path) && prices.own.has(Part::ImageOutput);
         if !prices.own.has(Part::Output) && call.cap != Some(0) {
             return Err(Blocked::UnpricedModel);
@@ -79,9 +80,12 @@ impl Quote {
             return Err(Blocked::UnpricedEndpoint);
         }
         let others = other_models(body, bulk);
-        let may_cost = |parts| prices.own.has_any(parts) || !others.is_empty() || prices.is_router();
-        let priced = [[Part::CacheWrite1h, Part::CacheWrite12h], [Part::AudioInput, Part::AudioOutput]].map(may_cost);
+        let may_cost = |parts: &[Part]| prices.own.has_any(parts) || !others.is_empty() || prices.is_router();
+        let priced =
+            [&[Part::CacheWrite1h, Part::CacheWrite12h][..], &[Part::AudioInput, Part::VideoInput, Part::AudioOutput]]
+                .map(may_cost);
         let mut asked = Details::of_request(body, bulk, priced);
+        asked.is_stream |= path.starts_with(':') && path.contains("stream");
         asked.image_output = if makes_images { u64::MAX } else { 0 };
         if prompts.has_server_tools {
             bulk.chunks(body.clone()).iter().for_each(|chunk| asked.searches.read_request(chunk));
@@ -192,9 +196,9 @@ impl Quote {
         self.prices.may_reason(&self.reported.model)
     }
 
-    /// Returns the id of the response, which is empty if it has none.
-    pub(in crate::layer) fn response_id(&self) -> &str {
-        &self.reported.id
+    /// Returns whether the request asks for a stream, which the upstream stops generating when it is closed.
+    pub(in crate::layer) const fn is_stream(&self) -> bool {
+        self.asked.is_stream
     }
 
     /// Returns the prompt tokens that were priced as read from the cache, and as written to it.
@@ -274,6 +278,61 @@ impl Quote {
     /// Returns the most tokens that can be generated across all choices.
     pub(in crate::layer) fn longest_output(&self) -> u64 {
         self.known_cap().unwrap_or(LONGEST_OUTPUT).saturating_mul(self.choices)
+    }
+}
+
+/// The part of a quote that pricing a response needs, as a `background-*.json` file stores it.
+#[cfg(feature = "server")]
+#[derive(Debug, serde::Serialize, serde::Deserialize)]
+pub(in crate::layer) struct StoredQuote {
+    model: String,
+    other_models: Vec<String>,
+    tier: Option<super::details::Tier>,
+    search_context_size: u8,
+    has_only_search: bool,
+    prompt: u64,
+    max_output: u64,
+    is_strict: bool,
+}
+
+#[cfg(feature = "server")]
+impl StoredQuote {
+    pub(in crate::layer) fn of(quote: &Quote) -> Self {
+        Self {
+            model: quote.prices.model.clone(),
+            other_models: quote.others.clone(),
+            tier: quote.reported.details.tier,
+            search_context_size: quote.asked.searches.context_size,
+            has_only_search: quote.asked.searches.is_only_tool(),
+            prompt: quote.likely_prompt,
+            max_output: quote.longest_output(),
+            is_strict: quote.is_strict,
+        }
+    }
+
+    /// Returns `None` if the model no longer has a price.
+    pub(in crate::layer) fn restore(self, prices_of: impl FnOnce(&str) -> Option<PriceList>) -> Option<Quote> {
+        let mut prices = prices_of(&self.model)?;
+        prices.own = Arc::clone(prices.own.current());
+        let mut asked = Details { tier: self.tier, ..Details::default() };
+        asked.searches.context_size = self.search_context_size % super::searches::CONTEXT_SIZES.len() as u8;
+        asked.searches.are_offered = self.has_only_search;
+        Some(Quote {
+            prices,
+            asked,
+            others: self.other_models,
+            reported: Reported { details: asked, ..Reported::default() },
+            events: 0,
+            prompt: self.prompt,
+            likely_prompt: self.prompt,
+            of_files: 0,
+            least_prompt: 0,
+            has_server_tools: true,
+            cap: self.max_output,
+            choices: 1,
+            is_capped: true,
+            is_strict: self.is_strict,
+        })
     }
 }
 

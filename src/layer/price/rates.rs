@@ -2,8 +2,11 @@
 //!
 //! Invariant: costs are computed in integers, and rounded up to a millionth of a dollar once per request.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::sync::Arc;
+
+use jiff::Timestamp;
 
 use super::details::{Details, Tier};
 use super::searches::CONTEXT_SIZES;
@@ -61,6 +64,7 @@ pub enum Part {
     Reasoning,
     AudioOutput,
     ImageOutput,
+    VideoInput,
 }
 
 impl Part {
@@ -69,7 +73,9 @@ impl Part {
         match self {
             Self::Input | Self::Output => None,
             Self::CacheWrite1h | Self::CacheWrite12h => Some(Self::CacheWrite),
-            Self::CachedInput | Self::CacheWrite | Self::AudioInput | Self::ImageInput => Some(Self::Input),
+            Self::CachedInput | Self::CacheWrite | Self::AudioInput | Self::ImageInput | Self::VideoInput => {
+                Some(Self::Input)
+            }
             Self::Reasoning | Self::AudioOutput | Self::ImageOutput => Some(Self::Output),
         }
     }
@@ -107,9 +113,22 @@ pub struct Price {
     /// `None` if the prices file does not say.
     pub(super) reasons: Option<bool>,
     pub(super) search: SearchFee,
+    /// The prices that replace these, and from when.
+    pub(super) next: Option<(Timestamp, Arc<Self>)>,
+    /// The price fields of the model's entry that no cost includes.
+    pub(super) unapplied: Vec<String>,
 }
 
 impl Price {
+    /// Returns the prices that apply now.
+    pub(super) fn current(self: &Arc<Self>) -> &Arc<Self> {
+        if self.next.is_some() { self.at(Timestamp::now()) } else { self }
+    }
+
+    pub(super) fn at(self: &Arc<Self>, time: Timestamp) -> &Arc<Self> {
+        self.next.as_ref().filter(|(from, _)| *from <= time).map_or(self, |(_, next)| next.at(time))
+    }
+
     /// Sets the rate of a part, in one tier and for prompts of more than `above` tokens.
     pub fn set(&mut self, part: Part, above: u64, tier: Tier, rate: Rate) {
         self.rates.insert((part, above, tier), rate);
@@ -121,7 +140,7 @@ impl Price {
     }
 
     /// Returns whether one of these parts has a rate of its own, in any tier and for any length.
-    pub(super) fn has_any(&self, parts: [Part; 2]) -> bool {
+    pub(super) fn has_any(&self, parts: &[Part]) -> bool {
         self.rates.keys().any(|(part, ..)| parts.contains(part))
     }
 
@@ -158,7 +177,15 @@ impl Price {
         let inherits = |part: Part| !self.has(part) && (!is_complete || part.is_cache() && !self.is_free());
         let inherited = listed.rates.iter().filter(|((part, ..), _)| inherits(*part));
         let search = if is_complete && self.is_free() { SearchFee::default() } else { listed.search };
-        Self { search, rates: inherited.chain(&self.rates).map(|(key, rate)| (*key, *rate)).collect(), ..*listed }
+        let rates = inherited.chain(&self.rates).map(|(key, rate)| (*key, *rate)).collect();
+        let next = self.next.iter().chain(&listed.next).map(|(from, _)| *from).min().map(|change| {
+            let [own, listed] =
+                [self, listed].map(|it| it.next.as_ref().filter(|next| next.0 == change).map_or(it, |next| &next.1));
+            (change, Arc::new(own.over(listed)))
+        });
+        let unapplied =
+            BTreeSet::from_iter(self.unapplied.iter().chain(&listed.unapplied)).into_iter().cloned().collect();
+        Self { search, rates, next, unapplied, ..*listed }
     }
 
     /// Returns the rate of the highest threshold that the prompt exceeds, and at that threshold the tier's own.
@@ -182,6 +209,8 @@ impl Price {
 
     /// Returns the cost of a request. `prompt` and `output` include all kinds of tokens that `details` lists.
     pub fn cost(&self, prompt: u64, output: u64, details: &Details) -> Usd {
+        // Google does not bill what its search retrieves, but reports one count for all tools.
+        let prompt = prompt.saturating_sub(if details.searches.is_only_tool() { details.tool_input } else { 0 });
         let tier = details.tier.unwrap_or_default();
         let sum = |total: u64, parts: &[(Part, u64)]| {
             let mut left = total;
@@ -200,6 +229,7 @@ impl Price {
             (Part::CacheWrite, written),
             (Part::AudioInput, details.audio_input),
             (Part::ImageInput, details.image_input),
+            (Part::VideoInput, details.video_input),
             (Part::Input, prompt),
         ];
         let outputs = [
@@ -219,7 +249,7 @@ impl Price {
             let applies = |(part, above, tier): &(Part, u64, Tier)| {
                 let is_possible = match part {
                     Part::CacheWrite1h | Part::CacheWrite12h => asked.may_cache_long,
-                    Part::AudioInput | Part::AudioOutput => asked.may_have_audio,
+                    Part::AudioInput | Part::VideoInput | Part::AudioOutput => asked.may_have_audio,
                     _ => true,
                 };
                 is_possible && part.is_output() == is_output && *above < prompt.max(1) && tiers.contains(tier)
@@ -245,7 +275,7 @@ impl Price {
     }
 }
 
-/// Shows the standard rates.
+/// Shows the standard rates, when they change, and the fields that are not applied.
 impl fmt::Display for Price {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let parts = [
@@ -258,6 +288,10 @@ impl fmt::Display for Price {
         let parts = parts.into_iter().filter(|(part, _)| self.has(*part));
         let rates: Vec<_> =
             parts.map(|(part, name)| format!("{} {name}", self.rate(part, Tier::Standard, 0))).collect();
-        write!(f, "{} per million tokens", rates.join(", "))
+        write!(f, "{} per million tokens", rates.join(", "))?;
+        if let Some((from, _)) = &self.next {
+            write!(f, " until {from}")?;
+        }
+        if self.unapplied.is_empty() { Ok(()) } else { write!(f, " (not applied: {})", self.unapplied.join(", ")) }
     }
 }

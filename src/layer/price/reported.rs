@@ -17,7 +17,6 @@ const MAX_TOKENS: u64 = 1 << 28;
 #[derive(Debug, Default)]
 pub(super) struct Reported {
     pub(super) details: Details,
-    pub(super) id: String,
     pub(super) model: String,
     /// Whether the upstream passed the request on to one of its fallbacks, which `model` names.
     pub(super) has_fallen_back: bool,
@@ -40,7 +39,6 @@ pub(super) struct Step {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Document<'a> {
-    id: Value,
     model: Value,
     #[serde(alias = "serviceTier")]
     service_tier: Value,
@@ -62,12 +60,9 @@ impl Reported {
         let json = events.and_then(|events| events.ok()?.pop()).map_or(json, |last| last.get().as_bytes());
         let Ok(outer) = serde_json::from_slice::<Document<'_>>(json) else { return };
         let inner = outer.response.or(outer.message).and_then(|inner| serde_json::from_str(inner.get()).ok());
-        for Document { id, model, service_tier, usage, gemini_usage, .. } in [Some(outer), inner].into_iter().flatten()
-        {
-            for (field, value) in [(&mut self.id, id), (&mut self.model, model)] {
-                if let Some(text) = value.as_str().filter(|text| (1..=256).contains(&text.len())) {
-                    text.clone_into(field);
-                }
+        for Document { model, service_tier, usage, gemini_usage, .. } in [Some(outer), inner].into_iter().flatten() {
+            if let Some(name) = model.as_str().filter(|name| (1..=256).contains(&name.len())) {
+                name.clone_into(&mut self.model);
             }
             self.details.read_response(&service_tier, &usage);
             self.details.read_gemini_usage(&gemini_usage);

@@ -5,8 +5,16 @@ use std::collections::BTreeSet;
 use memchr::memmem;
 use serde_json::Value;
 
+use crate::layer::json_searches::ELIDED;
+
 /// The values of `search_context_size`. The first is the default.
 pub(super) const CONTEXT_SIZES: [&str; 3] = ["medium", "low", "high"];
+
+/// The ends of the names of Google's other tools that add input, and the escapes of letters that could hide one.
+const OTHER_TOOLS: &str = concat!(
+    r#"urlContext" url_context" codeExecution" code_execution" fileSearch" file_search" googleMaps" google_maps" "#,
+    r#""retrieval" mcpServers" mcp_server \u004 \u005 \u006 \u007"#,
+);
 
 /// The searches of one response.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -17,6 +25,8 @@ pub(super) struct Searches {
     google_queries: u16,
     /// Whether the request offers a search tool.
     pub(super) are_offered: bool,
+    /// Whether it may offer another of Google's tools that add input.
+    has_other_tools: bool,
     /// An index into [`CONTEXT_SIZES`].
     pub(super) context_size: u8,
 }
@@ -31,10 +41,15 @@ impl Searches {
         })
     }
 
+    pub(super) const fn is_only_tool(self) -> bool {
+        self.are_offered && !self.has_other_tools
+    }
+
     /// Reads a request's search tool and its size, at any depth.
     pub(super) fn read_request(&mut self, json: &[u8]) {
         let tools = ["\"web_search", "\"google_search", "\"googleSearch"];
         self.are_offered |= tools.iter().any(|name| memmem::find(json, name.as_bytes()).is_some());
+        self.has_other_tools |= OTHER_TOOLS.split(' ').any(|name| memmem::find(json, name.as_bytes()).is_some());
         let Some(at) = memmem::find(json, b"\"search_context_size\"") else { return };
         let value = json[at..].split(|byte| *byte == b'"').nth(3);
         self.context_size = CONTEXT_SIZES.iter().position(|size| Some(size.as_bytes()) == value).unwrap_or(0) as u8;
@@ -54,6 +69,8 @@ impl Searches {
             self.streamed_calls = self.streamed_calls.saturating_add(1);
         }
         let raise = |count: &mut u16, to: u64| *count = u16::try_from(to).unwrap_or(0).max(*count);
+        raise(&mut self.calls, outer[ELIDED][0].as_u64().unwrap_or(0));
+        raise(&mut self.google_queries, outer[ELIDED][1].as_u64().unwrap_or(0));
         for response in list(&outer).chain([&outer, &outer["response"], &outer["interaction"]]) {
             let usage = &response["usage"];
             for details in ["server_tool_use", "prompt_tokens_details"] {

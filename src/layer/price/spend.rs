@@ -10,12 +10,11 @@ use crate::layer::estimate::callers::{CallerEstimates, Ticket};
 use crate::layer::observer::Observer;
 use crate::layer::response::caller_charge::{CallerLabels, counts_until};
 use crate::layer::response::caller_debt::repay;
+use crate::layer::response::charged_window::ChargedWindow;
 use crate::layer::response::settlement::Cost;
 use crate::layer::tuning::{FIRST_OUTPUT, FIRST_OUTPUT_DIVISOR, REMAINDER_DIVISOR, SMALL_REQUEST_DIVISOR};
 use crate::limiter::InFlight;
-use crate::{
-    BudgetAccount, BudgetDenied, BudgetPermit, BudgetReason, BudgetStanding, Caller, Claim, Quota, Timestamp, Usd,
-};
+use crate::{BudgetAccount, BudgetDenied, BudgetPermit, BudgetReason, BudgetStanding, Caller, Claim, Quota, Usd};
 
 /// The percentage of a caller's budget at which operators are warned.
 const WARNING_PERCENT: u64 = 80;
@@ -49,10 +48,6 @@ pub(in crate::layer) struct Dollars {
     pub(in crate::layer) caller_min: Usd,
     pub(in crate::layer) caller_max: Usd,
 }
-
-/// One budget's window that has been charged.
-#[derive(Debug)]
-pub(in crate::layer) struct ChargedWindow(Caller, Timestamp);
 
 /// A request's reservation in one payer's budgets. The fields are dropped in this order, so the refund comes first.
 #[derive(Debug)]
@@ -102,16 +97,12 @@ impl Spend {
         self.held.iter().flat_map(|held| &held.permit).all(|permit| permit.0.is_current())
     }
 
-    /// Returns the windows that a settlement now would be charged to.
-    pub(in crate::layer) fn windows(&self) -> Vec<ChargedWindow> {
-        let windows = self.held.iter().flat_map(|Held { permit, payer, .. }| {
-            let starts: Vec<_> = match permit {
-                Ok(permit) => permit.0.charged().collect(),
-                Err(_) => payer.account.0.standings().iter().map(|it| (it.quota, it.window_start)).collect(),
-            };
-            starts.into_iter().filter_map(|(quota, start)| Some(ChargedWindow(payer.account.0.only(quota)?, start)))
-        });
-        windows.collect()
+    /// Returns the budgets and their windows that a settlement now would be charged to.
+    pub(in crate::layer) fn windows(&self) -> impl Iterator<Item = ((Owner, Quota), ChargedWindow)> {
+        self.held.iter().flat_map(|Held { permit, payer, .. }| {
+            let windows = ChargedWindow::all(&payer.account.0, permit.as_ref().ok().map(|permit| &permit.0));
+            windows.map(|(quota, window)| ((payer.owner.clone(), quota), window))
+        })
     }
 
     /// Replaces all reservations. `is_final` is false if the amount may be corrected later.
@@ -158,17 +149,6 @@ fn warn_if_nearly_spent(caller: &Caller, labels: &CallerLabels, ticket: &Ticket,
                 "a caller has spent {WARNING_PERCENT}% of its budget"
             );
             observer.nearly_spent(&labels.each, &labels.who);
-        }
-    }
-}
-
-impl ChargedWindow {
-    /// Changes a charge, unless its window has ended. The charge may have exceeded the budget, so unlike the rest of a
-    /// reservation, a refund must not become this pod's to spend.
-    pub(in crate::layer) fn correct(&self, charged: Usd, actual: Usd) {
-        let (Self(caller, start), difference) = (self, Claim::tokens(charged.micros().abs_diff(actual.micros())));
-        if caller.standings().iter().all(|standing| standing.window_start == *start) {
-            if actual < charged { caller.give_back(difference) } else { caller.charge(difference) }
         }
     }
 }

@@ -143,3 +143,69 @@ fn an_entry_without_valid_token_prices_is_never_free() {
     assert!(["", "[]", "{}", "{\"a\": 1"].iter().all(|text| Prices::parse(text).is_err()));
     assert_ne!(Rate::per_token(1e-30), Rate::per_token(0.0));
 }
+
+fn price_of(entry: &serde_json::Value) -> Option<std::sync::Arc<Price>> {
+    let prices = Prices::parse(&serde_json::json!({ "m": entry }).to_string()).ok()?;
+    if let Listing::Tokens(price) = prices.find(None, "m")? { Some(price.clone()) } else { None }
+}
+
+#[test]
+fn scheduled_prices_apply_from_their_time_and_other_fields_are_named() {
+    let change = |at, price| serde_json::json!({"effective_at": at, "input_cost_per_token": price});
+    let mut entry = serde_json::json!({
+        "input_cost_per_token": 0, "output_cost_per_token": 0, "off_peak_pricing": {}, "input_cost_per_image": 0,
+        "scheduled_pricing": [change("2999-01-01T08:00:00+08:00", 3e-6), change("2020-01-01", 1e-6)],
+    });
+    let listed = price_of(&entry).unwrap();
+    assert!(listed.to_string().ends_with("until 2999-01-01T00:00:00Z (not applied: off_peak_pricing)"), "{listed}");
+    for price in [Price::default().over(&listed).into(), listed] {
+        let cost = |at: &str| price.at(at.parse().unwrap()).cost(10, 0, &Default::default()).micros();
+        assert_eq!(["2998-12-31T23:59:59Z", "2999-01-01T00:00:00Z"].map(cost), [10, 30]);
+    }
+    entry["scheduled_pricing"][0]["effective_at"] = "soon".into();
+    assert_eq!(price_of(&entry), None);
+}
+
+#[test]
+fn googles_media_have_their_prices_and_only_its_search_tokens_are_free() {
+    let entry = serde_json::json!({
+        "mode": "embedding", "input_cost_per_token": 1e-6, "input_cost_per_audio_token": 1e-5, "input_cost_per_video_token": 1e-4,
+    });
+    let usage = serde_json::json!({
+        "promptTokenCount": 6, "toolUsePromptTokenCount": 4_000,
+        "promptTokenDetails": [{"modality": "AUDIO", "tokenCount": 2}, {"modality": "VIDEO", "tokenCount": 3}],
+    });
+    let cost = |tools: &str| {
+        let mut details = super::details::Details::default();
+        details.searches.read_request(tools.as_bytes());
+        details.read_gemini_usage(&usage);
+        price_of(&entry).unwrap().cost(4_006, 0, &details).micros()
+    };
+    assert_eq!(
+        [r#"{"googleSearch":{}}"#, r#"{"googleSearch":{},"urlContext":{}}"#, "{}"].map(cost),
+        [321, 4_321, 4_321]
+    );
+}
+
+#[test]
+fn a_response_that_is_shortened_keeps_its_searches() {
+    let call =
+        |status, action| serde_json::json!({"type": "web_search_call", "status": status, "action": {"type": action}});
+    let calls =
+        vec![[call("completed", "search"), call("completed", "open_page"), call("failed", "search")]; 400].concat();
+    let grounding =
+        serde_json::json!({"groundingChunks": vec!["source"; 9_000], "webSearchQueries": ["a", "b", "a", ""]});
+    let responses = [
+        serde_json::json!({"response": {"output": calls}}),
+        serde_json::json!({"candidates": [{"groundingMetadata": grounding}]}),
+    ];
+    let billed = responses.map(|response| {
+        let (mut elider, mut searches) =
+            (crate::layer::json_elide::JsonElider::default(), super::searches::Searches::default());
+        format!("{response:#}").as_bytes().chunks(7).for_each(|chunk| elider.push(chunk));
+        assert!(elider.text().len() < 200);
+        searches.read_response(elider.text());
+        searches.billed(true)
+    });
+    assert_eq!(billed, [400, 2]);
+}

@@ -154,7 +154,9 @@ fn dollars(
     let for_all = |total| Dollars { total, caller_min: total, caller_max: total };
     let of_tokens = || usage.map_or_else(|| quote.cost(tokens.input, tokens.output), |usage| quote.cost_of(usage));
     let prompt_bound = seen.tally.prompt().unwrap_or(quote.prompt);
-    let is_stopped = seen.head == Head::Stream && (outcome == Outcome::Cut || !seen.has_last_event);
+    let is_before_stream = seen.head == Head::Pending && outcome == Outcome::Cut && quote.is_stream();
+    let is_stopped =
+        is_before_stream || (seen.head == Head::Stream && (outcome == Outcome::Cut || !seen.has_last_event));
     match rule {
         _ if outcome == Outcome::Reported => for_all(of_tokens()),
         _ if seen.is_in_background() => for_all(quote.cost_at_all_models(prompt_bound, quote.longest_output())),
@@ -163,7 +165,9 @@ fn dollars(
         }
         Bound(_) if is_stopped && !quote.is_strict => {
             let received = seen.text_bytes.div_ceil(RECEIVED_BYTES_PER_TOKEN).max(usage.map_or(0, |it| it.completion));
-            let prompt = seen.tally.prompt().unwrap_or(quote.likely_prompt.max(tokens.input).min(quote.prompt));
+            // A deployment without a history reserves the prompt's bound, which is no estimate.
+            let learned = if is_before_stream && tokens.input >= quote.prompt { 0 } else { tokens.input };
+            let prompt = seen.tally.prompt().unwrap_or(quote.likely_prompt.max(learned).min(quote.prompt));
             let unseen_for = if quote.may_reason() { reserved.elapsed } else { Duration::ZERO };
             for_all(quote.cost(prompt, stopped_output(quote, received, unseen_for)))
         }
@@ -183,6 +187,10 @@ pub(super) fn stopped_output(quote: &Quote, received: u64, unseen_for: Duration)
     received.saturating_add(unseen.saturating_mul(quote.choices)).min(quote.longest_output())
 }
 
+pub(super) fn with_min_tokens(used: Claim, min: u64) -> Claim {
+    used.with(Unit::Tokens, used.amount(Unit::Tokens).max(min))
+}
+
 impl Reservation<'_> {
     /// Returns the whole reservation, or its prompt plus `output` if that is more.
     fn at_least(&self, output: u64) -> Used {
@@ -200,10 +208,13 @@ impl Reservation<'_> {
                 return Claim::prompt_and_output(seen.tally.prompt().unwrap_or(prompt), output);
             }
         };
-        // Some providers count `max_tokens` regardless of actual usage. Charge the caller the same, up to its bound.
+        with_min_tokens(used, self.min_caller_tokens())
+    }
+
+    /// Some providers count `max_tokens` regardless of actual usage. The caller is charged the same, up to its bound.
+    pub(super) fn min_caller_tokens(&self) -> u64 {
         let on_arrival = self.counting.settled(self.claim, Claim::tokens(0)).amount(Unit::Tokens);
-        let min = on_arrival.min(prompt.saturating_add(self.demand.output()));
-        used.with(Unit::Tokens, used.amount(Unit::Tokens).max(min))
+        on_arrival.min(self.demand.prompt.saturating_add(self.demand.output()))
     }
 
     fn token_counts(&self, seen: &Observation, used: Used) -> TokenCounts {

@@ -1,38 +1,86 @@
-//! A background response that was charged its bound in dollars, until a poll reports its usage.
+//! A background response that was charged its bound, until a poll reports its usage.
+
+use std::time::Duration;
 
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use tokio::time::Instant;
 
-use super::amounts::stopped_output;
+use super::amounts::{stopped_output, with_min_tokens};
+use super::charged_window::ChargedWindow;
 use super::settlement::{Cost, Outcome, Settlement, TokenCounts};
-use crate::Usd;
 use crate::layer::dialect::{Report, Usage};
+use crate::layer::estimate::meter::Metering;
+use crate::layer::price::blocked::Owner;
 use crate::layer::price::quote::Quote;
-use crate::layer::price::spend::ChargedWindow;
+use crate::{Claim, Quota, Unit, Usd};
+
+/// The values of `status` before a response has ended.
+const RUNNING: [&str; 3] = ["queued", "in_progress", "cancelling"];
 
 /// The charge of a background response. Dropping it leaves the bound charged.
 #[derive(Debug)]
 pub struct Background {
-    pub(super) quote: Quote,
+    pub(super) id: String,
+    /// `None` if no price is known.
+    pub(super) quote: Option<Quote>,
+    pub(super) budgets: Vec<(Owner, Quota)>,
     pub(super) windows: Vec<ChargedWindow>,
+    pub(super) caller: CallerTokens,
+    pub(super) metering: Metering,
     pub(super) settlement: Settlement,
-    pub(super) began: Instant,
+    /// When this process got the response, and its age at that time.
+    pub(super) began: (Instant, Duration),
 }
 
-/// A polled response, or an event that wraps one.
+/// The charge to the caller's token limits.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct CallerTokens {
+    pub(super) charged: Claim,
+    /// The total that stays charged whatever is reported.
+    pub(super) min: u64,
+}
+
+/// A response, or an event that wraps one.
 #[derive(Deserialize)]
 struct Polled {
+    id: Option<String>,
     status: Option<String>,
     #[serde(alias = "steps", alias = "outputs")]
     output: Option<Vec<IgnoredAny>>,
+    #[serde(alias = "interaction")]
     response: Option<Box<Self>>,
+}
+
+impl Polled {
+    fn parse(json: &[u8]) -> Option<Self> {
+        let mut outer = serde_json::from_slice::<Self>(json).ok()?;
+        Some(outer.response.take().map_or(outer, |inner| *inner))
+    }
+}
+
+pub(super) fn id(json: &[u8]) -> Option<String> {
+    Polled::parse(json)?.id.filter(|id| (1..=256).contains(&id.len()))
+}
+
+pub(super) fn is_running(json: &[u8]) -> bool {
+    Polled::parse(json).and_then(|it| it.status).is_some_and(|status| RUNNING.contains(&&*status))
 }
 
 impl Background {
     /// Returns the id under which the response is polled.
     pub fn id(&self) -> &str {
-        self.quote.response_id()
+        &self.id
+    }
+
+    /// Returns the time since the response was created.
+    pub fn age(&self) -> Duration {
+        self.began.0.elapsed().saturating_add(self.began.1)
+    }
+
+    /// Returns the budgets that this process has charged for it.
+    pub fn budgets(&self) -> &[(Owner, Quota)] {
+        &self.budgets
     }
 
     /// Returns what the response is charged now.
@@ -42,11 +90,10 @@ impl Background {
 
     /// Returns how a polled response or event has ended, or `None` if it shows no end. `report` is the usage in it.
     pub fn outcome(json: &[u8], report: Report) -> Option<Outcome> {
-        let outer = serde_json::from_slice::<Polled>(json).ok()?;
-        let Polled { status, output, .. } = outer.response.as_deref().unwrap_or(&outer);
+        let Polled { status, output, .. } = Polled::parse(json)?;
         let has_usage = matches!(report, Report::Told(tally) if tally.usage().is_some_and(|usage| usage.total > 0));
         match status.as_deref()? {
-            "queued" | "in_progress" | "cancelling" => None,
+            status if RUNNING.contains(&status) => None,
             _ if has_usage => Some(Outcome::Reported),
             "failed" if output.as_ref().is_none_or(Vec::is_empty) => Some(Outcome::Failed),
             "failed" | "cancelled" => Some(Outcome::Cut),
@@ -56,25 +103,37 @@ impl Background {
 
     /// Replaces the bound with the cost of a response that has this [`Background::outcome`].
     pub fn correct(&mut self, outcome: Outcome, json: &[u8], report: Report) {
-        self.quote.read(json, report);
-        let (quote, before) = (&self.quote, self.settlement.cost.unwrap_or_default());
+        self.quote.iter_mut().for_each(|quote| quote.read(json, report));
+        let (quote, before) = (self.quote.as_ref(), self.settlement);
+        let (bound, mut caller) = (before.cost.unwrap_or_default().total, self.caller.charged);
         let usage = if let Report::Told(tally) = report { tally.usage() } else { None };
-        let (total, tokens) = match (outcome, usage) {
-            (Outcome::Reported, Some(usage)) => {
+        let (total, tokens) = match (outcome, usage, quote) {
+            (Outcome::Reported, Some(usage), _) => {
                 let Usage { prompt: input, cached: cached_input, completion: output, .. } = usage;
-                let cache_write = quote.cache_use().1.min(input - cached_input);
-                (quote.cost_of(usage), TokenCounts { input, cached_input, cache_write, output })
+                let cache_write = quote.map_or(0, |quote| quote.cache_use().1.min(input - cached_input));
+                caller = with_min_tokens(self.metering.discounted(usage), self.caller.min);
+                (
+                    quote.map_or(bound, |quote| quote.cost_of(usage)),
+                    TokenCounts { input, cached_input, cache_write, output },
+                )
             }
-            (Outcome::Cut, _) if quote.is_strict || quote.has_other_models() => (before.total, self.settlement.tokens),
             // None of its output need have passed this pod, whether or not the model reasons.
-            (Outcome::Cut, _) => {
-                let (input, output) = (quote.likely_prompt, stopped_output(quote, 0, self.began.elapsed()));
+            (Outcome::Cut, _, Some(quote)) if !quote.is_strict && !quote.has_other_models() => {
+                let (input, output) = (quote.likely_prompt, stopped_output(quote, 0, self.age()));
                 (quote.cost(input, output), TokenCounts { input, output, ..TokenCounts::default() })
             }
+            (Outcome::Cut, ..) => (bound, before.tokens),
             _ => (Usd::default(), TokenCounts::default()),
         };
-        self.windows.iter().for_each(|window| window.correct(before.total, total));
-        let cost = Some(Cost { total, caller: before.caller.map(|_| total) });
-        self.settlement = Settlement { outcome, tokens, cost, ..self.settlement };
+        for window in self.windows.drain(..) {
+            match window.unit {
+                Some(unit) => window.correct(self.caller.charged.amount(unit), caller.amount(unit)),
+                None => window.correct(bound.micros(), total.micros()),
+            }
+        }
+        self.budgets.clear();
+        let cost = before.cost.map(|cost| Cost { total, caller: cost.caller.map(|_| total) });
+        let charged_to_caller = before.charged_to_caller.map(|_| caller.amount(Unit::Tokens));
+        self.settlement = Settlement { outcome, tokens, cost, charged_to_caller, ..before };
     }
 }

@@ -4,14 +4,16 @@
 //! Slots are released after the inner body is dropped, and before the caller can see the end of the response.
 
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
+use memchr::memmem::Finder;
 use tokio::time::{Instant, Sleep};
 
+use super::background;
 use super::charge::Charge;
 use super::framing::Framing;
 use super::held_slots::{self, HeldSlots};
@@ -128,13 +130,15 @@ impl Form {
             }
             _ if charge.is_settled() => {}
             Self::Whole { buffer, failed } => {
-                let report = dialect.report(buffer.text());
+                let is_running = charge.observation().is_in_background() && background::is_running(buffer.text());
+                let report = if is_running { Report::None } else { dialect.report(buffer.text()) };
                 charge.read_details(buffer.text(), report);
                 let seen = charge.observation();
                 seen.received(0, report);
                 if !*failed && seen.tally.usage().is_none() {
                     seen.received(buffer.text_bytes(dialect), Report::None);
                 }
+                charge.read_background_id(buffer.text());
                 charge.finish(if *failed { Ending::Failed } else { Ending::Complete });
             }
             Self::Unreadable => charge.finish(Ending::Unreadable),
@@ -230,9 +234,13 @@ impl<B: Body<Data = Bytes>> Metered<B> {
     /// Keeps the request's slots until the inner body ends, fails or is dropped.
     #[doc(hidden)]
     #[must_use]
-    pub fn holding(mut self, slots: Vec<Slot>) -> Self {
-        if !slots.is_empty() && !self.is_complete() {
-            self.slots = Some(Box::new(HeldSlots::new(slots)));
+    pub fn holding(self, slots: Vec<Slot>) -> Self {
+        self.with_slots(None, slots)
+    }
+
+    pub(crate) fn with_slots(mut self, of_deployment: Option<Slot>, of_callers: Vec<Slot>) -> Self {
+        if (of_deployment.is_some() || !of_callers.is_empty()) && !self.is_complete() {
+            self.slots = Some(Box::new(HeldSlots::new(of_deployment, of_callers)));
         }
         self
     }
@@ -246,6 +254,14 @@ impl<B: Body<Data = Bytes>> Metered<B> {
 }
 
 impl<B> Metered<B> {
+    pub(super) fn awaits_only_usage(&self) -> bool {
+        self.charge.awaits_only_usage()
+    }
+
+    pub(super) fn release_caller_slots(&mut self) {
+        self.slots.iter_mut().for_each(|slots| slots.of_callers.clear());
+    }
+
     fn read(&mut self, bytes: Bytes) -> Bytes {
         self.form.read(&mut self.charge, &*self.dialect, bytes)
     }
@@ -297,16 +313,22 @@ fn record_event(
     (hide_usage, is_over): (bool, &mut bool),
     json: &[u8],
 ) -> bool {
-    let event = dialect.event(json);
+    let mut event = dialect.event(json);
+    if charge.observation().is_in_background() && !event.last {
+        // The usage of one step says nothing about the steps that run after the client has left.
+        event.report = Report::None;
+    }
     *is_over |= held_slots::ends_stream(dialect, &event, json);
     charge.read_details(json, event.report);
     let seen = charge.observation();
     seen.received(event.text_bytes, event.report);
     (seen.has_error, seen.has_last_event) = (event.failed, *is_over || event.last);
+    seen.finished_choices = seen.finished_choices.saturating_add(finished_choices(json));
     if has_output(&event, json) {
         seen.has_output = true;
         charge.generating();
     }
+    charge.read_background_id(json);
     if event.failed {
         charge.finish(Ending::Failed);
     } else if event.last {
@@ -316,6 +338,21 @@ fn record_event(
         charge.settle_prompt();
     }
     !(event.only_usage && hide_usage)
+}
+
+/// Counts the choices that end in an event of OpenAI, Gemini or Bedrock. Generated text cannot imitate these fields,
+/// because its quotes are escaped.
+fn finished_choices(json: &[u8]) -> u64 {
+    static NAME_END: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new("eason\""));
+    let has_reason = |at: &usize| {
+        let (name, rest) = json.split_at(at + NAME_END.needle().len());
+        let value = rest.trim_ascii_start().strip_prefix(b":").unwrap_or_default().trim_ascii_start();
+        matches!(value, [b'"', first, ..] if *first != b'"')
+            && ["\"finish_reason\"", "\"finishReason\"", "\"stopReason\""]
+                .iter()
+                .any(|it| name.ends_with(it.as_bytes()))
+    };
+    NAME_END.find_iter(json).filter(has_reason).count() as u64
 }
 
 /// Returns whether an event has text other than the role, which some upstreams send before generating anything.
@@ -435,6 +472,16 @@ mod tests {
         // hyper drops a body as soon as it has written `content-length` bytes.
         http_body_util::BodyExt::frame(&mut body).await.unwrap().unwrap();
         assert!(body.charge.is_settled() && body.charge.observation().tally.usage().is_some());
+    }
+
+    #[test]
+    fn only_a_reason_with_a_value_finishes_a_choice() {
+        let events = [
+            r#"[{"finish_reason": null}, {"finish_reason":""}, {"content":"\"finish_reason\":\"stop\""}]"#,
+            r#"{"finish_reason" : "stop", "native_finish_reason":"stop"}"#,
+            r#"[{"finishReason":"STOP"}, {"stopReason":"end_turn"}]"#,
+        ];
+        assert_eq!(events.map(|it| finished_choices(it.as_bytes())), [0, 1, 2]);
     }
 
     #[test]

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use super::caller_debt::{self, repay};
 use super::caller_slow_start::{Seen, Uncapped, is_short};
+use super::charged_window::ChargedWindow;
 use crate::layer::backlog::Room;
 use crate::layer::estimate::callers::{CallerEstimates, Ticket, span};
 use crate::layer::estimate::demand::{Capacity, Demand};
@@ -338,6 +339,21 @@ impl CallerReservation {
     pub(crate) fn is_current(&self) -> bool {
         !matches!(&self.held, Held::Permit(permit) if !permit.is_current())
             && self.uncapped.as_deref().is_none_or(Uncapped::is_current)
+    }
+
+    /// Returns the windows of token limits that a settlement now would be charged to.
+    pub(super) fn windows(&self) -> Vec<ChargedWindow> {
+        let permit = match &self.held {
+            Held::Permit(permit) | Held::Observed(permit) => permit,
+            Held::Exceeded(caller, _) => return ChargedWindow::of_tokens(caller, None, false),
+        };
+        let proven = self.uncapped.as_deref().filter(|uncapped| uncapped.proven.is_some());
+        let long = proven.and_then(|uncapped| uncapped.long.as_ref()).map(|(permit, _)| (permit, false));
+        let permits = [(permit, proven.is_some())].into_iter().chain(long);
+        permits
+            .filter_map(|(it, owes)| Some(ChargedWindow::of_tokens(&it.caller()?, Some(it), owes)))
+            .flatten()
+            .collect()
     }
 
     /// Replaces the reservation with the actual usage.

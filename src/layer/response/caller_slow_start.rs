@@ -21,7 +21,7 @@ pub(super) struct Uncapped {
     /// The request's claim in short windows, if it is proven and that is less than its bound.
     pub(super) proven: Option<Claim>,
     /// A proven request's bound in the caller's longer windows.
-    long: Option<(CallerPermit, Option<InFlight>)>,
+    pub(super) long: Option<(CallerPermit, Option<InFlight>)>,
 }
 
 /// The token counts that a response has shown.

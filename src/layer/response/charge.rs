@@ -4,12 +4,13 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use tokio::time::Instant;
 
 use super::amounts::{Amounts, Reservation, amounts};
 use super::attempt::AttemptObserver;
-use super::background::Background;
+use super::background::{self, Background, CallerTokens};
 use super::caller_charge::{CallerLabels, CallerReservation};
 use super::caller_slow_start::Seen;
 use super::observation::{Ending, Observation};
@@ -73,6 +74,8 @@ struct Open {
     /// Maximum output tokens across all choices, if the request sets `max_tokens`.
     max_output: Option<u64>,
     is_cancellable: bool,
+    /// The id of the response, if it runs in the background.
+    background_id: Option<String>,
     /// The API of the response, once that has begun.
     dialect: Option<Arc<dyn Dialect>>,
 }
@@ -163,6 +166,11 @@ impl Charge {
         self.open.as_ref().map_or(NOTHING, |open| open.estimate)
     }
 
+    /// Returns whether all choices of a stream have ended, but the charge is not settled.
+    pub(super) fn awaits_only_usage(&self) -> bool {
+        self.open.as_ref().is_some_and(|open| self.seen.finished_choices >= open.load.choices.max(1))
+    }
+
     /// Returns the flag that is set when the request is handed to a connection.
     pub fn written(&self) -> Arc<AtomicBool> {
         self.written.clone()
@@ -200,6 +208,14 @@ impl Settle for Charge {
         }
     }
 
+    fn read_background_id(&mut self, json: &[u8]) {
+        if let Some(open) =
+            self.open.as_mut().filter(|open| self.seen.is_in_background() && open.background_id.is_none())
+        {
+            open.background_id = background::id(json);
+        }
+    }
+
     fn generating(&mut self) {
         if !std::mem::replace(&mut self.has_first_token, true) {
             self.attempt.iter().for_each(|attempt| attempt.first_token());
@@ -218,20 +234,27 @@ impl Settle for Charge {
 
     fn finish(&mut self, ending: Ending) {
         let Some(mut open) = self.open.take() else { return };
-        let (mut spend, began) = (open.spend.take(), open.began);
-        let windows = spend.as_ref().filter(|_| self.seen.is_in_background()).map(|spend| spend.windows());
+        let (mut spend, began, id) = (open.spend.take(), open.began, open.background_id.take());
+        let background = id.map(|id| {
+            let (budgets, mut windows): (Vec<_>, Vec<_>) = spend.iter().flat_map(|spend| spend.windows()).unzip();
+            windows.extend(open.callers.iter().flat_map(CallerReservation::windows));
+            (id, budgets, windows, *open.meter.terms())
+        });
         let is_unsent = ending == Ending::Abandoned && !self.was_written();
-        let mut settlement = open.settle(&mut spend, &self.seen, if is_unsent { Ending::Unsent } else { ending });
+        let (mut settlement, caller) =
+            open.settle(&mut spend, &self.seen, if is_unsent { Ending::Unsent } else { ending });
         if is_unsent && !self.seen.head.is_failure() {
             settlement.outcome = Outcome::Cut;
         }
         settlement.is_abandoned = ending == Ending::Abandoned && settlement.outcome == Outcome::Cut;
         let Some(attempt) = &self.attempt else { return };
-        match spend.zip(windows.zip(began)) {
-            Some((spend, (windows, began)))
-                if settlement.outcome != Outcome::Reported && !spend.quote.response_id().is_empty() =>
+        match background.zip(caller) {
+            Some(((id, budgets, windows, metering), caller))
+                if settlement.outcome != Outcome::Reported && (spend.is_some() || !windows.is_empty()) =>
             {
-                attempt.deferred(Background { quote: spend.quote, windows, settlement, began });
+                let (quote, began) =
+                    (spend.map(|spend| spend.quote), (began.unwrap_or_else(Instant::now), Duration::ZERO));
+                attempt.deferred(Background { id, quote, budgets, windows, caller, metering, settlement, began });
             }
             _ => attempt.settled(settlement),
         }
@@ -272,6 +295,7 @@ impl Open {
             load: Load { reserved, bound: call.prompt, choices: call.choices },
             max_output: call.cap.map(|cap| cap.saturating_mul(call.choices)),
             is_cancellable: false,
+            background_id: None,
             dialect: None,
         }
     }
@@ -294,7 +318,12 @@ impl Open {
     }
 
     /// Replaces all reservations by the amounts for this ending.
-    fn settle(self, spend: &mut Option<Box<Spend>>, seen: &Observation, ending: Ending) -> Settlement {
+    fn settle(
+        self,
+        spend: &mut Option<Box<Spend>>,
+        seen: &Observation,
+        ending: Ending,
+    ) -> (Settlement, Option<CallerTokens>) {
         let reservation = Reservation {
             claim: self.estimate,
             max_output: self.max_output,
@@ -312,6 +341,7 @@ impl Open {
             elapsed: self.began.map(|began| began.elapsed()).unwrap_or_default(),
         };
         let (amounts, reserved) = (amounts(&reservation, seen, ending), self.reserved);
+        let min = reservation.min_caller_tokens();
         // A charge of callers alone is left out, because the deployment's charge reports the same request.
         if let Some(permit) = &self.permit {
             self.meter.flight.end(self.load);
@@ -326,7 +356,7 @@ impl Open {
             drop(self.callers);
             let cost = spend.take().map(|_| Cost::default());
             self.permit.into_iter().for_each(Permit::refund);
-            return Settlement { outcome: Outcome::Failed, reserved, cost, ..Settlement::default() };
+            return (Settlement { outcome: Outcome::Failed, reserved, cost, ..Settlement::default() }, None);
         };
         let cost = spend.as_mut().map(|spend| spend.settle(dollars, !seen.is_in_background(), &*self.observer));
         self.permit.into_iter().for_each(|permit| permit.settle_claim(deployment));
@@ -340,7 +370,9 @@ impl Open {
             self.observer.used_by(&shown.each, &shown.who, caller);
         }
         let charged = deployment.amount(Unit::Tokens);
-        Settlement { outcome, is_abandoned: false, tokens, reserved, charged, charged_to_caller, cost }
+        let settlement =
+            Settlement { outcome, is_abandoned: false, tokens, reserved, charged, charged_to_caller, cost };
+        (settlement, Some(CallerTokens { charged: caller, min }))
     }
 
     /// Returns whether a response is evidence for slow start. An error or a stopped stream has an unknown length.

@@ -30,15 +30,16 @@ pub(super) fn ends_stream(dialect: &dyn Dialect, event: &Event, data: &[u8]) -> 
 /// The slots of a request whose response is in progress.
 #[derive(Debug)]
 pub(super) struct HeldSlots {
-    slots: Vec<Slot>,
+    of_deployment: Option<Slot>,
+    pub(super) of_callers: Vec<Slot>,
     withheld: Vec<u8>,
     /// When the response is closed at the latest: after a time, or at a length of `withheld`.
     deadline: Option<(Pin<Box<Sleep>>, usize)>,
 }
 
 impl HeldSlots {
-    pub(super) fn new(slots: Vec<Slot>) -> Self {
-        Self { slots, withheld: Vec::new(), deadline: None }
+    pub(super) fn new(of_deployment: Option<Slot>, of_callers: Vec<Slot>) -> Self {
+        Self { of_deployment, of_callers, withheld: Vec::new(), deadline: None }
     }
 
     /// Keeps bytes from the caller until the release. Returns `false` if the upstream has sent too many.
@@ -56,8 +57,8 @@ impl HeldSlots {
 
     /// Releases the slots. Returns the withheld bytes, followed by `last`.
     pub(super) fn release(self, last: Bytes) -> Bytes {
-        let Self { slots, mut withheld, .. } = self;
-        drop(slots);
+        let Self { of_deployment, of_callers, mut withheld, .. } = self;
+        drop((of_deployment, of_callers));
         if withheld.is_empty() {
             return last;
         }

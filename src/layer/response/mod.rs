@@ -10,15 +10,19 @@ pub(super) mod caller_charge;
 pub(super) mod caller_debt;
 mod caller_slow_start;
 pub(super) mod charge;
+pub(super) mod charged_window;
 pub(super) mod format;
 pub(super) mod framing;
 mod held_slots;
+pub(super) mod late_usage;
 pub(super) mod memory_limit;
 pub(super) mod observation;
 pub(super) mod reader;
 pub(super) mod settle;
 pub(super) mod settlement;
 pub(super) mod sse;
+#[cfg(feature = "server")]
+pub(super) mod stored;
 pub(super) mod tap;
 
 #[cfg(test)]

@@ -11,6 +11,9 @@ pub trait Settle {
     /// Records what a response or an event says about its price. `report` is the usage in it.
     fn read_details(&mut self, _json: &[u8], _report: Report) {}
 
+    /// Records the id in a response or an event, if the response runs in the background.
+    fn read_background_id(&mut self, _json: &[u8]) {}
+
     /// Records that an event of a stream has generated text.
     fn generating(&mut self) {}
 

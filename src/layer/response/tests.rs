@@ -187,3 +187,53 @@ async fn charges_match_the_recorded_table() {
     table.lines().zip(recorded.lines()).for_each(|(now, before)| assert_eq!(now, before));
     assert_eq!(table.len(), recorded.len());
 }
+
+#[tokio::test(start_paused = true)]
+async fn usage_is_read_for_a_second_after_a_client_leaves_a_finished_stream() {
+    use http_body_util::BodyExt;
+
+    struct Upstream(tokio::sync::mpsc::UnboundedReceiver<&'static str>);
+    impl http_body::Body for Upstream {
+        type Data = Bytes;
+        type Error = ();
+
+        fn poll_frame(
+            mut self: std::pin::Pin<&mut Self>,
+            cx: &mut std::task::Context<'_>,
+        ) -> std::task::Poll<Option<Result<http_body::Frame<Bytes>, ()>>> {
+            self.0.poll_recv(cx).map(|event| Some(Ok(http_body::Frame::data(format!("data: {}\n\n", event?).into()))))
+        }
+    }
+
+    for (choices, delay_ms, outcome) in [(1, 900, Outcome::Reported), (1, 1_100, Outcome::Cut), (2, 900, Outcome::Cut)]
+    {
+        let limiter =
+            Limiter::builder().deployment("d", [Quota::tokens(50_000).per_minute()]).max_parallel_requests("d", 2);
+        let slots = limiter.build().unwrap().handle("d").unwrap().slots().unwrap();
+        let call = Call { model: "m".into(), prompt: 9, cap: Some(99), choices, body: Bytes::new(), hide_usage: true };
+        let mut charge = Charge::of_callers(Vec::new(), Arc::new(()), (&call, &Prompts::new(&call)));
+        let (settlement, (send, events)) =
+            (Arc::new(OnceLock::<Settlement>::new()), tokio::sync::mpsc::unbounded_channel());
+        charge.attach_observer(settlement.clone());
+        charge.start();
+        let (dialect, form) = (Arc::new(crate::layer::OpenAiChat), super::body::Form::stream(true));
+        let body = super::body::Metered::new(Upstream(events), charge, dialect, form, std::time::Duration::MAX);
+        let mut body = super::late_usage::LateUsage::new(
+            body.with_slots(slots.try_acquire().ok(), vec![slots.try_acquire().unwrap()]),
+        );
+        send.send(r#"{"choices":[{"delta":{},"finish_reason":"stop"}]}"#).unwrap();
+        body.frame().await.unwrap().unwrap();
+        drop(body);
+        let free = [(); 2].map(|()| slots.try_acquire());
+        assert_eq!(
+            free.map(|slot| slot.is_ok()),
+            [true, choices == 2],
+            "only the deployment's slot is held while reading"
+        );
+        tokio::time::sleep(std::time::Duration::from_millis(delay_ms)).await;
+        let _ =
+            send.send(r#"{"choices":[],"usage":{"prompt_tokens":3,"completion_tokens":4}}"#).and(send.send("[DONE]"));
+        send.closed().await;
+        assert_eq!(settlement.get().unwrap().outcome, outcome, "{choices} choices, after {delay_ms} ms");
+    }
+}

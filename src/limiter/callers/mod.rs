@@ -16,6 +16,8 @@ mod registry;
 mod reserve;
 #[cfg(feature = "tower")]
 mod single;
+#[cfg(feature = "server")]
+pub(crate) mod stored;
 mod template;
 #[cfg(test)]
 mod tests;

@@ -38,6 +38,10 @@ impl Caller {
 }
 
 impl CallerPermit {
+    pub(crate) fn caller(&self) -> Option<Caller> {
+        Some(Caller::new(self.caller, Arc::clone(self.of.as_ref()?)))
+    }
+
     /// Like [`CallerPermit::settle_claim`], but sliding windows and buckets never go into debt. Usage above the
     /// reservation is charged to their current slice, and any amount that this replica's rights do not cover is passed
     /// to `owe`.

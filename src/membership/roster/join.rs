@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use super::report::{Blocked, RosterNote};
 use super::settings::{Directory, FirstWindow, MAX_MEMBERS, OnSilence, RosterSettings};
@@ -13,6 +14,9 @@ use super::watch::Watch;
 use super::{Placeholder, Roster, safe_floor};
 use crate::message::ReplicaId;
 use crate::quota::{EPSILON, Timestamp};
+
+/// How long a replica that DNS lists alone waits to be contacted, before it counts budgets from zero.
+const HIDDEN_PEERS_WAIT: Duration = Duration::from_secs(3);
 
 impl Roster {
     /// Returns the problems that keep this replica from taking its full share, each with its fix.
@@ -170,6 +174,15 @@ impl Roster {
             && now.since(self.started) < self.settings.absent_for
             && self.unresolved().next().is_some()
             && self.members.values().all(|entry| entry.ack.is_none())
+    }
+
+    /// Returns whether DNS has just listed this new replica alone, and no peer has made contact. The answer may be a
+    /// cached one for an earlier pod at this address, and the running pods then find this one within a lookup or two.
+    pub(crate) fn may_have_hidden_peers(&self, now: Timestamp) -> bool {
+        self.settings.directory == Directory::Name
+            && self.listed.len() == 1
+            && self.members.is_empty()
+            && now.since(self.started) < HIDDEN_PEERS_WAIT
     }
 
     /// Undoes this replica's join if discovery now lists an unknown address and our first window has not begun. Returns

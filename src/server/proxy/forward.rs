@@ -195,7 +195,6 @@ impl Proxy {
         (payers, caller_slots): (&Payers, Vec<Slot>),
     ) -> Response<Body> {
         let family = dialect.family();
-        let slots: Vec<Slot> = slot.into_iter().chain(caller_slots).collect();
         let mut response = match sent {
             Ok(upstream_response) if why == Some(RejectionCause::ExceedsUpstreamLimit) => {
                 drop(upstream_response);
@@ -203,7 +202,10 @@ impl Proxy {
             }
             Ok(upstream_response) => {
                 match into_metered_response(upstream_response, charge, dialect.clone(), call, backend) {
-                    Ok(metered) => self.outcomes.watched(&backend.configured, metered.map(|body| body.holding(slots))),
+                    Ok(metered) => self.outcomes.watched(
+                        &backend.configured,
+                        metered.map(|body| parts::LateUsage::new(body.with_slots(slot, caller_slots))),
+                    ),
                     Err(refusal) => refusal.response(dialect.error_format()),
                 }
             }

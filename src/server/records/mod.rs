@@ -7,4 +7,5 @@ mod output;
 pub(super) mod pending;
 mod record;
 pub(super) mod trace;
+mod unsettled;
 pub(super) mod writer;

@@ -7,17 +7,19 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
+use futures_util::{StreamExt, stream};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::unsettled;
 use crate::layer::Report;
 use crate::layer::parts::{Background, Settlement};
 use crate::server::upstream::poll::Poller;
 
 /// How long a poll can settle a response.
-const MAX_WAIT: Duration = Duration::from_secs(3_600);
+pub(in crate::server) const MAX_WAIT: Duration = Duration::from_secs(3_600);
 
 /// The most responses that wait. Others keep their bound at once.
 const MAX_PENDING: usize = 10_000;
@@ -25,6 +27,9 @@ const MAX_PENDING: usize = 10_000;
 /// The range of the time between two polls, which is half of a response's age. The longest is also a poll's timeout.
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_INTERVAL: Duration = Duration::from_secs(60);
+
+/// How long a stopping pod waits for its last polls.
+const LAST_POLL: Duration = Duration::from_secs(2);
 
 const MAX_CONCURRENT_POLLS: usize = 64;
 
@@ -34,8 +39,11 @@ pub(in crate::server) struct Pending {
     polls: Semaphore,
 }
 
-struct Entry {
-    background: Background,
+pub(in crate::server) struct Entry {
+    pub(in crate::server) background: Background,
+    pub(in crate::server) poller: Option<Arc<Poller>>,
+    /// Whether the state directory has it for the next process.
+    pub(in crate::server) is_stored: bool,
     report: Option<Box<dyn FnOnce(Settlement) + Send>>,
     timer: Option<AbortHandle>,
 }
@@ -53,19 +61,20 @@ impl Pending {
         self.lock().as_mut()?.remove(id)
     }
 
-    pub(super) fn insert(
+    pub(in crate::server) fn insert(
         self: &Arc<Self>,
         background: Background,
-        poller: Option<Box<Poller>>,
+        poller: Option<Arc<Poller>>,
         report: impl FnOnce(Settlement) + Send + 'static,
     ) {
         let (id, pending) = (background.id().to_owned(), Arc::downgrade(self));
+        let (left, polling) = (MAX_WAIT.saturating_sub(background.age()), poller.clone());
         let expiry = async move {
-            let _ = timeout(MAX_WAIT, keep_polling(&pending, &id, poller)).await;
+            let _ = timeout(left, keep_polling(&pending, &id, polling)).await;
             drop(pending.upgrade().and_then(|pending| pending.take(&id)));
         };
         let timer = Handle::try_current().ok().map(|runtime| runtime.spawn(expiry).abort_handle());
-        let entry = Entry { background, report: Some(Box::new(report)), timer };
+        let entry = Entry { background, poller, is_stored: false, report: Some(Box::new(report)), timer };
         if let Some(entries) = self.lock().as_mut().filter(|entries| entries.len() < MAX_PENDING) {
             entries.insert(entry.background.id().to_owned(), entry);
         }
@@ -84,14 +93,20 @@ impl Pending {
         }
     }
 
-    /// Reports all responses at their bounds, and any later ones at once.
-    pub(in crate::server) fn close(&self) {
-        *self.lock() = None;
+    /// Polls every response once more, and returns those that are still running. Any later one keeps its bound at once.
+    pub(in crate::server) async fn close(&self) -> Vec<Entry> {
+        let with_poller = |(id, entry): (&String, &Entry)| Some((id.clone(), entry.poller.clone()?));
+        let all: Vec<_> = self.lock().iter().flatten().filter_map(with_poller).collect();
+        let polls = stream::iter(all).for_each_concurrent(MAX_CONCURRENT_POLLS, |(id, poller)| async move {
+            poller.poll(&id, |json, report| self.polled(&id, json, report)).await;
+        });
+        let _ = timeout(LAST_POLL, polls).await;
+        self.lock().take().unwrap_or_default().into_values().collect()
     }
 }
 
 /// Polls a response until its entry is dropped, which aborts the task.
-async fn keep_polling(pending: &Weak<Pending>, id: &str, poller: Option<Box<Poller>>) {
+async fn keep_polling(pending: &Weak<Pending>, id: &str, poller: Option<Arc<Poller>>) {
     let Some(poller) = poller else { return std::future::pending().await };
     let began = Instant::now();
     loop {
@@ -105,6 +120,7 @@ async fn keep_polling(pending: &Weak<Pending>, id: &str, poller: Option<Box<Poll
 impl Drop for Entry {
     fn drop(&mut self) {
         self.timer.iter().for_each(AbortHandle::abort);
+        unsettled::log(&self.background, self.is_stored);
         if let Some(report) = self.report.take() {
             report(self.background.settlement());
         }

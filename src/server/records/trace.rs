@@ -59,7 +59,7 @@ struct State {
     /// `None` unless usage records are enabled.
     draft: Option<Box<Draft>>,
     /// Set if the latest attempt asks for a background response.
-    poller: Option<Box<Poller>>,
+    poller: Option<Arc<Poller>>,
 }
 
 /// The fields of the next record.
@@ -201,7 +201,7 @@ impl Trace {
     }
 
     pub(in crate::server) fn set_poller(&self, poller: Poller) {
-        self.state().poller = Some(Box::new(poller));
+        self.state().poller = Some(Arc::new(poller));
     }
 
     /// Sets the status of the current attempt, with the upstream's headers if it responded.

@@ -9,6 +9,7 @@ use axum::body::Bytes;
 use axum::http::{HeaderMap, Method, Uri, Version};
 use http_body_util::BodyExt;
 use percent_encoding::utf8_percent_encode;
+use serde::{Deserialize, Serialize};
 
 use super::vertex::NAME;
 use super::{Target, Upstream, passthrough};
@@ -20,12 +21,18 @@ use crate::layer::{Family, Report};
 pub(in crate::server) struct Poller {
     upstream: Arc<Upstream>,
     headers: HeaderMap,
-    path: &'static str,
+    credential_for: Option<Uri>,
+    endpoint: Endpoint,
+}
+
+/// Where a response is polled. It has no credential, and a `background-*.json` file stores it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(in crate::server) struct Endpoint {
+    pub(in crate::server) deployment: String,
+    is_interaction: bool,
     client_path: String,
     query: Option<String>,
-    native: Option<NativeApi>,
     repeats_version: bool,
-    credential_for: Option<Uri>,
 }
 
 impl Poller {
@@ -36,40 +43,49 @@ impl Poller {
         from: &HeaderMap,
         body: &Bytes,
     ) -> Option<Self> {
-        let path = match to.path {
-            "/responses" => "/responses",
-            ":interactions" => "/interactions",
+        let is_interaction = match to.path {
+            "/responses" => false,
+            ":interactions" => true,
             _ => return None,
         };
         field(body, "background").filter(|value| value == "true")?;
         let mut headers = HeaderMap::new();
         passthrough::copy(&upstream.configured, to.credential_for, from, &mut headers);
         let version = to.query.and_then(|query| query.split('&').find(|pair| pair.starts_with("api-version=")));
-        Some(Self {
-            upstream: Arc::clone(upstream),
-            headers,
-            path,
+        let endpoint = Endpoint {
+            deployment: upstream.configured.id.clone(),
+            is_interaction,
             client_path: to.client_path.trim_end_matches('/').to_owned(),
             query: version.map(str::to_owned),
-            native: to.native,
             repeats_version: to.repeats_version,
-            credential_for: to.credential_for.cloned(),
-        })
+        };
+        Some(Self { headers, credential_for: to.credential_for.cloned(), ..Self::at(upstream, endpoint) })
+    }
+
+    /// Returns a poller that uses the deployment's own credential.
+    pub(in crate::server) fn at(upstream: &Arc<Upstream>, endpoint: Endpoint) -> Self {
+        Self { upstream: Arc::clone(upstream), headers: HeaderMap::new(), credential_for: None, endpoint }
+    }
+
+    /// Returns the endpoint, unless a poll needs the credential that came with the request.
+    pub(in crate::server) fn storable(&self) -> Option<&Endpoint> {
+        self.headers.is_empty().then_some(&self.endpoint)
     }
 
     /// Requests the response with this id. If that succeeds, `read` gets its JSON and its usage.
     pub(in crate::server) async fn poll(&self, id: &str, read: impl FnMut(&[u8], Report) + Unpin) -> Option<()> {
-        let [path, client_path] =
-            [self.path, &self.client_path].map(|it| format!("{it}/{}", utf8_percent_encode(id, NAME)));
+        let Endpoint { is_interaction, client_path, query, repeats_version, .. } = &self.endpoint;
+        let path = if *is_interaction { "/interactions" } else { "/responses" };
+        let [path, client_path] = [path, client_path].map(|it| format!("{it}/{}", utf8_percent_encode(id, NAME)));
         let to = Target {
             method: &Method::GET,
             path: &path,
             client_path: &client_path,
-            native: self.native,
+            native: is_interaction.then_some(NativeApi::Gemini),
             model: None,
             gateway: None,
-            repeats_version: self.repeats_version,
-            query: self.query.as_deref(),
+            repeats_version: *repeats_version,
+            query: query.as_deref(),
             family: Family::OpenAi,
             version: Version::HTTP_11,
             bulk: &Bulk::default(),

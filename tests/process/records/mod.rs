@@ -2,10 +2,12 @@
 
 mod access;
 mod accounting;
+mod background;
 mod bill;
 mod delivery;
 mod fields;
 mod sidecar;
+mod stopped;
 mod timing;
 
 use std::io::{BufRead, BufReader};

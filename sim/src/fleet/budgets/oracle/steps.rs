@@ -185,7 +185,8 @@ impl World {
     }
 
     /// Records a discovery answer that breaks condition D of docs/internals/algorithm.md: it lists a new pod's reused
-    /// address, so it looks current, but leads to none of the older pods that run.
+    /// address, so it looks current, but leads to none of the older pods that run. A pod that is listed alone must
+    /// wait for them, so it counts only if none has reached it after two seconds.
     pub(in crate::fleet) fn note_listing(&mut self, replica: usize, listed: &[SocketAddr]) {
         if self.plan.budgets.is_none() || self.has_budget_share(replica) {
             return;
@@ -193,6 +194,10 @@ impl World {
         let is_listed = |pod: &usize| listed.contains(&self.replicas[*pod].addr);
         let older = self.budget_members().into_iter().filter(|pod| *pod < replica);
         let (seen, hidden): (Vec<usize>, Vec<usize>) = older.partition(is_listed);
+        let is_reached = hidden.iter().any(|pod| self.budget.oracle.copies.works(replica, *pod, self.at));
+        if listed.len() == 1 && (is_reached || self.at < self.replicas[replica].born + 2_000_000) {
+            return;
+        }
         let misled = &mut self.budget.oracle.misled;
         if is_listed(&replica) && !hidden.is_empty() && seen.iter().all(|pod| misled.contains(pod)) {
             misled.insert(replica);

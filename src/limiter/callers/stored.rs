@@ -1,0 +1,90 @@
+//! Accounts of long windows under names that stay valid in another process.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::long;
+use super::template::{Accounts, Caller};
+use crate::limiter::shared::Limiter;
+use crate::protocols::long_windows::{AccountKey, Period, Request};
+use crate::quota::{LimitId, Quota, Timestamp};
+
+/// One caller's account in one window, as a `background-*.json` file stores it.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct StoredAccount {
+    caller: [u64; 2],
+    limit_id: u64,
+    unit: u8,
+    start_unix_ms: u64,
+    end_unix_ms: u64,
+    amount: u64,
+}
+
+/// A right that one process passes on, and that can be redeemed once in the whole fleet.
+///
+/// It is an account with a limit of 2, of which issuing and redeeming each take 1. So it is copied, logged and restored
+/// with the usage: no state has the changes that followed its redemption and lacks the redemption.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Voucher(StoredAccount);
+
+impl StoredAccount {
+    /// Returns the account of a caller's first quota. `None` for windows of up to a minute, which no restart keeps.
+    pub(crate) fn of(caller: &Caller, at: Timestamp) -> Option<Self> {
+        let limited = caller.of.limits.first()?;
+        let Accounts::Long(quota) = &limited.accounts else { return None };
+        Some(Self::new(long::account(quota, caller.id, at), limited.amount))
+    }
+
+    fn new(AccountKey { caller, period: Period { limit, unit, start, end } }: AccountKey, amount: u64) -> Self {
+        Self { caller, limit_id: limit, unit, start_unix_ms: start.unix_ms(), end_unix_ms: end.unix_ms(), amount }
+    }
+
+    fn key(&self) -> AccountKey {
+        let [start, end] = [self.start_unix_ms, self.end_unix_ms].map(Timestamp::from_unix_ms);
+        AccountKey { caller: self.caller, period: Period { limit: self.limit_id, unit: self.unit, start, end } }
+    }
+
+    /// Replaces a charge, unless the window has ended.
+    pub(crate) fn correct(&self, limiter: &Limiter, charged: u64, actual: u64) {
+        let (key, limit) = (self.key(), self.amount.min(Quota::MAX_AMOUNT));
+        limiter.inner.with_core(|core, now| match core.ledger.usage_mut() {
+            _ if now >= key.period.end => {}
+            usage if actual < charged => usage.give_back(key, limit, charged - actual, now),
+            usage => usage.charge(key, limit, actual - charged, now),
+        });
+    }
+}
+
+impl Voucher {
+    /// Issues a voucher whose `id` is unique in the fleet.
+    pub(crate) fn issue(limiter: &Limiter, id: u128, valid_for: Duration) -> Self {
+        let start = limiter.now();
+        let period = Period { limit: LimitId::of("\0voucher").bits(), unit: 0, start, end: start.plus(valid_for) };
+        let account = StoredAccount::new(AccountKey { caller: [id as u64, (id >> 64) as u64], period }, 2);
+        account.correct(limiter, 0, 1);
+        Self(account)
+    }
+
+    /// Returns whether this process got the right, or `None` while the fleet cannot decide that.
+    pub(crate) async fn redeem(&self, limiter: &Limiter) -> Option<bool> {
+        let (key, limit) = (self.0.key(), 2);
+        if limiter.now() >= key.period.end {
+            return Some(false);
+        }
+        let used = limiter.inner.with_core(|core, now| {
+            let usage = core.ledger.usage_mut();
+            (usage.is_active() && usage.is_healthy()).then(|| usage.figures(&key, limit, now).used)
+        });
+        if used? != 1 {
+            return Some(false);
+        }
+        if let Some(loan) = limiter.inner.reserve_long(Request { key, limit, cost: 1, may_wait: true }).ok()? {
+            loan.await.ok()?;
+        }
+        if let Some(backup) = limiter.inner.await_backup() {
+            backup.await.ok()?;
+        }
+        Some(true)
+    }
+}
