@@ -98,7 +98,8 @@ async fn redeem(voucher: Voucher, limiter: &Limiter) -> bool {
 fn discard(path: &Path, why: &str) {
     tracing::warn!(
         event = "background_discarded",
-        "the responses in {} keep their charges, because {why}",
+        "the responses in {} are not continued, because {why}. Those that were logged as \
+         background_stored and not as background_settled keep their bounds",
         path.display()
     );
     let _ = fs::remove_file(path);

@@ -17,7 +17,7 @@ const END: &str = "data: {\"type\":\"message_delta\",\"usage\":{\"input_tokens\"
 
 /// The upper bound of every request's prompt, and what an unproven request reserves for its output.
 const PROMPT: u64 = 4_000;
-const OUTPUT: u64 = 2_000;
+const OUTPUT: u64 = 4_096;
 
 fn layer(reserve: Reserve, provider: Provider) -> (LimitLayer, Handle) {
     let limiter = Limiter::builder().deployment("d", [Quota::tokens(100_000).per(WINDOW).at_once()]).build().unwrap();

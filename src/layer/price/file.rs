@@ -209,15 +209,27 @@ fn number(value: &Value) -> Option<f64> {
     value.as_f64().or_else(|| value.as_str()?.trim().parse().ok())
 }
 
-/// Reads an entry with its `scheduled_pricing`, whose fields replace the entry's from their `effective_at` on.
-fn scheduled_listing(entry: &Map<String, Value>) -> Option<Listing> {
-    let Some(changes) = entry.get("scheduled_pricing").filter(|it| !it.is_null()) else { return listing(entry) };
+/// Returns the entries of `scheduled_pricing` in order of time.
+fn schedule(changes: &Value) -> Option<Vec<(Timestamp, &Map<String, Value>)>> {
     let time =
         |text: &str| text.parse().ok().or_else(|| TimeZone::UTC.to_timestamp(text.parse::<DateTime>().ok()?).ok());
     let changes = changes.as_array().filter(|all| all.len() <= MAX_CHANGES)?.iter();
     let mut changes: Vec<_> =
         changes.map(|it| Some((time(it["effective_at"].as_str()?)?, it.as_object()?))).collect::<Option<_>>()?;
     changes.sort_by_key(|(from, _)| *from);
+    Some(changes)
+}
+
+/// Reads an entry with its `scheduled_pricing`, whose fields replace the entry's from their `effective_at` on.
+fn scheduled_listing(entry: &Map<String, Value>) -> Option<Listing> {
+    let Some(changes) = entry.get("scheduled_pricing").filter(|it| !it.is_null()) else { return listing(entry) };
+    let Some(changes) = schedule(changes) else {
+        let Listing::Tokens(mut price) = listing(entry)? else { return Some(Listing::Other) };
+        Arc::make_mut(&mut price)
+            .unapplied
+            .push("scheduled_pricing, whose entries each need an ISO 8601 effective_at".into());
+        return (!price.is_free()).then_some(Listing::Tokens(price));
+    };
     let (mut fields, mut earlier) = (entry.clone(), Vec::new());
     for (from, change) in changes {
         if from > Timestamp::now() {

@@ -164,6 +164,8 @@ fn scheduled_prices_apply_from_their_time_and_other_fields_are_named() {
     }
     entry["scheduled_pricing"][0]["effective_at"] = "soon".into();
     assert_eq!(price_of(&entry), None);
+    entry["input_cost_per_token"] = 1e-6.into();
+    assert!(price_of(&entry).unwrap().to_string().contains("effective_at"));
 }
 
 #[test]

@@ -323,11 +323,11 @@ fn record_event(
     let seen = charge.observation();
     seen.received(event.text_bytes, event.report);
     (seen.has_error, seen.has_last_event) = (event.failed, *is_over || event.last);
-    seen.finished_choices = seen.finished_choices.saturating_add(finished_choices(json));
     if has_output(&event, json) {
         seen.has_output = true;
         charge.generating();
     }
+    charge.choices_finished(finished_choices(json), event.report);
     charge.read_background_id(json);
     if event.failed {
         charge.finish(Ending::Failed);

@@ -58,6 +58,9 @@ struct Open {
     spend: Option<Box<Spend>>,
     /// When the attempt began. It is read only if there is a price.
     began: Option<Instant>,
+    /// How many choices of a stream have ended, and when the last of all did.
+    finished_choices: u64,
+    finished_at: Option<Instant>,
     meter: Arc<Meter>,
     observer: Arc<dyn Observer>,
     /// The tokens that were reserved at admission.
@@ -168,7 +171,7 @@ impl Charge {
 
     /// Returns whether all choices of a stream have ended, but the charge is not settled.
     pub(super) fn awaits_only_usage(&self) -> bool {
-        self.open.as_ref().is_some_and(|open| self.seen.finished_choices >= open.load.choices.max(1))
+        self.open.as_ref().is_some_and(|open| open.finished_at.is_some())
     }
 
     /// Returns the flag that is set when the request is handed to a connection.
@@ -213,6 +216,16 @@ impl Settle for Charge {
             self.open.as_mut().filter(|open| self.seen.is_in_background() && open.background_id.is_none())
         {
             open.background_id = background::id(json);
+        }
+    }
+
+    fn choices_finished(&mut self, count: u64, report: Report) {
+        let Some(open) = self.open.as_mut().filter(|_| count > 0) else { return };
+        open.finished_choices = open.finished_choices.saturating_add(count);
+        if open.finished_choices >= open.load.choices {
+            open.finished_at = Some(Instant::now());
+            // Gemini sends its last text and its final usage in one event.
+            self.seen.is_usage_final |= matches!(report, Report::Told(_));
         }
     }
 
@@ -284,6 +297,8 @@ impl Open {
             reported: None,
             spend: None,
             began: None,
+            finished_choices: 0,
+            finished_at: None,
             sizes: meter.sizes(prompts),
             reserved: reserved.amount(Unit::Tokens),
             estimate: meter.without_surcharge(reserved, (call, prompts)),
@@ -338,7 +353,7 @@ impl Open {
                 .or(self.reported.as_ref().map(|it| it.1))
                 .unwrap_or_default(),
             quote: spend.as_ref().map(|spend| &spend.quote),
-            elapsed: self.began.map(|began| began.elapsed()).unwrap_or_default(),
+            elapsed: self.began.map(|began| self.finished_at.unwrap_or_else(Instant::now) - began).unwrap_or_default(),
         };
         let (amounts, reserved) = (amounts(&reservation, seen, ending), self.reserved);
         let min = reservation.min_caller_tokens();

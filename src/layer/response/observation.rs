@@ -62,8 +62,6 @@ pub struct Observation {
     pub(super) has_output: bool,
     pub(super) has_error: bool,
     pub(super) has_last_event: bool,
-    /// How many choices of a stream have ended.
-    pub(super) finished_choices: u64,
 }
 
 impl Observation {

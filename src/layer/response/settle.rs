@@ -14,6 +14,9 @@ pub trait Settle {
     /// Records the id in a response or an event, if the response runs in the background.
     fn read_background_id(&mut self, _json: &[u8]) {}
 
+    /// Records how many choices end in an event. `report` is the usage in it.
+    fn choices_finished(&mut self, _count: u64, _report: Report) {}
+
     /// Records that an event of a stream has generated text.
     fn generating(&mut self) {}
 

@@ -18,8 +18,8 @@ pub(super) fn log(background: &Background, is_stored: bool) {
             event = "background_stored",
             response,
             command,
-            "the next process with this state directory will settle a background response. If there will be none, run \
-             the command, with its amount lowered by the response's bill"
+            "the next process with this state directory will settle a background response. Only if there will be none, \
+             run the command, with its amount lowered by the response's bill. Otherwise it would refund twice"
         );
     } else {
         tracing::warn!(

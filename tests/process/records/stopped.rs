@@ -49,13 +49,16 @@ fn a_stream_that_is_stopped_before_its_headers_costs_only_its_time() {
 }
 
 #[test]
-fn a_finished_stream_whose_usage_never_comes_is_closed() {
+fn a_finished_stream_that_stays_open_is_charged_the_usage_that_it_has_shown() {
     let pods = with_upstream("");
-    let [client, mut served] = connect(&pods, "/v1/chat/completions", r#""stream": true"#);
-    write!(served, "{HEAD}{FINISH}").unwrap();
-    read_until(&client, "stop");
-    drop(client);
-    assert_eq!(summary(&records_in(&pods.0.folder, "records.jsonl", 1)[0], &["outcome"]), "cut");
+    let with_usage = FINISH.replace("]}", r#"],"usage":{"prompt_tokens":1,"completion_tokens":2}}"#);
+    for (count, event, outcome) in [(1, FINISH, "cut"), (2, &with_usage, "reported")] {
+        let [client, mut served] = connect(&pods, "/v1/chat/completions", r#""stream": true"#);
+        write!(served, "{HEAD}{event}").unwrap();
+        read_until(&client, "stop");
+        drop(client);
+        assert_eq!(summary(&records_in(&pods.0.folder, "records.jsonl", count)[count - 1], &["outcome"]), outcome);
+    }
 }
 
 #[test]
