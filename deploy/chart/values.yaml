@@ -17,7 +17,13 @@ gossip:
   cluster: quotum
   # With `reclaim`, the other pods use a lost pod's share within seconds, and a partition can exceed a limit by that
   # share. It is recommended unless you have budgets: docs/operating.md. Default: the value in config, or else `keep`.
-  lostPods: "" # keep | reclaim
+  # With `failover`, only rate limits are taken over, and by each site that is cut off from the others.
+  lostPods: "" # keep | reclaim | failover
+  # Releases in other clusters that share the limits with this one: docs/several-clusters.md. All need the same gossip
+  # key, gossip.cluster, gossip.lostPods and limits, and discovery: dns. A changed seed replaces the pods.
+  otherSites: []
+  #  - seed: west-headless.quotum.svc.clusterset.local:7946 # A DNS name that lists that site's pods, and no others.
+  #    cidrs: [10.2.0.0/16] # Its pods' address ranges, from which the NetworkPolicy admits gossip.
   # Gossip keys, one per line, each of 64 hex digits: openssl rand -hex 32. An install needs key or existingSecret.
   # An upgrade without a key keeps the installed one; SECURITY.md describes rotation.
   key: ""

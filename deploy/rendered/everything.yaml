@@ -375,6 +375,14 @@ spec:
       for: 10m
       labels:
         severity: warning
+    - alert: QuotumSiteNotListed
+      annotations:
+        description: That site is down or cut off, or its DNS fails. Meanwhile new pods join late, and crashed pods are not confirmed dead by their absence. Run quotum status to see the cause. See docs/operating.md, QuotumSiteNotListed.
+        summary: The name {{ $labels.name }} does not resolve, or lists no pod
+      expr: min by (namespace, name) (quotum_discovery_name_pods) == 0
+      for: 5m
+      labels:
+        severity: warning
     - alert: QuotumBudgetNearlySpent
       annotations:
         description: When it is spent, requests fail over or get 429 until the window ends. Run quotum budget to see what is left, and raise the amount if the spend is expected. See docs/operating.md, QuotumBudgetNearlySpent.

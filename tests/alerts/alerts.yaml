@@ -281,3 +281,16 @@ tests:
         eval_time: 31m
         exp_samples: [{ labels: '{alertname="QuotumConfigRefused", pod="a"}', value: 1 }]
       - { expr: 'ALERTS{alertstate="firing"}', eval_time: 33m, exp_samples: [] }
+
+  - name: a site's name that fails for long, even at only one pod
+    interval: 15s
+    input_series:
+      - { series: 'quotum_discovery_name_pods{namespace="prod",pod="a",name="west:7946"}', values: "3x3 0x40 3x20" }
+      - { series: 'quotum_discovery_name_pods{namespace="prod",pod="b",name="west:7946"}', values: "3x65" }
+      - { series: 'quotum_discovery_name_pods{namespace="prod",pod="a",name="brief:7946"}', values: "3x20 0x12 3x31" }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertstate="firing"}', eval_time: 5m, exp_samples: [] }
+      - expr: count by (alertname, name) (ALERTS{alertstate="firing"})
+        eval_time: 8m
+        exp_samples: [{ labels: '{alertname="QuotumSiteNotListed", name="west:7946"}', value: 1 }]
+      - { expr: 'ALERTS{alertstate="firing"}', eval_time: 13m, exp_samples: [] }

@@ -82,6 +82,13 @@ CASES = {
     },
 }
 
+WEST = {"seed": "west-headless.default.svc.clusterset.local:7946", "cidrs": ["10.2.0.0/16", "fd00:2::/64"]}
+
+
+def with_sites(*sites: dict, **gossip: str) -> dict:
+    return {"gossip": {"key": KEY, "otherSites": list(sites), **gossip}}
+
+
 # Values that must be refused, and a word of why.
 REFUSED = {
     "gossip.key or gossip.existingSecret": {"proxy": {"credentials": "c"}},
@@ -107,6 +114,15 @@ REFUSED = {
     "written by the proxy": CASES["embedded"] | {"usageRecords": {"enabled": True}},
     "in your own pods": CASES["embedded"] | {"persistence": {"enabled": True}},
     "embedded.enabled": CASES["embedded"] | {"callers": {"file": CALLERS}},
+    "Set discovery=dns": NEEDED | with_sites(WEST) | {"discovery": "kubernetes"},
+    "not a DNS name": NEEDED | with_sites(WEST | {"seed": "10.2.0.1:7946"}),
+    "with a port": NEEDED | with_sites(WEST | {"seed": "west.example"}),
+    "twice": NEEDED | with_sites(WEST, WEST),
+    "own Service": NEEDED | with_sites(WEST | {"seed": "quotum-headless.default.svc.clusterset.local:7946"}),
+    "the same names": CASES["persistent"] | with_sites(WEST | {"seed": "quotum-headless.default.svc.west.example:7946"}),
+    "has no cidrs": NEEDED | with_sites({"seed": WEST["seed"]}),
+    "cidrs": NEEDED | with_sites(WEST | {"cidrs": ["10.2.0.0"]}),
+    "otherSites": NEEDED | with_sites(*(WEST | {"seed": f"site-{n}.example:7946"} for n in range(16))),
 }
 
 
@@ -173,6 +189,35 @@ def volume_problems(documents):
     }
     for release in RELEASES:
         kubernetes_validate.validate(found, release, strict=True)
+    return [problem for problem, holds in rules.items() if not holds]
+
+
+def notes(values: dict) -> str:
+    rendered = helm_python.Chart.load(str(CHART)).render(values, name="quotum", namespace="default")
+    return next(text for path, text in rendered.items() if path.endswith("NOTES.txt"))
+
+
+def site_problems(base: dict) -> list[str]:
+    """Lists the reasons why a release with these values would not form one fleet with two other sites."""
+    north = {"seed": "quotum-headless.default.svc.north.example:7000", "cidrs": ["10.3.0.0/16"]}
+    values = base | with_sites(WEST, north, lostPods="failover")
+    documents = render(values)
+    (policy,) = (each for each in documents if each["kind"] == "NetworkPolicy")
+    gossip, *others = policy["spec"]["ingress"]
+    ranges = [{"ipBlock": {"cidr": cidr}} for cidr in WEST["cidrs"] + north["cidrs"]]
+    unprotected = base | with_sites({"seed": WEST["seed"]}) | {"networkPolicy": {"enabled": False}}
+    rules = {
+        "valid values are rejected": not refused(values) and not refused(unprotected),
+        "a seed is missing": f"'quotum-headless:7946,{WEST['seed']},{north['seed']}'" in str(documents),
+        "failover is not applied": "'failover'" in str(documents),
+        "a site's gossip is dropped": gossip["from"] == [{"podSelector": policy["spec"]["podSelector"]}, *ranges],
+        "the ranges open another port": gossip["ports"] == [{"port": 7946, "protocol": "UDP"}] and "cidr" not in str(others),
+        "the notes lack a site, or warn": north["seed"] in notes(values) and "WARNING" not in notes(values),
+        "the notes do not warn about keep": "--unreachable" in notes(unprotected),
+        "the notes advise Kubernetes discovery": "discovery=kubernetes" not in notes(unprotected),
+    }
+    for release in RELEASES:
+        kubernetes_validate.validate(policy, release, strict=True)
     return [problem for problem, holds in rules.items() if not holds]
 
 
@@ -292,6 +337,7 @@ def main():
         check("QUOTUM_LOST_PODS" not in str(render(CASES[name])), f"{name}: an upgrade would override gossip.lost_pods")
         reclaiming = str(render(CASES[name] | {"gossip": {"key": KEY, "lostPods": "reclaim"}}))
         check(re.search("QUOTUM_LOST_PODS'(, 'value')?: 'reclaim'", reclaiming), f"{name}: gossip.lostPods is not applied")
+        problems += [f"{name} with gossip.otherSites: {problem}" for problem in site_problems(CASES[name])]
     for path in DEPLOY.rglob("*.yaml"):
         text = path.read_text()
         check("fsGroup:" not in text or "fsGroupChangePolicy: OnRootMismatch" in text, f"{path} lacks fsGroupChangePolicy")

@@ -108,6 +108,17 @@ spec:
               Limits are still enforced, but a crashed pod is confirmed dead only after it has been missing
               from DNS for absent_for (5 min). Run quotum status to see when the failure began and why.
               See docs/operating.md, QuotumDiscoveryFellBack.
+        - alert: QuotumSiteNotListed
+          expr: min by (namespace, name) (quotum_discovery_name_pods) == 0
+          for: 5m
+          labels:
+            severity: warning
+          annotations:
+            summary: "The name {{ $labels.name }} does not resolve, or lists no pod"
+            description: >-
+              That site is down or cut off, or its DNS fails. Meanwhile new pods join late, and crashed pods
+              are not confirmed dead by their absence. Run quotum status to see the cause.
+              See docs/operating.md, QuotumSiteNotListed.
         - alert: QuotumBudgetNearlySpent
           expr: >-
             round(100 * max by (namespace, budget, window) (quotum_budget_used_dollars / quotum_budget_limit_dollars), 0.1)

@@ -37,9 +37,10 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 {{- (.Values.tls).existingSecret | default (printf "%s-tls" (include "quotum.name" .)) -}}
 {{- end -}}
 
-{{/* The address that pods use for peer discovery. */}}
+{{/* The names that pods use for peer discovery: this release's, then those of the other sites. */}}
 {{- define "quotum.seeds" -}}
 {{ include "quotum.name" . }}-headless:7946
+{{- range .Values.gossip.otherSites }},{{ .seed }}{{ end }}
 {{- end -}}
 
 {{/* The label selector in the format of QUOTUM_PODS. */}}

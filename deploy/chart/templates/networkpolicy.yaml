@@ -15,6 +15,11 @@ spec:
         - podSelector:
             matchLabels:
               {{- include "quotum.selector" . | nindent 14 }}
+        {{- range .Values.gossip.otherSites }}
+        {{- range .cidrs }}
+        - ipBlock: { cidr: {{ quote . }} }
+        {{- end }}
+        {{- end }}
       ports:
         - port: 7946
           protocol: UDP

@@ -1,4 +1,4 @@
-{{- /* Rejects values that would have no effect. Renders nothing. */ -}}
+{{- /* Rejects values that would have no effect, or cannot work. Renders nothing. */ -}}
 {{- $callers := include "quotum.has.callers" . -}}
 {{- $tls := include "quotum.has.tls" . -}}
 {{- if and .Values.embedded.enabled (or $callers $tls) -}}
@@ -24,4 +24,28 @@
 {{- end -}}
 {{- if and $tls (not (include "quotum.config.has" (list . "/etc/quotum/tls/tls.crt"))) -}}
 {{- fail "config does not use the TLS certificate. Add under `proxy:` the line `tls: { certificate: /etc/quotum/tls/tls.crt, key: /etc/quotum/tls/tls.key }`." -}}
+{{- end -}}
+{{- if and .Values.gossip.otherSites (eq .Values.discovery "kubernetes") -}}
+{{- fail "gossip.otherSites cannot be combined with discovery=kubernetes, because an API server lists only its own cluster's pods. Set discovery=dns." -}}
+{{- end -}}
+{{- $headless := printf "%s-headless" (include "quotum.name" .) -}}
+{{- $own := printf `^%s(\.%s(\.svc(\.cluster(set)?\.local\.?)?)?)?:` $headless .Release.Namespace -}}
+{{- $seen := list -}}
+{{- range .Values.gossip.otherSites -}}
+{{- if not (regexMatch `^[\w.-]*[A-Za-z][\w.-]*:[0-9]{1,5}$` .seed) -}}
+{{- fail (printf "The seed `%s` in gossip.otherSites is not a DNS name with a port. Write it like west-headless.quotum.svc.clusterset.local:7946." .seed) -}}
+{{- end -}}
+{{- if has .seed $seen -}}
+{{- fail (printf "gossip.otherSites has %s twice. Remove one." .seed) -}}
+{{- end -}}
+{{- $seen = append $seen .seed -}}
+{{- if regexMatch $own .seed -}}
+{{- fail (printf "%s in gossip.otherSites names this release's own Service. List only the other sites, and give each site's Service a different name." .seed) -}}
+{{- end -}}
+{{- if and ($.Values.persistence).enabled (has $headless (splitList "." .seed)) -}}
+{{- fail (printf "%s belongs to a release with this release's name, so with persistence.enabled their pods would have the same names. Give each release a different name." .seed) -}}
+{{- end -}}
+{{- if and $.Values.networkPolicy.enabled (not .cidrs) -}}
+{{- fail (printf "%s in gossip.otherSites has no cidrs, so the NetworkPolicy would drop its gossip. Add the address ranges of that site's pods." .seed) -}}
+{{- end -}}
 {{- end -}}
