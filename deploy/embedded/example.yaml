@@ -36,6 +36,11 @@ spec:
             # Preserves the current windows when the container restarts in its pod.
             - name: QUOTUM_STATE_DIR
               value: /var/lib/quotum
+          # A pod that its fleet has declared dead gets no quota until it restarts. Uncomment these lines, which open
+          # the admin port, or let your own liveness probe check /livez too, as ../litellm/callback.yaml does.
+          #   - { name: QUOTUM_ADMIN_LISTEN, value: ":9090" }
+          # startupProbe: { httpGet: { path: /livez, port: 9090 }, periodSeconds: 2, failureThreshold: 150 }
+          # livenessProbe: { httpGet: { path: /livez, port: 9090 }, timeoutSeconds: 5, failureThreshold: 6 }
           ports:
             - name: gossip
               containerPort: 7946

@@ -47,6 +47,24 @@ gateway:
     # The status page, for kubectl port-forward. To let Prometheus scrape it, write 0.0.0.0:9090.
     - name: QUOTUM_ADMIN_LISTEN
       value: 127.0.0.1:9090
+  # Checks LiteLLM, and also restarts a pod that its fleet has declared dead, which would get no more quota.
+  livenessProbe:
+    httpGet: null
+    exec:
+      command:
+        - python
+        - -Sc
+        - |
+          import contextlib, http.client, sys
+          def check(port, path):
+              connection = http.client.HTTPConnection("127.0.0.1", port, timeout=10)
+              connection.request("GET", path)
+              if (response := connection.getresponse()).status != 200:
+                  sys.exit(response.read().decode())
+          check(4000, "/health/liveliness")
+          with contextlib.suppress(ConnectionError):  # The admin port is closed until the callback has joined.
+              check(9090, "/livez")
+    timeoutSeconds: 15
   volumeMounts:
     - { name: quotum-gossip, mountPath: /etc/quotum/gossip, readOnly: true }
     - { name: quotum-state, mountPath: /var/lib/quotum }

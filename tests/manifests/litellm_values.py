@@ -34,10 +34,13 @@ def pod_rules(values: dict, patch: dict, objects: dict[str, dict]) -> dict[str, 
 def callback_rules(gateway: dict, patch: dict, objects: dict[str, dict]) -> dict[str, bool]:
     (container,) = patch["containers"]
     variables = [each | {"value": "gateway"} if each["name"] == "QUOTUM_CONTAINER" else each for each in container["env"]]
+    (admin_port,) = (each["value"].split(":")[1] for each in gateway["extraEnv"] if each["name"] == "QUOTUM_ADMIN_LISTEN")
+    probe = gateway["livenessProbe"]["exec"]["command"][-1]
     return {
         "a variable differs from the patch": all(each in gateway["extraEnv"] for each in variables),
         "the mounts differ from the patch": gateway["volumeMounts"] == container["volumeMounts"],
         "the ConfigMap is not used": objects["ConfigMap"]["metadata"]["name"] in gateway["envConfigMaps"],
+        "a pod that was declared dead is not restarted": f'({admin_port}, "/livez")' in probe,
         "the callback is absent": "quotum.litellm.handler"
         in gateway["config"]["proxy_config"]["litellm_settings"]["callbacks"],
     }
