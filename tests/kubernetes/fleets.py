@@ -138,10 +138,10 @@ class Proxy(Fleet):
         }
         return values | self.placement()
 
-    def helm(self, verb: str, values: dict) -> None:
+    def helm(self, verb: str, values: dict, release: str = "quotum") -> None:
         chart = CHECKOUT / "deploy/chart"
         values = values | {"gossip": values.get("gossip", {}) | {"lostPods": self.options.lost_pods}}
-        run("helm", verb, "quotum", chart, "--namespace", self.namespace.name, "--values", "-", stdin=json.dumps(values))
+        run("helm", verb, release, chart, "--namespace", self.namespace.name, "--values", "-", stdin=json.dumps(values))
 
     def apply(self) -> None:
         self.values = self.initial_values()
@@ -151,6 +151,30 @@ class Proxy(Fleet):
         """Runs `helm upgrade`. It passes no gossip key unless the changes have one."""
         self.helm("upgrade", self.values | changes)
         self.values |= {name: value for name, value in changes.items() if name != "gossip"}
+
+
+class TwoSites(Proxy):
+    """Two releases of the chart as one fleet. `east` has two pods and gets the load. `west` has three on its own node."""
+
+    deployment = "east"
+
+    def install_site(self, name: str, other: str, values: dict) -> None:
+        site = {"seed": f"{other}-headless.{self.namespace.name}.svc.cluster.local:7946", "cidrs": ["10.78.0.0/16"]}
+        gossip = {"key": self.gossip_key, "otherSites": [site]}
+        self.helm("install", self.initial_values() | values | {"gossip": gossip}, release=name)
+
+    def apply(self) -> None:
+        self.install_site("east", "west", {"replicas": 2, "tolerations": []})
+
+    def add_west(self) -> None:
+        self.namespace.add_node()
+        self.namespace.own_node.load(self.image)
+        self.install_site("west", "east", {"nodeSelector": {"kubernetes.io/hostname": self.namespace.own_node.name}})
+        self.kubectl("rollout", "status", "deployment/west", "--timeout=600s")
+
+    def command(self, *arguments: str) -> str:
+        """Runs a quotum command in a pod of `east`."""
+        return self.kubectl("exec", "deployment/east", "--", "quotum", *arguments)
 
 
 class SecuredProxy(Proxy):

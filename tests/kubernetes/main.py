@@ -12,7 +12,7 @@ import budget
 import gateway
 import scenarios
 import service_accounts
-from fleets import AxumProxy, BareSidecar, Embedded, Envoy, Fleet, LiteLLM, Options, Proxy, SecuredProxy, Sidecar
+from fleets import AxumProxy, BareSidecar, Embedded, Envoy, Fleet, LiteLLM, Options, Proxy, SecuredProxy, Sidecar, TwoSites
 from images import Images
 from judge import Judge, report
 from namespace import Namespace
@@ -42,6 +42,7 @@ LONG: dict[str, Case] = {
     "lost-node": (Proxy, scenarios.lost_node, Options(window=20, own_node="one")),
     "lost-node-api": (Proxy, scenarios.lost_node, Options(window=20, own_node="one", discovery="kubernetes")),
     "lost-node-reclaim": (Proxy, scenarios.reclaimed_node, Options(window=20, own_node="one", lost_pods="reclaim")),
+    "two-sites": (TwoSites, scenarios.lost_site, Options(window=20, lost_pods="failover")),
     "absence-rollout": (Proxy, scenarios.rollout_during_absence, Options(window=20, absent_for=150)),
     "absence-rollout-api": (
         Proxy,

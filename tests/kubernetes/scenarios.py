@@ -1,12 +1,13 @@
 """Operations and failures, applied to a fleet that is installed and under load."""
 
+import json
 import re
 import secrets
 import time
 from concurrent.futures import ThreadPoolExecutor
 
 import dns
-from fleets import Fleet, Proxy
+from fleets import Fleet, Proxy, TwoSites
 from judge import Judge, Step
 from namespace import Pod
 from shell import Failure, sleep_until, wait_for
@@ -238,3 +239,29 @@ def lost_node(fleet: Fleet, judge: Judge) -> None:
             fleet.kubectl("wait", "--for=delete", f"pod/{lost.name}", "--timeout=300s")
             absent_since = time.time()
         expect_recovery(fleet, judge, step, absent_since)
+
+
+# Several sites
+
+
+def lost_site(fleet: TwoSites, judge: Judge) -> None:
+    """The surviving site is a minority, so `reclaim` would leave it at 40% of the limit."""
+
+    def status() -> dict:
+        return json.loads(fleet.command("status", "--json"))
+
+    with judge.step("a second site joins", floor=90):
+        fleet.add_west()
+        wait_for("both sites in /status", lambda: sorted(site["listed"] for site in status()["sites"]) == [2, 3], interval=3)
+        judge.wait_for_windows(time.time(), 1)
+    judge.wait_for_windows(time.time(), 1)  # The window of the loss must not count towards that step's floor.
+    with judge.step(f"the larger site is lost at second {judge.wait_for_phase(0.2)}", floor=95) as step:
+        fleet.namespace.own_node.power_off()
+        step.floor_after = time.time() + 15
+        wait_for("three reclaimed shares", lambda: len(status()["reclaimed"]) >= 3, interval=3)
+        judge.wait_for_windows(step.floor_after, 3)
+    with judge.step("quotum forget --unreachable", floor=95):
+        output = fleet.command("forget", "--unreachable")
+        if [line.split("-")[0] for line in output.splitlines() if "was declared dead" in line] != ["west"] * 3:
+            raise Failure(f"quotum forget did not name exactly the three pods of the lost site: {output}")
+        judge.wait_for_windows(time.time() + 6, 1)

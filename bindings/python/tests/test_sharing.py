@@ -177,9 +177,10 @@ def test_an_invalid_variable_is_reported(variable, monkeypatch):
 
 def test_lost_pods_is_checked_and_the_argument_overrides_the_variable(monkeypatch):
     monkeypatch.setenv("QUOTUM_LOST_PODS", "later")
-    with pytest.raises(ValueError, match="lost_pods.*QUOTUM_LOST_PODS.*`later` is not one of: keep, reclaim"):
+    with pytest.raises(ValueError, match="lost_pods.*QUOTUM_LOST_PODS.*`later` is not one of: keep, reclaim, failover"):
         joined()
     joined(lost_pods="reclaim").leave()
+    joined(lost_pods="failover").leave()
 
 
 def test_a_state_directory_without_join_is_reported(tmp_path, monkeypatch, capfd):

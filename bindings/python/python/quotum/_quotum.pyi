@@ -307,7 +307,7 @@ class Limiter:
         on_silence: Literal["fair_share", "closed"] | None = None,
         first_window: Literal["admit", "wait"] | None = None,
         state_dir: str | PathLike[str] | None = None,
-        lost_pods: Literal["keep", "reclaim"] | None = None,
+        lost_pods: Literal["keep", "reclaim", "failover"] | None = None,
     ) -> None:
         """Join the other workers of this pod, and the fleet. Call it before the first reservation.
 
@@ -315,6 +315,7 @@ class Limiter:
         QUOTUM_NODE, QUOTUM_GOSSIP_KEY_FILE, QUOTUM_PATIENCE, QUOTUM_ON_SILENCE, QUOTUM_FIRST_WINDOW and QUOTUM_STATE_DIR.
         QUOTUM_PODS, QUOTUM_ABSENT_FOR and QUOTUM_ADMIN_LISTEN are read too. Without seeds there are no other pods.
         With `lost_pods="reclaim"` (QUOTUM_LOST_PODS) the other pods use a silent pod's share, which a partition can spend twice.
+        "failover" does that only for rate limits, and also for a whole lost site if `seeds` has one DNS name per site.
         With `state_dir` a process that starts after a crash continues with what was left of the running windows.
         Raises ValueError for settings that cannot be used, OSError for a port that another program has.
         """
