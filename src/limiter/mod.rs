@@ -24,6 +24,7 @@ mod shared;
 mod slots;
 mod state;
 mod waiters;
+mod wake_batch;
 
 use std::fmt;
 use std::task::{Context, Poll, Waker};
@@ -49,6 +50,8 @@ pub use self::shared::{Clock, Handle, Limiter};
 pub use self::slots::{
     AcquireSlot, CallerSlots, MAX_PARALLEL_REQUESTS, Slot, SlotDenied, SlotReason, SlotStatus, Slots, SlotsError,
 };
+#[cfg(feature = "server")]
+pub(crate) use self::wake_batch::WakeBatch;
 use crate::ledger::{
     ClassStatus, ForgetError, JoinedBefore, Learned, Ledger, LimitId, LongWindows, ReplicaId, RosterSettings, Status,
     Timestamp, Unit,

@@ -196,7 +196,7 @@ impl Inner {
         core.parked |= due(&core).into_iter().zip(before).any(|(due, before)| due < before);
         let wake = core.take_served();
         drop(core);
-        wake.into_iter().for_each(Waker::wake);
+        super::wake_batch::wake_all(wake);
         result
     }
 }

@@ -85,7 +85,7 @@ class Fleet(contextlib.ExitStack):
         self.start(QUOTUM, "stub", "--listen", self.upstream)
         self.probes.append((self.upstream, "/v1/models"))
 
-    def _pod_variables(self) -> dict[str, str]:
+    def pod_variables(self) -> dict[str, str]:
         number, admin = len(self.admins), new_address()
         self.admins.append(admin)
         self.probes.append((admin, "/readyz"))
@@ -104,7 +104,7 @@ class Fleet(contextlib.ExitStack):
             rule = {"each": "user", "limits": [{"unit": "requests", "amount": 2, "kind": "year"}]}
             proxy["callers_file"] = self.write({"keys": [key], "callers": [rule]})
         config = self.write({"proxy": proxy, "deployments": deployments or [usual]})
-        self.start(QUOTUM, "serve", "--config", config, **self._pod_variables())
+        self.start(QUOTUM, "serve", "--config", config, **self.pod_variables())
         return proxy["listen"]
 
     def limited_proxy(self, provider: str = "none", is_per_key: bool = False) -> str:
@@ -114,7 +114,7 @@ class Fleet(contextlib.ExitStack):
         deployment = {"model": self.model, "upstream": f"http://{self.upstream}/v1", "provider": provider}
         proxy = {"listen": new_address(), "callers_file": self.write({"keys": [key]})}
         config = {"proxy": proxy, "deployments": [deployment | ({"unlimited": True} if is_per_key else limited)]}
-        self.start(QUOTUM, "serve", "--config", self.write(config), **self._pod_variables())
+        self.start(QUOTUM, "serve", "--config", self.write(config), **self.pod_variables())
         return proxy["listen"]
 
     def litellm(self, upstream: str, kind: str = "python", params: dict[str, Any] | None = None, **sections: Any) -> str:
@@ -134,13 +134,13 @@ class Fleet(contextlib.ExitStack):
         env |= {"LITELLM_MASTER_KEY": KEY, "AWS_EC2_METADATA_DISABLED": "true"}
         if kind == "callback":
             params["tpm"], config["litellm_settings"] = LIMIT, {"callbacks": ["quotum.litellm.handler"]}
-            env |= self._pod_variables()
+            env |= self.pod_variables()
         address = new_address()
         host, port = address.split(":")
         programs = Path(sys.executable).parent
         if kind == "rust":
             file = self.write(config | {"general_settings": {"master_key": KEY}})
-            self.start(programs / "litellm-gateway", HOST=host, PORT=port, LITELLM_CONFIG=file, **env)
+            self.start(programs / "litellm-gateway", HOST=host, PORT=port, LITELLM_CONFIG=file, RUST_LOG="error", **env)
             self.probes.append((address, "/"))
             return f"{address}/v1/messages"
         self.start(programs / "litellm", "--config", self.write(config), "--host", host, "--port", port, **env)

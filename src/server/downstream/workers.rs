@@ -77,6 +77,7 @@ impl Thread {
             .name("quotum-proxy".into())
             .spawn(|| given.blocking_recv().and_then(|runtime| runtime.block_on(ended)))?;
         let runtime = Builder::new_current_thread().enable_all().build()?;
+        runtime.spawn(crate::limiter::WakeBatch);
         let thread = Self { runtime: runtime.handle().clone(), _runs: runs };
         // Cannot fail: the thread is waiting to receive the runtime.
         let _ = give.send(runtime);

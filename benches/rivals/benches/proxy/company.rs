@@ -13,8 +13,8 @@ use crate::upstream::{FIXED_REPLY, Scheme, Upstream};
 use crate::{Extent, Goal, chat};
 
 pub(crate) const HEADER: &str = "\
-| case | fleet's CPU per request, us | nginx, us | ratio | p99, ms | memory of the first pod, MiB |
-|---|---:|---:|---:|---:|---:|";
+| case | fleet's CPU per request, us | nginx, us | ratio | p99, ms | nginx, ms | memory of the first pod, MiB |
+|---|---:|---:|---:|---:|---:|---:|";
 
 const WITH_PROVIDER: &str = "gpt-4.1";
 const CLAUDE: &str = "claude";
@@ -205,17 +205,20 @@ pub(crate) async fn compare(programs: &Programs, setup: Setup, extent: &Extent) 
         traffic.clone().send(callers.clone(), 2 * extent.turn).await?;
     }
 
-    let (mut own, mut theirs, mut responses) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut own, mut theirs, mut responses, mut their_responses) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     let flood = setup.has_flood.then(|| Traffic::new(FLOOD));
     for _ in 0..extent.stream_rounds {
-        let flooding = flood.clone().map(|flood| tokio::spawn(flood.send(first.clone(), extent.turn)));
-        let (used, more) = turn(&pods, traffic.clone().send(first.clone(), extent.turn)).await?;
-        own.push(used);
-        responses.extend(more);
-        if let Some(flooding) = flooding {
-            flooding.await??;
-        } else if let Some(Contender { process, callers, .. }) = &nginx {
-            theirs.push(turn(process.as_slice(), traffic.clone().send(callers.clone(), extent.turn)).await?.0);
+        let beside = nginx.as_ref().map(|it| (it.process.as_slice(), &it.callers, &mut theirs, &mut their_responses));
+        for (processes, to, times, responses) in
+            [(&pods[..], &first, &mut own, &mut responses)].into_iter().chain(beside)
+        {
+            let flooding = flood.clone().map(|flood| tokio::spawn(flood.send(to.clone(), extent.turn)));
+            let (used, more) = turn(processes, traffic.clone().send(to.clone(), extent.turn)).await?;
+            times.push(used);
+            responses.extend(more);
+            if let Some(flooding) = flooding {
+                flooding.await??;
+            }
         }
     }
     // The spent team gets two requests in each minute.
@@ -223,12 +226,16 @@ pub(crate) async fn compare(programs: &Programs, setup: Setup, extent: &Extent) 
     if let Some((status, _)) = responses.iter().filter(|(status, _)| *status != expected).nth(allowed) {
         return Err(format!("a response had the status {status}").into());
     }
-    responses.sort_by_key(|(_, time)| *time);
-    let p99 = responses[responses.len() * 99 / 100].1.as_secs_f64() * 1e3;
+    let [p99, their_p99] = [responses, their_responses].map(|mut responses| {
+        responses.sort_by_key(|(_, time)| *time);
+        responses.get(responses.len() * 99 / 100).map_or(f64::NAN, |(_, time)| time.as_secs_f64() * 1e3)
+    });
     let (own, theirs) = (median(own).unwrap_or(f64::NAN), median(theirs));
     let beside = theirs.map_or("|".into(), |theirs| format!("{theirs:.0} | {:.1}", own / theirs));
-    println!("| {} | {own:.0} | {beside} | {p99:.1} | {} |", setup.name, pods[0].resident()? >> 20);
+    println!("| {} | {own:.0} | {beside} | {p99:.1} | {their_p99:.1} | {} |", setup.name, pods[0].resident()? >> 20);
     let goal =
         |(goal, theirs)| Goal { text: format!("at most {goal} times nginx's CPU"), is_met: own / theirs <= goal };
-    Ok(setup.goal.zip(theirs).map(goal).into_iter().collect())
+    let flooded =
+        flood.and(theirs).map(|_| Goal { text: "at most twice nginx's p99".into(), is_met: p99 <= 2.0 * their_p99 });
+    Ok(setup.goal.zip(theirs).map(goal).into_iter().chain(flooded).collect())
 }
