@@ -15,6 +15,7 @@ mod recent;
 mod reloads;
 mod requests;
 mod scraped;
+mod sites;
 mod slots;
 mod status;
 mod unmetered;
@@ -49,9 +50,10 @@ pub use self::reloads::{ReloadState, ReloadStates};
 pub use self::requests::{CLIENT_LEFT, RecordMetrics, RequestMetrics, Series};
 pub use self::scraped::Traffic;
 use self::scraped::{
-    Labels, Seconds, callers, classes, counters, failing_credentials, labels, limits, peers, rejected_files, traffic,
-    upstream_limits,
+    Labels, Seconds, callers, classes, counters, failing_credentials, gauges, labels, limits, peers, rejected_files,
+    traffic, upstream_limits,
 };
+pub use self::sites::{Site, SiteProblem};
 pub use self::slots::{CallerSlotUsage, SlotUsage};
 pub use self::status::*;
 pub use self::unmetered::UnmeteredOperation;
@@ -90,6 +92,7 @@ pub struct Telemetry {
     decision_ns: Mutex<Vec<u64>>,
     traffic: Mutex<Vec<Traffic>>,
     fallback: Mutex<Option<bool>>,
+    sites: Mutex<Vec<Site>>,
     failing: FailingUpstreams,
     pub(crate) unmetered: unmetered::Unmetered,
     callers: BusyCallers,
@@ -140,6 +143,7 @@ impl Default for Telemetry {
             decision_ns: Mutex::default(),
             traffic: Mutex::default(),
             fallback: Mutex::default(),
+            sites: Mutex::default(),
             failing: FailingUpstreams::default(),
             unmetered: unmetered::Unmetered::default(),
             callers: BusyCallers::default(),
@@ -197,6 +201,11 @@ impl Telemetry {
     /// absent until this is called, as in a pod that runs alone.
     pub fn set_discovery_fallback(&self, fallback: bool) {
         *self.fallback.lock().unwrap_or_else(PoisonError::into_inner) = Some(fallback);
+    }
+
+    /// Sets the sites of a fleet with several DNS names.
+    pub fn set_sites(&self, sites: Vec<Site>) {
+        *self.sites.lock().unwrap_or_else(PoisonError::into_inner) = sites;
     }
 
     /// Counts a request rejected before any limit was checked. `why` is `connections` (too many connections) or
@@ -350,6 +359,10 @@ impl Telemetry {
             let gauge: Gauge = Gauge::default();
             gauge.set(i64::from(fallback));
             registry.register("discovery_fallback", help, gauge);
+        }
+        let listed = gauges(&mut registry, "discovery_name_pods", "Pods that each of several DNS names lists");
+        for site in self.sites.lock().unwrap_or_else(PoisonError::into_inner).iter() {
+            listed.get_or_create(&labels(&[("name", &site.name)])).set(site.listed as i64);
         }
         let frames =
             counters(&mut registry, "frames_rejected", "Gossip datagrams dropped without being processed, by reason");

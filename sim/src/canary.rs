@@ -65,6 +65,9 @@ pub(crate) enum Canary {
     WitnessIgnored,
     ReclaimedShareLent,
     KeepIgnored,
+    NamesMerged,
+    EmptyNameTrusted,
+    FailoverAsReclaim,
     ShareTakenTwice,
     ReusedId,
     ShareWithoutEntitlement,
@@ -425,6 +428,10 @@ impl Canary {
         ),
         (Self::ReclaimedShareLent, "lost-share-lent", "a pod that returns lends its reclaimed share", "lost-reclaim"),
         (Self::KeepIgnored, "lost-keep-ignored", "pods with lost_pods: keep reclaim shares too", "lost-keep"),
+        // Bugs in fleets with several sites.
+        (Self::NamesMerged, "sites-names-merged", "a silent site's pods count as absent", "sites-keep"),
+        (Self::EmptyNameTrusted, "sites-empty-name", "a new pod does not wait for an empty name", "sites-keep"),
+        (Self::FailoverAsReclaim, "sites-reclaim", "failover acts like reclaim", "sites-failover"),
         // Bugs in the isolation of tenants.
         (
             Self::ReloadSkipped,

@@ -14,6 +14,7 @@ mod kinds;
 mod kubernetes;
 mod lost_pods;
 mod pods;
+mod sites;
 mod state;
 mod storm;
 pub(crate) mod studies;
@@ -56,6 +57,7 @@ pub(crate) fn scenarios() -> impl Iterator<Item = &'static Scenario> {
         .chain(state::SCENARIOS)
         .chain(kubernetes::SCENARIOS)
         .chain(lost_pods::SCENARIOS)
+        .chain(sites::SCENARIOS)
         .chain(pods::SCENARIOS)
         .chain(http::SCENARIOS)
 }

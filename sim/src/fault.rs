@@ -39,6 +39,10 @@ pub(crate) enum Fault {
     /// The process at address number `slot` is killed. If `down` is set, it restarts after that time, at the same
     /// address or a new one.
     Crash { slot: usize, down: Option<Micros>, same_slot: bool },
+    /// A process starts at a new address.
+    Join,
+    /// A process leaves gracefully.
+    Leave { slot: usize },
     /// A process leaves gracefully and is replaced.
     Replace { slot: usize, same_slot: bool },
     /// Every process is replaced, one after the other, with this pause.
@@ -98,6 +102,8 @@ impl Fault {
             Self::Crash { down: None, .. } => "permanent crash",
             Self::Crash { same_slot: true, .. } => "restart in the same slot",
             Self::Crash { same_slot: false, .. } => "restart in a new slot",
+            Self::Join => "join",
+            Self::Leave { .. } => "leave",
             Self::Replace { .. } => "replacement",
             Self::Rolling { .. } => "rolling replacement",
             Self::Scale { .. } => "scale",

@@ -8,6 +8,8 @@ use crate::Micros;
 pub(crate) struct Losses {
     /// The n-th process has `lost_pods: reclaim` if bit n modulo 64 is set.
     pub(crate) reclaiming: u64,
+    /// Whether every process has `lost_pods: failover` instead.
+    pub(crate) failover: bool,
     /// The address numbers of pods that are cut off while they serve. All others together must stay within the limit.
     pub(crate) cut_off: Vec<usize>,
     /// How many halves of its limit a caller may get extra.
@@ -17,6 +19,27 @@ pub(crate) struct Losses {
     pub(crate) usable: Vec<Usable>,
     /// No window that starts at this time or later may exceed the limit.
     pub(crate) healed: Option<Micros>,
+    pub(crate) sites: Option<Sites>,
+}
+
+/// A fleet with one DNS name for each site.
+#[derive(Clone, Debug)]
+pub(crate) struct Sites {
+    /// The site of each address number, including those of pods that start later.
+    pub(crate) of_slot: Vec<usize>,
+    /// The delay between sites, in one direction.
+    pub(crate) delay: Micros,
+    /// While it lasts, site 0 and the others see each other's names as `remote_name` says.
+    pub(crate) outage: Range<Micros>,
+    pub(crate) remote_name: RemoteName,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum RemoteName {
+    Current,
+    Empty,
+    /// The last answer from before the outage.
+    Frozen,
 }
 
 /// The fractions of their limits that the deployment and each busy caller must get, in windows that start in a period.

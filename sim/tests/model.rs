@@ -67,6 +67,7 @@ mod model {
     pub mod fleet;
     pub mod replica;
     pub mod searches;
+    mod sites;
     pub mod walk;
 }
 

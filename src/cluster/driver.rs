@@ -291,6 +291,8 @@ impl<N: Net> GossipLoop<N> {
     }
 
     fn handle_lookup(&mut self, answer: Result<Answer, Unanswered>) {
+        let names = self.parts.poller.discovery().names();
+        self.parts.limiter.with_ledger(|ledger, now| ledger.handle_names(names, now));
         let Answer { listed, gone } = match answer {
             Ok(answer) => answer,
             Err(error) => {

@@ -264,6 +264,7 @@ impl Cluster {
             Endpoint { node: config.node.as_str().into(), addr: advertise, exclusive: config.listen.port() != 0 };
         limiter.with_ledger(|ledger, _| ledger.handle_versions(config.wire, &BTreeMap::new()));
         limiter.attach(me, slot.clone(), config.roster(discovery.directory()), config.interval)?;
+        limiter.with_ledger(|ledger, now| ledger.handle_names(discovery.names(), now));
 
         let frames = Frames::new(config.keys.clone(), &config.cluster, me).up_to(config.wire);
         let identity = Identity { cluster: config.cluster.clone(), me, slot, wire: config.wire };

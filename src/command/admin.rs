@@ -1,4 +1,4 @@
-//! The `status` and `forget` commands, which call the admin endpoints of a running pod.
+//! The `status` command, and requests to the admin endpoints of a running pod.
 
 use std::io::IsTerminal;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -9,7 +9,7 @@ use axum::body::Bytes;
 use axum::http::Method;
 use quotum::config::environment;
 use quotum::pod::{settings, terminal};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::client::Client;
 use crate::{print, show, try_print};
@@ -79,13 +79,6 @@ pub(crate) async fn show_status(admin: &str, as_json: bool, watch: bool) -> anyh
     }
 }
 
-/// Declares a replica dead. The pod at `admin` must still have it on its roster.
-pub(crate) async fn forget(replica: &str, admin: &str) -> anyhow::Result<()> {
-    let response = request(admin, Method::POST, "/forget", json!({"replica": replica}).to_string()).await?;
-    let response: Value = serde_json::from_slice(&response).unwrap_or_default();
-    Ok(print(format_args!("{} was declared dead", terminal::line(response["forgotten"].as_str().unwrap_or(replica))))?)
-}
-
 /// Sends a request to a pod's admin port and returns the response body. A status other than 2xx is an error.
 pub(crate) async fn request(admin: &str, method: Method, path: &str, body: String) -> anyhow::Result<Bytes> {
     let admin = base_url(admin);
@@ -140,7 +133,8 @@ mod tests {
         // Connections succeed but get no response, as with a stopped process.
         let stopped = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let admin = stopped.local_addr().unwrap().to_string();
-        for result in [show_status(&admin, true, false).await, forget("10.0.0.9:7946", &admin).await] {
+        for result in [show_status(&admin, true, false).await, crate::forget::run(Some("10.0.0.9:7946"), &admin).await]
+        {
             let message = result.unwrap_err().to_string();
             assert!(message.starts_with(&format!("http://{admin} did not respond within 5s. ")), "{message}");
         }

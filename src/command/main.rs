@@ -9,6 +9,7 @@ mod children;
 mod client;
 mod demo;
 mod dev;
+mod forget;
 mod key;
 mod load;
 mod log;
@@ -104,14 +105,18 @@ enum Command {
         /// networks, operating, metrics, usage-reports, troubleshooting, performance, sidecar, coding-agents,
         /// native-apis, verifying, usage-records, gateway, guarantees, upgrading, kubernetes, litellm, litellm-reference,
         /// python, python-reference, embedding, callers-file, charging, upstreams, record-format, rivals, glossary,
-        /// batch-jobs, python-frameworks, without-kubernetes.
+        /// batch-jobs, python-frameworks, without-kubernetes, several-clusters.
         topic: Option<String>,
     },
     /// Declare a replica permanently dead, so that the other pods can take over its share of the limits.
-    #[command(after_help = help::ADMIN_COMMAND)]
+    #[command(after_help = help::ADMIN_COMMAND, override_usage = "quotum forget [OPTIONS] <REPLICA|--unreachable>")]
     Forget {
         /// The replica's id, or the address of an unreachable entry in the seed list.
-        replica: String,
+        #[arg(required_unless_present = "unreachable")]
+        replica: Option<String>,
+        /// Forget every pod that is unreachable, such as a lost site. Never use it on both sides of a partition.
+        #[arg(long, conflicts_with = "replica")]
+        unreachable: bool,
         #[command(flatten)]
         admin: admin::Target,
     },
@@ -163,6 +168,7 @@ const PAGES: &[(&str, &str)] = &[
     ("charging", include_str!("../../docs/charging.md")),
     ("upstreams", include_str!("../../docs/upstreams.md")),
     ("record-format", include_str!("../../docs/record-format.md")),
+    ("several-clusters", include_str!("../../docs/several-clusters.md")),
     ("rivals", include_str!("../../docs/rivals.md")),
     ("glossary", include_str!("../../docs/glossary.md")),
 ];
@@ -186,7 +192,7 @@ These variables have no flag. The config field that each one sets is in parenthe
   QUOTUM_PARALLEL      Set to fleet to apply LiteLLM's max_parallel_requests across all pods [default: not enforced]
   QUOTUM_FIRST_WINDOW  Whether a new fleet admits requests in its first window (gossip.first_window) [default: admit]
   QUOTUM_ABSENT_FOR    How long a pod must be missing to count as dead (gossip.absent_for) [default: 5m]
-  QUOTUM_LOST_PODS     Set to reclaim to let the other pods use a silent pod's share (gossip.lost_pods) [default: keep]
+  QUOTUM_LOST_PODS     Set to reclaim or failover to use a silent pod's share (gossip.lost_pods) [default: keep]
   QUOTUM_ON_SILENCE    What a new pod does if a peer never replies (gossip.on_silence) [default: fair_share]
   QUOTUM_PATIENCE      How long a new pod waits for that reply (gossip.patience) [default: 30s]
   QUOTUM_PODS          Label selector to find pods through the Kubernetes API (gossip.pods) [default: API not used]
@@ -370,7 +376,7 @@ async fn run(command: Command) -> ExitCode {
         Command::Usage(options) => usage::run(options),
         Command::Key(command) => key::run(command),
         Command::Help { topic } => help(topic.as_deref()),
-        Command::Forget { replica, admin } => to_exit_code(admin::forget(&replica, &admin.address()).await),
+        Command::Forget { replica, admin, .. } => to_exit_code(forget::run(replica.as_deref(), &admin.address()).await),
     }
 }
 

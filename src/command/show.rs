@@ -63,6 +63,7 @@ fn write_status(status: &PodStatus, lines: &mut String) -> Result {
     if status.addr.is_some() {
         writeln!(lines, "shares its limits with {}", format_peers(status))?;
     }
+    status.sites.iter().try_for_each(|site| writeln!(lines, "site {}: {}", site.name, site.summary))?;
     write_problems(status, lines)?;
     status.would_refuse.iter().filter(|it| it.count > 0).try_for_each(|counts| show_dry_run(counts, lines))?;
     let only = this_pod_only(status);
@@ -215,6 +216,9 @@ fn format_peers(status: &PodStatus) -> String {
 fn write_problems(status: &PodStatus, lines: &mut String) -> Result {
     for other in &status.duplicate_node {
         writeln!(lines, "duplicate name: replica {other} is also named {}. Give each pod a unique name.", status.node)?;
+    }
+    for problem in status.sites.iter().filter_map(|site| site.problem.as_ref()) {
+        writeln!(lines, "site problem: {}.\n  To fix: {}", problem.why, problem.resolve)?;
     }
     for block in status.blocked.iter().filter(|it| !status.reclaimed.contains(&it.who)) {
         writeln!(lines, "blocked {}: {}; {}", block.who, block.why, block.resolve)?;

@@ -104,7 +104,7 @@ impl Ledger {
             is_declared_dead: self.fleet.roster.is_declared_gone(),
             is_roster_acked: is_retired && self.fleet.roster.all_acked(|id| self.fleet.is_reachable(id, now)),
             resume: self.may_resume_share(now),
-            round_trip: self.fleet.round_trip(&peers),
+            round_trip: self.fleet.round_trip(&peers, now),
             peers,
             is_complete: (takes_part || !self.fleet.attached) && knows_all,
             is_retired,

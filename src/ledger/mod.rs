@@ -26,6 +26,8 @@ mod long_windows;
 mod memory_log;
 mod roster;
 mod short_windows;
+#[cfg(feature = "pod")]
+mod sites;
 mod slots;
 mod status;
 mod tick;
@@ -43,9 +45,13 @@ use crate::protocols::slots::Semaphores;
 #[doc(hidden)]
 pub use self::memory_log::MemoryLog;
 pub(crate) use self::short_windows::CallerWork;
+#[cfg(feature = "pod")]
+pub(crate) use self::sites::SiteStatus;
 pub use self::status::{LimitStatus, Overshoot, PeerStatus, Status};
 pub use self::tick::Tick;
 pub use crate::membership::note::{Ignored, Note};
+#[doc(hidden)]
+pub use crate::membership::roster::NameAnswer;
 pub(crate) use crate::membership::roster::Snapshot;
 pub use crate::membership::roster::{
     Absence, Blocked, Directory, FirstWindow, ForgetError, Gone, LostPods, MAX_MEMBERS, OnSilence, Place, Proof,

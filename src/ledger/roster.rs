@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::Ledger;
 use crate::membership::note::Note;
-use crate::membership::roster::{Absence, Blocked, ForgetError, Gone, LostPods};
+use crate::membership::roster::{Absence, Blocked, ForgetError, Gone, LostPods, NameAnswer};
 use crate::message::silence::SilenceMessage;
 use crate::message::{Message, ReplicaId, RosterMessage, Target};
 use crate::quota::{Timestamp, WindowLength};
@@ -27,6 +27,13 @@ impl Ledger {
     /// does not reset the timer after which this replica stops taking shares as a precaution (self-fencing).
     pub fn handle_fallback_listing(&mut self, addresses: &[SocketAddr], now: Timestamp) {
         self.apply_listing(addresses, false, now);
+    }
+
+    /// With several DNS names, handles each one's answer. Pass their union to [`Ledger::handle_listing`] next.
+    #[doc(hidden)]
+    pub fn handle_names(&mut self, answers: Vec<NameAnswer>, now: Timestamp) {
+        let now = self.fleet.time.advance(now);
+        self.fleet.roster.handle_names(answers, now);
     }
 
     pub(crate) fn apply_listing(&mut self, addresses: &[SocketAddr], confirms: bool, now: Timestamp) {

@@ -76,6 +76,7 @@ impl Ledger {
             },
             self.mailbox.handoff_targets(),
         );
+        fleet.round_trip = self.fleet.slowest_link(now);
         fleet.inherit(Arc::clone(self.mailbox.seats()), self.mailbox.leaving().cloned());
         fleet
     }

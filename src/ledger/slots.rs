@@ -53,7 +53,7 @@ impl Ledger {
         });
         let has_joined = roster.first().is_some();
         let view = View {
-            round_trip: self.fleet.round_trip(&known),
+            round_trip: self.fleet.round_trip(&known, now),
             peers: members.chain(unknown).collect(),
             is_discovered: has_joined || roster.has_looked(),
             has_share: has_joined && roster.end().is_none() && !roster.is_fenced(now),

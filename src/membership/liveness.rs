@@ -28,6 +28,8 @@ pub(crate) struct Peer {
     /// When we sent the latest frame that the peer has confirmed receiving, by echoing its timestamp.
     pub(crate) echo: Timestamp,
     pub(crate) rtt_ms: u64,
+    /// The round trip of the link alone. Between idle peers, `rtt_ms` also includes the wait for their next heartbeat.
+    pub(crate) network_round_trip: Option<Duration>,
     /// The peer's clock minus this replica's, in milliseconds.
     pub(crate) skew_ms: i64,
     pub(crate) contact: Option<Contact>,
@@ -84,6 +86,10 @@ impl Peers {
                 // A round-trip time sample includes the time that the peer took to reply, so the smallest sample is the
                 // best estimate. The estimate may rise by 1/16 per frame, in case the network has become slower.
                 peer.rtt_ms = if peer.rtt_ms == 0 { sample } else { sample.min(peer.rtt_ms + peer.rtt_ms / 16 + 1) };
+                // Keep the lowest estimate, until a rise is too large for a heartbeat to explain.
+                let estimate = Duration::from_millis(peer.rtt_ms);
+                let lowest = peer.network_round_trip.filter(|lowest| estimate <= *lowest + time.interval * 5 / 2);
+                peer.network_round_trip = Some(lowest.map_or(estimate, |lowest| lowest.min(estimate)));
             }
         }
         peer.skew_ms = contact.sent_at.unix_ms() as i64 + (peer.rtt_ms / 2) as i64 - clock.unix_ms() as i64;

@@ -31,10 +31,25 @@ impl Fleet {
         peers.collect()
     }
 
-    /// Returns the longest round trip to a reachable peer, up to one gossip interval.
-    pub(crate) fn round_trip(&self, peers: &[PeerView]) -> Duration {
+    /// Returns how long the slowest reachable peer takes to reply: up to one gossip interval, unless the link is slower.
+    pub(crate) fn round_trip(&self, peers: &[PeerView], now: Timestamp) -> Duration {
         let reachable = peers.iter().filter(|peer| peer.is_reachable);
         let round_trips = reachable.filter_map(|peer| Some(self.peers.get(ReplicaId::from_bits(peer.id))?.rtt_ms));
-        Duration::from_millis(round_trips.max().unwrap_or(0)).min(self.time.interval)
+        Duration::from_millis(round_trips.max().unwrap_or(0)).min(self.time.interval).max(self.slowest_link(now))
     }
+
+    /// Returns the longest network round trip to a reachable peer, up to [`MAX_ROUND_TRIP`].
+    pub(crate) fn slowest_link(&self, now: Timestamp) -> Duration {
+        let reachable = self.roster.peers().filter(|(id, _)| self.is_reachable(*id, now));
+        let round_trips = reachable.filter_map(|(id, _)| self.peers.get(id)?.network_round_trip);
+        round_trips.max().unwrap_or_default().min(MAX_ROUND_TRIP)
+    }
+}
+
+/// Waits for peers grow with the round trip up to this one.
+const MAX_ROUND_TRIP: Duration = Duration::from_millis(500);
+
+/// Extends a wait for peers to four round trips: a request, a recall from a third pod, and one retry of each.
+pub(crate) fn wait_for_peers(least: Duration, round_trip: Duration) -> Duration {
+    least.max(4 * round_trip.min(MAX_ROUND_TRIP))
 }

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use super::operator;
 use crate::cluster::{Cluster, ClusterStats};
 use crate::layer::parts::refusal;
-use crate::telemetry::{self, AccountUsage, Class, LearnedLimit, PodStatus, Telemetry, Traffic};
+use crate::telemetry::{self, AccountUsage, Class, LearnedLimit, PodStatus, Site, Telemetry, Traffic};
 use crate::{Handle, Limiter, Status};
 
 /// Maximum body size of `POST /forget`.
@@ -146,6 +146,7 @@ pub fn status(pod: &dyn AdminPod) -> PodStatus {
     shown.now_unix_ms = limiter.now().unix_ms();
     shown.reclaimed = limiter.with_ledger(|ledger, _| ledger.reclaimed());
     shown.closed = limiter.with_ledger(|ledger, now| ledger.closed(now)).iter().map(Into::into).collect();
+    shown.sites = sites(&limiter, &status);
     shown.ready &= !pod.is_draining();
     shown.leaving |= pod.is_draining();
     shown.add_slots(&limiter.slot_limits());
@@ -206,7 +207,13 @@ pub fn metrics(pod: &dyn AdminPod) -> String {
     // A pod whose share is reclaimed must not raise the alert that it blocks the others.
     status.blocked.retain(|block| !reclaimed.contains(&block.who));
     telemetry.reclaimed.set(reclaimed.len() as i64);
+    telemetry.set_sites(sites(&limiter, &status));
     telemetry.render(&status, &pauses(&limiter), &rejected)
+}
+
+fn sites(limiter: &Limiter, status: &Status) -> Vec<Site> {
+    let members = 1 + status.peers.iter().filter(|peer| peer.gone.is_none()).count();
+    limiter.with_ledger(|ledger, now| ledger.sites(now)).iter().map(|site| Site::new(site, members)).collect()
 }
 
 /// Returns the status without its limits, so that the cost of a health probe does not grow with their number.

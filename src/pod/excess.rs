@@ -11,9 +11,11 @@ pub(super) fn of(limiter: &Limiter, limit: &Limit, reserves_bound: impl Fn(&str)
     let unit = excess.quota.unit();
     let is_bound = limit.deployments.iter().flatten().all(|id| reserves_bound(id));
     let mut resolve = advice(limit, unit, is_bound);
-    if limiter.with_ledger(|ledger, _| ledger.lost_pods()) == LostPods::Reclaim {
-        resolve += " With `lost_pods: reclaim`, a pod that was cut off can also cause it.";
-    }
+    resolve += match limiter.with_ledger(|ledger, _| ledger.lost_pods()) {
+        LostPods::Keep => "",
+        LostPods::Reclaim => " With `lost_pods: reclaim`, a pod that was cut off can also cause it.",
+        LostPods::Failover => " With `lost_pods: failover`, a pod or site that was cut off can also cause it.",
+    };
     Some(Excess {
         quota: excess.quota.to_string(),
         unit: unit.name().to_owned(),

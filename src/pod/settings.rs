@@ -157,7 +157,7 @@ pub(crate) fn patience(text: &str) -> Result<Duration, String> {
 }
 
 pub(crate) fn parse_lost_pods(text: &str) -> Result<LostPods, String> {
-    choice(text, &[("keep", LostPods::Keep), ("reclaim", LostPods::Reclaim)])
+    choice(text, &[("keep", LostPods::Keep), ("reclaim", LostPods::Reclaim), ("failover", LostPods::Failover)])
 }
 
 pub(crate) fn on_silence(text: &str) -> Result<OnSilence, String> {
@@ -215,6 +215,13 @@ fn check_listed(config: &ClusterConfig) -> Result<(), String> {
 
 /// Returns discovery through the Kubernetes API, in addition to the headless Service.
 fn pods(seeds: &Seeds, selector: &str, env: Environment<'_>) -> Result<Seeds, String> {
+    if seeds.has_sites() {
+        return Err(
+            "cannot be combined with several DNS names in QUOTUM_SEEDS, because the Kubernetes API lists only \
+                    one cluster's pods. Remove this variable"
+                .to_owned(),
+        );
+    }
     let Seeds::Name { host, port } = seeds else {
         return Err(
             "discovery through the Kubernetes API also needs a headless name. Set QUOTUM_SEEDS to the headless \

@@ -63,6 +63,9 @@ pub struct PodStatus {
     pub duplicate_node: Vec<String>,
     /// All other known replicas.
     pub peers: Vec<Peer>,
+    /// The DNS names and their pods, if there are several names.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub sites: Vec<super::sites::Site>,
     /// The state of each limit.
     pub limits: Vec<Limit>,
     /// Number of quotas that this pod tracks only because peers have them configured.
@@ -444,6 +447,7 @@ impl From<&Status> for PodStatus {
             has_share: status.has_share,
             leaving: status.leaving,
             closed: Vec::new(),
+            sites: Vec::new(),
             blocked: status.blocked.iter().map(Trouble::from).collect(),
             silent: status.silent.iter().map(Trouble::from).collect(),
             reclaimed: Vec::new(),

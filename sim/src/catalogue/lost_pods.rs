@@ -29,6 +29,11 @@ pub(super) const SCENARIOS: &[Scenario] = &[
             |seed| draw(seed, u64::MAX),
         )
     },
+    scenario("lost-failover", "the same with lost_pods: failover, which promises the same in one cluster", |seed| {
+        let mut plan = draw(seed, u64::MAX);
+        plan.losses.failover = true;
+        plan
+    }),
     scenario("lost-mixed", "the same with either setting on each pod", |seed| {
         draw(seed, Rng::stream(seed, "mixed").next())
     }),

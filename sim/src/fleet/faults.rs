@@ -64,6 +64,11 @@ impl World {
                     }
                 }
             }
+            Fault::Join => {
+                let slot = self.new_slot();
+                self.start(slot);
+            }
+            Fault::Leave { slot } => self.at_slot(slot).into_iter().for_each(|replica| self.leave(replica)),
             Fault::Replace { slot, same_slot } => self.replace(slot, same_slot),
             Fault::Rolling { pause, same_slot } => {
                 let slots = self.replicas.iter().filter(|replica| replica.serves()).map(|replica| replica.slot);

@@ -124,6 +124,10 @@ impl World {
         if reclaims != matches!(self.options.canary, Some(Canary::ReclaimIgnored | Canary::KeepIgnored)) {
             limiter.set_lost_pods(LostPods::Reclaim);
         }
+        if self.plan.losses.failover {
+            let is_planted = self.options.canary == Some(Canary::FailoverAsReclaim);
+            limiter.set_lost_pods(if is_planted { LostPods::Reclaim } else { LostPods::Failover });
+        }
         if self.plan.persists_state {
             self.restore_state(number, &limiter);
         }

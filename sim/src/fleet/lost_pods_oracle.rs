@@ -11,6 +11,10 @@ impl World {
         if losses.usable.is_empty() {
             return;
         }
+        let mut running = self.replicas.iter().filter_map(|replica| replica.process.as_ref());
+        if losses.sites.is_some() && running.any(|process| process.limiter.status().declared_gone) {
+            self.oracle.violated(self.at, "a cut heals without restarts", || "a running pod was declared dead".into());
+        }
         let (length, origin) = (self.plan.window(), EPOCH_MS * 1_000 + self.plan.phase);
         let limit = self.plan.quotas[0].amount() as f64;
         let windows = origin.div_ceil(length)..(origin + self.at) / length;

@@ -38,7 +38,7 @@ impl<N: Net> Dns<N> {
         Self { net, host: host.to_owned(), port, family: OnceLock::new() }
     }
 
-    async fn lookup(&self) -> io::Result<Vec<SocketAddr>> {
+    pub(super) async fn lookup(&self) -> io::Result<Vec<SocketAddr>> {
         let result = tokio::time::timeout(LOOKUP_TIMEOUT, self.net.lookup(&self.host)).await;
         let ips = result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))?;
         let addrs = ips.into_iter().map(|ip| SocketAddr::new(ip.to_canonical(), self.port));

@@ -3,12 +3,14 @@
 //!
 //! Discovery only reports results. The roster, which tracks the fleet's membership, decides what follows from them.
 //!
-//! Invariant: an address list is always one complete lookup result, never a partial or merged one.
+//! Invariant: an address list is always one complete lookup result, never a partial one. With several DNS names it is
+//! their union, and the roster also gets each name's own result.
 
 mod dns;
 #[cfg(feature = "kube")]
 pub mod kube;
 mod list;
+mod names;
 mod scripted;
 mod seeds;
 
@@ -29,7 +31,7 @@ pub use self::scripted::Scripted;
 pub use self::seeds::{SeedError, Seeds};
 
 use super::socket::{Net, canonical};
-use crate::ledger::{Directory, Gone, Timestamp};
+use crate::ledger::{Directory, Gone, NameAnswer, Timestamp};
 
 /// Maximum number of addresses used from a lookup or a static list. This is the bound on the number of replicas, |U|,
 /// in docs/internals/algorithm.md section 1.
@@ -80,6 +82,12 @@ pub trait Discovery: fmt::Debug + Send + Sync + 'static {
     /// both an IPv4 and an IPv6 address for each replica must list only one of them.
     #[doc(hidden)]
     fn prefer_family_of(&self, _own: IpAddr) {}
+
+    /// Returns each DNS name's part of the latest result, if there are several names.
+    #[doc(hidden)]
+    fn names(&self) -> Vec<NameAnswer> {
+        Vec::new()
+    }
 }
 
 /// The result of a discovery lookup.

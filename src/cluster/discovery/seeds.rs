@@ -6,8 +6,12 @@ use std::fmt;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 
+use super::names::Names;
 use super::{Discovery, Dns, List, MAX_LISTED, Nowhere};
-use crate::cluster::socket::{Net, canonical};
+use crate::cluster::socket::{Net, UdpNet, canonical};
+
+/// The most DNS names. Each lookup occupies a thread while its name hangs.
+const MAX_NAMES: usize = 16;
 
 /// Where to find the replicas of the fleet.
 #[derive(Clone, Debug)]
@@ -23,7 +27,7 @@ pub enum Seeds {
         /// The UDP port of every replica.
         port: u16,
     },
-    /// A custom [`Discovery`], or [`Scripted`](super::Scripted) in a test.
+    /// Several DNS names from [`Seeds::parse`], a custom [`Discovery`], or [`Scripted`](super::Scripted) in a test.
     By(Arc<dyn Discovery>),
 }
 
@@ -34,7 +38,9 @@ impl PartialEq for Seeds {
             (Self::Alone, Self::Alone) => true,
             (Self::Static(one), Self::Static(other)) => one == other,
             (Self::Name { host, port }, Self::Name { host: other, port: others }) => (host, port) == (other, others),
-            (Self::By(one), Self::By(other)) => Arc::ptr_eq(one, other),
+            (Self::By(one), Self::By(theirs)) => {
+                Arc::ptr_eq(one, theirs) || (self.has_sites() && self.names() == other.names())
+            }
             _ => false,
         }
     }
@@ -44,7 +50,8 @@ impl Eq for Seeds {}
 
 impl Seeds {
     /// Parses `host:port` entries. A single entry with a host name gives [`Seeds::Name`], a list of IP addresses gives
-    /// [`Seeds::Static`], and no entries give [`Seeds::Alone`].
+    /// [`Seeds::Static`], and no entries give [`Seeds::Alone`]. Up to 16 host names, one for each cluster, give
+    /// [`Seeds::By`].
     ///
     /// # Errors
     /// The error names the invalid entry and how to fix it.
@@ -62,12 +69,37 @@ impl Seeds {
         if addrs.len() > MAX_LISTED {
             return Err(SeedError::TooMany(addrs.len()));
         }
+        if addrs.is_empty() && names.len() > 1 {
+            return Self::of_sites(names);
+        }
         match (addrs.is_empty(), names.pop()) {
             (true, None) => Ok(Self::Alone),
             (false, None) => Ok(Self::Static(addrs)),
-            (true, Some((host, port))) if names.is_empty() => Ok(Self::Name { host, port }),
-            (_, Some((host, _))) => Err(SeedError::Mixed(host)),
+            (true, Some((host, port))) => Ok(Self::Name { host, port }),
+            (false, Some((host, _))) => Err(SeedError::Mixed(host)),
         }
+    }
+
+    fn of_sites(mut names: Vec<(String, u16)>) -> Result<Self, SeedError> {
+        if names.len() > MAX_NAMES {
+            return Err(SeedError::TooManyNames(names.len()));
+        }
+        let identity = |(host, port): &(String, u16)| (host.trim_end_matches('.').to_ascii_lowercase(), *port);
+        names.sort_by_key(identity);
+        match names.windows(2).find(|pair| identity(&pair[0]) == identity(&pair[1])) {
+            Some(pair) => Err(SeedError::RepeatedName(pair[1].0.clone())),
+            None => Ok(Self::By(Arc::new(Names::new(&Arc::new(UdpNet), &names)))),
+        }
+    }
+
+    /// Returns whether there are several DNS names.
+    pub(crate) fn has_sites(&self) -> bool {
+        !self.names().is_empty()
+    }
+
+    fn names(&self) -> Vec<(String, u16)> {
+        let Self::By(discovery) = self else { return Vec::new() };
+        discovery.names().iter().filter_map(|answer| parse_name(&answer.name).ok()).collect()
     }
 
     /// Finds this replica's entry in a static list. The entry must have the port of `listen` and an address of this
@@ -94,6 +126,7 @@ impl Seeds {
             Self::Alone => Arc::new(Nowhere),
             Self::Static(addrs) => Arc::new(List::new(addrs.clone())),
             Self::Name { host, port } => Arc::new(Dns::new(Arc::clone(net), host, *port)),
+            Self::By(_) if self.has_sites() => Arc::new(Names::new(net, &self.names())),
             Self::By(discovery) => Arc::clone(discovery),
         }
     }
@@ -120,10 +153,10 @@ pub enum SeedError {
     /// An entry has port 0.
     #[error("the seed {0:?} has port 0. Use the pod's UDP gossip port, 7946 by default")]
     Port(String),
-    /// A DNS name is combined with other entries.
+    /// A DNS name is combined with addresses.
     #[error(
-        "the seed {0:?} is a DNS name, which cannot be combined with other seeds. Use either one headless \
-         Service name or the IP addresses of all pods"
+        "the seed {0:?} is a DNS name, which cannot be combined with IP addresses. Use either one headless \
+         Service name for each cluster or the IP addresses of all pods"
     )]
     Mixed(String),
     /// An address is listed twice.
@@ -147,6 +180,14 @@ pub enum SeedError {
          entry in the seeds"
     )]
     ListenPort,
+    /// A DNS name is listed twice.
+    #[error("the seed {0:?} is listed twice. List one DNS name for each cluster")]
+    RepeatedName(String),
+    /// There are too many DNS names.
+    #[error(
+        "there are {0} DNS names, but at most {MAX_NAMES} are allowed. List one for each cluster, not for each pod"
+    )]
+    TooManyNames(usize),
 }
 
 fn parse_name(entry: &str) -> Result<(String, u16), SeedError> {
@@ -178,6 +219,14 @@ mod tests {
     }
 
     #[test]
+    fn several_names_are_compared_by_name_in_any_order() {
+        let seeds = |names: &[&str]| Seeds::parse(names).unwrap();
+        assert_eq!(seeds(&["east:1", "west:1"]), seeds(&["west:1", " east:1"]));
+        assert_ne!(seeds(&["east:1", "west:1"]), seeds(&["east:1", "west:2"]));
+        assert_eq!(seeds(&["west:1", "east:1"]).to_string(), "the DNS names east:1, west:1");
+    }
+
+    #[test]
     fn own_entry_is_found_by_local_address_and_port() {
         let listed = |seeds: &[&str]| Seeds::parse(seeds).unwrap();
         let own = |seeds: &Seeds, listen: &str| seeds.own(listen.parse().unwrap()).map(|addr| addr.to_string());
@@ -205,7 +254,8 @@ mod tests {
         assert_eq!(error(&["10.0.0.256:7946"]), SeedError::Entry("10.0.0.256:7946".into()));
         assert_eq!(error(&["10.0.0.1:0"]), SeedError::Port("10.0.0.1:0".into()));
         assert_eq!(error(&["quotum:0"]), SeedError::Port("quotum:0".into()));
-        assert_eq!(error(&["a:1", "b:1"]), SeedError::Mixed("b".into()));
+        assert_eq!(error(&["a:1", "b:1", "A.:1"]), SeedError::RepeatedName("A.".into()));
+        assert_eq!(error(&["a:1"; 17]), SeedError::TooManyNames(17));
         assert_eq!(error(&["a:1", "10.0.0.1:1"]), SeedError::Mixed("a".into()));
         let twice = error(&["10.0.0.1:1", "10.0.0.1:1"]);
         assert_eq!(twice, SeedError::Repeated(([10, 0, 0, 1], 1).into()));

@@ -54,6 +54,7 @@ pub(crate) fn full_scrape() -> String {
     telemetry.issuers().set(vec![quotum::telemetry::IssuerState::new("https://issuer.invalid")]);
     telemetry.issuers().rejected("signature");
     telemetry.set_discovery_fallback(true);
+    telemetry.set_sites(vec![Default::default()]);
     telemetry.answered("a", "ok");
     for series in [telemetry.requests().route("m", "a"), telemetry.requests().team("search")] {
         series.count(200);

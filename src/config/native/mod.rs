@@ -357,6 +357,14 @@ impl Check<'_> {
             );
             return None;
         }
+        if seeds.has_sites() {
+            self.reject(
+                &setting,
+                "cannot be combined with several DNS names in gossip.seeds, because the Kubernetes API lists only one \
+                 cluster's pods. Remove this setting",
+            );
+            return None;
+        }
         if let Err(message) = kubernetes::check_selector(&setting.text, "quotum") {
             self.reject(&setting, message);
             return None;

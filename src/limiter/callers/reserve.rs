@@ -13,6 +13,7 @@ use super::refusal::CallerDenied;
 use super::registry::{MAX_LIMITS, Table};
 use super::template::{Accounts, Caller, CallerLimit, CallerQuota};
 use crate::ledger::LongQuota;
+use crate::membership::view::wait_for_peers;
 use crate::protocols::long_windows::{self, Rejection};
 use crate::protocols::short_windows::{Admission, Figures, RejectReason, Request, Ticket, Usage};
 use crate::quota::{Claim, Denied, MAX_OBEYED_DELAY, Obstacle, Quota, Standing, Timestamp};
@@ -259,7 +260,8 @@ impl Caller {
             // Read this under the shard lock. A stopping cluster loop rejects all waiters under that lock, so none is
             // missed.
             let is_driven = self.of.inner.callers.is_driven.load(Ordering::Relaxed);
-            let wait = if waker.is_some() && is_driven { WAIT } else { Duration::ZERO };
+            let wait =
+                if waker.is_some() && is_driven { wait_for_peers(WAIT, fleet.round_trip) } else { Duration::ZERO };
             let admission = shard.accounts.admit(Request { caller, limit, amount, wait }, fleet, now);
             if let (Admission::Queued(ticket), Some(waker)) = (admission, waker) {
                 shard.waiters.park(ticket, waker);

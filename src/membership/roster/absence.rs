@@ -73,6 +73,12 @@ impl Roster {
         }
     }
 
+    /// Treats every known address as listed, so that a replica is absent only if another one has its address.
+    pub(super) fn prove_only_replacement(&mut self, now: Timestamp) {
+        let known = self.members.values().map(|entry| entry.endpoint.addr);
+        self.prove_absence(&known.chain(self.placeholders.keys().copied()).collect(), now);
+    }
+
     /// Declares dead every replica that has been missing from discovery and unheard from for `absent_for`, and stops
     /// waiting for addresses that never replied and are no longer listed.
     pub(super) fn prove_absence(&mut self, addresses: &BTreeSet<SocketAddr>, now: Timestamp) {

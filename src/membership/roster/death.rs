@@ -170,11 +170,13 @@ impl Roster {
         if self.own_gone.is_none_or(|known| gone < known) {
             if self.own_gone.is_none() {
                 self.notes.push(RosterNote::DeclaredGone);
-                if self.lost_pods() == LostPods::Reclaim {
-                    // No notice is sent to a dead replica.
-                    let skipped_since = gone.minus(self.settings.absent_for).minus(MAX_LEAD + EPSILON * 2);
-                    self.silence.reclaimed.add(skipped_since..Timestamp::NEVER);
-                }
+                // No notice is sent to a dead replica.
+                let skipped_since = match self.lost_pods() {
+                    LostPods::Keep => None,
+                    LostPods::Reclaim => Some(gone.minus(self.settings.absent_for).minus(MAX_LEAD + EPSILON * 2)),
+                    LostPods::Failover => Some(Timestamp::ZERO),
+                };
+                skipped_since.into_iter().for_each(|since| self.silence.reclaimed.add(since..Timestamp::NEVER));
             }
             self.own_gone = Some(gone);
             self.changed();

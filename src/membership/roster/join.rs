@@ -22,7 +22,9 @@ impl Roster {
     /// Returns the problems that keep this replica from taking its full share, each with its fix.
     pub fn blocked(&self) -> Vec<Blocked> {
         let mut blocked = Vec::new();
-        if !self.has_looked() {
+        if let Some(awaited) = self.awaited_name() {
+            blocked.extend(self.first.is_none().then_some(awaited));
+        } else if !self.has_looked() {
             blocked.push(Blocked {
                 who: self.endpoint.addr.to_string(),
                 why: "discovery has not yet given an answer that lists this pod, so it cannot join the fleet".into(),
@@ -123,20 +125,26 @@ impl Roster {
         }
         // Use a set, because up to a thousand addresses are looked up in it.
         let addresses = &BTreeSet::from_iter(addresses.iter().copied());
+        let absence_counts = self.reaches_every_site(now);
         if !addresses.contains(&self.endpoint.addr) {
             // To join, this replica needs a discovery response from after it registered. One that lacks its own address
             // may be older and miss other new replicas, so it does not count.
             self.note_once(RosterNote::NotListed);
             if self.settings.directory == Directory::Name && !self.has_looked() {
                 self.record_stale_listing(addresses, now);
-                self.track_absence(addresses, now);
+                if absence_counts {
+                    self.track_absence(addresses, now);
+                }
             }
             return;
         }
-        if addresses.len() == 1 {
+        if addresses.len() == 1 && (absence_counts || self.peers().next().is_none()) {
             self.confirm_membership(now); // Only we are listed, so no peer could confirm our membership.
         } else if confirms {
             self.confirm(now, now);
+        }
+        if self.awaits_name(now) {
+            return self.record_stale_listing(&(addresses - &BTreeSet::from([self.endpoint.addr])), now);
         }
         self.listed = addresses.clone();
         if self.first_lookup.is_none() {
@@ -151,7 +159,9 @@ impl Roster {
         }
         if self.settings.directory == Directory::Name {
             self.dismiss_departed(addresses, now);
-            self.prove_absence(addresses, now);
+            if absence_counts {
+                self.prove_absence(addresses, now);
+            }
         }
     }
 
@@ -303,7 +313,9 @@ impl Roster {
             return;
         }
         let missing: Vec<ReplicaId> = missing.map(|(id, _)| *id).collect();
-        let silent: Vec<SocketAddr> = silent().collect();
+        let replacements = self.replacements_of(&missing, now);
+        let silent: Vec<SocketAddr> = silent().filter(|address| !replacements.contains(address)).collect();
+        replacements.into_iter().for_each(|address| _ = self.dismiss(address, now));
         let earliest = if missing.is_empty() && silent.is_empty() && is_list_complete {
             if self.is_cold_start() {
                 self.floor = running;

@@ -25,6 +25,7 @@ mod report;
 mod send;
 mod settings;
 mod silence;
+mod sites;
 mod snapshot;
 mod sponsor;
 mod watch;
@@ -43,6 +44,10 @@ pub(crate) use self::handoff::{Leaving, Shared};
 pub use self::place::Place;
 pub use self::report::{Blocked, ForgetError, Gone, Proof, RosterNote};
 pub use self::settings::{Directory, FirstWindow, LostPods, MAX_MEMBERS, OnSilence, RosterSettings};
+pub use self::sites::NameAnswer;
+#[cfg(feature = "pod")]
+pub(crate) use self::sites::Site;
+use self::sites::Sites;
 pub(crate) use self::snapshot::Seats;
 pub(crate) use self::snapshot::Snapshot;
 use self::watch::{Silence, Watch};
@@ -115,6 +120,7 @@ pub struct Roster {
     /// Members that left or died before this time are left out of the roster's hash (`digest`).
     digest_cutoff: Timestamp,
     silence: Silence,
+    sites: Sites,
     notes: Vec<RosterNote>,
 }
 
@@ -156,6 +162,7 @@ impl Roster {
             digest: None,
             digest_cutoff: Timestamp::ZERO,
             silence: Silence::default(),
+            sites: Sites::default(),
             notes: Vec::new(),
         }
     }
@@ -322,8 +329,14 @@ impl Roster {
         if !self.learn(message.from, &own.slot, Some(message.floor), now) {
             return false;
         }
+        // A new replica can learn of a cut-off site's pods only from its peers, however old those pods are.
+        let trusts_mentions = !self.sites.all.is_empty() && self.first.is_none() && message.watermark == self.watermark;
         for member in &message.members {
-            self.merge_member(member, now);
+            // A stale mention must not bring back a long-dead replica that was removed from the roster.
+            let may_be_removed = member.id.started() < self.watermark && !self.knows(member.id);
+            if !may_be_removed || (trusts_mentions && member.gone.is_none()) {
+                self.merge_member(member, now);
+            }
         }
         let me = self.me;
         let revision = self.revision;
@@ -467,11 +480,6 @@ impl Roster {
                 self.member_changed(id);
             }
             return true;
-        }
-        // A stale mention must not bring back a long-dead replica that was removed from the roster. A message from the
-        // replica itself shows that it is alive.
-        if !is_sender && id.started() < self.watermark {
-            return false;
         }
         if self.is_full() {
             self.note_once(RosterNote::Full);

@@ -1,5 +1,6 @@
 //! `lost_pods: reclaim`: a majority *skips* silent members when it divides a window, and later declares them dead
-//! (docs/internals/algorithm.md section 19).
+//! (docs/internals/algorithm.md section 19). `failover` also skips with a majority of one site, and declares nobody
+//! dead, because two sites would do that to each other.
 //!
 //! Invariant: a member is skipped only in windows of which it cannot have taken a share if it is dead. A skip is a
 //! lease that every tick renews, so a stalled replica stops skipping.
@@ -26,13 +27,14 @@ impl Roster {
     pub(super) fn reclaim(&mut self, now: Timestamp) {
         let (own_wait, interval) = (self.silence.own_wait(), self.silence.interval);
         let is_running = now.since(self.silence.last_tick) < own_wait && !self.is_declared_gone();
-        let has_quorum = self.lost_pods() == LostPods::Reclaim && is_running && self.has_quorum(now);
+        let has_quorum = self.lost_pods() != LostPods::Keep && is_running && self.has_quorum(now);
         // Links return one by one when a partition heals. The first of them must not make a majority against the rest.
         self.silence.quorum_for = if has_quorum { self.silence.quorum_for + interval } else { Duration::ZERO };
         let may_skip = self.silence.quorum_for >= own_wait;
         // `own_wait` covers the lead time and a heartbeat, so a dead member took no share of a window from now on.
         let lost_after = own_wait + EPSILON * 2;
         let (absent_for, has_joined) = (self.settings.absent_for, self.first.is_some());
+        let declares_dead = self.lost_pods() == LostPods::Reclaim;
         let (mut changed, mut dead) = (Vec::new(), Vec::new());
         for (subject, watch) in self.watches_mut() {
             let is_lost = may_skip && watch.is_unheard_for(own_wait, now) && watch.silence(now) >= lost_after;
@@ -46,7 +48,7 @@ impl Roster {
             if is_lost {
                 // A new replica has no share of earlier windows, but needs their members to find callers' quota.
                 watch.skipped.add(if has_joined { now } else { since }..now.plus(MAX_LEAD + interval * 2));
-                dead.extend((now.since(since) >= absent_for).then_some(subject));
+                dead.extend((declares_dead && now.since(since) >= absent_for).then_some(subject));
             } else if has_joined {
                 watch.skipped_by_peer = None;
             }
@@ -87,9 +89,13 @@ impl Roster {
             // lost its address can be part of no other majority.
             let is_arriving = is_new && now.since(watch.seen.heard) < own_wait;
             let is_absent = is_skipped && entry.is_some_and(|entry| entry.absent_since.is_some());
-            lead -= i64::from(!is_arriving && !is_absent);
+            // With `failover`, a member stops voting when `reclaim` would declare it dead. Otherwise losses add up.
+            let is_long_lost = watch.seen.skipped.is_some_and(|since| now.since(since) > self.settings.absent_for);
+            lead -= i64::from(!is_arriving && !is_absent && !is_long_lost);
         }
-        lead > 0 || reaches_the_rest
+        let leads_site =
+            || self.lost_pods() == LostPods::Failover && self.has_site_majority(|entry| is_reached(&entry));
+        lead > 0 || reaches_the_rest || leads_site()
     }
 
     /// Returns a notice for each replica that is skipped, or was until just now. It arrives with the first frame that
@@ -114,7 +120,9 @@ impl Roster {
 
     /// Returns how many members this replica leaves out of a window.
     pub(crate) fn skipped_in(&self, start: Timestamp) -> u64 {
-        self.watches().filter(|(_, watch)| watch.skipped.contains(start)).count() as u64
+        let members = self.members.values().filter(|entry| entry.gone.is_none_or(|gone| gone > start));
+        let watches = members.map(|entry| &entry.watch).chain(self.unknown_in(start).map(|it| &it.watch));
+        watches.filter(|watch| watch.skipped.contains(start)).count() as u64
     }
 
     /// Returns the peers that are neither gone nor skipped.
@@ -138,7 +146,7 @@ impl Roster {
         };
         if let Some(watch) = watch.filter(|watch| watch.is_unheard_for(self.silence.own_wait(), now)) {
             let dead_in = watch.seen.skipped.map(|since| self.settings.absent_for.saturating_sub(now.since(since)));
-            problem.add_lost_pods(self.lost_pods(), dead_in);
+            problem.add_lost_pods(self.lost_pods(), !self.sites.all.is_empty(), dead_in);
         }
     }
 

@@ -206,16 +206,33 @@ impl Blocked {
     }
 
     /// Extends the description of a silent pod by what `lost_pods` does about it. `dead_in` is set if it is skipped.
-    pub(crate) fn add_lost_pods(&mut self, lost_pods: LostPods, dead_in: Option<Duration>) {
+    pub(crate) fn add_lost_pods(&mut self, lost_pods: LostPods, has_sites: bool, dead_in: Option<Duration>) {
         let Some(dead_in) = dead_in else {
             let advice = match lost_pods {
+                LostPods::Keep if has_sites => {
+                    "to use a lost site's share automatically, set gossip.lost_pods: failover"
+                }
+                LostPods::Failover if has_sites => {
+                    "its share is taken over while most pods of this site reach each other"
+                }
                 LostPods::Keep => "to use a lost pod's share automatically, set gossip.lost_pods: reclaim",
-                LostPods::Reclaim => "its share is reclaimed only while most pods reach each other, and none hears it",
+                LostPods::Reclaim | LostPods::Failover => {
+                    "its share is reclaimed only while most pods reach each other, and none hears it"
+                }
             };
             self.resolve = format!("{advice}. Otherwise, {}", self.resolve);
             return;
         };
         self.why = format!("{}, so the other pods have reclaimed its share", self.why.trim_end_matches(UNAVAILABLE));
+        if lost_pods == LostPods::Failover {
+            self.resolve = format!(
+                "if the pod is still serving, allow UDP between the pods, because it exceeds the rate limits by what it \
+                 admits. It keeps its share of budgets, long windows and slots. If you are sure that it is dead, run: \
+                 quotum forget {}",
+                self.who
+            );
+            return;
+        }
         self.resolve = format!(
             "if the pod is still serving, allow UDP between the pods, because it exceeds the limits by what it admits. \
              If it is dead, no action is needed: its share of rate limits is used in new windows, and its share of \

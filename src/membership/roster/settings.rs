@@ -38,6 +38,9 @@ pub enum LostPods {
     /// A majority of the pods uses the share after a few seconds, and declares the pod dead after `absent_for`. If the
     /// pod is only cut off, the limit is exceeded by what it spends of its own share.
     Reclaim,
+    /// Like `Reclaim`, but the pod is never declared dead for its silence. With several DNS names, a majority of one
+    /// site is enough. If sites are only cut off from each other, each of them can use the whole of a rate limit.
+    Failover,
 }
 
 /// Whether replicas take a share of the window that is already in progress when the whole fleet starts.

@@ -37,7 +37,9 @@ impl Roster {
         // promise would only rule out the running window. A replica that holds a share must stay counted.
         let is_waiting = self.first.is_none() && self.held_from.is_none() && !self.retired;
         let is_late = is_waiting && now.since(self.started) >= MAX_LEAD;
-        if is_late && self.members.values().any(|entry| entry.ack > Some(self.started)) {
+        // One that has only just found another site is about to join, and its promise could reach that site too late.
+        let is_familiar = |entry: &Entry| self.sites.all.is_empty() || now.since(entry.awaited_since) >= MAX_LEAD;
+        if is_late && self.members.values().any(|entry| entry.ack > Some(self.started) && is_familiar(entry)) {
             self.min_first = self.min_first.max(now.plus(MAX_LEAD + OWN_WAIT / 3));
             messages.push((Target::Everyone, SilenceMessage::Waiting(self.min_first)));
         }
@@ -47,7 +49,7 @@ impl Roster {
     /// Asks the next peer in turn about the members that this replica does not hear, if the reply could matter.
     fn query(&self) -> Option<(Target, SilenceMessage)> {
         let may_give_up = self.first.is_none() && self.settings.on_silence == OnSilence::FairShare;
-        if self.silence.lost_pods != LostPods::Reclaim && !may_give_up {
+        if self.silence.lost_pods == LostPods::Keep && !may_give_up {
             return None;
         }
         let is_quiet = |watch: &Watch| watch.unheard >= self.silence.ask_after();
@@ -161,8 +163,7 @@ impl Roster {
         let is_suspect = |entry: &Entry| entry.gone.is_none() && (self.is_quiet(entry) || entry.absent_since.is_some());
         if self.settings.directory == Directory::Static && self.members.values().any(is_suspect) {
             // A replica that the list omits does not fence itself, so that is no sign of death here.
-            let known = self.members.values().map(|entry| entry.endpoint.addr);
-            self.prove_absence(&known.chain(self.placeholders.keys().copied()).collect(), now);
+            self.prove_only_replacement(now);
         }
     }
 
@@ -182,7 +183,7 @@ impl Roster {
         self.silence.written_off.iter().copied().filter(|_| self.silence.ticks.is_multiple_of(10))
     }
 
-    fn has_known(&self, address: SocketAddr) -> bool {
+    pub(super) fn has_known(&self, address: SocketAddr) -> bool {
         self.members.values().any(|entry| entry.endpoint.addr == address)
     }
 

@@ -8,6 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::handoff::{Assignment, HOLDERS, Leaving, Shared, rendezvous_score, share};
 use super::watch::{Periods, Watch};
@@ -38,6 +39,8 @@ pub(crate) struct Snapshot {
     /// assumes that at least one more replica ranks ahead of it when it computes its share of a caller's limit.
     ranked_from: Timestamp,
     peers: Vec<Peer>,
+    /// The longest network round trip to a reachable peer.
+    pub(crate) round_trip: Duration,
     /// Whether this replica currently takes shares: its own, and those that leaving replicas handed over to it.
     allocates: bool,
     /// What this replica needs to take over departed replicas' shares of per-caller limits: for each of them, the
@@ -272,6 +275,7 @@ impl Roster {
             formerly_given_up: self.formerly_given_up.clone(),
             ranked_from: self.ranked_from,
             peers: peers.collect(),
+            round_trip: Duration::ZERO,
             allocates: takes,
             seats: Arc::default(),
             leaving: None,
@@ -356,6 +360,7 @@ impl Snapshot {
             formerly_given_up: Vec::new(),
             ranked_from: Timestamp::ZERO,
             peers: peers.collect(),
+            round_trip: Duration::ZERO,
             allocates: true,
             seats: Arc::default(),
             leaving: None,

@@ -32,6 +32,14 @@ function lastHeard({ staleness_ms: ms }) {
   return ms < 1000 ? "just now" : `${duration(ms)} ago`;
 }
 
+const siteHeading = ({ name, summary, problem }) =>
+  element("p", { class: "site" }, element("strong", {}, name), " ", element("span", { class: problem ? "small wrong" : "small soft" }, summary));
+
+function podTable(key, all) {
+  const [rows, more] = shortened(key, all, 8);
+  return all.length ? [table("", ["Pod", "State", "Address", "Last heard", "Uptime", "Clock offset", "Deployment limits"], rows), more] : [];
+}
+
 function showPods(status) {
   $("pods-section").hidden = !status.addr;
   const live = livePeers(status), differing = differences(status);
@@ -41,8 +49,14 @@ function showPods(status) {
   const rank = (peer) => (peer.gone_from_unix_ms !== null ? 3 : !peer.reachable ? 0 : differing.has(peer.replica) ? 1 : 2);
   const peers = [...live, ...gone].sort((a, b) => rank(a) - rank(b) || a.node.localeCompare(b.node, "en", { numeric: true }));
   const own = [[status.node, " ", tag("this pod")], ownState(status), status.addr, "", duration(status.now_unix_ms - status.started_unix_ms), "", ""];
-  const [rows, more] = shortened("pods", [own, ...peers.map((peer) => peerRow(status, peer, differing.get(peer.replica)))], 8);
-  update("pods", table("", ["Pod", "State", "Address", "Last heard", "Uptime", "Clock offset", "Deployment limits"], rows), more);
+  const pods = [{ addr: status.addr, row: own }, ...peers.map((peer) => ({ addr: peer.addr, row: peerRow(status, peer, differing.get(peer.replica)) }))];
+  const sites = status.sites ?? [];
+  const rowsOf = (site) => pods.filter(({ addr }) => sites.find((it) => it.addresses.includes(addr)) === site).map(({ row }) => row);
+  const others = rowsOf(undefined);
+  update("pods",
+    ...sites.flatMap((site) => [siteHeading(site), ...podTable(site.name, rowsOf(site))]),
+    sites.length > 0 && others.length > 0 && siteHeading({ name: "Other pods", summary: "not listed under any name" }),
+    ...podTable("pods", others));
   const unreachable = live.filter((peer) => !peer.reachable).length;
   const reclaimed = status.reclaimed.length ? `, ${plural(status.reclaimed.length, "share")} reclaimed` : "";
   update("pods-summary", `${grouped(live.length + 1)} in the fleet${unreachable ? `, ${grouped(unreachable)} unreachable` : ""}${reclaimed}, as seen from here`);

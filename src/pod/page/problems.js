@@ -7,6 +7,7 @@ function problems(status) {
   const linesOf = (text) => text?.split("\n") ?? [];
   if (status.declared_gone) all.push(["This pod was declared dead and gets no share of the limits.", "Restart it."]);
   for (const other of status.duplicate_node) all.push([`Replica ${other} is also named ${status.node}.`, "Give each pod a unique name."]);
+  for (const { problem } of status.sites ?? []) if (problem) all.push([`${problem.why}.`, capitalized(problem.resolve)]);
   const isRepeated = ({ who }) => status.reclaimed.includes(who) && status.silent.some((other) => other.who === who);
   for (const { who, why, resolve } of [...status.blocked.filter((block) => !isRepeated(block)), ...status.silent])
     all.push([why.startsWith(nameOf(who)) ? `${why}.` : `${nameOf(who)}: ${why}.`, capitalized(resolve)]);

@@ -171,8 +171,8 @@ impl PeerState {
 
     /// Returns whether a rights request may be sent to the peer now, and if so records it. Retries (`again`) have a
     /// shorter minimum interval.
-    pub(super) fn try_request(&mut self, again: bool, now: Timestamp) -> bool {
-        let pause = if again { MIN_RETRY_INTERVAL } else { REQUEST_LOST_AFTER };
+    pub(super) fn try_request(&mut self, again: bool, round_trip: Duration, now: Timestamp) -> bool {
+        let pause = if again { MIN_RETRY_INTERVAL } else { REQUEST_LOST_AFTER.max(2 * round_trip) };
         let is_due = self.requested_at.is_none_or(|at| now.since(at) >= pause);
         if is_due {
             self.requested_at = Some(now);
@@ -521,7 +521,9 @@ mod tests {
     fn rights_request_retries_are_throttled() {
         let mut account = Account::new(false);
         let index = account.index_of(ReplicaId::from_bits(1));
-        let mut ask = |again, ms: u64| account.others[index].try_request(again, Timestamp::from_unix_ms(1_000 + ms));
+        let mut ask = |again, ms: u64| {
+            account.others[index].try_request(again, Duration::ZERO, Timestamp::from_unix_ms(1_000 + ms))
+        };
         assert_eq!(
             [(false, 0), (false, 1), (true, 1), (true, 5), (true, 6)].map(|(again, ms)| ask(again, ms)),
             [true, false, false, true, false]

@@ -282,3 +282,16 @@ fn pod_that_sends_undecodable_frames_is_not_reclaimed() {
     pods.run(10);
     assert_eq!(pods.next_shares(), LIMIT);
 }
+
+#[test]
+fn failover_in_one_cluster_recovers_rate_limits_but_not_daily_limits() {
+    let mut pods = Pods::new(LostPods::Failover, short(), 3);
+    pods.define(daily());
+    pods.cut_off(2);
+    pods.run(45);
+    assert_eq!(pods.next_shares(), LIMIT + LIMIT / 3);
+    assert_eq!((pods.spend_as(0, daily(), 1), pods.spend_as(2, daily(), 1)), (20, 10));
+    pods.fleet.cut.clear();
+    pods.run(5);
+    assert_eq!((pods.next_shares(), pods.spend_as(2, daily(), 2)), (LIMIT, 30));
+}

@@ -8,6 +8,7 @@ mod joining;
 mod leaving;
 mod lost_pods;
 mod rollout;
+mod sites;
 
 use quotum::Quota;
 use quotum::ledger::RosterSettings;

@@ -2,11 +2,12 @@
 
 use std::net::SocketAddr;
 
-use quotum::ledger::Directory;
+use quotum::ledger::{Directory, NameAnswer};
 
 use crate::canary::Canary;
 use crate::fleet::queue::Event;
 use crate::fleet::world::World;
+use crate::lost_pods::RemoteName;
 use crate::rng::Rng;
 
 impl World {
@@ -19,7 +20,7 @@ impl World {
             return self.lookup_in_cluster(replica);
         }
         let own = self.replicas[replica].addr;
-        let addresses = self.lookup_result(replica);
+        let addresses = self.look_up_names(replica).unwrap_or_else(|| self.lookup_result(replica));
         self.with(replica, |ledger, now| ledger.handle_listing(&addresses, now));
         if self.replicas[replica].behind_ms != 0 && addresses.contains(&own) {
             self.replicas[replica].behind_ms = 0;
@@ -28,6 +29,30 @@ impl World {
         self.flush(replica);
         let pause = if self.replicas[replica].born + 2_000_000 > self.at { 100_000 } else { 1_000_000 };
         self.queue.push(self.at + pause, Event::Lookup { replica });
+    }
+
+    /// In a fleet with sites, gives a replica each name's answer, and returns their union.
+    fn look_up_names(&mut self, replica: usize) -> Option<Vec<SocketAddr>> {
+        let sites = self.plan.losses.sites.as_ref()?;
+        let own = sites.of_slot[self.replicas[replica].slot];
+        let answer = |site: usize| {
+            let is_hidden = (site == 0) != (own == 0) && sites.outage.contains(&self.at);
+            let mut listed = match if is_hidden { sites.remote_name } else { RemoteName::Current } {
+                RemoteName::Current => self.registry.as_of(self.at),
+                RemoteName::Empty => Vec::new(),
+                RemoteName::Frozen => self.registry.as_of(sites.outage.start),
+            };
+            listed.retain(|addr| super::slot_of(*addr).is_some_and(|slot| sites.of_slot[slot] == site));
+            NameAnswer { name: site.to_string(), listed, error: None }
+        };
+        let answers: Vec<NameAnswer> = (0..=*sites.of_slot.iter().max()?).map(answer).collect();
+        let is_new = self.replicas[replica].born == self.at;
+        match self.options.canary {
+            Some(Canary::NamesMerged) if !is_new => self.with(replica, |it, now| it.handle_names(Vec::new(), now)),
+            Some(Canary::EmptyNameTrusted) if is_new => {}
+            _ => self.with(replica, |ledger, now| ledger.handle_names(answers.clone(), now)),
+        }
+        Some(answers.into_iter().flat_map(|answer| answer.listed).collect())
     }
 
     /// Returns the addresses that a replica's lookup finds at this time.

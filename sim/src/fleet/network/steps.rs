@@ -38,7 +38,9 @@ impl World {
         if self.links.replay > 0.0 {
             self.remember(&datagram);
         }
-        let delay = self.delay();
+        let crossed =
+            self.plan.losses.sites.as_ref().filter(|it| it.of_slot[datagram.from_slot] != it.of_slot[to_slot]);
+        let delay = crossed.map_or(0, |sites| sites.delay) + self.delay();
         if delay > MAX_DELAY {
             self.disturb_link(datagram.from_slot, to_slot, self.at + delay);
         }

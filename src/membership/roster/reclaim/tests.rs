@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use super::*;
-use crate::membership::roster::{Directory, RosterSettings, Shared};
+use crate::membership::roster::{Directory, NameAnswer, RosterSettings, Shared};
 use crate::message::{Contact, Endpoint};
 use crate::quota::{CallerId, Key, LimitId, Quota, mix};
 
@@ -36,6 +36,7 @@ struct Worst {
 }
 
 impl World {
+    /// With `failover`, the pods form sites of two.
     fn joined(settings: &[LostPods]) -> Self {
         let now = Timestamp::from_unix_ms(1_000_000);
         let list: Vec<SocketAddr> = (0..settings.len()).map(|pod| ([127, 0, 0, 1], 1 + pod as u16).into()).collect();
@@ -44,6 +45,10 @@ impl World {
             let settings = RosterSettings { directory: Directory::Static, ..RosterSettings::default() };
             let mut roster = Roster::new(ReplicaId::new(now, addr.port().into()), endpoint, settings, now);
             roster.set_lost_pods(*lost_pods);
+            if *lost_pods == LostPods::Failover {
+                let site = |pods: &[SocketAddr]| NameAnswer { name: String::new(), listed: pods.to_vec(), error: None };
+                roster.handle_names(list.chunks(2).map(site).collect(), now);
+            }
             roster.handle_listing(&list, now);
             roster
         };
@@ -97,7 +102,11 @@ impl World {
         let shares: Vec<u64> =
             self.rosters.iter_mut().map(|it| it.freeze(&key, window, now).unwrap().share(LIMIT)).collect();
         for (roster, share) in self.rosters.iter().zip(&shares) {
-            let divisor = if roster.lost_pods() == LostPods::Keep { pods } else { pods / 2 + 1 };
+            let divisor = match roster.lost_pods() {
+                LostPods::Keep => pods,
+                LostPods::Reclaim => pods / 2 + 1,
+                LostPods::Failover => 1,
+            };
             assert!((LIMIT / pods..=LIMIT / divisor).contains(share), "{shares:?}");
         }
         worst.deployment = worst.deployment.max(percent(&shares));
@@ -106,7 +115,8 @@ impl World {
             for caller in (0..CALLERS).map(|number| CallerId::from_bits(mix(number).into())) {
                 let shares: Vec<u64> =
                     snapshots.iter().map(|it| it.share(Shared { caller, start, amount: LIMIT })).collect();
-                assert!(shares.iter().all(|share| *share <= LIMIT / 2), "{shares:?}");
+                let may_be_alone = self.rosters[0].lost_pods() == LostPods::Failover;
+                assert!(may_be_alone || shares.iter().all(|share| *share <= LIMIT / 2), "{shares:?}");
                 worst.caller = worst.caller.max(percent(&shares));
             }
         }
@@ -160,6 +170,13 @@ fn two_pods_never_exceed_a_limit() {
 fn pods_with_keep_take_their_usual_share() {
     let mixed = [LostPods::Reclaim, LostPods::Keep, LostPods::Keep];
     assert_eq!(search(&mixed, one_way_links, 1), Worst { deployment: 116, caller: 150 });
+}
+
+#[test]
+fn two_sites_with_failover_use_at_most_two_limits() {
+    assert_eq!(search(&[LostPods::Failover; 3], partitions, 2), Worst { deployment: 200, caller: 200 });
+    assert_eq!(search(&[LostPods::Failover; 3], one_way_links, 1), Worst { deployment: 200, caller: 200 });
+    assert_eq!(search(&[LostPods::Failover; 4], partitions, 1), Worst { deployment: 200, caller: 200 });
 }
 
 #[test]

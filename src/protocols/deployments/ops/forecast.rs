@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use crate::membership::Fleet;
+use crate::membership::view::wait_for_peers;
 use crate::protocols::deployments::Deployments;
 use crate::protocols::deployments::queue::{AdmissionRequest, WaitPolicy};
 use crate::protocols::deployments::tuning::{
@@ -43,7 +44,8 @@ impl Deployments {
         }
         let peers = self.reachable(fleet, now);
         let slowest = peers.iter().filter_map(|(_, id)| fleet.peers.get(*id)).map(|peer| peer.rtt_ms).max();
-        Duration::from_millis(4 * slowest.unwrap_or(0)).clamp(MIN_TRANSFER_WAIT, MAX_TRANSFER_WAIT)
+        let least = Duration::from_millis(4 * slowest.unwrap_or(0)).clamp(MIN_TRANSFER_WAIT, MAX_TRANSFER_WAIT);
+        wait_for_peers(least, fleet.slowest_link(now)).min(request.wait)
     }
 
     /// Estimates how much of a quota will be available on this replica within a request's maximum wait. `ahead` is the

@@ -1,6 +1,6 @@
 //! Reserving, settling and reading an account.
 
-use super::{Figures, LongWindowState, MAX_WAIT, Outcome, Request, Urgency};
+use super::{Figures, LongWindowState, Outcome, Request, Urgency};
 use crate::protocols::long_windows::key::{AccountKey, Period};
 use crate::protocols::long_windows::open::{Purpose, Rejection, Ticket, Waiter};
 use crate::protocols::long_windows::rule::clamp;
@@ -63,9 +63,10 @@ impl LongWindowState {
         }
         let ticket = self.next_id();
         let purpose = if may_wait { Purpose::Reserve(ticket) } else { Purpose::Prefetch };
+        let until = self.now.plus(self.max_wait());
         let waiters = &mut self.open.entry(key).or_default().waiters;
         waiters.retain(|waiter| may_wait || waiter.purpose != Purpose::Prefetch);
-        waiters.push(Waiter { purpose, limit, cost, until: self.now.plus(MAX_WAIT) });
+        waiters.push(Waiter { purpose, limit, cost, until });
         self.service(key);
         match may_wait {
             true => Outcome::Queued(ticket),
@@ -93,7 +94,8 @@ impl LongWindowState {
         let unused = reserved - used;
         if self.members.is_healthy && i128::from(unused) > self.used(&key) {
             // An operator's reset may have refunded the reservation already, or this pod may lack a peer's latest row.
-            let waiter = Waiter { purpose: Purpose::Settle, limit, cost: unused, until: self.now.plus(MAX_WAIT) };
+            let waiter =
+                Waiter { purpose: Purpose::Settle, limit, cost: unused, until: self.now.plus(self.max_wait()) };
             self.open.entry(key).or_default().waiters.push(waiter);
         } else {
             self.refund_unused(key, limit, unused);
@@ -134,7 +136,7 @@ impl LongWindowState {
     /// Refunds usage that any pod may have charged. It never refunds more than the account has used.
     pub(crate) fn give_back(&mut self, key: AccountKey, limit: u64, amount: u64, now: Timestamp) {
         self.advance(now);
-        let until = self.now.plus(MAX_WAIT);
+        let until = self.now.plus(self.max_wait());
         let waiter = Waiter { purpose: Purpose::Refund, limit, cost: amount.min(MAX_AMOUNT), until };
         self.open.entry(key).or_default().waiters.push(waiter);
         self.service(key);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Barrier, LongWindowState, MAX_WAIT, Urgency};
+use super::{Barrier, LongWindowState, Urgency};
 use crate::protocols::long_windows::key::{PodId, fold};
 use crate::protocols::long_windows::members::Peer;
 use crate::protocols::long_windows::open::{Rejection, Ticket};
@@ -48,7 +48,7 @@ impl LongWindowState {
         while let Some(barrier) = self.barriers.front().copied() {
             let decision = match self.is_copied(&barrier) {
                 true if self.is_logged(&barrier) => Ok(()),
-                false if self.now.since(barrier.since) >= MAX_WAIT => Err(Rejection::Unavailable),
+                false if self.now.since(barrier.since) >= self.max_wait() => Err(Rejection::Unavailable),
                 _ => return,
             };
             self.barriers.pop_front();
@@ -67,7 +67,7 @@ impl LongWindowState {
 
     pub(super) fn barrier_deadline(&self) -> Option<Timestamp> {
         let first = self.barriers.front()?;
-        let resend = self.resend_time(first).min(first.since.plus(MAX_WAIT));
+        let resend = self.resend_time(first).min(first.since.plus(self.max_wait()));
         Some(if self.is_copied(first) { first.since.plus(MAX_LOG_WAIT) } else { resend })
     }
 

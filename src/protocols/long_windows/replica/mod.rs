@@ -25,9 +25,10 @@ use super::rule::{Own, Row, Rows};
 use super::share::{Share, StoredShare};
 use super::stream::Stream;
 use super::table::Table;
+use crate::membership::view::wait_for_peers;
 use crate::quota::{SteadyClock, Timestamp};
 
-/// How long a request waits for peers. It exceeds the 0.6 s after which a silent peer counts as unreachable.
+/// How long a request waits for nearby peers. It exceeds the 0.6 s after which a silent one counts as unreachable.
 const MAX_WAIT: Duration = Duration::from_secs(1);
 
 /// How long to wait for a reply before the first retry, in addition to two round trips.
@@ -274,6 +275,10 @@ impl LongWindowState {
     const fn next_id(&mut self) -> u64 {
         self.last_id += 1;
         self.last_id
+    }
+
+    fn max_wait(&self) -> Duration {
+        wait_for_peers(MAX_WAIT, self.members.view.round_trip)
     }
 
     fn retry_delay(&self) -> Duration {

@@ -551,7 +551,7 @@ fn request_rights(
     let primary = fleet.primary(name.caller, name.start);
     if primary != fleet.me() {
         let index = account.index_of(primary);
-        if account.others[index].try_request(again, now) {
+        if account.others[index].try_request(again, fleet.round_trip, now) {
             say.push((index, CallerOp::Ask { need, want }));
         }
         return true;
@@ -576,7 +576,7 @@ fn request_rights(
     for (index, other) in account.others.iter_mut().enumerate() {
         if other.may_hold_rights && fleet.is_reachable(other.id) && (other.has_its_share() || !shares_first) {
             waits = true;
-            if other.try_request(again, now) {
+            if other.try_request(again, fleet.round_trip, now) {
                 say.push((index, CallerOp::Recall));
             }
         }

@@ -1,0 +1,100 @@
+//! `quotum forget`: declares one pod dead, or all that are unreachable.
+
+use anyhow::Context;
+use axum::http::Method;
+use quotum::pod::terminal;
+use quotum::telemetry::{Peer, PodStatus};
+use serde_json::{Value, json};
+
+use crate::admin::request;
+use crate::print;
+
+/// A pod that was heard or started within this time is taken to be running.
+const RUNNING_MS: u64 = 5_000;
+
+/// Forgets `target`, or without one every unreachable pod.
+pub(crate) async fn run(target: Option<&str>, admin: &str) -> anyhow::Result<()> {
+    if let Some(target) = target {
+        return Ok(print(format_args!("{} was declared dead", terminal::line(&forget(target, admin).await?)))?);
+    }
+    let status: PodStatus = serde_json::from_slice(&request(admin, Method::GET, "/status", String::new()).await?)
+        .with_context(|| format!("{admin} did not return a quotum status. Check that --admin is a pod's admin port"))?;
+    anyhow::ensure!(!status.declared_gone, "this pod has been declared dead itself. Restart it");
+    let pods = unreachable(&status);
+    if pods.is_empty() {
+        print(format_args!("No pod is unreachable."))?;
+    }
+    for Unreachable { target, name, sign_of_life } in pods {
+        let outcome = match sign_of_life {
+            Some(sign) => format!("was kept, because {sign}"),
+            None => forget(target, admin).await.map(|_| "was declared dead".to_owned())?,
+        };
+        print(format_args!("{} {outcome}", terminal::line(&name)))?;
+    }
+    Ok(())
+}
+
+/// Returns the id or address that was forgotten.
+async fn forget(target: &str, admin: &str) -> anyhow::Result<String> {
+    let response = request(admin, Method::POST, "/forget", json!({"replica": target}).to_string()).await?;
+    let response: Value = serde_json::from_slice(&response).unwrap_or_default();
+    Ok(response["forgotten"].as_str().unwrap_or(target).to_owned())
+}
+
+struct Unreachable<'a> {
+    /// The replica id, or a listed address that has never answered.
+    target: &'a str,
+    name: String,
+    sign_of_life: Option<&'static str>,
+}
+
+fn unreachable(status: &PodStatus) -> Vec<Unreachable<'_>> {
+    let age = |started: u64| status.now_unix_ms.saturating_sub(started.max(status.started_unix_ms));
+    let sign_of_life = |target: &str, silent_ms: u64| {
+        let mut problems = status.silent.iter().chain(&status.blocked).filter(|problem| problem.who == target);
+        match problems.any(|problem| problem.why.contains("arrives but is dropped")) {
+            true => Some("it is running, and its gossip is dropped. See `quotum status`"),
+            false => (silent_ms < RUNNING_MS).then_some("it has been silent for less than 5 s"),
+        }
+    };
+    let peers = status.peers.iter().filter(|peer| !peer.reachable && peer.gone_from_unix_ms.is_none());
+    let peers = peers.map(|Peer { replica, node, staleness_ms, started_unix_ms, .. }| Unreachable {
+        target: replica,
+        name: format!("{node} ({replica})"),
+        sign_of_life: sign_of_life(replica, staleness_ms.unwrap_or(age(*started_unix_ms))),
+    });
+    let addresses = status.blocked.iter().filter(|problem| problem.why.contains("no replica has ever answered"));
+    let addresses = addresses.map(|problem| Unreachable {
+        target: &problem.who,
+        name: problem.who.clone(),
+        sign_of_life: sign_of_life(&problem.who, age(0)),
+    });
+    // Forgetting a replica can end the wait for its address too, so addresses come first.
+    addresses.chain(peers).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_pods_without_a_sign_of_life_are_forgotten() {
+        let status = json!({
+            "now_unix_ms": 60_000,
+            "peers": [
+                {"replica": "reachable", "reachable": true},
+                {"replica": "left", "gone_from_unix_ms": 1},
+                {"replica": "lost", "staleness_ms": 9_000},
+                {"replica": "never heard"},
+                {"replica": "starting", "started_unix_ms": 59_000},
+                {"replica": "one way", "staleness_ms": 100},
+                {"replica": "other key", "staleness_ms": 9_000},
+            ],
+            "silent": [{"who": "other key", "why": "Gossip from that address arrives but is dropped"}],
+            "blocked": [{"who": "10.0.0.1:1", "why": "no replica has ever answered there"}, {"who": "10.0.0.2:1"}],
+        });
+        let status = serde_json::from_value(status).unwrap();
+        let forgotten = unreachable(&status).into_iter().filter(|pod| pod.sign_of_life.is_none());
+        assert_eq!(Vec::from_iter(forgotten.map(|pod| pod.target)), ["10.0.0.1:1", "lost", "never heard"]);
+    }
+}

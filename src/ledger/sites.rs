@@ -1,0 +1,48 @@
+//! The state of each site, for operators of a fleet with several DNS names.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use super::Ledger;
+use crate::membership::roster::{NameAnswer, Site};
+use crate::quota::Timestamp;
+
+pub(crate) struct SiteStatus {
+    pub(crate) answer: NameAnswer,
+    pub(crate) addresses: Vec<SocketAddr>,
+    /// The names of the site's reachable pods, including this one.
+    pub(crate) reachable: Vec<String>,
+    /// The names of its other members.
+    pub(crate) unreachable: Vec<String>,
+    /// Whether this pod uses the rate limit shares of all of those.
+    pub(crate) is_reclaimed: bool,
+    /// How many unreachable members no name has listed to this pod. They may belong to any site.
+    pub(crate) unplaced: usize,
+    /// The round trip to its nearest reachable peer.
+    pub(crate) round_trip: Option<Duration>,
+}
+
+impl Ledger {
+    /// Returns the sites, or nothing unless there are several names.
+    pub(crate) fn sites(&self, now: Timestamp) -> Vec<SiteStatus> {
+        let (fleet, sharing) = (&self.fleet, Vec::from_iter(self.fleet.roster.sharing_peers()));
+        let is_placed = |address| fleet.roster.sites().iter().any(|site| site.addresses.contains(address));
+        let unplaced =
+            fleet.roster.peers().filter(|(id, it)| !fleet.is_reachable(*id, now) && !is_placed(&it.addr)).count();
+        let status = |Site { answer, addresses }: &Site| {
+            let members = fleet.roster.peers().filter(|(_, endpoint)| addresses.contains(&endpoint.addr));
+            let (reached, silent): (Vec<_>, Vec<_>) = members.partition(|(id, _)| fleet.is_reachable(*id, now));
+            let own = Some(fleet.roster.endpoint()).filter(|own| addresses.contains(&own.addr));
+            SiteStatus {
+                answer: answer.clone(),
+                addresses: addresses.iter().copied().collect(),
+                reachable: reached.iter().map(|(_, it)| *it).chain(own).map(|it| it.node.to_string()).collect(),
+                unreachable: silent.iter().map(|(_, it)| it.node.to_string()).collect(),
+                is_reclaimed: silent.iter().all(|(id, _)| !sharing.contains(id)),
+                unplaced,
+                round_trip: reached.iter().filter_map(|(id, _)| fleet.peers.get(*id)?.network_round_trip).min(),
+            }
+        };
+        fleet.roster.sites().iter().map(status).collect()
+    }
+}

@@ -1,0 +1,125 @@
+//! Fleets with several DNS names, one for each *site* (docs/internals/algorithm.md section 21).
+//!
+//! Across a broken link, a site's name may fail, be empty or be stale, while that site's pods run on and see themselves
+//! listed. Invariant: such an answer never counts as evidence that a pod has ended.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+
+use super::report::Blocked;
+use super::settings::OnSilence;
+use super::{Entry, Roster};
+use crate::message::ReplicaId;
+use crate::quota::Timestamp;
+
+/// The result of looking up one of several DNS names.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct NameAnswer {
+    /// The seed, as `host:port`.
+    pub name: String,
+    pub listed: Vec<SocketAddr>,
+    /// Why the lookup failed, if it did.
+    pub error: Option<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Site {
+    pub(crate) answer: NameAnswer,
+    /// The listed addresses, and those of live members that this name listed last.
+    pub(crate) addresses: BTreeSet<SocketAddr>,
+}
+
+/// The roster's state about sites. It is empty unless there are several names.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct Sites {
+    pub(super) all: Vec<Site>,
+    /// The latest answer that listed this replica.
+    own: Vec<SocketAddr>,
+}
+
+impl Roster {
+    /// Handles each name's answer, always in the same order. Pass their union to [`Roster::handle_listing`] next.
+    #[doc(hidden)]
+    pub fn handle_names(&mut self, answers: Vec<NameAnswer>, now: Timestamp) {
+        // If names overlap, the widest one decides, so that a part of a site never counts as a site.
+        let own = answers.iter().filter(|it| it.listed.contains(&self.endpoint.addr)).max_by_key(|it| it.listed.len());
+        if let Some(own) = own {
+            self.sites.own.clone_from(&own.listed);
+        }
+        let listed: BTreeSet<SocketAddr> = answers.iter().flat_map(|it| it.listed.iter().copied()).collect();
+        let live = self.peers().map(|(_, endpoint)| endpoint.addr).chain([self.endpoint.addr]);
+        let unlisted: BTreeSet<SocketAddr> = live.filter(|address| !listed.contains(address)).collect();
+        let mut earlier = std::mem::take(&mut self.sites.all).into_iter();
+        for answer in answers {
+            let mut addresses = earlier.next().map(|site| &site.addresses & &unlisted).unwrap_or_default();
+            addresses.extend(&answer.listed);
+            self.sites.all.push(Site { answer, addresses });
+        }
+        if !self.reaches_every_site(now) {
+            self.prove_only_replacement(now);
+        }
+    }
+
+    #[cfg(feature = "pod")]
+    pub(crate) fn sites(&self) -> &[Site] {
+        &self.sites.all
+    }
+
+    /// Returns whether every name lists this replica or one that replies to it. Only then does being unlisted count.
+    pub(super) fn reaches_every_site(&self, now: Timestamp) -> bool {
+        self.silent_sites(now).next().is_none()
+    }
+
+    fn silent_sites(&self, now: Timestamp) -> impl Iterator<Item = &Site> {
+        let replies = move |entry: &Entry| now.since(entry.echo) < self.silence.own_wait();
+        self.sites.all.iter().filter(move |site| !site.answer.listed.iter().any(|it| self.reaches(*it, replies)))
+    }
+
+    /// Returns one unknown address of a silent site for each of the silent `members` that is no longer listed. A
+    /// rollout there has replaced the one with the other, and counting both would shrink this site's shares.
+    pub(super) fn replacements_of(&self, members: &[ReplicaId], now: Timestamp) -> Vec<SocketAddr> {
+        let unlisted = members.iter().filter_map(|id| self.address_of(*id)).filter(|it| !self.listed.contains(it));
+        let listed = self.silent_sites(now).flat_map(|site| site.answer.listed.iter().copied());
+        listed.filter(|address| !self.has_known(*address)).take(unlisted.count()).collect()
+    }
+
+    /// Returns whether this replica reaches more than half of the pods under its own name.
+    pub(super) fn has_site_majority(&self, is_reached: impl Fn(&Entry) -> bool) -> bool {
+        // DNS lists a pod for a while after it has left.
+        let pods = self.sites.own.iter().filter(|address| {
+            **address == self.endpoint.addr || self.occupant(**address).is_some() || !self.has_known(**address)
+        });
+        2 * pods.clone().filter(|address| self.reaches(**address, &is_reached)).count() > pods.count()
+    }
+
+    fn reaches(&self, address: SocketAddr, is_reached: impl Fn(&Entry) -> bool) -> bool {
+        address == self.endpoint.addr || self.occupant(address).is_some_and(is_reached)
+    }
+
+    fn empty_name(&self) -> Option<&str> {
+        self.sites.all.iter().find(|site| site.answer.listed.is_empty()).map(|site| site.answer.name.as_str())
+    }
+
+    /// Returns whether this new replica treats a listing as stale, because an empty name may hide running pods.
+    pub(super) fn awaits_name(&self, now: Timestamp) -> bool {
+        let waits = self.settings.on_silence == OnSilence::Closed || now.since(self.started) < self.settings.patience;
+        waits && !self.has_looked() && self.empty_name().is_some()
+    }
+
+    /// Describes the empty name that a new replica waits for, once its own name lists it.
+    pub(super) fn awaited_name(&self) -> Option<Blocked> {
+        let name = self.empty_name().filter(|_| !self.has_looked() && !self.sites.own.is_empty())?;
+        Some(Blocked {
+            who: self.endpoint.addr.to_string(),
+            why: format!("this pod waits for {name} to list a pod, because that site may hold shares"),
+            resolve: match self.settings.on_silence {
+                OnSilence::FairShare => format!(
+                    "no action is needed if that site is not running. The wait ends {} s after this pod's start",
+                    self.settings.patience.as_secs()
+                ),
+                OnSilence::Closed => "start that site, or remove its name from gossip.seeds".into(),
+            },
+        })
+    }
+}
