@@ -5,7 +5,6 @@
 use std::sync::Arc;
 
 use super::{Head, Proxy};
-use crate::config::model::issuers::TEAM;
 use crate::layer::admission::callers::Payers;
 use crate::layer::admission::selector::Bill;
 use crate::layer::parts::{Bulk, Demand, Prompt, Prompts};
@@ -54,13 +53,7 @@ impl Proxy {
             quotes.flatten().map(|quote| quote.least_cost()).min().unwrap_or_default()
         };
         if tokenizers != [None; 2] && !payers.reject_any_count(&demand(&prompts), least_cost) {
-            let turns = || {
-                let own = self.body_reader.turns(head.tenant);
-                match head.identity().and_then(|identity| identity.label(TEAM, &head.parts.headers)) {
-                    Some(team) => Some(own.unwrap_or_default().in_team(self.credentials.hash(&team))),
-                    None => own,
-                }
-            };
+            let turns = || self.body_reader.turns(head.tenant);
             prompts = prompts.counted(dialect, (call, bulk), tokenizers.into_iter().flatten(), turns).await;
         }
         (prompts, demand(&prompts))
