@@ -53,7 +53,8 @@ impl Drop for WakeBatch {
     }
 }
 
-#[cfg(all(test, feature = "server"))]
+#[cfg(feature = "server")]
+#[cfg(test)]
 mod tests {
     use std::pin::Pin;
     use std::sync::Arc;
