@@ -19,6 +19,7 @@ mod death;
 mod entry;
 mod handoff;
 mod join;
+mod names;
 mod place;
 mod reclaim;
 mod report;
@@ -41,13 +42,13 @@ use crate::quota::{EPSILON, MAX_LEAD, StableHash, Timestamp};
 pub use self::absence::Absence;
 use self::entry::{Entry, Placeholder};
 pub(crate) use self::handoff::{Leaving, Shared};
+pub use self::names::NameAnswer;
+#[cfg(feature = "pod")]
+pub(crate) use self::names::Site;
+use self::names::Sites;
 pub use self::place::Place;
 pub use self::report::{Blocked, ForgetError, Gone, Proof, RosterNote};
 pub use self::settings::{Directory, FirstWindow, LostPods, MAX_MEMBERS, OnSilence, RosterSettings};
-pub use self::sites::NameAnswer;
-#[cfg(feature = "pod")]
-pub(crate) use self::sites::Site;
-use self::sites::Sites;
 pub(crate) use self::snapshot::Seats;
 pub(crate) use self::snapshot::Snapshot;
 use self::watch::{Silence, Watch};
