@@ -112,7 +112,7 @@ def with_budget() -> None:
             before = totals(fleet)
             time.sleep(SECONDS)
             idle = Cost(*(after - earlier for after, earlier in zip(totals(fleet), before)))
-            medians = (statistics.median((cost[at] - base) / count for cost, count, _ in rounds) for at, base in enumerate(idle))
+            medians = (statistics.median((cost[at] - own) / count for cost, count, _ in rounds) for at, own in enumerate(idle))
             name, cells = f"{pods} pods{', a budget' * has_budget}", " | ".join(f"{max(it, 0):.1f}" for it in medians)
             print(f"| {name} | {cells} | {idle.microseconds / SECONDS / 10_000:.0f} |", flush=True)
 
