@@ -150,10 +150,10 @@ def test_an_abandoned_stream_is_charged_its_prompt_and_the_text_so_far(limiter, 
     assert upstream.records()[0]["prompt_tokens"] <= charged(limiter)[0] < CAP / 2
 
 
-def test_a_first_burst_reserves_two_percent_each_and_is_not_charged_for_that(limiter, upstream):
+def test_a_first_burst_reserves_default_max_tokens_each_and_is_not_charged_for_that(limiter, upstream):
     client = limiter.wrap(upstream.client(openai.OpenAI, "stall"))
     streams = [create(client)(**{**ASK, "max_tokens": 8_192}, stream=True) for _ in range(5)]
-    assert charged(limiter)[0] // 1_000 == 10
+    assert charged(limiter)[0] // 4_096 == 5
     for stream in streams:
         stream.close()
     assert charged(limiter)[0] < 1_000
