@@ -15,9 +15,10 @@ use axum::routing::{get, post};
 use serde_json::{Value, json};
 
 use super::operator;
+use super::sites::sites;
 use crate::cluster::{Cluster, ClusterStats};
 use crate::layer::parts::refusal;
-use crate::telemetry::{self, AccountUsage, Class, LearnedLimit, PodStatus, Site, Telemetry, Traffic};
+use crate::telemetry::{self, AccountUsage, Class, LearnedLimit, PodStatus, Telemetry, Traffic};
 use crate::{Handle, Limiter, Status};
 
 /// Maximum body size of `POST /forget`.
@@ -209,11 +210,6 @@ pub fn metrics(pod: &dyn AdminPod) -> String {
     telemetry.reclaimed.set(reclaimed.len() as i64);
     telemetry.set_sites(sites(&limiter, &status));
     telemetry.render(&status, &pauses(&limiter), &rejected)
-}
-
-fn sites(limiter: &Limiter, status: &Status) -> Vec<Site> {
-    let members = 1 + status.peers.iter().filter(|peer| peer.gone.is_none()).count();
-    limiter.with_ledger(|ledger, now| ledger.sites(now)).iter().map(|site| Site::new(site, members)).collect()
 }
 
 /// Returns the status without its limits, so that the cost of a health probe does not grow with their number.

@@ -14,6 +14,7 @@ pub(crate) mod quantity;
 pub mod reread;
 pub mod settings;
 pub mod shutdown;
+mod sites;
 pub mod startup;
 pub mod terminal;
 pub mod terms;
