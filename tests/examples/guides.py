@@ -54,10 +54,10 @@ SLOW = {"litellm", "verifying"}
 # Text that differs between runs: dates, durations, random ids, and the measurements in a row of `quotum verify`.
 VARIABLE = [
     r"\d{4}-\d\d-\d\d[T ][\d:.]+",
+    r"(?<=It resets in ).+",
     r"(?<= in )[\d.]+ (s|min|h|days)\b",
     r"(?<=Waiting )\d+",
     r" +\d+% +\d+ +\d+ +\d+%  (true|-   )",
-    r"(?<=It resets in ).+",
     r"(?<=retry-after: )\d+",
     r'(?<=_ms": )\d+',
     r'(?<=id": ")[0-9a-f]{16}',
