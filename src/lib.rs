@@ -135,7 +135,7 @@ struct Pages;
 
 /// Runs the examples of the first release's README as doctests, because users have copied them.
 #[cfg(all(doctest, feature = "server"))]
-#[doc = include_str!("../tests/contract/readme.md")]
+#[doc = include_str!("../tests/contract/first-readme.md")]
 struct FirstReadme;
 
 /// Returns the size of a slow test: small in `cargo test`, and full in the gates that set `QUOTUM_CI`.
