@@ -361,24 +361,33 @@ mod tests {
         );
     }
 
+    fn assert_adapted_amount_is_in_range(words: Vec<(u64, u64, u64, u64, bool)>, amount: u64) {
+        let mut upstream = ProviderEstimates::default();
+        for (second, used, limit, left, refills) in words {
+            upstream.learn(snapshot(second, used), ProviderLimit { unit: Unit::Tokens, limit, left, refills });
+            upstream.record_rejection(quota(), snapshot(second + 60, used));
+            let quota = Quota::tokens(amount).per_minute();
+            if let Some(known) = upstream.for_quota(quota) {
+                for start in [second, second + 1, second + 60, second + 900] {
+                    let left = known.left_of(quota, amount, at(start), at(start));
+                    assert!((1..=amount).contains(&left), "{left} of {amount}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn huge_spent_provider_limit_leaves_an_amount_of_one() {
+        assert_adapted_amount_is_in_range(vec![(3, 0, 7_026_505_731_320_237_971, 0, false)], 1);
+    }
+
     proptest! {
         #[test]
         fn adapted_amount_is_between_one_and_the_configured_amount(
             words in proptest::collection::vec((0_u64..700, any::<u64>(), any::<u64>(), any::<u64>(), any::<bool>()), 1..9),
             amount in 1..=Quota::MAX_AMOUNT,
         ) {
-            let mut upstream = ProviderEstimates::default();
-            for (second, used, limit, left, refills) in words {
-                upstream.learn(snapshot(second, used), ProviderLimit { unit: Unit::Tokens, limit, left, refills });
-                upstream.record_rejection(quota(), snapshot(second + 60, used));
-                let quota = Quota::tokens(amount).per_minute();
-                if let Some(known) = upstream.for_quota(quota) {
-                    for start in [second, second + 1, second + 60, second + 900] {
-                        let left = known.left_of(quota, amount, at(start), at(start));
-                        prop_assert!((1..=amount).contains(&left), "{left} of {amount}");
-                    }
-                }
-            }
+            assert_adapted_amount_is_in_range(words, amount);
         }
     }
 }

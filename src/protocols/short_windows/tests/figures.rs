@@ -38,6 +38,20 @@ impl World {
     }
 }
 
+/// Each request is a replica and an amount.
+fn assert_not_far_overstated(replicas: usize, requests: impl IntoIterator<Item = (usize, u64)>) {
+    let mut world = World::new(replicas, 10_000).reporting();
+    for (replica, amount) in requests {
+        let (left, truth) = (world.serve(replica, amount).left, 10_000 - world.reserved());
+        assert!(left <= truth + 10_000 / 10, "{left} for {truth}");
+    }
+}
+
+#[test]
+fn remaining_quota_is_corrected_after_a_large_request_elsewhere() {
+    assert_not_far_overstated(4, [(0, 1), (1, 1_001), (0, 1)]);
+}
+
 proptest! {
     #[test]
     fn small_limits_are_shown_exactly(
@@ -62,11 +76,8 @@ proptest! {
         replicas in 2usize..6,
         requests in proptest::collection::vec((any::<prop::sample::Index>(), prop_oneof![1u64..5, 1u64..3_000]), 1..80),
     ) {
-        let mut world = World::new(replicas, 10_000).reporting();
-        for (replica, amount) in requests {
-            let (left, truth) = (world.serve(replica.index(replicas), amount).left, 10_000 - world.reserved());
-            prop_assert!(left <= truth + 10_000 / 10, "{} for {}", left, truth);
-        }
+        let requests = requests.into_iter().map(|(replica, amount)| (replica.index(replicas), amount));
+        assert_not_far_overstated(replicas, requests);
     }
 
     #[test]

@@ -109,6 +109,25 @@ proptest! {
     }
 }
 
+/// Each request is a replica and an amount.
+fn assert_whole_limit_is_usable(limit: u64, replicas: usize, requests: impl IntoIterator<Item = (usize, u64)>) {
+    let mut world = World::new(replicas, limit);
+    let mut used = 0;
+    for (replica, amount) in requests {
+        let amount = amount.min(limit);
+        let before = world.held.len();
+        world.request(replica, 7, amount, WAIT);
+        world.deliver_all();
+        assert_eq!(world.held.len() > before, used + amount <= limit, "{used} of {limit} used, {amount} asked");
+        used += if world.held.len() > before { amount } else { 0 };
+    }
+}
+
+#[test]
+fn small_request_is_admitted_after_a_larger_one_was_rejected() {
+    assert_whole_limit_is_usable(22, 2, [(1, 12), (1, 11), (1, 1)]);
+}
+
 proptest! {
     /// While all replicas are reachable, a request is rejected only if it does not fit in the rest of the whole limit.
     #[test]
@@ -117,15 +136,7 @@ proptest! {
         replicas in 1usize..6,
         requests in proptest::collection::vec((any::<prop::sample::Index>(), 1u64..20), 1..40),
     ) {
-        let mut world = World::new(replicas, limit);
-        let mut used = 0;
-        for (replica, amount) in requests {
-            let amount = amount.min(limit);
-            let before = world.held.len();
-            world.request(replica.index(replicas), 7, amount, WAIT);
-            world.deliver_all();
-            prop_assert_eq!(world.held.len() > before, used + amount <= limit, "{} of {} used, {} asked", used, limit, amount);
-            used += if world.held.len() > before { amount } else { 0 };
-        }
+        let requests = requests.into_iter().map(|(replica, amount)| (replica.index(replicas), amount));
+        assert_whole_limit_is_usable(limit, replicas, requests);
     }
 }
