@@ -1,4 +1,5 @@
-//! Checks that links, anchors and cited paths in the documentation resolve, and that banned phrases stay out.
+//! Checks that links, anchors and cited paths in the documentation resolve, that banned phrases stay out, and that
+//! file names work on every file system and with proptest.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -81,6 +82,38 @@ impl Repository {
     fn has_suffix(&self, word: &str) -> bool {
         let suffix = format!("/{}", word.trim_end_matches('/'));
         self.paths.iter().any(|known| known.ends_with(&suffix))
+    }
+
+    /// Returns the pairs of paths that are the same on a case-insensitive file system.
+    fn case_collisions(&self) -> BTreeSet<String> {
+        let (mut seen, mut collisions) = (BTreeMap::new(), BTreeSet::new());
+        for path in &self.paths {
+            if let Some(other) = seen.insert(path.to_lowercase(), path) {
+                collisions.insert(format!("{other} and {path}"));
+            }
+        }
+        collisions
+    }
+
+    /// Returns the file in which proptest records the failures of a source file. Its folder is beside the nearest one
+    /// with a crate root. Without such a folder, the file is beside the source.
+    fn regression_file(&self, source: &str) -> Option<String> {
+        let stem = source.strip_suffix(".rs")?;
+        for (slash, _) in stem.rmatch_indices('/') {
+            let (folder, rest) = stem.split_at(slash);
+            if ["lib.rs", "main.rs"].iter().any(|root| self.paths.contains(&format!("{folder}/{root}"))) {
+                return join(folder, &format!("../proptest-regressions{rest}.txt"));
+            }
+        }
+        Some(format!("{stem}.proptest-regressions"))
+    }
+
+    /// Returns the files of recorded failures that belong to no source file with a property test.
+    fn orphaned_regression_files(&self) -> BTreeSet<String> {
+        let sources = self.texts.iter().filter(|(_, text)| text.contains("proptest"));
+        let replayed: BTreeSet<String> = sources.filter_map(|(path, _)| self.regression_file(path)).collect();
+        let recorded = self.texts.keys().filter(|path| path.contains("proptest-regressions"));
+        recorded.filter(|path| !replayed.contains(path.as_str())).cloned().collect()
     }
 }
 
@@ -243,6 +276,32 @@ fn banned_phrases_are_not_used() {
         found.extend(BANNED_PHRASES.iter().filter(|phrase| text.contains(*phrase)).map(|it| format!("{path}: {it}")));
     }
     assert_none("these phrases are banned. Describe the item, or state the invariant", &found);
+}
+
+#[test]
+fn no_paths_differ_only_by_case() {
+    assert_none("these paths collide on macOS and Windows. Rename one of each pair", &REPOSITORY.case_collisions());
+}
+
+#[test]
+fn recorded_property_failures_are_replayed() {
+    let orphans = REPOSITORY.orphaned_regression_files();
+    assert_none("proptest never reads these files. Move them with their sources, or make them plain tests", &orphans);
+}
+
+#[test]
+fn colliding_and_orphaned_files_are_detected() {
+    let sources = ["src/lib.rs", "src/a/mod.rs", "tests/b/main.rs", "tests/b/c.rs", "tests/d.rs", "A.md", "a.md"];
+    let replayed =
+        ["proptest-regressions/a/mod.txt", "tests/proptest-regressions/c.txt", "tests/d.proptest-regressions"];
+    let orphans = ["proptest-regressions/a.txt", "proptest-regressions/c.txt", "tests/b/c.proptest-regressions"];
+    let mut repository = Repository::default();
+    for path in sources.into_iter().chain(replayed).chain(orphans) {
+        repository.paths.insert(path.to_owned());
+        repository.texts.insert(path.to_owned(), "proptest! {}".to_owned());
+    }
+    assert_eq!(Vec::from_iter(repository.case_collisions()), ["A.md and a.md"]);
+    assert_eq!(Vec::from_iter(repository.orphaned_regression_files()), orphans);
 }
 
 #[test]
