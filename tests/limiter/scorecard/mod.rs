@@ -7,8 +7,8 @@ mod workloads;
 
 use std::{env, fs, thread};
 
-use quotum::layer::Reserve;
 use quotum::layer::parts::Profile;
+use quotum::layer::{Reserve, Tokenizer};
 
 use self::row::Row;
 use self::workloads::*;
@@ -76,12 +76,13 @@ fn groups() -> [Vec<Row>; 8] {
 
     let mut bursts: Vec<Row> =
         [SHORT_BURST, FIRST_BURST].map(Row::of).map(|row| [row, Row { pods: 10, ..row }]).concat();
-    bursts.extend([
-        Row { pods: 10, ..Row::of(COLD_JOB) },
-        Row::of(SMALL_BURST),
-        Row { limit: 10_000, ..not_waiting(SHORT_BURST) },
-    ]);
+    bursts.extend([Row { pods: 10, ..Row::of(COLD_JOB) }, Row { limit: 10_000, ..not_waiting(SHORT_BURST) }]);
     bursts.extend([10_000, 100_000, 1_000_000].map(|limit| Row { limit, ..Row::of(FIRST_UNCAPPED_BURST) }));
+    for row in [SMALL_BURST, SMALL_UNCAPPED_BURST].map(Row::of) {
+        for limit in [10_000, 100_000] {
+            bursts.extend([Tokenizer::Bytes, Tokenizer::O200k].map(|tokenizer| Row { limit, tokenizer, ..row }));
+        }
+    }
 
     let mut slow = Vec::from(REASONING.map(Row::of));
     slow.extend([Row::of(REASONING_OVERLOAD), Row { latency: |_| 21_000.0, ..Row::of(SLOW) }]);

@@ -19,6 +19,7 @@ pub(super) struct Row {
     pub(super) limit: u64,
     pub(super) pods: usize,
     pub(super) provider: &'static Profile,
+    pub(super) tokenizer: Tokenizer,
     pub(super) is_sliding: bool,
     /// Whether the limit counts only output tokens.
     pub(super) is_of_output: bool,
@@ -54,6 +55,7 @@ impl Row {
             limit: workload.limit,
             pods: 3,
             provider: Profile::none(),
+            tokenizer: Tokenizer::Bytes,
             is_sliding: false,
             is_of_output: false,
             is_twin: false,
@@ -70,6 +72,7 @@ impl Row {
             Some(format!("{}k{}", self.limit / 1_000, if self.is_of_output { " output" } else { "" })),
             (self.pods != 3).then(|| format!("{} pod{}", self.pods, if self.pods == 1 { "" } else { "s" })),
             (self.provider != Profile::none()).then(|| format!("`{}`", self.provider.name)),
+            (self.tokenizer != Tokenizer::Bytes).then(|| "tokenizer".to_owned()),
             self.is_of_key.then(|| "a key's".to_owned()),
             self.is_sliding.then(|| "sliding".to_owned()),
             self.wait.map(|wait| format!("`wait: {wait:?}`")),
@@ -104,7 +107,7 @@ impl Row {
         arrivals.sort_by(|a, b| a.0.total_cmp(&b.0));
 
         let quota = if self.is_of_key { Quota::tokens(1_000 * self.limit).per_minute() } else { self.quota() };
-        let mut simulation = Simulation::with(self.pods, quota, Tokenizer::Bytes, self.latency, |fleet| {
+        let mut simulation = Simulation::with(self.pods, quota, self.tokenizer, self.latency, |fleet| {
             fleet.second_quota = paired_bucket(self.quota()).filter(|_| self.provider.pairs_buckets());
             fleet.policy.edge = Policy::default().edge;
             fleet.policy.wait = self.wait.unwrap_or(fleet.policy.wait);

@@ -202,6 +202,11 @@ pub(super) const TINY_PROMPTS: Workload = workload("Overload of tiny prompts, no
 pub(super) const SMALL_BURST: Workload =
     workload("Burst with `max_tokens: 300` at new pods", 10_000, |it| it.burst(OVERLOAD, 5.0, &even));
 
+pub(super) const SMALL_UNCAPPED_BURST: Workload =
+    workload("Burst of outputs of 150 at new pods, no `max_tokens`", 10_000, |it| {
+        it.burst(OVERLOAD, 5.0, &|rng| Request { max_tokens: None, ..even(rng) })
+    });
+
 pub(super) const SHORT_EVERY_MINUTE: Workload =
     workload("Chats, and as many short outputs every minute, no `max_tokens`", 200_000, |it| {
         it.background(None).every_minute(OVERLOAD * 450.0 / 9_300.0, &sized(300.0, 150.0, 0.1, None))
