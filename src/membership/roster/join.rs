@@ -200,7 +200,7 @@ impl Roster {
     ///
     /// We joined on a discovery response that contained our own address, which normally shows that it is fresh. But if
     /// an earlier process had the same address, the response may have come from a cache, and may lack replicas that
-    /// have started since (docs/decisions/0015).
+    /// have started since (docs/internals/algorithm.md#repeated-lookups).
     fn withdraw_join_if_outdated(&mut self, addresses: &BTreeSet<SocketAddr>, now: Timestamp) -> bool {
         let Some(first) = self.first else { return false };
         let has_begun = now >= first || self.max_start >= Some(first);

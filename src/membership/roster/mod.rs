@@ -347,7 +347,7 @@ impl Roster {
         entry.first = entry.first.max((own.counts > Timestamp::ZERO).then_some(own.counts));
         entry.announced_gone |= own.gone.is_some();
         // A joined peer takes no share before its first window. Counting it in earlier windows would leave that share
-        // unused (docs/decisions/0014).
+        // unused (docs/internals/algorithm.md#when-a-new-replica-is-counted).
         entry.counted_from = entry.counted_from.max(own.counts);
         if let Some(mine) = mine {
             // The peer's entry for us names the first window in which it counts us as a member. That never changes
