@@ -92,7 +92,7 @@ fn only_both_kinds_together_are_safe_against_both_upstreams() {
         cases([("", [false, false]), ("kind: fixed", [false, true]), ("kind: bucket, burst: 60000", [true, false])])
     {
         // Load that starts late in a minute is the worst case for a bucket, and early in one for fixed minutes.
-        let runs = [114, 62].map(|from| saturate(&mut three_pods(&quotas(fields)), from..300));
+        let runs = Vec::from_iter(cases([114, 62]).map(|from| saturate(&mut three_pods(&quotas(fields)), from..300)));
         let is_rejected = [rejected_by_fixed_minutes, rejected_by_bucket].map(|by| runs.iter().any(|run| by(run) > 0));
         assert_eq!(is_rejected, expected, "{fields}");
         for run in &runs {

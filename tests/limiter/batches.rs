@@ -63,7 +63,7 @@ fn a_job_of_five_limits_is_served_at_the_limits_rate() {
         (limit().bucket(30_000), 300),
         (Quota::requests(30).per_minute(), 240),
     ];
-    for ((quota, seconds), pods) in cases(kinds).flat_map(|kind| [(kind, 3), (kind, 1)]) {
+    for ((quota, seconds), pods) in cases(kinds.into_iter().flat_map(|kind| [(kind, 3), (kind, 1)])) {
         let mut simulation = waiting(quota, 600);
         send(&mut simulation, 150, pods);
         simulation.decide_all();
