@@ -87,7 +87,10 @@ async fn serve(options: &Options, listener: TcpListener, pod_tasks: &mut JoinSet
     let pods = start(options, &folder).await?;
     wait_for_shares(&pods).await?;
     let at = listener.local_addr()?;
-    print(format_args!("{}", if options.json { as_json(at, &pods) } else { as_text(at, &pods) }))?;
+    print(format_args!(
+        "{}",
+        if options.json { as_json(at, &pods) } else { as_text(at, &pods, options.config.is_some()) }
+    ))?;
     let proxies: Vec<SocketAddr> = pods.iter().map(|pod| pod.proxy).collect();
     for pod in pods {
         pod_tasks.spawn(report_exit(pod));
@@ -167,13 +170,20 @@ fn as_json(at: SocketAddr, pods: &[Pod]) -> String {
     json!({"proxy": at, "tls": has_tls(pods), "pods": shown}).to_string()
 }
 
-fn as_text(at: SocketAddr, pods: &[Pod]) -> String {
+fn as_text(at: SocketAddr, pods: &[Pod], has_config: bool) -> String {
     let (count, scheme) = (pods.len(), if has_tls(pods) { "https" } else { "http" });
     let mut lines =
         vec![format!("{count} pods share the limits behind {scheme}://{at}/v1. Press Ctrl-C to stop them.")];
     for pod in pods {
         let process = pod.process.child.id().unwrap_or_default();
         lines.push(format!("  {}  {scheme}://{}/v1  pid {process}  admin page {}/", pod.name, pod.proxy, pod.admin));
+    }
+    if !has_config {
+        let body = r#"{"model": "stub", "messages": [{"role": "user", "content": "hello"}]}"#;
+        lines.push(
+            "Without --config, they serve the model `stub` from a fake provider. In another terminal, try:".into(),
+        );
+        lines.push(format!("  curl {at}/v1/chat/completions -H 'content-type: application/json' -d '{body}'"));
     }
     lines.join("\n")
 }

@@ -47,7 +47,11 @@ pub(crate) async fn run(options: Options) -> ExitCode {
     };
     match finished {
         Ok(report) => {
-            let text = if options.json { report.json().to_string() } else { report.table() };
+            let text = if options.json {
+                report.json().to_string()
+            } else {
+                format!("{}\n{}", report.text(!cfg!(debug_assertions)), next_step())
+            };
             match print(format_args!("{text}")) {
                 Ok(()) => ExitCode::from(report.exit_code()),
                 // The report is the demo's only result, so failing to print it is an error.
@@ -62,6 +66,12 @@ pub(crate) async fn run(options: Options) -> ExitCode {
             ExitCode::from(2)
         }
     }
+}
+
+/// Returns the next command to try. A user of `cargo run`, which sets this variable, may not have installed quotum.
+fn next_step() -> String {
+    let program = if std::env::var_os("CARGO_MANIFEST_DIR").is_some() { "cargo run --" } else { "quotum" };
+    format!("Next, start three pods for your own requests, with a page that shows their usage: {program} dev")
 }
 
 pub(crate) async fn interrupted() -> u8 {

@@ -15,6 +15,9 @@ use super::options::{Mode, Options};
 use crate::load::figures::{ms, per_interval, quantile, rounded};
 use crate::load::{Kind, Outcome};
 
+/// The length of the longest bar in the chart, in columns.
+const BAR_WIDTH: u64 = 48;
+
 /// The measurements of one run.
 #[derive(Debug)]
 pub(super) struct Run {
@@ -176,8 +179,8 @@ impl Report {
         })
     }
 
-    /// Returns the report as a human-readable table.
-    pub(super) fn table(&self) -> String {
+    /// Returns the report as a table, followed by its result. Timings are left out unless the build `is_optimised`.
+    pub(super) fn text(&self, is_optimised: bool) -> String {
         let mut text = String::new();
         // Writing to a string cannot fail.
         let _ = writeln!(
@@ -205,18 +208,45 @@ impl Report {
         row(&mut text, "utilization", &|run| format!("{:.1}%", run.utilization() * 100.0));
         row(&mut text, "requests admitted / rejected", &|run| format!("{} / {}", run.admitted, run.rejected));
         row(&mut text, "requests failed", &|run| run.failures.len().to_string());
-        row(&mut text, "added latency p50 / p99", &|run| p50_and_p99(&run.added_ms));
-        row(&mut text, "  of which queued p50 / p99", &|run| p50_and_p99(&run.wait_ms));
-        row(&mut text, "rejection latency p50 / p99", &|run| p50_and_p99(&run.rejection_ms));
-        row(&mut text, "limiter decision p50 / p99", &|run| {
-            format!("{} / {} ns", run.decision_ns.0, run.decision_ns.1)
-        });
+        let note = if is_optimised {
+            row(&mut text, "added latency p50 / p99", &|run| p50_and_p99(&run.added_ms));
+            row(&mut text, "  of which queued p50 / p99", &|run| p50_and_p99(&run.wait_ms));
+            row(&mut text, "rejection latency p50 / p99", &|run| p50_and_p99(&run.rejection_ms));
+            row(&mut text, "limiter decision p50 / p99", &|run| {
+                format!("{} / {} ns", run.decision_ns.0, run.decision_ns.1)
+            });
+            "The added latency includes that queueing. For the overhead, run: quotum help performance"
+        } else {
+            "This build is not optimised, so it shows no timings. For those, run: cargo run --release -- demo"
+        };
         for run in &self.runs {
             for why in run.failures.iter().take(3) {
                 let _ = writeln!(text, "{}: a request failed: {why}", run.mode.label());
             }
         }
-        text
+        let verdict = match self.exit_code() {
+            0 => "With quotum, the pods together stayed within the limit.",
+            1 => "The limit was exceeded with quotum.",
+            _ => "The limit held with quotum, but requests failed.",
+        };
+        format!(
+            "{text}\nUnder overload, requests queue for quota and the excess is rejected.\n{note}\n\n{}\n{verdict}",
+            self.chart()
+        )
+    }
+
+    /// Draws each run's busiest window as a bar, which a line crosses at the limit.
+    fn chart(&self) -> String {
+        let longest = self.runs.iter().map(Run::admitted_max).fold(self.limit, u64::max);
+        let columns = |tokens: u64| (tokens * BAR_WIDTH).div_ceil(longest) as usize;
+        let limit = columns(self.limit);
+        let bars = self.runs.iter().map(|run| {
+            let [within, above] =
+                [run.admitted_max().min(self.limit), run.overshoot()].map(|it| "#".repeat(columns(it)));
+            let percent = run.admitted_max() as f64 * 100.0 / self.limit as f64;
+            format!("{:<16}{within:<limit$}|{above} {percent:.1}%\n", run.mode.label())
+        });
+        format!("{:<16}{:limit$}| the limit\n{}", "busiest window", "", String::from_iter(bars))
     }
 }
 
@@ -231,4 +261,47 @@ fn p50_and_p99(sorted: &[f64]) -> String {
 /// Returns a numeric field of one of the stub's records.
 fn number(record: &Value, name: &str) -> Result<u64> {
     record[name].as_u64().with_context(|| format!("a record of the stub upstream has no field {name}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn report(with_quotum: u64) -> Report {
+        let run = |mode, tokens| Run {
+            mode,
+            windows: vec![(0, 1), (1_000, tokens)],
+            offered: vec![5_000; 2],
+            limit: 1_000,
+            admitted: 1,
+            rejected: 1,
+            failures: Vec::new(),
+            added_ms: vec![200.0],
+            rejection_ms: vec![1.0],
+            wait_ms: vec![199.0],
+            decision_ns: (10, 20),
+        };
+        let runs = vec![run(Mode::Isolated, 3_000), run(Mode::Strict, with_quotum)];
+        Report { replicas: 3, limit: 1_000, window: Duration::from_secs(1), runs }
+    }
+
+    #[test]
+    fn report_ends_with_two_bars_against_the_limit() {
+        let end = "
+busiest window                  | the limit
+per-pod limits  ################|################################ 300.0%
+with quotum     ########        | 50.0%
+
+With quotum, the pods together stayed within the limit.";
+        assert!(report(500).text(true).ends_with(end), "{}", report(500).text(true));
+        assert!(report(1_001).text(true).ends_with("#|# 100.1%\n\nThe limit was exceeded with quotum."));
+    }
+
+    #[test]
+    fn only_an_optimised_build_shows_timings() {
+        for is_optimised in [false, true] {
+            let text = report(1_000).text(is_optimised);
+            assert_eq!([text.contains(" ms"), text.contains(" ns"), !text.contains("--release")], [is_optimised; 3]);
+        }
+    }
 }
