@@ -1,9 +1,11 @@
 //! The `key` command, which creates an API key and its entry for the callers file.
 //!
-//! Invariant: without `--json`, standard output never contains the key, so it can be appended to the callers file.
+//! Invariant: without `--json` or `--add-to`, standard output never contains the key, so it can be appended to the
+//! callers file.
 
 use std::collections::BTreeMap;
-use std::io::Write;
+use std::io::{IsTerminal, Write};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Context;
@@ -11,6 +13,7 @@ use clap::{Args, Subcommand};
 use jiff::Timestamp;
 use quotum::config::callers::{AllowedModels, KEY, MODEL, USER, check_key_name, parse_expiry};
 use quotum::config::scalar::duration;
+use quotum::config::{ConfigError, add_key};
 use quotum::pod::terminal;
 use ring::digest::{SHA256, digest};
 use serde_json::{Map, Value, json};
@@ -25,7 +28,7 @@ const MAX_LABEL: usize = 128;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Create a random API key, and print its entry for the callers file.
+    /// Create a random API key, and add its entry to the callers file or print it.
     #[command(after_help = crate::help::KEY)]
     New(Options),
 }
@@ -50,6 +53,9 @@ pub(crate) struct Options {
     /// Comma-separated models that the key may use. A name may end in `*`.
     #[arg(long, value_delimiter = ',', value_parser = model)]
     models: Vec<String>,
+    /// Add the entry to this callers file, which is created if it is missing, and print only the key.
+    #[arg(long, value_name = "FILE")]
+    add_to: Option<PathBuf>,
     /// Print the key and its entry as one JSON object.
     #[arg(long)]
     json: bool,
@@ -111,26 +117,35 @@ impl Options {
 }
 
 pub(crate) fn run(Command::New(options): Command) -> ExitCode {
-    match options.fields() {
-        Ok(fields) => to_exit_code(create(fields, options.json)),
-        Err(problem) => {
-            print_error(format_args!("quotum: {problem}"));
-            ExitCode::from(BAD_CONFIG)
-        }
-    }
+    let problem = match options.fields().map(|fields| create(fields, &options)) {
+        Err(problem) => problem,
+        Ok(Err(error)) if error.is::<ConfigError>() => format!("{error}:\n{}", error.root_cause()),
+        Ok(result) => return to_exit_code(result),
+    };
+    print_error(format_args!("quotum: {problem}"));
+    ExitCode::from(BAD_CONFIG)
 }
 
-fn create(mut fields: Vec<(&'static str, Value)>, as_json: bool) -> anyhow::Result<()> {
+fn create(mut fields: Vec<(&'static str, Value)>, options: &Options) -> anyhow::Result<()> {
     let mut random = [0; 32];
     getrandom::fill(&mut random).map_err(|error| anyhow::anyhow!("cannot get random numbers: {error}"))?;
     let key = format!("{PREFIX}{}", hex(&random));
     fields.insert(0, ("sha256", hex(digest(&SHA256, key.as_bytes()).as_ref()).into()));
     let lines: Vec<String> = fields.iter().map(|(name, value)| format!("{name}: {}", yaml(value))).collect();
     let text = format!("  - {}", lines.join("\n    "));
-    if as_json {
+    if let Some(path) = &options.add_to {
+        add_key(path, &lines).with_context(|| format!("no key was added to {}", path.display()))?;
+    }
+    if options.json {
         let entry: Map<String, Value> = fields.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
         let all = json!({"key": key, "entry": entry, "yaml": text});
         return Ok(print(format_args!("{}", terminal::json(&all.to_string())))?);
+    }
+    if let Some(path) = &options.add_to {
+        if std::io::stderr().is_terminal() {
+            print_error(format_args!("The key's hash was added to {}. Pods reload it within 5 s.", path.display()));
+        }
+        return print(format_args!("{key}")).context("the key is lost, so remove its entry, which is the last one");
     }
     writeln!(
         std::io::stderr(),

@@ -71,7 +71,11 @@ enum Command {
     #[command(after_help = help::CHECK_CONFIG)]
     CheckConfig {
         /// The file to check, a directory of rule files, or `-` for standard input.
-        file: PathBuf,
+        #[arg(required_unless_present = "config")]
+        file: Option<PathBuf>,
+        /// The same as FILE, written as for `quotum serve`.
+        #[arg(long, value_name = "FILE", conflicts_with = "file")]
+        config: Option<PathBuf>,
         /// Check only the file's text, without reading environment variables or the files that it refers to.
         #[arg(long)]
         offline: bool,
@@ -111,7 +115,7 @@ enum Command {
     /// Declare a replica permanently dead, so that the other pods can take over its share of the limits.
     #[command(after_help = help::ADMIN_COMMAND, override_usage = "quotum forget [OPTIONS] <REPLICA|--unreachable>")]
     Forget {
-        /// The replica's id, or the address of an unreachable entry in the seed list.
+        /// The name of an unreachable pod, a replica's id, or the address of an unreachable entry in the seed list.
         #[arg(required_unless_present = "unreachable")]
         replica: Option<String>,
         /// Forget every pod that is unreachable, such as a lost site. Never use it on both sides of a partition.
@@ -223,6 +227,9 @@ The kind of file is detected from its top-level fields. A config file is checked
 rule files that it refers to, using this machine's environment variables and files. Use --offline where those differ
 from the pods', for example in CI.
 
+For a config file, the output ends with what the proxy promises with these settings. `quotum help guarantees` has the
+conditions.
+
 Each problem is printed to standard error as one line with the file, line, column, field and cause. An invalid rule
 fails the check, although a pod would skip it and start.
 
@@ -241,13 +248,14 @@ Exit codes: 0 success; 64 invalid flags; 1 the pod is unreachable, rejected the 
 
     pub(crate) const KEY: &str = "\
 Examples:
-  quotum key new --team search >> callers.yaml
+  quotum key new --team search --add-to callers.yaml
   quotum key new --user alice --name alice-laptop --expires 90d --models gpt-4o,gpt-4o-mini
 
-The entry goes to standard output and the key to standard error, so the key never ends up in the callers file. To
-rotate, restrict or revoke a key, run `quotum help api-keys`.
+The key is not stored, and cannot be shown again. With --add-to, standard output has only the key. Without it, the
+entry goes to standard output and the key to standard error. To rotate, restrict or revoke a key, run
+`quotum help api-keys`.
 
-Exit codes: 0 success; 64 invalid flags; 1 the operating system denied a resource.";
+Exit codes: 0 success; 64 invalid flags or an invalid callers file; 1 the operating system denied a resource.";
 
     pub(crate) const HELP: &str = "Exit codes: 0 success; 64 unknown command or page.";
 
@@ -370,7 +378,7 @@ async fn run(command: Command) -> ExitCode {
         Command::Demo(options) => demo::run(options).await,
         Command::Verify(options) => verify::run(options).await,
         Command::Dev(options) => dev::run(options).await,
-        Command::CheckConfig { file, offline } => check_config(&file, offline),
+        Command::CheckConfig { file, config, offline } => check_config(&file.or(config).unwrap_or_default(), offline),
         Command::Status { admin, json, watch } => to_exit_code(admin::show_status(&admin.address(), json, watch).await),
         Command::Budget(options) => to_exit_code(budget::run(options).await),
         Command::Usage(options) => usage::run(options),

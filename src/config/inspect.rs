@@ -19,7 +19,7 @@ use crate::ledger::FirstWindow;
 use crate::membership::closed::{hours_and_minutes, longest_closure};
 
 /// Top-level fields that only a configuration has.
-const CONFIG_FIELDS: [&str; 8] =
+pub(super) const CONFIG_FIELDS: [&str; 8] =
     ["deployments", "litellm_config", "model_list", "rls", "proxy", "gossip", "admin", "node"];
 
 /// Checks a configuration, a callers file, a rule file or a directory of rule files, and returns the lines to print. If
@@ -75,6 +75,8 @@ pub fn check_path(path: &Path, offline: bool) -> Result<Vec<String>, ConfigError
             named.extend(rules_at(&rls.path, rls.selection, rls.merges)?);
         }
     }
+    let has_unread_limits = offline && ["callers_file", "litellm_config", "include"].iter().any(|it| text.contains(it));
+    named.extend(super::promises::describe(&name, &config, !has_unread_limits));
     let Checked { deployments, understood, remarks } = checked(config);
     let note = if offline { " (checked offline)" } else { "" };
     Ok([understood, remarks, named, vec![format!("{name}: fine{note}, {}", count(deployments, "deployment"))]].concat())
@@ -114,7 +116,7 @@ fn time_zone_note(
 }
 
 /// Returns the top-level field names. For invalid YAML, returns what precedes the colon in each unindented line.
-fn top_level_fields(text: &str) -> Vec<String> {
+pub(super) fn top_level_fields(text: &str) -> Vec<String> {
     let (text, _) = rules::first_document(text);
     let options = super::yaml::options(&text, serde_saphyr::DuplicateKeyPolicy::PassThrough);
     match serde_saphyr::from_str_with_options(&text, options) {

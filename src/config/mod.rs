@@ -10,6 +10,8 @@ mod inspect;
 mod litellm;
 pub(crate) mod model;
 mod native;
+mod new_key;
+mod promises;
 #[cfg(test)]
 mod tests;
 mod yaml;
@@ -38,6 +40,7 @@ pub use self::model::records::RecordsTarget;
 pub use self::model::scalar::Secret;
 pub(crate) use self::model::secret_files::stamp_of;
 pub use self::model::{identity, issuers, metrics, pattern, ratelimit, rules, scalar};
+pub use self::new_key::add_key;
 pub use crate::pod::kubernetes::Pods;
 pub use crate::pod::{Environment, environment};
 
@@ -146,7 +149,8 @@ fn understood(text: &str, name: &str, env: Option<Environment<'_>>, flags: &Flag
         let read = litellm::read(text, name, env);
         return native::check(File::default(), Some(read), name, env, flags);
     }
-    let file: File = diagnostics::parse(text, name).map_err(|problems| ConfigError { problems })?;
+    let file: File = diagnostics::parse(text, name)
+        .map_err(|all| ConfigError { problems: all.into_iter().map(native::misplaced::with_section).collect() })?;
     if file.deployments.is_empty() && file.litellm_config.is_none() && file.rls.is_none() {
         // The stub is only for running without a file. If a file has lost its deployments, callers must not get fake
         // responses.

@@ -65,6 +65,33 @@ fn new_key_works_and_is_shown_by_its_name() {
 }
 
 #[test]
+fn keys_added_in_parallel_all_work() {
+    let folder = Folder::new();
+    let path = folder.write("callers.yaml", "");
+    std::fs::remove_file(&path).unwrap();
+    let add = || run(&["key", "new", "--team", "search", "--add-to", &path]);
+    let results = std::thread::scope(|scope| [(); 8].map(|()| scope.spawn(add)).map(|it| it.join().unwrap()));
+    let file = std::fs::read_to_string(&path).unwrap();
+    let pod = start(&file, ONE_MODEL, &[]);
+    for (code, key, message) in results {
+        assert_eq!((code, message.as_str(), chat(&pod, key.trim_end(), "m")), (0, "", 200));
+        assert!(!file.contains(key.trim_end()));
+    }
+    assert!(run(&["check-config", "--config", &path]).1.contains("callers file with 8 keys"));
+}
+
+#[test]
+fn no_key_is_printed_unless_it_was_added() {
+    let folder = Folder::new();
+    let path = folder.write("quotum.yaml", ONE_MODEL);
+    for (path, expected) in [(path.clone(), 64), (format!("{path}/callers.yaml"), 1)] {
+        let (code, key, message) = run(&["key", "new", "--add-to", &path]);
+        assert!(code == expected && key.is_empty() && message.contains("no key was added"), "{message}");
+    }
+    assert_eq!(std::fs::read_to_string(path).unwrap(), ONE_MODEL);
+}
+
+#[test]
 fn entry_keeps_any_text() {
     let folder = Folder::new();
     for text in ["007", "null", "<<", "a: b #c", "\"'\\\n\t\u{1b}\u{85}\u{2028}\u{ffff}é🔑", "*a &b {[", " x "] {

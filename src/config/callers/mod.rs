@@ -139,9 +139,7 @@ pub(in crate::config) fn parse(text: &str, name: &str) -> Result<Option<Callers>
 /// Removes the name of an unknown field, which may be an API key, unless it resembles a known field.
 fn without_unknown_name(mut problem: Problem) -> Problem {
     let unknown = problem.message.strip_prefix("unknown field `").and_then(|rest| rest.rsplit_once("`, expected"));
-    if let Some((name, expected)) = unknown
-        && !expected.contains("did you mean")
-    {
+    if let Some((name, expected)) = unknown {
         if let Some(parent) = problem.field.strip_suffix(name) {
             problem.field = parent.strip_suffix('.').unwrap_or("(the file)").to_owned();
         }

@@ -31,6 +31,7 @@ pub(in crate::config) mod deployment;
 mod dollars;
 mod failover;
 pub(super) mod file;
+pub(super) mod misplaced;
 mod network;
 mod proxy;
 mod slots;

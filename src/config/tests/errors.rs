@@ -56,6 +56,24 @@ fn litellms_limit_fields_get_a_line_that_works() {
 }
 
 #[test]
+fn misplaced_or_misspelled_field_gets_advice_instead_of_a_list() {
+    for (extra, advice) in [
+        ("    lost_pods: reclaim", "unknown field `lost_pods`. It belongs under the top-level `gossip:`"),
+        ("state_dir: /state", "It belongs under the top-level `node:`"),
+        ("credentials_file: f", "under the top-level `proxy:` or under the top-level `admin:`"),
+        ("gossip: { reserve: bound }", "It belongs in an entry of `deployments:`"),
+        ("    gossip: {}", "It belongs at the top level"),
+        ("    kind: day", "in an entry of `limits:`"),
+        ("keys: []", "`proxy.callers_file`"),
+        ("    reserv: bound", "unknown field `reserv`; did you mean reserve?"),
+        ("    api_base: x", "unknown field `api_base`. Write upstream instead"),
+    ] {
+        let message = problems(&one_deployment(extra));
+        assert!(message.contains(advice) && !message.contains("expected"), "{message}");
+    }
+}
+
+#[test]
 fn missing_field_is_named() {
     for (line, field, why) in [
         ("    model: m\n", "q.yaml:2:5: deployments[0].model: is missing", "the model name that callers use"),

@@ -6,6 +6,7 @@ mod envoy;
 mod errors;
 mod gossip;
 mod offline;
+mod promises;
 mod providers;
 mod sizes;
 mod slots;

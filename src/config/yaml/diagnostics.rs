@@ -4,7 +4,7 @@
 
 use std::borrow::Cow;
 
-use serde::de::DeserializeOwned;
+use serde::de::{self, DeserializeOwned, value::MapDeserializer};
 use serde_saphyr::{DuplicateKeyPolicy, Error, Location, Options};
 
 use super::location;
@@ -187,15 +187,33 @@ pub(in crate::config) fn explain(message: &str, field: &str) -> String {
     if message.starts_with("duplicate mapping key") {
         return "duplicate: this field appears twice. Remove one of them".into();
     }
-    let Some((_, known)) = message.split_once(", expected one of ") else { return message.to_owned() };
+    let Some((problem, known)) = message.split_once(", expected one of ") else { return message.to_owned() };
     let other = FOREIGN_FIELDS
         .iter()
         .find(|(other, right)| *other == name && known.contains(right.split(':').next().unwrap_or_default()));
     if let Some((_, right)) = other {
-        return format!("{message}. Write {right} instead");
+        return format!("{problem}. Write {right} instead");
     }
     let alike = known.split(", ").map(|known| known.trim_matches('`')).find(|known| is_similar(known, name));
-    alike.map_or_else(|| message.to_owned(), |known| format!("{message}; did you mean {known}?"))
+    alike.map_or_else(|| message.to_owned(), |known| format!("{problem}; did you mean {known}?"))
+}
+
+/// Returns the fields of a struct with `deny_unknown_fields`, which serde reveals in its error for an unknown one.
+pub(in crate::config) fn fields_of<T: DeserializeOwned>() -> &'static [&'static str] {
+    #[derive(Debug, thiserror::Error)]
+    #[error("unknown field")]
+    struct Fields(&'static [&'static str]);
+
+    impl de::Error for Fields {
+        fn custom<M>(_: M) -> Self {
+            Self(&[])
+        }
+
+        fn unknown_field(_: &str, expected: &'static [&'static str]) -> Self {
+            Self(expected)
+        }
+    }
+    T::deserialize(MapDeserializer::new([("", ())].into_iter())).err().map_or(&[], |Fields(fields)| fields)
 }
 
 /// Returns whether two names differ by at most one substituted, missing or extra letter.

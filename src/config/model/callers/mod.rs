@@ -294,7 +294,10 @@ pub(crate) fn shown_value<'a>(label: &str, value: &'a [u8]) -> Cow<'a, str> {
 }
 
 /// Describes the first few items and counts the others, or returns `None` if there are none.
-fn name_some<T>(mut items: impl Iterator<Item = T>, describe: impl Fn(T) -> String) -> Option<String> {
+pub(in crate::config) fn name_some<T>(
+    mut items: impl Iterator<Item = T>,
+    describe: impl Fn(T) -> String,
+) -> Option<String> {
     let named: Vec<String> = items.by_ref().take(MAX_NAMED).map(describe).collect();
     match items.count() {
         _ if named.is_empty() => None,

@@ -1,0 +1,245 @@
+//! The sentences of `check-config` that state which guarantees a configuration has.
+//!
+//! Invariant: each sentence follows from docs/guarantees.md, and names the setting that decides it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::model::callers::{Observed, name_some};
+use super::model::deployment::Deployment;
+use super::model::pod::Config;
+use crate::cluster::Seeds;
+use crate::layer::Reserve;
+use crate::ledger::{FirstWindow, LostPods, OnSilence};
+use crate::quota::WindowKind;
+use crate::{Mode, Quota, Unit};
+
+/// Estimates hold well while each request uses at most this percentage of a limit: docs/internals/scorecard.md.
+const SMALL_REQUEST_PERCENT: u64 = 2;
+
+const LONG_LIMITS: &str = "budgets and callers' windows of over a minute";
+const SLOTS: &str = "max_parallel_requests holds, except in a partition or a stall of over 4 s.";
+const ENVOY: &str = "Envoy's rules hold like callers' limits, but Envoy fails open without failure_mode_deny: true.";
+
+/// Returns the promises, followed by any warning. With `is_complete`, the files that the config names have been read.
+pub(super) fn describe(name: &str, config: &Config, is_complete: bool) -> Vec<String> {
+    let limits = Limits::of(config, is_complete);
+    let mut sentences = usage(config);
+    sentences.extend(limits.has_callers.then(|| usage_of_callers(config)));
+    sentences.extend(limits.has_slots.then(|| SLOTS.to_owned()));
+    sentences.extend(config.rls.as_ref().map(|_| ENVOY.to_owned()));
+    if limits.has_rates || limits.has_slots || limits.may_be_long {
+        sentences.extend(longest_wait(config));
+        sentences.push(lost_pod(config, limits.may_be_long || limits.has_slots));
+    } else {
+        sentences.push("No limit is enforced.".into());
+    }
+    if limits.has_rates {
+        sentences.extend([start_in_partition(config), restart(config)]);
+    }
+    sentences.extend(limits.may_be_long.then(|| restart_with_long_limits(config)));
+
+    let fleet =
+        if config.gossip.seeds == Seeds::Alone { "once gossip.seeds connects the pods" } else { "for its fleet" };
+    let mut lines = vec![format!("What {name} promises {fleet} (QUOTUM_ variables override the file):")];
+    lines.extend(sentences.iter().map(|sentence| format!("  - {sentence}")));
+    if limits.has_budget && config.gossip.lost_pods == LostPods::Reclaim {
+        lines.push(format!(
+            "{name}: warning: with lost_pods: reclaim, a budget can be exceeded by the share of a pod that is cut off \
+             for {}. To recover only rate limits, set gossip.lost_pods: failover.",
+            readable(config.gossip.absent_for)
+        ));
+    }
+    lines
+}
+
+/// The kinds of limit that a configuration enforces. Envoy's rules and unread files may have short and long windows.
+struct Limits {
+    has_rates: bool,
+    has_slots: bool,
+    has_budget: bool,
+    has_callers: bool,
+    /// Whether there may be a budget or a caller's long window.
+    may_be_long: bool,
+}
+
+impl Limits {
+    fn of(config: &Config, is_complete: bool) -> Self {
+        let is_unknown = !is_complete || config.rls.is_some();
+        let enforcing = || config.deployments.iter().filter(|it| it.mode != Mode::Observe);
+        let mut limits = Self {
+            has_rates: is_unknown || enforcing().any(|it| rate_limits(it).next().is_some()),
+            has_slots: enforcing().any(|it| it.max_parallel_requests.is_some()),
+            has_budget: enforcing().any(|it| !it.dollars.budgets.is_empty()),
+            has_callers: false,
+            may_be_long: is_unknown,
+        };
+        let (callers, nothing) = (&config.proxy.callers, Observed::default());
+        let rules = callers.rules.iter().map(|it| (&it.quotas, &it.budgets, it.max_parallel_requests, &it.observed));
+        let keys = callers.keys.values().map(|it| (&it.quotas, &it.budgets, it.max_parallel_requests, &it.observed));
+        for (quotas, budgets, slots, observed) in rules.chain(keys) {
+            let observed = observed.as_deref().unwrap_or(&nothing);
+            limits.has_slots |= slots.is_some() && !observed.slots;
+            limits.has_budget |= budgets.len() > observed.budgets.len();
+            limits.has_callers |= quotas.len() + budgets.len() > observed.quotas.len() + observed.budgets.len();
+            for quota in quotas.iter().filter(|quota| !observed.quotas.contains(quota)) {
+                let is_long = quota.window().duration() > Duration::from_secs(60);
+                limits.has_rates |= !is_long;
+                limits.may_be_long |= is_long;
+            }
+        }
+        limits.may_be_long |= limits.has_budget;
+        limits
+    }
+}
+
+/// How well a deployment's usage is held to its limits.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Usage {
+    Exact,
+    Bounded,
+    Estimated,
+    Overdrawn,
+    Observed,
+}
+
+impl Usage {
+    fn of(deployment: &Deployment) -> Self {
+        let has_tokens = token_limits(deployment).next().is_some();
+        match deployment.mode {
+            Mode::Observe => Self::Observed,
+            Mode::Strict if has_tokens && deployment.reserve != Reserve::Bound => Self::Estimated,
+            Mode::Strict if has_tokens || !deployment.dollars.budgets.is_empty() => Self::Bounded,
+            Mode::Strict => Self::Exact,
+            _ => Self::Overdrawn,
+        }
+    }
+}
+
+fn rate_limits(deployment: &Deployment) -> impl Iterator<Item = &Quota> {
+    deployment.quotas.iter().filter(|quota| quota.amount() < Quota::MAX_AMOUNT)
+}
+
+fn token_limits(deployment: &Deployment) -> impl Iterator<Item = u64> {
+    rate_limits(deployment).filter(|quota| quota.unit() != Unit::Requests).map(|quota| quota.amount())
+}
+
+/// Returns a sentence for each group of deployments with the same promise.
+fn usage(config: &Config) -> Vec<String> {
+    let mut groups: BTreeMap<Usage, Vec<&Deployment>> = BTreeMap::new();
+    let mut of_model: BTreeMap<&str, BTreeSet<Usage>> = BTreeMap::new();
+    for deployment in
+        config.deployments.iter().filter(|it| rate_limits(it).next().is_some() || !it.dollars.budgets.is_empty())
+    {
+        groups.entry(Usage::of(deployment)).or_default().push(deployment);
+        of_model.entry(&deployment.model).or_default().insert(Usage::of(deployment));
+    }
+    let sentences = groups.into_iter().map(|(usage, deployments)| {
+        // A model's name stands for its deployments only if they all have the same promise.
+        let names = deployments.iter().map(|it| if of_model[&*it.model].len() == 1 { &it.model } else { &it.id });
+        let names = name_some(BTreeSet::from_iter(names).into_iter(), String::clone).unwrap_or_default();
+        let smallest = deployments.iter().flat_map(|it| token_limits(it)).min().unwrap_or(0);
+        let is_litellm = deployments.iter().any(|it| it.access.provider.is_some());
+        let place = if is_litellm { " (in LiteLLM's format, under model_info.quotum)" } else { "" };
+        match usage {
+            Usage::Exact => format!("Usage of {names} is counted exactly, because only requests are limited."),
+            Usage::Bounded => format!(
+                "Usage of {names} is bounded. It stays within the limit if requests set max_tokens and use no \
+                 server-side history, tools or files."
+            ),
+            Usage::Estimated => format!(
+                "Usage of {names} is estimated, so it can exceed the limit, most of all with requests of over {} tokens \
+                 ({SMALL_REQUEST_PERCENT}% of {smallest}). To bound it, set reserve: bound{place}.",
+                smallest * SMALL_REQUEST_PERCENT / 100
+            ),
+            Usage::Overdrawn => format!("Usage of {names} can exceed the limit, because the mode is not strict."),
+            Usage::Observed => format!("Usage of {names} is only counted, and not limited (mode: observe)."),
+        }
+    });
+    sentences.collect()
+}
+
+fn usage_of_callers(config: &Config) -> String {
+    let is_bound = config.deployments.iter().all(|it| it.reserve == Reserve::Bound);
+    format!(
+        "A caller stays within its enforced limits{} if it sets max_tokens and uses no server-side history, tools or files.",
+        if is_bound { "" } else { ", plus one request per pod," }
+    )
+}
+
+fn longest_wait(config: &Config) -> Option<String> {
+    let wait = config.deployments.iter().map(|it| it.wait).max()?;
+    let in_burst = config.deployments.iter().map(|it| it.burst_wait).max()?;
+    Some(match (readable(wait), readable(in_burst)) {
+        (usual, longest) if in_burst > wait => {
+            format!("A request is queued for up to {usual} (wait), or {longest} in a burst (burst_wait).")
+        }
+        _ if wait.is_zero() => "A request that does not fit is rejected instead of queued (wait: 0s).".into(),
+        (longest, _) => format!("A request is queued for up to {longest} (wait)."),
+    })
+}
+
+/// With `has_others`, there are limits besides rate limits.
+fn lost_pod(config: &Config, has_others: bool) -> String {
+    let (setting, others) = match config.gossip.lost_pods {
+        LostPods::Keep => {
+            return "A lost pod's share stays unused until it returns or is confirmed dead (lost_pods: keep).".into();
+        }
+        LostPods::Failover => ("failover", "stays unused".into()),
+        LostPods::Reclaim => ("reclaim", format!("follows after {}", readable(config.gossip.absent_for))),
+    };
+    let users = if config.gossip.seeds.has_sites() { "each site that is left" } else { "a majority of the pods" };
+    let others =
+        if has_others { format!(" Its share of budgets, long windows and slots {others}.") } else { String::new() };
+    format!(
+        "A lost pod's share of rate limits goes to {users}. If the pod is only cut off, that share is spent twice \
+         (lost_pods: {setting}).{others}"
+    )
+}
+
+fn start_in_partition(config: &Config) -> String {
+    let effect = match config.gossip.on_silence {
+        OnSilence::Closed => "waits for its peers, and has no share meanwhile (on_silence: closed)".into(),
+        OnSilence::FairShare => format!(
+            "takes a share after {}, which can exceed rate limits (on_silence: fair_share)",
+            readable(config.gossip.patience)
+        ),
+    };
+    format!("A pod that starts during a partition {effect}.")
+}
+
+fn restart(config: &Config) -> String {
+    let longest = config.deployments.iter().flat_map(|it| rate_limits(it)).map(|quota| quota.window().duration()).max();
+    let length = longest.map(|window| format!(" of up to {}", readable(window))).unwrap_or_default();
+    let mut quotas = config.deployments.iter().flat_map(|it| rate_limits(it));
+    let burst =
+        if quotas.any(|it| matches!(it.kind(), WindowKind::Bucket { .. })) { ", or a bucket's tokens," } else { "" };
+    let window = format!("a rate limit's window{length}{burst}");
+    let effect = match (config.gossip.first_window, &config.state_dir) {
+        (FirstWindow::Wait, _) => format!("can leave {window} unused, and never spends it twice (first_window: wait)"),
+        (FirstWindow::Admit, None) => format!("can spend {window} twice (first_window: admit)"),
+        (FirstWindow::Admit, Some(_)) => {
+            format!(
+                "can spend {window} twice, but only after a reboot or the loss of node.state_dir (first_window: admit)"
+            )
+        }
+    };
+    format!("A restart of all pods {effect}.")
+}
+
+fn restart_with_long_limits(config: &Config) -> String {
+    match config.state_dir {
+        Some(_) => {
+            format!("A restart of all pods keeps the usage of {LONG_LIMITS}, if node.state_dir is a persistent volume.")
+        }
+        None => format!("A restart of all pods forgets the usage of {LONG_LIMITS}, because node.state_dir is not set."),
+    }
+}
+
+/// Formats a duration without rounding it: `0.25 s`, `60 s`, `5 min` or `24 h`.
+fn readable(duration: Duration) -> String {
+    match duration.as_millis() {
+        ms if ms > 60_000 && ms % 60_000 == 0 => crate::membership::closed::hours_and_minutes(duration),
+        ms => format!("{} s", ms as f64 / 1_000.0),
+    }
+}
