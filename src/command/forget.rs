@@ -1,7 +1,10 @@
 //! `quotum forget`: declares one pod dead, or all that are unreachable.
 
-use anyhow::Context;
+use std::net::SocketAddr;
+
+use anyhow::{Context, bail};
 use axum::http::Method;
+use quotum::ledger::ReplicaId;
 use quotum::pod::terminal;
 use quotum::telemetry::{Peer, PodStatus};
 use serde_json::{Value, json};
@@ -14,13 +17,16 @@ const RUNNING_MS: u64 = 5_000;
 
 /// Forgets `target`, or without one every unreachable pod.
 pub(crate) async fn run(target: Option<&str>, admin: &str) -> anyhow::Result<()> {
-    if let Some(target) = target {
+    if let Some(target) = target.filter(|it| ReplicaId::parse(it).is_some() || it.parse::<SocketAddr>().is_ok()) {
         return Ok(print(format_args!("{} was declared dead", terminal::line(&forget(target, admin).await?)))?);
     }
     let status: PodStatus = serde_json::from_slice(&request(admin, Method::GET, "/status", String::new()).await?)
         .with_context(|| format!("{admin} did not return a quotum status. Check that --admin is a pod's admin port"))?;
     anyhow::ensure!(!status.declared_gone, "this pod has been declared dead itself. Restart it");
-    let pods = unreachable(&status);
+    let pods = match target {
+        Some(name) => vec![named(&status, name)?],
+        None => unreachable(&status),
+    };
     if pods.is_empty() {
         print(format_args!("No pod is unreachable."))?;
     }
@@ -46,6 +52,26 @@ struct Unreachable<'a> {
     target: &'a str,
     name: String,
     sign_of_life: Option<&'static str>,
+}
+
+/// Returns the only unreachable replica with this node name, unless it may be running.
+fn named<'a>(status: &'a PodStatus, name: &str) -> anyhow::Result<Unreachable<'a>> {
+    let peers = Vec::from_iter(status.peers.iter().filter(|peer| peer.node == name));
+    let mut pods = unreachable(status);
+    pods.retain(|pod| peers.iter().any(|peer| peer.replica == pod.target));
+    let is_running = status.node == name || peers.iter().any(|it| it.reachable && it.gone_from_unix_ms.is_none());
+    let name = terminal::line(name);
+    match &pods[..] {
+        [Unreachable { sign_of_life: None, .. }] => Ok(pods.remove(0)),
+        [Unreachable { sign_of_life: Some(sign), .. }] => bail!("{name} was kept, because {sign}"),
+        [] if is_running => bail!("{name} was kept, because it is reachable. If it has just ended, retry in 5 s"),
+        [] if peers.is_empty() => bail!("no pod has the name, id or address {name}. `quotum status` lists the pods"),
+        [] => bail!("{name} has already left or been declared dead"),
+        _ => {
+            let ids = Vec::from_iter(pods.iter().map(|pod| pod.target)).join(", ");
+            bail!("several unreachable replicas are named {name}. Give one of their ids: {ids}")
+        }
+    }
 }
 
 fn unreachable(status: &PodStatus) -> Vec<Unreachable<'_>> {
@@ -76,6 +102,31 @@ fn unreachable(status: &PodStatus) -> Vec<Unreachable<'_>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_name_must_identify_one_silent_replica() {
+        let status = json!({"node": "me", "now_unix_ms": 60_000, "peers": [
+            {"node": "replaced", "replica": "1"},
+            {"node": "replaced", "replica": "2", "reachable": true},
+            {"node": "twice", "replica": "3"},
+            {"node": "twice", "replica": "4"},
+            {"node": "up", "replica": "5", "reachable": true},
+            {"node": "slow", "replica": "6", "staleness_ms": 2_000},
+            {"node": "left", "replica": "7", "gone_from_unix_ms": 1},
+        ]});
+        let status = serde_json::from_value(status).unwrap();
+        assert_eq!(named(&status, "replaced").unwrap().target, "1");
+        for (name, why) in [
+            ("twice", "ids: 3, 4"),
+            ("up", "it is reachable"),
+            ("me", "it is reachable"),
+            ("slow", "less than 5 s"),
+            ("left", "already left"),
+            ("other", "no pod has the name"),
+        ] {
+            assert!(named(&status, name).is_err_and(|error| error.to_string().contains(why)), "{name}");
+        }
+    }
 
     #[test]
     fn only_pods_without_a_sign_of_life_are_forgotten() {

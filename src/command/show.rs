@@ -207,6 +207,9 @@ fn format_peers(status: &PodStatus) -> String {
     let named: Vec<String> =
         live.iter().take(MAX_NAMED_PEERS).map(|peer| format!("{} ({})", peer.node, peer.addr)).collect();
     match live.len() {
+        0 if status.peers.iter().any(|peer| peer.gone_from_unix_ms.is_none()) => {
+            "no other pod that it can reach".into()
+        }
         0 => "no other pod".into(),
         all if all > MAX_NAMED_PEERS => format!("{} and {} more", named.join(", "), all - MAX_NAMED_PEERS),
         _ => named.join(", "),
@@ -228,7 +231,7 @@ fn write_problems(status: &PodStatus, lines: &mut String) -> Result {
     }
     for silent in status.silent.iter().filter(|it| !status.reclaimed.contains(&it.who)) {
         // The description names the pod, and the advice has its replica id where that is needed.
-        writeln!(lines, "unreachable: {}.\n  To fix: {}", silent.why, silent.resolve)?;
+        writeln!(lines, "unreachable: {}.\n  To fix: {}", silent.why, one_case_per_line(&silent.resolve))?;
     }
     status.reclaimed.iter().try_for_each(|who| show_reclaimed(status, who, lines))?;
     for limit in &status.limits {
@@ -281,7 +284,23 @@ fn show_reclaimed(status: &PodStatus, who: &str, lines: &mut String) -> Result {
         return writeln!(lines, "reclaimed: {name} is silent, so the other pods use its share.");
     };
     let subject = if problem.why.starts_with(name) { String::new() } else { format!("{name}: ") };
-    writeln!(lines, "reclaimed: {subject}{}.\n  To fix: {}", problem.why, problem.resolve)
+    writeln!(lines, "reclaimed: {subject}{}.\n  To fix: {}", problem.why, one_case_per_line(&problem.resolve))
+}
+
+/// Starts a line at each condition in a problem's advice. A command gets no full stop, so that it can be copied.
+fn one_case_per_line(advice: &str) -> String {
+    let cases = advice.split(". If ").map(|it| format!("{it}{}", if it.contains(" run: ") { "" } else { "." }));
+    Vec::from_iter(cases).join("\n    If ")
+}
+
+/// Returns a limit's models, followed by its id if that differs.
+fn title(limit: &Limit) -> String {
+    match (&limit.models[..], &limit.limit_id) {
+        ([], id) => id.clone(),
+        ([model], id) if model == id => id.clone(),
+        (models @ ([_] | [_, _] | [_, _, _]), id) => format!("{}: limit {id}", models.join(", ")),
+        ([model, others @ ..], id) => format!("{model} and {} more models: limit {id}", others.len()),
+    }
 }
 
 fn show_excess(limit: &Limit, excess: &Excess, lines: &mut String) -> Result {
@@ -307,7 +326,7 @@ fn show_limit(limit: &Limit, all_reachable: bool, only: &str, lines: &mut String
         ShownMode::Sum { .. } => " (sum mode)",
         ShownMode::Other(_) => " (in a mode unknown to this version of quotum)",
     };
-    writeln!(lines, "\n{}{mode}{refused}{}", limit.limit_id, paused.unwrap_or_default())?;
+    writeln!(lines, "\n{}{mode}{refused}{}", title(limit), paused.unwrap_or_default())?;
     if let Some(slots) = limit.slots {
         show_slots(slots, !only.is_empty(), lines)?;
     }

@@ -160,6 +160,9 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
         cluster.as_deref(),
         &pod.limiter,
     )?;
+    if config.embedded_stub {
+        log_fake_provider();
+    }
     tokio::spawn(admin.clone().log_when_ready());
     tokio::spawn(crate::pod::admin::keep_history(admin.clone()));
 
@@ -280,6 +283,17 @@ fn xds_tls_config(control_plane: &Xds, state: &ReloadState) -> Result<rustls::Cl
 
 async fn bind(at: Listen, what: &'static str) -> Result<TcpListener, StartError> {
     listener::bind(at).await.map_err(|source| StartError::Listen { what, at: listener::name(at), source })
+}
+
+/// Logs that the pod has no real provider. It is a warning beside a config file that was probably meant to be used.
+fn log_fake_provider() {
+    let problem = "no config file was given, so this pod serves only the model `stub`, from a built-in fake provider";
+    match ["quotum.yaml", "quotum.yml"].into_iter().find(|name| std::path::Path::new(name).is_file()) {
+        Some(name) => {
+            tracing::warn!(event = "no_config", "{problem}. To use the file in this folder, add --config {name}")
+        }
+        None => tracing::info!(event = "no_config", "{problem}. To limit a real provider, add --config FILE"),
+    }
 }
 
 /// Returns the default deployment, backed by the embedded stub, for a pod with none configured.

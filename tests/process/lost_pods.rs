@@ -54,6 +54,27 @@ fn by_default_a_killed_pod_keeps_its_share_and_the_advice_names_the_setting() {
 }
 
 #[test]
+fn a_killed_pod_is_forgotten_by_its_name() {
+    let fleet = lose_a_pod("");
+    let pod = &fleet.pods[0];
+    let shown = pod.printed_status();
+    assert!(shown.contains("\n  To fix: if the pod is running, allow UDP between the pods.\n"), "{shown}");
+    assert!(shown.contains("\nm: limit m-"), "the model should head its limit: {shown}");
+    let forget = |name| combined_output(&mut fleet.folder.quotum(&["forget", name, "--admin", pod.addr("admin")])).0;
+    assert_eq!(forget("pod-1"), 1);
+    until("pod-2 is forgotten", || forget("pod-2") == 0);
+    await_quota(pod, 3, 0);
+}
+
+#[test]
+fn check_config_states_the_promise_of_the_setting_in_effect() {
+    let folder = Folder::new();
+    let path = folder.write("quotum.yaml", &config("lost_pods: keep"));
+    let (code, text) = combined_output(folder.quotum(&["check-config", &path]).env("QUOTUM_LOST_PODS", "reclaim"));
+    assert!(code == 0 && text.contains("spent twice (lost_pods: reclaim)"), "{text}");
+}
+
+#[test]
 fn a_reload_reports_that_the_setting_needs_a_restart() {
     let pod = Pod::start(&Folder::new(), &config(""), &[]);
     pod.reload("quotum.yaml", &config("lost_pods: reclaim"));

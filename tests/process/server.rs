@@ -87,6 +87,14 @@ fn without_a_config_a_stub_is_served() {
     let pod = Pod::spawn(&Folder::new(), "pod", quotum(&["serve"]).envs(LOOPBACK));
     let body = chat(false).replace("\"m\"", "\"stub\"");
     assert!(pod.post_chat("", &body).starts_with("HTTP/1.1 200"));
+    pod.await_log("serves only the model `stub`");
+}
+
+#[test]
+fn an_unused_config_file_is_named() {
+    let folder = Folder::new();
+    folder.write("quotum.yaml", "");
+    Pod::spawn(&folder, "pod", folder.quotum(&["serve"]).envs(LOOPBACK)).await_log("add --config quotum.yaml");
 }
 
 /// Returns the log lines with this `event`. Asserts that every line has an `event` and a `message`.

@@ -210,17 +210,21 @@ impl Blocked {
         let Some(dead_in) = dead_in else {
             let advice = match lost_pods {
                 LostPods::Keep if has_sites => {
-                    "to use a lost site's share automatically, set gossip.lost_pods: failover"
+                    "If you set gossip.lost_pods: failover, a lost site's share is used automatically, but sites that \
+                     are only cut off can then each use the whole rate limit"
                 }
                 LostPods::Failover if has_sites => {
-                    "its share is taken over while most pods of this site reach each other"
+                    "If most pods of this site reach each other, they take over its share"
                 }
-                LostPods::Keep => "to use a lost pod's share automatically, set gossip.lost_pods: reclaim",
+                LostPods::Keep => {
+                    "If you set gossip.lost_pods: reclaim, a lost pod's share is used automatically, but a pod that is \
+                     only cut off can then exceed the limits"
+                }
                 LostPods::Reclaim | LostPods::Failover => {
-                    "its share is reclaimed only while most pods reach each other, and none hears it"
+                    "If most pods reach each other and none hears it, they reclaim its share"
                 }
             };
-            self.resolve = format!("{advice}. Otherwise, {}", self.resolve);
+            self.resolve = format!("{}. {advice}", self.resolve);
             return;
         };
         self.why = format!("{}, so the other pods have reclaimed its share", self.why.trim_end_matches(UNAVAILABLE));
