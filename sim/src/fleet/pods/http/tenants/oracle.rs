@@ -249,7 +249,7 @@ fn caller_load(
         let late =
             late.filter(|other| history.attempts_of[**other].iter().any(|attempt| (since..end).contains(&attempt.at)));
         // A pod cannot tell whether its peers spent a part that the caller skipped, so such a part repays nothing. A
-        // debt is forgotten after one window (docs/charging.md). A request that another limit rejects
+        // debt is forgotten after one window (docs/internals/reservations.md). A request that another limit rejects
         // may not reach this one.
         let reaches = |other: usize| {
             let reply = &history.replies[other];
@@ -413,7 +413,7 @@ fn check_429(history: &History<'_>, id: usize, verdict: &mut Verdict) -> Result<
         };
         let (mut view, others) = load(history, id, number, limit);
         if history.setup.deployments[number].reserve == "auto" {
-            // Slow start reserves up to twice `default_max_tokens` (docs/charging.md).
+            // Slow start reserves up to twice `default_max_tokens` (docs/internals/reservations.md).
             view.expected_output = view.expected_output.max(2 * history.setup.default_max_tokens);
         }
         let limits = history.setups(None, 0, view.to).filter_map(|setup| setup.deployments[number].tight).collect();
