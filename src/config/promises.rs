@@ -41,7 +41,7 @@ pub(super) fn describe(name: &str, config: &Config, is_complete: bool) -> Vec<St
 
     let fleet =
         if config.gossip.seeds == Seeds::Alone { "once gossip.seeds connects the pods" } else { "for its fleet" };
-    let mut lines = vec![format!("What {name} promises {fleet} (QUOTUM_ variables override the file):")];
+    let mut lines = vec![format!("What {name} promises {fleet} (environment variables override the file):")];
     lines.extend(sentences.iter().map(|sentence| format!("  - {sentence}")));
     if limits.has_budget && config.gossip.lost_pods == LostPods::Reclaim {
         lines.push(format!(
