@@ -221,7 +221,7 @@ impl Blocked {
                      only cut off can then exceed the limits"
                 }
                 LostPods::Reclaim | LostPods::Failover => {
-                    "If most pods reach each other and none hears it, they reclaim its share"
+                    "If most pods reach each other and none receives its gossip, they reclaim its share"
                 }
             };
             self.resolve = format!("{}. {advice}", self.resolve);
