@@ -16,6 +16,10 @@ use crate::quota::{ClassNo, Timestamp, Window};
 /// Fixed-point scale: fractions are stored in millionths.
 const ONE_MILLION: u64 = 1_000_000;
 
+/// A class without any demand in this fraction of a window lends the rest of its share. Otherwise it would keep some of
+/// every window until the end, and a request for nearly the whole limit would not fit.
+const LENDS_ALL_FROM: u64 = ONE_MILLION / 10 * 9;
+
 /// The number of consecutive ticks in which a change in the classes' usage is sent to peers, in case a message is lost.
 const SENDS: u8 = 2;
 
@@ -240,6 +244,8 @@ impl ClassShares {
             // own, and has priority within the class's share.
             let all = if number(index).is_heavy() { index - 1..=index } else { index..=index };
             let used_by_all: u128 = all.clone().map(|index| u128::from(self.used(number(index), used))).sum();
+            let is_idle = passed >= LENDS_ALL_FROM && all.clone().all(|index| self.asked(number(index), used) == 0);
+            let passed = if is_idle { ONE_MILLION } else { passed };
             let asked = all.map(|index| self.classes[index].term.asked).sum();
             let part = self.part_for(asked, index, split);
             let stake = &mut self.classes[index];

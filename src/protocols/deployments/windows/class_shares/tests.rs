@@ -57,6 +57,15 @@ fn unused_share_is_lent_as_time_passes() {
 }
 
 #[test]
+fn only_an_idle_class_lends_its_whole_share_before_the_window_ends() {
+    let mut stakes = stakes(&[(1, 900), (1, 900)]);
+    stakes.age(&light(&[450, 0]), at(53));
+    assert_eq!(kept(&stakes, &[450, 0]), [50, 58]);
+    stakes.age(&light(&[450, 0]), at(54));
+    assert_eq!(kept(&stakes, &[450, 0]), [50, 0]);
+}
+
+#[test]
 fn unknown_class_shrinks_other_shares_but_gets_none() {
     let mut stakes = stakes(&[(1, 900), (1, 0)]);
     stakes.record_demand(ClassNo::from_index(1), 50, true, at(10));
