@@ -2,7 +2,7 @@
 
 use quotum::layer::Tokenizer;
 use quotum::ledger::WindowKind;
-use quotum::{Claim, Limiter, Quota};
+use quotum::{Claim, Limiter, Margin, Mode, Quota};
 
 use crate::fleet::ManualClock;
 use crate::fleet::requests::{Request, Rng, conversation, duration_ms, even};
@@ -136,4 +136,19 @@ fn one_pod_serves_the_documented_part_of_an_ideal_limiter() {
             .map(|size| percent_of_ideal(quota, is_caller, size, &steady, start + 2 * WINDOW_MS));
         assert_eq!([burst, small, medium, large], expected, "{quota}, of a caller: {is_caller}");
     }
+}
+
+#[test]
+fn automatic_margin_falls_after_a_burst() {
+    let used = [0, 1, 2, 3, 4, 5].map(|later| {
+        let (quota, mode) = (Quota::tokens(100_000).per_minute(), Mode::Sum { margin: Margin::Auto });
+        let mut simulation = Simulation::with(3, quota, Tokenizer::O200k, |_| 50.0, |fleet| fleet.policy.mode = mode);
+        // The start time seeds the request generator.
+        simulation.run_until(MINUTE + WINDOW_MS + later * 5_000);
+        simulation.offer(150_000, 2_000, 3, conversation);
+        simulation.run_until(simulation.fleet.now_ms + 5_000);
+        simulation.offer(50_000, 20_000, 3, conversation);
+        simulation.used
+    });
+    assert!(used.iter().all(|used| (95_000..=105_000).contains(used)), "{used:?}");
 }

@@ -67,6 +67,7 @@ impl Deployments {
             true => self.expected_refunds(key, request.wait, ahead, known, now),
             false => self.allocated_within(fleet, key, request.wait, now),
         };
+        let coming = coming.saturating_add(self.expected_from_margin(fleet, key, now));
         balance.saturating_add(state.part_of_free(request.class, coming, now))
     }
 

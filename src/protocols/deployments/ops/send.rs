@@ -50,7 +50,7 @@ impl Deployments {
                     self.limits.may_transfer(key, self.limits.keys[key].open[&number].window, fleet.time.now);
                 let state = &mut self.limits.keys[key];
                 let account = state.open.get_mut(&number).expect("listed above");
-                if account.publish(&state.ring, may_transfer) {
+                if account.publish(&state.ring, state.demand, may_transfer) {
                     account.repeat = SENDS;
                     account.changed =
                         self.cursors.changes.record(RowId { key, window: number, actor: ReplicaIndex::ME });
@@ -87,7 +87,7 @@ impl Deployments {
         let may_transfer = self.limits.may_transfer(key, window, fleet.time.now);
         let state = &mut self.limits.keys[key];
         let Some(account) = state.open.get_mut(&window.number()) else { return };
-        if account.publish(&state.ring, may_transfer) {
+        if account.publish(&state.ring, state.demand, may_transfer) {
             account.repeat = SENDS;
             account.changed =
                 self.cursors.changes.record(RowId { key, window: window.number(), actor: ReplicaIndex::ME });

@@ -51,6 +51,21 @@ impl Deployments {
         unreported.saturating_sub(self.margin(fleet, key, window, now).unwrap_or(0))
     }
 
+    /// Returns this replica's part of the unused quota that `margin: auto` holds back, and releases when peers' demand
+    /// falls. All replicas see it fall at once, so each may queue requests only for its own part.
+    pub(crate) fn expected_from_margin(&self, fleet: &Fleet, key: KeyNo, now: Timestamp) -> u64 {
+        let state = &self.limits.keys[key];
+        let window = state.window_at(now);
+        // The margin for an unreachable peer only grows.
+        if state.mode_in(window) != (Mode::Sum { margin: Margin::Auto })
+            || fleet.roster.peers().any(|(id, _)| !fleet.is_reachable(id, now))
+        {
+            return 0;
+        }
+        let unused = self.quota_status(fleet, key, now).margin_unreachable;
+        unused.min(self.margin(fleet, key, window, now).unwrap_or(0)) / (fleet.roster.peers().count() as u64 + 1)
+    }
+
     /// Returns how many replicas may have admitted requests in a window. It counts those not known to have ended before
     /// the window, those known to have used it, and one for each discovered address that has not replied.
     pub(crate) fn replicas_in(&self, fleet: &Fleet, account: Option<&Account>, window: Window) -> u64 {

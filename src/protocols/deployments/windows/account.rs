@@ -13,7 +13,7 @@ use super::peer_rows::{PeerRow, RequestState, Transfers};
 use crate::message::Row;
 use crate::protocols::deployments::collections::vec_map::{Keyed, VecMap};
 use crate::protocols::deployments::peers::index::ReplicaIndex;
-use crate::quota::{Key, Mode, Quota, Timestamp, Window};
+use crate::quota::{Key, Margin, Mode, Quota, Timestamp, Window};
 use crate::wallet::Wallets;
 
 /// This replica's usage of a window.
@@ -99,6 +99,7 @@ pub(crate) struct Account {
     /// report.
     pub(crate) version: u64,
     pub(crate) published: Usage,
+    published_demand: u64,
     given_changed: bool,
     /// How many more times the unchanged counters are resent to peers, in case they were lost.
     pub(crate) repeat: u8,
@@ -141,6 +142,7 @@ impl Account {
             requests: VecMap::default(),
             version: 0,
             published: Usage::default(),
+            published_demand: 0,
             given_changed: false,
             repeat: 0,
             changed: 0,
@@ -373,12 +375,14 @@ impl Account {
 
     /// Updates the counters that are gossiped to peers for this window, and returns whether they have changed. Peers
     /// request the unspent quota that these advertise, so none is advertised unless `may_transfer` is set.
-    pub(crate) fn publish(&mut self, ring: &Wallets, may_transfer: bool) -> bool {
+    pub(crate) fn publish(&mut self, ring: &Wallets, demand: u64, may_transfer: bool) -> bool {
         let mut usage = self.usage(ring);
         usage.owned = usage.owned.min(if may_transfer { self.max_lendable() } else { 0 });
-        let changed = usage != self.published || self.given_changed || self.version == 0;
+        // Peers size `margin: auto` by the reported demand, so they must learn that it fell even if nothing was admitted.
+        let demand_fell = self.mode == (Mode::Sum { margin: Margin::Auto }) && demand < self.published_demand / 2;
+        let changed = usage != self.published || self.given_changed || demand_fell || self.version == 0;
         if changed {
-            self.published = usage;
+            (self.published, self.published_demand) = (usage, demand);
             self.given_changed = false;
             self.version += 1;
         }
