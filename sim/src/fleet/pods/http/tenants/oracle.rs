@@ -440,7 +440,20 @@ fn check_429(history: &History<'_>, id: usize, verdict: &mut Verdict) -> Result<
     let backlog: u64 = siblings.into_iter().filter(is_ahead).map(|other| history.ceiling(other, view)).sum();
     let slices = (backlog * history.script.versions[0].loaded.len() as u64).div_ceil(figures.limit);
     let longest = longest.max((longest + slices * length).min(60_000));
+    let longest = longest.max(paused_for(history, id) + RETRY_SLACK);
     ensure(retry_after.is_none_or(|ms| ms <= longest), || format!("retry-after should be at most {longest} ms"))
+}
+
+/// Returns for how many milliseconds after its rejection all deployments of request `id` stayed paused at its pod.
+fn paused_for(history: &History<'_>, id: usize) -> u64 {
+    let (requests, rejected) = (&history.script.requests, history.replies[id].began);
+    let reachable = (0..history.setup.deployments.len()).filter(|number| history.can_reach(&requests[id], *number));
+    let pauses = reachable.map(|number| {
+        let is_here = |it: &&Attempt| it.deployment == number && requests[it.request].pod == requests[id].pod;
+        let later = history.attempts.iter().filter(is_here).filter_map(|it| it.at.checked_sub(rejected));
+        if may_be_paused(history, id, number) { later.fold(60_000, u64::min) } else { 0 }
+    });
+    pauses.min().unwrap_or(0)
 }
 
 fn ensure(holds: bool, otherwise: impl FnOnce() -> String) -> Result<(), String> {
