@@ -7,7 +7,8 @@ use super::*;
 
 const HEAD: &str = "HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\n\r\n";
 const FINISH: &str = "data: {\"choices\":[{\"delta\":{\"content\":\"a\"},\"finish_reason\":\"stop\"}]}\n\n";
-const RULE: &str = "{ each: user, max_parallel_requests: 1, limits: [{ unit: usd, amount: 90, kind: year }] }";
+/// A request's record can appear just before its slot is released, so the next request needs a second slot.
+const RULE: &str = "{ each: user, max_parallel_requests: 2, limits: [{ unit: usd, amount: 90, kind: year }] }";
 
 fn with_upstream(fields: &str) -> (Fleet, TcpListener) {
     let upstream = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -15,6 +16,18 @@ fn with_upstream(fields: &str) -> (Fleet, TcpListener) {
     let deployment =
         format!("model: gpt-4o, upstream: '{url}', price: {{ input: 1, output: 10 }}, unlimited: true, {fields}");
     (start(1, "", &[&deployment], RULE), upstream)
+}
+
+fn accept(upstream: &TcpListener) -> TcpStream {
+    upstream.set_nonblocking(true).unwrap();
+    let mut accepted = None;
+    until("the request reaches the upstream", || {
+        accepted = upstream.accept().ok();
+        accepted.is_some()
+    });
+    let (stream, _) = accepted.unwrap();
+    stream.set_nonblocking(false).unwrap();
+    stream
 }
 
 fn read_until(stream: &TcpStream, text: &str) {
@@ -26,7 +39,7 @@ fn connect((fleet, upstream): &(Fleet, TcpListener), path: &str, fields: &str) -
     let body =
         format!(r#"{{"model": "gpt-4o", "input": "a", "messages": [{{"role": "user", "content": "a"}}], {fields}}}"#);
     let client = send(fleet.pods[0].addr("proxy"), "POST", path, AS_ALICE, &body);
-    let served = upstream.accept().unwrap().0;
+    let served = accept(upstream);
     read_until(&served, "POST");
     [client, served]
 }
@@ -74,7 +87,7 @@ fn the_usage_of_a_background_interactions_step_is_not_final() {
     drop(client);
     let (fleet, upstream) = pods;
     std::thread::spawn(move || {
-        let mut poll = upstream.accept().unwrap().0;
+        let mut poll = accept(&upstream);
         read_until(&poll, "GET");
         write!(poll, "HTTP/1.1 200 OK\r\n\r\n{}", json!({"status": "completed", "usage": usage(500)})).unwrap();
     });
