@@ -228,7 +228,8 @@ impl World {
         self.reached.extend((misled > 0).then_some("budget: allowance for a stale answer that hides the fleet"));
         self.reached.extend((excused > 0).then_some("budget: allowance for a live pod that counts as gone"));
         self.reached.extend((reserved > limit).then_some("budget: over the limit, as allowed"));
-        if reserved > limit * groups + may_exceed {
+        // An excused admission can come on top of usage that was admitted before the limit was lowered.
+        if excused == 0 && reserved > limit * groups + may_exceed {
             self.oracle.violated(at, "never more than a budget", || {
                 let (caller, window) = name;
                 format!("caller {caller} has reserved {reserved} of {limit} in window {window}; faults allow {may_exceed} more")
