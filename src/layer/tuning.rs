@@ -106,6 +106,9 @@ pub(super) const RECEIVED_BYTES_PER_TOKEN: u64 = 2;
 /// The shortest retry delay that counts on refunds, which is also the one before any response has ended: a short chat.
 pub(super) const MIN_TIME_TO_REFUNDS: std::time::Duration = std::time::Duration::from_secs(2);
 
+/// How long after the mean response time a peer may still report a refund: a few gossip rounds. It was not tuned.
+pub(super) const REPORT_SLACK: std::time::Duration = std::time::Duration::from_millis(500);
+
 /// The context window of a model that no prices file describes, in tokens. It is the largest that Gemini has had.
 pub(super) const DEFAULT_CONTEXT_WINDOW: u64 = 2_000_000;
 

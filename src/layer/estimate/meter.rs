@@ -252,6 +252,16 @@ impl Meter {
         std::time::Duration::from_millis(mean_ms).max(crate::layer::tuning::MIN_TIME_TO_REFUNDS)
     }
 
+    /// Returns how long peers must have reported no usage before they are taken to have nothing in flight.
+    pub(in crate::layer) fn peers_idle_after(&self) -> std::time::Duration {
+        match self.slow_start.response_ms.load(std::sync::atomic::Ordering::Relaxed) {
+            0 => self.time_to_refunds(),
+            ms => {
+                (std::time::Duration::from_millis(ms) + crate::layer::tuning::REPORT_SLACK).min(self.time_to_refunds())
+            }
+        }
+    }
+
     /// Returns the time on the limiter's clock. Without a limiter, it stands still.
     fn now(&self) -> Timestamp {
         match &self.limits {

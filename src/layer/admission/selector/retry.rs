@@ -17,7 +17,7 @@ pub(super) fn correct(denied: &mut Denied, deployment: &Deployment, handle: &Han
         *retry_after = turn_after_stop(deployment, reserver).unwrap_or(RETRY_ELSEWHERE.min(*retry_after));
     }
     let request = &reserver.request;
-    let Some(prospects) = handle.prospects(denied.by(), deployment.meter.time_to_refunds()) else { return };
+    let Some(prospects) = handle.prospects(denied.by(), deployment.meter.peers_idle_after()) else { return };
     match denied {
         Denied::Unreachable { why: Obstacle::PeersSilent, retry_after, .. } => {
             // A pod that has only just gone silent is likely to come back.
