@@ -41,6 +41,9 @@ const RECOVERY: Micros = 15 * SECOND;
 /// How long a new pod may take to get a share while a site is silent: `patience` and a window.
 const JOIN: Micros = 42 * SECOND;
 
+/// The links of a cut fail within this time of each other, and return likewise.
+const CUT_SPREAD: Micros = SECOND / 2;
+
 const USABLE: f64 = 0.95;
 const NEVER: Micros = Micros::MAX / 2;
 
@@ -100,7 +103,7 @@ impl Draft {
         for (from, to) in (0..pods * pods).map(|link| (link / pods, link % pods)) {
             let [leaves, enters] = [from, to].map(|slot| self.sites.of_slot[slot] == 0);
             if leaves != enters && (leaves || both_ways) {
-                let period = period.start + self.rng.below(SECOND / 2)..period.end + self.rng.below(SECOND / 2);
+                let period = period.start + self.rng.below(CUT_SPREAD)..period.end + self.rng.below(CUT_SPREAD);
                 self.add(period, Fault::OneWay { from, to });
             }
         }
@@ -164,6 +167,9 @@ impl Draft {
     fn rollout_in_cut(&mut self) {
         let (pods, replaces_all) = (self.sites.of_slot.clone(), self.rng.chance(0.5));
         let mut at = self.at + self.rng.below(2 * ABSENT_FOR);
+        // The other side counts a surge pod that reached it before the cut, and cannot learn that the old pod has left.
+        let is_surge_counted = at < self.at + CUT_SPREAD && !self.plan.losses.failover;
+        let usable = self.limits_in_cut() - if is_surge_counted { 1.0 / (pods.len() + 1) as f64 } else { 0.0 };
         for (slot, site) in pods.iter().enumerate().filter(|(_, site)| replaces_all || **site == 0) {
             self.join(at, *site);
             at += JOIN;
@@ -177,8 +183,8 @@ impl Draft {
             self.plan.losses.extra_halves = 1;
             let limits = 1.0 / pods.len() as f64;
             self.plan.promise = Promise::Bounded { broken: "a new pod gives up on the other site", limits };
-            self.require(at + RECOVERY..end, USABLE * self.limits_in_cut(), 0.0);
-            self.require(self.at + RECOVERY..end, 0.9 * self.limits_in_cut(), 0.0);
+            self.require(at + RECOVERY..end, USABLE * usable, 0.0);
+            self.require(self.at + RECOVERY..end, 0.9 * usable, 0.0);
         }
         self.cut(self.at..end, true);
         self.heal(end);
