@@ -28,6 +28,9 @@ const EDGE: u64 = 50;
 /// How far `retry-after` may exceed the time until quota is available, in ms, on top of a jitter of 10% of the window.
 const RETRY_SLACK: u64 = 1_000;
 
+/// How long repeated 429s without rate limit headers pause a provider at first, in ms (docs/upstreams.md).
+const LONGEST_FIRST_PAUSE: u64 = 10_000;
+
 /// The reasons for rejecting a request that fits the figures, as far as they can be true in a fleet without faults.
 const REASONS: [&str; 5] =
     ["queued ahead", "has not arrived yet", "for other classes", "in transit between pods", "released"];
@@ -321,10 +324,9 @@ fn may_cool_down(history: &History<'_>, id: usize, deployment: usize) -> bool {
     // The interval between probes starts at the cooldown and doubles, so it is at most that plus the trouble's length.
     let settings = &history.setup.deployments[deployment];
     let cooldown = settings.cooldown.unwrap_or(if settings.allowed_failures.is_some() { 5_000 } else { 1_000 });
-    // Repeated 429s without rate limit headers pause a provider for 10 s (docs/upstreams.md).
     let throttled = failures(history, id, deployment).filter(|it| it.status == 429 && !it.in_outage).count();
     let is_paused = settings.provider != "none" && failing.len() > 1 && throttled >= 5;
-    let cooldown = if is_paused { cooldown.max(10_000) } else { cooldown };
+    let cooldown = if is_paused { cooldown.max(LONGEST_FIRST_PAUSE) } else { cooldown };
     // Only one request probes at a time.
     let is_probing = |it: &Attempt| {
         let is_here = it.deployment == deployment && requests[it.request].pod == request.pod && it.request != id;
@@ -451,9 +453,14 @@ fn paused_for(history: &History<'_>, id: usize) -> u64 {
     let pauses = reachable.map(|number| {
         let is_here = |it: &&Attempt| it.deployment == number && requests[it.request].pod == requests[id].pod;
         let later = history.attempts.iter().filter(is_here).filter_map(|it| it.at.checked_sub(rejected));
-        if may_be_paused(history, id, number) { later.fold(60_000, u64::min) } else { 0 }
+        // A pause doubles with each failed probe, so it grows by at most the time since the first failure.
+        let doubled = failures(history, id, number).map(|it| LONGEST_FIRST_PAUSE + rejected - it.at);
+        // The 429s of an outage say when it ends.
+        let outages = history.script.outages.iter().filter(|it| it.deployment == number && it.from <= rejected);
+        let longest = doubled.chain(outages.map(|it| it.until.saturating_sub(rejected))).max();
+        longest.filter(|_| may_be_paused(history, id, number)).map_or(0, |longest| later.fold(longest, u64::min))
     });
-    pauses.min().unwrap_or(0)
+    pauses.min().unwrap_or(0).min(60_000)
 }
 
 fn ensure(holds: bool, otherwise: impl FnOnce() -> String) -> Result<(), String> {
