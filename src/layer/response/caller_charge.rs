@@ -166,11 +166,12 @@ pub(in crate::layer) async fn try_reserve<'a>(
     for (index, payer) in payers.iter().enumerate() {
         let shown = &payer.shown;
         let mut uncapped = None;
-        let (permit, ticket) = payer.reserve(demand, Some(&mut uncapped)).await.map_err(|(rejected, claim)| {
-            Box::new(CallerRejection { payer, later: &payers[index + 1..], demand: *demand, rejected, claim })
-        })?;
+        let ((permit, _in_flight), ticket) =
+            payer.reserve(demand, Some(&mut uncapped)).await.map_err(|(rejected, claim)| {
+                Box::new(CallerRejection { payer, later: &payers[index + 1..], demand: *demand, rejected, claim })
+            })?;
         paid.push(CallerReservation {
-            _in_flight: permit.in_flight(),
+            _in_flight,
             held: Held::Permit(permit),
             uncapped,
             ticket,
@@ -192,7 +193,7 @@ pub async fn observe<'a>(
     let mut exceeded = Vec::new();
     for payer in payers.iter().filter(|_| !demand.is_free) {
         let (_in_flight, held, ticket) = match payer.reserve(demand, None).await {
-            Ok((permit, ticket)) => (permit.in_flight(), Held::Observed(permit), ticket),
+            Ok(((permit, in_flight), ticket)) => (in_flight, Held::Observed(permit), ticket),
             Err((rejected, claim)) => {
                 let rejection = CallerRejection { payer, later: &[], demand: *demand, rejected, claim };
                 if !(may_wait && rejection.awaits_refunds()) {
@@ -233,7 +234,7 @@ impl Payer {
         &self,
         demand: &Demand,
         uncapped: Option<&mut Option<Box<Uncapped>>>,
-    ) -> Result<(CallerPermit, Option<Ticket>), (Rejected, Claim)> {
+    ) -> Result<((CallerPermit, Option<InFlight>), Option<Ticket>), (Rejected, Claim)> {
         let (caller, capacity) = (&self.caller, Capacity::of(self.caller.quotas()));
         let (bound, alone) = (demand.bound(capacity), demand.alone(capacity));
         if !capacity.limits_tokens() || !capacity.fits(alone) {
@@ -241,7 +242,7 @@ impl Payer {
                 let is_too_large = matches!(denied.denied, Denied::TooLarge { .. });
                 (Rejected { denied, explanation: (demand.is_strict && is_too_large).then_some(STRICT) }, alone)
             };
-            return caller.acquire(alone).await.map(|permit| (permit, None)).map_err(explain);
+            return caller.acquire_in_flight(alone).await.map(|reserved| (reserved, None)).map_err(explain);
         }
         let now = caller.now();
         let mut ticket = self.estimates.enter(caller.id(), now);
@@ -264,12 +265,12 @@ impl Payer {
         loop {
             let decision = match uncapped.as_mut().filter(|it| it.proven.is_some()) {
                 Some(uncapped) => Box::pin(uncapped.acquire(tried, demand)).await,
-                None => caller.acquire(tried).await,
+                None => caller.acquire_in_flight(tried).await,
             };
             let denied = match decision {
-                Ok(permit) => {
+                Ok((permit, in_flight)) => {
                     ticket.hold(tried, counts_until(&permit, caller.now()));
-                    return Ok((permit, Some(ticket)));
+                    return Ok(((permit, in_flight), Some(ticket)));
                 }
                 Err(denied) => denied,
             };

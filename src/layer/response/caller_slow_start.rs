@@ -53,16 +53,20 @@ impl Uncapped {
 
     /// Reserves the `proven` claim in the short windows, whose permit it returns, and in the others what the request
     /// would reserve if they were the caller's only limits.
-    pub(super) async fn acquire(&mut self, proven: Claim, demand: &Demand) -> Result<CallerPermit, CallerDenied> {
-        let Some(long) = self.caller.subset(|quota| !is_short(quota)) else { return self.caller.acquire(proven).await };
+    pub(super) async fn acquire(
+        &mut self,
+        proven: Claim,
+        demand: &Demand,
+    ) -> Result<(CallerPermit, Option<InFlight>), CallerDenied> {
+        let Some(long) = self.caller.subset(|quota| !is_short(quota)) else {
+            return self.caller.acquire_in_flight(proven).await;
+        };
         let (short, bound) = (self.caller.subset(is_short), demand.bound(Capacity::of(long.quotas())));
         let needed = |quota: Quota| proven.amount(quota.unit());
-        let permit =
-            short.as_ref().unwrap_or(&self.caller).acquire(proven).await.map_err(|it| long.or_later(it, needed))?;
-        let long = long.acquire(bound).await?;
-        let in_flight = long.in_flight();
-        self.long = Some((long, in_flight));
-        Ok(permit)
+        let short = short.as_ref().unwrap_or(&self.caller);
+        let reserved = short.acquire_in_flight(proven).await.map_err(|it| long.or_later(it, needed))?;
+        self.long = Some(long.acquire_in_flight(bound).await?);
+        Ok(reserved)
     }
 
     pub(super) fn is_current(&self) -> bool {

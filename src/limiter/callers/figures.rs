@@ -4,6 +4,7 @@
 
 use std::fmt;
 use std::future::poll_fn;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::task::Poll;
 
@@ -112,27 +113,40 @@ pub(crate) struct InFlight {
 impl CallerPermit {
     /// Reports the reservation to the fleet as in flight until the returned guard is dropped.
     pub(crate) fn in_flight(&self) -> Option<InFlight> {
-        self.in_flight_in(self.starts)
+        let mut guard = None;
+        self.mark_in_flight(&mut guard);
+        guard
     }
 
-    /// Like [`CallerPermit::in_flight`], for the windows that are longer than a minute.
-    pub(super) fn in_flight_in_long_windows(&self) -> Option<InFlight> {
-        let is_long =
-            |index: usize| self.of.as_ref().and_then(|of| of.limits.get(index)).is_some_and(|it| it.table().is_none());
-        self.in_flight_in(std::array::from_fn(|index| if is_long(index) { self.starts[index] } else { UNCHARGED }))
+    /// Extends this permit's `guard` to all the quotas that it has reserved so far.
+    pub(super) fn mark_in_flight(&self, guard: &mut Option<InFlight>) {
+        let Some(of) = &self.of else { return };
+        let (caller, claim, starts) = (self.caller, self.claim(), self.starts.map(|_| UNCHARGED));
+        let guard = guard.get_or_insert_with(|| InFlight { of: Arc::clone(of), caller, claim, starts });
+        let marked = std::mem::replace(&mut guard.starts, self.starts);
+        guard.record(std::array::from_fn(|at| if marked[at] == UNCHARGED { self.starts[at] } else { UNCHARGED }), true);
     }
 
-    fn in_flight_in(&self, starts: Starts) -> Option<InFlight> {
-        let of = Arc::clone(self.of.as_ref()?);
-        let request = InFlight { of, caller: self.caller, claim: self.claim(), starts };
-        request.record(true);
-        Some(request)
+    /// Runs a further `step` of the reservation. If that has to wait, the earlier steps are marked as in flight, because
+    /// other requests would otherwise take them for settled usage.
+    pub(super) fn hold_during<F: Future + Unpin>(
+        &self,
+        mut step: F,
+        guard: &mut Option<InFlight>,
+    ) -> impl Future<Output = F::Output> {
+        poll_fn(move |cx| {
+            let poll = Pin::new(&mut step).poll(cx);
+            if poll.is_pending() {
+                self.mark_in_flight(guard);
+            }
+            poll
+        })
     }
 }
 
 impl InFlight {
-    fn record(&self, has_started: bool) {
-        for (limited, start) in self.of.limits.iter().zip(self.starts).filter(|(_, start)| *start != UNCHARGED) {
+    fn record(&self, starts: Starts, has_started: bool) {
+        for (limited, start) in self.of.limits.iter().zip(starts).filter(|(_, start)| *start != UNCHARGED) {
             // Request counts are never refunded once the request is sent, so they are not reported as in flight.
             let unit = limited.quota.unit();
             let amount = if unit == Unit::Requests { 0 } else { self.claim.amount(unit) };
@@ -154,7 +168,7 @@ impl InFlight {
 
 impl Drop for InFlight {
     fn drop(&mut self) {
-        self.record(false);
+        self.record(self.starts, false);
     }
 }
 

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
+use super::figures::InFlight;
 use super::long;
 use super::permit::{CallerPermit, Starts, UNCHARGED, give_back};
 use super::refusal::CallerDenied;
@@ -106,27 +107,50 @@ impl Caller {
     /// # Cancel safety
     /// Dropping the future before it completes releases everything it has reserved.
     pub async fn acquire(&self, claim: Claim) -> Result<CallerPermit, CallerDenied> {
+        self.acquire_each(claim, &mut None).await
+    }
+
+    /// Like [`Caller::acquire`], and reports the reservation as in flight until the returned guard is dropped.
+    #[cfg(feature = "tower")]
+    pub(crate) async fn acquire_in_flight(
+        &self,
+        claim: Claim,
+    ) -> Result<(CallerPermit, Option<InFlight>), CallerDenied> {
+        let mut in_flight = None;
+        let permit = self.acquire_each(claim, &mut in_flight).await?;
+        permit.mark_in_flight(&mut in_flight);
+        Ok((permit, in_flight))
+    }
+
+    /// Reserves in one quota after the other. `in_flight` covers those that were held during a wait.
+    async fn acquire_each(&self, claim: Claim, in_flight: &mut Option<InFlight>) -> Result<CallerPermit, CallerDenied> {
         let of = self.for_request();
         let mut permit = CallerPermit::new(of, self.id, claim, [UNCHARGED; MAX_LIMITS]);
         for (index, limited) in self.of.limits.iter().enumerate() {
             let start = match &limited.accounts {
-                Accounts::Short(table) => Reserving { caller: self, of, table, index, claim, parked: None }.await,
+                Accounts::Short(table) => {
+                    permit
+                        .hold_during(Reserving { caller: self, of, table, index, claim, parked: None }, in_flight)
+                        .await
+                }
                 // Boxed, so that it does not enlarge the future of a request that has only short windows.
-                Accounts::Long(quota) => Box::pin(self.acquire_long(limited, quota, claim)).await,
+                Accounts::Long(quota) => {
+                    permit.hold_during(Box::pin(self.acquire_long(limited, quota, claim)), in_flight).await
+                }
             };
             match start {
                 Ok(start) => permit.hold(index, start),
                 Err(reason) => {
                     // Refund first, or the rejection would count the request's own reservations as usage.
-                    drop(permit);
+                    drop((permit, in_flight.take()));
                     return Err(self.denied(limited, claim, reason));
                 }
             }
         }
         if let Some(limited) = self.of.limits.iter().find(|limited| limited.table().is_none())
-            && let Err(why) = Box::pin(self.back_up(&permit)).await
+            && let Err(why) = permit.hold_during(Box::pin(self.back_up()), in_flight).await
         {
-            drop(permit);
+            drop((permit, in_flight.take()));
             return Err(self.denied(limited, claim, reason(why)));
         }
         Ok(permit)
@@ -157,10 +181,9 @@ impl Caller {
         Ok(request.key.period.start)
     }
 
-    /// Waits until a permit's reservations in long windows would survive a crash of this replica.
-    async fn back_up(&self, permit: &CallerPermit) -> Result<(), Rejection> {
+    /// Waits until the reservations in long windows would survive a crash of this replica.
+    async fn back_up(&self) -> Result<(), Rejection> {
         let Some(decision) = self.of.inner.await_backup() else { return Ok(()) };
-        let _in_flight = permit.in_flight_in_long_windows();
         decision.await
     }
 

@@ -126,7 +126,7 @@ pub(crate) struct Update {
     pub(super) row: Row,
     /// Set if this is a proposal. It holds the rows of the pods that objected to earlier ones.
     pub(super) proposal: Option<Vec<Row>>,
-    /// The amount reserved by the sender's requests in flight. It is only shown, and decides nothing.
+    /// The amount reserved by the sender's requests in flight.
     pub(super) in_flight: u64,
 }
 

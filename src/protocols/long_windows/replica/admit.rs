@@ -160,10 +160,10 @@ impl LongWindowState {
         let (left, available) = self.read(key, |rows, own| (own.left(rows, limit), own.available(rows, place, limit)));
         let members = place.rank.map_or(1 + self.members.others().count() as u64, |(members, _)| members);
         let unreachable = self.members.others().filter(|peer| !peer.is_reachable).count() as u64;
-        let in_flight = self.open.get(key).map_or(0, |open| {
-            open.in_flight
-                .saturating_add(open.survey.get(self.clock.steady_at(now)).map_or(0, |totals| totals.in_flight))
+        let surveyed = self.open.get(key).and_then(|open| {
+            Some(open.survey.get(self.clock.steady_at(now))?.in_flight.saturating_add(open.in_flight))
         });
+        let in_flight = surveyed.unwrap_or_else(|| self.reserved(key).in_flight);
         let unreachable = (clamp(left) / members).saturating_mul(unreachable).min(clamp(left) - available);
         Figures { used: clamp(i128::from(limit) - left), available, unreachable, in_flight }
     }

@@ -1,11 +1,10 @@
-//! The part of an account's usage that is only reserved. It is shown to people, and no admission depends on it.
+//! The part of an account's usage that is only reserved. It tells whether refunds can make room, and is never spent.
 
 use super::{LongWindowState, PodId};
 use crate::protocols::long_windows::AccountKey;
 use crate::protocols::long_windows::rule::Row;
 
 /// The reservations in one account.
-#[cfg(feature = "tower")]
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Reserved {
     pub(crate) in_flight: u64,
@@ -28,7 +27,6 @@ impl LongWindowState {
         }
     }
 
-    #[cfg(feature = "tower")]
     pub(crate) fn reserved(&self, key: &AccountKey) -> Reserved {
         let mut sums = Reserved { in_flight: self.open.get(key).map_or(0, |open| open.in_flight), lost: 0 };
         for (pod, amount) in self.reserved.get(key).into_iter().flatten() {

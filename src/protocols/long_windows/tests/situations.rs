@@ -30,6 +30,18 @@ fn request_that_cannot_wait_uses_the_share_at_once_and_borrows_for_its_retry() {
 }
 
 #[test]
+fn pod_that_has_not_asked_its_peers_tells_their_reservations_from_settled_usage() {
+    let (mut fleet, key) = (Fleet::new(3), account(1));
+    assert_eq!(fleet.acquire(0, key, 90, 88), Ok(()));
+    for (is_running, in_flight) in [(true, 88), (false, 0)] {
+        fleet.pods[0].replica.track(key, 88, is_running);
+        fleet.run(3);
+        let figures = fleet.pods[1].replica.figures(&key, 90, fleet.now);
+        assert_eq!((figures.used, figures.in_flight), (88, in_flight));
+    }
+}
+
+#[test]
 fn parallel_requests_get_exactly_the_limit() {
     for (pods, limit) in [(2, 50), (3, 50), (5, 50), (10, 50), (5, 3), (5, 199)] {
         let mut fleet = Fleet::new(pods);
