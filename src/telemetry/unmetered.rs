@@ -41,6 +41,7 @@ impl Unmetered {
         }
     }
 
+    #[cfg_attr(not(feature = "pod"), allow(dead_code, reason = "only a pod serves its status"))]
     pub(crate) fn list(&self) -> Vec<UnmeteredOperation> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|_, (_, last)| last.elapsed() < RETENTION);
