@@ -82,11 +82,11 @@ def build(folder: Path, target_folder: Path, names: list[str]) -> dict[str, str]
 def judge(command: list[str], folder: Path, excepted: list[str]) -> list[str]:
     """Runs one test binary and returns its problems: every test must pass, and every excepted test must exist and fail."""
 
-    def run(*arguments: str, capture: bool = False) -> subprocess.CompletedProcess[str]:
+    def run(*arguments: str, capture: bool = False, **variables: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
             [*command, *arguments],
             cwd=folder,
-            env={**os.environ, "CARGO_MANIFEST_DIR": str(folder)},
+            env={**os.environ, "CARGO_MANIFEST_DIR": str(folder), **variables},
             stdin=subprocess.DEVNULL,
             capture_output=capture,
             text=True,
@@ -98,7 +98,8 @@ def judge(command: list[str], folder: Path, excepted: list[str]) -> list[str]:
     for test in excepted:
         if test not in known:
             problems.append(f"the exception {test} names no test. Correct or remove it.")
-        elif run("--exact", test, "--include-ignored", capture=True).returncode == 0:
+        # Some tests run all their cases only in a long run, and the wrong result may be in one of those.
+        elif run("--exact", test, "--include-ignored", capture=True, QUOTUM_CI="long").returncode == 0:
             problems.append(f"the excepted test {test} passes. Remove its exception.")
     if run("--quiet", "--exact", *(f"--skip={test}" for test in excepted)).returncode != 0:
         problems.append("a test failed (see above). Fix the code, or add an exception if the test expects a wrong result.")
