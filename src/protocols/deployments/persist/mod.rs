@@ -9,6 +9,7 @@ pub(crate) mod format;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::num::NonZeroU32;
 
 use self::format::{Boot, PART, Rights, Saved};
 use super::windows::account::Account;
@@ -175,7 +176,8 @@ impl Checkpoint {
     /// restart, which cannot be spent while it is saved. `allocated_until` is the time up to which this replica has
     /// taken its shares.
     fn write(&mut self, account: &mut Account, allocated_until: Timestamp, left: u64) -> bool {
-        let index = *account.store_index.get_or_insert_with(|| self.next_index() as u32) as usize;
+        let index = account.store_index.map_or_else(|| self.next_index(), |index| index.get() as usize);
+        account.store_index = NonZeroU32::new(index as u32);
         let Key { limit, quota } = account.key;
         let start = account.window.start();
         let end = account.window.end();
@@ -195,7 +197,7 @@ impl Checkpoint {
 
     /// Lets the state file's record of a closed window be reused.
     pub(crate) fn close(&mut self, account: &Account) {
-        self.free.extend(account.store_index.map(|index| index as usize));
+        self.free.extend(account.store_index.map(|index| index.get() as usize));
     }
 
     /// Returns the index of an unused record in the state file. Write that record before calling this again, or the

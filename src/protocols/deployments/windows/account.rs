@@ -6,6 +6,7 @@
 //! (docs/internals/algorithm.md section 9).
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU32;
 
 use crdts::{CmRDT, CvRDT, Dot};
 
@@ -83,8 +84,8 @@ pub(crate) struct Account {
     /// Quota that is set aside on disk, so that a restarted process can recover it. It is not in any wallet, so
     /// requests cannot take it directly.
     pub(crate) persisted: u64,
-    /// The index of the persisted quota's record in the state store.
-    pub(crate) store_index: Option<u32>,
+    /// The index of the persisted quota's record in the state store. Record 0 is the header.
+    pub(crate) store_index: Option<NonZeroU32>,
     transfers: Transfers,
     /// Upper bound on the quota that one replica can own in this window. Replicas may be configured with different
     /// limits, so it is based on the largest limit that any of them has enforced in the window.
@@ -99,7 +100,7 @@ pub(crate) struct Account {
     /// report.
     pub(crate) version: u64,
     pub(crate) published: Usage,
-    published_demand: u64,
+    published_demand: u32,
     given_changed: bool,
     /// How many more times the unchanged counters are resent to peers, in case they were lost.
     pub(crate) repeat: u8,
@@ -229,7 +230,7 @@ impl Account {
     pub(crate) fn restore(&mut self, left: u64, index: usize) {
         let left = left.min(self.headroom());
         self.rights += left as i64;
-        (self.persisted, self.store_index) = (left, Some(index as u32));
+        (self.persisted, self.store_index) = (left, NonZeroU32::new(index as u32));
     }
 
     /// Takes quota out of the spendable balance so that it can be saved for a restart. Returns whether there was
@@ -378,6 +379,7 @@ impl Account {
     pub(crate) fn publish(&mut self, ring: &Wallets, demand: u64, may_transfer: bool) -> bool {
         let mut usage = self.usage(ring);
         usage.owned = usage.owned.min(if may_transfer { self.max_lendable() } else { 0 });
+        let demand = u32::try_from(demand).unwrap_or(u32::MAX);
         // Peers size `margin: auto` by the reported demand, so they must learn that it fell even if nothing was admitted.
         let demand_fell = self.mode == (Mode::Sum { margin: Margin::Auto }) && demand < self.published_demand / 2;
         let changed = usage != self.published || self.given_changed || demand_fell || self.version == 0;
