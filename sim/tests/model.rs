@@ -55,7 +55,7 @@
 //! H4, H5, H6 and J2 by `two_lives_wait`, J1 by `three_lives_admit_*`, J3 by `three_lives_restart_*`.
 //!
 //! `QUOTUM_MODEL=full cargo test --release -p quotum-sim --test model -- --nocapture` uses larger bounds, which takes
-//! about an hour of CPU time, and up to 15 GB for each test thread. Its larger search of restarts is not exhaustive.
+//! 2.5 hours of CPU time, and up to 15 GB for each test thread. Its larger search of restarts is not exhaustive.
 
 #![allow(unreachable_pub, reason = "a test binary has no reachable items")]
 
