@@ -1,4 +1,4 @@
-//! The part of an account's usage that is only reserved. It tells whether refunds can make room, and is never spent.
+//! The part of an account's usage that requests in flight have reserved. It decides whether to wait for refunds.
 
 use super::{LongWindowState, PodId};
 use crate::protocols::long_windows::AccountKey;
