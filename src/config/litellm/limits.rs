@@ -39,13 +39,25 @@ impl<'a> Reader<'a> {
         minutes.chain(days).find(|(_, written)| is_zero(written)).map(|(name, _)| name)
     }
 
+    /// Returns a limit's amount. LiteLLM accepts negative and huge ones, which mean no limit and cause a warning.
+    fn limit_amount(&mut self, written: &Spanned<Tree>, field: &str) -> Option<u64> {
+        let max = Quota::MAX_AMOUNT as f64;
+        let why = match self.scalar(written).and_then(|text| text.replace('_', "").trim().parse::<f64>().ok()) {
+            Some(amount) if amount < 0.0 => "negative".to_owned(),
+            Some(amount) if amount > max => format!("above {max}"),
+            _ => return self.number(Some(written), field, (1.0, max)).map(|amount| amount as u64),
+        };
+        self.out_of_range.push(format!("{field} ({why})"));
+        None
+    }
+
     pub(super) fn quotas(&mut self, entry: &Entry<'a>) -> Vec<Quota> {
         let mut quotas = Vec::new();
         for (name, unit) in LIMITS {
             let Some((place, written)) = entry.limit(name) else { continue };
             let field = entry.field(&format!("{place}.{name}"));
-            let Some(amount) = self.number(Some(written), &field, (1.0, Quota::MAX_AMOUNT as f64)) else { continue };
-            match Quota::new(unit, amount as u64, Duration::from_secs(60)) {
+            let Some(amount) = self.limit_amount(written, &field) else { continue };
+            match Quota::new(unit, amount, Duration::from_secs(60)) {
                 Ok(quota) => quotas.push(quota),
                 Err(error) => self.problem(written.referenced, field, error.to_string()),
             }
@@ -71,9 +83,8 @@ impl<'a> Reader<'a> {
         let mut quotas = Vec::new();
         for (name, unit) in DAILY {
             let Some(written) = entry.param(name) else { continue };
-            let amount = self.number(Some(written), &field(name), (1.0, Quota::MAX_AMOUNT as f64));
-            let Some(amount) = amount else { continue };
-            let quota = Quota::new(unit, amount as u64, WindowLength::DAY.duration());
+            let Some(amount) = self.limit_amount(written, &field(name)) else { continue };
+            let quota = Quota::new(unit, amount, WindowLength::DAY.duration());
             match quota.and_then(|quota| quota.at_once().of_kind(WindowKind::Day { zone })) {
                 Ok(quota) => quotas.push(quota),
                 Err(error) => self.problem(written.referenced, field(name), error.to_string()),

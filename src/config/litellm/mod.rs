@@ -155,6 +155,7 @@ pub(in crate::config) fn read(text: &str, name: &str, env: Option<Environment<'_
         tokens: Vec::new(),
         rejects_guardrails: false,
         ignored,
+        out_of_range: Vec::new(),
         tls_files: TlsFiles::default(),
         fallbacks: Arc::default(),
         paused: BTreeSet::new(),
@@ -199,6 +200,8 @@ struct Reader<'a> {
     /// Whether requests that ask for guardrails are rejected.
     rejects_guardrails: bool,
     ignored: BTreeSet<String>,
+    /// The limits that are negative or too large to enforce.
+    out_of_range: Vec<String>,
     tls_files: TlsFiles,
     fallbacks: Arc<Fallbacks>,
     /// The models that have an entry with a limit of 0.
@@ -297,6 +300,7 @@ impl<'a> Reader<'a> {
         let ignored: Vec<String> = std::mem::take(&mut self.ignored).into_iter().collect();
         let remarks = [
             remark("models that are not served", skipped),
+            remark("amounts that mean no limit", self.out_of_range.clone()),
             remark("models without a limit (set tpm or rpm)", unlimited),
             remark("models that support only Anthropic's API (/v1/messages)", anthropic_only),
             remark(
@@ -369,6 +373,7 @@ impl<'a> Reader<'a> {
             timeouts,
             tls: self.upstream_tls(entry),
             classes: self.classes(&quotas),
+            refunds_cached_input: quotas.iter().any(|quota| quota.unit() == crate::Unit::InputTokens),
             quotas,
             tokenizer,
             default_max_tokens: max_tokens.map_or(u64::MAX, |tokens| tokens as u64).min(default.default_max_tokens),

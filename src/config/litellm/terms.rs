@@ -67,6 +67,7 @@ impl<'a> Reader<'a> {
             },
             unreported: metering.unreported,
             cached_input: metering.cached_input,
+            refunds_cached_input: known.refunds_cached_input && terms.refunds_cached_input(),
             counting,
             is_output_weight_assumed,
             provider: terms.profile(),

@@ -52,6 +52,8 @@ pub struct Deployment {
     pub is_cancellable: bool,
     /// The weight of a prompt token read from the provider's cache. `None` means full weight.
     pub cached_input: Option<Portion>,
+    /// Whether its input limits alone leave out cached tokens, like LiteLLM's `itpm`.
+    pub(crate) refunds_cached_input: bool,
     /// Which of a request's tokens count against the provider's limit.
     pub counting: Counting,
     /// Whether the weight of output tokens depends on the model, and neither the model nor a weight is known.
@@ -94,6 +96,7 @@ impl Deployment {
             unreported: Unreported::Reserved,
             is_cancellable: false,
             cached_input: None,
+            refunds_cached_input: false,
             counting: Counting::default(),
             is_output_weight_assumed: false,
             provider: Profile::none(),

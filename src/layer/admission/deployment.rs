@@ -43,10 +43,23 @@ pub struct Deployment {
 impl Deployment {
     /// Creates a deployment. After a reload, it inherits the prompt and response statistics of its `previous` version.
     pub fn new(handle: Handle, settings: Settings<'_>, previous: Option<&Self>) -> Self {
+        Self::with_cache_refunds(handle, settings, previous, false)
+    }
+
+    /// Like [`Deployment::new`]. With `refunds_cached_input`, its input limits count like LiteLLM's `itpm`: they reserve
+    /// the whole prompt, and refund the cached tokens that the response reports.
+    #[doc(hidden)]
+    pub fn with_cache_refunds(
+        handle: Handle,
+        settings: Settings<'_>,
+        previous: Option<&Self>,
+        refunds_cached_input: bool,
+    ) -> Self {
         let Settings { metering, counting, model, burst_wait, profile } = settings;
         let meter = Meter::of(&handle, metering)
             .counting(counting)
             .holding_input(profile.holds_max_tokens_as_input())
+            .refunding_cached_input(refunds_cached_input)
             .of_model(model);
         let meter = Arc::new(meter.after(previous.map(|previous| &*previous.meter)));
         Self {

@@ -21,6 +21,8 @@ pub(in crate::layer) struct Used {
     pub(in crate::layer) bound: u64,
     /// The prompt tokens charged.
     pub(in crate::layer) prompt: u64,
+    /// The prompt tokens read from the provider's cache.
+    pub(in crate::layer) cached: u64,
     /// Output tokens per choice, or `None` if the API has no output.
     pub(in crate::layer) output: Option<u64>,
 }
@@ -32,6 +34,8 @@ pub(in crate::layer) struct Mean {
     pub(in crate::layer) output: u64,
     /// Ratio of the prompt tokens charged to the prompt's upper bound.
     pub(in crate::layer) density: f64,
+    /// Ratio of the cached tokens to the prompt's upper bound.
+    pub(in crate::layer) cached_density: f64,
 }
 
 /// A deployment's recent usage, with cached estimates that can be read without a lock.
@@ -60,8 +64,8 @@ struct Samples {
     prompts: [CubeWeighted; KINDS.len()],
     /// Unweighted sums of the tokens and the sizes of each content kind.
     prompt_sums: [[i128; 2]; KINDS.len()],
-    /// Unweighted sums of outputs, prompts and prompt bounds.
-    sums: [i128; 3],
+    /// Unweighted sums of outputs, prompts, prompt bounds and cached tokens.
+    sums: [i128; 4],
 }
 
 impl Samples {
@@ -95,7 +99,8 @@ impl Samples {
             *all_tokens += times * i128::from(tokens);
             *all_sizes += times * i128::from(size);
         }
-        for (sum, amount) in self.sums.iter_mut().zip([used.output.unwrap_or(0), used.prompt, used.bound]) {
+        for (sum, amount) in self.sums.iter_mut().zip([used.output.unwrap_or(0), used.prompt, used.bound, used.cached])
+        {
             *sum += times * i128::from(amount);
         }
     }
@@ -209,10 +214,11 @@ impl UsageHistory {
     /// Returns the mean usage. It predicts refunds and is never used to size a reservation.
     pub(in crate::layer) fn mean(&self) -> Mean {
         let samples = self.lock();
-        let ([outputs, prompts, bounds], count) = (samples.sums.map(|sum| sum as f64), samples.ring.len() as f64);
+        let [outputs, prompts, bounds, cached] = samples.sums.map(|sum| sum as f64);
+        let count = samples.ring.len() as f64;
         let output = (outputs + PRIOR_WEIGHT * FIRST_MEAN_OUTPUT as f64) / (count + PRIOR_WEIGHT);
         let density = (prompts + PRIOR_PROMPT_SIZE * FIRST_MEAN_DENSITY) / (bounds + PRIOR_PROMPT_SIZE);
-        Mean { output: output as u64, density }
+        Mean { output: output as u64, density, cached_density: cached / (bounds + PRIOR_PROMPT_SIZE) }
     }
 
     /// Returns the mean output, unless no response has ended yet.
@@ -308,7 +314,7 @@ mod tests {
     }
 
     fn learn(history: &UsageHistory, count: usize, output: u64) {
-        (0..count).for_each(|_| text(history, Used { bound: 4_000, prompt: 1_000, output: Some(output) }));
+        (0..count).for_each(|_| text(history, Used { bound: 4_000, prompt: 1_000, cached: 0, output: Some(output) }));
     }
 
     #[test]
@@ -372,7 +378,9 @@ mod tests {
     #[test]
     fn extreme_values_are_fully_evicted() {
         let history = history();
-        (0..1_008).for_each(|_| text(&history, Used { bound: u64::MAX, prompt: u64::MAX, output: Some(u64::MAX) }));
+        (0..1_008).for_each(|_| {
+            text(&history, Used { bound: u64::MAX, prompt: u64::MAX, cached: 0, output: Some(u64::MAX) })
+        });
         assert_eq!(expected(&history), (CubeWeighted::LARGEST, 1.0));
         learn(&history, 1_008, 7);
         assert_eq!(expected(&history), (7, 0.25));
@@ -382,8 +390,8 @@ mod tests {
     fn large_prompts_dominate_the_density() {
         let history = history();
         for _ in 0..50 {
-            text(&history, Used { bound: 16, prompt: 8, output: None });
-            text(&history, Used { bound: 80_000, prompt: 20_000, output: None });
+            text(&history, Used { bound: 16, prompt: 8, cached: 0, output: None });
+            text(&history, Used { bound: 80_000, prompt: 20_000, cached: 0, output: None });
         }
         assert!((expected(&history).1 - 0.25).abs() < 0.001);
         // No output was recorded, so the initial estimate still applies.

@@ -112,6 +112,8 @@ pub struct Meter {
     counting: Counting,
     /// Whether the provider also holds `max_tokens` in its input limits.
     holds_input: bool,
+    /// Whether cached tokens are refunded in the deployment's input limits, although they count in all other limits.
+    refunds_cached_input: bool,
     /// False if the model's name shows that it generates no hidden tokens.
     pub(in crate::layer) may_reason: bool,
     image_rule: ImageTokens,
@@ -148,6 +150,7 @@ impl Meter {
             metering,
             counting,
             holds_input: false,
+            refunds_cached_input: false,
             may_reason: true,
             image_rule,
             limits,
@@ -213,6 +216,17 @@ impl Meter {
         Self { holds_input, ..self }
     }
 
+    /// Sets whether input limits refund cached tokens. [`Metering::cached_input`] takes precedence.
+    pub(in crate::layer) fn refunding_cached_input(self, refunds: bool) -> Self {
+        Self { refunds_cached_input: refunds && self.metering.cached_input.is_none(), ..self }
+    }
+
+    /// Returns the deployment's charge after its input limits have refunded a prompt's `cached` tokens, if they do.
+    pub(in crate::layer) fn after_cache_refund(&self, charge: Claim, cached: u64) -> Claim {
+        let refund = if self.refunds_cached_input { cached } else { 0 };
+        charge.with(Unit::InputTokens, charge.amount(Unit::InputTokens).saturating_sub(refund))
+    }
+
     /// Sets the upstream's name for the model. If the name is recognized, its image token rule applies too.
     pub fn of_model(self, model: &str) -> Self {
         Self { image_rule: ImageTokens::of(model), may_reason: !cannot_reason(model), ..self }
@@ -232,7 +246,7 @@ impl Meter {
     #[doc(hidden)]
     pub fn charge_for(&self, usage: crate::layer::dialect::Usage) -> Claim {
         let used = self.terms().discounted(usage);
-        self.counts().settled(used, used)
+        self.after_cache_refund(self.counts().settled(used, used), usage.cached)
     }
 
     /// Returns how requests are metered.

@@ -243,7 +243,7 @@ impl Settle for Charge {
             && let Some(open) = &mut self.open
             && std::mem::take(&mut open.awaits_prompt)
         {
-            open.settle_prompt(prompt - open.meter.terms().cache_discount(self.seen.tally.cache_use().0.min(prompt)));
+            open.settle_prompt(prompt, self.seen.tally.cache_use().0.min(prompt));
         }
     }
 
@@ -318,7 +318,8 @@ impl Open {
     }
 
     /// Replaces the prompt's part of the reservations of tokens by the tokens that the provider counts for it.
-    fn settle_prompt(&mut self, counted: u64) {
+    fn settle_prompt(&mut self, prompt: u64, cached: u64) {
+        let counted = prompt - self.meter.terms().cache_discount(cached);
         let on_arrival = self.meter.counts().settled(self.estimate, Claim::tokens(0)).amount(Unit::Tokens);
         self.callers.iter_mut().for_each(|caller| caller.settle_prompt(counted, on_arrival));
         let Some(permit) = &mut self.permit else { return };
@@ -336,7 +337,7 @@ impl Open {
         let rest = Load { reserved: with_prompt(0), bound: 0, ..self.load };
         self.meter.flight.begin(rest);
         self.meter.flight.end(std::mem::replace(&mut self.load, rest));
-        permit.resize(with_prompt(counted));
+        permit.resize(self.meter.after_cache_refund(with_prompt(counted), cached));
     }
 
     /// Replaces all reservations by the amounts for this ending.
@@ -382,6 +383,10 @@ impl Open {
             return (Settlement { outcome: Outcome::Failed, reserved, cost, ..Settlement::default() }, None);
         };
         let cost = spend.as_mut().map(|spend| spend.settle(dollars, !seen.is_in_background(), &*self.observer));
+        // An estimated prompt may be smaller than the reported one, whose uncached part must still be charged.
+        let unpaid = seen.tally.prompt().unwrap_or(0).saturating_sub(tokens.input);
+        let cached = seen.tally.cache_use().0.saturating_sub(unpaid);
+        let deployment = self.meter.after_cache_refund(deployment, cached);
         self.permit.into_iter().for_each(|permit| permit.settle_claim(deployment));
         let charged_to_caller = (!self.callers.is_empty()).then(|| caller.amount(Unit::Tokens));
         self.callers.into_iter().for_each(|reservation| reservation.settle(caller, shown, &*self.observer));
@@ -431,7 +436,7 @@ impl Open {
         if usage.total > 0 {
             let output = (self.max_output != Some(0)).then(|| usage.completion.div_ceil(self.load.choices.max(1)));
             let prompt = amounts.deployment.amount(Unit::InputTokens);
-            self.meter.learn(Used { bound: self.prompt_bound, prompt, output }, &self.sizes);
+            self.meter.learn(Used { bound: self.prompt_bound, prompt, cached: usage.cached, output }, &self.sizes);
         }
     }
 }

@@ -242,3 +242,31 @@ async fn usage_is_read_for_a_second_after_a_client_leaves_a_finished_stream() {
         assert_eq!(settlement.get().unwrap().outcome, outcome, "{choices} choices, after {delay_ms} ms");
     }
 }
+
+#[tokio::test]
+async fn cache_refunds_apply_when_a_stream_reports_its_prompt_and_not_to_callers() {
+    let quotas = [Quota::tokens(50_000).per_minute(), Quota::input_tokens(50_000).per_minute()];
+    let limiter = Limiter::builder().clock(StoppedClock).deployment("d", quotas).build().unwrap();
+    let handle = limiter.handle("d").unwrap();
+    let meter = Arc::new(Meter::of(&handle, Metering::default()).refunding_cached_input(true));
+    let call = Call { model: "m".into(), prompt: 300, cap: Some(9), choices: 1, body: Bytes::new(), hide_usage: false };
+    let request = (&call, &Prompts::new(&call));
+    let caller = limiter.callers("user", quotas).unwrap().caller(["a"]);
+    let shown = CallerLabels { each: "user".into(), who: "a".into() };
+    let payers = [Payer { caller, estimates: Arc::default(), shown }];
+    let input = || {
+        [handle.standings(), payers[0].caller.standings()]
+            .map(|all| all.iter().find(|it| it.quota.unit() == Unit::InputTokens).unwrap().used)
+    };
+
+    let permit = handle.try_acquire(meter.claim(request.0, request.1)).unwrap().into_owned();
+    let mut charge = Charge::new(permit, meter.clone(), Arc::new(()), request);
+    charge.attach_callers(reserve(&payers, &Demand::new(request, [&*meter]), &()).await.unwrap());
+    charge.start();
+    let mut headers = HeaderMap::from_iter([(header::CONTENT_TYPE, "text/event-stream".parse().unwrap())]);
+    let mut form = form(StatusCode::OK, &mut headers, &mut charge, &call);
+    form.read(&mut charge, &AnthropicMessages, format!("data: {START}\n\n").into());
+    assert_eq!(input()[0], 20);
+    drop(charge);
+    assert_eq!(input(), [20, 70]);
+}

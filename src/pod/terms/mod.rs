@@ -254,6 +254,12 @@ impl Terms {
         }
     }
 
+    /// Returns whether `itpm` leaves out cached tokens by LiteLLM's rule, which `provider` and `weights` replace.
+    #[doc(hidden)]
+    pub const fn refunds_cached_input(&self) -> bool {
+        self.provider.is_none() && self.output_weight.is_none() && self.cached_input_weight.is_none()
+    }
+
     /// Returns how requests count against `tpm`, and whether the output weight is a guess because none of the
     /// `models` is known.
     pub fn counting<'a>(&self, models: impl IntoIterator<Item = &'a str>) -> (Counting, bool) {

@@ -51,7 +51,9 @@ impl Backend {
             burst_wait: configured.burst_wait,
             profile: configured.provider,
         };
-        let limits = deployment::Deployment::new(handle, settings, previous.map(|previous| &previous.limits));
+        let learned = previous.map(|previous| &previous.limits);
+        let limits =
+            deployment::Deployment::with_cache_refunds(handle, settings, learned, configured.refunds_cached_input);
         let supports_stream_options = AtomicBool::new(configured.stream_options);
         let accounts = previous.filter(|_| configured.access.is_passthrough).map(|it| Arc::clone(&it.accounts));
         Self {

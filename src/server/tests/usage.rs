@@ -164,3 +164,27 @@ async fn token_weights_and_provider_rules_apply() {
         }
     }
 }
+
+#[tokio::test]
+async fn litellm_itpm_leaves_out_cached_tokens() {
+    let cached = [THIRTY, ("x-stub-prompt-tokens", "50"), ("x-stub-cached-tokens", "40")];
+    for (terms, used) in [
+        ("", [10, 80]),
+        ("quotum: { reserve: bound }", [10, 80]),
+        ("quotum: { provider: none }", [50, 80]),
+        ("quotum: { provider: anthropic, kind: fixed }", [10, 40]),
+        ("quotum: { weights: { cached_input: 1 } }", [50, 80]),
+        ("quotum: { weights: { cached_input: 0.5 } }", [30, 60]),
+        ("quotum: { weights: { output: 2 } }", [50, 110]),
+    ] {
+        let text = format!(
+            "model_list:\n  - model_name: m\n    model_info: {{ id: a, {terms} }}\n    \
+             litellm_params: {{ model: openai/m, api_base: 'STUB/v1', api_key: k, itpm: 9000, tpm: 9000 }}\n"
+        );
+        for body in [hello(), streaming()] {
+            let bench = Bench::of(&text).await;
+            bench.chat(body, &cached).await;
+            assert_eq!([bench.used(Unit::InputTokens), bench.tokens()], used, "{terms}");
+        }
+    }
+}

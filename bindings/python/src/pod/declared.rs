@@ -45,7 +45,7 @@ impl Declared {
             burst_wait: terms.burst_wait(),
             profile: terms.profile(),
         };
-        Ok(Deployment::new(handle, settings, previous))
+        Ok(Deployment::with_cache_refunds(handle, settings, previous, terms.refunds_cached_input()))
     }
 
     pub(super) fn read_terms(&self) -> Result<Terms, String> {

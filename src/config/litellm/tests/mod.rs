@@ -19,6 +19,8 @@ use axum::http::Uri;
 
 mod endpoint;
 
+mod limits;
+
 mod terms;
 
 fn env(name: &str) -> Option<String> {

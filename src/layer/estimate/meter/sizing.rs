@@ -100,6 +100,7 @@ impl<'a> Sizing<'a> {
         let likely = |Load { reserved, bound, choices }| {
             let used =
                 Claim::prompt_and_output((bound as f64 * mean.density) as u64, mean.output.saturating_mul(choices));
+            let used = meter.after_cache_refund(used, (bound as f64 * mean.cached_density) as u64);
             meter.counting.settled(reserved, used).with(Unit::Requests, u64::MAX).zip_with(reserved, u64::min)
         };
         UsageEstimate {

@@ -33,7 +33,7 @@ fn output(meter: &Meter, call: &Call) -> u64 {
 
 fn learn(meter: &Meter, count: usize, output: u64) {
     let sizes = Sizes { tokens: 0, of: [400, 0, 0, 0] };
-    (0..count).for_each(|_| meter.learn(Used { bound: 400, prompt: 100, output: Some(output) }, &sizes));
+    (0..count).for_each(|_| meter.learn(Used { bound: 400, prompt: 100, cached: 0, output: Some(output) }, &sizes));
 }
 
 #[test]
@@ -223,7 +223,10 @@ fn only_buckets_reserve_the_mean_and_not_for_a_prompt_that_a_stream_reports() {
         let meter = Meter::new(metering, Mode::Strict, quotas.into());
         for number in 0..1_008 {
             let (prompt, output) = if number % 20 == 0 { (100_000, 10_000) } else { (1_000, 100) };
-            meter.learn(Used { bound: 400_000, prompt, output: Some(output) }, &Prompt::text(400_000).sizes());
+            meter.learn(
+                Used { bound: 400_000, prompt, cached: 0, output: Some(output) },
+                &Prompt::text(400_000).sizes(),
+            );
         }
         let call = call(400_000, Some(32_000), 1);
         let claim = meter.estimate(&call, &Prompts::new(&call).reported_early(is_reported_early));
@@ -253,4 +256,22 @@ proptest::proptest! {
         }
         proptest::prop_assert_eq!(meter.without_surcharge(reserved, (&call, &Prompts::new(&call))), estimate);
     }
+}
+
+#[test]
+fn cache_refunds_are_expected_only_in_input_limits() {
+    let [plain, refunding] = [false, true].map(|refunds| {
+        let meter = metered(Mode::Strict, Reserve::Auto, [Quota::input_tokens(450_000).per_minute()]);
+        let meter = meter.refunding_cached_input(refunds);
+        let used = Used { bound: 200_000, prompt: 50_000, cached: 48_000, output: Some(400) };
+        (0..30).for_each(|_| meter.learn(used, &Sizes { tokens: 0, of: [200_000, 0, 0, 0] }));
+        let call = call(200_000, Some(32_000), 1);
+        meter.flight.begin(Load { reserved: claim(&meter, &call), bound: call.prompt, choices: 1 });
+        meter.outlook(&call, &Prompts::new(&call))
+    });
+    assert_eq!(plain.claim, refunding.claim);
+    assert_eq!(plain.likely.amount(Unit::Tokens), refunding.likely.amount(Unit::Tokens));
+    assert!(plain.back.amount(Unit::InputTokens) < 1_000, "{plain:?}");
+    assert!(refunding.back.amount(Unit::InputTokens) > 47_000, "{refunding:?}");
+    assert!(refunding.likely.amount(Unit::InputTokens) < 3_000, "{refunding:?}");
 }
