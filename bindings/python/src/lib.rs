@@ -33,6 +33,7 @@ fn _quotum(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<limiter::Limiter>()?;
     module.add_class::<permit::Permit>()?;
     module.add_class::<pod::Pod>()?;
+    module.add_class::<pod::Body>()?;
     module.add_class::<pod::StreamTally>()?;
     module.add_class::<quota::Quota>()?;
     module.add_class::<quota::Standing>()?;

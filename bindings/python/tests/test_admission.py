@@ -228,7 +228,6 @@ SLOTS = [
     slots(8, {"max_parallel_requests": 8}, max_parallel_requests=3, parallel="fleet"),
     slots(None, parallel="fleet", tpm=600_000),
     slots(None, {"max_parallel_requests": 0}, problem="max_parallel_requests: 0 is out of range"),
-    slots(None, max_parallel_requests=2_000_000, parallel="fleet", problem="max_parallel_requests: 2000000 is out of range"),
     (
         "slots under one limit_id",
         Case(

@@ -84,7 +84,6 @@ def used(callback, number: str) -> int:
         ({"tpm": [1]}, {}, "deployment .one.: tpm: .* is not a whole number"),
         ({"tpm": 0.5}, {}, "deployment .one.: tpm: 0.5 is not a whole number"),
         ({"rpm": True}, {}, "deployment .one.: rpm: True is not a whole number"),
-        ({}, {"tpm": -1}, "deployment .one.: tpm: -1 is not a whole number"),
         ({}, {"rpd": 5, "daily_reset_time": "noon"}, "deployment .one.: daily_reset_time: 'noon' is not a time in UTC"),
         ({"quotum": "sliding"}, {"tpm": 1_000}, "deployment .one.: .*sliding"),
         ({"quotum": {"kind": {1, 2}}}, {"tpm": 1_000}, "not JSON serializable"),
@@ -113,18 +112,6 @@ def test_text_that_is_a_number_is_one(callback):
     callback.router.model_list = [a_deployment("one", {"tpm": "10000"})]
     filtered(callback)
     assert used(callback, "one") > 300
-
-
-def test_what_was_wrong_is_mended_once_it_is_taken_out_of_the_router(callback, caplog, monkeypatch):
-    monkeypatch.setattr(quotum.litellm, "_LOOK_AGAIN", 0.0)
-    right, wrong = a_deployment("right", tpm=10_000), a_deployment("wrong", tpm=-1)
-    callback.router.model_list = [right, wrong]
-    for _ in range(3):
-        with pytest.raises(litellm.RateLimitError, match="wrong"):
-            filtered(callback)
-    assert len([record for record in caplog.records if "until this is mended" in record.message]) == 1
-    callback.router.model_list = [right]
-    assert filtered(callback) == [right]
 
 
 def test_terms_that_change_count_from_the_next_request_on(callback):
@@ -344,7 +331,7 @@ def test_every_limit_that_litellm_has_for_a_caller_is_found():
     assert quotum.litellm._callers.payers(SimpleNamespace(), "gpt") == []
 
 
-def test_a_caller_pays_nothing_for_a_request_that_cannot_connect(callback):
+def test_a_caller_pays_one_request_for_a_request_that_cannot_connect(callback):
     who = SimpleNamespace(api_key="hash", rpm_limit=2, tpm_limit=1_000)
     one = a_deployment("one", tpm=10_000)
     callback.router.model_list = [one]
@@ -362,35 +349,46 @@ def test_a_caller_pays_nothing_for_a_request_that_cannot_connect(callback):
             error.__cause__ = quotum.litellm.httpx.ConnectError("refused")
             await callback.hooks.async_post_call_failure_hook(data, error, who)
 
-    for works in (False, True, False, True):
+    for works in (False, True):
         asyncio.run(request(works))
     with pytest.raises(litellm.RateLimitError, match="the limit of each key"):
         asyncio.run(request(True))
 
 
-@pytest.mark.parametrize(("connects", "expected"), [(True, 3), (False, 10)])
-def test_each_retry_of_a_request_that_was_sent_counts_against_its_caller(callback, connects, expected):
-    one = a_deployment("one", tpm=10_000)
+@pytest.mark.parametrize(
+    ("cause", "reserve", "attempts"),
+    [(None, "bound", 10), ("ConnectError", "bound", 10), ("ConnectTimeout", "auto", 10), ("ReadTimeout", "auto", 7), ("ReadError", "auto", 7), ("ReadTimeout", "bound", 2)],
+)
+def test_retries_cost_their_caller_one_request_and_the_tokens_of_broken_attempts(callback, cause, reserve, attempts):
+    one = a_deployment("one", {"quotum": {"reserve": reserve, "tokenizer": "bytes"}}, rpm=100)
     callback.router.model_list = [one]
-    sent = []
+    sent, responses = [], []
 
-    async def request() -> None:
-        data = {"model": "gpt", "messages": MESSAGES, "max_tokens": 10}
-        await callback.hooks.async_pre_call_hook(SimpleNamespace(api_key="hash", rpm_limit=3), None, data, "completion")
+    async def request(scope, receive, send) -> None:
+        # The prompt's bound is 10,000 tokens, and its estimate 3,000.
+        data = {"model": "gpt", "messages": [{"role": "user", "content": "word " * 2_000}], "max_tokens": 10}
+        await callback.hooks.async_pre_call_hook(SimpleNamespace(api_key="hash", rpm_limit=3, tpm_limit=21_000), None, data, "completion")
         kwargs = {**one["litellm_params"], "model_info": one["model_info"], **data}
         error = litellm.InternalServerError(message="x", llm_provider="", model="gpt")
-        error.__cause__ = None if connects else quotum.litellm.httpx.ConnectError("refused")
-        for _ in range(10):
-            await callback.hooks.async_filter_deployments("gpt", [one], MESSAGES, data)
-            await callback.hooks.async_pre_call_deployment_hook(kwargs, "acompletion")
-            sent.append(kwargs)
-            await callback.hooks.async_post_call_failure_deployment_hook(kwargs, error, "acompletion")
+        error.__cause__ = cause and getattr(quotum.litellm.httpx, cause)("failed")
+        try:
+            for _ in range(10):
+                await callback.hooks.async_filter_deployments("gpt", [one], data["messages"], data)
+                await callback.hooks.async_pre_call_deployment_hook(kwargs, "acompletion")
+                sent.append(kwargs)
+                await callback.hooks.async_post_call_failure_deployment_hook(kwargs, error, "acompletion")
+        except litellm.RateLimitError as rejection:
+            assert "the limit of each key" in str(rejection) and "retry-after" not in rejection.headers
+        await callback.hooks.async_post_call_failure_hook(data, error, None)
+        await send({"type": "http.response.start", "status": 500, "headers": [(b"x-ratelimit-api_key-remaining-requests", b"3")]})
 
-    try:
-        asyncio.run(request())
-    except litellm.RateLimitError as rejection:
-        assert "the limit of each key" in str(rejection) and "retry-after" not in rejection.headers
-    assert len(sent) == expected
+    async def send(message) -> None:
+        responses.append(message)
+
+    asyncio.run(quotum._middleware.Middleware(request)({"type": "http"}, None, send))
+    assert len(sent) == attempts
+    assert responses[0]["headers"] == [(b"x-ratelimit-api_key-remaining-requests", b"2")]
+    assert used(callback, "one") == (0 if "Connect" in str(cause) else attempts)
 
 
 def test_limits_of_callers_can_be_left_to_litellm(monkeypatch):

@@ -27,6 +27,7 @@ __all__ = [
     "end",
     "generates_text",
     "is_hang_up",
+    "kind_of",
     "may_have_generated",
     "settle",
 ]
@@ -63,6 +64,9 @@ _SCOPES |= {f"model_per_{kind.removeprefix('api_')}": (f"{name} and model", fiel
 
 # Suffixes of the kinds that limit input or output tokens, whatever `token_rate_limit_type` says.
 _ONE_WAY = {"_itpm": "input", "_otpm": "output"}
+
+_KINDS = {name: kind for kind, (name, _) in _SCOPES.items()}
+_KINDS |= {f"{name} ({way})": kind + suffix for name, kind in _KINDS.items() for suffix, way in _ONE_WAY.items()}
 
 # The call type of an MCP tool call, which runs no model.
 TOOL_CALL = "call_mcp_tool"
@@ -208,6 +212,11 @@ class CallerLimits:
             self._logged.add(what)
             message = "Not shared between pods: %s. Without Redis, LiteLLM counts this separately on each pod.%s"
             _log.log(level, message, what, advice)
+
+
+def kind_of(each: str) -> str | None:
+    """Returns LiteLLM's kind of descriptor for the name of a counter."""
+    return _KINDS.get(each)
 
 
 def _split(value: str, auth: Any, field: str | None) -> list[str]:

@@ -11,6 +11,9 @@ from typing import Any, NamedTuple, TypedDict
 
 import litellm
 
+from . import _notices
+from ._quotum import Pod
+
 __all__ = ["Payer", "amount_of", "asker", "payers", "priorities", "shown_key"]
 
 
@@ -115,7 +118,10 @@ def shown_key(key: str) -> str:
 
 
 def amount_of(written: Any) -> int | None:
-    """Parses a limit. Returns None if it is missing, invalid or 0. LiteLLM enforces a limit of 0 itself."""
+    """Parses a limit. Returns None if it is missing, invalid, out of range or 0. LiteLLM enforces a limit of 0 itself."""
+    if written is not None and _notices.is_out_of_range(written, Pod.MAX_AMOUNT):
+        _notices.no_limit("A limit of a key, user or team", written, Pod.MAX_AMOUNT)
+        return None
     try:
         return int(written) if written is not None and int(written) > 0 else None
     except (TypeError, ValueError, OverflowError):

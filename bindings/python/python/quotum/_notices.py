@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-__all__ = ["UNLIMITED", "check_budgets", "check_route", "counted_twice", "unlimited_kind"]
+__all__ = ["UNLIMITED", "check_budgets", "check_route", "counted_twice", "is_out_of_range", "no_limit", "unlimited_kind"]
 
 _log = logging.getLogger("quotum")
 
@@ -46,6 +46,21 @@ def check_budgets(deployments: Iterable[Mapping[str, Any]], has_provider_budgets
     for what, is_set in (("a deployment's max_budget", has_own), ("provider_budget_config", has_provider_budgets)):
         if is_set:
             _warn(f"Not shared between pods: {what}. Without Redis, LiteLLM counts this separately on each pod.")
+
+
+def is_out_of_range(written: Any, largest: int) -> bool:
+    """Whether an amount is negative or huge. Users write those for no limit, because LiteLLM's API cannot remove one."""
+    try:
+        return not 0 <= (float(written) if isinstance(written, str) else written) <= largest
+    except (TypeError, ValueError):
+        return False
+
+
+def no_limit(what: str, written: Any, largest: int) -> None:
+    advice = " LiteLLM itself may reject requests at a negative one, so remove it or write a huge one." * str(
+        written
+    ).startswith("-")
+    _warn(f"{what} is {written!r}, which quotum takes as no limit. It enforces amounts from 0 to {largest:,}.{advice}")
 
 
 def counted_twice() -> None:

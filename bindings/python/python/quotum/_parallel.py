@@ -9,7 +9,7 @@ import sys
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from . import _private
+from . import _notices, _private
 from ._quotum import Pod
 
 __all__ = ["ParallelLimits", "takes_slot"]
@@ -69,6 +69,10 @@ class ParallelLimits:
     def _own(self, deployment: Mapping[str, Any]) -> tuple[int | str | None, str | None]:
         values = [_terms(deployment).get(_FIELD), (deployment.get("litellm_params") or {}).get(_FIELD), self._default]
         if values == [None] * 3:
+            return None, None
+        applied = next((it for it in (values if self._is_fleet else values[:1]) if it is not None), None)
+        if _notices.is_out_of_range(applied, Pod.MAX_PARALLEL_REQUESTS):
+            _notices.no_limit(f"The {_FIELD} of the model {deployment.get('model_name')!r}", applied, Pod.MAX_PARALLEL_REQUESTS)
             return None, None
         try:
             return self._choose(json.dumps(values, default=str))

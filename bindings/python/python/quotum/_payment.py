@@ -2,7 +2,8 @@
 
 Limits that count tokens in different ways need separate reservations.
 
-Invariant: a request that waits for one of them holds none of the others.
+Invariants: a request that waits for one of them holds none of the others. It counts as one request, however many attempts
+it has.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from typing import Any, Literal, TypeVar
 
 from . import _in_flight, _private, _streams, _websocket
 from ._caller_limits import Counting, Held, Limits, end, is_hang_up
-from ._quotum import Pod, StreamTally
+from ._quotum import Body, Pod, StreamTally
 
 __all__ = ["Payment", "Stopwatch", "applies_without_limits", "find"]
 
@@ -41,6 +42,15 @@ def applies_without_limits(terms: object) -> bool:
 
 def _waits_of(terms: object) -> dict[str, Any]:
     return {name: terms[name] for name in _WAITS if name in terms} if isinstance(terms, Mapping) else {}
+
+
+def _token_limits(limits: Limits) -> Limits:
+    found: Limits = {}
+    for counting, payers in limits.items():
+        for payer in (payer.copy() for payer in payers if "tpm" in payer):
+            payer.pop("rpm", None)
+            found.setdefault(counting, []).append(payer)
+    return found
 
 
 class Stopwatch:
@@ -83,11 +93,12 @@ class Payment:
         self,
         pod: Pod,
         limits: Limits,
-        request: tuple[str, str],
+        request: tuple[str, Body],
         deployments: list[str],
         unlimited: Mapping[str, tuple[str, object]],
         stopwatch: Stopwatch,
         is_stream: bool,
+        is_background: bool,
     ) -> None:
         """`request` is an API and a body. `deployments` are the names of all that may serve it.
 
@@ -97,7 +108,9 @@ class Payment:
         self._pod, self._limits, self._stopwatch = pod, limits, stopwatch
         self._request = (*request, deployments, json.dumps(waits, default=str))
         self._unlimited = json.dumps(unlimited, default=str)
-        self._api, self._is_stream = request[0], is_stream
+        self._api, self._is_stream = request[0], is_stream and not is_background
+        # A background response goes on when its connection is closed.
+        self._is_background = is_background
         # What the latest attempt has streamed to the client.
         self._stream: StreamTally | None = None
         # Whether LiteLLM has gone on reading the stream after its client left.
@@ -105,7 +118,9 @@ class Payment:
         self.held: tuple[Held, ...] = ()
         # LiteLLM's log entry of the request, once an attempt has started.
         self.event: Mapping[str, Any] = {}
-        # Whether an attempt has got a response with this reservation, so that another one needs its own.
+        # Whether an attempt has started with this reservation.
+        self.is_sent = False
+        # Whether an attempt has ended with this reservation, so that another one needs its own tokens.
         self.is_used = False
         # Whether a wait has failed, during which the pod may have released the first reservation.
         self.may_be_released = False
@@ -115,9 +130,11 @@ class Payment:
 
         With `waits`, it queues for quota that only the caller's requests in flight hold.
         """
+        if self.is_used:
+            self._limits = _token_limits(self._limits)
         if self.is_used or self.may_be_released:
             end(self._pod, self.held, "rejected" if self.is_used else "unsent")
-            self.held, self.is_used, self.may_be_released = (), False, False
+            self.held, self.is_used, self.may_be_released, self.is_sent = (), False, False, False
         restarts = 0
         while missing := self._missing():
             if not waits or not self.held or restarts == _MAX_RESTARTS:
@@ -161,8 +178,13 @@ class Payment:
         end(self._pod, self.held[1:], "unsent")
         self.held = self.held[:1]
 
+    def refund_unless_attempted(self) -> None:
+        if not self.event:
+            end(self._pod, self.held, "unsent")
+            self.held = ()
+
     def start_attempt(self, event: Mapping[str, Any]) -> None:
-        self.event = event
+        self.event, self.is_sent = event, True
         self._stream = _streams.watch(self._api) if self._is_stream else None
 
     def has_streamed(self) -> bool:
@@ -176,8 +198,8 @@ class Payment:
 
     def charge_failure(self, error: BaseException, logged: Sequence[int] | None = None) -> None:
         """Charges what the upstream may have generated. Another attempt has to reserve again."""
-        if self._stream is not None and not self._stream.has_events and not is_hang_up(error):
-            self._stream = None  # Without a response, nothing shows that the upstream has stopped.
+        if self._stream is None and not is_hang_up(error) and not self._is_background:
+            self._stream = StreamTally(self._api)  # It costs as much as a stream that was stopped before any text.
         self.charge_unfinished(logged)
 
     def charge_unfinished(self, logged: Sequence[int] | None = None, text_bytes: int = 0) -> None:
@@ -187,6 +209,7 @@ class Payment:
         received, which a guardrail may have kept from the client.
         """
         held, self.held, stream = self.held, (), self._stream
+        self.is_used = True
         if stream is None:
             end(self._pod, held, "unreported")
             return

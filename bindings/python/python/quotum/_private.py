@@ -32,6 +32,7 @@ __all__ = [
     "allows_fallback",
     "at_fallback",
     "caller_limits",
+    "caller_rejection",
     "carried",
     "carry",
     "client_body",
@@ -46,6 +47,7 @@ __all__ = [
     "fallback_groups",
     "falls_back",
     "filters_later",
+    "has_cooldown",
     "has_hung_up",
     "has_provider_budgets",
     "healthy_deployments",
@@ -558,6 +560,38 @@ async def release_key_slot(auth: Any) -> None:
         await sys.modules["litellm.proxy.proxy_server"].proxy_logging_obj.arelease_max_parallel_requests_on_disconnect(auth)
     except Exception as error:
         _no_key_release.give_up([type(error).__name__])
+
+
+def _caller_rejection(message: str, model: str, kind: str, unit: str) -> litellm.RateLimitError | None:
+    errors = importlib.import_module("litellm.proxy.common_utils.proxy_rate_limit_error")
+    model, provider = importlib.import_module("litellm.proxy.hooks.rate_limiter_utils").resolve_llm_provider_for_rate_limit(
+        model
+    )
+    error = errors.ProxyRateLimitError(
+        message, rate_limit_type=errors.map_v3_rate_limit_type(unit), model=model, llm_provider=provider
+    )
+    error.descriptor_key = kind  # Older versions take no such argument.
+    if not isinstance(error, litellm.RateLimitError):
+        raise TypeError("ProxyRateLimitError is no RateLimitError")
+    return error
+
+
+# The exception with which LiteLLM's own limiter rejects a caller, or None.
+caller_rejection = _Question(
+    "LiteLLM takes a caller's rejection for a provider's failure, so it sends an alert and tries no fallback",
+    lambda *about: None,
+    _caller_rejection,
+)
+
+_no_cooldowns = _Question("a rejection's retry-after ignores the deployments that are in cooldown", lambda: False)
+
+
+async def has_cooldown(router: Any, ids: Sequence[str]) -> bool:
+    try:
+        cooldowns = getattr(router.health(), "cooldowns", None) if hasattr(router, "health") else None
+        return bool(await (cooldowns or router.cooldown_cache).async_get_active_cooldowns(ids, None))
+    except Exception as error:
+        return _no_cooldowns.give_up([type(error).__name__])
 
 
 # The sets in which LiteLLM keeps the tasks that go on reading a stream after its client has disconnected.

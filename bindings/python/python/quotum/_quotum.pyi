@@ -376,6 +376,13 @@ def stop() -> None:
     """End the background thread, for a process that ends."""
 
 @final
+class Body:
+    """A request's JSON, which is measured once. Internal."""
+
+    def __init__(self, json: bytes) -> None: ...
+    def __bytes__(self) -> bytes: ...
+
+@final
 class StreamTally:
     """The text and the usage in a stream so far. Internal."""
 
@@ -394,13 +401,19 @@ class StreamTally:
 class Pod:
     """A pod of LiteLLM workers: what `quotum.litellm` stands on. Not for others."""
 
+    MAX_AMOUNT: int
+    MAX_PARALLEL_REQUESTS: int
     def __init__(self, repays_overruns: bool = True) -> None: ...
+    @staticmethod
+    def check(deployments: str) -> None: ...
+    def standings(self, deployment: str) -> Future[list[Standing]]: ...
+    def caller_standings(self, payer: str) -> Future[list[Standing]]: ...
     def declare(self, deployments: str) -> None: ...
     def reserve(
         self,
         levels: list[list[str]],
         api: str,
-        body: str,
+        body: Body | str,
         priority: str | None = None,
         caller: str | None = None,
         waits: bool = False,
@@ -417,7 +430,7 @@ class Pod:
         self,
         payers: str,
         api: str,
-        body: str,
+        body: Body | str,
         deployments: list[str] | None = None,
         undeclared_waits: str = "{}",
         waits: bool = False,
@@ -431,13 +444,13 @@ class Pod:
         self,
         levels: list[list[str]],
         api: str,
-        body: str,
+        body: Body | str,
         priority: str | None = None,
         caller: str | None = None,
         waits: bool = False,
     ) -> Future[list[str]]: ...
-    def reserve_blocking(self, levels: list[list[str]], api: str, body: str, waits: bool) -> tuple[int, str, float] | tuple[int, str, float, HeldSlot]: ...
-    def room_blocking(self, names: list[str], api: str, body: str, waits: bool) -> list[str]: ...
+    def reserve_blocking(self, levels: list[list[str]], api: str, body: Body | str, waits: bool) -> tuple[int, str, float] | tuple[int, str, float, HeldSlot]: ...
+    def room_blocking(self, names: list[str], api: str, body: Body | str, waits: bool) -> list[str]: ...
     def charge(self, deployment: str | None, payers: str, tokens: tuple[int, int, int, int]) -> None: ...
     def used(self, id: int, prompt: int, completion: int, total: int, cached: int = 0) -> None: ...
     def answered(self, id: int, answer: str) -> bool: ...

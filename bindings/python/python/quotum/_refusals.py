@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextvars
+import copy
 import math
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -11,14 +12,28 @@ from urllib.parse import quote
 import httpx
 import litellm
 
+from . import _caller_limits, _private, _remaining
 from ._denied import Denied
 
-__all__ = ["Response", "current", "headers_of", "refusal"]
+__all__ = ["Response", "current", "headers_of", "is_caller_rejection", "refusal"]
 
 _PREFIX = "quotum: "
 _PRINTABLE = "".join(map(chr, range(32, 127)))
 # Some SDKs sleep for any `retry-after`. Beyond this many seconds, a header forbids the retry.
 _LONGEST_SLEEP = 600
+# The seconds after which a deployment that has failed is worth another try. It is LiteLLM's default cooldown.
+_AFTER_FAILURE = 5.0
+
+
+def _caller_limit(denied: Denied) -> tuple[str, str] | None:
+    """Returns LiteLLM's names for the kind and the unit of the caller's limit that has rejected a request."""
+    kind = _caller_limits.kind_of(denied.deployment.removeprefix("each ")) if denied.deployment.startswith("each ") else None
+    return (kind, "max_parallel_requests" if denied.unit == "parallel_requests" else denied.unit) if kind else None
+
+
+def is_caller_rejection(error: BaseException) -> bool:
+    """Whether an error comes from a caller's limit, in LiteLLM's limiter or in quotum."""
+    return getattr(error, "category", None) == "litellm_rate_limit"
 
 
 def headers_of(denied: Denied) -> dict[str, str]:
@@ -28,6 +43,8 @@ def headers_of(denied: Denied) -> dict[str, str]:
         headers["x-quotum-limit"] = f"{denied.limit};{scope}"
     elif denied.limit:
         headers["x-quotum-limit"] = f"{denied.deployment}: {denied.limit}"
+    if limit := _caller_limit(denied):
+        headers["rate_limited_by"], headers["rate_limit_type"] = limit
     if denied.retry_after is None or denied.retry_after > _LONGEST_SLEEP:
         headers["x-should-retry"] = "false"
     if denied.retry_after is not None:
@@ -41,10 +58,12 @@ def refusal(model: str, denied: Denied, retry: bool = False, in_retry_loop: bool
 
     Inside its retry loop LiteLLM would sleep for the `retry-after`, so only the client gets that header there.
     """
-    response = httpx.Response(429, request=httpx.Request("POST", "https://quotum.invalid"))
-    error = litellm.RateLimitError(
-        message=f"{_PREFIX}{denied}", llm_provider="", model=model, response=response, num_retries=None if retry else 0
-    )
+    message, limit = f"{_PREFIX}{denied}", _caller_limit(denied)
+    error = _private.caller_rejection(message, model, *limit) if limit else None
+    if error is None:
+        response = httpx.Response(429, request=httpx.Request("POST", "https://quotum.invalid"))
+        error = litellm.RateLimitError(message=message, llm_provider="", model=model, response=response)
+    error.num_retries = None if retry else 0
     headers = headers_of(denied)
     error.headers = {name: value for name, value in headers.items() if not (in_retry_loop and name.startswith("retry-after"))}
     if (http := current.get()) is not None:
@@ -62,14 +81,30 @@ class Response:
         self._has_failed_with_it = False
         # What to call if the request ends with an error status.
         self.on_error: list[Callable[[], None]] = []
+        self.remaining = _remaining.Headers()
+        self._has_failed_briefly = False
 
-    def failed_with(self, error: BaseException) -> None:
+    def attempt_failed(self, error: BaseException) -> None:
+        """Notes a provider's failure."""
+        status = getattr(error, "status_code", None)
+        self._has_failed_briefly |= not isinstance(status, int) or status in (408, 429) or status >= 500
+
+    async def failed_with(self, error: BaseException, has_cooldown: Callable[[str], Awaitable[bool]]) -> None:
         """Notes the request's final error, which may be that of a fallback's provider."""
         self._has_failed_with_it = _PREFIX in str(getattr(error, "message", error))
         if not self._has_failed_with_it:
             self.rejection = None
+        denied = self.rejection
+        if denied is None or _caller_limit(denied) or (denied.retry_after or math.inf) <= _AFTER_FAILURE:
+            return
+        if self._has_failed_briefly or await has_cooldown(denied.deployment):
+            # Another deployment may serve the request long before this limit has room.
+            self.rejection = copy.copy(denied)
+            self.rejection.retry_after = _AFTER_FAILURE
 
     async def send(self, message: dict[str, Any]) -> None:
+        if message["type"] == "http.response.start":
+            message = {**message, "headers": await self.remaining.corrected(message.get("headers") or ())}
         if message["type"] == "http.response.start" and message["status"] >= 400:
             for call in self.on_error:
                 call()

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+import marshal
 from collections.abc import Iterable, Mapping
 from typing import Any
 
 from . import _private
+from ._quotum import Body
 
-__all__ = ["are_embedders", "of_call"]
+__all__ = ["Cache", "are_embedders", "of_call"]
 
 # The fields of OpenAI's and Anthropic's APIs.
 _FIELDS = (
@@ -22,7 +24,32 @@ _SETTINGS = ("config", "generationConfig", "generation_config", "inferenceConfig
 _OUTPUT_NAMES = {"maxoutputtokens": "max_tokens", "maxtokens": "max_tokens", "candidatecount": "n"}
 
 
-def of_call(model: str, kwargs: Mapping[str, Any], messages: list[Any] | None, embeds: bool = False) -> tuple[str, str]:
+class Cache:
+    """The body that one call's hooks share, unless a guardrail or another hook changes the call in between."""
+
+    def __init__(self) -> None:
+        self._latest: tuple[bytes, Body] | None = None
+
+    def serialize(self, fields: dict[str, Any]) -> Body:
+        try:
+            # This copies text without escaping it, which is many times faster than JSON. Later versions of the format
+            # depend on reference counts.
+            snapshot = marshal.dumps(fields, 2)
+        except ValueError:
+            return _serialize(fields)  # A Python object may have changed unnoticed.
+        if self._latest is None or self._latest[0] != snapshot:
+            self._latest = snapshot, _serialize(fields)
+        return self._latest[1]
+
+
+def _serialize(fields: dict[str, Any]) -> Body:
+    # Half of a surrogate pair, which only JSON can carry, counts as the character that replaces it.
+    return Body(json.dumps(fields, default=str, ensure_ascii=False).encode("utf-8", "replace"))
+
+
+def of_call(
+    model: str, kwargs: Mapping[str, Any], messages: list[Any] | None, embeds: bool = False, cache: Cache | None = None
+) -> tuple[str, Body]:
     """Returns the name of a call's API, and its body as JSON. A call of no known API is counted by its size."""
     body = {field: kwargs[field] for field in _FIELDS if kwargs.get(field) is not None}
     # Some versions of LiteLLM's router take these out of a call's arguments before they run the filters.
@@ -37,9 +64,8 @@ def of_call(model: str, kwargs: Mapping[str, Any], messages: list[Any] | None, e
         body.setdefault("input", "?")  # The router's filters may not get it.
     if api in ("rerank", "other"):
         body = _everything({**kwargs, **body})
-    text = json.dumps({**body, "model": model or "unnamed"}, default=str, ensure_ascii=False)
-    # Half of a surrogate pair, which only JSON can carry, counts as the character that replaces it.
-    return api, text.encode("utf-8", "replace").decode()
+    fields = dict(sorted({**body, "model": model or "unnamed"}.items()))
+    return api, cache.serialize(fields) if cache else _serialize(fields)
 
 
 def are_embedders(deployments: Iterable[Mapping[str, Any]]) -> bool:

@@ -22,7 +22,7 @@ import litellm
 from . import _private, _request_body, _routers, _unreserved
 from ._candidates import id_of
 from ._denied import Denied
-from ._quotum import HeldSlot, Pod
+from ._quotum import Body, HeldSlot, Pod
 from ._refusals import refusal
 
 __all__ = ["check", "install", "release", "written"]
@@ -59,7 +59,7 @@ class _Call:
         self._waits = _routers.server() is None
 
     @functools.cached_property
-    def _body(self) -> tuple[str, str]:
+    def _body(self) -> tuple[str, Body]:
         return _request_body.of_call(self.model, self._request, self._request.get("messages"), self._method == "embedding")
 
     def excluded(self) -> list[Any]:

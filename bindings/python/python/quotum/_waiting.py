@@ -16,11 +16,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple, Protocol
 
-from . import _candidates, _private
+from . import _candidates, _private, _request_body
 from ._changes import Changes, changed
 from ._denied import Denied
 from ._payment import Payment, Stopwatch
-from ._quotum import Pod
+from ._quotum import Body, Pod
 
 __all__ = ["Ask", "Journey", "of_routed_call"]
 
@@ -43,12 +43,12 @@ class Ask(NamedTuple):
     """What a call reserves for, and who asks."""
 
     api: str
-    body: str
+    body: Body
     priority: str | None
     caller: str | None
 
     def without_model(self) -> object:
-        return self.api, {**json.loads(self.body), "model": None}
+        return self.api, {**json.loads(bytes(self.body)), "model": None}
 
 
 @dataclass
@@ -69,9 +69,16 @@ class Journey:
         self.changes = Changes(router, hooks._name)
         self._kept: _Kept | None = None
         self.stopwatch = Stopwatch()
+        self.bodies = _request_body.Cache()
 
     def has_reserved(self, names: Iterable[str]) -> bool:
         return self._kept is not None and self._kept.granted[1] in names
+
+    async def has_cooldown(self, apart_from: str) -> bool:
+        """Whether LiteLLM is skipping a deployment of the call's model or its fallbacks after a failure."""
+        serving = _private.may_serve(self._router, {**self._request, "model": self._first}) if self._router else []
+        others = [str(_candidates.id_of(one)) for one in serving if self._hooks._name(one) != apart_from]
+        return bool(others) and await _private.has_cooldown(self._router, others)
 
     def release(self) -> None:
         """Refunds the reservation that was kept for a fallback."""

@@ -11,7 +11,7 @@ from typing import Any, Literal
 
 from . import _refusals, _request_body
 from ._denied import Denied
-from ._quotum import Pod
+from ._quotum import Body, Pod
 
 __all__ = ["Socket", "Turn", "current"]
 
@@ -43,7 +43,7 @@ class Socket:
         self._receive, self._send = receive, send
         # The name of the connection's deployment, and what reserves there.
         self.deployment: str | None = None
-        self._reserve: Callable[[str, str], Awaitable[Turn]] | None = None
+        self._reserve: Callable[[str, Body], Awaitable[Turn]] | None = None
         # The first turn, if LiteLLM has read it before choosing a deployment.
         self.first: Mapping[str, Any] | None = None
         self._turns: list[Turn] = []
@@ -53,7 +53,7 @@ class Socket:
         self._reading = asyncio.Lock()
         self.has_left = False
 
-    def connect(self, deployment: str, first: Turn, reserve: Callable[[str, str], Awaitable[Turn]]) -> None:
+    def connect(self, deployment: str, first: Turn, reserve: Callable[[str, Body], Awaitable[Turn]]) -> None:
         """Starts metering. `first` is the reservation with which the deployment was chosen."""
         self.disconnect("rejected")
         self.deployment, self._reserve = deployment, reserve

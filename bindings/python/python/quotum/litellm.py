@@ -35,11 +35,11 @@ import litellm
 import openai.resources  # noqa: F401
 from litellm.integrations.custom_logger import CustomLogger
 
-from . import _callers, _caller_limits, _calls, _candidates, _in_flight, _middleware, _notices, _parallel, _payment, _private, _refusals, _request_body, _routers, _shutdown, _stream_finalizer, _sync, _unreserved, _waiting, _watch, _websocket
+from . import _callers, _caller_limits, _calls, _candidates, _declarations, _in_flight, _middleware, _notices, _parallel, _payment, _private, _refusals, _request_body, _routers, _shutdown, _stream_finalizer, _sync, _unreserved, _waiting, _watch, _websocket
 from ._candidates import id_of as _id, order_of as _order
 from ._refusals import refusal as _refusal
 from ._denied import Denied
-from ._quotum import HeldSlot, Pod
+from ._quotum import Body, HeldSlot, Pod
 
 __all__ = ["handler"]
 
@@ -63,9 +63,6 @@ _SYNC = "quotum_sync"
 # Whether LiteLLM calls us between its pick and the request, when it can still be refused.
 _HAS_LAST_HOOK = hasattr(CustomLogger, "async_pre_call_deployment_hook")
 
-# How often it is looked whether a deployment that could not be limited as it was written has been mended.
-_LOOK_AGAIN = 1.0
-
 
 class _Attempt:
     """One reservation, until when its request must leave, and how far that has come."""
@@ -87,7 +84,7 @@ class _Attempt:
 
 # A call's running attempt, and what was asked.
 _attempt: _calls.Variable[_Attempt | None] = _calls.Variable(None)
-_asked: _calls.Variable[tuple[str, str, int] | None] = _calls.Variable(None)
+_asked: _calls.Variable[tuple[str, Body, int] | None] = _calls.Variable(None)
 # The priority of who asks, among those that share a deployment's limits, and what tells it from others with that one.
 _asker: contextvars.ContextVar[tuple[str | None, str | None]] = contextvars.ContextVar("quotum_asker", default=(None, None))
 # Whether the request may wait if no deployment has room. That needs its router, which knows its fallbacks.
@@ -113,15 +110,12 @@ class Callback(CustomLogger):
         self.pod = Pod(repays_overruns=overruns == "repay")
         # Of each deployment: what is declared of it.
         self._limits: dict[str, tuple[Any, ...]] = {}
-        # The last valid declaration of each deployment with limits.
-        self._declared: dict[str, dict[str, Any]] = {}
+        self._declared = _declarations.Declarations(self.pod)
         self._declaring = threading.RLock()
         self._deletions = _watch.Deletions()
         self._names: dict[str, str] = {}
-        # The deployments with a limit of 0, which get no traffic.
-        self._paused: set[str] = set()
-        self._wrong: str | None = None
-        self._look_again = 0.0
+        # The deployments that get no traffic, because they have a limit of 0 or an invalid setting.
+        self._closed: set[str] = set()
         self._is_declared = False
         where = os.environ.get("QUOTUM_CALLERS") or "fleet"
         if where not in ("fleet", "pod"):
@@ -166,7 +160,7 @@ class Callback(CustomLogger):
             limits = {self._name(one): _limits(one, self._parallel) for one in deployments}
             deleted = self._deletions.after_poll(limits)
             for name in deleted:
-                self._declared.pop(name, None)
+                self._declared.remove(name)
                 self._limits.pop(name, None)
             if deleted or (joins_empty and not self._is_declared) or any(self._limits.get(name) != limits[name] for name in limits):
                 self._declare(deployments)
@@ -192,27 +186,20 @@ class Callback(CustomLogger):
         _notices.check_budgets(by_name.values(), _private.has_provider_budgets())
         self._parallel.load(by_name.values())
         limits = {name: _limits(deployment, self._parallel) for name, deployment in by_name.items()}
-        self._paused = (self._paused - limits.keys()) | {name for name in limits if _is_paused(limits[name])}
         for name, its in limits.items():
             if its[-1] and not _payment.applies_without_limits(its[-1]) and not _is_limited(its) and self._limits.get(name) != its:
                 model = by_name[name].get("model_name")
                 _log.warning("A deployment of %s has model_info.quotum but no limit, so it has no effect apart from its waits and its callers' reservations. Set tpm, rpm or max_parallel_requests.", model)
-        try:
-            limited = [name for name in by_name if _is_limited(limits[name]) and name not in self._paused]
-            declared = [_declared(name, by_name[name], limits[name]) for name in limited]
-            for one in declared if self._holds_callers else ():
-                one["priorities"] = _callers.priorities()
-            declared += [one for name, one in self._declared.items() if name not in by_name or name in self._paused]
-            self.pod.declare(json.dumps(declared))
-            self._declared = {one["id"]: one for one in declared}
-            wrong = None
-        except (TypeError, ValueError) as error:
-            wrong = str(error)
-            self._look_again = time.monotonic() + _LOOK_AGAIN
-            if wrong != self._wrong:
-                _log.error("Invalid limit configuration: %s. Requests to deployments with limits are rejected until this is mended.", wrong)
+            if not _is_limited(its):
+                self._declared.remove(name)
+        paused = {name for name in limits if _is_paused(limits[name])}
+        models = {name: one.get("model_name") for name, one in by_name.items() if _is_limited(limits[name]) and name not in paused}
+        classes = {"priorities": _callers.priorities()} if self._holds_callers else {}
+        self._declared.update(models, lambda name: _declared(name, by_name[name], limits[name]) | classes)
+        for name in sorted(paused - self._closed):
+            _log.warning("The deployment %r of the model %r has a limit of 0, so quotum sends it no requests.", name, by_name[name].get("model_name"))
+        self._closed = (self._closed - limits.keys()) | paused | self._declared.problems.keys()
         self._limits.update(limits)
-        self._wrong = wrong
         self._is_declared = True
 
     def _limited(self, deployments: Iterable[Mapping[str, Any]]) -> list[str]:
@@ -233,19 +220,15 @@ class Callback(CustomLogger):
         """Returns the deployments of a synchronous call by name, or nothing if none has limits."""
         if not (limited := self._limited(deployments)):
             return {}
-        try:
-            self._check()
-        except ValueError as error:
-            raise self._broken(limited[0], error) from error
-        usable = {name: one for one in deployments if (name := self._name(one)) not in self._paused}
+        usable = {name: one for one in deployments if (name := self._name(one)) not in self._closed}
         if not usable:
-            raise _limit_of_0(limited[0])
+            raise self._why_closed(limited[0])
         return usable
 
     def _open_levels(self, deployments: Sequence[Any]) -> list[dict[str, Any]]:
-        """Returns deployments by name in the order in which they are asked, without those that have a limit of 0."""
+        """Returns deployments by name in the order in which they are asked, without the closed ones."""
         self._limited(deployments)
-        return [{name: one for one in level if (name := self._name(one)) not in self._paused} for level in _levels(deployments, {})]
+        return [{name: one for one in level if (name := self._name(one)) not in self._closed} for level in _levels(deployments, {})]
 
     def _name(self, deployment: Mapping[str, Any]) -> str:
         """Returns the name that all pods have for a deployment.
@@ -289,6 +272,10 @@ class Callback(CustomLogger):
             _caller_limits.end(self.pod, _held(await self._pay(user_api_key_dict, data, call_type, False)), "rejected")
             return
         self._last_filter.move_last()
+        response = _refusals.current.get()
+        if response is not None and (earlier := _paying.get()) is not None:
+            # After a rejection by its own limiter, LiteLLM runs the hooks again for a fallback.
+            earlier.refund_unless_attempted()
         _calls.start_request(data)
         _unreserved.auth.set(user_api_key_dict)
         if _routers.server() is not None:
@@ -298,12 +285,19 @@ class Callback(CustomLogger):
         router = _private.router()
         falls_back = router is not None and _private.falls_back(router, data)
         _waits.set(router is not None)
-        _journey.set(_waiting.Journey(self, router, data, falls_back))
+        _journey.set(journey := _waiting.Journey(self, router, data, falls_back))
+        if response is not None:
+            response.remaining.pod, response.remaining.callers = self.pod, {}
+            response.remaining.deployments = lambda: self._declarations_of(router, journey.call.model)
         payment, task = await self._pay(user_api_key_dict, data, call_type, falls_back), asyncio.current_task()
         _paying.set(payment)
         _private.carry(data, _PAYING, _held(payment))
         if payment is not None and task is not None:
             task.add_done_callback(payment.task_ended)
+
+    def _declarations_of(self, router: Any, model: str) -> list[Mapping[str, Any]]:
+        group = _private.may_serve(router, {"model": model, "disable_fallbacks": True}) if router is not None else []
+        return [found for one in group if (found := self._declared.valid.get(self._name(one)))]
 
     async def _pay(self, who: Any, data: dict[str, Any], call_type: str, falls_back: bool) -> _payment.Payment | None:
         """Reserves in the caller's limits."""
@@ -324,10 +318,10 @@ class Callback(CustomLogger):
             # `_limited` also declares those that have changed.
             limited = self._limited(serving)
             unlimited = {name: (_model(one), self._limits.get(name, (None,))[-1]) for name, one in by_name.items() if name not in limited}
-            # A background response goes on when its stream is closed.
-            is_stream = data.get("stream") is True and not data.get("background")
-            payment = _payment.Payment(self.pod, limits, _body(model, data, data.get("messages")), list(by_name), unlimited, self._journey().stopwatch, is_stream)
+            payment = _payment.Payment(self.pod, limits, _body(model, data, data.get("messages")), list(by_name), unlimited, self._journey().stopwatch, data.get("stream") is True, bool(data.get("background")))
             await payment.reserve(waits=True)
+            if call_type != _caller_limits.TOOL_CALL and (response := _refusals.current.get()) is not None:
+                response.remaining.callers = limits
             return payment
         except Denied as denied:
             raise _refusal(model, denied) from None
@@ -366,7 +360,7 @@ class Callback(CustomLogger):
                 _rejected.set((denied, model))
             raise _refusal(model, denied) from None
         except Exception as error:
-            if self._wrong is not None or not _HAS_LAST_HOOK:
+            if not _HAS_LAST_HOOK:
                 raise self._broken(model, error) from error
             if not self._is_passed_on:
                 self._is_passed_on = True
@@ -375,7 +369,7 @@ class Callback(CustomLogger):
             return call.deployments
 
     async def _pay_for_retry(self, model: str, waits: bool) -> None:
-        """Reserves in the caller's limits again, if an earlier attempt has used the reservation."""
+        """Reserves in the caller's token limits again, if an earlier attempt has used the reservation."""
         payment = _paying.get()
         try:
             if payment is not None:
@@ -397,7 +391,6 @@ class Callback(CustomLogger):
         if not limited:
             journey.release()
             return deployments
-        self._check()
         router, waits = _private.router(), _waits.get()
         api, body = _body(model, kwargs, call.messages, not _calls.is_request() and _request_body.are_embedders(deployments))
         allowed = None if router is None else await _candidates.allowed(router, call)
@@ -406,10 +399,10 @@ class Callback(CustomLogger):
             _asked.set((api, body, 1))
             return deployments
         deployments = allowed or deployments
-        if self._paused:
-            deployments = [deployment for deployment in deployments if self._name(deployment) not in self._paused]
+        if self._closed:
+            deployments = [deployment for deployment in deployments if self._name(deployment) not in self._closed]
             if not deployments:
-                raise _limit_of_0(limited[0])
+                raise self._why_closed(limited[0])
         for deployment in deployments:
             self._parallel.lift_own_count(deployment)
         if router is None or not _private.picks_by_weight(router, model, kwargs):
@@ -534,18 +527,17 @@ class Callback(CustomLogger):
             self.pod.late(attempt.number)
             attempt.until = math.inf
 
-    async def _reserve(self, name: str, number: Any, api: str, body: str, waits: bool) -> _Attempt:
-        self._check()
+    async def _reserve(self, name: str, number: Any, api: str, body: Body, waits: bool) -> _Attempt:
         before = _attempt.get()
         if before is not None and before.hold is not None and not before.sent:
             # The request must not queue behind its own unused slot.
             before.hold.release()
         self._supersede()
-        if name in self._paused:
-            raise _limit_of_0(name)
+        if name in self._closed:
+            raise self._why_closed(name)
         return await self._admit([{name: number}], api, body, waits)
 
-    async def _admit(self, levels: list[dict[str, Any]], api: str, body: str, waits: bool) -> _Attempt:
+    async def _admit(self, levels: list[dict[str, Any]], api: str, body: Body, waits: bool) -> _Attempt:
         names = [name for level in levels for name in level]
         ask = _waiting.Ask(self._api(names, api), body, *_asker.get())
         attempt = _Attempt(*await self._journey().reserve(levels, ask, waits, _paying.get()))
@@ -555,7 +547,7 @@ class Callback(CustomLogger):
             response.on_error.append(lambda: None if attempt.sent else self.pod.ended(attempt.number, "unsent"))
         return attempt
 
-    async def _reserve_turn(self, number: str, kwargs: Mapping[str, Any], api: str, body: str) -> _websocket.Turn:
+    async def _reserve_turn(self, number: str, kwargs: Mapping[str, Any], api: str, body: Body) -> _websocket.Turn:
         # A turn is a call of its own. It cannot fall back, and LiteLLM checks its caller's limits.
         payment = _paying.get()
         _journey.set(None)
@@ -607,19 +599,16 @@ class Callback(CustomLogger):
                 return None
         return self._name(deployment) if self._limited([deployment]) else None
 
-    def _check(self) -> None:
-        if self._wrong is not None and time.monotonic() >= self._look_again:
-            # It may have been taken out of the router: then nothing else tells.
-            self._declare(_model_list())
-        if self._wrong is not None:
-            raise ValueError(self._wrong)
+    def _why_closed(self, name: str) -> Denied:
+        if (problem := self._declared.problems.get(name)) and not _is_paused(self._limits.get(name, ())):
+            return Denied(f"the limits cannot be checked: {problem}", deployment=name, reason="unreachable", retry_after=1.0)
+        return Denied(f"deployment {json.dumps(name)} has a limit of 0. Raise it to send requests there.", deployment=name, reason="too_large")
 
     def _broken(self, model: str, error: Exception) -> Exception:
         """An error of our own must not let a request pass, nor look like LiteLLM's."""
         if isinstance(error, litellm.RateLimitError):
             return error
-        if self._wrong is None:
-            _log.error("Rejected a request because its limits could not be checked: %s", error, exc_info=error)
+        _log.error("Rejected a request because its limits could not be checked: %s", error, exc_info=error)
         return _refusal(model, Denied(f"the limits cannot be checked: {error}", reason="unreachable", retry_after=1.0))
 
     # --- after the call: settle
@@ -729,9 +718,11 @@ class Callback(CustomLogger):
         if (socket := _websocket.current.get()) is not None and "websocket" in request_data:
             socket.disconnect(_outcome(exception))
         is_ours = "x-quotum-refused-by" in (getattr(exception, "headers", None) or ())
-        if payment is not None and not is_ours and _outcome(exception) != "unsent":
+        if not is_ours and _calls.is_request() and (response := _refusals.current.get()) is not None:
+            response.attempt_failed(exception)
+        if payment is not None and not is_ours:
             payment.is_used = True
-            if _caller_limits.may_have_generated(exception) or payment.has_streamed():
+            if _may_have_generated(exception) or payment.has_streamed():
                 payment.charge_failure(exception, _unreserved.tokens_of(payment.event.get("combined_usage_object")))
         if attempt is not None:
             self._tell(attempt, exception)
@@ -744,8 +735,6 @@ class Callback(CustomLogger):
     ) -> None:
         _calls.select_request()
         attempt, payment = _attempt.get(), _paying.get()
-        if (response := _refusals.current.get()) is not None:
-            response.failed_with(original_exception)
         self._journey().release()
         outcome = _outcome(original_exception) if attempt is None or attempt.sent else "unsent"
         if attempt is not None:
@@ -754,13 +743,19 @@ class Callback(CustomLogger):
         # LiteLLM counts a failed request, but no tokens except those of a stream that broke off.
         partial = request_data.get("combined_usage_object")
         has_streamed = getattr(partial, "completion_tokens", 0) or (payment is not None and payment.has_streamed())
-        if outcome == "unsent":
-            _caller_limits.end(self.pod, _held(payment), "unsent")
-        elif payment is not None and (has_streamed or (payment.event and _caller_limits.may_have_generated(original_exception))):
+        if payment is not None and _refusals.is_caller_rejection(original_exception):
+            payment.refund_unless_attempted()
+        if payment is not None and payment.is_sent and (has_streamed or _may_have_generated(original_exception)):
             payment.charge_failure(original_exception, _unreserved.tokens_of(partial))
         else:
             _caller_limits.end(self.pod, _held(payment), "rejected")
         _paying.set(None)
+        if (response := _refusals.current.get()) is not None:
+            await response.failed_with(original_exception, self._journey().has_cooldown)
+
+
+def _may_have_generated(error: BaseException) -> bool:
+    return _outcome(error) != "unsent" and _caller_limits.may_have_generated(error)
 
 
 def _check_client(model: str) -> None:
@@ -821,10 +816,15 @@ def _limits(deployment: Mapping[str, Any], parallel: _parallel.ParallelLimits) -
         if (amount := deployment.get(limit)) is None and (amount := params.get(limit)) is None:
             amount = about.get(limit)
         amounts.append(amount)
+    amounts += map(params.get, _DAILY)
+    for index, amount in enumerate(amounts):
+        if amount is not None and _notices.is_out_of_range(amount, Pod.MAX_AMOUNT):
+            _notices.no_limit(f"The {(_LIMITS + _DAILY)[index]} of the model {deployment.get('model_name')!r}", amount, Pod.MAX_AMOUNT)
+            amounts[index] = None
     terms = about.get("quotum")
     if params.get("tpm_counts_cached_tokens") is False and isinstance(terms := terms or {}, Mapping) and isinstance(terms.get("weights", {}), Mapping):
         terms = {**terms, "weights": {"cached_input": 0, **terms.get("weights", {})}}
-    return (*amounts, *map(params.get, _DAILY), parallel.of(deployment), params.get("daily_reset_time"), terms)
+    return (*amounts, parallel.of(deployment), params.get("daily_reset_time"), terms)
 
 
 def _is_limited(limits: Sequence[Any]) -> bool:
@@ -835,10 +835,6 @@ def _is_paused(limits: Sequence[Any]) -> bool:
     return any(str(amount).strip() in ("0", "0.0") for amount in limits[: len(_LIMITS + _DAILY)])
 
 
-def _limit_of_0(name: str) -> Denied:
-    return Denied(f"deployment {json.dumps(name)} has a limit of 0. Raise it to send requests there.", deployment=name, reason="too_large")
-
-
 def _declared(name: str, deployment: Mapping[str, Any], limits: Sequence[Any]) -> dict[str, Any]:
     """Returns a deployment as the pod is told of it."""
     *amounts, slots, reset, terms = limits
@@ -847,6 +843,8 @@ def _declared(name: str, deployment: Mapping[str, Any], limits: Sequence[Any]) -
     written = {limit: _amount(name, limit, amount) for limit, amount in zip(_LIMITS + _DAILY, amounts) if amount is not None}
     if reset is not None:
         written["day_begins"] = _seconds(name, reset)
+    if isinstance(terms, Mapping):
+        terms = {field: value for field, value in terms.items() if field != "max_parallel_requests"}  # `slots` replaces it.
     return {"id": name, **written, "max_parallel_requests": slots, "model": _model(deployment), "model_ids": _model_ids(deployment), "terms": terms or {}}
 
 
@@ -862,7 +860,7 @@ def _amount(name: str, limit: str, written: Any) -> int:
     """Returns a limit as a number: LiteLLM leaves what stands in `model_info` as it is written."""
     try:
         amount = int(written)
-        if amount < 0 or isinstance(written, bool) or (isinstance(written, float) and amount != written):
+        if isinstance(written, bool) or (isinstance(written, float) and amount != written):
             raise ValueError
     except (TypeError, ValueError, OverflowError):
         raise ValueError(f"deployment {json.dumps(name)}: {limit}: {written!r} is not a whole number") from None
@@ -920,12 +918,13 @@ def _shuffled(level: list[Any], own_weights: Mapping[str, Mapping[str, float]]) 
     return [level[number] for number in sorted(range(len(level)), key=turns.__getitem__)]
 
 
-def _body(model: str, kwargs: Mapping[str, Any], messages: list[Any] | None, embeds: bool = False) -> tuple[str, str]:
+def _body(model: str, kwargs: Mapping[str, Any], messages: list[Any] | None, embeds: bool = False) -> tuple[str, Body]:
     """Returns a call's API and body. Those of a WebSocket are its first turn's."""
     socket = _websocket.current.get()
     if socket is not None and "websocket" in kwargs:
         kwargs, messages = socket.first or {"input": ""}, None
-    return _request_body.of_call(model, kwargs, messages, embeds)
+    journey = _journey.get()
+    return _request_body.of_call(model, kwargs, messages, embeds, journey.bodies if journey else None)
 
 
 def _fields(usage: Any) -> Any:

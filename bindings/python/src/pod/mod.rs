@@ -9,6 +9,7 @@
 
 pub(crate) mod account;
 mod admin;
+mod body;
 mod book;
 mod context;
 mod declared;
@@ -50,6 +51,7 @@ use crate::background;
 use crate::process::lock;
 use crate::settings::Settings;
 
+pub(crate) use self::body::Body;
 pub(crate) use self::identity::Membership;
 pub(crate) use self::member::{LEAVE_TIMEOUT, Member, Remote, not_reserved};
 pub(crate) use self::message::{Mode, Refusal, Request};

@@ -16,7 +16,8 @@ use serde_json::json;
 
 use super::book::{Book, WORKER_EXITED, unlimited};
 use super::context::{Candidate, Payment, refusal};
-use super::message::{Counts, End, Payer, Refusal, Reply, Request};
+use super::message::{Counts, End, Payer, Refusal, Reply, Request, Target, Template};
+use crate::quota::{Limit, Quota};
 
 impl Book {
     /// Reserves against the per-caller limits of all `payers`, or none. The estimate is based on the deployments in
@@ -169,14 +170,27 @@ impl Payer {
     /// # Errors
     /// If one of its limits is invalid.
     pub(super) fn find(&self, limiter: &Limiter, estimates: &Arc<CallerEstimates>) -> Result<parts::Payer, String> {
-        let wrong = |why: &dyn std::fmt::Display| format!("the limits of each {}: {why}", self.each);
-        let written = [(Unit::Tokens, self.tpm), (Unit::Requests, self.rpm)].into_iter();
-        let written = written.filter_map(|(unit, amount)| Some((unit, amount?)));
-        let window = Duration::from_secs(self.seconds.unwrap_or(60));
-        let quotas = written.map(|(unit, amount)| quotum::Quota::new(unit, amount, window));
-        let quotas = quotas.collect::<Result<Vec<_>, _>>().map_err(|error| wrong(&error))?;
-        let callers = limiter.callers(&self.each, quotas.iter().copied()).map_err(|error| wrong(&error))?;
+        let callers = limiter.callers(&self.each, self.quotas()?).map_err(|error| self.error_message(error))?;
         let shown = parts::CallerLabels { each: self.each.as_str().into(), who: self.shown.as_str().into() };
         Ok(parts::Payer { caller: callers.caller(&self.values), estimates: Arc::clone(estimates), shown })
+    }
+
+    pub(super) fn target(self) -> Result<Target, String> {
+        let quotas = self.quotas()?.into_iter().map(|quota| Quota(Limit::Count(quota))).collect();
+        Ok(Target::Caller(
+            Template { each: self.each, quotas, max_parallel_requests: None, at_most: None },
+            self.values,
+        ))
+    }
+
+    fn quotas(&self) -> Result<Vec<quotum::Quota>, String> {
+        let window = Duration::from_secs(self.seconds.unwrap_or(60));
+        let written = [(Unit::Tokens, self.tpm), (Unit::Requests, self.rpm)].into_iter();
+        let quotas = written.filter_map(|(unit, amount)| Some(quotum::Quota::new(unit, amount?, window)));
+        quotas.collect::<Result<_, _>>().map_err(|error| self.error_message(error))
+    }
+
+    fn error_message(&self, why: impl std::fmt::Display) -> String {
+        format!("the limits of each {}: {why}", self.each)
     }
 }

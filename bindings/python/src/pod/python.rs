@@ -10,25 +10,24 @@ use std::time::Duration;
 use pyo3::exceptions::{PyRuntimeError, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::{PyInt, PyTuple};
-use quotum::layer::parts::{Overruns, Prompts};
-use quotum::layer::{
-    AnthropicMessages, Dialect, OpenAiChat, OpenAiCompletions, OpenAiEmbeddings, OpenAiResponses, Other, ReadUsage,
-    Report, Tokenizer,
-};
+use quotum::layer::parts::Overruns;
+use quotum::layer::{OpenAiChat, ReadUsage, Report};
 use quotum::ledger::LimitId;
 use quotum::pod::environment;
 use quotum::pod::terms::{PARALLEL_ADVICE, ParallelLimit, max_parallel_requests};
 use serde_json::Value;
 
+use super::body::{Body, BodyArgument};
 use super::book::Book;
 use super::lease::Lease;
 use super::message::{self, End, OWNER_WORKER, Outcome, Payer, Reply, Request, Unreserved, WorkerRequest};
-use super::message::{SlotTarget, StoppedStream};
+use super::message::{Call, SlotTarget, StoppedStream, Target};
 use super::scratch::Worker;
 use super::{LEFT, Role, Shared};
 use crate::background::{self, Pending};
 use crate::denied::denied;
 use crate::process::lock;
+use crate::quota::Standing;
 use crate::settings::{self, JoinArguments, Settings};
 use crate::slot::{AnySlot, HeldSlot};
 
@@ -46,6 +45,11 @@ pub(crate) struct Pod {
 
 #[pymethods]
 impl Pod {
+    #[classattr]
+    const MAX_AMOUNT: u64 = quotum::Quota::MAX_AMOUNT;
+    #[classattr]
+    const MAX_PARALLEL_REQUESTS: u32 = quotum::MAX_PARALLEL_REQUESTS;
+
     /// Reads settings from the environment. Starts no background work. `repays_overruns` applies to the whole pod while
     /// this worker runs its limiter.
     #[new]
@@ -94,6 +98,14 @@ impl Pod {
                 lease.map(|lease| HeldSlot::from(AnySlot::Pod(lease))).map_err(|reply| super::not_reserved(*reply))
             }),
         )
+    }
+
+    /// Raises `ValueError` unless the deployments in a JSON list are valid together.
+    #[staticmethod]
+    fn check(deployments: &str) -> PyResult<()> {
+        let declared = message::declared(deployments).map_err(PyValueError::new_err)?;
+        let builder = declared.iter().try_fold(quotum::Limiter::builder(), |builder, one| one.add_to(builder));
+        builder.and_then(|it| it.build().map(drop).map_err(|error| error.to_string())).map_err(PyValueError::new_err)
     }
 
     /// Sets the deployments and their limits, given as a JSON list. The first call also starts the pod's limiter, or
@@ -154,7 +166,7 @@ impl Pod {
         py: Python<'py>,
         levels: Vec<Vec<String>>,
         api: &str,
-        body: &str,
+        body: BodyArgument,
         priority: Option<String>,
         caller: Option<String>,
         waits: bool,
@@ -185,7 +197,7 @@ impl Pod {
         py: Python<'py>,
         payers: &str,
         api: &str,
-        body: &str,
+        body: BodyArgument,
         deployments: Option<Vec<String>>,
         undeclared_waits: &str,
         waits: bool,
@@ -214,7 +226,7 @@ impl Pod {
         py: Python<'py>,
         levels: Vec<Vec<String>>,
         api: &str,
-        body: &str,
+        body: BodyArgument,
         priority: Option<String>,
         caller: Option<String>,
         waits: bool,
@@ -230,7 +242,7 @@ impl Pod {
         py: Python<'_>,
         levels: Vec<Vec<String>>,
         api: &str,
-        body: &str,
+        body: BodyArgument,
         waits: bool,
     ) -> PyResult<ReplyValue> {
         let ask = move |request| WorkerRequest::Reserve(Request { waits, ..request });
@@ -243,11 +255,22 @@ impl Pod {
         py: Python<'_>,
         names: Vec<String>,
         api: &str,
-        body: &str,
+        body: BodyArgument,
         waits: bool,
     ) -> PyResult<ReplyValue> {
         let ask = move |request| WorkerRequest::Room(Request { waits, ..request });
         background::wait(py, self.decision(vec![names], api, body, ask))?
+    }
+
+    /// Returns an awaitable of the fleet's usage of each quota of a deployment. It is empty if that is unknown.
+    fn standings<'py>(&self, py: Python<'py>, deployment: String) -> PyResult<Bound<'py, PyAny>> {
+        decide(py, self.standings_of(Target::Deployment(deployment, None)))
+    }
+
+    /// Like `standings`, for one of the `payers` of `pay`.
+    fn caller_standings<'py>(&self, py: Python<'py>, payer: &str) -> PyResult<Bound<'py, PyAny>> {
+        let payer: Payer = serde_json::from_str(payer).map_err(|error| PyValueError::new_err(error.to_string()))?;
+        decide(py, self.standings_of(payer.target().map_err(PyValueError::new_err)?))
     }
 
     /// Charges prompt, cached, completion and total tokens that had no reservation. `payers` is a JSON list.
@@ -382,7 +405,7 @@ impl Pod {
         py: Python<'py>,
         levels: Vec<Vec<String>>,
         api: &str,
-        body: &str,
+        body: BodyArgument,
         ask: impl FnOnce(Request) -> WorkerRequest + Send + 'static,
     ) -> PyResult<Bound<'py, PyAny>> {
         decide(py, self.decision(levels, api, body, ask))
@@ -392,19 +415,32 @@ impl Pod {
         &self,
         levels: Vec<Vec<String>>,
         api: &str,
-        body: &str,
+        body: BodyArgument,
         ask: impl FnOnce(Request) -> WorkerRequest + Send + 'static,
     ) -> Pending<ReplyValue> {
         let shared = self.shared.clone();
-        let dialect = dialect(api);
-        let body = bytes::Bytes::copy_from_slice(body.as_bytes());
+        let api = api.to_owned();
+        let body = Body::from(body);
         Box::pin(async move {
             let tokenizers = shared.tokenizers(|id| levels.iter().any(|level| level.contains(id)));
-            let reply = match request(levels, &dialect, body, tokenizers).await {
-                Ok(request) => shared.request(ask(request)).await,
+            let reply = match body.measure(api, tokenizers).await {
+                Ok(request) => shared.request(ask(Request { levels, ..request })).await,
                 Err(why) => Reply::Wrong(why),
             };
             reply_value(&shared, reply)
+        })
+    }
+
+    fn standings_of(&self, target: Target) -> Pending<Vec<Standing>> {
+        let shared = self.shared.clone();
+        Box::pin(async move {
+            // A response must not wait for a new worker to take over the limiter.
+            if !matches!(shared.role(), Role::Disconnected(_))
+                && let Reply::Standings(all) = shared.request(WorkerRequest::Direct(Call::Standings(target))).await
+            {
+                return Ok(all);
+            }
+            Ok(Vec::new())
         })
     }
 
@@ -524,49 +560,4 @@ fn reply_value(shared: &Arc<Shared>, reply: Reply) -> PyResult<ReplyValue> {
             "unexpected reply from the worker that runs this pod's limiter: {other:?}"
         ))),
     }
-}
-
-pub(super) fn dialect(api: &str) -> Arc<dyn Dialect> {
-    match api {
-        "completions" => Arc::new(OpenAiCompletions),
-        "embeddings" => Arc::new(OpenAiEmbeddings),
-        "responses" => Arc::new(OpenAiResponses),
-        "messages" => Arc::new(AnthropicMessages),
-        "rerank" => Arc::new(Other::new("/rerank", "application/json")),
-        "other" => Arc::new(Other::new("/", "application/json")),
-        // Like a request that only counts tokens, it needs neither tokens nor a slot.
-        "no model" => Arc::new(Other::new("/responses/input_tokens", "application/json")),
-        _ => Arc::new(OpenAiChat),
-    }
-}
-
-/// Estimates a request from its body. A body that is invalid for its API counts one token per byte: LiteLLM either
-/// rejects it or supports a format that this parser does not.
-///
-/// # Errors
-/// If the body is not JSON, because its `max_tokens` is then unknown.
-async fn request(
-    levels: Vec<Vec<String>>,
-    dialect: &Arc<dyn Dialect>,
-    body: bytes::Bytes,
-    wanted: Vec<Tokenizer>,
-) -> Result<Request, String> {
-    let (prompts, cap, choices) = match dialect.read(body.clone()) {
-        Ok((call, prompt)) => (Prompts::count(dialect, (&call, prompt), wanted).await, call.cap, call.choices),
-        Err(_) => {
-            let cap = cap(&body).map_err(|error| {
-                format!("cannot estimate the request, because its body contains no JSON document: {error}")
-            })?;
-            (Prompts::found([body.len() as u64; 3]), cap, 1)
-        }
-    };
-    Ok(Request { levels, prompts, cap, choices, ..Request::default() })
-}
-
-/// Returns the largest output token limit in a request of unknown format, multiplied by the number of choices.
-fn cap(body: &[u8]) -> serde_json::Result<Option<u64>> {
-    let body: serde_json::Value = serde_json::from_slice(body)?;
-    let caps = ["max_tokens", "max_completion_tokens", "max_output_tokens"];
-    let cap = caps.iter().filter_map(|name| body[*name].as_u64()).max();
-    Ok(cap.map(|cap| cap.saturating_mul(body["n"].as_u64().unwrap_or(1))))
 }

@@ -26,7 +26,7 @@ impl StreamTally {
     #[new]
     fn new(api: &str) -> Self {
         let (line, tally, text_bytes, has_events, is_complete, has_failed) = Default::default();
-        Self { dialect: super::python::dialect(api), line, tally, text_bytes, has_events, is_complete, has_failed }
+        Self { dialect: super::body::dialect(api), line, tally, text_bytes, has_events, is_complete, has_failed }
     }
 
     /// Reads a chunk of the body, which may end anywhere.

@@ -1,0 +1,100 @@
+"""The deployments' limits that the pod enforces.
+
+Invariant: an invalid setting affects only its own deployment, and those that change together with it under one `limit_id`.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+import litellm
+
+from ._quotum import Pod
+
+__all__ = ["Declarations", "limit_id"]
+
+_log = logging.getLogger("quotum")
+
+_AMOUNTS = ("tpm", "rpm", "itpm", "otpm", "tpd", "rpd", "max_parallel_requests")
+
+# LiteLLM's UI before 1.102 saved these amounts with a model. They are copied now, because routers add their own to the table.
+_CATALOGUE = {
+    (model, field): entry[field] for model, entry in litellm.model_cost.items() for field in ("tpm", "rpm") if field in entry
+}
+
+Declaration = dict[str, Any]
+
+
+def limit_id(declaration: Mapping[str, Any]) -> str:
+    return str(declaration["terms"].get("limit_id") or declaration["id"])
+
+
+class Declarations:
+    def __init__(self, pod: Pod) -> None:
+        self._pod = pod
+        # The last valid declaration of each deployment. An invalid or paused one keeps it, and so its usage.
+        self.valid: dict[str, Declaration] = {}
+        # Why each invalid deployment gets no requests.
+        self.problems: dict[str, str] = {}
+
+    def remove(self, name: str) -> None:
+        self.valid.pop(name, None)
+        self.problems.pop(name, None)
+
+    def update(self, models: Mapping[str, object], describe: Callable[[str], Declaration]) -> None:
+        """Declares these deployments beside the known ones. `models` maps each one's name to that of its model."""
+        changed, problems = dict[str, Declaration](), dict[str, str]()
+
+        def attempt(action: Callable[[str], None], declarations: Iterable[Declaration]) -> bool:
+            listed = list(declarations)
+            try:
+                action(json.dumps(listed))
+            except (TypeError, ValueError) as error:
+                problems.update({one["id"]: str(error) for one in listed if changed.pop(one["id"], None)})
+                return False
+            return True
+
+        for name in models:
+            try:
+                if (one := describe(name)) != self.valid.get(name):
+                    changed[name] = one
+                    attempt(Pod.check, [one])
+            except ValueError as error:
+                problems[name] = str(error)
+        groups: dict[str, list[Declaration]] = {}
+        for one in (self.valid | changed).values():
+            groups.setdefault(limit_id(one), []).append(one)
+        for group in groups.values():
+            if len(group) > 1 and any(one["id"] in changed for one in group):
+                attempt(Pod.check, group)
+        # A change can still conflict with the deployments of another worker.
+        if not attempt(self._pod.declare, (self.valid | changed).values()):
+            self._pod.declare(json.dumps(list(self.valid.values())))
+
+        for name, problem in problems.items():
+            if problem != self.problems.get(name):
+                message = (
+                    "Invalid limit configuration: %s. The deployment %r of the model %r gets no requests until this is fixed."
+                )
+                _log.error(message, problem, name, models[name])
+        new = [one for name, one in changed.items() if _amounts(one) != _amounts(self.valid.get(name, {}))]
+        if new:
+            listed = "".join(f"\n  {models[one['id']]!r} (deployment {one['id']!r}): {_amounts(one)}" for one in new)
+            _log.warning("quotum now enforces these limits across all pods. By default, LiteLLM alone does not:%s", listed)
+        self.valid = self.valid | changed
+        self.problems = {name: problem for name, problem in self.problems.items() if name not in models} | problems
+
+
+def _amounts(declaration: Mapping[str, Any]) -> str:
+    models = [name for model in declaration.get("model_ids", ()) for name in (model, model.partition("/")[2])]
+    parts = []
+    for field in _AMOUNTS:
+        if (amount := declaration.get(field)) is not None:
+            is_listed = any(_CATALOGUE.get((model, field)) == amount for model in models)
+            parts.append(f"{field} {amount}" + " (equals LiteLLM's catalogue, so check that it is your limit)" * is_listed)
+    if parts and declaration["terms"].get("mode") == "observe":
+        parts.append("only observed")
+    return ", ".join(parts)

@@ -1,0 +1,111 @@
+//! The body of a LiteLLM call, which is measured once for all of the call's reservations.
+
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+use pyo3::prelude::*;
+use quotum::layer::parts::Prompts;
+use quotum::layer::{
+    AnthropicMessages, Dialect, OpenAiChat, OpenAiCompletions, OpenAiEmbeddings, OpenAiResponses, Other, Tokenizer,
+};
+
+use super::message::Request;
+use crate::process::lock;
+
+/// A request's JSON, and its latest measurement.
+#[pyclass(name = "Body", module = "quotum", frozen)]
+pub(crate) struct Body {
+    json: Bytes,
+    measured: Arc<Mutex<Option<Measured>>>,
+}
+
+struct Measured {
+    api: String,
+    tokenizers: Vec<Tokenizer>,
+    request: Request,
+}
+
+#[derive(FromPyObject)]
+pub(super) enum BodyArgument {
+    Body(Py<Body>),
+    Text(String),
+}
+
+impl From<BodyArgument> for Body {
+    fn from(argument: BodyArgument) -> Self {
+        match argument {
+            BodyArgument::Body(body) => Self { json: body.get().json.clone(), measured: body.get().measured.clone() },
+            BodyArgument::Text(text) => Self::new(text.as_bytes()),
+        }
+    }
+}
+
+#[pymethods]
+impl Body {
+    #[new]
+    fn new(json: &[u8]) -> Self {
+        Self { json: Bytes::copy_from_slice(json), measured: Arc::default() }
+    }
+
+    fn __bytes__(&self) -> &[u8] {
+        &self.json
+    }
+}
+
+impl Body {
+    /// Returns a request with the body's sizes, by at least these tokenizers.
+    ///
+    /// # Errors
+    /// If the body is not JSON.
+    pub(super) async fn measure(&self, api: String, tokenizers: Vec<Tokenizer>) -> Result<Request, String> {
+        if let Some(known) = &*lock(&self.measured)
+            && known.api == api
+            && tokenizers.iter().all(|it| known.tokenizers.contains(it))
+        {
+            return Ok(known.request.clone());
+        }
+        let request = request(&dialect(&api), self.json.clone(), tokenizers.clone()).await?;
+        *lock(&self.measured) = Some(Measured { api, tokenizers, request: request.clone() });
+        Ok(request)
+    }
+}
+
+pub(super) fn dialect(api: &str) -> Arc<dyn Dialect> {
+    match api {
+        "completions" => Arc::new(OpenAiCompletions),
+        "embeddings" => Arc::new(OpenAiEmbeddings),
+        "responses" => Arc::new(OpenAiResponses),
+        "messages" => Arc::new(AnthropicMessages),
+        "rerank" => Arc::new(Other::new("/rerank", "application/json")),
+        "other" => Arc::new(Other::new("/", "application/json")),
+        // Like a request that only counts tokens, it needs neither tokens nor a slot.
+        "no model" => Arc::new(Other::new("/responses/input_tokens", "application/json")),
+        _ => Arc::new(OpenAiChat),
+    }
+}
+
+/// Estimates a request from its body. A body that is invalid for its API counts one token per byte: LiteLLM either
+/// rejects it or supports a format that this parser does not.
+///
+/// # Errors
+/// If the body is not JSON, because its `max_tokens` is then unknown.
+async fn request(dialect: &Arc<dyn Dialect>, body: Bytes, wanted: Vec<Tokenizer>) -> Result<Request, String> {
+    let (prompts, cap, choices) = match dialect.read(body.clone()) {
+        Ok((call, prompt)) => (Prompts::count(dialect, (&call, prompt), wanted).await, call.cap, call.choices),
+        Err(_) => {
+            let cap = cap(&body).map_err(|error| {
+                format!("cannot estimate the request, because its body contains no JSON document: {error}")
+            })?;
+            (Prompts::found([body.len() as u64; 3]), cap, 1)
+        }
+    };
+    Ok(Request { prompts, cap, choices, ..Request::default() })
+}
+
+/// Returns the largest output token limit in a request of unknown format, multiplied by the number of choices.
+fn cap(body: &[u8]) -> serde_json::Result<Option<u64>> {
+    let body: serde_json::Value = serde_json::from_slice(body)?;
+    let caps = ["max_tokens", "max_completion_tokens", "max_output_tokens"];
+    let cap = caps.iter().filter_map(|name| body[*name].as_u64()).max();
+    Ok(cap.map(|cap| cap.saturating_mul(body["n"].as_u64().unwrap_or(1))))
+}
