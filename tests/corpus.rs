@@ -146,6 +146,11 @@ fn any_usage_log_is_read_and_can_be_continued() {
 }
 
 #[test]
+fn any_recount_message_is_decoded_or_rejected() {
+    replay_and_mutate("recount_message", decoders::recount_message);
+}
+
+#[test]
 fn any_silence_message_is_decoded_or_rejected() {
     replay_and_mutate("silence_message", decoders::silence_message);
 }

@@ -316,6 +316,11 @@ pub fn slots_message(bytes: &[u8]) {
     quotum::fuzz_slots_message(bytes);
 }
 
+/// Decodes a message of a recount.
+pub fn recount_message(bytes: &[u8]) {
+    quotum::fuzz_recount_message(bytes);
+}
+
 /// Decodes a message about silent members.
 pub fn silence_message(bytes: &[u8]) {
     quotum::fuzz_silence_message(bytes);

@@ -28,7 +28,7 @@
 //!            33 totals (see totals.rs) | 34 seat, 35 heir (see seat.rs)
 //!            36 class:4 of the request before it | 37 shares (see shares.rs)
 //!            38 limit:8 until | 39 usage (see src/protocols/long_windows/codec.rs) | 42 slots (see src/protocols/slots/message.rs)
-//!            43 silence (see src/message/silence.rs)
+//!            43 silence (see src/message/silence.rs) | 44 recount (see src/message/recount.rs)
 //! ```
 //!
 //! A row for a quota of 100,000 tokens per minute takes 55 bytes in version 1. In version 2 it takes 39 if it is the
@@ -100,12 +100,15 @@ impl Writer {
                 self.previous_update = Some((totals.key, totals.window));
             }
             Message::Seat(seat) => self.write_addition(TAG_SEAT, &seat::encode_assignment(seat), out),
-            Message::Heir(of) => match (message.to_usage(), message.to_slots(), message.to_silence()) {
-                (Some(bytes), ..) => self.write_addition(TAG_USAGE, &bytes, out),
-                (_, Some(bytes), _) => self.write_addition(TAG_SLOTS, &bytes, out),
-                (.., Some(bytes)) => self.write_addition(TAG_SILENCE, &bytes, out),
-                _ => self.write_addition(TAG_HEIR, &seat::encode_takeovers(of), out),
-            },
+            Message::Heir(of) => {
+                match (message.to_usage(), message.to_slots(), message.to_silence(), message.to_recount()) {
+                    (Some(bytes), ..) => self.write_addition(TAG_USAGE, &bytes, out),
+                    (_, Some(bytes), ..) => self.write_addition(TAG_SLOTS, &bytes, out),
+                    (.., Some(bytes), _) => self.write_addition(TAG_SILENCE, &bytes, out),
+                    (.., Some(bytes)) => self.write_addition(TAG_RECOUNT, &bytes, out),
+                    _ => self.write_addition(TAG_HEIR, &seat::encode_takeovers(of), out),
+                }
+            }
             Message::RequestFor(class, request) => {
                 put_request(request, out);
                 self.write_addition(TAG_CLASS, &class.bits().to_be_bytes(), out);
@@ -216,6 +219,7 @@ pub fn decode(version: u8, sender: ReplicaId, payload: &[u8]) -> Result<Vec<Mess
                     TAG_USAGE => Message::from_usage(fields.0),
                     TAG_SLOTS => Message::from_slots(fields.0),
                     TAG_SILENCE => Message::from_silence(fields.0),
+                    TAG_RECOUNT => Message::from_recount(fields.0),
                     _ => continue,
                 }
             }
@@ -245,6 +249,7 @@ const TAG_USAGE: u8 = 39;
 /// Tags 40 and 41 stay unused, because tests use them as unknown additions.
 const TAG_SLOTS: u8 = 42;
 const TAG_SILENCE: u8 = 43;
+const TAG_RECOUNT: u8 = 44;
 
 /// The first version in which usage records (rows) omit fields that the receiver can infer.
 const SHORT_ROWS: u8 = 2;

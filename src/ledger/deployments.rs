@@ -42,6 +42,14 @@ impl Ledger {
     pub(crate) fn configure_only(&mut self, limits: &[LimitNo]) {
         self.deployments.limits.configure_only(limits);
         self.deployments.configured.set_own(self.deployments.limits.configured_keys(..));
+        let now = self.fleet.time.now;
+        self.deployments.recount_after_reload(&mut self.fleet, now);
+    }
+
+    /// Keeps the running windows from being recounted, because an earlier process has used them without a record.
+    #[doc(hidden)]
+    pub fn handle_unknown_usage(&mut self, now: Timestamp) {
+        self.deployments.recount.history.miss_usage(now);
     }
 
     /// Returns whether a scheduled quota change has replaced any limit's fast-path counters since the last call, which

@@ -184,6 +184,9 @@ impl Ledger {
         if let Some(bytes) = message.to_silence() {
             return self.receive_silence(from, &bytes, now);
         }
+        if let Some(bytes) = message.to_recount() {
+            return self.deployments.handle_recount(&mut self.fleet, from, &bytes, now);
+        }
         match message {
             Message::Row(row) => self.deployments.handle_row(&mut self.fleet, from, &row, now),
             Message::Request(request) => self.deployments.handle_request(&mut self.fleet, from, &request, None, now),
@@ -240,6 +243,7 @@ impl Ledger {
         self.deployments.queues.is_driven = true;
         self.fleet.time.interval = interval;
         self.deployments.actors.rename_me(me);
+        self.deployments.recount.history.coverage.since = Timestamp::NEVER;
         self.attach_usage();
         self.slots.attach(me.bits());
         for key in self.deployments.limits.active.clone() {
@@ -323,6 +327,7 @@ impl Ledger {
             return true;
         }
         self.deployments.has_handed_off(&self.fleet, now)
+            && self.deployments.has_passed_on_history(&self.fleet, now)
             && self.mailbox.has_handed_over()
             && self.has_released_slots()
             && self.fleet.roster.all_acked(|id| self.fleet.is_reachable(id, now))

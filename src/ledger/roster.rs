@@ -188,6 +188,8 @@ impl Ledger {
         };
         self.fleet.roster.try_join(earliest_start, now);
         if !joined && self.fleet.roster.first().is_some() {
+            let coverage = &mut self.deployments.recount.history.coverage;
+            *coverage = self.fleet.roster.coverage_at_join(now).min(*coverage);
             // Only peers with an index are asked for quota, and one whose first frame completed the join has none yet.
             for id in Vec::from_iter(self.fleet.roster.sharing_peers().filter(|id| self.fleet.is_reachable(*id, now))) {
                 let _ = self.deployments.actor(&mut self.fleet, id);

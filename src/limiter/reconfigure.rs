@@ -40,6 +40,8 @@ impl Limiter {
     /// - A new deployment is limited immediately, to this replica's share of the current window. A replica that joined
     ///   during a daily window has no share of the quota released before it joined. With [`Quota::at_once`] that is the
     ///   whole day, so until midnight it only has what peers transfer to it.
+    /// - With `Reclaim` or `Failover` in [`Limiter::set_lost_pods`], fixed windows of over a minute are recounted. A new
+    ///   deployment then gets all that has been released, and an amount applies once every replica has it.
     ///
     /// [`LimitStatus::switches`]: crate::ledger::LimitStatus::switches
     ///
@@ -166,6 +168,8 @@ impl Core {
         let ledger = &self.ledger;
         self.known.retain(|_, known| {
             let Some(deployment) = known.upgrade() else { return false };
+            #[cfg(feature = "tower")]
+            deployment.pause.schedule.set(ledger.limits().schedule(deployment.limit, ledger.fleet().time.now));
             let counters = ledger.limits().counters_of(deployment.limit, deployment.class);
             if !Arc::ptr_eq(&deployment.counters, &counters) {
                 let next = Handle { deployment: Arc::new(deployment.charging(counters)) };

@@ -5,7 +5,7 @@ use std::sync::{PoisonError, RwLock};
 
 use crate::quota::{Quota, Timestamp};
 
-/// Each quota with the period in which it is in force. Only a reconfiguration writes it.
+/// Each quota with the period in which it is in force. Only a change of the quotas writes it.
 #[derive(Debug, Default)]
 pub(super) struct Schedule(RwLock<Vec<(Range<Timestamp>, Quota)>>);
 

@@ -61,6 +61,10 @@ impl Peers {
         self.by_id.get_mut(&id)
     }
 
+    pub(crate) fn ids(&self) -> impl Iterator<Item = ReplicaId> {
+        self.by_id.keys().copied()
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.by_id.len()
     }

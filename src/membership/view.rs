@@ -1,10 +1,10 @@
-//! The peers as the protocols for long windows and for slots see them.
+//! The peers as the recount and the protocols for long windows and for slots see them.
 
 use std::time::Duration;
 
 use super::Fleet;
 use crate::message::ReplicaId;
-use crate::quota::Timestamp;
+use crate::quota::{StableHash, Timestamp};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PeerView {
@@ -29,6 +29,26 @@ impl Fleet {
             is_reachable: self.attached && self.support.of(id).is_some() && self.is_reachable(id, now),
         });
         peers.collect()
+    }
+
+    /// Returns a nonzero hash of the members, unless this replica may not be one, or another may be spending quota.
+    pub(crate) fn settled_members(&self, now: Timestamp) -> Option<u64> {
+        let roster = &self.roster;
+        let is_member = roster.end().is_none() && !roster.is_fenced(now) && !roster.is_clock_off();
+        if !is_member || !roster.knows_all() || self.running_non_member().is_some() {
+            return None;
+        }
+        let hashes = roster.peers().map(|(id, _)| id).chain([roster.me()]).map(|id| {
+            let mut hash = StableHash::new();
+            hash.write(&id.bits().to_le_bytes());
+            hash.finish()
+        });
+        Some(hashes.fold(0, u64::wrapping_add) | 1)
+    }
+
+    /// Returns a replica that is still heard, although it is leaving, was declared dead or is not known yet.
+    pub(crate) fn running_non_member(&self) -> Option<ReplicaId> {
+        self.peers.ids().find(|id| self.peers.was_seen_recently(*id, self.time) && !self.roster.is_member(*id))
     }
 
     /// Returns how long the slowest reachable peer takes to reply: up to one gossip interval, unless the link is slower.

@@ -1,8 +1,8 @@
 //! How newer messages travel inside [`Message`] and [`CallerOp`]. Those are public and exhaustive, so they cannot gain
 //! a variant, and programs that drive a ledger themselves pass on nothing else.
 //!
-//! - A message of long windows, slots or silent members is packed into the list of a [`Message::Heir`], behind a marker
-//!   that no replica id equals. On the wire each is an addition of its own, which earlier releases skip.
+//! - A message of long windows, slots, silent members or a recount is packed into the list of a [`Message::Heir`],
+//!   behind a marker that no replica id equals. On the wire each is an addition, which earlier releases skip.
 //! - A caller's usage report is a [`CallerOp::Received`] with a count that no handoff reaches, so earlier releases
 //!   ignore it. Its three numbers reuse the fields `given`, `had` and `owed`.
 
@@ -15,6 +15,7 @@ use crate::quota::{CallerId, Key, WindowId};
 const USAGE: u64 = u64::MAX;
 const SLOTS: u64 = u64::MAX - 1;
 const SILENCE: u64 = u64::MAX - 2;
+const RECOUNT: u64 = u64::MAX - 3;
 
 impl Message {
     /// Wraps an encoded usage message.
@@ -51,6 +52,18 @@ impl Message {
     #[doc(hidden)]
     pub fn to_silence(&self) -> Option<Vec<u8>> {
         self.contents(SILENCE)
+    }
+
+    /// Wraps an encoded message of a recount.
+    #[doc(hidden)]
+    pub fn from_recount(bytes: &[u8]) -> Self {
+        Self::wrap(RECOUNT, bytes)
+    }
+
+    /// Returns the encoded message of a recount, if this is one.
+    #[doc(hidden)]
+    pub fn to_recount(&self) -> Option<Vec<u8>> {
+        self.contents(RECOUNT)
     }
 
     fn wrap(marker: u64, bytes: &[u8]) -> Self {

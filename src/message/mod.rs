@@ -7,6 +7,7 @@
 pub(crate) mod caller_update;
 pub(crate) mod compat;
 pub(crate) mod leb128;
+pub(crate) mod recount;
 pub(crate) mod report;
 pub(crate) mod silence;
 

@@ -307,6 +307,7 @@ fn stub_deployment(stub: SocketAddr) -> Deployment {
 
 async fn join(config: &Config, limiter: &Limiter, admin: &TcpListener) -> Result<Option<Arc<Cluster>>, StartError> {
     let gossip = &config.gossip;
+    limiter.set_lost_pods(gossip.lost_pods);
     if gossip.seeds == Seeds::Alone && gossip.pods.is_none() {
         crate::pod::alone::log_unshared();
         tokio::spawn(crate::pod::alone::drive(limiter.clone()));
@@ -327,7 +328,6 @@ async fn join(config: &Config, limiter: &Limiter, admin: &TcpListener) -> Result
         first_window: gossip.first_window,
         ..ClusterConfig::new(seeds(gossip)?)
     };
-    limiter.set_lost_pods(gossip.lost_pods);
     let joined = startup::join(limiter, cluster, Some(admin)).await;
     Ok(Some(Arc::new(joined.map_err(StartError::Join)?)))
 }

@@ -340,13 +340,18 @@ impl Roster {
             self.floor
         };
         self.placeholders.retain(|address, placeholder| placeholder.gone.is_some() || silent.contains(address));
-        let dismissed = self.placeholders.values().filter_map(|placeholder| placeholder.gone);
-        let known = self.members.values().flat_map(|entry| [entry.ack, entry.gone]).flatten().chain(dismissed);
-        let first = known.fold(earliest.max(self.unfrozen()).max(self.min_first), Timestamp::max);
+        let first = earliest.max(self.known_frozen());
         self.first = Some(first);
         self.begin_lease();
         self.notes.push(RosterNote::Joined { first });
         self.changed();
+    }
+
+    /// Returns the earliest window start that no known replica, state file or promise rules out for this one.
+    pub(super) fn known_frozen(&self) -> Timestamp {
+        let dismissed = self.placeholders.values().filter_map(|placeholder| placeholder.gone);
+        let known = self.members.values().flat_map(|entry| [entry.ack, entry.gone]).flatten().chain(dismissed);
+        known.fold(self.unfrozen().max(self.min_first), Timestamp::max)
     }
 
     /// Returns the earliest window start from which any known replica takes shares, once this one has joined.

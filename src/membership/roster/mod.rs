@@ -15,6 +15,7 @@
 
 mod absence;
 mod canonical;
+mod coverage;
 mod death;
 mod entry;
 mod handoff;
@@ -242,6 +243,15 @@ impl Roster {
 
     pub(crate) fn knows(&self, id: ReplicaId) -> bool {
         id == self.me || self.members.contains_key(&id)
+    }
+
+    /// Returns whether a replica is this one, or a known one that is not gone.
+    pub(crate) fn is_member(&self, id: ReplicaId) -> bool {
+        id == self.me || self.members.get(&id).is_some_and(|entry| entry.gone.is_none())
+    }
+
+    pub(crate) fn oldest_member(&self) -> ReplicaId {
+        self.peers().next().map_or(self.me, |(id, _)| id.min(self.me))
     }
 
     pub(crate) fn is_gone(&self, id: ReplicaId) -> bool {

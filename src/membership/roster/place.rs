@@ -34,8 +34,13 @@ impl Roster {
     /// `None` if this replica is not entitled to a share.
     pub fn freeze(&mut self, key: &Key, window: Window, now: Timestamp) -> Option<Place> {
         let place = self.place(key, window, now)?;
-        self.max_start = self.max_start.max(Some(window.start()));
+        self.freeze_until(window.start());
         Some(place)
+    }
+
+    /// Fixes the members of all windows that start at or before `start`.
+    pub(crate) fn freeze_until(&mut self, start: Timestamp) {
+        self.max_start = self.max_start.max(Some(start));
     }
 
     /// Returns whether this replica has taken a share of any window that starts at or after `start`, which fixes that

@@ -12,6 +12,7 @@ pub(crate) mod persist;
 pub(crate) mod queue;
 pub(crate) mod random;
 mod recent;
+pub(crate) mod recount;
 pub(crate) mod tuning;
 pub(crate) mod windows;
 
@@ -23,6 +24,7 @@ use self::persist::Checkpoint;
 use self::queue::WaitQueues;
 use self::random::SplitMix64;
 use self::recent::RecentUsage;
+use self::recount::Recount;
 use crate::membership::Fleet;
 use crate::message::ReplicaId;
 use crate::quota::Timestamp;
@@ -36,6 +38,7 @@ pub(crate) struct Deployments {
     pub(crate) configured: PeerConfigs,
     /// State that is persisted for a restarted process, if a state store is configured.
     pub(crate) checkpoint: Option<Checkpoint>,
+    pub(crate) recount: Recount,
     /// Whether the state store has been given up, so that the limiter must close its journal too.
     is_state_closed: bool,
     cursors: SendCursors,
@@ -51,6 +54,7 @@ impl Deployments {
             actors: ReplicaIndices::alone(me),
             configured: PeerConfigs::default(),
             checkpoint: None,
+            recount: Recount::default(),
             is_state_closed: false,
             cursors: SendCursors::new(),
             random: SplitMix64(seed),

@@ -7,6 +7,7 @@ mod declared_dead;
 mod joining;
 mod leaving;
 mod lost_pods;
+mod recount;
 mod rollout;
 mod sites;
 

@@ -241,6 +241,7 @@ impl Book {
         for handle in served.limiter.deployments().filter_map(|id| served.limiter.handle(id).ok()) {
             while charge_spendable(&handle) {}
         }
+        served.limiter.with_ledger(|ledger, now| ledger.handle_unknown_usage(now));
         let running = WindowLength::MINUTE.window_at(served.limiter.now());
         self.no_callers_before.store(running.end().unix_ms(), Ordering::Relaxed);
     }

@@ -135,6 +135,7 @@ impl Shared {
             Some(at) => TcpListener::bind(at).await.ok(),
             None => None,
         };
+        book.limiter().set_lost_pods(self.settings.lost_pods);
         if self.settings.is_alone() {
             if !history.was_guest {
                 alone::log_unshared();
@@ -148,7 +149,6 @@ impl Shared {
                 config.first_window = FirstWindow::Wait;
             }
             let (limiter, key_file) = (book.limiter(), self.settings.key_file.clone());
-            limiter.set_lost_pods(self.settings.lost_pods);
             if self.direct.is_none() {
                 // LiteLLM may load a model with a daily limit from its database after the pod has joined.
                 limiter.with_ledger(|ledger, _| ledger.expect_daily_limits());

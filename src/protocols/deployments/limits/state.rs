@@ -369,8 +369,8 @@ impl KeyState {
         given
     }
 
-    /// Transfers `amount`, out of this replica's `remaining` quota in the open window `number`, to a peer, because this
-    /// replica is leaving. Returns `amount`, or 0 if too little is left.
+    /// Transfers `amount`, out of this replica's `remaining` quota in the open window `number`, to a peer that has not
+    /// asked for it. Returns `amount`, or 0 if too little is left.
     pub(crate) fn hand_off(&mut self, number: u64, to: ReplicaIndex, amount: u64, remaining: u64) -> u64 {
         let used = self.used_by_class(number);
         let account = self.open.get_mut(&number).expect("the window is open");
@@ -379,6 +379,14 @@ impl KeyState {
             class_shares.hand_over(to, given, remaining, &used);
         }
         given
+    }
+
+    /// Applies the result of a recount to the open window `number`. The classes divide new rights like a share.
+    pub(crate) fn correct_rights(&mut self, number: u64, gap: i64) {
+        self.open.get_mut(&number).expect("the window is open").correct_rights(gap, &self.ring);
+        if let Some(class_shares) = self.class_shares_mut(number) {
+            class_shares.add_share(gap.max(0));
+        }
     }
 
     /// Makes the quota that was set aside on disk for a restart spendable again, in all open windows.

@@ -1,6 +1,7 @@
 //! Live reconfiguration of limits: which version of a quota is in force when.
 //!
-//! This replica takes its share of a window in one version only, and an open window keeps the version it was opened in.
+//! This replica takes its share of a window in one version only, and an open window keeps the version it was opened in,
+//! unless a recount changes it.
 //! The order in which replicas split a window does not depend on the version, so while some replicas run the old
 //! version and others the new, the shares sum to at most the larger limit (docs/decisions/0007).
 //!
@@ -11,7 +12,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::Limits;
-use crate::quota::{Class, ClassNo, Key, KeyNo, LimitId, LimitNo, MAX_LEAD, Mode, Quota, Shape, Timestamp};
+use crate::quota::{Class, ClassNo, Key, KeyNo, LimitId, LimitNo, MAX_LEAD, Mode, Quota, Shape, Timestamp, Window};
 use crate::wallet::Counter;
 
 /// A scheduled change from one quota to another.
@@ -204,6 +205,22 @@ impl Limits {
             }
         }
         self.list_counters(limit, now);
+        self.switched = true;
+    }
+
+    /// Puts a quota's configured amount in force in its running window, which must be the last open one.
+    pub(crate) fn apply_latest(&mut self, key: KeyNo, window: Window) {
+        let state = &mut self.keys[key];
+        let Some(account) = state.open.get_mut(&window.number()) else { return };
+        let before = account.key.quota.amount();
+        let quota = state.key.quota;
+        account.set_amount(state.key, &state.ring);
+        state.versions.retain(|(from, _)| *from < window.start());
+        state.versions.push((window.start(), quota.amount()));
+        if let Some(class_shares) = state.class_shares_mut(window.number()) {
+            class_shares.resize(before, quota.amount());
+        }
+        self.all[state.limit].mismatches.retain(|_, theirs| theirs.quota != Some(quota));
         self.switched = true;
     }
 

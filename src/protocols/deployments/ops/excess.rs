@@ -31,7 +31,7 @@ impl Deployments {
             let state = &self.limits.keys[key];
             let version = state.version_at(now);
             let open = state.open.values().filter(|account| account.key == version);
-            let open = open.map(|account| (account.window, account.used(&state.ring)));
+            let open = open.map(|account| (account.window, account.used_against_amount(&state.ring)));
             largest_excess(version.quota, &Vec::from_iter(self.recent.of(&version, now).chain(open)))
         });
         excesses.max_by_key(Excess::percent)

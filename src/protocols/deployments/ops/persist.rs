@@ -25,6 +25,7 @@ impl Deployments {
         }
         let mut checkpoint = Checkpoint::new(saved, boot, to, now);
         fleet.roster.resume_after(checkpoint.frozen());
+        self.recount.history.miss_usage(checkpoint.frozen());
         let is_written = checkpoint.begin();
         self.is_state_closed |= self.checkpoint.replace(checkpoint).is_some();
         if !is_written {

@@ -15,6 +15,7 @@ impl Deployments {
         if row.replica == fleet.roster.me() {
             return;
         }
+        self.record_history(fleet, row, now);
         let Some((key, window)) = self.limits.find_or_hold(&row.key, row.window, now) else {
             fleet.notes.ignored.unknown_key += 1;
             self.record_mismatch(fleet, row, now);

@@ -13,8 +13,8 @@ impl Deployments {
         }
         for account in self.limits.keys[key].open.values_mut().filter(|account| account.window.end() > now) {
             let (slices, window) = (account.key.quota.slices(), account.window);
-            let steps =
-                (0..account.released_steps()).map(|step| (slices.step_period(window, step), slices.step_amount(step)));
+            let steps = (account.recounted_steps.into()..account.released_steps())
+                .map(|step| (slices.step_period(window, step), slices.step_amount(step)));
             let carried = (window.number() + 1).saturating_sub(slices.lifetime)..window.number();
             let periods = steps.chain(carried.map(|number| (slices.earlier(window, number), slices.amount)));
             let share = |(period, amount): (Window, u64)| match roster.place(&account.key, period, now) {

@@ -209,7 +209,7 @@ impl Deployments {
                         break;
                     }
                 }
-                let amount = slices.step_amount(account.released_steps());
+                let amount = account.next_step_amount(ring);
                 let Some(share) = share(account, release_step, amount) else { break };
                 if let Some(carry) = carry {
                     carry.allocate(account.window.number(), share);
@@ -258,7 +258,7 @@ impl Deployments {
             if let Some(checkpoint) = &mut self.checkpoint {
                 checkpoint.close(&account);
             }
-            self.recent.record(account.key, window, account.used(&state.ring), now);
+            self.recent.record(account.key, window, account.used_against_amount(&state.ring), now);
             state.close_account(account, allowed);
             self.limits.indebted.remove(&(key, window.number()));
             if uncovered > 0 {

@@ -190,6 +190,11 @@ impl Checkpoint {
         is_written
     }
 
+    /// Stores a window's record under its changed amount. Returns whether that succeeded.
+    pub(crate) fn rewrite(&mut self, account: &mut Account) -> bool {
+        self.write(account, account.allocated_until(), account.persisted)
+    }
+
     /// Returns the latest window start for which this process or a predecessor allocated a share.
     pub(crate) const fn frozen(&self) -> Timestamp {
         self.frozen

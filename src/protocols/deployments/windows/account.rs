@@ -5,6 +5,8 @@
 //! sender has debited is credited once, and the rights of all replicas together never exceed the sum of the shares
 //! (docs/internals/algorithm.md section 9).
 
+mod recount;
+
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 
@@ -52,7 +54,7 @@ const NOT_CARRIED_OVER: i64 = i64::MAX;
 /// have reported.
 #[derive(Debug)]
 pub(crate) struct Account {
-    /// The quota, with the amount that was configured when the window was opened.
+    /// The quota, with the amount that was configured when the window was opened, or that a recount has applied.
     pub(crate) key: Key,
     /// The enforcement mode, such as `strict`, that was in force when the window was opened.
     pub(crate) mode: Mode,
@@ -60,6 +62,8 @@ pub(crate) struct Account {
     /// The number of release steps processed so far. A long window's quota is not available all at once but released in
     /// steps over time, and this replica may have had no share of some. A window has at most 144.
     pub(crate) released_steps: u16,
+    /// The number of those steps that have been in a tally.
+    pub(crate) recounted_steps: u16,
     /// The quota that this replica owns in this window, spent or not: its shares + transfers received - transfers sent
     /// + quota carried over. Negative only if a token bucket's overspending was charged to its next refill interval.
     rights: i64,
@@ -126,6 +130,7 @@ impl Account {
             mode,
             window,
             released_steps: 0,
+            recounted_steps: 0,
             rights: 0,
             reclaimed: 0,
             extra: 0,

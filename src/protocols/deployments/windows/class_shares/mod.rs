@@ -164,6 +164,18 @@ impl ClassShares {
         }
     }
 
+    pub(crate) const fn add_share(&mut self, share: i64) {
+        self.share += share;
+    }
+
+    /// Follows a change of the window's amount. A larger share arrives separately, with its rights.
+    pub(crate) fn resize(&mut self, from: u64, to: u64) {
+        let shrunk = |it: i64| (i128::from(it) * i128::from(to.min(from)) / i128::from(from)) as i64;
+        self.amount = ((u128::from(self.amount) * u128::from(to) / u128::from(from)) as u64).max(1);
+        self.share = shrunk(self.share);
+        self.classes.iter_mut().for_each(|class| class.carried = shrunk(class.carried));
+    }
+
     /// Switches to one common balance for all replicas, as in `sum` mode, where each may spend whatever no other has
     /// used.
     pub(crate) fn in_common(self) -> Self {

@@ -1,0 +1,266 @@
+//! Messages of the recount of deployments' long windows (docs/internals/algorithm.md section 22). Pods with
+//! `lost_pods: keep` send none.
+//!
+//! All fields are LEB128 numbers. A reader ignores a message of an unknown kind.
+//!
+//! ```text
+//! message = 0 since founded members departed windows        summary
+//!         | 1 number (window amount)*                       poll
+//!         | 2 number (window tally)*                        reply
+//!         | 3 number row                                    fetch
+//!         | 4 number rest row (row reserved refunded)*      page
+//! window  = end limit unit shape
+//! row     = window high low                                 the halves of a replica id
+//! tally   = view amount configured stake used debt          the stake in two's complement
+//! ```
+
+use super::ReplicaId;
+use super::leb128::{put_number, take_number};
+use crate::quota::{Key, Timestamp, Window};
+
+/// The most entries in one message, so that it fits into one datagram.
+pub(crate) const MAX_ENTRIES: usize = 10;
+
+/// Identifies a window of a quota, whatever its amount, also to a replica that lacks that quota.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct WindowKey {
+    pub(crate) end: Timestamp,
+    pub(crate) limit: u64,
+    pub(crate) unit: u64,
+    /// A hash of the quota without its amount.
+    pub(crate) shape: u64,
+}
+
+impl WindowKey {
+    pub(crate) fn of(key: &Key, window: Window) -> Self {
+        let shape = key.quota.with_amount(1).version();
+        Self { end: window.end(), limit: key.limit.bits(), unit: key.quota.unit() as u64, shape }
+    }
+
+    pub(crate) const fn numbers(self) -> [u64; 4] {
+        [self.end.unix_ms(), self.limit, self.unit, self.shape]
+    }
+
+    const fn from_numbers([end, limit, unit, shape]: [u64; 4]) -> Self {
+        Self { end: Timestamp::from_unix_ms(end), limit, unit, shape }
+    }
+}
+
+/// Identifies one replica's usage of a window.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct RowKey {
+    pub(crate) window: WindowKey,
+    pub(crate) replica: u128,
+}
+
+impl RowKey {
+    pub(crate) const fn id(self) -> ReplicaId {
+        ReplicaId::from_bits(self.replica)
+    }
+
+    pub(crate) const fn numbers(self) -> [u64; 6] {
+        let [end, limit, unit, shape] = self.window.numbers();
+        [end, limit, unit, shape, (self.replica >> 64) as u64, self.replica as u64]
+    }
+
+    const fn from_numbers([window @ .., high, low]: [u64; 6]) -> Self {
+        Self { window: WindowKey::from_numbers(window), replica: (high as u128) << 64 | low as u128 }
+    }
+}
+
+/// The amounts that a replica has reserved and refunded.
+pub(crate) type Spent = [u64; 2];
+
+/// The windows of which a replica knows all usage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Coverage {
+    /// The earliest start of such a window.
+    pub(crate) since: Timestamp,
+    /// If this rests on the fleet having been new, when its first replica started. Otherwise zero.
+    pub(crate) founded: Timestamp,
+}
+
+impl Coverage {
+    pub(crate) const fn since(since: Timestamp) -> Self {
+        Self { since, founded: Timestamp::ZERO }
+    }
+}
+
+/// Hashes of a replica's state, from which its peers see that a fetch or a poll is due.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Summary {
+    pub(crate) coverage: Coverage,
+    /// Of its members, or 0 while it answers no poll.
+    pub(crate) members: u64,
+    /// Of the usage of all other replicas.
+    pub(crate) departed: u64,
+    /// Of its windows' amounts, release steps and stakes.
+    pub(crate) windows: u64,
+}
+
+/// A member's part in one window.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Tally {
+    /// A hash of the members, the released steps, and the usage of replicas that are no members.
+    pub(crate) view: u64,
+    /// The amount that is in force on the member.
+    pub(crate) amount: u64,
+    /// The amount in its configuration, or 0 if it has the window only for its peers.
+    pub(crate) configured: u64,
+    /// Its rights, plus what it gave to members, minus what it received from them. Neither spending nor a transfer
+    /// between members changes it.
+    pub(crate) stake: i64,
+    pub(crate) used: u64,
+    pub(crate) debt: u64,
+}
+
+impl Tally {
+    /// The reply of a member that cannot count a window. It agrees with no other tally.
+    pub(crate) const NONE: Self = Self { view: 0, amount: 0, configured: 0, stake: 0, used: 0, debt: 0 };
+}
+
+/// What follows a page.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Rest {
+    Nothing = 0,
+    Sent = 1,
+    OnRequest = 2,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum RecountMessage {
+    Summary(Summary),
+    /// Asks for tallies. Each window comes with the amount that is in force on the sender.
+    Poll {
+        number: u64,
+        windows: Vec<(WindowKey, u64)>,
+    },
+    Reply {
+        number: u64,
+        tallies: Vec<(WindowKey, Tally)>,
+    },
+    /// Asks for the usage that the receiver knows.
+    Fetch {
+        number: u64,
+        after: RowKey,
+    },
+    Page {
+        number: u64,
+        rest: Rest,
+        after: RowKey,
+        rows: Vec<(RowKey, Spent)>,
+    },
+}
+
+impl RecountMessage {
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        let mut put =
+            |first: &[u64], second: &[u64]| first.iter().chain(second).for_each(|it| put_number(*it, &mut out));
+        match self {
+            Self::Summary(Summary { coverage, members, departed, windows }) => {
+                put(&[0, coverage.since.unix_ms(), coverage.founded.unix_ms()], &[*members, *departed, *windows]);
+            }
+            Self::Poll { number, windows } => {
+                put(&[1], &[*number]);
+                windows.iter().for_each(|(window, amount)| put(&window.numbers(), &[*amount]));
+            }
+            Self::Reply { number, tallies } => {
+                put(&[2], &[*number]);
+                for (window, it) in tallies {
+                    put(&window.numbers(), &[it.view, it.amount, it.configured, it.stake as u64, it.used, it.debt]);
+                }
+            }
+            Self::Fetch { number, after } => put(&[3, *number], &after.numbers()),
+            Self::Page { number, rest, after, rows } => {
+                put(&[4, *number, *rest as u64], &after.numbers());
+                rows.iter().for_each(|(row, spent)| put(&row.numbers(), spent));
+            }
+        }
+        out
+    }
+
+    /// Returns `None` for a malformed or unknown message.
+    pub(crate) fn decode(mut bytes: &[u8]) -> Option<Self> {
+        let numbers = std::iter::from_fn(|| (!bytes.is_empty()).then(|| take_number(&mut bytes)));
+        let numbers: Vec<u64> = numbers.collect::<Option<_>>()?;
+        let time = Timestamp::from_unix_ms;
+        Some(match *numbers.as_slice() {
+            [0, since, founded, members, departed, windows, ..] => {
+                let coverage = Coverage { since: time(since), founded: time(founded) };
+                Self::Summary(Summary { coverage, members, departed, windows })
+            }
+            [1, number, ref all @ ..] => {
+                let read = |[window @ .., amount]: [u64; 5]| (WindowKey::from_numbers(window), amount);
+                Self::Poll { number, windows: entries(all, read)? }
+            }
+            [2, number, ref all @ ..] => {
+                let read = |[window @ .., view, amount, configured, stake, used, debt]: [u64; 10]| {
+                    (
+                        WindowKey::from_numbers(window),
+                        Tally { view, amount, configured, stake: stake as i64, used, debt },
+                    )
+                };
+                Self::Reply { number, tallies: entries(all, read)? }
+            }
+            [3, number, ref after @ ..] => Self::Fetch { number, after: RowKey::from_numbers(*after.first_chunk()?) },
+            [4, number, rest, ref all @ ..] => {
+                let (after, all) = all.split_first_chunk()?;
+                let rest = [Rest::Nothing, Rest::Sent, Rest::OnRequest].into_iter().find(|it| *it as u64 == rest)?;
+                let read = |[row @ .., reserved, refunded]: [u64; 8]| (RowKey::from_numbers(row), [reserved, refunded]);
+                Self::Page { number, rest, after: RowKey::from_numbers(*after), rows: entries(all, read)? }
+            }
+            _ => return None,
+        })
+    }
+}
+
+fn entries<const N: usize, T>(numbers: &[u64], read: impl Fn([u64; N]) -> T) -> Option<Vec<T>> {
+    let (entries, rest) = numbers.as_chunks();
+    (rest.is_empty() && entries.len() <= MAX_ENTRIES).then(|| entries.iter().copied().map(read).collect())
+}
+
+/// Fuzz target: decodes a message, and checks that encoding it again changes nothing.
+pub fn fuzz(bytes: &[u8]) {
+    if let Some(message) = RecountMessage::decode(bytes) {
+        assert_eq!(RecountMessage::decode(&message.encode()), Some(message));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Later releases must read these bytes.
+    #[test]
+    fn encoding_is_stable() {
+        let at = Timestamp::from_unix_ms;
+        let window = WindowKey { end: at(1), limit: 2, unit: 3, shape: 4 };
+        let row = RowKey { window, replica: 5 << 64 | 6 };
+        let summary =
+            Summary { coverage: Coverage { since: at(1), founded: at(2) }, members: 3, departed: 4, windows: 5 };
+        let tally = Tally { view: 5, amount: 6, configured: 7, stake: 8, used: 9, debt: 10 };
+        let fixtures: [(_, &[u8]); 5] = [
+            (RecountMessage::Summary(summary), &[0, 1, 2, 3, 4, 5]),
+            (RecountMessage::Poll { number: 9, windows: vec![(window, 128)] }, &[1, 9, 1, 2, 3, 4, 0x80, 1]),
+            (
+                RecountMessage::Reply { number: 9, tallies: vec![(window, tally)] },
+                &[2, 9, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10],
+            ),
+            (RecountMessage::Fetch { number: 9, after: row }, &[3, 9, 1, 2, 3, 4, 5, 6]),
+            (
+                RecountMessage::Page {
+                    number: 9,
+                    rest: Rest::Sent,
+                    after: RowKey::default(),
+                    rows: vec![(row, [7, 8])],
+                },
+                &[4, 9, 1, 0, 0, 0, 0, 0, 0, 1, 2, 3, 4, 5, 6, 7, 8],
+            ),
+        ];
+        for (message, bytes) in fixtures {
+            assert_eq!(message.encode(), bytes);
+            assert_eq!(RecountMessage::decode(bytes), Some(message));
+        }
+    }
+}

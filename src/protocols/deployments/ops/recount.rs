@@ -1,0 +1,231 @@
+//! The exchange of a recount: summaries, the usage of departed replicas, and the oldest member's polls.
+//!
+//! Invariant: only a replica that every member takes for the oldest changes the sum of the rights, and only its own.
+//! The others get their parts through ordinary transfers.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::membership::Fleet;
+use crate::membership::roster::LostPods;
+use crate::message::recount::{MAX_ENTRIES, RecountMessage, RowKey, Summary, Tally, WindowKey};
+use crate::message::{Message, ReplicaId, Row, Target};
+use crate::protocols::deployments::Deployments;
+use crate::protocols::deployments::recount::{hash_of, is_recounted};
+use crate::quota::{EPSILON, MAX_LEAD, Timestamp};
+
+/// The ticks after which a summary is computed again, and after which an unchanged one is sent again.
+const REFRESH_TICKS: u64 = 5;
+const RESEND_TICKS: u64 = 20;
+
+/// The ticks in which a changed summary is sent, in case it is lost.
+const SENDS: u8 = 3;
+
+/// The time between polls while no summary changes.
+const POLL_EVERY: Duration = Duration::from_secs(60);
+
+/// The most poll messages in one tick, if that leaves one for each peer.
+const POLLS_PER_TICK: usize = 128;
+
+impl Deployments {
+    /// Records the usage in a row, whether or not this replica has its quota.
+    pub(crate) fn record_history(&mut self, fleet: &Fleet, row: &Row, now: Timestamp) {
+        let is_relevant = is_recounted(row.key.quota) && row.window.start() <= now.plus(MAX_LEAD + EPSILON * 2);
+        let Some(window) = is_relevant.then(|| row.key.quota.grid().window_of(row.window)).flatten() else { return };
+        if fleet.roster.lost_pods() == LostPods::Keep {
+            return self.recount.history.miss_usage(now);
+        }
+        let key = RowKey { window: WindowKey::of(&row.key, window), replica: row.replica.bits() };
+        self.recount.history.record(key, [row.reserved, row.refunded], now);
+    }
+
+    /// Reacts to a new configuration. A replica without a fleet gets no ticks, so it applies changed amounts here.
+    pub(crate) fn recount_after_reload(&mut self, fleet: &mut Fleet, now: Timestamp) {
+        self.recount.summary = None;
+        if fleet.attached || fleet.roster.lost_pods() == LostPods::Keep {
+            return;
+        }
+        for key in self.configured_long_quotas(now) {
+            let state = &self.limits.keys[key];
+            let window = state.window_at(now);
+            let named = WindowKey::of(&state.key, window);
+            if state.version_at(now) != state.key && self.open(fleet, key, window, now).is_some() {
+                self.conclude(fleet, named, &[], now);
+            }
+        }
+    }
+
+    pub(crate) fn tick_recount(&mut self, fleet: &mut Fleet, now: Timestamp) {
+        if !fleet.attached || fleet.roster.lost_pods() == LostPods::Keep {
+            return;
+        }
+        self.follow_roster(fleet, now);
+        self.recount.ticks += 1;
+        let known = self.recount.summary.filter(|_| !self.recount.ticks.is_multiple_of(REFRESH_TICKS));
+        let summary = known.unwrap_or_else(|| self.summarize(fleet, now));
+        let recount = &mut self.recount;
+        recount.summary = Some(summary);
+        if recount.sent.0 != recount.summary {
+            recount.sent = (recount.summary, SENDS);
+        }
+        if recount.sent.1 > 0 || recount.ticks.is_multiple_of(RESEND_TICKS) {
+            recount.sent.1 = recount.sent.1.saturating_sub(1);
+            send(fleet, Target::Everyone, &RecountMessage::Summary(summary));
+        }
+        recount.peers.retain(|id, _| fleet.roster.is_member(*id) || fleet.is_reachable(*id, now));
+        let sources = recount.peers.iter().map(|(id, theirs)| (*id, *theirs));
+        let sources = sources.filter(|(id, it)| fleet.is_reachable(*id, now) && !fleet.roster.disproves(it.coverage));
+        if let Some((to, request)) = recount.history.request(&summary, &sources.collect()) {
+            send(fleet, Target::Replica(to), &request);
+        }
+        self.poll_members(fleet, summary, now);
+    }
+
+    /// Drops the poll after a change of the members, and a coverage that they disprove.
+    fn follow_roster(&mut self, fleet: &Fleet, now: Timestamp) {
+        let recount = &mut self.recount;
+        if std::mem::replace(&mut recount.revision, fleet.roster.revision()) != recount.revision {
+            recount.summary = None;
+            recount.sent.0 = None;
+            recount.poll.open.clear();
+            recount.poll.summaries.clear();
+        }
+        if fleet.roster.disproves(recount.history.coverage) {
+            recount.history.miss_usage(now);
+            recount.summary = None;
+        }
+    }
+
+    fn summarize(&mut self, fleet: &mut Fleet, now: Timestamp) -> Summary {
+        self.recount.history.forget_ended(now);
+        let members = fleet.settled_members(now).unwrap_or(0);
+        for key in self.configured_long_quotas(now) {
+            let window = self.limits.keys[key].window_at(now);
+            if members != 0 && window.start() >= self.recount.history.coverage.since {
+                self.open(fleet, key, window, now);
+            }
+        }
+        let history = &self.recount.history;
+        let departed = history.all().filter(|(row, _)| !fleet.roster.is_member(row.id()));
+        let windows = self.long_accounts(now).flat_map(|(key, account)| {
+            let Tally { amount, configured, stake, debt, .. } = self.part_in(fleet, key, account);
+            let steps = account.released_steps().into();
+            [account.key.limit.bits(), account.window.number(), steps, amount, configured, stake as u64, debt.min(1)]
+        });
+        Summary {
+            coverage: history.coverage,
+            members,
+            departed: hash_of(departed.flat_map(|(row, spent)| row.numbers().into_iter().chain(*spent))),
+            windows: hash_of(windows),
+        }
+    }
+
+    /// On the oldest member, starts a poll if one is due, and asks for the replies that are missing.
+    fn poll_members(&mut self, fleet: &mut Fleet, own: Summary, now: Timestamp) {
+        if own.members == 0 || fleet.roster.oldest_member() != fleet.roster.me() {
+            return;
+        }
+        let peers: Vec<ReplicaId> = fleet.roster.peers().map(|(id, _)| id).collect();
+        let summaries = peers.iter().map(|id| {
+            self.recount.peers.get(id).copied().filter(|it| it.members == own.members && fleet.is_reachable(*id, now))
+        });
+        let Some(summaries) = summaries.chain([Some(own)]).collect::<Option<Vec<_>>>() else {
+            self.recount.poll.open.clear();
+            return self.recount.poll.summaries.clear();
+        };
+        let poll = &self.recount.poll;
+        if poll.open.is_empty() && (poll.summaries != summaries || now.since(poll.started) >= POLL_EVERY) {
+            let covered = self.long_accounts(now).filter(|(_, it)| it.window.start() >= own.coverage.since);
+            let open =
+                covered.map(|(_, it)| (WindowKey::of(&it.key, it.window), (it.key.quota.amount(), BTreeMap::new())));
+            self.recount.poll.open = open.collect();
+            self.recount.poll.number += 1;
+            self.recount.poll.started = now;
+            self.recount.poll.summaries = summaries;
+        }
+        if peers.is_empty() {
+            std::mem::take(&mut self.recount.poll.open).into_keys().for_each(|it| self.conclude(fleet, it, &[], now));
+        }
+        let poll = &self.recount.poll;
+        for peer in &peers {
+            let missing = poll.open.iter().filter(|(_, (_, replies))| !replies.contains_key(peer));
+            let missing = missing.take(POLLS_PER_TICK.div_ceil(peers.len()) * MAX_ENTRIES);
+            for windows in Vec::from_iter(missing.map(|(window, (amount, _))| (*window, *amount))).chunks(MAX_ENTRIES) {
+                let message = RecountMessage::Poll { number: poll.number, windows: windows.to_vec() };
+                send(fleet, Target::Replica(*peer), &message);
+            }
+        }
+    }
+
+    /// Handles a peer's encoded message.
+    pub(crate) fn handle_recount(&mut self, fleet: &mut Fleet, from: ReplicaId, bytes: &[u8], now: Timestamp) {
+        let takes_part = fleet.roster.lost_pods() != LostPods::Keep && fleet.roster.knows(from);
+        let Some(message) = RecountMessage::decode(bytes).filter(|_| takes_part) else { return };
+        self.follow_roster(fleet, now);
+        let sender = Target::Replica(from);
+        match message {
+            RecountMessage::Summary(summary) => _ = self.recount.peers.insert(from, summary),
+            RecountMessage::Poll { number, windows } => {
+                let Some(members) = fleet.settled_members(now).filter(|_| fleet.roster.oldest_member() == from) else {
+                    return;
+                };
+                let tallies = windows.into_iter().map(|(window, amount)| {
+                    let Some(key) = self.find_long_account(window, now) else { return (window, Tally::NONE) };
+                    self.apply_amount(fleet, key, amount, now);
+                    (window, self.tally(fleet, key, members, now))
+                });
+                let reply = RecountMessage::Reply { number, tallies: tallies.collect() };
+                send(fleet, sender, &reply);
+            }
+            RecountMessage::Reply { number, tallies } => {
+                if number == self.recount.poll.number && fleet.roster.is_member(from) {
+                    tallies.into_iter().for_each(|(window, tally)| self.count_reply(fleet, from, window, tally, now));
+                }
+            }
+            RecountMessage::Fetch { number, after } => {
+                if after == RowKey::default() {
+                    self.record_own_history(fleet, now);
+                }
+                self.recount.history.pages(number, after).iter().for_each(|page| send(fleet, sender, page));
+            }
+            page @ RecountMessage::Page { .. } => {
+                self.recount.summary = None;
+                if let Some(request) = self.recount.history.read_page(from, page, now) {
+                    send(fleet, sender, &request);
+                }
+            }
+        }
+    }
+
+    fn count_reply(&mut self, fleet: &mut Fleet, from: ReplicaId, window: WindowKey, tally: Tally, now: Timestamp) {
+        let Some((_, replies)) = self.recount.poll.open.get_mut(&window) else { return };
+        replies.insert(from, tally);
+        if fleet.roster.peers().all(|(id, _)| replies.contains_key(&id)) {
+            let replies: Vec<Tally> = replies.values().copied().collect();
+            self.recount.poll.open.remove(&window);
+            self.conclude(fleet, window, &replies, now);
+        }
+    }
+
+    fn record_own_history(&mut self, fleet: &Fleet, now: Timestamp) {
+        let states = self.limits.active.iter().map(|key| &self.limits.keys[*key]);
+        for state in states.filter(|state| is_recounted(state.key.quota)) {
+            for account in state.open.values() {
+                let row =
+                    RowKey { window: WindowKey::of(&account.key, account.window), replica: fleet.roster.me().bits() };
+                self.recount.history.record(row, [account.published.reserved, account.published.refunded], now);
+            }
+        }
+    }
+
+    /// Returns whether a peer knows the usage that this leaving replica knows, or none is going to read it.
+    pub(crate) fn has_passed_on_history(&self, fleet: &Fleet, now: Timestamp) -> bool {
+        let stays = |id: ReplicaId| fleet.roster.is_member(id) && fleet.is_reachable(id, now);
+        let best = self.recount.peers.iter().filter(|(id, _)| stays(**id)).map(|(_, it)| it.coverage.since).min();
+        best.is_none_or(|since| since <= self.recount.history.coverage.since)
+    }
+}
+
+fn send(fleet: &mut Fleet, to: Target, message: &RecountMessage) {
+    fleet.send(to, Message::from_recount(&message.encode()));
+}

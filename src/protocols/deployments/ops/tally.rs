@@ -1,0 +1,170 @@
+//! The recount of one window: a member's tally, and the poller's conclusion from all of them.
+
+use crate::membership::Fleet;
+use crate::membership::share::share_by_rank;
+use crate::message::recount::{RowKey, Spent, Tally, WindowKey};
+use crate::message::{ReplicaId, Row};
+use crate::protocols::deployments::Deployments;
+use crate::protocols::deployments::recount::{hash_of, is_recounted, rule};
+use crate::protocols::deployments::windows::account::Account;
+use crate::quota::{KeyNo, LimitId, Timestamp};
+
+impl Deployments {
+    /// Returns the configured quotas in force whose windows are recounted.
+    pub(crate) fn configured_long_quotas(&self, now: Timestamp) -> Vec<KeyNo> {
+        let limits = self.limits.iter().filter(|(_, limit)| limit.configured && limit.mode.has_rights());
+        let keys = limits.flat_map(|(number, _)| self.limits.in_force(number, now));
+        keys.filter(|key| is_recounted(self.limits.keys[*key].key.quota)).collect()
+    }
+
+    /// Returns the running windows that can be recounted, including those that are tracked only for peers.
+    pub(crate) fn long_accounts(&self, now: Timestamp) -> impl Iterator<Item = (KeyNo, &Account)> {
+        self.limits.active.iter().filter_map(move |key| Some((*key, self.long_account(*key, now)?)))
+    }
+
+    fn long_account(&self, key: KeyNo, now: Timestamp) -> Option<&Account> {
+        let state = &self.limits.keys[key];
+        // Once the next window is open, the amounts of both are final.
+        let account = state.open.values().next_back().filter(|it| is_recounted(it.key.quota))?;
+        let is_running = (account.window.start()..account.window.end()).contains(&now);
+        (is_running && account.mode.has_rights() && self.limits.may_transfer(key, account.window, now))
+            .then_some(account)
+    }
+
+    pub(crate) fn find_long_account(&self, window: WindowKey, now: Timestamp) -> Option<KeyNo> {
+        let limit = self.limits.number_of(LimitId::from_bits(window.limit))?;
+        let is_named = |account: &Account| WindowKey::of(&account.key, account.window) == window;
+        self.limits[limit].tracked.iter().copied().find(|key| self.long_account(*key, now).is_some_and(is_named))
+    }
+
+    /// Returns this replica's tally without its view.
+    pub(crate) fn part_in(&self, fleet: &Fleet, key: KeyNo, account: &Account) -> Tally {
+        let state = &self.limits.keys[key];
+        let usage = account.usage(&state.ring);
+        let is_configured = state.enforced && self.limits[state.limit].configured;
+        Tally {
+            view: 0,
+            amount: account.key.quota.amount(),
+            configured: if is_configured { state.key.quota.amount() } else { 0 },
+            stake: account.stake(|actor| fleet.roster.is_member(self.actors.id_of(actor))),
+            used: usage.used(),
+            debt: usage.owned.min(0).unsigned_abs(),
+        }
+    }
+
+    /// Counts the running window of a quota. `members` is their hash.
+    pub(crate) fn tally(&mut self, fleet: &mut Fleet, key: KeyNo, members: u64, now: Timestamp) -> Tally {
+        self.allocate_due_shares(fleet, key, now);
+        let Some(account) = self.long_account(key, now).filter(|it| it.released_steps > 0) else { return Tally::NONE };
+        let window = account.window;
+        let steps = account.released_steps();
+        let departed = self.departed(fleet, WindowKey::of(&account.key, window));
+        let rows = departed.iter().flat_map(|(row, spent)| row.numbers().into_iter().chain(*spent));
+        let tally = Tally {
+            view: hash_of([members, steps.into()].into_iter().chain(rows)),
+            ..self.part_in(fleet, key, account)
+        };
+
+        // Neither a new replica nor a restarted one may take a share of what is about to be issued.
+        let counted = self.limits.keys[key].slices.step_period(window, steps - 1).start();
+        self.store_frozen(fleet, counted, now);
+        fleet.roster.freeze_until(counted);
+
+        let state = &mut self.limits.keys[key];
+        let account = state.open.get_mut(&window.number()).expect("found above");
+        account.mark_recounted();
+        for (row, [reserved, refunded]) in departed {
+            let Some(actor) = self.actors.number(row.id()) else { continue };
+            let (version, given, spendable, demand, typical) = Default::default();
+            let key = account.key;
+            let window = window.id();
+            let row =
+                Row { replica: row.id(), key, window, version, reserved, refunded, given, spendable, demand, typical };
+            account.merge(actor, &row, &[], &state.ring);
+        }
+        tally
+    }
+
+    fn departed(&self, fleet: &Fleet, window: WindowKey) -> Vec<(RowKey, Spent)> {
+        let rows = self.recount.history.of(window).filter(|(row, _)| !fleet.roster.is_member(row.id()));
+        rows.map(|(row, spent)| (*row, *spent)).collect()
+    }
+
+    /// Returns the usage of a quota's unit in running windows that are no longer enforced here, for example because a
+    /// rollout has changed the time zone.
+    fn replaced_usage(&self, key: KeyNo, window: WindowKey, now: Timestamp) -> u64 {
+        let in_force = self.limits.in_force(self.limits.keys[key].limit, now).map(|it| &self.limits.keys[it]);
+        let shapes: Vec<u64> = in_force.map(|it| WindowKey::of(&it.key, it.window_at(now)).shape).collect();
+        let rows = self.recount.history.of_unit(window);
+        total(
+            rows.filter(|(it, _)| it.window.shape != window.shape && !shapes.contains(&it.window.shape)).map(|it| it.1),
+        )
+    }
+
+    /// Corrects this replica's rights by the tallies of all its peers, if they have the same view.
+    pub(crate) fn conclude(&mut self, fleet: &mut Fleet, named: WindowKey, peers: &[Tally], now: Timestamp) {
+        let (Some(members), Some(key)) = (fleet.settled_members(now), self.find_long_account(named, now)) else {
+            return;
+        };
+        let window = self.limits.keys[key].window_at(now);
+        if window.start() < self.recount.history.coverage.since || peers.len() != fleet.roster.peers().count() {
+            return;
+        }
+        let own = self.tally(fleet, key, members, now);
+        let is_wanted = own.configured > 0 || peers.iter().any(|it| it.configured > 0);
+        if own == Tally::NONE || !is_wanted || peers.iter().any(|it| it.view != own.view) {
+            return;
+        }
+        let account = &self.limits.keys[key].open[&window.number()];
+        let released = |amount| account.key.quota.with_amount(amount).slices().released(account.released_steps());
+        let departed = total(self.departed(fleet, named).iter().map(|(_, spent)| spent));
+        let gap = rule::gap(&own, peers, released, departed, self.replaced_usage(key, named, now));
+        if let Some(amount) = rule::agreed_amount(&own, peers) {
+            self.apply_amount(fleet, key, amount, now);
+        }
+        if gap == 0 {
+            return;
+        }
+        self.init_class_shares(fleet, key, window.number());
+        self.limits.keys[key].correct_rights(window.number(), gap);
+        self.spread(fleet, key, gap.max(0) as u64, now);
+        self.sync_wallet(fleet, key, window.number(), 0);
+        self.limits.record_debts_of(key);
+        self.recount.summary = None;
+        self.serve(fleet, self.limits.keys[key].limit, now);
+    }
+
+    /// Transfers to each peer its share of newly issued rights, so that they do not depend on one pod.
+    fn spread(&mut self, fleet: &mut Fleet, key: KeyNo, issued: u64, now: Timestamp) {
+        let window = self.limits.keys[key].window_at(now);
+        let mut owned = self.limits.keys[key].owned(window.number()).max(0) as u64;
+        let amount = issued.min(owned);
+        let peers: Vec<ReplicaId> = fleet.roster.peers().map(|(id, _)| id).collect();
+        for (id, rank) in peers.iter().zip(1..) {
+            let share = share_by_rank(amount, peers.len() as u64 + 1, rank);
+            if let Some(actor) = self.actor(fleet, *id).filter(|_| share > 0) {
+                owned -= self.limits.keys[key].hand_off(window.number(), actor, share, owned);
+                self.reply_with_row(fleet, key, window, actor, *id);
+            }
+        }
+    }
+
+    /// Puts an amount in force in the running window, if it is the configured one.
+    pub(crate) fn apply_amount(&mut self, fleet: &mut Fleet, key: KeyNo, amount: u64, now: Timestamp) {
+        let state = &self.limits.keys[key];
+        if !state.enforced || state.key.quota.amount() != amount || state.version_at(now) == state.key {
+            return;
+        }
+        let window = state.window_at(now);
+        self.limits.apply_latest(key, window);
+        let account = self.limits.keys[key].open.get_mut(&window.number());
+        if self.checkpoint.as_mut().zip(account).is_some_and(|(checkpoint, account)| !checkpoint.rewrite(account)) {
+            self.stop_persisting(fleet);
+        }
+        self.recount.summary = None;
+    }
+}
+
+fn total<'a>(rows: impl Iterator<Item = &'a Spent>) -> u64 {
+    rows.map(|[reserved, refunded]| reserved.saturating_sub(*refunded)).fold(0, u64::saturating_add)
+}

@@ -1,0 +1,148 @@
+//! Every replica's usage of the running long windows, and its transfer to peers.
+//!
+//! It is kept apart from the accounts, so that it outlives the removal of a quota and the pods that had it.
+//! Invariant: a replica adopts a peer's coverage only after it has read all of that peer's rows.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+use crate::message::ReplicaId;
+use crate::message::recount::{Coverage, MAX_ENTRIES, RecountMessage, Rest, RowKey, Spent, Summary, WindowKey};
+use crate::quota::Timestamp;
+
+/// The most rows that are kept, in about 30 MB. A window that loses one is not recounted.
+const MAX_ROWS: usize = 1 << 18;
+
+/// The pages that are sent for one request.
+const PAGES: usize = 16;
+
+#[derive(Debug)]
+pub(crate) struct History {
+    rows: BTreeMap<RowKey, Spent>,
+    pub(crate) coverage: Coverage,
+    fetch: Option<Fetch>,
+    fetches: u64,
+    /// The hash of the departed replicas' usage that each peer had when it was last read.
+    read: BTreeMap<ReplicaId, u64>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Fetch {
+    peer: ReplicaId,
+    /// The peer's summary from before the first page.
+    summary: Summary,
+    after: RowKey,
+}
+
+impl Default for History {
+    fn default() -> Self {
+        // A standalone replica knows all usage, because it is its own.
+        let coverage = Coverage::since(Timestamp::ZERO);
+        Self { rows: BTreeMap::new(), coverage, fetch: None, fetches: 0, read: BTreeMap::new() }
+    }
+}
+
+impl History {
+    pub(crate) fn record(&mut self, row: RowKey, spent: Spent, now: Timestamp) {
+        if spent[0] == 0 || row.window.end <= now {
+            return;
+        }
+        if self.rows.len() >= MAX_ROWS && !self.rows.contains_key(&row) {
+            return self.miss_usage(now);
+        }
+        let known = self.rows.entry(row).or_default();
+        *known = [known[0].max(spent[0]), known[1].max(spent[1])];
+    }
+
+    /// Notes that some usage is unknown in the windows that start at or before `until`.
+    pub(crate) fn miss_usage(&mut self, until: Timestamp) {
+        self.coverage = Coverage::since(self.coverage.since.max(until.next()));
+        self.fetch = None;
+    }
+
+    pub(crate) fn forget_ended(&mut self, now: Timestamp) {
+        while let Some(ended) = self.rows.first_entry().filter(|it| it.key().window.end <= now) {
+            ended.remove();
+        }
+    }
+
+    pub(crate) fn all(&self) -> impl Iterator<Item = (&RowKey, &Spent)> {
+        self.rows.iter()
+    }
+
+    pub(crate) fn of(&self, window: WindowKey) -> impl Iterator<Item = (&RowKey, &Spent)> {
+        self.rows.range(RowKey { window, replica: 0 }..=RowKey { window, replica: u128::MAX })
+    }
+
+    /// Returns the rows of all windows with the same limit and unit as this one.
+    pub(crate) fn of_unit(&self, window: WindowKey) -> impl Iterator<Item = (&RowKey, &Spent)> {
+        let end_after = |end: &Timestamp| {
+            let window = WindowKey { end: end.next(), ..WindowKey::default() };
+            Some(self.rows.range(RowKey { window, replica: 0 }..).next()?.0.window.end).filter(|next| next > end)
+        };
+        std::iter::successors(end_after(&Timestamp::ZERO), end_after).flat_map(move |end| {
+            let row = |shape, replica| RowKey { window: WindowKey { end, shape, ..window }, replica };
+            self.rows.range(row(0, 0)..=row(u64::MAX, u128::MAX))
+        })
+    }
+
+    /// Returns this tick's request, if one of these reachable peers may have rows that are missing here.
+    pub(crate) fn request(
+        &mut self,
+        own: &Summary,
+        peers: &BTreeMap<ReplicaId, Summary>,
+    ) -> Option<(ReplicaId, RecountMessage)> {
+        self.read.retain(|id, _| peers.contains_key(id));
+        self.fetch.take_if(|fetch| !peers.contains_key(&fetch.peer));
+        if self.fetch.is_none() && self.rows.len() < MAX_ROWS {
+            let knows_more = |(id, theirs): &(&ReplicaId, &Summary)| {
+                let differs = own.members != 0 && theirs.members == own.members && theirs.departed != own.departed;
+                theirs.coverage < self.coverage || (differs && self.read.get(id) != Some(&theirs.departed))
+            };
+            let (peer, summary) = peers.iter().filter(knows_more).min_by_key(|(_, it)| it.coverage)?;
+            self.fetch = Some(Fetch { peer: *peer, summary: *summary, after: RowKey::default() });
+            self.fetches += 1;
+        }
+        self.fetch.map(|it| (it.peer, RecountMessage::Fetch { number: self.fetches, after: it.after }))
+    }
+
+    /// Returns the reply to a peer's request.
+    pub(crate) fn pages(&self, number: u64, mut after: RowKey) -> Vec<RecountMessage> {
+        let later = self.rows.range((Bound::Excluded(after), Bound::Unbounded));
+        let mut later = later.map(|(row, spent)| (*row, *spent)).peekable();
+        let mut pages = Vec::new();
+        let mut rest = Rest::Sent;
+        while rest == Rest::Sent {
+            let rows: Vec<_> = later.by_ref().take(MAX_ENTRIES).collect();
+            rest = match later.peek() {
+                None => Rest::Nothing,
+                Some(_) if pages.len() + 1 == PAGES => Rest::OnRequest,
+                Some(_) => Rest::Sent,
+            };
+            let last = rows.last().map_or(after, |(row, _)| *row);
+            pages.push(RecountMessage::Page { number, rest, after, rows });
+            after = last;
+        }
+        pages
+    }
+
+    /// Reads a page, unless an earlier one is missing. Returns the next request, if that is due.
+    pub(crate) fn read_page(
+        &mut self,
+        from: ReplicaId,
+        page: RecountMessage,
+        now: Timestamp,
+    ) -> Option<RecountMessage> {
+        let RecountMessage::Page { number, rest, after, rows } = page else { return None };
+        let fetch = self.fetch.as_mut().filter(|it| (it.peer, self.fetches, it.after) == (from, number, after))?;
+        fetch.after = rows.last().map_or(after, |(row, _)| *row);
+        rows.into_iter().for_each(|(row, spent)| self.record(row, spent, now));
+        let Fetch { summary, after, .. } = self.fetch?;
+        if rest == Rest::Nothing {
+            self.coverage = self.coverage.min(summary.coverage);
+            self.read.insert(from, summary.departed);
+            self.fetch = None;
+        }
+        (rest == Rest::OnRequest).then_some(RecountMessage::Fetch { number, after })
+    }
+}

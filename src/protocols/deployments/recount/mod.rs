@@ -1,0 +1,50 @@
+//! The state of the recount, which issues again the part of a long window that is neither spent nor held
+//! (docs/internals/algorithm.md section 22). Its operations are in `ops/recount.rs` and `ops/tally.rs`.
+
+mod history;
+pub(crate) mod rule;
+
+use std::collections::BTreeMap;
+
+use self::history::History;
+use crate::message::ReplicaId;
+use crate::message::recount::{Summary, Tally, WindowKey};
+use crate::quota::{Quota, StableHash, Timestamp, WindowKind, WindowLength};
+
+/// Returns whether the windows of a quota are recounted.
+pub(crate) fn is_recounted(quota: Quota) -> bool {
+    !matches!(quota.kind(), WindowKind::Sliding { .. } | WindowKind::Bucket { .. })
+        && quota.window().duration() > WindowLength::MINUTE.duration()
+}
+
+/// Returns a hash that all replicas agree on, and that is never 0.
+pub(crate) fn hash_of(numbers: impl IntoIterator<Item = u64>) -> u64 {
+    let mut hash = StableHash::new();
+    numbers.into_iter().for_each(|number| hash.write_u64(number));
+    hash.finish() | 1
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Recount {
+    pub(crate) history: History,
+    /// This replica's summary, or `None` if it has to be computed again.
+    pub(crate) summary: Option<Summary>,
+    /// The latest summary that was sent, and in how many more ticks it is repeated.
+    pub(crate) sent: (Option<Summary>, u8),
+    pub(crate) peers: BTreeMap<ReplicaId, Summary>,
+    /// The revision of the roster to which the summary and the poll belong.
+    pub(crate) revision: u64,
+    pub(crate) ticks: u64,
+    pub(crate) poll: Poll,
+}
+
+/// The oldest member's latest poll.
+#[derive(Debug, Default)]
+pub(crate) struct Poll {
+    pub(crate) number: u64,
+    pub(crate) started: Timestamp,
+    /// The members' summaries at its start.
+    pub(crate) summaries: Vec<Summary>,
+    /// The windows that still lack a reply, each with its amount here and the replies so far.
+    pub(crate) open: BTreeMap<WindowKey, (u64, BTreeMap<ReplicaId, Tally>)>,
+}

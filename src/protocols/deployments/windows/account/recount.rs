@@ -1,0 +1,60 @@
+//! An account's part in a recount.
+
+use super::Account;
+use crate::protocols::deployments::peers::index::ReplicaIndex;
+use crate::quota::Key;
+use crate::wallet::Wallets;
+
+impl Account {
+    /// Returns the rights that this replica would have without any transfer to or from a member.
+    pub(crate) fn stake(&self, is_member: impl Fn(ReplicaIndex) -> bool) -> i64 {
+        let given = self.transfers.of(ReplicaIndex::ME).iter().filter(|it| is_member(it.to));
+        let received = self.transfers.to(ReplicaIndex::ME).filter(|it| is_member(it.from));
+        let stake = given.fold(self.rights, |sum, it| sum.saturating_add_unsigned(it.total));
+        received.fold(stake, |sum, it| sum.saturating_sub_unsigned(it.total))
+    }
+
+    /// Notes that the released steps are in a tally. The poller withdraws any share that exists twice, so all rights may
+    /// be lent again. The row is repeated, because a tally counts a transfer whose messages were all lost as held.
+    pub(crate) fn mark_recounted(&mut self) {
+        self.recounted_steps = self.released_steps;
+        self.reclaimed = 0;
+        self.repeat = self.repeat.max(u8::from(self.touched || self.given() > 0));
+    }
+
+    /// Adds rights, or takes them even if that leaves a debt.
+    pub(crate) fn correct_rights(&mut self, gap: i64, ring: &Wallets) {
+        if gap >= 0 {
+            return self.cover(gap.unsigned_abs(), ring);
+        }
+        self.rights += gap;
+        ring.charge(self.window.number(), gap.unsigned_abs());
+    }
+
+    /// Changes the window's amount, but not the rights. The allowance of `elastic` mode shrinks with it.
+    pub(crate) fn set_amount(&mut self, key: Key, ring: &Wallets) {
+        let before = self.key.quota.amount();
+        let cut = before.saturating_sub(key.quota.amount());
+        let lost = (self.extra.max(0) as u128 * u128::from(cut)).div_ceil(before.into()) as u64;
+        self.extra -= lost as i64;
+        ring.charge(self.window.number(), lost);
+        self.max_rights = self.max_rights.max(key.quota.amount());
+        self.key = key;
+        self.given_changed = true;
+    }
+
+    /// Returns what the next step releases in the whole fleet. That is nothing if it was spent under a larger amount.
+    pub(crate) fn next_step_amount(&self, ring: &Wallets) -> u64 {
+        let slices = self.key.quota.slices();
+        let step = self.released_steps();
+        let is_spent =
+            self.recounted_steps > 0 && self.owned(ring) >= 0 && self.used(ring) >= slices.released(step + 1);
+        if is_spent { 0 } else { slices.step_amount(step) }
+    }
+
+    /// Returns the usage to compare with the window's amount. What a larger amount allowed earlier is no excess.
+    pub(crate) fn used_against_amount(&self, ring: &Wallets) -> u64 {
+        let lowered_by = if self.recounted_steps > 0 { self.max_rights - self.key.quota.amount() } else { 0 };
+        self.used(ring).saturating_sub(lowered_by)
+    }
+}

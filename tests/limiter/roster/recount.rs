@@ -1,0 +1,287 @@
+//! Daily limits through lost pods and changed configurations.
+
+use quotum::ledger::{Directory, FirstWindow, Ledger, LostPods, RosterSettings, Zone};
+use quotum::{Claim, Limiter, Mode, Portion, Quota};
+
+use super::{MINUTE, quota, settings};
+use crate::fleet::{DEPLOYMENT, Fleet, ManualClock, address};
+
+/// 16:40 UTC.
+const START: u64 = super::START + 10 * 24 * 60 * MINUTE;
+
+/// The three seconds within which a recount is promised.
+const PROMISED: usize = 30;
+
+fn day(amount: u64) -> Quota {
+    Quota::tokens(amount).per_day(Zone::UTC).at_once()
+}
+
+fn live(fleet: &Fleet) -> Vec<usize> {
+    (0..fleet.pods.len()).filter(|pod| fleet.pods[*pod].alive).collect()
+}
+
+fn start(fleet: &mut Fleet, slots: impl IntoIterator<Item = usize>, lost_pods: LostPods, first_window: FirstWindow) {
+    for slot in slots {
+        let pod = fleet.start(slot, Directory::Name, RosterSettings { first_window, ..settings() });
+        fleet.pods[pod].limiter.set_lost_pods(lost_pods);
+    }
+}
+
+fn list(fleet: &mut Fleet) {
+    let all: Vec<_> = live(fleet).into_iter().map(|pod| fleet.pods[pod].addr).collect();
+    live(fleet).into_iter().for_each(|pod| fleet.list(pod, &all));
+    fleet.run(PROMISED);
+}
+
+fn add(fleet: &mut Fleet, count: usize) {
+    start(fleet, fleet.pods.len()..fleet.pods.len() + count, LostPods::Failover, FirstWindow::Admit);
+    list(fleet);
+}
+
+/// Returns three pods that have each spent 100 tokens.
+fn running(mut fleet: Fleet) -> Fleet {
+    add(&mut fleet, 3);
+    assert!(fleet.pods.iter().all(|pod| pod.try_take(100)));
+    fleet.run(PROMISED);
+    fleet
+}
+
+fn lose(fleet: &mut Fleet, pod: usize) {
+    fleet.kill(pod);
+    let id = fleet.pods[pod].id.to_string();
+    fleet.pods[live(fleet)[0]].limiter.with_ledger(|ledger, now| ledger.forget(&id, now)).unwrap();
+    fleet.run(PROMISED);
+}
+
+fn roll(fleet: &mut Fleet) {
+    for old in live(fleet) {
+        add(fleet, 1);
+        fleet.pods[old].limiter.with_ledger(Ledger::leave);
+        fleet.run(100);
+        assert!(fleet.pods[old].limiter.with_ledger(|ledger, now| ledger.has_left(now)));
+        fleet.kill(old);
+    }
+    fleet.run(PROMISED);
+}
+
+fn reload(fleet: &mut Fleet, quota: Quota) {
+    live(fleet).into_iter().for_each(|pod| fleet.reload(pod, [quota]));
+    fleet.run(PROMISED);
+}
+
+#[test]
+fn day_outlives_every_pod_that_began_it() {
+    let mut fleet = running(Fleet::new(day(9_000), START));
+    for pod in 0..6 {
+        lose(&mut fleet, pod);
+        add(&mut fleet, 1);
+    }
+    assert_eq!(fleet.pods[8].handle.standings()[0].used, 300);
+    assert_eq!(fleet.drain_all(1), 8_700);
+}
+
+#[test]
+fn gradual_day_returns_only_what_is_released() {
+    let mut fleet = running(Fleet::new(Quota::tokens(19_200).per_day(Zone::UTC), START));
+    lose(&mut fleet, 0);
+    assert_eq!(fleet.drain_all(1), 14_900 - 300);
+    fleet.run_until(START + 11 * MINUTE);
+    assert_eq!(fleet.drain_all(1), 100);
+    reload(&mut fleet, Quota::tokens(9_600).per_day(Zone::UTC));
+    fleet.run_until(START + 20 * MINUTE + 100);
+    assert_eq!(fleet.drain_all(1), 0, "a step of the lowered amount was spent earlier");
+}
+
+#[test]
+fn one_pod_with_keep_prevents_the_recount() {
+    let mut fleet = Fleet::new(day(9_000), START);
+    start(&mut fleet, [0], LostPods::Keep, FirstWindow::Admit);
+    add(&mut fleet, 2);
+    lose(&mut fleet, 2);
+    reload(&mut fleet, day(90_000));
+    assert_eq!(fleet.drain_all(1), 6_000);
+}
+
+#[test]
+fn usage_that_only_one_survivor_heard_of_stays_spent() {
+    let mut fleet = running(Fleet::new(day(9_000), START));
+    fleet.cut.extend([(2, 0), (1, 0)]);
+    assert!(fleet.pods[2].try_take(1_000));
+    fleet.run(PROMISED);
+    fleet.kill(2);
+    fleet.cut.clear();
+    lose(&mut fleet, 2);
+    assert_eq!(fleet.drain_all(1), 7_700);
+}
+
+#[test]
+fn amount_applies_once_every_pod_has_it() {
+    for (amount, left) in [(90_000, 89_700), (1_000, 700), (200, 0)] {
+        let mut fleet = running(Fleet::new(day(9_000), START));
+        fleet.reload(0, [day(amount)]);
+        fleet.run(PROMISED);
+        assert_eq!(fleet.rights(START - 1_000 * MINUTE), 9_000);
+        reload(&mut fleet, day(amount));
+        assert!(fleet.pods.iter().all(|pod| pod.handle.standings()[0].limit == amount));
+        assert_eq!(fleet.drain_all(1), left);
+        reload(&mut fleet, day(100_000));
+        assert_eq!(fleet.drain_all(1), 99_700 - left);
+    }
+}
+
+#[test]
+fn amount_that_is_rolled_out_applies_to_the_running_day() {
+    for amount in [90_000, 1_000] {
+        let mut fleet = running(Fleet::new(day(9_000), START));
+        fleet.quota = day(amount);
+        roll(&mut fleet);
+        assert_eq!(fleet.drain_all(1), amount - 300);
+    }
+}
+
+#[test]
+fn replayed_messages_issue_nothing() {
+    let mut fleet = running(Fleet::new(day(9_000), START));
+    lose(&mut fleet, 0);
+    reload(&mut fleet, day(10_000));
+    let mut spent = 300;
+    for packet in fleet.sent.clone().iter().filter(|it| it.from != 0 && it.message.is_some()) {
+        fleet.force(packet);
+        fleet.run(1);
+        spent += fleet.drain_all(1);
+    }
+    assert_eq!(spent, 10_000);
+}
+
+#[test]
+fn deployment_that_is_added_after_a_rollout_gets_the_day() {
+    let mut fleet = running(Fleet::new(quota(), START));
+    roll(&mut fleet);
+    live(&fleet).into_iter().for_each(|pod| fleet.deploy(pod, "added", day(1_000)));
+    fleet.run(PROMISED);
+    assert_eq!(fleet.drain_all(1), 1_000);
+}
+
+#[test]
+fn day_that_is_removed_and_added_again_keeps_its_usage() {
+    let elsewhere = Quota::tokens(9_000).per_day(Zone::offset(3_600).unwrap()).at_once();
+    for (deployment, again) in [("other", day(9_000)), (DEPLOYMENT, day(9_000)), (DEPLOYMENT, elsewhere)] {
+        let mut fleet = running(Fleet::new(day(9_000), START));
+        (fleet.deployment, fleet.quota) = (deployment, quota());
+        roll(&mut fleet);
+        roll(&mut fleet);
+        (fleet.deployment, fleet.quota) = (DEPLOYMENT, again);
+        roll(&mut fleet);
+        assert_eq!(fleet.drain_all(1), 8_700, "{deployment}, {again}");
+    }
+}
+
+#[test]
+fn fleet_that_starts_apart_gets_the_day_only_with_admit() {
+    for (first_window, admitted) in [(FirstWindow::Admit, 9_000), (FirstWindow::Wait, 0)] {
+        let mut fleet = Fleet::new(day(9_000), START);
+        start(&mut fleet, [0], LostPods::Reclaim, first_window);
+        fleet.list(0, &[address(0), address(1)]);
+        fleet.run(600);
+        start(&mut fleet, [1], LostPods::Reclaim, first_window);
+        list(&mut fleet);
+        assert_eq!(fleet.drain_all(1), admitted);
+    }
+}
+
+#[test]
+fn pod_that_starts_cut_off_does_not_take_an_older_fleet_for_new() {
+    let mut fleet = Fleet::new(day(9_000), START);
+    start(&mut fleet, [0], LostPods::Failover, FirstWindow::Wait);
+    list(&mut fleet);
+    fleet.run(100);
+    fleet.cut.extend([(0, 1), (1, 0)]);
+    add(&mut fleet, 1);
+    fleet.run(600);
+    fleet.cut.clear();
+    fleet.run(100);
+    assert_eq!(fleet.drain_all(1), 0);
+}
+
+#[test]
+fn state_files_keep_a_recounted_day_through_restarts() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut fleet = Fleet::new(day(900), START);
+    fleet.state = Some(folder.path().into());
+    let mut fleet = running(fleet);
+    fleet.quota = day(9_000);
+    reload(&mut fleet, day(9_000));
+    let mut restart = |pods: &[usize]| {
+        pods.iter().for_each(|pod| fleet.kill(*pod));
+        start(&mut fleet, pods.iter().map(|pod| pod % 3), LostPods::Failover, FirstWindow::Admit);
+        list(&mut fleet);
+        live(&fleet).into_iter().map(|pod| fleet.pods[pod].handle.standings()[0].spendable).sum::<u64>()
+    };
+    assert_eq!(restart(&[0]), 8_700);
+    let left = restart(&[1, 2, 3]);
+    assert!((8_700 * 7 / 8..=8_700).contains(&left), "{left}");
+}
+
+#[test]
+fn elastic_allowance_is_not_renewed() {
+    let mut fleet = Fleet::new(day(9_000), START);
+    fleet.policy.mode = Mode::Elastic { beta: Portion::percent(10) };
+    let mut fleet = running(fleet);
+    assert_eq!(fleet.drain_all(1), 9_600);
+    fleet.run(700);
+    lose(&mut fleet, 0);
+    assert_eq!(fleet.drain_all(1), 0);
+}
+
+#[test]
+fn class_keeps_its_guarantee_of_returned_quota() {
+    let mut fleet = Fleet::new(day(9_000), START);
+    fleet.classes = vec![("chat", 1), ("job", 1)];
+    fleet.guarantees = vec![("chat", 40.0)];
+    add(&mut fleet, 3);
+    lose(&mut fleet, 0);
+    let taken = ["job", "chat"].map(|class| {
+        let handles = fleet.pods[1..].iter().map(|pod| pod.handle.class(class).unwrap());
+        let drain = |it: quotum::Handle| {
+            std::iter::from_fn(|| it.try_acquire(Claim::tokens(10)).ok().map(|it| it.settle(10))).count()
+        };
+        10 * handles.map(drain).sum::<usize>()
+    });
+    assert_eq!(taken, [5_400, 3_600]);
+}
+
+#[test]
+fn thousand_daily_limits_are_recounted_in_time() {
+    let names = || (0..1_000).map(|number| format!("model-{number}"));
+    let configure = |fleet: &mut Fleet, pod: usize| {
+        let builder = names().fold(Limiter::builder(), |builder, name| builder.deployment(name, [day(900)]));
+        fleet.pods[pod].limiter = fleet.pods[pod].limiter.reconfigure(builder).unwrap();
+    };
+    let mut fleet = Fleet::new(quota(), START);
+    add(&mut fleet, 1);
+    configure(&mut fleet, 0);
+    fleet.run(PROMISED);
+    names()
+        .for_each(|it| fleet.pods[0].limiter.handle(&it).unwrap().try_acquire(Claim::tokens(100)).unwrap().settle(100));
+    add(&mut fleet, 2);
+    (1..3).for_each(|pod| configure(&mut fleet, pod));
+    lose(&mut fleet, 0);
+    for pod in &fleet.pods[1..] {
+        assert!(names().all(|name| pod.limiter.handle(&name).unwrap().standings()[0].spendable == 400));
+    }
+}
+
+#[test]
+fn standalone_limiter_follows_its_amount_unless_it_has_keep() {
+    for (lost_pods, left) in [(LostPods::Reclaim, 994), (LostPods::Keep, 0)] {
+        let clock = ManualClock::default();
+        clock.set(START);
+        let limiter = Limiter::builder().deployment("a", [day(6)]).clock(clock).build().unwrap();
+        limiter.set_lost_pods(lost_pods);
+        let handle = limiter.handle("a").unwrap();
+        handle.try_acquire(Claim::tokens(6)).unwrap().settle(6);
+        limiter.reconfigure(Limiter::builder().deployment("a", [day(1_000)])).unwrap();
+        assert_eq!(handle.standings()[0].spendable, left);
+        assert_eq!(handle.try_acquire(Claim::tokens(994)).is_ok(), left > 0);
+    }
+}
