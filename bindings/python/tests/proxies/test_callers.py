@@ -82,12 +82,12 @@ def test_a_caller_reserves_the_upper_bound_if_a_deployment_or_fallback_requires_
 
 
 @pytest.mark.parametrize("how", ["in_a_stream", "before_a_stream", "timeout"])
-def test_a_stopped_stream_costs_an_estimate_and_a_timeout_the_upper_bound(fleet, how):
+def test_a_stopped_stream_or_a_timeout_costs_an_estimate(fleet, how):
     pod, key = fleet.pods[0], {"authorization": f"Bearer sk-{how}-erin"}
     url = f"{pod.url}/v1/chat/completions"
     if how == "timeout":
-        body = {**LONG, "model": "impatient", "extra_headers": {"x-stub-fault": "hang"}}
-        assert pod.post("/v1/chat/completions", body, **key).status_code in (408, 429)
+        body = {**LONG, "model": "impatient", "num_retries": 0, "extra_headers": {"x-stub-fault": "hang"}}
+        assert pod.post("/v1/chat/completions", body, **key).status_code == 408
     elif how == "in_a_stream":
         body = {**LONG, "stream": True, "extra_headers": {"x-stub-body-ms": "2000", "x-stub-completion-tokens": "50"}}
         with httpx.stream("POST", url, json=body, headers=key, timeout=30.0) as response:
@@ -102,4 +102,4 @@ def test_a_stopped_stream_costs_an_estimate_and_a_timeout_the_upper_bound(fleet,
         return [one["tokens"] for kind in kinds for one in kind["busiest"] if one["who"] == how and one["requests"]]
 
     [tokens] = until(charged, 20.0, "the charge")
-    assert tokens > 3_100 if how == "timeout" else 900 < tokens < 1_100
+    assert 900 < tokens < 1_100
