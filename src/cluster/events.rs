@@ -45,6 +45,7 @@ fn name(note: &Note) -> &'static str {
         Note::Roster(RosterNote::Restored { .. }) => "share_restored",
         Note::Mismatch { .. } => "limit_mismatch",
         Note::WindowClosed { .. } => "window_closed",
+        Note::QuotaUnusable { .. } => "quota_unusable",
         Note::StateLost => "state_lost",
         Note::StateDamaged => "state_damaged",
         Note::CallersRecounted { .. } | Note::WindowMoved { .. } => "callers_recounted",

@@ -68,7 +68,7 @@ fn write_status(status: &PodStatus, lines: &mut String) -> Result {
     status.would_refuse.iter().filter(|it| it.count > 0).try_for_each(|counts| show_dry_run(counts, lines))?;
     let only = this_pod_only(status);
     let all = all_pods(&only);
-    let all_reachable = status.peers.iter().all(|peer| peer.reachable);
+    let all_reachable = status.peers.iter().all(|peer| peer.reachable || peer.gone_from_unix_ms.is_some());
     for limit in &status.limits {
         show_limit(limit, all_reachable, &only, lines)?;
         for other in &limit.mismatches {
@@ -228,6 +228,9 @@ fn write_problems(status: &PodStatus, lines: &mut String) -> Result {
     }
     for closed in &status.closed {
         writeln!(lines, "closed: {}.\n  To open it now, {}.", closed.why, closed.resolve)?;
+    }
+    for unusable in &status.unusable {
+        writeln!(lines, "unusable: {}.\n  To fix: {}.", unusable.why, unusable.resolve)?;
     }
     for silent in status.silent.iter().filter(|it| !status.reclaimed.contains(&it.who)) {
         // The description names the pod, and the advice has its replica id where that is needed.
@@ -409,12 +412,14 @@ fn show_quota(quota: &QuotaStatus, all_reachable: bool, scope: &str, lines: &mut
     }
     // If all peers are reachable, this margin is only recent usage that they have not reported yet.
     let held = quota.margin_unreachable.saturating_sub(quota.limit.saturating_sub(quota.vested));
-    if held > 0 && !all_reachable {
-        write!(lines, "; {} held by unreachable pods", abbreviated(held))?;
+    let held = quota.unusable.unwrap_or(if all_reachable { 0 } else { held });
+    if held > 0 {
+        let state = if quota.unusable.is_some() { "unusable" } else { "held by unreachable pods" };
+        write!(lines, "; {} {state}", abbreviated(held))?;
     }
     writeln!(lines, ")")?;
     let Some(remaining) = quota.remaining else { return Ok(()) };
-    writeln!(lines, "    {} used{scope}, {} left", abbreviated(quota.used), abbreviated(remaining))
+    writeln!(lines, "    {} used{scope}, {} left", abbreviated(quota.used), abbreviated(remaining.saturating_sub(held)))
 }
 
 /// Rewrites a quota's description: `100000000 tokens per 2592000s` becomes `100M tokens per 30d`.

@@ -12,6 +12,7 @@ use crate::cluster::Seeds;
 use crate::layer::Reserve;
 use crate::layer::parts::Overruns;
 use crate::ledger::{FirstWindow, LostPods, OnSilence};
+use crate::protocols::deployments::recount::is_recounted;
 use crate::quota::WindowKind;
 use crate::{Mode, Quota, Unit};
 
@@ -32,6 +33,7 @@ pub(super) fn describe(name: &str, config: &Config, is_complete: bool) -> Vec<St
     if limits.has_rates || limits.has_slots || limits.may_be_long {
         sentences.extend(longest_wait(config));
         sentences.push(lost_pod(config, limits.may_be_long || limits.has_slots));
+        sentences.extend(lost_day(config));
     } else {
         sentences.push("No limit is enforced.".into());
     }
@@ -215,6 +217,25 @@ fn lost_pod(config: &Config, has_others: bool) -> String {
         "A lost pod's share of rate limits goes to {users}. If the pod is only cut off, that share is spent twice \
          (lost_pods: {setting}).{others}"
     )
+}
+
+/// Returns what a lost pod costs the deployments' windows of over a minute, if there are any.
+fn lost_day(config: &Config) -> Option<String> {
+    let enforcing = config.deployments.iter().filter(|it| it.mode != Mode::Observe && it.mode.has_rights());
+    let quotas = enforcing.flat_map(|it| rate_limits(it)).filter(|quota| is_recounted(**quota));
+    let length = readable(quotas.map(|quota| quota.window().duration()).max()?);
+    Some(match config.gossip.lost_pods {
+        LostPods::Keep => format!(
+            "A lost pod takes its unspent part of a deployment's long window or day with it, for up to {length}: about \
+             a third with three pods, and everything at worst. With lost_pods: failover, that part returns once the pod \
+             is confirmed dead, and a changed amount applies at once, but a partition or unreported usage can exceed the \
+             limit."
+        ),
+        LostPods::Reclaim | LostPods::Failover => format!(
+            "A deployment's windows of over a minute (here up to {length}) are recounted when a pod is confirmed dead \
+             or their amount changes. Usage that a dead pod had not reported can be spent again."
+        ),
+    })
 }
 
 fn start_in_partition(config: &Config) -> String {

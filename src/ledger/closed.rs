@@ -1,21 +1,35 @@
-//! Reports of limits that are closed because their windows began before the fleet did.
+//! Reports of long windows that are closed, or that cannot be used in full.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::{Blocked, Ledger, Note};
 use crate::membership::closed::Closed;
-use crate::quota::Timestamp;
+use crate::membership::unusable::{Cause, Kind, Unusable};
+use crate::quota::{Quota, Timestamp};
 
 /// The time between checks. They repeat because limits can be added at any time.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
+
+/// The checks in a row that must find the same cause. That leaves time for a transfer or a recount.
+const CHECKS: u32 = 4;
+
+#[derive(Debug)]
+struct Finding {
+    latest: Unusable,
+    /// The checks in a row that have found it, and those of them since its cause changed.
+    checks: u32,
+    checks_of_cause: u32,
+    logged: Option<Cause>,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct ClosedLog {
     next_check: Option<Timestamp>,
     /// The limits that have been logged, with the times at which they open.
     logged: BTreeSet<(Arc<str>, Timestamp)>,
+    findings: BTreeMap<(Arc<str>, Quota, Kind), Finding>,
 }
 
 impl Ledger {
@@ -24,10 +38,17 @@ impl Ledger {
         self.deployments.closed(&self.fleet, self.fleet.time.now.max(now)).iter().map(Closed::describe).collect()
     }
 
-    /// Logs each closed limit once. The first check leaves peers time to report their quota to a new replica.
+    /// Returns the lasting losses and pending amounts of windows of over a minute.
+    #[cfg(feature = "pod")]
+    pub(crate) fn unusable(&self, now: Timestamp) -> Vec<Unusable> {
+        let lasting = self.closed_log.findings.values().filter(|it| it.checks >= CHECKS && now < it.latest.until);
+        lasting.map(|it| it.latest.clone()).collect()
+    }
+
+    /// Logs each problem once. The first check leaves peers time to report their quota to a new replica.
     pub(super) fn note_closed(&mut self, now: Timestamp) {
         let log = &mut self.closed_log;
-        let has_joined = self.fleet.attached && self.fleet.roster.first().is_some();
+        let has_joined = self.fleet.roster.first().is_some();
         if !has_joined || now < *log.next_check.get_or_insert(now.plus(CHECK_EVERY)) {
             return;
         }
@@ -37,6 +58,27 @@ impl Ledger {
             if log.logged.insert((closed.limit.clone(), closed.until)) {
                 self.fleet.notes.add(Note::WindowClosed { problem: closed.describe() });
             }
+        }
+        let mut before = std::mem::take(&mut log.findings);
+        if self.fleet.roster.end().is_some() {
+            return;
+        }
+        for latest in self.deployments.unusable(&self.fleet, now) {
+            let key = (latest.limit.clone(), latest.quota, latest.kind);
+            let mut finding = Finding { latest, checks: 1, checks_of_cause: 1, logged: None };
+            if let Some(known) = before.remove(&key) {
+                finding.checks += known.checks;
+                finding.checks_of_cause +=
+                    if known.latest.cause == finding.latest.cause { known.checks_of_cause } else { 0 };
+                finding.logged = known.logged;
+            }
+            let is_closed = log.logged.range((key.0.clone(), now)..=(key.0.clone(), Timestamp::NEVER)).next().is_some();
+            if finding.checks_of_cause >= CHECKS && !is_closed && finding.logged.as_ref() != Some(&finding.latest.cause)
+            {
+                finding.logged = Some(finding.latest.cause.clone());
+                self.fleet.notes.add(Note::QuotaUnusable { problem: finding.latest.describe(now) });
+            }
+            log.findings.insert(key, finding);
         }
     }
 }

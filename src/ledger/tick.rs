@@ -56,6 +56,7 @@ impl Ledger {
             self.deployments.close_old(&mut self.fleet, key, now);
         }
         self.tick_usage(now);
+        self.note_closed(now);
     }
 
     /// Starts a tick that [`Ledger::go_on`] then runs step by step.

@@ -11,6 +11,7 @@ pub(crate) mod roster;
 pub(crate) mod share;
 mod support;
 mod time;
+pub(crate) mod unusable;
 pub(crate) mod view;
 
 use std::collections::VecDeque;

@@ -113,6 +113,12 @@ pub enum Note {
         /// The limit, for how long it is closed, and how to open it.
         problem: Blocked,
     },
+    /// Part of a deployment's window of over a minute cannot be used, or its changed amount has to wait.
+    #[non_exhaustive]
+    QuotaUnusable {
+        /// How much, why and for how long, and what prevents it.
+        problem: Blocked,
+    },
 }
 
 impl fmt::Display for Note {
@@ -127,6 +133,7 @@ impl fmt::Display for Note {
                 )
             }
             Self::WindowClosed { problem } => write!(f, "{}. To open it now, {}", problem.why, problem.resolve),
+            Self::QuotaUnusable { problem } => write!(f, "{}. To fix: {}", problem.why, problem.resolve),
             Self::StateLost => f.write_str(
                 "the state file could not be written. If this pod restarts, it loses its unused quota for the \
                  current windows. Check whether the state directory is full",

@@ -4,11 +4,12 @@
 //! All fields are LEB128 numbers. A reader ignores a message of an unknown kind.
 //!
 //! ```text
-//! message = 0 since founded members departed windows        summary
+//! message = 0 since founded members departed windows leaves summary
 //!         | 1 number (window amount)*                       poll
 //!         | 2 number (window tally)*                        reply
 //!         | 3 number row                                    fetch
 //!         | 4 number rest row (row reserved refunded)*      page
+//!         | 5                                               receipt
 //! window  = end limit unit shape
 //! row     = window high low                                 the halves of a replica id
 //! tally   = view amount configured stake used debt          the stake in two's complement
@@ -96,6 +97,7 @@ pub(crate) struct Summary {
     pub(crate) departed: u64,
     /// Of its windows' amounts, release steps and stakes.
     pub(crate) windows: u64,
+    pub(crate) is_leaving: bool,
 }
 
 /// A member's part in one window.
@@ -150,6 +152,8 @@ pub(crate) enum RecountMessage {
         after: RowKey,
         rows: Vec<(RowKey, Spent)>,
     },
+    /// Tells a leaving replica that the sender has read all of its pages.
+    Receipt,
 }
 
 impl RecountMessage {
@@ -158,8 +162,11 @@ impl RecountMessage {
         let mut put =
             |first: &[u64], second: &[u64]| first.iter().chain(second).for_each(|it| put_number(*it, &mut out));
         match self {
-            Self::Summary(Summary { coverage, members, departed, windows }) => {
-                put(&[0, coverage.since.unix_ms(), coverage.founded.unix_ms()], &[*members, *departed, *windows]);
+            Self::Summary(Summary { coverage, members, departed, windows, is_leaving }) => {
+                put(
+                    &[0, coverage.since.unix_ms(), coverage.founded.unix_ms()],
+                    &[*members, *departed, *windows, (*is_leaving).into()],
+                );
             }
             Self::Poll { number, windows } => {
                 put(&[1], &[*number]);
@@ -171,6 +178,7 @@ impl RecountMessage {
                     put(&window.numbers(), &[it.view, it.amount, it.configured, it.stake as u64, it.used, it.debt]);
                 }
             }
+            Self::Receipt => put(&[5], &[]),
             Self::Fetch { number, after } => put(&[3, *number], &after.numbers()),
             Self::Page { number, rest, after, rows } => {
                 put(&[4, *number, *rest as u64], &after.numbers());
@@ -186,9 +194,9 @@ impl RecountMessage {
         let numbers: Vec<u64> = numbers.collect::<Option<_>>()?;
         let time = Timestamp::from_unix_ms;
         Some(match *numbers.as_slice() {
-            [0, since, founded, members, departed, windows, ..] => {
+            [0, since, founded, members, departed, windows, leaves, ..] => {
                 let coverage = Coverage { since: time(since), founded: time(founded) };
-                Self::Summary(Summary { coverage, members, departed, windows })
+                Self::Summary(Summary { coverage, members, departed, windows, is_leaving: leaves > 0 })
             }
             [1, number, ref all @ ..] => {
                 let read = |[window @ .., amount]: [u64; 5]| (WindowKey::from_numbers(window), amount);
@@ -210,6 +218,7 @@ impl RecountMessage {
                 let read = |[row @ .., reserved, refunded]: [u64; 8]| (RowKey::from_numbers(row), [reserved, refunded]);
                 Self::Page { number, rest, after: RowKey::from_numbers(*after), rows: entries(all, read)? }
             }
+            [5, ..] => Self::Receipt,
             _ => return None,
         })
     }
@@ -237,11 +246,17 @@ mod tests {
         let at = Timestamp::from_unix_ms;
         let window = WindowKey { end: at(1), limit: 2, unit: 3, shape: 4 };
         let row = RowKey { window, replica: 5 << 64 | 6 };
-        let summary =
-            Summary { coverage: Coverage { since: at(1), founded: at(2) }, members: 3, departed: 4, windows: 5 };
+        let summary = Summary {
+            coverage: Coverage { since: at(1), founded: at(2) },
+            members: 3,
+            departed: 4,
+            windows: 5,
+            is_leaving: true,
+        };
         let tally = Tally { view: 5, amount: 6, configured: 7, stake: 8, used: 9, debt: 10 };
-        let fixtures: [(_, &[u8]); 5] = [
-            (RecountMessage::Summary(summary), &[0, 1, 2, 3, 4, 5]),
+        let fixtures: [(_, &[u8]); 6] = [
+            (RecountMessage::Receipt, &[5]),
+            (RecountMessage::Summary(summary), &[0, 1, 2, 3, 4, 5, 1]),
             (RecountMessage::Poll { number: 9, windows: vec![(window, 128)] }, &[1, 9, 1, 2, 3, 4, 0x80, 1]),
             (
                 RecountMessage::Reply { number: 9, tallies: vec![(window, tally)] },

@@ -18,6 +18,7 @@ use super::operator;
 use super::sites::sites;
 use crate::cluster::{Cluster, ClusterStats};
 use crate::layer::parts::refusal;
+use crate::membership::unusable::Kind;
 use crate::telemetry::{
     self, AccountUsage, Class, HeldCaller, LearnedLimit, PodStatus, Telemetry, Traffic, UnmeteredOperation,
 };
@@ -140,6 +141,18 @@ pub fn unready(pod: &dyn AdminPod) -> Option<&'static str> {
     }
 }
 
+fn add_unusable(shown: &mut PodStatus, limiter: &Limiter) {
+    for found in limiter.with_ledger(|ledger, now| ledger.unusable(now)) {
+        if !shown.closed.iter().any(|closed| *closed.who == *found.limit) {
+            shown.unusable.push((&found.describe(limiter.now())).into());
+        }
+        let limits = shown.limits.iter_mut().filter(|it| found.kind == Kind::Missing && *it.limit_id == *found.limit);
+        for quota in limits.flat_map(|it| &mut it.quotas).filter(|it| it.quota == found.quota.to_string()) {
+            quota.unusable = Some(found.amount).min(quota.remaining);
+        }
+    }
+}
+
 /// Returns the pod's status, as `/status` shows it.
 pub fn status(pod: &dyn AdminPod) -> PodStatus {
     let limiter = pod.limiter();
@@ -149,6 +162,7 @@ pub fn status(pod: &dyn AdminPod) -> PodStatus {
     shown.now_unix_ms = limiter.now().unix_ms();
     shown.reclaimed = limiter.with_ledger(|ledger, _| ledger.reclaimed());
     shown.closed = limiter.with_ledger(|ledger, now| ledger.closed(now)).iter().map(Into::into).collect();
+    add_unusable(&mut shown, &limiter);
     shown.sites = sites(&limiter, &status);
     shown.ready &= !pod.is_draining();
     shown.leaving |= pod.is_draining();

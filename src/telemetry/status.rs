@@ -51,6 +51,9 @@ pub struct PodStatus {
     /// Limits that reject every request, because a window of over a minute began before the fleet did.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub closed: Vec<Trouble>,
+    /// Other limits with such a window of which a part cannot be used, or whose changed amount has to wait.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unusable: Vec<Trouble>,
     /// Peers that are unreachable but not confirmed dead.
     pub silent: Vec<Trouble>,
     /// The replica id or the address of each silent pod whose share this pod has reclaimed.
@@ -263,6 +266,9 @@ pub struct QuotaStatus {
     pub used: u64,
     /// The part of `limit` that is not used. Earlier releases do not report it.
     pub remaining: Option<u64>,
+    /// In a window of over a minute, the part of `remaining` that no reachable pod has held for several seconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unusable: Option<u64>,
     /// The part of the limit that reachable peers may spend.
     pub margin_reachable: u64,
     /// The part of the limit held by unreachable peers.
@@ -450,6 +456,7 @@ impl From<&Status> for PodStatus {
             has_share: status.has_share,
             leaving: status.leaving,
             closed: Vec::new(),
+            unusable: Vec::new(),
             sites: Vec::new(),
             blocked: status.blocked.iter().map(Trouble::from).collect(),
             silent: status.silent.iter().map(Trouble::from).collect(),
@@ -567,6 +574,7 @@ impl From<&(crate::Standing, Counters, Option<Overshoot>)> for QuotaStatus {
             window_start_unix_ms: standing.window_start.unix_ms(),
             used: standing.used,
             remaining: Some(standing.remaining()),
+            unusable: None,
             margin_reachable: standing.margin_reachable,
             margin_unreachable: standing.margin_unreachable,
             spendable: standing.spendable,

@@ -164,3 +164,13 @@ fn each_value_of_overruns_has_its_promise() {
         (repaying(TOKENS, "limits: [{ unit: tokens, amount: 9000, window: 1h }]"), "because none limits tokens"),
     ]);
 }
+
+#[test]
+fn cost_of_a_lost_pod_is_stated_for_a_day() {
+    let day = ["limits: [{ unit: requests, amount: 1000, kind: day }]"];
+    assert_distinct(&[
+        (config("", &day), "takes its unspent part"),
+        (config("gossip: { lost_pods: failover }", &day), "are recounted"),
+    ]);
+    assert!(!promised(&config("", &[TOKENS])).contains("takes its unspent part"));
+}

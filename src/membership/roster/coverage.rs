@@ -19,9 +19,12 @@ impl Roster {
         Coverage { since: self.known_frozen(), founded }
     }
 
-    /// Returns whether a coverage takes the fleet for new, although an older replica has turned up.
+    /// Returns whether a coverage takes the fleet for new, although an older replica may have had shares.
     pub(crate) fn disproves(&self, coverage: Coverage) -> bool {
-        let oldest = self.members.keys().next().map_or(self.me, |id| self.me.min(*id));
-        oldest.started().plus(EPSILON * 2) < coverage.founded
+        let mut older = self.members.iter().take_while(|(id, _)| id.started().plus(EPSILON * 2) < coverage.founded);
+        self.first.is_some_and(|first| self.me.started().plus(EPSILON * 2).max(first) < coverage.founded)
+            || older.any(|(_, it)| {
+                it.first.map_or(it.gone.is_some() || !it.self_described, |first| first < coverage.founded)
+            })
     }
 }

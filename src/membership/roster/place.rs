@@ -86,6 +86,17 @@ impl Roster {
         Some(Place { replicas, rank: ranked.then_some(rank) })
     }
 
+    /// Estimates the fraction of a window that some replicas are entitled to. With `may_resume`, each is assumed to have
+    /// a predecessor's state file.
+    pub(crate) fn fraction_of(&self, replicas: &[ReplicaId], start: Timestamp, may_resume: bool) -> f64 {
+        let first = |id: &ReplicaId| self.members.get(id).map_or(self.first, |entry| entry.first);
+        let is_entitled = |id: &ReplicaId| first(id).is_some_and(|first| first <= start);
+        let entitled = replicas.iter().filter(|id| may_resume || is_entitled(id)).count();
+        let others = self.members.values().filter(|it| it.counts_in(start) && !it.watch.skipped.contains(start));
+        let members = others.count() + self.unknown_in(start).count() + usize::from(is_entitled(&self.me));
+        entitled as f64 / members.max(entitled).max(1) as f64
+    }
+
     /// Returns a value that sorts replicas by their rank in a window.
     pub(crate) fn rank_order(id: ReplicaId, key: &Key, window: Window) -> u64 {
         order(hash_of(id), key, window)

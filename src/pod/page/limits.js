@@ -12,9 +12,10 @@ function quotaPart(status, limit, quota, permille) {
   const unit = words(quota.unit), notes = [];
   if (quota.vested < quota.limit) notes.push(`${abbreviated(quota.vested)} released so far`);
   // If all peers are reachable, this margin is only recent usage that they have not reported yet.
-  const held = livePeers(status).some((peer) => !peer.reachable) || status.peers.some((peer) => peer.gone_from_unix_ms > quota.window_start_unix_ms) || status.blocked.length
+  const unreachable = livePeers(status).some((peer) => !peer.reachable) || status.peers.some((peer) => peer.gone_from_unix_ms > quota.window_start_unix_ms) || status.blocked.length
     ? Math.max(0, Math.min(quota.margin_unreachable, quota.remaining) - (quota.limit - quota.vested)) : 0;
-  if (held) notes.push(`${abbreviated(held)} held by unreachable pods`);
+  const held = quota.unusable ?? unreachable;
+  if (held) notes.push(`${abbreviated(held)} ${quota.unusable ? "unusable" : "held by unreachable pods"}`);
   const summary = `${percent(quota.used, quota.limit)} % of ${abbreviated(quota.limit)} ${unit} used, resets in ${duration(quota.resets_in_ms)}`;
   return part(
     figure(abbreviated(quota.used), quota.used === 1 ? unit.slice(0, -1) : unit, `${abbreviated(quota.remaining - held)} left`),

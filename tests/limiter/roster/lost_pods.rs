@@ -191,7 +191,7 @@ fn returned_pod_lends_the_releases_of_a_day_that_were_not_reclaimed() {
         pods.run(1);
         [pods.spend(0), pods.spend(2)]
     });
-    assert_eq!(spent[1], [spent[0][0], 100]);
+    assert_eq!(spent[1], [spent[0][0], 0]);
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Daily limits through lost pods and changed configurations.
 
-use quotum::ledger::{Directory, FirstWindow, Ledger, LostPods, RosterSettings, Zone};
+use quotum::ledger::{Directory, FirstWindow, Ledger, LostPods, Message, Note, RosterSettings, Zone};
 use quotum::{Claim, Limiter, Mode, Portion, Quota};
 
 use super::{MINUTE, quota, settings};
@@ -115,6 +115,23 @@ fn usage_that_only_one_survivor_heard_of_stays_spent() {
 }
 
 #[test]
+fn leaving_pod_passes_on_usage_whose_rows_were_lost() {
+    let mut fleet = running(Fleet::new(day(9_000), START));
+    assert!(fleet.pods[2].try_take(1_000));
+    fleet.pods[2].limiter.with_ledger(Ledger::leave);
+    for _ in 0..10 {
+        fleet.pass(100);
+        fleet.tick_all();
+        for _ in 0..4 {
+            let packets = fleet.collect().into_iter().filter(|it| !matches!(it.message, Some(Message::Row(_))));
+            packets.for_each(|packet| fleet.deliver(&packet));
+        }
+    }
+    lose(&mut fleet, 2);
+    assert_eq!(fleet.drain_all(1), 7_700);
+}
+
+#[test]
 fn amount_applies_once_every_pod_has_it() {
     for (amount, left) in [(90_000, 89_700), (1_000, 700), (200, 0)] {
         let mut fleet = running(Fleet::new(day(9_000), START));
@@ -205,9 +222,9 @@ fn pod_that_starts_cut_off_does_not_take_an_older_fleet_for_new() {
 
 #[test]
 fn state_files_keep_a_recounted_day_through_restarts() {
-    let folder = tempfile::tempdir().unwrap();
+    let folder = crate::state::Folder::new();
     let mut fleet = Fleet::new(day(900), START);
-    fleet.state = Some(folder.path().into());
+    fleet.state = Some(folder.0.clone());
     let mut fleet = running(fleet);
     fleet.quota = day(9_000);
     reload(&mut fleet, day(9_000));
@@ -284,4 +301,50 @@ fn standalone_limiter_follows_its_amount_unless_it_has_keep() {
         assert_eq!(handle.standings()[0].spendable, left);
         assert_eq!(handle.try_acquire(Claim::tokens(994)).is_ok(), left > 0);
     }
+}
+
+/// Returns what the first pod logs about unusable quota in the next ten seconds.
+fn logged(fleet: &mut Fleet) -> Vec<String> {
+    fleet.run(100);
+    fleet.pods[0].limiter.with_ledger(|ledger, _| {
+        let notes = std::iter::from_fn(|| ledger.poll_note()).filter(|it| matches!(it, Note::QuotaUnusable { .. }));
+        notes.map(|it| it.to_string()).collect()
+    })
+}
+
+#[track_caller]
+fn assert_logs(fleet: &mut Fleet, parts: &[&str]) {
+    let lines = logged(fleet);
+    assert!(lines.len() == 1 && parts.iter().all(|part| lines[0].contains(part)), "{lines:?}");
+}
+
+#[test]
+fn lost_part_of_a_day_is_explained_under_keep() {
+    for (spent, lost) in [(0, "3000 tokens of"), (100, "2900 tokens of")] {
+        let mut fleet = Fleet::new(day(9_000), START);
+        start(&mut fleet, 0..3, LostPods::Keep, FirstWindow::Admit);
+        list(&mut fleet);
+        assert!(spent == 0 || fleet.pods[2].try_take(spent));
+        assert_eq!(logged(&mut fleet), [""; 0]);
+        lose(&mut fleet, 2);
+        assert_logs(&mut fleet, &[lost, "7 h 20 min", "lost_pods: keep", "failover"]);
+        reload(&mut fleet, day(10_000));
+        assert_logs(&mut fleet, &["from 9000 to 10000 tokens", "lost_pods: keep"]);
+    }
+}
+
+#[test]
+fn delayed_recount_names_its_cause() {
+    let mut fleet = running(Fleet::new(day(9_000), START));
+    fleet.reload(0, [day(10_000)]);
+    assert_logs(&mut fleet, &["from 9000 to 10000 tokens", "same limits"]);
+    fleet.reload(0, [day(9_000)]);
+    fleet.kill(2);
+    assert_logs(&mut fleet, &["2900 tokens of", "pod-2 is unreachable"]);
+    lose(&mut fleet, 2);
+    start(&mut fleet, [3], LostPods::Keep, FirstWindow::Admit);
+    list(&mut fleet);
+    assert_eq!(logged(&mut fleet), [""; 0]);
+    lose(&mut fleet, 1);
+    assert_logs(&mut fleet, &["4350 tokens of", "pod-3 runs an earlier release"]);
 }

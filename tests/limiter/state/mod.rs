@@ -19,10 +19,10 @@ const START: u64 = 1_800_000_000_000;
 const LIMIT: u64 = 9_000;
 
 /// A temporary directory that is removed when the test ends.
-struct Folder(PathBuf);
+pub(crate) struct Folder(pub(crate) PathBuf);
 
 impl Folder {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         Self(std::env::temp_dir().join(format!("quotum-state-{}-{number}", std::process::id())))

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use crate::membership::Fleet;
 use crate::membership::closed::{Closed, longest_closure};
+use crate::membership::roster::LostPods;
 use crate::protocols::deployments::Deployments;
 use crate::quota::{KeyNo, Timestamp};
 
@@ -31,7 +32,9 @@ impl Deployments {
         longest_closure(quota, state.mode_in(window))?;
         let before = first.minus(Duration::from_millis(1));
         let until = state.slices.latest_step_period(state.window_at(before), before).end();
-        if first <= window.start() || until <= now {
+        let is_recounted =
+            fleet.roster.lost_pods() != LostPods::Keep && window.start() >= self.recount.history.coverage.since;
+        if first <= window.start() || until <= now || is_recounted {
             return None;
         }
         // Replicas also get quota from predecessors, through a handoff or the state file.

@@ -24,3 +24,4 @@ mod tally;
 pub(crate) mod transfer;
 mod turns;
 pub(crate) mod underuse;
+mod unusable;

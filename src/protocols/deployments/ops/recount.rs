@@ -12,7 +12,7 @@ use crate::message::recount::{MAX_ENTRIES, RecountMessage, RowKey, Summary, Tall
 use crate::message::{Message, ReplicaId, Row, Target};
 use crate::protocols::deployments::Deployments;
 use crate::protocols::deployments::recount::{hash_of, is_recounted};
-use crate::quota::{EPSILON, MAX_LEAD, Timestamp};
+use crate::quota::{EPSILON, MAX_LEAD, Mode, Timestamp};
 
 /// The ticks after which a summary is computed again, and after which an unchanged one is sent again.
 const REFRESH_TICKS: u64 = 5;
@@ -61,14 +61,15 @@ impl Deployments {
         }
         self.follow_roster(fleet, now);
         self.recount.ticks += 1;
-        let known = self.recount.summary.filter(|_| !self.recount.ticks.is_multiple_of(REFRESH_TICKS));
+        let known = self.recount.summary.filter(|it| it.is_leaving == fleet.roster.is_leaving());
+        let known = known.filter(|_| !self.recount.ticks.is_multiple_of(REFRESH_TICKS));
         let summary = known.unwrap_or_else(|| self.summarize(fleet, now));
         let recount = &mut self.recount;
         recount.summary = Some(summary);
         if recount.sent.0 != recount.summary {
             recount.sent = (recount.summary, SENDS);
         }
-        if recount.sent.1 > 0 || recount.ticks.is_multiple_of(RESEND_TICKS) {
+        if recount.sent.1 > 0 || summary.is_leaving || recount.ticks.is_multiple_of(RESEND_TICKS) {
             recount.sent.1 = recount.sent.1.saturating_sub(1);
             send(fleet, Target::Everyone, &RecountMessage::Summary(summary));
         }
@@ -109,14 +110,17 @@ impl Deployments {
         let departed = history.all().filter(|(row, _)| !fleet.roster.is_member(row.id()));
         let windows = self.long_accounts(now).flat_map(|(key, account)| {
             let Tally { amount, configured, stake, debt, .. } = self.part_in(fleet, key, account);
+            // The debt of a dry run grows with every request.
+            let debt = if account.mode == Mode::Observe { 0 } else { debt };
             let steps = account.released_steps().into();
-            [account.key.limit.bits(), account.window.number(), steps, amount, configured, stake as u64, debt.min(1)]
+            [account.key.limit.bits(), account.window.number(), steps, amount, configured, stake as u64, debt]
         });
         Summary {
             coverage: history.coverage,
             members,
             departed: hash_of(departed.flat_map(|(row, spent)| row.numbers().into_iter().chain(*spent))),
             windows: hash_of(windows),
+            is_leaving: fleet.roster.is_leaving(),
         }
     }
 
@@ -164,7 +168,13 @@ impl Deployments {
         self.follow_roster(fleet, now);
         let sender = Target::Replica(from);
         match message {
-            RecountMessage::Summary(summary) => _ = self.recount.peers.insert(from, summary),
+            RecountMessage::Summary(summary) => {
+                self.recount.peers.insert(from, summary);
+                if self.recount.history.has_read_last(from) {
+                    send(fleet, sender, &RecountMessage::Receipt);
+                }
+            }
+            RecountMessage::Receipt => _ = self.recount.receipts.insert(from),
             RecountMessage::Poll { number, windows } => {
                 let Some(members) = fleet.settled_members(now).filter(|_| fleet.roster.oldest_member() == from) else {
                     return;
@@ -220,9 +230,8 @@ impl Deployments {
 
     /// Returns whether a peer knows the usage that this leaving replica knows, or none is going to read it.
     pub(crate) fn has_passed_on_history(&self, fleet: &Fleet, now: Timestamp) -> bool {
-        let stays = |id: ReplicaId| fleet.roster.is_member(id) && fleet.is_reachable(id, now);
-        let best = self.recount.peers.iter().filter(|(id, _)| stays(**id)).map(|(_, it)| it.coverage.since).min();
-        best.is_none_or(|since| since <= self.recount.history.coverage.since)
+        let stays = |id: &ReplicaId| fleet.roster.is_member(*id) && fleet.is_reachable(*id, now);
+        self.recount.receipts.iter().any(stays) || !self.recount.peers.keys().any(stays)
     }
 }
 

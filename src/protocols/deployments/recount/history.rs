@@ -22,8 +22,8 @@ pub(crate) struct History {
     pub(crate) coverage: Coverage,
     fetch: Option<Fetch>,
     fetches: u64,
-    /// The hash of the departed replicas' usage that each peer had when it was last read.
-    read: BTreeMap<ReplicaId, u64>,
+    /// The summary that each peer had when it was last read.
+    read: BTreeMap<ReplicaId, Summary>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -97,13 +97,21 @@ impl History {
         if self.fetch.is_none() && self.rows.len() < MAX_ROWS {
             let knows_more = |(id, theirs): &(&ReplicaId, &Summary)| {
                 let differs = own.members != 0 && theirs.members == own.members && theirs.departed != own.departed;
-                theirs.coverage < self.coverage || (differs && self.read.get(id) != Some(&theirs.departed))
+                let is_new = self.read.get(id).is_none_or(|it| it.departed != theirs.departed);
+                theirs.coverage < self.coverage
+                    || (differs && is_new)
+                    || (theirs.is_leaving && !self.has_read_last(**id))
             };
             let (peer, summary) = peers.iter().filter(knows_more).min_by_key(|(_, it)| it.coverage)?;
             self.fetch = Some(Fetch { peer: *peer, summary: *summary, after: RowKey::default() });
             self.fetches += 1;
         }
         self.fetch.map(|it| (it.peer, RecountMessage::Fetch { number: self.fetches, after: it.after }))
+    }
+
+    /// Returns whether a peer's history has been read since it stopped admitting requests.
+    pub(crate) fn has_read_last(&self, peer: ReplicaId) -> bool {
+        self.read.get(&peer).is_some_and(|it| it.is_leaving)
     }
 
     /// Returns the reply to a peer's request.
@@ -140,7 +148,7 @@ impl History {
         let Fetch { summary, after, .. } = self.fetch?;
         if rest == Rest::Nothing {
             self.coverage = self.coverage.min(summary.coverage);
-            self.read.insert(from, summary.departed);
+            self.read.insert(from, summary);
             self.fetch = None;
         }
         (rest == Rest::OnRequest).then_some(RecountMessage::Fetch { number, after })

@@ -2,9 +2,11 @@
 //! (docs/internals/algorithm.md section 22). Its operations are in `ops/recount.rs` and `ops/tally.rs`.
 
 mod history;
+#[cfg(test)]
+mod model;
 pub(crate) mod rule;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use self::history::History;
 use crate::message::ReplicaId;
@@ -36,6 +38,8 @@ pub(crate) struct Recount {
     pub(crate) revision: u64,
     pub(crate) ticks: u64,
     pub(crate) poll: Poll,
+    /// The peers that have read the history of this leaving replica.
+    pub(crate) receipts: BTreeSet<ReplicaId>,
 }
 
 /// The oldest member's latest poll.

@@ -1,0 +1,101 @@
+//! The description of a part of a long window that no pod can spend, or of an amount that has to wait.
+
+use std::sync::Arc;
+
+use super::closed::hours_and_minutes;
+use super::roster::Blocked;
+use crate::quota::{Quota, Timestamp};
+
+#[derive(Clone, Debug)]
+pub(crate) struct Unusable {
+    pub(crate) limit: Arc<str>,
+    /// The quota that is in force.
+    pub(crate) quota: Quota,
+    pub(crate) kind: Kind,
+    pub(crate) amount: u64,
+    /// The end of the window.
+    pub(crate) until: Timestamp,
+    pub(crate) cause: Cause,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Kind {
+    /// The amount has been released and is not known to be used, but no reachable pod has it.
+    Missing,
+    /// The amount is configured, but not in force.
+    Pending,
+}
+
+/// Why a window is not recounted. The strings are the names or addresses of pods.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Cause {
+    Keep,
+    Unreachable { pod: String, is_recounted: bool },
+    EarlierRelease(String),
+    StillRunning(String),
+    UnknownUsage,
+    SumMode,
+    Disagreement,
+}
+
+const SET_FAILOVER: &str = "set gossip.lost_pods (QUOTUM_LOST_PODS) to failover on all pods. They then recount the \
+                            later windows, but can exceed one after a pod's death";
+
+impl Unusable {
+    pub(crate) fn describe(&self, now: Timestamp) -> Blocked {
+        let Self { limit, quota, amount, .. } = self;
+        let left = hours_and_minutes(self.until.since(now));
+        let unit = quota.unit().name().replace('_', " ");
+        let what = match self.kind {
+            Kind::Missing => {
+                format!(
+                    "{amount} {unit} of {limit} cannot be used for up to {left}, because no reachable pod holds them"
+                )
+            }
+            Kind::Pending => {
+                format!("The change of {limit} from {} to {amount} {unit} waits for up to {left}", quota.amount())
+            }
+        };
+        let (why, resolve) = self.cause.describe();
+        Blocked { who: limit.to_string(), why: format!("{what}. {why}"), resolve }
+    }
+}
+
+impl Cause {
+    fn describe(&self) -> (String, String) {
+        let (why, resolve) = match self {
+            Self::Keep => (
+                "With lost_pods: keep, a window is divided only once, among the pods that run when it is released"
+                    .into(),
+                SET_FAILOVER,
+            ),
+            Self::Unreachable { pod, is_recounted: false } => {
+                let why = format!("The pod {pod} is unreachable, and its part will not return if it is dead");
+                return (why, format!("restore the link to it. To prevent such a loss, {SET_FAILOVER}"));
+            }
+            Self::Unreachable { pod, is_recounted: true } => (
+                format!("The pod {pod} is unreachable, and a recount needs every pod"),
+                "restore the link to it. If it is dead, the recount follows when that is confirmed, as by quotum forget",
+            ),
+            Self::EarlierRelease(pod) => (
+                format!("The pod {pod} runs an earlier release or has lost_pods: keep, and a recount needs every pod"),
+                "upgrade all pods, and give them the same gossip.lost_pods",
+            ),
+            Self::StillRunning(pod) => (
+                format!("The pod {pod} has left the fleet but still runs, and a recount waits until it has stopped"),
+                "let it finish draining, or restart it if it was declared dead",
+            ),
+            Self::UnknownUsage => (
+                "The window began before the fleet started or was upgraded, so its earlier usage is unknown".into(),
+                "no action is needed for later windows. To keep the usage, restart pods one at a time",
+            ),
+            Self::SumMode => ("In sum mode, a window keeps its amount".into(), "use the mode strict or elastic"),
+            Self::Disagreement => (
+                "A recount needs all pods to agree on the limit and to reach each other".into(),
+                "configure the same limits on all pods, and check quotum status on each. After a change of the \
+                 window itself, wait for the next one",
+            ),
+        };
+        (why, resolve.to_owned())
+    }
+}

@@ -1,0 +1,93 @@
+//! Detection of the parts of long windows that no reachable replica holds, and of changed amounts that have to wait.
+//!
+//! The result is advice for operators. No admission decision depends on it.
+
+use std::collections::BTreeMap;
+
+use crate::membership::Fleet;
+use crate::membership::roster::LostPods;
+use crate::membership::unusable::{Cause, Kind, Unusable};
+use crate::message::ReplicaId;
+use crate::protocols::deployments::Deployments;
+use crate::protocols::deployments::recount::is_recounted;
+use crate::quota::{KeyNo, Mode, Quota, Timestamp, Window};
+
+/// For windows of one layout and for some replicas, the fraction of each release step that those can still take.
+type Fractions = BTreeMap<(Quota, Vec<ReplicaId>), Vec<f64>>;
+
+impl Deployments {
+    /// Returns what is unusable at this moment, which includes any transfer that is in transit.
+    pub(crate) fn unusable(&self, fleet: &Fleet, now: Timestamp) -> Vec<Unusable> {
+        let mut found = Vec::new();
+        let mut fractions = Fractions::new();
+        let limits = self.limits.iter().filter(|(_, limit)| limit.configured && limit.mode != Mode::Observe);
+        for key in limits.flat_map(|(number, _)| self.limits.in_force(number, now)) {
+            let state = &self.limits.keys[key];
+            if !is_recounted(state.key.quota) {
+                continue;
+            }
+            let window = state.window_at(now);
+            let quota = state.version_at(now).quota;
+            let has_rights = state.mode_in(window).has_rights();
+            let may_miss = has_rights && quota.amount() < Quota::MAX_AMOUNT && fleet.has_changed_in(window, now);
+            let missing = if may_miss { self.missing(fleet, key, &mut fractions, now) } else { 0 };
+            let pending = if quota == state.key.quota { 0 } else { state.key.quota.amount() };
+            for (kind, amount) in [(Kind::Missing, missing), (Kind::Pending, pending)].into_iter().filter(|it| it.1 > 0)
+            {
+                let cause = if has_rights { self.why_not_recounted(fleet, window, kind, now) } else { Cause::SumMode };
+                let limit = self.limits[state.limit].name.clone();
+                found.push(Unusable { limit, quota, kind, amount, until: window.end(), cause });
+            }
+        }
+        found
+    }
+
+    fn missing(&self, fleet: &Fleet, key: KeyNo, fractions: &mut Fractions, now: Timestamp) -> u64 {
+        let state = &self.limits.keys[key];
+        let window = state.window_at(now);
+        let quota = state.version_at(now).quota;
+        let slices = quota.slices();
+        let account = state.open.get(&window.number());
+        let mut known = account.map_or(0, |it| i128::from(it.used(&state.ring)) + i128::from(it.owned(&state.ring)));
+        // A replica takes its shares only when it first uses a window.
+        let mut idle = Vec::from_iter(account.is_none().then(|| fleet.roster.me()));
+        for (actor, id) in self.reachable(fleet, now) {
+            match account.and_then(|it| it.peers.get(&actor)) {
+                Some(row) => known += i128::from(row.spendable),
+                None => idle.push(id),
+            }
+        }
+        let has_state = self.checkpoint.is_some();
+        let steps = fractions.entry((quota.with_amount(1), idle)).or_insert_with_key(|(_, idle)| {
+            let starts = (0..slices.release_steps).map(|step| slices.step_period(window, step).start());
+            starts.take_while(|start| *start <= now).map(|it| fleet.roster.fraction_of(idle, it, has_state)).collect()
+        });
+        // Without ticks, a standalone replica takes later steps only when it needs them.
+        let counted = account.filter(|_| !fleet.attached).map_or(steps.len() as u32, |it| it.released_steps());
+        let untaken: f64 =
+            steps.iter().zip(0..).map(|(part, step)| (part * slices.step_amount(step) as f64).ceil()).sum();
+        let released = slices.released(counted);
+        (i128::from(released) - known - untaken as i128).clamp(0, released.into()) as u64
+    }
+
+    fn why_not_recounted(&self, fleet: &Fleet, window: Window, kind: Kind, now: Timestamp) -> Cause {
+        let roster = &fleet.roster;
+        let name =
+            |id| roster.everybody().find(|it| it.0 == id).map_or_else(|| id.to_string(), |it| it.1.node.to_string());
+        let peer =
+            |matches: &dyn Fn(ReplicaId) -> bool| roster.peers().map(|(id, _)| id).find(|id| matches(*id)).map(name);
+        let silent = peer(&|id| !fleet.is_reachable(id, now)).or_else(|| Some(roster.unresolved().next()?.to_string()));
+        if roster.lost_pods() == LostPods::Keep {
+            let silent = silent.filter(|_| kind == Kind::Missing);
+            silent.map_or(Cause::Keep, |pod| Cause::Unreachable { pod, is_recounted: false })
+        } else if let Some(pod) = peer(&|id| fleet.is_reachable(id, now) && !self.recount.peers.contains_key(&id)) {
+            Cause::EarlierRelease(pod)
+        } else if window.start() < self.recount.history.coverage.since {
+            Cause::UnknownUsage
+        } else if let Some(pod) = silent {
+            Cause::Unreachable { pod, is_recounted: true }
+        } else {
+            fleet.running_non_member().map(name).map_or(Cause::Disagreement, Cause::StillRunning)
+        }
+    }
+}
