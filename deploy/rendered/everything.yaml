@@ -377,7 +377,7 @@ spec:
         severity: warning
     - alert: QuotumSiteNotListed
       annotations:
-        description: That site is down or cut off, or its DNS fails. Meanwhile new pods join late, and crashed pods are not confirmed dead by their absence. Run quotum status to see the cause. See docs/operating.md, QuotumSiteNotListed.
+        description: That site is down or cut off, or its DNS fails. Meanwhile new pods join late, and its crashed pods are not confirmed dead by their absence. Run quotum status to see the cause. See docs/operating.md, QuotumSiteNotListed.
         summary: The name {{ $labels.name }} does not resolve, or lists no pod
       expr: min by (namespace, name) (quotum_discovery_name_pods) == 0
       for: 5m

@@ -80,6 +80,7 @@ fn unreachable(status: &PodStatus) -> Vec<Unreachable<'_>> {
         let mut problems = status.silent.iter().chain(&status.blocked).filter(|problem| problem.who == target);
         match problems.any(|problem| problem.why.contains("arrives but is dropped")) {
             true => Some("it is running, and its gossip is dropped. See `quotum status`"),
+            false if status.heard_by_peers.iter().any(|id| id == target) => Some("another pod still hears it"),
             false => (silent_ms < RUNNING_MS).then_some("it has been silent for less than 5 s"),
         }
     };
@@ -140,7 +141,9 @@ mod tests {
                 {"replica": "starting", "started_unix_ms": 59_000},
                 {"replica": "one way", "staleness_ms": 100},
                 {"replica": "other key", "staleness_ms": 9_000},
+                {"replica": "behind a broken link", "staleness_ms": 9_000},
             ],
+            "heard_by_peers": ["behind a broken link"],
             "silent": [{"who": "other key", "why": "Gossip from that address arrives but is dropped"}],
             "blocked": [{"who": "10.0.0.1:1", "why": "no replica has ever answered there"}, {"who": "10.0.0.2:1"}],
         });

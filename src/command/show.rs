@@ -226,6 +226,12 @@ fn write_problems(status: &PodStatus, lines: &mut String) -> Result {
     for block in status.blocked.iter().filter(|it| !status.reclaimed.contains(&it.who)) {
         writeln!(lines, "blocked {}: {}; {}", block.who, block.why, block.resolve)?;
     }
+    if status.needs_third_pod {
+        writeln!(
+            lines,
+            "two pods: recovery needs three. If one is lost, the other is no majority and gets only half of each limit."
+        )?;
+    }
     for closed in &status.closed {
         writeln!(lines, "closed: {}.\n  To open it now, {}.", closed.why, closed.resolve)?;
     }

@@ -95,7 +95,7 @@ impl Ledger {
         let peers = self.fleet.peer_views(takes_part, now);
         let (never_seen, is_retired) = (self.fleet.roster.never_seen(), self.fleet.roster.end().is_some());
         // A pod that has never replied may hold the only copy of the usage, however long it is silent.
-        let has_usage = self.usage.accounts() > 0 || self.usage.is_active();
+        let has_usage = self.usage.accounts() > 0 || self.usage.is_active() || self.usage.has_active_peer();
         let may_lack_usage =
             || self.fleet.roster.never_heard().next().is_some() || self.fleet.roster.may_have_hidden_peers(now);
         let knows_all = self.fleet.roster.knows_all() && (has_usage || !may_lack_usage());

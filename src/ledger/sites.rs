@@ -16,6 +16,8 @@ pub(crate) struct SiteStatus {
     pub(crate) unreachable: Vec<String>,
     /// Whether this pod uses the rate limit shares of all of those.
     pub(crate) is_reclaimed: bool,
+    /// Whether a peer still hears one of those.
+    pub(crate) is_heard: bool,
     /// How many unreachable members no name has listed to this pod. They may belong to any site.
     pub(crate) unplaced: usize,
     /// The round trip to its nearest reachable peer.
@@ -26,9 +28,13 @@ impl Ledger {
     /// Returns the sites, or nothing unless there are several names.
     pub(crate) fn sites(&self, now: Timestamp) -> Vec<SiteStatus> {
         let (fleet, sharing) = (&self.fleet, Vec::from_iter(self.fleet.roster.sharing_peers()));
-        let is_placed = |address| fleet.roster.sites().iter().any(|site| site.addresses.contains(address));
-        let unplaced =
-            fleet.roster.peers().filter(|(id, it)| !fleet.is_reachable(*id, now) && !is_placed(&it.addr)).count();
+        let unplaced = fleet
+            .roster
+            .peers()
+            .filter(|(id, it)| !fleet.is_reachable(*id, now) && !fleet.roster.is_placed(it.addr))
+            .count();
+        let hears_unplaced =
+            fleet.roster.peers().any(|(id, it)| !fleet.roster.is_placed(it.addr) && fleet.is_heard_by_peer(id, now));
         let status = |Site { answer, addresses }: &Site| {
             let members = fleet.roster.peers().filter(|(_, endpoint)| addresses.contains(&endpoint.addr));
             let (reached, silent): (Vec<_>, Vec<_>) = members.partition(|(id, _)| fleet.is_reachable(*id, now));
@@ -39,6 +45,8 @@ impl Ledger {
                 reachable: reached.iter().map(|(_, it)| *it).chain(own).map(|it| it.node.to_string()).collect(),
                 unreachable: silent.iter().map(|(_, it)| it.node.to_string()).collect(),
                 is_reclaimed: silent.iter().all(|(id, _)| !sharing.contains(id)),
+                is_heard: silent.iter().any(|(id, _)| fleet.is_heard_by_peer(*id, now))
+                    || (silent.is_empty() && hears_unplaced),
                 unplaced,
                 round_trip: reached.iter().filter_map(|(id, _)| fleet.peers.get(*id)?.network_round_trip).min(),
             }

@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::Ledger;
+use super::{Ledger, LostPods};
 use crate::membership::view::PeerView;
 use crate::message::{Message, ReplicaId, Target, Transmit};
 use crate::protocols::slots::{self, Holder, Semaphores, View};
@@ -12,6 +12,9 @@ use crate::quota::{StableHash, Timestamp};
 
 /// The view is renewed before use if it is older than this, as it is after a pause of the process.
 const MAX_VIEW_AGE: Duration = Duration::from_millis(200);
+
+/// With `lost_pods: failover`, how long a peer must be unreachable before an idle caller may start a request anyway.
+const FAIL_OVER_AFTER: Duration = Duration::from_secs(15);
 
 impl Ledger {
     pub(crate) const fn slots(&self) -> &Semaphores {
@@ -59,6 +62,7 @@ impl Ledger {
             has_share: has_joined && roster.end().is_none() && !roster.is_fenced(now),
             is_retired: roster.end().is_some(),
             is_leaving: roster.is_leaving(),
+            fails_over: roster.lost_pods() == LostPods::Failover && roster.longest_outage(now) >= FAIL_OVER_AFTER,
         };
         self.slots.set_view(&view, self.fleet.time.clock);
     }

@@ -254,6 +254,9 @@ impl Ledger {
         let behind = self.fleet.time.behind(clock);
         blocked.extend((behind > 2 * EPSILON).then(|| Blocked::clock_stepped_back(self.fleet.roster.me(), behind)));
         for block in &mut blocked {
+            if ReplicaId::parse(&block.who).is_some_and(|id| self.fleet.is_heard_by_peer(id, self.fleet.time.now)) {
+                block.add_heard_by_peer();
+            }
             let addr = block.who.parse().ok();
             let addr = addr.or_else(|| self.address_of(ReplicaId::parse(&block.who)?));
             if let Some(why) = addr.and_then(|addr| self.fleet.peers.why_rejected(addr)) {
@@ -293,6 +296,9 @@ impl Ledger {
                 let mut silent =
                     Blocked::unreachable_peer(id, endpoint, unheard, unechoed, self.fleet.roster.directory());
                 self.fleet.roster.explain_silence(&mut silent, now);
+                if self.fleet.is_heard_by_peer(id, now) {
+                    silent.add_heard_by_peer();
+                }
                 if let Some(why) = self.fleet.peers.why_rejected(endpoint.addr) {
                     silent.add_dropped_frames(why);
                 }

@@ -67,6 +67,11 @@ impl Fleet {
         self.roster.peers().any(|(id, _)| now.since(last_seen(id)) >= liveness::UNREACHABLE_AFTER)
     }
 
+    /// Returns whether a member is silent to this replica, but not to all of its peers.
+    pub(crate) fn is_heard_by_peer(&self, id: ReplicaId, now: Timestamp) -> bool {
+        self.roster.is_heard_after(id, self.peers.get(id).map_or(Timestamp::ZERO, |peer| peer.last_seen), now)
+    }
+
     /// Returns whether a replica has started, stopped or been lost since the shares of this window were fixed.
     pub(crate) fn has_changed_in(&self, window: crate::quota::Window, now: Timestamp) -> bool {
         let fixed = window.start().minus(crate::quota::WindowLength::MINUTE.lead());

@@ -4,7 +4,7 @@
 //! All fields are LEB128 numbers. A reader ignores a message of an unknown kind.
 //!
 //! ```text
-//! message = 0 subject* | 1 (subject asked heard skipped)* | 2 time | 3 from until
+//! message = 0 subject* | 1 (subject asked heard skipped)* | 2 time | 3 from until | 4 (subject subject)*
 //! subject = high low port        a replica id if the port is 0, or else an IPv6 or IPv4-mapped address
 //! ```
 //!
@@ -48,6 +48,8 @@ pub(crate) enum SilenceMessage {
     Waiting(Timestamp),
     /// The sender has left the receiver out of the windows that start in this period.
     Reclaimed(Range<Timestamp>),
+    /// Members that have left their site's name, each with an address that the name lists now.
+    Unlisted(Vec<[Subject; 2]>),
 }
 
 impl Subject {
@@ -88,6 +90,10 @@ impl SilenceMessage {
                     put(&[asked, heard, skipped.unwrap_or_default()].map(Timestamp::unix_ms));
                 }
             }
+            Self::Unlisted(pairs) => {
+                put(&[4]);
+                pairs.iter().flatten().for_each(|subject| put(&subject.numbers()));
+            }
             Self::Waiting(until) => put(&[2, until.unix_ms()]),
             Self::Reclaimed(period) => put(&[3, period.start.unix_ms(), period.end.unix_ms()]),
         }
@@ -112,6 +118,10 @@ impl SilenceMessage {
             [1, rest @ ..] => rest.as_chunks().0.iter().map(report).collect::<Option<_>>().map(Self::Reply),
             [2, until, ..] => Some(Self::Waiting(time(*until))),
             [3, from, until, ..] => Some(Self::Reclaimed(time(*from)..time(*until))),
+            [4, rest @ ..] => {
+                let pair = |&[a, b]: &[[u64; 3]; 2]| Some([Subject::from_numbers(a)?, Subject::from_numbers(b)?]);
+                rest.as_chunks().0.as_chunks().0.iter().map(pair).collect::<Option<_>>().map(Self::Unlisted)
+            }
             _ => None,
         }
     }
@@ -135,7 +145,8 @@ mod tests {
         let replica = Subject::Replica(ReplicaId::from_bits(1 << 64 | 2));
         let address = Subject::Address("0.0.0.1:80".parse().unwrap());
         let seen = Observation { asked: at(5), heard: at(6), skipped: Some(at(7)) };
-        let fixtures: [(_, &[u8]); 4] = [
+        let fixtures: [(_, &[u8]); 5] = [
+            (SilenceMessage::Unlisted(vec![[replica, replica]]), &[4, 1, 2, 0, 1, 2, 0]),
             (SilenceMessage::Query(vec![address]), &[0, 0, 0x81, 0x80, 0x80, 0x80, 0xf0, 0xff, 0x3f, 80]),
             (
                 SilenceMessage::Reply(vec![(replica, Some(seen)), (replica, None)]),

@@ -162,6 +162,12 @@ pub fn status(pod: &dyn AdminPod) -> PodStatus {
     shown.now_unix_ms = limiter.now().unix_ms();
     shown.reclaimed = limiter.with_ledger(|ledger, _| ledger.reclaimed());
     shown.closed = limiter.with_ledger(|ledger, now| ledger.closed(now)).iter().map(Into::into).collect();
+    limiter.with_ledger(|ledger, now| {
+        let fleet = ledger.fleet();
+        let heard = fleet.roster.peers().filter(|(id, _)| fleet.is_heard_by_peer(*id, now));
+        shown.heard_by_peers = heard.map(|(id, _)| id.to_string()).collect();
+        shown.needs_third_pod = fleet.roster.needs_third_pod();
+    });
     add_unusable(&mut shown, &limiter);
     shown.sites = sites(&limiter, &status);
     shown.ready &= !pod.is_draining();

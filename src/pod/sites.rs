@@ -63,13 +63,14 @@ fn problem(site: &SiteStatus) -> Option<SiteProblem> {
         None => return None,
     };
     let resolve = match (site.reachable.is_empty(), site.unreachable.is_empty() && site.unplaced == 0) {
+        (true, false) if site.is_heard => "repair the link to that site. It is running, because another pod hears it",
         (true, false) => {
             "repair the link to that site. If you are sure that its pods have ended, run: quotum forget --unreachable"
         }
         (true, true) if !site.answer.listed.is_empty() => "allow UDP between the sites, and give them one gossip key",
         _ => "make the name resolve here, or remove it from gossip.seeds if the site is retired",
     };
-    let why = format!("{why}, so pods that leave DNS are not confirmed dead");
+    let why = format!("{why}, so pods that leave DNS are not confirmed dead in that site");
     Some(SiteProblem { who: name.clone(), why, resolve: resolve.into() })
 }
 
@@ -79,8 +80,16 @@ fn silent_site_shows_what_it_holds_and_is_not_called_retired() {
         let answer = crate::ledger::NameAnswer { name: "west:1".into(), listed: Vec::new(), error: None };
         let (addresses, reachable, unreachable) =
             (Vec::new(), Vec::new(), unreachable.iter().map(|it| it.to_string()).collect());
-        let status =
-            SiteStatus { answer, addresses, reachable, unreachable, is_reclaimed: false, unplaced, round_trip: None };
+        let status = SiteStatus {
+            answer,
+            addresses,
+            reachable,
+            unreachable,
+            is_reclaimed: false,
+            is_heard: false,
+            unplaced,
+            round_trip: None,
+        };
         let site = describe(&status, 5);
         (site.summary, site.problem.unwrap().resolve.contains("retired"))
     };

@@ -54,6 +54,12 @@ pub struct PodStatus {
     /// Other limits with such a window of which a part cannot be used, or whose changed amount has to wait.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unusable: Vec<Trouble>,
+    /// The ids of the peers that are silent to this pod, but that another pod hears.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub heard_by_peers: Vec<String>,
+    /// Whether the fleet has two pods, but needs a majority to use a lost pod's share.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub needs_third_pod: bool,
     /// Peers that are unreachable but not confirmed dead.
     pub silent: Vec<Trouble>,
     /// The replica id or the address of each silent pod whose share this pod has reclaimed.
@@ -456,6 +462,8 @@ impl From<&Status> for PodStatus {
             has_share: status.has_share,
             leaving: status.leaving,
             closed: Vec::new(),
+            heard_by_peers: Vec::new(),
+            needs_third_pod: false,
             unusable: Vec::new(),
             sites: Vec::new(),
             blocked: status.blocked.iter().map(Trouble::from).collect(),

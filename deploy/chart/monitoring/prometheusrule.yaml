@@ -116,7 +116,7 @@ spec:
           annotations:
             summary: "The name {{ $labels.name }} does not resolve, or lists no pod"
             description: >-
-              That site is down or cut off, or its DNS fails. Meanwhile new pods join late, and crashed pods
+              That site is down or cut off, or its DNS fails. Meanwhile new pods join late, and its crashed pods
               are not confirmed dead by their absence. Run quotum status to see the cause.
               See docs/operating.md, QuotumSiteNotListed.
         - alert: QuotumBudgetNearlySpent

@@ -169,7 +169,10 @@ impl Roster {
     /// process is running there and may hold a share, so joining without it would exceed the limit.
     pub(crate) fn handle_rejected(&mut self, address: SocketAddr, now: Timestamp) {
         self.placeholders.entry(address).and_modify(|placeholder| placeholder.awaited_since = now);
-        self.stale.entry(address).and_modify(|asked| *asked = now);
+        if let Some(asked) = self.stale.get_mut(&address) {
+            *asked = now;
+            self.silence.stale_runs_until.insert(address, now.plus(self.settings.patience));
+        }
         let there = self.members.values_mut().filter(|entry| entry.endpoint.addr == address).map(|it| &mut it.watch);
         for watch in there.chain(self.placeholders.get_mut(&address).map(|it| &mut it.watch)) {
             watch.runs_until = now.plus(self.settings.patience);
@@ -230,9 +233,10 @@ impl Roster {
         for address in addresses {
             if *address != self.endpoint.addr && !answered.contains(address) && self.placeholders.len() < MAX_MEMBERS {
                 let asked = self.stale.get(address).copied().filter(|_| has_reply).unwrap_or(now);
+                let runs_until = self.silence.stale_runs_until.remove(address).unwrap_or_default();
                 self.placeholders.entry(*address).or_insert(Placeholder {
                     awaited_since: asked,
-                    watch: Watch::new(asked),
+                    watch: Watch { runs_until, ..Watch::new(asked) },
                     ..Placeholder::default()
                 });
             }

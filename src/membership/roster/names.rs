@@ -17,7 +17,7 @@ pub struct NameAnswer {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Site {
     pub(crate) answer: NameAnswer,
-    /// The listed addresses, and those of live members that this name listed last.
+    /// The listed addresses, and those of live members that this name has listed.
     pub(crate) addresses: BTreeSet<SocketAddr>,
 }
 

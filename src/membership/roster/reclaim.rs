@@ -98,6 +98,17 @@ impl Roster {
         lead > 0 || reaches_the_rest || leads_site()
     }
 
+    /// Returns whether this replica would reclaim a lost pod's share, but the one pod left would be no majority.
+    #[cfg(feature = "pod")]
+    pub(crate) fn needs_third_pod(&self) -> bool {
+        let needs_majority = match self.lost_pods() {
+            LostPods::Keep => false,
+            LostPods::Reclaim => true,
+            LostPods::Failover => self.sites.all.is_empty(),
+        };
+        needs_majority && self.watches().count() == 1
+    }
+
     /// Returns a notice for each replica that is skipped, or was until just now. It arrives with the first frame that
     /// reaches the replica again, and so before any request for quota.
     pub(super) fn reclaim_notices(&self, now: Timestamp) -> impl Iterator<Item = (Target, SilenceMessage)> {

@@ -267,6 +267,11 @@ impl Blocked {
             .into();
     }
 
+    /// Replaces the advice about an unreachable peer that another pod hears.
+    pub(crate) fn add_heard_by_peer(&mut self) {
+        self.resolve = "allow UDP between the two pods. It is running, because another pod still hears it".into();
+    }
+
     /// Describes a clock that has stepped backwards.
     pub(crate) fn clock_stepped_back(me: ReplicaId, behind: Duration) -> Self {
         Self {

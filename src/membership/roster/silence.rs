@@ -32,7 +32,8 @@ impl Roster {
 
     /// Returns this tick's messages about silent members.
     pub(crate) fn silence_messages(&mut self, now: Timestamp) -> Vec<(Target, SilenceMessage)> {
-        let mut messages: Vec<_> = self.reclaim_notices(now).chain(self.query()).collect();
+        let mut messages: Vec<_> =
+            self.reclaim_notices(now).chain(self.query()).chain(self.unlisted_notice()).collect();
         // Peers that count a waiting replica leave its share unused. At a cold start no peer has a share yet, and the
         // promise would only rule out the running window. A replica that holds a share must stay counted.
         let is_waiting = self.first.is_none() && self.held_from.is_none() && !self.retired;
@@ -48,8 +49,8 @@ impl Roster {
 
     /// Asks the next peer in turn about the members that this replica does not hear, if the reply could matter.
     fn query(&self) -> Option<(Target, SilenceMessage)> {
-        let may_give_up = self.first.is_none() && self.settings.on_silence == OnSilence::FairShare;
-        if self.silence.lost_pods == LostPods::Keep && !may_give_up {
+        let waits_for_all = self.first.is_none() && self.settings.on_silence == OnSilence::Closed;
+        if self.silence.lost_pods == LostPods::Keep && waits_for_all {
             return None;
         }
         let is_quiet = |watch: &Watch| watch.unheard >= self.silence.ask_after();
@@ -75,6 +76,7 @@ impl Roster {
                 return Some(SilenceMessage::Reply(reports.collect()));
             }
             SilenceMessage::Reply(reports) => reports.into_iter().for_each(|report| self.merge_report(report, now)),
+            SilenceMessage::Unlisted(pairs) => self.place_unlisted(&pairs),
             SilenceMessage::Waiting(until) => sender.counted_from = sender.counted_from.max(until),
             SilenceMessage::Reclaimed(period) if period.is_empty() => {}
             SilenceMessage::Reclaimed(period) => self.silence.reclaimed.add(period),
@@ -100,13 +102,10 @@ impl Roster {
 
     fn merge_report(&mut self, (subject, theirs): (Subject, Option<Observation>), now: Timestamp) {
         let own_wait = self.silence.own_wait();
-        // With `keep`, an address that the running fleet does not count is dropped only if its pod is known to have ended.
-        let may_write_off = self.silence.lost_pods == LostPods::Reclaim
-            || matches!(subject, Subject::Address(address) if self.has_known(address));
         let Some((_, watch)) = self.watches_mut().find(|(it, _)| *it == subject) else { return };
         match (subject, theirs) {
             (_, Some(theirs)) if theirs.heard <= now.plus(EPSILON * 2) => watch.merge(theirs, now),
-            (Subject::Address(address), None) if may_write_off && watch.is_unheard_for(own_wait, now) => {
+            (Subject::Address(address), None) if watch.is_unheard_for(own_wait, now) => {
                 self.write_off(address, now);
             }
             _ => {}
@@ -133,6 +132,24 @@ impl Roster {
         (self.first.is_none() || (now < self.min_first && self.members.values().any(is_unaware)))
             && self.settings.on_silence == OnSilence::FairShare
             && now.since(self.started) < self.settings.patience.saturating_add(MAX_LEAD)
+    }
+
+    /// Returns the longest time for which a member has not replied to this replica, whoever else hears it.
+    pub(crate) fn longest_outage(&self, now: Timestamp) -> Duration {
+        let replied = |subject| match subject {
+            Subject::Replica(id) => self.members[&id].echo,
+            Subject::Address(_) => Timestamp::ZERO,
+        };
+        self.watches()
+            .map(|(subject, watch)| now.since(replied(subject).max(watch.seen.asked)))
+            .max()
+            .unwrap_or_default()
+    }
+
+    /// Returns whether any replica has heard a member just now, and well after this one last did at `own`.
+    pub(crate) fn is_heard_after(&self, id: ReplicaId, own: Timestamp, now: Timestamp) -> bool {
+        let heard = self.members.get(&id).filter(|it| it.gone.is_none()).map(|it| it.watch.seen.heard);
+        heard.is_some_and(|heard| heard > own.plus(EPSILON) && now.since(heard) < self.silence.own_wait() + EPSILON)
     }
 
     /// Returns whether a peer has missed several heartbeats.

@@ -10,7 +10,8 @@ use super::names::{NameAnswer, Site};
 use super::report::Blocked;
 use super::settings::OnSilence;
 use super::{Entry, Roster};
-use crate::message::ReplicaId;
+use crate::message::silence::{MAX_SUBJECTS, SilenceMessage, Subject};
+use crate::message::{ReplicaId, Target};
 use crate::quota::Timestamp;
 
 impl Roster {
@@ -24,15 +25,51 @@ impl Roster {
         }
         let listed: BTreeSet<SocketAddr> = answers.iter().flat_map(|it| it.listed.iter().copied()).collect();
         let live = self.peers().map(|(_, endpoint)| endpoint.addr).chain([self.endpoint.addr]);
-        let unlisted: BTreeSet<SocketAddr> = live.filter(|address| !listed.contains(address)).collect();
+        let live: BTreeSet<SocketAddr> = live.chain(self.unresolved()).collect();
         let mut earlier = std::mem::take(&mut self.sites.all).into_iter();
         for answer in answers {
-            let mut addresses = earlier.next().map(|site| &site.addresses & &unlisted).unwrap_or_default();
+            let mut addresses = earlier.next().map(|site| &site.addresses & &live).unwrap_or_default();
             addresses.extend(&answer.listed);
             self.sites.all.push(Site { answer, addresses });
         }
         if !self.reaches_every_site(now) {
-            self.prove_only_replacement(now);
+            let silent: BTreeSet<SocketAddr> = self.silent_sites(now).flat_map(|it| &it.addresses).copied().collect();
+            let is_fresh = listed.contains(&self.endpoint.addr);
+            let is_absent =
+                |it: &SocketAddr| is_fresh && !listed.contains(it) && !silent.contains(it) && self.is_placed(*it);
+            self.prove_absence(&live.into_iter().filter(|it| !is_absent(it)).collect(), now);
+        }
+    }
+
+    /// Returns whether it is known which name has listed an address.
+    pub(crate) fn is_placed(&self, address: SocketAddr) -> bool {
+        self.sites.all.iter().any(|site| site.addresses.contains(&address))
+    }
+
+    /// At every tenth tick, tells the peers which site each absent member was in. New replicas cannot look that up.
+    pub(super) fn unlisted_notice(&self) -> Option<(Target, SilenceMessage)> {
+        let is_due = !self.sites.all.is_empty() && self.silence.ticks.is_multiple_of(10);
+        let absent =
+            self.members.iter().take_while(|_| is_due).filter(|(_, it)| it.gone.is_none() && it.absent_since.is_some());
+        let pairs = absent.filter_map(|(id, entry)| {
+            let sites = self.sites.all.iter().filter(|site| site.addresses.contains(&entry.endpoint.addr));
+            let listed = &sites.min_by_key(|site| site.addresses.len())?.answer.listed;
+            let neighbour = listed.get((self.silence.ticks / 10).checked_rem(listed.len())?)?;
+            Some([Subject::Replica(*id), Subject::Address(*neighbour)])
+        });
+        let pairs: Vec<_> = pairs.take(MAX_SUBJECTS).collect();
+        (!pairs.is_empty()).then_some((Target::Everyone, SilenceMessage::Unlisted(pairs)))
+    }
+
+    /// Handles a peer's [`Roster::unlisted_notice`].
+    pub(super) fn place_unlisted(&mut self, pairs: &[[Subject; 2]]) {
+        for pair in pairs {
+            if let [Subject::Replica(id), Subject::Address(neighbour)] = pair
+                && let Some(address) = self.address_of(*id).filter(|it| !self.is_placed(*it))
+            {
+                let sites = self.sites.all.iter_mut().filter(|site| site.addresses.contains(neighbour));
+                sites.for_each(|site| _ = site.addresses.insert(address));
+            }
         }
     }
 
@@ -41,7 +78,8 @@ impl Roster {
         &self.sites.all
     }
 
-    /// Returns whether every name lists this replica or one that replies to it. Only then does being unlisted count.
+    /// Returns whether every name lists this replica or one that replies to it. Otherwise, being unlisted counts
+    /// only for the members of the names that do.
     pub(super) fn reaches_every_site(&self, now: Timestamp) -> bool {
         self.silent_sites(now).next().is_none()
     }
@@ -98,3 +136,6 @@ impl Roster {
         })
     }
 }
+
+#[cfg(test)]
+mod model;

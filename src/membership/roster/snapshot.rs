@@ -24,6 +24,8 @@ pub(crate) struct Snapshot {
     /// This replica takes shares of windows that start in `first..end`.
     first: Timestamp,
     end: Timestamp,
+    /// Peers count this replica from this window start on, even while it takes no shares.
+    counted_from: Timestamp,
     /// The latest window start for which this snapshot may be used to allocate shares.
     frozen: Timestamp,
     /// For each address that discovery lists but that has not replied, the time until which it counts as a member of
@@ -153,18 +155,6 @@ impl Snapshot {
         self.reclaimed.contains(start)
     }
 
-    /// Returns the caller's primary, which is asked for the caller's quota: the first reachable replica in the caller's
-    /// rendezvous order. A leaving replica picks itself only if no other is reachable.
-    pub(crate) fn primary(&self, caller: CallerId, start: Timestamp) -> ReplicaId {
-        self.first_reachable(caller, start, true)
-    }
-
-    /// Returns the replica that collects a caller's usage reports: its primary, chosen among the replicas that share
-    /// the window. A replica that joined after the window began may consider itself the primary, but gets no reports.
-    pub(crate) fn usage_primary(&self, caller: CallerId, start: Timestamp) -> ReplicaId {
-        self.first_reachable(caller, start, self.first <= start)
-    }
-
     /// Returns the number of reachable replicas, including this one.
     pub(crate) fn size(&self) -> u64 {
         1 + self.peers.iter().filter(|peer| peer.contact == Some(peer.id)).count() as u64
@@ -190,12 +180,14 @@ impl Snapshot {
         })
     }
 
-    fn first_reachable(&self, caller: CallerId, start: Timestamp, with_me: bool) -> ReplicaId {
+    /// Returns the caller's primary, which is asked for its quota and collects its usage: the first reachable member of
+    /// the window in the caller's rendezvous order. A new or leaving replica picks itself only if none is reachable.
+    pub(crate) fn primary(&self, caller: CallerId, start: Timestamp) -> ReplicaId {
         // Skip replicas that have announced their departure. They still return the quota they hold, but requests for
         // more go to the peers that take over their shares.
         let staying = self.counted(start).filter(|peer| peer.gone == Timestamp::NEVER || peer.contact != Some(peer.id));
         let answering = staying.filter_map(|peer| Some((rendezvous_score(peer.hash, caller), peer.id, peer.contact?)));
-        let me = (with_me && self.end == Timestamp::NEVER).then_some((
+        let me = (self.counted_from <= start && self.end == Timestamp::NEVER).then_some((
             rendezvous_score(self.hash, caller),
             self.me,
             self.me,
@@ -203,15 +195,17 @@ impl Snapshot {
         answering.chain(me).min().map_or(self.me, |(.., contact)| contact)
     }
 
-    /// Returns the other replicas that may have a share of a caller's limit, assuming that this one is the primary.
+    /// Returns the other replicas that may have a share of a caller's limit.
     pub(crate) fn holders(&self, caller: CallerId, start: Timestamp) -> Vec<ReplicaId> {
         let others = self
             .counted(start)
             .map(|peer| (rendezvous_score(peer.hash, caller), peer.id, peer.contact.unwrap_or(peer.id)));
         let mut others: Vec<_> = others.collect();
+        if (self.first..self.end).contains(&start) {
+            others.push((rendezvous_score(self.hash, caller), self.me, self.me));
+        }
         others.sort_unstable();
-        let own = u64::from((self.first..self.end).contains(&start));
-        let holders = others.into_iter().take((HOLDERS - own) as usize).map(|(.., contact)| contact);
+        let holders = others.into_iter().take(HOLDERS as usize).map(|(.., contact)| contact);
         holders.filter(|id| *id != self.me).collect()
     }
 
@@ -266,6 +260,7 @@ impl Roster {
             hash: hash_of(self.me).finish(),
             first,
             end,
+            counted_from: self.held_from.or(self.first).unwrap_or(self.floor.max(self.min_first)),
             frozen: self.max_start.unwrap_or(Timestamp::ZERO),
             unanswered: unknown
                 .map(|(_, there)| (there.gone.unwrap_or(Timestamp::NEVER), skipped(&there.watch)))

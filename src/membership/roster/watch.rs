@@ -1,6 +1,6 @@
 //! Records of how long members have been silent, and of the windows that they were left out of.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::time::Duration;
@@ -121,6 +121,8 @@ pub(super) struct Silence {
     pub(super) is_window_near: bool,
     /// Listed addresses that no longer count although they never replied. They are still contacted.
     pub(super) written_off: BTreeSet<SocketAddr>,
+    /// The [`Watch::runs_until`] of addresses that only stale discovery responses have listed so far.
+    pub(super) stale_runs_until: BTreeMap<SocketAddr, Timestamp>,
     /// The windows that peers have left this replica out of.
     pub(super) reclaimed: Periods,
 }

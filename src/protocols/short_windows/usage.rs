@@ -58,7 +58,7 @@ impl Account {
         }
         let mut others = self.sum_reports(None, limit, fleet);
         if let Some(received) = self.reports.as_ref().and_then(|reports| reports.received)
-            && fleet.usage_primary(limit.caller, limit.start) != fleet.me()
+            && fleet.primary(limit.caller, limit.start) != fleet.me()
         {
             others = Usage { used: received.used.saturating_add(self.inherited(None)).max(others.used), ..received };
         }

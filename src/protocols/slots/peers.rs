@@ -31,6 +31,8 @@ pub(crate) struct View {
     /// This replica has announced its departure. It starts requests until it `is_leaving`.
     pub(crate) is_retired: bool,
     pub(crate) is_leaving: bool,
+    /// Whether a peer has been lost for so long that each idle caller may start one request.
+    pub(crate) fails_over: bool,
     /// The longest round trip to a reachable peer.
     pub(crate) round_trip: Duration,
 }
@@ -121,6 +123,8 @@ pub(super) struct Taken {
     pub(super) doubtful: u64,
     /// The part of `held` that is left to silent peers.
     pub(super) silent: u64,
+    /// Whether the oldest ticket may start without a share, if this replica holds no slot. No live peer holds one.
+    pub(super) allows_one: bool,
 }
 
 #[derive(Debug, Default)]
@@ -129,6 +133,7 @@ pub(super) struct Peers {
     pub(super) me: Id,
     pub(super) is_retired: bool,
     pub(super) has_share: bool,
+    pub(super) fails_over: bool,
     pub(super) all: BTreeMap<Id, Peer>,
     /// Until this time, a peer counts as having just returned. It may have been in a majority without this replica.
     pub(super) returned_until: Timestamp,
@@ -183,6 +188,11 @@ impl Peers {
             } else {
                 taken.spares += u64::from(holding.held.saturating_sub(holding.running));
             }
+        }
+        if self.fails_over && key.caller != 0 && taken.held == taken.silent && !self.has_unreachable() {
+            taken.held = taken.held.min(limit.saturating_sub(1).into());
+            taken.silent = taken.held;
+            taken.allows_one = true;
         }
         taken
     }

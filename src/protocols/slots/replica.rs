@@ -370,7 +370,7 @@ impl Semaphores {
         if semaphore.own.held > running {
             let share = if semaphore.keeps_share { self.peers.idle_share(key, semaphore.limit) } else { 0 };
             let wanted = share.max(running + u32::from(self.now < semaphore.extra_spare_until));
-            let allowed = if is_short { 0 } else { self.peers.max_held(semaphore.limit) };
+            let allowed = if is_short { 0 } else { self.peers.max_held(semaphore.limit).max(taken.allows_one.into()) };
             semaphore.own.held = semaphore.own.held.min(wanted).min(allowed).max(running);
         }
         let in_the_way =
@@ -387,7 +387,9 @@ impl Semaphores {
             return false;
         };
         let (me, seen, may_start) = (self.peers.me, self.peers.seen(), self.peers.may_start(self.now));
-        let mut room = self.peers.max_held(semaphore.limit).saturating_sub(semaphore.own.held);
+        let may_start_one = taken.allows_one && semaphore.fitting(taken.held).next().is_some_and(|(_, id)| id == me);
+        let mut room =
+            self.peers.max_held(semaphore.limit).max(may_start_one.into()).saturating_sub(semaphore.own.held);
         let (mut decided, mut last_fitting) = (Vec::new(), 0_u64);
         for (ticket, _) in semaphore.fitting(taken.held).filter(|(_, id)| *id == me) {
             let left = semaphore.entry(ticket, me).and_then(|entry| room.checked_sub(entry.count));

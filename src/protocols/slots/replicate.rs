@@ -44,6 +44,7 @@ impl Semaphores {
         self.peers.is_retired = view.is_retired;
         self.discovered_at = self.discovered_at.or(view.is_discovered.then_some(now));
         let mut has_changed = had_share != view.has_share;
+        has_changed |= std::mem::replace(&mut self.peers.fails_over, view.fails_over) != view.fails_over;
         let mut missing: BTreeSet<Id> = self.peers.all.keys().copied().collect();
         for member in &view.peers {
             missing.remove(&member.id);

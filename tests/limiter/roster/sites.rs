@@ -9,7 +9,7 @@ use quotum::ledger::{Directory, LostPods, NameAnswer, RosterSettings, Zone};
 use quotum::{Claim, Quota};
 
 use super::{LIMIT, START};
-use crate::fleet::{Fleet, WakeCount, poll};
+use crate::fleet::{Fleet, WakeCount, address, poll};
 
 const WINDOW: u64 = 10_000;
 const DAILY: usize = 40;
@@ -18,6 +18,8 @@ const DAILY: usize = 40;
 struct Sites {
     fleet: Fleet,
     lost_pods: LostPods,
+    /// Addresses under the second site's name at which no pod runs.
+    stale: Vec<SocketAddr>,
 }
 
 fn daily() -> Quota {
@@ -27,7 +29,7 @@ fn daily() -> Quota {
 impl Sites {
     fn new(lost_pods: LostPods) -> Self {
         let fleet = Fleet::new(Quota::tokens(LIMIT).per(Duration::from_millis(WINDOW)), START);
-        let mut sites = Self { fleet, lost_pods };
+        let mut sites = Self { fleet, lost_pods, stale: Vec::new() };
         (0..4).for_each(|_| sites.start());
         sites.run(2);
         sites
@@ -56,7 +58,12 @@ impl Sites {
         for (number, pod) in live() {
             let answers = [0, 1].map(|site| {
                 let listed = live().filter(|(it, _)| it % 2 == site && !self.fleet.cut.contains(&(*it, number)));
-                NameAnswer { name: site.to_string(), listed: listed.map(|(_, pod)| pod.addr).collect(), error: None }
+                let stale = self.stale.iter().copied().filter(|_| site == 1);
+                NameAnswer {
+                    name: site.to_string(),
+                    listed: listed.map(|(_, pod)| pod.addr).chain(stale).collect(),
+                    error: None,
+                }
             });
             let union: Vec<SocketAddr> = answers.iter().flat_map(|answer| answer.listed.clone()).collect();
             pod.limiter.with_ledger(|ledger, now| {
@@ -87,16 +94,18 @@ impl Sites {
     /// Returns how much of a team's daily limit one pod admits.
     fn spend(&mut self, pod: usize, team: &str) -> usize {
         let caller = self.fleet.pods[pod].limiter.callers("team", [daily()]).unwrap().caller([team]);
-        let admit = || {
-            let (mut request, wakes) = (Box::pin(caller.acquire(Claim::tokens(1))), Arc::new(WakeCount::default()));
-            loop {
-                match poll(&mut request, &wakes) {
-                    Poll::Ready(result) => return result.map(|permit| permit.settle(1)).ok(),
-                    Poll::Pending => self.fleet.run(1),
-                }
+        std::iter::from_fn(|| self.finish(caller.acquire(Claim::tokens(1))).map(|permit| permit.settle(1)).ok()).count()
+    }
+
+    fn finish<T>(&mut self, request: impl Future<Output = T>) -> T {
+        let mut request = Box::pin(request);
+        let wakes = Arc::new(WakeCount::default());
+        loop {
+            match poll(&mut request, &wakes) {
+                Poll::Ready(result) => return result,
+                Poll::Pending => self.fleet.run(1),
             }
-        };
-        std::iter::from_fn(admit).count()
+        }
     }
 }
 
@@ -156,4 +165,86 @@ fn new_pod_counts_cut_off_pods_that_are_older_than_a_removed_one() {
     sites.run(35);
     sites.stop(1);
     assert_eq!(sites.next_shares(), LIMIT);
+}
+
+#[test]
+fn crash_is_confirmed_beside_an_empty_site_even_if_its_witnesses_are_replaced() {
+    for lost_pods in [LostPods::Keep, LostPods::Failover] {
+        let mut sites = Sites::new(lost_pods);
+        sites.define_daily_limit();
+        [1, 3].into_iter().for_each(|pod| sites.stop(pod));
+        sites.fleet.kill(0);
+        sites.start();
+        sites.run(5);
+        sites.stop(2);
+        sites.run(60);
+        sites.define_daily_limit();
+        assert_eq!((sites.next_shares(), sites.spend(4, "team")), (LIMIT, DAILY), "{lost_pods:?}");
+    }
+}
+
+#[test]
+fn stale_records_of_a_forgotten_site_cost_nothing_after_a_rollout() {
+    for lost_pods in [LostPods::Keep, LostPods::Failover] {
+        let mut sites = Sites::new(lost_pods);
+        sites.define_daily_limit();
+        sites.stale = vec![address(21), address(23)];
+        for old in 0..4 {
+            sites.start();
+            sites.define_daily_limit();
+            sites.run(12);
+            sites.stop(old);
+        }
+        sites.run(15);
+        assert_eq!((sites.next_shares(), sites.spend(4, "team")), (LIMIT, DAILY), "{lost_pods:?}");
+    }
+}
+
+#[test]
+fn pod_behind_a_broken_link_is_offered_for_forgetting_only_once_nobody_hears_it() {
+    for lost_pods in [LostPods::Keep, LostPods::Failover] {
+        let mut sites = Sites::new(lost_pods);
+        sites.fleet.cut.extend([(0, 1), (1, 0)]);
+        for is_dead in [false, true] {
+            sites.run(8);
+            let silent = sites.fleet.pods[0].limiter.with_ledger(|ledger, now| ledger.silent(now));
+            assert_eq!(silent[0].resolve.contains("quotum forget"), is_dead, "{silent:?}");
+            sites.fleet.kill(1);
+        }
+    }
+}
+
+#[test]
+fn new_pods_serve_every_caller_in_their_first_window() {
+    let mut sites = Sites::new(LostPods::Keep);
+    let users = |sites: &Sites, pod: usize| {
+        sites.fleet.pods[pod].limiter.callers("user", [Quota::tokens(60).per_minute()]).unwrap()
+    };
+    (0..4).for_each(|pod| _ = users(&sites, pod));
+    sites.run(1);
+    (0..4).for_each(|_| sites.start());
+    (4..8).for_each(|pod| _ = users(&sites, pod));
+    sites.run(2);
+    for (user, pod) in (0..20).flat_map(|user| (0..8).rev().map(move |pod| (user, pod))) {
+        let caller = users(&sites, pod).caller([user.to_string()]);
+        sites.finish(caller.acquire(Claim::tokens(1))).unwrap().settle(1);
+    }
+}
+
+#[test]
+fn idle_caller_starts_one_request_on_each_side_only_with_failover() {
+    for (lost_pods, seconds, started) in
+        [(LostPods::Failover, 16, 1), (LostPods::Failover, 8, 0), (LostPods::Keep, 16, 0)]
+    {
+        let mut sites = Sites::new(lost_pods);
+        let users = Vec::from_iter(sites.fleet.pods.iter().map(|pod| pod.limiter.caller_slots("user", 3).unwrap()));
+        sites.run(2);
+        sites.cut();
+        sites.run(seconds);
+        // The other side has the oldest pod, and so all three slots.
+        for _ in 0..2 {
+            let slots = [1, 3, 1].map(|pod| sites.finish(users[pod].caller(["a"]).acquire().into_future()));
+            assert_eq!(slots.iter().flatten().count(), started, "{lost_pods:?} after {seconds} s");
+        }
+    }
 }

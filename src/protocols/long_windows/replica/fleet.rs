@@ -52,6 +52,11 @@ impl LongWindowState {
         self.members.is_active()
     }
 
+    /// Returns whether a reachable peer has a share, and so knows all usage.
+    pub(crate) fn has_active_peer(&self) -> bool {
+        self.members.others().any(|peer| peer.is_reachable && peer.is_active())
+    }
+
     /// Returns whether all members agree.
     pub(crate) const fn is_healthy(&self) -> bool {
         self.members.is_healthy

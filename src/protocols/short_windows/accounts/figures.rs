@@ -181,7 +181,7 @@ impl Accounts {
         if !self.reports_usage {
             return;
         }
-        let primary = fleet.usage_primary(name.caller, name.start);
+        let primary = fleet.primary(name.caller, name.start);
         if primary == fleet.me() {
             return self.correct_summaries(name, fleet);
         }
