@@ -236,7 +236,7 @@ fn write_problems(status: &PodStatus, lines: &mut String) -> Result {
         writeln!(lines, "closed: {}.\n  To open it now, {}.", closed.why, closed.resolve)?;
     }
     for unusable in &status.unusable {
-        writeln!(lines, "unusable: {}.\n  To fix: {}.", unusable.why, unusable.resolve)?;
+        writeln!(lines, "long window: {}.\n  To fix: {}.", unusable.why, unusable.resolve)?;
     }
     for silent in status.silent.iter().filter(|it| !status.reclaimed.contains(&it.who)) {
         // The description names the pod, and the advice has its replica id where that is needed.
@@ -425,7 +425,10 @@ fn show_quota(quota: &QuotaStatus, all_reachable: bool, scope: &str, lines: &mut
     }
     writeln!(lines, ")")?;
     let Some(remaining) = quota.remaining else { return Ok(()) };
-    writeln!(lines, "    {} used{scope}, {} left", abbreviated(quota.used), abbreviated(remaining.saturating_sub(held)))
+    let later = quota.limit.saturating_sub(quota.vested).min(remaining);
+    let left = abbreviated((remaining - later).saturating_sub(held));
+    let later = if later > 0 { format!(", and {} to be released", abbreviated(later)) } else { String::new() };
+    writeln!(lines, "    {} used{scope}, {left} left{later}", abbreviated(quota.used))
 }
 
 /// Rewrites a quota's description: `100000000 tokens per 2592000s` becomes `100M tokens per 30d`.

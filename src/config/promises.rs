@@ -233,7 +233,8 @@ fn lost_day(config: &Config) -> Option<String> {
         ),
         LostPods::Reclaim | LostPods::Failover => format!(
             "A deployment's windows of over a minute (here up to {length}) are recounted when a pod is confirmed dead \
-             or their amount changes. Usage that a dead pod had not reported can be spent again."
+             or their amount changes, unless their usage was lost in a restart of all pods. Usage that a dead pod had \
+             not reported can be spent again."
         ),
     })
 }

@@ -49,6 +49,9 @@ impl Ledger {
     pub(super) fn note_closed(&mut self, now: Timestamp) {
         let log = &mut self.closed_log;
         let has_joined = self.fleet.roster.first().is_some();
+        if has_joined && log.next_check.is_none() {
+            self.deployments.open_restored(&mut self.fleet, now);
+        }
         if !has_joined || now < *log.next_check.get_or_insert(now.plus(CHECK_EVERY)) {
             return;
         }

@@ -96,7 +96,9 @@ impl Peers {
                 peer.network_round_trip = Some(lowest.map_or(estimate, |lowest| lowest.min(estimate)));
             }
         }
-        peer.skew_ms = contact.sent_at.unix_ms() as i64 + (peer.rtt_ms / 2) as i64 - clock.unix_ms() as i64;
+        // On an idle link, the round trip includes the wait for a heartbeat, which a long interval makes seconds.
+        let transit_ms = peer.rtt_ms.min(MAX_ROUND_TRIP.as_millis() as u64) / 2;
+        peer.skew_ms = contact.sent_at.unix_ms() as i64 + transit_ms as i64 - clock.unix_ms() as i64;
     }
 
     /// Records the addresses that sent frames which could not be decrypted or decoded, and the reasons.
@@ -159,3 +161,6 @@ impl Peers {
 /// How long a peer must be unreachable before the status reports it. This is long enough to hide a restart, a garbage
 /// collection pause or a burst of packet loss.
 pub(crate) const UNREACHABLE_AFTER: Duration = Duration::from_secs(5);
+
+/// Waits for peers grow with the round trip up to this one.
+pub(super) const MAX_ROUND_TRIP: Duration = Duration::from_millis(500);

@@ -38,8 +38,8 @@ pub(crate) enum Cause {
     Disagreement,
 }
 
-const SET_FAILOVER: &str = "set gossip.lost_pods (QUOTUM_LOST_PODS) to failover on all pods. They then recount the \
-                            later windows, but can exceed one after a pod's death";
+const SET_FAILOVER: &str = "for later windows, set gossip.lost_pods (QUOTUM_LOST_PODS) to failover on all pods. They \
+                            then recount a window, but can exceed it after a pod's death";
 
 impl Unusable {
     pub(crate) fn describe(&self, now: Timestamp) -> Blocked {
@@ -56,22 +56,26 @@ impl Unusable {
                 format!("The change of {limit} from {} to {amount} {unit} waits for up to {left}", quota.amount())
             }
         };
-        let (why, resolve) = self.cause.describe();
+        let (why, resolve) = self.cause.describe(self.kind);
         Blocked { who: limit.to_string(), why: format!("{what}. {why}"), resolve }
     }
 }
 
 impl Cause {
-    fn describe(&self) -> (String, String) {
+    fn describe(&self, kind: Kind) -> (String, String) {
         let (why, resolve) = match self {
+            Self::Keep if kind == Kind::Pending => {
+                ("With lost_pods: keep, a running window keeps its amount".into(), SET_FAILOVER)
+            }
             Self::Keep => (
-                "With lost_pods: keep, a window is divided only once, among the pods that run when it is released"
+                "Their pod has died or restarted, or the pods started after their release. With lost_pods: keep, they \
+                 are not issued again"
                     .into(),
                 SET_FAILOVER,
             ),
             Self::Unreachable { pod, is_recounted: false } => {
                 let why = format!("The pod {pod} is unreachable, and its part will not return if it is dead");
-                return (why, format!("restore the link to it. To prevent such a loss, {SET_FAILOVER}"));
+                return (why, format!("restore the link to it. To prevent such a loss {SET_FAILOVER}"));
             }
             Self::Unreachable { pod, is_recounted: true } => (
                 format!("The pod {pod} is unreachable, and a recount needs every pod"),
@@ -87,7 +91,8 @@ impl Cause {
             ),
             Self::UnknownUsage => (
                 "The window began before the fleet started or was upgraded, so its earlier usage is unknown".into(),
-                "no action is needed for later windows. To keep the usage, restart pods one at a time",
+                "later windows need no action. To keep the usage, restart pods one at a time. A state file applies only \
+                 to its own amount, so if you changed that, restart with the old one",
             ),
             Self::SumMode => ("In sum mode, a window keeps its amount".into(), "use the mode strict or elastic"),
             Self::Disagreement => (

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::Fleet;
+use super::liveness::MAX_ROUND_TRIP;
 use crate::message::ReplicaId;
 use crate::quota::{StableHash, Timestamp};
 
@@ -65,9 +66,6 @@ impl Fleet {
         round_trips.max().unwrap_or_default().min(MAX_ROUND_TRIP)
     }
 }
-
-/// Waits for peers grow with the round trip up to this one.
-const MAX_ROUND_TRIP: Duration = Duration::from_millis(500);
 
 /// Extends a wait for peers to four round trips: a request, a recall from a third pod, and one retry of each.
 pub(crate) fn wait_for_peers(least: Duration, round_trip: Duration) -> Duration {

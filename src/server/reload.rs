@@ -9,6 +9,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use crate::Limiter;
+use crate::ledger::LostPods;
+use crate::protocols::deployments::recount::is_recounted;
 use tokio::signal::unix::Signal;
 
 use super::admin::Admin;
@@ -224,7 +226,12 @@ fn changes(before: &[Arc<Deployment>], after: &[Arc<Deployment>], limiter: &Limi
     let now = limiter.now();
     for limit in limiter.status().limits {
         for switch in &limit.switches {
-            let line = format!("the limit of {} changes to {} in {:?}", limit.name, switch.to, switch.at.since(now));
+            let mut line =
+                format!("the limit of {} changes to {} in {:?}", limit.name, switch.to, switch.at.since(now));
+            let is_amount = switch.from.is_some_and(|from| from.with_amount(switch.to.amount()) == switch.to);
+            if is_amount && is_recounted(switch.to) && limiter.with_ledger(|it, _| it.lost_pods()) != LostPods::Keep {
+                line += " at the latest, and normally as soon as every pod has that amount";
+            }
             if lines.last() != Some(&line) {
                 lines.push(line); // Several quotas may switch to the same new one.
             }

@@ -97,7 +97,7 @@ fn large_amounts_and_long_windows_are_readable() {
     let status = serde_json::json!({"peers": [{}], "limits": [{"quotas": [quota]}]});
     let lines = show(&serde_json::from_value(status).unwrap());
     let expected = "1% of 100M tokens used, resets in 6 days (100M tokens per 30d; 83.3M released so far)\n    \
-         1.29M used by all pods, 98.7M left";
+         1.29M used by all pods, 82M left, and 16.6M to be released";
     assert!(lines.ends_with(expected), "{lines}");
     for (quota, readable) in [
         ("100000 tokens per 86400s", "100000 tokens per day"),

@@ -346,6 +346,7 @@ impl Snapshot {
         Self {
             me,
             hash: hash_of(me).finish(),
+            counted_from: first,
             first,
             end,
             frozen: Timestamp::NEVER,

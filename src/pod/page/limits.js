@@ -18,7 +18,7 @@ function quotaPart(status, limit, quota, permille) {
   if (held) notes.push(`${abbreviated(held)} ${quota.unusable ? "unusable" : "held by unreachable pods"}`);
   const summary = `${percent(quota.used, quota.limit)} % of ${abbreviated(quota.limit)} ${unit} used, resets in ${duration(quota.resets_in_ms)}`;
   return part(
-    figure(abbreviated(quota.used), quota.used === 1 ? unit.slice(0, -1) : unit, `${abbreviated(quota.remaining - held)} left`),
+    figure(abbreviated(quota.used), quota.used === 1 ? unit.slice(0, -1) : unit, `${abbreviated(Math.max(0, quota.vested - quota.used - held))} left`),
     bar(quota.used, quota.limit, `${limit.limit_id}, ${unit}`),
     line("small soft", [summary, ...notes].join(" · ")),
     line("small soft caption", `Peak per minute (dashed: ${readableQuota(quota.quota)})`),

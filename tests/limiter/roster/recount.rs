@@ -334,6 +334,20 @@ fn lost_part_of_a_day_is_explained_under_keep() {
 }
 
 #[test]
+fn idle_day_is_explained_after_a_restart_with_another_amount() {
+    let folder = crate::state::Folder::new();
+    let mut fleet = Fleet::new(day(900), START);
+    fleet.state = Some(folder.0.clone());
+    let mut fleet = running(fleet);
+    (0..3).for_each(|pod| fleet.kill(pod));
+    fleet.pods.clear();
+    fleet.quota = day(1_800);
+    add(&mut fleet, 3);
+    let closed = fleet.pods[0].limiter.with_ledger(|ledger, now| ledger.closed(now));
+    assert_eq!((closed.len(), fleet.pods[0].handle.standings()[0].margin_reachable), (1, 0));
+}
+
+#[test]
 fn delayed_recount_names_its_cause() {
     let mut fleet = running(Fleet::new(day(9_000), START));
     fleet.reload(0, [day(10_000)]);

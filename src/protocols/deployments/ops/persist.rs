@@ -92,6 +92,17 @@ impl Deployments {
         self.restore_floors(key, number);
     }
 
+    /// Opens the long windows that the previous process has used, so that all replicas see what is left of them.
+    pub(crate) fn open_restored(&mut self, fleet: &mut Fleet, now: Timestamp) {
+        for key in self.configured_long_quotas(now) {
+            let state = &self.limits.keys[key];
+            let window = state.window_at(now);
+            if self.checkpoint.as_ref().is_some_and(|it| it.has_record(&state.key, window)) {
+                self.open(fleet, key, window, now);
+            }
+        }
+    }
+
     /// Moves quota between the state store and a window's wallet (the in-memory balance that requests spend from), so
     /// that the wallet holds `wanted` if this replica has that much. See [`Checkpoint::sync_wallet`].
     pub(crate) fn sync_wallet(&mut self, fleet: &mut Fleet, key: KeyNo, number: u64, wanted: u64) {

@@ -56,7 +56,8 @@ impl Deployments {
             fleet.roster.record_activity(row.replica, now);
         }
         let limit = state.limit;
-        let is_same = account.key == row.key;
+        // A recount applies a new amount on one replica after the other. Their configurations show any real difference.
+        let is_same = account.key == row.key || account.recounted_steps > 0;
         if is_busy {
             self.limits[limit].peers_busy = now;
         }

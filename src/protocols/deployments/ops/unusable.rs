@@ -64,10 +64,9 @@ impl Deployments {
         });
         // Without ticks, a standalone replica takes later steps only when it needs them.
         let counted = account.filter(|_| !fleet.attached).map_or(steps.len() as u32, |it| it.released_steps());
-        let untaken: f64 =
-            steps.iter().zip(0..).map(|(part, step)| (part * slices.step_amount(step) as f64).ceil()).sum();
+        let untaken: f64 = steps.iter().zip(0..).map(|(part, step)| part * slices.step_amount(step) as f64).sum();
         let released = slices.released(counted);
-        (i128::from(released) - known - untaken as i128).clamp(0, released.into()) as u64
+        (i128::from(released) - known - untaken.ceil() as i128).clamp(0, released.into()) as u64
     }
 
     fn why_not_recounted(&self, fleet: &Fleet, window: Window, kind: Kind, now: Timestamp) -> Cause {

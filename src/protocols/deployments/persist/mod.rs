@@ -146,6 +146,12 @@ impl Checkpoint {
         (!is_allocated).then_some(Place { replicas: *replicas, rank: None })
     }
 
+    /// Returns whether the previous process had a share of a window, under any amount.
+    pub(crate) fn has_record(&self, key: &Key, window: Window) -> bool {
+        let mut restored = self.restored.get(&(key.limit, key.quota.unit())).into_iter().flatten();
+        restored.any(|it| (it.rights.start, it.rights.end) == (window.start(), window.end()))
+    }
+
     /// Returns the stored member count of the windows that begin at `start`.
     pub(crate) fn replicas_at(&self, start: Timestamp) -> Option<u64> {
         self.member_counts.get(&start).map(|(_, replicas)| *replicas)
