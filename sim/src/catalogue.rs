@@ -6,6 +6,7 @@ mod budgets;
 mod callers;
 mod changes;
 mod classes;
+mod days;
 mod efficiency;
 mod http;
 mod in_flight;
@@ -59,6 +60,7 @@ pub(crate) fn scenarios() -> impl Iterator<Item = &'static Scenario> {
         .chain(kubernetes::SCENARIOS)
         .chain(lost_pods::SCENARIOS)
         .chain(sites::SCENARIOS)
+        .chain(days::SCENARIOS)
         .chain(pods::SCENARIOS)
         .chain(http::SCENARIOS)
 }
@@ -409,6 +411,7 @@ fn base_plan(seed: u64, rng: &mut Rng, slots: usize, window_s: u64) -> Plan {
         tenants: None,
         together: None,
         jobs: None,
+        days: None,
         kubernetes: None,
         utilization: None,
         may_give_up: true,

@@ -60,6 +60,8 @@ pub(crate) enum Fault {
     /// Pods switch to the configuration `Plan::sets[to]`: either the pod at address number `only`, or all of them, one
     /// at a time with this pause.
     Change { to: usize, only: Option<usize>, pause: Micros },
+    /// Processes that start from now on get the configuration `Plan::sets[to]`. Needs a plan with `days`.
+    ChangeAtRestart { to: usize },
     /// An operator declares a live replica dead.
     ForgetAlive { slot: usize },
     /// Forged gossip, sent with the valid key, announces more replicas than one pod's gossip library (chitchat) may
@@ -113,6 +115,7 @@ impl Fault {
             Self::Limits { .. } => "limits change",
             Self::Change { only: Some(_), .. } => "one replica is reconfigured",
             Self::Change { .. } => "windows change",
+            Self::ChangeAtRestart { .. } => "limits change by restarts",
             Self::ForgetAlive { .. } => "false proof of death",
             Self::GossipOverflow { .. } => "chitchat overflow",
             Self::UpstreamAway { only_responses: false, .. } => "upstream away",

@@ -23,6 +23,7 @@ mod central;
 mod changes;
 mod cli;
 mod corpus;
+mod days;
 #[cfg(target_os = "linux")]
 mod entropy;
 mod fault;

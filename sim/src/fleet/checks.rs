@@ -83,6 +83,9 @@ impl World {
     /// Checks that each replica's recorded usage equals the simulator's own count, and that the quota owned by all
     /// replicas, dead ones included, does not exceed the limit.
     pub(super) fn check(&mut self) {
+        if self.plan.days.is_some() {
+            return self.observe_days();
+        }
         let mut sums: BTreeMap<(usize, u64), u64> = BTreeMap::new();
         for number in 0..self.replicas.len() {
             if self.pods.is_some() {

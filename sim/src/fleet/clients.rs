@@ -51,7 +51,7 @@ impl World {
         self.send_request(replica, request);
     }
 
-    fn send_request(&mut self, replica: usize, request: Request) {
+    pub(super) fn send_request(&mut self, replica: usize, request: Request) {
         if self.plan.http.is_some() && self.pods.is_some() {
             return self.send_over_tcp(replica, &request);
         }
@@ -153,6 +153,8 @@ impl World {
     ) {
         self.trace.note(&[9, replica as u64, request.number, u64::from(result.is_ok())]);
         match result {
+            Ok(permit) if self.plan.days.is_some() => self.admit_in_day(replica, ticket, request, permit),
+            Err(denied) if self.plan.days.is_some() => self.line(Some(replica), || format!("rejects: {denied}")),
             Ok(permit) => {
                 if self.at > since {
                     self.waits.push(self.at - since);
@@ -239,7 +241,10 @@ impl World {
             self.reach("late settlement");
         }
         // Record the end in the simulator's own count first, because the refund can admit queued requests.
-        self.end_permit(ticket, request.end, arrived_ms);
+        match self.plan.days {
+            Some(_) => self.settle_in_day(replica, &request, &permit),
+            None => self.end_permit(ticket, request.end, arrived_ms),
+        }
         let end = request.end;
         self.line(Some(replica), || {
             format!("ends request {}: {end:?}, {} of {} used", request.number, request.actual(), request.reserved())

@@ -10,6 +10,9 @@ use crate::fault::Fault;
 
 impl World {
     pub(super) fn begin_fault(&mut self, fault: usize) {
+        if self.plan.days.is_some() {
+            self.aim_at_running_pod(fault);
+        }
         let scheduled = self.plan.faults[fault].clone();
         self.trace.note(&[11, fault as u64]);
         self.line(None, || format!("fault begins: {:?}", scheduled.fault));
@@ -39,6 +42,7 @@ impl World {
             Fault::LyingDirectory => self.registry.lies = true,
             Fault::Limits { percent, pause } => self.roll_out(percent, pause),
             Fault::Change { to, only, pause } => self.change(to, only, pause),
+            Fault::ChangeAtRestart { to } => self.add_version(to),
             Fault::GossipOverflow { slot } => self.overflow_chitchat(slot),
             Fault::UpstreamAway { upstream, only_responses: only_answers } => {
                 self.cut_upstream(upstream, only_answers, true)

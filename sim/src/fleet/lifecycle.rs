@@ -30,6 +30,9 @@ impl World {
         {
             return;
         }
+        if self.plan.days.is_some() {
+            self.start_day_pod(slot);
+        }
         let number = self.replicas.len();
         let range = self.plan.clock_range_ms;
         let offset_ms = self.pods_rng.around_zero(range);
@@ -266,6 +269,9 @@ impl World {
 
     /// Ends a process. Its unspent quota is lost, and its reservations stay charged.
     pub(super) fn die(&mut self, replica: usize) {
+        if self.plan.days.is_some() {
+            self.end_day_pod(replica);
+        }
         self.end_budget_member(replica);
         self.measure_slots();
         let left_behind = self.rights_of(replica);

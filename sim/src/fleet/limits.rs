@@ -79,15 +79,20 @@ impl World {
         }
     }
 
-    /// Switches the deployment to the limits `plan.sets[to]`, at address number `only`, or else at every pod, `pause`
-    /// apart.
-    pub(super) fn change(&mut self, to: usize, only: Option<usize>, pause: Micros) {
+    /// Makes `plan.sets[to]` the latest version of the limits, without reconfiguring any pod.
+    pub(super) fn add_version(&mut self, to: usize) {
         for slot in 0..self.slots.len() {
             let version = self.version_of(slot);
             self.slot_versions.insert(slot, version);
         }
         self.versions.push(self.plan.sets[to].quotas.clone());
         self.sets.push(to);
+    }
+
+    /// Switches the deployment to the limits `plan.sets[to]`, at address number `only`, or else at every pod, `pause`
+    /// apart.
+    pub(super) fn change(&mut self, to: usize, only: Option<usize>, pause: Micros) {
+        self.add_version(to);
         let version = self.versions.len() - 1;
         for (index, slot) in only.map_or(0..self.slots.len(), |slot| slot..slot + 1).enumerate() {
             self.queue.push(self.at + 1 + index as Micros * pause, Event::Reconfigure { slot, version });
@@ -117,6 +122,9 @@ impl World {
     fn reconfigure_replica(&mut self, replica: usize, version: usize) {
         self.line(Some(replica), || format!("is reconfigured to version {version} of the limits"));
         self.last_reconfigured = Some(self.at);
+        if self.plan.days.is_some() {
+            self.observe_amounts();
+        }
         let (true_ms, set) = (self.true_ms(), self.sets[version]);
         if let Some(changes) = &mut self.oracle.changes {
             changes.reconfigured(replica, set, true_ms);
@@ -135,7 +143,7 @@ impl World {
         process.limiter = process.limiter.reconfigure(builder).expect("the plan's quotas are valid");
         // A deployment handle obtained before a change of limits must keep working. To test that, every second pod
         // keeps its old handle.
-        let is_kept = !replica.is_multiple_of(2) && process.has_deployment;
+        let is_kept = !replica.is_multiple_of(2) && process.has_deployment && self.plan.days.is_none();
         if is_removed {
             self.reached.insert(if is_kept {
                 "a removed deployment's handle is kept"

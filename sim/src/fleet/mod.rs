@@ -13,6 +13,7 @@ mod caller_load;
 mod checks;
 mod clients;
 mod clock;
+mod days;
 mod directory;
 mod events;
 mod faults;

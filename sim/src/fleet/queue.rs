@@ -78,6 +78,8 @@ pub(super) enum Event {
     Slots(Box<in_flight::Step>),
     /// An action of the clients whose requests take the proxy's admission path.
     Metered(Box<metered::Step>),
+    /// A client that takes the rest of a day sends its next request.
+    Burst,
     /// An action of the Kubernetes cluster.
     Kubernetes(Action),
     /// One more replica is killed and restarted shortly before the end of the run, to test that its usage is not

@@ -11,6 +11,7 @@ use quotum::{Mode, Quota};
 
 use super::budgets::BudgetRun;
 use super::caller_load::CallerReservations;
+use super::days::DayRun;
 use super::directory::Registry;
 use super::events::Boundary;
 use super::in_flight::SlotOracle;
@@ -106,6 +107,7 @@ pub(super) struct World {
     pub(super) pods_rng: Rng,
     pub(super) reserved: CallerReservations,
     pub(super) budget: BudgetRun,
+    pub(super) days: DayRun,
     pub(super) slot_oracle: SlotOracle,
     pub(super) next_permit: u64,
     /// Requests for a quota transfer that were granted, as (granting replica, requester, sequence number). Used to
@@ -161,6 +163,7 @@ impl World {
             pods_rng: Rng::stream(plan.seed, "pods"),
             reserved: CallerReservations::new(plan.seed),
             budget: BudgetRun::new(&plan),
+            days: DayRun::default(),
             slot_oracle: SlotOracle::new(&plan),
             next_permit: 0,
             granted: BTreeSet::new(),
@@ -226,6 +229,7 @@ impl World {
             Event::Budget(step) => self.run_budget_step(*step),
             Event::Slots(step) => self.run_slots_step(*step),
             Event::Metered(step) => self.run_metered_step(*step),
+            Event::Burst => self.continue_burst(),
             Event::Finale => self.kill_last_replica(),
             Event::Check => {
                 self.check();
@@ -243,6 +247,7 @@ impl World {
             self.check_losses();
         }
         self.oracle.finish();
+        self.count_days();
         if let Some(windows) = self.windows_of_upstreams() {
             self.oracle.figures.windows = windows;
         }
@@ -275,6 +280,9 @@ impl World {
     /// Returns the interval between invariant checks. It is longer in runs of many windows, and if the gossip
     /// interval is 1 s or more.
     fn check_every(&self) -> Micros {
+        if self.plan.days.is_some() {
+            return self.plan.interval.as_micros() as Micros;
+        }
         if self.plan.traffic.is_some() || !self.plan.losses.usable.is_empty() {
             return self.plan.window() / 10;
         }

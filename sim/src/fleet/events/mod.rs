@@ -6,6 +6,7 @@
 //! event, each replica's outgoing messages, wake-ups and deadlines have been collected.
 
 mod boundary;
+mod recount_bugs;
 mod silence_bugs;
 mod slot_bugs;
 mod steps;
@@ -56,6 +57,30 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat()
 }
 
+fn describe_recount(fields: &[u64]) -> String {
+    fn list<const N: usize>(fields: &[u64], entry: impl Fn(&[u64; N]) -> String) -> String {
+        fields.as_chunks().0.iter().map(entry).collect::<Vec<_>>().join(", ")
+    }
+    let poll = |[end, .., amount]: &[u64; 5]| format!("{amount} until {end}");
+    let tally = |[.., view, amount, configured, stake, used, debt]: &[u64; 10]| {
+        let stake = *stake as i64;
+        format!("view {view:x} amount {amount} configured {configured} stake {stake} used {used} debt {debt}")
+    };
+    let row = |[.., high, low, reserved, refunded]: &[u64; 8]| {
+        let id = ReplicaId::from_bits(u128::from(*high) << 64 | u128::from(*low));
+        format!("{id} reserved {reserved} refunded {refunded}")
+    };
+    match fields {
+        [0, since, founded, hashes @ ..] => format!("recount summary: since {since} founded {founded} {hashes:x?}"),
+        [1, number, windows @ ..] => format!("recount poll {number}: {}", list(windows, poll)),
+        [2, number, tallies @ ..] => format!("recount reply {number}: {}", list(tallies, tally)),
+        [3, number, ..] => format!("recount fetch {number}"),
+        [4, number, rest @ ..] if rest.len() >= 7 => format!("recount page {number}: {}", list(&rest[7..], row)),
+        [5] => "recount receipt".to_owned(),
+        _ => format!("recount {fields:?}"),
+    }
+}
+
 fn describe(message: &Message) -> String {
     match message {
         Message::Row(row) => format!(
@@ -77,7 +102,8 @@ fn describe(message: &Message) -> String {
             (Some(bytes), ..) => format!("usage {}", hex(&bytes)),
             (.., Some(bytes)) => format!("silence {}", hex(&bytes)),
             (_, Some(bytes), _) => format!("slots {}", hex(&bytes)),
-            _ => format!("handoff target of {of:?}"),
+            _ => recount_bugs::fields(message)
+                .map_or_else(|| format!("handoff target of {of:?}"), |it| describe_recount(&it)),
         },
         Message::Pause(limit, until) => format!("{limit:?} pauses until {until:?}"),
         Message::Roster(roster) => {

@@ -207,6 +207,9 @@ impl World {
 
     fn take_note(&mut self, replica: usize, note: Note) {
         self.line(Some(replica), || format!("reports {note:?}"));
+        if self.plan.days.is_some() {
+            self.note_for_days(replica, &note);
+        }
         match note {
             Note::Roster(RosterNote::Joined { .. }) => {
                 self.last_change = self.at;

@@ -1,7 +1,8 @@
 //! Hooks on a replica's outgoing and incoming messages. Most planted bugs, which test that the simulator's checks can
 //! fail, work by altering messages here.
 //!
-//! Invariant: without a planted bug, every message passes through unchanged.
+//! Invariant: without a planted bug, every message passes through unchanged, except that a pod of 0.4.0 neither
+//! sends nor reads those of a recount.
 
 mod steps;
 
@@ -24,6 +25,8 @@ pub(in crate::fleet) struct Boundary {
     /// The same inflated totals for transfers of a per-caller limit's quota, by receiver, sender, window and caller.
     caller_added: BTreeMap<(usize, ReplicaId, WindowId, CallerId), u64>,
     numbers: u64,
+    /// Whether the datagram that is being handled has a reply to a poll, so that transfers are its result.
+    has_reply: bool,
     usage: UsageBugs,
 }
 
@@ -34,6 +37,7 @@ impl Boundary {
             added: BTreeMap::new(),
             caller_added: BTreeMap::new(),
             numbers: 1 << 40,
+            has_reply: false,
             usage: UsageBugs::default(),
         }
     }

@@ -4,7 +4,7 @@ use quotum::ledger::{CallerOp, Message, ReplicaId, Row, Transmit};
 
 use super::corrupt_outgoing;
 use crate::canary::Canary;
-use crate::fleet::events::{silence_bugs, slot_bugs};
+use crate::fleet::events::{recount_bugs, silence_bugs, slot_bugs};
 use crate::fleet::world::World;
 
 impl World {
@@ -17,11 +17,16 @@ impl World {
         if transmits.iter().any(|transmit| confirms_handoff(&transmit.message)) {
             self.reach("handoff of callers");
         }
+        if self.runs_old_release(replica) {
+            transmits.retain(|transmit| transmit.message.to_recount().is_none());
+        }
         let Some(canary) = self.boundary.canary else { return transmits };
         let me = self.replicas[replica].id;
         if canary == Canary::AnswersLost && self.replicas[replica].slot == 0 {
             transmits.retain(|transmit| !matches!(transmit.message, Message::Roster(_)));
         }
+        let is_result = std::mem::take(&mut self.boundary.has_reply) && canary == Canary::ResultNotDebited;
+        let canary = if is_result { Canary::TransferWithoutDebit } else { canary };
         transmits.iter_mut().for_each(|transmit| corrupt_outgoing(canary, me, &mut transmit.message));
         transmits
     }
@@ -33,9 +38,13 @@ impl World {
         from: ReplicaId,
         mut messages: Vec<Message>,
     ) -> Vec<Message> {
+        if self.runs_old_release(replica) && messages.extract_if(.., |it| it.to_recount().is_some()).count() > 0 {
+            self.reach("a pod of 0.4.0 ignored a recount");
+        }
         let Some(canary) = self.boundary.canary else { return messages };
         let me = self.replicas[replica].id;
         let local = self.replicas[replica].local_ms(self.at, self.plan.phase);
+        self.boundary.has_reply = messages.iter().any(recount_bugs::is_reply);
         if canary == Canary::DeadSpendLost {
             let dead: Vec<ReplicaId> =
                 self.replicas.iter().filter(|other| !other.is_alive()).map(|other| other.id).collect();
@@ -66,6 +75,7 @@ impl World {
                 }
                 _ => {
                     let is_leaving = self.by_id.get(&from).is_some_and(|it| self.replicas[*it].leaving.is_some());
+                    recount_bugs::corrupt(canary, message);
                     silence_bugs::corrupt(canary, message);
                     slot_bugs::corrupt(canary, is_leaving, message);
                     self.boundary.usage.corrupt(canary, (from, me), message);
