@@ -224,7 +224,9 @@ fn write_problems(status: &PodStatus, lines: &mut String) -> Result {
         writeln!(lines, "site problem: {}.\n  To fix: {}", problem.why, problem.resolve)?;
     }
     for block in status.blocked.iter().filter(|it| !status.reclaimed.contains(&it.who)) {
-        writeln!(lines, "blocked {}: {}; {}", block.who, block.why, block.resolve)?;
+        // A command ends its line, so that it can be copied.
+        let (advice, command) = block.resolve.split_at(block.resolve.find(" run: ").unwrap_or(block.resolve.len()));
+        writeln!(lines, "blocked {}: {}; {advice}{}", block.who, block.why, command.replacen(". If ", "\n    If ", 1))?;
     }
     if status.needs_third_pod {
         writeln!(

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::{Blocked, Ledger, Note};
 use crate::membership::closed::Closed;
-use crate::membership::unusable::{Cause, Kind, Unusable};
+use crate::membership::unusable::{Kind, Reason, Unusable};
 use crate::quota::{Quota, Timestamp};
 
 /// The time between checks. They repeat because limits can be added at any time.
@@ -21,7 +21,7 @@ struct Finding {
     /// The checks in a row that have found it, and those of them since its cause changed.
     checks: u32,
     checks_of_cause: u32,
-    logged: Option<Cause>,
+    logged: Option<Reason>,
 }
 
 #[derive(Debug, Default)]

@@ -15,7 +15,7 @@ pub(crate) struct Unusable {
     pub(crate) amount: u64,
     /// The end of the window.
     pub(crate) until: Timestamp,
-    pub(crate) cause: Cause,
+    pub(crate) cause: Reason,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -28,7 +28,7 @@ pub(crate) enum Kind {
 
 /// Why a window is not recounted. The strings are the names or addresses of pods.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Cause {
+pub(crate) enum Reason {
     Keep,
     Unreachable { pod: String, is_recounted: bool },
     EarlierRelease(String),
@@ -61,7 +61,7 @@ impl Unusable {
     }
 }
 
-impl Cause {
+impl Reason {
     fn describe(&self, kind: Kind) -> (String, String) {
         let (why, resolve) = match self {
             Self::Keep if kind == Kind::Pending => {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use crate::membership::Fleet;
 use crate::membership::roster::LostPods;
-use crate::membership::unusable::{Cause, Kind, Unusable};
+use crate::membership::unusable::{Kind, Reason, Unusable};
 use crate::message::ReplicaId;
 use crate::protocols::deployments::Deployments;
 use crate::protocols::deployments::recount::is_recounted;
@@ -34,7 +34,7 @@ impl Deployments {
             let pending = if quota == state.key.quota { 0 } else { state.key.quota.amount() };
             for (kind, amount) in [(Kind::Missing, missing), (Kind::Pending, pending)].into_iter().filter(|it| it.1 > 0)
             {
-                let cause = if has_rights { self.why_not_recounted(fleet, window, kind, now) } else { Cause::SumMode };
+                let cause = if has_rights { self.why_not_recounted(fleet, window, kind, now) } else { Reason::SumMode };
                 let limit = self.limits[state.limit].name.clone();
                 found.push(Unusable { limit, quota, kind, amount, until: window.end(), cause });
             }
@@ -69,7 +69,7 @@ impl Deployments {
         (i128::from(released) - known - untaken.ceil() as i128).clamp(0, released.into()) as u64
     }
 
-    fn why_not_recounted(&self, fleet: &Fleet, window: Window, kind: Kind, now: Timestamp) -> Cause {
+    fn why_not_recounted(&self, fleet: &Fleet, window: Window, kind: Kind, now: Timestamp) -> Reason {
         let roster = &fleet.roster;
         let name =
             |id| roster.everybody().find(|it| it.0 == id).map_or_else(|| id.to_string(), |it| it.1.node.to_string());
@@ -78,15 +78,15 @@ impl Deployments {
         let silent = peer(&|id| !fleet.is_reachable(id, now)).or_else(|| Some(roster.unresolved().next()?.to_string()));
         if roster.lost_pods() == LostPods::Keep {
             let silent = silent.filter(|_| kind == Kind::Missing);
-            silent.map_or(Cause::Keep, |pod| Cause::Unreachable { pod, is_recounted: false })
+            silent.map_or(Reason::Keep, |pod| Reason::Unreachable { pod, is_recounted: false })
         } else if let Some(pod) = peer(&|id| fleet.is_reachable(id, now) && !self.recount.peers.contains_key(&id)) {
-            Cause::EarlierRelease(pod)
+            Reason::EarlierRelease(pod)
         } else if window.start() < self.recount.history.coverage.since {
-            Cause::UnknownUsage
+            Reason::UnknownUsage
         } else if let Some(pod) = silent {
-            Cause::Unreachable { pod, is_recounted: true }
+            Reason::Unreachable { pod, is_recounted: true }
         } else {
-            fleet.running_non_member().map(name).map_or(Cause::Disagreement, Cause::StillRunning)
+            fleet.running_non_member().map(name).map_or(Reason::Disagreement, Reason::StillRunning)
         }
     }
 }
