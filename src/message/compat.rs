@@ -105,3 +105,14 @@ pub(crate) fn decode_report(totals: &CallerUpdate) -> Option<(Kind, Usage)> {
     let kind = kinds.find(|kind| FIRST_KIND + *kind as u64 == callers)?;
     Some((kind, Usage { used: totals.given, left: totals.had, in_flight: totals.owed }))
 }
+
+/// The bit of a class's demand that shows a queue. Releases up to 0.4.0 take it for unlimited demand.
+const HAS_QUEUE: u64 = 1 << 48;
+
+pub(crate) fn encode_demand(asked: u64, has_queue: bool) -> u64 {
+    asked.min(HAS_QUEUE - 1) | if has_queue { HAS_QUEUE } else { 0 }
+}
+
+pub(crate) const fn decode_demand(encoded: u64) -> (u64, bool) {
+    (encoded & !HAS_QUEUE, encoded & HAS_QUEUE != 0)
+}

@@ -4,7 +4,7 @@
 //! them. A limit without classes has one wallet per window, and this module does nothing for it.
 
 use crate::membership::Fleet;
-use crate::message::{ClassShare, Message, ReplicaId, Shares, Target};
+use crate::message::{ClassShare, Message, ReplicaId, Shares, Target, compat};
 use crate::protocols::deployments::Deployments;
 use crate::protocols::deployments::limits::KeyState;
 use crate::protocols::deployments::peers::index::ReplicaIndex;
@@ -139,6 +139,12 @@ impl Deployments {
         }
         let open = self.limits.keys[key].open.values().filter(|account| account.window.end() > now);
         let numbers: Vec<u64> = open.map(|account| account.window.number()).collect();
+        let state = &self.limits.keys[key];
+        let queued = state.ring.classes().map(|class| match self.has_long_queue(state.limit, class, now) {
+            true => self.queues.expected_usage(state.limit, class).amount(state.key.quota.unit()),
+            false => 0,
+        });
+        let queued: Vec<u64> = queued.collect();
         for number in numbers {
             self.init_class_shares(fleet, key, number);
             let state = &mut self.limits.keys[key];
@@ -147,6 +153,7 @@ impl Deployments {
             let Some(class_shares) = state.class_windows.as_mut().and_then(|shared| shared.shares_mut(number)) else {
                 continue;
             };
+            class_shares.set_queued(&queued);
             class_shares.age(&used, now);
             let neediest = class_shares.neediest(&used, now);
             let kept: Vec<(ClassNo, u64)> =
@@ -214,9 +221,10 @@ impl Deployments {
         let Some(class_shares) = self.limits.keys[key].class_shares_mut(window.number()) else { return };
         let mut report = PeerReport { version: shares.version, at: now, ..PeerReport::default() };
         for (class, share) in known {
+            let (asked, has_queue) = compat::decode_demand(share.asked);
             // Clamp the peer's values to the largest possible quota, so that sums over all peers cannot overflow.
-            let [used, asked, can] = [share.used, share.asked, share.can].map(|report| report.min(Quota::MAX_AMOUNT));
-            report.uses.insert(class, ClassUsage { used, asked, can, is_short: share.is_short });
+            let [used, asked, can] = [share.used, asked, share.can].map(|report| report.min(Quota::MAX_AMOUNT));
+            report.uses.insert(class, ClassUsage { used, asked, can, is_short: share.is_short, has_queue });
             if shares.share.is_some() {
                 let max = Quota::MAX_AMOUNT as i64;
                 report.handed.taken.insert(class, share.taken.clamp(-max, max));
@@ -259,7 +267,8 @@ impl Deployments {
         let shares = reported.filter_map(|(index, own)| {
             let class = ClassNo(index as u8);
             let taken = handed.as_ref().and_then(|handed| handed.taken.get(&class)).copied().unwrap_or(0);
-            let ClassUsage { used, asked, can, is_short } = *own;
+            let ClassUsage { used, asked, can, is_short, has_queue } = *own;
+            let asked = compat::encode_demand(asked, has_queue);
             Some(ClassShare { class: classes.id_of(class)?, used, asked, can, is_short, taken })
         });
         let shares = Shares {

@@ -5,6 +5,7 @@
 //! exceed the limit. Each class's local usage is passed to every call as `used`, because requests change it without a
 //! lock.
 
+mod backlog;
 mod floors;
 
 use std::collections::BTreeMap;
@@ -98,6 +99,10 @@ struct ClassState {
     moved: i64,
     /// The total amount, such as tokens, claimed by this class's requests that this replica rejected.
     rejected: u64,
+    /// The expected usage of the class's requests that are queued here and may wait for a later window.
+    queued: u64,
+    /// The number of peers that have such requests.
+    queues_at_peers: u32,
     /// The class's usage on this replica when it was last checked. An increase shows that the class has had a request
     /// since, and so is not idle.
     seen: i64,
@@ -122,11 +127,12 @@ pub(crate) struct ClassUsage {
     /// The class's usage on the reporting replica in the current window. If the window's quota is released in steps
     /// over time, this covers only the current step.
     pub(crate) used: u64,
-    /// The class's demand on the reporting replica: the amount it used plus the amount that was rejected.
+    /// The class's demand on the reporting replica: what it used, had rejected and has queued.
     pub(crate) asked: u64,
     /// How much quota the class can currently spend on the reporting replica.
     pub(crate) can: u64,
     pub(crate) is_short: bool,
+    pub(crate) has_queue: bool,
 }
 
 /// The bookkeeping for caller classes that accompanies a quota transfer. A leaving replica passes on some of the amount
@@ -224,6 +230,8 @@ impl ClassShares {
             stake.moved += of(&handed) - of(&before.handed);
             stake.used_by_peers = stake.used_by_peers.saturating_sub(then.used).saturating_add(now.used);
             stake.asked_of_peers = stake.asked_of_peers.saturating_sub(then.asked).saturating_add(now.asked);
+            stake.queues_at_peers =
+                (stake.queues_at_peers + u32::from(now.has_queue)).saturating_sub(then.has_queue.into());
             stake.short_at_peers = if now.is_short { Some(known.at) } else { stake.short_at_peers };
         }
     }
@@ -250,6 +258,7 @@ impl ClassShares {
         let split = self.split_by_weight(weights);
         let length_ms = self.release_step.length().as_millis().max(1);
         let passed = (now.since(self.release_step.start()).as_millis() * u128::from(ONE_MILLION) / length_ms) as u64;
+        let backlogged = self.backlogged(used);
         for index in 0..self.classes.len() {
             // Each class has two entries: one for its heaviest callers (heavy hitters) and one for its other callers.
             // The heavy entry is sized from the usage and demand of the whole class. The other entry is sized from its
@@ -258,8 +267,11 @@ impl ClassShares {
             let used_by_all: u128 = all.clone().map(|index| u128::from(self.used(number(index), used))).sum();
             let is_idle = passed >= LENDS_ALL_FROM && all.clone().all(|index| self.asked(number(index), used) == 0);
             let passed = if is_idle { ONE_MILLION } else { passed };
-            let asked = all.map(|index| self.classes[index].term.asked).sum();
-            let part = self.part_for(asked, index, split);
+            let asked = all.clone().map(|index| self.classes[index].term.asked).sum();
+            let is_active = asked > 0 || all.clone().any(|index| self.asked(number(index), used) > 0);
+            // A queue takes all that is not held back, and demand is too low a measure of what requests reserve.
+            let holds_weight = is_active && backlogged.iter().any(|other| other.index() != number(index).index());
+            let part = self.part_for(if holds_weight { self.amount } else { asked }, index, split);
             let stake = &mut self.classes[index];
             stake.part = part;
             let whole = u128::from(stake.part) * u128::from(self.amount) / u128::from(ONE_MILLION);
@@ -361,7 +373,8 @@ impl ClassShares {
     pub(crate) fn own_use(&self, class: ClassNo, can: u64, used: &[i64], now: Timestamp) -> ClassUsage {
         let stake = self.classes.get(usize::from(class.0)).copied().unwrap_or_default();
         let used = used_here(&stake, class, used);
-        ClassUsage { used, asked: used.saturating_add(stake.rejected), can, is_short: is_recent(stake.short_at, now) }
+        let asked = used.saturating_add(stake.rejected).saturating_add(stake.queued);
+        ClassUsage { used, asked, can, is_short: is_recent(stake.short_at, now), has_queue: stake.queued > 0 }
     }
 
     /// Returns the known fleet-wide demand of a class.
