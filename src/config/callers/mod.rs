@@ -85,6 +85,7 @@ struct RawRule {
     only: Option<Spanned<Tree>>,
     limits: Option<Spanned<Vec<Spanned<Limit>>>>,
     max_parallel_requests: Option<Spanned<Tree>>,
+    wait: Text,
     mode: Text,
     #[serde(deserialize_with = "even_if_null")]
     models: Option<Spanned<Tree>>,
@@ -111,6 +112,7 @@ struct RawKey {
     labels: BTreeMap<String, String>,
     limits: Option<Spanned<Vec<Spanned<Limit>>>>,
     max_parallel_requests: Option<Spanned<Tree>>,
+    wait: Option<Box<Spanned<String>>>,
     mode: Text,
     gateway: BTreeMap<String, Spanned<String>>,
 }
@@ -169,6 +171,7 @@ fn callers(check: &mut Check<'_>, written: RawCallers, source: &str) -> Callers 
         let budgets = limits::budgets(check, template.value.limits.as_ref(), &field);
         let slots = template.value.max_parallel_requests.as_ref();
         let max_parallel_requests = limits::slots(check, slots, &field);
+        let wait = limits::slot_wait(check, template.value.wait, slots.is_some(), &field);
         let limits = template.value.limits.as_ref();
         let observed = dry_run::observed(check, &template.value.mode, (limits, slots.is_some()), &field);
         let is_blocked = template.value.blocked;
@@ -238,6 +241,7 @@ fn callers(check: &mut Check<'_>, written: RawCallers, source: &str) -> Callers 
             quotas,
             budgets,
             max_parallel_requests,
+            wait,
             observed,
             models: models.map(Arc::new),
             is_blocked,
@@ -317,6 +321,7 @@ fn parse_key(
     let budgets = limits::budgets(check, written.limits.as_ref(), field);
     let quotas = if written.limits.is_some() { quotas(check, written.limits, at, field) } else { Vec::new() };
     let max_parallel_requests = limits::slots(check, written.max_parallel_requests.as_ref(), field);
+    let wait = limits::slot_wait(check, written.wait.map(|it| *it), written.max_parallel_requests.is_some(), field);
     let mut reject = |at, name: &str, message: &str| check.problem(at, format!("{field}.{name}"), message);
     let name = written.name.and_then(|name| {
         check_key_name(&name.value).map_err(|why| reject(name.referenced, "name", why)).ok()?;
@@ -337,6 +342,7 @@ fn parse_key(
             quotas,
             budgets,
             max_parallel_requests,
+            wait,
             observed,
             headers,
         },

@@ -113,6 +113,8 @@ pub struct CallerAdmission<'a> {
     state: Mutex<State>,
     /// How long the request has waited for its caller's refunds before it tried any deployment.
     pub(super) waited: Duration,
+    /// How long it has queued for its caller's slots. That does not count against any deployment's `wait`.
+    pub(crate) waited_for_slots: Duration,
     /// The observed limits that would have rejected the request. `None` is a limit on requests in flight.
     pub exceeded: Vec<(Owner, Option<crate::Quota>)>,
 }
@@ -156,7 +158,15 @@ impl<'a> CallerAdmission<'a> {
         metrics: &'a dyn Metrics,
     ) -> Self {
         let state = Mutex::new(State { reservations, ..State::default() });
-        Self { payers, demand, metrics, state, waited: Duration::ZERO, exceeded: Vec::new() }
+        Self {
+            payers,
+            demand,
+            metrics,
+            state,
+            waited: Duration::ZERO,
+            waited_for_slots: Duration::ZERO,
+            exceeded: Vec::new(),
+        }
     }
 
     /// Acquires the caller's slots for a new request that these `deployments` may serve, and then does
@@ -177,7 +187,7 @@ impl<'a> CallerAdmission<'a> {
         let (mut rejected, claim) = rejection.finish(self.metrics);
         Box::pin(rejected.denied.refresh(&self.payers.callers(), FLEET_USAGE_TIMEOUT)).await;
         let mut refusal = refusal::denied_caller(&rejected, model, claim, family);
-        refusal::set_wait(&mut refusal.headers, self.waited);
+        refusal::set_wait(&mut refusal.headers, self.waited + self.waited_for_slots);
         Err(refusal)
     }
 
@@ -192,9 +202,14 @@ impl<'a> CallerAdmission<'a> {
                 self.state().slots.push(kept.swap_remove(index));
                 continue;
             }
-            let slot = Box::pin(slots.acquire()).await.map_err(|denied| {
+            let began = (!slots.wait().is_zero()).then(Instant::now);
+            let decision = Box::pin(slots.acquire()).await;
+            self.waited_for_slots += began.map_or(Duration::ZERO, |it| it.elapsed());
+            let slot = decision.map_err(|denied| {
                 self.metrics.refused_to(&caller.each, &caller.who);
-                refusal::no_caller_slot(&denied, model, &caller.each)
+                let mut refusal = refusal::no_caller_slot(&denied, model, &caller.each);
+                refusal::set_wait(&mut refusal.headers, self.waited_for_slots);
+                refusal
             })?;
             if slot.is_over_limit() {
                 self.would_refuse(caller, None);

@@ -55,8 +55,18 @@ impl Limiter {
     /// # Errors
     /// Returns an error if `limit` is 0 or above [`MAX_PARALLEL_REQUESTS`](crate::MAX_PARALLEL_REQUESTS).
     pub fn caller_slots(&self, name: &str, limit: u32) -> Result<CallerSlots, SlotsError> {
+        self.caller_slots_with_wait(name, limit, Duration::ZERO)
+    }
+
+    /// Like [`Limiter::caller_slots`], for requests that queue for up to `wait`.
+    pub(crate) fn caller_slots_with_wait(
+        &self,
+        name: &str,
+        limit: u32,
+        wait: Duration,
+    ) -> Result<CallerSlots, SlotsError> {
         SlotsError::check(limit)?;
-        let definition = Arc::new(CallerSlotLimit { inner: Arc::clone(&self.inner), name: name.into(), limit });
+        let definition = Arc::new(CallerSlotLimit { inner: Arc::clone(&self.inner), name: name.into(), limit, wait });
         self.inner.with_core(|core, now| {
             core.ledger.use_slots(now);
             core.define_caller_slots(&definition);
@@ -114,11 +124,14 @@ impl Slots {
     /// # Cancel safety
     /// Dropping the future removes the request from the queue.
     pub fn acquire(&self) -> AcquireSlot {
-        let wait = match &self.0 {
+        AcquireSlot::new(self.0.clone(), self.wait())
+    }
+
+    pub(crate) fn wait(&self) -> Duration {
+        match &self.0 {
             Source::Deployment(handle) => handle.policy().wait,
-            Source::Caller { .. } => Duration::ZERO,
-        };
-        AcquireSlot::new(self.0.clone(), wait)
+            Source::Caller { of, .. } => of.wait,
+        }
     }
 
     /// Acquires a slot without waiting.

@@ -174,7 +174,7 @@ impl Proxy {
             }
             let caller_slots = held.finish().await;
             let mut response = self.respond(attempt, dialect, call, &route.to, (&payers, caller_slots));
-            refusal::set_wait(response.headers_mut(), failover.waited());
+            refusal::set_wait(response.headers_mut(), failover.waited() + held.waited_for_slots);
             return Ok(ControlFlow::Break(response));
         }
         if version.is_outdated() {

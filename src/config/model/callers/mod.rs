@@ -10,6 +10,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use jiff::Timestamp;
@@ -94,7 +95,8 @@ impl Callers {
     pub(crate) fn describe_slots(&self) -> Vec<String> {
         let line = |rule: &PerCallerRule| {
             let limit = rule.max_parallel_requests.filter(|_| rule.observed.iter().all(|it| !it.slots))?;
-            Some(rule.describe(&describe_slots(limit)))
+            let wait = if rule.wait.is_zero() { String::new() } else { format!(", queued for up to {:?}", rule.wait) };
+            Some(rule.describe(&(describe_slots(limit) + &wait)))
         };
         let keys = self.keys.values().filter(|key| key.max_parallel_requests.is_some()).count();
         let keys = (keys > 0).then(|| format!("  keys with their own max_parallel_requests: {keys}"));
@@ -362,6 +364,8 @@ pub struct PerCallerRule {
     /// The limits in dollars.
     pub budgets: Vec<Budget>,
     pub max_parallel_requests: Option<u32>,
+    /// How long a request may queue for one of those slots.
+    pub wait: Duration,
     pub observed: Option<Box<Observed>>,
     pub models: Option<Arc<AllowedModels>>,
     pub is_blocked: Option<bool>,
@@ -425,6 +429,8 @@ pub struct KeyEntry {
     pub budgets: Vec<Budget>,
     /// Replaces the `max_parallel_requests` of the `each: key` rule.
     pub max_parallel_requests: Option<u32>,
+    /// How long a request may queue for one of those slots.
+    pub wait: Duration,
     pub observed: Option<Box<Observed>>,
     /// For a gateway's key: the request header that supplies the value of each label.
     pub headers: BTreeMap<String, HeaderName>,

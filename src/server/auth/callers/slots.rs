@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::http::HeaderMap;
 
@@ -25,19 +26,19 @@ impl SlotRules {
         for rule in &read.rules {
             // Rules with the same labels share a name, so a caller that moves between them keeps its slots.
             if let Some(limit) = rule.max_parallel_requests {
-                let slots = define(limiter, &rule.labels.join(" x "), (limit, is_observed(&rule.observed)))?;
+                let slots = define(limiter, &rule.labels.join(" x "), (limit, rule.wait, is_observed(&rule.observed)))?;
                 Template::of(&mut templates, &rule.labels).add(&rule.only, slots);
                 enforced_kinds.extend((!is_observed(&rule.observed)).then(|| rule.labels.join(" x ")));
             }
         }
         // A key's own value works like a rule with `only`, and replaces one that lists the key.
-        let mut keys: BTreeMap<(u32, bool), Vec<callers::LabelValues>> = BTreeMap::new();
+        let mut keys: BTreeMap<(u32, Duration, bool), Vec<callers::LabelValues>> = BTreeMap::new();
         for (hash, key) in &read.keys {
             if let Some(limit) = key.max_parallel_requests {
-                keys.entry((limit, is_observed(&key.observed))).or_default().push(vec![hash.to_vec()]);
+                keys.entry((limit, key.wait, is_observed(&key.observed))).or_default().push(vec![hash.to_vec()]);
             }
         }
-        enforced_kinds.extend(keys.keys().any(|(_, is_observed)| !is_observed).then(|| KEY.to_owned()));
+        enforced_kinds.extend(keys.keys().any(|(.., is_observed)| !is_observed).then(|| KEY.to_owned()));
         for (limit, only) in keys {
             Template::of(&mut templates, &[KEY.to_owned()]).add(&only, define(limiter, KEY, limit)?);
         }
@@ -63,6 +64,11 @@ impl SlotRules {
             let (each, who) = (labels.join(" x ").into(), display_name(labels, &values, key).into());
             found.push((slots.caller(&values), CallerLabels { each, who }));
         }
+        if found.iter().any(|(slots, _)| !slots.wait().is_zero()) {
+            // A request queues for its smallest limit before it takes slots that more callers share. All requests use
+            // this order, so no two wait for each other.
+            found.sort_by_key(|(slots, _)| slots.limit());
+        }
         found
     }
 }
@@ -71,7 +77,11 @@ fn is_observed(observed: &Option<Box<Observed>>) -> bool {
     observed.as_ref().is_some_and(|observed| observed.slots)
 }
 
-fn define(limiter: &Limiter, name: &str, (limit, is_observed): (u32, bool)) -> Result<Arc<CallerSlots>, SlotsError> {
-    let slots = limiter.caller_slots(name, limit)?;
+fn define(
+    limiter: &Limiter,
+    name: &str,
+    (limit, wait, is_observed): (u32, Duration, bool),
+) -> Result<Arc<CallerSlots>, SlotsError> {
+    let slots = limiter.caller_slots_with_wait(name, limit, wait)?;
     Ok(Arc::new(if is_observed { slots.observe() } else { slots }))
 }
