@@ -28,6 +28,7 @@ mod rejected_reloads;
 mod rule_files;
 mod server;
 mod slot_monitoring;
+mod slot_queue;
 mod slot_settings;
 mod slots;
 mod usage_log;
