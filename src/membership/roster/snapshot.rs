@@ -14,7 +14,7 @@ use super::handoff::{Assignment, HOLDERS, Leaving, Shared, rendezvous_score, sha
 use super::watch::{Periods, Watch};
 use super::{Roster, hash_of};
 use crate::message::{Counted, ReplicaId, Seat};
-use crate::quota::{CallerId, Timestamp};
+use crate::quota::{CallerId, Timestamp, mix};
 
 /// A snapshot of the fleet's members and their reachability, used to divide per-caller limits.
 #[derive(Clone, Debug)]
@@ -157,7 +157,7 @@ impl Snapshot {
 
     /// Returns the number of reachable replicas, including this one.
     pub(crate) fn size(&self) -> u64 {
-        1 + self.peers.iter().filter(|peer| peer.contact == Some(peer.id)).count() as u64
+        1 + self.reachable_peers().count() as u64
     }
 
     /// Returns the other reachable replicas with a share of a caller's limit, as `(replica, contact, share)`. The
@@ -207,6 +207,17 @@ impl Snapshot {
         others.sort_unstable();
         let holders = others.into_iter().take(HOLDERS as usize).map(|(.., contact)| contact);
         holders.filter(|id| *id != self.me).collect()
+    }
+
+    /// Returns a digest of the departures that may have moved a caller's quota: those of the window's members, and of
+    /// the peers for which `has_traded` holds. It changes again with each handoff, and is 0 without departures.
+    pub(crate) fn departures(&self, start: Timestamp, has_traded: impl Fn(ReplicaId) -> bool) -> u16 {
+        let gone = self.peers.iter().filter(|it| it.gone != Timestamp::NEVER && (start < it.gone || has_traded(it.id)));
+        gone.fold(0, |digest, it| digest ^ mix(it.hash ^ it.contact.map_or(0, |id| id.bits() as u64)) as u16)
+    }
+
+    pub(crate) fn reachable_peers(&self) -> impl Iterator<Item = ReplicaId> {
+        self.peers.iter().filter(|peer| peer.contact == Some(peer.id)).map(|peer| peer.id)
     }
 
     /// Returns whether a peer is reachable.

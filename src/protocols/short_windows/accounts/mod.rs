@@ -571,6 +571,16 @@ fn request_rights(
             }
         }
     }
+    // A replica that leaves does not pass on whom it has lent quota to. So ask every peer once before rejecting.
+    if !account.others.iter().any(|other| other.may_hold_rights && fleet.is_reachable(other.id)) {
+        let departures = fleet.departures(name.start, |id| account.others.iter().any(|other| other.id == id));
+        if std::mem::replace(&mut account.departures, departures) != departures {
+            for peer in fleet.reachable_peers() {
+                let index = account.index_of(peer);
+                account.others[index].may_hold_rights = true;
+            }
+        }
+    }
     // First recall only from peers that still have their untouched initial share. Quota that peers requested is mostly
     // spent, and recalling it too would take a third more messages.
     let shares_first =
