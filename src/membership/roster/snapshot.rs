@@ -181,18 +181,27 @@ impl Snapshot {
     }
 
     /// Returns the caller's primary, which is asked for its quota and collects its usage: the first reachable member of
-    /// the window in the caller's rendezvous order. A new or leaving replica picks itself only if none is reachable.
+    /// the window in the caller's rendezvous order.
     pub(crate) fn primary(&self, caller: CallerId, start: Timestamp) -> ReplicaId {
         // Skip replicas that have announced their departure. They still return the quota they hold, but requests for
         // more go to the peers that take over their shares.
-        let staying = self.counted(start).filter(|peer| peer.gone == Timestamp::NEVER || peer.contact != Some(peer.id));
+        let leaves = |id| self.peers.iter().any(|peer| peer.id == id && peer.gone != Timestamp::NEVER);
+        let staying =
+            self.counted(start).filter(|peer| peer.gone == Timestamp::NEVER || !peer.contact.is_some_and(leaves));
         let answering = staying.filter_map(|peer| Some((rendezvous_score(peer.hash, caller), peer.id, peer.contact?)));
         let me = (self.counted_from <= start && self.end == Timestamp::NEVER).then_some((
             rendezvous_score(self.hash, caller),
             self.me,
             self.me,
         ));
-        answering.chain(me).min().map_or(self.me, |(.., contact)| contact)
+        answering.chain(me).min().map_or_else(|| self.stand_in(), |(.., contact)| contact)
+    }
+
+    /// Returns the primary of a window whose members are all leaving: the newest replica that stays, because it is
+    /// their likely handoff target. Without one, it is this replica.
+    fn stand_in(&self) -> ReplicaId {
+        let staying = self.peers.iter().filter(|peer| peer.gone == Timestamp::NEVER).filter_map(|peer| peer.contact);
+        staying.chain((self.end == Timestamp::NEVER).then_some(self.me)).max().unwrap_or(self.me)
     }
 
     /// Returns the other replicas that may have a share of a caller's limit.
