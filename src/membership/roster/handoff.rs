@@ -42,15 +42,18 @@ pub(crate) struct Assignment {
 }
 
 impl Seat {
-    /// Returns the share of a caller's limit that the departed replica would have taken.
-    pub(crate) fn share(&self, limit: Shared) -> u64 {
+    /// Returns the share of a caller's limit that the departed replica would have taken. `has_left` tells which of
+    /// the members that it counted are known by now to take no share of the window.
+    pub(crate) fn share(&self, limit: Shared, has_left: impl Fn(ReplicaId) -> bool) -> u64 {
         let Shared { caller, start, .. } = limit;
         if start < self.first || start >= self.end {
             return 0;
         }
         let own_key = sort_key(self.replica, caller);
         let (mut others, mut rank) = (0, 0);
-        for other in self.others.iter().filter(|other| other.from <= start && start < other.until) {
+        for other in
+            self.others.iter().filter(|other| other.from <= start && start < other.until && !has_left(other.replica))
+        {
             others += 1;
             rank += u64::from(sort_key(other.replica, caller) < own_key);
         }

@@ -40,6 +40,7 @@ pub(crate) struct Snapshot {
     /// In windows that start before this time, some peer might not count this replica as a member. For those, it
     /// assumes that at least one more replica ranks ahead of it when it computes its share of a caller's limit.
     ranked_from: Timestamp,
+    /// Sorted by id.
     peers: Vec<Peer>,
     /// The longest network round trip to a reachable peer.
     pub(crate) round_trip: Duration,
@@ -124,7 +125,9 @@ impl Snapshot {
     /// selects the numbers to add up.
     pub(crate) fn share_of(&self, (from, set): (ReplicaId, u64), limit: Shared) -> u64 {
         let seats = self.seats_of(from).filter(|(number, _)| self.allocates && set & (1 << number) != 0);
-        seats.map(|(_, seat)| seat.share(limit)).sum()
+        let has_left =
+            |id| self.peers.binary_search_by_key(&id, |it| it.id).is_ok_and(|at| self.peers[at].gone <= limit.start);
+        seats.map(|(_, seat)| seat.share(limit, has_left)).sum()
     }
 
     /// Returns this replica's share of a caller's limit (docs/internals/algorithm.md section 14).
