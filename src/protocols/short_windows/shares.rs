@@ -23,6 +23,8 @@ pub(super) struct Shares {
     pub(super) handed: BTreeMap<Timestamp, Handed>,
     /// The windows that leaving replicas have handed to this one, with all their callers received.
     pub(super) received: Vec<Received>,
+    /// Until this time, inherited shares are about to arrive, so this replica does not say that nothing is left.
+    pub(super) expected_until: Timestamp,
 }
 
 /// The state of handing one window's callers to this replica's successor, kept for resending until it is acknowledged.
@@ -44,7 +46,7 @@ pub(super) struct Received {
 
 impl Shares {
     pub(super) const fn new(part: CallerId) -> Self {
-        Self { part, is_closed: false, handed: BTreeMap::new(), received: Vec::new() }
+        Self { part, is_closed: false, handed: BTreeMap::new(), received: Vec::new(), expected_until: Timestamp::ZERO }
     }
 
     /// Credits an account with the shares that it does not have yet.

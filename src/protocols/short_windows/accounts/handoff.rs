@@ -4,6 +4,8 @@
 //! therefore allocate the leaver's share to every caller that is not on the list (docs/internals/algorithm.md section
 //! 14).
 
+use std::time::Duration;
+
 use super::Accounts;
 use crate::membership::roster::{Leaving, Snapshot};
 use crate::message::ReplicaId;
@@ -12,6 +14,9 @@ use crate::protocols::short_windows::queue::INITIAL_BACKOFF;
 use crate::protocols::short_windows::shares::{Handed, Received};
 use crate::protocols::short_windows::table::AccountKey;
 use crate::quota::{EPSILON, Timestamp, WindowId};
+
+/// A snapshot can be too old to show a share assignment. By then, a summary that this delays has been sent again.
+const SUMMARY_REPEATED_WITHIN: Duration = Duration::from_millis(100);
 
 impl Accounts {
     /// Sends callers' remaining quota to the handoff target, and resends it with exponential backoff until it is
@@ -105,7 +110,11 @@ impl Accounts {
         fleet: &Snapshot,
     ) {
         let known = fleet.seats_of(from).fold(0, |set, (number, _)| set | (1 << number));
-        if self.shares.is_closed || seats & !known != 0 {
+        if self.shares.is_closed {
+            return;
+        }
+        if seats & !known != 0 {
+            self.shares.expected_until = self.now.plus(SUMMARY_REPEATED_WITHIN);
             return;
         }
         let arrived = self.accounts.callers(start, |account| account.is_handed_over(from)).len() as u64;

@@ -305,6 +305,9 @@ impl Accounts {
                     self.send(name, index, say, fleet);
                 }
             }
+            CallerOp::Recall if account.free() == 0 && now < self.shares.expected_until => {
+                (account.is_shared, account.is_collected) = (true, true);
+            }
             CallerOp::Recall => {
                 (account.is_shared, account.is_collected) = (true, true);
                 // The recall itself can bring more than the queue needs, for example by naming a raised limit.
@@ -495,7 +498,8 @@ impl Accounts {
             denied.is_some() && queue.requests.is_empty() && account.others.iter().all(|other| other.need == 0);
         let mut waits = false;
         if let Some((need, want)) = account.missing_rights(parked).filter(|_| !is_hopeless) {
-            waits = request_rights(account, name, (need, want), (again, now), fleet, &mut say);
+            waits = request_rights(account, name, (need, want), (again, now), fleet, &mut say)
+                || now < self.shares.expected_until;
             if !waits {
                 refused |= queue.reject(account, (1, RejectReason::Exhausted), decided, &mut say);
             }
