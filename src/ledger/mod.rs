@@ -294,7 +294,7 @@ impl Ledger {
     pub fn retire(&mut self, now: Timestamp) {
         let now = self.fleet.time.advance(now);
         if self.fleet.roster.peers().any(|(id, _)| self.fleet.is_reachable(id, now)) {
-            self.deployments.schedule_departure(&mut self.fleet, now);
+            self.begin_departure(now);
             self.fleet.announce(now);
             self.update_views(now);
         }
@@ -304,7 +304,7 @@ impl Ledger {
     /// quota to peers at every tick.
     pub fn leave(&mut self, now: Timestamp) {
         let now = self.fleet.time.advance(now);
-        self.deployments.schedule_departure(&mut self.fleet, now);
+        self.begin_departure(now);
         self.fleet.roster.leave();
         for limit in self.deployments.limits.numbers() {
             self.deployments.expire_all(&mut self.fleet, limit, now);

@@ -17,6 +17,12 @@ pub(crate) const STARTUP_WAIT: Duration = Duration::from_secs(10);
 /// Delay between two batches of callers that a leaving replica hands off to a peer.
 const HANDOFF_INTERVAL: Duration = Duration::from_millis(5);
 
+/// How long peers need to act on a departure, apart from the network's delay. They cache their snapshots for that long.
+const DEPARTURE_NOTICE: Duration = Duration::from_millis(100);
+
+/// How long a handoff to this replica is given to finish, before this replica begins its own.
+const HANDOFF_TIME: Duration = Duration::from_millis(400);
+
 /// Pending work on per-caller limits, which the limiter carries out.
 #[derive(Debug)]
 pub(crate) struct CallerWork {
@@ -81,6 +87,20 @@ impl Ledger {
         fleet
     }
 
+    /// Fixes this replica's departure. With per-caller limits, it tells all peers at once, including those that leave too,
+    /// and waits for their departures before it picks its handoff target. A target that has begun its own handoff takes none.
+    pub(super) fn begin_departure(&mut self, now: Timestamp) {
+        let is_new = self.fleet.roster.end().is_none();
+        self.deployments.schedule_departure(&mut self.fleet, now);
+        if is_new && self.mailbox.has_caller_limits() {
+            let members = self.fleet.roster.everybody().map(|(id, ..)| id);
+            for id in Vec::from_iter(members.filter(|id| self.fleet.is_reachable(*id, now))) {
+                self.fleet.send_roster(id, now);
+            }
+            self.mailbox.postpone_handoff(now.plus(DEPARTURE_NOTICE + self.fleet.slowest_link(now)));
+        }
+    }
+
     /// Advances the handoff of per-caller quota while this replica leaves. Sends the target peer what it needs to
     /// compute this replica's shares (the share assignments), and wakes the limiter to send the remaining quota. The
     /// target is the newest peer, which is the most likely to stay.
@@ -89,6 +109,9 @@ impl Ledger {
             return;
         }
         if self.mailbox.leaving().is_none() {
+            if self.mailbox.is_handoff_postponed(now) {
+                return;
+            }
             let peers = self.fleet.roster.peers().map(|(id, _)| id);
             let target = peers
                 .filter(|id| self.mailbox.is_supported_by(*id) == Some(true) && self.fleet.is_reachable(*id, now))
@@ -116,7 +139,8 @@ impl Ledger {
     /// peer, and announces that to the fleet.
     pub(crate) fn receive_assignment(&mut self, from: ReplicaId, seat: Arc<Seat>) {
         let me = self.fleet.roster.me();
-        if !self.fleet.roster.is_leaving() && self.mailbox.receive_seat(from, Arc::clone(&seat)) {
+        if self.mailbox.leaving().is_none() && self.mailbox.receive_seat(from, Arc::clone(&seat)) {
+            self.mailbox.postpone_handoff(self.fleet.time.now.plus(HANDOFF_TIME));
             self.mailbox.set_handoff_target(seat.replica, me);
             self.fleet.send(Target::Everyone, Message::Heir(vec![seat.replica]));
         }
@@ -164,7 +188,7 @@ impl Ledger {
     /// deadlines.
     pub(crate) fn take_work(&mut self, now: Timestamp) -> CallerWork {
         let is_due = self.mailbox.take_due(now);
-        let hands_off = is_due && self.fleet.roster.is_leaving() && !self.mailbox.has_handed_over();
+        let hands_off = is_due && self.mailbox.leaving().is_some() && !self.mailbox.has_handed_over();
         let prefetches = self.mailbox.take_tick() && self.fleet.attached && !self.fleet.roster.is_leaving();
         CallerWork { received: self.mailbox.take_received(), is_due, hands_off, prefetches }
     }

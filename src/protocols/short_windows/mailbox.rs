@@ -51,6 +51,8 @@ pub(crate) struct CallerMailbox {
     leaving: Option<Arc<Leaving>>,
     /// Whether the peer that takes over from this leaving replica has received all of its per-caller quota.
     has_handed_over: bool,
+    /// This replica begins no handoff before this time.
+    handoff_from: Timestamp,
 }
 
 impl CallerMailbox {
@@ -160,6 +162,14 @@ impl CallerMailbox {
     /// Returns what this leaving replica hands off and to which peer, once that has been decided.
     pub(crate) const fn leaving(&self) -> Option<&Arc<Leaving>> {
         self.leaving.as_ref()
+    }
+
+    pub(crate) fn postpone_handoff(&mut self, until: Timestamp) {
+        self.handoff_from = self.handoff_from.max(until);
+    }
+
+    pub(crate) fn is_handoff_postponed(&self, now: Timestamp) -> bool {
+        now < self.handoff_from
     }
 
     /// Records this leaving replica's plan for passing its per-caller quota to a peer. Only the first call has an
