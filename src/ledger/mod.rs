@@ -327,10 +327,20 @@ impl Ledger {
             return true;
         }
         self.deployments.has_handed_off(&self.fleet, now)
+            && !self.awaits_last_slice(now)
             && self.deployments.has_passed_on_history(&self.fleet, now)
             && self.mailbox.has_handed_over()
             && self.has_released_slots()
             && self.fleet.roster.all_acked(|id| self.fleet.is_reachable(id, now))
+    }
+
+    /// Returns whether peers may count this leaving replica in a slice that has not begun. Only it can take that share.
+    fn awaits_last_slice(&self, now: Timestamp) -> bool {
+        let limits = &self.deployments.limits;
+        let states = limits.active.iter().map(|key| &limits.keys[*key]).filter(|state| state.enforced);
+        let mut sliced =
+            states.filter(|it| matches!(it.key.quota.kind(), WindowKind::Sliding { .. } | WindowKind::Bucket { .. }));
+        self.fleet.roster.end().is_some_and(|end| sliced.any(|state| state.window_at(now).end() < end))
     }
 
     // Polls.
