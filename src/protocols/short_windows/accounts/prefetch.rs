@@ -4,7 +4,8 @@
 //! Invariant: a prefetch is an ordinary request for the caller's whole limit, sent once. If it is lost, the caller's
 //! first request fetches quota as usual.
 
-use super::{Accounts, request_rights};
+use super::Accounts;
+use super::request::request_rights;
 use crate::membership::roster::Snapshot;
 use crate::protocols::short_windows::account::Account;
 use crate::protocols::short_windows::table::AccountKey;

@@ -1,0 +1,63 @@
+//! Whom a replica asks for the quota that a caller's account lacks.
+
+use crate::membership::roster::Snapshot;
+use crate::message::caller_update::CallerOp;
+use crate::protocols::short_windows::account::Account;
+use crate::protocols::short_windows::table::AccountKey;
+use crate::quota::Timestamp;
+
+/// Requests the missing quota from the caller's primary or, on the primary, recalls spare quota from peers. Returns
+/// whether a reply is expected.
+pub(super) fn request_rights(
+    account: &mut Account,
+    name: AccountKey,
+    (need, want): (u64, u64),
+    (again, now): (bool, Timestamp),
+    fleet: &Snapshot,
+    say: &mut Vec<(usize, CallerOp)>,
+) -> bool {
+    let primary = fleet.primary(name.caller, name.start);
+    if primary != fleet.me() {
+        let index = account.index_of(primary);
+        if account.others[index].try_request(again, fleet.round_trip, now) {
+            say.push((index, CallerOp::Ask { need, want }));
+        }
+        return true;
+    }
+    fleet.holders(name.caller, name.start).into_iter().for_each(|holder| account.expect_share_at(holder));
+    // A replica that has left passed its quota to a successor, its handoff target. Recall it from there.
+    let left: Vec<usize> = (0..account.others.len()).filter(|index| account.others[*index].may_hold_rights).collect();
+    for index in left {
+        if let Some(target) = fleet.handoff_target_of(account.others[index].id) {
+            account.others[index].may_hold_rights = false;
+            if target != fleet.me() {
+                let index = account.index_of(target);
+                account.others[index].may_hold_rights = true;
+            }
+        }
+    }
+    // A replica that leaves does not pass on whom it has lent quota to. So ask every peer once before rejecting.
+    if !account.others.iter().any(|other| other.may_hold_rights && fleet.is_reachable(other.id)) {
+        let departures = fleet.departures(name.start, |id| account.others.iter().any(|other| other.id == id));
+        if std::mem::replace(&mut account.departures, departures) != departures {
+            for peer in fleet.reachable_peers() {
+                let index = account.index_of(peer);
+                account.others[index].may_hold_rights = true;
+            }
+        }
+    }
+    // First recall only from peers that still have their untouched initial share. Quota that peers requested is mostly
+    // spent, and recalling it too would take a third more messages.
+    let shares_first =
+        !again && account.others.iter().any(|other| other.has_its_share() && fleet.is_reachable(other.id));
+    let mut waits = false;
+    for (index, other) in account.others.iter_mut().enumerate() {
+        if other.may_hold_rights && fleet.is_reachable(other.id) && (other.has_its_share() || !shares_first) {
+            waits = true;
+            if other.try_request(again, fleet.round_trip, now) {
+                say.push((index, CallerOp::Recall));
+            }
+        }
+    }
+    waits
+}
