@@ -2,6 +2,7 @@
 
 use super::Burst;
 use crate::Micros;
+use crate::fault::Fault;
 use crate::fleet::queue::Event;
 use crate::fleet::world::World;
 use crate::workload::{End, Request};
@@ -82,7 +83,8 @@ impl World {
         if self.days.crashed > start {
             self.reach("the rest was used after a crash");
         }
-        if self.last_reconfigured > start {
+        let mut today = self.plan.faults.iter().filter(|it| Some(it.at) > start && it.at <= self.at);
+        if self.last_reconfigured > start || today.any(|it| matches!(it.fault, Fault::ChangeAtRestart { .. })) {
             self.reach("the rest was used after a change");
         }
     }
