@@ -105,11 +105,12 @@ fn write_status(status: &PodStatus, lines: &mut String) -> Result {
         writeln!(lines, "\nbudgets and long per-caller limits have been counted since {}", format_time(since))?;
     }
     for kind in &status.caller_slots {
-        let SlotUsage { limit, fleet_in_flight, refused_total, .. } = kind.usage;
+        let SlotUsage { limit, fleet_in_flight, fleet_waiting, refused_total, .. } = kind.usage;
         let [limit, all, refused] = [limit.into(), fleet_in_flight, refused_total].map(grouped);
         let mode = if kind.observed { ", dry run" } else { "" };
         writeln!(lines, "\nrequests in flight per {} (up to {limit} each{mode})", kind.each)?;
-        writeln!(lines, "  {all} in flight in total; {refused} rejected by this pod")?;
+        let queued = if fleet_waiting > 0 { format!(", {} queued", grouped(fleet_waiting)) } else { String::new() };
+        writeln!(lines, "  {all} in flight in total{queued}; {refused} rejected by this pod")?;
     }
     status.callers.iter().try_for_each(|kind| show_callers(kind, status.now_unix_ms, &only, lines))
 }

@@ -2,7 +2,9 @@
 //!
 //! Invariant: a queued request keeps its caller's slots, and holds none of its quota.
 
+use std::future::poll_fn;
 use std::mem::take;
+use std::pin::Pin;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -103,6 +105,39 @@ impl Payers {
     }
 }
 
+/// A request's wait for its caller's slots. It outlasts a reload, and does not count against any deployment's `wait`.
+#[derive(Debug, Default)]
+pub(crate) struct SlotWait {
+    place: Option<Box<crate::AcquireSlot>>,
+    since: Option<Instant>,
+    pub(crate) waited: Duration,
+}
+
+impl SlotWait {
+    /// Acquires a slot. If this is cancelled, the next call continues the wait.
+    async fn acquire(&mut self, slots: &Slots) -> Result<Slot, crate::SlotDenied> {
+        let left = slots.wait().saturating_sub(self.since.map_or(Duration::ZERO, |it| it.elapsed()));
+        let kept = self.place.take().filter(|place| slots.is_unchanged_for(place));
+        let place = self.place.insert(kept.unwrap_or_else(|| Box::new(slots.acquire().wait(left))));
+        let since = &mut self.since;
+        let decision = poll_fn(|cx| {
+            let decision = Pin::new(&mut **place).poll(cx);
+            if decision.is_pending() && !left.is_zero() {
+                since.get_or_insert_with(Instant::now);
+            }
+            decision
+        })
+        .await;
+        self.end();
+        decision
+    }
+
+    fn end(&mut self) {
+        self.place = None;
+        self.waited += self.since.take().map_or(Duration::ZERO, |it| it.elapsed());
+    }
+}
+
 /// The slots and reservations that a request holds in its caller's limits. Dropping it releases and refunds them.
 #[derive(Debug)]
 pub struct CallerAdmission<'a> {
@@ -113,8 +148,7 @@ pub struct CallerAdmission<'a> {
     state: Mutex<State>,
     /// How long the request has waited for its caller's refunds before it tried any deployment.
     pub(super) waited: Duration,
-    /// How long it has queued for its caller's slots. That does not count against any deployment's `wait`.
-    pub(crate) waited_for_slots: Duration,
+    pub(crate) slot_wait: SlotWait,
     /// The observed limits that would have rejected the request. `None` is a limit on requests in flight.
     pub exceeded: Vec<(Owner, Option<crate::Quota>)>,
 }
@@ -164,13 +198,12 @@ impl<'a> CallerAdmission<'a> {
             metrics,
             state,
             waited: Duration::ZERO,
-            waited_for_slots: Duration::ZERO,
+            slot_wait: SlotWait::default(),
             exceeded: Vec::new(),
         }
     }
 
-    /// Acquires the caller's slots for a new request that these `deployments` may serve, and then does
-    /// [`CallerAdmission::reserve`].
+    /// Does [`CallerAdmission::reserve`] for a new request that has its slots, and that these `deployments` may serve.
     ///
     /// # Errors
     /// The response of the limit that rejected the request.
@@ -181,13 +214,12 @@ impl<'a> CallerAdmission<'a> {
         deployments: impl Fn() -> I,
     ) -> Result<(), Refusal> {
         let model = &call.model;
-        self.acquire_slots(Vec::new(), model).await?;
         let Err(mut rejection) = self.reserve(|| MaxWaits::of(deployments())).await else { return Ok(()) };
         rejection.not_before(deployments().map(|it| it.full_for(call, prompts)).min().unwrap_or_default());
         let (mut rejected, claim) = rejection.finish(self.metrics);
         Box::pin(rejected.denied.refresh(&self.payers.callers(), FLEET_USAGE_TIMEOUT)).await;
         let mut refusal = refusal::denied_caller(&rejected, model, claim, family);
-        refusal::set_wait(&mut refusal.headers, self.waited + self.waited_for_slots);
+        refusal::set_wait(&mut refusal.headers, self.waited + self.slot_wait.waited);
         Err(refusal)
     }
 
@@ -202,13 +234,11 @@ impl<'a> CallerAdmission<'a> {
                 self.state().slots.push(kept.swap_remove(index));
                 continue;
             }
-            let began = (!slots.wait().is_zero()).then(Instant::now);
-            let decision = Box::pin(slots.acquire()).await;
-            self.waited_for_slots += began.map_or(Duration::ZERO, |it| it.elapsed());
+            let decision = self.slot_wait.acquire(slots).await;
             let slot = decision.map_err(|denied| {
                 self.metrics.refused_to(&caller.each, &caller.who);
                 let mut refusal = refusal::no_caller_slot(&denied, model, &caller.each);
-                refusal::set_wait(&mut refusal.headers, self.waited_for_slots);
+                refusal::set_wait(&mut refusal.headers, self.slot_wait.waited);
                 refusal
             })?;
             if slot.is_over_limit() {
@@ -216,6 +246,8 @@ impl<'a> CallerAdmission<'a> {
             }
             self.state().slots.push(slot);
         }
+        // A reload may have removed the limit that the request was queued for.
+        self.slot_wait.end();
         Ok(())
     }
 

@@ -150,6 +150,7 @@ impl Shared {
         (payers, callers): (&'a Payers, &'a mut CallerAdmission<'p>),
     ) -> Result<Admitted<'a>, Refusal> {
         let (selector::Request { call, prompts, .. }, family) = (request, self.dialect.family());
+        callers.acquire_slots(Vec::new(), &call.model).await?;
         callers.begin((call, prompts), family, || deployments.iter().map(|it| &it.0.limits)).await?;
         let callers = &*callers;
         let bill = Bill { payers: &payers.budgets, model: &call.model, path: self.dialect.path(), bulk: Bulk::none() };

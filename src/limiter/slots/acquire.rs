@@ -51,7 +51,7 @@ impl fmt::Debug for Slot {
 /// Panics if polled after it has completed.
 #[must_use = "futures do nothing unless polled"]
 pub struct AcquireSlot {
-    source: Source,
+    pub(super) source: Source,
     wait: Duration,
     is_tentative: bool,
     state: State,

@@ -164,6 +164,13 @@ impl Slots {
         self.0.key() == slot.0.key()
     }
 
+    /// Returns whether a request is for these slots, with the same settings.
+    #[cfg(feature = "tower")]
+    pub(crate) fn is_unchanged_for(&self, request: &AcquireSlot) -> bool {
+        let old = Self(request.source.clone());
+        (self.0.key(), self.0.limit(), self.wait()) == (old.0.key(), old.0.limit(), old.wait())
+    }
+
     /// Returns the number of slots. It is [`MAX_PARALLEL_REQUESTS`](crate::MAX_PARALLEL_REQUESTS) if the limit has been
     /// removed.
     pub fn limit(&self) -> u32 {

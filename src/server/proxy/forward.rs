@@ -85,9 +85,20 @@ impl Proxy {
         let (prompts, demand) = self.size((dialect, head), (call, prompt, to.bulk), &payers, backends).await;
         let prompts = &prompts;
         let mut held = CallerAdmission::of(&payers, demand, Vec::new(), &*self.telemetry);
-        let progress = if let Some(rerouted) = rerouted {
-            held.acquire_slots(rerouted.caller_slots, &call.model).await?;
-            rerouted.progress
+        let Rerouted { caller_slots, slot_wait, progress } = rerouted.map(|it| *it).unwrap_or_default();
+        held.slot_wait = slot_wait;
+        let has_slots = tokio::select! {
+            biased;
+            acquired = held.acquire_slots(caller_slots, &call.model) => acquired.map(|()| true)?,
+            () = version.outdated() => false,
+        };
+        if !has_slots {
+            let slot_wait = std::mem::take(&mut held.slot_wait);
+            let rerouted = Rerouted { caller_slots: held.take_slots(), slot_wait, progress };
+            return Ok(ControlFlow::Continue(Box::new(rerouted)));
+        }
+        let progress = if let Some(progress) = progress {
+            progress
         } else {
             // Check the caller's own limits first, because they are the most likely to reject.
             held.begin((call, prompts), family, || backends().map(|(_, backend)| &backend.limits)).await?;
@@ -98,6 +109,7 @@ impl Proxy {
                 held.exceeded.drain(..).map(|(owner, quota)| (owner, DryRun::of(quota))).collect()
             });
         }
+        let slot_wait = std::mem::take(&mut held.slot_wait);
         let class = identity.and_then(|identity| identity.class(headers));
         let gateway_headers = identity.is_some_and(|identity| identity.is_gateway()).then_some(headers);
         let (sender, has_fallbacks) = (self.sender(head, to.credential_for.is_some()), !overrides.fallbacks.is_empty());
@@ -122,7 +134,7 @@ impl Proxy {
             }
             let route = current.candidate;
             let without_options = strict_route.is_some_and(|strict| std::ptr::eq(strict, route));
-            let (model, retries, waited) = (failover.model(), overrides.retries, failover.waited());
+            let (model, retries, waited) = (failover.model(), overrides.retries, failover.waited() + slot_wait.waited);
             let held_stream = failover.has_another_attempt(route, retries, attempts).then_some(&**dialect);
             let outgoing = Outgoing {
                 held_stream,
@@ -168,21 +180,25 @@ impl Proxy {
             };
             if step == Step::FailOverOrReject
                 && failover.rejection().is_some_and(replaces_error)
-                && let Some(refusal) = failover.refusal(family)
+                && let Some(mut refusal) = failover.refusal(family)
             {
+                refusal::set_wait(&mut refusal.headers, failover.waited() + slot_wait.waited);
                 return Err(refusal);
             }
             let caller_slots = held.finish().await;
             let mut response = self.respond(attempt, dialect, call, &route.to, (&payers, caller_slots));
-            refusal::set_wait(response.headers_mut(), failover.waited() + held.waited_for_slots);
+            refusal::set_wait(response.headers_mut(), failover.waited() + slot_wait.waited);
             return Ok(ControlFlow::Break(response));
         }
         if version.is_outdated() {
-            let rerouted = Rerouted { caller_slots: held.take_slots(), progress: failover.into_progress() };
+            let rerouted =
+                Rerouted { caller_slots: held.take_slots(), slot_wait, progress: Some(failover.into_progress()) };
             return Ok(ControlFlow::Continue(Box::new(rerouted)));
         }
         self.check_access(head, &call.model).await?;
-        Err(failover.refusal(family).unwrap_or_else(|| unavailable_model(&call.model, routes, to.path)))
+        let mut refusal = failover.refusal(family).unwrap_or_else(|| unavailable_model(&call.model, routes, to.path));
+        refusal::set_wait(&mut refusal.headers, failover.waited() + slot_wait.waited);
+        Err(refusal)
     }
 
     /// Returns the caller's response for the last attempt.

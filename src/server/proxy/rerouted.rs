@@ -6,13 +6,16 @@ use axum::body::Body;
 use axum::http::Response;
 
 use crate::Slot;
+use crate::layer::admission::callers::SlotWait;
 use crate::server::routing::failover::Progress;
 
 /// The state of a request that is routed again, because the settings were reloaded before it was sent.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(in crate::server) struct Rerouted {
     pub(super) caller_slots: Vec<Slot>,
-    pub(super) progress: Progress,
+    pub(super) slot_wait: SlotWait,
+    /// `None` until the request has had its caller's slots.
+    pub(super) progress: Option<Progress>,
 }
 
 /// The response to a request, unless it must be routed again.

@@ -67,7 +67,8 @@ impl SlotRules {
         if found.iter().any(|(slots, _)| !slots.wait().is_zero()) {
             // A request queues for its smallest limit before it takes slots that more callers share. All requests use
             // this order, so no two wait for each other.
-            found.sort_by_key(|(slots, _)| slots.limit());
+            let is_shared = |each: &str| !each.split(" x ").any(|label| label == KEY || label == callers::USER);
+            found.sort_by_key(|(slots, caller)| (slots.limit(), is_shared(&caller.each)));
         }
         found
     }
