@@ -13,6 +13,7 @@ mod in_flight;
 mod jobs;
 mod kinds;
 mod kubernetes;
+mod life;
 mod lost_pods;
 mod pods;
 mod pools;
@@ -61,6 +62,7 @@ pub(crate) fn scenarios() -> impl Iterator<Item = &'static Scenario> {
         .chain(lost_pods::SCENARIOS)
         .chain(sites::SCENARIOS)
         .chain(days::SCENARIOS)
+        .chain(life::SCENARIOS)
         .chain(pods::SCENARIOS)
         .chain(http::SCENARIOS)
 }
@@ -412,6 +414,7 @@ fn base_plan(seed: u64, rng: &mut Rng, slots: usize, window_s: u64) -> Plan {
         together: None,
         jobs: None,
         days: None,
+        life: None,
         kubernetes: None,
         utilization: None,
         may_give_up: true,

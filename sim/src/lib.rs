@@ -31,6 +31,7 @@ mod fleet;
 mod in_flight;
 mod jobs;
 mod known_waste;
+mod life;
 mod lost_pods;
 mod oracle;
 mod overruns;

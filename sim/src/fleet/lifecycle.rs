@@ -15,6 +15,7 @@ use super::clock::SharedClock;
 use super::directory::node;
 use super::events::LoopState;
 use super::in_flight::SlotLoad;
+use super::life::LifeLoad;
 use super::queue::Event;
 use super::replica::{Drive, Process, Replica};
 use super::waker::Woken;
@@ -137,6 +138,7 @@ impl World {
         let askers = CallerLoad::new(&limiter, &self.plan.callers);
         let budget_load = self.budget_load(self.replicas[number].slot, &limiter);
         let slot_load = SlotLoad::new(&limiter, &self.plan);
+        let life_load = self.plan.life.as_ref().map(|_| LifeLoad::new(&limiter, &self.plan));
         let keys = self.keys(number);
         let drive = match &mut self.pods {
             None => {
@@ -169,6 +171,7 @@ impl World {
             caller_load: askers,
             budget_load,
             slot_load,
+            life_load,
             drive,
         }
     }
@@ -211,6 +214,7 @@ impl World {
         self.serve_woken(replica);
         self.serve_budget_requests(replica);
         self.serve_slot_requests(replica);
+        self.serve_life_requests(replica);
         if self.pods.is_none() {
             self.drain(replica);
         }
@@ -253,7 +257,8 @@ impl World {
         let idle = process.flights.is_empty()
             && process.queued.is_empty()
             && process.budget_load.is_idle()
-            && process.slot_load.is_idle();
+            && process.slot_load.is_idle()
+            && process.life_load.as_ref().is_none_or(LifeLoad::is_idle);
         let done = idle
             && match &process.drive {
                 Drive::Simulated(_) => process.limiter.with_ledger(|ledger, now| ledger.has_left(now)),

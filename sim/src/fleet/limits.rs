@@ -43,6 +43,9 @@ impl World {
         if let Some(script) = &self.plan.in_flight {
             builder = builder.max_parallel_requests(DEPLOYMENT, script.limit);
         }
+        if self.plan.life.is_some() {
+            builder = super::life::add_deployments(builder, &self.plan, &policy);
+        }
         if self.plan.unknown || !self.plan.sets.is_empty() {
             let builder = builder.deployment(deployment_name(false), [Quota::requests(1).per_second()]);
             if quotas.is_empty() {

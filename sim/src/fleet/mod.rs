@@ -19,6 +19,7 @@ mod events;
 mod faults;
 mod in_flight;
 mod kubernetes;
+mod life;
 mod lifecycle;
 mod limits;
 mod lost_pods_oracle;

@@ -18,6 +18,7 @@ use super::caller_load::CallerLoad;
 use super::clock::SharedClock;
 use super::events::LoopState;
 use super::in_flight::SlotLoad;
+use super::life::LifeLoad;
 use super::pods::Pod;
 use super::waker::{TicketWaker, Woken};
 use crate::Micros;
@@ -78,6 +79,7 @@ pub(super) struct Process {
     pub(super) caller_load: CallerLoad,
     pub(super) budget_load: BudgetLoad,
     pub(super) slot_load: SlotLoad,
+    pub(super) life_load: Option<LifeLoad>,
     pub(super) drive: Drive,
 }
 

@@ -16,6 +16,7 @@ use super::directory::Registry;
 use super::events::Boundary;
 use super::in_flight::SlotOracle;
 use super::kubernetes::{Action, Cluster};
+use super::life::LifeRun;
 use super::measure::Measure;
 use super::metered::MeteredClients;
 use super::network::Links;
@@ -108,6 +109,7 @@ pub(super) struct World {
     pub(super) reserved: CallerReservations,
     pub(super) budget: BudgetRun,
     pub(super) days: DayRun,
+    pub(super) life: LifeRun,
     pub(super) slot_oracle: SlotOracle,
     pub(super) next_permit: u64,
     /// Requests for a quota transfer that were granted, as (granting replica, requester, sequence number). Used to
@@ -164,6 +166,7 @@ impl World {
             reserved: CallerReservations::new(plan.seed),
             budget: BudgetRun::new(&plan),
             days: DayRun::default(),
+            life: LifeRun::new(plan.seed),
             slot_oracle: SlotOracle::new(&plan),
             next_permit: 0,
             granted: BTreeSet::new(),
@@ -177,6 +180,9 @@ impl World {
     }
 
     fn begin(&mut self) {
+        if self.plan.life.is_some() {
+            return self.begin_life();
+        }
         if self.plan.ghosts > 0 {
             self.reach("a listed replica never starts");
             for ghost in self.plan.slots..self.slots.len() {
@@ -230,6 +236,7 @@ impl World {
             Event::Slots(step) => self.run_slots_step(*step),
             Event::Metered(step) => self.run_metered_step(*step),
             Event::Burst => self.continue_burst(),
+            Event::Life(step) => self.run_life_step(*step),
             Event::Finale => self.kill_last_replica(),
             Event::Check => {
                 self.check();
@@ -241,7 +248,7 @@ impl World {
     }
 
     fn finish(mut self) -> Outcome {
-        if self.oracle.violation.is_none() {
+        if self.oracle.violation.is_none() && self.plan.life.is_none() {
             self.check();
             self.check_end();
             self.check_losses();

@@ -28,7 +28,8 @@ impl World {
         self.refresh_peers(replica);
         self.flush(replica);
         // A lookup in every second would be most of the cost of a long day.
-        let usual = self.plan.days.as_ref().map_or(0, |_| self.plan.interval.as_micros() as u64).max(1_000_000);
+        let has_days = self.plan.days.is_some() || self.plan.life.is_some();
+        let usual = if has_days { self.plan.interval.as_micros() as u64 } else { 0 }.max(1_000_000);
         let pause = if self.replicas[replica].born + 2_000_000 > self.at { 100_000 } else { usual };
         self.queue.push(self.at + pause, Event::Lookup { replica });
     }

@@ -1,0 +1,115 @@
+//! What the platform and the operator do to the fleet.
+
+use quotum::ledger::Ledger;
+
+use super::Step;
+use crate::Micros;
+use crate::fleet::queue::Event;
+use crate::fleet::world::World;
+use crate::life::Action;
+
+/// The longest time between two actions that happen together.
+const SPREAD: Micros = 100_000;
+
+impl World {
+    pub(in crate::fleet) fn begin_life(&mut self) {
+        self.expect_cold_start();
+        self.life_step_after(0, Step::Act);
+        self.life_step_after(0, Step::Arrive);
+    }
+
+    pub(super) fn life_step_after(&mut self, delay: Micros, step: Step) {
+        self.queue.push(self.at + delay, Event::Life(Box::new(step)));
+    }
+
+    pub(in crate::fleet) fn run_life_step(&mut self, step: Step) {
+        match step {
+            Step::Act => self.act(),
+            Step::Leave(replica) => self.leave(replica),
+            Step::Forget => self.forget_unreachable(),
+            Step::Arrive => self.send_light_request(),
+            Step::Send(call) => self.send_call(call),
+            Step::End(replica, number) => self.end_response(replica, number),
+        }
+    }
+
+    pub(super) fn serving_pods(&self) -> Vec<usize> {
+        self.by_addr.values().copied().filter(|it| !self.life.stopped.contains(it)).collect()
+    }
+
+    pub(super) fn is_pod_ready(&mut self, replica: usize) -> bool {
+        self.set_clock(replica);
+        self.replicas[replica].process.iter().any(|it| it.limiter.with_ledger(|ledger, now| ledger.is_ready(now)))
+    }
+
+    fn act(&mut self) {
+        let Some(&action) = self.plan.life.as_ref().and_then(|life| life.actions.front()) else {
+            return self.oracle.violated(self.at, "every request is decided", || "the last ones still wait".into());
+        };
+        if matches!(action, Action::AwaitReady) && !self.check_readiness() {
+            return self.life_step_after(self.gossip_interval(), Step::Act);
+        }
+        self.plan.life.as_mut().and_then(|life| life.actions.pop_front());
+        self.line(None, || format!("action: {action:?}"));
+        let mut pause = self.life.rng.below(SPREAD);
+        match action {
+            Action::Start => {
+                let slot = self.new_slot();
+                self.start(slot);
+            }
+            Action::Stop(slot) => self.at_slot(slot).into_iter().for_each(|replica| self.stop(replica)),
+            Action::LoseNode { slot, listed_for } => {
+                self.kill(slot, listed_for);
+                self.expect_lost_node(listed_for);
+            }
+            Action::LoseSite { forgotten_after } => {
+                let sites = self.plan.losses.sites.as_ref().map(|it| it.of_slot.clone()).unwrap_or_default();
+                let before = self.serving_pods().len();
+                (0..sites.len()).filter(|slot| sites[*slot] == 1).for_each(|slot| self.kill(slot, self.plan.end));
+                self.expect_lost_site(before, forgotten_after);
+                self.life_step_after(forgotten_after, Step::Forget);
+            }
+            Action::Wait(time) => pause = time,
+            Action::AwaitReady => {}
+            Action::AwaitRecovery => pause += self.last_confirmation().saturating_sub(self.at),
+            Action::MeasureTables => self.life.table_size = self.table_size(),
+            Action::CheckTables => self.check_tables(),
+            Action::EndTraffic => {
+                self.life.has_traffic = false;
+                // A bucket refills in one window.
+                let window = self.plan.window();
+                pause += self.next_window(self.at + window, window) + window / 20 - self.at;
+            }
+            Action::Exhaust => {
+                self.exhaust_limits();
+                pause = 10 * self.plan.window();
+            }
+        }
+        self.life_step_after(pause, Step::Act);
+    }
+
+    fn stop(&mut self, replica: usize) {
+        self.life.stopped.insert(replica);
+        self.with(replica, Ledger::retire);
+        self.flush(replica);
+        self.life_step_after(self.plan.life.as_ref().map_or(0, |life| life.linger), Step::Leave(replica));
+    }
+
+    fn kill(&mut self, slot: usize, listed_for: Micros) {
+        let usual = std::mem::replace(&mut self.plan.delisted_after, listed_for);
+        self.at_slot(slot).into_iter().for_each(|replica| self.die(replica));
+        self.plan.delisted_after = usual;
+    }
+
+    /// Acts like `quotum forget --unreachable` on one pod.
+    fn forget_unreachable(&mut self) {
+        let pods = self.serving_pods();
+        let replica = self.life.rng.pick(&pods);
+        self.with(replica, |ledger, now| {
+            for peer in ledger.status(now).peers.iter().filter(|it| !it.reachable && it.gone.is_none()) {
+                ledger.forget(&peer.id.to_string(), now).expect("a member");
+            }
+        });
+        self.flush(replica);
+    }
+}

@@ -1,0 +1,168 @@
+//! One limit of each kind, behind one interface.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::pin::Pin;
+use std::time::Duration;
+
+use quotum::ledger::Zone;
+use quotum::{Budget, Budgets, Builder, CallerSlots, Callers, Claim, Limiter, Policy, Quota, Usd};
+
+use super::Call;
+use crate::Micros;
+use crate::fleet::DEPLOYMENT;
+use crate::fleet::waker::Woken;
+use crate::scenario::Plan;
+
+const DAY: Micros = 86_400_000_000;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Limit {
+    Fixed,
+    Sliding,
+    Bucket,
+    Day,
+    Slots,
+    CallerRate,
+    CallerDay,
+    Budget,
+    CallerSlots,
+}
+
+impl Limit {
+    pub(super) const OF_DEPLOYMENTS: [Self; 5] = [Self::Fixed, Self::Sliding, Self::Bucket, Self::Day, Self::Slots];
+    pub(super) const OF_CALLERS: [Self; 4] = [Self::CallerRate, Self::CallerDay, Self::Budget, Self::CallerSlots];
+
+    pub(super) const fn has_slots(self) -> bool {
+        matches!(self, Self::Slots | Self::CallerSlots)
+    }
+
+    pub(super) fn amount(self, plan: &Plan) -> u64 {
+        match self {
+            Self::Slots => 100,
+            Self::CallerSlots => 2,
+            Self::CallerRate => 60,
+            _ => plan.quotas[0].amount(),
+        }
+    }
+
+    /// Returns the cost of a request in light traffic.
+    pub(super) const fn cost(self) -> u64 {
+        if self.has_slots() || matches!(self, Self::CallerRate) { 1 } else { 50 }
+    }
+
+    pub(super) fn window(self, plan: &Plan) -> Micros {
+        match self {
+            Self::Day | Self::CallerDay => plan.life.as_ref().map_or(DAY, |life| life.day),
+            Self::Budget => 30 * DAY,
+            _ => plan.window(),
+        }
+    }
+
+    pub(super) fn quota(self, plan: &Plan) -> Quota {
+        let tokens = Quota::tokens(self.amount(plan));
+        let quota = match self.window(plan) {
+            DAY => tokens.per_day(Zone::UTC),
+            window => tokens.per(Duration::from_micros(window)),
+        };
+        match self {
+            Self::Sliding => quota.sliding(),
+            Self::Bucket => quota.bucket(quota.amount()),
+            Self::Day => quota.at_once(),
+            _ => quota,
+        }
+    }
+
+    const fn deployment(self) -> &'static str {
+        match self {
+            Self::Sliding => "sliding",
+            Self::Bucket => "bucket",
+            Self::Day => "day",
+            _ => DEPLOYMENT,
+        }
+    }
+}
+
+/// Adds the deployments' limits other than the plan's fixed window.
+pub(in crate::fleet) fn add_deployments(builder: Builder, plan: &Plan, policy: &Policy) -> Builder {
+    let builder = builder.max_parallel_requests(DEPLOYMENT, Limit::Slots.amount(plan) as u32);
+    let limits = [Limit::Sliding, Limit::Bucket, Limit::Day];
+    limits
+        .into_iter()
+        .fold(builder, |builder, it| builder.deployment_with(it.deployment(), [it.quota(plan)], policy.clone()))
+}
+
+/// Ends an admitted request, which has used all that it reserved.
+type Finish = Box<dyn FnOnce()>;
+type Decision = Pin<Box<dyn Future<Output = Result<Finish, String>>>>;
+
+/// One process's limits, and its requests by their number.
+pub(in crate::fleet) struct LifeLoad {
+    limiter: Limiter,
+    rates: Callers,
+    days: Callers,
+    budgets: Budgets,
+    slots: CallerSlots,
+    pub(super) waiting: BTreeMap<u64, (Call, Decision)>,
+    pub(super) running: BTreeMap<u64, (Call, Finish)>,
+    pub(super) woken: Woken,
+}
+
+impl LifeLoad {
+    pub(in crate::fleet) fn new(limiter: &Limiter, plan: &Plan) -> Self {
+        let budget = Budget::of(Usd::from_micros(Limit::Budget.amount(plan)));
+        let budget = budget.per(Duration::from_micros(Limit::Budget.window(plan)));
+        Self {
+            limiter: limiter.clone(),
+            rates: limiter.callers("rate", [Limit::CallerRate.quota(plan)]).expect("a valid limit"),
+            days: limiter.callers("daily", [Limit::CallerDay.quota(plan)]).expect("a valid limit"),
+            budgets: limiter.budgets("budget", [budget]).expect("a valid budget"),
+            slots: limiter.caller_slots("slots", Limit::CallerSlots.amount(plan) as u32).expect("a valid limit"),
+            waiting: BTreeMap::new(),
+            running: BTreeMap::new(),
+            woken: Woken::default(),
+        }
+    }
+
+    pub(in crate::fleet) fn is_idle(&self) -> bool {
+        self.waiting.is_empty() && self.running.is_empty()
+    }
+
+    pub(super) fn acquire(&self, Call { limit, caller, cost, .. }: Call) -> Decision {
+        let claim = Claim::tokens(cost);
+        match limit {
+            Limit::Fixed | Limit::Sliding | Limit::Bucket | Limit::Day => {
+                let handle = self.limiter.handle(limit.deployment()).expect("a configured deployment");
+                let permit = async move { handle.acquire(claim).await.map(quotum::Permit::into_owned) };
+                decision(permit, move |permit| permit.settle(cost))
+            }
+            Limit::CallerRate | Limit::CallerDay => {
+                let caller = if limit == Limit::CallerRate { &self.rates } else { &self.days }.caller([[caller]]);
+                decision(async move { caller.acquire(claim).await }, move |permit| permit.settle(cost))
+            }
+            Limit::Budget => {
+                let account = self.budgets.caller([[caller]]);
+                let cost = Usd::from_micros(cost);
+                decision(async move { account.acquire(cost).await }, move |permit| permit.settle(cost))
+            }
+            Limit::Slots => decision(self.limiter.slots(DEPLOYMENT).expect("configured slots").acquire(), drop),
+            Limit::CallerSlots => decision(self.slots.caller([[caller]]).acquire(), drop),
+        }
+    }
+}
+
+fn decision<P: 'static, E: fmt::Display>(
+    permit: impl Future<Output = Result<P, E>> + 'static,
+    finish: impl FnOnce(P) + 'static,
+) -> Decision {
+    Box::pin(async move {
+        let permit = permit.await.map_err(|denied| denied.to_string())?;
+        Ok(Box::new(move || finish(permit)) as Finish)
+    })
+}
+
+impl fmt::Debug for LifeLoad {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LifeLoad").field("running", &self.running.len()).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,82 @@
+//! The operator, the clients and the oracle of the scenario `life`.
+//!
+//! Invariant: recovery times follow from the actions and the guarantees, never from what the pods report.
+
+mod actions;
+mod clients;
+mod limits;
+mod oracle;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use self::limits::Limit;
+pub(super) use self::limits::{LifeLoad, add_deployments};
+use crate::Micros;
+use crate::rng::Rng;
+
+#[derive(Debug)]
+pub(super) enum Step {
+    /// The plan's next action is due.
+    Act,
+    Forget,
+    /// A stopping pod no longer lingers.
+    Leave(usize),
+    Arrive,
+    Send(Call),
+    /// The response to a pod's request ends.
+    End(usize, u64),
+}
+
+/// A request under one limit.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Call {
+    replica: usize,
+    limit: Limit,
+    /// 0 under a deployment's limit.
+    caller: u8,
+    cost: u64,
+    at: Micros,
+    /// How many other requests of the caller have been open beside it under this limit.
+    beside: u64,
+    /// What the client has got so far, if it takes all that is left.
+    taken: Option<u64>,
+}
+
+/// The loss of a node or a site, and the times by which the fleet must have recovered.
+#[derive(Clone, Copy, Debug)]
+struct Loss {
+    /// No request waits for the lost pods any longer.
+    noticed: Micros,
+    /// Their shares of rate limits are usable in windows that start from now on.
+    taken_over: Micros,
+    confirmed: Micros,
+}
+
+#[derive(Debug)]
+pub(super) struct LifeRun {
+    rng: Rng,
+    losses: Vec<Loss>,
+    /// The pods that have been told to stop.
+    stopped: BTreeSet<usize>,
+    /// What light traffic has used, by limit, caller and the number of the window.
+    used: BTreeMap<(Limit, u8, u64), u64>,
+    has_traffic: bool,
+    /// How many clients are still taking all that is left.
+    exhausting: usize,
+    table_size: usize,
+}
+
+impl LifeRun {
+    pub(super) fn new(seed: u64) -> Self {
+        let rng = Rng::stream(seed, "life's clients");
+        Self {
+            rng,
+            losses: Vec::new(),
+            stopped: BTreeSet::new(),
+            used: BTreeMap::new(),
+            has_traffic: true,
+            exhausting: 0,
+            table_size: 0,
+        }
+    }
+}
