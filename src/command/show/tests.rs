@@ -75,7 +75,7 @@ fn status_shows_requests_in_flight() {
              the limit",
             "",
             r"requests in flight per a\nb (up to 4 each)",
-            "  5 in flight in total; 7 rejected by this pod"
+            "  5 in flight in total, 1,200 queued; 7 rejected by this pod"
         ]
     );
 }
