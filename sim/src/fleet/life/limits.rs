@@ -8,7 +8,6 @@ use std::time::Duration;
 use quotum::ledger::Zone;
 use quotum::{Budget, Budgets, Builder, CallerSlots, Callers, Claim, Limiter, Policy, Quota, Usd};
 
-use super::Call;
 use crate::Micros;
 use crate::fleet::DEPLOYMENT;
 use crate::fleet::waker::Woken;
@@ -27,6 +26,21 @@ pub(super) enum Limit {
     CallerDay,
     Budget,
     CallerSlots,
+}
+
+/// A request under one limit.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::fleet) struct Call {
+    pub(super) replica: usize,
+    pub(super) limit: Limit,
+    /// 0 under a deployment's limit.
+    pub(super) caller: u8,
+    pub(super) cost: u64,
+    pub(super) at: Micros,
+    /// How many other requests of the caller have been open beside it under this limit.
+    pub(super) beside: u64,
+    /// What the client has got so far, if it takes all that is left.
+    pub(super) taken: Option<u64>,
 }
 
 impl Limit {

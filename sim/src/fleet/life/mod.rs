@@ -9,7 +9,7 @@ mod oracle;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use self::limits::Limit;
+use self::limits::{Call, Limit};
 pub(super) use self::limits::{LifeLoad, add_deployments};
 use crate::Micros;
 use crate::rng::Rng;
@@ -25,21 +25,6 @@ pub(super) enum Step {
     Send(Call),
     /// The response to a pod's request ends.
     End(usize, u64),
-}
-
-/// A request under one limit.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Call {
-    replica: usize,
-    limit: Limit,
-    /// 0 under a deployment's limit.
-    caller: u8,
-    cost: u64,
-    at: Micros,
-    /// How many other requests of the caller have been open beside it under this limit.
-    beside: u64,
-    /// What the client has got so far, if it takes all that is left.
-    taken: Option<u64>,
 }
 
 /// The loss of a node or a site, and the times by which the fleet must have recovered.
