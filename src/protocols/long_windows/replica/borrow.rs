@@ -29,6 +29,18 @@ impl LongWindowState {
         }
     }
 
+    /// Asks again for the loans that no peer could give. The backoff could otherwise outlast the requests that wait.
+    pub(super) fn retry_loans(&mut self) {
+        for (_, key) in self.timers.clone() {
+            let round = self.open.get_mut(&key).and_then(|open| open.round.as_mut());
+            if let Some(round) = round.filter(|round| round.awaited.is_empty()) {
+                round.retry_at = self.now;
+                round.backoff /= 2; // The next round doubles it.
+                self.service(key);
+            }
+        }
+    }
+
     /// Serves the waiters that fit, rejects those that cannot be served, and asks peers for the others.
     pub(super) fn serve_waiters(&mut self, key: AccountKey) {
         let Some(open) = self.open.get_mut(&key).filter(|open| open.round.is_some() || !open.waiters.is_empty()) else {

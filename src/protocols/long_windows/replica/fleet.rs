@@ -123,11 +123,16 @@ impl LongWindowState {
 
     pub(super) fn receive_status(&mut self, from: PodId, status: Status) {
         self.note_passed_on(status.succession.unwrap_or_default().predecessor);
+        let has_share = |members: &Members| members.peers.get(&from).is_some_and(Peer::is_active);
+        let had_share = has_share(&self.members);
         if self.members.receive(from, status) {
             let rows = self.members.peers.get_mut(&from).map(|peer| std::mem::take(&mut peer.unproposed));
             self.count_fully(rows.into_iter().flatten());
         }
         self.review(false);
+        if !had_share && has_share(&self.members) {
+            self.retry_loans();
+        }
     }
 
     pub(super) fn receive_page(&mut self, from: PodId, id: u64, next: Next, records: &[Record]) {
