@@ -1,8 +1,8 @@
 //! The seeds that are known to fail: those of `waste` from `known-waste.txt`, and those of `retry-after-parallel` from
 //! `known-retries.txt`.
 //!
-//! Invariant: a list excuses only a wrong retry time, or wasted quota down to the seed's floor. A listed seed that
-//! passes is a failure.
+//! Invariant: a list excuses only a retry time up to the seed's ceiling, a failed retry of a seed without one, or wasted
+//! quota down to the seed's floor. A listed seed that passes is a failure.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -27,6 +27,11 @@ const FLOOR_MARGIN: u64 = 5;
 /// Returns the percentage that follows `label` in a text.
 fn percent_after(label: &str, text: &str) -> Option<u64> {
     text.split_once(label)?.1.split_once('%')?.0.parse().ok()
+}
+
+/// Returns the number that follows `label` in a text, up to a space.
+fn number_after(label: &str, text: &str) -> Option<u64> {
+    text.split_once(label)?.1.split_once(' ')?.0.parse().ok()
 }
 
 /// Failing seeds, each with a description. For `waste`, it begins with the least that the fleet must serve.
@@ -63,7 +68,14 @@ impl KnownWaste {
     /// Returns the violation that a sweep reports for a seed whose run found `violation`.
     pub(crate) fn judge(&self, seed: u64, violation: Option<Violation>) -> Option<Violation> {
         match violation {
-            Some(found) if self.contains(seed) && found.invariant == RETRY_INVARIANT => None,
+            Some(found) if self.contains(seed) && found.invariant == RETRY_INVARIANT => {
+                let entry = &self.0[&seed];
+                let is_excused = match number_after("ceiling ", entry) {
+                    Some(ms) => number_after("must wait ", &found.text).is_some_and(|us| us <= ms * 1_000),
+                    None => found.text.contains("was rejected again"),
+                };
+                (!is_excused).then(|| Violation { text: format!("{}, but its entry is: {entry}", found.text), ..found })
+            }
             Some(found) if found.invariant == waste::INVARIANT => match self.floor(seed) {
                 Some(floor) if percent_after("served ", &found.text) >= Some(floor) => None,
                 Some(floor) => {
@@ -118,6 +130,15 @@ mod tests {
         assert_eq!(judge(7), [Some(INVARIANT), None, Some("token bucket limit")]);
         assert_eq!(judge(8), found);
         assert_eq!(judge(9)[1], Some(waste::INVARIANT));
+    }
+
+    #[test]
+    fn retry_time_is_excused_up_to_its_ceiling() {
+        let known = KnownWaste::parse("7: ceiling 5 ms; sent away\n9: a retry is rejected").expect("valid");
+        let found = ["must wait 5000 us", "must wait 5001 us", "was rejected again"]
+            .map(|text| Violation { text: text.into(), ..violation(RETRY_INVARIANT) });
+        let excused = |seed| found.clone().map(|found| known.judge(seed, Some(found)).is_none());
+        assert_eq!([7, 8, 9].map(excused), [[true, false, false], [false; 3], [false, false, true]]);
     }
 
     #[test]
