@@ -233,3 +233,15 @@ fn each_class_gets_its_share_of_a_daily_limits_releases() {
     println!("halfway to the next release: a {a} b {b}");
     assert!((2_000..=3_000).contains(&b), "{b}");
 }
+
+#[test]
+fn class_that_returns_late_in_a_busy_window_finds_the_rest_of_its_share() {
+    let mut load = with_prior_demand(1, 60_000);
+    for _ in 0..55 {
+        load.run_for(1, &[]);
+        take(&load, 0, "a", 100);
+    }
+    // Its share is 500 tokens for each second that remains.
+    let found = take(&load, 0, "b", 100);
+    assert!(found >= 2_000, "{found}");
+}

@@ -197,6 +197,13 @@ impl ClassWindows {
         self.open.get_mut(&number)?.shares.as_mut()
     }
 
+    /// Returns the shares of window `number`, and those of the window before it.
+    pub(crate) fn with_previous(&mut self, number: u64) -> Option<(&mut ClassShares, &ClassShares)> {
+        let mut both = self.open.range_mut(number.checked_sub(1)?..=number);
+        let previous = both.next()?.1.shares.as_ref()?;
+        Some((both.next()?.1.shares.as_mut()?, previous))
+    }
+
     pub(crate) fn all_shares(&mut self) -> impl Iterator<Item = &mut ClassShares> {
         self.open.values_mut().flat_map(|window| window.shares.iter_mut().chain(&mut window.previous))
     }
@@ -207,6 +214,9 @@ impl ClassWindows {
     pub(crate) fn set_shares(&mut self, number: u64, mut shares: ClassShares, used: &[i64]) {
         let window = self.open.entry(number).or_default();
         let previous = window.shares.take().or(window.previous.take());
+        if let Some(previous) = &previous {
+            shares.continue_backlogs(previous);
+        }
         shares.continue_floors(previous.as_ref(), window.uncovered.take(), used);
         window.shares = Some(shares);
     }

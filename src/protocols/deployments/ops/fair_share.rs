@@ -3,6 +3,8 @@
 //! Each class spends from its own wallets (counters of spendable quota), and [`ClassShares`] decides what moves between
 //! them. A limit without classes has one wallet per window, and this module does nothing for it.
 
+use std::time::Duration;
+
 use crate::membership::Fleet;
 use crate::message::{ClassShare, Message, ReplicaId, Shares, Target, compat};
 use crate::protocols::deployments::Deployments;
@@ -12,6 +14,9 @@ use crate::protocols::deployments::queue::AdmissionRequest;
 use crate::protocols::deployments::tuning::SCARCE_REQUESTS;
 use crate::protocols::deployments::windows::class_shares::{ClassShares, ClassUsage, PeerReport, SortKey};
 use crate::quota::{ClassId, ClassNo, KeyNo, LimitId, LimitNo, Quota, Timestamp, Unit, Window};
+
+/// Requests that may wait only this long, which is the default, form no backlog. Holding quota back would fail them.
+const SHORT_WAIT: Duration = Duration::from_secs(5);
 
 /// The status of one class of a limit, for operators.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -58,6 +63,21 @@ impl KeyState {
         let asked: Vec<u64> = self.ring.classes().map(|class| class_shares.asked(class, &used)).collect();
         let release_step = class_shares.release_step();
         shared.demand.record(&asked, release_step);
+    }
+
+    /// Continues the backlogs of the previous window in window `number`.
+    fn continue_backlogs(&mut self, number: u64, now: Timestamp) {
+        let before = number.saturating_sub(1);
+        if !self.class_shares(before).is_some_and(|previous| previous.has_backlog(now)) {
+            return;
+        }
+        let used = self.used_by_class(before);
+        if let Some((shares, previous)) = self.class_windows.as_mut().and_then(|all| all.with_previous(number)) {
+            shares.continue_backlogs(previous);
+            if self.slices.lifetime > 1 {
+                shares.continue_order(previous, &used);
+            }
+        }
     }
 
     /// Returns how much of this replica's remaining quota in window `number` a class may spend, including what is set
@@ -121,6 +141,10 @@ impl Deployments {
         let theirs: i64 = others.map(|other| state.ring.of(other).balance(number).max(0)).sum();
         self.sync_wallet(fleet, key, number, wanted.saturating_add(theirs as u64));
         let state = &self.limits.keys[key];
+        if state.class_shares(number).is_some_and(|class_shares| class_shares.has_backlog(now)) {
+            // A queue would spend refunds and new quota from its wallet before the next tick.
+            self.fill_wallets(key, number, now);
+        }
         let open = state.available_to(class, number, now);
         if open >= wanted {
             // Give this class more than it needs now, so that its next requests are admitted without the ledger's lock.
@@ -140,30 +164,62 @@ impl Deployments {
         let open = self.limits.keys[key].open.values().filter(|account| account.window.end() > now);
         let numbers: Vec<u64> = open.map(|account| account.window.number()).collect();
         let state = &self.limits.keys[key];
-        let queued = state.ring.classes().map(|class| match self.has_long_queue(state.limit, class, now) {
+        let may_wait = |class| {
+            self.has_long_queue(state.limit, class, now)
+                && self.queues.first_of(state.limit, class).is_some_and(|first| first.wait > SHORT_WAIT)
+        };
+        let queued = state.ring.classes().map(|class| match may_wait(class) {
             true => self.queues.expected_usage(state.limit, class).amount(state.key.quota.unit()),
             false => 0,
         });
         let queued: Vec<u64> = queued.collect();
+        self.renew_shortages(key, now);
         for number in numbers {
             self.init_class_shares(fleet, key, number);
             let state = &mut self.limits.keys[key];
             state.ring.pay_debts(number);
+            state.continue_backlogs(number, now);
             let used = state.used_by_class(number);
             let Some(class_shares) = state.class_windows.as_mut().and_then(|shared| shared.shares_mut(number)) else {
                 continue;
             };
             class_shares.set_queued(&queued);
             class_shares.age(&used, now);
-            let neediest = class_shares.neediest(&used, now);
-            let kept: Vec<(ClassNo, u64)> =
-                state.ring.classes().map(|class| (class, class_shares.reserved(class, &used))).collect();
             state.record_demand(number);
-            for (class, kept) in kept {
-                self.gather(key, number, class, if neediest == Some(class) { u64::MAX } else { kept });
-            }
+            self.fill_wallets(key, number, now);
             let window = self.limits.keys[key].open[&number].window;
             self.update_window_bits(fleet, key, window);
+        }
+    }
+
+    /// Tops up each class to the amount set aside for it, and gives the rest to the neediest.
+    fn fill_wallets(&self, key: KeyNo, number: u64, now: Timestamp) {
+        let state = &self.limits.keys[key];
+        let Some(class_shares) = state.class_shares(number) else { return };
+        let used = state.used_by_class(number);
+        let neediest = class_shares.neediest(&used, now);
+        for class in state.ring.classes() {
+            let wanted = if neediest == Some(class) { u64::MAX } else { class_shares.reserved(class, &used) };
+            self.gather(key, number, class, wanted);
+        }
+    }
+
+    /// In a bucket, counts a class as short for as long as it is queued beside a backlog, because its request may need
+    /// several slices. One for over half of the bucket does not count: quota could expire while it waits.
+    fn renew_shortages(&mut self, key: KeyNo, now: Timestamp) {
+        let state = &mut self.limits.keys[key];
+        if state.slices.lifetime <= 1 {
+            return;
+        }
+        for (_, first) in self.queues.firsts(state.limit) {
+            let claimed = state.claimed(&first.claim);
+            let number = state.window_at(now).number();
+            if claimed <= state.slices.max_spendable() / 2
+                && let Some(class_shares) = state.class_shares_mut(number)
+                && class_shares.is_beside_backlog(first.class, now)
+            {
+                class_shares.record_demand(first.class, 0, true, now);
+            }
         }
     }
 
@@ -367,6 +423,11 @@ impl Deployments {
         let state = &mut self.limits.keys[key];
         if let Some(shared) = &mut state.class_windows {
             shared.set_shares(number, class_shares, &used);
+        }
+        state.continue_backlogs(number, now);
+        if let Some(class_shares) = state.class_shares_mut(number).filter(|it| it.has_backlog(now)) {
+            // A queue would take everything before the first tick.
+            class_shares.age(&used, now);
         }
         state.refill_floors(state.window_at(now).number());
     }

@@ -18,7 +18,8 @@ use crate::quota::{ClassNo, Timestamp, Window};
 const ONE_MILLION: u64 = 1_000_000;
 
 /// A class without any demand in this fraction of a window lends the rest of its share. Otherwise it would keep some of
-/// every window until the end, and a request for nearly the whole limit would not fit.
+/// every window until the end, and a request for nearly the whole limit would not fit. This applies only
+/// while less than half of the window is used, because such a request cannot fit later.
 const LENDS_ALL_FROM: u64 = ONE_MILLION / 10 * 9;
 
 /// The number of consecutive ticks in which a change in the classes' usage is sent to peers, in case a message is lost.
@@ -103,6 +104,10 @@ struct ClassState {
     queued: u64,
     /// The number of peers that have such requests.
     queues_at_peers: u32,
+    /// Until when the class counts as having a backlog.
+    backlog_until: Timestamp,
+    /// In a bucket with a backlog, a moving sum of the class's fleet-wide usage in earlier slices.
+    used_earlier: u64,
     /// The class's usage on this replica when it was last checked. An increase shows that the class has had a request
     /// since, and so is not idle.
     seen: i64,
@@ -258,19 +263,19 @@ impl ClassShares {
         let split = self.split_by_weight(weights);
         let length_ms = self.release_step.length().as_millis().max(1);
         let passed = (now.since(self.release_step.start()).as_millis() * u128::from(ONE_MILLION) / length_ms) as u64;
-        let backlogged = self.backlogged(used);
+        let total = (0..self.classes.len()).map(|index| self.used(number(index), used)).fold(0, u64::saturating_add);
+        let lends_all = passed >= LENDS_ALL_FROM && total < self.amount.div_ceil(2);
+        self.detect_backlogs(used, now);
         for index in 0..self.classes.len() {
             // Each class has two entries: one for its heaviest callers (heavy hitters) and one for its other callers.
             // The heavy entry is sized from the usage and demand of the whole class. The other entry is sized from its
             // own, and has priority within the class's share.
             let all = if number(index).is_heavy() { index - 1..=index } else { index..=index };
             let used_by_all: u128 = all.clone().map(|index| u128::from(self.used(number(index), used))).sum();
-            let is_idle = passed >= LENDS_ALL_FROM && all.clone().all(|index| self.asked(number(index), used) == 0);
+            let is_idle = lends_all && all.clone().all(|index| self.asked(number(index), used) == 0);
             let passed = if is_idle { ONE_MILLION } else { passed };
-            let asked = all.clone().map(|index| self.classes[index].term.asked).sum();
-            let is_active = asked > 0 || all.clone().any(|index| self.asked(number(index), used) > 0);
-            // A queue takes all that is not held back, and demand is too low a measure of what requests reserve.
-            let holds_weight = is_active && backlogged.iter().any(|other| other.index() != number(index).index());
+            let asked = all.map(|index| self.classes[index].term.asked).sum();
+            let holds_weight = self.holds_weight(number(index), used, now);
             let part = self.part_for(if holds_weight { self.amount } else { asked }, index, split);
             let stake = &mut self.classes[index];
             stake.part = part;
@@ -363,7 +368,9 @@ impl ClassShares {
     /// class's heaviest callers (heavy hitters) come after its other callers.
     pub(crate) fn sort_key(&self, class: ClassNo, used: &[i64]) -> SortKey {
         let weight = self.classes.get(usize::from(class.0)).map_or(0, |stake| u64::from(stake.term.weight));
-        let all = [ClassNo::from_index(class.index()), class.heavy()].map(|class| u128::from(self.used(class, used)));
+        let earlier = |class: ClassNo| self.classes.get(usize::from(class.0)).map_or(0, |stake| stake.used_earlier);
+        let all = [ClassNo::from_index(class.index()), class.heavy()];
+        let all = all.map(|class| u128::from(self.used(class, used)) + u128::from(earlier(class)));
         let used = all.into_iter().sum::<u128>() * u128::from(ONE_MILLION) / u128::from(self.amount);
         (weight == 0, (used as u64).checked_div(weight).unwrap_or(0), class.is_heavy())
     }
