@@ -11,7 +11,6 @@ mod efficiency;
 mod http;
 mod in_flight;
 mod jobs;
-mod jobs_chats;
 mod kinds;
 mod kubernetes;
 mod life;

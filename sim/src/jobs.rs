@@ -40,10 +40,6 @@ pub(crate) enum Bottleneck {
     Bounds {
         large: u64,
     },
-    /// A job fills the only deployment, beside chats with nine times its weight. With `burst`, the limit is a bucket.
-    Job {
-        burst: Option<u64>,
-    },
 }
 
 #[derive(Clone, Debug)]
