@@ -57,6 +57,7 @@ impl Ledger {
         let has_joined = roster.first().is_some();
         let view = View {
             round_trip: self.fleet.round_trip(&known, now),
+            interval: self.fleet.time.interval,
             peers: members.chain(unknown).collect(),
             is_discovered: has_joined || roster.has_looked(),
             has_share: has_joined && roster.end().is_none() && !roster.is_fenced(now),

@@ -35,6 +35,8 @@ pub(crate) struct View {
     pub(crate) fails_over: bool,
     /// The longest round trip to a reachable peer.
     pub(crate) round_trip: Duration,
+    /// The time between ticks.
+    pub(crate) interval: Duration,
 }
 
 /// A peer, or a listed address that has not replied, which may hold slots.

@@ -50,10 +50,10 @@ impl Semaphores {
             missing.remove(&member.id);
             let peer = self.peers.all.entry(member.id).or_insert_with(|| Peer { reached_at: now, ..Peer::default() });
             peer.is_retired = member.is_retired;
-            has_changed |= self.update_peer(member.id, member.has_share, member.is_reachable);
+            has_changed |= self.update_peer(member.id, member.has_share, member.is_reachable, view.interval);
         }
         for id in missing {
-            has_changed |= self.update_peer(id, false, false);
+            has_changed |= self.update_peer(id, false, false, view.interval);
             if self.peers.all.get(&id).is_some_and(|peer| !peer.state.is_remembered()) {
                 self.peers.all.remove(&id);
             }
@@ -187,10 +187,12 @@ impl Semaphores {
     }
 
     /// Returns whether the peer's state or its right to a share has changed.
-    fn update_peer(&mut self, id: Id, has_share: bool, is_reachable: bool) -> bool {
+    fn update_peer(&mut self, id: Id, has_share: bool, is_reachable: bool, interval: Duration) -> bool {
         let Some(peer) = self.peers.all.get_mut(&id) else { return false };
         // Check the silence so far first. After a pause of this process, the peer may have forgotten this replica.
-        let states = [peer.next_state(false, self.now), peer.next_state(is_reachable, self.now)];
+        // The time between two ticks is no pause.
+        let silent_until = if is_reachable { self.now.minus(interval) } else { self.now };
+        let states = [peer.next_state(false, silent_until), peer.next_state(is_reachable, self.now)];
         if states[0].is_silent() && peer.has_share && !has_share {
             self.peers.replaced_until = self.now.plus(REMEMBERED_FOR);
         }

@@ -89,8 +89,12 @@ impl Fleet {
 
     /// Runs this many ticks. Returns the number of messages.
     fn run(&mut self, ticks: usize) -> usize {
+        self.run_every(TICK, ticks)
+    }
+
+    fn run_every(&mut self, interval: Duration, ticks: usize) -> usize {
         let tick = |_| {
-            self.now = self.now.plus(TICK);
+            self.now = self.now.plus(interval);
             for me in 0..self.replicas.len() {
                 let peers = (0..self.replicas.len()).filter(|other| *other != me);
                 let peers = peers.map(|it| Holder {
@@ -99,7 +103,8 @@ impl Fleet {
                     is_retired: false,
                     is_reachable: !self.is_cut(me, it),
                 });
-                let view = View { peers: peers.collect(), is_discovered: true, has_share: true, ..View::default() };
+                let view =
+                    View { peers: peers.collect(), interval, is_discovered: true, has_share: true, ..View::default() };
                 self.replicas[me].set_view(&view, self.now);
                 self.replicas[me].handle_tick(self.now);
             }
@@ -373,5 +378,12 @@ fn isolated_replica_waits_for_the_successors_of_its_peers() {
         let view = View { peers, is_discovered: true, has_share: true, ..View::default() };
         fleet.replicas[0].set_view(&view, fleet.now);
         assert_eq!(fleet.probe(0, ALICE, 1), decision);
+    }
+}
+
+#[test]
+fn long_gossip_interval_is_not_taken_for_a_pause() {
+    for seconds in [1, 2, 10] {
+        assert_eq!(Fleet::new(3, 6).run_every(Duration::from_secs(seconds), 3), 0, "{seconds} s");
     }
 }
