@@ -188,6 +188,7 @@ impl Ledger {
         };
         self.fleet.roster.try_join(earliest_start, now);
         if !joined && self.fleet.roster.first().is_some() {
+            self.deployments.recount.joined_at = self.deployments.recount.ticks;
             let coverage = &mut self.deployments.recount.history.coverage;
             *coverage = self.fleet.roster.coverage_at_join(now).min(*coverage);
             // Only peers with an index are asked for quota, and one whose first frame completed the join has none yet.

@@ -228,6 +228,25 @@ impl Deployments {
         }
     }
 
+    /// Returns whether this replica is about to learn a running window's usage from a peer. Until it has, the loss of the
+    /// older replicas would close that window.
+    pub(crate) fn awaits_history(&self, fleet: &Fleet, now: Timestamp) -> bool {
+        if !fleet.attached || fleet.roster.lost_pods() == LostPods::Keep {
+            return false;
+        }
+        let recount = &self.recount;
+        // Peers with `keep`, and those of 0.4.0, never send a summary.
+        let expects_summaries = recount.ticks <= recount.joined_at + u64::from(SENDS);
+        let may_know = |id: ReplicaId, start: Timestamp| {
+            fleet.is_reachable(id, now)
+                && recount.peers.get(&id).map_or(expects_summaries, |it| it.coverage.since <= start)
+        };
+        let starts =
+            self.configured_long_quotas(now).into_iter().map(|key| self.limits.keys[key].window_at(now).start());
+        let mut unknown = starts.filter(|start| *start < recount.history.coverage.since);
+        unknown.any(|start| fleet.roster.peers().any(|(id, _)| may_know(id, start)))
+    }
+
     /// Returns whether a peer knows the usage that this leaving replica knows, or none is going to read it.
     pub(crate) fn has_passed_on_history(&self, fleet: &Fleet, now: Timestamp) -> bool {
         let stays = |id: &ReplicaId| fleet.roster.is_member(*id) && fleet.is_reachable(*id, now);

@@ -37,6 +37,8 @@ pub(crate) struct Recount {
     /// The revision of the roster to which the summary and the poll belong.
     pub(crate) revision: u64,
     pub(crate) ticks: u64,
+    /// The value of `ticks` when this replica joined.
+    pub(crate) joined_at: u64,
     pub(crate) poll: Poll,
     /// The peers that have read the history of this leaving replica.
     pub(crate) receipts: BTreeSet<ReplicaId>,
