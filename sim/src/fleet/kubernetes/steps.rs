@@ -33,7 +33,7 @@ impl World {
                 self.probe();
                 self.reconcile();
                 self.track_dead_addresses();
-                self.share_absence_timers();
+                self.share_absence_timers(&self.running_pods());
                 self.schedule(RECONCILE_EVERY, Action::Reconcile);
             }
             Action::Publish { slot, is_listed } => self.publish(slot, is_listed),
@@ -105,9 +105,8 @@ impl World {
 
     /// Sends the peers' timers of how long each replica has been missing from discovery to every reachable pod that has
     /// run for `GOSSIP_DELAY`. In production, the gossip library chitchat carries these timers.
-    fn share_absence_timers(&mut self) {
-        let running = self.running_pods();
-        for &(from_slot, from) in &running {
+    pub(in crate::fleet) fn share_absence_timers(&mut self, running: &[(usize, usize)]) {
+        for &(from_slot, from) in running {
             self.set_clock(from);
             let Some(process) = &self.replicas[from].process else { continue };
             let absences = process.limiter.with_ledger(|ledger, now| ledger.absences(now));

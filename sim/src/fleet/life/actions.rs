@@ -16,6 +16,7 @@ impl World {
         self.expect_cold_start();
         self.life_step_after(0, Step::Act);
         self.life_step_after(0, Step::Arrive);
+        self.life_step_after(0, Step::Gossip);
     }
 
     pub(super) fn life_step_after(&mut self, delay: Micros, step: Step) {
@@ -27,6 +28,12 @@ impl World {
             Step::Act => self.act(),
             Step::Leave(replica) => self.leave(replica),
             Step::Forget => self.forget_unreachable(),
+            Step::Gossip => {
+                self.share_absence_timers(&Vec::from_iter(
+                    self.by_addr.values().map(|it| (self.replicas[*it].slot, *it)),
+                ));
+                self.life_step_after(10 * self.gossip_interval(), Step::Gossip);
+            }
             Step::Arrive => self.send_light_request(),
             Step::Send(call) => self.send_call(call),
             Step::End(replica, number) => self.end_response(replica, number),

@@ -19,6 +19,8 @@ pub(super) enum Step {
     /// The plan's next action is due.
     Act,
     Forget,
+    /// The pods exchange what real pods send through chitchat.
+    Gossip,
     /// A stopping pod no longer lingers.
     Leave(usize),
     Arrive,
