@@ -64,6 +64,8 @@ struct Peer {
     id: ReplicaId,
     hash: u64,
     counts: Timestamp,
+    /// A peer that is still joining is not the primary of earlier windows, even if this replica counts it in them.
+    primary_from: Timestamp,
     gone: Timestamp,
     /// The windows that this replica leaves the peer out of.
     skipped: Periods,
@@ -191,6 +193,7 @@ impl Snapshot {
         let leaves = |id| self.peers.iter().any(|peer| peer.id == id && peer.gone != Timestamp::NEVER);
         let staying =
             self.counted(start).filter(|peer| peer.gone == Timestamp::NEVER || !peer.contact.is_some_and(leaves));
+        let staying = staying.filter(|peer| peer.primary_from <= start);
         let answering = staying.filter_map(|peer| Some((rendezvous_score(peer.hash, caller), peer.id, peer.contact?)));
         let me = (self.counted_from <= start && self.end == Timestamp::NEVER).then_some((
             rendezvous_score(self.hash, caller),
@@ -271,6 +274,7 @@ impl Roster {
             hash: entry.hash.finish(),
             // A peer that gave up waiting for this replica takes shares before the window that it was promised.
             counts: entry.first.unwrap_or(Timestamp::NEVER).min(entry.counted_from),
+            primary_from: if entry.self_described && entry.first.is_none() { entry.floor } else { Timestamp::ZERO },
             gone: entry.gone.unwrap_or(Timestamp::NEVER),
             skipped: skipped(&entry.watch),
             contact: None,
@@ -362,6 +366,7 @@ impl Snapshot {
             id,
             hash: hash_of(id).finish(),
             counts,
+            primary_from: Timestamp::ZERO,
             gone,
             skipped: Periods::default(),
             contact: reachable.then_some(id),
