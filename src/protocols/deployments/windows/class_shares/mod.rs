@@ -293,14 +293,15 @@ impl ClassShares {
     }
 
     /// Releases to all classes the unused quota that peers transferred for one. After a short pause of the class, it
-    /// keeps at most what is `left` of its share in the whole fleet. After 1/6 of the window it keeps none of that quota.
+    /// keeps at most what is `left` of its share in the whole fleet. After 1/6 of the window it keeps none of that quota,
+    /// unless a backlog would take it: the peers no longer hold it for the class.
     fn release_received(&mut self, class: ClassNo, left: u64, used: &[i64], now: Timestamp) {
         let (index, received) = (usize::from(class.0), -self.taken(class, used));
         if received <= 0 || self.classes[index].guaranteed > 0 {
             return;
         }
         let released = match now.since(self.classes[index].asked_at) {
-            idle if idle >= self.release_step.length() / 6 => received,
+            idle if idle >= self.release_step.length() / 6 && !self.is_beside_backlog(class, now) => received,
             idle if idle >= SHORT_FOR => self.reserved(class, used).saturating_sub(left).min(received as u64) as i64,
             _ => 0,
         };
