@@ -235,3 +235,16 @@ fn a_slot_goes_to_a_request_that_is_queued_at_another_pod() {
     let queued = queue(&fleet.pods[1], AS_ALICE);
     assert_served_in_order(running, [queued]);
 }
+
+#[test]
+fn one_callers_queue_leaves_connections_for_the_others() {
+    let config = CONFIG.replace("usage_log", "max_connections: 16, usage_log");
+    let pod = Pod::with_stub(&config, &[("callers.yaml", &callers("", ONE_SLOT))]);
+    let _running = hold(&pod, AS_ALICE);
+    let sent = [(); 13].map(|()| request(&pod, AS_ALICE));
+    until("one request is rejected", || {
+        sent.iter().any(|it| it.set_nonblocking(true).is_ok() && it.peek(&mut [0]).is_ok())
+    });
+    until("the others are queued", || waiting(&pod) == 12);
+    assert_eq!(status_code(&pod.chat(AS_BOB)), 200);
+}

@@ -39,7 +39,7 @@ pub(in crate::server) struct BodyReader {
     /// Time limit for draining a rejected request's body, and for waiting until evicted requests release their memory.
     wait_timeout: Duration,
     memory: Arc<BodyMemory>,
-    /// Slots for slow uploads, which may occupy 75% of the connections.
+    /// Slots for slow uploads and for requests that queue for their caller's slots, which may occupy 75% of the connections.
     uploads: Arc<BodyMemory>,
 }
 
@@ -162,15 +162,15 @@ impl Ticket<'_> {
 
     /// Takes an upload slot once the upload counts as slow. Resolves with an error response if no slot is free, or if
     /// the slot is evicted for a tenant that holds fewer.
-    async fn lose_slot(&self) -> Refusal {
+    pub(in crate::server) async fn lose_slot(&self) -> Refusal {
         sleep(SLOW_UPLOAD).await;
         let evicted = Arc::<Notify>::default();
         let mut slot = self.reader.uploads.lease(self.tenant, evicted.clone());
         if slot.grow_to(1).await.is_ok() {
             evicted.notified().await;
         }
-        let message = "This caller has too many unfinished uploads on this pod (proxy.max_connections). Send fewer \
-             requests at a time, or try again.";
+        let message = "This caller has too many unfinished uploads or queued requests on this pod \
+             (proxy.max_connections). Send fewer requests at a time, or try again.";
         let mut refusal = unavailable(message, "too_many_connections");
         refusal.headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
         refusal

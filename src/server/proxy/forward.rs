@@ -87,10 +87,14 @@ impl Proxy {
         let mut held = CallerAdmission::of(&payers, demand, Vec::new(), &*self.telemetry);
         let Rerouted { caller_slots, slot_wait, progress } = rerouted.map(|it| *it).unwrap_or_default();
         held.slot_wait = slot_wait;
+        let may_hold_connection =
+            head.parts.version < Version::HTTP_2 && payers.slots.iter().any(|(slots, _)| !slots.wait().is_zero());
+        let over_share = async { Box::pin(self.body_reader.ticket(head.tenant).lose_slot()).await };
         let has_slots = tokio::select! {
             biased;
             acquired = held.acquire_slots(caller_slots, &call.model) => acquired.map(|()| true)?,
             () = version.outdated() => false,
+            refusal = over_share, if may_hold_connection => return Err(refusal),
         };
         if !has_slots {
             let slot_wait = std::mem::take(&mut held.slot_wait);
