@@ -11,6 +11,7 @@ mod efficiency;
 mod http;
 mod in_flight;
 mod jobs;
+mod jobs_chats;
 mod kinds;
 mod kubernetes;
 mod life;

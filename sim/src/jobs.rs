@@ -40,6 +40,10 @@ pub(crate) enum Bottleneck {
     Bounds {
         large: u64,
     },
+    /// A job fills the only deployment, beside chats with nine times its weight. With `burst`, the limit is a bucket.
+    Job {
+        burst: Option<u64>,
+    },
 }
 
 #[derive(Clone, Debug)]
@@ -138,3 +142,5 @@ impl Script {
         self.reloads.iter().filter(|(at, made)| *made == change && *at < before).count()
     }
 }
+
+pub(crate) const WAIT_INVARIANT: &str = "a small class does not wait for a job";

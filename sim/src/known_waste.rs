@@ -1,12 +1,13 @@
-//! The seeds that are known to fail: those of `waste` from `known-waste.txt`, and those of `retry-after-parallel` from
-//! `known-retries.txt`.
+//! The seeds that are known to fail: those of `waste` from `known-waste.txt`, those of `retry-after-parallel` from
+//! `known-retries.txt`, and those of `jobs-chats` from `known-waits.txt`.
 //!
-//! Invariant: a list excuses only a retry time up to the seed's ceiling, a failed retry of a seed without one, or wasted
+//! Invariant: a list excuses only a delay up to the seed's ceiling, a failed retry of a seed without one, or wasted
 //! quota down to the seed's floor. A listed seed that passes is a failure.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
+use crate::jobs::WAIT_INVARIANT;
 use crate::oracle::Violation;
 use crate::traffic::RETRY_INVARIANT;
 use crate::waste;
@@ -44,6 +45,7 @@ impl KnownWaste {
         let list = match scenario {
             waste::SCENARIO => include_str!("../known-waste.txt"),
             "retry-after-parallel" => include_str!("../known-retries.txt"),
+            "jobs-chats" => include_str!("../known-waits.txt"),
             _ => "",
         };
         Self::parse(list).expect("each line of a list is `SEED: DESCRIPTION`")
@@ -68,7 +70,7 @@ impl KnownWaste {
     /// Returns the violation that a sweep reports for a seed whose run found `violation`.
     pub(crate) fn judge(&self, seed: u64, violation: Option<Violation>) -> Option<Violation> {
         match violation {
-            Some(found) if self.contains(seed) && found.invariant == RETRY_INVARIANT => {
+            Some(found) if self.contains(seed) && [RETRY_INVARIANT, WAIT_INVARIANT].contains(&found.invariant) => {
                 let entry = &self.0[&seed];
                 let is_excused = match number_after("ceiling ", entry) {
                     Some(ms) => number_after("must wait ", &found.text).is_some_and(|us| us <= ms * 1_000),

@@ -38,6 +38,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
     super::together::SCENARIO,
     super::jobs::SCENARIO,
+    super::jobs_chats::SCENARIO,
     Scenario {
         name: "pods-http",
         description: "3 proxies behind round robin, streaming and not: the upstream's count stays within the limit, and \

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use crate::fleet::pods::http::tenants::files::{key, limits, sha256};
-use crate::jobs::{Allowance, Change, Classes, GUARANTEED, Script};
+use crate::jobs::{Allowance, Bottleneck, Change, Classes, GUARANTEED, Script};
 use crate::tenants::{MODEL, SECOND_MODEL};
 
 /// The price of a million tokens in dollars.
@@ -19,6 +19,9 @@ pub(super) fn config(script: &Script, before: u64, callers_file: &Path) -> Strin
     let Script { reserve, wait, .. } = script;
     let classes = match script.classes {
         Classes::None => String::new(),
+        Classes::Weighted if matches!(script.bottleneck, Bottleneck::Job { .. }) => {
+            ", classes: { chat: 9, batch: 1 }".into()
+        }
         Classes::Weighted => ", classes: { chat: 7, batch: 3 }".into(),
         Classes::Guaranteed => format!(", classes: {{ chat: {{ weight: 9, guaranteed: {GUARANTEED}% }}, batch: 1 }}"),
     };
@@ -29,6 +32,12 @@ pub(super) fn config(script: &Script, before: u64, callers_file: &Path) -> Strin
         let falls_back = number == 0 && script.deployments.iter().any(|it| it.is_fallback);
         let fallbacks = if falls_back { format!(", fallbacks: [{SECOND_MODEL}]") } else { String::new() };
         let (limits, slots, order, retries) = (limits(&[it.limit]), slots(it.slots), it.order, it.retries);
+        let limits = match script.bottleneck {
+            Bottleneck::Job { burst: Some(burst) } => {
+                limits.replace(" }", &format!(", kind: bucket, burst: {burst} }}"))
+            }
+            _ => limits,
+        };
         text += &format!(
             "  - {{ id: d{number}, model: {model}, order: {order}, limits: {limits}{slots}{classes}{fallbacks}, \
              wait: {wait}ms, reserve: {reserve}, retries: {retries}, upstream: 'http://{host}/{number}/v1', \

@@ -1,6 +1,7 @@
 //! The `jobs` scenario: production pods with long queues, checked from the clients' and the upstreams' view.
 //! As in `tenants`, all hosts share one runtime with paused time.
 
+mod chats;
 mod files;
 mod oracle;
 mod traffic;

@@ -41,6 +41,7 @@ pub(super) fn check(script: &Script, pods: u64, start_unix_ms: u64, calls: &[Cal
         oracle.check_wait(call);
         match script.bottleneck {
             Bottleneck::Deployments => oracle.check_idleness(call),
+            Bottleneck::Job { .. } => {}
             Bottleneck::Bounds { large } => {
                 oracle.check_order(call, large);
                 oracle.check_wait_for_refunds(call, large);
@@ -49,6 +50,9 @@ pub(super) fn check(script: &Script, pods: u64, start_unix_ms: u64, calls: &[Cal
         if calls[id + 1..].iter().all(|later| later.request != call.request) {
             oracle.check_result(call);
         }
+    }
+    if let Bottleneck::Job { .. } = script.bottleneck {
+        super::chats::check(script, calls, &mut oracle.verdict.violations);
     }
     oracle.verdict
 }
@@ -89,7 +93,8 @@ impl<'a> Oracle<'a> {
             _ => (self.script.reserve == "bound").then(|| self.usage(counted)),
         };
         if let Some(used) = used {
-            self.at_most("jobs: a deployment's limit was used up", used, limit.amount, at, call);
+            let burst = if let Bottleneck::Job { burst: Some(burst) } = self.script.bottleneck { burst } else { 0 };
+            self.at_most("jobs: a deployment's limit was used up", used, limit.amount + burst, at, call);
         }
         if let Some(slots) = deployment.slots {
             self.at_most("jobs: a deployment's slots were all in use", self.open(here, at), slots, at, call);
