@@ -14,7 +14,7 @@ use super::handoff::{Assignment, HOLDERS, Leaving, Shared, rendezvous_score, sha
 use super::watch::{Periods, Watch};
 use super::{Roster, hash_of};
 use crate::message::{Counted, ReplicaId, Seat};
-use crate::quota::{CallerId, Timestamp, mix};
+use crate::quota::{CallerId, EPSILON, MAX_LEAD, Timestamp, mix};
 
 /// A snapshot of the fleet's members and their reachability, used to divide per-caller limits.
 #[derive(Clone, Debug)]
@@ -225,10 +225,15 @@ impl Snapshot {
     }
 
     /// Returns a digest of the departures that may have moved a caller's quota: those of the window's members, and of
-    /// the peers for which `has_traded` holds. It changes again with each handoff, and is 0 without departures.
-    pub(crate) fn departures(&self, start: Timestamp, has_traded: impl Fn(ReplicaId) -> bool) -> u16 {
-        let gone = self.peers.iter().filter(|it| it.gone != Timestamp::NEVER && (start < it.gone || has_traded(it.id)));
-        gone.fold(0, |digest, it| digest ^ mix(it.hash ^ it.contact.map_or(0, |id| id.bits() as u64)) as u16)
+    /// the peers for which `has_traded` holds. It changes again with each handoff, and with each peer that joined
+    /// around the window's start. It is 0 without any of these.
+    pub(crate) fn changes(&self, start: Timestamp, has_traded: impl Fn(ReplicaId) -> bool) -> u16 {
+        let is_new = |counts: Timestamp| counts.plus(MAX_LEAD + EPSILON * 2) > start && counts != Timestamp::ZERO;
+        let has_left = |it: &Peer| it.gone != Timestamp::NEVER && (start < it.gone || has_traded(it.id));
+        let changed = self.peers.iter().filter(|it| has_left(it) || is_new(it.counts));
+        changed.fold(is_new(self.counted_from).into(), |digest, it| {
+            digest ^ mix(it.hash ^ it.contact.map_or(0, |id| id.bits() as u64)) as u16
+        })
     }
 
     pub(crate) fn reachable_peers(&self) -> impl Iterator<Item = ReplicaId> {

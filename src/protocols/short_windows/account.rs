@@ -76,8 +76,8 @@ pub(super) struct Account {
     /// The primary has recalled unused quota in this window. The second replica that started with a share of this
     /// caller's limit can then no longer be assumed to have it.
     pub(super) is_collected: bool,
-    /// The digest of the departures after which this replica last recalled quota from all peers.
-    pub(super) departures: u16,
+    /// The digest of the changes of members after which this replica last recalled quota from all peers.
+    pub(super) changes: u16,
     /// A cached rejection from the caller's primary: the amount that it could not supply, the reason, and the expiry.
     /// Requests that lack at least that amount are rejected without contacting the primary.
     cached_rejection: Option<(u64, RejectReason, Timestamp)>,
@@ -200,7 +200,7 @@ impl Account {
             was_shared,
             left: 0,
             is_collected: false,
-            departures: 0,
+            changes: 0,
             cached_rejection: None,
             others: Vec::new(),
             in_flight: 0,

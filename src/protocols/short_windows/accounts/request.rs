@@ -17,7 +17,9 @@ pub(super) fn request_rights(
     say: &mut Vec<(usize, CallerOp)>,
 ) -> bool {
     let primary = fleet.primary(name.caller, name.start);
-    if primary != fleet.me() {
+    // While pods come and go, two can each take the other for the primary. One that is asked in turn acts as the primary.
+    let is_asked_back = account.others.iter().any(|other| other.id == primary && other.need > 0);
+    if primary != fleet.me() && !is_asked_back {
         let index = account.index_of(primary);
         if account.others[index].try_request(again, fleet.round_trip, now) {
             say.push((index, CallerOp::Ask { need, want }));
@@ -36,10 +38,11 @@ pub(super) fn request_rights(
             }
         }
     }
-    // A replica that leaves does not pass on whom it has lent quota to. So ask every peer once before rejecting.
+    // A replica that leaves does not pass on whom it has lent quota to, and neither does one that was the primary
+    // until a new one joined. So ask every peer once before rejecting.
     if !account.others.iter().any(|other| other.may_hold_rights && fleet.is_reachable(other.id)) {
-        let departures = fleet.departures(name.start, |id| account.others.iter().any(|other| other.id == id));
-        if std::mem::replace(&mut account.departures, departures) != departures {
+        let changes = fleet.changes(name.start, |id| account.others.iter().any(|other| other.id == id));
+        if std::mem::replace(&mut account.changes, changes) != changes {
             for peer in fleet.reachable_peers() {
                 let index = account.index_of(peer);
                 account.others[index].may_hold_rights = true;
