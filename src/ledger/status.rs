@@ -313,10 +313,8 @@ impl Ledger {
     /// It is not ready while it is leaving, declared dead, cut off from all peers since its start, or still learning
     /// where callers' quota is held.
     pub fn is_ready(&self, now: Timestamp) -> bool {
-        let is_new = now.since(self.fleet.roster.me().started()) < super::short_windows::STARTUP_WAIT;
-        let awaits_history = is_new && self.deployments.awaits_history(&self.fleet, now);
         !self.fleet.roster.is_leaving()
-            && !awaits_history
+            && !self.deployments.awaits_history(&self.fleet, now)
             && !self.fleet.roster.is_declared_gone()
             && !self.fleet.roster.is_isolated(now)
             && !self.fleet.roster.awaits_join(now)

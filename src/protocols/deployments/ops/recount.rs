@@ -21,6 +21,9 @@ const RESEND_TICKS: u64 = 20;
 /// The ticks in which a changed summary is sent, in case it is lost.
 const SENDS: u8 = 3;
 
+/// The most ticks after its join for which a replica is not ready because it is reading a peer's history.
+const HISTORY_TICKS: u64 = 30;
+
 /// The time between polls while no summary changes.
 const POLL_EVERY: Duration = Duration::from_secs(60);
 
@@ -231,12 +234,13 @@ impl Deployments {
     /// Returns whether this replica is about to learn a running window's usage from a peer. Until it has, the loss of the
     /// older replicas would close that window.
     pub(crate) fn awaits_history(&self, fleet: &Fleet, now: Timestamp) -> bool {
-        if !fleet.attached || fleet.roster.lost_pods() == LostPods::Keep {
+        let recount = &self.recount;
+        let ticks = recount.ticks.saturating_sub(recount.joined_at);
+        if !fleet.attached || fleet.roster.lost_pods() == LostPods::Keep || ticks > HISTORY_TICKS {
             return false;
         }
-        let recount = &self.recount;
         // Peers with `keep`, and those of 0.4.0, never send a summary.
-        let expects_summaries = recount.ticks <= recount.joined_at + u64::from(SENDS);
+        let expects_summaries = ticks <= u64::from(SENDS);
         let may_know = |id: ReplicaId, start: Timestamp| {
             fleet.is_reachable(id, now)
                 && recount.peers.get(&id).map_or(expects_summaries, |it| it.coverage.since <= start)
