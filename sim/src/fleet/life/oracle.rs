@@ -52,7 +52,9 @@ impl World {
             proven_after = proven_after.min(takeover + self.plan.settings.absent_for.as_micros() as Micros);
         }
         let confirmed = self.at + proven_after + LEAD + RECOUNT_TICKS * self.gossip_interval();
-        let noticed = confirmed.min(self.at + takeover);
+        // A new pod that has joined through the lost ones takes no share until it gives up on them.
+        let patience = if self.has_new_pod(self.at) { self.patience() } else { 0 };
+        let noticed = confirmed.min(self.at + takeover.max(patience));
         self.life.losses.push(Loss { noticed, taken_over: if takes_over { noticed } else { confirmed }, confirmed });
     }
 
@@ -76,8 +78,29 @@ impl World {
         }
     }
 
+    fn patience(&self) -> Micros {
+        self.plan.settings.patience.as_micros() as Micros
+    }
+
+    fn has_new_pod(&self, at: Micros) -> bool {
+        self.replicas.iter().any(|it| (it.born..it.born + self.patience()).contains(&at))
+    }
+
+    /// Returns whether a pod that was new when the window began may lack its share.
+    fn lacks_new_share(&self, call: Call) -> bool {
+        let passed = self.since_epoch(call.at) % call.limit.window(&self.plan);
+        self.has_new_pod(call.at.saturating_sub(passed))
+            && match call.limit {
+                // It may have been waiting for a lost pod's address. The first loss stands for the fleet's start.
+                Limit::Day => self.keeps_lost_shares() && self.life.losses.len() > 1,
+                // A lease covers only 2 s, and is renewed once per interval.
+                Limit::CallerRate => passed + 2_000_000 < 2 * self.gossip_interval(),
+                _ => false,
+            }
+    }
+
     fn is_recovering(&self, call: Call) -> bool {
-        self.life.losses.iter().any(|loss| call.at < self.recovery(loss, call))
+        self.lacks_new_share(call) || self.life.losses.iter().any(|loss| call.at < self.recovery(loss, call))
     }
 
     fn account_of(&self, call: Call) -> (Limit, u8, u64) {
@@ -131,7 +154,7 @@ impl World {
     /// Returns whether all pods are ready, and checks that none takes too long.
     pub(super) fn check_readiness(&mut self) -> bool {
         let Some(pod) = self.serving_pods().into_iter().find(|it| !self.is_pod_ready(*it)) else { return true };
-        let allowed = self.plan.settings.patience.as_micros() as Micros + takeover_time(self.gossip_interval());
+        let allowed = self.patience() + takeover_time(self.gossip_interval());
         if self.at > self.replicas[pod].born + allowed {
             self.oracle.violated(self.at, "a new pod becomes ready", || format!("replica {pod} is not ready"));
         }
