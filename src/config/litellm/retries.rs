@@ -42,23 +42,23 @@ impl<'a> Reader<'a> {
             (router.get("timeout"), "router_settings.timeout".into()),
             (module.get("request_timeout"), "litellm_settings.request_timeout".into()),
         ];
-        let default = Timeouts { keep_alive: self.keep_alive(), ..Timeouts::default() };
+        let default = self.keep_alive();
         let Some((written, field)) = places.into_iter().find(|(written, _)| written.is_some()) else { return default };
         let seconds = self.number(written, &field, (0.001, 86_400.0));
         let timeout = seconds.map(Duration::from_secs_f64);
         Timeouts { first_byte: timeout.unwrap_or(default.first_byte), idle: timeout.unwrap_or(default.idle), ..default }
     }
 
-    /// Returns how long an idle connection is reused, which LiteLLM reads from its environment.
-    fn keep_alive(&mut self) -> Duration {
+    /// Returns the default timeouts with the one for idle connections, which LiteLLM reads from its environment.
+    fn keep_alive(&mut self) -> Timeouts {
         const VARIABLE: &str = "AIOHTTP_KEEPALIVE_TIMEOUT";
-        let default = Timeouts::default().keep_alive;
+        let default = Timeouts::default();
         let Some(text) = (self.env)(VARIABLE).filter(|text| !text.is_empty()) else { return default };
         let Ok(seconds) = text.trim().parse::<u32>() else {
             self.ignored.insert(format!("{VARIABLE} (not a whole number of seconds)"));
             return default;
         };
-        Duration::from_secs(seconds.into())
+        Timeouts { keep_alive: Duration::from_secs(seconds.into()), is_keep_alive_written: true, ..default }
     }
 
     /// Returns an entry's retry, cooldown and fallback settings.

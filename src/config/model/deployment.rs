@@ -197,6 +197,8 @@ pub struct Timeouts {
     pub idle: Duration,
     /// How long an idle HTTP/1 connection is reused, unless the upstream announces its own timeout.
     pub keep_alive: Duration,
+    /// Whether the operator has set `keep_alive`. It then also caps the upstream's timeout.
+    pub is_keep_alive_written: bool,
 }
 
 impl Default for Timeouts {
@@ -205,7 +207,7 @@ impl Default for Timeouts {
         // Matches the SDKs' timeout. With a shorter one, callers would retry and the upstream would do the work twice.
         let (first_byte, idle) = (seconds(600), seconds(600));
         // uvicorn, and therefore vLLM, closes idle connections after 5 s without announcing that.
-        Self { connect: seconds(5), first_byte, idle, keep_alive: seconds(4) }
+        Self { connect: seconds(5), first_byte, idle, keep_alive: seconds(4), is_keep_alive_written: false }
     }
 }
 

@@ -180,6 +180,7 @@ fn read_connection(
     }
     it.tls = check.upstream_tls(written.tls.take(), base, path);
     let range = (Duration::from_millis(1), Duration::from_secs(86_400));
+    it.timeouts.is_keep_alive_written = written.timeouts.keep_alive.is_some();
     for (name, text, timeout) in [
         ("timeouts.connect", written.timeouts.connect.take(), &mut it.timeouts.connect),
         ("timeouts.first_byte", written.timeouts.first_byte.take(), &mut it.timeouts.first_byte),

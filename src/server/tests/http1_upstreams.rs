@@ -305,3 +305,31 @@ async fn request_has_only_the_correct_content_length() {
         assert!(matches!(sent.await.unwrap(), Err(Failure::Broken(_))));
     }
 }
+
+const STREAM: &str = "HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\ncontent-length: 2\r\n\r\nhi";
+
+#[tokio::test(start_paused = true)]
+async fn connections_are_reused_after_streams_once_one_has_stayed_open() {
+    let mut ends = Ends::new();
+    let (_first, body) = ends.send_on_new_connection(STREAM).await;
+    text(body).await;
+    let (mut second, body) = ends.send_on_new_connection(STREAM).await;
+    text(body).await;
+    tokio::time::advance(Duration::from_millis(100)).await;
+    for _ in 0..3 {
+        let sent = ends.send("http://a/v1");
+        reply(&mut second, STREAM).await;
+        assert_eq!(text(sent.await.unwrap().unwrap().into_body()).await, "hi");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn connection_to_llama_cpp_ends_with_its_stream() {
+    let mut ends = Ends::new();
+    let (mut upstream, body) =
+        ends.send_on_new_connection(&STREAM.replacen("content", "server: llama.cpp\r\ncontent", 1)).await;
+    text(body).await;
+    let idle = Instant::now();
+    assert!(soon(upstream.read_u8()).await.is_err());
+    assert_eq!(idle.elapsed(), Duration::ZERO);
+}

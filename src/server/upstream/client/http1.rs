@@ -28,6 +28,9 @@ const KEEP_ALIVE_MARGIN: Duration = Duration::from_secs(1);
 /// Maximum bytes of a response that are buffered ahead of the caller. It also limits the size of response headers.
 const MAX_BUFFER: usize = 64 << 10;
 
+/// A server that closes its connections after a stream, without announcing it, does so within this time.
+const CLOSE_AFTER_STREAM: Duration = Duration::from_millis(100);
+
 /// An open connection. Dropping it while it is idle closes the socket.
 pub(super) struct Connection {
     sender: SendRequest<Payload>,
@@ -39,6 +42,35 @@ pub(super) struct Connection {
     retires_at: Instant,
     /// When it has been idle for too long.
     idle_until: Instant,
+    /// When its latest response ended, if that was a stream.
+    stream_ended: Option<Instant>,
+}
+
+/// The idle connections to one origin.
+#[derive(Default)]
+pub(super) struct Idle {
+    /// The last one is used first, so that surplus ones expire.
+    pub(super) connections: Vec<Connection>,
+    /// Whether the server has been seen to keep a connection open after a stream.
+    survives_streams: bool,
+}
+
+impl Idle {
+    /// Takes a connection that the server is not about to close.
+    pub(super) fn take(&mut self, now: Instant) -> Option<Connection> {
+        for index in (0..self.connections.len()).rev() {
+            let connection = &self.connections[index];
+            let may_close = connection.stream_ended.is_some_and(|ended| now < ended + CLOSE_AFTER_STREAM);
+            if !connection.is_usable(now) {
+                self.survives_streams &= !(may_close && connection.sender.is_closed());
+                self.connections.remove(index);
+            } else if self.survives_streams || !may_close {
+                self.survives_streams |= connection.stream_ended.is_some();
+                return Some(self.connections.remove(index));
+            }
+        }
+        None
+    }
 }
 
 impl Connection {
@@ -58,7 +90,7 @@ impl Connection {
         // connection.
         let idle_until = Instant::now() + Timeouts::default().keep_alive;
         let (host, forward_proxy) = (host_header(origin)?, transport.forward_proxy);
-        Ok(Self { sender, driver, host, forward_proxy, retires_at, idle_until })
+        Ok(Self { sender, driver, host, forward_proxy, retires_at, idle_until, stream_ended: None })
     }
 
     pub(super) fn is_usable(&self, now: Instant) -> bool {
@@ -83,8 +115,7 @@ pub(super) trait IdlePool: Send + Sync {
     /// Stores a connection that is ready for its next request.
     fn put(self: Arc<Self>, connection: Connection);
 
-    /// Returns how long a connection may be idle if the server announces no timeout.
-    fn keep_alive(&self) -> Duration;
+    fn timeouts(&self) -> &Timeouts;
 }
 
 /// Exclusive use of a connection for one request and its response.
@@ -94,11 +125,12 @@ pub(in crate::server) struct StreamPermit {
     pool: Arc<dyn IdlePool>,
     /// How long the connection may be idle after the response. `None` until a response arrives.
     keep_alive: Option<Duration>,
+    is_stream: bool,
 }
 
 impl StreamPermit {
     pub(super) fn new(connection: Connection, pool: Arc<dyn IdlePool>) -> Self {
-        Self { connection: Some(connection), pool, keep_alive: None }
+        Self { connection: Some(connection), pool, keep_alive: None, is_stream: false }
     }
 
     pub(super) async fn send(mut self, mut request: Request<Payload>) -> Result<Response<ResponseBody>, Failure> {
@@ -118,8 +150,18 @@ impl StreamPermit {
         }
         // tinyproxy closes after every response without saying so, which would cut the next request.
         let may_close = connection.forward_proxy.is_some() && !announces_keep_alive(response.headers());
-        let default = if may_close { Duration::ZERO } else { self.pool.keep_alive() };
-        self.keep_alive = Some(keep_alive(response.headers()).unwrap_or(default));
+        let starts_with =
+            |name, start: &[u8]| response.headers().get(name).is_some_and(|it| it.as_bytes().starts_with(start));
+        self.is_stream = starts_with(header::CONTENT_TYPE, b"text/event-stream");
+        let timeouts = self.pool.timeouts();
+        self.keep_alive = Some(match keep_alive(response.headers()) {
+            // It closes after every stream, and generating can keep it too busy to do so in time.
+            _ if self.is_stream && starts_with(header::SERVER, b"llama.cpp") => Duration::ZERO,
+            Some(announced) if timeouts.is_keep_alive_written => announced.min(timeouts.keep_alive),
+            Some(announced) => announced,
+            None if may_close => Duration::ZERO,
+            None => timeouts.keep_alive,
+        });
         Ok(response.map(|body| ResponseBody { body, _slot: self }))
     }
 }
@@ -135,6 +177,7 @@ impl Drop for StreamPermit {
         let now = Instant::now();
         if let Some(keep_alive) = self.keep_alive {
             connection.idle_until = now + keep_alive;
+            connection.stream_ended = self.is_stream.then_some(now);
         }
         if connection.is_usable(now) {
             Arc::clone(&self.pool).put(connection);

@@ -46,8 +46,7 @@ pub(super) struct Pool {
 }
 
 struct State {
-    /// Idle HTTP/1 connections. The last one is used first, so that surplus ones expire.
-    idle: Vec<http1::Connection>,
+    idle: http1::Idle,
     /// HTTP/2 connections. The first one with a free stream is used.
     multiplexed: Vec<http2::Connection>,
     /// The queue of the newest connection being opened. It is bounded by `expected_slots`.
@@ -61,8 +60,13 @@ struct State {
 impl Pool {
     pub(super) fn new(origin: Uri, dial: Dial, timeouts: Timeouts) -> Arc<Self> {
         let expected_slots = if origin.scheme() == Some(&Scheme::HTTPS) { ASSUMED_STREAMS } else { 1 };
-        let state =
-            State { idle: Vec::new(), multiplexed: Vec::new(), opening: None, expected_slots, has_sweeper: false };
+        let state = State {
+            idle: http1::Idle::default(),
+            multiplexed: Vec::new(),
+            opening: None,
+            expected_slots,
+            has_sweeper: false,
+        };
         Arc::new(Self { origin, dial, timeouts, needs_http1: Arc::default(), state: Mutex::new(state) })
     }
 
@@ -87,7 +91,7 @@ impl Pool {
         if let Some(permit) = state.multiplexed.iter().find_map(|connection| connection.permit(now)) {
             return Some(StreamPermit::Http2(permit));
         }
-        let connection = std::iter::from_fn(|| state.idle.pop()).find(|connection| connection.is_usable(now))?;
+        let connection = state.idle.take(now)?;
         Some(StreamPermit::Http1(http1::StreamPermit::new(connection, self.clone())))
     }
 
@@ -163,11 +167,11 @@ impl Pool {
 
 impl http1::IdlePool for Pool {
     fn put(self: Arc<Self>, connection: http1::Connection) {
-        self.add(|state| state.idle.push(connection));
+        self.add(|state| state.idle.connections.push(connection));
     }
 
-    fn keep_alive(&self) -> Duration {
-        self.timeouts.keep_alive
+    fn timeouts(&self) -> &Timeouts {
+        &self.timeouts
     }
 }
 
@@ -177,9 +181,9 @@ async fn sweep(pool: Weak<Pool>) {
         tokio::time::sleep(SWEEP_INTERVAL).await;
         let Some(pool) = pool.upgrade() else { return };
         let (mut state, now) = (pool.state(), Instant::now());
-        state.idle.retain(|connection| connection.is_usable(now));
+        state.idle.connections.retain(|connection| connection.is_usable(now));
         state.multiplexed.retain(|connection| connection.is_usable(now));
-        if state.idle.is_empty() && state.multiplexed.is_empty() {
+        if state.idle.connections.is_empty() && state.multiplexed.is_empty() {
             state.has_sweeper = false;
             return;
         }
