@@ -118,6 +118,7 @@ impl Refusal {
                 json!({"error": error, "message": self.message}).to_string()
             }
         };
+        hide_long_delay(&mut self.headers, format);
         let mut response = Response::new(B::from(body));
         *response.status_mut() = self.status;
         self.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
@@ -363,6 +364,14 @@ const SHOULD_RETRY: HeaderName = HeaderName::from_static("x-should-retry");
 pub fn forbid_long_sleep(headers: &mut HeaderMap, delay: Duration) {
     if delay > Duration::from_secs(600) {
         headers.insert(SHOULD_RETRY, HeaderValue::from_static("false"));
+    }
+}
+
+/// Removes the delay after [`forbid_long_sleep`] for Google's SDK, which would sleep for it anyway.
+pub(crate) fn hide_long_delay(headers: &mut HeaderMap, format: ErrorFormat) {
+    if format == ErrorFormat::Gemini && headers.get(SHOULD_RETRY).is_some_and(|it| it == "false") {
+        headers.remove(header::RETRY_AFTER);
+        headers.remove(RETRY_AFTER_MS);
     }
 }
 

@@ -176,6 +176,16 @@ where
         self.try_at(candidate, self.model, QuotaWait::Peers, is_not_paused).await.ok()
     }
 
+    /// Lets the request wait again for a candidate whose upstream was not ready. The time that the attempt `took` counts
+    /// against `wait`, so that attempts at several such upstreams come to an end.
+    #[cfg(feature = "server")]
+    pub(crate) fn keep_waiting(&mut self, candidate: &'a C, why: Rejection<'a>, took: Duration) {
+        self.reserver.stopwatch.add(took);
+        if why.ends_in() < self.reserver.stopwatch.left(super::wait_time::MaxWaits::at(candidate.deployment()), false) {
+            self.insert(Obstacle::new(Target { candidate, model: self.model, handle: None }, why, QuotaWait::None));
+        }
+    }
+
     /// Returns what [`Selector::rejection`] would, without counting it.
     pub fn peek_rejection(&self) -> Option<&Rejection<'a>> {
         Some(&self.obstacles[self.reported()?].rejection)

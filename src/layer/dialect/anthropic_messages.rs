@@ -38,7 +38,8 @@ impl Estimate for AnthropicMessages {
         let is_reported_early = request::flag(fields.get("stream"), "stream")?;
         // `max_tokens: 0` is allowed. Such a request only caches the prompt.
         let output = request::output(&fields, 0)?;
-        let prompt = prompt(&fields)?.with_inputs(1).noting_stream(&fields).noting_litellm_fields(&fields, self.path());
+        let prompt =
+            prompt(&fields)?.with_inputs(1).noting_delivery(&fields).noting_litellm_fields(&fields, self.path());
         Ok((
             Call {
                 prompt: prompt.bound(&model),
@@ -194,7 +195,7 @@ mod tests {
             (r#"{"model":"m"}"#, "messages"),
             (r#"{"model":"m","messages":[]}"#, "messages"),
             (r#"{"model":"m","messages":[{}],"tools":{}}"#, "tools"),
-            (r#"{"model":"m","messages":[{}],"max_tokens":-1}"#, "max_tokens"),
+            (r#"{"model":"m","messages":[{}],"max_tokens":0.5}"#, "max_tokens"),
             (r#"{"model":"m","messages":[{}],"stream":1}"#, "stream"),
         ] {
             assert_eq!(call(body).unwrap_err().param, Some(param), "{body}");

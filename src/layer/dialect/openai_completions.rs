@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 
-use super::json::{Token, Tokens};
+use super::json::{Token, Tokens, elements};
 use super::openai_chat::{choices_bytes, chunk};
 use super::plain::Saving;
 use super::prompt::Prompt;
@@ -31,7 +31,7 @@ impl Estimate for OpenAiCompletions {
         // The prompt is optional. Without one, the model starts a new document.
         let texts = Texts::of(fields.get("prompt").map_or("\"\"", |prompt| prompt.get()), "prompt")?;
         let prompt = texts.prompt.plus(Prompt::text(request::json_bytes(&fields, &["suffix"])));
-        let prompt = prompt.noting_stream(&fields).noting_litellm_fields(&fields, self.path());
+        let prompt = prompt.noting_delivery(&fields).noting_litellm_fields(&fields, self.path());
         let rewritten = if stream { request::ask_for_usage(&fields)? } else { None };
         let hide_usage = rewritten.is_some();
         let choices = output.choices.saturating_mul(texts.count);
@@ -76,7 +76,7 @@ pub(super) struct Texts {
 
 impl Texts {
     pub(super) fn of(value: &str, param: &'static str) -> Result<Self, BadRequest> {
-        let texts = Self::read(&mut Tokens::new(value)).ok_or_else(|| {
+        let texts = Self::read(&mut Tokens::new(value)).or_else(|| Self::unfamiliar(value)).ok_or_else(|| {
             let message = format!(
                 "'{param}' must be a valid Unicode string, an array of token ids, or a non-empty array of either"
             );
@@ -86,6 +86,15 @@ impl Texts {
             prompt: texts.prompt.plus(Prompt::text(texts.count * TOKENS_PER_TEXT)).with_inputs(texts.count),
             ..texts
         })
+    }
+
+    /// Sizes an object or a mixed array, which some servers accept. Each element but a token id may be an input.
+    fn unfamiliar(value: &str) -> Option<Self> {
+        let count = match elements(value) {
+            Some(all) => all.filter(|element| element.starts_with(['"', '[', '{'])).count() as u64,
+            None => value.starts_with('{').into(),
+        };
+        Prompt::parse(value).filter(|_| count > 0).map(|prompt| Self { prompt, count })
     }
 
     fn read(tokens: &mut Tokens<'_>) -> Option<Self> {
@@ -137,11 +146,12 @@ mod tests {
             (r#"["ab","cde"]"#, 5 + 4, 2),
             ("[1,2,70000]", 3 + 2, 1),
             ("[[1,2],[3]]", 3 + 4, 2),
+            (r#"["abc",1]"#, 3 + 20 + 2, 1),
         ] {
             let texts = Texts::of(prompt, "prompt").unwrap();
             assert_eq!((texts.prompt.bound("m"), texts.count), (tokens, count), "{prompt}");
         }
-        for wrong in ["5", "{}", "[]", "[\"a\",1]", "[-1]", "[[\"a\"]]"] {
+        for wrong in ["5", "[]", "[-1]"] {
             assert_eq!(Texts::of(wrong, "prompt").unwrap_err().param, Some("prompt"), "{wrong}");
         }
     }

@@ -20,8 +20,12 @@ impl Estimate for OpenAiEmbeddings {
     fn read_outline(&self, body: Bytes, bulk: &Bulk) -> Result<(Call, Prompt), BadRequest> {
         let fields = request::resolved(&body, bulk)?;
         let model = request::model(&fields)?;
-        let input = fields.get("input").ok_or_else(|| BadRequest::new("input", "'input' is required"))?;
-        let prompt = Texts::of(input.get(), "input")?.prompt.noting_litellm_fields(&fields, self.path());
+        let input = fields.get("input").map(|input| Texts::of(input.get(), "input")).transpose()?;
+        // vLLM also takes `messages`, and llama.cpp `content`.
+        let others = ["messages", "content"].into_iter().filter_map(|name| Prompt::parse(fields.get(name)?.get()));
+        let prompt = input.map(|texts| texts.prompt).into_iter().chain(others).reduce(Prompt::plus);
+        let prompt = prompt.ok_or_else(|| BadRequest::new("input", "'input' is required"))?;
+        let prompt = prompt.noting_litellm_fields(&fields, self.path());
         Ok((
             Call {
                 prompt: prompt.bound(&model),

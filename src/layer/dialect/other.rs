@@ -8,8 +8,9 @@ use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
+use super::fields::Fields;
 use super::prompt::{AUDIO_BYTES_PER_TOKEN, Prompt};
-use super::{BadRequest, Bulk, Call, Dialect, Estimate, Event, ReadUsage, Report, form, request};
+use super::{BadRequest, Bulk, Call, Dialect, Estimate, Event, ReadUsage, Report, Tally, form, json, request};
 use crate::layer::json_elide::without_bulk;
 use crate::layer::refusal::Family;
 
@@ -23,7 +24,7 @@ const DEFAULT_MODELS: [(&str, &str); 5] = [
 ];
 
 /// Endpoints whose responses have no output tokens that count against a limit.
-const WITHOUT_OUTPUT: [&str; 3] = ["/moderations", "/rerank", "/audio/speech"];
+const WITHOUT_OUTPUT: [&str; 2] = ["/moderations", "/audio/speech"];
 
 /// The dialect for paths that have no specific one.
 #[derive(Clone, Debug)]
@@ -37,6 +38,11 @@ impl Other {
     /// Creates the dialect for a path relative to the base URL. `content_type` is the request's.
     pub fn new(path: &str, content_type: &str) -> Self {
         Self { path: path.to_owned(), boundary: form::boundary(content_type) }
+    }
+
+    /// Returns whether an endpoint scores texts, so that it uses only input tokens.
+    pub(in crate::layer) fn is_scoring(path: &str) -> bool {
+        matches!(path.trim_end_matches('/'), "/rerank" | "/reranking" | "/score")
     }
 
     /// Returns the default model for requests to this path that specify none.
@@ -66,7 +72,7 @@ impl Other {
     /// Parses a request. Returns `None` if it specifies no model.
     fn named(&self, body: &Bytes, bulk: &Bulk) -> Result<Option<(Call, Prompt)>, BadRequest> {
         let call = |model: String, prompt: Prompt, cap, choices| {
-            let cap = if WITHOUT_OUTPUT.contains(&&*self.path) { Some(0) } else { cap };
+            let cap = if WITHOUT_OUTPUT.contains(&&*self.path) || Self::is_scoring(&self.path) { Some(0) } else { cap };
             (Call { prompt: prompt.bound(&model), model, cap, choices, body: body.clone(), hide_usage: false }, prompt)
         };
         if let Some(boundary) = &self.boundary {
@@ -85,9 +91,20 @@ impl Other {
         let output = request::output(&fields, 0)?;
         let prompt = Prompt::of_fields(&fields)
             .ok_or_else(|| BadRequest::new(None, "The body of your request is too deeply nested."))?;
-        let prompt = prompt.noting_stream(&fields).noting_litellm_fields(&fields, self.path());
-        Ok(Some(call(model, prompt, output.cap, output.choices)))
+        let prompt = prompt.noting_delivery(&fields).noting_litellm_fields(&fields, self.path());
+        let spare = if Self::is_scoring(&self.path) { repeated_query(&fields).unwrap_or(0) } else { 0 };
+        Ok(Some(call(model, prompt.plus(Prompt { spare, ..Prompt::default() }), output.cap, output.choices)))
     }
+}
+
+/// Returns the bytes that scoring adds to the body's, because the model reads the query again for each document.
+fn repeated_query(fields: &Fields<'_>) -> Option<u64> {
+    let query =
+        ["query", "queries", "text_1"].into_iter().find_map(|name| json::Text::of(fields.get(name)?.get())?.length)?;
+    let lists = ["documents", "texts", "items", "text_2"]
+        .into_iter()
+        .filter_map(|name| json::elements(fields.get(name)?.get()));
+    Some((query as u64).saturating_mul(lists.map(Iterator::count).max()?.saturating_sub(1) as u64))
 }
 
 impl ReadUsage for Other {
@@ -99,8 +116,9 @@ impl ReadUsage for Other {
             #[serde(default, borrow, rename = "usageMetadata")]
             usage_metadata: Option<&'a RawValue>,
         }
-        serde_json::from_slice::<ResponseBody<'_>>(response)
-            .map_or(Report::None, |response| Report::of(response.usage.or(response.usage_metadata)))
+        let report = serde_json::from_slice::<ResponseBody<'_>>(response)
+            .map_or(Report::None, |response| Report::of(response.usage.or(response.usage_metadata)));
+        if Self::is_scoring(&self.path) { report.map(Tally::without_generation) } else { report }
     }
 
     fn event(&self, event: &[u8]) -> Event {
@@ -130,7 +148,7 @@ impl Dialect for Other {
     }
 
     fn only_counts(&self) -> bool {
-        matches!(&*self.path, "/messages/count_tokens" | "/responses/input_tokens")
+        matches!(&*self.path, "/messages/count_tokens" | "/responses/input_tokens" | "/tokenize" | "/detokenize")
     }
 }
 

@@ -40,6 +40,8 @@ pub struct Prompt {
     pub(in crate::layer) searches: bool,
     /// Whether the request sets `stream`, and does not run in the background.
     pub(in crate::layer) is_stream: bool,
+    /// Whether the request asks for Anthropic's fast mode or OpenAI's flex tier, which have their own limits.
+    pub(in crate::layer) has_own_tier: bool,
     /// Whether the response is a stream whose first event reports the prompt's tokens.
     pub(crate) is_reported_early: bool,
     /// Whether it contains a compaction summary that replaces all earlier messages.
@@ -85,17 +87,19 @@ impl Prompt {
             inputs: self.inputs.max(other.inputs),
             searches: self.searches | other.searches,
             is_stream: self.is_stream | other.is_stream,
+            has_own_tier: self.has_own_tier | other.has_own_tier,
             is_reported_early: self.is_reported_early | other.is_reported_early,
             is_compacted: self.is_compacted | other.is_compacted,
             has_litellm_fields: self.has_litellm_fields | other.has_litellm_fields,
         }
     }
 
-    /// Records whether the request asks for a stream.
-    pub(super) fn noting_stream(self, fields: &Fields<'_>) -> Self {
+    /// Records whether the request asks for a stream, and for a tier with its own limits.
+    pub(super) fn noting_delivery(self, fields: &Fields<'_>) -> Self {
         let is_stream = fields.get("stream").is_some_and(|it| it.get() == "true")
             && fields.get("background").is_none_or(|it| it.get() == "false");
-        Self { is_stream, ..self }
+        let is = |name, word| fields.get(name).and_then(|it| Text::of(it.get())).is_some_and(|it| it.word() == word);
+        Self { is_stream, has_own_tier: is("speed", "fast") || is("service_tier", "flex"), ..self }
     }
 
     pub(super) fn with_inputs(self, inputs: u64) -> Self {

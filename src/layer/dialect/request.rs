@@ -13,6 +13,9 @@ use super::json::{self, Text};
 /// The largest accepted `max_tokens`, far above any model's maximum.
 pub(super) const MAX_CAP: u64 = i32::MAX as u64;
 
+/// What a negative maximum counts as beside another one. It is the default of `default_max_tokens`.
+const UNLIMITED_CAP: u64 = 4_096;
+
 /// Maximum number of choices, the same as OpenAI's.
 pub(super) const MAX_CHOICES: u64 = 128;
 
@@ -90,7 +93,7 @@ pub(super) fn output(fields: &Fields<'_>, min: u64) -> Result<Output, BadRequest
     let mut cap = None;
     let mut choices = None;
     for name in MAX_TOKENS_FIELDS {
-        cap = cap.max(count(fields.get(name), name, (min, MAX_CAP))?);
+        cap = cap.max(count(fields.get(name).filter(|value| !is_negative(value)), name, (min, MAX_CAP))?);
     }
     for name in ["n", "best_of"] {
         choices = choices.max(count(fields.get(name), name, (1, MAX_CHOICES))?);
@@ -103,7 +106,20 @@ pub(super) fn output(fields: &Fields<'_>, min: u64) -> Result<Output, BadRequest
         let named = "generationConfig.candidateCount";
         choices = choices.max(count(config.get("candidateCount"), named, (1, MAX_CHOICES))?);
     }
-    Ok(Output { cap, choices: choices.unwrap_or(1) })
+    Ok(Output { cap: cap.map(|cap| cap.max(overriding_cap(fields))), choices: choices.unwrap_or(1) })
+}
+
+/// Returns the maximum that only some servers obey: llama.cpp's `n_predict`, or a negative one, which means none.
+/// It can raise another maximum, but never lowers a reservation.
+fn overriding_cap(fields: &Fields<'_>) -> u64 {
+    let values = MAX_TOKENS_FIELDS.into_iter().chain(["n_predict"]).filter_map(|name| fields.get(name));
+    let caps = values
+        .map(|it| if is_negative(&it) { UNLIMITED_CAP } else { it.get().parse::<f64>().map_or(0, |cap| cap as u64) });
+    caps.max().unwrap_or(0).min(MAX_CAP)
+}
+
+fn is_negative(value: &Json<'_>) -> bool {
+    value.get().starts_with('-')
 }
 
 /// Parses an integer within inclusive bounds.
@@ -208,6 +224,21 @@ mod tests {
     }
 
     #[test]
+    fn maximum_of_some_servers_never_lowers_the_reservation() {
+        for (text, cap) in [
+            (r#"{"max_tokens":-1}"#, None),
+            (r#"{"max_tokens":-1,"max_completion_tokens":1}"#, Some(4_096)),
+            (r#"{"max_tokens":-1,"max_completion_tokens":9000}"#, Some(9_000)),
+            (r#"{"n_predict":1}"#, None),
+            (r#"{"n_predict":1,"max_tokens":9}"#, Some(9)),
+            (r#"{"n_predict":16,"max_tokens":2}"#, Some(16)),
+        ] {
+            assert_eq!(parse_output(text).unwrap().cap, cap, "{text}");
+        }
+        assert!(parse_output(r#"{"n":-1}"#).is_err());
+    }
+
+    #[test]
     fn largest_choice_count_applies() {
         assert_eq!(parse_output(r#"{"n":2,"best_of":5}"#).unwrap().choices, 5);
         assert_eq!(parse_output(r#"{"n":6,"generationConfig":{"candidateCount":3}}"#).unwrap().choices, 6);
@@ -216,7 +247,7 @@ mod tests {
     #[test]
     fn invalid_count_is_rejected_with_its_field_name() {
         for name in ["max_tokens", "max_completion_tokens", "max_output_tokens", "n", "best_of"] {
-            for wrong in ["-1", "0", "1.5", "100.01", "99999999999", "\"5\"", "[]", "1e30", "true"] {
+            for wrong in ["0", "1.5", "100.01", "99999999999", "\"5\"", "[]", "1e30", "true"] {
                 let refusal = parse_output(&format!(r#"{{"{name}":{wrong}}}"#)).unwrap_err();
                 assert_eq!(refusal.param, Some(name), "{wrong}");
             }

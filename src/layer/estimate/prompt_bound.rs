@@ -36,6 +36,9 @@ pub struct Prompts {
     /// Whether the request asks for a stream, and does not run in the background.
     #[serde(default)]
     pub(in crate::layer) is_stream: bool,
+    /// Whether the request asks for a speed or a tier that the provider limits separately.
+    #[serde(default)]
+    pub(crate) has_own_tier: bool,
     /// Whether the prompt's reservation will be replaced when its stream begins. Python settles only at the end.
     #[serde(skip)]
     pub(super) is_settled_early: bool,
@@ -70,6 +73,11 @@ impl Prompts {
         self.only_counted
     }
 
+    /// Returns whether the request's response describes the limits that ordinary requests have at the provider.
+    pub fn shows_limits(&self, is_success: bool) -> bool {
+        !self.only_counted && (is_success || !self.has_own_tier)
+    }
+
     /// Computes the bounds with the `wanted` tokenizers. This is cancel safe.
     pub async fn count(
         dialect: &Arc<dyn Dialect>,
@@ -101,6 +109,7 @@ impl Prompts {
             images: prompt.images,
             has_server_tools: prompt.searches,
             is_stream: prompt.is_stream || dialect.always_streams(),
+            has_own_tier: prompt.has_own_tier,
             inputs: prompt.inputs,
             image_tokens: prompt.image_rule(&call.model),
             ..Self::new(call)

@@ -221,7 +221,7 @@ where
     progress.responded(response.status(), is_unsent);
     if is_unsent {
         callers.end_attempt(charge, Ending::Unsent);
-    } else if !prompts.are_only_counted() {
+    } else if prompts.shows_limits(response.status().is_success()) {
         let caller = caller.map(|caller| BuildHasherDefault::<DefaultHasher>::default().hash_one(caller));
         let rejection = (response.status() == StatusCode::TOO_MANY_REQUESTS).then_some("");
         limits.profile.learn_from(caller, &limits.handle, usage_before, (response.headers(), rejection), *claim);

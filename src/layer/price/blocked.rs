@@ -134,9 +134,11 @@ impl Blocked {
             _ => format!("{}.", denied.explanation()),
         };
         let problem = if retry_after.is_some() { "Rate limit reached" } else { "Budget exceeded" };
+        // inspect-ai retries every 429 that lacks OpenAI's words.
+        let marker = if retry_after.is_some() { "" } else { " You exceeded your current quota." };
         let (amount, window) = (standing.budget.amount().dollars(), standing.budget.window());
         let limit = format!("usd={amount};window={window:?};{key}={name}");
-        Refusal::over_budget(format!("{problem} for {model} ({label} {name}): {cause}"), &limit, retry_after)
+        Refusal::over_budget(format!("{problem} for {model} ({label} {name}): {cause}{marker}"), &limit, retry_after)
     }
 }
 

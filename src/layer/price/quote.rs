@@ -14,7 +14,7 @@ use super::reported::Reported;
 use crate::Usd;
 use crate::layer::dialect::other_models::other_models;
 use crate::layer::dialect::prompt_size::{FIRST_DENSITIES, Kind};
-use crate::layer::dialect::{Bulk, Call, Report, Usage};
+use crate::layer::dialect::{Bulk, Call, Other, Report, Usage};
 use crate::layer::estimate::demand::Demand;
 use crate::layer::estimate::meter::Meter;
 use crate::layer::estimate::prompt_bound::Prompts;
@@ -73,10 +73,11 @@ impl Quote {
     ) -> Result<Self, Blocked> {
         prices.own = Arc::clone(prices.own.current());
         let makes_images = IMAGES.contains(&path) && prices.own.has(Part::ImageOutput);
+        // Providers charge for reranking by the query, so only the operator can say that tokens determine its cost.
+        let is_by_tokens = PRICED_BY_TOKENS.contains(&path) || (prices.is_written && Other::is_scoring(path));
         if !prices.own.has(Part::Output) && call.cap != Some(0) {
             return Err(Blocked::UnpricedModel);
-        } else if !prices.own.is_free() && !PRICED_BY_TOKENS.contains(&path) && !path.starts_with(':') && !makes_images
-        {
+        } else if !prices.own.is_free() && !is_by_tokens && !path.starts_with(':') && !makes_images {
             return Err(Blocked::UnpricedEndpoint);
         }
         let others = other_models(body, bulk);

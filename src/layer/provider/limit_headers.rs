@@ -32,6 +32,10 @@ const RATE_LIMITS: [(Unit, &str, &str); 2] = [
     (Unit::Requests, "x-ratelimit-limit-requests", "x-ratelimit-remaining-requests"),
 ];
 
+/// OpenAI sends these too if the key's project has its own limit.
+const PROJECT: (Unit, &str, &str) =
+    (Unit::Tokens, "x-ratelimit-limit-project-tokens", "x-ratelimit-remaining-project-tokens");
+
 const ANTHROPIC: [(Unit, &str, &str); 4] = [
     (Unit::Tokens, "anthropic-ratelimit-tokens-limit", "anthropic-ratelimit-tokens-remaining"),
     (Unit::Requests, "anthropic-ratelimit-requests-limit", "anthropic-ratelimit-requests-remaining"),
@@ -56,8 +60,9 @@ impl LimitFormat {
         match self {
             Self::Nothing => Vec::new(),
             Self::RateLimits { requests } => {
-                let of_a_minute = if requests { &RATE_LIMITS[..] } else { &RATE_LIMITS[..1] };
-                of_a_minute.iter().filter_map(parse).collect()
+                let [of_tokens, of_requests] = &RATE_LIMITS;
+                let tokens = [of_tokens, &PROJECT].into_iter().filter_map(parse).min_by_key(|it| it.left);
+                tokens.into_iter().chain(parse(of_requests).filter(|_| requests)).collect()
             }
             Self::Anthropic => ANTHROPIC.iter().filter_map(parse).collect(),
             Self::Utilization => {
@@ -180,6 +185,15 @@ mod tests {
         assert_eq!(LimitFormat::Utilization.in_headers(&provisioned, true, 1_000), [told(Unit::Tokens, 1_000, 115)]);
         let spilled = headers(&[("azure-openai-deployment-utilization", "12%"), ("x-ms-is-spilled-over", "true")]);
         assert_eq!(LimitFormat::Utilization.in_headers(&spilled, true, 1_000), [told(Unit::Tokens, 1_000, 0)]);
+    }
+
+    #[test]
+    fn project_limit_applies_if_it_has_less_left() {
+        for (left, expected) in [("900", told(Unit::Tokens, 100, 50)), ("9", told(Unit::Tokens, 1_000, 9))] {
+            let (_, limit, remaining) = RATE_LIMITS[0];
+            let both = headers(&[(limit, "1000"), (remaining, left), (PROJECT.1, "100"), (PROJECT.2, "50")]);
+            assert_eq!(LimitFormat::RateLimits { requests: true }.in_headers(&both, true, 0), [expected]);
+        }
     }
 
     #[test]

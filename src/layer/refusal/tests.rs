@@ -131,6 +131,12 @@ fn a_long_delay_forbids_a_retry_but_stays_a_429_in_every_api() {
             [(429, false), (429, true)]
         );
         assert_eq!(long.headers().get(AWS_ERROR_TYPE), short.headers().get(AWS_ERROR_TYPE));
-        assert_eq!(long.headers()[header::RETRY_AFTER], "601");
+        assert_eq!(short.headers()[header::RETRY_AFTER], "600");
+        if format == ErrorFormat::Gemini {
+            assert!(!long.headers().keys().any(|name| name.as_str().contains("retry-after")));
+            assert!(long.body().contains(r#""retryDelay":"601s""#));
+        } else {
+            assert_eq!(long.headers()[header::RETRY_AFTER], "601");
+        }
     }
 }

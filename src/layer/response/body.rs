@@ -258,6 +258,20 @@ impl<B> Metered<B> {
         self.charge.awaits_only_usage()
     }
 
+    /// Returns a number that grows with a stream's generated text, and at its last event. `None` for other responses.
+    #[cfg(feature = "server")]
+    pub(super) fn stream_progress(&mut self) -> Option<u64> {
+        let seen = self.charge.observation();
+        let text = if seen.has_output { seen.text_bytes } else { 0 };
+        matches!(self.form, Form::Stream { .. }).then(|| text.saturating_add(seen.has_last_event.into()))
+    }
+
+    /// Returns whether the upstream has broken the response off, so that the body is about to fail.
+    #[cfg(feature = "server")]
+    pub(super) fn is_cut(&self) -> bool {
+        matches!(self.end, End::Failing(_))
+    }
+
     pub(super) fn release_caller_slots(&mut self) {
         self.slots.iter_mut().for_each(|slots| slots.of_callers.clear());
     }
@@ -323,23 +337,26 @@ fn record_event(
     if is_zero && !event.last && !event.only_usage {
         event.report = Report::None;
     }
+    let finished = finished_choices(json);
+    let is_partial = dialect.path().ends_with("/completions") && charge.observation().choices.add(&mut event, finished);
     *is_over |= held_slots::ends_stream(dialect, &event, json);
     charge.read_details(json, event.report);
     let seen = charge.observation();
     seen.received(event.text_bytes, event.report);
+    seen.is_usage_final &= !is_partial;
     (seen.has_error, seen.has_last_event) = (event.failed, *is_over || event.last);
     if has_output(&event, json) {
         seen.has_output = true;
         charge.generating();
     }
-    charge.choices_finished(finished_choices(json), event.report);
+    charge.choices_finished(finished, event.report);
     charge.read_background_id(json);
     if event.failed {
         charge.finish(Ending::Failed);
     } else if event.last {
         // Settle before sending the last event, so that the refund is available to the caller's next request.
         charge.finish(Ending::Complete);
-    } else if event.report != Report::None && !event.only_usage {
+    } else if event.report != Report::None && !event.only_usage && !is_partial {
         charge.settle_prompt();
     }
     !(event.only_usage && hide_usage)

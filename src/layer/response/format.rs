@@ -5,6 +5,7 @@
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 
 use super::body::Form;
+use super::choice_usage::ChoiceUsage;
 use super::framing::Framing;
 use super::observation::{Ending, Head};
 use super::settle::Settle;
@@ -28,6 +29,7 @@ pub fn form(status: StatusCode, headers: &mut HeaderMap, charge: &mut impl Settl
     {
         headers.remove(header::CONTENT_LENGTH);
         charge.observation().head = Head::Stream;
+        charge.observation().choices = ChoiceUsage::of(call);
         Form::Stream { events, hide_usage: call.hide_usage, is_over: false }
     } else {
         Form::whole(!status.is_success())

@@ -22,6 +22,16 @@ impl<B: Body<Data = Bytes> + Unpin + Send> LateUsage<B> {
     pub(crate) const fn new(body: Metered<B>) -> Self {
         Self(Some(body))
     }
+
+    #[cfg(feature = "server")]
+    pub(crate) fn stream_progress(&mut self) -> Option<u64> {
+        self.0.as_mut()?.stream_progress()
+    }
+
+    #[cfg(feature = "server")]
+    pub(crate) fn is_cut(&self) -> bool {
+        self.0.as_ref().is_some_and(Metered::is_cut)
+    }
 }
 
 impl<B: Body<Data = Bytes> + Unpin + Send> Body for LateUsage<B> {

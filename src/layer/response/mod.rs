@@ -13,6 +13,7 @@ pub(super) mod caller_reservation;
 mod caller_slow_start;
 pub(super) mod charge;
 pub(super) mod charged_window;
+mod choice_usage;
 pub(super) mod format;
 pub(super) mod framing;
 mod held_slots;

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::choice_usage::ChoiceUsage;
 use crate::layer::dialect::{Report, Tally};
 
 /// How an attempt ended.
@@ -62,6 +63,8 @@ pub struct Observation {
     pub(super) has_output: bool,
     pub(super) has_error: bool,
     pub(super) has_last_event: bool,
+    #[serde(skip)]
+    pub(super) choices: ChoiceUsage,
 }
 
 impl Observation {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use axum::http::{Response, StatusCode};
 
+use super::output_watch::OutputWatch;
 use super::{Head, Proxy};
 use crate::config::FailoverSettings;
 use crate::layer::admission::callers::CallerAdmission;
@@ -23,6 +24,7 @@ use crate::server::routing::weighted::Route;
 use crate::server::settings_version::SettingsVersion;
 use crate::server::upstream::Target;
 use crate::server::upstream::error::Failure;
+use crate::server::upstream::outcome::MAX_CONSECUTIVE_FAILURES;
 use crate::server::upstream::poll::Poller;
 use crate::server::upstream::rejection::{self, PeekedBody, RejectionCause};
 use crate::server::upstream::{first_events, retry_after};
@@ -34,8 +36,8 @@ pub(in crate::server) type UpstreamResponse = Response<PeekedBody>;
 /// LiteLLM's default cooldown, used if a LiteLLM file sets the number of allowed failures but no cooldown time.
 const COOLDOWN: Duration = Duration::from_secs(5);
 
-/// Number of consecutive failures tolerated by default. Any upstream has one or two occasionally.
-const MAX_CONSECUTIVE_FAILURES: u32 = 2;
+/// How long a caller waits before it tries a loading model again, unless the upstream names a time.
+pub(super) const LOADING_PAUSE: Duration = Duration::from_secs(1);
 
 /// How long an error response may take to arrive in full while its request holds a slot. Failover waits for it.
 const ERROR_BODY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -70,14 +72,15 @@ pub(in crate::server) struct Attempt {
     pub(in crate::server) pause: Option<Duration>,
     /// How many retries the configuration allows after this result.
     pub(in crate::server) retries: u32,
+    pub(in crate::server) watch: OutputWatch,
     /// The deployment's slot, if the upstream request is still open. It follows `sent`, so that it is dropped later.
     pub(in crate::server) slot: Option<Slot>,
 }
 
 impl Attempt {
-    /// Returns whether the request never reached the upstream, in which case the caller keeps its reservation.
+    /// Returns whether the request never reached a model, in which case the caller keeps its reservation.
     fn was_free(&self) -> bool {
-        self.outcome.is_unexecuted() && self.sent.is_err()
+        self.outcome.is_unexecuted() && (self.sent.is_err() || self.why == Some(RejectionCause::Loading))
     }
 }
 
@@ -135,6 +138,8 @@ impl Proxy {
         }
         let epoch = route.health.epoch();
         let mark = served.usage_snapshot();
+        let if_hung = cooldown_rule(&served.configured.failing, None, AttemptOutcome::Failed, false);
+        let mut watch = OutputWatch::new(route, &self.outcomes, sender.id, if_hung);
         let sent = match prepared {
             Ok(prepared) => served.upstream.send(prepared, &charge.written()).await,
             Err(failure) => Err(failure),
@@ -151,7 +156,9 @@ impl Proxy {
             (Ok(answer), _) if granted.slot.is_some() && answer.status().as_u16() >= 400 => {
                 rejection::read(answer, served.upstream.idle().min(ERROR_BODY_TIMEOUT)).await
             }
-            (Ok(answer), _) if retry_after::is_missing(&answer) => {
+            (Ok(answer), _)
+                if retry_after::is_missing(&answer) || answer.status() == StatusCode::SERVICE_UNAVAILABLE =>
+            {
                 let (answer, text) = Box::pin(rejection::peek(answer, retry_after::BODY_WAIT, |_| false)).await;
                 (Ok(answer), String::from_utf8_lossy(&text).into_owned())
             }
@@ -159,6 +166,10 @@ impl Proxy {
         };
         sent.iter_mut().for_each(|answer| retry_after::copy_from_body(answer, &text));
         let status = sent.as_ref().map(Response::status);
+        let is_success = status.is_ok_and(|status| status.is_success());
+        if !is_success {
+            watch.dismiss();
+        }
         charge.observation().responded(status.ok().map(|status| status.as_u16()));
         match (trace, &sent) {
             (Some(trace), Ok(response)) => trace.set_upstream_status(response.status(), Some(response.headers())),
@@ -168,11 +179,12 @@ impl Proxy {
         let why = status.ok().and_then(|status| RejectionCause::of(status, &text, to.path, sent_call));
         // Conclude that `stream_options` is unsupported only after a retry without it succeeds, because some upstreams
         // echo the whole request in every error. Azure rejects it only in requests with `data_sources`.
-        if without_options && status.is_ok_and(|status| status.is_success()) && !call.has("data_sources") {
+        if without_options && is_success && !call.has("data_sources") {
             served.disable_stream_options();
         }
         let outcome = match why {
             Some(RejectionCause::UnusableAccount) => AttemptOutcome::of(Ok(StatusCode::PAYMENT_REQUIRED), true),
+            Some(RejectionCause::Loading) => AttemptOutcome::Unavailable,
             Some(_) => AttemptOutcome::WrongDeployment,
             None => sent
                 .as_ref()
@@ -187,14 +199,20 @@ impl Proxy {
             // Providers rate-limit token counting separately, so its headers and 429s do not describe the deployment's
             // limit.
             let only_counts = prompts.are_only_counted();
-            let response = sent.as_ref().ok().filter(|_| !only_counts);
+            let response = sent.as_ref().ok().filter(|_| prompts.shows_limits(is_success));
             let shortage = response.and_then(|response| served.learn(*sender, mark, (response, &text), claim));
+            let of_model = served.model_account(sender.account, model, prompts);
             match &sent {
                 Err(Failure::Unprocessed) => {}
                 Err(_) if !charge.was_written() => route.health.unreachable(),
                 Ok(_) if only_counts && status == Ok(StatusCode::TOO_MANY_REQUESTS) => route.health.responded(),
+                Ok(response) if why == Some(RejectionCause::Loading) => {
+                    route.health.responded();
+                    pause = retry_after::of(response).or(Some(LOADING_PAUSE));
+                    let account = of_model.unwrap_or(sender.account);
+                    served.accounts.record(Sender { account, ..*sender }, None, pause, false);
+                }
                 sent => {
-                    let of_model = served.model_account(sender.account, model);
                     let of_model = of_model.filter(|_| text.is_empty() || !rejection::lacks_credit(&text));
                     pause = record(route, (*sender, of_model, epoch), sent.as_ref().ok(), outcome, shortage);
                 }
@@ -204,7 +222,7 @@ impl Proxy {
         // An unused slot is released on return, so that the next request sees the updated health and the refund.
         let is_open = sent.as_ref().is_ok_and(|response| response.body().is_open());
         let slot = if is_open { granted.slot } else { None };
-        let mut attempt = Attempt { charge, sent, why, outcome, pause, retries, slot };
+        let mut attempt = Attempt { charge, sent, why, outcome, pause, retries, watch, slot };
         if attempt.was_free() {
             held.end_attempt(&mut attempt.charge, Ending::Unsent);
         } else if outcome.is_unexecuted() || outcome == AttemptOutcome::Rejected {
@@ -233,6 +251,12 @@ fn record(
     if response.is_some() {
         health.responded();
     }
+    // After a successful status, the attempt's `OutputWatch` decides.
+    let succeeded = || {
+        if !status.is_some_and(|status| status.is_success()) {
+            health.succeeded(sender.id, epoch);
+        }
+    };
     // A retry time from the upstream takes precedence over the provider profile's estimate.
     let pause = response.and_then(retry_after::of).or_else(|| Some(shortage?.until.since(handle.now())));
     let is_for_all = sender.is_only_caller
@@ -245,7 +269,7 @@ fn record(
         served.accounts.record(Sender { account, ..sender }, rule.filter(|_| is_throttled), pause, is_for_all);
         if is_throttled {
             if outcome == AttemptOutcome::Final {
-                health.succeeded(sender.id, epoch);
+                succeeded();
             }
             return pause;
         }
@@ -254,13 +278,13 @@ fn record(
         served.accounts.record(sender, rule, pause, is_for_all);
         // Rejecting a credential does not show that the upstream can serve requests.
         if !outcome.is_unexecuted() {
-            health.succeeded(sender.id, epoch);
+            succeeded();
         }
         return pause;
     }
     let mut shared_pause = pause.filter(|_| is_for_all);
     if rule.is_none() && own_pause.is_none() {
-        health.succeeded(sender.id, epoch);
+        succeeded();
     } else if let Some(confirmed) = health.failed(sender.id, rule, own_pause) {
         shared_pause = Some(confirmed);
         if let Some(mark) = shortage.and_then(|shortage| shortage.unconfirmed) {

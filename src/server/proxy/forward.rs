@@ -8,8 +8,9 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, Version, header};
 use http_body::Body as _;
+use tokio::time::Instant;
 
-use super::attempt::{Attempt, Outgoing, UpstreamResponse};
+use super::attempt::{Attempt, LOADING_PAUSE, Outgoing, UpstreamResponse};
 use super::overrides::Overrides;
 use super::rerouted::{Forwarded, Rerouted};
 use super::unsupported::unavailable_model;
@@ -153,6 +154,7 @@ impl Proxy {
                 version,
                 waited,
             };
+            let began = Instant::now();
             let Some(attempt) = self.attempt(&outgoing, current, &held, without_options).await else {
                 renewals += 1;
                 if renewals > MAX_RENEWALS {
@@ -165,6 +167,13 @@ impl Proxy {
             let step = next_step(attempt.outcome, attempt.why, status);
             attempts += usize::from(step != Step::RetryWithoutOptions && model == call.model);
             strict_route = (step == Step::RetryWithoutOptions).then_some(route);
+            let is_loading = attempt.why == Some(RejectionCause::Loading);
+            // A server that restarts refuses connections, and then loads its model. Token counting ignores pauses.
+            if is_loading && !prompts.are_only_counted() {
+                failover.keep_waiting(route, Rejection::Paused(attempt.pause.unwrap_or_default()), began.elapsed());
+            } else if matches!(attempt.sent, Err(Failure::Unreachable(_))) && failover.was_queued() {
+                failover.keep_waiting(route, Rejection::Unreachable(LOADING_PAUSE), began.elapsed());
+            }
             granted = match step {
                 Step::Return => None,
                 Step::RetryWithoutOptions => Box::pin(failover.again(route)).await,
@@ -180,6 +189,7 @@ impl Proxy {
             let replaces_error = |rejection: &Rejection<'_>| match rejection {
                 // A 401 concerns the proxy's own API key, and would mislead the caller.
                 Rejection::Caller(_) => status == Some(StatusCode::UNAUTHORIZED),
+                Rejection::Paused(_) if is_loading => false,
                 _ => !rejection.is_out_of_budget(),
             };
             if step == Step::FailOverOrReject
@@ -208,7 +218,7 @@ impl Proxy {
     /// Returns the caller's response for the last attempt.
     fn respond(
         &self,
-        Attempt { mut charge, sent, why, slot, .. }: Attempt,
+        Attempt { mut charge, sent, why, slot, watch, .. }: Attempt,
         dialect: &Arc<dyn Dialect>,
         call: &Call,
         backend: &Backend,
@@ -222,10 +232,8 @@ impl Proxy {
             }
             Ok(upstream_response) => {
                 match into_metered_response(upstream_response, charge, dialect.clone(), call, backend) {
-                    Ok(metered) => self.outcomes.watched(
-                        &backend.configured,
-                        metered.map(|body| parts::LateUsage::new(body.with_slots(slot, caller_slots))),
-                    ),
+                    Ok(metered) => metered
+                        .map(|body| Body::new(watch.over(parts::LateUsage::new(body.with_slots(slot, caller_slots))))),
                     Err(refusal) => refusal.response(dialect.error_format()),
                 }
             }
@@ -254,6 +262,7 @@ fn into_metered_response(
     let delay = retry_after::of(&upstream_response);
     let (mut head, body) = upstream_response.into_parts();
     refusal::forbid_long_sleep(&mut head.headers, delay.unwrap_or_default());
+    refusal::hide_long_delay(&mut head.headers, dialect.error_format());
     let status = head.status;
     if status.is_redirection() {
         // The caller's SDK would follow the redirect and bypass every limit.

@@ -8,6 +8,7 @@ pub(super) mod forward;
 pub(super) mod health;
 mod model_list;
 mod native;
+mod output_watch;
 pub(super) mod overrides;
 mod own_limits;
 pub(super) mod parse;

@@ -1,5 +1,5 @@
 //! Pauses and cooldowns of the provider accounts whose credentials a deployment passes on (docs/decisions/0084).
-//! Behind a wildcard, each model counts as an account of its own.
+//! Behind a wildcard, each model counts as an account of its own, and so does a tier with its own limits.
 //!
 //! Invariant: nothing that is recorded here affects a request with another credential.
 

@@ -13,7 +13,7 @@ use crate::config::Deployment;
 use crate::config::model::pattern::Wildcard;
 use crate::layer::admission::deployment;
 use crate::layer::parts::model_ids::normalized;
-use crate::layer::parts::{BudgetPayer, LimitFormat, Shortage};
+use crate::layer::parts::{BudgetPayer, LimitFormat, Prompts, Shortage};
 use crate::layer::{Call, Metering};
 use crate::ledger::UsageSnapshot;
 use crate::server::auth::sender::Sender;
@@ -29,7 +29,7 @@ pub(in crate::server) struct Backend {
     /// The accounts of the deployment's budgets.
     pub(in crate::server) budgets: Vec<BudgetPayer>,
     pub(in crate::server) upstream: Arc<Upstream>,
-    /// Empty unless the deployment has `auth: passthrough` or a wildcard.
+    /// The pauses and cooldowns that concern only some of its requests.
     pub(in crate::server) accounts: Arc<AccountHealth>,
     supports_stream_options: AtomicBool,
 }
@@ -82,11 +82,12 @@ impl Backend {
         self.configured.access.wildcard.as_ref().filter(|wildcard| wildcard.has_several_models())
     }
 
-    /// Returns the key of one model's pauses in an account, if the deployment serves several models.
-    pub(in crate::server) fn model_account(&self, account: u64, routed: &str) -> Option<u64> {
-        let model = self.wildcard_of_models()?.upstream_model(routed).map(|name| normalized(&name));
+    /// Returns the key of one model's or one tier's pauses in an account, unless all its requests share their limits.
+    pub(in crate::server) fn model_account(&self, account: u64, routed: &str, prompts: &Prompts) -> Option<u64> {
+        let model = self.wildcard_of_models().map(|it| it.upstream_model(routed).map(|name| normalized(&name)));
         let account = self.configured.access.is_passthrough.then_some(account);
-        Some(BuildHasherDefault::<DefaultHasher>::default().hash_one((account, model)))
+        (model.is_some() || prompts.has_own_tier)
+            .then(|| BuildHasherDefault::<DefaultHasher>::default().hash_one((account, model, prompts.has_own_tier)))
     }
 
     /// Returns the context window of the request's model, if the prices file has it.

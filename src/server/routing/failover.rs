@@ -232,6 +232,15 @@ impl<'a> Failover<'a> {
         }
     }
 
+    /// See [`RouteSelector::keep_waiting`].
+    pub(in crate::server) fn keep_waiting(&mut self, route: &'a Route<Backend>, why: Rejection<'a>, took: Duration) {
+        self.search.keep_waiting(route, why, took);
+    }
+
+    pub(in crate::server) fn was_queued(&self) -> bool {
+        self.search.was_queued()
+    }
+
     /// Returns the number of retries so far at the current model.
     fn retried(&self) -> u32 {
         self.progress.retries.iter().filter(|rank| **rank == self.search.model().rank).count() as u32

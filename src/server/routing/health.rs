@@ -47,6 +47,8 @@ pub(in crate::server) struct Health {
     /// While this is false, `state` is empty and requests do not lock it.
     has_state: AtomicBool,
     failures: AtomicU64,
+    /// The number of chunks with output that the upstream has sent, to any caller.
+    pub(in crate::server) outputs: AtomicU64,
     state: Mutex<State>,
 }
 

@@ -56,7 +56,7 @@ impl Candidate for Route<Backend> {
 }
 
 fn accounts(backend: &Backend, request: &Request<'_>, model: &str) -> Accounts {
-    [Some(request.account), backend.model_account(request.account, model)]
+    [Some(request.account), backend.model_account(request.account, model, request.prompts)]
 }
 
 /// Returns the longest pause of the fleet, the sender, its provider account and its model.

@@ -5,6 +5,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::health::Health;
@@ -44,7 +45,7 @@ pub(in crate::server) struct Level<T> {
 pub(in crate::server) struct Route<T> {
     /// Boxed because it is large, and most models have one deployment while a `Vec` allocates space for four.
     pub(in crate::server) to: Box<T>,
-    pub(in crate::server) health: Health,
+    pub(in crate::server) health: Arc<Health>,
     weight: u32,
 }
 
@@ -107,7 +108,7 @@ impl<T> Level<T> {
         deployments.sort_by_key(|(_, weight)| *weight == 0);
         let weights: Vec<u32> = deployments.iter().map(|(_, weight)| *weight).filter(|weight| *weight > 0).collect();
         let all: Vec<_> =
-            deployments.into_iter().map(|(to, weight)| Route { to, health: Health::default(), weight }).collect();
+            deployments.into_iter().map(|(to, weight)| Route { to, health: Arc::default(), weight }).collect();
         // If all weights are 0, treat them as equal.
         let weights = if weights.is_empty() { vec![1; all.len()] } else { weights };
         Self { all, weighted: weights.len(), turns: turns(&weights), next: AtomicUsize::new(0) }

@@ -189,7 +189,7 @@ async fn anthropic_endpoint_returns_errors_in_anthropic_format() {
         (sent("POST", &[right], "{").await, 400, "invalid_request_error"),
         (sent("POST", &[right, ("content-type", "text/plain")], &all).await, 415, "invalid_request_error"),
         (sent("POST", &[right, ("content-encoding", "gzip")], &all).await, 415, "invalid_request_error"),
-        (sent("POST", &[right], &with(&|body| body["max_tokens"] = json!(-1))).await, 400, "invalid_request_error"),
+        (sent("POST", &[right], &with(&|body| body["max_tokens"] = json!(1.5))).await, 400, "invalid_request_error"),
         (sent("POST", &[right], &with(&|body| body["model"] = json!("x"))).await, 404, "not_found_error"),
         (sent("POST", &[right], &large).await, 413, "request_too_large"),
         (sent("POST", &[right], &with(&|body| body["max_tokens"] = json!(5000))).await, 429, "rate_limit_error"),

@@ -93,12 +93,11 @@ async fn invalid_max_tokens_is_rejected_and_the_largest_of_several_applies() {
     let bench = Bench::new().await;
     let with = |cap: &str| format!(r#"{{"model":"m","messages":[{{"role":"user","content":"0123456789"}}],{cap}}}"#);
     for cap in [
-        r#""max_tokens":-1"#,
         r#""max_tokens":1e3"#,
         r#""max_tokens":"100""#,
         r#""max_tokens":99999999999999999999"#,
         r#""max_tokens":5,"max_tokens":5000"#,
-        r#""max_tokens":5,"max_completion_tokens":-5"#,
+        r#""max_tokens":5,"max_completion_tokens":0.5"#,
         r#""max_tokens":5,"n":-1"#,
         r#""max_tokens":5,"n":1.5"#,
     ] {

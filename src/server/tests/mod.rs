@@ -28,6 +28,7 @@ mod keys;
 mod media;
 mod memory;
 mod model_pauses;
+mod model_servers;
 mod native;
 mod other_endpoints;
 mod prompts;

@@ -1,4 +1,4 @@
-//! Behind a wildcard, a provider's rate limit concerns one model.
+//! A provider's rate limit concerns one tier, and behind a wildcard one model.
 
 use super::*;
 
@@ -15,6 +15,7 @@ async fn only_a_lack_of_credit_affects_the_other_models_of_a_wildcard() {
         (529, delay, "{}", "all"),
         (429, delay, no_credit, "spare"),
         (429, plain, no_credit, "spare"),
+        (429, plain, r#"{"error":{"details":{"error_code":"enforced_spend_limit_reached"}}}"#, "spare"),
     ] {
         let respond = async move |body: String| match body.contains("o3") {
             true => (StatusCode::from_u16(status).unwrap(), headers, error),
@@ -36,5 +37,22 @@ async fn only_a_lack_of_credit_affects_the_other_models_of_a_wildcard() {
             served("o3").await;
             assert_eq!([served("o3").await, served("mini").await], ["spare", expected], "{auth} {status} {headers:?}");
         }
+    }
+}
+
+#[tokio::test]
+async fn rejection_of_one_tier_pauses_only_that_tier() {
+    for (field, tier) in [("speed", "fast"), ("service_tier", "flex")] {
+        let respond = async move |body: String| match body.contains(tier) {
+            true => (StatusCode::TOO_MANY_REQUESTS, [("retry-after", "30")], "{}"),
+            false => (StatusCode::OK, [("x-other", "")], "{}"),
+        };
+        let url = upstream(Router::new().fallback(respond)).await;
+        let bench = Bench::with(Extra { upstream: Some(&url), ..Extra::default() }).await;
+        let mut special = hello();
+        special[field] = json!(tier);
+        assert_eq!(bench.chat(special.clone(), &[]).await.status, 429);
+        assert_eq!(bench.chat(hello(), &[]).await.status, 200);
+        assert!(bench.chat(special, &[]).await.text.contains("nothing was sent"));
     }
 }

@@ -88,7 +88,7 @@ async fn request_without_a_model_gets_a_404() {
     }
     let unknown = TestResponse::of(bench.send(request("POST", "/v1/new", &[], r#"{"model":"x"}"#)).await).await;
     assert_eq!((unknown.status, &unknown.error()["code"]), (StatusCode::NOT_FOUND, &json!("model_not_found")));
-    for wrong in ["{", r#"{"model":"m","model":"x"}"#, r#"{"model":"m","max_tokens":-5}"#] {
+    for wrong in ["{", r#"{"model":"m","model":"x"}"#, r#"{"model":"m","max_tokens":0.5}"#] {
         let response = TestResponse::of(bench.send(request("POST", "/v1/new", &[], wrong)).await).await;
         assert_eq!(response.status, StatusCode::BAD_REQUEST, "{wrong}");
     }

@@ -26,7 +26,6 @@ async fn malformed_json_is_rejected_without_echoing_it() {
 async fn error_names_the_invalid_field() {
     let bench = Bench::new().await;
     for (field, value) in [
-        ("max_tokens", json!(-1)),
         ("max_tokens", json!(0)),
         ("max_tokens", json!(1.5)),
         ("max_completion_tokens", json!(99_999_999_999u64)),

@@ -1,27 +1,24 @@
 //! Metrics and logs for the outcomes of upstream requests.
 //!
-//! Invariants: every upstream request is counted once, unless its caller disconnects first. A failing deployment is
+//! Invariants: every upstream request is counted once, unless its caller disconnects before any output. A failing deployment is
 //! logged at most once a minute.
 
 use std::collections::BTreeMap;
-use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::task::{Context, Poll, ready};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use axum::BoxError;
-use axum::body::{Body, Bytes};
 use axum::http::Response;
-use hyper::body::{Frame, SizeHint};
 use prometheus_client::metrics::counter::Counter;
 use tokio::time::Instant;
 
 use super::error::Failure;
-use crate::config::Deployment;
 use crate::telemetry::{FailingUpstream, Telemetry, UpstreamOutcome as Outcome};
 
 /// Number of consecutive failures after which a deployment counts as failing. Any upstream has one or two occasionally.
 const FAILURE_THRESHOLD: u32 = 5;
+
+/// Number of consecutive failures that start no cooldown by default.
+pub(in crate::server) const MAX_CONSECUTIVE_FAILURES: u32 = 2;
 
 /// Minimum interval between two log messages that a deployment is failing.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -107,6 +104,8 @@ struct Record {
     /// The cached success counter, because looking it up by its labels is slow.
     successes: Option<Counter>,
     streak: FailureStreak,
+    /// The requests that were abandoned without output since the last success.
+    abandoned: u32,
 }
 
 impl Outcomes {
@@ -114,7 +113,7 @@ impl Outcomes {
         Arc::new(Self { telemetry, records: Mutex::default() })
     }
 
-    /// Counts a request if it failed. A successful one is counted when its [body](Self::watched) ends.
+    /// Counts a request if it failed. A successful one is counted when its body ends.
     pub(in crate::server) fn record_start<B>(&self, deployment: &str, sent: &Result<Response<B>, Failure>) {
         let outcome = sent.as_ref().map_or_else(Outcome::from, |response| Outcome::of(response.status().as_u16()));
         if outcome == Outcome::Ok {
@@ -128,34 +127,30 @@ impl Outcomes {
         self.record(deployment, outcome, sent.as_ref().ok().map(|response| response.status().as_u16()), why);
     }
 
-    /// Wraps a successful response so that its outcome is counted when its body ends. Others are returned unchanged.
-    pub(in crate::server) fn watched<B>(
-        self: &Arc<Self>,
-        deployment: &Arc<Deployment>,
-        response: Response<B>,
-    ) -> Response<Body>
-    where
-        B: http_body::Body<Data = Bytes, Error = BoxError> + Unpin + Send + 'static,
-    {
-        if !response.status().is_success() {
-            return response.map(Body::new);
+    /// Records a request that its client left while the upstream gave nobody any output. Clients stop requests all the
+    /// time, so only a series counts.
+    pub(in crate::server) fn record_abandoned(&self, deployment: &str) {
+        let mut records = self.records.lock().unwrap_or_else(PoisonError::into_inner);
+        let abandoned = &mut records.entry(deployment.to_owned()).or_default().abandoned;
+        *abandoned = abandoned.saturating_add(1);
+        if *abandoned > MAX_CONSECUTIVE_FAILURES {
+            drop(records);
+            self.record(deployment, Outcome::Timeout, None, Some("timeout: no output before the clients gave up"));
         }
-        let outcomes = self.clone();
-        let deployment = Arc::clone(deployment);
-        response.map(|body| Body::new(Watched { body, deployment, outcomes, outcome: Outcome::Ok }))
     }
 
-    fn record(&self, deployment: &str, outcome: Outcome, status: Option<u16>, why: Option<&str>) {
+    pub(in crate::server) fn record(&self, deployment: &str, outcome: Outcome, status: Option<u16>, why: Option<&str>) {
         if outcome != Outcome::Ok {
             self.telemetry.answered(deployment, outcome.name());
         }
         let Some(is_bad) = outcome.is_bad() else { return };
         let mut records = self.records.lock().unwrap_or_else(PoisonError::into_inner);
-        let Record { successes, streak } = match records.get_mut(deployment) {
+        let Record { successes, streak, abandoned } = match records.get_mut(deployment) {
             Some(record) => record,
             None => records.entry(deployment.to_owned()).or_default(),
         };
         if !is_bad {
+            *abandoned = 0;
             successes.get_or_insert_with(|| self.telemetry.response_counter(deployment, outcome.name())).inc();
             if streak.in_a_row == 0 {
                 return;
@@ -208,41 +203,6 @@ impl Outcomes {
 fn unix_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
-}
-
-/// The body of a successful response. It records the request's outcome when dropped.
-struct Watched<B> {
-    body: B,
-    deployment: Arc<Deployment>,
-    outcomes: Arc<Outcomes>,
-    outcome: Outcome,
-}
-
-impl<B: http_body::Body<Data = Bytes> + Unpin> http_body::Body for Watched<B> {
-    type Data = Bytes;
-    type Error = B::Error;
-
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
-        let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
-        if matches!(frame, Some(Err(_))) {
-            self.outcome = Outcome::Cut;
-        }
-        Poll::Ready(frame)
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
-    }
-}
-
-impl<B> Drop for Watched<B> {
-    fn drop(&mut self) {
-        self.outcomes.record(&self.deployment.id, self.outcome, None, None);
-    }
 }
 
 #[cfg(test)]

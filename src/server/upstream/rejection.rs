@@ -45,7 +45,21 @@ fn is_account_unusable(text: &str) -> bool {
 /// Returns whether the body of a 429 reports a lack of credit, and not a rate limit.
 pub(in crate::server) fn lacks_credit(text: &str) -> bool {
     let body: serde_json::Value = serde_json::from_str(text).unwrap_or_default();
-    ["type", "code"].iter().any(|field| body["error"][field] == "insufficient_quota") || is_account_unusable(text)
+    ["type", "code"].iter().any(|field| body["error"][field] == "insufficient_quota")
+        || body["error"]["details"]["error_code"] == "enforced_spend_limit_reached"
+        || is_account_unusable(text)
+}
+
+/// Returns whether an error says that the model is loading, as those of llama.cpp, Ollama and Hugging Face do.
+fn is_loading(text: &str) -> bool {
+    let body = serde_json::from_str::<serde_json::Value>(text).unwrap_or_else(|_| text.into());
+    let fields = [&body["error"]["message"], &body["error"], &body["message"], &body["detail"], &body];
+    let message = fields.iter().find_map(|it| it.as_str()).unwrap_or_default().trim().to_ascii_lowercase();
+    // Only the start is compared, because the rest may quote the request.
+    let start = message.trim_start_matches("llm server ").trim_start_matches("the ");
+    let words = start.split_whitespace().map(|word| word.trim_end_matches(['.', ',']));
+    let words = Vec::from_iter(words.filter(|word| !matches!(*word, "currently" | "still")).take(4));
+    matches!(words[..], ["loading", "model", ..] | ["model", "is", "loading", ..] | ["model", _, "is", "loading"])
 }
 
 /// A recognised cause of an upstream error.
@@ -58,6 +72,8 @@ pub(in crate::server) enum RejectionCause {
     /// The request is larger than the upstream's whole rate limit. Groq reports this with 413.
     ExceedsUpstreamLimit,
     UnusableAccount,
+    /// The server has not loaded the model yet.
+    Loading,
 }
 
 impl RejectionCause {
@@ -78,6 +94,7 @@ impl RejectionCause {
             404 if continues() => Some(Self::InOtherAccount),
             400 | 422 if mentions(&["stream_options", "include_usage"]) && needs_options() => Some(Self::StreamOptions),
             413 if mentions(&["rate_limit_exceeded"]) => Some(Self::ExceedsUpstreamLimit),
+            503 if is_loading(text) => Some(Self::Loading),
             _ => None,
         }
     }

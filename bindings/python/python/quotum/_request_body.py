@@ -16,7 +16,7 @@ __all__ = ["Cache", "are_embedders", "of_call"]
 _FIELDS = (
     "messages", "prompt", "suffix", "input", "system", "instructions", "tools", "tool_choice", "functions",
     "response_format", "text", "max_tokens", "max_completion_tokens", "max_output_tokens", "n", "best_of",
-    "thinking", "reasoning", "previous_response_id",
+    "thinking", "reasoning", "previous_response_id", "speed", "service_tier",
 )  # fmt: skip
 
 # Where Gemini and Bedrock keep their output settings, and OpenAI's names for those.

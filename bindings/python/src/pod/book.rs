@@ -420,6 +420,7 @@ impl Book {
     /// Learns the provider's current limits from a response's rate limit headers.
     pub(crate) fn learn_from_headers(&self, id: u64, headers: &BTreeMap<String, String>, refusal: Option<&str>) {
         let found = self.all_open().reservations.get(&id).and_then(|open| Some((open.context.clone()?, open.snapshot)));
+        let found = found.filter(|(asked, _)| asked.prompts.shows_limits(refusal.is_none()));
         // A response from behind a wildcard describes one of many models, so it must not lower their shared limit.
         let Some((asked, mark)) = found.filter(|(it, _)| !self.is_wildcard(it.handle.deployment())) else { return };
         let headers = headers.iter().filter_map(|(name, value)| Some((name.parse().ok()?, value.parse().ok()?)));

@@ -43,7 +43,7 @@ pub(super) struct ReservationContext {
     /// The limiter handle that was reserved from. It is specific to the caller's priority class, if there is one.
     pub(super) handle: Handle,
     call: Call,
-    prompts: Prompts,
+    pub(super) prompts: Prompts,
     pub(super) claim: Claim,
     /// A hash of the team or key, if the request has one.
     pub(super) caller: Option<u64>,

@@ -133,7 +133,7 @@ impl Estimate for Operation {
                 return Err(BadRequest::new("anthropic_version", message));
             }
         };
-        let prompt = prompt.with_inputs(prompt.inputs.max(1).into()).noting_stream(&fields);
+        let prompt = prompt.with_inputs(prompt.inputs.max(1).into()).noting_delivery(&fields);
         let model = if *self == CreateInteraction { interactions::model(&fields) } else { request::model(&fields) }?;
         Ok((Call { prompt: prompt.bound(&model), model, cap, choices, body: body.clone(), hide_usage: false }, prompt))
     }

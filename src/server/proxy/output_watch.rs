@@ -1,0 +1,139 @@
+//! Detection of hung upstreams (docs/decisions/0097).
+//!
+//! Invariant: a response with a successful status counts as a success only from its first output, or from its end.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::task::{Context, Poll, ready};
+
+use axum::BoxError;
+use axum::body::Bytes;
+use http_body::{Body, Frame, SizeHint};
+
+use crate::config::Deployment;
+use crate::layer::parts::LateUsage;
+use crate::server::routing::backend::Backend;
+use crate::server::routing::health::{Epoch, Health, Rule};
+use crate::server::routing::weighted::Route;
+use crate::server::upstream::outcome::Outcomes;
+use crate::server::upstream::rejection::PeekedBody;
+use crate::telemetry::UpstreamOutcome;
+
+/// Follows one attempt from the moment it is sent, and records how it has ended when it is dropped.
+pub(in crate::server) struct OutputWatch {
+    health: Arc<Health>,
+    outcomes: Arc<Outcomes>,
+    deployment: Arc<Deployment>,
+    caller: u64,
+    epoch: Epoch,
+    /// How a failure counts towards a cooldown.
+    rule: Option<Rule>,
+    outputs_before: u64,
+    progress: Progress,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Progress {
+    Silent,
+    HasOutput,
+    /// The attempt has failed, and that has been recorded.
+    Failed,
+}
+
+impl OutputWatch {
+    pub(super) fn new(route: &Route<Backend>, outcomes: &Arc<Outcomes>, caller: u64, rule: Option<Rule>) -> Self {
+        Self {
+            health: Arc::clone(&route.health),
+            outcomes: Arc::clone(outcomes),
+            deployment: Arc::clone(&route.to.configured),
+            caller,
+            epoch: route.health.epoch(),
+            rule,
+            outputs_before: route.health.outputs.load(Relaxed),
+            progress: Progress::Silent,
+        }
+    }
+
+    /// Ends the watch of an attempt whose error is recorded elsewhere.
+    pub(super) fn dismiss(&mut self) {
+        self.progress = Progress::Failed;
+    }
+
+    pub(super) fn over(mut self, body: LateUsage<PeekedBody>) -> Watched {
+        if body.is_end_stream() {
+            self.record_output();
+        }
+        Watched { body, watch: self, streamed: 0 }
+    }
+
+    fn record_output(&mut self) {
+        if self.progress == Progress::Silent {
+            self.progress = Progress::HasOutput;
+            self.health.succeeded(self.caller, self.epoch);
+        }
+        if self.progress == Progress::HasOutput {
+            self.health.outputs.fetch_add(1, Relaxed);
+        }
+    }
+
+    fn record_cut(&mut self) {
+        if self.progress == Progress::Silent {
+            self.health.failed(self.caller, self.rule, None);
+        }
+        if std::mem::replace(&mut self.progress, Progress::Failed) != Progress::Failed {
+            self.outcomes.record(&self.deployment.id, UpstreamOutcome::Cut, None, None);
+        }
+    }
+}
+
+impl Drop for OutputWatch {
+    fn drop(&mut self) {
+        match self.progress {
+            Progress::HasOutput => self.outcomes.record(&self.deployment.id, UpstreamOutcome::Ok, None, None),
+            // The client has left. If the upstream has served others meanwhile, this request was only slow.
+            Progress::Silent if self.health.outputs.load(Relaxed) == self.outputs_before => {
+                self.health.failed(self.caller, self.rule, None);
+                self.outcomes.record_abandoned(&self.deployment.id);
+            }
+            Progress::Silent | Progress::Failed => {}
+        }
+    }
+}
+
+/// A response body that reports its progress to an [`OutputWatch`].
+pub(super) struct Watched {
+    body: LateUsage<PeekedBody>,
+    watch: OutputWatch,
+    streamed: u64,
+}
+
+impl Body for Watched {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        let Self { body, watch, streamed } = self.get_mut();
+        let frame = ready!(Pin::new(&mut *body).poll_frame(cx));
+        // Pings, opening events and white space keep a connection alive, but are no output.
+        let has_output = match body.stream_progress() {
+            Some(progress) => std::mem::replace(streamed, progress) < progress,
+            None => frame.iter().flatten().filter_map(Frame::data_ref).any(|data| !data.trim_ascii_start().is_empty()),
+        };
+        // A client may leave at the error event, before the body fails.
+        if body.is_cut() || matches!(frame, Some(Err(_))) {
+            watch.record_cut();
+        } else if has_output || frame.is_none() || body.is_end_stream() {
+            watch.record_output();
+        }
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}

@@ -1,0 +1,162 @@
+//! The habits of self-hosted model servers. Time is paused, and connections are in memory.
+
+use std::convert::Infallible;
+use std::io::ErrorKind;
+use std::time::Duration;
+
+use axum::http::Uri;
+use futures_util::{StreamExt, future, stream};
+use hyper::service::service_fn;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::*;
+
+const SECOND: Duration = Duration::from_secs(1);
+const ROLE: &str = r#"{"choices":[{"delta":{"role":"assistant"}}]}"#;
+const WORD: &str = r#"{"choices":[{"delta":{"content":"word"}}]}"#;
+const USAGE: &str = r#"{"usage":{"total_tokens":7}}"#;
+const LOADING: &str = r#"{"error":{"message":"Loading model","code":503}}"#;
+const SPARE: &str = "  - { id: b, model: m, upstream: 'http://spare/v1', unlimited: true, order: 2 }";
+
+/// Starts a proxy whose upstream refuses connections while `is_down`, and hangs if it has no response. `spare` works.
+async fn start(
+    [deployment, more]: [&str; 2],
+    is_down: impl Fn() -> bool + Clone + Send + Sync + 'static,
+    respond: impl Fn(&HeaderMap) -> Option<Response<Body>> + Clone + Send + Sync + 'static,
+) -> Bench {
+    let client = Client::over(tower::service_fn(move |uri: Uri| {
+        let respond = respond.clone();
+        let service = service_fn(move |request: Request<_>| {
+            let response = if uri.host() == Some("spare") { whole(200, USAGE) } else { respond(request.headers()) };
+            async move {
+                let Some(response) = response else { return future::pending().await };
+                Ok::<_, Infallible>(response)
+            }
+        });
+        let (ours, theirs) = tokio::io::duplex(1 << 16);
+        tokio::spawn(
+            hyper::server::conn::http1::Builder::new()
+                .keep_alive(false)
+                .serve_connection(TokioIo::new(theirs), service),
+        );
+        future::ready(if is_down() {
+            Err(std::io::Error::from(ErrorKind::ConnectionRefused))
+        } else {
+            Ok(TokioIo::new(ours))
+        })
+    }));
+    let bench = Bench::with(Extra { deployment, more, client: Some(&client), ..Extra::default() }).await;
+    bench.limiter.with_ledger(|ledger, _| ledger.drive());
+    bench
+}
+
+fn whole(status: u16, text: &'static str) -> Option<Response<Body>> {
+    Response::builder().status(status).body(text.into()).ok()
+}
+
+/// Returns a stream that sends an event every 100 ms, and then stays open.
+fn events(events: Vec<String>) -> Option<Response<Body>> {
+    let events = stream::iter(events).then(async |event| {
+        sleep(SECOND / 10).await;
+        Ok::<_, Infallible>(format!("data: {event}\n\n"))
+    });
+    let body = Body::from_stream(events.chain(stream::pending()));
+    Response::builder().header("content-type", "text/event-stream").body(body).ok()
+}
+
+/// Returns whether a client that waits for 3 s gets its response.
+async fn is_served(bench: &Bench, headers: &[(&str, &str)]) -> bool {
+    timeout(3 * SECOND, bench.chat(streaming(), headers)).await.is_ok_and(|it| it.status == 200 && !it.broke_off)
+}
+
+#[tokio::test(start_paused = true)]
+async fn hung_server_loses_its_traffic_and_is_named() {
+    for (sends_headers, settings) in [(false, ""), (true, ""), (true, "timeouts: { idle: 1s }")] {
+        let bench =
+            start([settings, SPARE], || false, move |_| events(vec![ROLE.into()]).filter(|_| sends_headers)).await;
+        for expected in [false, false, false, true, true] {
+            assert_eq!(is_served(&bench, &[]).await, expected, "{sends_headers} {settings}");
+        }
+        assert_eq!(bench.telemetry.failing().list()[0].deployment, "a");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn impatient_clients_do_not_count_against_a_server_that_generates_for_others() {
+    let respond = |headers: &HeaderMap| events(vec![WORD.into(); 500]).filter(|_| headers.contains_key("x-stub-fast"));
+    let bench = start(["", SPARE], || false, respond).await;
+    tokio::spawn(TestResponse::of(bench.send(chat(streaming(), &[("x-stub-fast", "")])).await));
+    for _ in 0..5 {
+        assert!(!is_served(&bench, &[]).await);
+    }
+    assert_eq!(bench.telemetry.failing().list(), []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn queue_survives_a_restart_and_pays_only_for_served_attempts() {
+    let began = Instant::now();
+    let respond =
+        move |_: &HeaderMap| if began.elapsed() < 20 * SECOND { whole(503, LOADING) } else { whole(200, USAGE) };
+    let bench = start(["wait: 2m, max_parallel_requests: 1", ""], move || began.elapsed() < 5 * SECOND, respond).await;
+    let slot = bench.limiter.slots("a").unwrap().try_acquire().unwrap();
+    let crash = async {
+        sleep(SECOND).await;
+        drop(slot);
+    };
+    let (responses, ()) = tokio::join!(future::join_all((0..6).map(|_| bench.chat(hello(), &[]))), crash);
+    assert_eq!(Vec::from_iter(responses.iter().map(|it| it.status)), [200; 6]);
+    assert_eq!([bench.requests(), bench.tokens()], [6, 42]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_503_that_says_loading_fails_over() {
+    for (error, more, expected) in [
+        (LOADING, SPARE, 200),
+        (r#"{"error":"Model a/b is currently loading"}"#, SPARE, 200),
+        (r#"{"error":{"message":"Crashed on the prompt: Loading model"}}"#, SPARE, 503),
+        (LOADING, "", 503),
+        (LOADING, &SPARE.replace("spare", "other"), 503),
+    ] {
+        let bench = start(["", more], || false, move |_| whole(503, error)).await;
+        assert_eq!(timeout(6 * SECOND, bench.chat(hello(), &[])).await.unwrap().status, expected, "{error}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn reports_of_single_choices_are_added_up_and_totals_are_not() {
+    let event = |finish: Option<&str>, output: Option<u64>| {
+        let usage = output.map(|output| json!({"prompt_tokens": 10, "completion_tokens": output}));
+        json!({"choices": Vec::from_iter(finish.map(|it| json!({"finish_reason": it}))), "usage": usage}).to_string()
+    };
+    let stop = Some("stop");
+    for (prompt, n, parts, expected) in [
+        (json!("a"), 2, vec![(stop, None), (None, Some(3)), (stop, None), (None, Some(4))], 17),
+        (json!(["a", "b"]), 1, vec![(stop, Some(3)), (stop, Some(4))], 27),
+        (json!("a"), 2, vec![(stop, None), (stop, None), (None, Some(7))], 17),
+        (json!("a"), 2, vec![(stop, Some(3)), (stop, Some(4)), (None, Some(7))], 17),
+        (json!("a"), 2, vec![(Some(""), Some(2)), (stop, Some(6)), (stop, Some(7))], 17),
+        (json!("a"), 2, vec![(stop, None), (None, Some(3))], 13),
+    ] {
+        let all = Vec::from_iter(parts.iter().map(|(finish, output)| event(*finish, *output)).chain(["[DONE]".into()]));
+        let bench = start(["", ""], || false, move |_| events(all.clone())).await;
+        let body = json!({"model": "m", "prompt": prompt, "n": n, "max_tokens": 50, "stream": true});
+        TestResponse::of(bench.send(request("POST", "/v1/completions", &[], body.to_string())).await).await;
+        assert_eq!(bench.tokens(), expected, "{parts:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn written_price_covers_scoring_and_tokenizing_is_free() {
+    let priced = "  - { model: p, upstream: 'http://spare/v1', price: { input: 1, output: 9 }, \
+                  limits: [{ unit: usd, amount: 1, window: 1d }] }";
+    for (path, status, micros) in
+        [("rerank", 200, 7), ("score", 200, 7), ("embeddings", 200, 7), ("tokenize", 200, 0), ("audio/speech", 400, 0)]
+    {
+        let bench = start(["", priced], || false, |_| None).await;
+        let body = json!({"model": "p", "messages": [{"content": "a cat"}]}).to_string();
+        let response = TestResponse::of(bench.send(request("POST", &format!("/v1/{path}"), &[], body)).await).await;
+        assert_eq!(response.status, status, "{path}: {}", response.text);
+        let account = bench.proxy.deployment_budgets().into_values().next().unwrap();
+        assert_eq!(account.standings()[0].used.micros(), micros, "{path}");
+    }
+}
