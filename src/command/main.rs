@@ -141,6 +141,7 @@ const PAGES: &[(&str, &str)] = &[
     ("jwt", include_str!("../../docs/jwt.md")),
     ("budgets", include_str!("../../docs/budgets.md")),
     ("concurrency", include_str!("../../docs/concurrency.md")),
+    ("self-hosted", include_str!("../../docs/self-hosted.md")),
     ("dry-run", include_str!("../../docs/dry-run.md")),
     ("providers", include_str!("../../docs/providers.md")),
     ("routing", include_str!("../../docs/routing.md")),
