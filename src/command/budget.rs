@@ -141,7 +141,8 @@ fn show_change(Adjusted { unit, window, before, change, .. }: &Adjusted) -> Stri
 
 /// Formats one row for each limit of each account.
 fn table(title: &str, accounts: &[AccountUsage]) -> String {
-    let headings = [title, "UNIT", "WINDOW", "USED", "LIMIT", "USE", "REMAINING", "RESETS"];
+    let rule = if accounts.iter().any(|it| it.rule.is_some()) { "RULE" } else { "" };
+    let headings = [title, "UNIT", "WINDOW", "USED", "LIMIT", "USE", "REMAINING", "RESETS", rule];
     let (mut rows, mut reserved) = (vec![headings.map(str::to_owned)], Vec::new());
     for (account, usage) in accounts.iter().flat_map(|it| it.limits.iter().map(move |usage| (it, usage))) {
         let [name, unit, window] = [&account.name, &usage.unit, &usage.window].map(String::clone);
@@ -159,7 +160,9 @@ fn table(title: &str, accounts: &[AccountUsage]) -> String {
             let [spent, held] = [usage.used - usage.reserved, usage.reserved].map(|it| format_amount(it, &unit));
             reserved.push([name.clone(), unit.clone(), window.clone(), spent, held]);
         }
-        rows.push([name, unit, window, used, limit, part, remaining, resets]);
+        let until = account.rule_expires_at_unix_ms.map(|time| format!(", until {}", format_time(time)));
+        let rule = account.rule.iter().cloned().chain(until).collect();
+        rows.push([name, unit, window, used, limit, part, remaining, resets, rule]);
     }
     if reserved.is_empty() {
         return format_table(&rows, 3..7);

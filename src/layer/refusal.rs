@@ -62,6 +62,11 @@ impl Refusal {
         self.headers.get(REFUSED_BY).is_some_and(|by| by == "quotum")
     }
 
+    #[cfg(feature = "server")]
+    pub(crate) fn append(&mut self, sentence: &str) {
+        self.message.extend([" ", sentence]);
+    }
+
     pub(crate) fn recorded(self, outcome: Outcome) -> Self {
         Self { outcome: Some(outcome), ..self }
     }

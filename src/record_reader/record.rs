@@ -1,6 +1,7 @@
 //! The fields of a usage record that reports need. Unknown fields are ignored, because later releases may add some.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use jiff::Timestamp;
 use serde::Deserialize;
@@ -20,6 +21,8 @@ pub struct Record {
     pub id: String,
     pub request_id: String,
     pub time: Timestamp,
+    /// How long before `time` the attempt was sent.
+    pub sent_ago: Duration,
     pub outcome: String,
     pub caller: BTreeMap<String, String>,
     pub node: Option<String>,
@@ -66,6 +69,9 @@ pub(super) struct Fields<'a> {
     charged_tokens: Raw<'a>,
     cost_usd: Raw<'a>,
     caller_charged_usd: Raw<'a>,
+    wait_ms: Raw<'a>,
+    sent_ms: Raw<'a>,
+    duration_ms: Raw<'a>,
 }
 
 impl Fields<'_> {
@@ -95,7 +101,10 @@ impl Fields<'_> {
             let invalid = || format!("`{name}` is not an amount with at most six decimals");
             raw.map(|raw| fixed_point(raw, 6).map(Usd::from_micros).ok_or_else(invalid)).transpose()
         };
+        let [sent, ended] = [self.sent_ms.or(self.wait_ms), self.duration_ms]
+            .map(|raw| raw.and_then(|raw| fixed_point(raw, 0)).unwrap_or(0));
         Ok(Record {
+            sent_ago: Duration::from_millis(ended.saturating_sub(sent)),
             id: required("id", self.id)?,
             request_id: required("request_id", self.request_id)?,
             time: required("time", self.time)?.parse().map_err(|_| "`time` is not an RFC 3339 timestamp")?,

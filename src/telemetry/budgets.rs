@@ -43,6 +43,12 @@ pub struct AccountUsage {
     /// The value of each label. For `key`, the start of the hash.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub value: Vec<String>,
+    /// The rule that sets a caller's limits, such as `callers[2]`, if the callers file has patterns or expiring rules.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rule: Option<String>,
+    /// When that rule expires.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rule_expires_at_unix_ms: Option<u64>,
     /// The deployments that share a budget.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub deployments: Vec<String>,

@@ -26,7 +26,12 @@ GUIDES = {
     "envoy": ["Getting started"],
     "api-keys": ["Create a key"],
     "batch-jobs": ["With the proxy"],
-    "budgets": ["Give each user a monthly budget", "See and correct usage", "Share a budget between deployments"],
+    "budgets": [
+        "Give each user a monthly budget",
+        "See and correct usage",
+        "Tiers, premium models and raises",
+        "Share a budget between deployments",
+    ],
     "caller-limits": ["Give one team its own limit"],
     "cloud-identity": ["Use the pod's identity"],
     "coding-agents": ["Set up the proxy"],

@@ -303,3 +303,36 @@ fn closed_pipe_is_not_an_error() {
     let output = child.wait_with_output().unwrap();
     assert_eq!((output.status.code(), output.stderr), (Some(0), Vec::new()));
 }
+
+#[test]
+fn peaks_count_each_attempt_once_when_it_was_sent() {
+    let records = [
+        (1, "23:01:30", 80_000, "reported", 100),
+        (2, "23:00:20", 1_000, "reported", 50),
+        (2, "23:00:20", 1_000, "reported", 50),
+        (3, "23:00:30", 0, "refused", 0),
+        (4, "22:59:59", 1_000, "cut", 120),
+    ];
+    let lines = records.map(|(id, time, took, outcome, tokens)| {
+        let record = serde_json::json!({
+            "id": format!("a-{id}-1"), "request_id": format!("a-{id}"), "time": format!("2026-12-26T{time}Z"),
+            "sent_ms": 20_000, "duration_ms": 20_000 + took, "outcome": outcome, "charged_tokens": tokens, "cost_usd": tokens,
+        });
+        format!("{record}\n")
+    });
+    let folder = Folder::new();
+    for text in [lines.concat(), lines.iter().rev().cloned().collect()] {
+        let file = folder.write("records.jsonl", &text);
+        for (length, zone, expected) in [
+            ("1m", "UTC", ",2,150,150.000000"),
+            ("1h", "+05:30", ",3,270,270.000000"),
+            ("1d", "UTC", ",3,270,270.000000"),
+            ("1d", "+01:00", ",2,150,150.000000"),
+        ] {
+            let report =
+                crate::harness::quotum(&["usage", &file, "--csv", "--peak", length, "--tz", zone]).output().unwrap();
+            let report = String::from_utf8(report.stdout).unwrap();
+            assert!(report.trim_end().ends_with(expected), "{length} {zone}: {report}");
+        }
+    }
+}

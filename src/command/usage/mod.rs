@@ -3,6 +3,7 @@
 mod group;
 mod ids;
 mod output;
+mod peak;
 mod period;
 mod report;
 mod spreadsheet;
@@ -58,6 +59,9 @@ pub(crate) struct Options {
     /// Add columns for failed attempts, and for the dollars charged to callers' budgets.
     #[arg(long)]
     wide: bool,
+    /// Add each row's highest requests, charged tokens and cost in any one window of this length.
+    #[arg(long, value_name = "LENGTH")]
+    peak: Option<peak::Length>,
     /// Start of the period: a duration before now (1d), a date (2026-12-26), a time (2026-12-26T09:00), today or
     /// yesterday.
     #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
@@ -113,7 +117,9 @@ fn print_report(options: Options) -> Result<(), Failure> {
     let (since, until) = (options.since.as_deref(), options.until.as_deref());
     let period = Period::new(since, until, options.time_zone, Timestamp::now()).map_err(invalid)?;
     let (mut report, mut skipped) = (Report::new(options.by, period), Skipped::default());
-    (report.filters, report.is_wide) = (options.filters, options.wide);
+    report.filters = options.filters;
+    report.is_wide = options.wide;
+    report.peak = options.peak;
     for path in &options.files {
         let name = if path == Path::new("-") { "standard input".into() } else { path.to_string_lossy() };
         let read = open(path).and_then(|input| read(input, &name, &mut report, &mut skipped));

@@ -28,6 +28,16 @@ const COUNTS: [(&str, &str); 7] = [
     ("charged_tokens", "CHARGED"),
 ];
 
+/// The columns of `--peak`, named as in [`COUNTS`].
+const PEAKS: [(&str, &str); 3] =
+    [("peak_requests", "PEAK REQUESTS"), ("peak_charged_tokens", "PEAK CHARGED"), ("peak_cost_usd", "PEAK COST")];
+
+/// Returns the values of [`PEAKS`], if the report has them. The cost is `None` if no price is known.
+fn peaks(report: &Report, sums: &Sums) -> Option<([u128; 2], Option<u128>)> {
+    let [requests, tokens, micros] = sums.windows.peaks();
+    report.peak.map(|_| ([requests, tokens], sums.cost().and(Some(micros))))
+}
+
 /// Returns the values of [`COUNTS`].
 fn counts(sums: &Sums) -> [u128; 7] {
     let Sums { requests, rejected, input_tokens, cached_input_tokens, cache_write_tokens, .. } = *sums;
@@ -82,13 +92,18 @@ pub(super) fn table(report: &Report, skipped: Skipped, with_total: bool) -> Stri
     let headings = report.by.iter().map(|by| by.name.to_uppercase());
     let headings = headings.chain(COUNTS.map(|(_, heading)| heading.to_owned()));
     let wide = ["ERRORS", "CALLER CHARGED"].into_iter().filter(|_| report.is_wide);
+    let wide = wide.chain(report.peak.iter().flat_map(|_| PEAKS.map(|(_, heading)| heading)));
+    let cost = |micros: Option<u128>| micros.map_or("-".to_owned(), |micros| format!("${}", dollars(micros, grouped)));
     let mut rows: Vec<Vec<String>> = vec![headings.chain(wide.chain(["COST"]).map(str::to_owned)).collect()];
     for (mut row, sums) in named_rows(report, with_total, cell) {
         row.extend(counts(sums).map(grouped));
         if report.is_wide {
             row.extend([grouped(sums.errors), format!("${}", dollars(sums.caller_charged, grouped))]);
         }
-        row.push(sums.cost().map_or("-".to_owned(), |micros| format!("${}", dollars(micros, grouped))));
+        if let Some((counts, micros)) = peaks(report, sums) {
+            row.extend(counts.map(grouped).into_iter().chain([cost(micros)]));
+        }
+        row.push(cost(sums.cost()));
         row.extend((sums.unpriced_records > 0 && sums.cost().is_some()).then(|| "*".to_owned()));
         rows.push(row);
     }
@@ -103,6 +118,11 @@ fn notes(report: &Report, skipped: Skipped) -> Vec<String> {
         let [first, last] = [first, last].map(|time| report.period.format(time));
         notes.push(format!("The input has records from {first} to {last}."));
     }
+    notes.extend(
+        report
+            .peak
+            .map(|it| format!("A peak is the most that was sent in one {}, without rejected requests.", it.noun())),
+    );
     let left_out = [
         (skipped.damaged, "damaged record", ""),
         (report.duplicates, "duplicate", ""),
@@ -135,6 +155,7 @@ pub(super) fn csv(report: &Report, with_total: bool) -> String {
     };
     let sums = COUNTS.iter().map(|(name, _)| *name).chain(["cost_usd", "unpriced_records", "estimated_records"]);
     let sums = sums.chain(["errors", "caller_charged_usd"].into_iter().filter(|_| report.is_wide));
+    let sums = sums.chain(report.peak.iter().flat_map(|_| PEAKS.map(|(name, _)| name)));
     let names = report.by.iter().map(|by| text_cell(&by.name, false)).chain(sums.map(str::to_owned));
     let mut lines = vec![names.collect::<Vec<_>>().join(",")];
     for (mut row, sums) in named_rows(report, with_total, cell) {
@@ -143,6 +164,10 @@ pub(super) fn csv(report: &Report, with_total: bool) -> String {
         row.extend([sums.unpriced_records, sums.estimated_records].map(|count| count.to_string()));
         if report.is_wide {
             row.extend([sums.errors.to_string(), plain_dollars(sums.caller_charged)]);
+        }
+        if let Some((counts, micros)) = peaks(report, sums) {
+            row.extend(counts.map(|count| count.to_string()));
+            row.push(micros.map(plain_dollars).unwrap_or_default());
         }
         lines.push(row.join(","));
     }
@@ -169,6 +194,13 @@ impl Serialize for JsonRow<'_> {
         if report.is_wide {
             map.serialize_entry("errors", &sums.errors)?;
             map.serialize_entry("caller_charged_usd", &plain_dollars(sums.caller_charged))?;
+        }
+        if let Some((counts, micros)) = peaks(report, sums) {
+            let [names @ .., (cost, _)] = PEAKS;
+            for ((name, _), count) in names.iter().zip(counts) {
+                map.serialize_entry(name, &count)?;
+            }
+            map.serialize_entry(cost, &micros.map(plain_dollars))?;
         }
         map.end()
     }

@@ -11,6 +11,7 @@ use quotum::record_reader::Record;
 
 use super::group::{Dimension, FIELDS, Source};
 use super::ids::IdSet;
+use super::peak::{Length, Windows};
 use super::period::Period;
 
 /// The scopes of the id set. Those of the groups' requests follow.
@@ -44,10 +45,15 @@ pub(super) struct Sums {
     pub(super) unpriced_records: u128,
     /// Records whose tokens the upstream did not report.
     pub(super) estimated_records: u128,
+    /// Empty without `--peak`.
+    pub(super) windows: Windows,
 }
 
 impl Sums {
-    fn add(&mut self, record: &Record, is_new_request: bool) {
+    fn add(&mut self, record: &Record, is_new_request: bool, window: Option<i64>) {
+        if let Some(window) = window {
+            self.windows.add(window, record);
+        }
         self.requests += u128::from(is_new_request);
         if record.outcome == "refused" {
             self.rejected += 1;
@@ -83,6 +89,7 @@ pub(super) struct Report {
     pub(super) filters: Vec<(Dimension, String)>,
     /// Whether the output has the columns of `--wide`.
     pub(super) is_wide: bool,
+    pub(super) peak: Option<Length>,
     pub(super) period: Period,
     pub(super) total: Sums,
     /// Number of records that were counted.
@@ -111,6 +118,7 @@ impl Report {
             total,
             filters: Vec::new(),
             is_wide: false,
+            peak: None,
             filtered: 0,
             records: 0,
             duplicates: 0,
@@ -139,7 +147,8 @@ impl Report {
             self.duplicates += 1;
         } else {
             self.records += 1;
-            self.total.add(record, self.ids.insert(REQUESTS, &record.request_id));
+            let window = self.peak.and_then(|length| length.window_of(record, &self.period.zone));
+            self.total.add(record, self.ids.insert(REQUESTS, &record.request_id), window);
             let group = self.by.iter().map(|dimension| dimension.value(record, &self.period.zone)).collect();
             let (scope, sums) = self.groups.entry(group).or_insert_with_key(|group| {
                 let varying = self.by.iter().zip(group).filter(|(by, _)| by.varies_by_attempt());
@@ -147,7 +156,7 @@ impl Report {
                 let scope = self.scopes.entry(varying.map(|(_, value)| value.clone()).collect()).or_insert(next);
                 (*scope, Sums::default())
             });
-            sums.add(record, self.ids.insert(*scope, &record.request_id));
+            sums.add(record, self.ids.insert(*scope, &record.request_id), window);
         }
     }
 

@@ -4,6 +4,7 @@
 
 mod dry_run;
 mod issuers;
+mod model_lists;
 mod only;
 
 use std::collections::btree_map::Entry;
@@ -17,12 +18,13 @@ use serde::de::{Deserializer, Error as _, SeqAccess, Visitor};
 use serde_saphyr::{DuplicateKeyPolicy, Location, NonFiniteFloatPolicy, Spanned};
 
 use self::issuers::{RawIssuer, issuers};
-use self::only::{Only, spelled};
+use self::model_lists::models;
+use self::only::Only;
 pub use super::model::callers::{
     AllowedModels, Callers, KEY, KeyEntry, KeyHash, LabelValues, MODEL, PerCallerRule, USER, check_key_name,
     parse_expiry,
 };
-use super::model::callers::{describe, parse_hash};
+use super::model::callers::{MODEL_GROUP, describe, is_pattern, parse_hash};
 use super::model::problem::Problem;
 use super::model::secret_files::{self, FileError};
 use super::model::summary;
@@ -42,7 +44,13 @@ struct RawCallers {
     issuers: Option<Vec<Spanned<RawIssuer>>>,
     missing_label: Text,
     overruns: Text,
+    model_groups: Option<Spanned<Tree>>,
 }
+
+/// Maximum number of entries with a pattern in a file. A request may be compared with each.
+const MAX_PATTERNS: usize = 1_000;
+
+const GROUP_IS_BUILT_IN: &str = "`model_group` is a built-in label in a file with `model_groups`. Choose another name";
 
 /// Maximum number of keys in a file. A limit also tracks this many callers in each window.
 const MAX_KEYS: usize = 100_000;
@@ -83,6 +91,7 @@ struct RawRule {
     each: Option<Spanned<Tree>>,
     #[serde(deserialize_with = "even_if_null")]
     only: Option<Spanned<Tree>>,
+    expires: Text,
     limits: Option<Spanned<Vec<Spanned<Limit>>>>,
     max_parallel_requests: Option<Spanned<Tree>>,
     wait: Text,
@@ -152,19 +161,24 @@ fn without_unknown_name(mut problem: Problem) -> Problem {
 }
 
 fn callers(check: &mut Check<'_>, written: RawCallers, source: &str) -> Callers {
+    let model_groups = model_lists::groups(check, written.model_groups, source);
     let mut keys: BTreeMap<KeyHash, Arc<KeyEntry>> = BTreeMap::new();
     for (i, key) in written.keys.unwrap_or_default().0.into_iter().enumerate() {
         let at = key.referenced;
         let field = format!("keys[{i}]");
         let Some((hash, known)) = parse_key(check, key.value, at, &field, source) else { continue };
+        if known.labels.names().chain(known.headers.keys().map(String::as_str)).any(|it| model_groups.define(it)) {
+            check.problem(at, &field, GROUP_IS_BUILT_IN);
+        }
         if keys.insert(hash, Arc::new(known)).is_some() {
             check.problem(at, field, "its sha256 appears twice in the file. Remove one of the entries");
         }
     }
     let mut templates: Vec<PerCallerRule> = Vec::new();
     let mut general = BTreeSet::new();
-    // For each set of labels, the rule that lists each caller.
-    let mut listed: BTreeMap<Vec<String>, BTreeMap<LabelValues, usize>> = BTreeMap::new();
+    let mut patterns = 0;
+    // For each set of labels, the lasting and the expiring rule that list each caller.
+    let mut listed: BTreeMap<(Vec<String>, bool), BTreeMap<LabelValues, usize>> = BTreeMap::new();
     for (i, template) in written.callers.into_iter().flatten().enumerate() {
         let at = template.referenced;
         let field = format!("callers[{i}]");
@@ -209,11 +223,35 @@ fn callers(check: &mut Check<'_>, written: RawCallers, source: &str) -> Callers 
                 "`models` and `blocked` need a rule without the label `model` and without `mode`",
             );
         }
+        if has_access && labels.iter().any(|label| model_groups.define(label)) {
+            check.problem(at, &field, format!("`models` and `blocked` need a rule without the label `{MODEL_GROUP}`"));
+        }
+        let expires = template.value.expires.and_then(|it| {
+            let needs_only = "needs `only`. To change a limit of all callers for a time, list them as \"*\"";
+            let time = if template.value.only.is_some() { parse_expiry(&it.value) } else { Err(needs_only) };
+            time.map_err(|why| check.problem(it.referenced, format!("{field}.expires"), why)).ok()
+        });
+        let has_expired = expires.is_some_and(|time| time <= jiff::Timestamp::now());
         let (mut only, mut apart) = (Vec::new(), BTreeMap::new());
         if let Some(written) = &template.value.only {
             let field = format!("{field}.only");
-            let listed = if has_only_access { &mut apart } else { listed.entry(labels.clone()).or_default() };
-            for (values, at) in (Only { source, labels: &named, field: &field }).parse(check, written) {
+            let listed = if has_only_access || has_expired {
+                &mut apart
+            } else {
+                listed.entry((labels.clone(), expires.is_some())).or_default()
+            };
+            let groups = (!has_expired).then_some(&model_groups);
+            for (values, at) in (Only { source, labels: &named, field: &field, groups }).parse(check, written) {
+                if !has_expired && is_pattern(&labels, &values) {
+                    patterns += 1;
+                    if patterns == MAX_PATTERNS + 1 {
+                        check.problem(
+                            at,
+                            &field,
+                            "the file has more than 1,000 entries with `*`. Give the callers a label, such as a tier",
+                        );
+                    }
+                }
                 match listed.entry(values) {
                     Entry::Vacant(entry) => {
                         only.push(entry.key().clone());
@@ -238,6 +276,7 @@ fn callers(check: &mut Check<'_>, written: RawCallers, source: &str) -> Callers 
         templates.push(PerCallerRule {
             labels,
             only,
+            expires,
             quotas,
             budgets,
             max_parallel_requests,
@@ -246,6 +285,14 @@ fn callers(check: &mut Check<'_>, written: RawCallers, source: &str) -> Callers 
             models: models.map(Arc::new),
             is_blocked,
         });
+    }
+    let raw_issuers = written.issuers.unwrap_or_default();
+    let places = Vec::from_iter(raw_issuers.iter().map(|issuer| issuer.referenced));
+    let issuers = issuers(check, raw_issuers, source);
+    for (i, (issuer, at)) in issuers.iter().zip(places).enumerate() {
+        if issuer.labels().any(|label| model_groups.define(label)) {
+            check.problem(at, format!("issuers[{i}].claims"), GROUP_IS_BUILT_IN);
+        }
     }
     let rejects_missing_labels =
         check.choice(written.missing_label, "missing_label", &[("warn", false), ("reject", true)]);
@@ -258,7 +305,8 @@ fn callers(check: &mut Check<'_>, written: RawCallers, source: &str) -> Callers 
             "overruns",
             &[("prevent", Overruns::Prevent), ("repay", Overruns::Repay)],
         ),
-        issuers: issuers(check, written.issuers.unwrap_or_default(), source),
+        issuers,
+        model_groups,
     }
 }
 
@@ -347,17 +395,6 @@ fn parse_key(
             headers,
         },
     ))
-}
-
-/// Parses one model name or a list of them.
-fn models(written: &Spanned<Tree>, source: &str) -> Result<AllowedModels, &'static str> {
-    let entries = match &written.value {
-        Tree::List(entries) => &entries[..],
-        Tree::Nothing => &[],
-        _ => std::slice::from_ref(written),
-    };
-    let names: Option<Vec<String>> = entries.iter().map(|entry| spelled(source, entry).map(str::to_owned)).collect();
-    AllowedModels::new(names.ok_or("is not a list of models. Write names, such as [gpt-4o, claude-*]")?)
 }
 
 fn quotas(

@@ -4,7 +4,7 @@
 
 use serde_saphyr::{Location, Spanned};
 
-use crate::config::model::callers::{KEY, LabelValues, parse_hash};
+use crate::config::model::callers::{KEY, LabelValues, ModelGroups, parse_hash, value_matches};
 use crate::config::yaml::setting::Check;
 use crate::config::yaml::tree::Tree;
 
@@ -15,6 +15,8 @@ pub(super) struct Only<'a> {
     /// The rule's labels, in the order of its `each`.
     pub(super) labels: &'a [String],
     pub(super) field: &'a str,
+    /// The groups that a value of `model_group` is checked against.
+    pub(super) groups: Option<&'a ModelGroups>,
 }
 
 impl Only<'_> {
@@ -59,8 +61,19 @@ impl Only<'_> {
 
     fn value(&self, label: &str, node: &Spanned<Tree>) -> Result<Vec<u8>, String> {
         let text = spelled(self.source, node).ok_or_else(|| self.wrong_shape())?;
+        if let Some(groups) = self.groups.filter(|groups| groups.define(label))
+            && !groups.names().any(|name| value_matches(label, text.as_bytes(), name.as_bytes()))
+        {
+            return Err(format!(
+                "names no group of `model_groups`. Use one of: {}",
+                Vec::from_iter(groups.names()).join(", ")
+            ));
+        }
         if label != KEY {
             return Ok(text.into());
+        }
+        if text.ends_with('*') {
+            return Err("`key` takes no pattern. Give the keys a label, and match that".into());
         }
         // Do not quote the value: it may be the key itself.
         let message = "is not a SHA-256 hash. Name a key by the whole `sha256` of its entry under `keys`";

@@ -7,11 +7,11 @@ use super::json::{self, Text};
 use super::request;
 
 /// The most names that are read from one request.
-const MAX_NAMES: usize = 32;
+pub(crate) const MAX_OTHER_MODELS: usize = 32;
 
 /// Returns the models of Anthropic's advisor tool and `fallbacks`, and of OpenRouter's `models`. A name is empty if the
 /// upstream chooses the model, or if it cannot be read.
-pub(in crate::layer) fn other_models(body: &Bytes, bulk: &Bulk) -> Vec<String> {
+pub(crate) fn other_models(body: &Bytes, bulk: &Bulk) -> Vec<String> {
     let Ok(fields) = request::fields(body) else { return Vec::new() };
     // Resolving a value validates it again, which the long messages do not need.
     let value = |name| fields.get(name).map(|json| bulk.resolve(json.get()).unwrap_or(json.get()));
@@ -26,7 +26,7 @@ pub(in crate::layer) fn other_models(body: &Bytes, bulk: &Bulk) -> Vec<String> {
         Text::of(model).map(|name| name.prefix(256).into_owned()).unwrap_or_default()
     };
     let mut entries = list("tools").filter(is_advisor).chain(list("fallbacks")).chain(list("models"));
-    let mut names: Vec<String> = entries.by_ref().take(MAX_NAMES).map(name).collect();
+    let mut names: Vec<String> = entries.by_ref().take(MAX_OTHER_MODELS).map(name).collect();
     if entries.next().is_some() || value("fallbacks").is_some_and(|choice| choice.starts_with('"')) {
         names.push(String::new());
     }

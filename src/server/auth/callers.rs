@@ -4,15 +4,17 @@
 
 mod access;
 mod directory;
+mod groups;
 mod recent;
 mod slots;
 mod template;
 
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use axum::http::{HeaderMap, HeaderName, StatusCode};
+use jiff::Timestamp;
 use ring::digest::{SHA256, digest};
 
 use self::access::{AccessRules, MissingLabelLog};
@@ -22,7 +24,7 @@ use self::template::Template;
 use super::credentials::invalid_key;
 use super::identity::Identity;
 use super::jwt::Verifier;
-use crate::config::model::callers::{self, KEY, KeyEntry, KeyHash, MODEL, Observed, USER};
+use crate::config::model::callers::{self, KEY, KeyEntry, KeyHash, MODEL, ModelGroups, ModelLabels, Observed, USER};
 use crate::config::model::issuers::Issuer;
 use crate::config::{self, Deployment};
 use crate::layer::admission::callers::Payers;
@@ -47,6 +49,8 @@ pub(crate) struct Callers {
     missing_labels: MissingLabelLog,
     verifier: Verifier,
     known: RwLock<Arc<CallerTable>>,
+    /// The file, while one of its rules has yet to expire. It is locked while `known` is built.
+    expiring: Mutex<Option<callers::Callers>>,
     deployments: RwLock<Arc<[Arc<Deployment>]>>,
     /// Advances whenever the callers or the deployments are replaced.
     pub(in crate::server) versions: SettingsVersions,
@@ -54,7 +58,7 @@ pub(crate) struct Callers {
 
 #[derive(Default)]
 struct CallerTable {
-    templates: Vec<Template<Limits>>,
+    templates: Vec<Template<Arc<Limits>>>,
     slot_rules: SlotRules,
     access: AccessRules,
     keys: BTreeMap<KeyHash, Key>,
@@ -62,6 +66,11 @@ struct CallerTable {
     /// All headers that any gateway uses to identify the end user of a request.
     identity_headers: HashSet<HeaderName>,
     limits_models: bool,
+    groups: ModelGroups,
+    /// Whether a caller's `limits` for a group are enforced, and whether its slots are.
+    enforced_groups: [Vec<Template<bool>>; 2],
+    /// When the first of its rules expires.
+    valid_until: Option<Timestamp>,
 }
 
 /// A per-caller limit: quotas that apply separately to each matching caller.
@@ -71,6 +80,9 @@ struct Limits {
     /// The limits in `observe` mode. They have the same name, so usage is kept when a limit changes its mode.
     observed: Option<Box<Accounts>>,
     recent: Arc<Recent>,
+    /// The index of its rule, in a file whose patterns or expiring rules make that hard to tell.
+    rule: Option<usize>,
+    expires: Option<Timestamp>,
 }
 
 /// The limits of one rule or key that have the same mode.
@@ -92,6 +104,8 @@ struct Key {
 pub(in crate::server) struct Authenticated {
     pub(in crate::server) identity: Identity,
     table: Arc<CallerTable>,
+    /// The group of the request's model, once that is known.
+    pub(in crate::server) group: Option<Arc<str>>,
 }
 
 impl Callers {
@@ -110,6 +124,7 @@ impl Callers {
             recent: RecentByKind::default(),
             missing_labels: MissingLabelLog::default(),
             known: RwLock::default(),
+            expiring: Mutex::default(),
             deployments: RwLock::default(),
             versions: SettingsVersions::default(),
         };
@@ -122,11 +137,39 @@ impl Callers {
     /// # Errors
     /// If the limiter rejects one of the limits. Nothing is changed in that case.
     pub(crate) fn replace(&self, read: &callers::Callers) -> Result<(), StartError> {
+        let mut expiring = self.expiring.lock().unwrap_or_else(PoisonError::into_inner);
+        self.apply(read, Timestamp::now())?;
+        *expiring = self.table().valid_until.map(|_| read.clone());
+        Ok(())
+    }
+
+    /// Applies the file again if one of its rules has expired by `now`.
+    pub(in crate::server) fn expire_rules(&self, now: Timestamp) {
+        let mut expiring = self.expiring.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(read) = expiring.take_if(|_| self.table().valid_until.is_some_and(|time| time <= now)) {
+            match self.apply(&read, now) {
+                Ok(()) => *expiring = self.table().valid_until.map(|_| read),
+                Err(error) => tracing::error!(%error, "an expired rule of the callers file could not be removed"),
+            }
+        }
+    }
+
+    fn apply(&self, read: &callers::Callers, now: Timestamp) -> Result<(), StartError> {
         let mut templates = Vec::new();
-        for rule in read.rules.iter().filter(|rule| rule.has_limits()) {
+        let shows_rules = read.rules.iter().any(|rule| rule.expires.is_some() || rule.patterns().next().is_some());
+        for (index, rule) in
+            read.rules.iter().enumerate().filter(|(_, rule)| rule.has_limits() && !rule.has_expired(now))
+        {
             // Rules with the same labels share a name, so a caller that moves between them keeps its usage.
             let limits = self.limits(&rule.labels.join(" x "), (&rule.quotas, &rule.budgets), &rule.observed)?;
-            Template::of(&mut templates, &rule.labels).add(&rule.only, Arc::new(limits));
+            let limits = Limits { rule: shows_rules.then_some(index), expires: rule.expires, ..limits };
+            Template::of(&mut templates, &rule.labels).add(rule, &Arc::new(limits));
+        }
+        let mut enforced_groups = [Vec::new(), Vec::new()];
+        for rule in read.rules_at(now).filter(|rule| rule.labels.iter().any(|label| read.model_groups.define(label))) {
+            for (templates, is_enforced) in enforced_groups.iter_mut().zip(rule.enforces()) {
+                is_enforced.inspect(|it| Template::of(templates, &rule.labels).add(rule, it));
+            }
         }
         let mut keys = Vec::new();
         for (hash, known) in &read.keys {
@@ -137,19 +180,24 @@ impl Callers {
             keys.push((*hash, Key { known: known.clone(), own }));
         }
         let identity_headers = read.keys.values().flat_map(|known| known.headers.values().cloned()).collect();
-        let (slot_rules, keys) = (SlotRules::new(&self.limiter, read)?, keys.into_iter().collect());
+        let (slot_rules, keys) = (SlotRules::new(&self.limiter, read, now)?, keys.into_iter().collect());
         // The issuers change first, so that a JWT of a removed issuer is never paired with the new table.
         self.verifier.set_issuers(&read.issuers);
-        let limits_models = read.rules.iter().any(|rule| rule.labels.iter().any(|it| it == MODEL) && rule.rejects());
+        let limits_models = read
+            .rules_at(now)
+            .any(|rule| rule.labels.iter().any(|it| it == MODEL || read.model_groups.define(it)) && rule.rejects());
         let issuers = read.issuers.clone();
         let known = CallerTable {
             templates,
             slot_rules,
-            access: AccessRules::new(read),
+            access: AccessRules::new(read, now),
             keys,
             issuers,
             identity_headers,
             limits_models,
+            groups: read.model_groups.clone(),
+            enforced_groups,
+            valid_until: read.rules_at(now).filter_map(|rule| rule.expires).min(),
         };
         if read.overruns != self.estimates.overruns() {
             self.telemetry.held_by_bounds.clear();
@@ -191,6 +239,8 @@ impl Callers {
             enforced: accounts(false, &self.estimates),
             observed,
             recent: self.recent.of(name),
+            rule: None,
+            expires: None,
         })
     }
 
@@ -207,7 +257,7 @@ impl Callers {
     /// Returns the caller of a request, or `None` if the callers file does not list its API key.
     pub(in crate::server) fn by_key(&self, headers: &HeaderMap) -> Option<Authenticated> {
         let table = self.known();
-        table.find(headers).map(|identity| Authenticated { identity, table })
+        table.find(headers).map(|identity| Authenticated { identity, table, group: None })
     }
 
     /// Reports a request that escapes a rule because it lacks a label.
@@ -219,8 +269,8 @@ impl Callers {
         caller: Option<&Authenticated>,
         headers: &HeaderMap,
     ) -> Result<(), Refusal> {
-        let Some(Authenticated { identity, table }) = caller else { return Ok(()) };
-        let Some(label) = table.access.missing_label(identity, headers) else { return Ok(()) };
+        let Some(Authenticated { identity, table, group }) = caller else { return Ok(()) };
+        let Some(label) = table.access.missing_label(identity, headers, group.as_deref()) else { return Ok(()) };
         self.telemetry.count_missing_label(label);
         if !table.access.rejects_missing {
             self.missing_labels.warn(identity, label);
@@ -241,12 +291,13 @@ impl Callers {
         let table = self.known();
         let Some(jwt) = presented(headers).find(|it| self.verifier.is_jwt(it)) else { return Ok(None) };
         let (hash, entry) = self.verifier.verify(jwt).await?;
-        Ok(Some(Authenticated { identity: Identity { hash, entry, models: Vec::new() }, table }))
+        Ok(Some(Authenticated { identity: Identity { hash, entry, models: Vec::new() }, table, group: None }))
     }
 
     /// Returns whether the callers file is unchanged since it accepted this caller, and the key has not expired.
     pub(in crate::server) fn is_current(&self, caller: &Authenticated) -> bool {
         caller.identity.entry.expired_at().is_none()
+            && !caller.table.is_outdated()
             && Arc::ptr_eq(&caller.table, &self.known.read().unwrap_or_else(PoisonError::into_inner))
     }
 
@@ -259,14 +310,16 @@ impl Callers {
         if is_untrusted {
             self.telemetry.ignored_name();
         }
-        let Some(Authenticated { identity, table }) = caller else { return Payers::default() };
-        table.payers(identity, headers, model)
+        let Some(Authenticated { identity, table, group }) = caller else { return Payers::default() };
+        table.payers(identity, headers, ModelLabels { model, group: group.as_deref() })
     }
 
     /// Counts a request that some limit rejected, for each caller that it would have been charged to.
     pub(in crate::server) fn count_rejection(&self, caller: Option<&Authenticated>, headers: &HeaderMap, model: &str) {
-        let Some(Authenticated { identity, table }) = caller else { return };
-        table.payers(identity, headers, model).count_rejection(&*self.telemetry);
+        let Some(Authenticated { identity, table, group }) = caller else { return };
+        table
+            .payers(identity, headers, ModelLabels { model, group: group.as_deref() })
+            .count_rejection(&*self.telemetry);
     }
 
     /// Returns the number of callers, or `usize::MAX` if there is an issuer, or if the only API key belongs to a gateway
@@ -282,7 +335,17 @@ impl Callers {
         self.known().limits_models
     }
 
+    /// Returns the table of the rules that apply now.
     fn known(&self) -> Arc<CallerTable> {
+        let table = self.table();
+        if !table.is_outdated() {
+            return table;
+        }
+        self.expire_rules(Timestamp::now());
+        self.table()
+    }
+
+    fn table(&self) -> Arc<CallerTable> {
         Arc::clone(&self.known.read().unwrap_or_else(PoisonError::into_inner))
     }
 }
@@ -301,13 +364,24 @@ impl Authenticated {
         Ok(self)
     }
 
-    /// Returns the dollar limits that apply to a request that names no model.
+    /// Returns the dollar limits that apply to a request that names no model, and may therefore use any group.
     pub(in crate::server) fn budgets(&self, headers: &HeaderMap) -> Vec<BudgetPayer> {
-        self.table.payers(&self.identity, headers, "").budgets
+        let payers = |group| self.table.payers(&self.identity, headers, ModelLabels { model: "", group }).budgets;
+        let mut all = payers(None);
+        for group in self.table.groups.names() {
+            let mut more = payers(Some(group));
+            more.retain(|payer| all.iter().all(|known| known.owner != payer.owner));
+            all.extend(more);
+        }
+        all
     }
 }
 
 impl CallerTable {
+    fn is_outdated(&self) -> bool {
+        self.valid_until.is_some_and(|time| time <= Timestamp::now())
+    }
+
     fn find(&self, headers: &HeaderMap) -> Option<Identity> {
         if self.keys.is_empty() {
             return None;
@@ -326,7 +400,7 @@ impl CallerTable {
     }
 
     /// Returns the callers to charge for a request: one for each per-caller limit whose labels the request has.
-    fn payers(&self, Identity { hash, entry, .. }: &Identity, headers: &HeaderMap, model: &str) -> Payers {
+    fn payers(&self, Identity { hash, entry, .. }: &Identity, headers: &HeaderMap, model: ModelLabels<'_>) -> Payers {
         let own = entry.has_limits().then(|| self.keys.get(hash)?.own.as_ref()).flatten();
         let templates = self.templates.iter().filter(|template| own.is_none() || template.labels != [KEY]);
         let mut payers = Payers { slots: self.slot_rules.of((hash, entry), headers, model), ..Payers::default() };
@@ -335,7 +409,7 @@ impl CallerTable {
         }
         for template in templates {
             let Some(values) = entry.values(hash, &template.labels, headers, model) else { continue };
-            if let Some(limits) = template.limits(&values) {
+            if let Some(limits) = template.get(&values) {
                 limits.add_payers(&template.labels, &values, entry, &mut payers);
             }
         }

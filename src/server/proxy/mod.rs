@@ -331,11 +331,16 @@ impl Proxy {
         let version = self.callers.versions.latest();
         self.authenticate_again(request_head).await?;
         let (head, models) = (&request_head.parts, self.models());
+        request_head.caller.iter_mut().for_each(|caller| caller.set_model(&parsed.call.model, &models));
+        let caller = request_head.caller.as_ref();
         let access = ModelAccess::new(&models, request_head.identity());
-        Trace::of(head).inspect(|trace| trace.set_model(&parsed.call.model));
+        Trace::of(head).inspect(|trace| trace.set_model(&parsed.call.model, caller.and_then(|it| it.group.as_deref())));
         access.check(&parsed.call.model)?;
         access.check_url(dialect.path(), head.uri.query())?;
-        self.callers.check_labels(request_head.caller.as_ref(), &head.headers)?;
+        self.callers.check_labels(caller, &head.headers)?;
+        if let Some(caller) = caller {
+            caller.check_other_groups((head, dialect.path()), (&parsed.call, &parsed.bulk), &models)?;
+        }
         if is_uncharged(dialect.path()) {
             access.check_unrestricted()?;
         }
@@ -379,16 +384,15 @@ impl Proxy {
         if !routes.all().all(|backend| backend.upstream.fits(to.path, to.query)) {
             return Err(too_long());
         }
-        let result = self
+        let mut result = self
             .exchange(dialect, request_head, (call, prompt), to, (&models, routes, &overrides), (version, rerouted))
             .await;
-        if result.as_ref().is_err_and(Refusal::is_by_limit) {
+        if let Err(refusal) = &mut result
+            && refusal.is_by_limit()
+        {
+            caller.inspect(|caller| caller.name_group(refusal));
             let model = routes.all().next().map(|backend| backend.configured.charged_model(&call.model));
-            self.callers.count_rejection(
-                request_head.caller.as_ref(),
-                &head.headers,
-                model.as_deref().unwrap_or(&call.model),
-            );
+            self.callers.count_rejection(caller, &head.headers, model.as_deref().unwrap_or(&call.model));
         }
         result
     }

@@ -29,6 +29,7 @@ async fn limits(proxy: &Proxy, head: &mut Head) -> Result<Response<Body>, Refusa
         ModelAccess::new(&models, head.identity()).check(&name)?;
         let backend = models.get(&name).and_then(|routes| routes.all().next()).ok_or_else(|| unknown_model(&name))?;
         model = Some(backend.configured.charged_model(&name).into_owned());
+        head.caller.iter_mut().for_each(|caller| caller.set_model(&name, &models));
     }
     let accounts = head.caller.as_ref().map(|caller| caller.accounts(&head.parts.headers, model.as_deref()));
     let accounts = accounts.unwrap_or_default();

@@ -36,6 +36,8 @@ pub(super) struct RequestFields {
     pub(super) path: String,
     pub(super) model: String,
     pub(super) is_stream: bool,
+    pub(super) max_tokens: Option<u64>,
+    pub(super) prompt_bytes: Option<u64>,
     pub(super) would_refuse: Vec<String>,
 }
 
@@ -95,6 +97,10 @@ struct Line<'a> {
     cached_input_tokens: u64,
     cache_write_tokens: u64,
     output_tokens: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    max_tokens: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    prompt_bytes: Option<u64>,
     reserved_tokens: u64,
     charged_tokens: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -140,6 +146,8 @@ impl Record {
             cached_input_tokens: settlement.tokens.cached_input,
             cache_write_tokens: settlement.tokens.cache_write,
             output_tokens: settlement.tokens.output,
+            max_tokens: request.max_tokens,
+            prompt_bytes: request.prompt_bytes,
             reserved_tokens: settlement.reserved,
             charged_tokens: settlement.charged,
             caller_charged_tokens: settlement.charged_to_caller,

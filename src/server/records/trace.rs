@@ -16,6 +16,7 @@ use super::record::{self, AttemptFields, Record, RequestFields, shortened};
 use super::writer::Writer;
 use crate::Limiter;
 use crate::config::Deployment;
+use crate::config::model::callers::MODEL_GROUP;
 use crate::config::model::issuers::TEAM;
 use crate::layer::parts::{AttemptObserver, Background, Outcome, Owner, Settlement, refusal};
 use crate::layer::{Call, Dialect};
@@ -145,10 +146,12 @@ impl Trace {
         fields
     }
 
-    /// Sets the requested model, which may not exist.
-    pub(in crate::server) fn set_model(&self, model: &str) {
+    /// Sets the requested model, which may not exist, and its group.
+    pub(in crate::server) fn set_model(&self, model: &str, group: Option<&str>) {
         if let Some(draft) = &mut self.state().draft {
-            Arc::make_mut(&mut draft.request).model = shortened(model.as_bytes()).into();
+            let fields = Arc::make_mut(&mut draft.request);
+            fields.model = shortened(model.as_bytes()).into();
+            fields.caller.extend(group.map(|group| (MODEL_GROUP.into(), group.into())));
         }
     }
 
@@ -178,8 +181,10 @@ impl Trace {
         if let Some(draft) = &mut state.draft {
             // Parsing the body again is the slow part, and most requests do not need it.
             let may_stream = || memchr::memmem::find(&call.body, b"\"stream\"").is_some();
-            self.fields(draft, request).is_stream =
-                dialect.always_streams() || call.hide_usage || (may_stream() && call.streams());
+            let fields = self.fields(draft, request);
+            fields.max_tokens = call.cap.filter(|cap| *cap > 0);
+            fields.prompt_bytes = Some(call.prompt);
+            fields.is_stream = dialect.always_streams() || call.hide_usage || (may_stream() && call.streams());
         }
     }
 

@@ -39,6 +39,7 @@ mod refusals;
 mod released_log;
 mod retry_times;
 mod routing;
+mod rules;
 mod settlement;
 mod sidecar;
 mod stored_resources;

@@ -1,4 +1,4 @@
-//! The time at which an API key expires.
+//! The time at which an API key or a rule expires.
 
 use jiff::Timestamp;
 

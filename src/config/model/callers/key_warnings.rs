@@ -6,7 +6,8 @@ use std::path::Path;
 use jiff::{SignedDuration, Timestamp};
 
 use super::models::{AllowedModels, may_serve};
-use super::{Callers, KEY, MODEL, name_some};
+use super::patterns::value_matches;
+use super::{Callers, KEY, KeyEntry, MODEL, name_some};
 use crate::config::model::deployment::Deployment;
 
 /// How many days before a key expires a warning appears.
@@ -32,19 +33,32 @@ impl Callers {
 
     /// Returns a warning if some rules have limits, but none reaches certain keys or issuers.
     pub(super) fn unlimited_warning(&self, path: &Path) -> Option<String> {
-        let rules = self.rules.iter().filter(|rule| rule.has_limits() || rule.max_parallel_requests.is_some());
+        let rules =
+            self.rules_at(Timestamp::now()).filter(|rule| rule.has_limits() || rule.max_parallel_requests.is_some());
         let (general, listing): (Vec<_>, Vec<_>) = rules.partition(|rule| rule.only.is_empty());
         general.first().or(listing.first())?;
-        let has_rule =
-            |own: BTreeSet<&str>| general.iter().any(|rule| rule.labels.iter().all(|it| own.contains(&**it)));
+        let patterns = Vec::from_iter(listing.iter().flat_map(|rule| rule.patterns().map(|it| (&rule.labels, it))));
+        let has_rule = |own: BTreeSet<&str>, key: Option<&KeyEntry>| {
+            let has = |label: &String| own.contains(&**label) || self.model_groups.define(label);
+            let may_match = |(label, listed): (&String, &Vec<u8>)| {
+                let fixed = key.filter(|key| !key.headers.contains_key(label)).and_then(|key| key.labels.get(label));
+                has(label) && fixed.is_none_or(|value| value_matches(label, listed, value.as_bytes()))
+            };
+            general.iter().any(|rule| rule.labels.iter().all(has))
+                || patterns.iter().any(|(labels, entry)| labels.iter().zip(*entry).all(may_match))
+        };
         let listed = listing.iter().flat_map(|rule| rule.only.iter().flat_map(|values| rule.labels.iter().zip(values)));
         let listed: BTreeSet<(&str, &[u8])> = listed.map(|(label, value)| (&**label, &**value)).collect();
         let keys = self.keys.iter().filter(|(hash, key)| {
             let own = key.labels.0.iter().map(|(label, value)| (&**label, value.as_bytes()));
             let is_listed = own.chain([(KEY, &hash[..])]).any(|pair| listed.contains(&pair));
-            !(key.has_limits() || key.max_parallel_requests.is_some() || is_listed || has_rule(key.label_names()))
+            !(key.has_limits()
+                || key.max_parallel_requests.is_some()
+                || is_listed
+                || has_rule(key.label_names(), Some(key)))
         });
-        let issuers = self.issuers.iter().filter(|issuer| !has_rule(issuer.labels().chain([KEY, MODEL]).collect()));
+        let issuers =
+            self.issuers.iter().filter(|issuer| !has_rule(issuer.labels().chain([KEY, MODEL]).collect(), None));
         let issuers =
             issuers.map(|issuer| format!("JWTs of {} for {}", issuer.name, issuer.audiences[0].escape_debug()));
         let names = name_some(issuers.chain(keys.map(|(hash, key)| format!("key {}", key.describe(hash)))), |it| it)?;

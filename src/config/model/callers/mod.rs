@@ -3,8 +3,10 @@
 //! Invariant: only the hash of an API key is stored.
 
 mod expiry;
+mod groups;
 mod key_warnings;
 mod models;
+mod patterns;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +18,10 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use jiff::Timestamp;
 
 pub use self::expiry::parse_expiry;
+pub(crate) use self::groups::{MODEL_GROUP, ModelGroups};
 pub use self::models::AllowedModels;
+use self::patterns::prefix;
+pub(crate) use self::patterns::{entry_matches, is_pattern, value_matches};
 use super::deployment::Deployment;
 use super::describe::describe_slots;
 use super::issuers::{Issuer, TEAM};
@@ -45,9 +50,22 @@ pub struct Callers {
     /// Whether a request that lacks the label of a rule is rejected.
     pub rejects_missing_labels: bool,
     pub overruns: Overruns,
+    pub model_groups: ModelGroups,
+}
+
+/// The values of the labels that follow from a request's model.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct ModelLabels<'a> {
+    pub(crate) model: &'a str,
+    pub(crate) group: Option<&'a str>,
 }
 
 impl Callers {
+    /// Returns the rules that have not expired.
+    pub(crate) fn rules_at(&self, now: Timestamp) -> impl Iterator<Item = &PerCallerRule> {
+        self.rules.iter().filter(move |rule| !rule.has_expired(now))
+    }
+
     /// Returns a test for whether a caller's dollar limit can apply to a deployment. A rule for some models covers their
     /// deployments and fallbacks.
     pub(crate) fn budgets_apply<'a, I>(&self, deployments: I) -> impl Fn(&Deployment) -> bool + use<I>
@@ -56,13 +74,22 @@ impl Callers {
     {
         let mut covers_all = self.keys.values().any(|key| !key.budgets.is_empty());
         let mut listed = BTreeSet::new();
-        for rule in self.rules.iter().filter(|rule| !rule.budgets.is_empty()) {
-            match rule.labels.iter().position(|label| label == MODEL).filter(|_| !rule.only.is_empty()) {
-                Some(at) => listed.extend(rule.only.iter().map(|values| &values[at][..])),
+        for rule in self.rules_at(Timestamp::now()).filter(|rule| !rule.budgets.is_empty()) {
+            let is_selective =
+                |label: &String| self.model_groups.define(label) || (label == MODEL && !rule.only.is_empty());
+            match rule.labels.iter().position(is_selective) {
+                Some(_) if rule.only.is_empty() => _ = listed.insert((MODEL_GROUP, &b"*"[..])),
+                Some(at) => listed.extend(rule.only.iter().map(|values| (&*rule.labels[at], &values[at][..]))),
                 None => covers_all = true,
             }
         }
-        let covered = deployments.filter(|it| listed.contains(it.charged_model(&it.model).as_bytes()));
+        let is_listed = |label, value: &str| {
+            listed.iter().any(|(of, it)| *of == label && value_matches(label, it, value.as_bytes()))
+        };
+        let covered = deployments.filter(|it| {
+            is_listed(MODEL, &it.charged_model(&it.model))
+                || self.model_groups.at(it).any(|group| is_listed(MODEL_GROUP, group))
+        });
         let models: BTreeSet<String> =
             covered.flat_map(|it| it.failing.fallbacks.iter().chain([&it.model])).cloned().collect();
         move |deployment| covers_all || models.contains(&deployment.model)
@@ -76,7 +103,7 @@ impl Callers {
         });
         let of_keys = self.keys.values().filter_map(|key| key.labels.get(TEAM));
         let of_issuers = self.issuers.iter().flat_map(|issuer| &issuer.teams);
-        of_keys.chain(of_issuers).cloned().chain(of_rules.flatten()).collect()
+        of_keys.chain(of_issuers).cloned().chain(of_rules.flatten().filter(|team| !team.ends_with('*'))).collect()
     }
 
     /// Returns a line for each rule with enforced dollar limits, and one for all keys with their own.
@@ -103,13 +130,13 @@ impl Callers {
         self.rules.iter().filter_map(line).chain(keys).collect()
     }
 
-    /// Returns a line for each rule that blocks callers or restricts their models.
+    /// Returns a line for each rule that blocks callers or restricts their models, and for each group of models.
     pub(crate) fn describe_access(&self) -> Vec<String> {
         let line = |rule: &PerCallerRule| match (&rule.models, rule.is_blocked) {
             (_, Some(true)) => Some(rule.describe("blocked")),
             (models, _) => Some(rule.describe(&format!("models {:?}", Vec::from_iter(models.as_ref()?.names())))),
         };
-        self.rules.iter().filter_map(line).collect()
+        self.rules.iter().filter_map(line).chain(self.model_groups.describe()).collect()
     }
 
     /// Returns a line for each rule with limits in `observe` mode, and one for all keys with their own.
@@ -128,11 +155,14 @@ impl Callers {
 
     /// Returns a warning for each enforced rule that a dry run switches off for some callers, by replacing it.
     fn dry_run_warnings(&self, path: &Path) -> Vec<String> {
+        let observed = Vec::from_iter(self.rules_at(Timestamp::now()).filter(|rule| rule.observed.is_some()));
         let warning = |(i, general): (usize, &PerCallerRule)| {
             let enforced = general.enforces().map(|it| it == Some(true));
             let lifts = |own: [Option<bool>; 2]| own.into_iter().zip(enforced).any(|pair| pair == (Some(false), true));
-            let by_rule = self.rules.iter().any(|rule| rule.labels == general.labels && lifts(rule.enforces()));
-            let by_key = general.labels == [KEY] && self.keys.values().any(|key| lifts(key.enforces()));
+            let by_rule = observed.iter().any(|rule| lifts(rule.enforces()) && rule.is_exception_to(general));
+            let by_key = general.only.is_empty()
+                && general.labels == [KEY]
+                && self.keys.values().any(|key| lifts(key.enforces()));
             (by_rule || by_key).then(|| {
                 format!(
                     "{}: callers[{i}] is not enforced for some callers, because {} in `mode: observe` replaces it. \
@@ -142,7 +172,7 @@ impl Callers {
                 )
             })
         };
-        self.rules.iter().enumerate().filter(|(_, rule)| rule.only.is_empty()).filter_map(warning).collect()
+        self.rules.iter().enumerate().filter_map(warning).collect()
     }
 
     /// Returns warnings about a valid file. They are not errors, because revoking a key must always take effect.
@@ -159,7 +189,9 @@ impl Callers {
         let in_use = Vec::from_iter(in_use).join(", ");
         let mut possible = BTreeMap::new();
         let warning = |(i, template): (usize, &PerCallerRule)| {
-            let matches = |labels: &BTreeSet<&str>| template.labels.iter().all(|label| labels.contains(label.as_str()));
+            let matches = |labels: &BTreeSet<&str>| {
+                template.labels.iter().all(|label| labels.contains(label.as_str()) || self.model_groups.define(label))
+            };
             if !label_sets.iter().any(matches) {
                 let labels = template.labels.join("` together with `");
                 return Some(format!(
@@ -172,8 +204,9 @@ impl Callers {
             }
             let labels = &template.labels;
             let possible = possible.entry(labels.clone()).or_insert_with(|| Possible::new(self, labels));
-            let unknown =
-                template.list(|values| !possible.contains(values) && !jwt_can_have(&self.issuers, labels, values))?;
+            let unknown = template.list(|values| {
+                !possible.contains(labels, values) && !jwt_can_have(&self.issuers, &self.model_groups, labels, values)
+            })?;
             let has_prefixes = Issuer::are_several(&self.issuers) && labels.iter().any(|label| label == USER);
             let hint = if has_prefixes { " With several issuers, the user of a JWT is ISSUER#NAME." } else { "" };
             Some(format!(
@@ -197,6 +230,7 @@ impl Callers {
         warnings.extend(self.unlimited_warning(path));
         warnings.extend(self.time_zone_warnings(path));
         warnings.extend(self.expiry_warnings(path, Timestamp::now()));
+        warnings.extend(self.rule_warnings(path, Timestamp::now()));
         warnings.extend(self.empty_models_warning(path));
         warnings.extend(self.dry_run_warnings(path));
         warnings.extend(self.issuers.iter().flat_map(|issuer| issuer.warnings(path)));
@@ -227,13 +261,15 @@ impl Callers {
     pub(crate) fn model_warnings<'a>(&self, path: &Path, all: impl IntoIterator<Item = &'a Deployment>) -> Vec<String> {
         let deployments = Vec::from_iter(all);
         let mut warnings = Vec::from_iter(self.unknown_models_warning(path, &deployments));
+        warnings.extend(self.model_groups.warnings(path, &deployments));
         if deployments.iter().any(|deployment| deployment.access.wildcard.is_some()) {
             return warnings;
         }
         let models: BTreeSet<_> = deployments.iter().map(|it| it.charged_model(&it.model)).collect();
         let warning = |(i, rule): (usize, &PerCallerRule)| {
             let at = rule.labels.iter().position(|label| label == MODEL)?;
-            let unknown = rule.list(|values| !models.contains(&String::from_utf8_lossy(&values[at])))?;
+            let unknown =
+                rule.list(|values| !models.iter().any(|model| value_matches(MODEL, &values[at], model.as_bytes())))?;
             Some(format!(
                 "{}: callers[{i}].only: no request is charged to {unknown}. Use the `model` of a deployment, not an \
                  alias.",
@@ -257,7 +293,9 @@ impl<'a> Possible<'a> {
         let pattern = |(hash, key): (&'a KeyHash, &'a Arc<KeyEntry>)| -> Option<Vec<Option<&'a [u8]>>> {
             let value = |label: &String| match label.as_str() {
                 KEY => key.headers.is_empty().then_some(Some(&hash[..])),
-                label if label == MODEL || key.headers.contains_key(label) => Some(None),
+                label if label == MODEL || callers.model_groups.define(label) || key.headers.contains_key(label) => {
+                    Some(None)
+                }
                 label => key.labels.get(label).map(|value| Some(value.as_bytes())),
             };
             labels.iter().map(value).collect()
@@ -267,7 +305,16 @@ impl<'a> Possible<'a> {
         Self { patterns, masks }
     }
 
-    fn contains(&self, values: &LabelValues) -> bool {
+    fn contains(&self, labels: &[String], values: &LabelValues) -> bool {
+        if is_pattern(labels, values) {
+            return self.patterns.iter().any(|own| {
+                labels
+                    .iter()
+                    .zip(values)
+                    .zip(own)
+                    .all(|((label, listed), own)| own.is_none_or(|it| value_matches(label, listed, it)))
+            });
+        }
         self.masks.iter().any(|mask| {
             let masked = values.iter().zip(mask).map(|(value, is_fixed)| is_fixed.then_some(&value[..]));
             self.patterns.contains(&masked.collect::<Vec<_>>())
@@ -277,12 +324,14 @@ impl<'a> Possible<'a> {
 
 /// Returns whether the claims of a JWT from one of these issuers can give these labels these values. No claim gives
 /// `key` its value.
-pub(crate) fn jwt_can_have(issuers: &[Issuer], labels: &[String], values: &LabelValues) -> bool {
+pub(crate) fn jwt_can_have(issuers: &[Issuer], groups: &ModelGroups, labels: &[String], values: &LabelValues) -> bool {
     issuers.iter().any(|issuer| {
         labels.iter().zip(values).all(|(label, value)| match label.as_str() {
             MODEL => true,
+            label if groups.define(label) => groups.names().any(|name| value_matches(label, value, name.as_bytes())),
             USER if Issuer::are_several(issuers) && !issuer.shared_names => {
                 value.strip_prefix(issuer.name.as_bytes()).is_some_and(|rest| rest.starts_with(b"#"))
+                    || prefix(USER, value).is_some_and(|start| issuer.name.as_bytes().starts_with(start))
             }
             label => issuer.claims.contains_key(label),
         })
@@ -353,13 +402,15 @@ pub(crate) fn parse_hash(text: &str) -> Option<KeyHash> {
 }
 
 /// Limits that apply separately to each value of a label (each team), or to each combination of several labels.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct PerCallerRule {
     /// The labels, in alphabetical order.
     pub labels: Vec<String>,
     /// The callers for which this rule's fields replace those of the general rule with the same labels. Empty in a
     /// general rule.
     pub only: Vec<LabelValues>,
+    /// The time from which the rule is ignored.
+    pub expires: Option<Timestamp>,
     pub quotas: Vec<Quota>,
     /// The limits in dollars.
     pub budgets: Vec<Budget>,
@@ -387,7 +438,7 @@ fn enforces(limits: usize, slots: Option<u32>, observed: Option<&Observed>) -> [
 }
 
 impl PerCallerRule {
-    fn enforces(&self) -> [Option<bool>; 2] {
+    pub(crate) fn enforces(&self) -> [Option<bool>; 2] {
         enforces(self.quotas.len() + self.budgets.len(), self.max_parallel_requests, self.observed.as_deref())
     }
 
@@ -404,7 +455,8 @@ impl PerCallerRule {
     /// Returns the line of `check-config` that shows this rule with these limits.
     fn describe(&self, limits: &str) -> String {
         let only = self.list(|_| true).map(|only| format!(" (only {only})")).unwrap_or_default();
-        format!("  each {}{only}: {limits}", self.labels.join(" x "))
+        let until = self.expires.map(|time| format!(", until {time}")).unwrap_or_default();
+        format!("  each {}{only}{until}: {limits}", self.labels.join(" x "))
     }
 
     /// Describes the callers in `only` that `select` accepts, or returns `None` if there are none.
@@ -476,10 +528,11 @@ impl KeyEntry {
         hash: &'a KeyHash,
         labels: &[String],
         headers: &'a HeaderMap,
-        model: &'a str,
+        ModelLabels { model, group }: ModelLabels<'a>,
     ) -> Option<Vec<&'a [u8]>> {
         let value = |name: &String| match name.as_str() {
             MODEL => Some(model.as_bytes()),
+            MODEL_GROUP if group.is_some() => group.map(str::as_bytes),
             // A gateway's requests are charged to the users that it names, not to its own key.
             KEY => self.headers.is_empty().then_some(&hash[..]),
             name => self.label(name, headers),

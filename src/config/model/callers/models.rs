@@ -38,7 +38,7 @@ impl AllowedModels {
     }
 }
 
-fn matches(listed: &str, model: &str) -> bool {
+pub(super) fn matches(listed: &str, model: &str) -> bool {
     listed.strip_suffix('*').map_or(listed == model, |prefix| model.starts_with(prefix))
 }
 

@@ -7,7 +7,10 @@ use std::time::Duration;
 use axum::http::{HeaderMap, StatusCode};
 use tokio::time::Instant;
 
-use crate::config::model::callers::{AllowedModels, Callers, KEY, KeyHash, LabelValues, MODEL};
+use super::template::Template;
+use crate::config::model::callers::{
+    AllowedModels, Callers, KEY, KeyHash, LabelValues, MODEL, MODEL_GROUP, ModelLabels, value_matches,
+};
 use crate::layer::parts::Outcome;
 use crate::layer::parts::refusal::Refusal;
 use crate::server::auth::identity::Identity;
@@ -18,35 +21,36 @@ const MAX_LOGGED: usize = 100;
 
 #[derive(Default)]
 pub(super) struct AccessRules {
-    /// By labels, then by their values. No values stand for the rules without `only`.
-    rules: BTreeMap<Vec<String>, BTreeMap<LabelValues, Access>>,
-    /// The labels of each enforced rule without `only`.
-    required: BTreeSet<Vec<String>>,
+    blocked: Vec<Template<bool>>,
+    models: Vec<Template<Vec<Arc<AllowedModels>>>>,
+    /// The labels of each enforced rule that is general or has a pattern, with that pattern.
+    required: BTreeSet<(Vec<String>, Option<LabelValues>)>,
+    has_groups: bool,
     pub(super) rejects_missing: bool,
 }
 
-/// What all rules for the same callers say together.
-#[derive(Default)]
-struct Access {
-    is_blocked: Option<bool>,
-    models: Vec<Arc<AllowedModels>>,
-}
-
 impl AccessRules {
-    pub(super) fn new(file: &Callers) -> Self {
-        let mut this = Self { rejects_missing: file.rejects_missing_labels, ..Self::default() };
-        for rule in &file.rules {
+    pub(super) fn new(file: &Callers, now: jiff::Timestamp) -> Self {
+        let mut this = Self {
+            rejects_missing: file.rejects_missing_labels,
+            has_groups: !file.model_groups.is_empty(),
+            ..Self::default()
+        };
+        for rule in file.rules_at(now) {
             let has_access = rule.models.is_some() || rule.is_blocked.is_some();
-            if rule.only.is_empty() && (has_access || rule.rejects()) {
-                this.required.insert(rule.labels.clone());
+            if has_access || rule.rejects() {
+                let entries = rule.patterns().cloned().map(Some).chain(rule.only.is_empty().then_some(None));
+                this.required.extend(entries.map(|entry| (rule.labels.clone(), entry)));
             }
-            let callers = rule.only.iter().cloned().chain(rule.only.is_empty().then(Vec::new));
-            for values in callers.filter(|_| has_access) {
-                let access = this.rules.entry(rule.labels.clone()).or_default().entry(values).or_default();
-                access.is_blocked = access.is_blocked.max(rule.is_blocked);
-                access.models.extend(rule.models.clone());
+            if let Some(is_blocked) = rule.is_blocked {
+                Template::of(&mut this.blocked, &rule.labels).add_merging(rule, &is_blocked, |it| *it |= is_blocked);
+            }
+            if let Some(list) = &rule.models {
+                Template::of(&mut this.models, &rule.labels)
+                    .add_merging(rule, &vec![Arc::clone(list)], |it| it.push(Arc::clone(list)));
             }
         }
+        this.blocked.sort_by(|a, b| a.labels.cmp(&b.labels));
         this
     }
 
@@ -55,28 +59,37 @@ impl AccessRules {
     /// # Errors
     /// If a rule blocks it.
     pub(super) fn models(&self, caller: &Identity, headers: &HeaderMap) -> Result<Vec<Arc<AllowedModels>>, Refusal> {
-        let mut lists = Vec::new();
-        for (labels, by_values) in &self.rules {
-            let Some(values) = caller.entry.values(&caller.hash, labels, headers, "") else { continue };
-            let own = by_values.get(&values.into_iter().map(<[u8]>::to_vec).collect::<LabelValues>());
-            let rules = || own.into_iter().chain(by_values.get(&Vec::new()));
-            if rules().find_map(|rule| rule.is_blocked) == Some(true) {
-                let message = format!("This {} is blocked. Ask the proxy's operator.", labels.join(" x "));
-                return Err(Refusal::invalid(StatusCode::FORBIDDEN, message, None, Some("caller_blocked"))
-                    .recorded(Outcome::Blocked));
-            }
-            lists.extend(rules().map(|rule| &rule.models).find(|it| !it.is_empty()).into_iter().flatten().cloned());
+        let values = |labels| caller.entry.values(&caller.hash, labels, headers, ModelLabels::default());
+        if let Some(rule) =
+            self.blocked.iter().find(|it| values(&it.labels).is_some_and(|own| it.get(&own) == Some(&true)))
+        {
+            let message = format!("This {} is blocked. Ask the proxy's operator.", rule.labels.join(" x "));
+            return Err(Refusal::invalid(StatusCode::FORBIDDEN, message, None, Some("caller_blocked"))
+                .recorded(Outcome::Blocked));
         }
-        Ok(lists)
+        Ok(self.models.iter().filter_map(|it| it.get(&values(&it.labels)?)).flatten().cloned().collect())
     }
 
-    /// Returns a label without which a request escapes a rule. Rules for each key never apply to a gateway's.
-    pub(super) fn missing_label(&self, caller: &Identity, headers: &HeaderMap) -> Option<&str> {
-        let rules = self.required.iter().filter(|labels| !(caller.is_gateway() && labels.iter().any(|it| it == KEY)));
-        rules
-            .flatten()
-            .map(String::as_str)
-            .find(|label| ![KEY, MODEL].contains(label) && caller.label(label, headers).is_none())
+    /// Returns a label that a request lacks, and with any value of which a rule would apply to it. Rules for each key
+    /// never apply to a gateway's.
+    pub(super) fn missing_label(&self, caller: &Identity, headers: &HeaderMap, group: Option<&str>) -> Option<&str> {
+        self.required.iter().find_map(|(labels, pattern)| {
+            let mut missing = None;
+            for (index, label) in labels.iter().enumerate() {
+                let listed = pattern.as_ref().map(|entry| &entry[index][..]).filter(|listed| *listed != b"*");
+                let value = match label.as_str() {
+                    MODEL => continue,
+                    KEY => Some((!caller.is_gateway()).then_some(&caller.hash[..])?),
+                    MODEL_GROUP if self.has_groups => Some(group?.as_bytes()),
+                    label => caller.label(label, headers),
+                };
+                match listed {
+                    Some(listed) if !value_matches(label, listed, value?) => return None,
+                    _ => missing = missing.or(value.is_none().then_some(label.as_str())),
+                }
+            }
+            missing
+        })
     }
 }
 

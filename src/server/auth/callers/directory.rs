@@ -8,7 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use axum::http::HeaderMap;
 
 use super::{Authenticated, CallerTable, Callers, Key, Limits};
-use crate::config::model::callers::{KEY, KeyHash, LabelValues, MODEL, describe, jwt_can_have, shown_value};
+use crate::config::model::callers::{
+    KEY, KeyHash, LabelValues, MODEL, ModelLabels, describe, jwt_can_have, shown_value,
+};
 use crate::server::budgets::account::{Account, Counter, fullness};
 use crate::server::budgets::request::{Problem, choices};
 use crate::telemetry::AccountUsage;
@@ -40,12 +42,17 @@ impl Callers {
         // A caller whose keys were revoked may still have usage. Any other name that no key can have is a typo.
         let can_have = |(hash, key): (&KeyHash, &Key)| {
             let has = |(label, value): (&String, &Vec<u8>)| {
-                label == MODEL || key.known.headers.contains_key(label) || key.value(hash, label) == Some(value)
+                let is_group = known.groups.define(label) && known.groups.names().any(|it| it.as_bytes() == value);
+                is_group
+                    || label == MODEL
+                    || key.known.headers.contains_key(label)
+                    || key.value(hash, label) == Some(value)
             };
             labels.iter().zip(&values).all(has)
         };
-        let is_listed = known.templates.iter().any(|it| it.labels == labels && it.only.contains_key(&values));
-        let is_of_jwt = recent.contains(&values) || jwt_can_have(&known.issuers, &labels, &values);
+        let is_listed =
+            known.templates.iter().any(|it| it.labels == labels && it.listed().any(|listed| *listed == values));
+        let is_of_jwt = recent.contains(&values) || jwt_can_have(&known.issuers, &known.groups, &labels, &values);
         if is_listed || is_of_jwt || account.fullness() > (0, 0) || known.keys.iter().any(can_have) {
             Ok(account)
         } else {
@@ -100,16 +107,19 @@ impl Callers {
 }
 
 impl Authenticated {
-    /// Returns the accounts that this caller's requests are charged to. Those per model need a `model`.
+    /// Returns the accounts that this caller's requests are charged to. Those per model need a `model`, without which
+    /// those of all groups are included.
     pub(in crate::server) fn accounts(&self, headers: &HeaderMap, model: Option<&str>) -> Vec<Account> {
-        let Self { identity, table } = self;
+        let Self { identity, table, group } = self;
         let mut rules = BTreeSet::from([vec![KEY.to_owned()]]);
         rules.extend(table.templates.iter().map(|template| template.labels.clone()));
         rules.retain(|labels| model.is_some() || labels.iter().all(|label| label != MODEL));
-        let accounts = rules.iter().filter_map(|labels| {
+        let pairs = rules.iter().flat_map(|labels| table.groups_for(labels).into_iter().map(move |it| (labels, it)));
+        let pairs = pairs.filter(|(_, it)| model.is_none() || it.is_none() || *it == group.as_deref());
+        let accounts = pairs.filter_map(|(labels, group)| {
+            let of_model = ModelLabels { model: model.unwrap_or_default(), group };
             let own = (*labels == [KEY]).then(|| vec![&identity.hash[..]]);
-            let values =
-                own.or_else(|| identity.entry.values(&identity.hash, labels, headers, model.unwrap_or_default()))?;
+            let values = own.or_else(|| identity.entry.values(&identity.hash, labels, headers, of_model))?;
             let values: LabelValues = values.into_iter().map(<[u8]>::to_vec).collect();
             Some(Account::new(table.shown(labels, &values), table.limits(labels, &values)?.counters(&values)))
         });
@@ -122,6 +132,14 @@ impl CallerTable {
     fn rules(&self) -> BTreeSet<Vec<String>> {
         let own = self.keys.values().any(|key| key.own.is_some()).then(|| vec![KEY.to_owned()]);
         self.templates.iter().map(|template| template.labels.clone()).chain(own).collect()
+    }
+
+    /// Returns the groups that have separate accounts under these labels, or else one `None`.
+    fn groups_for(&self, labels: &[String]) -> Vec<Option<&str>> {
+        match labels.iter().any(|label| self.groups.define(label)) {
+            true => self.groups.names().map(Some).collect(),
+            false => vec![None],
+        }
     }
 
     fn check_rule(&self, labels: &[String]) -> Result<(), Problem> {
@@ -148,18 +166,25 @@ impl CallerTable {
             Some(key) if !key.known.headers.is_empty() => None,
             _ => {
                 let template = self.templates.iter().find(|template| template.labels == labels)?;
-                template.limits(&values.iter().map(Vec::as_slice).collect::<Vec<_>>())
+                template.get(&values.iter().map(Vec::as_slice).collect::<Vec<_>>()).map(AsRef::as_ref)
             }
         }
     }
 
     /// Returns the limited callers with these labels that the file names, in a key's entry or in `only`.
     fn named(&self, labels: &[String]) -> BTreeMap<LabelValues, &Limits> {
-        let of_key = |(hash, key): (&KeyHash, &Key)| -> Option<LabelValues> {
-            labels.iter().map(|label| key.value(hash, label).map(<[u8]>::to_vec)).collect()
+        let of_key = |(hash, key): (&KeyHash, &Key), group: Option<&str>| -> Option<LabelValues> {
+            let value = |label: &String| {
+                if self.groups.define(label) { group.map(str::as_bytes) } else { key.value(hash, label) }
+            };
+            labels.iter().map(|label| value(label).map(<[u8]>::to_vec)).collect()
         };
-        let listed = self.templates.iter().filter(|it| it.labels == labels).flat_map(|it| it.only.keys().cloned());
-        let all = self.keys.iter().filter_map(of_key).chain(listed);
+        let listed = self.templates.iter().filter(|it| it.labels == labels).flat_map(|it| it.listed().cloned());
+        let all = self
+            .groups_for(labels)
+            .into_iter()
+            .flat_map(|group| self.keys.iter().filter_map(move |key| of_key(key, group)))
+            .chain(listed);
         all.filter_map(|values| self.limits(labels, &values).map(|limits| (values, limits))).collect()
     }
 
@@ -167,7 +192,15 @@ impl CallerTable {
         let value: Vec<String> = labels.iter().zip(values).map(|(label, it)| shown_value(label, it).into()).collect();
         let mut parts: Vec<String> = labels.iter().zip(&value).map(|(label, it)| format!("{label}={it}")).collect();
         parts.extend(self.key(labels, values).and_then(|key| key.known.owner()).map(|it| format!("({it})")));
-        AccountUsage { name: parts.join(" "), each: labels.to_vec(), value, ..AccountUsage::default() }
+        let limits = self.limits(labels, values);
+        AccountUsage {
+            name: parts.join(" "),
+            each: labels.to_vec(),
+            value,
+            rule: limits.and_then(|it| it.rule).map(|index| format!("callers[{index}]")),
+            rule_expires_at_unix_ms: limits.and_then(|it| it.expires?.as_millisecond().try_into().ok()),
+            ..AccountUsage::default()
+        }
     }
 
     /// Returns the hash of the one key whose name is `given`, or whose hash starts with it. `recent` has the hashes of

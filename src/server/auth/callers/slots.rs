@@ -7,7 +7,7 @@ use std::time::Duration;
 use axum::http::HeaderMap;
 
 use super::template::Template;
-use crate::config::model::callers::{self, KEY, KeyEntry, KeyHash, Observed, display_name};
+use crate::config::model::callers::{self, KEY, KeyEntry, KeyHash, ModelLabels, Observed, display_name};
 use crate::layer::parts::CallerLabels;
 use crate::{CallerSlots, Limiter, Slots, SlotsError};
 
@@ -15,19 +15,19 @@ use crate::{CallerSlots, Limiter, Slots, SlotsError};
 #[derive(Default)]
 pub(super) struct SlotRules {
     /// The rule for `key` is first, so that a key over its own limit does not take its team's slots even briefly.
-    templates: Vec<Template<CallerSlots>>,
+    templates: Vec<Template<Arc<CallerSlots>>>,
     /// The kinds of caller that have at least one limit that is not in `observe` mode.
     pub(super) enforced_kinds: BTreeSet<String>,
 }
 
 impl SlotRules {
-    pub(super) fn new(limiter: &Limiter, read: &callers::Callers) -> Result<Self, SlotsError> {
+    pub(super) fn new(limiter: &Limiter, read: &callers::Callers, now: jiff::Timestamp) -> Result<Self, SlotsError> {
         let (mut templates, mut enforced_kinds) = (Vec::new(), BTreeSet::new());
-        for rule in &read.rules {
+        for rule in read.rules_at(now) {
             // Rules with the same labels share a name, so a caller that moves between them keeps its slots.
             if let Some(limit) = rule.max_parallel_requests {
                 let slots = define(limiter, &rule.labels.join(" x "), (limit, rule.wait, is_observed(&rule.observed)))?;
-                Template::of(&mut templates, &rule.labels).add(&rule.only, slots);
+                Template::of(&mut templates, &rule.labels).add(rule, &slots);
                 enforced_kinds.extend((!is_observed(&rule.observed)).then(|| rule.labels.join(" x ")));
             }
         }
@@ -40,7 +40,9 @@ impl SlotRules {
         }
         enforced_kinds.extend(keys.keys().any(|(.., is_observed)| !is_observed).then(|| KEY.to_owned()));
         for (limit, only) in keys {
-            Template::of(&mut templates, &[KEY.to_owned()]).add(&only, define(limiter, KEY, limit)?);
+            let slots = define(limiter, KEY, limit)?;
+            let template = Template::of(&mut templates, &[KEY.to_owned()]);
+            only.into_iter().for_each(|values| template.replace(values, Arc::clone(&slots)));
         }
         templates.sort_by_key(|template| template.labels != [KEY]);
         Ok(Self { templates, enforced_kinds })
@@ -51,7 +53,7 @@ impl SlotRules {
         &self,
         (hash, key): (&KeyHash, &KeyEntry),
         headers: &HeaderMap,
-        model: &str,
+        model: ModelLabels<'_>,
     ) -> Vec<(Slots, CallerLabels)> {
         let mut found = Vec::new();
         for template in &self.templates {
@@ -60,7 +62,7 @@ impl SlotRules {
             let is_own = *labels == [KEY] && key.max_parallel_requests.is_some();
             let values = if is_own { Some(vec![&hash[..]]) } else { key.values(hash, labels, headers, model) };
             let Some(values) = values else { continue };
-            let Some(slots) = template.limits(&values) else { continue };
+            let Some(slots) = template.get(&values) else { continue };
             let (each, who) = (labels.join(" x ").into(), display_name(labels, &values, key).into());
             found.push((slots.caller(&values), CallerLabels { each, who }));
         }

@@ -1,0 +1,93 @@
+//! Entries of `only` with a final `*`, and warnings about the order and the expiry of rules.
+
+use std::path::Path;
+
+use jiff::Timestamp;
+
+use super::{Callers, KEY, LabelValues, PerCallerRule};
+
+/// Returns the text before a final `*`. A key's hash can end in that byte, but is never a pattern.
+pub(super) fn prefix<'a>(label: &str, listed: &'a [u8]) -> Option<&'a [u8]> {
+    listed.strip_suffix(b"*").filter(|_| label != KEY)
+}
+
+pub(crate) fn value_matches(label: &str, listed: &[u8], value: &[u8]) -> bool {
+    prefix(label, listed).map_or(listed == value, |prefix| value.starts_with(prefix))
+}
+
+pub(crate) fn is_pattern(labels: &[String], entry: &LabelValues) -> bool {
+    labels.iter().zip(entry).any(|(label, listed)| prefix(label, listed).is_some())
+}
+
+/// Returns whether an entry matches a caller's values, or all that another entry matches.
+pub(crate) fn entry_matches(labels: &[String], entry: &LabelValues, values: &[impl AsRef<[u8]>]) -> bool {
+    labels.iter().zip(entry).zip(values).all(|((label, listed), value)| value_matches(label, listed, value.as_ref()))
+}
+
+impl PerCallerRule {
+    pub(crate) fn has_expired(&self, now: Timestamp) -> bool {
+        self.expires.is_some_and(|time| time <= now)
+    }
+
+    pub(crate) fn patterns(&self) -> impl Iterator<Item = &LabelValues> {
+        self.only.iter().filter(|entry| is_pattern(&self.labels, entry))
+    }
+
+    fn settings(&self) -> impl Iterator<Item = &'static str> {
+        let all = [
+            ("limits", self.has_limits()),
+            ("max_parallel_requests", self.max_parallel_requests.is_some()),
+            ("models", self.models.is_some()),
+            ("blocked", self.is_blocked.is_some()),
+        ];
+        all.into_iter().filter_map(|(name, is_set)| is_set.then_some(name))
+    }
+
+    /// Returns whether this rule lists some callers that the rule `broader` would otherwise apply to.
+    pub(super) fn is_exception_to(&self, broader: &Self) -> bool {
+        let is_covered = |entry: &LabelValues| {
+            broader.patterns().any(|it| it != entry && entry_matches(&self.labels, it, entry))
+                || (self.expires.is_some() && broader.only.contains(entry))
+        };
+        self.labels == broader.labels && (broader.only.is_empty() || self.only.iter().any(is_covered))
+    }
+}
+
+impl Callers {
+    /// Returns a warning for each rule that has expired or has a misplaced `*`, and for each hidden setting.
+    pub(super) fn rule_warnings(&self, path: &Path, now: Timestamp) -> Vec<String> {
+        let patterns = self.rules.iter().enumerate().flat_map(|(i, rule)| rule.patterns().map(move |it| (i, rule, it)));
+        let patterns = Vec::from_iter(patterns);
+        let mut warnings = Vec::new();
+        for (i, rule) in self.rules.iter().enumerate() {
+            let place = format!("{}: callers[{i}]", path.display());
+            if let Some(time) = rule.expires.filter(|_| rule.has_expired(now)) {
+                warnings.push(format!("{place} expired at {time}. Remove the rule, or change `expires`."));
+                continue;
+            }
+            let has_inner_star =
+                |(label, it): (&String, &Vec<u8>)| label != KEY && prefix(label, it).unwrap_or(it).contains(&b'*');
+            warnings.extend(rule.list(|entry| rule.labels.iter().zip(entry).any(has_inner_star)).map(|callers| {
+                format!("{place}.only: in {callers}, a `*` before the end matches only itself. Write a prefix, such as svc-*.")
+            }));
+            let everyone = rule.only.is_empty().then(|| vec![b"*".to_vec(); rule.labels.len()]);
+            for (entry, setting) in
+                rule.patterns().chain(&everyone).flat_map(|it| rule.settings().map(move |name| (it, name)))
+            {
+                let hiding = patterns.iter().find(|(at, other, pattern)| {
+                    (everyone.is_some() || (*at < i && *pattern != entry))
+                        && other.labels == rule.labels
+                        && other.expires.unwrap_or(Timestamp::MAX) >= rule.expires.unwrap_or(Timestamp::MAX)
+                        && other.settings().any(|name| name == setting)
+                        && entry_matches(&rule.labels, pattern, entry)
+                });
+                warnings.extend(hiding.map(|(at, ..)| {
+                    let fix = if everyone.is_some() { "Remove one of them" } else { "Put the narrower rule first" };
+                    let callers = super::describe(&rule.labels, entry);
+                    format!("{place}.{setting} never applies to {callers}, because a pattern in callers[{at}] hides it. {fix}.")
+                }));
+            }
+        }
+        warnings
+    }
+}

@@ -1,0 +1,159 @@
+//! Patterns, expiring rules and groups of models in the callers file.
+
+use std::path::Path;
+
+use super::*;
+use crate::config::callers::Callers;
+
+const CONFIG: &str = "deployments:
+- { model: opus, aliases: [best], upstream_model: claude-opus, upstream: STUB/v1, unlimited: true }
+- { model: haiku, fallbacks: [opus], upstream: STUB/v1, unlimited: true }
+- { model: '*', upstream: STUB/v1, unlimited: true }";
+
+const GROUPS: &str = "model_groups: { premium: [opus, pro-*] }";
+
+/// Parses a file whose key, `sk-gateway`, names the user. `=N` in a rule stands for a limit of N requests.
+fn file(rules: &[&str], more: &str) -> Result<Callers, String> {
+    let rules = rules.iter().map(|rule| match rule.split_once('=') {
+        Some((rest, amount)) => format!("{{ {rest}, limits: [{{ unit: requests, amount: {amount}, kind: year }}] }}"),
+        None => format!("{{ {rule} }}"),
+    });
+    let key = "{ sha256: 49ffead3de7c4c5710ecb4eb59711106313384fefea479cab41aab6a4885f2fb, gateway: { user: x-user } }";
+    let text = format!("callers: [{}]\nkeys:\n- {key}\n{more}", Vec::from_iter(rules).join(", "));
+    crate::config::read_callers(Path::new("c"), text.as_bytes()).map_err(|error| error.to_string())
+}
+
+async fn start(rules: &[&str], more: &str) -> Bench {
+    let bench = Bench::with_stub(stub().await, CONFIG, Extra { has_callers_file: true, ..Extra::default() });
+    bench.proxy.callers.replace(&file(rules, more).unwrap()).unwrap();
+    bench
+}
+
+async fn ask(bench: &Bench, user: &str, fields: Value) -> TestResponse {
+    let mut body = hello();
+    body.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
+    bench.chat(body, &[("x-api-key", "sk-gateway"), ("x-user", user)]).await
+}
+
+async fn served(bench: &Bench, user: &str, model: &str, tries: usize) -> usize {
+    let mut count = 0;
+    for _ in 0..tries {
+        count += usize::from(ask(bench, user, json!({"model": model})).await.status == 200);
+    }
+    count
+}
+
+#[tokio::test]
+async fn raise_keeps_the_patterns_models_and_expires_with_its_usage_kept() {
+    let rules = [
+        "each: user =1",
+        "each: user, only: lab-*, models: [haiku] =3",
+        "each: user, only: [lab-a, lab-b], expires: 2999-01-01 =5",
+        "each: user, only: lab-a, expires: 2020-01-01 =9",
+        "each: user, only: c, blocked: true, expires: 2999-06-01",
+    ];
+    let bench = start(&rules, "").await;
+    assert_eq!(served(&bench, "lab-a", "opus", 1).await, 0);
+    for (user, tries, expected) in [("a", 9, 1), ("c", 9, 0), ("lab-c", 9, 3), ("lab-a", 9, 5), ("lab-b", 1, 1)] {
+        assert_eq!(served(&bench, user, "haiku", tries).await, expected, "{user}");
+    }
+    let rule = || {
+        let usage = bench.proxy.callers.account(vec![("user".into(), "lab-b".into())]).ok().unwrap().usage();
+        (usage.rule.unwrap(), usage.rule_expires_at_unix_ms)
+    };
+    assert_eq!(rule(), ("callers[2]".into(), Some(32_472_144_000_000)));
+    bench.proxy.callers.expire_rules("2999-01-01T00:00:00Z".parse().unwrap());
+    assert_eq!(rule(), ("callers[1]".into(), None));
+    assert_eq!([served(&bench, "lab-b", "haiku", 9).await, served(&bench, "c", "haiku", 1).await], [2, 0]);
+    bench.proxy.callers.expire_rules(jiff::Timestamp::MAX);
+    assert_eq!(served(&bench, "c", "haiku", 9).await, 1);
+}
+
+#[tokio::test]
+async fn no_spelling_escapes_a_group_and_other_models_stay_usable() {
+    let bench = start(&["each: [user, model_group] =1"], &format!("{GROUPS}\nmissing_label: reject")).await;
+    assert_eq!(served(&bench, "a", "pro-1", 2).await, 1);
+    for model in ["opus", "best", "claude-opus", "PRO-2", "models/pro-2", "maker/pro-2", "opus:fast"] {
+        let response = ask(&bench, "a", json!({"model": model})).await;
+        assert!(response.status == 429 && response.text.contains("group `premium`"), "{model}: {}", response.text);
+    }
+    assert_eq!([served(&bench, "a", "haiku", 2).await, served(&bench, "b", "opus", 2).await], [2, 1]);
+    for (model, status) in [("haiku", 200), ("opus", 403)] {
+        let without_user = json!({"model": model, "messages": [{"content": "hi"}]});
+        assert_eq!(bench.chat(without_user, &[("x-api-key", "sk-gateway")]).await.status, status);
+    }
+    for (query, used) in [("", Some(1.0)), ("?model=best", Some(1.0)), ("?model=haiku", None)] {
+        let asked = request("GET", &format!("/v1/limits{query}"), &[("x-api-key", "sk-gateway"), ("x-user", "a")], "");
+        assert_eq!(
+            TestResponse::of(bench.send(asked).await).await.json()["callers"][0]["limits"][0]["used"].as_f64(),
+            used
+        );
+    }
+}
+
+#[tokio::test]
+async fn model_of_a_limited_group_cannot_be_named_from_outside() {
+    let rules = ["each: [user, model_group], only: [[a, premium]] =9", "each: [user, model_group], mode: observe =1"];
+    let bench = start(&rules, GROUPS).await;
+    for mut fields in [
+        json!({"tools": [{"type": "advisor_1", "model": "claude-opus"}]}),
+        json!({"fallbacks": [{"model": "best"}]}),
+        json!({"models": ["pro-1"]}),
+        json!({"models": vec!["haiku"; 33]}),
+    ] {
+        for (user, model, status) in [("a", "haiku", 403), ("a", "opus", 200), ("b", "haiku", 200)] {
+            fields["model"] = json!(model);
+            assert_eq!(ask(&bench, user, fields.clone()).await.status, status, "{user}: {fields}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn label_is_missing_only_where_a_pattern_would_match_any_value() {
+    let bench = start(&["each: [user, team], only: [[lab-*, '*']] =9"], "missing_label: reject").await;
+    assert_eq!([served(&bench, "lab-a", "haiku", 1).await, served(&bench, "a", "haiku", 1).await], [0, 1]);
+}
+
+#[test]
+fn wrong_file_names_the_place_and_the_fix() {
+    let many = format!("each: user, only: {:?} =1", Vec::from_iter((0..=1_000).map(|it| format!("{it}*"))));
+    let labelled = format!("- {{ sha256: {}, labels: {{ model_group: a }} }}", "a".repeat(64));
+    for (rules, more, expected) in [
+        (&["each: user, expires: 2999-01-01 =1"][..], "", "c:1:34: callers[0].expires: needs `only`"),
+        (&["each: user, only: a, expires: soon =1"], "", "is not a date"),
+        (&["each: user, only: a, expires: 2999-01-01 =1"; 2], "", "appears twice"),
+        (&["each: key, only: 'ab*' =1"], "", "takes no pattern"),
+        (&[&many], "", "more than 1,000"),
+        (&["each: model_group, blocked: true"], GROUPS, "without the label `model_group`"),
+        (&["each: model_group, only: premum =1"], GROUPS, "Use one of: premium"),
+        (&[], "model_groups: { a: [] }", "model_groups.a: is empty"),
+        (&[], &format!("{labelled}\n{GROUPS}"), "keys[1]: `model_group` is a built-in label"),
+    ] {
+        let error = file(rules, more).unwrap_err();
+        assert!(error.contains(expected), "{expected}: {error}");
+    }
+    assert!(file(&["each: model_group, blocked: true"], &labelled).is_ok());
+}
+
+#[test]
+fn settings_without_effect_are_reported() {
+    let config =
+        parse(&CONFIG.replace("STUB", "http://a").replace("'*'", "pro-1"), "q", &|_| None, &Flags::default()).unwrap();
+    for (rules, more, expected) in [
+        (&["each: user, only: a* =1", "each: user, only: ab* =2"][..], "", "callers[1].limits never applies"),
+        (&["each: user, only: ab* =1", "each: user, only: a* =2"], "", ""),
+        (&["each: user, only: a*, expires: 2999-01-01 =1", "each: user, only: ab* =2"], "", ""),
+        (&["each: user, only: a* =1", "each: user, only: ab*, blocked: true"], "", ""),
+        (&["each: user, only: a* =1", "each: user, only: ab, mode: observe =2"], "", "callers[0] is not enforced"),
+        (&["each: user, only: '*@corp' =1"], "", "matches only itself"),
+        (&["each: user, only: a, expires: 2020-01-01 =1"], "", "callers[0] expired"),
+        (&["each: model_group =1"], "model_groups: { a: [pro-*] }", ""),
+        (&[], "model_groups: { a: [best] }", "`best` matches no deployment"),
+        (&[], GROUPS, "`haiku` has the fallback `opus`"),
+    ] {
+        let callers = file(rules, more).unwrap();
+        let of_models = callers.model_warnings(Path::new("c"), config.deployments.iter().map(|it| &**it));
+        let warnings = callers.warnings(Path::new("c")).concat() + &of_models.concat();
+        assert!(warnings.contains(expected) && warnings.is_empty() == expected.is_empty(), "{rules:?}: {warnings}");
+    }
+}
