@@ -40,4 +40,4 @@ generatorOptions:
 images:
   - name: quotum
     newName: quotum
-    newTag: 0.4.0
+    newTag: 0.5.0
