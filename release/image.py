@@ -1,7 +1,7 @@
 """Builds the image of deploy/Dockerfile from an existing binary, without a registry. Load it with `docker load -i FILE`.
 
-Usage: release/image.py BINARY VERSION FILE. The base layer holds Debian's libc and CA certificates, and no shell.
-mmdebstrap downloads the packages.
+Usage: release/image.py BINARY LICENCES VERSION FILE. LICENCES is the folder that release/notices.py wrote.
+The base layer holds Debian's libc and CA certificates, and no shell. mmdebstrap downloads the packages.
 """
 
 from __future__ import annotations
@@ -38,6 +38,17 @@ def layer_of(binary: Path) -> bytes:
     return layer.getvalue()
 
 
+def licence_layer(folder: Path) -> bytes:
+    layer = io.BytesIO()
+    with tarfile.open(fileobj=layer, mode="w") as tar:
+        for name in ("LICENSE", "NOTICES"):
+            content = (folder / name).read_bytes()
+            entry = tarfile.TarInfo(f"licenses/{name}")
+            entry.size = len(content)
+            tar.addfile(entry, io.BytesIO(content))
+    return layer.getvalue()
+
+
 def digest(content: bytes) -> str:
     return hashlib.sha256(content).hexdigest()
 
@@ -54,12 +65,12 @@ def settings(layers: list[bytes]) -> bytes:
     return json.dumps({"architecture": "amd64", "os": "linux", "config": runs, "rootfs": files}).encode()
 
 
-def write(binary: Path, version: str, out: Path) -> None:
+def write(binary: Path, licences: Path, version: str, out: Path) -> None:
     with tempfile.TemporaryDirectory() as folder:
         base = Path(folder) / "base.tar"
         packages = ["--variant=extract", f"--include={PACKAGES}", f"--extract-hook={BUNDLE}"]
         subprocess.run(["mmdebstrap", "--quiet", *packages, "bookworm", base], check=True)
-        layers = [base.read_bytes(), layer_of(binary)]
+        layers = [base.read_bytes(), licence_layer(licences), layer_of(binary)]
     config = settings(layers)
     names = [f"{digest(layer)}.tar" for layer in layers]
     manifest = [{"Config": f"{digest(config)}.json", "RepoTags": [f"quotum:{version}"], "Layers": names}]
@@ -72,4 +83,4 @@ def write(binary: Path, version: str, out: Path) -> None:
 
 
 if __name__ == "__main__":
-    write(Path(sys.argv[1]), sys.argv[2], Path(sys.argv[3]))
+    write(Path(sys.argv[1]), Path(sys.argv[2]), sys.argv[3], Path(sys.argv[4]))

@@ -10,6 +10,7 @@ RUN python3 -m venv /tools && /tools/bin/pip install --no-cache-dir 'maturin>=1.
 COPY . /src
 ENV PATH=/tools/bin:$PATH
 WORKDIR /src/bindings/python
+RUN python3 /src/release/notices.py . .
 RUN maturin build --locked --release --compatibility linux --out /wheels
 
 FROM $LITELLM_IMAGE
