@@ -149,6 +149,8 @@ pub struct CallerAdmission<'a> {
     /// How long the request has waited for its caller's refunds before it tried any deployment.
     pub(super) waited: Duration,
     pub(crate) slot_wait: SlotWait,
+    /// Whether the request has been in the queue for its caller's slots.
+    pub(crate) was_queued: bool,
     /// The observed limits that would have rejected the request. `None` is a limit on requests in flight.
     pub exceeded: Vec<(Owner, Option<crate::Quota>)>,
 }
@@ -199,6 +201,7 @@ impl<'a> CallerAdmission<'a> {
             state,
             waited: Duration::ZERO,
             slot_wait: SlotWait::default(),
+            was_queued: false,
             exceeded: Vec::new(),
         }
     }
@@ -248,6 +251,7 @@ impl<'a> CallerAdmission<'a> {
         }
         // A reload may have removed the limit that the request was queued for.
         self.slot_wait.end();
+        self.was_queued = !self.slot_wait.waited.is_zero();
         Ok(())
     }
 

@@ -231,7 +231,7 @@ impl<'w, 'a, C: Candidate> CandidateWait<'w, 'a, C> {
             ends_in: rejection.ends_in(),
             wait_left: reserver.stopwatch.left(max, false).min(LONGEST_WAIT),
             burst_wait_left: reserver.stopwatch.left(max, true).min(LONGEST_WAIT),
-            was_queued: reserver.was_queued(),
+            was_queued: reserver.was_queued() || reserver.callers.is_some_and(|it| it.was_queued),
             is_final: *is_final,
             waits_for_refunds: deployment.waits_for_refunds,
             can_queue: deployment.handle.can_queue(),

@@ -95,7 +95,8 @@ pub(super) fn output(fields: &Fields<'_>, min: u64) -> Result<Output, BadRequest
     for name in MAX_TOKENS_FIELDS {
         cap = cap.max(count(fields.get(name).filter(|value| !is_negative(value)), name, (min, MAX_CAP))?);
     }
-    for name in ["n", "best_of"] {
+    // `n_cmpl` is llama.cpp's other name for `n`.
+    for name in ["n", "n_cmpl", "best_of"] {
         choices = choices.max(count(fields.get(name), name, (1, MAX_CHOICES))?);
     }
     if let Some(config) = fields.get("generationConfig") {

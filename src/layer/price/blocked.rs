@@ -88,7 +88,7 @@ impl Blocked {
     pub fn refusal(&self, model: &str) -> Refusal {
         let (owner, denied) = match self {
             Self::UnpricedModel => {
-                return unpriced(&format!("the model `{model}` has no price for its tokens. Use another model"));
+                return unpriced(&format!("the model `{model}` has no price for its tokens. Use another model, {ASK}"));
             }
             Self::UnpricedEndpoint => {
                 return unpriced("the cost of this endpoint cannot be computed from tokens. Use another endpoint");
@@ -96,7 +96,7 @@ impl Blocked {
             Self::UnpricedOther(other) => {
                 let other = if other.is_empty() { "another model".into() } else { format!("the model `{other}`") };
                 return unpriced(&format!(
-                    "it lets the upstream run {other}, which has no price. Use only priced models"
+                    "it lets the upstream run {other}, which has no price. Use only priced models, {ASK}"
                 ));
             }
             Self::Denied(owner, denied, ..) | Self::BehindOwn(owner, denied, _) | Self::BehindQueued(owner, denied) => {
@@ -142,8 +142,9 @@ impl Blocked {
     }
 }
 
+const ASK: &str = "or ask the proxy's operator for a price";
+
 fn unpriced(problem: &str) -> Refusal {
-    let message =
-        format!("A budget in dollars applies to this request, but {problem}, or ask the proxy's operator for a price.");
+    let message = format!("A budget in dollars applies to this request, but {problem}.");
     Refusal::invalid(StatusCode::BAD_REQUEST, message, Some("model"), Some("model_not_priced"))
 }

@@ -23,7 +23,8 @@ impl ChoiceUsage {
         if call.choices <= 1 {
             return Self::default();
         }
-        let per_prompt = dialect::field(&call.body, "n").and_then(|n| n.parse::<f64>().ok()).map_or(1, |n| n as u32);
+        let written = ["n_cmpl", "n"].into_iter().find_map(|name| dialect::field(&call.body, name));
+        let per_prompt = written.and_then(|n| n.parse::<f64>().ok()).map_or(1, |n| n as u32);
         Self {
             unreported: call.choices.try_into().unwrap_or(u32::MAX),
             per_prompt: per_prompt.max(1),

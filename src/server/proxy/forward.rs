@@ -171,7 +171,8 @@ impl Proxy {
             // A server that restarts refuses connections, and then loads its model. Token counting ignores pauses.
             if is_loading && !prompts.are_only_counted() {
                 failover.keep_waiting(route, Rejection::Paused(attempt.pause.unwrap_or_default()), began.elapsed());
-            } else if matches!(attempt.sent, Err(Failure::Unreachable(_))) && failover.was_queued() {
+            } else if matches!(attempt.sent, Err(Failure::Unreachable(_))) && (failover.was_queued() || held.was_queued)
+            {
                 failover.keep_waiting(route, Rejection::Unreachable(LOADING_PAUSE), began.elapsed());
             }
             granted = match step {

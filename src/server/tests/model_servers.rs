@@ -24,6 +24,14 @@ async fn start(
     is_down: impl Fn() -> bool + Clone + Send + Sync + 'static,
     respond: impl Fn(&HeaderMap) -> Option<Response<Body>> + Clone + Send + Sync + 'static,
 ) -> Bench {
+    start_with(Extra { deployment, more, ..Extra::default() }, is_down, respond).await
+}
+
+async fn start_with(
+    extra: Extra<'_>,
+    is_down: impl Fn() -> bool + Clone + Send + Sync + 'static,
+    respond: impl Fn(&HeaderMap) -> Option<Response<Body>> + Clone + Send + Sync + 'static,
+) -> Bench {
     let client = Client::over(tower::service_fn(move |uri: Uri| {
         let respond = respond.clone();
         let service = service_fn(move |request: Request<_>| {
@@ -45,7 +53,7 @@ async fn start(
             Ok(TokioIo::new(ours))
         })
     }));
-    let bench = Bench::with(Extra { deployment, more, client: Some(&client), ..Extra::default() }).await;
+    let bench = Bench::with(Extra { client: Some(&client), ..extra }).await;
     bench.limiter.with_ledger(|ledger, _| ledger.drive());
     bench
 }
@@ -109,6 +117,23 @@ async fn queue_survives_a_restart_and_pays_only_for_served_attempts() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn callers_queue_survives_a_restart() {
+    let began = Instant::now();
+    let is_down = move || (SECOND..9 * SECOND).contains(&began.elapsed());
+    let respond = move |_: &HeaderMap| whole(200, USAGE).filter(|_| began.elapsed() > SECOND);
+    let extra = Extra { deployment: "wait: 2m", has_callers_file: true, ..Extra::default() };
+    let bench = start_with(extra, is_down, respond).await;
+    let file = b"keys: [{ sha256: 49ffead3de7c4c5710ecb4eb59711106313384fefea479cab41aab6a4885f2fb, \
+                 max_parallel_requests: 1, wait: 2m }]";
+    bench.proxy.callers.replace(&crate::config::read_callers("c".as_ref(), file).unwrap()).unwrap();
+    let key = [("x-api-key", "sk-gateway")];
+    let queued = future::join_all((0..5).map(|_| bench.chat(hello(), &key)));
+    let (is_first_served, responses) = future::join(is_served(&bench, &key), queued).await;
+    assert!(!is_first_served);
+    assert_eq!(Vec::from_iter(responses.iter().map(|it| it.status)), [200; 5]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn only_a_503_that_says_loading_fails_over() {
     for (error, more, expected) in [
         (LOADING, SPARE, 200),
@@ -139,9 +164,11 @@ async fn reports_of_single_choices_are_added_up_and_totals_are_not() {
     ] {
         let all = Vec::from_iter(parts.iter().map(|(finish, output)| event(*finish, *output)).chain(["[DONE]".into()]));
         let bench = start(["", ""], || false, move |_| events(all.clone())).await;
-        let body = json!({"model": "m", "prompt": prompt, "n": n, "max_tokens": 50, "stream": true});
-        TestResponse::of(bench.send(request("POST", "/v1/completions", &[], body.to_string())).await).await;
-        assert_eq!(bench.tokens(), expected, "{parts:?}");
+        for (sent, name) in [(1, "n"), (2, "n_cmpl")] {
+            let body = json!({"model": "m", "prompt": prompt, name: n, "max_tokens": 50, "stream": true});
+            TestResponse::of(bench.send(request("POST", "/v1/completions", &[], body.to_string())).await).await;
+            assert_eq!(bench.tokens(), sent * expected, "{name}: {parts:?}");
+        }
     }
 }
 

@@ -135,7 +135,7 @@ impl Outcomes {
         *abandoned = abandoned.saturating_add(1);
         if *abandoned > MAX_CONSECUTIVE_FAILURES {
             drop(records);
-            self.record(deployment, Outcome::Timeout, None, Some("timeout: no output before the clients gave up"));
+            self.record(deployment, Outcome::Timeout, None, Some("no output before the clients gave up"));
         }
     }
 
