@@ -28,6 +28,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     });
 
     let upstream: Uri = (var("UPSTREAM", "https://api.openai.com/v1") + "/chat/completions").parse()?;
+    #[allow(deprecated)] // ring has no post-quantum key exchange, but builds with only a C compiler.
     let tls = hyper_rustls::HttpsConnectorBuilder::new().with_provider_and_webpki_roots(ring::default_provider())?;
     let client = Client::builder(TokioExecutor::new()).build(tls.https_or_http().enable_http1().build());
     let forward = move |mut request: Request| async move {

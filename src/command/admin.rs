@@ -79,6 +79,16 @@ pub(crate) async fn show_status(admin: &str, as_json: bool, watch: bool) -> anyh
     }
 }
 
+/// Fails unless the pod's liveness probe succeeds.
+pub(crate) async fn check(admin: &str) -> anyhow::Result<()> {
+    let admin = base_url(admin);
+    let url = format!("{admin}/livez");
+    let (status, body) = with_timeout(&admin, Client::of_operator()?.fetch(Method::GET, &url, Bytes::new())).await?;
+    let text = terminal::line(String::from_utf8_lossy(&body).trim_end());
+    anyhow::ensure!(status.is_success(), "{url} returned {status}: {text}");
+    Ok(print(format_args!("{text}"))?)
+}
+
 /// Sends a request to a pod's admin port and returns the response body. A status other than 2xx is an error.
 pub(crate) async fn request(admin: &str, method: Method, path: &str, body: String) -> anyhow::Result<Bytes> {
     let admin = base_url(admin);
@@ -149,6 +159,17 @@ mod tests {
             "{message}"
         );
         assert!(message.ends_with("set --admin to the admin port of a running one."), "{message}");
+    }
+
+    #[tokio::test]
+    async fn check_follows_the_liveness_probe() {
+        for (status, is_alive) in [(200, true), (503, false)] {
+            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let admin = listener.local_addr().unwrap().to_string();
+            let probe = axum::routing::get(async move || axum::http::StatusCode::from_u16(status).unwrap());
+            tokio::spawn(axum::serve(listener, axum::Router::new().route("/livez", probe)).into_future());
+            assert_eq!(check(&admin).await.is_ok(), is_alive);
+        }
     }
 
     #[test]

@@ -40,6 +40,7 @@ impl Client {
         Ok(Self::with_tls(Some(quotum::server::client_tls()?)))
     }
 
+    #[allow(deprecated)] // rustls prefers a named provider, and ring is the only one in this build.
     fn with_tls(tls: Option<ClientConfig>) -> Self {
         let mut connector = HttpConnector::new();
         connector.enforce_http(tls.is_none());

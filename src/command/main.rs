@@ -91,6 +91,9 @@ enum Command {
         /// Refresh every second.
         #[arg(long)]
         watch: bool,
+        /// Only check that the pod is alive, as /livez does. Use it as a container's health check.
+        #[arg(long, conflicts_with_all = ["json", "watch"])]
+        check: bool,
     },
     /// Show or correct the usage of callers, and of deployments' budgets.
     #[command(after_help = help::BUDGET)]
@@ -109,7 +112,7 @@ enum Command {
         /// networks, operating, metrics, usage-reports, troubleshooting, performance, sidecar, coding-agents,
         /// native-apis, verifying, usage-records, gateway, guarantees, upgrading, kubernetes, litellm, litellm-reference,
         /// python, python-reference, embedding, callers-file, charging, upstreams, record-format, rivals, glossary,
-        /// batch-jobs, python-frameworks, without-kubernetes, several-clusters.
+        /// batch-jobs, python-frameworks, without-kubernetes, several-clusters, self-hosted, with-and-without.
         topic: Option<String>,
     },
     /// Declare a replica permanently dead, so that the other pods can take over its share of the limits.
@@ -270,6 +273,9 @@ Exit codes: 0 success; 64 invalid flags or an invalid callers file; 1 the operat
 // name the variable. `tests/reference.rs` checks this help text against the loader.
 #[derive(Debug, Args)]
 struct Serve {
+    /// The same as --config, written as for `quotum check-config`.
+    #[arg(conflicts_with = "config")]
+    file: Option<PathBuf>,
     #[arg(
         long,
         help = "Config file, in quotum's or LiteLLM's format [env: QUOTUM_CONFIG] [default: use the built-in stub \
@@ -293,7 +299,7 @@ struct Serve {
     gossip_advertise: Option<String>,
     #[arg(
         long,
-        help = "Comma-separated host:port of every pod, or of one headless Service [env: QUOTUM_SEEDS] [default: \
+        help = "Comma-separated host:port of every pod, or of each site's headless Service [env: QUOTUM_SEEDS] [default: \
              run without peers]"
     )]
     seeds: Option<String>,
@@ -382,7 +388,10 @@ async fn run(command: Command) -> ExitCode {
         Command::Verify(options) => verify::run(options).await,
         Command::Dev(options) => dev::run(options).await,
         Command::CheckConfig { file, config, offline } => check_config(&file.or(config).unwrap_or_default(), offline),
-        Command::Status { admin, json, watch } => to_exit_code(admin::show_status(&admin.address(), json, watch).await),
+        Command::Status { admin, check: true, .. } => to_exit_code(admin::check(&admin.address()).await),
+        Command::Status { admin, json, watch, .. } => {
+            to_exit_code(admin::show_status(&admin.address(), json, watch).await)
+        }
         Command::Budget(options) => to_exit_code(budget::run(options).await),
         Command::Usage(options) => usage::run(options),
         Command::Key(command) => key::run(command),
@@ -482,7 +491,7 @@ async fn serve(serve: Serve) -> ExitCode {
         proxy_listen: serve.proxy_listen,
         is_ratelimit: serve.is_ratelimit,
     };
-    let source = config::Source { path: serve.config, flags };
+    let source = config::Source { path: serve.config.or(serve.file), flags };
     let config = match source.load() {
         Ok(config) => config,
         Err(error) => {

@@ -63,6 +63,10 @@ fn write_status(status: &PodStatus, lines: &mut String) -> Result {
     if status.addr.is_some() {
         writeln!(lines, "shares its limits with {}", format_peers(status))?;
     }
+    let PodStatus { lost_pods, first_window, on_silence, .. } = status;
+    if status.addr.is_some() && !lost_pods.is_empty() {
+        writeln!(lines, "runs with lost_pods: {lost_pods}, first_window: {first_window}, on_silence: {on_silence}")?;
+    }
     status.sites.iter().try_for_each(|site| writeln!(lines, "site {}: {}", site.name, site.summary))?;
     write_problems(status, lines)?;
     status.would_refuse.iter().filter(|it| it.count > 0).try_for_each(|counts| show_dry_run(counts, lines))?;

@@ -61,7 +61,8 @@ pub fn check_path(path: &Path, offline: bool) -> Result<Vec<String>, ConfigError
         return Ok([limits, time_zone_note(&callers, &[]), callers.warnings(path), summary].concat());
     }
     let text = secret_files::text(path, bytes).map_err(|error| file_error(path, error))?;
-    let config = understood(&text, &name, env, &Flags::default())?;
+    let read = |env: Option<Environment<'_>>| understood(&text, &name, env, &Flags::default());
+    let config = if offline { read(None) } else { super::with_process_environment(|env| read(Some(env))) }?;
     let mut named = super::model::capacity::of_deployments(&config);
     named.extend(first_window_warnings(&name, &config));
     if !offline {

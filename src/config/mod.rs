@@ -16,6 +16,8 @@ mod promises;
 mod tests;
 mod yaml;
 
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use self::model::{describe, native_api, profile, secret_files};
@@ -57,13 +59,26 @@ impl Source {
     /// # Errors
     /// As [`load`].
     pub fn load(&self) -> Result<Config, ConfigError> {
-        load(self.path.as_deref(), &environment, &self.flags)
+        with_process_environment(|env| load(self.path.as_deref(), env, &self.flags))
     }
 
     /// Returns the file, if there is one.
     pub fn file(&self) -> Option<PathBuf> {
         self.path.clone().or_else(|| environment("QUOTUM_CONFIG").map(PathBuf::from))
     }
+}
+
+/// Reads a configuration with this process's variables, and warns about the unknown ones.
+fn with_process_environment(
+    read: impl FnOnce(Environment<'_>) -> Result<Config, ConfigError>,
+) -> Result<Config, ConfigError> {
+    let used = RefCell::new(BTreeSet::new());
+    let mut config = read(&|name| {
+        used.borrow_mut().insert(name.to_owned());
+        environment(name)
+    })?;
+    config.remarks.extend(crate::pod::variables::unknown(|name| used.borrow().contains(name)));
+    Ok(config)
 }
 
 /// Loads the configuration for `serve` from `path` or `QUOTUM_CONFIG`, then applies variables and flags.

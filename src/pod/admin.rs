@@ -15,6 +15,7 @@ use axum::routing::{get, post};
 use serde_json::{Value, json};
 
 use super::operator;
+use super::settings;
 use super::sites::sites;
 use crate::cluster::{Cluster, ClusterStats};
 use crate::layer::parts::refusal;
@@ -167,6 +168,9 @@ pub fn status(pod: &dyn AdminPod) -> PodStatus {
         let heard = fleet.roster.peers().filter(|(id, _)| fleet.is_heard_by_peer(*id, now));
         shown.heard_by_peers = heard.map(|(id, _)| id.to_string()).collect();
         shown.needs_third_pod = fleet.roster.needs_third_pod();
+        shown.lost_pods = settings::name_of(&fleet.roster.lost_pods(), &settings::LOST_PODS);
+        shown.first_window = settings::name_of(&fleet.roster.first_window(), &settings::FIRST_WINDOW);
+        shown.on_silence = settings::name_of(&fleet.roster.on_silence(), &settings::ON_SILENCE);
     });
     add_unusable(&mut shown, &limiter);
     shown.sites = sites(&limiter, &status);

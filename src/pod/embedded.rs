@@ -71,6 +71,7 @@ impl Pod {
     /// # Errors
     /// If a variable cannot be used, or the pod cannot join.
     pub async fn from_env(limiter: &Limiter) -> Result<Self, PodError> {
+        super::variables::log_unknown();
         let ((config, key_file), linger) = (settings::cluster(&environment)?, settings::linger(&environment)?);
         let (mut listener, credentials_file) = (None, settings::admin_credentials_file(&environment)?);
         if let Some(address) = settings::admin(&environment)? {

@@ -18,6 +18,7 @@ mod sites;
 pub mod startup;
 pub mod terminal;
 pub mod terms;
+pub mod variables;
 pub mod zone;
 
 pub use self::quantity::duration;

@@ -15,6 +15,12 @@ use crate::{Builder, Limiter};
 
 const DAY: Duration = Duration::from_secs(86_400);
 
+pub(super) const LOST_PODS: [(&str, LostPods); 3] =
+    [("keep", LostPods::Keep), ("reclaim", LostPods::Reclaim), ("failover", LostPods::Failover)];
+pub(super) const ON_SILENCE: [(&str, OnSilence); 2] =
+    [("fair_share", OnSilence::FairShare), ("closed", OnSilence::Closed)];
+pub(super) const FIRST_WINDOW: [(&str, FirstWindow); 2] = [("admit", FirstWindow::Admit), ("wait", FirstWindow::Wait)];
+
 /// The variable that makes LiteLLM's own `max_parallel_requests` fleet-wide.
 pub const PARALLEL: &str = "QUOTUM_PARALLEL";
 
@@ -100,7 +106,7 @@ pub fn cluster(env: Environment<'_>) -> Result<(ClusterConfig, Option<PathBuf>),
 /// Returns the argument for [`Limiter::set_lost_pods`], if one is set.
 ///
 /// # Errors
-/// If `QUOTUM_LOST_PODS` is neither `keep` nor `reclaim`.
+/// If `QUOTUM_LOST_PODS` is not `keep`, `reclaim` or `failover`.
 pub fn lost_pods(env: Environment<'_>) -> Result<Option<LostPods>, EnvError> {
     read(env, "QUOTUM_LOST_PODS", parse_lost_pods)
 }
@@ -157,15 +163,15 @@ pub(crate) fn patience(text: &str) -> Result<Duration, String> {
 }
 
 pub(crate) fn parse_lost_pods(text: &str) -> Result<LostPods, String> {
-    choice(text, &[("keep", LostPods::Keep), ("reclaim", LostPods::Reclaim), ("failover", LostPods::Failover)])
+    choice(text, &LOST_PODS)
 }
 
 pub(crate) fn on_silence(text: &str) -> Result<OnSilence, String> {
-    choice(text, &[("fair_share", OnSilence::FairShare), ("closed", OnSilence::Closed)])
+    choice(text, &ON_SILENCE)
 }
 
 pub(crate) fn first_window(text: &str) -> Result<FirstWindow, String> {
-    choice(text, &[("admit", FirstWindow::Admit), ("wait", FirstWindow::Wait)])
+    choice(text, &FIRST_WINDOW)
 }
 
 pub(crate) fn duration_within(text: &str, (least, most): (Duration, Duration)) -> Result<Duration, String> {
@@ -182,6 +188,11 @@ pub(crate) fn choice<T: Copy>(text: &str, choices: &[(&str, T)]) -> Result<T, St
         let names: Vec<&str> = choices.iter().map(|(name, _)| *name).collect();
         format!("`{text}` is not one of: {}", names.join(", "))
     })
+}
+
+/// Returns the text that [`choice`] reads as this value.
+pub(super) fn name_of<T: PartialEq>(value: &T, choices: &[(&str, T)]) -> String {
+    choices.iter().find(|(_, choice)| choice == value).map_or("", |(name, _)| name).to_owned()
 }
 
 fn seeds(text: &str) -> Result<Seeds, SeedError> {

@@ -78,7 +78,10 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
     // Install the handlers first, so that a signal during startup still causes a graceful shutdown.
     let mut signals = Signals::new()?;
     let hangup = signal(SignalKind::hangup())?;
-    config.remarks.iter().for_each(|remark| tracing::warn!(event = "config_remark", "{remark}"));
+    let hints = crate::config::model::profile::missing(config.deployments.iter().map(|deployment| &**deployment));
+    for remark in config.remarks.iter().chain(&hints) {
+        tracing::warn!(event = "config_remark", "{}", remark.trim_start());
+    }
     fd_limit::raise(config.proxy.bounds.connections);
     // A pod that only runs Envoy's rate limit service has no proxy port.
     let has_proxy = config.rls.is_none() || !config.deployments.is_empty();

@@ -61,6 +61,15 @@ pub struct PodStatus {
     /// Whether the fleet has two pods, but needs a majority to use a lost pod's share.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub needs_third_pod: bool,
+    /// The value of `gossip.lost_pods` that is in effect.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub lost_pods: String,
+    /// The value of `gossip.first_window` that is in effect.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub first_window: String,
+    /// The value of `gossip.on_silence` that is in effect.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub on_silence: String,
     /// Peers that are unreachable but not confirmed dead.
     pub silent: Vec<Trouble>,
     /// The replica id or the address of each silent pod whose share this pod has reclaimed.
@@ -401,6 +410,9 @@ impl From<&Status> for PodStatus {
             closed: Vec::new(),
             heard_by_peers: Vec::new(),
             needs_third_pod: false,
+            lost_pods: String::new(),
+            first_window: String::new(),
+            on_silence: String::new(),
             unusable: Vec::new(),
             sites: Vec::new(),
             blocked: status.blocked.iter().map(Trouble::from).collect(),

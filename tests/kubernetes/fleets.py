@@ -281,6 +281,7 @@ class Sidecar(LiteLLM):
         guide = (CHECKOUT / "docs/sidecar.md").read_text()
         text, commands = (guide.split(f"```{kind}\n")[1].split("```")[0] for kind in ("yaml", "console"))
         text = replace(text, "https://api.openai.com/v1", f"{self.traffic.upstream_url}\n    edge: {EDGE_SECONDS}s")
+        text = replace(text, "provider: openai", "provider: none")  # The fake upstream counts used tokens in fixed windows.
         (self.folder / "quotum.yaml").write_text(replace(text, "100000", str(REQUESTS * TOKENS)))
         patch = shutil.copytree(CHECKOUT / "deploy/embedded", self.folder / "deploy/embedded") / "sidecar.yaml"
         patch.write_text(replace(patch.read_text(), "image: quotum", "image: quotum:local"))

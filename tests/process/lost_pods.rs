@@ -50,7 +50,8 @@ fn by_default_a_killed_pod_keeps_its_share_and_the_advice_names_the_setting() {
     let pod = &fleet.pods[0];
     await_quota(pod, 2, 2);
     assert_eq!((pod.status()["reclaimed"].take(), pod.metric("quotum_pods_reclaimed")), (json!([]), 0.0));
-    assert!(pod.printed_status().contains("gossip.lost_pods: reclaim"));
+    let shown = pod.printed_status();
+    assert!(shown.contains("gossip.lost_pods: reclaim") && shown.contains("runs with lost_pods: keep,"), "{shown}");
 }
 
 #[test]
@@ -88,5 +89,25 @@ fn check_config_names_an_invalid_field_or_variable() {
         let path = folder.write("quotum.yaml", &config(&format!("lost_pods: {field}")));
         let (code, text) = combined_output(folder.quotum(&["check-config", &path]).env("QUOTUM_LOST_PODS", variable));
         assert!(code == 64 && text.contains(&format!("{name}: `drop` is not one of: keep, reclaim")), "{text}");
+    }
+}
+
+#[test]
+fn overriding_and_misspelt_variables_are_reported() {
+    let folder = Folder::new();
+    let text = config("lost_pods: keep, patience: 1m").replace("model: m", "model: m, api_key: os.environ/QUOTUM_KEY");
+    let variables =
+        [("QUOTUM_LOST_PODS", "reclaim"), ("QUOTUM_PATIENCE", "60s"), ("QUOTUM_STATEDIR", "a"), ("QUOTUM_KEY", "sk-a")];
+    let pod = Pod::start(&folder, &text, &variables);
+    pod.await_log("Did you mean");
+    assert_eq!(pod.status()["lost_pods"], "reclaim");
+    let (_, checked) = combined_output(folder.quotum(&["check-config", &folder.path("quotum.yaml")]).envs(variables));
+    for output in [pod.log(), checked] {
+        assert!(
+            output.contains("`gossip.lost_pods: keep` has no effect, because QUOTUM_LOST_PODS=reclaim"),
+            "{output}"
+        );
+        assert!(output.contains("Did you mean QUOTUM_STATE_DIR?"), "{output}");
+        assert!(!output.contains("QUOTUM_PATIENCE") && !output.contains("QUOTUM_KEY"), "{output}");
     }
 }

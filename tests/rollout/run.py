@@ -64,12 +64,14 @@ BUCKET = {
 # A request costs one cent.
 PRICE = {"input": 0, "output": 10_000 / OUTPUT_TOKENS}
 BUDGET = {"unit": "usd", "amount": 0.06, "kind": "day"}
+DAILY = {"unit": "requests", "amount": 6, "kind": "day", "at_once": True}
 
 OF_DEPLOYMENTS = [
     windowed("fixed", 6, 2, required=6),
     windowed("fixed-at-one-pod", 6, 2, required=6, pods=(1,)),
-    # These two are used up early, and must stay so.
+    # These three are used up early, and must stay so.
     windowed("ten-minutes", 6, 600, required=0),
+    Limit("daily", {"limits": [DAILY]}, partial(most_in_fixed_window, seconds=86_400), 6, required=0),
     Limit("dollars", {"limits": [BUDGET]}, partial(most_in_fixed_window, seconds=86_400), 6, required=0),
     Limit("sliding", {"limits": [SLIDING]}, partial(most_in_any_interval, seconds=4), 10, required=6),
     # Pods of a891636e lose the quota that a rejected request has collected, so this need not be usable beside them.

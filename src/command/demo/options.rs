@@ -21,10 +21,10 @@ const MAX_REQUESTS: f64 = 1e6;
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Options {
     /// Number of pods.
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=32))]
+    #[arg(long, visible_alias = "pods", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=32))]
     pub(crate) replicas: u32,
     /// Token limit per window, for all pods together.
-    #[arg(long, default_value_t = 60_000)]
+    #[arg(long, default_value_t = 60_000, value_parser = |text: &str| scalar::amount(text, 0..=u64::MAX))]
     pub(crate) limit: u64,
     /// Length of a window.
     #[arg(long, default_value = "5s", value_parser = window)]

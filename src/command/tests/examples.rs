@@ -155,7 +155,8 @@ fn check_yaml(text: &str) -> Result<(), String> {
         {
             Err(checked.remarks.join("\n"))
         }
-        Ok(_) => Ok(()),
+        // The hint for LiteLLM's files has another form. Their examples keep LiteLLM's way of counting.
+        Ok(checked) => checked.understood.into_iter().find(|it| it.contains("hint: set `provider")).map_or(Ok(()), Err),
         Err(error) => Err(error.to_string()),
     }
 }
@@ -276,7 +277,21 @@ fn broken_examples_are_detected() {
     for text in ["deployments: [{ model: m }]\n", "quotum: { withot: [guardrails] }\n", "model_list: [\n"] {
         assert!(check_yaml(text).is_err(), "{text}");
     }
+    let real = |more: &str| {
+        let limits = "limits: [{ unit: tokens, amount: 100k, window: 60s }]";
+        check_yaml(&format!("deployments: [{{ model: m, upstream: 'https://api.openai.com/v1', {limits}, {more} }}]"))
+    };
+    assert!(real("").unwrap_err().contains("provider: openai"));
+    assert_eq!(real("provider: openai"), Ok(()));
     assert!(check_cargo_features("quotum = { features = [\"clusters\"] }").is_err());
     assert!(check_rust("docs/quickstart.md").is_err());
     assert_eq!(unknown_variable("QUOTUM_SEED=a:1 quotum serve").as_deref(), Some("QUOTUM_SEED"));
+}
+
+#[test]
+fn commands_accept_each_others_spellings() {
+    let parsed = |line: &str| format!("{:?}", Cli::try_parse_from(line.split(' ')).unwrap());
+    assert_eq!(parsed("quotum demo --pods 5 --limit 1M"), parsed("quotum demo --replicas 5 --limit 1000000"));
+    let verify = |limit: &str| parsed(&format!("quotum verify --url http://127.0.0.1:1 --model m --limit {limit}"));
+    assert_eq!(verify("100k"), verify("100000"));
 }

@@ -379,7 +379,8 @@ fn serve_help_lists_every_variable_and_default() {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').map(str::to_owned);
     let is_ours = |name: &String| name.starts_with("QUOTUM_");
     assert_eq!(words.filter(is_ours).collect::<Names>(), variables().into_iter().filter(is_ours).collect());
-    for arg in serve.get_arguments().filter(|arg| arg.get_id() != "help" && !arg.is_hide_set()) {
+    for arg in serve.get_arguments().filter(|arg| arg.get_id() != "help" && !arg.is_hide_set() && !arg.is_positional())
+    {
         let help = arg.get_help().unwrap().to_string();
         assert!(help.contains("[env: QUOTUM_") && help.contains("[default: "), "{help}");
     }

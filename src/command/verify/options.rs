@@ -30,7 +30,7 @@ pub(crate) struct Options {
     #[arg(long)]
     pub(super) model: String,
     /// That model's limit in tokens per window, for all replicas together.
-    #[arg(long, value_parser = value_parser!(u64).range(5_000..=5_000_000))]
+    #[arg(long, value_parser = |text: &str| scalar::amount(text, 5_000..=5_000_000))]
     pub(super) limit: u64,
     /// Length of the limit's window.
     #[arg(long, default_value = "60s", value_parser = window)]
@@ -39,7 +39,7 @@ pub(crate) struct Options {
     #[arg(long, value_enum, default_value_t = Kind::Auto)]
     pub(super) kind: Kind,
     /// Capacity of a token bucket, if it differs from the limit.
-    #[arg(long, value_parser = value_parser!(u64).range(1..))]
+    #[arg(long, value_parser = |text: &str| scalar::amount(text, 1..=u64::MAX))]
     pub(super) burst: Option<u64>,
     /// Count tokens as this provider does, instead of as input plus output.
     #[arg(long, default_value = "none", value_parser = Profile::all().each_ref().map(|it| it.name))]

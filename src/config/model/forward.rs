@@ -140,7 +140,7 @@ fn server(variable: &'static str, text: &str) -> Result<ProxyServer, String> {
         Some((credentials, host)) => format!("{scheme}://{}@{host}", utf8_percent_encode(credentials, ESCAPED)),
         None => format!("{scheme}://{rest}"),
     };
-    let found = Matcher::builder().all(url).build().intercept(&Uri::from_static("http://any.invalid/"));
+    let found = Matcher::builder().all(url).build_lossy().intercept(&Uri::from_static("http://any.invalid/"));
     let found = found.filter(|found| has_valid_host_and_port(found.uri()));
     let found = found.ok_or_else(|| format!("{variable} is not a URL like http://user:password@proxy.example:3128"))?;
     Ok(ProxyServer { uri: found.uri().clone(), authorization: found.basic_auth().cloned(), variable })
@@ -213,7 +213,7 @@ impl NoProxy {
                 )),
             }
         }
-        let matcher = |list: Vec<String>| Matcher::builder().all("any.invalid").no(list.join(",")).build();
+        let matcher = |list: Vec<String>| Matcher::builder().all("any.invalid").no(list.join(",")).build_lossy();
         let matchers = lists.into_iter().map(|(port, list)| (port, matcher(list))).collect();
         Self { variable, text: Some(Secret::new(text)), matchers: Arc::new(matchers) }
     }

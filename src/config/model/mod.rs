@@ -21,7 +21,7 @@ pub(super) mod parameters;
 pub mod pattern;
 pub(super) mod pod;
 pub(super) mod problem;
-pub(super) mod profile;
+pub(crate) mod profile;
 pub(super) mod provider;
 pub mod ratelimit;
 pub(super) mod records;

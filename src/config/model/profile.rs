@@ -48,7 +48,7 @@ fn describe_effects(profile: &Profile, output: u64) -> String {
 }
 
 /// Returns one suggestion for each profile that matches deployments without a `provider`.
-pub(in crate::config) fn missing<'a>(deployments: impl Iterator<Item = &'a Deployment>) -> Vec<String> {
+pub(crate) fn missing<'a>(deployments: impl Iterator<Item = &'a Deployment>) -> Vec<String> {
     let mut missing: BTreeMap<_, (&Profile, Vec<&str>)> = BTreeMap::new();
     for deployment in deployments {
         if let Some(profile) = matching_profile(deployment) {

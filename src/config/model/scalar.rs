@@ -8,6 +8,16 @@ use std::net::SocketAddr;
 use serde::Deserialize;
 
 pub use crate::pod::duration;
+
+/// Parses a whole amount, such as `100000` or `100k`.
+///
+/// # Errors
+/// If it is no such amount, or is outside `range`.
+pub fn amount(text: &str, range: std::ops::RangeInclusive<u64>) -> Result<u64, String> {
+    let amount = text.parse().ok().or_else(|| crate::pod::quantity::whole_amount(text)?.try_into().ok());
+    let amount = amount.ok_or("write a whole number, such as 100000 or 100k")?;
+    if range.contains(&amount) { Ok(amount) } else { Err(format!("{amount} is not in {range:?}")) }
+}
 use serde::de::Deserializer;
 
 /// Text that must not appear in logs, metrics, status pages or errors.

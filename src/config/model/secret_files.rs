@@ -58,6 +58,7 @@ impl Pair {
             }
             _ => FileError::unusable(&self.key, "is not valid PEM"),
         })?;
+        #[allow(deprecated)] // ring has no post-quantum key exchange, but builds with only a C compiler.
         let provider = rustls::crypto::ring::default_provider();
         let certified = CertifiedKey::from_der(chain, key, &provider).map_err(|error| match error {
             rustls::Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => {

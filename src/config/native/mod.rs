@@ -283,7 +283,13 @@ impl Check<'_> {
         advertise: Option<SocketAddr>,
     ) -> (Seeds, Option<SocketAddr>) {
         let list = file.as_ref().map(|list| self.place(list.referenced));
-        let entries = match self.pick(&flags.seeds, "--seeds", "QUOTUM_SEEDS", None, "gossip.seeds") {
+        let joined = file.as_ref().map(|list| {
+            let entries = Vec::from_iter(list.value.iter().map(|entry| entry.value.as_str()));
+            Spanned::new(entries.join(","), list.referenced, list.defined)
+        });
+        let picked = self.pick(&flags.seeds, "--seeds", "QUOTUM_SEEDS", joined, "gossip.seeds");
+        // The file's entries are read one by one, so that an error names its line.
+        let entries = match picked.filter(|setting| setting.field != "gossip.seeds") {
             Some(Setting { text, place, field }) => text
                 .split(',')
                 .map(str::trim)

@@ -19,7 +19,7 @@ use crate::config::model::scalar::address;
 use crate::config::model::secret_files::{self, FileError};
 use crate::message::Endpoint;
 use crate::pod::quantity::whole_amount;
-use crate::pod::settings;
+use crate::pod::{duration, settings};
 
 /// The longest name of a node or a cluster, in bytes.
 const MAX_NAME: usize = Endpoint::MAX_NODE;
@@ -104,9 +104,10 @@ impl Check<'_> {
         });
     }
 
-    /// Returns the setting from the flag, or else the variable, or else the file.
+    /// Returns the setting from the flag, or else the variable, or else the file. Warns if the variable differs from
+    /// the file, because manifests set variables that the file's author does not see.
     pub(in crate::config) fn pick(
-        &self,
+        &mut self,
         flag: &Option<String>,
         flag_name: &str,
         variable: &str,
@@ -117,6 +118,16 @@ impl Check<'_> {
             return Some(Setting { text: text.clone(), place: "flag".into(), field: flag_name.into() });
         }
         if let Some(text) = self.variable(variable) {
+            let is_same =
+                |written: &str| written == text || duration(written).is_ok_and(|it| duration(&text) == Ok(it));
+            if let Some(written) = file.filter(|written| !is_same(&written.value)) {
+                self.warnings.push(format!(
+                    "{}: `{field}: {}` has no effect, because {variable}={text} overrides it. Change or unset the \
+                     variable.",
+                    self.place(written.referenced),
+                    written.value
+                ));
+            }
             return Some(Setting { text, place: "environment".into(), field: variable.into() });
         }
         file.map(|text| self.written(text, field))

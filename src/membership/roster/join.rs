@@ -367,6 +367,11 @@ impl Roster {
         self.settings.first_window
     }
 
+    #[cfg(feature = "pod")]
+    pub(crate) const fn on_silence(&self) -> OnSilence {
+        self.settings.on_silence
+    }
+
     /// Returns whether this joining replica may take a share of the window already in progress (`first_window: admit`).
     /// Every address that discovery ever listed must have replied, and no known replica may have left or died. Then
     /// either the whole fleet is new, or the peers that are already running name a later first window for this replica

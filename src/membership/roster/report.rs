@@ -218,7 +218,8 @@ impl Blocked {
                 }
                 LostPods::Keep => {
                     "If you set gossip.lost_pods: reclaim, a lost pod's share is used automatically, but a pod that is \
-                     only cut off can then exceed the limits"
+                     only cut off can then exceed the limits. If you have budgets, set failover instead, which does \
+                     not spend a cut-off pod's dollars"
                 }
                 LostPods::Reclaim | LostPods::Failover => {
                     "If most pods reach each other and none receives its gossip, they reclaim its share"

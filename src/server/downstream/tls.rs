@@ -109,6 +109,7 @@ fn discard_pending(io: &mut impl Stream) {
 }
 
 fn server(certified: Arc<CertifiedKey>, authorities: &[CertificateDer<'static>]) -> Result<Arc<ServerConfig>, Error> {
+    #[allow(deprecated)] // ring has no post-quantum key exchange, but builds with only a C compiler.
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = ServerConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions()?;
     let builder = if authorities.is_empty() {
@@ -137,6 +138,7 @@ pub(in crate::server) fn client_config(
     authorities: &[CertificateDer<'static>],
     own: Option<Arc<CertifiedKey>>,
 ) -> Result<ClientConfig, Error> {
+    #[allow(deprecated)] // ring has no post-quantum key exchange, but builds with only a C compiler.
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
     let roots = match authorities.is_empty() {

@@ -59,6 +59,7 @@ impl Trust {
     /// # Errors
     /// As [`Trust::new`].
     pub(in crate::server) fn with(authorities: &[CertificateDer<'static>]) -> Result<Self, Error> {
+        #[allow(deprecated)] // ring has no post-quantum key exchange, but builds with only a C compiler.
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let built_in = Verifier {
             roots: RootCertStore { roots: webpki_roots::TLS_SERVER_ROOTS.to_vec() },

@@ -14,6 +14,10 @@ callers:
   - { each: team, mode: observe, limits: [{ unit: requests, amount: 9000, kind: year }] }
   - { each: team, only: [interns], models: [m] }
   - { each: user, only: [mallory], blocked: true }
+  - { each: user, only: ["job-*"], expires: 2099-01-01, max_parallel_requests: 2, wait: 1m }
+  - { each: [user, model_group], limits: [{ unit: requests, amount: 10, window: 1h }] }
+model_groups: { premium: [m] }
+overruns: repay
 missing_label: reject
 issuers:
   - issuer: https://login.example.invalid/realms/acme

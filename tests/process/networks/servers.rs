@@ -100,6 +100,7 @@ impl Tls<'_> {
         Self { identity, protocol: "h2", version, clients: None, allows_anonymous: false, sends_tickets: true }
     }
 
+    #[allow(deprecated)] // rustls prefers a named provider, and ring is the only one in this build.
     fn acceptor(self) -> TlsAcceptor {
         let builder = ServerConfig::builder_with_protocol_versions(&[self.version]);
         let builder = builder.with_client_cert_verifier(self.clients.map_or_else(

@@ -136,6 +136,7 @@ async fn a_busy_connection_is_shut_down_at_its_maximum_age() {
 }
 
 #[tokio::test]
+#[allow(deprecated)] // rustls prefers a named provider, and ring is the only one in this build.
 async fn only_clients_with_the_required_name_are_served() {
     let (mut params, ca_key) = (CertificateParams::default(), KeyPair::generate().unwrap());
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);

@@ -97,6 +97,7 @@ impl Upstream {
     pub(crate) fn start() -> Result<Self, Failure> {
         let identity = rcgen::generate_simple_self_signed(["localhost".to_owned(), "127.0.0.1".to_owned()])?;
         let key = PrivatePkcs8KeyDer::from(identity.signing_key.serialize_der());
+        #[allow(deprecated)] // ring has no post-quantum key exchange, but builds with only a C compiler.
         let mut config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
             .with_safe_default_protocol_versions()?
             .with_no_client_auth()

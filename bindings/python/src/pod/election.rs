@@ -136,6 +136,7 @@ impl Shared {
             None => None,
         };
         book.limiter().set_lost_pods(self.settings.lost_pods);
+        quotum::pod::variables::log_unknown();
         if self.settings.is_alone() {
             if !history.was_guest {
                 alone::log_unshared();

@@ -126,6 +126,7 @@ impl Api {
         if let Some(path) = &config.ca_file {
             add_certificates(&mut roots, path).map_err(|error| format!("{}: {error}", path.display()))?;
         }
+        #[allow(deprecated)] // ring has no post-quantum key exchange, but builds with only a C compiler.
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let tls = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
         let tls = tls.map_err(|error| error.to_string())?.with_root_certificates(roots).with_no_client_auth();

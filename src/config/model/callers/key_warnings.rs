@@ -5,8 +5,8 @@ use std::path::Path;
 
 use jiff::{SignedDuration, Timestamp};
 
+use super::label_values::value_matches;
 use super::models::{AllowedModels, may_serve};
-use super::patterns::value_matches;
 use super::{Callers, KEY, KeyEntry, MODEL, name_some};
 use crate::config::model::deployment::Deployment;
 

@@ -5,6 +5,7 @@
 mod expiry;
 mod groups;
 mod key_warnings;
+mod label_values;
 mod models;
 mod patterns;
 
@@ -19,9 +20,10 @@ use jiff::Timestamp;
 
 pub use self::expiry::parse_expiry;
 pub(crate) use self::groups::{MODEL_GROUP, ModelGroups};
+use self::label_values::prefix;
+pub use self::label_values::{KEY, LabelValues};
+pub(crate) use self::label_values::{entry_matches, is_pattern, value_matches};
 pub use self::models::AllowedModels;
-use self::patterns::prefix;
-pub(crate) use self::patterns::{entry_matches, is_pattern, value_matches};
 use super::deployment::Deployment;
 use super::describe::describe_slots;
 use super::issuers::{Issuer, TEAM};
@@ -31,9 +33,6 @@ use crate::{Budget, Quota};
 
 /// The SHA-256 hash of an API key.
 pub type KeyHash = [u8; 32];
-
-/// One caller of a rule: a value for each of the rule's labels, in their order. The value of `key` is a [`KeyHash`].
-pub type LabelValues = Vec<Vec<u8>>;
 
 /// Number of bytes of an API key's hash that operators are shown: enough to find its line in the callers file.
 const KEY_HASH_BYTES_SHOWN: usize = 4;
@@ -567,8 +566,6 @@ impl<T: IntoIterator<Item = (String, String)>> From<T> for Labels {
     }
 }
 
-/// Built-in labels. Every API key except a gateway's has `key`, and every request has `model`.
-pub const KEY: &str = "key";
 pub const MODEL: &str = "model";
 /// The label that selects a request's class, and therefore its weight in a deployment's limit.
 pub(crate) const CLASS: &str = "class";

@@ -1,28 +1,11 @@
-//! Entries of `only` with a final `*`, and warnings about the order and the expiry of rules.
+//! Rules with patterns, and warnings about rules that have no effect.
 
 use std::path::Path;
 
 use jiff::Timestamp;
 
+use super::label_values::{entry_matches, is_pattern, prefix};
 use super::{Callers, KEY, LabelValues, PerCallerRule};
-
-/// Returns the text before a final `*`. A key's hash can end in that byte, but is never a pattern.
-pub(super) fn prefix<'a>(label: &str, listed: &'a [u8]) -> Option<&'a [u8]> {
-    listed.strip_suffix(b"*").filter(|_| label != KEY)
-}
-
-pub(crate) fn value_matches(label: &str, listed: &[u8], value: &[u8]) -> bool {
-    prefix(label, listed).map_or(listed == value, |prefix| value.starts_with(prefix))
-}
-
-pub(crate) fn is_pattern(labels: &[String], entry: &LabelValues) -> bool {
-    labels.iter().zip(entry).any(|(label, listed)| prefix(label, listed).is_some())
-}
-
-/// Returns whether an entry matches a caller's values, or all that another entry matches.
-pub(crate) fn entry_matches(labels: &[String], entry: &LabelValues, values: &[impl AsRef<[u8]>]) -> bool {
-    labels.iter().zip(entry).zip(values).all(|((label, listed), value)| value_matches(label, listed, value.as_ref()))
-}
 
 impl PerCallerRule {
     pub(crate) fn has_expired(&self, now: Timestamp) -> bool {
