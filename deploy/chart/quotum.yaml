@@ -6,7 +6,7 @@ gossip:
   # After all pods restart, wait for the next window so that the current one is not spent twice.
   # `admit` serves immediately instead, and may spend the whole limit again.
   first_window: wait
-  # Recommended unless you have budgets: the other pods use a lost pod's share (docs/operating.md).
+  # Recommended: the other pods use a lost pod's share. With budgets, write `failover` (docs/operating.md).
   # lost_pods: reclaim
 proxy:
   credentials_file: /etc/quotum/proxy/credentials
@@ -15,6 +15,7 @@ deployments:
   - id: gpt-4o-eastus
     model: gpt-4o # The model name that callers use.
     upstream: https://api.openai.com/v1
+    # provider: openai # Recommended: count tokens as the provider does (docs/providers.md).
     api_key: os.environ/UPSTREAM_API_KEY # From the Secret with the upstream API keys.
     limits:
       - { unit: tokens, amount: 100000, window: 60s }

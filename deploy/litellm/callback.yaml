@@ -17,7 +17,9 @@ gateway:
       model_list:
         - model_name: gpt-4o
           litellm_params: { model: openai/gpt-4o, api_key: os.environ/OPENAI_API_KEY, tpm: 100000, rpm: 600 }
-          model_info: { id: gpt-4o-east }
+          model_info:
+            id: gpt-4o-east
+            # quotum: { provider: openai } # If these are OpenAI's limits, count as it does (docs/providers.md).
         # For check.py. It calls no provider.
         - model_name: quotum-check
           litellm_params: { model: openai/gpt-4o, api_key: none, mock_response: hello, rpm: 6 }

@@ -1,9 +1,11 @@
 # The limits for sidecar.yaml. The callback does not use this file.
+# The variables in kustomization.yaml override `lost_pods` and `first_window`, so change those there.
 proxy:
   max_bodies: 256MiB # Keep the sidecar's memory limit 256Mi above this.
 deployments:
   - model: gpt-4o
     upstream: https://api.openai.com/v1
+    # provider: openai # Recommended: count tokens as the provider does (docs/providers.md).
     auth: passthrough
     limits: [{ unit: tokens, amount: 100000, window: 60s }]
   # For check.py. Each run sends the provider six requests for one output token.

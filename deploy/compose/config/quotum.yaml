@@ -2,7 +2,7 @@
 gossip:
   # After all replicas are replaced, wait for the next window so that the current one is not spent twice.
   first_window: wait
-  # The other replicas use a lost replica's share. Remove this if you have budgets (docs/operating.md).
+  # The other replicas use a lost replica's share. Write `failover` if you have budgets (docs/operating.md).
   lost_pods: reclaim
 proxy:
   credentials_file: /run/secrets/credentials
