@@ -1,9 +1,9 @@
 //! The label values that a rule lists in `only`, and their comparison with a caller's.
 
-/// Built-in labels. Every API key except a gateway's has `key`, and every request has `model`.
+/// A built-in label, which every API key except a gateway's has.
 pub const KEY: &str = "key";
 
-/// One caller of a rule: a value for each of the rule's labels, in their order. The value of `key` is a [`KeyHash`].
+/// One caller of a rule: a value for each of the rule's labels, in their order. The value of `key` is its hash.
 pub type LabelValues = Vec<Vec<u8>>;
 
 /// Returns the text before a final `*`. A key's hash can end in that byte, but is never a pattern.

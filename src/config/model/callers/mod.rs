@@ -566,6 +566,7 @@ impl<T: IntoIterator<Item = (String, String)>> From<T> for Labels {
     }
 }
 
+/// A built-in label, which every request has.
 pub const MODEL: &str = "model";
 /// The label that selects a request's class, and therefore its weight in a deployment's limit.
 pub(crate) const CLASS: &str = "class";
