@@ -42,8 +42,7 @@ GUIDES = {
     "networks": ["Reach an upstream"],
     "providers": ["Connect your accounts"],
     "routing": ["Failover"],
-    "usage-records": ["Enable records"],
-    "usage-reports": ["Report usage by team"],
+    "usage-records": ["Enable records", "Report usage by team", "Choose a limit"],
 }
 
 # Each page's function, and the section whose last output block it must print.
@@ -61,6 +60,7 @@ VARIABLE = [
     r"\d{4}-\d\d-\d\d[T ][\d:.]+",
     r"(?<=It resets in ).+",
     r"(?<= in )[\d.]+ (s|min|h|days)\b",
+    r"(?<=RESETS) +",  # The column's width depends on the time until the reset.
     r"(?<=Waiting )\d+",
     r" +\d+% +\d+ +\d+ +\d+%  (true|-   )",
     r"(?<=retry-after: )\d+",

@@ -27,7 +27,7 @@ def test_an_example_runs(example: str) -> None:
 
 
 def test_the_guide_shows_the_output_of_its_last_example() -> None:
-    section = (ROOT / "docs/python.md").read_text().split("## Check the result")[1]
+    section = (ROOT / "docs/python.md").read_text().split("## Check the result")[1].split("\n## ")[0]
     example, expected = re.findall(r"^```\w*\n(.*?)^```", section, re.M | re.S)
     while True:
         start = time.time()

@@ -421,7 +421,9 @@ def test_invalid_arguments_are_reported(upstream):
 
 def test_the_documented_examples_run(stub, tmp_path):
     root = Path(__file__).parents[3]
-    pages = (root / "docs/python.md").read_text() + (root / "bindings/python/README.md").read_text()
+    # tests/sdk/long/test_recipes.py runs the recipes for frameworks.
+    guide, _ = (root / "docs/python.md").read_text().split("\n## Frameworks\n")
+    pages = guide + (root / "bindings/python/README.md").read_text()
     examples = re.findall(r"^```py\n(.*?)^```", pages, re.M | re.S)
     assert examples
     for example in examples:

@@ -1,4 +1,4 @@
-"""Runs the recipes of docs/python-frameworks.md with a small limit, and counts what reaches the upstream."""
+"""Runs the recipes of docs/python.md with a small limit, and counts what reaches the upstream."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from unittest import mock
 
 from mock_upstream import MockUpstream, Response, completion
 
-PAGE = (Path(__file__).parents[3] / "docs/python-frameworks.md").read_text()
-SETUP, LANGCHAIN, LANGCHAIN_ANTHROPIC, PYDANTIC_AI, AGENTS = re.findall(r"^```py\n(.*?)^```", PAGE, re.M | re.S)
-[REASON] = re.findall(r"`(the quota of .*)`", PAGE)
+SECTION = (Path(__file__).parents[3] / "docs/python.md").read_text().split("\n## Frameworks\n")[1]
+SETUP, LANGCHAIN, LANGCHAIN_ANTHROPIC, PYDANTIC_AI, AGENTS = re.findall(r"^```py\n(.*?)^```", SECTION, re.M | re.S)
+[REASON] = re.findall(r"`(the quota of .*)`", SECTION)
 
 
 class Recipes(unittest.TestCase):
@@ -42,7 +42,7 @@ class Recipes(unittest.TestCase):
             with self.assertRaisesRegex(Exception, re.escape(REASON).replace("600", str(len(calls))).replace("60s", "day .*")):
                 eval(call, names)
         self.assertEqual(self.received, len(calls))
-        with self.assertRaisesRegex(TypeError, "docs/python-frameworks.md"):
+        with self.assertRaisesRegex(TypeError, "docs/python.md"):
             names["limiter"].wrap(names.get("model") or names["agent"])
 
     def test_langchain(self):

@@ -48,7 +48,7 @@ def wrap(client: Any, gate: Gate, stream_options: bool) -> Any:
     if sdk is None or http is None or not hasattr(client, "with_options"):
         raise TypeError(
             f"wrap() takes a client of the openai or anthropic package, not {type(client).__name__}. Wrap such a client, and "
-            "pass it to your framework: docs/python-frameworks.md has LangChain, pydantic-ai and the OpenAI Agents SDK."
+            "pass it to your framework: docs/python.md has LangChain, pydantic-ai and the OpenAI Agents SDK."
         )
     if isinstance(inner, _Limited):
         raise ValueError("This client is already wrapped, and its requests would count twice. Wrap the original client.")
