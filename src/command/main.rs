@@ -109,10 +109,10 @@ enum Command {
     Help {
         /// A command, or one of: quickstart, how-it-works, configuration, cli, http-api, caller-limits, api-keys, jwt,
         /// budgets, concurrency, dry-run, providers, routing, litellm-config, cloud-identity, envoy, envoy-settings,
-        /// networks, operating, metrics, usage-reports, troubleshooting, performance, sidecar, coding-agents,
+        /// networks, operating, metrics, troubleshooting, performance, sidecar, coding-agents,
         /// native-apis, verifying, usage-records, gateway, guarantees, upgrading, kubernetes, litellm, litellm-reference,
         /// python, python-reference, embedding, callers-file, charging, upstreams, record-format, rivals, glossary,
-        /// batch-jobs, python-frameworks, without-kubernetes, several-clusters, self-hosted, with-and-without.
+        /// batch-jobs, without-kubernetes, several-clusters, self-hosted, with-and-without.
         topic: Option<String>,
     },
     /// Declare a replica permanently dead, so that the other pods can take over its share of the limits.

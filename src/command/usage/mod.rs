@@ -37,7 +37,7 @@ Examples:
   quotum usage pod-*.jsonl --by team,model --since yesterday --until today --time-zone Europe/Berlin
   kubectl logs -l app.kubernetes.io/name=quotum --tail=-1 | quotum usage - --by day,user --csv
 
-Pods write the records if proxy.usage_log is set. For details, run `quotum help usage-reports`.
+Pods write the records if proxy.usage_log is set. For details, run `quotum help usage-records`.
 
 Exit codes: 0 success; 2 the report was printed without some damaged records; 64 invalid flags, or no record has a
 label of --by or --where; 1 a file cannot be read.";

@@ -184,6 +184,9 @@ pub(in crate::config) fn explain(message: &str, field: &str) -> String {
     if !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_digit()) {
         return "looks like part of a number with a comma. Write only digits, such as 100000".into();
     }
+    if message.contains("while scanning an anchor or alias") {
+        return "has a `*` or `&` that YAML reads as syntax. Put the value in quotes, as in \"*\"".into();
+    }
     if message.starts_with("duplicate mapping key") {
         return "duplicate: this field appears twice. Remove one of them".into();
     }

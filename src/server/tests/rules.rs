@@ -123,6 +123,7 @@ fn wrong_file_names_the_place_and_the_fix() {
         (&["each: user, only: a, expires: soon =1"], "", "is not a date"),
         (&["each: user, only: a, expires: 2999-01-01 =1"; 2], "", "appears twice"),
         (&["each: key, only: 'ab*' =1"], "", "takes no pattern"),
+        (&["each: user, only: [*] =1"], "", "Put the value in quotes"),
         (&[&many], "", "more than 1,000"),
         (&["each: model_group, blocked: true"], GROUPS, "without the label `model_group`"),
         (&["each: model_group, only: premum =1"], GROUPS, "Use one of: premium"),
@@ -149,6 +150,7 @@ fn settings_without_effect_are_reported() {
         (&["each: user, only: a, expires: 2020-01-01 =1"], "", "callers[0] expired"),
         (&["each: model_group =1"], "model_groups: { a: [pro-*] }", ""),
         (&[], "model_groups: { a: [best] }", "`best` matches no deployment"),
+        (&["each: model_group =1"], "", "Add `model_groups`"),
         (&[], GROUPS, "`haiku` has the fallback `opus`"),
     ] {
         let callers = file(rules, more).unwrap();
@@ -156,4 +158,11 @@ fn settings_without_effect_are_reported() {
         let warnings = callers.warnings(Path::new("c")).concat() + &of_models.concat();
         assert!(warnings.contains(expected) && warnings.is_empty() == expected.is_empty(), "{rules:?}: {warnings}");
     }
+}
+
+#[tokio::test]
+async fn lookup_with_too_few_labels_names_the_others() {
+    let bench = start(&["each: user, only: b* =1", "each: [user, model_group] =1"], GROUPS).await;
+    let problem = bench.proxy.callers.account(vec![("user".into(), "alice".into())]).err().unwrap();
+    assert!(format!("{problem:?}").contains("model_group with user"), "{problem:?}");
 }

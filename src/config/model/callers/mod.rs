@@ -192,10 +192,12 @@ impl Callers {
                 template.labels.iter().all(|label| labels.contains(label.as_str()) || self.model_groups.define(label))
             };
             if !label_sets.iter().any(matches) {
+                let is_undefined = |it: &String| it == groups::MODEL_GROUP && !self.model_groups.define(it);
+                let advice = if template.labels.iter().any(is_undefined) { " Add `model_groups`." } else { "" };
                 let labels = template.labels.join("` together with `");
                 return Some(format!(
                     "{file}: callers[{i}].each: no {source} has the label `{labels}`, so this rule has no effect. \
-                     The labels in use are {in_use}."
+                     The labels in use are {in_use}.{advice}"
                 ));
             }
             if template.only.is_empty() {

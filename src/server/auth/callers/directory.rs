@@ -37,7 +37,18 @@ impl Callers {
             let named = known.named(&labels).into_keys().map(|values| known.shown(&labels, &values).name);
             Problem::unknown(format!("{problem} {}. {}", describe(&labels, &values), choices(named)))
         };
-        let limits = known.limits(&labels, &values).ok_or_else(|| unknown("No limit applies to"))?;
+        let limits = known.limits(&labels, &values).ok_or_else(|| {
+            let rules = known.rules();
+            let wider = rules.iter().filter(|it| it.len() > labels.len() && labels.iter().all(|own| it.contains(own)));
+            match Vec::from_iter(wider.map(|labels| labels.join(" with "))) {
+                wider if wider.is_empty() || labels == [KEY] => unknown("No limit applies to"),
+                wider => Problem::unknown(format!(
+                    "No limit applies to {} alone. Give a value for each label of a rule. {}",
+                    describe(&labels, &values),
+                    choices(wider)
+                )),
+            }
+        })?;
         let account = Account::new(known.shown(&labels, &values), limits.counters(&values));
         // A caller whose keys were revoked may still have usage. Any other name that no key can have is a typo.
         let can_have = |(hash, key): (&KeyHash, &Key)| {
