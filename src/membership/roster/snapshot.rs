@@ -226,13 +226,13 @@ impl Snapshot {
 
     /// Returns a digest of the departures that may have moved a caller's quota: those of the window's members, and of
     /// the peers for which `has_traded` holds. It changes again with each handoff, and with each peer that joined
-    /// around the window's start. It is 0 without any of these.
+    /// around the window's start, also when that peer leaves. It is 0 without any of these.
     pub(crate) fn changes(&self, start: Timestamp, has_traded: impl Fn(ReplicaId) -> bool) -> u16 {
         let is_new = |counts: Timestamp| counts.plus(MAX_LEAD + EPSILON * 2) > start && counts != Timestamp::ZERO;
         let has_left = |it: &Peer| it.gone != Timestamp::NEVER && (start < it.gone || has_traded(it.id));
         let changed = self.peers.iter().filter(|it| has_left(it) || is_new(it.counts));
         changed.fold(is_new(self.counted_from).into(), |digest, it| {
-            digest ^ mix(it.hash ^ it.contact.map_or(0, |id| id.bits() as u64)) as u16
+            digest ^ mix(it.hash ^ u64::from(has_left(it)) ^ it.contact.map_or(0, |id| id.bits() as u64)) as u16
         })
     }
 
