@@ -101,7 +101,7 @@ impl Gate {
                 }
                 Metering::Pod(member) => {
                     let (remote, slot) = member.meter(estimate).await?;
-                    (remote.until.unwrap_or(f64::MAX), Reservation::Remote(remote), slot.map(AnySlot::Pod))
+                    (remote.until.unwrap_or(f64::MAX), Reservation::Remote(Box::new(remote)), slot.map(AnySlot::Pod))
                 }
             };
             let (reservation, slot) = (Some(PerProcess::new(reservation)), slot.map(PerProcess::new));

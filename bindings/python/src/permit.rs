@@ -32,7 +32,7 @@ pub(crate) struct Permit {
 #[derive(Debug)]
 pub(crate) enum Reservation {
     Local(Held),
-    Remote(Remote),
+    Remote(Box<Remote>),
 }
 
 impl Reservation {

@@ -66,7 +66,7 @@ impl Request {
                 Reservation::Local(source.acquire(cost).await.map_err(|refusal| denied(*refusal))?)
             }
             Location::Remote(member, target) => {
-                Reservation::Remote(member.reserve(Call::Reserve { target, cost, waits }).await?)
+                Reservation::Remote(Box::new(member.reserve(Call::Reserve { target, cost, waits }).await?))
             }
         };
         Ok(Reserved { reservation, name: self.name, cost })
