@@ -47,12 +47,13 @@ def invalid(problem, **terms):
     return str(terms), Case([entry("a", terms, tpm=600_000)], problem=problem)
 
 
-def charges(charged, request, **terms):
+def charges(charged, request, then=None, **terms):
     """Two requests: the first shows a reservation, and the second also what the first was settled at.
 
     The prompt's bound is 159 tokens in bytes, and its usage 10.
     """
-    return f"{terms} {request}", Case([entry("a", terms, tpd=10_000_000)], ["a", "a"], [request] * 2, charged=charged)
+    requests = [request, then or request]
+    return f"{terms} {request}", Case([entry("a", terms, tpd=10_000_000)], ["a", "a"], requests, charged=charged)
 
 
 def priorities(reserved, classes, default=None, problem="", **limits):
@@ -121,8 +122,9 @@ TERMS = [
     charges([4_255, 9_265], LARGE, reserve="learned"),
     charges([259, 367], SMALL, weights={"output": 10, "cached_input": 0.5}),
     charges([169, 185], SMALL, provider="anthropic"),
-    charges([5_159, 1_096], LARGE | {"stop": "x"}),
-    charges([5_159, 606], LARGE | {"stop": "x"}, unreported="counted"),
+    # A second large request would get slow start's surcharge or not, depending on the milliseconds since the first.
+    charges([5_159, 548 + 169], LARGE | {"stop": "x"}, then=SMALL),
+    charges([5_159, 58 + 169], LARGE | {"stop": "x"}, then=SMALL, unreported="counted"),
 ]
 
 PRIORITIES = [
