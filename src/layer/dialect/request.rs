@@ -13,7 +13,8 @@ use super::json::{self, Text};
 /// The largest accepted `max_tokens`, far above any model's maximum.
 pub(super) const MAX_CAP: u64 = i32::MAX as u64;
 
-/// What a negative maximum counts as beside another one. It is the default of `default_max_tokens`.
+/// The output tokens assumed if a request sets both a negative and a positive maximum. It equals the default value of
+/// `default_max_tokens`.
 const UNLIMITED_CAP: u64 = 4_096;
 
 /// Maximum number of choices, the same as OpenAI's.
