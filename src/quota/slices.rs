@@ -28,8 +28,8 @@ const MAX_LIFETIME: u64 = 12;
 /// The approximate time between the steps in which a long window's quota is released.
 const RELEASE_STEP_MS: u64 = 600_000;
 
-/// The maximum number of release steps per window: one every ten minutes for a day.
-const MAX_RELEASE_STEPS: u64 = 144;
+/// The maximum number of release steps per window: one every ten minutes for a day. Accounts count them in a byte.
+const MAX_RELEASE_STEPS: u8 = 144;
 
 /// The slice parameters of a quota, which the ledger uses to allocate rights.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -219,7 +219,7 @@ impl Slices {
 
 /// Returns the number of steps in which a window's quota is released.
 fn release_steps(window: WindowLength) -> u32 {
-    (window.ms().get() / RELEASE_STEP_MS).clamp(1, MAX_RELEASE_STEPS) as u32
+    (window.ms().get() / RELEASE_STEP_MS).clamp(1, MAX_RELEASE_STEPS.into()) as u32
 }
 
 #[cfg(test)]

@@ -242,7 +242,7 @@ impl Checkpoint {
         let slices = account.key.quota.slices();
         let release_steps = (0..slices.release_steps).map(|index| slices.step_period(account.window, index));
         account.released_steps =
-            release_steps.take_while(|release_step| release_step.end() <= restored.rights.dealt).count() as u16;
+            release_steps.take_while(|release_step| release_step.end() <= restored.rights.dealt).count() as u8;
         account.restore(restored.rights.left, restored.index);
         true
     }

@@ -61,9 +61,9 @@ pub(crate) struct Account {
     pub(crate) window: Window,
     /// The number of release steps processed so far. A long window's quota is not available all at once but released in
     /// steps over time, and this replica may have had no share of some. A window has at most 144.
-    pub(crate) released_steps: u16,
+    pub(crate) released_steps: u8,
     /// The number of those steps that have been in a tally.
-    pub(crate) recounted_steps: u16,
+    pub(crate) recounted_steps: u8,
     /// The quota that this replica owns in this window, spent or not: its shares + transfers received - transfers sent
     /// + quota carried over. Negative only if a token bucket's overspending was charged to its next refill interval.
     rights: i64,
