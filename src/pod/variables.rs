@@ -1,4 +1,4 @@
-//! Warnings about environment variables that look like settings, but that nothing reads.
+//! Warnings about environment variables that look like settings, but that this pod does not read.
 //!
 //! Invariant: a warning never contains a variable's value, which may be a key.
 
@@ -10,24 +10,50 @@ const KNOWN: &str = "ABSENT_FOR ADMIN_CREDENTIALS_FILE ADMIN_KEY ADMIN_LISTEN CA
     MAX_CALLERS NAMESPACE NODE ON_SILENCE OVERRUNS PARALLEL PATIENCE PODS PRICES_FILE PROXY_LISTEN SEEDS STATE_DIR \
     UPSTREAM_HTTP USAGE_LOG CI VERSION";
 
-/// Logs a warning for each unknown variable of this process.
-pub fn log_unknown() {
-    unknown(|_| false).iter().for_each(|warning| tracing::warn!(event = "config_remark", "{warning}"));
+/// The known variables that one kind of pod does not read, and the kind that does.
+struct Unread {
+    names: &'static str,
+    reader: &'static str,
 }
 
-/// Returns a warning for each unknown variable of this process. `is_used` accepts those that a file refers to.
+const IN_EMBEDDED_POD: Unread = Unread {
+    names: "CONFIG DRAIN FORWARD_PROXY PRICES_FILE PROXY_LISTEN UPSTREAM_HTTP USAGE_LOG",
+    reader: "`quotum serve`",
+};
+
+#[cfg(feature = "server")]
+const IN_PROXY: Unread = Unread { names: "CALLERS", reader: "the LiteLLM callback" };
+
+/// Logs a warning for each variable of this process that an embedded pod does not know.
+pub fn log_unknown() {
+    for warning in warnings(&IN_EMBEDDED_POD, |_| false) {
+        tracing::warn!(event = "config_remark", "{warning}");
+    }
+}
+
+/// Returns a warning for each variable that the proxy does not know. `is_used` accepts those that a file refers to.
+#[cfg(feature = "server")]
 pub(crate) fn unknown(is_used: impl Fn(&str) -> bool) -> Vec<String> {
-    let warnings = std::env::vars_os()
-        .filter_map(|(name, value)| warning(name.to_str().filter(|name| !is_used(name))?, &value.to_string_lossy()));
+    warnings(&IN_PROXY, is_used)
+}
+
+fn warnings(unread: &Unread, is_used: impl Fn(&str) -> bool) -> Vec<String> {
+    let warnings = std::env::vars_os().filter_map(|(name, value)| {
+        warning(name.to_str().filter(|name| !is_used(name))?, &value.to_string_lossy(), unread)
+    });
     warnings.collect()
 }
 
-fn warning(name: &str, value: &str) -> Option<String> {
+fn warning(name: &str, value: &str, unread: &Unread) -> Option<String> {
     let upper = name.to_ascii_uppercase();
     let rest = upper.strip_prefix(PREFIX)?;
-    let is_known = upper == name && KNOWN.split(' ').any(|known| known == rest);
-    if is_known || value.is_empty() || is_service_link(name, value) {
+    if value.is_empty() || is_service_link(name, value) {
         return None;
+    }
+    let is_among = |names: &str| upper == name && names.split(' ').any(|known| known == rest);
+    if is_among(KNOWN) {
+        return is_among(unread.names)
+            .then(|| format!("The variable {name} has no effect here, because only {} reads it.", unread.reader));
     }
     let scored = KNOWN.split(' ').map(|known| (strsim::sorensen_dice(known, rest), known));
     let advice = match scored.max_by(|one, other| one.0.total_cmp(&other.0)) {
@@ -56,16 +82,23 @@ mod tests {
             ("QUOTUM_GOSSIP_LOST_PODS", "Did you mean QUOTUM_LOST_PODS?"),
             ("QUOTUM_PORT", "Check its name."),
         ] {
-            let warning = warning(name, "4000").unwrap();
+            let warning = warning(name, "4000", &IN_EMBEDDED_POD).unwrap();
             assert!(warning.ends_with(advice) && !warning.contains("4000"), "{warning}");
         }
+    }
+
+    #[test]
+    fn embedded_pod_reports_the_proxys_variables() {
+        let prices = warning("QUOTUM_PRICES_FILE", "prices.json", &IN_EMBEDDED_POD).unwrap();
+        assert!(prices.ends_with("only `quotum serve` reads it."), "{prices}");
+        assert_eq!(warning("QUOTUM_STATE_DIR", "state", &IN_EMBEDDED_POD), None);
     }
 
     #[test]
     fn released_variables_and_service_links_are_accepted() {
         let links = ["QUOTUM_PORT", "QUOTUM_SERVICE_HOST", "QUOTUM_A_SERVICE_PORT_HTTP", "QUOTUM_PORT_4000_TCP_ADDR"];
         for name in include_str!("../../tests/contract/variables.txt").lines().chain(links) {
-            assert_eq!(warning(name, "tcp://10.0.0.1:4000"), None);
+            assert_eq!(warning(name, "tcp://10.0.0.1:4000", &Unread { names: "", reader: "" }), None);
         }
     }
 }

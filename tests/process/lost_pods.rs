@@ -96,10 +96,16 @@ fn check_config_names_an_invalid_field_or_variable() {
 fn overriding_and_misspelt_variables_are_reported() {
     let folder = Folder::new();
     let text = config("lost_pods: keep, patience: 1m").replace("model: m", "model: m, api_key: os.environ/QUOTUM_KEY");
-    let variables =
-        [("QUOTUM_LOST_PODS", "reclaim"), ("QUOTUM_PATIENCE", "60s"), ("QUOTUM_STATEDIR", "a"), ("QUOTUM_KEY", "sk-a")];
+    let variables = [
+        ("QUOTUM_LOST_PODS", "reclaim"),
+        ("QUOTUM_PATIENCE", "60s"),
+        ("QUOTUM_STATEDIR", "a"),
+        ("QUOTUM_KEY", "sk-a"),
+        ("QUOTUM_CALLERS", "callers.yaml"),
+    ];
     let pod = Pod::start(&folder, &text, &variables);
     pod.await_log("Did you mean");
+    pod.await_log("QUOTUM_CALLERS has no effect here");
     assert_eq!(pod.status()["lost_pods"], "reclaim");
     let (_, checked) = combined_output(folder.quotum(&["check-config", &folder.path("quotum.yaml")]).envs(variables));
     for output in [pod.log(), checked] {
