@@ -49,7 +49,8 @@ fn describe(parent: &str, command: &Command, text: &mut String) {
         let required = if arg.is_required_set() { " [required]" } else { "" };
         writeln!(text, "| `{flag}` | {}{required} |", cell(&help)).unwrap();
     }
-    if let Some(notes) = command.get_after_help() {
+    let is_repeated = command.get_subcommands().any(|inner| inner.get_after_help() == command.get_after_help());
+    if let Some(notes) = command.get_after_help().filter(|_| !is_repeated) {
         writeln!(text, "\n```\n{notes}\n```").unwrap();
     }
     command.get_subcommands().for_each(|inner| describe(&name, inner, text));

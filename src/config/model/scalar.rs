@@ -6,6 +6,7 @@ use std::fmt;
 use std::net::SocketAddr;
 
 use serde::Deserialize;
+use serde::de::Deserializer;
 
 pub use crate::pod::duration;
 
@@ -18,7 +19,6 @@ pub fn amount(text: &str, range: std::ops::RangeInclusive<u64>) -> Result<u64, S
     let amount = amount.ok_or("write a whole number, such as 100000 or 100k")?;
     if range.contains(&amount) { Ok(amount) } else { Err(format!("{amount} is not in {range:?}")) }
 }
-use serde::de::Deserializer;
 
 /// Text that must not appear in logs, metrics, status pages or errors.
 #[derive(Clone, PartialEq, Eq)]
