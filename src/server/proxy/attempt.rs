@@ -204,6 +204,7 @@ impl Proxy {
             let of_model = served.model_account(sender.account, model, prompts);
             match &sent {
                 Err(Failure::Unprocessed) => {}
+                Err(failure) if failure.is_connection_refused() => route.health.connection_refused(),
                 Err(_) if !charge.was_written() => route.health.unreachable(),
                 Ok(_) if only_counts && status == Ok(StatusCode::TOO_MANY_REQUESTS) => route.health.responded(),
                 Ok(response) if why == Some(RejectionCause::Loading) => {

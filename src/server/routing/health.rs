@@ -130,6 +130,12 @@ impl Health {
         }
     }
 
+    /// Records a refused connection. The delay between probes does not grow, because such a probe costs its request
+    /// only a round trip, and a queue may be waiting for the server's restart.
+    pub(in crate::server) fn connection_refused(&self) {
+        self.create().connections = Breaker { next_probe: Some(Instant::now() + INITIAL_PROBE_DELAY), probes: 0 };
+    }
+
     /// Records a successful connection, which closes the connection breaker. Only a response resets its backoff,
     /// because an upstream may accept connections and close them immediately.
     pub(in crate::server) fn connected(&self) {

@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::time::Duration;
 
 use axum::http::Uri;
-use futures_util::{StreamExt, future, stream};
+use futures_util::{FutureExt, StreamExt, future, stream};
 use hyper::service::service_fn;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -114,6 +114,18 @@ async fn queue_survives_a_restart_and_pays_only_for_served_attempts() {
     let (responses, ()) = tokio::join!(future::join_all((0..6).map(|_| bench.chat(hello(), &[]))), crash);
     assert_eq!(Vec::from_iter(responses.iter().map(|it| it.status)), [200; 6]);
     assert_eq!([bench.requests(), bench.tokens()], [6, 42]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn queue_resumes_soon_after_an_outage_that_takes_most_of_its_wait() {
+    let began = Instant::now();
+    let is_down = move || began.elapsed() < 100 * SECOND;
+    let bench = start(["wait: 2m, max_parallel_requests: 1", ""], is_down, |_| whole(200, USAGE)).await;
+    let slot = bench.limiter.slots("a").unwrap().try_acquire().unwrap();
+    let crash = sleep(SECOND).map(|()| drop(slot));
+    let (responses, ()) = tokio::join!(future::join_all((0..6).map(|_| bench.chat(hello(), &[]))), crash);
+    assert_eq!(Vec::from_iter(responses.iter().map(|it| it.status)), [200; 6]);
+    assert!(began.elapsed() < 105 * SECOND, "{:?}", began.elapsed());
 }
 
 #[tokio::test(start_paused = true)]

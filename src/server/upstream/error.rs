@@ -38,7 +38,14 @@ pub(crate) enum Failure {
 /// How often a request that was not processed is sent again. In a burst it can meet several closing connections.
 pub(in crate::server) const MAX_RESENDS: u32 = 8;
 
+const REFUSED: &str = "connection refused";
+
 impl Failure {
+    /// Returns whether the upstream's host replied that nothing listens on the port.
+    pub(in crate::server) fn is_connection_refused(&self) -> bool {
+        matches!(self, Self::Unreachable(why) if why == REFUSED)
+    }
+
     /// Returns the HTTP status for an attempt that got no response: 504 after a timeout, and otherwise 502.
     pub(in crate::server) fn status(&self) -> StatusCode {
         if *self == Self::Slow { StatusCode::GATEWAY_TIMEOUT } else { StatusCode::BAD_GATEWAY }
@@ -83,7 +90,7 @@ fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn
 
 fn of_io(error: &io::Error) -> Option<String> {
     let reason = match error.kind() {
-        ErrorKind::ConnectionRefused => "connection refused",
+        ErrorKind::ConnectionRefused => REFUSED,
         ErrorKind::TimedOut => "timeout: could not connect in time",
         ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable => "no route to host",
         ErrorKind::ConnectionReset | ErrorKind::BrokenPipe => "the connection was closed",
