@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
+use quotum::pod::variables::is_setting;
 use quotum::server::listen::bind_at;
 use quotum::telemetry::PodStatus;
 use rustix::process::WaitOptions;
@@ -29,6 +30,9 @@ const ADMIN: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHO
 /// Options of `quotum dev`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Options {
+    /// The same as --config, written as for `quotum check-config`.
+    #[arg(conflicts_with = "config")]
+    file: Option<PathBuf>,
     /// Number of pods to start.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=32))]
     pods: u32,
@@ -52,7 +56,14 @@ struct Pod {
 }
 
 /// Runs the pods until SIGINT or SIGTERM.
-pub(crate) async fn run(options: Options) -> ExitCode {
+pub(crate) async fn run(mut options: Options) -> ExitCode {
+    options.config = options.config.or(options.file.take());
+    for (name, _) in std::env::vars_os().filter(|(_, value)| !value.is_empty()) {
+        // The operator's key is for other commands in the same shell.
+        if let Some(name) = name.to_str().filter(|name| is_setting(name) && *name != "QUOTUM_ADMIN_KEY") {
+            print_error(format_args!("quotum: dev ignores {name}. Its pods take their settings only from --config."));
+        }
+    }
     let listener = match bind_at(options.listen).await {
         Ok(listener) => listener,
         Err(error) => {
@@ -124,10 +135,10 @@ async fn start_once(options: &Options, folder: &Folder) -> Result<Option<Vec<Pod
         if let Some(config) = &options.config {
             arguments.extend(["--config", config.to_str().context("the path of --config is not UTF-8")?]);
         }
-        // The pods inherit the environment for its upstream API keys, but not the `QUOTUM_*` variables, which configure
+        // The pods inherit the environment for its upstream API keys, but not quotum's own settings, which configure
         // a single pod. Each pod needs its own state directory.
         let mut variables: Vec<_> =
-            std::env::vars_os().filter(|(name, _)| !name.as_encoded_bytes().starts_with(b"QUOTUM_")).collect();
+            std::env::vars_os().filter(|(name, _)| !name.to_str().is_some_and(is_setting)).collect();
         variables.push(("QUOTUM_STATE_DIR".into(), folder.path.join(&name).into()));
         if std::env::var_os("RUST_LOG").is_none() {
             variables.push(("RUST_LOG".into(), "warn".into()));

@@ -4,11 +4,14 @@
 
 const PREFIX: &str = "QUOTUM_";
 
-/// The variables that any kind of pod reads, without their prefix. The last two belong to the build.
+/// The variables that any kind of pod reads, without their prefix.
 const KNOWN: &str = "ABSENT_FOR ADMIN_CREDENTIALS_FILE ADMIN_KEY ADMIN_LISTEN CALLERS CLOCK_AHEAD CLUSTER CONFIG \
     CONTAINER DRAIN FIRST_WINDOW FORWARD_PROXY GOSSIP_ADVERTISE GOSSIP_KEY_FILE GOSSIP_LISTEN LINGER LOST_PODS \
     MAX_CALLERS NAMESPACE NODE ON_SILENCE OVERRUNS PARALLEL PATIENCE PODS PRICES_FILE PROXY_LISTEN SEEDS STATE_DIR \
-    UPSTREAM_HTTP USAGE_LOG CI VERSION";
+    UPSTREAM_HTTP USAGE_LOG";
+
+/// The variables of the build and the tests, without their prefix.
+const OF_BUILD: &str = "CI VERSION";
 
 /// The known variables that one kind of pod does not read, and the kind that does.
 struct Unread {
@@ -23,6 +26,15 @@ const IN_EMBEDDED_POD: Unread = Unread {
 
 #[cfg(feature = "server")]
 const IN_PROXY: Unread = Unread { names: "CALLERS", reader: "the LiteLLM callback" };
+
+/// Returns whether any kind of pod reads this variable.
+pub fn is_setting(name: &str) -> bool {
+    is_among(KNOWN, name)
+}
+
+fn is_among(names: &str, name: &str) -> bool {
+    names.split(' ').any(|listed| Some(listed) == name.strip_prefix(PREFIX))
+}
 
 /// Logs a warning for each variable of this process that an embedded pod does not know.
 pub fn log_unknown() {
@@ -47,12 +59,11 @@ fn warnings(unread: &Unread, is_used: impl Fn(&str) -> bool) -> Vec<String> {
 fn warning(name: &str, value: &str, unread: &Unread) -> Option<String> {
     let upper = name.to_ascii_uppercase();
     let rest = upper.strip_prefix(PREFIX)?;
-    if value.is_empty() || is_service_link(name, value) {
+    if value.is_empty() || is_among(OF_BUILD, name) || is_service_link(name, value) {
         return None;
     }
-    let is_among = |names: &str| upper == name && names.split(' ').any(|known| known == rest);
-    if is_among(KNOWN) {
-        return is_among(unread.names)
+    if is_setting(name) {
+        return is_among(unread.names, name)
             .then(|| format!("The variable {name} has no effect here, because only {} reads it.", unread.reader));
     }
     let scored = KNOWN.split(' ').map(|known| (strsim::sorensen_dice(known, rest), known));

@@ -81,3 +81,17 @@ fn urls_use_https_with_tls() {
     assert!(lines[0].contains("behind https://127.0.0.1:"), "{lines:?}");
     assert!(lines[1].contains("pod-1  https://127.0.0.1:") && lines[1].contains("admin page http://"), "{lines:?}");
 }
+
+#[test]
+fn file_gets_its_variables_and_ignored_settings_are_reported() {
+    let folder = Folder::new();
+    let deployment =
+        "{ model: gpt, upstream: 'http://127.0.0.1:1/v1', api_key: os.environ/QUOTUM_KEY, unlimited: true }";
+    let file = folder.write("quotum.yaml", &format!("deployments: [{deployment}]"));
+    let mut command = quotum(&["dev", &file, "--pods", "1", "--listen", "127.0.0.1:0", "--json"]);
+    let mut dev = Pod::spawn(&folder, "dev", command.envs([("QUOTUM_KEY", "sk-a"), ("QUOTUM_LOST_PODS", "reclaim")]));
+    dev.signal("TERM");
+    dev.wait_for_exit();
+    let log = dev.log();
+    assert!(log.contains("dev ignores QUOTUM_LOST_PODS") && !log.contains("QUOTUM_KEY"), "{log}");
+}
