@@ -1,6 +1,7 @@
 """The work that the callback's hooks do for a coding agent's prompt."""
 
 import asyncio
+import enum
 import json
 import statistics
 import time
@@ -38,10 +39,30 @@ def test_a_prompt_is_serialized_again_only_if_a_hook_changes_it(callback, added,
     def guardrail():
         data["messages"][3]["content"] += "x" * added
 
-    with mock.patch.object(quotum._request_body, "_serialize", wraps=quotum._request_body._serialize) as serialize:
+    with mock.patch.object(quotum._request_body, "Body", wraps=quotum._request_body.Body) as serialize:
         asyncio.run(admit(callback, data, guardrail))
     assert serialize.call_count == times
     assert used(callback, "one") == pytest.approx(400_000 + added, rel=0.05)
+
+
+def test_a_body_is_the_json_that_python_writes():
+    unread = iter([1])
+    fields = {
+        "text": ["", 'a "b" \\ \n\x00\x7f', "é😀", "half \ud83d", enum.Enum("Role", {"USER": "user"}, type=str).USER],
+        "scalars": (None, True, False, 0, -7, 2**62, 100.0, 0.25),
+        "nested": {"empty": [{}, []], 5: {"a": [[1, 2]]}},
+        "objects": [SimpleNamespace(a=1), b"bytes", {1}, unread],
+    }
+    expected = json.dumps(fields, default=str, ensure_ascii=False).encode("utf-8", "replace")
+    assert bytes(quotum._request_body.Body(fields)) == expected
+    assert list(unread) == [1]
+
+
+def test_a_body_that_contains_itself_is_an_error():
+    fields = {}
+    fields["messages"] = [fields]
+    with pytest.raises(ValueError, match="too deeply nested"):
+        quotum._request_body.Body(fields)
 
 
 @pytest.mark.timing

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import marshal
 from collections.abc import Iterable, Mapping
 from typing import Any
@@ -36,15 +35,10 @@ class Cache:
             # depend on reference counts.
             snapshot = marshal.dumps(fields, 2)
         except ValueError:
-            return _serialize(fields)  # A Python object may have changed unnoticed.
+            return Body(fields)  # A Python object may have changed unnoticed.
         if self._latest is None or self._latest[0] != snapshot:
-            self._latest = snapshot, _serialize(fields)
+            self._latest = snapshot, Body(fields)
         return self._latest[1]
-
-
-def _serialize(fields: dict[str, Any]) -> Body:
-    # Half of a surrogate pair, which only JSON can carry, counts as the character that replaces it.
-    return Body(json.dumps(fields, default=str, ensure_ascii=False).encode("utf-8", "replace"))
 
 
 def of_call(
@@ -65,7 +59,7 @@ def of_call(
     if api in ("rerank", "other"):
         body = _everything({**kwargs, **body})
     fields = dict(sorted({**body, "model": model or "unnamed"}.items()))
-    return api, cache.serialize(fields) if cache else _serialize(fields)
+    return api, cache.serialize(fields) if cache else Body(fields)
 
 
 def are_embedders(deployments: Iterable[Mapping[str, Any]]) -> bool:

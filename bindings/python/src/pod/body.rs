@@ -9,6 +9,7 @@ use quotum::layer::{
     AnthropicMessages, Dialect, OpenAiChat, OpenAiCompletions, OpenAiEmbeddings, OpenAiResponses, Other, Tokenizer,
 };
 
+use super::json;
 use super::message::Request;
 use crate::process::lock;
 
@@ -35,7 +36,7 @@ impl From<BodyArgument> for Body {
     fn from(argument: BodyArgument) -> Self {
         match argument {
             BodyArgument::Body(body) => Self { json: body.get().json.clone(), measured: body.get().measured.clone() },
-            BodyArgument::Text(text) => Self::new(text.as_bytes()),
+            BodyArgument::Text(text) => Self { json: text.into(), measured: Arc::default() },
         }
     }
 }
@@ -43,8 +44,8 @@ impl From<BodyArgument> for Body {
 #[pymethods]
 impl Body {
     #[new]
-    fn new(json: &[u8]) -> Self {
-        Self { json: Bytes::copy_from_slice(json), measured: Arc::default() }
+    fn new(fields: &Bound<'_, PyAny>) -> PyResult<Self> {
+        Ok(Self { json: json::serialize(fields)?.into(), measured: Arc::default() })
     }
 
     fn __bytes__(&self) -> &[u8] {

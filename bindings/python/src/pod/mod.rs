@@ -17,6 +17,7 @@ pub(crate) mod direct;
 mod dispatch;
 mod election;
 mod identity;
+mod json;
 pub(crate) mod lease;
 mod link;
 mod listener;
