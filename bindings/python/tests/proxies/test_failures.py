@@ -193,7 +193,8 @@ def limits_of(kind, model, **amounts):
 def run(rig, pods, limits, act):
     """Returns a caller that has acted within one window. If a new one begins meanwhile, another caller starts again."""
     Caller(rig, pods, {}).drain()
-    for _ in range(5):
+    deadline = time.monotonic() + 180
+    while time.monotonic() < deadline:
         # quotum's clock is some milliseconds behind, and it treats the end of a window specially.
         minute, caller = (time.time() - 0.1) // 60, Caller(rig, pods, limits)
         act(caller)
