@@ -50,6 +50,8 @@ class Fleet:
     image: str
     deployment: str
     port: int
+    # Whether its limit is a token bucket instead of fixed windows.
+    has_bucket = False
 
     def __init__(self, namespace: Namespace, traffic: Traffic, options: Options) -> None:
         self.namespace, self.traffic, self.options = namespace, traffic, options
@@ -266,7 +268,11 @@ class LiteLLM(Embedded):
 class Sidecar(LiteLLM):
     """LiteLLM without the callback. The sidecar is added with the file and the commands of docs/sidecar.md."""
 
+    has_bucket = True
+
     def apply(self) -> None:
+        # The guide's provider is OpenAI, which counts the larger of the prompt and `max_tokens`.
+        self.traffic.body = self.traffic.body | {"max_tokens": TOKENS}
         params = {"model": "openai/gpt-4o", "api_base": "http://127.0.0.1:4100/v1", "api_key": "of-the-gateway"}
         config = {
             "model_list": [{"model_name": "gpt-4o", "litellm_params": params}],
@@ -280,8 +286,7 @@ class Sidecar(LiteLLM):
 
         guide = (CHECKOUT / "docs/sidecar.md").read_text()
         text, commands = (guide.split(f"```{kind}\n")[1].split("```")[0] for kind in ("yaml", "console"))
-        text = replace(text, "https://api.openai.com/v1", f"{self.traffic.upstream_url}\n    edge: {EDGE_SECONDS}s")
-        text = replace(text, "provider: openai", "provider: none")  # The fake upstream counts used tokens in fixed windows.
+        text = replace(text, "https://api.openai.com/v1", self.traffic.upstream_url)
         (self.folder / "quotum.yaml").write_text(replace(text, "100000", str(REQUESTS * TOKENS)))
         patch = shutil.copytree(CHECKOUT / "deploy/embedded", self.folder / "deploy/embedded") / "sidecar.yaml"
         patch.write_text(replace(patch.read_text(), "image: quotum", "image: quotum:local"))

@@ -1,4 +1,4 @@
-"""Pass and fail checks, based on the upstream's request count in each window."""
+"""Pass and fail checks, based on the upstream's request count in each window, or on its token bucket."""
 
 import collections
 import contextlib
@@ -26,8 +26,9 @@ class Step:
 class Judge:
     """Divides a scenario into steps. Every window belongs to at least one step."""
 
-    def __init__(self, name: str, traffic: Traffic, window: int, utilisation: bool) -> None:
+    def __init__(self, name: str, traffic: Traffic, window: int, utilisation: bool, has_bucket: bool = False) -> None:
         self.name, self.traffic, self.window, self.utilisation = name, traffic, window, utilisation
+        self.has_bucket = has_bucket
         self.problems: list[str] = []
         self._first = self._next = self._window_at(time.time())
         self._pending: list[threading.Thread] = []
@@ -38,6 +39,18 @@ class Judge:
     def _percent(self, first: int, last: int) -> dict[int, float]:
         counts = collections.Counter(map(self._window_at, list(self.traffic.arrivals)))
         return {number: 100 * counts[number] / REQUESTS for number in range(first, last + 1)}
+
+    def _highest_level(self, first: int, last: int) -> float:
+        """Returns the highest usage in these windows, as a percentage of a window's limit or of the bucket's capacity."""
+        if not self.has_bucket:
+            return max(self._percent(first, last).values())
+        highest = used = previous = 0.0
+        for arrival in list(self.traffic.arrivals):
+            refill = (arrival - previous) * REQUESTS / self.window
+            used, previous = max(used - refill, 0) + 1, arrival
+            if first <= self._window_at(arrival) <= last:
+                highest = max(highest, used)
+        return 100 * highest / REQUESTS
 
     def _peak(self) -> float:
         return max(self._percent(self._first, self._window_at(time.time())).values())
@@ -75,7 +88,7 @@ class Judge:
         sleep_until(end + 0.2)
         used = self._percent(first, last)
         floored = [number for number in used if step.floor and number * self.window > step.floor_after]
-        problems = ["over the limit"] if max(used.values()) > 100 else []
+        problems = ["over the limit"] if self._highest_level(first, last) > 100 else []
         if self.utilisation and step.floor and min((used[number] for number in floored), default=0) < step.floor:
             problems.append(f"below {step.floor}%")
         self.problems += [f"{step.title}: {problem}" for problem in problems]
@@ -88,9 +101,9 @@ class Judge:
         """Waits for the open steps. A run proves nothing unless requests were both served and limited."""
         for thread in self._pending:
             thread.join()
-        if (last := self._window_at(time.time())) >= self._next:
-            used = self._percent(self._next, last).values()
-            self.problems += [f"after the last step: {percent:.0f}% of the limit" for percent in used if percent > 100]
+        last = self._window_at(time.time())
+        if last >= self._next and (percent := self._highest_level(self._next, last)) > 100:
+            self.problems.append(f"after the last step: {percent:.0f}% of the limit")
         if self._peak() < 80:
             self.problems.append(f"no window reached 80% of the limit; the highest had {self._peak():.0f}%")
         if not any(result == "429" for _, result in list(self.traffic.results)):

@@ -82,7 +82,7 @@ def play(name: str, cluster: Cluster, out: Path, utilisation: bool) -> list[str]
     kind, scenario, options = CASES[name]
     began = time.monotonic()
     namespace, traffic = Namespace(name, cluster, out / name), Traffic(options.window)
-    fleet, judge = kind(namespace, traffic, options), Judge(name, traffic, options.window, utilisation)
+    fleet, judge = kind(namespace, traffic, options), Judge(name, traffic, options.window, utilisation, kind.has_bucket)
     try:
         with judge.step("install"):
             fleet.install()

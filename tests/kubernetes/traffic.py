@@ -15,7 +15,7 @@ HOST = "10.77.0.1"
 # Every request uses TOKENS, and every limit admits REQUESTS per window. Three times as many are offered.
 TOKENS, REQUESTS, OVERLOAD = 200, 100, 3
 
-REQUEST = json.dumps({"model": "gpt-4o", "max_tokens": 100, "messages": [{"role": "user", "content": "word " * 90}]})
+REQUEST = {"model": "gpt-4o", "max_tokens": 100, "messages": [{"role": "user", "content": "word " * 90}]}
 RESPONSE = json.dumps(
     {
         "id": "a",
@@ -49,6 +49,7 @@ class Traffic:
         self.target: tuple[str, int] | None = None
         self.tls: ssl.SSLContext | None = None
         self.api_key = ""
+        self.body = REQUEST
         self.arrivals: list[float] = []  # When the upstream received each request.
         self.upstream_key = ""  # The API key that the upstream received last.
         self.results: list[tuple[float, str]] = []  # When each request was sent, and its status or error.
@@ -95,7 +96,7 @@ class Traffic:
         try:
             reader, writer = await self._connect(target, keep)
             first_lines = f"POST /v1/chat/completions HTTP/1.1\r\nhost: quotum\r\nauthorization: Bearer {self.api_key}"
-            writer.write(message(first_lines, REQUEST))
+            writer.write(message(first_lines, json.dumps(self.body)))
             headers = await asyncio.wait_for(read_message(reader), 70)
             result = headers.split()[1]
             if keep and "connection: close" not in headers:
