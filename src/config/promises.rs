@@ -53,6 +53,13 @@ pub(super) fn describe(name: &str, config: &Config, is_complete: bool) -> Vec<St
             readable(config.gossip.absent_for)
         ));
     }
+    let is_alone = config.gossip.seeds == Seeds::Alone && config.gossip.pods.is_none();
+    if limits.has_rates && is_alone && config.state_dir.is_none() && config.gossip.first_window == FirstWindow::Wait {
+        lines.push(format!(
+            "{name}: warning: a pod without seeds ignores first_window: wait, so it can spend its limits again after a \
+             restart. Unless your manifest sets QUOTUM_SEEDS, set gossip.seeds or node.state_dir."
+        ));
+    }
     lines
 }
 

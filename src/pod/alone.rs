@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::environment;
 use crate::Limiter;
 use crate::cluster::events::log_note;
+use crate::ledger::FirstWindow;
 
 /// How often old windows are closed.
 const CLOSE_EVERY: Duration = Duration::from_secs(1);
@@ -35,6 +36,17 @@ pub fn log_unshared() {
             tracing::warn!(event = "no_seeds", "{PROBLEM}, and each replica admits them in full. {advice}")
         }
         None => tracing::info!(event = "no_seeds", "{PROBLEM}. {SET_SEEDS}"),
+    }
+}
+
+/// Warns if a pod without seeds has `first_window: wait`, which applies only to a join, and no state to replace it.
+pub fn log_ignored_wait(limiter: &Limiter, first_window: FirstWindow) {
+    if first_window == FirstWindow::Wait && limiter.usage_log().is_none() {
+        tracing::warn!(
+            event = "first_window_ignored",
+            "a pod without seeds ignores first_window: wait, so it can spend its limits again after a restart. To keep \
+             its usage, set QUOTUM_STATE_DIR (node.state_dir)"
+        );
     }
 }
 

@@ -115,6 +115,7 @@ impl Pod {
         let (mut tasks, mut cluster) = (JoinSet::new(), None);
         if config.seeds == Seeds::Alone {
             alone::log_unshared();
+            alone::log_ignored_wait(limiter, config.first_window);
             tasks.spawn(alone::drive(limiter.clone()));
         } else {
             cluster = Some(Arc::new(startup::join(limiter, config, admin).await?));

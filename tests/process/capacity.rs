@@ -47,6 +47,30 @@ fn check_config_names_a_better_burst() {
 }
 
 #[test]
+fn only_a_deployments_bucket_has_a_default_burst() {
+    let check = |file: &str| {
+        let folder = Folder::new();
+        let (code, stdout, stderr) = output(&mut quotum(&["check-config", &folder.write("file.yaml", file)]));
+        (code, (stdout + &stderr).replace(&folder.write("file.yaml", ""), ""))
+    };
+    let deployment = |limit: &str| {
+        let fields = "model: m, upstream: 'http://127.0.0.1:9/v1', price: { input: 1, output: 1 }";
+        check(&format!("deployments: [{{ {fields}, limits: [{{ kind: bucket, {limit} }}] }}]"))
+    };
+    for (limit, burst) in [
+        ("unit: tokens, amount: 450000, window: 60s", "450000"),
+        ("unit: requests, amount: 15, window: 60s", "8"),
+        ("unit: usd, amount: 2.5, window: 1h", "2.5"),
+    ] {
+        assert_eq!(deployment(limit), (0, deployment(&format!("{limit}, burst: {burst}")).1));
+        let (code, text) = check(&format!("callers: [{{ each: user, limits: [{{ kind: bucket, {limit} }}] }}]"));
+        assert!(code != 0 && text.contains("needs its size"), "{text}");
+    }
+    let (code, text) = deployment("unit: requests, amount: 2, window: 60s");
+    assert!(code != 0 && text.contains("3 to"), "{text}");
+}
+
+#[test]
 fn check_config_reports_a_daily_limit_that_starts_nearly_empty() {
     let output = check_openai_limit("amount: 200, window: 1d");
     assert!(output.contains("starts nearly empty: a new fleet has 24, and needs up to 18 hours"), "{output}");

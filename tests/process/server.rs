@@ -105,6 +105,29 @@ fn events(log: &str, event: &str) -> Vec<Value> {
 }
 
 #[test]
+fn a_pod_without_seeds_or_state_warns_that_it_ignores_wait() {
+    for (first_window, has_state, warnings) in [("wait", false, 1), ("wait", true, 0), ("admit", false, 0)] {
+        let folder = Folder::new();
+        let limits = "limits: [{ unit: tokens, amount: 100000, window: 60s }]";
+        let text = format!("deployments: [{{ model: m, upstream: 'http://127.0.0.1:9/v1', {limits} }}]");
+        let file = folder.write("quotum.yaml", &text);
+        let command = |name: &str| {
+            let mut command = quotum(&[name, &file]);
+            command.env_clear().envs(LOOPBACK).env("QUOTUM_FIRST_WINDOW", first_window);
+            command.envs(has_state.then(|| ("QUOTUM_STATE_DIR", format!("{file}.state"))));
+            command
+        };
+        let (_, checked, _) = output(&mut command("check-config"));
+        assert_eq!(checked.matches("ignores first_window: wait").count(), warnings, "{checked}");
+        let mut pod = Process(command("serve").stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap());
+        let lines = BufReader::new(pod.0.stderr.take().unwrap()).lines().map(Result::unwrap);
+        let log = Vec::from_iter(lines.take_while(|line| !line.contains("\"started\""))).join("\n");
+        assert_eq!(events(&log, "no_seeds").len(), 1, "{log}");
+        assert_eq!(events(&log, "first_window_ignored").len(), warnings, "{log}");
+    }
+}
+
+#[test]
 fn a_pod_without_seeds_warns_where_replicas_are_usual() {
     for (variable, level, advice) in [
         ("UNRELATED", "INFO", "set QUOTUM_SEEDS"),

@@ -120,7 +120,8 @@ def test_observing_counts_and_never_refuses():
         (lambda: Limiter({"gpt": {"tpm": 5}}, mode="lenient"), ValueError),
         (lambda: Limiter({"gpt": {"tpm": 5}}, edge=100.0), ValueError),
         (lambda: Quota("letters", 5), ValueError),
-        (lambda: Quota("tokens", 5, kind="bucket"), ValueError),
+        (lambda: Quota("tokens", 2, kind="bucket"), ValueError),
+        (lambda: Quota("usd", 5, 3_600, kind="bucket"), ValueError),
         (lambda: Quota("tokens", 5, window=-1.0), ValueError),
         (lambda: a_limiter().acquire("claude", 5), KeyError),
         (lambda: a_limiter().acquire("gpt"), TypeError),
@@ -299,3 +300,8 @@ def test_each_caller_has_limits_of_its_own():
 
 async def _awaited(caller: Caller) -> Permit:
     return await caller.acquire_async(90)
+
+
+def test_a_bucket_has_a_default_burst() -> None:
+    assert Quota("tokens", 450_000, kind="bucket") == Quota("tokens", 450_000, kind="bucket", burst=450_000)
+    assert Quota("requests", 15, kind="bucket") == Quota("requests", 15, kind="bucket", burst=8)

@@ -71,6 +71,7 @@ impl<'a> Reader<'a> {
             counting,
             is_output_weight_assumed,
             provider: terms.profile(),
+            names_provider: terms.names_provider(),
             ..known
         }
     }

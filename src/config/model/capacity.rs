@@ -61,8 +61,8 @@ fn advice(quota: Quota) -> Vec<String> {
             minutes => format!("{} hours", minutes.div_ceil(60)),
         };
         lines.push(format!(
-            "    This bucket starts nearly empty: a new fleet has {}, and needs up to {fill} to fill it. To have the \
-             whole amount from the start, use `kind: fixed` with `at_once: true`.",
+            "    With first_window: admit, this bucket starts full. With wait, which most manifests set, it is closed until \
+             its next refill, and then starts nearly empty: a new fleet has {}, and needs up to {fill} to fill it.",
             slices.amount
         ));
     }

@@ -60,6 +60,8 @@ pub struct Deployment {
     pub is_output_weight_assumed: bool,
     /// The provider profile, which describes how the provider counts tokens.
     pub provider: &'static Profile,
+    /// Whether `provider` is written, even as `none`.
+    pub(crate) names_provider: bool,
     /// Whether to add `stream_options` to request usage in streams. This stops if the upstream rejects the option.
     pub stream_options: bool,
     /// The routing weight: how often it is tried first among deployments with the same model and order.
@@ -100,6 +102,7 @@ impl Deployment {
             counting: Counting::default(),
             is_output_weight_assumed: false,
             provider: Profile::none(),
+            names_provider: false,
             stream_options: true,
             weight: 1,
             order: 1,

@@ -11,11 +11,12 @@ use crate::layer::parts::{Counted, Counting, Profile};
 /// Maximum number of deployments listed in one suggestion.
 const MAX_LISTED: usize = 3;
 
-/// Returns the profile that matches the upstream's host, if the deployment has limits and uses default counting.
+/// Returns the profile that matches the upstream's host, if the deployment has limits and leaves its counting unset.
 fn matching_profile(deployment: &Deployment) -> Option<&'static Profile> {
     let host = deployment.upstream.host()?.to_ascii_lowercase();
 
-    let counts_by_itself = deployment.counting != Counting::default() || deployment.cached_input.is_some();
+    let counts_by_itself =
+        deployment.names_provider || deployment.counting != Counting::default() || deployment.cached_input.is_some();
     let is_limited = deployment.quotas.iter().any(|quota| quota.amount() < Quota::MAX_AMOUNT);
     Profile::all()
         .iter()

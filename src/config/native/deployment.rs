@@ -143,6 +143,7 @@ fn deployment(section: &mut Section<'_, '_>, mut written: file::Deployment) -> O
     it.limit_id = section.get("limit_id", written.limit_id.take(), name);
     read_connection(section, &mut written, &mut it, upstream.as_ref());
     let profiles = Profile::all().each_ref().map(|profile| (profile.name, profile));
+    it.names_provider = written.provider.is_some();
     it.provider = section.choice("provider", written.provider.take(), &profiles);
     let paired_buckets = read_limits(section, &mut written, &mut it);
     read_policy(section, &mut written, &mut it);

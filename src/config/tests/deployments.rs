@@ -198,6 +198,8 @@ fn window_kinds_are_parsed_in_both_forms() {
         ),
         ("window: 60s, kind: { bucket: { burst: 50 } }", quota.bucket(50)),
         ("window: 60s, kind: bucket, burst: 50", quota.bucket(50)),
+        ("window: 60s, kind: bucket", quota.bucket(100)),
+        ("window: 60s, kind: { bucket: {} }", quota.bucket(100)),
         ("kind: day", Quota::tokens(100).per_day(Zone::UTC)),
         ("window: 1d, kind: { day: { time_zone: Europe/Berlin } }", Quota::tokens(100).per_day(berlin)),
         ("kind: day, time_zone: Europe/Berlin, at_once: true", Quota::tokens(100).per_day(berlin).at_once()),
@@ -214,7 +216,8 @@ fn invalid_window_kind_gives_field_and_reason() {
         ("window: 60s, kind: { sliding: { parts: 7 } }", "limits[0].kind", "do not divide"),
         ("window: 60s, kind: { sliding: { parts: many } }", "limits[0].kind", "1 to 12"),
         ("window: 60s, kind: sliding, burst: 5", "limits[0].kind", "`burst` is not a setting of sliding windows"),
-        ("window: 60s, kind: bucket", "limits[0].kind", "needs its size"),
+        ("window: 60s, kind: bucket, parts: 4", "limits[0].kind", "`parts` is not a setting of bucket windows"),
+        ("kind: bucket", "limits[0].window", "is missing"),
         ("window: 60s, kind: bucket, burst: 0", "limits[0].kind", "at least 1"),
         ("window: 60s, kind: { bucket: { burst: 1 } }", "limits[0].kind", "3 to"),
         ("window: 60s, kind: day", "limits[0].window", "is 24h long"),
@@ -225,6 +228,17 @@ fn invalid_window_kind_gives_field_and_reason() {
         let message = problems(&one_deployment("").replace("window: 60s", written));
         assert!(message.contains(field) && message.contains(why), "{written}: {message}");
         assert_eq!(message.lines().count(), 1, "{written}: {message}");
+    }
+}
+
+#[test]
+fn only_a_missing_provider_gets_the_hint() {
+    for (provider, hints) in [("", 1), ("provider: none,", 0), ("provider: vertex,", 0)] {
+        let fields =
+            "model: m, upstream: 'https://api.openai.com/v1', limits: [{ unit: tokens, amount: 9, window: 1m }]";
+        let config = read(&format!("deployments: [{{ {provider} {fields} }}]")).unwrap();
+        let found = crate::config::model::profile::missing(config.deployments.iter().map(|it| &**it));
+        assert_eq!(found.len(), hints, "{provider}");
     }
 }
 

@@ -1,6 +1,7 @@
 //! Reading of `limits` and `max_parallel_requests`, which deployments and callers both have.
 
 use std::mem::discriminant;
+use std::num::NonZeroU64;
 use std::time::Duration;
 
 use serde::Deserialize;
@@ -12,6 +13,7 @@ use super::tree::{Tree, json_of};
 use crate::config::model::scalar::duration;
 use crate::layer::parts::{Profile, paired_bucket};
 use crate::ledger::{QuotaError, WindowKind, WindowLength};
+use crate::pod::terms::WrittenKind;
 use crate::pod::{quantity, terms, zone};
 use crate::{Budget, BudgetError, Budgets, Quota, Unit, Usd};
 
@@ -119,14 +121,15 @@ fn quota(section: &mut Section<'_, '_>, written: Limit, profile: &Profile) -> Op
     });
     let kind_at = section.locate(&written.kind);
     let beside = [("parts", written.parts), ("burst", written.burst), ("time_zone", written.time_zone)];
-    let kind = kind(written.kind, beside).map_err(|message| section.problem("kind", kind_at, message)).ok();
+    let kind = kind(written.kind, beside).and_then(|kind| require_callers_burst(kind, section.path));
+    let kind = kind.map_err(|message| section.problem("kind", kind_at, message)).ok();
     let window = match written.window {
         // If the kind is invalid, we cannot tell whether a window is required.
         None => section.required("window", calendar_length(kind?), "the window length, such as 60s"),
         window => section.get("window", window, duration),
     };
     let kind = kind?;
-    let quota = Quota::new(unit?, amount?, window?).and_then(|quota| quota.of_kind(kind)).map_err(|error| {
+    let quota = Quota::new(unit?, amount?, window?).and_then(|quota| kind.apply(quota)).map_err(|error| {
         let (at, part) = match error {
             QuotaError::Window(_) | QuotaError::Day(_) | QuotaError::Calendar { .. } => (window_at, "window"),
             QuotaError::Parts(_) | QuotaError::Burst { .. } => (kind_at, "kind"),
@@ -139,11 +142,19 @@ fn quota(section: &mut Section<'_, '_>, written: Limit, profile: &Profile) -> Op
     Some(if written.at_once { quota.at_once() } else { quota })
 }
 
-fn kind(written: Option<Spanned<Tree>>, beside: [(&str, Option<Spanned<Tree>>); 3]) -> Result<WindowKind, String> {
+fn kind(written: Option<Spanned<Tree>>, beside: [(&str, Option<Spanned<Tree>>); 3]) -> Result<WrittenKind, String> {
     let json = |tree: Spanned<Tree>| json_of(&tree.value);
     let beside: Vec<_> = beside.into_iter().filter_map(|(name, value)| Some((name, json(value?)))).collect();
     let beside = beside.iter().map(|(name, value)| (*name, value));
     terms::kind(written.map(json).as_ref(), beside, |name| zone::parse(name).map_err(|error| error.to_string()))
+}
+
+/// Rejects a caller's bucket without `burst`. The default is the size of a provider's bucket, so it suits deployments.
+fn require_callers_burst(kind: WrittenKind, path: &str) -> Result<WrittenKind, String> {
+    if kind == WrittenKind::DefaultBucket && !path.starts_with("deployments") {
+        return Err("a caller's bucket needs its size. Add `burst`, for example with the same value as `amount`".into());
+    }
+    Ok(kind)
 }
 
 /// Returns whether a limit is in dollars.
@@ -182,12 +193,15 @@ fn budget(check: &mut Check<'_>, limit: &Spanned<Limit>, field: &str) -> Option<
     let beside = beside.iter().map(|(name, value)| (*name, value));
     let zone = |name: &str| zone::parse(name).map_err(|error| error.to_string());
     let kind = terms::budget_kind(json(&written.kind).as_ref(), beside, zone);
+    let kind = kind.and_then(|kind| require_callers_burst(kind, field));
     let kind = kind.map_err(|message| section.problem("kind", section.locate(&written.kind), message)).ok()?;
     let hint = "the window's length, such as 1h, or `kind: month` instead";
     let window = match written.window.clone() {
         None => section.required("window", calendar_length(kind), hint),
         window => section.get("window", window, duration),
     };
+    let burst = NonZeroU64::new(amount?.micros()).unwrap_or(NonZeroU64::MIN);
+    let kind = kind.complete().unwrap_or(WindowKind::Bucket { burst });
     let budget = Budget::new(amount?, window?, kind).map_err(|error| {
         let (part, text) = match error {
             BudgetError::ZeroAmount | BudgetError::AmountTooLarge(_) => ("amount", &written.amount),
@@ -200,7 +214,8 @@ fn budget(check: &mut Check<'_>, limit: &Spanned<Limit>, field: &str) -> Option<
 }
 
 /// Returns the nominal length of a calendar window, which needs no `window`.
-fn calendar_length(kind: WindowKind) -> Option<Duration> {
+fn calendar_length(kind: WrittenKind) -> Option<Duration> {
+    let kind = kind.complete()?;
     kind.nominal_length().filter(|_| kind.zone().is_some()).map(WindowLength::duration)
 }
 

@@ -15,7 +15,7 @@ use std::time::Duration;
 use serde_json::{Map, Value};
 
 pub use self::class::{ClassTerms, class};
-pub use self::kind::{budget_kind, kind};
+pub use self::kind::{WrittenKind, budget_kind, kind};
 pub use self::mode::mode;
 pub use self::parallel::{PARALLEL_ADVICE, ParallelLimit, ParallelSetting, max_parallel_requests};
 pub use self::priority::class_weights;
@@ -37,7 +37,7 @@ const MAX_OUTPUT_WEIGHT: u64 = 1_000_000;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Terms {
     provider: Option<&'static Profile>,
-    kind: Option<WindowKind>,
+    kind: Option<WrittenKind>,
     mode: Option<Mode>,
     wait: Option<Duration>,
     burst_wait: Option<Duration>,
@@ -157,7 +157,7 @@ impl Terms {
         let beside: Vec<_> = ["parts", "burst"].into_iter().filter_map(|name| Some((name, get(name)?))).collect();
         if get("kind").is_some() || !beside.is_empty() {
             let kind = kind(get("kind"), beside, |_| Err("these limits are per minute. Use tpd or rpd".into()))?;
-            if kind.is_for_callers_only() {
+            if let Some(kind) = kind.complete().filter(|kind| kind.is_for_callers_only()) {
                 return Err(format!(
                     "these limits are per minute, not per {}. Use fixed, sliding or bucket",
                     kind.name()
@@ -171,6 +171,11 @@ impl Terms {
     /// Returns the profile that describes how the provider counts usage.
     pub fn profile(&self) -> &'static Profile {
         self.provider.unwrap_or(Profile::none())
+    }
+
+    /// Returns whether `provider` is written, even as `none`.
+    pub const fn names_provider(&self) -> bool {
+        self.provider.is_some()
     }
 
     /// Returns the name of the limit that this deployment shares with others.
@@ -195,7 +200,7 @@ impl Terms {
     pub fn quota(&self, unit: Unit, amount: u64) -> Result<Quota, String> {
         let quota = Quota::new(unit, amount, Duration::from_secs(60));
         let quota = match self.kind {
-            Some(kind) => quota.and_then(|quota| quota.of_kind(kind)),
+            Some(kind) => quota.and_then(|quota| kind.apply(quota)),
             None => quota.map(|quota| self.profile().with_default_kind(quota)),
         };
         quota.map_err(|error| error.to_string())

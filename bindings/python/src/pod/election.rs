@@ -140,6 +140,7 @@ impl Shared {
         if self.settings.is_alone() {
             if !history.was_guest {
                 alone::log_unshared();
+                alone::log_ignored_wait(&book.limiter(), self.settings.config.first_window);
             }
             if is_unknown {
                 book.forfeit();

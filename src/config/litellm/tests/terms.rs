@@ -34,7 +34,10 @@ fn provider_setting_selects_the_counting_profile() {
         (Reserve::Learned, 1, Some(Portion::ZERO))
     );
     assert_eq!(deployment("provider: openai, kind: fixed").quotas, deployment("").quotas);
-    assert_eq!(deployment("provider: none"), deployment(""));
+    let mut none = (*deployment("provider: none")).clone();
+    none.names_provider = false;
+    assert_eq!(none, *deployment(""));
+    assert_eq!(deployment("kind: bucket").quotas, openai.quotas);
     assert!(problems(&entry("provider: acme")).contains("quotum.provider: `acme` is not one of: none, openai,"));
 
     let message = |terms: &str| {
@@ -43,6 +46,7 @@ fn provider_setting_selects_the_counting_profile() {
     };
     assert!(message("").contains("set `model_info: { quotum: { provider: openai } }` on"), "{}", message(""));
     assert_eq!(message("provider: openai"), "");
+    assert_eq!(message("provider: none"), "");
 }
 
 #[test]
