@@ -14,6 +14,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -61,6 +62,15 @@ BUCKET = {
     "window": "3s",
     "kind": {"bucket": {"burst": 3 * OUTPUT_TOKENS}},
 }
+
+
+def of_provider(name: str, count: int, seconds: int, required: int) -> Limit:
+    """Returns a limit that `provider` makes a token bucket, which holds `count` requests."""
+    limits = [{"unit": "output_tokens", "amount": count * OUTPUT_TOKENS, "window": f"{seconds}s"}]
+    measure = partial(most_above_refill, per_second=count / seconds)
+    return Limit(name, {"provider": "anthropic", "limits": limits}, measure, count, required)
+
+
 # A request costs one cent.
 PRICE = {"input": 0, "output": 10_000 / OUTPUT_TOKENS}
 BUDGET = {"unit": "usd", "amount": 0.06, "kind": "day"}
@@ -76,8 +86,12 @@ OF_DEPLOYMENTS = [
     Limit("sliding", {"limits": [SLIDING]}, partial(most_in_any_interval, seconds=4), 10, required=6),
     # Pods of a891636e lose the quota that a rejected request has collected, so this need not be usable beside them.
     Limit("bucket", {"limits": [BUCKET], "reserve": "bound"}, partial(most_above_refill, per_second=1), 3, required=0),
+    of_provider("provider", 33, 16, required=2),
     Limit("slots", {"max_parallel_requests": 2}, most_in_flight, 2, required=2),
 ]
+# A busy bucket has no savings that a pod could pass on or store twice. So each of these is idle until its step, and is
+# emptied after that step and every later one.
+IDLE_BUCKETS = [of_provider(f"idle-bucket-{step}", 33, 30, required=0) for step in range(STEPS)]
 # Each step adds a user to each of these. Earlier users keep sending.
 OF_CALLERS = [
     windowed("minute", 6, 60, required=6),
@@ -100,7 +114,7 @@ class Rollout:
         self.rejected: set[tuple[str, int]] = set()
         self.statuses: set[int | None] = set()
         common = {"upstream": self.upstream.base, "price": PRICE, "wait": "200ms"}
-        deployments = [{"model": limit.name, **common, **limit.settings} for limit in OF_DEPLOYMENTS]
+        deployments = [{"model": limit.name, **common, **limit.settings} for limit in OF_DEPLOYMENTS + IDLE_BUCKETS]
         rules = [{"each": "user", "only": accounts(limit, STEPS), **limit.settings} for limit in OF_CALLERS]
         key = {"sha256": hashlib.sha256(GATEWAY_KEY.encode()).hexdigest(), "gateway": {"user": "x-user"}}
         deployments.append({"model": "open", "unlimited": True, **common})
@@ -119,10 +133,23 @@ class Rollout:
             if self.stopped.wait(0 if status == 200 else 0.25):
                 return
 
+    def empty(self, bucket: Limit) -> bool:
+        """Sends to each pod until it rejects a request. Returns whether any was served."""
+        since = time.time()
+        for pod in PODS:
+            for _ in range(2 * bucket.allowed):
+                status = self.fleet.send(pod, bucket.name, bucket.name, {"x-user": bucket.name})
+                self.statuses.add(status)
+                if status != 200:
+                    break
+        return bool(self.upstream.of(bucket.name, since))
+
     def step(self, title: str, pods: list[int], binary: str) -> None:
         self.fleet.replace(pods, binary)
         since, self.rejected = time.time(), set()
         self.steps += 1
+        with ThreadPoolExecutor(STEPS) as pool:
+            list(pool.map(self.empty, IDLE_BUCKETS[: self.steps]))
         for limit in OF_DEPLOYMENTS + OF_CALLERS if self.steps == 1 else []:
             for pod in limit.pods:
                 threading.Thread(target=self.client, args=(limit, pod), daemon=True).start()
@@ -144,7 +171,7 @@ class Rollout:
         return all(pair in self.rejected for pair in itertools.product(accounts(limit, self.steps), limit.pods))
 
     def check_limits(self) -> None:
-        for limit in OF_DEPLOYMENTS + OF_CALLERS:
+        for limit in OF_DEPLOYMENTS + IDLE_BUCKETS + OF_CALLERS:
             for account in accounts(limit, self.steps):
                 measured = limit.measure(self.upstream.of(account))
                 assert measured <= limit.allowed, (
@@ -170,7 +197,10 @@ class Rollout:
                     self.check_late_overrun()
         self.step("all pods are upgraded at once", list(PODS), current)
         self.step("all pods are rolled back at once", list(PODS), released)
-        for limit in OF_DEPLOYMENTS + OF_CALLERS:
+        for bucket in IDLE_BUCKETS:
+            until(f"{bucket.name} is refilled", partial(self.empty, bucket))
+        self.check_limits()
+        for limit in OF_DEPLOYMENTS + IDLE_BUCKETS + OF_CALLERS:
             served = [self.upstream.of(account) for account in accounts(limit, self.steps)]
             total, most = sum(map(len, served)), max(map(limit.measure, served))
             print(f"{limit.name:18}{total:5} requests, at most {most:.2g} of {limit.allowed}")
