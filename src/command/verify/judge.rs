@@ -1,7 +1,8 @@
 //! Both kinds of error, from what the client sent and what the stub counted.
 //!
 //! A rejection is needless if the request could be added to everything that was admitted, earlier or later, without
-//! breaking the rule. So a gateway that uses its whole limit has none, whichever requests it prefers.
+//! breaking the rule. So a gateway that uses its whole limit has none, whichever requests it prefers. If the provider
+//! holds `max_tokens` until a response ends, the holds of all these requests must fit too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -62,6 +63,37 @@ pub(super) struct Finding {
     pub(super) is_too_strict: bool,
     #[serde(skip)]
     pub(super) steps: Range<usize>,
+}
+
+/// One request's part of the limit, if it arrives at the first of `steps`.
+struct Demand {
+    size: f64,
+    /// The part that the provider reserves beyond `size` while the request is in flight.
+    hold: f64,
+    /// The steps in which it is in flight.
+    steps: Range<usize>,
+}
+
+/// The usage and the holds at each step, to which requests are added on trial.
+struct Schedule {
+    usage: Vec<f64>,
+    held: Vec<f64>,
+}
+
+impl Schedule {
+    fn fits(&self, demand: &Demand, rule: &Rule, scale: f64) -> bool {
+        let held = |step: usize| self.held[step] + if step < demand.steps.end { demand.hold } else { 0.0 };
+        rule.room(&self.usage, held, demand.steps.start, scale) >= demand.size
+    }
+
+    fn add(&mut self, demand: &Demand) {
+        self.usage[demand.steps.start] += demand.size;
+        self.held[demand.steps.clone()].iter_mut().for_each(|held| *held += demand.hold);
+    }
+
+    fn remove(&mut self, demand: &Demand) {
+        self.add(&Demand { size: -demand.size, hold: -demand.hold, steps: demand.steps.clone() });
+    }
 }
 
 pub(super) struct Judge<'a> {
@@ -180,41 +212,46 @@ impl<'a> Judge<'a> {
         }
     }
 
-    fn size(&self, outcome: &Outcome) -> f64 {
-        counted(self.counting, outcome.arrival.tokens()) as f64 / self.options.limit as f64
+    fn demand(&self, outcome: &Outcome, arrived_ms: u64) -> Demand {
+        let (tokens, limit) = (outcome.arrival.tokens(), self.options.limit as f64);
+        let ended_ms = arrived_ms + outcome.arrival.service.as_millis() as u64;
+        Demand {
+            size: counted(self.counting, tokens) as f64 / limit,
+            hold: held(self.counting, tokens) as f64 / limit,
+            steps: self.step(arrived_ms)..self.step(ended_ms) + 1,
+        }
     }
 
-    /// Returns the room that a request needs at a step, including what the provider holds for it and for others.
-    fn needed(&self, outcome: &Outcome, step: usize) -> f64 {
-        self.size(outcome)
-            + self.held[step]
-            + held(self.counting, outcome.arrival.tokens()) as f64 / self.options.limit as f64
+    fn schedule(&self) -> Schedule {
+        Schedule { usage: self.usage.clone(), held: self.held.clone() }
     }
 
     /// Returns the number of needless rejections under `scale` times the limit, and the fraction that they waste.
     fn needless(&self, rule: &Rule, run: &Run, steps: &Range<usize>, scale: f64) -> (usize, f64) {
-        let (mut usage, mut count, mut wasted) = (self.usage.clone(), 0, 0.0);
+        let (mut schedule, mut count, mut wasted) = (self.schedule(), 0, 0.0);
         for outcome in run.outcomes.iter().filter(|it| it.kind == Kind::Rejected) {
-            let (step, size) = (self.step(outcome.sent_unix_ms), self.size(outcome));
-            if rule.room(&usage, step, scale) >= self.needed(outcome, step) {
-                (usage[step], count, wasted) = (usage[step] + size, count + 1, wasted + size);
+            let demand = self.demand(outcome, outcome.sent_unix_ms);
+            if schedule.fits(&demand, rule, scale) {
+                schedule.add(&demand);
+                count += 1;
+                wasted += demand.size;
             }
         }
-        (count, wasted / usage[steps.clone()].iter().sum::<f64>().max(f64::MIN_POSITIVE))
+        (count, wasted / schedule.usage[steps.clone()].iter().sum::<f64>().max(f64::MIN_POSITIVE))
     }
 
     /// Counts the delayed requests that would have fitted when they were sent.
     fn delayed(&self, rule: &Rule, run: &Run) -> usize {
-        let (mut usage, mut count) = (self.usage.clone(), 0);
+        let (mut schedule, mut count) = (self.schedule(), 0);
         for outcome in &run.outcomes {
             let Some(arrived) = self.arrivals.get(&*outcome.id).filter(|at| **at > outcome.sent_unix_ms + DELAY_MS)
             else {
                 continue;
             };
-            let (sent, arrived, size) = (self.step(outcome.sent_unix_ms), self.step(*arrived), self.size(outcome));
-            usage[arrived] -= size;
-            let fits = rule.room(&usage, sent, 1.0) >= self.needed(outcome, sent);
-            usage[if fits { sent } else { arrived }] += size;
+            let (on_time, late) = (self.demand(outcome, outcome.sent_unix_ms), self.demand(outcome, *arrived));
+            schedule.remove(&late);
+            let fits = schedule.fits(&on_time, rule, 1.0);
+            schedule.add(if fits { &on_time } else { &late });
             count += usize::from(fits);
         }
         count

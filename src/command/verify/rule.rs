@@ -46,21 +46,26 @@ impl Rule {
     }
 
     /// Returns how much more could have been admitted at a step, given earlier and later usage, under `scale` times the
-    /// limit.
-    pub(super) fn room(&self, usage: &[f64], step: usize, scale: f64) -> f64 {
+    /// limit. `held` gives the provider's holds at a step, which must fit beside the usage up to that step.
+    pub(super) fn room(&self, usage: &[f64], held: impl Fn(usize) -> f64, step: usize, scale: f64) -> f64 {
         let (earlier, later) = usage.split_at(step);
+        let with_holds = |(used, at): (f64, usize)| used + held(at);
         match self {
-            Self::Fixed(starts) => scale - usage[window(starts, step, usage.len())].iter().sum::<f64>(),
+            Self::Fixed(starts) => {
+                let rest = totals(usage[step + 1..window(starts, step, usage.len()).end].iter()).map(|(used, _)| used);
+                scale - self.level(usage, step) - max(rest.zip(step + 1..).map(with_holds)).max(held(step))
+            }
             Self::Sliding => {
                 let leaving = |end: usize| end.checked_sub(STEPS).map_or(0.0, |start| usage[start]);
                 let changes = (step + 1..usage.len().min(step + STEPS)).map(|end| usage[end] - leaving(end));
-                scale - self.level(usage, step) - max(totals(changes).map(|(change, _)| change))
+                let growth = totals(changes).map(|(change, _)| change);
+                scale - self.level(usage, step) - max(growth.zip(step + 1..).map(with_holds)).max(held(step))
             }
             Self::Bucket(capacity) => {
                 let deficit = |(used, refill)| used - refill * scale;
                 capacity * scale
                     - max(totals(earlier.iter().rev()).map(deficit))
-                    - max(totals(later.iter()).map(deficit))
+                    - max(totals(later.iter()).map(deficit).zip(step..).map(with_holds)).max(held(step))
             }
         }
     }

@@ -58,11 +58,14 @@ fn judged(flags: &str, admits: Limiter, timing: (u64, u64)) -> (&'static str, f6
 /// The tokens that a limiter counts for a request.
 type Count = fn(&Arrival) -> u64;
 
+fn findings(flags: &str, mut admits: Limiter, count: Count, timing: (u64, u64)) -> (&'static str, Vec<judge::Finding>) {
+    findings_by_request(flags, |now, request| admits(now, count(request)), timing)
+}
+
 /// Requests are sent `lag` late, and arrive after `delay`.
-fn findings(
+fn findings_by_request(
     flags: &str,
-    mut admits: Limiter,
-    count: Count,
+    mut admits: impl FnMut(u64, &Arrival) -> bool,
     (lag, delay): (u64, u64),
 ) -> (&'static str, Vec<judge::Finding>) {
     let (options, mut start_ms) = (options(&format!("--url gateway.invalid {flags}")), MINUTE);
@@ -70,7 +73,7 @@ fn findings(
     for Workload { name, windows, arrivals } in workload::plan(&options, &mut Random(1)).unwrap() {
         let outcomes = arrivals.into_iter().enumerate().map(|(number, arrival)| {
             let (id, sent_unix_ms) = (format!("{name}{number}"), start_ms + arrival.at.as_millis() as u64 + lag);
-            let kind = if admits(sent_unix_ms, count(&arrival)) { Kind::Admitted } else { Kind::Rejected };
+            let kind = if admits(sent_unix_ms, &arrival) { Kind::Admitted } else { Kind::Rejected };
             records.extend((kind == Kind::Admitted).then(|| Record {
                 id: id.clone(),
                 path: "",
@@ -154,6 +157,65 @@ fn a_limiter_passes_only_with_its_own_providers_counting() {
             let ([.., bucket], flags) =
                 (limiters(100_000), format!("--workload stream --provider {provider} --kind bucket"));
             assert_eq!(findings(&flags, bucket, count, (0, 5)).0 == "pass", provider == own, "{own} as {provider}");
+        }
+    }
+}
+
+/// An ideal limiter that takes the prompt and `max_tokens`, and refunds the unused output when the response ends.
+struct HoldingLimiter {
+    kind: &'static str,
+    limit: u64,
+    admitted: Vec<(u64, Arrival)>,
+}
+
+impl HoldingLimiter {
+    fn admits(&mut self, now: u64, request: &Arrival) -> bool {
+        let start = match self.kind {
+            "fixed" => now - now % MINUTE,
+            "sliding" => now - MINUTE,
+            _ => 0,
+        };
+        let mut changes = vec![(now, 0.0)];
+        for (at, it) in self.admitted.iter().filter(|(at, _)| *at >= start) {
+            changes.push((*at, (it.prompt + it.max_tokens) as f64));
+            changes.push((at + it.service.as_millis() as u64, it.output as f64 - it.max_tokens as f64));
+        }
+        changes.retain(|(at, _)| *at <= now);
+        changes.sort_by_key(|(at, _)| *at);
+        let refill_per_ms = if self.kind == "bucket" { self.limit as f64 / MINUTE as f64 } else { 0.0 };
+        let (mut taken, mut previous) = (0.0, 0);
+        for (at, change) in changes {
+            taken = (f64::max(taken - (at - previous) as f64 * refill_per_ms, 0.0) + change).max(0.0);
+            previous = at;
+        }
+        let fits = taken + (request.prompt + request.max_tokens) as f64 <= self.limit as f64;
+        self.admitted.extend(fits.then_some((now, *request)));
+        fits
+    }
+
+    fn served(&self) -> f64 {
+        self.admitted.iter().map(|(_, it)| (it.prompt + it.output) as f64).sum()
+    }
+}
+
+#[test]
+fn waste_with_holds_is_what_an_ideal_limiter_serves_in_addition() {
+    for kind in ["bucket", "sliding", "fixed"] {
+        for workload in ["slow", "burst"] {
+            let flags = format!("--provider groq --kind {kind} --workload {workload}");
+            let mut ideal = HoldingLimiter { kind, limit: 100_000, admitted: Vec::new() };
+            let (verdict, found) = findings_by_request(&flags, |now, it| ideal.admits(now, it), (0, 0));
+            assert!(verdict == "pass" && found[0].wasted <= 0.01, "{flags}: {found:?}");
+            for limit in [50_000, 85_000] {
+                let mut strict = HoldingLimiter { kind, limit, admitted: Vec::new() };
+                let (verdict, found) = findings_by_request(&flags, |now, it| strict.admits(now, it), (0, 0));
+                let lost = 1.0 - strict.served() / ideal.served();
+                // The judge cannot move admitted requests, so it misses gaps that are smaller than one reservation. In
+                // `slow`, that is up to 5.2% of the limit.
+                let missed = lost - found[0].wasted;
+                assert!((-0.01..0.06).contains(&missed), "{flags} at {limit}: lost {lost}, but {found:?}");
+                assert_eq!(verdict, "too_strict", "{flags} at {limit}");
+            }
         }
     }
 }
