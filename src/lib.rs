@@ -121,6 +121,8 @@ pub use limiter::journal::fuzz::{usage_log as fuzz_usage_log, usage_message as f
 #[doc(hidden)]
 pub use message::recount::fuzz as fuzz_recount_message;
 #[doc(hidden)]
+pub use message::savings::fuzz as fuzz_savings_message;
+#[doc(hidden)]
 pub use message::silence::fuzz as fuzz_silence_message;
 #[doc(hidden)]
 pub use protocols::slots::slots_message as fuzz_slots_message;

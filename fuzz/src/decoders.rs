@@ -321,6 +321,11 @@ pub fn recount_message(bytes: &[u8]) {
     quotum::fuzz_recount_message(bytes);
 }
 
+/// Decodes a message with a token bucket's savings.
+pub fn savings_message(bytes: &[u8]) {
+    quotum::fuzz_savings_message(bytes);
+}
+
 /// Decodes a message about silent members.
 pub fn silence_message(bytes: &[u8]) {
     quotum::fuzz_silence_message(bytes);

@@ -414,7 +414,30 @@ fn show_class(class: &Class, only: &str, lines: &mut String) -> Result {
     writeln!(lines, " {} queued, {} rejected{scope}", class.waiting, grouped(class.refused_total))
 }
 
+fn show_bucket(quota: &QuotaStatus, refill: u64, all_reachable: bool, lines: &mut String) -> Result {
+    let period = match quota.window_ms {
+        1_000 => "a second".to_owned(),
+        60_000 => "a minute".to_owned(),
+        3_600_000 => "an hour".to_owned(),
+        86_400_000 => "a day".to_owned(),
+        ms => readable_quota(&format!("per {:?}", Duration::from_millis(ms))),
+    };
+    let (unit, available) = (quota.unit.replace('_', " "), grouped(quota.remaining.unwrap_or(0)));
+    write!(lines, "  {} {unit} {period}: {available} available now, ", grouped(refill))?;
+    if quota.margin_unreachable > 0 {
+        let state = if all_reachable { "held back" } else { "held by unreachable pods" };
+        writeln!(lines, "{} {state}", grouped(quota.margin_unreachable))
+    } else if quota.used > 0 {
+        writeln!(lines, "full ({}) in {}", grouped(quota.limit), format_duration(quota.resets_in_ms))
+    } else {
+        writeln!(lines, "full")
+    }
+}
+
 fn show_quota(quota: &QuotaStatus, all_reachable: bool, scope: &str, lines: &mut String) -> Result {
+    if let Some(refill) = quota.refill {
+        return show_bucket(quota, refill, all_reachable, lines);
+    }
     let percent = u128::from(quota.used) * 100 / u128::from(quota.limit.max(1));
     let limit = abbreviated(quota.limit);
     let unit = quota.unit.replace('_', " ");

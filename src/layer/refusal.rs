@@ -8,7 +8,7 @@ mod formats;
 use std::time::Duration;
 
 use super::response::settlement::Outcome;
-use crate::{Claim, Denied, Quota, SlotDenied, SlotReason, Standing, Unit};
+use crate::{Claim, Denied, Quota, SlotDenied, SlotReason, Standing, Timestamp, Unit};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
 use serde_json::json;
@@ -216,7 +216,7 @@ pub fn denied_caller(
     // Unreachable quota does not count as remaining.
     let standing = denied.denied.standing();
     let used = standing.used.saturating_add(standing.margin_unreachable);
-    set_standings(&mut refusal.headers, &[Standing { used, ..*standing }], family);
+    set_standings(&mut refusal.headers, &[Standing { used, margin_unreachable: 0, ..*standing }], family);
     refusal
 }
 
@@ -245,8 +245,9 @@ fn rate_limit_error(denied: &Denied, model: &str, (limit_scope, name): (Scope, &
         ),
         _ => format!(
             "Rate limit reached for {model} ({label} {name}) on {on}: Limit {limit}, Used {used}, Requested \
-             {requested}{}. Please try again in {}.",
+             {requested}{}.{} Please try again in {}.",
             shortfall::explain(denied, requested, limit_scope),
+            describe_level(standing),
             go_duration(retry_after.unwrap_or_default())
         ),
     };
@@ -315,6 +316,18 @@ pub fn over_upstreams_limit(model: &str) -> Refusal {
     refusal.headers.insert(REFUSED_BY, HeaderValue::from_static("upstream"));
     refusal.headers.insert(SHOULD_RETRY, HeaderValue::from_static("false"));
     refusal
+}
+
+/// Returns the sentence of a 429 that gives a bucket's level, or nothing for other quotas.
+fn describe_level(standing: &Standing) -> String {
+    let available = standing.available();
+    if !standing.is_bucket() {
+        String::new()
+    } else if standing.used == 0 || standing.margin_unreachable > 0 {
+        format!(" The bucket has {available} available now.")
+    } else {
+        format!(" The bucket has {available} available now, and is full in {}.", go_duration(standing.resets_in))
+    }
 }
 
 /// Describes a quota for the 429 message: its window and, if lower than the quota, the most that can be used at once.
@@ -408,10 +421,10 @@ pub fn set_standings(headers: &mut HeaderMap, standings: &[Standing], family: Fa
     for (unit, openai_names, anthropic_names) in &HEADERS {
         let of_unit = standings.iter().filter(|standing| standing.quota.unit() == *unit);
         let limited = of_unit.filter(|standing| standing.quota.amount() != Quota::MAX_AMOUNT);
-        let Some(standing) = limited.min_by_key(|standing| standing.remaining()) else { continue };
+        let Some(standing) = limited.min_by_key(|standing| standing.available()) else { continue };
         if family == Family::Anthropic {
             set(headers, anthropic_names, standing, |text| {
-                text.push_str(&date::rfc3339(standing.window_end.unix_ms()))
+                text.push_str(&date::rfc3339(resets_at(standing).unix_ms()))
             });
         }
         set(headers, openai_names, standing, |text| write_duration(text, standing.resets_in));
@@ -419,11 +432,24 @@ pub fn set_standings(headers: &mut HeaderMap, standings: &[Standing], family: Fa
     }
 }
 
+/// Returns when a window ends, or when a bucket is full, which is always at the start of a slice.
+fn resets_at(standing: &Standing) -> Timestamp {
+    if !standing.is_bucket() {
+        return standing.window_end;
+    }
+    let slice = standing.window_end.since(standing.window_start);
+    let slices = standing.resets_in.as_millis().div_ceil(slice.as_millis().max(1));
+    standing.window_start.plus(slice.saturating_mul(slices as u32))
+}
+
 /// Adds the period that a limit header refers to, in seconds, unless it is the minute that clients assume.
 fn set_period(headers: &mut HeaderMap, standing: &Standing) {
     let quota = standing.quota;
     // For a token bucket the limit header shows its capacity, which refills over the lifetime of its slices.
-    let period = standing.window_end.since(standing.window_start).saturating_mul(quota.lifetime() as u32);
+    // A caller's bucket is counted in longer windows instead, each of which refills all of it.
+    let window = standing.window_end.since(standing.window_start);
+    let is_sliced = standing.is_bucket() && window == quota.slices().length();
+    let period = if is_sliced { window.saturating_mul(quota.lifetime() as u32) } else { window };
     let name = match quota.unit() {
         Unit::Tokens => "x-ratelimit-renewalperiod-tokens",
         Unit::Requests => "x-ratelimit-renewalperiod-requests",
@@ -443,7 +469,7 @@ fn set_period(headers: &mut HeaderMap, standing: &Standing) {
 /// response.
 fn set(headers: &mut HeaderMap, names: &[HeaderName; 3], standing: &Standing, resets: impl FnOnce(&mut String)) {
     let mut text = String::with_capacity(48);
-    let [limit, remaining] = [standing.limit, standing.remaining()].map(|number| {
+    let [limit, remaining] = [standing.limit, standing.available()].map(|number| {
         write_number(&mut text, number, "");
         text.len()
     });

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::quota::{MAX_OBEYED_DELAY, WindowKind};
+use crate::quota::MAX_OBEYED_DELAY;
 use crate::{Denied, Obstacle, Standing};
 
 /// Retry delay after a rejection by a pod that is joining or leaving. The retry may reach another pod.
@@ -107,9 +107,6 @@ fn unavailable(standing: &Standing, requested: u64, scope: Scope) -> String {
             }
         };
         text += &format!("; {unreachable_amount} of the remaining quota {cause}");
-        if scope != Scope::Caller && matches!(standing.quota.kind(), WindowKind::Bucket { .. }) {
-            text += ", or the fleet is new and its token bucket is still filling";
-        }
     }
     text + &standing.vesting()
 }

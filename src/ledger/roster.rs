@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::Ledger;
 use crate::membership::note::Note;
-use crate::membership::roster::{Absence, Blocked, ForgetError, Gone, LostPods, NameAnswer};
+use crate::membership::roster::{Absence, Blocked, FirstWindow, ForgetError, Gone, LostPods, NameAnswer};
 use crate::message::silence::SilenceMessage;
 use crate::message::{Message, ReplicaId, RosterMessage, Target};
 use crate::quota::{Timestamp, WindowLength};
@@ -187,7 +188,11 @@ impl Ledger {
             }
         };
         self.fleet.roster.try_join(earliest_start, now);
-        if !joined && self.fleet.roster.first().is_some() {
+        if !joined && let Some(first) = self.fleet.roster.first() {
+            if first > earliest_start && self.fleet.roster.first_window() == FirstWindow::Admit {
+                // Others may have spent the earlier windows, so a restart of all pods must not start them afresh.
+                self.deployments.store_frozen(&mut self.fleet, first.minus(Duration::from_millis(1)).min(now), now);
+            }
             self.deployments.recount.joined_at = self.deployments.recount.ticks;
             let coverage = &mut self.deployments.recount.history.coverage;
             *coverage = self.fleet.roster.coverage_at_join(now).min(*coverage);

@@ -346,8 +346,16 @@ impl Ledger {
         self.deployments
             .limits
             .in_force(limit, now)
-            .map(|key| self.deployments.quota_status(&self.fleet, key, now))
+            .map(|key| self.deployments.reported_status(&self.fleet, key, now))
             .collect()
+    }
+
+    /// Like [`Ledger::standings`], but with a bucket's recent usage instead of its level.
+    #[cfg(feature = "tower")]
+    pub(crate) fn recent_usage(&self, limit: LimitNo, now: Timestamp) -> Vec<Standing> {
+        let now = self.fleet.time.now.max(now);
+        let keys = self.deployments.limits.in_force(limit, now);
+        keys.map(|key| self.deployments.quota_status(&self.fleet, key, now)).collect()
     }
 
     /// Returns this replica's counters for each open window of a limit's quotas in `unit`: window start, reserved,
@@ -417,7 +425,7 @@ impl Ledger {
                 counters.admitted += usage.reserved;
                 counters.refunded += usage.refunded;
             }
-            (self.deployments.quota_status(&self.fleet, key, now), counters, self.overshoot_of(key, now))
+            (self.deployments.reported_status(&self.fleet, key, now), counters, self.overshoot_of(key, now))
         });
         LimitStatus {
             name: limit.name.to_string(),

@@ -18,7 +18,7 @@ use super::slots::SlotsError;
 use super::state::StateFile;
 use super::waiters::Waiters;
 use crate::ledger::{Class, DEFAULT_CLASS, Ledger, MAX_CLASSES, Mode, Quota, ReplicaId, WindowKind};
-use crate::quota::Guarantee;
+use crate::quota::{Guarantee, Key, LimitId, Shape};
 
 /// Configures and builds a [`Limiter`]. Create one with [`Limiter::builder`].
 #[derive(Default)]
@@ -164,7 +164,8 @@ impl Builder {
     /// of the unspent quota.
     ///
     /// That quota is written a few dozen times per active window, and is ignored after a reboot. Only limits in
-    /// [`Mode::Strict`] and [`Mode::Elastic`] are persisted. Buckets are not, because they refill within seconds.
+    /// [`Mode::Strict`] and [`Mode::Elastic`] are persisted. A bucket's tokens are stored only when the limiter leaves
+    /// its fleet or is dropped with all its handles, so a crash loses them.
     ///
     /// The usage of budgets and of per-caller windows longer than a minute is stored here too, and stays valid after a
     /// reboot. Background threads write it. [`Limiter::detach`] and dropping the limiter with all its handles wait up
@@ -250,6 +251,7 @@ impl Builder {
                 let modes = (*mode, policy.mode);
                 return Err(BuildError::SharedMode { limit, first: first.clone(), second: id, modes });
             }
+            remove_larger_buckets(&limit, &mut quotas);
             let settled = ValidDeployment {
                 limit,
                 quotas,
@@ -333,6 +335,18 @@ impl fmt::Debug for Builder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Builder").field("deployments", &self.deployments).finish_non_exhaustive()
     }
+}
+
+/// Keeps only the smallest of the buckets that have the same slices. It implies the others, and peers could not tell
+/// them apart.
+fn remove_larger_buckets(limit: &str, quotas: &mut Vec<Quota>) {
+    let (limit, all) = (LimitId::of(limit), quotas.clone());
+    let shape = |quota: &Quota| Shape::of(&Key { limit, quota: *quota });
+    let size = |quota: &Quota| (quota.amount(), *quota);
+    quotas.retain(|quota| {
+        !matches!(quota.kind(), WindowKind::Bucket { .. })
+            || !all.iter().any(|other| shape(other) == shape(quota) && size(other) < size(quota))
+    });
 }
 
 /// Validates the classes of a limit.

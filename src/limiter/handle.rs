@@ -146,6 +146,14 @@ impl Handle {
         deployment.inner.lock().ledger.standings(&deployment.name, now)
     }
 
+    /// Like [`Handle::standings`], but with a bucket's recent usage instead of its level. Retry times are based on it.
+    #[cfg(feature = "tower")]
+    pub(crate) fn recent_usage(&self) -> Vec<Standing> {
+        let deployment = &self.current().deployment;
+        let now = deployment.inner.clock.now();
+        deployment.inner.lock().ledger.recent_usage(deployment.limit, now)
+    }
+
     /// Returns this deployment's handle for a [class](crate::Builder::classes), or `None` if there is no such class.
     /// Look it up once and reuse it.
     pub fn class(&self, name: &str) -> Option<Self> {

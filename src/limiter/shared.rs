@@ -171,6 +171,16 @@ impl Deployment {
     }
 }
 
+impl Drop for Inner {
+    /// Stores the buckets' tokens, which unlike a window's quota are not in the state directory yet.
+    fn drop(&mut self) {
+        let has_state_dir = self.usage_log.is_some();
+        if has_state_dir && let Ok(mut core) = self.core.lock() {
+            core.ledger.store_savings();
+        }
+    }
+}
+
 impl Inner {
     /// Returns whether requests may wait: a driver runs the timers, and the pod is not shutting down.
     #[cfg(feature = "tower")]

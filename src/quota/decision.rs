@@ -6,6 +6,7 @@ use std::fmt;
 use std::time::Duration;
 
 use super::amount::Quota;
+use super::kind::WindowKind;
 use super::time::Timestamp;
 use super::unit::Unit;
 
@@ -76,7 +77,8 @@ pub struct Standing {
     /// The part of `limit` that has been released so far, fleet-wide. It equals `limit` except in long windows, which
     /// are released gradually (see [`Quota::at_once`]).
     pub vested: u64,
-    /// Fleet-wide usage in this window (reservations minus refunds), as far as this replica knows.
+    /// Fleet-wide usage in this window (reservations minus refunds), as far as this replica knows. For a deployment's
+    /// bucket, it is the amount that has yet to be refilled.
     pub used: u64,
     /// Unused quota held by reachable peers. This replica can request it from them.
     pub margin_reachable: u64,
@@ -90,7 +92,7 @@ pub struct Standing {
     /// that used more than they reserved, or from the `elastic` allowance. For a per-caller limit it includes the debt
     /// that peers have reported.
     pub debt: u64,
-    /// The time until the window ends.
+    /// The time until the window ends, or until a deployment's bucket is full if nothing more is spent.
     pub resets_in: Duration,
 }
 
@@ -98,6 +100,21 @@ impl Standing {
     /// Returns what the fleet can still spend in this window, as far as this replica knows: `limit - used`.
     pub const fn remaining(&self) -> u64 {
         self.limit.saturating_sub(self.used)
+    }
+
+    /// Returns the amount that headers and the status report as remaining. It is [`Standing::remaining`], but for a
+    /// bucket only the tokens that can be spent now, without `margin_unreachable`.
+    pub const fn available(&self) -> u64 {
+        self.remaining().saturating_sub(if self.is_bucket() { self.margin_unreachable } else { 0 })
+    }
+
+    pub(crate) const fn is_bucket(&self) -> bool {
+        matches!(self.quota.kind(), WindowKind::Bucket { .. })
+    }
+
+    /// Describes the fleet's part of an `Exhausted` message.
+    fn usage(&self) -> String {
+        if self.is_bucket() { format!("{} in the bucket", self.available()) } else { format!("{} used", self.used) }
     }
 
     /// Returns the clause of a rejection message that explains gradual release, or an empty string if the whole limit
@@ -125,9 +142,9 @@ impl Standing {
 pub enum Denied {
     /// Not enough quota is left in this window. The request may succeed later.
     #[error(
-        "the quota of {by} has too little left for this request ({used} used, {spendable} available on this \
+        "the quota of {by} has too little left for this request ({usage}, {spendable} available on this \
          pod){vesting}. Try again in {retry_after:?}",
-        by = standing.quota.readable(), used = standing.used, spendable = standing.spendable,
+        by = standing.quota.readable(), usage = standing.usage(), spendable = standing.spendable,
         vesting = standing.vesting()
     )]
     Exhausted {

@@ -83,7 +83,8 @@ pub(super) fn limits(registry: &mut Registry, status: &Status) -> Family<Labels,
     let used = gauges(
         registry,
         "used",
-        "Units reserved and not refunded in the current window by all pods, as far as this pod knows",
+        "Units reserved and not refunded in the current window by all pods, as far as this pod knows. For a bucket, \
+         the units that have yet to be refilled",
     );
     let margin = gauges(
         registry,

@@ -272,6 +272,10 @@ pub struct QuotaStatus {
     pub vested: u64,
     /// A description of the quota, such as `100000 tokens per 60s`.
     pub quota: String,
+    /// For a bucket, the configured amount per window. `limit` is then its capacity, `remaining` what can be spent now,
+    /// `used` what has yet to be refilled, and `resets_in_ms` the time until it is full.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub refill: Option<u64>,
     /// The window length.
     pub window_ms: u64,
     /// A fingerprint of the quota's settings, equal on pods that have the same quota.
@@ -530,7 +534,8 @@ impl From<&(crate::Standing, Counters, Option<Overshoot>)> for QuotaStatus {
             version: format!("{:016x}", standing.quota.version()),
             window_start_unix_ms: standing.window_start.unix_ms(),
             used: standing.used,
-            remaining: Some(standing.remaining()),
+            remaining: Some(standing.available()),
+            refill: standing.is_bucket().then(|| standing.quota.amount()),
             unusable: None,
             margin_reachable: standing.margin_reachable,
             margin_unreachable: standing.margin_unreachable,

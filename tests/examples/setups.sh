@@ -15,9 +15,9 @@ stub() {
     read -rt 15 -u 3
 }
 
-# three_pods MODEL starts proxies that share 100,000 tokens a minute.
+# three_pods MODEL [FIELD] starts proxies that share 100,000 tokens a minute.
 three_pods() {
-    echo "deployments: [{ model: $1, upstream: 'http://127.0.0.1:4010/v1', limits: [{ unit: tokens, amount: 100k, window: 60s }] }]" >quotum.yaml
+    echo "deployments: [{ model: $1, ${2:+$2,} upstream: 'http://127.0.0.1:4010/v1', limits: [{ unit: tokens, amount: 100k, window: 60s }] }]" >quotum.yaml
     for n in 1 2 3; do
         QUOTUM_SEEDS=127.0.0.1:7951,127.0.0.1:7952,127.0.0.1:7953 QUOTUM_NODE=pod-$n QUOTUM_GOSSIP_LISTEN=127.0.0.1:795$n \
             quotum serve --config quotum.yaml --proxy-listen 127.0.0.1:400$n --admin-listen 127.0.0.1:909$n >>log 2>&1 &
@@ -27,13 +27,18 @@ three_pods() {
 
 fleet_status() {
     stub
-    three_pods gpt-4o
-    curl -sfo /dev/null 127.0.0.1:4002/v1/chat/completions -H 'content-type: application/json' \
-        -d '{"model": "gpt-4o", "max_tokens": 100, "messages": [{"role": "user", "content": "hello"}]}'
-    # Waits for the settlement to reach pod-1.
+    three_pods gpt-4o 'provider: openai'
     export QUOTUM_ADMIN_LISTEN=:9091
-    timeout 10 quotum status --watch | grep -q ' 102 used' || true
-    quotum status
+    # The next refill can replace the request's tokens before pod-1 has shown them.
+    for _ in 1 2 3; do
+        poll pod_has 1 '.limits[0].quotas[0].used == 0'
+        curl -sfo /dev/null 127.0.0.1:4002/v1/chat/completions -H 'content-type: application/json' \
+            -d '{"model": "gpt-4o", "max_tokens": 100, "messages": [{"role": "user", "content": "hello"}]}'
+        timeout 3 quotum status --watch | grep -q ' 84,740 available' || true
+        quotum status >shown
+        if grep -q ' 84,740 available' shown; then break; fi
+    done
+    cat shown
 }
 
 rust_proxy() {

@@ -1,5 +1,7 @@
 //! A token bucket's quota survives transfers between pods, and an overrun is repaid once.
 
+mod level;
+
 use std::sync::Arc;
 use std::task::Poll;
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use quotum::ledger::{WindowKind, WindowLength, Zone};
+use quotum::pod::terms::WrittenKind;
 use quotum::pod::zone;
 use quotum::{Budget, BudgetStanding, Unit, Usd};
 use serde::{Deserialize, Serialize};
@@ -106,11 +107,11 @@ impl TryFrom<Arguments> for Quota {
             Some(_) if parts.is_some() || burst.is_some() => {
                 return Err(format!("kind={kind:?} does not take parts or burst. Remove them, or use another kind."));
             }
-            Some(calendar) => calendar,
+            Some(calendar) => WrittenKind::Complete(calendar),
             None if !["fixed", "sliding", "bucket"].contains(&kind.as_str()) => {
                 return Err(format!(
                     "{kind:?} is not a kind of window; use \"fixed\", \"sliding\", \"day\", \"week\", \"month\", \
-                     \"year\", or \"bucket\" with burst="
+                     \"year\", or \"bucket\""
                 ));
             }
             None if zone.is_some() => {
@@ -121,11 +122,12 @@ impl TryFrom<Arguments> for Quota {
             None => kind_of(&kind, parts, burst)?,
         };
         let Some(unit) = Unit::from_name(&unit) else {
+            let kind = kind.complete().ok_or("a bucket of dollars needs its size. Add an argument such as burst=5")?;
             let budget = Budget::new(Usd::from_micros(amount), window, kind);
             return Ok(Self(Limit::Dollars(budget.map_err(|error| error.to_string())?)));
         };
         let quota = quotum::Quota::new(unit, amount, window).map(|quota| if at_once { quota.at_once() } else { quota });
-        let quota = quota.and_then(|quota| quota.of_kind(kind));
+        let quota = quota.and_then(|quota| kind.apply(quota));
         Ok(Self(Limit::Count(quota.map_err(|error| error.to_string())?)))
     }
 }
@@ -212,20 +214,20 @@ impl Quota {
 }
 
 /// Parses a window kind from its name, with `parts` for a sliding window or `burst` for a token bucket.
-pub(crate) fn kind_of(kind: &str, parts: Option<u8>, burst: Option<u64>) -> Result<WindowKind, String> {
+pub(crate) fn kind_of(kind: &str, parts: Option<u8>, burst: Option<u64>) -> Result<WrittenKind, String> {
     match (kind, parts, burst) {
-        ("fixed", None, None) => Ok(WindowKind::Fixed),
-        ("sliding", None, None) => Ok(WindowKind::SLIDING),
-        ("sliding", Some(parts), None) => Ok(WindowKind::Sliding { parts }),
+        ("fixed", None, None) => Ok(WrittenKind::Complete(WindowKind::Fixed)),
+        ("sliding", None, None) => Ok(WrittenKind::Complete(WindowKind::SLIDING)),
+        ("sliding", Some(parts), None) => Ok(WrittenKind::Complete(WindowKind::Sliding { parts })),
         ("bucket", None, Some(burst)) => match burst.try_into() {
-            Ok(burst) => Ok(WindowKind::Bucket { burst }),
+            Ok(burst) => Ok(WrittenKind::Complete(WindowKind::Bucket { burst })),
             Err(_) => Err("a burst of 0 would reject every request. Use a positive burst".to_owned()),
         },
-        ("bucket", _, None) => Err("a bucket needs its size. Add an argument such as burst=5000".to_owned()),
+        ("bucket", None, None) => Ok(WrittenKind::DefaultBucket),
         ("fixed" | "sliding" | "bucket", ..) => Err(format!(
             "invalid argument for kind={kind:?}. Use parts only with \"sliding\", and burst only with \"bucket\""
         )),
-        _ => Err(format!("{kind:?} is not a kind of window; use \"fixed\", \"sliding\", or \"bucket\" with burst=")),
+        _ => Err(format!("{kind:?} is not a kind of window; use \"fixed\", \"sliding\", or \"bucket\"")),
     }
 }
 
@@ -270,7 +272,7 @@ impl From<quotum::Standing> for Standing {
             quota: Quota(Limit::Count(standing.quota)),
             limit: Amount::Count(standing.limit),
             used: Amount::Count(standing.used),
-            remaining: Amount::Count(standing.remaining()),
+            remaining: Amount::Count(standing.available()),
             margin: Amount::Count(standing.margin_reachable + standing.margin_unreachable),
             spendable: Amount::Count(standing.spendable),
             vested: Amount::Count(standing.vested),
@@ -303,10 +305,15 @@ impl Standing {
 
     fn __repr__(&self) -> String {
         let Self { quota, resets_in, .. } = self;
-        let [used, spendable] = [self.used, self.spendable].map(|amount| match amount {
+        let [used, remaining, spendable] = [self.used, self.remaining, self.spendable].map(|amount| match amount {
             Amount::Count(count) => count.to_string(),
             Amount::Dollars(dollars) => Usd::from_dollars(dollars).unwrap_or_default().to_string(),
         });
+        if matches!(quota.0, Limit::Count(quota) if matches!(quota.kind(), WindowKind::Bucket { .. })) {
+            return format!(
+                "<quotum.Standing {quota}: {remaining} available now, {spendable} spendable here, full in {resets_in:?}>"
+            );
+        }
         format!("<quotum.Standing {quota}: {used} used, {spendable} spendable here, resets in {resets_in:?}>")
     }
 }

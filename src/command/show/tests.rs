@@ -228,3 +228,27 @@ fn status_shows_what_a_dry_run_would_have_rejected() {
     );
     assert!(lines.ends_with("resets in 0.0 s (dry run)"), "{lines}");
 }
+
+#[test]
+fn bucket_starts_with_the_configured_amount_and_never_resets() {
+    for (window_ms, used, margin_unreachable, expected) in [
+        (60_000, 21_530, 0, "a minute: 63,310 available now, full (84,840) in 8.0 s"),
+        (86_400_000, 0, 0, "a day: 84,840 available now, full"),
+        (300_000, 560, 28_280, "per 5m: 56,000 available now, 28,280 held by unreachable pods"),
+    ] {
+        let quota = QuotaStatus {
+            unit: "input_tokens".into(),
+            refill: Some(100_000),
+            limit: 84_840,
+            remaining: Some(84_840 - used - margin_unreachable),
+            resets_in_ms: 8_000,
+            window_ms,
+            used,
+            margin_unreachable,
+            ..QuotaStatus::default()
+        };
+        let mut line = String::new();
+        show_quota(&quota, false, "", &mut line).unwrap();
+        assert_eq!(line, format!("  100,000 input tokens {expected}\n"));
+    }
+}

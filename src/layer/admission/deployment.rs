@@ -78,7 +78,7 @@ impl Deployment {
     /// It is zero if the request could wait for that long.
     pub fn full_for(&self, call: &Call, prompts: &Prompts) -> Duration {
         let (outlook, now, policy) = (self.meter.outlook(call, prompts), self.handle.now(), self.handle.policy());
-        let standings = self.handle.standings().into_iter().filter(|_| policy.mode != Mode::Observe);
+        let standings = self.handle.recent_usage().into_iter().filter(|_| policy.mode != Mode::Observe);
         let ends = standings.filter_map(|it| {
             let (unit, window) = (it.quota.unit(), it.quota.grid().window_at(now));
             let (used, needed) = (it.used.saturating_sub(outlook.back.amount(unit)), outlook.likely.amount(unit));

@@ -140,3 +140,24 @@ fn a_long_delay_forbids_a_retry_but_stays_a_429_in_every_api() {
         }
     }
 }
+
+#[test]
+fn bucket_reports_its_level_and_when_it_is_full() {
+    // It holds 7,000 tokens, and gains 1,000 at the start of each second.
+    let bucket = Quota::tokens(60_000).per_minute().bucket(8_250);
+    let limiter = Limiter::builder().clock(FixedClock).deployment("d", [bucket]).build().unwrap();
+    let (handle, claim) = (limiter.handle("d").unwrap(), Claim::tokens(4_500));
+    handle.try_acquire(claim).unwrap().start();
+    let Refusal { message, mut headers, .. } = denied(&handle.try_acquire(claim).unwrap_err(), "m", "d", claim);
+    assert!(message.contains("4500. The bucket has 2500 available now, and is full in 5s. Please"), "{message}");
+    set_standings(&mut headers, &handle.standings(), Family::Anthropic);
+    assert_eq!(headers["x-ratelimit-remaining-tokens"], "2500");
+    assert_eq!(headers["x-ratelimit-reset-tokens"], "5s");
+    assert_eq!(headers["x-ratelimit-renewalperiod-tokens"], "7");
+    assert_eq!(headers["anthropic-ratelimit-tokens-reset"], date::rfc3339(FixedClock.now().unix_ms() + 5_000));
+
+    let callers = limiter.callers("user", [Quota::tokens(60_000).per_minute().bucket(20_000)]).unwrap();
+    set_standings(&mut headers, &callers.caller(["alice"]).standings(), Family::Anthropic);
+    assert_eq!(headers["x-ratelimit-remaining-tokens"], "10000");
+    assert_eq!(headers["x-ratelimit-renewalperiod-tokens"], "10");
+}

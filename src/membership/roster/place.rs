@@ -2,6 +2,8 @@
 //!
 //! Taking a share *freezes* the window. Invariant: the members of a frozen window never change on this replica.
 
+use std::collections::BTreeMap;
+
 use super::{Roster, hash_of};
 use crate::membership::share::share_by_rank;
 use crate::message::ReplicaId;
@@ -78,12 +80,17 @@ impl Roster {
                 rank += u64::from(theirs < mine) + u64::from(theirs == mine && *id < self.me);
             }
         }
-        replicas += self.unknown_in(start).filter(|it| !it.watch.skipped.contains(start)).count() as u64;
+        replicas += self.sharing_addresses_in(start);
         let is_skipped = |id| self.members.get(id).is_some_and(|entry| entry.watch.skipped.contains(start));
         let ranked = self.placeholders.values().all(|it| !it.counts_in(start) || it.watch.skipped.contains(start))
             && self.given_up_ids.iter().all(is_skipped)
             && start >= self.ranked_from;
         Some(Place { replicas, rank: ranked.then_some(rank) })
+    }
+
+    /// Returns for how many addresses that have not replied a share of a window is set aside.
+    pub(crate) fn sharing_addresses_in(&self, start: Timestamp) -> u64 {
+        self.unknown_in(start).filter(|it| !it.watch.skipped.contains(start)).count() as u64
     }
 
     /// Estimates the fraction of a window that some replicas are entitled to. With `may_resume`, each is assumed to have
@@ -95,6 +102,22 @@ impl Roster {
         let others = self.members.values().filter(|it| it.counts_in(start) && !it.watch.skipped.contains(start));
         let members = others.count() + self.unknown_in(start).count() + usize::from(is_entitled(&self.me));
         entitled as f64 / members.max(entitled).max(1) as f64
+    }
+
+    /// Estimates the share of `amount` that each replica, including this one, is entitled to in a window.
+    pub(crate) fn estimate_shares(&self, key: &Key, window: Window, amount: u64) -> BTreeMap<ReplicaId, u64> {
+        let start = window.start();
+        let first = |id: &ReplicaId| self.members.get(id).map_or(self.first, |entry| entry.first);
+        let is_entitled = |id: &ReplicaId| first(id).is_some_and(|first| first <= start);
+        let others = self.members.iter().filter(|(_, it)| it.counts_in(start) && !it.watch.skipped.contains(start));
+        let mut ranked = Vec::from_iter(others.map(|(id, entry)| (order(entry.hash, key, window), *id)));
+        if is_entitled(&self.me) && self.own_gone.is_none_or(|gone| start < gone) {
+            ranked.push((Self::rank_order(self.me, key, window), self.me));
+        }
+        ranked.sort_unstable();
+        let replicas = ranked.len() as u64 + self.sharing_addresses_in(start);
+        let shares = ranked.iter().zip(0..).map(|((_, id), rank)| (*id, share_by_rank(amount, replicas, rank)));
+        shares.filter(|(id, _)| is_entitled(id)).collect()
     }
 
     /// Returns a value that sorts replicas by their rank in a window.

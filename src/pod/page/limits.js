@@ -8,7 +8,23 @@ const UNLIMITED = 2 ** 41;
 const part = (...children) => element("div", { class: "part" }, ...children);
 const figure = (value, text, aside) => element("div", { class: "heading" }, line("figure", element("b", {}, value), ` ${text}`), aside && line("soft", aside));
 
+const PERIODS = { 1000: "a second", 60000: "a minute", 3600000: "an hour", 86400000: "a day" };
+
+function bucketPart(status, limit, quota, permille) {
+  const unit = words(quota.unit), period = PERIODS[quota.window_ms] ?? readableQuota(`per ${quota.window_ms / 1000}s`);
+  const held = livePeers(status).some((peer) => !peer.reachable) || status.blocked.length ? "held by unreachable pods" : "held back";
+  const outlook = quota.margin_unreachable ? `${grouped(quota.margin_unreachable)} ${held}`
+    : quota.used ? `full (${grouped(quota.limit)}) in ${duration(quota.resets_in_ms)}` : "full";
+  return part(
+    figure(grouped(quota.refill), `${unit} ${period}`),
+    bar(quota.limit - quota.remaining, quota.limit, `${limit.limit_id}, ${unit}`),
+    line("small", `${grouped(quota.remaining)} available now, ${outlook}`),
+    line("small soft caption", "Peak usage per minute (dashed: a full bucket)"),
+    chart(status, permille));
+}
+
 function quotaPart(status, limit, quota, permille) {
+  if (quota.refill) return bucketPart(status, limit, quota, permille);
   const unit = words(quota.unit), notes = [];
   if (quota.vested < quota.limit) notes.push(`${abbreviated(quota.vested)} released so far`);
   // If all peers are reachable, this margin is only recent usage that they have not reported yet.

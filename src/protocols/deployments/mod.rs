@@ -17,9 +17,11 @@ pub(crate) mod tuning;
 pub(crate) mod windows;
 
 use self::limits::Limits;
+use self::peers::balances::PeerBalances;
 use self::peers::config::PeerConfigs;
 use self::peers::cursors::SendCursors;
 use self::peers::index::{ReplicaIndex, ReplicaIndices};
+use self::peers::savings::SavingsTotals;
 use self::persist::Checkpoint;
 use self::queue::WaitQueues;
 use self::random::SplitMix64;
@@ -39,8 +41,10 @@ pub(crate) struct Deployments {
     /// State that is persisted for a restarted process, if a state store is configured.
     pub(crate) checkpoint: Option<Checkpoint>,
     pub(crate) recount: Recount,
+    pub(crate) savings: SavingsTotals,
     /// Whether the state store has been given up, so that the limiter must close its journal too.
     is_state_closed: bool,
+    balances: PeerBalances,
     cursors: SendCursors,
     random: SplitMix64,
     recent: RecentUsage,
@@ -55,7 +59,9 @@ impl Deployments {
             configured: PeerConfigs::default(),
             checkpoint: None,
             recount: Recount::default(),
+            savings: SavingsTotals::default(),
             is_state_closed: false,
+            balances: PeerBalances::default(),
             cursors: SendCursors::new(),
             random: SplitMix64(seed),
             recent: RecentUsage::default(),

@@ -54,7 +54,7 @@ impl Clock for ManualClock {
 
 /// A state store that discards all writes.
 #[derive(Debug)]
-struct NullStore;
+pub struct NullStore;
 
 impl StateStore for NullStore {
     fn write(&mut self, _: usize, _: &[u8; PART]) -> bool {

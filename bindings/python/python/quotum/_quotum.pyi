@@ -42,6 +42,7 @@ class Quota:
     1 to 12, default 4), "bucket" (refilled continuously, at most `burst` at once) or "day" (calendar days in
     `time_zone`, such as "Europe/Berlin"; UTC by default). `window` is in seconds; a day needs none. A window of 20
     minutes or more is released gradually, unless `at_once` is set. Raises ValueError for what cannot be kept.
+    `burst` defaults to `amount`, or to less in a small limit that then serves more. A bucket of dollars requires it.
 
     Per-caller limits can also have the calendar kinds "week" (from Monday), "month" and "year", and the unit "usd".
     Then `amount` and `burst` are dollars, and the window must be longer than a minute.
@@ -78,10 +79,10 @@ class Standing:
         """What the window lets through, over all replicas."""
     @property
     def used(self) -> _Amount:
-        """Reserved and not refunded, over all replicas, as known here."""
+        """Reserved and not refunded, over all replicas, as known here. For a bucket, what has yet to be refilled."""
     @property
     def remaining(self) -> _Amount:
-        """limit - used: what the fleet can still spend, as far as this replica knows."""
+        """What the fleet can still spend, as far as this replica knows. For a bucket, what it can spend now."""
     @property
     def margin(self) -> _Amount:
         """What cannot be spent here now: peers hold it, or it is out of reach."""
@@ -93,7 +94,7 @@ class Standing:
         """What the window lets through by now; windows longer than ten minutes do so in instalments."""
     @property
     def resets_in(self) -> float:
-        """Seconds until the window ends."""
+        """Seconds until the window ends, or until a bucket is full."""
 
 @final
 class Permit:

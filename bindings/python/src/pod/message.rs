@@ -366,7 +366,7 @@ impl Refusal {
             retry_after: denied.retry_after().map(|after| after.as_secs_f64()),
             limit: denied.by().to_string(),
             unit: denied.by().unit().name().to_owned(),
-            remaining: Amount::Count(denied.standing().remaining()),
+            remaining: Amount::Count(denied.standing().available()),
         }
     }
 

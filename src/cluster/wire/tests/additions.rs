@@ -130,3 +130,10 @@ fn golden_pause() {
     assert_eq!(decode(3, SENDER, &encoded(3, &messages)), Ok(messages.to_vec()));
     assert!(encoded(2, &messages).is_empty(), "older releases get pauses through chitchat");
 }
+
+#[test]
+fn golden_savings() {
+    let messages = [Message::from_savings(&[1, 2, 3, 4, 9, 5])];
+    assert_eq!(hex(3, &messages), "2d06010203040905");
+    assert_eq!(decode(3, SENDER, &encoded(3, &messages)), Ok(messages.to_vec()));
+}

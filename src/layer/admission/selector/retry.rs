@@ -25,6 +25,7 @@ pub(super) fn correct(denied: &mut Denied, deployment: &Deployment, handle: &Han
                 (*retry_after).min(if prospects.has_lost_peer { MAX_OBEYED_DELAY } else { UNREACHABLE_AFTER });
         }
         Denied::Exhausted { standing, retry_after } => {
+            let standing = &prospects.bucket_usage.unwrap_or(**standing);
             let (unit, mut outlook) = (standing.quota.unit(), deployment.meter.outlook(request.call, request.prompts));
             // Queued requests, and those that peers have admitted with this pod's quota, are taken to refund as much
             // as this one will.
@@ -50,7 +51,7 @@ pub(super) fn correct(denied: &mut Denied, deployment: &Deployment, handle: &Han
                     .checked_sub(queued.amount(unit).saturating_add(it.debt).saturating_add(outlook.claim.amount(unit)))
             };
             if outlook.back.amount(unit) > 0
-                && handle.standings().iter().chain([&**standing]).all(|it| left(it).is_some())
+                && handle.recent_usage().iter().chain([standing]).all(|it| left(it).is_some())
             {
                 *retry_after = (*retry_after).min(deployment.meter.time_to_refunds());
             }
@@ -78,7 +79,7 @@ pub(super) fn turn_after_stop(deployment: &Deployment, reserver: &Reserver<'_>) 
     };
     // The other pods are assumed to have queues of the same length.
     let rounds = |unit, per_round: u64| queued.amount(unit) as f64 * handle.pods() as f64 / per_round.max(1) as f64;
-    let for_quota = handle.standings().into_iter().filter_map(|standing| {
+    let for_quota = handle.recent_usage().into_iter().filter_map(|standing| {
         let (unit, slices) = (standing.quota.unit(), standing.quota.slices());
         let later = rounds(unit, slices.amount) - standing.remaining() as f64 / slices.amount as f64;
         (later > 0.0).then(|| standing.resets_in.as_secs_f64() + (later.ceil() - 1.0) * slices.length().as_secs_f64())

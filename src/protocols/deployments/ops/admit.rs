@@ -196,7 +196,7 @@ impl Deployments {
             let quota = state.version_at(window.start()).quota;
             let requested = request.claim.amount(quota.unit());
             if requested > state.mode_in(window).largest(quota.largest_claim()) {
-                let standing = Box::new(self.quota_status(fleet, key, now));
+                let standing = Box::new(self.reported_status(fleet, key, now));
                 return Admission::Denied(Denied::TooLarge { standing, requested });
             }
         }

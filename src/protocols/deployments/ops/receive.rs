@@ -40,6 +40,7 @@ impl Deployments {
             }
             return;
         }
+        self.record_balance(fleet, key, window, actor, row, now);
         let state = &mut self.limits.keys[key];
         let account = state.open.get_mut(&window.number()).expect("opened above");
         let Merged { credit, rejected: refused, changed: news, is_busy } =

@@ -13,7 +13,8 @@ const TRANSFER_TIME: Duration = Duration::from_millis(100);
 
 impl Deployments {
     /// Returns a quota's status in the window that contains `now`, or in its first window if it has not taken effect
-    /// yet.
+    /// yet. For a bucket, `used` is the usage of the unexpired slices, from which retry times are computed. Users see
+    /// [`Deployments::reported_status`].
     pub(crate) fn quota_status(&self, fleet: &Fleet, key: KeyNo, now: Timestamp) -> Standing {
         let state = &self.limits.keys[key];
         let window = state.window_at(now.max(state.ring.from()));
@@ -66,7 +67,10 @@ impl Deployments {
     /// Returns a quota's status for one class of callers. The amounts available here and from reachable peers count
     /// only what that class may use.
     fn class_quota_status(&self, fleet: &Fleet, key: KeyNo, class: ClassNo, now: Timestamp) -> Standing {
-        let standing = self.quota_status(fleet, key, now);
+        self.for_class(fleet, key, class, self.quota_status(fleet, key, now), now)
+    }
+
+    fn for_class(&self, fleet: &Fleet, key: KeyNo, class: ClassNo, standing: Standing, now: Timestamp) -> Standing {
         let state = &self.limits.keys[key];
         if !state.ring.has_classes() {
             return standing;
@@ -82,7 +86,7 @@ impl Deployments {
     ///
     /// If the window's quota is released in steps over time, only the first step is included, because computing all of
     /// them is too slow.
-    fn rights_if_opened(&self, fleet: &Fleet, key: KeyNo, window: Window, now: Timestamp) -> (u64, i64) {
+    pub(super) fn rights_if_opened(&self, fleet: &Fleet, key: KeyNo, window: Window, now: Timestamp) -> (u64, i64) {
         let state = &self.limits.keys[key];
         let version = state.version_at(window.start());
         let slices = version.quota.slices();
@@ -148,8 +152,12 @@ impl Deployments {
         let (earliest, key, standing) = others.fold(outlook(key), |last, it| if it.0 > last.0 { it } else { last });
         let amount = required(&request.claim, standing.quota.unit());
         let retry_after = fleet.time.behind(fleet.time.clock) + earliest + self.jitter(key, earliest);
-        let standing = Box::new(standing);
-        match self.obstacle(fleet, key, &standing, amount, now) {
+        let obstacle = self.obstacle(fleet, key, &standing, amount, now);
+        let standing = Box::new(match standing.is_bucket() {
+            true => self.for_class(fleet, key, request.class, self.reported_status(fleet, key, now), now),
+            false => standing,
+        });
+        match obstacle {
             Some(why) => Denied::Unreachable { standing, retry_after, why },
             None => Denied::Exhausted { standing, retry_after },
         }
@@ -246,6 +254,7 @@ impl Deployments {
         let is_named = |key: &KeyNo| self.limits.keys[*key].version_at(now).quota == quota;
         let key = self.limits.in_force(limit, now).find(is_named)?;
         Some(Prospects {
+            bucket_usage: self.limits.keys[key].carry.as_ref().map(|_| self.class_quota_status(fleet, key, class, now)),
             lent: self.net_transferred(key, response_time, now),
             per_slice: (quota.slices().amount as f64 * self.own_part(fleet, key, now)).ceil() as u64,
             queued: self.queues.expected_usage(limit, class),
@@ -258,6 +267,8 @@ impl Deployments {
 /// The facts from which the admission path refines a retry time.
 #[cfg(feature = "tower")]
 pub(crate) struct Prospects {
+    /// For a bucket, its status by recent usage, which bounds the refunds to come.
+    pub(crate) bucket_usage: Option<Standing>,
     /// The quota that this replica expects to have in each window or slice.
     pub(crate) per_slice: u64,
     /// The expected usage of the queued requests.

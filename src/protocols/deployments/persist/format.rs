@@ -6,6 +6,7 @@
 //! |---|---|
 //! | header | `"quotum\r\n"`, version, boot id (2 words), latest window start allocated, record count, 0, checksum |
 //! | rights | limit, quota, start, end, allocated until, left, 1 + unit, checksum |
+//! | a bucket's savings | as rights: limit, shape, start of the slice, expiry, 0, left, 1 + unit, checksum |
 //! | member count | replicas, 0, start, 0, 0, 0, 16, checksum |
 //!
 //! Numbers are little-endian, and times are in ms since the Unix epoch. A 64-byte record lies within one page and is
