@@ -76,6 +76,11 @@ pub(crate) enum Canary {
     HistoryWithoutUsage,
     CoverageClaimed,
     CoverageNotInherited,
+    BucketReplaced,
+    SavingsDropped,
+    SavingsAddedTwice,
+    SavingsNotStored,
+    BucketStartsEmpty,
     ShareTakenTwice,
     ReusedId,
     ShareWithoutEntitlement,
@@ -449,6 +454,12 @@ impl Canary {
         (Self::HistoryWithoutUsage, "days-history-empty", "fetched usage counts as refunded", "days"),
         (Self::CoverageClaimed, "days-coverage-claimed", "a pod claims to know all earlier usage", "days"),
         (Self::CoverageNotInherited, "days-coverage-lost", "a new pod never adopts a peer's coverage", "days"),
+        // Bugs in keeping a bucket's tokens.
+        (Self::BucketReplaced, "bucket-replaced", "a changed amount starts a second, empty bucket", "bucket-life"),
+        (Self::SavingsDropped, "bucket-savings-dropped", "a leaving pod's savings are lost", "bucket-life"),
+        (Self::SavingsAddedTwice, "bucket-savings-twice", "a leaving pod's savings count twice", "bucket-life"),
+        (Self::SavingsNotStored, "bucket-savings-not-stored", "a state file has no savings", "bucket-life"),
+        (Self::BucketStartsEmpty, "bucket-starts-empty", "a new fleet takes no earlier refills", "bucket-life"),
         // Bugs in the isolation of tenants.
         (
             Self::ReloadSkipped,

@@ -2,6 +2,7 @@
 //!
 //! Invariant: every guarantee in docs/guarantees.md is tested by a scenario.
 
+mod buckets;
 mod budgets;
 mod callers;
 mod changes;
@@ -63,6 +64,7 @@ pub(crate) fn scenarios() -> impl Iterator<Item = &'static Scenario> {
         .chain(lost_pods::SCENARIOS)
         .chain(sites::SCENARIOS)
         .chain(days::SCENARIOS)
+        .chain(buckets::SCENARIOS)
         .chain(life::SCENARIOS)
         .chain(pods::SCENARIOS)
         .chain(http::SCENARIOS)
@@ -415,6 +417,7 @@ fn base_plan(seed: u64, rng: &mut Rng, slots: usize, window_s: u64) -> Plan {
         together: None,
         jobs: None,
         days: None,
+        buckets: None,
         life: None,
         kubernetes: None,
         utilization: None,

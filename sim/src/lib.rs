@@ -16,6 +16,7 @@
 //! `oracle`, `canary` and `report` do not depend on the layer.
 
 mod agree;
+mod buckets;
 mod budgets;
 mod canary;
 mod catalogue;

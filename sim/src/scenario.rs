@@ -191,6 +191,8 @@ pub(crate) struct Plan {
     pub(crate) days: Option<crate::days::Days>,
     /// The actions of the scenario `life`, which has its own clients and oracle.
     pub(crate) life: Option<crate::life::Life>,
+    /// The same for the scenario `bucket-life`.
+    pub(crate) buckets: Option<crate::buckets::Script>,
     /// The simulated Kubernetes Deployment that runs the processes, if any. Only `Layer::Events` supports it.
     pub(crate) kubernetes: Option<Kubernetes>,
     /// The fraction of the limit that every window must use. The worst window is then reported as the efficiency.

@@ -153,6 +153,7 @@ impl World {
     ) {
         self.trace.note(&[9, replica as u64, request.number, u64::from(result.is_ok())]);
         match result {
+            _ if self.plan.buckets.is_some() => self.decide_in_bucket(replica, ticket, request, result),
             Ok(permit) if self.plan.days.is_some() => self.admit_in_day(replica, ticket, request, permit),
             Err(denied) if self.plan.days.is_some() => self.line(Some(replica), || format!("rejects: {denied}")),
             Ok(permit) => {
@@ -243,6 +244,7 @@ impl World {
         // Record the end in the simulator's own count first, because the refund can admit queued requests.
         match self.plan.days {
             Some(_) => self.settle_in_day(replica, &request, &permit),
+            None if self.plan.buckets.is_some() => self.settle_in_bucket(ticket, &request),
             None => self.end_permit(ticket, request.end, arrived_ms),
         }
         let end = request.end;

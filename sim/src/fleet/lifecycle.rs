@@ -111,6 +111,7 @@ impl World {
                 settings.on_silence = OnSilence::FairShare;
                 settings.patience = std::time::Duration::ZERO;
             }
+            Some(Canary::BucketStartsEmpty) => settings.first_window = FirstWindow::Wait,
             Some(Canary::LossNeverConfirmed) => settings.absent_for *= 100,
             _ => {}
         }
@@ -267,6 +268,9 @@ impl World {
         if done || self.at >= since + self.plan.drain {
             self.replicas[replica].left_gracefully = done;
             self.write_usage_log(replica, usize::MAX);
+            if self.plan.buckets.is_some() {
+                self.with(replica, |ledger, _| ledger.close_state());
+            }
             self.reach(if done { "left gracefully" } else { "cut off while it left" });
             self.die(replica);
         }

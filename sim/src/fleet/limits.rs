@@ -51,7 +51,11 @@ impl World {
             if quotas.is_empty() {
                 return builder;
             }
-            return self.with_classes(builder.deployment_with(DEPLOYMENT, quotas.iter().copied(), policy));
+            // Planted bug: each version has slightly shorter slices, so a second bucket replaces the first.
+            let is_replaced = self.options.canary == Some(Canary::BucketReplaced);
+            let shorten = |quota: &Quota| quota.bucket(quota.amount() - quota.amount() * version as u64 / 5_000);
+            let quotas = quotas.iter().map(|quota| if is_replaced { shorten(quota) } else { *quota });
+            return self.with_classes(builder.deployment_with(DEPLOYMENT, quotas, policy));
         }
         let quotas = quotas.iter().map(|quota| canary::quota(self.options.canary, *quota));
         self.with_classes(builder.deployment_with(DEPLOYMENT, quotas, policy))

@@ -8,6 +8,7 @@
 //!
 //! Invariant: every random choice comes from a stream derived from the seed.
 
+mod buckets;
 mod budgets;
 mod caller_load;
 mod checks;

@@ -80,6 +80,8 @@ pub(super) enum Event {
     Metered(Box<metered::Step>),
     /// A client that takes the rest of a day sends its next request.
     Burst,
+    /// An action of the operator or the client of the scenario `bucket-life`.
+    Bucket(super::buckets::Step),
     /// An action of the operator or the clients of the scenario `life`.
     Life(Box<super::life::Step>),
     /// An action of the Kubernetes cluster.

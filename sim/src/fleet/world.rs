@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use quotum::ledger::ReplicaId;
 use quotum::{Mode, Quota};
 
+use super::buckets::BucketRun;
 use super::budgets::BudgetRun;
 use super::caller_load::CallerReservations;
 use super::days::DayRun;
@@ -108,6 +109,7 @@ pub(super) struct World {
     pub(super) pods_rng: Rng,
     pub(super) reserved: CallerReservations,
     pub(super) budget: BudgetRun,
+    pub(super) buckets: BucketRun,
     pub(super) days: DayRun,
     pub(super) life: LifeRun,
     pub(super) slot_oracle: SlotOracle,
@@ -165,6 +167,7 @@ impl World {
             pods_rng: Rng::stream(plan.seed, "pods"),
             reserved: CallerReservations::new(plan.seed),
             budget: BudgetRun::new(&plan),
+            buckets: BucketRun::default(),
             days: DayRun::default(),
             life: LifeRun::new(plan.seed),
             slot_oracle: SlotOracle::new(&plan),
@@ -182,6 +185,9 @@ impl World {
     fn begin(&mut self) {
         if self.plan.life.is_some() {
             return self.begin_life();
+        }
+        if self.plan.buckets.is_some() {
+            return self.begin_buckets();
         }
         if self.plan.ghosts > 0 {
             self.reach("a listed replica never starts");
@@ -236,6 +242,7 @@ impl World {
             Event::Slots(step) => self.run_slots_step(*step),
             Event::Metered(step) => self.run_metered_step(*step),
             Event::Burst => self.continue_burst(),
+            Event::Bucket(step) => self.run_bucket_step(step),
             Event::Life(step) => self.run_life_step(*step),
             Event::Finale => self.kill_last_replica(),
             Event::Check => {
@@ -248,7 +255,7 @@ impl World {
     }
 
     fn finish(mut self) -> Outcome {
-        if self.oracle.violation.is_none() && self.plan.life.is_none() {
+        if self.oracle.violation.is_none() && self.plan.life.is_none() && self.plan.buckets.is_none() {
             self.check();
             self.check_end();
             self.check_losses();

@@ -82,6 +82,9 @@ fn describe_recount(fields: &[u64]) -> String {
 }
 
 fn describe(message: &Message) -> String {
+    if let Some(bytes) = message.to_savings() {
+        return format!("savings {:?}", recount_bugs::numbers(&bytes));
+    }
     match message {
         Message::Row(row) => format!(
             "row of {} for {:?} v{}: reserved {} refunded {} spendable {} given {:?}",

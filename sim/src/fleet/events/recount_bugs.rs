@@ -11,8 +11,13 @@ const PAGE: u64 = 4;
 
 /// Returns the fields of a recount's message.
 pub(super) fn fields(message: &Message) -> Option<Vec<u64>> {
+    message.to_recount().map(|bytes| numbers(&bytes))
+}
+
+/// Decodes a sequence of LEB128 numbers.
+pub(super) fn numbers(bytes: &[u8]) -> Vec<u64> {
     let number = |digits: &[u8]| digits.iter().rev().fold(0, |number, byte| number << 7 | u64::from(byte & 0x7f));
-    Some(message.to_recount()?.split_inclusive(|byte| *byte < 0x80).map(number).collect())
+    bytes.split_inclusive(|byte| *byte < 0x80).map(number).collect()
 }
 
 fn encode(fields: Vec<u64>) -> Message {

@@ -44,7 +44,7 @@ impl World {
         self.by_addr.values().copied().filter(|it| !self.life.stopped.contains(it)).collect()
     }
 
-    pub(super) fn is_pod_ready(&mut self, replica: usize) -> bool {
+    pub(in crate::fleet) fn is_pod_ready(&mut self, replica: usize) -> bool {
         self.set_clock(replica);
         self.replicas[replica].process.iter().any(|it| it.limiter.with_ledger(|ledger, now| ledger.is_ready(now)))
     }

@@ -5,6 +5,7 @@ use std::sync::PoisonError;
 use quotum::Limiter;
 use quotum::ledger::{Boot, Saved};
 
+use crate::canary::Canary;
 use crate::fleet::world::World;
 
 /// The machine's boot id, which is saved with the state. It is constant because simulated machines never reboot.
@@ -16,7 +17,10 @@ impl World {
     pub(in crate::fleet) fn restore_state(&mut self, replica: usize, limiter: &Limiter) {
         let slot = self.replicas[replica].slot;
         let pages = self.stores.entry(slot).or_default().clone();
-        let saved = Saved::read(&pages.0.lock().unwrap_or_else(PoisonError::into_inner), BOOT);
+        let mut saved = Saved::read(&pages.0.lock().unwrap_or_else(PoisonError::into_inner), BOOT);
+        if self.options.canary == Some(Canary::SavingsNotStored) {
+            saved.iter_mut().for_each(|saved| saved.rights.clear());
+        }
         let quotas = self.plan.quotas.clone();
         let before = self.replicas[..replica].iter_mut().rev().find(|earlier| earlier.slot == slot);
         let left_behind = before.map(|before| &mut before.left_behind);

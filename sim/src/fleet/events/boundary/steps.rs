@@ -50,6 +50,15 @@ impl World {
                 self.replicas.iter().filter(|other| !other.is_alive()).map(|other| other.id).collect();
             messages.retain(|message| !matches!(message, Message::Row(row) if dead.contains(&row.replica)));
         }
+        if canary == Canary::SavingsDropped {
+            messages.retain(|message| message.to_savings().is_none());
+        }
+        if canary == Canary::SavingsAddedTwice {
+            let other = ReplicaId::from_bits(from.bits() ^ 1);
+            for message in messages.iter().filter(|message| message.to_savings().is_some()) {
+                self.with(replica, |ledger, now| ledger.handle_message(other, message.clone(), now));
+            }
+        }
         if canary == Canary::ReturnsLost {
             let has_ended = |row: &Row| row.key.quota.grid().window_at(row.window.start()).end().unix_ms() <= local;
             messages.retain(|message| !matches!(message, Message::Row(row) if has_ended(row)));
