@@ -147,9 +147,8 @@ fn level_follows_a_reload() {
 
 #[test]
 fn level_follows_a_rollout() {
-    // Only the heir knows when its inherited tokens expire, so its peers may be off by its share of one refill.
     for replaced in [1, 3] {
-        assert_level(404, || {
+        assert_level(0, || {
             let mut fleet = Fleet::joined(Quota::tokens(10_000).per_minute().bucket(10_000), 600_000, 3);
             idle(&mut fleet, 8);
             acquire(&mut fleet, 0, 2_000).unwrap().settle(2_000);
