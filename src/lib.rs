@@ -105,7 +105,7 @@ pub use ledger::{
 };
 pub use limiter::{
     Acquire, BuildError, Builder, Caller, CallerDenied, CallerPermit, Callers, CallersError, Clock, DEFAULT_CALLERS,
-    Handle, Limiter, MAX_PAUSE, Permit, Policy, UnknownDeployment, UsageLogStatus,
+    Handle, Limiter, MAX_PAUSE, Permit, Policy, Preset, UnknownDeployment, UsageLogStatus,
 };
 pub use limiter::{
     AcquireSlot, CallerSlots, MAX_PARALLEL_REQUESTS, Slot, SlotDenied, SlotReason, SlotStatus, Slots, SlotsError,

@@ -28,6 +28,7 @@ mod axum_layer;
 mod layer {
     mod order;
     mod pod;
+    mod preset;
     mod requests;
     mod reservations;
     mod routes;

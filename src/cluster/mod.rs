@@ -110,6 +110,14 @@ impl ClusterConfig {
         }
     }
 
+    /// Sets `first_window` and `on_silence` to a preset's values. Use it together with
+    /// [`Builder::preset`](crate::Builder::preset).
+    #[must_use]
+    pub fn preset(self, preset: crate::Preset) -> Self {
+        let values = preset.values();
+        Self { first_window: values.first_window, on_silence: values.on_silence, ..self }
+    }
+
     /// Validates the settings that can be checked without binding a port.
     ///
     /// # Errors

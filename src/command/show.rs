@@ -64,7 +64,9 @@ fn write_status(status: &PodStatus, lines: &mut String) -> Result {
         writeln!(lines, "shares its limits with {}", format_peers(status))?;
     }
     let PodStatus { lost_pods, first_window, on_silence, .. } = status;
-    if status.addr.is_some() && !lost_pods.is_empty() {
+    if !status.preset.is_empty() {
+        writeln!(lines, "runs with {}", quotum::pod::preset::describe(&status.preset, &status.preset_exceptions))?;
+    } else if status.addr.is_some() && !lost_pods.is_empty() {
         writeln!(lines, "runs with lost_pods: {lost_pods}, first_window: {first_window}, on_silence: {on_silence}")?;
     }
     status.sites.iter().try_for_each(|site| writeln!(lines, "site {}: {}", site.name, site.summary))?;

@@ -12,6 +12,7 @@ use crate::cluster::Seeds;
 use crate::layer::Reserve;
 use crate::layer::parts::Overruns;
 use crate::ledger::{FirstWindow, LostPods, OnSilence};
+use crate::pod::{alone, preset};
 use crate::protocols::deployments::recount::is_recounted;
 use crate::quota::WindowKind;
 use crate::{Mode, Quota, Unit};
@@ -44,7 +45,9 @@ pub(super) fn describe(name: &str, config: &Config, is_complete: bool) -> Vec<St
 
     let fleet =
         if config.gossip.seeds == Seeds::Alone { "once gossip.seeds connects the pods" } else { "for its fleet" };
-    let mut lines = vec![format!("What {name} promises {fleet} (environment variables override the file):")];
+    let preset = config.preset.map(|it| preset::describe(it.name(), &config.choices().exceptions(it)));
+    let mut lines = Vec::from_iter(preset.map(|preset| format!("{name} runs with {preset}")));
+    lines.push(format!("What {name} promises {fleet} (environment variables override the file):"));
     lines.extend(sentences.iter().map(|sentence| format!("  - {sentence}")));
     if limits.has_budget && config.gossip.lost_pods == LostPods::Reclaim {
         lines.push(format!(
@@ -54,10 +57,13 @@ pub(super) fn describe(name: &str, config: &Config, is_complete: bool) -> Vec<St
         ));
     }
     let is_alone = config.gossip.seeds == Seeds::Alone && config.gossip.pods.is_none();
-    if limits.has_rates && is_alone && config.state_dir.is_none() && config.gossip.first_window == FirstWindow::Wait {
+    if limits.has_rates
+        && is_alone
+        && config.state_dir.is_none()
+        && let Some(problem) = alone::ignored_wait(config.preset, config.gossip.first_window)
+    {
         lines.push(format!(
-            "{name}: warning: a pod without seeds ignores first_window: wait, so it can spend its limits again after a \
-             restart. Unless your manifest sets QUOTUM_SEEDS, set gossip.seeds or node.state_dir."
+            "{name}: warning: {problem}. Unless your manifest sets QUOTUM_SEEDS, set gossip.seeds or node.state_dir."
         ));
     }
     lines
@@ -177,13 +183,14 @@ fn usage_of_callers(config: &Config, has_short_tokens: bool) -> String {
     let is_bound = config.deployments.iter().all(|it| it.reserve == Reserve::Bound);
     let excess = if is_bound { "" } else { ", plus one request per pod," };
     let promise = format!("limits{excess} if it sets max_tokens and uses no server-side history, tools or files.");
-    let remark = match (config.proxy.callers.overruns, has_short_tokens && !is_bound) {
+    let remark = match (config.proxy.overruns(), has_short_tokens && !is_bound) {
         (Overruns::Repay, true) => {
             return format!(
                 "A caller can exceed a token limit of up to a minute, and repays that from its next windows (overruns: \
                  repay). It stays within its other enforced {promise}"
             );
         }
+        (Overruns::Repay, false) if config.proxy.callers.overruns.is_none() => "",
         (Overruns::Repay, false) if is_bound => {
             " overruns: repay has no effect, because every deployment has reserve: bound."
         }

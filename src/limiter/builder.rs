@@ -13,6 +13,7 @@ use super::callers::Registry;
 use super::error::BuildError;
 use super::journal::Journal;
 use super::policy::Policy;
+use super::preset::Preset;
 use super::shared::{Clock, ClockSource, Core, Inner, Limiter};
 use super::slots::SlotsError;
 use super::state::StateFile;
@@ -23,7 +24,8 @@ use crate::quota::{Guarantee, Key, LimitId, Shape};
 /// Configures and builds a [`Limiter`]. Create one with [`Limiter::builder`].
 #[derive(Default)]
 pub struct Builder {
-    deployments: Vec<(String, Vec<Quota>, Policy)>,
+    deployments: Vec<(String, Vec<Quota>, Option<Policy>)>,
+    pub(crate) preset: Option<Preset>,
     classes: BTreeMap<String, Vec<Class>>,
     guarantees: BTreeMap<String, BTreeMap<String, f64>>,
     max_parallel_requests: BTreeMap<String, u32>,
@@ -35,10 +37,21 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// Adds a deployment with the default [`Policy`].
+    /// Selects the defaults of [`Policy::wait`], [`Limiter::set_lost_pods`], `Pod::from_env` and the tower layer.
+    ///
+    /// A `Policy`, `Metering` or `ClusterConfig` that you pass applies as it is. To base one on the preset, use
+    /// [`Preset::policy`] or `ClusterConfig::preset`.
     #[must_use]
-    pub fn deployment(self, id: impl Into<String>, quotas: impl IntoIterator<Item = Quota>) -> Self {
-        self.deployment_with(id, quotas, Policy::default())
+    pub const fn preset(mut self, preset: Preset) -> Self {
+        self.preset = Some(preset);
+        self
+    }
+
+    /// Adds a deployment with the default [`Policy`], or with that of the [preset](Self::preset).
+    #[must_use]
+    pub fn deployment(mut self, id: impl Into<String>, quotas: impl IntoIterator<Item = Quota>) -> Self {
+        self.deployments.push((id.into(), quotas.into_iter().collect(), None));
+        self
     }
 
     /// Adds a deployment with a custom [`Policy`].
@@ -49,7 +62,7 @@ impl Builder {
         quotas: impl IntoIterator<Item = Quota>,
         policy: Policy,
     ) -> Self {
-        self.deployments.push((id.into(), quotas.into_iter().collect(), policy));
+        self.deployments.push((id.into(), quotas.into_iter().collect(), Some(policy)));
         self
     }
 
@@ -188,7 +201,8 @@ impl Builder {
         let node = std::mem::take(&mut self.node);
         let state = self.state.take();
         let clock_ahead = self.clock_ahead;
-        let deployments = self.validate()?;
+        let preset = self.preset;
+        let deployments = self.validate(preset)?;
         let clock = clock.map_or(ClockSource::System, ClockSource::Injected);
         let now = clock.now();
         let seed = match seed {
@@ -196,6 +210,9 @@ impl Builder {
             None => getrandom::u64().map_err(|_| BuildError::NoEntropy)?,
         };
         let mut ledger = Ledger::new(ReplicaId::new(now, u128::from(seed)), &node, seed, now);
+        if let Some(preset) = preset {
+            ledger.set_lost_pods(preset.values().lost_pods);
+        }
         let mut locked = None;
         if let Some(dir) = state {
             let (file, saved, boot) = StateFile::open(&dir, now)?;
@@ -224,17 +241,18 @@ impl Builder {
             core.usage_log = log.writer();
             log
         });
-        let inner = Arc::new(Inner { clock, clock_ahead_ms, core, usage_log, callers: Registry::default() });
+        let inner = Arc::new(Inner { clock, clock_ahead_ms, preset, core, usage_log, callers: Registry::default() });
         let handles = Arc::new(inner.lock().apply(&inner, deployments));
         Ok(Limiter { inner, handles })
     }
 
     /// Validates the whole configuration before anything is built or changed.
-    pub(super) fn validate(mut self) -> Result<BTreeMap<String, ValidDeployment>, BuildError> {
+    pub(super) fn validate(mut self, preset: Option<Preset>) -> Result<BTreeMap<String, ValidDeployment>, BuildError> {
         let slots = self.validate_slots()?;
         let mut deployments = BTreeMap::new();
         let mut limits: BTreeMap<String, (String, Vec<Quota>, Mode)> = BTreeMap::new();
         for (id, mut quotas, policy) in self.deployments {
+            let policy = policy.or_else(|| preset.map(Preset::policy)).unwrap_or_default();
             quotas.sort_unstable();
             let limit = policy.limit_id.clone().unwrap_or_else(|| id.clone());
             let max_parallel_requests = slots.get(&limit).map(|(_, slots)| *slots);
@@ -298,7 +316,8 @@ impl Builder {
     /// Adds the deployments that only have `max_parallel_requests`. Returns, by the name of each limit that has slots,
     /// the deployment that sets them and their number.
     fn validate_slots(&mut self) -> Result<BTreeMap<String, (String, u32)>, BuildError> {
-        let names = self.deployments.iter().map(|(id, _, policy)| (id.clone(), policy.limit_id.clone()));
+        let names =
+            self.deployments.iter().map(|(id, _, policy)| (id.clone(), policy.clone().and_then(|it| it.limit_id)));
         let names: BTreeMap<String, Option<String>> = names.collect();
         let mut limits = BTreeMap::new();
         for (id, slots) in std::mem::take(&mut self.max_parallel_requests) {
@@ -313,7 +332,7 @@ impl Builder {
                 )));
             }
             if !names.contains_key(&id) {
-                self.deployments.push((id, Vec::new(), Policy::default()));
+                self.deployments.push((id, Vec::new(), None));
             }
         }
         Ok(limits)

@@ -12,6 +12,7 @@ use std::time::Duration;
 use super::acquire::Acquire;
 use super::permit::{Charge, Permit};
 use super::policy::Policy;
+use super::preset::Preset;
 use super::shared::{Deployment, Handle};
 use crate::ledger::{
     Admission, AdmissionRequest, Claim, Denied, ProviderLimit, Quota, Standing, Timestamp, UsageSnapshot, WaitPolicy,
@@ -202,6 +203,12 @@ impl Handle {
     /// Returns the deployment's policy.
     pub fn policy(&self) -> &Policy {
         &self.current().deployment.policy
+    }
+
+    /// Returns the limiter's preset.
+    #[doc(hidden)]
+    pub fn preset(&self) -> Option<Preset> {
+        self.deployment.inner.preset
     }
 
     /// The fast path, which charges either all quotas or none, in key order. Keep it a plain loop with the rare cases

@@ -15,6 +15,7 @@ pub(crate) mod journal;
 mod pause;
 mod permit;
 mod policy;
+mod preset;
 mod reconfigure;
 #[cfg(feature = "tower")]
 pub(crate) mod rejections;
@@ -46,6 +47,7 @@ pub use self::journal::UsageLogStatus;
 pub use self::pause::MAX_PAUSE;
 pub use self::permit::Permit;
 pub use self::policy::Policy;
+pub use self::preset::Preset;
 pub use self::shared::{Clock, Handle, Limiter};
 pub use self::slots::{
     AcquireSlot, CallerSlots, MAX_PARALLEL_REQUESTS, Slot, SlotDenied, SlotReason, SlotStatus, Slots, SlotsError,
@@ -127,6 +129,11 @@ impl Limiter {
         self.with_ledger(|ledger, now| ledger.forget(target, now))
     }
 
+    /// Returns the preset that the limiter was built with.
+    pub fn preset(&self) -> Option<Preset> {
+        self.inner.preset
+    }
+
     /// Returns the current time on the limiter's clock.
     pub fn now(&self) -> Timestamp {
         self.inner.clock.now()
@@ -171,7 +178,7 @@ impl Limiter {
     }
 
     /// Sets what happens to the share of a pod that has gone silent. Call it before joining a fleet, with the same value
-    /// on every pod. The default is [`LostPods::Keep`](crate::ledger::LostPods::Keep).
+    /// on every pod. The default is the [`Preset`]'s, or else [`LostPods::Keep`](crate::ledger::LostPods::Keep).
     pub fn set_lost_pods(&self, lost_pods: crate::ledger::LostPods) {
         self.with_ledger(|ledger, _| ledger.set_lost_pods(lost_pods));
     }

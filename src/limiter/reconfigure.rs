@@ -20,7 +20,7 @@ use crate::wallet::Counter;
 
 impl Limiter {
     /// Replaces the deployments, quotas and policies, and returns a limiter with the new configuration. It is still the
-    /// same replica, so the clock and seed of `builder` are ignored.
+    /// same replica, so the clock, seed and preset of `builder` are ignored.
     ///
     /// Existing handles and clones stay valid and follow the new configuration, at a cost of a few nanoseconds per call
     /// until you look them up again. The handles of a removed deployment keep enforcing its old limit. Permits are
@@ -62,7 +62,7 @@ impl Limiter {
     /// # }
     /// ```
     pub fn reconfigure(&self, builder: Builder) -> Result<Self, BuildError> {
-        let deployments = builder.validate()?;
+        let deployments = builder.validate(self.inner.preset)?;
         let mut core = self.inner.lock();
         core.check_capacity(&deployments)?;
         // Deliver pending decisions first, because they were made under the old limits.

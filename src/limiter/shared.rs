@@ -10,6 +10,7 @@ use super::callers::Registry;
 use super::journal::{Journal, Writer};
 use super::pause::Pause;
 use super::policy::Policy;
+use super::preset::Preset;
 use super::waiters::Waiters;
 use crate::ledger::{Admission, Ledger, LimitId, Ticket, Timestamp};
 use crate::protocols::{long_windows, slots};
@@ -49,6 +50,7 @@ pub(super) struct Inner {
     pub(super) clock: ClockSource,
     /// How far `clock` may be ahead of the upstreams' clocks.
     pub(super) clock_ahead_ms: u64,
+    pub(super) preset: Option<Preset>,
     /// Declared before `core`, because dropping it writes the rows that are left there.
     pub(super) usage_log: Option<Journal>,
     /// The log's writer has a weak reference to it.

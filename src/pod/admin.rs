@@ -15,6 +15,7 @@ use axum::routing::{get, post};
 use serde_json::{Value, json};
 
 use super::operator;
+use super::preset::Choices;
 use super::settings;
 use super::sites::sites;
 use crate::cluster::{Cluster, ClusterStats};
@@ -95,6 +96,11 @@ pub trait AdminPod: Send + Sync {
         false
     }
 
+    /// Returns the values of the settings that a preset covers. The status takes `lost_pods` from the limiter.
+    fn choices(&self) -> Choices {
+        Choices::default()
+    }
+
     /// Adds the status fields that are specific to this kind of pod.
     fn complete(&self, _status: &mut PodStatus) {}
 }
@@ -172,6 +178,11 @@ pub fn status(pod: &dyn AdminPod) -> PodStatus {
         shown.first_window = settings::name_of(&fleet.roster.first_window(), &settings::FIRST_WINDOW);
         shown.on_silence = settings::name_of(&fleet.roster.on_silence(), &settings::ON_SILENCE);
     });
+    if let Some(preset) = limiter.preset() {
+        let lost_pods = Some(limiter.with_ledger(|ledger, _| ledger.fleet().roster.lost_pods()));
+        shown.preset = preset.name().to_owned();
+        shown.preset_exceptions = Choices { lost_pods, ..pod.choices() }.exceptions(preset);
+    }
     add_unusable(&mut shown, &limiter);
     shown.sites = sites(&limiter, &status);
     shown.ready &= !pod.is_draining();

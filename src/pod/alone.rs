@@ -5,9 +5,9 @@ use std::future::poll_fn;
 use std::time::Duration;
 
 use super::environment;
-use crate::Limiter;
 use crate::cluster::events::log_note;
 use crate::ledger::FirstWindow;
+use crate::{Limiter, Preset};
 
 /// How often old windows are closed.
 const CLOSE_EVERY: Duration = Duration::from_secs(1);
@@ -39,13 +39,25 @@ pub fn log_unshared() {
     }
 }
 
-/// Warns if a pod without seeds has `first_window: wait`, which applies only to a join, and no state to replace it.
+/// Returns the problem of a pod without seeds and state, if its settings ask it not to spend a window twice.
+/// `first_window: wait` applies only to a join.
+pub(crate) fn ignored_wait(preset: Option<Preset>, first_window: FirstWindow) -> Option<&'static str> {
+    if preset == Some(Preset::NeverExceed) {
+        return Some(
+            "despite preset: never_exceed, a pod without seeds ignores first_window: wait, so it can spend its limits \
+             again after a restart",
+        );
+    }
+    (first_window == FirstWindow::Wait)
+        .then_some("a pod without seeds ignores first_window: wait, so it can spend its limits again after a restart")
+}
+
+/// Warns if a pod without seeds has `first_window: wait` or `never_exceed`, and no state.
 pub fn log_ignored_wait(limiter: &Limiter, first_window: FirstWindow) {
-    if first_window == FirstWindow::Wait && limiter.usage_log().is_none() {
+    if let Some(problem) = ignored_wait(limiter.preset(), first_window).filter(|_| limiter.usage_log().is_none()) {
         tracing::warn!(
             event = "first_window_ignored",
-            "a pod without seeds ignores first_window: wait, so it can spend its limits again after a restart. To keep \
-             its usage, set QUOTUM_STATE_DIR (node.state_dir)"
+            "{problem}. To keep its usage, set QUOTUM_STATE_DIR (node.state_dir)"
         );
     }
 }

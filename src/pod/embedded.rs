@@ -14,8 +14,9 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
 
 use super::admin::{self, AdminPod};
+use super::preset::Choices;
 use super::reread::{self, Files, Reread};
-use super::settings::{self, EnvError};
+use super::settings::{self, EnvError, PRESET_VARIABLE};
 use super::{alone, environment, shutdown, startup};
 use crate::cluster::{Cluster, ClusterConfig, JoinError, Seeds};
 use crate::layer::parts::CallerEstimates;
@@ -47,6 +48,7 @@ struct State {
     telemetry: Arc<Telemetry>,
     is_draining: AtomicBool,
     credentials_file: OnceLock<PathBuf>,
+    choices: Choices,
 }
 
 /// Why a pod could not start.
@@ -67,12 +69,21 @@ impl Pod {
     /// It also reloads `QUOTUM_GOSSIP_KEY_FILE` when that changes, serves [`Pod::router`] at `QUOTUM_ADMIN_LISTEN`, and
     /// reads [`Pod::linger`] from `QUOTUM_LINGER` and [`Pod::admin_credentials_file`] from
     /// `QUOTUM_ADMIN_CREDENTIALS_FILE`. If `QUOTUM_LOST_PODS` is set, it overrides [`Limiter::set_lost_pods`].
+    /// The limiter's [preset](Builder::preset) selects the defaults, so `QUOTUM_PRESET` needs [`Builder::from_env`].
     ///
     /// # Errors
     /// If a variable cannot be used, or the pod cannot join.
     pub async fn from_env(limiter: &Limiter) -> Result<Self, PodError> {
         super::variables::log_unknown();
-        let ((config, key_file), linger) = (settings::cluster(&environment)?, settings::linger(&environment)?);
+        if limiter.preset().is_none() && settings::preset(&environment)?.is_some() {
+            let problem = "the limiter has no preset. Build it with Builder::from_env, or unset this variable";
+            return Err(invalid(PRESET_VARIABLE, problem.to_owned()));
+        }
+        let with_preset = |name: &str| match name {
+            PRESET_VARIABLE => limiter.preset().map(|preset| preset.name().to_owned()),
+            _ => environment(name),
+        };
+        let ((config, key_file), linger) = (settings::cluster(&with_preset)?, settings::linger(&environment)?);
         let (mut listener, credentials_file) = (None, settings::admin_credentials_file(&environment)?);
         if let Some(address) = settings::admin(&environment)? {
             let failed = |error| invalid("QUOTUM_ADMIN_LISTEN", format!("cannot listen at {address}: {error}"));
@@ -82,7 +93,9 @@ impl Pod {
             let problem = "the limiter has no state directory. Build it with Builder::from_env, or unset this variable";
             return Err(invalid("QUOTUM_STATE_DIR", problem.to_owned()));
         }
-        if let Some(lost_pods) = settings::lost_pods(&environment)? {
+        let lost_pods = settings::lost_pods(&environment)?;
+        Choices::of_gossip(&config, lost_pods).log_warnings(limiter.preset());
+        if let Some(lost_pods) = lost_pods {
             limiter.set_lost_pods(lost_pods);
         }
         let mut pod = Self::start_with(limiter, config, listener.as_ref()).await.map_err(name_variable)?.linger(linger);
@@ -101,9 +114,21 @@ impl Pod {
 
     /// Joins a fleet, or runs alone and without a gossip port if the seeds are [`Seeds::Alone`].
     ///
+    /// `config` applies as it is. If the limiter has a preset, pass that to [`ClusterConfig::preset`] too.
+    ///
     /// # Errors
     /// As [`Cluster::join`].
     pub async fn start(limiter: &Limiter, config: ClusterConfig) -> Result<Self, JoinError> {
+        if let Some(preset) = limiter.preset().filter(|_| config.seeds != Seeds::Alone) {
+            for exception in Choices::of_gossip(&config, None).exceptions(preset) {
+                tracing::warn!(
+                    event = "config_remark",
+                    "The ClusterConfig's `{exception}` overrides the preset {}. Call ClusterConfig::preset, unless you \
+                     want this exception.",
+                    preset.name()
+                );
+            }
+        }
         Self::start_with(limiter, config, None).await
     }
 
@@ -112,6 +137,7 @@ impl Pod {
         config: ClusterConfig,
         admin: Option<&TcpListener>,
     ) -> Result<Self, JoinError> {
+        let choices = Choices::of_gossip(&config, None);
         let (mut tasks, mut cluster) = (JoinSet::new(), None);
         if config.seeds == Seeds::Alone {
             alone::log_unshared();
@@ -126,9 +152,11 @@ impl Pod {
             telemetry: Arc::default(),
             is_draining: AtomicBool::new(false),
             credentials_file: OnceLock::new(),
+            choices,
         });
         tasks.spawn(admin::keep_history(state.clone()));
-        Ok(Self { state, cluster, estimates: Arc::default(), linger: Duration::ZERO, tasks })
+        let estimates = Arc::new(CallerEstimates::for_preset(limiter.preset()));
+        Ok(Self { state, cluster, estimates, linger: Duration::ZERO, tasks })
     }
 
     /// Sets how long the pod keeps admitting requests after [`Pod::drain`] begins, so that load balancers can notice.
@@ -178,6 +206,9 @@ impl Pod {
     /// If the configuration is invalid. Nothing is changed.
     pub fn reconfigure(&self, builder: Builder) -> Result<Limiter, BuildError> {
         let mut limiter = self.state.limiter.lock().unwrap_or_else(PoisonError::into_inner);
+        if builder.preset.is_some() && builder.preset != limiter.preset() {
+            tracing::warn!(event = "restart_needed", "these changes take effect only after a restart: preset");
+        }
         *limiter = limiter.reconfigure(builder)?;
         Ok(limiter.clone())
     }
@@ -251,6 +282,10 @@ impl AdminPod for State {
 
     fn credentials_file(&self) -> Option<&Path> {
         self.credentials_file.get().map(PathBuf::as_path)
+    }
+
+    fn choices(&self) -> Choices {
+        self.choices.clone()
     }
 
     fn is_draining(&self) -> bool {

@@ -10,6 +10,7 @@ mod excess;
 pub mod file;
 pub mod kubernetes;
 pub mod operator;
+pub mod preset;
 pub(crate) mod quantity;
 pub mod reread;
 pub mod settings;

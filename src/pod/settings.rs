@@ -10,8 +10,10 @@ use std::time::Duration;
 use super::kubernetes::{Pods, check_selector};
 use super::{Environment, duration, environment, file};
 use crate::cluster::{ClusterConfig, SeedError, Seeds};
+use crate::layer::parts::Overruns;
+use crate::layer::{Reserve, Tokenizer, Unreported};
 use crate::ledger::{FirstWindow, LostPods, OnSilence};
-use crate::{Builder, Limiter};
+use crate::{Builder, Limiter, Preset};
 
 const DAY: Duration = Duration::from_secs(86_400);
 
@@ -20,6 +22,20 @@ pub(super) const LOST_PODS: [(&str, LostPods); 3] =
 pub(super) const ON_SILENCE: [(&str, OnSilence); 2] =
     [("fair_share", OnSilence::FairShare), ("closed", OnSilence::Closed)];
 pub(super) const FIRST_WINDOW: [(&str, FirstWindow); 2] = [("admit", FirstWindow::Admit), ("wait", FirstWindow::Wait)];
+pub(crate) const OVERRUNS: [(&str, Overruns); 2] = [("prevent", Overruns::Prevent), ("repay", Overruns::Repay)];
+pub(crate) const RESERVE: [(&str, Reserve); 3] =
+    [("auto", Reserve::Auto), ("bound", Reserve::Bound), ("learned", Reserve::Learned)];
+pub(crate) const UNREPORTED: [(&str, Unreported); 2] =
+    [("reserved", Unreported::Reserved), ("counted", Unreported::Counted)];
+/// `None` means the model's own tokenizer.
+pub(crate) const TOKENIZER: [(&str, Option<Tokenizer>); 4] = [
+    ("auto", None),
+    ("o200k", Some(Tokenizer::O200k)),
+    ("cl100k", Some(Tokenizer::Cl100k)),
+    ("bytes", Some(Tokenizer::Bytes)),
+];
+
+pub(crate) const PRESET_VARIABLE: &str = "QUOTUM_PRESET";
 
 /// The variable that makes LiteLLM's own `max_parallel_requests` fleet-wide.
 pub const PARALLEL: &str = "QUOTUM_PARALLEL";
@@ -39,7 +55,7 @@ impl ClusterConfig {
     /// Reads the configuration from the environment variables that `quotum serve` reads: `QUOTUM_SEEDS`,
     /// `QUOTUM_PODS`, `QUOTUM_CLUSTER`, `QUOTUM_NODE`, `QUOTUM_GOSSIP_LISTEN`, `QUOTUM_GOSSIP_ADVERTISE`,
     /// `QUOTUM_GOSSIP_KEY_FILE`, `QUOTUM_FIRST_WINDOW`, `QUOTUM_ABSENT_FOR`, `QUOTUM_ON_SILENCE` and `QUOTUM_PATIENCE`.
-    /// Needs the feature `pod`.
+    /// `QUOTUM_PRESET` selects their defaults. Needs the feature `pod`.
     ///
     /// Without `QUOTUM_SEEDS` the seeds are [`Seeds::Alone`], and there is no fleet to join. The key file is read
     /// once; [`Cluster::rekey`](crate::cluster::Cluster::rekey) applies later changes.
@@ -55,23 +71,33 @@ impl ClusterConfig {
 }
 
 impl Builder {
-    /// Returns a builder with [`Builder::state_dir`] from `QUOTUM_STATE_DIR` and [`Builder::clock_ahead`] from
-    /// `QUOTUM_CLOCK_AHEAD`, where they are set. Needs the feature `pod`.
+    /// Returns a builder with [`Builder::preset`] from `QUOTUM_PRESET`, [`Builder::state_dir`] from `QUOTUM_STATE_DIR`
+    /// and [`Builder::clock_ahead`] from `QUOTUM_CLOCK_AHEAD`, where they are set. Needs the feature `pod`.
     ///
     /// # Errors
     /// Names the variable whose value cannot be used.
     pub fn from_env() -> Result<Self, EnvError> {
-        Ok(state_dir(&environment).into_iter().fold(builder(&environment)?, Self::state_dir))
+        let builder = preset(&environment)?.into_iter().fold(builder(&environment)?, Self::preset);
+        Ok(state_dir(&environment).into_iter().fold(builder, Self::state_dir))
     }
 }
 
-/// Returns a builder from the environment, but without the state directory, because only one limiter can open it.
+/// Returns a builder from the environment, but without the state directory, because only one limiter can open it,
+/// and without the preset, which an argument can override.
 ///
 /// # Errors
 /// If `QUOTUM_CLOCK_AHEAD` is not a duration.
 pub fn builder(env: Environment<'_>) -> Result<Builder, EnvError> {
     let ahead = read(env, "QUOTUM_CLOCK_AHEAD", duration)?;
     Ok(ahead.into_iter().fold(Limiter::builder(), Builder::clock_ahead))
+}
+
+/// Returns the preset, if one is set.
+///
+/// # Errors
+/// If `QUOTUM_PRESET` names no preset.
+pub fn preset(env: Environment<'_>) -> Result<Option<Preset>, EnvError> {
+    read(env, PRESET_VARIABLE, parse_preset)
 }
 
 /// Returns the state directory, if one is set.
@@ -85,6 +111,7 @@ pub fn state_dir(env: Environment<'_>) -> Option<PathBuf> {
 /// Names the first variable whose value cannot be used.
 pub fn cluster(env: Environment<'_>) -> Result<(ClusterConfig, Option<PathBuf>), EnvError> {
     let mut config = ClusterConfig::new(read(env, "QUOTUM_SEEDS", seeds)?.unwrap_or(Seeds::Alone));
+    config = preset(env)?.into_iter().fold(config, ClusterConfig::preset);
     config.cluster = env("QUOTUM_CLUSTER").unwrap_or(config.cluster);
     config.node = env("QUOTUM_NODE").unwrap_or(config.node);
     config.listen = read(env, "QUOTUM_GOSSIP_LISTEN", address)?.unwrap_or(config.listen);
@@ -103,7 +130,7 @@ pub fn cluster(env: Environment<'_>) -> Result<(ClusterConfig, Option<PathBuf>),
     Ok((config, env("QUOTUM_GOSSIP_KEY_FILE").map(PathBuf::from)))
 }
 
-/// Returns the argument for [`Limiter::set_lost_pods`], if one is set.
+/// Returns the argument for [`Limiter::set_lost_pods`], if one is set. A limiter starts with its preset's value.
 ///
 /// # Errors
 /// If `QUOTUM_LOST_PODS` is not `keep`, `reclaim` or `failover`.
@@ -160,6 +187,10 @@ pub(crate) fn absent_for(text: &str) -> Result<Duration, String> {
 
 pub(crate) fn patience(text: &str) -> Result<Duration, String> {
     duration_within(text, (Duration::ZERO, DAY))
+}
+
+pub(crate) fn parse_preset(text: &str) -> Result<Preset, String> {
+    choice(text, &[Preset::WholeLimit, Preset::NeverExceed].map(|preset| (preset.name(), preset)))
 }
 
 pub(crate) fn parse_lost_pods(text: &str) -> Result<LostPods, String> {

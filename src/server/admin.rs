@@ -14,6 +14,7 @@ use super::budgets::endpoint::{self, Sources};
 use crate::Limiter;
 use crate::cluster::Cluster;
 use crate::pod::admin::{self, AdminPod};
+use crate::pod::preset::Choices;
 use crate::telemetry::{AccountUsage, PodStatus, Telemetry};
 
 /// How often to poll whether the pod has become ready.
@@ -29,6 +30,7 @@ pub(crate) struct Admin {
     telemetry: Arc<Telemetry>,
     draining: AtomicBool,
     pub(super) credentials_file: OnceLock<PathBuf>,
+    pub(super) gossip: OnceLock<Choices>,
     pub(super) sources: Arc<Sources>,
 }
 
@@ -46,6 +48,7 @@ impl Admin {
             telemetry,
             draining: AtomicBool::new(false),
             credentials_file: OnceLock::new(),
+            gossip: OnceLock::new(),
             sources: Arc::default(),
         })
     }
@@ -103,6 +106,15 @@ impl AdminPod for Admin {
         let Some(proxy) = self.sources.proxy.get() else { return false };
         let models = proxy.models();
         models.all().any(|it| it.configured.id == deployment && it.configured.reserve == crate::layer::Reserve::Bound)
+    }
+
+    fn choices(&self) -> Choices {
+        let gossip = self.gossip.get().cloned().unwrap_or_default();
+        let Some(proxy) = self.sources.proxy.get() else { return gossip };
+        let models = proxy.models();
+        let deployments = models.all().map(|backend| &backend.configured).filter(|it| it.access.alias_of.is_none());
+        let reserves = deployments.map(|it| (it.id.clone(), it.reserve)).collect();
+        Choices { overruns: Some(proxy.callers.overruns()), reserves, ..gossip }
     }
 
     fn complete(&self, status: &mut PodStatus) {

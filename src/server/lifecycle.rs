@@ -91,6 +91,7 @@ impl Pod {
         if let Some(path) = &config.admin_credentials_file {
             admin.credentials_file.get_or_init(|| path.clone());
         }
+        admin.gossip.get_or_init(|| config.gossip.choices());
         admin.sources.proxy.get_or_init(|| proxy.clone());
         let bounds = config.proxy.bounds;
         let linger = config.proxy.linger;

@@ -66,6 +66,7 @@ pub const VERSION: &str = crate::telemetry::VERSION;
 /// Returns the builder of the limiter that a configuration describes.
 fn limits(config: &Config) -> Builder {
     let limits = builder(&config.deployments).node(&config.node);
+    let limits = config.preset.into_iter().fold(limits, Builder::preset);
     let limits = config.clock_ahead.into_iter().fold(limits, Builder::clock_ahead);
     config.state_dir.iter().fold(limits, Builder::state_dir)
 }
@@ -101,7 +102,8 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
     };
     if config.embedded_stub {
         let listener = listener::bind_at((Ipv4Addr::LOCALHOST, 0).into()).await?;
-        config.deployments.push(Arc::new(stub_deployment(listener.local_addr()?)));
+        let reserve = crate::layer::Reserve::default_for(config.preset);
+        config.deployments.push(Arc::new(Deployment { reserve, ..stub_deployment(listener.local_addr()?) }));
         let stub = Stub::new(Behaviour::default());
         // The stub runs until the process exits, because draining requests still need their upstream.
         tokio::spawn(stub::serve(stub, listener, std::future::pending()));

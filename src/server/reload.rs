@@ -89,7 +89,8 @@ impl Pod {
 }
 
 impl Reload {
-    pub(super) fn new(pod: Pod, config: Config, source: Source, client: Box<MakeClient>) -> Self {
+    pub(super) fn new(pod: Pod, config: Config, mut source: Source, client: Box<MakeClient>) -> Self {
+        source.flags.running_preset = Some(config.preset);
         let Pod { limiter, proxy, admin, telemetry, clients, .. } = pod;
         let result = telemetry.reload_states().add();
         Self { state: State::new(config, clients), source, limiter, proxy, admin, result, telemetry, client }
@@ -249,6 +250,7 @@ fn needs_restart(running: &Config, read: &Config) -> Vec<&'static str> {
     let e = running.rls.as_ref();
     let f = read.rls.as_ref();
     let parts = [
+        ("preset", running.preset != read.preset),
         ("node.name", running.node != read.node),
         ("node.state_dir", running.state_dir != read.state_dir),
         ("node.clock_ahead", running.clock_ahead != read.clock_ahead),

@@ -61,6 +61,12 @@ pub struct PodStatus {
     /// Whether the fleet has two pods, but needs a majority to use a lost pod's share.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub needs_third_pod: bool,
+    /// The preset that the pod was started with.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub preset: String,
+    /// The settings whose values differ from the preset's, such as `lost_pods: reclaim`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub preset_exceptions: Vec<String>,
     /// The value of `gossip.lost_pods` that is in effect.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub lost_pods: String,
@@ -414,6 +420,8 @@ impl From<&Status> for PodStatus {
             closed: Vec::new(),
             heard_by_peers: Vec::new(),
             needs_third_pod: false,
+            preset: String::new(),
+            preset_exceptions: Vec::new(),
             lost_pods: String::new(),
             first_window: String::new(),
             on_silence: String::new(),

@@ -21,6 +21,7 @@ mod lost_pods;
 mod networks;
 mod operators;
 mod pages;
+mod preset;
 mod ratelimit_metrics;
 mod ratelimit_settings;
 mod records;

@@ -9,12 +9,15 @@ use std::time::Duration;
 use quotum::cluster::{ClusterConfig, JoinError, Seeds};
 use quotum::layer::parts::Overruns;
 use quotum::ledger::LostPods;
+use quotum::pod::preset::Choices;
 use quotum::pod::{environment, settings};
-use quotum::{Builder, EnvError};
+use quotum::{Builder, EnvError, Preset};
 
 /// The arguments of `join()`.
 #[derive(Debug, Default)]
 pub(crate) struct JoinArguments {
+    /// An argument of `Limiter()`.
+    pub(crate) preset: Option<String>,
     pub(crate) seeds: Option<Vec<String>>,
     pub(crate) listen: Option<String>,
     pub(crate) advertise: Option<String>,
@@ -35,6 +38,7 @@ impl JoinArguments {
     /// passed.
     fn argument(&self, variable: &str) -> Option<(&'static str, Option<String>)> {
         Some(match variable {
+            "QUOTUM_PRESET" => ("preset", self.preset.clone()),
             "QUOTUM_SEEDS" => ("seeds", self.seeds.as_ref().map(|seeds| seeds.join(","))),
             "QUOTUM_GOSSIP_LISTEN" => ("listen", self.listen.clone()),
             "QUOTUM_GOSSIP_ADVERTISE" => ("advertise", self.advertise.clone()),
@@ -46,6 +50,15 @@ impl JoinArguments {
             "QUOTUM_FIRST_WINDOW" => ("first_window", self.first_window.clone()),
             _ => return None,
         })
+    }
+
+    fn or_environment(&self, variable: &str) -> Option<String> {
+        self.argument(variable).and_then(|(_, value)| value).or_else(|| environment(variable))
+    }
+
+    /// Returns the preset of the argument, or else of the variable.
+    pub(crate) fn read_preset(&self) -> Result<Option<Preset>, String> {
+        settings::preset(&|name| self.or_environment(name)).map_err(|error| self.describe(&error))
     }
 
     fn describe(&self, error: &EnvError) -> String {
@@ -60,14 +73,16 @@ impl JoinArguments {
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
     pub(crate) config: ClusterConfig,
-    pub(crate) lost_pods: LostPods,
+    pub(crate) preset: Option<Preset>,
+    /// `None` keeps the limiter's default, which depends on the preset.
+    pub(crate) lost_pods: Option<LostPods>,
     /// The file that the gossip keys were read from.
     pub(crate) key_file: Option<PathBuf>,
     pub(crate) state_dir: Option<PathBuf>,
     pub(crate) admin: Option<SocketAddr>,
     pub(crate) admin_credentials_file: Option<PathBuf>,
     /// Only the LiteLLM callback has this setting.
-    pub(crate) overruns: Overruns,
+    pub(crate) overruns: Option<Overruns>,
 }
 
 impl Settings {
@@ -76,9 +91,10 @@ impl Settings {
     /// # Errors
     /// If a setting is invalid. The message names it.
     pub(crate) fn read(passed: &JoinArguments) -> Result<Self, String> {
-        let env = |name: &str| passed.argument(name).and_then(|(_, value)| value).or_else(|| environment(name));
+        let env = |name: &str| passed.or_environment(name);
+        let preset = passed.read_preset()?;
         let (mut config, key_file) = settings::cluster(&env).map_err(|error| passed.describe(&error))?;
-        let lost_pods = settings::lost_pods(&env).map_err(|error| passed.describe(&error))?.unwrap_or_default();
+        let lost_pods = settings::lost_pods(&env).map_err(|error| passed.describe(&error))?;
         config.insecure = passed.insecure;
         config.interval = passed.interval.unwrap_or(config.interval);
         config.patience = passed.patience.unwrap_or(config.patience);
@@ -91,7 +107,14 @@ impl Settings {
         let state_dir = passed.state_dir.clone().or_else(|| settings::state_dir(&env)).map(std::path::absolute);
         let state_dir = state_dir.transpose().map_err(|error| format!("state_dir: {error}"))?;
         let admin_credentials_file = settings::admin_credentials_file(&env).map_err(|error| error.to_string())?;
-        Ok(Self { config, lost_pods, key_file, state_dir, admin, admin_credentials_file, overruns: Overruns::Prevent })
+        Ok(Self { config, preset, lost_pods, key_file, state_dir, admin, admin_credentials_file, overruns: None })
+    }
+
+    /// Returns the pod-wide settings that can differ from the preset.
+    pub(crate) fn choices(&self) -> Choices {
+        let mut choices = Choices::of_gossip(&self.config, self.lost_pods);
+        choices.overruns = self.overruns;
+        choices
     }
 
     /// Returns the pod's identity. A different cluster name, node name or address means a different pod.

@@ -33,7 +33,7 @@ use super::yaml::setting::{Check, Text};
 use super::yaml::tree::Tree;
 use super::yaml::{self, diagnostics};
 use crate::Quota;
-use crate::layer::parts::{Overruns, Profile};
+use crate::layer::parts::Profile;
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
@@ -300,11 +300,7 @@ fn callers(check: &mut Check<'_>, written: RawCallers, source: &str) -> Callers 
         rules: templates,
         keys,
         rejects_missing_labels,
-        overruns: check.choice(
-            written.overruns,
-            "overruns",
-            &[("prevent", Overruns::Prevent), ("repay", Overruns::Repay)],
-        ),
+        overruns: check.written_choice(written.overruns, "overruns", &crate::pod::settings::OVERRUNS),
         issuers,
         model_groups,
     }

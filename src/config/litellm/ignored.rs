@@ -117,7 +117,7 @@ impl<'a> Reader<'a> {
                         });
                     self.ignored.extend(names.map(|name| describe_ignored(section, name)));
                 }
-                None if ["model_list", "include", "credential_list", "quotum"].contains(&section) => {}
+                None if ["model_list", "include", "credential_list", "quotum", "preset"].contains(&section) => {}
                 None if own::GUARDRAIL_SECTIONS.contains(&section) => {}
                 None => {
                     self.ignored.insert(section.to_owned());

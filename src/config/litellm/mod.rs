@@ -33,6 +33,7 @@ use super::model::deployment::{Deployment, SharedLimits, default_id, tokenizer_o
 use super::model::network::TlsFiles;
 use super::model::parameters::is_parameter;
 use super::model::problem::Problem;
+use super::yaml::setting::Setting;
 use super::yaml::tree::Tree;
 use super::{Environment, Fallbacks, Secret, TokenSource};
 
@@ -94,6 +95,7 @@ pub(in crate::config) struct Read {
     /// Whether an entry has a limit of 0. Such a file is valid even if it has no other entry.
     pub(in crate::config) has_paused: bool,
     pub(in crate::config) network_warnings: Vec<String>,
+    pub(in crate::config) preset: Option<Setting>,
     pub(in crate::config) money: budgets::Money,
     pub(in crate::config) parallel: parallel::Parallel,
 }

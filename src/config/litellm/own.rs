@@ -9,6 +9,7 @@ use super::Reader;
 use super::section::{Map, text_of};
 use crate::config::TokenSource;
 use crate::config::model::provider;
+use crate::config::yaml::setting::Setting;
 use crate::config::yaml::tree::Tree;
 
 const TOKEN: &str = "Write { command: gcloud auth print-access-token } or { file: /run/token }";
@@ -50,11 +51,11 @@ impl<'a> Reader<'a> {
     pub(super) fn own_section(&mut self) {
         let own = self.file.map("quotum");
         for (name, value) in own.entries() {
-            if !["without", "tokens", "prices_file"].contains(&name) {
+            if !["without", "tokens", "prices_file", "preset"].contains(&name) {
                 self.problem(
                     value.referenced,
                     format!("quotum.{name}"),
-                    "is not a known setting. Use `without` or `tokens`, or `prices_file` for budgets",
+                    "is not a known setting. Use `without` or `tokens`, `preset`, or `prices_file` for budgets",
                 );
             }
         }
@@ -69,7 +70,23 @@ impl<'a> Reader<'a> {
                 None => self.problem(value.referenced, field, format!("is not a token source. {TOKEN}")),
             }
         }
+        self.preset();
         self.protection();
+    }
+
+    /// Reads `preset`, which may be at the top level, as in quotum's own file, or in the `quotum` section.
+    fn preset(&mut self) {
+        for (section, field) in [(*self.file, "preset"), (self.file.map("quotum"), "quotum.preset")] {
+            let Some(written) = section.any("preset").filter(|it| !matches!(it.value, Tree::Nothing)) else { continue };
+            let unchecked = self.read.unchecked.len();
+            // Offline, a variable gives only a placeholder.
+            let text = self.text(Some(written), field).filter(|_| self.read.unchecked.len() == unchecked);
+            let Some(text) = text else { continue };
+            let setting = Setting { text, place: self.place(written.referenced), field: field.into() };
+            if self.read.preset.replace(setting).is_some() {
+                self.problem(written.referenced, field, "is also set at the top level. Remove one of the two");
+            }
+        }
     }
 
     fn token_source(&mut self, written: &Spanned<Tree>, field: &str) -> Option<TokenSource> {

@@ -58,7 +58,7 @@ impl<'a> Reader<'a> {
             burst_wait: terms.burst_wait(),
             edge: policy.edge,
             limit_id: policy.limit_id,
-            reserve: metering.reserve,
+            written_reserve: terms.reserve(),
             tokenizer: metering.tokenizer,
             default_max_tokens: if value["default_max_tokens"].is_null() {
                 known.default_max_tokens

@@ -45,6 +45,8 @@ pub struct Deployment {
     pub burst_wait: Duration,
     pub edge: Duration,
     pub reserve: Reserve,
+    /// The value in the file, which moves to `reserve` once all files have been read and the preset is known.
+    pub(crate) written_reserve: Option<Reserve>,
     pub tokenizer: Tokenizer,
     pub default_max_tokens: u64,
     pub unreported: Unreported,
@@ -93,6 +95,7 @@ impl Deployment {
             burst_wait: BURST_WAIT,
             edge: Duration::from_millis(50),
             reserve: Reserve::Auto,
+            written_reserve: None,
             tokenizer: Tokenizer::Bytes,
             default_max_tokens: 4_096,
             unreported: Unreported::Reserved,

@@ -13,13 +13,18 @@ use super::listen::{Listen, Tls};
 use super::network::Network;
 use super::records::RecordsTarget;
 use super::scalar::Secret;
+use crate::Preset;
 use crate::cluster::{KeyRing, Seeds};
+use crate::layer::parts::Overruns;
 use crate::ledger::{FirstWindow, LostPods, OnSilence};
 use crate::pod::kubernetes::Pods;
+use crate::pod::preset::Choices;
 
 /// The complete configuration of one pod.
 #[derive(Clone, Debug)]
 pub struct Config {
+    /// The preset that the environment or a file names. The other fields already have their final values.
+    pub preset: Option<Preset>,
     /// This pod's node name.
     pub node: String,
     /// The directory where state is persisted for a restarted process.
@@ -44,6 +49,18 @@ pub struct Config {
     pub(crate) files: Vec<(PathBuf, Option<u64>)>,
 }
 
+impl Config {
+    /// Returns the values of the settings that a preset covers.
+    pub(crate) fn choices(&self) -> Choices {
+        let deployments = self.deployments.iter().filter(|it| it.access.alias_of.is_none());
+        Choices {
+            overruns: Some(self.proxy.overruns()),
+            reserves: deployments.map(|it| (it.id.clone(), it.reserve)).collect(),
+            ..self.gossip.choices()
+        }
+    }
+}
+
 /// Settings for peer discovery and gossip authentication.
 #[derive(Clone, Debug)]
 pub struct Gossip {
@@ -65,6 +82,17 @@ pub struct Gossip {
     pub first_window: FirstWindow,
 }
 
+impl Gossip {
+    pub(crate) fn choices(&self) -> Choices {
+        Choices {
+            lost_pods: Some(self.lost_pods),
+            first_window: Some(self.first_window),
+            on_silence: Some(self.on_silence),
+            ..Choices::default()
+        }
+    }
+}
+
 /// Settings of the proxy port.
 #[derive(Clone, Debug)]
 pub struct Proxy {
@@ -77,6 +105,8 @@ pub struct Proxy {
     pub credentials_file: Option<PathBuf>,
     /// API keys with labels, and per-caller limits.
     pub callers: super::callers::Callers,
+    /// The value of `overruns` if the callers file has none.
+    pub default_overruns: Overruns,
     /// The source of `callers`, which is reloaded when it changes.
     pub callers_file: Option<PathBuf>,
     /// `node.max_callers`: how many callers each limit tracks in a window. Envoy's service uses it too.
@@ -101,6 +131,13 @@ pub struct Proxy {
     pub linger: Duration,
     /// How long requests in flight may take after that; `None` if there is no limit.
     pub drain: Option<Duration>,
+}
+
+impl Proxy {
+    /// Returns the value of `overruns` at startup.
+    pub fn overruns(&self) -> Overruns {
+        self.callers.overruns.unwrap_or(self.default_overruns)
+    }
 }
 
 /// Size limits and timeouts for client connections and requests.
@@ -160,4 +197,6 @@ pub struct Flags {
     pub proxy_listen: Option<String>,
     /// Whether the command was started as `ratelimit`, as a drop-in replacement for envoyproxy/ratelimit.
     pub is_ratelimit: bool,
+    /// Set in a reload, which takes its defaults from the preset that the pod was started with, even if that is none.
+    pub running_preset: Option<Option<Preset>>,
 }

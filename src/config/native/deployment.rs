@@ -9,16 +9,16 @@ use axum::http::Uri;
 use serde_saphyr::{Location, Spanned};
 
 use super::{auth, dollars, file};
+use crate::config::Tokenizer;
 use crate::config::model::deployment::{Deployment, SharedLimits, default_id, no_limit, tokenizer_of, upstream_base};
 use crate::config::model::provider::ENDPOINTS;
 use crate::config::yaml::limits::{self, quotas_and_buckets};
 use crate::config::yaml::section::Section;
 use crate::config::yaml::setting::{Check, name};
 use crate::config::yaml::tree::{json_of, locate};
-use crate::config::{Reserve, Tokenizer, Unreported};
 use crate::layer::parts::{Counting, Profile, is_paired_bucket};
 use crate::ledger::WindowKind;
-use crate::pod::terms;
+use crate::pod::{settings, terms};
 use crate::{Mode, Portion, Quota, Unit};
 
 /// Upper bound for `default_max_tokens`, far above any model's maximum.
@@ -264,17 +264,14 @@ fn read_metering(
     written: &mut file::Deployment,
     it: &mut Deployment,
 ) -> Option<Tokenizer> {
-    use Tokenizer::{Bytes, Cl100k, O200k};
-    let reserves = [("auto", Reserve::Auto), ("bound", Reserve::Bound), ("learned", Reserve::Learned)];
-    it.reserve = section.choice("reserve", written.reserve.take(), &reserves);
-    let tokenizers = [("auto", None), ("o200k", Some(O200k)), ("cl100k", Some(Cl100k)), ("bytes", Some(Bytes))];
-    let tokenizer = section.choice("tokenizer", written.tokenizer.clone(), &tokenizers);
-    if tokenizer.is_some_and(|named| named != Bytes) && !Tokenizer::IS_BUILT_IN {
+    let field = section.path_of("reserve");
+    it.written_reserve = section.check.written_choice(written.reserve.take(), &field, &settings::RESERVE);
+    let tokenizer = section.choice("tokenizer", written.tokenizer.clone(), &settings::TOKENIZER);
+    if tokenizer.is_some_and(|named| named != Tokenizer::Bytes) && !Tokenizer::IS_BUILT_IN {
         let message = "this build of quotum has no tokenizer. Use `bytes`, or build with the `tokenizer` feature";
         section.problem("tokenizer", section.locate(&written.tokenizer), message);
     }
-    let charges = [("reserved", Unreported::Reserved), ("counted", Unreported::Counted)];
-    it.unreported = section.choice("unreported", written.unreported.take(), &charges);
+    it.unreported = section.choice("unreported", written.unreported.take(), &settings::UNREPORTED);
     it.is_cancellable = section.choice("abandoned", written.abandoned.take(), &[("reserved", false), ("prompt", true)]);
     it.stream_options =
         section.choice("stream_options", written.stream_options.take(), &[("auto", true), ("never", false)]);

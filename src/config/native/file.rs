@@ -18,6 +18,7 @@ use crate::config::yaml::tree::Tree;
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(in crate::config) struct File {
+    pub(in crate::config) preset: Text,
     #[serde(deserialize_with = "or_default")]
     pub(in crate::config) node: Node,
     #[serde(deserialize_with = "or_default")]

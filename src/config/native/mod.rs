@@ -19,7 +19,8 @@ use super::model::problem::ConfigError;
 use super::model::records::RecordsTarget;
 use super::model::scalar::address;
 use super::yaml::setting::{Check, Setting, Text, name};
-use super::{Environment, Pods, litellm};
+use super::{Environment, Pods, Reserve, litellm};
+use crate::Preset;
 use crate::cluster::{ClusterConfig, KeyRing, Seeds};
 use crate::ledger::MAX_LEAD;
 use crate::pod::kubernetes::{self, ApiServerError};
@@ -53,6 +54,8 @@ pub(in crate::config) fn check(
     let litellm_at = file.litellm_config.as_ref().map_or(Location::UNKNOWN, |path| path.referenced);
     let names_litellm = file.litellm_config.is_some();
     let mut litellm = file.litellm_config.and_then(|path| check.litellm(path)).or(litellm).unwrap_or_default();
+    let named_preset = check.preset(file.preset, litellm.preset.take());
+    let preset = flags.running_preset.unwrap_or(named_preset);
     let knows_all_models = !names_litellm || !litellm.deployments.is_empty();
     let prices_file = check.pick(&None, "", "QUOTUM_PRICES_FILE", file.prices_file, "prices_file");
     let prices_file = prices_file.or(litellm.money.prices_file.take());
@@ -79,6 +82,9 @@ pub(in crate::config) fn check(
         }
         deployments.push(deployment);
     }
+    for deployment in &mut deployments {
+        deployment.reserve = deployment.written_reserve.take().unwrap_or(Reserve::default_for(preset));
+    }
     weights.extend(litellm.weights);
     slots::share(&mut check, &mut deployments);
     deployment::fill_weights(&mut deployments, &weights);
@@ -92,12 +98,16 @@ pub(in crate::config) fn check(
     let state_dir = state_dir.map(|folder| PathBuf::from(folder.text));
     let clock_ahead = check.pick(&None, "", "QUOTUM_CLOCK_AHEAD", file.node.clock_ahead, "node.clock_ahead");
     let clock_ahead = check.within(clock_ahead, (Duration::ZERO, MAX_LEAD));
-    let gossip = check.gossip(file.gossip, flags);
+    let gossip = check.gossip(file.gossip, preset, flags);
+    if let Some((preset, env)) = preset.zip(env) {
+        check.warnings.extend(gossip.choices().warnings(preset, env));
+    }
     let is_open = file.proxy.open;
     let (network, warnings) = check.network(&mut file.proxy, &litellm.variables, litellm.is_direct);
     let max_callers = check.pick(&None, "", "QUOTUM_MAX_CALLERS", file.node.max_callers, "node.max_callers");
     let max_callers = check.parsed(max_callers, parse_max_callers).unwrap_or(crate::DEFAULT_CALLERS);
-    let proxy = check.proxy(file.proxy, litellm.credentials, network, max_callers, flags);
+    let mut proxy = check.proxy(file.proxy, litellm.credentials, network, max_callers, flags);
+    proxy.default_overruns = preset.map(Into::into).unwrap_or_default();
     check.price(&mut deployments, prices_file.as_ref(), &proxy.callers);
     let loopback_by_default = embedded_stub && check.problems.is_empty();
     let admin =
@@ -171,6 +181,7 @@ pub(in crate::config) fn check(
     deployments.shrink_to_fit();
     let files = [litellm.files, check.files].concat();
     Ok(Config {
+        preset: named_preset,
         node,
         state_dir,
         clock_ahead,
@@ -201,13 +212,28 @@ impl Check<'_> {
         Some(read)
     }
 
+    /// Returns the preset of the variable, or else of this file, or else of LiteLLM's file.
+    fn preset(&mut self, file: Text, litellm: Option<Setting>) -> Option<Preset> {
+        let own = self.pick(&None, "", "QUOTUM_PRESET", file, "preset");
+        if let (Some(own), Some(Setting { text, place, field })) = (&own, &litellm)
+            && own.text != *text
+        {
+            self.warnings.push(format!(
+                "{place}: `{field}: {text}` has no effect, because {} ({}) sets {}. Remove one of the two.",
+                own.field, own.place, own.text
+            ));
+        }
+        self.parsed(own.or(litellm), settings::parse_preset)
+    }
+
     fn node(&mut self, file: Text, flags: &Flags) -> String {
         let setting = self.pick(&flags.node, "--node", "QUOTUM_NODE", file, "node.name");
         self.parsed(setting, name).unwrap_or_else(|| ClusterConfig::new(Seeds::Alone).node)
     }
 
-    fn gossip(&mut self, file: self::file::Gossip, flags: &Flags) -> Gossip {
-        let defaults = ClusterConfig::new(Seeds::Alone);
+    fn gossip(&mut self, file: self::file::Gossip, preset: Option<Preset>, flags: &Flags) -> Gossip {
+        let defaults = preset.into_iter().fold(ClusterConfig::new(Seeds::Alone), ClusterConfig::preset);
+        let default_lost_pods = preset.map(|preset| preset.values().lost_pods).unwrap_or_default();
         let cluster = self.pick(&flags.cluster, "--cluster", "QUOTUM_CLUSTER", file.cluster, "gossip.cluster");
         let cluster = self.parsed(cluster, name).unwrap_or(defaults.cluster);
         let listen =
@@ -268,7 +294,7 @@ impl Check<'_> {
             key_file: path,
             insecure: file.insecure,
             absent_for: self.parsed(absent_for, settings::absent_for).unwrap_or(defaults.absent_for),
-            lost_pods: self.parsed(lost_pods, settings::parse_lost_pods).unwrap_or_default(),
+            lost_pods: self.parsed(lost_pods, settings::parse_lost_pods).unwrap_or(default_lost_pods),
             on_silence: self.parsed(on_silence, settings::on_silence).unwrap_or(defaults.on_silence),
             patience: self.parsed(patience, settings::patience).unwrap_or(defaults.patience),
             first_window: self.parsed(first_window, settings::first_window).unwrap_or(defaults.first_window),

@@ -94,6 +94,7 @@ impl Check<'_> {
             callers,
             callers_file,
             max_callers,
+            default_overruns: Default::default(),
             tls,
             upstream_ca: upstream_ca.unwrap_or_default(),
             network,

@@ -186,8 +186,18 @@ impl Check<'_> {
     }
 
     pub(in crate::config) fn choice<T: Copy>(&mut self, text: Text, field: &str, choices: &[(&str, T)]) -> T {
+        self.written_choice(text, field, choices).unwrap_or(choices[0].1)
+    }
+
+    /// Like [`Check::choice`], for a field whose default depends on the preset.
+    pub(in crate::config) fn written_choice<T: Copy>(
+        &mut self,
+        text: Text,
+        field: &str,
+        choices: &[(&str, T)],
+    ) -> Option<T> {
         let setting = text.map(|text| self.written(text, field));
-        self.parsed(setting, |text| settings::choice(text, choices)).unwrap_or(choices[0].1)
+        self.parsed(setting, |text| settings::choice(text, choices))
     }
 
     pub(in crate::config) fn listen(&mut self, setting: Option<Setting>) -> Option<Listen> {

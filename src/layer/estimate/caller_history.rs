@@ -2,8 +2,8 @@
 //! and 0093).
 
 use super::slow_start::RecentResponses;
-use crate::Timestamp;
 use crate::layer::tuning::{CALLER_HISTORY, CALLER_OUTPUT_FACTOR, MIN_HISTORY, SUSPENSION_WINDOWS};
+use crate::{Preset, Timestamp};
 
 /// How a caller's token limits of up to a minute treat requests that have a bound.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -14,6 +14,12 @@ pub enum Overruns {
     Prevent,
     /// They reserve their expected usage, and what they use beyond that is repaid from the next windows.
     Repay,
+}
+
+impl From<Preset> for Overruns {
+    fn from(preset: Preset) -> Self {
+        if preset.values().repays_overruns { Self::Repay } else { Self::Prevent }
+    }
 }
 
 /// A caller's recent responses to such requests on this pod.

@@ -17,7 +17,7 @@ use crate::layer::backlog::Backlogs;
 use crate::layer::poll_queue::PollQueues;
 use crate::layer::queued_usage::QueuedUsage;
 use crate::quota::CallerId;
-use crate::{Claim, Quota, Standing, Timestamp, Unit};
+use crate::{Claim, Preset, Quota, Standing, Timestamp, Unit};
 
 /// The estimates of all callers on one pod. Keep it across reloads.
 #[derive(Debug, Default)]
@@ -79,6 +79,11 @@ pub(in crate::layer) fn span(quota: Quota) -> Duration {
 }
 
 impl CallerEstimates {
+    /// Returns estimates for the tower layer, in which only the preset decides about overruns.
+    pub(crate) fn for_preset(preset: Option<Preset>) -> Self {
+        Self { repays_overruns: preset.is_some_and(|it| it.values().repays_overruns).into(), ..Self::default() }
+    }
+
     /// Sets how new requests reserve. Debts and histories are kept.
     pub fn set_overruns(&self, overruns: Overruns) {
         self.has_overruns_setting.store(true, Ordering::Relaxed);

@@ -51,6 +51,14 @@ pub enum Reserve {
     Learned,
 }
 
+impl Reserve {
+    /// Returns the value of a deployment that does not set one.
+    #[doc(hidden)]
+    pub fn default_for(preset: Option<crate::Preset>) -> Self {
+        if preset.is_some_and(|it| it.values().reserves_bound) { Self::Bound } else { Self::Auto }
+    }
+}
+
 /// What a response without authoritative usage is charged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

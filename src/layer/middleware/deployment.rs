@@ -8,7 +8,7 @@ use super::provider::Provider;
 use crate::Handle;
 use crate::layer::admission::deployment::{self, Settings};
 use crate::layer::admission::selector::{Bill, Candidate, Request};
-use crate::layer::estimate::meter::Metering;
+use crate::layer::estimate::meter::{Metering, Reserve};
 use crate::layer::price::blocked::Blocked;
 use crate::layer::price::quote::Quote;
 use crate::layer::price::spend::Spend;
@@ -56,7 +56,8 @@ impl Deployment {
         self.with(|options| options.model = Some(model.into()))
     }
 
-    /// Sets how requests are metered. Its tokenizer replaces that of [`Deployment::model`].
+    /// Sets how requests are metered. Its tokenizer replaces that of [`Deployment::model`], and its `reserve` that of
+    /// the limiter's [`Preset`](crate::Preset).
     #[must_use]
     pub fn metering(self, metering: Metering) -> Self {
         self.with(|options| options.metering = Some(metering))
@@ -78,7 +79,8 @@ impl Deployment {
     /// Lets a request wait for refunds and for the next window, if it is likely to be admitted in time: for up to
     /// [`Policy::wait`](crate::Policy::wait), and in a burst for up to `wait`. `quotum serve` uses 5 s and 50 s.
     ///
-    /// By default a request waits only for quota from peers. All waiting needs a running `Pod` or `Cluster`.
+    /// With a [`Preset`](crate::Preset), the default is 50 s, or `Policy::wait` if that differs from the preset's.
+    /// Without one, a request waits only for quota from peers. All waiting needs a running `Pod` or `Cluster`.
     #[must_use]
     pub fn burst_wait(self, wait: Duration) -> Self {
         self.with(|options| options.burst_wait = Some(wait))
@@ -97,18 +99,25 @@ impl Deployment {
     fn build(handle: Handle, options: Options) -> Self {
         let model = options.model.as_deref().unwrap_or_default();
         let profile = options.provider.map_or(Profile::none(), Provider::profile);
-        let metering =
-            options.metering.unwrap_or(Metering { tokenizer: Tokenizer::of_model(model), ..Metering::default() });
+        let metering = options.metering.unwrap_or(Metering {
+            reserve: Reserve::default_for(handle.preset()),
+            tokenizer: Tokenizer::of_model(model),
+            ..Metering::default()
+        });
+        let burst_wait = options.burst_wait.or_else(|| {
+            let (preset, wait) = (handle.preset()?.values(), handle.policy().wait);
+            Some(if wait == preset.wait { preset.burst_wait } else { wait })
+        });
         let output = profile.output_weight([model]).unwrap_or(profile.counting.output);
         let settings = Settings {
             metering: Metering { cached_input: metering.cached_input.or(profile.cached_input), ..metering },
             counting: Counting { output, ..profile.counting },
             model,
-            burst_wait: options.burst_wait.unwrap_or_default(),
+            burst_wait: burst_wait.unwrap_or_default(),
             profile,
         };
         let mut limits = deployment::Deployment::new(handle, settings, None);
-        limits.waits_for_refunds = options.burst_wait.is_some();
+        limits.waits_for_refunds = burst_wait.is_some();
         Self(Arc::new(Configured { limits, options }))
     }
 }

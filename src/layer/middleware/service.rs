@@ -18,6 +18,7 @@ use super::exchange::{Answer, Shared};
 use super::route::Route;
 use crate::Handle;
 use crate::layer::dialect::{Call, Dialect};
+use crate::layer::estimate::callers::CallerEstimates;
 use crate::layer::estimate::meter::Metering;
 use crate::layer::observer::{Both, Observer};
 use crate::layer::response::body::BoxError;
@@ -44,13 +45,14 @@ impl LimitLayer {
 
     /// Like [`LimitLayer::new`], for a deployment with its own settings.
     pub fn for_deployment(dialect: impl Dialect, deployment: Deployment) -> Self {
+        let estimates = Arc::new(CallerEstimates::for_preset(deployment.0.limits.handle.preset()));
         let shared = Shared {
             dialect: Arc::new(dialect),
             deployment,
             route: Arc::new(|_, _| Route::new()),
             metrics: Arc::new(()),
             observer: Arc::new(()),
-            estimates: Arc::default(),
+            estimates,
             max_body: MAX_BODY,
             idle: IDLE,
         };
@@ -62,7 +64,7 @@ impl LimitLayer {
     pub(crate) fn in_pod(
         self,
         metrics: Arc<dyn crate::layer::admission::metrics::Metrics>,
-        estimates: Arc<crate::layer::estimate::callers::CallerEstimates>,
+        estimates: Arc<CallerEstimates>,
     ) -> Self {
         self.with(|shared| {
             shared.observer = metrics.clone();

@@ -33,6 +33,8 @@ function show() {
   const kind = chosenKind();
   document.title = visible(`${status.node} · quotum`);
   update("version", status.version);
+  const exceptions = status.preset_exceptions ? `, except ${status.preset_exceptions.join(", ")}` : "";
+  update("preset", status.preset ? ` with preset: ${status.preset}${exceptions}` : "");
   update("pod", status.node);
   if (!isStale) update("condition", condition(status));
   showProblems(status);

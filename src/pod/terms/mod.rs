@@ -21,11 +21,12 @@ pub use self::parallel::{PARALLEL_ADVICE, ParallelLimit, ParallelSetting, max_pa
 pub use self::priority::class_weights;
 pub use self::value::Problem;
 use self::value::{choice, duration, number, quoted, text, whole};
+use super::settings::{RESERVE, TOKENIZER, UNREPORTED};
 use crate::layer::admission::choose::{BURST_WAIT, WAIT};
 use crate::layer::parts::{Counting, Profile, paired_bucket};
 use crate::layer::{Metering, Reserve, Tokenizer, Unreported};
 use crate::ledger::WindowKind;
-use crate::{Mode, Policy, Portion, Quota, Unit};
+use crate::{Mode, Policy, Portion, Preset, Quota, Unit};
 
 const NAMES: &str = "kind, parts, burst, mode, weights, provider, reserve, default_max_tokens, tokenizer, edge, wait, \
                      burst_wait, limit_id, unreported, max_parallel_requests";
@@ -99,21 +100,15 @@ impl Terms {
             "wait" => self.wait = Some(duration(value)?),
             "burst_wait" => self.burst_wait = Some(duration(value)?),
             "edge" => self.edge = Some(duration(value)?),
-            "reserve" => {
-                let choices = [("auto", Reserve::Auto), ("bound", Reserve::Bound), ("learned", Reserve::Learned)];
-                self.reserve = Some(choice(value, &choices)?);
-            }
+            "reserve" => self.reserve = Some(choice(value, &RESERVE)?),
             "default_max_tokens" => {
                 let tokens = value::text(value).ok().and_then(|text| super::quantity::amount(&text));
                 let tokens = tokens.filter(|tokens| *tokens == 0.0 || *tokens >= 1.0);
                 let problem = || Problem::new(format!("{} is not a number of tokens", quoted(value)));
                 self.default_max_tokens = Some(tokens.ok_or_else(problem)? as u64);
             }
-            "tokenizer" => self.tokenizer = tokenizer(value)?,
-            "unreported" => {
-                let choices = [("reserved", Unreported::Reserved), ("counted", Unreported::Counted)];
-                self.unreported = Some(choice(value, &choices)?);
-            }
+            "tokenizer" => self.tokenizer = choice(value, &TOKENIZER)?,
+            "unreported" => self.unreported = Some(choice(value, &UNREPORTED)?),
             "limit_id" => self.limit_id = Some(text(value)?),
             "max_parallel_requests" => self.max_parallel_requests = Some(max_parallel_requests(value)?),
             "weights" => {
@@ -166,6 +161,17 @@ impl Terms {
             self.kind = Some(kind);
         }
         Ok(())
+    }
+
+    /// Gives the settings that are not written the values of a preset.
+    #[must_use]
+    pub fn with_preset(self, preset: Option<Preset>) -> Self {
+        Self { reserve: self.reserve.or(Some(Reserve::default_for(preset))), ..self }
+    }
+
+    /// Returns `reserve`, if it is set.
+    pub const fn reserve(&self) -> Option<Reserve> {
+        self.reserve
     }
 
     /// Returns the profile that describes how the provider counts usage.
@@ -273,11 +279,4 @@ impl Terms {
         let counting = Counting { output: output.unwrap_or(profile.counting.output), ..profile.counting };
         (counting, output.is_none() && profile.weighs_by_model())
     }
-}
-
-/// Parses `tokenizer`. `auto` gives `None`, which means the model's own tokenizer.
-fn tokenizer(value: &Value) -> Result<Option<Tokenizer>, Problem> {
-    let named = [("o200k", Tokenizer::O200k), ("cl100k", Tokenizer::Cl100k), ("bytes", Tokenizer::Bytes)];
-    let [o200k, cl100k, bytes] = named.map(|(name, tokenizer)| (name, Some(tokenizer)));
-    choice(value, &[("auto", None), o200k, cl100k, bytes])
 }

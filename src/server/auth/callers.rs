@@ -29,7 +29,7 @@ use crate::config::model::issuers::Issuer;
 use crate::config::{self, Deployment};
 use crate::layer::admission::callers::Payers;
 use crate::layer::parts::refusal::Refusal;
-use crate::layer::parts::{BudgetPayer, CallerEstimates, CallerLabels, Outcome, Owner, Payer};
+use crate::layer::parts::{BudgetPayer, CallerEstimates, CallerLabels, Outcome, Overruns, Owner, Payer};
 use crate::pod::operator::presented;
 use crate::server::routing::budgets;
 use crate::server::settings_version::SettingsVersions;
@@ -44,6 +44,7 @@ pub(crate) struct Callers {
     estimates: Arc<CallerEstimates>,
     /// Separate from `estimates`, so that an observed limit cannot change what an enforced one reserves.
     observed_estimates: Arc<CallerEstimates>,
+    default_overruns: Overruns,
     max_callers: usize,
     recent: RecentByKind,
     missing_labels: MissingLabelLog,
@@ -116,6 +117,7 @@ impl Callers {
     pub(crate) fn new(limiter: Limiter, config: &config::Proxy, telemetry: Arc<Telemetry>) -> Result<Self, StartError> {
         let callers = Self {
             limiter,
+            default_overruns: config.default_overruns,
             verifier: Verifier::new(config, Arc::clone(&telemetry)),
             telemetry,
             estimates: Arc::default(),
@@ -199,15 +201,21 @@ impl Callers {
             enforced_groups,
             valid_until: read.rules_at(now).filter_map(|rule| rule.expires).min(),
         };
-        if read.overruns != self.estimates.overruns() {
+        let overruns = read.overruns.unwrap_or(self.default_overruns);
+        if overruns != self.estimates.overruns() {
             self.telemetry.held_by_bounds.clear();
         }
-        self.estimates.set_overruns(read.overruns);
-        self.observed_estimates.set_overruns(read.overruns);
+        self.estimates.set_overruns(overruns);
+        self.observed_estimates.set_overruns(overruns);
         *self.known.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(known);
         self.versions.advance();
         self.telemetry.requests().set_listed_teams(read.teams());
         Ok(())
+    }
+
+    /// Returns the value of `overruns` that is in effect.
+    pub(in crate::server) fn overruns(&self) -> Overruns {
+        self.estimates.overruns()
     }
 
     fn limits(

@@ -203,6 +203,8 @@ class Limiter:
     long `acquire` waits for rights from peers, `edge` how close to a border between two windows a reservation must fit
     into both, in seconds. Raises ValueError for limits that cannot be kept.
 
+    `preset` (QUOTUM_PRESET) selects the defaults of `wait`, of `wrap`'s `reserve` and of `join()`.
+
     `{"max_parallel_requests": 8}` limits requests in flight, alone or with quotas. `slot` and `wrap` enforce it.
 
     `classes` maps names to weights, by which they share each deployment. A request names its class with `priority`.
@@ -221,6 +223,7 @@ class Limiter:
         wait: float = 0.02,
         edge: float = 0.05,
         classes: Mapping[str, int | _Class] | None = None,
+        preset: Literal["whole_limit", "never_exceed"] | None = None,
     ) -> None: ...
     def wrap(
         self,
@@ -228,7 +231,7 @@ class Limiter:
         deployment: str | None = None,
         *,
         priority: str | None = None,
-        reserve: Literal["auto", "bound", "learned"] = "auto",
+        reserve: Literal["auto", "bound", "learned"] | None = ...,
         stream_options: bool = True,
     ) -> _Client:
         """Return a copy of an OpenAI or Anthropic client whose requests are estimated, reserved and settled.
@@ -404,7 +407,7 @@ class Pod:
 
     MAX_AMOUNT: int
     MAX_PARALLEL_REQUESTS: int
-    def __init__(self, repays_overruns: bool = True) -> None: ...
+    def __init__(self, repays_overruns: bool | None = None) -> None: ...
     @staticmethod
     def check(deployments: str) -> None: ...
     def standings(self, deployment: str) -> Future[list[Standing]]: ...

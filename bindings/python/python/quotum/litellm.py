@@ -104,10 +104,10 @@ class Callback(CustomLogger):
     def __init__(self) -> None:
         super().__init__()
         # Wrong settings end LiteLLM's start here, with a sentence.
-        overruns = os.environ.get("QUOTUM_OVERRUNS") or "repay"
-        if overruns not in ("repay", "prevent"):
+        overruns = os.environ.get("QUOTUM_OVERRUNS")
+        if overruns and overruns not in ("repay", "prevent"):
             raise ValueError(f"QUOTUM_OVERRUNS: {overruns!r} is not valid. Use `repay` to reserve a request's expected usage in its caller's token limits, or `prevent` to reserve its upper bound.")
-        self.pod = Pod(repays_overruns=overruns == "repay")
+        self.pod = Pod(repays_overruns=overruns == "repay" if overruns else None)
         # Of each deployment: what is declared of it.
         self._limits: dict[str, tuple[Any, ...]] = {}
         self._declared = _declarations.Declarations(self.pod)

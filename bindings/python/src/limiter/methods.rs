@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
+use quotum::Preset;
 use quotum::layer::Reserve;
 
 use super::{Limiter, Route, State, build};
@@ -25,18 +26,22 @@ use crate::slot::{self, no_slots};
 #[pymethods]
 impl Limiter {
     #[new]
-    #[pyo3(signature = (deployments, *, mode = None, wait = None, edge = 0.05, classes = None))]
-    #[pyo3(text_signature = "(deployments, *, mode=None, wait=0.02, edge=0.05, classes=None)")]
+    #[pyo3(signature = (deployments, *, mode = None, wait = None, edge = 0.05, classes = None, preset = None))]
+    #[pyo3(text_signature = "(deployments, *, mode=None, wait=0.02, edge=0.05, classes=None, preset=None)")]
     fn new(
         deployments: &Bound<'_, PyDict>,
         mode: Option<&Bound<'_, PyAny>>,
         wait: Option<f64>,
         edge: f64,
         classes: Option<BTreeMap<String, Bound<'_, PyAny>>>,
+        preset: Option<String>,
     ) -> PyResult<Self> {
+        let preset =
+            JoinArguments { preset, ..JoinArguments::default() }.read_preset().map_err(PyValueError::new_err)?;
+        let defaults = preset.map(Preset::policy).unwrap_or_default();
         let mode = mode.map_or(Ok(Mode::Strict), mode_of)?;
         let own_wait = wait.map(|wait| seconds("wait", wait)).transpose()?;
-        let (wait, edge) = (own_wait.unwrap_or(quotum::Policy::default().wait), seconds("edge", edge)?);
+        let (wait, edge) = (own_wait.unwrap_or(defaults.wait), seconds("edge", edge)?);
         let (classes, guarantees) = crate::classes::read(classes.unwrap_or_default())?;
         let mut limits = Limits::default();
         for (id, quotas) in deployments {
@@ -51,6 +56,8 @@ impl Limiter {
         build(&limits)?;
         Ok(Self {
             wait: own_wait,
+            queues: wait > super::QUEUES_ABOVE,
+            preset,
             state: Mutex::new(State {
                 limits,
                 local: None,
@@ -129,19 +136,21 @@ impl Limiter {
     }
 
     /// Returns a copy of an OpenAI or Anthropic client whose requests are estimated, reserved and settled.
-    #[pyo3(signature = (client, deployment = None, *, priority = None, reserve = "auto", stream_options = true))]
+    #[pyo3(signature = (client, deployment = None, *, priority = None, reserve = None, stream_options = true))]
+    #[pyo3(text_signature = "($self, client, deployment=None, *, priority=None, reserve='auto', stream_options=True)")]
     fn wrap<'py>(
         slf: &Bound<'py, Self>,
         client: &Bound<'py, PyAny>,
         deployment: Option<String>,
         priority: Option<String>,
-        reserve: &str,
+        reserve: Option<&str>,
         stream_options: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
         let this = slf.get();
         this.check_class(priority.as_deref())?;
         deployment.iter().try_for_each(|id| this.check_deployment(id))?;
-        let reserve = serde_json::from_value::<Reserve>(reserve.into())
+        let reserve = reserve
+            .map_or(Ok(Reserve::default_for(this.preset)), |name| serde_json::from_value(name.into()))
             .map_err(|error| PyValueError::new_err(format!("reserve: {error}")))?;
         let gate = Gate { limiter: slf.clone().unbind(), deployment, class: priority, reserve };
         slf.py().import("quotum._wrap")?.call_method1("wrap", (client, gate, stream_options))
@@ -225,6 +234,7 @@ impl Limiter {
         let interval = interval.map(|value| seconds("interval", value)).transpose()?;
         let patience = patience.map(|value| seconds("patience", value)).transpose()?;
         let passed = JoinArguments {
+            preset: self.preset.map(|preset| preset.name().to_owned()),
             seeds,
             listen,
             advertise,
@@ -239,7 +249,13 @@ impl Limiter {
             first_window,
             state_dir,
         };
-        let Some(joined) = self.start(py, Settings::read(&passed).map_err(PyValueError::new_err)?)? else {
+        let settings = Settings::read(&passed).map_err(PyValueError::new_err)?;
+        if settings.preset != self.preset {
+            return Err(PyValueError::new_err(
+                "QUOTUM_PRESET was set after this limiter was created. Set it earlier, or pass Limiter(..., preset=...)",
+            ));
+        }
+        let Some(joined) = self.start(py, settings)? else {
             return Ok(());
         };
         if let Some(member) = joined.member.get() {
@@ -249,7 +265,7 @@ impl Limiter {
         if joined.membership.settings.has_successor() {
             py.import("quotum._shutdown")?.call_method0("install")?;
         }
-        if self.wait.is_some_and(|wait| wait > super::QUEUES_ABOVE) {
+        if self.queues {
             py.import("quotum._shutdown")?.call_method0("end_waiting_at_sigterm")?;
         }
         let mut state = lock(&self.state);

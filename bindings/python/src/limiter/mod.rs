@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use pyo3::exceptions::{PyKeyError, PyRuntimeError, PyValueError};
 use pyo3::prelude::*;
+use quotum::Preset;
 use quotum::ledger::DEFAULT_CLASS;
 use quotum::pod::environment;
 
@@ -33,6 +34,9 @@ pub(crate) struct Limiter {
     state: Mutex<State>,
     /// The `wait` that the program has set. Without one, wrapped clients wait for refunds in a burst.
     pub(crate) wait: Option<Duration>,
+    /// Whether the program's or the preset's `wait` lets requests queue for quota.
+    queues: bool,
+    preset: Option<Preset>,
 }
 
 #[derive(Debug)]
@@ -121,10 +125,19 @@ impl Limiter {
         if reserves && !std::mem::replace(&mut state.has_reserved, true) {
             let unused = [
                 ("QUOTUM_STATE_DIR", environment("QUOTUM_STATE_DIR").is_some()),
-                ("`wait`", state.limits.longest_wait() > QUEUES_ABOVE),
+                (
+                    if self.wait.is_some() { "`wait`" } else { "the preset's `wait`" },
+                    state.limits.longest_wait() > QUEUES_ABOVE,
+                ),
             ];
             for (setting, _) in unused.into_iter().filter(|(_, is_set)| *is_set) {
                 eprintln!("quotum: {setting} is not used by this limiter. Call join() before the first reservation.");
+            }
+            if self.preset == Some(Preset::NeverExceed) {
+                eprintln!(
+                    "quotum: despite the preset never_exceed, this limiter can spend its limits again after a restart. \
+                     Call join() with seeds or state_dir before the first reservation."
+                );
             }
         }
         Ok((Route::Local(limiter, 0), false))
@@ -187,7 +200,7 @@ impl Limiter {
                 Location::Remote(member, Target::Deployment(deployment.to_owned(), class.map(str::to_owned)))
             }
         };
-        let may_wait = has_peers || self.wait.is_some_and(|wait| wait > QUEUES_ABOVE);
+        let may_wait = has_peers || self.queues;
         Ok(Request { name: deployment.to_owned(), location: place, may_wait })
     }
 

@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 use quotum::Limiter;
 use quotum::cluster::Cluster;
 use quotum::pod::admin::{self, AdminPod};
+use quotum::pod::preset::Choices;
 use quotum::telemetry::{PodStatus, Telemetry, Workers};
 use tokio::net::TcpListener;
 use tokio::time::sleep;
@@ -57,6 +58,12 @@ impl AdminPod for Owner {
 
     fn credentials_file(&self) -> Option<&std::path::Path> {
         self.shared.settings.admin_credentials_file.as_deref()
+    }
+
+    fn choices(&self) -> Choices {
+        let mut choices = self.shared.settings.choices();
+        choices.reserves = self.book.written_reserves();
+        choices
     }
 
     fn complete(&self, status: &mut PodStatus) {

@@ -119,6 +119,7 @@ impl Book {
     }
 
     fn empty(limiter: Limiter, observer: Arc<dyn Metrics>) -> Result<Self, String> {
+        let default_reserve = Reserve::default_for(limiter.preset());
         let served = Configured { limiter, deployments: BTreeMap::new(), by_worker: BTreeMap::new() };
         // Start reservation ids at a random value, so that ids issued by a worker that ran the limiter earlier match no
         // reservation here.
@@ -131,7 +132,7 @@ impl Book {
             direct: Mutex::default(),
             wrapped: Deployments::default(),
             slot_table: SlotTable::new(first),
-            unlimited: Arc::new(unlimited(Value::Null)?),
+            unlimited: Arc::new(unlimited(serde_json::json!({ "reserve": default_reserve }))?),
             configured: RwLock::new(served),
             open,
             next,
@@ -217,11 +218,21 @@ impl Book {
         served.deployments.get(id).map(|(_, deployment)| deployment.clone())
     }
 
-    /// Returns whether a declared deployment has `reserve: bound`.
+    /// Returns whether a deployment has `reserve: bound`, by its declaration or by the preset.
     pub(super) fn reserves_bound(&self, id: &str) -> bool {
         let served = self.configured.read().unwrap_or_else(PoisonError::into_inner);
         let terms = served.deployments.get(id).and_then(|(declared, _)| declared.read_terms().ok());
-        terms.is_some_and(|terms| terms.metering(Default::default()).reserve == Reserve::Bound)
+        terms.unwrap_or_default().with_preset(served.limiter.preset()).reserve() == Some(Reserve::Bound)
+    }
+
+    /// Returns the id and the value of each declared deployment that sets `reserve`.
+    pub(super) fn written_reserves(&self) -> Vec<(String, Reserve)> {
+        let served = self.configured.read().unwrap_or_else(PoisonError::into_inner);
+        served
+            .deployments
+            .values()
+            .filter_map(|(it, _)| Some((it.id.clone(), it.read_terms().ok()?.reserve()?)))
+            .collect()
     }
 
     /// Returns the deployments that may serve a request, grouped by priority level.

@@ -37,7 +37,7 @@ impl Declared {
     /// Builds the deployment's runtime state from its limiter `handle`. After a reconfiguration, it keeps the usage
     /// estimates that `previous` has learned.
     pub(super) fn deployment(&self, handle: Handle, previous: Option<&Deployment>) -> Result<Deployment, String> {
-        let terms = self.read_terms()?;
+        let terms = self.read_terms()?.with_preset(handle.preset());
         let settings = Settings {
             metering: terms.metering(Tokenizer::of_model(&self.model)),
             counting: terms.counting(self.model_ids.iter().map(String::as_str)).0,

@@ -108,11 +108,12 @@ impl Shared {
 
     fn open_book(&self, state_dir: Option<&Path>) -> Result<Book, String> {
         let builder = state_dir.into_iter().fold(settings::builder()?, quotum::Builder::state_dir);
+        let builder = self.settings.preset.into_iter().fold(builder, quotum::Builder::preset);
         let builder = builder.node(&self.settings.config.node);
         match &self.direct {
             Some(limits) => Book::direct(builder, lock(limits).clone(), self.telemetry.clone()),
             None => Book::new(builder, &self.declared(), self.telemetry.clone())
-                .inspect(|book| book.estimates.set_overruns(self.settings.overruns)),
+                .inspect(|book| book.estimates.set_overruns(self.settings.overruns.unwrap_or_default())),
         }
     }
 
@@ -135,7 +136,10 @@ impl Shared {
             Some(at) => TcpListener::bind(at).await.ok(),
             None => None,
         };
-        book.limiter().set_lost_pods(self.settings.lost_pods);
+        if let Some(lost_pods) = self.settings.lost_pods {
+            book.limiter().set_lost_pods(lost_pods);
+        }
+        self.settings.choices().log_warnings(self.settings.preset);
         quotum::pod::variables::log_unknown();
         if self.settings.is_alone() {
             if !history.was_guest {

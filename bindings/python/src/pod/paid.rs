@@ -76,7 +76,7 @@ impl Book {
             let Some((model, terms)) = request.undeclared.get(candidate.id) else {
                 return (Arc::clone(&candidate.deployment.meter), self.reserves_bound(candidate.id));
             };
-            let terms = Terms::read(terms).unwrap_or_default();
+            let terms = Terms::read(terms).unwrap_or_default().with_preset(self.limiter().preset());
             // Workers run only the tokenizers of declared deployments.
             let metering = terms.metering(Tokenizer::Bytes);
             let meter = Meter::new(metering, Mode::Strict, Vec::new()).counting(terms.counting([model.as_str()]).0);

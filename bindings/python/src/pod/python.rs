@@ -51,12 +51,16 @@ impl Pod {
     const MAX_PARALLEL_REQUESTS: u32 = quotum::MAX_PARALLEL_REQUESTS;
 
     /// Reads settings from the environment. Starts no background work. `repays_overruns` applies to the whole pod while
-    /// this worker runs its limiter.
+    /// this worker runs its limiter. Its default is the preset's, or else true.
     #[new]
-    #[pyo3(signature = (repays_overruns = true))]
-    fn new(repays_overruns: bool) -> PyResult<Self> {
+    #[pyo3(signature = (repays_overruns = None))]
+    fn new(repays_overruns: Option<bool>) -> PyResult<Self> {
         let mut settings = Settings::read(&JoinArguments::default()).map_err(PyValueError::new_err)?;
-        settings.overruns = if repays_overruns { Overruns::Repay } else { Overruns::Prevent };
+        settings.overruns = Some(match repays_overruns {
+            Some(true) => Overruns::Repay,
+            Some(false) => Overruns::Prevent,
+            None => settings.preset.map_or(Overruns::Repay, Overruns::from),
+        });
         let identity = LimitId::of(&settings.fleet_identity()).bits();
         let shares_parallel =
             quotum::pod::settings::parallel(&environment).map_err(|error| PyValueError::new_err(error.to_string()))?;

@@ -48,7 +48,8 @@ pub struct Callers {
     pub issuers: Vec<Issuer>,
     /// Whether a request that lacks the label of a rule is rejected.
     pub rejects_missing_labels: bool,
-    pub overruns: Overruns,
+    /// `None` if the file leaves it to the pod's preset.
+    pub overruns: Option<Overruns>,
     pub model_groups: ModelGroups,
 }
 
