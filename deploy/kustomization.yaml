@@ -1,13 +1,14 @@
 # kubectl apply -k deploy/
 #
 # First create gossip.key, credentials and upstream.env (see docs/kubernetes.md), set your image below, and put
-# your deployments and limits into chart/quotum.yaml. Requires kubectl 1.21 or later.
+# your deployments and limits into chart/quotum.yaml. Replace that file's `gossip` block with `preset: whole_limit`.
+# Requires kubectl 1.21 or later.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:
   - base
 # Recommended: Kubernetes discovery. Uncomment the next three lines, and set your namespace in kubernetes/rbac.yaml.
-# With DNS alone and `lost_pods: keep`, a pod on a lost node or in a crash loop keeps its share until an operator acts.
+# With DNS alone, a pod on a lost node or in a crash loop is not confirmed dead until an operator acts.
 #  - kubernetes/rbac.yaml
 #patches:
 #  - path: kubernetes/deployment.yaml

@@ -6,7 +6,7 @@ use axum::http::{StatusCode, Uri, header};
 use axum::{Extension, Router, extract::Request, response::IntoResponse, routing::post};
 use hyper_util::{client::legacy::Client, rt::TokioExecutor};
 use quotum::layer::{Deployment, NotSent, OpenAiChat, Route};
-use quotum::{Builder, Pod, Policy, Quota, Unit};
+use quotum::{Builder, Pod, Policy, Preset, Quota, Unit};
 use rustls::crypto::ring;
 
 #[tokio::main]
@@ -16,12 +16,12 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let window = Duration::from_secs(var("WINDOW_SECONDS", "60").parse()?);
     let quota = Quota::new(Unit::Tokens, var("TOKENS", "100000").parse()?, window)?;
     // `edge` covers the time from admission until a request reaches the provider, including a new connection.
-    let policy = Policy { wait: Duration::from_secs(5), edge: Duration::from_millis(500), ..Policy::default() };
-    let limiter = Builder::from_env()?.deployment_with("gpt-4o", [quota], policy).build()?;
+    let policy = Policy { edge: Duration::from_millis(500), ..Preset::WholeLimit.policy() };
+    let limiter = Builder::from_env()?.preset(Preset::WholeLimit).deployment_with("gpt-4o", [quota], policy).build()?;
     let users = limiter.callers("user", [Quota::new(Unit::Tokens, var("USER_TOKENS", "20000").parse()?, window)?])?;
     let pod = Pod::from_env(&limiter).await?; // Serves the probes, metrics and status page at QUOTUM_ADMIN_LISTEN.
 
-    let deployment = Deployment::new(limiter.handle("gpt-4o")?).model("gpt-4o").burst_wait(Duration::from_secs(50));
+    let deployment = Deployment::new(limiter.handle("gpt-4o")?).model("gpt-4o");
     let limit = pod.layer(OpenAiChat, deployment).route(move |request, _| {
         let user = request.headers.get("x-user"); // Your authentication must set this header.
         Route::new().caller(&users, [user.map_or(&b"anonymous"[..], |user| user.as_bytes())])

@@ -13,14 +13,16 @@ replicas: 3
 # Default: the example quotum.yaml in this chart.
 config: ""
 
+# Recommended: whole_limit (docs/guarantees.md). It overrides a preset in config, and the chart then omits its own
+# `first_window: wait`. A change replaces the proxy's pods. With embedded.enabled, restart your own.
+preset: "" # whole_limit | never_exceed
+
 gossip:
   cluster: quotum
-  # With `reclaim`, the other pods use a lost pod's share within seconds, and a partition can exceed a limit by that
-  # share. It is recommended unless you have budgets: docs/operating.md. Default: the value in config, or else `keep`.
-  # With `failover`, only rate limits are taken over, and by each site that is cut off from the others.
+  # Which of a lost pod's shares the other pods use: docs/operating.md. It overrides config and the preset.
   lostPods: "" # keep | reclaim | failover
   # Releases in other clusters that share the limits with this one: docs/several-clusters.md. All need the same gossip
-  # key, gossip.cluster, gossip.lostPods and limits, and discovery: dns. A changed seed replaces the pods.
+  # key, gossip.cluster, preset, gossip.lostPods and limits, and discovery: dns. A changed seed replaces the pods.
   otherSites: []
   #  - seed: west-headless.quotum.svc.clusterset.local:7946 # A DNS name that lists that site's pods, and no others.
   #    cidrs: [10.2.0.0/16] # Its pods' address ranges, from which the NetworkPolicy admits gossip.

@@ -11,7 +11,7 @@ resources:
   - service-headless.yaml
   - networkpolicy.yaml
 # Recommended: Kubernetes discovery. Uncomment the next two lines (docs/kubernetes.md).
-# With DNS alone and `lost_pods: keep`, a pod on a lost node or in a crash loop keeps its share until an operator acts.
+# With DNS alone, a pod on a lost node or in a crash loop is not confirmed dead until an operator acts.
 #components:
 #  - kubernetes
 configMapGenerator:
@@ -20,11 +20,10 @@ configMapGenerator:
       - QUOTUM_CLUSTER=quotum
       - QUOTUM_SEEDS=quotum-headless:7946
       - QUOTUM_GOSSIP_KEY_FILE=/etc/quotum/gossip/gossip.key
-      # If every pod is lost, the new pods wait for the next window instead of spending this one again.
-      # So does a new fleet, which closes a daily limit for up to a day. With live traffic, start with `admit`.
+      # BEGIN marked block. Replace it with the preset, as docs/kubernetes.md describes.
+      # A new fleet waits for its first window, which closes a daily limit for up to a day.
       - QUOTUM_FIRST_WINDOW=wait
-      # Recommended unless you have budgets: the other pods use a lost pod's share (docs/operating.md).
-      # - QUOTUM_LOST_PODS=reclaim
+      # END marked block
 secretGenerator:
   - name: quotum-gossip
     files:

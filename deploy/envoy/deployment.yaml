@@ -70,11 +70,10 @@ spec:
               value: /etc/quotum/gossip/gossip.key
             - name: QUOTUM_LINGER
               value: 5s
-            # If every pod is lost, the new pods wait for the next window instead of spending this one again.
+            # BEGIN marked block. Replace it with the preset, as docs/envoy.md describes.
             - name: QUOTUM_FIRST_WINDOW
               value: wait
-            # Recommended: the other pods use a lost pod's share (docs/operating.md).
-            # - { name: QUOTUM_LOST_PODS, value: reclaim }
+            # END marked block
             # Preserves the current windows when a container restarts in its pod.
             - name: QUOTUM_STATE_DIR
               value: /var/lib/quotum

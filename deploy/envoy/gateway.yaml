@@ -62,10 +62,10 @@ data:
               # A terminating pod serves until the Service has stopped sending connections to it.
               - name: QUOTUM_LINGER
                 value: 5s
+              # BEGIN marked block. Replace it with the preset, as docs/envoy.md describes.
               - name: QUOTUM_FIRST_WINDOW
                 value: wait
-              # Recommended: the other pods use a lost pod's share (docs/operating.md).
-              # - { name: QUOTUM_LOST_PODS, value: reclaim }
+              # END marked block
               - name: QUOTUM_STATE_DIR
                 value: /var/lib/quotum
             volumeMounts:

@@ -13,7 +13,7 @@ resources:
   - poddisruptionbudget.yaml
   - networkpolicy.yaml
 # Recommended: Kubernetes discovery. Uncomment the next two lines, and the third for persistent volumes.
-# With DNS alone and `lost_pods: keep`, a pod on a lost node or in a crash loop keeps its share until an operator acts.
+# With DNS alone, a pod on a lost node or in a crash loop is not confirmed dead until an operator acts.
 #components:
 #  - kubernetes
 #  - ../persistent

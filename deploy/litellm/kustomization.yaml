@@ -13,10 +13,9 @@ configMapGenerator:
   - name: quotum-env
     behavior: merge
     literals:
-      # A new fleet serves at once, and counts the current windows from zero. `wait` would close a model with `rpd` or
-      # `tpd` until its day ends (docs/operating.md).
+      # BEGIN marked block. Replace it with the preset, as docs/litellm.md describes.
       - QUOTUM_FIRST_WINDOW=admit
-      # The other pods use a lost pod's share. Write `keep` if a limit must hold in a partition (docs/operating.md).
       - QUOTUM_LOST_PODS=reclaim
+      # END marked block
 generatorOptions:
   disableNameSuffixHash: true

@@ -1,5 +1,5 @@
 # The limits for sidecar.yaml. The callback does not use this file.
-# The variables in kustomization.yaml override `lost_pods` and `first_window`, so change those there.
+# Set the preset in kustomization.yaml, whose variables override this file.
 proxy:
   max_bodies: 256MiB # Keep the sidecar's memory limit 256Mi above this.
 deployments:

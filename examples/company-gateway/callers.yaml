@@ -6,7 +6,6 @@ issuers:
     claims: { user: sub, team: groups }
     require: { groups: ai-users }
     teams: [research, sales]
-overruns: repay
 callers:
   - { each: team, limits: [{ unit: tokens, amount: 50000, window: 60s }] }
   - { each: user, limits: [{ unit: usd, amount: 200, kind: month }] }

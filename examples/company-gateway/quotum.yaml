@@ -1,3 +1,4 @@
+preset: whole_limit
 proxy:
   callers_file: callers.yaml
   usage_log: records.jsonl

@@ -1,3 +1,4 @@
+preset: whole_limit
 deployments:
   - id: openai
     model: gpt-4o

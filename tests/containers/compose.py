@@ -5,8 +5,11 @@ import re
 import shutil
 import subprocess
 import tempfile
+import time
 from collections.abc import Callable
 from pathlib import Path
+
+import guide_steps
 
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGE = "docker-compose=5.5.1"
@@ -30,6 +33,8 @@ def follow_guide(podman: list[str], image: str, folder: Path, until: Callable[..
     with tempfile.TemporaryDirectory() as temporary:
         checkout = Path(temporary)
         project = shutil.copytree(ROOT / "deploy/compose", checkout / "deploy/compose")
+        config = "deploy/compose/config/quotum.yaml"
+        (checkout / config).write_text(guide_steps.edited("without-kubernetes", config))
         socket, settings = checkout / "podman.sock", checkout / "containers.conf"
         settings.write_text(CONTAINERS_CONF)
         env = {
@@ -55,6 +60,7 @@ def follow_guide(podman: list[str], image: str, folder: Path, until: Callable[..
                 until("Podman listens", socket.exists)
                 shell(start, checkout)
                 until("three replicas have shares", have_shares, 180)
+                until("the requests fit into this minute", lambda: 1 < time.time() % 60 < 20, 120)
                 output = shell(requests)
                 assert output.split() == expected.split(), output
                 print(f"  {output}", flush=True)

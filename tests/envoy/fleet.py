@@ -16,6 +16,9 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
+import yaml
+
+import guide_steps
 from mock_upstream import MockUpstream, Request, Response
 
 RULES = """
@@ -46,13 +49,12 @@ class Pod:
         self.start()
 
     def start(self) -> None:
-        config = {
+        guide = yaml.safe_load(guide_steps.blocks("envoy", "yaml")[-1])
+        del guide["gossip"]["key_file"]  # Pods on loopback need no key.
+        addresses = [f"127.0.0.1:{port}" for port in self.gossip]
+        config = guide | {
             "node": {"name": f"pod-{self.number}"},
-            "gossip": {
-                "listen": f"127.0.0.1:{self.gossip[self.number]}",
-                "seeds": [f"127.0.0.1:{port}" for port in self.gossip],
-                "first_window": "admit",
-            },
+            "gossip": guide["gossip"] | {"listen": addresses[self.number], "seeds": addresses},
             "admin": {"listen": "127.0.0.1:0"},
             "rls": {
                 "listen": f"127.0.0.1:{self.ports[0]}",

@@ -15,9 +15,8 @@ stub() {
     read -rt 15 -u 3
 }
 
-# three_pods MODEL [FIELD] starts proxies that share 100,000 tokens a minute.
+# three_pods starts proxies that share the limits of quotum.yaml.
 three_pods() {
-    echo "deployments: [{ model: $1, ${2:+$2,} upstream: 'http://127.0.0.1:4010/v1', limits: [{ unit: tokens, amount: 100k, window: 60s }] }]" >quotum.yaml
     for n in 1 2 3; do
         QUOTUM_SEEDS=127.0.0.1:7951,127.0.0.1:7952,127.0.0.1:7953 QUOTUM_NODE=pod-$n QUOTUM_GOSSIP_LISTEN=127.0.0.1:795$n \
             quotum serve --config quotum.yaml --proxy-listen 127.0.0.1:400$n --admin-listen 127.0.0.1:909$n >>log 2>&1 &
@@ -27,12 +26,14 @@ three_pods() {
 
 fleet_status() {
     stub
-    three_pods gpt-4o 'provider: openai'
+    # The page's config, with the stub as its provider, and without the files that only a cluster mounts.
+    block yaml 1 | sed 's|https://api.openai.com|http://127.0.0.1:4010|; \|/etc/quotum/|d' >quotum.yaml
+    QUOTUM_PRESET="$(sed -n 's/.*--set preset=\([a-z_]*\).*/\1/p' "$PAGE")" UPSTREAM_API_KEY=none three_pods
     export QUOTUM_ADMIN_LISTEN=:9091
     # The next refill can replace the request's tokens before pod-1 has shown them.
     for _ in 1 2 3; do
         poll pod_has 1 '.limits[0].quotas[0].used == 0'
-        curl -sfo /dev/null 127.0.0.1:4002/v1/chat/completions -H 'content-type: application/json' \
+        curl -sfo /dev/null 127.0.0.1:4002/v1/chat/completions -H 'content-type: application/json' -H 'authorization: Bearer none' \
             -d '{"model": "gpt-4o", "max_tokens": 100, "messages": [{"role": "user", "content": "hello"}]}'
         timeout 3 quotum status --watch | grep -q ' 84,740 available' || true
         quotum status >shown
@@ -61,7 +62,8 @@ litellm_pods() {
 
 # The report starts with an empty line, which the page leaves out.
 verified_fleet() {
-    three_pods test
+    echo "deployments: [{ model: test, upstream: 'http://127.0.0.1:4010/v1', limits: [{ unit: tokens, amount: 100k, window: 60s }] }]" >quotum.yaml
+    QUOTUM_PRESET=whole_limit three_pods
     eval "$(block console 1) --kind fixed --workload fits,burst,stream" 2>>log | sed '1{/^$/d}'
     return "${PIPESTATUS[0]}"
 }

@@ -28,7 +28,7 @@ def litellm(fleet: Fleet, kind: str, limits: dict[str, int], has_store: bool) ->
 
 
 def reclaiming(fleet: Fleet) -> list[str]:
-    fleet.lost_pods = "reclaim"
+    fleet.variables["QUOTUM_LOST_PODS"] = "reclaim"
     return [fleet.proxy() for _ in range(3)]
 
 
@@ -94,7 +94,7 @@ def row(name: str, fleet: Fleet, urls: list[str], turn: int) -> str:
 def limiters(names: list[str]) -> None:
     print(f"| limiter | {WORKLOADS} | store or pod killed | gossip blocked | `retry-after` |\n" + "|---" * 11 + "|")
     with contextlib.ExitStack() as stack, ThreadPoolExecutor(len(names)) as pool:
-        fleets = [stack.enter_context(Fleet()) for _ in names]
+        fleets = [stack.enter_context(Fleet(QUOTUM_PRESET="")) for _ in names]
         urls = [ROWS[name](fleet) for name, fleet in zip(names, fleets)]
         for fleet in fleets:
             fleet.wait()
@@ -104,7 +104,7 @@ def limiters(names: list[str]) -> None:
 def own_row(provider: str, turn: int) -> str:
     """Tests quotum with a provider's counting, or without one, a limit per key."""
     name = f"`provider: {provider}`" if provider else "A key's limit"
-    with Fleet() as fleet:
+    with Fleet(QUOTUM_PRESET="") as fleet:
         fleet.model = "anthropic.claude-sonnet-4-5" if provider == "bedrock" else fleet.model
         urls = [fleet.limited_proxy(provider or "none", not provider) for _ in range(3)]
         fleet.wait()

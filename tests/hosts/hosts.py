@@ -14,11 +14,13 @@ import urllib.request
 from pathlib import Path
 from typing import Any
 
+import guide_steps
 from pods import status_of
 
 QUOTUM, INSTALLED = os.environ["QUOTUM"], Path(os.environ["HOSTS"])
 MODEL, LIMIT, KEY = "gpt-4o", 100_000, "sk-0123456789abcdef0123456789abcdef"
 STARTUP_SECONDS = 600
+PRESET = guide_steps.preset("sidecar")
 
 # Nothing else listens in this namespace, and these ports are below those of outgoing connections.
 _ports = itertools.count(10_000)
@@ -46,15 +48,15 @@ def kill(process: subprocess.Popen[bytes]) -> None:
 
 
 class Fleet(contextlib.ExitStack):
-    """Gateways in front of one upstream address. `pods` of them are or contain quotum."""
+    """Gateways in front of one upstream address. `pods` of them are or contain quotum, with the guide's preset."""
 
-    def __init__(self, pods: int = 3, window: int = 60) -> None:
+    def __init__(self, pods: int = 3, window: int = 60, **variables: str) -> None:
         super().__init__()
         self.folder = Path(self.enter_context(tempfile.TemporaryDirectory()))
         self.window, self.upstream = window, new_address()
         self.seeds = [new_address() for _ in range(pods)]
         self.admins: list[str] = []
-        self.lost_pods, self.model = "keep", MODEL
+        self.model, self.variables = MODEL, variables
         self.processes: list[subprocess.Popen[bytes]] = []
         self.probes: list[tuple[str, str]] = []
 
@@ -90,7 +92,7 @@ class Fleet(contextlib.ExitStack):
         self.admins.append(admin)
         self.probes.append((admin, "/readyz"))
         own = {"QUOTUM_NODE": f"pod-{number}", "QUOTUM_GOSSIP_LISTEN": self.seeds[number], "QUOTUM_ADMIN_LISTEN": admin}
-        return own | {"QUOTUM_SEEDS": ",".join(self.seeds), "QUOTUM_LOST_PODS": self.lost_pods}
+        return own | {"QUOTUM_SEEDS": ",".join(self.seeds), "QUOTUM_PRESET": PRESET} | self.variables
 
     def proxy(self, deployments: list[dict[str, Any]] | None = None, user_header: str = "") -> str:
         """Starts `quotum serve`. With `user_header`, it requires KEY and counts each user."""

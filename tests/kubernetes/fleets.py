@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
+import guide_steps
 from images import CHECKOUT, HERE
 from namespace import Namespace
 from shell import Failure, run, wait_for
@@ -19,6 +20,9 @@ from traffic import HOST, REQUESTS, TOKENS, Traffic
 # The upstream counts a request when it arrives, which on a busy machine is long after it was admitted. quotum covers
 # that delay up to `edge`, by charging both windows. The default of 50 ms would make the verdict depend on the machine.
 EDGE_SECONDS = 2
+
+# For each folder of deploy/, the guide that sets its preset and the file with the marked block.
+PRESET_STEPS = {"embedded": ("kubernetes", "kustomization.yaml"), "envoy": ("envoy", "deployment.yaml")}
 
 
 @dataclass(frozen=True)
@@ -29,8 +33,8 @@ class Options:
     # The number of pods on a node that belongs to this scenario alone.
     own_node: Literal["none", "one", "all"] = "none"
     workers: int = 1
-    # Replaces the QUOTUM_FIRST_WINDOW of deploy/embedded or deploy/envoy.
-    first_window: str = ""
+    # Whether the preset is set as in the guide. Otherwise the manifests keep their own `keep` and `wait`.
+    has_preset: bool = False
     # The chart's gossip.lostPods.
     lost_pods: str = ""
 
@@ -39,6 +43,10 @@ def replace(text: str, old: str, new: str) -> str:
     if old not in text:
         raise Failure(f"The manifest no longer contains `{old}`. Update tests/kubernetes/fleets.py.")
     return text.replace(old, new)
+
+
+def with_discovery(kustomization: str) -> str:
+    return replace(kustomization, "#components:\n#  - kubernetes", "components:\n  - kubernetes")
 
 
 def variables(values: dict[str, object]) -> list[dict[str, str]]:
@@ -73,6 +81,13 @@ class Fleet:
     def apply(self) -> None:
         raise NotImplementedError
 
+    def config_of(self, guide: str) -> str:
+        """Returns a guide's config, with the address and the limit of this test's upstream."""
+        # The guide's provider is OpenAI, which counts the larger of the prompt and `max_tokens`.
+        self.traffic.body = self.traffic.body | {"max_tokens": TOKENS}
+        text = replace(guide_steps.blocks(guide, "yaml")[0], "https://api.openai.com/v1", self.traffic.upstream_url)
+        return replace(text, "100000", str(REQUESTS * TOKENS))
+
     def placement(self) -> dict:
         """Returns the scheduling fields, which have the same names in a pod and in the chart's values."""
         fields = {"tolerations": [{"key": "owner", "value": self.namespace.name}]}
@@ -98,14 +113,17 @@ class Fleet:
         """Copies a folder of deploy/ and completes it as its kustomization.yaml describes."""
         folder = shutil.copytree(CHECKOUT / "deploy" / name, self.folder / name)
         (folder / "gossip.key").write_text(self.gossip_key)
+        if self.options.has_preset:
+            guide, marked = PRESET_STEPS[name]
+            (folder / marked).write_text(guide_steps.edited(guide, f"deploy/{name}/{marked}"))
         if self.options.discovery == "kubernetes":
             file = folder / "kustomization.yaml"
-            file.write_text(replace(file.read_text(), "#components:\n#  - kubernetes", "components:\n  - kubernetes"))
+            file.write_text(with_discovery(file.read_text()))
         return folder
 
     def kustomize(self, kustomization: dict, container: dict, pod: dict | None = None) -> None:
         """Applies the kustomization, with further fields for the Deployment's container and pod."""
-        env = {"QUOTUM_ABSENT_FOR": f"{self.options.absent_for}s", "QUOTUM_FIRST_WINDOW": self.options.first_window}
+        env = {"QUOTUM_ABSENT_FOR": f"{self.options.absent_for}s"}
         container = container | {"name": self.deployment, "image": f"{self.image}:local"}
         container["env"] = container.get("env", []) + variables(env)
         spec = {"template": {"spec": (pod or {}) | self.placement() | {"containers": [container]}}}
@@ -126,12 +144,15 @@ class Proxy(Fleet):
         text = replace(text, "https://api.openai.com/v1", f"{self.traffic.upstream_url}\n    edge: {EDGE_SECONDS}s")
         text = replace(text, "100000, window: 60s", f"{REQUESTS * TOKENS}, window: {window}s")
         text = replace(text, "600, window: 60s", f"600, window: {window}s")
+        if self.options.has_preset:
+            text = replace(text, "  first_window: wait\n", "")
         return replace(text, "\ngossip:\n", f"\ngossip:\n  absent_for: {self.options.absent_for}s\n")
 
     def initial_values(self) -> dict:
         values = {
             "image": {"tag": "local"},
             "config": self.config(),
+            "preset": guide_steps.preset("kubernetes") if self.options.has_preset else "",
             "proxy": {"credentials": self.traffic.api_key},
             "upstream": {"env": {"UPSTREAM_API_KEY": "first"}},
             "discovery": self.options.discovery,
@@ -180,17 +201,19 @@ class TwoSites(Proxy):
 
 
 class SecuredProxy(Proxy):
-    """The chart with TLS, and with a callers file instead of credentials."""
+    """The chart with the config of docs/kubernetes.md, which has TLS, and a callers file instead of credentials."""
+
+    has_bucket = True
+
+    def config(self) -> str:
+        return self.config_of("kubernetes")
 
     def initial_values(self) -> dict:
         certificate, key = self.folder / "tls.crt", self.folder / "tls.key"
         run("openssl", "req", "-x509", "-newkey", "ed25519", "-nodes", "-subj", "/CN=q", "-keyout", key, "-out", certificate)
         self.traffic.tls = ssl.create_default_context(cafile=certificate)
         self.traffic.tls.check_hostname = False
-        files = "callers_file: /etc/quotum/callers/callers.yaml\n"
-        files += "  tls: { certificate: /etc/quotum/tls/tls.crt, key: /etc/quotum/tls/tls.key }"
         return super().initial_values() | {
-            "config": replace(self.config(), "credentials_file: /etc/quotum/proxy/credentials", files),
             "proxy": {},
             "callers": {"file": json.dumps({"keys": [{"sha256": hashlib.sha256(self.traffic.api_key.encode()).hexdigest()}]})},
             "tls": {"certificate": certificate.read_text(), "key": key.read_text()},
@@ -271,8 +294,6 @@ class Sidecar(LiteLLM):
     has_bucket = True
 
     def apply(self) -> None:
-        # The guide's provider is OpenAI, which counts the larger of the prompt and `max_tokens`.
-        self.traffic.body = self.traffic.body | {"max_tokens": TOKENS}
         params = {"model": "openai/gpt-4o", "api_base": "http://127.0.0.1:4100/v1", "api_key": "of-the-gateway"}
         config = {
             "model_list": [{"model_name": "gpt-4o", "litellm_params": params}],
@@ -284,13 +305,13 @@ class Sidecar(LiteLLM):
         self.namespace.own_node.load("quotum")
         self.kustomize({"resources": ["app.yaml"]}, self.container(), self.pod())
 
-        guide = (CHECKOUT / "docs/sidecar.md").read_text()
-        text, commands = (guide.split(f"```{kind}\n")[1].split("```")[0] for kind in ("yaml", "console"))
-        text = replace(text, "https://api.openai.com/v1", self.traffic.upstream_url)
-        (self.folder / "quotum.yaml").write_text(replace(text, "100000", str(REQUESTS * TOKENS)))
+        (self.folder / "quotum.yaml").write_text(self.config_of("sidecar"))
         patch = shutil.copytree(CHECKOUT / "deploy/embedded", self.folder / "deploy/embedded") / "sidecar.yaml"
-        patch.write_text(replace(patch.read_text(), "image: quotum", "image: quotum:local"))
-        commands = replace(commands, "kubectl", f"kubectl --namespace {self.namespace.name}")
+        text = replace(patch.read_text(), "image: quotum", "image: quotum:local")
+        patch.write_text(replace(text, "      initContainers:", "      serviceAccountName: quotum\n      initContainers:"))
+        marked = "deploy/embedded/kustomization.yaml"
+        (self.folder / marked).write_text(with_discovery(guide_steps.edited("sidecar", marked)))
+        commands = replace(guide_steps.blocks("sidecar", "console")[0], "kubectl", f"kubectl --namespace {self.namespace.name}")
         print(run("bash", "-ec", f'cd "$0"\n{commands}', self.folder))
 
 

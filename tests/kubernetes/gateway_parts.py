@@ -9,7 +9,8 @@ from pathlib import Path
 
 import yaml
 
-from images import CHECKOUT, HERE
+import guide_steps
+from images import HERE
 from namespace import Namespace
 from shell import Failure, run, wait_for
 from traffic import HOST
@@ -81,7 +82,7 @@ def install_predecessor(namespace: Namespace) -> None:
 def install(namespace: Namespace, xds_port: int) -> dict:
     """Creates what Envoy Gateway creates from deploy/envoy/gateway.yaml, and returns that file's `rateLimit`."""
     folder = namespace.folder
-    config_map, *shipped = yaml.safe_load_all((CHECKOUT / "deploy/envoy/gateway.yaml").read_text())
+    config_map, *shipped = yaml.safe_load_all(guide_steps.edited("envoy", "deploy/envoy/gateway.yaml"))
     settings = yaml.safe_load(config_map["data"]["envoy-gateway.yaml"])
     deployment, *generated = yaml.safe_load_all((HERE / "workloads/gateway.yaml").read_text())
     deployment = merge_deployment(deployment, settings["provider"]["kubernetes"]["rateLimitDeployment"])

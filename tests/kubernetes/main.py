@@ -27,22 +27,23 @@ DEFAULT: dict[str, Case] = {
     # Only a window that is longer than the whole rollout can be spent twice by it.
     "embedded": (Embedded, scenarios.roll_and_kill, Options(window=60)),
     # The manifests' `wait` would hide a library that loses track of the window in a rollout.
-    "embedded-admit": (Embedded, scenarios.roll_and_kill, Options(window=60, first_window="admit")),
-    "rust": (AxumProxy, scenarios.roll_and_kill, Options(window=60, first_window="admit")),
+    "embedded-admit": (Embedded, scenarios.roll_and_kill, Options(window=60, has_preset=True)),
+    "rust": (AxumProxy, scenarios.roll_and_kill, Options(window=60, has_preset=True)),
 }
 
 # The slowest come first. Names that end in -api use discovery=kubernetes. `run` installs LiteLLM and Envoy by the prefix.
 LONG: dict[str, Case] = {
-    "litellm-rollouts": (LiteLLM, scenarios.rollouts, Options(own_node="all")),  # Its large image is loaded only once.
+    # On a node of its own, LiteLLM's large image is loaded only once.
+    "litellm-rollouts": (LiteLLM, scenarios.rollouts, Options(own_node="all", has_preset=True)),
     "litellm-sidecar": (Sidecar, scenarios.one_rollout, Options(own_node="all")),
-    "envoy-rollouts": (Envoy, scenarios.rollouts, Options()),
+    "envoy-rollouts": (Envoy, scenarios.rollouts, Options(has_preset=True)),
     "embedded-rollouts": (Embedded, scenarios.rollouts, Options()),
-    "embedded-admit-rollouts": (Embedded, scenarios.rollouts, Options(first_window="admit")),
-    "proxy-rollouts": (Proxy, scenarios.rollouts, Options(window=20)),
+    "embedded-admit-rollouts": (Embedded, scenarios.rollouts, Options(has_preset=True)),
+    "proxy-rollouts": (Proxy, scenarios.rollouts, Options(window=20, has_preset=True)),
     "lost-node": (Proxy, scenarios.lost_node, Options(window=20, own_node="one")),
     "lost-node-api": (Proxy, scenarios.lost_node, Options(window=20, own_node="one", discovery="kubernetes")),
     "lost-node-reclaim": (Proxy, scenarios.reclaimed_node, Options(window=20, own_node="one", lost_pods="reclaim")),
-    "two-sites": (TwoSites, scenarios.lost_site, Options(window=20, lost_pods="failover")),
+    "two-sites": (TwoSites, scenarios.lost_site, Options(window=20, has_preset=True)),
     "absence-rollout": (Proxy, scenarios.rollout_during_absence, Options(window=20, absent_for=150)),
     "absence-rollout-api": (
         Proxy,
@@ -64,7 +65,7 @@ LONG: dict[str, Case] = {
     "embedded-force-delete-api": (Embedded, scenarios.force_delete, Options(window=20, discovery="kubernetes")),
     "helm-keys": (Proxy, scenarios.helm_keys, Options(window=20)),
     "foreign-key": (Proxy, scenarios.foreign_key, Options(window=20)),
-    "callers-and-tls": (SecuredProxy, scenarios.steady, Options(window=20)),
+    "callers-and-tls": (SecuredProxy, scenarios.steady, Options(discovery="kubernetes", has_preset=True)),
 }
 
 CASES = DEFAULT | LONG

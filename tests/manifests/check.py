@@ -13,6 +13,7 @@ import sys
 import tempfile
 
 import helm_python
+import installations
 import kubernetes_validate
 import litellm_values
 import yaml
@@ -99,6 +100,7 @@ REFUSED = {
     "drainSeconds": NEEDED | {"drainSeconds": "100s"},
     "discovery": NEEDED | {"discovery": "consul"},
     "lostPods": NEEDED | {"gossip": {"key": KEY, "lostPods": "drop"}},
+    "preset": NEEDED | {"preset": "whole"},
     "replicas": NEEDED | {"replicas": 0},
     "callers_file: /etc/quotum/callers/callers.yaml": NEEDED | {"callers": {"file": CALLERS}},
     "certificate: /etc/quotum/tls/tls.crt": NEEDED | {"tls": {"existingSecret": "ours"}},
@@ -214,6 +216,9 @@ def site_problems(base: dict) -> list[str]:
         "the ranges open another port": gossip["ports"] == [{"port": 7946, "protocol": "UDP"}] and "cidr" not in str(others),
         "the notes lack a site, or warn": north["seed"] in notes(values) and "WARNING" not in notes(values),
         "the notes do not warn about keep": "--unreachable" in notes(unprotected),
+        "the notes ignore the preset": "WARNING" not in notes(unprotected | {"preset": "whole_limit"}),
+        "the notes ignore the config's preset": "WARNING" not in notes(unprotected | {"config": "preset: whole_limit"}),
+        "the notes ignore an exception": "WARNING" in notes(base | with_sites(WEST, lostPods="keep") | {"preset": "whole_limit"}),
         "the notes advise Kubernetes discovery": "discovery=kubernetes" not in notes(unprotected),
     }
     for release in RELEASES:
@@ -384,6 +389,7 @@ def main():
         problems += [f"deploy/envoy with deploy/persistent: {problem}" for problem in volume_problems(asked)]
         objects = kustomized("litellm", {"../embedded/gossip.key": KEY})
         problems += [f"deploy/litellm: {problem}" for problem in litellm_values.problems(objects)]
+        problems += installations.problems(render, kustomized)
     if problems:
         sys.exit("\n".join(problems))
     print(f"helm {helm_python.helm_sdk_version()}: {len(CASES)} cases are as committed and valid in {RELEASES};")

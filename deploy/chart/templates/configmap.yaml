@@ -9,7 +9,11 @@ data:
   QUOTUM_CLUSTER: {{ .Values.gossip.cluster | quote }}
   QUOTUM_SEEDS: {{ include "quotum.seeds" . }}
   QUOTUM_GOSSIP_KEY_FILE: /etc/quotum/gossip/gossip.key
+  {{- with .Values.preset }}
+  QUOTUM_PRESET: {{ . }}
+  {{- else }}
   QUOTUM_FIRST_WINDOW: wait
+  {{- end }}
   {{- with .Values.gossip.lostPods }}
   QUOTUM_LOST_PODS: {{ . }}
   {{- end }}

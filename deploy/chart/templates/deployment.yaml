@@ -142,6 +142,10 @@ spec:
               value: {{ include "quotum.seeds" . }}
             - name: QUOTUM_GOSSIP_KEY_FILE
               value: /etc/quotum/gossip/gossip.key
+            {{- with .Values.preset }}
+            - name: QUOTUM_PRESET
+              value: {{ . }}
+            {{- end }}
             {{- with .Values.gossip.lostPods }}
             - name: QUOTUM_LOST_PODS
               value: {{ . }}

@@ -1,9 +1,9 @@
 # The replicas reload the deployments within 5 s of a change.
+# BEGIN marked block. Replace it with the preset, as docs/without-kubernetes.md describes.
 gossip:
-  # After all replicas are replaced, wait for the next window so that the current one is not spent twice.
   first_window: wait
-  # The other replicas use a lost replica's share. Write `failover` if you have budgets (docs/operating.md).
   lost_pods: reclaim
+# END marked block
 proxy:
   credentials_file: /run/secrets/credentials
   drain: 100s
