@@ -6,7 +6,7 @@ use quotum::cluster::Cluster;
 use quotum::{Budget, BudgetAccount, Limiter, Usd};
 use tokio::task::JoinSet;
 
-use crate::gossip::{fleet, until, within};
+use crate::gossip::{fleet, next_poll, until, within};
 
 const DOLLAR: Usd = Usd::from_micros(1_000_000);
 
@@ -33,7 +33,7 @@ async fn spend(account: BudgetAccount) -> bool {
                 return true;
             }
             Err(_) if account.standings()[0].remaining() < DOLLAR => return false,
-            Err(_) => tokio::task::yield_now().await,
+            Err(_) => next_poll().await,
         }
     }
 }
@@ -57,7 +57,7 @@ async fn parallel_requests_do_not_overspend() {
     assert_eq!(admitted + spend_all(&fleet[0].2).await, 50);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn usage_outlives_a_replica_that_crashes_and_one_that_leaves() {
     let mut fleet = alice_on(3).await;
     for replica in [0, 1, 2, 2, 2] {

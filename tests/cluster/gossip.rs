@@ -1,5 +1,5 @@
 //! Gossip tests over loopback UDP: discovery, shared limits, quota transfers, graceful departure and rejection of
-//! unauthenticated datagrams.
+//! unauthenticated datagrams. Tokio's time is paused, so a busy machine cannot make a peer look silent.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use quotum::cluster::discovery::{Answer, Scripted, Unanswered};
 use quotum::cluster::wire::{OLDEST_WIRE_VERSION, WIRE_VERSION};
@@ -17,6 +17,7 @@ use quotum::cluster::{
 };
 use quotum::ledger::{Directory, Gone};
 use quotum::{Caller, Callers, Claim, Clock, Limiter, Policy, Quota, Timestamp};
+use tokio::time::Instant;
 
 const LIMIT: u64 = 900;
 
@@ -93,11 +94,26 @@ impl Datagrams for TestSocket {
     }
 }
 
+/// A clock that follows tokio's. It starts just after a full hour, so no window ends during a test.
+struct TokioClock(Instant);
+
+impl TokioClock {
+    fn new() -> Self {
+        thread_local!(static TEST_START: Instant = Instant::now());
+        Self(TEST_START.with(Instant::clone))
+    }
+}
+
+impl Clock for TokioClock {
+    fn now(&self) -> Timestamp {
+        Timestamp::from_unix_ms(500_000 * 3_600_000 + 1_000).plus(self.0.elapsed())
+    }
+}
+
 fn limiter() -> Limiter {
-    // The window is an hour long so that it does not end during a test (except in two runs per million).
     let policy = Policy { wait: Duration::from_millis(500), ..Policy::default() };
     let quotas = [Quota::tokens(LIMIT).per(Duration::from_secs(3_600)).at_once()];
-    Limiter::builder().deployment_with("model", quotas, policy).build().unwrap()
+    Limiter::builder().deployment_with("model", quotas, policy).clock(TokioClock::new()).build().unwrap()
 }
 
 fn bind_socket(ip: impl Into<IpAddr>) -> (UdpSocket, SocketAddr) {
@@ -107,13 +123,7 @@ fn bind_socket(ip: impl Into<IpAddr>) -> (UdpSocket, SocketAddr) {
 }
 
 fn config(seeds: Seeds, listen: SocketAddr, node: usize) -> ClusterConfig {
-    ClusterConfig {
-        listen,
-        node: format!("pod-{node}"),
-        interval: Duration::from_millis(20),
-        keys: KeyRing::of([7; 32]),
-        ..ClusterConfig::new(seeds)
-    }
+    ClusterConfig { listen, node: format!("pod-{node}"), keys: KeyRing::of([7; 32]), ..ClusterConfig::new(seeds) }
 }
 
 /// Starts replicas that have each other as static seeds, and waits until each has its share.
@@ -133,21 +143,31 @@ pub(crate) async fn fleet(size: usize) -> Vec<(Limiter, Cluster)> {
     fleet
 }
 
+/// Waits between two polls. Paused time stands still while a task only yields.
+pub(crate) async fn next_poll() {
+    tokio::time::sleep(Duration::from_millis(5)).await;
+}
+
 pub(crate) async fn until(what: &str, condition: impl Fn() -> bool) {
-    let mut polls = tokio::time::interval(Duration::from_millis(5));
     let met = async {
         while !condition() {
-            polls.tick().await;
+            next_poll().await;
         }
     };
     within(what, met).await;
 }
 
 pub(crate) async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
-    match tokio::time::timeout(TIMEOUT, future).await {
-        Ok(done) => done,
-        Err(_) => panic!("timed out waiting until {what}"),
-    }
+    // Paused time jumps to the next timer while a datagram is on its way, so one must always be near.
+    let timers = tokio::spawn(async {
+        let mut timer = tokio::time::interval(Duration::from_millis(1));
+        loop {
+            timer.tick().await;
+        }
+    });
+    let done = tokio::time::timeout(TIMEOUT, future).await;
+    timers.abort();
+    done.unwrap_or_else(|_| panic!("timed out waiting until {what}"))
 }
 
 /// Acquires 10 tokens at a time until the replica rejects a request. Returns the number of tokens spent.
@@ -162,7 +182,7 @@ async fn spend_all(limiter: &Limiter) -> u64 {
     spent
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn one_of_two_replicas_can_spend_the_whole_limit() {
     let fleet = fleet(2).await;
     // The first replica owns half of the limit and gets the rest from the second.
@@ -170,7 +190,7 @@ async fn one_of_two_replicas_can_spend_the_whole_limit() {
     assert_eq!(spend_all(&fleet[1].0).await, 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn concurrent_replicas_use_the_limit_without_overshoot() {
     let fleet = fleet(3).await;
     let (a, b, c) = tokio::join!(spend_all(&fleet[0].0), spend_all(&fleet[1].0), spend_all(&fleet[2].0));
@@ -184,7 +204,7 @@ async fn concurrent_replicas_use_the_limit_without_overshoot() {
     assert!(spent >= LIMIT * 9 / 10, "{spent}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs 127.0.0.2")]
 async fn replicas_discover_each_other_through_a_headless_service() {
     let (socket, first) = bind_socket([127, 0, 0, 1]);
@@ -210,7 +230,7 @@ async fn replicas_discover_each_other_through_a_headless_service() {
     assert_eq!(spend_all(&fleet[2].0).await, LIMIT);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_failure_detector_sees_every_other_replica() {
     let fleet = fleet(3).await;
     for (_, cluster) in &fleet {
@@ -223,7 +243,7 @@ async fn the_failure_detector_sees_every_other_replica() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn mixed_wire_versions_share_a_limit_and_peers_get_only_versions_they_support() {
     let sockets: Vec<_> = (0..3).map(|_| bind_socket(Ipv4Addr::LOCALHOST)).collect();
     let addrs: Vec<_> = sockets.iter().map(|(_, addr)| *addr).collect();
@@ -267,25 +287,13 @@ async fn mixed_wire_versions_share_a_limit_and_peers_get_only_versions_they_supp
     }
 }
 
-/// A clock that runs in real time from the start of a minute, so that no window ends during a test.
-#[derive(Clone, Copy)]
-struct FullMinute(SystemTime);
-
-impl Clock for FullMinute {
-    fn now(&self) -> Timestamp {
-        let since = self.0.elapsed().unwrap_or_default();
-        Timestamp::from_unix_ms(29_000_000 * 60_000).plus(since)
-    }
-}
-
 /// Starts one replica for each wire version, all with the same per-user limit.
 async fn callers(versions: &[u8]) -> Vec<(Callers, Cluster)> {
-    let clock = FullMinute(SystemTime::now());
     let sockets: Vec<_> = versions.iter().map(|_| bind_socket(Ipv4Addr::LOCALHOST)).collect();
     let addrs: Vec<_> = sockets.iter().map(|(_, addr)| *addr).collect();
     let mut fleet = Vec::new();
     for (node, ((socket, addr), wire)) in sockets.into_iter().zip(versions).enumerate() {
-        let limiter = Limiter::builder().clock(clock).build().unwrap();
+        let limiter = Limiter::builder().clock(TokioClock::new()).build().unwrap();
         let users = limiter.callers("user", [Quota::tokens(LIMIT).per_minute()]).unwrap();
         let config = ClusterConfig { wire: *wire, ..config(Seeds::Static(addrs.clone()), addr, node) };
         fleet.push((users, Cluster::join(&limiter, config, TestNet::new(socket, Vec::new())).await.unwrap()));
@@ -305,7 +313,7 @@ async fn spend_as_alice(fleet: &[(Callers, Cluster)]) -> Vec<u64> {
                     *spent += 10;
                 }
             }
-            tokio::task::yield_now().await;
+            next_poll().await;
         }
     };
     within("the whole limit is used", all).await;
@@ -315,7 +323,7 @@ async fn spend_as_alice(fleet: &[(Callers, Cluster)]) -> Vec<u64> {
     spent
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn caller_limit_is_shared_across_replicas() {
     let fleet = callers(&[WIRE_VERSION; 3]).await;
     for (users, _) in &fleet {
@@ -323,7 +331,7 @@ async fn caller_limit_is_shared_across_replicas() {
         let bob = users.caller(["bob"]);
         let served = async {
             while bob.acquire(Claim::tokens(10)).await.is_err() {
-                tokio::task::yield_now().await;
+                next_poll().await;
             }
         };
         within("every replica can serve another caller", served).await;
@@ -332,13 +340,13 @@ async fn caller_limit_is_shared_across_replicas() {
     assert!(spent.iter().all(|spent| *spent > 0), "{spent:?}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn replicas_with_old_wire_versions_get_no_share_of_a_caller_limit() {
     let spent = spend_as_alice(&callers(&[WIRE_VERSION, 2, WIRE_VERSION, 1]).await).await;
     assert_eq!((spent[1], spent[3], spent[0] + spent[2]), (0, 0, LIMIT));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn upstream_pause_spreads_to_all_replicas() {
     let fleet = fleet(3).await;
     let paused = |replica: usize| fleet[replica].0.get("model").unwrap().paused_until();
@@ -348,7 +356,7 @@ async fn upstream_pause_spreads_to_all_replicas() {
     assert_eq!(fleet[0].0.own_pauses(), [], "a pause received from a peer should not be sent on");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_leaving_replica_hands_its_rights_over() {
     let mut fleet = fleet(2).await;
     let (_left, cluster) = fleet.remove(0);
@@ -359,7 +367,7 @@ async fn a_leaving_replica_hands_its_rights_over() {
     assert_eq!(spend_all(&fleet[0].0).await, LIMIT);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn dropped_cluster_stops_admitting_and_releases_its_port() {
     let mut fleet = fleet(2).await;
     let (limiter, cluster) = fleet.remove(0);
@@ -369,7 +377,7 @@ async fn dropped_cluster_stops_admitting_and_releases_its_port() {
     assert!(limiter.handle("model").unwrap().try_acquire(Claim::tokens(1)).is_err());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_lost_socket_stops_admission_and_is_reported() {
     let (socket, addr) = bind_socket(Ipv4Addr::LOCALHOST);
     let net = TestNet::new(socket, Vec::new());
@@ -387,7 +395,7 @@ async fn a_lost_socket_stops_admission_and_is_reported() {
     assert!(!cluster.stats().healthy);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn unauthenticated_datagrams_are_counted_and_get_no_reply() {
     let mut fleet = fleet(2).await;
     let (_, cluster) = fleet.remove(0);
@@ -418,7 +426,7 @@ async fn unauthenticated_datagrams_are_counted_and_get_no_reply() {
 }
 
 /// An eavesdropper that is in the seed list but has no gossip key records a frame, then replays and alters it.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn replayed_and_forged_frames_are_counted_and_get_no_reply() {
     let (tap, tap_addr) = bind_socket(Ipv4Addr::LOCALHOST);
     tap.set_nonblocking(true).unwrap();
@@ -464,7 +472,7 @@ async fn replayed_and_forged_frames_are_counted_and_get_no_reply() {
     assert_eq!(stranger.recv_from(&mut [0; 64]).unwrap_err().kind(), io::ErrorKind::WouldBlock);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn gossip_key_is_rotated_without_rejected_frames() {
     let fleet = fleet(3).await;
     let key = |byte: u8| format!("{byte:02x}").repeat(32);
@@ -494,7 +502,7 @@ async fn gossip_key_is_rotated_without_rejected_frames() {
     assert!(outsider.rekey(KeyRing::unkeyed()).is_err(), "a rekey should not be able to turn encryption off");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn custom_discovery_reports_errors_addresses_and_dead_peers() {
     let sockets = [bind_socket(Ipv4Addr::LOCALHOST), bind_socket(Ipv4Addr::LOCALHOST)];
     let addrs: Vec<_> = sockets.iter().map(|(_, addr)| *addr).collect();
@@ -528,7 +536,7 @@ async fn custom_discovery_reports_errors_addresses_and_dead_peers() {
     until("the peer is confirmed dead", || limiter.status().peers.iter().all(|peer| peer.gone.is_some())).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn single_replica_gets_the_whole_limit_immediately() {
     let limiter = limiter();
     let config = ClusterConfig { listen: ([127, 0, 0, 1], 0).into(), ..ClusterConfig::new(Seeds::Alone) };
@@ -538,7 +546,7 @@ async fn single_replica_gets_the_whole_limit_immediately() {
     within("the replica has left", cluster.leave()).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn unsafe_or_invalid_config_is_rejected_on_join() {
     let limiter = limiter();
     let join_error = async |config: ClusterConfig| Cluster::join(&limiter, config, UdpNet).await.unwrap_err();

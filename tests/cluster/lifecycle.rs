@@ -8,7 +8,7 @@ use quotum::{Claim, Quota};
 
 use crate::loopback::{Fleet, LIMIT, bound};
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs 127.0.0.2")]
 async fn new_pod_serves_with_transferred_rights_and_gets_a_share_of_the_next_window() {
     let (mut fleet, mut followers) = Fleet::with_headless_service(2, 1).await;
@@ -30,7 +30,7 @@ async fn new_pod_serves_with_transferred_rights_and_gets_a_share_of_the_next_win
     assert_eq!(fleet.spend(&[0, 1]).await, LIMIT / 3 * 2);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn dropped_cluster_does_not_announce_its_departure() {
     let mut fleet = Fleet::with_static_seeds(2).await;
     let id = fleet.pods[1].cluster.me();
@@ -40,7 +40,7 @@ async fn dropped_cluster_does_not_announce_its_departure() {
     assert_eq!(dead.expect("the killed pod should still be a member").gone, None);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn refunds_during_a_drain_are_handed_over() {
     let mut fleet = Fleet::with_static_seeds(2).await;
     let handle = fleet.pods[0].limiter.handle("model").unwrap();
@@ -56,7 +56,7 @@ async fn refunds_during_a_drain_are_handed_over() {
     assert_eq!(fleet.spend(&[0]).await, LIMIT - 50);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn pod_restarted_after_a_kill_serves_immediately_and_only_one_window_loses_quota() {
     let mut fleet = Fleet::with_static_seeds(3).await;
     fleet.serve(2, 100).await;
@@ -79,7 +79,7 @@ async fn pod_restarted_after_a_kill_serves_immediately_and_only_one_window_loses
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn killing_and_replacing_every_pod_neither_starves_nor_overshoots() {
     let mut fleet = Fleet::with_static_seeds(3).await;
     for original_pods_alive in [2, 1, 0] {
@@ -98,7 +98,7 @@ async fn killing_and_replacing_every_pod_neither_starves_nor_overshoots() {
     assert_eq!(fleet.used(), LIMIT);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn unconfirmed_crash_costs_its_share_until_the_pod_is_forgotten() {
     let mut fleet = Fleet::with_static_seeds(3).await;
     let dead = fleet.pods[2].cluster.me();
@@ -114,7 +114,7 @@ async fn unconfirmed_crash_costs_its_share_until_the_pod_is_forgotten() {
     drop(port);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn rolling_replacement_at_the_same_addresses_loses_no_quota() {
     let mut fleet = Fleet::with_static_seeds(3).await;
     // Replace all three pods within one window, then one pod per window for three windows.
@@ -140,7 +140,7 @@ async fn rolling_replacement_at_the_same_addresses_loses_no_quota() {
     assert_eq!(fleet.used(), LIMIT);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs 127.0.0.2")]
 async fn rolling_replacement_at_new_addresses_loses_no_quota() {
     let (mut fleet, followers) = Fleet::with_headless_service(3, 3).await;
@@ -161,7 +161,7 @@ async fn rolling_replacement_at_new_addresses_loses_no_quota() {
     assert_eq!(fleet.used(), LIMIT);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn limit_mismatch_is_reported_and_the_larger_limit_is_enforced() {
     let sockets: Vec<_> = (0..3).map(|_| bound((Ipv4Addr::LOCALHOST, 0).into()).unwrap()).collect();
     let seeds = Seeds::Static(sockets.iter().map(|socket| socket.local_addr().unwrap()).collect());
@@ -192,7 +192,7 @@ async fn limit_mismatch_is_reported_and_the_larger_limit_is_enforced() {
     assert!(fleet.used() <= LIMIT, "{}", fleet.used());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn partition_causes_no_overshoot_and_heals() {
     let mut fleet = Fleet::with_static_seeds(4).await;
     let all: Vec<_> = fleet.pods.iter().map(|pod| pod.cluster.me()).collect();

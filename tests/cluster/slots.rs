@@ -49,7 +49,7 @@ async fn parallel_requests_all_run_within_the_limit() {
     until("peers know of the requests", || fleet[2].0.slot_limits()[0].fleet_in_flight == 2).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn leaving_replica_stays_until_its_last_request_has_ended() {
     let mut fleet = llama_on(2).await;
     let (_, leaving, slots) = fleet.pop().unwrap();
@@ -62,7 +62,7 @@ async fn leaving_replica_stays_until_its_last_request_has_ended() {
     let _held = within("the other has both slots", both(&fleet[0].2)).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn slots_of_a_crashed_replica_come_back() {
     let mut fleet = llama_on(2).await;
     let (_, crashed, slots) = fleet.pop().unwrap();

@@ -222,7 +222,7 @@ fn start_single_pod(folder: &Folder, ip: &str, seeds: impl Fn(&str, &str) -> Str
 }
 
 /// Asserts that the reason why a pod cannot join or get a share appears in `/status`, `quotum status`, the metrics and,
-/// exactly once, the log. All but the metrics must also give the remedy.
+/// without repeats, the log. All but the metrics must also give the remedy.
 fn assert_reported_everywhere(pod: &Pod, who: &str, why: &str, resolve: &str) {
     until(&format!("{why} is in /status"), || {
         let status = pod.status();
@@ -235,9 +235,14 @@ fn assert_reported_everywhere(pod: &Pod, who: &str, why: &str, resolve: &str) {
     let mut lines = text.lines().filter(|line| line.starts_with(&format!("blocked {who}: ")));
     assert!(lines.any(|line| line.contains(why) && line.contains(resolve)), "{text}");
     assert_eq!(pod.metric(&format!(r#"quotum_roster_blocked{{replica="{who}"}}"#)), 1.0);
-    let log_count = || pod.log().lines().filter(|line| line.contains("held up by") && line.contains(why)).count();
-    until("the reason is logged", || log_count() > 0);
-    assert_eq!(log_count(), 1, "{}", pod.log());
+    let is_report = |line: &&str| line.contains("held up by") && line.contains(why);
+    until("the reason is logged", || pod.log().lines().any(|line| is_report(&line)));
+    // A problem that lasts gets further advice or a higher level, and is then logged again.
+    let (log, mut seen) = (pod.log(), std::collections::BTreeSet::new());
+    for line in log.lines().filter(is_report) {
+        let report: Value = serde_json::from_str(line).unwrap();
+        assert!(seen.insert(format!("{} {}", report["level"], report["resolve"])), "{log}");
+    }
     assert!(pod.log().lines().any(|line| line.contains("held up by") && line.contains(resolve)), "{}", pod.log());
 }
 

@@ -150,12 +150,12 @@ fn check_config_warns_about_a_limit_longer_than_a_day_without_a_state_directory(
 #[test]
 fn during_an_outage_a_pod_resumes_its_share_from_its_log_but_not_from_a_copy() {
     let folder = Folder::new();
-    let node = "node: { state_dir: '{state}' }\ngossip: { patience: 1s }";
-    let settings = format!("{node}\nproxy: {{ callers_file: {} }}\n", callers(&folder));
-    let mut fleet = Fleet::start_with(&[1_000 * LIMIT; 2], &settings);
+    let mut fleet = start(&folder, 2);
     assert_eq!(send(&fleet, 2, "alice", "red"), 2);
     fleet.pods.pop();
-    restart(&mut fleet, "KILL", |_| {});
+    // Only the restarted pod may be impatient. At the first start, it would give up on a peer that is merely slow.
+    fleet.settings += "gossip: { patience: 1s }\n";
+    restart(&mut fleet, "KILL", |fleet| _ = fleet.configure(0, 1_000 * LIMIT));
     assert_eq!(send(&fleet, REQUESTS / 2, "bob", "blue"), REQUESTS / 2);
     let request = |user| format!("authorization: Bearer gateway\r\nx-user: {user}\r\nx-team: green\r\n");
     assert!(fleet.pods[0].chat(&request("bob")).starts_with("HTTP/1.1 429"));
