@@ -264,7 +264,7 @@ fn provider_supplies_defaults() {
     let usual = deployment("");
     let own = deployment(weights);
     let counting = Counting { counted: usual.counting.counted, ..own.counting };
-    let same = Deployment { provider: usual.provider, counting, ..(*own).clone() };
+    let same = Deployment { provider: usual.provider, names_provider: false, counting, ..(*own).clone() };
     assert_eq!(same, *usual);
     assert!(problems(&one_deployment("    provider: acme\n")).contains("`acme` is not one of: none, openai, azure,"));
 }

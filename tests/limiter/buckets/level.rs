@@ -10,7 +10,7 @@ use crate::fleet::{Fleet, address};
 
 /// Compares each pod's report with what the pods then admit, after idle times of up to more than a whole refill.
 #[track_caller]
-fn assert_level(tolerance: u64, scenario: impl Fn() -> Fleet) {
+fn assert_level(scenario: impl Fn() -> Fleet) {
     let mut wrong = Vec::new();
     for slices in [0, 1, 2, 4, 6, 9] {
         let mut fleet = scenario();
@@ -18,7 +18,7 @@ fn assert_level(tolerance: u64, scenario: impl Fn() -> Fleet) {
         let live = fleet.pods.iter().filter(|pod| pod.alive);
         let shown = Vec::from_iter(live.map(|pod| pod.handle.standings()[0].available()));
         let admitted = fleet.drain_all(100) + fleet.drain_all(1);
-        if shown.iter().any(|shown| shown.abs_diff(admitted) > tolerance) {
+        if shown.iter().any(|shown| *shown != admitted) {
             wrong.push(format!("after {slices} slices, {shown:?} were shown and {admitted} admitted"));
         }
     }
@@ -57,7 +57,7 @@ fn stop(fleet: &mut Fleet, pods: std::ops::Range<usize>) {
 #[test]
 fn refills_are_shown() {
     for (pods, tokens) in [(1, 6_000), (3, 2_000), (3, 6_000), (5, 7_000)] {
-        assert_level(0, || spent(pods, tokens));
+        assert_level(|| spent(pods, tokens));
     }
 }
 
@@ -83,7 +83,7 @@ fn level_does_not_dip_at_a_refill_and_is_full_at_the_reported_time() {
 #[test]
 fn late_refund_is_shown() {
     for tokens in [2_000, 7_000] {
-        assert_level(0, || {
+        assert_level(|| {
             let mut fleet = full_fleet(3, |_| {});
             let permit = acquire(&mut fleet, 0, tokens).unwrap();
             fleet.run(30);
@@ -98,7 +98,7 @@ fn new_fleet_shows_what_it_starts_with() {
     for (first_window, amount) in
         [(FirstWindow::Admit, 100_000), (FirstWindow::Wait, 100_000), (FirstWindow::Admit, 10)]
     {
-        assert_level(0, || {
+        assert_level(|| {
             let mut fleet = Fleet::new(Quota::tokens(amount).per_minute().bucket(amount), 600_000);
             (0..3).for_each(|slot| start(&mut fleet, slot, 3, first_window));
             fleet.run(3);
@@ -109,7 +109,7 @@ fn new_fleet_shows_what_it_starts_with() {
 
 #[test]
 fn daily_bucket_shows_usage_of_hours_ago() {
-    assert_level(0, || {
+    assert_level(|| {
         let day = Quota::tokens(10_000).per(Duration::from_secs(86_400)).bucket(10_000);
         let mut fleet = Fleet::joined(day, 864_000_000, 3);
         idle(&mut fleet, 8);
@@ -126,9 +126,9 @@ fn crashed_pods_tokens_are_not_available() {
         fleet.run(10);
         fleet
     };
-    assert_level(0, crashed);
+    assert_level(crashed);
     assert!(crashed().pods[0].handle.standings()[0].margin_unreachable > 2_300);
-    assert_level(0, || {
+    assert_level(|| {
         let mut fleet = crashed();
         start(&mut fleet, 1, 3, FirstWindow::Admit);
         fleet.run(10);
@@ -138,7 +138,7 @@ fn crashed_pods_tokens_are_not_available() {
 
 #[test]
 fn level_follows_a_reload() {
-    assert_level(0, || {
+    assert_level(|| {
         let mut fleet = spent(3, 6_000);
         (0..3).for_each(|pod| fleet.reload(pod, [Quota::tokens(120_000).per_minute().bucket(16_500)]));
         fleet
@@ -148,7 +148,7 @@ fn level_follows_a_reload() {
 #[test]
 fn level_follows_a_rollout() {
     for replaced in [1, 3] {
-        assert_level(0, || {
+        assert_level(|| {
             let mut fleet = Fleet::joined(Quota::tokens(10_000).per_minute().bucket(10_000), 600_000, 3);
             idle(&mut fleet, 8);
             acquire(&mut fleet, 0, 2_000).unwrap().settle(2_000);
@@ -166,7 +166,7 @@ fn level_follows_a_rollout() {
 fn stored_tokens_are_shown_before_the_first_request() {
     let folder = std::env::temp_dir().join(format!("quotum-level-{}", std::process::id()));
     for pods in [1, 3] {
-        assert_level(0, || {
+        assert_level(|| {
             _ = std::fs::remove_dir_all(&folder);
             let mut fleet = Fleet::new(Quota::tokens(10_000).per_minute().bucket(10_000), 600_000);
             fleet.state = Some(folder.clone());
