@@ -16,6 +16,12 @@ def version(request: pytest.FixtureRequest) -> Path:
     return request.param
 
 
+@pytest.fixture(params=[pytest.param(False, id="untimed"), pytest.param(True, id="timed", marks=pytest.mark.timing)])
+def is_timed(request: pytest.FixtureRequest) -> bool:
+    """Runs a test in its usual part, and again in the part `timing`, where it may check a duration."""
+    return request.param
+
+
 @pytest.fixture(autouse=True)
 def own_routers() -> None:
     """Hides earlier tests' routers, whose models a callback would declare until they are garbage-collected."""
@@ -28,6 +34,13 @@ def pytest_itemcollected(item: pytest.Function) -> None:
         item.add_marker("proxies" if PROXIES in item.path.parents else "package")
     if "version" in item.fixturenames:
         item.add_marker("versions")
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Deselects the tests for older versions of Python, because a skip would fail the run."""
+    outdated = [item for item in items if any(sys.version_info >= mark.args for mark in item.iter_markers("before_python"))]
+    config.hook.pytest_deselected(items=outdated)
+    items[:] = [item for item in items if item not in outdated]
 
 
 def pytest_sessionfinish(session: pytest.Session) -> None:

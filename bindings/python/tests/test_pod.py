@@ -213,14 +213,14 @@ def test_what_leaves_late_and_finds_no_room_is_charged_with_what_it_used(workers
     until_used(owner, 700)
 
 
-def test_another_worker_takes_over_within_a_second_and_repeats_nothing(workers):
+def test_another_worker_takes_over_within_a_second_and_repeats_nothing(workers, is_timed):
     owner, *guests = workers
     number = guests[0].say("reserve", 1_000)
     owner.kill()
     begun = time.monotonic()
     # Alone nobody knows what the dead one had spent of this minute: nothing is left of it.
     assert [guest.say("reserve", 1) for guest in guests] == [{"denied": "exhausted"}] * 2
-    assert time.monotonic() - begun < 1.0
+    assert not is_timed or time.monotonic() - begun < 1.0
     assert sorted(str(guest.say("seat")) for guest in guests) == ["guest", "owner"]
     # A number of the dead owner's means nothing to the new one.
     guests[0].say("used", number, 1)
@@ -284,7 +284,7 @@ def fleet(request: pytest.FixtureRequest) -> Iterator[list[Worker]]:
             worker.close()
 
 
-def test_a_pod_that_loses_its_owner_goes_on_within_a_second_and_the_fleet_holds_its_limit(fleet):
+def test_a_pod_that_loses_its_owner_goes_on_within_a_second_and_the_fleet_holds_its_limit(fleet, is_timed):
     owner, guest, other = fleet
     assert "quotum_gossip_sent_total" in str(guest.say("metrics"))
     admitted = 30 + sum(1_000 for worker in (guest, other) if isinstance(worker.say("reserve", 1_000), int))
@@ -293,9 +293,9 @@ def test_a_pod_that_loses_its_owner_goes_on_within_a_second_and_the_fleet_holds_
     # It is answered, by the new owner, which has no rights of this minute but what its peer gives.
     guest.say("reserve", 9_000)
     assert guest.say("seat") == "owner"
-    assert time.monotonic() - begun < 1.0
+    assert not is_timed or time.monotonic() - begun < 1.0
     until(lambda: isinstance(guest.say("reserve", 100), int))
-    assert time.monotonic() - begun < 1.0
+    assert not is_timed or time.monotonic() - begun < 1.0
     admitted += 100
     for _ in range(60):
         for worker in (guest, other):

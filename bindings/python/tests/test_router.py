@@ -276,7 +276,7 @@ def test_the_guides_example_runs(program):
     assert program.received == ["guide"]
 
 
-@pytest.mark.skipif(sys.version_info >= (3, 12), reason="Python no longer collects garbage inside ContextVar.set")
+@pytest.mark.before_python(3, 12)  # Later versions collect no garbage inside ContextVar.set.
 @pytest.mark.parametrize("correlates", [False, True])
 def test_a_streams_finalizer_sets_context_variables_only_for_log_correlation(program, monkeypatch, correlates):
     """Python crashes if it runs such a finalizer while it sets another context variable."""

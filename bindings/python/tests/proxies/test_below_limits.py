@@ -1,5 +1,8 @@
 """Far below every limit, three pods with the callback serve 99% of what LiteLLM serves without it.
 
+A burst of slow responses without `max_tokens` gets at least 75%. It needs four rounds of responses, and the last may not start
+within `burst_wait`.
+
 Each case has its own models, keys and team, so that all run at the same time.
 """
 
@@ -26,7 +29,7 @@ from mock_upstream import MockUpstream, Request, Response, completion
 PROMPT, OUTPUT, TPM = 100, 200, 100_000
 RPM = TPM // (PROMPT + OUTPUT)
 STEADY_SECONDS = 75
-DEPLOY = Path(__file__).parents[4] / "deploy"
+GUIDE = Path(__file__).parents[4] / "docs/litellm.md"
 
 AUTH = f"""
 from litellm.proxy._types import UserAPIKeyAuth
@@ -51,6 +54,8 @@ class Case:
     seconds: int
     max_tokens: int | None = None
     stream: bool = False
+    # The least that must be served, as a fraction of what LiteLLM serves without the callback.
+    floor: float = 0.99
 
     def __str__(self) -> str:
         parts = (self.shape, *self.limits.split(), f"{self.seconds}s", self.max_tokens, self.stream and "stream")
@@ -76,11 +81,11 @@ CASES = [
     Case("steady", "key model", 15, max_tokens=1_000, stream=True),
     Case("steady", "key model", 4, max_tokens=4_096),
     Case("burst", "key", 4),
-    Case("burst", "key", 15, stream=True),
-    Case("burst", "team", 15),
-    Case("burst", "model", 15, stream=True),
-    Case("burst", "model fallback", 15),
-    Case("burst", "key team model", 15),
+    Case("burst", "key", 15, stream=True, floor=0.75),
+    Case("burst", "team", 15, floor=0.75),
+    Case("burst", "model", 15, stream=True, floor=0.75),
+    Case("burst", "model fallback", 15, floor=0.75),
+    Case("burst", "key team model", 15, floor=0.75),
     Case("burst", "key team model fallback", 4, stream=True),
     Case("burst", "team model", 15, max_tokens=300),
     Case("burst", "key model", 15, max_tokens=4_096),
@@ -108,10 +113,9 @@ def written(base: str, **settings: Any) -> dict[str, Any]:
 
 
 def variables_of_the_recipe() -> dict[str, str]:
-    """Returns the variables of deploy/litellm that do not depend on Kubernetes."""
-    text = "".join((DEPLOY / folder / "kustomization.yaml").read_text() for folder in ("embedded", "litellm"))
-    found = dict(re.findall(r"^ *- (QUOTUM_(?!SEEDS|GOSSIP|PODS)\w+)=(\S+)", text, re.MULTILINE))
-    assert "QUOTUM_FIRST_WINDOW" in found
+    """Returns the variables with which the guide replaces the marked block of deploy/litellm, and a state directory."""
+    found = dict(re.findall(r"`- (QUOTUM_\w+)=(\w*)`", GUIDE.read_text()))
+    assert "QUOTUM_PRESET" in found
     return found | {"QUOTUM_STATE_DIR": "state"}
 
 
@@ -161,7 +165,4 @@ def test_the_callback_serves_what_plain_litellm_serves(outcomes: dict[Case, Any]
     ours, plain = outcomes[case]
     print(f"{case}: {ours['served']} with the callback and {plain['served']} without, of {ours.total()}")
     assert plain["served"] > 0, plain
-    needs_four_rounds = (case.shape, case.seconds, case.max_tokens) == ("burst", 15, None)
-    if needs_four_rounds and 0.75 <= ours["served"] / plain["served"] < 0.99:
-        pytest.xfail("the fourth round of responses did not start within burst_wait, which docs/litellm.md names")
-    assert ours["served"] >= 0.99 * plain["served"], ours
+    assert ours["served"] >= case.floor * plain["served"], ours
