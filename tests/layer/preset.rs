@@ -6,7 +6,7 @@ use quotum::layer::Route;
 use quotum::{Builder, Pod, Policy, Preset};
 use serde_json::{Value, json};
 
-use super::routes::{app, ask, builder};
+use super::routes::{app, builder};
 use crate::*;
 
 fn with(preset: Option<Preset>) -> Builder {
@@ -52,20 +52,30 @@ async fn whole_limit_reserves_a_callers_expected_usage() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_burst_waits_for_the_next_window_unless_a_policy_is_written() {
-    let one = [Quota::requests(1).per_minute()];
+async fn a_burst_waits_for_refunds_unless_a_policy_is_written() {
+    let quotas = [Quota::tokens(100_000).per_minute()];
+    let slow = || async {
+        tokio::time::sleep(Duration::from_secs(8)).await;
+        NON_STREAMING[0]
+    };
     for preset in [None, Some(WholeLimit), Some(NeverExceed)] {
         let limiter = with(preset).build().unwrap();
         let pod = alone(&limiter).await;
         // This builder has no preset, so the running one applies.
-        let changed = builder().deployment("usual", one).deployment_with("written", one, Policy::default());
+        let changed = builder().deployment("usual", quotas).deployment_with("written", quotas, Policy::default());
         let limiter = pod.reconfigure(changed).unwrap();
         for (id, waits) in [("written", false), ("usual", preset.is_some())] {
             let handle = limiter.handle(id).unwrap();
             assert_eq!(handle.policy().wait, Duration::from_millis(if waits { 5_000 } else { 20 }));
-            let app = app(pod.layer(OpenAiChat, handle));
-            assert_eq!(ask(&app, "a").await, id);
-            assert_eq!(ask(&app, "a").await == id, waits, "{preset:?}, {id}");
+            let limit =
+                pod.layer(OpenAiChat, handle).metering(Metering { reserve: Reserve::Bound, ..Metering::default() });
+            let app = axum::Router::new().fallback(slow).layer(limit);
+            let is_served = || async {
+                let request = Request::post("/").body(Body::from(CHAT.replace("100", "40000"))).unwrap();
+                to_bytes(app.clone().oneshot(request).await.unwrap().into_body(), 1 << 20).await.unwrap()
+                    == NON_STREAMING[0]
+            };
+            assert_eq!(tokio::join!(is_served(), is_served(), is_served()), (true, true, waits), "{preset:?}, {id}");
         }
     }
 }
