@@ -145,6 +145,13 @@ pub(crate) enum Canary {
     RetryAfterTooLong,
     RetryAfterHalved,
     RetryAfterDoubled,
+    PresetKeeps,
+    PresetWaits,
+    PresetFailsOver,
+    PresetAdmits,
+    PresetGivesUp,
+    PresetEstimates,
+    BurstDoubled,
 }
 
 impl Canary {
@@ -471,6 +478,15 @@ impl Canary {
         (Self::RuleDropped, "tenants-rule-dropped", "only the first rule of the callers file applies", "tenants"),
         (Self::TeamsMerged, "tenants-teams-merged", "all keys are charged to one team", "tenants"),
         (Self::RetryAfterTooLong, "tenants-retry-after", "every 429 has a retry-after of one minute", "tenants"),
+        // Bugs in the presets, and in providers' buckets.
+        (Self::PresetKeeps, "preset-keeps", "whole_limit selects lost_pods: keep", "life"),
+        (Self::PresetWaits, "preset-waits", "whole_limit selects first_window: wait", "life"),
+        (Self::PresetFailsOver, "preset-fails-over", "never_exceed selects lost_pods: failover", "pods-http-never"),
+        (Self::PresetAdmits, "preset-admits", "never_exceed selects first_window: admit", "pods-http-never"),
+        (Self::PresetGivesUp, "preset-gives-up", "never_exceed selects on_silence: fair_share", "pods-http-never"),
+        (Self::PresetEstimates, "preset-estimates", "never_exceed selects reserve: auto", "pods-http-never"),
+        (Self::BurstDoubled, "jobs-burst-doubled", "a bucket holds twice as much as the provider's", "jobs"),
+        (Self::BurstDoubled, "tenants-burst-doubled", "a bucket holds twice as much as the provider's", "tenants"),
     ];
 
     /// Returns whether this bug is planted by giving replicas a wrong quota, while the checks use the correct one.

@@ -377,6 +377,7 @@ fn base_plan(seed: u64, rng: &mut Rng, slots: usize, window_s: u64) -> Plan {
         edge: Duration::from_millis(50),
         upstream_behind: Duration::ZERO,
         settings: strict_settings(Directory::Static, Duration::from_secs(10)),
+        preset: None,
         exclusive: true,
         persists_state: false,
         callers: Vec::new(),

@@ -14,9 +14,15 @@ pub(crate) const GUARANTEED: u64 = 20;
 /// The most tokens that a pod adds to a prompt's bytes for the chat template.
 pub(crate) const FRAMING: u64 = 32;
 
+/// How many slices of [`Deployment::limit`] a provider's bucket holds. That makes the longest window a minute.
+pub(crate) const BUCKET_SLICES: u64 = 3;
+
 #[derive(Clone, Debug)]
 pub(crate) struct Script {
     pub(crate) bottleneck: Bottleneck,
+    /// With a provider, the deployments' limits are buckets, and the files have `preset: whole_limit` in place of
+    /// `overruns` and `reserve`.
+    pub(crate) provider: Option<&'static str>,
     pub(crate) overruns: Overruns,
     pub(crate) deployments: Vec<Deployment>,
     pub(crate) reserve: &'static str,
@@ -127,6 +133,12 @@ impl Request {
 }
 
 impl Deployment {
+    /// Returns the limit at a provider with buckets. It has the same rate.
+    pub(crate) fn bucket(&self) -> Limit {
+        let (amount, window) = self.limit.slice();
+        Limit { amount, window, parts: None, ..self.limit }.stretched(BUCKET_SLICES)
+    }
+
     /// Returns how many requests with this bound fit into a slice, beside the guaranteed share.
     pub(crate) fn room(&self, bound: u64, classes: Classes, pods: u64) -> u64 {
         let amount = self.limit.slice().0;

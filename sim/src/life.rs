@@ -42,6 +42,10 @@ pub(crate) enum Action {
     EndTraffic,
     /// Takes all that is left of every limit.
     Exhaust,
+    /// Waits until the lost pods' shares of rate limits must have been taken over.
+    AwaitTakeover,
+    /// Takes all that is left of the limits with short windows.
+    ExhaustRates,
 }
 
 /// Returns how soon a silent pod's share is taken over: 15 s, unless the gossip interval lengthens the two waits.

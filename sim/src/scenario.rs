@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use quotum::ledger::{Directory, FirstWindow, OnSilence, RosterSettings, WindowKind};
-use quotum::{Mode, Quota};
+use quotum::{Mode, Preset, Quota};
 
 use crate::Micros;
 use crate::budgets::Budgets;
@@ -130,6 +130,8 @@ pub(crate) struct Plan {
     /// How far the upstream's clock is behind true time.
     pub(crate) upstream_behind: Duration,
     pub(crate) settings: RosterSettings,
+    /// With a preset, proxies take `lost_pods`, `first_window` and `on_silence` from their configuration file.
+    pub(crate) preset: Option<Preset>,
     /// Whether only one process at a time can bind a pod's address, so that a restart there proves that the previous
     /// process is dead.
     pub(crate) exclusive: bool,

@@ -36,6 +36,9 @@ pub(crate) struct Version {
 #[derive(Clone, Debug)]
 pub(crate) struct Setup {
     pub(crate) deployments: Vec<Deployment>,
+    /// Whether the files have `preset: whole_limit` in place of `overruns` and `reserve: auto`. Every deployment then
+    /// has a provider with buckets.
+    pub(crate) has_preset: bool,
     pub(crate) overruns: Overruns,
     pub(crate) rules: Vec<Rule>,
     pub(crate) tenants: Vec<Tenant>,
@@ -89,6 +92,11 @@ pub(crate) struct Limit {
 }
 
 impl Limit {
+    /// Returns the same rate in a longer window.
+    pub(crate) fn stretched(self, factor: u64) -> Self {
+        Self { amount: self.amount * factor, window: self.window * factor, ..self }
+    }
+
     /// Returns the limit as it is enforced, as (amount, interval in ms): the whole of a fixed window, or one part of a
     /// sliding window.
     pub(crate) fn slice(self) -> (u64, u64) {

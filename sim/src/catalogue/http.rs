@@ -5,10 +5,14 @@
 
 use std::time::Duration;
 
+use quotum::Preset;
+use quotum::ledger::Directory;
+
 use super::pods::{at, pods};
 use super::{SECOND, base_plan, set_load};
 use crate::Micros;
 use crate::fault::{Fault, Scheduled};
+use crate::provider_bucket;
 use crate::rng::Rng;
 use crate::scenario::{Http, Plan, Provider, Requires, Scenario};
 use crate::workload::{Costs, Shape};
@@ -32,6 +36,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
                 ("hang-up", 0.3),
                 ("429 of a caller's limit", 0.6),
                 ("429 of a deployment's limit", 0.005),
+                ("service was due from a bucket", 0.1),
+                (provider_bucket::NEARLY_EMPTY, 0.01),
             ],
             ..Requires::NOTHING
         },
@@ -106,6 +112,23 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         twice_every: 6,
         draw: split,
         requires: Requires { sometimes: &[("split", 0.9), ("loss", 0.9)], ..Requires::NOTHING },
+    },
+    Scenario {
+        name: "pods-http-never",
+        description: "preset: never_exceed through partitions, crashes, rollouts and restarts of all pods: the upstream \
+             counts no excess",
+        max_seeds: u64::MAX,
+        twice_every: 50,
+        draw: never_exceed,
+        requires: Requires {
+            sometimes: &[
+                ("answered", 1.0),
+                ("the upstream counted 80% of its limit", 0.4),
+                ("all die", 0.3),
+                ("split", 0.3),
+            ],
+            ..Requires::NOTHING
+        },
     },
     Scenario {
         name: "pods-http-upstream",
@@ -279,6 +302,53 @@ fn split(seed: u64) -> Plan {
     let fault = Fault::Split { ways: rng.between(2, 3) as usize, salt: rng.next() };
     plan.faults.push(Scheduled { at: from, until: from + rng.between(2, 7) * SECOND, fault });
     plan.faults.push(Scheduled { at: 5 * SECOND, until: 20 * SECOND, fault: Fault::Loss(rng.pick(&[0.1, 0.3])) });
+    plan
+}
+
+/// Returns a plan with an overloaded fixed window or bucket, and faults within the conditions of docs/guarantees.md.
+fn never_exceed(seed: u64) -> Plan {
+    let mut rng = Rng::stream(seed, "pods-http-never");
+    let mut plan = fleet(seed, &mut rng);
+    plan.preset = Some(Preset::NeverExceed);
+    plan.workload.costs = Costs::Close { scale: 0.3 };
+    plan.workload.hold = (SECOND / 20, rng.pick(&[SECOND / 5, 3 * SECOND / 2]));
+    plan.workload.cancelled = rng.pick(&[0.0, 0.1]);
+    set_load(&mut plan, 8.0, 3.0);
+    if seed.is_multiple_of(2) {
+        plan.quotas[0] = provider_bucket::enforced(plan.quotas[0]);
+    }
+    // A clock's error and the transit time are together within `edge`.
+    plan.clock_range_ms = 15;
+    plan.settings.directory = rng.pick(&[Directory::Static, Directory::Name, Directory::Name]);
+    plan.settings.patience = Duration::from_secs(4);
+    plan.end = 65 * SECOND;
+    plan.storm = plan.end;
+    edit_http(&mut plan, |http| http.quiet_from = 62 * SECOND);
+
+    let same_slot = !plan.uses_headless_service();
+    let slot = rng.index(plan.slots);
+    let from = rng.between(12 * SECOND, 25 * SECOND);
+    let lasting = [
+        (0.6, Fault::Split { ways: 2, salt: rng.next() }),
+        (0.2, Fault::OneWay { from: slot, to: (slot + 1) % plan.slots }),
+        (0.3, Fault::Loss(0.2)),
+        (0.3, Fault::Replay(0.1)),
+        (if same_slot { 0.0 } else { 0.6 }, Fault::Scale { to: plan.slots + 1 }),
+    ];
+    for (chance, fault) in lasting {
+        let at = from + rng.below(2 * SECOND);
+        let until = at + rng.between(20, 35) * SECOND;
+        plan.faults.extend(rng.chance(chance).then_some(Scheduled { at, until, fault }));
+    }
+    let sudden = [
+        (0.5, Fault::AllDie { down: rng.between(SECOND / 10, SECOND) }),
+        (0.4, Fault::Crash { slot, down: rng.pick(&[None, Some(SECOND / 5), Some(3 * SECOND)]), same_slot }),
+        (0.3, Fault::Rolling { pause: SECOND, same_slot }),
+    ];
+    for (chance, fault) in sudden {
+        let when = rng.between(12 * SECOND, 55 * SECOND);
+        plan.faults.extend(rng.chance(chance).then_some(at(when, fault)));
+    }
     plan
 }
 

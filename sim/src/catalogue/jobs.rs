@@ -7,8 +7,11 @@ use quotum::ledger::{Directory, FirstWindow};
 
 use super::base_plan;
 use super::pods::pods;
-use crate::jobs::{Allowance, Bottleneck, Caller, Change, Classes, Deployment, FRAMING, Request, Script, Team};
+use crate::jobs::{
+    Allowance, BUCKET_SLICES, Bottleneck, Caller, Change, Classes, Deployment, FRAMING, Request, Script, Team,
+};
 use crate::overruns::Overruns;
+use crate::provider_bucket::{NEARLY_EMPTY, PROVIDERS};
 use crate::rng::Rng;
 use crate::scenario::{Plan, Requires, Scenario};
 use crate::tenants::Limit;
@@ -31,6 +34,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
             ("jobs: a deployment's limit was used up", 0.1),
             ("jobs: a request waited for its team's refunds", 0.05),
             ("jobs: a small request overtook a large one", 0.02),
+            (NEARLY_EMPTY, 0.1),
         ],
         ..Requires::NOTHING
     },
@@ -69,15 +73,18 @@ fn draw(seed: u64) -> Plan {
     let slice = if is_long { 20_000 } else { 4_000 };
     let (length, takes) = (slice * rng.between(4, 6), slice / rng.pick(&[3, 8, 40]));
     let max_tokens = rng.pick(&[500, 4_000]);
-    let (pools, overruns) = (&mut Rng::stream(seed, "pools"), Overruns::draw(seed));
+    plan.preset = crate::preset::draw("jobs", seed);
+    let provider = plan.preset.map(|_| Rng::stream(seed, "provider").pick(&PROVIDERS));
+    let overruns = if plan.preset.is_some() { Overruns::Repay } else { Overruns::draw(seed) };
+    let pools = &mut Rng::stream(seed, "pools");
     plan.jobs = Some(match pools.chance(0.35) {
-        true => super::pools::script(pools, count, overruns),
-        false => script(rng, Scale { pods: count, length, slice, takes, max_tokens }, overruns),
+        true => super::pools::script(pools, count, overruns, plan.preset.is_some()),
+        false => script(rng, Scale { pods: count, length, slice, takes, max_tokens }, overruns, provider),
     });
     plan
 }
 
-fn script(rng: &mut Rng, scale: Scale, overruns: Overruns) -> Script {
+fn script(rng: &mut Rng, scale: Scale, overruns: Overruns, provider: Option<&'static str>) -> Script {
     let classes = rng.pick(&[Classes::None, Classes::None, Classes::Weighted, Classes::Guaranteed]);
     let deployments = Vec::from_iter((0..rng.between(1, 3)).map(|number| deployment(rng, scale, classes, number)));
     let per_slice = |it: &Deployment| {
@@ -85,7 +92,8 @@ fn script(rng: &mut Rng, scale: Scale, overruns: Overruns) -> Script {
         it.slots.map_or(room, |slots| room.min(slots * (slice / scale.takes))) * (scale.slice / slice)
     };
     let rate: u64 = deployments.iter().map(per_slice).sum();
-    let (callers, requests) = traffic(rng, scale, (rate * scale.length / scale.slice).min(MAX_JOB));
+    let burst = if provider.is_some() { BUCKET_SLICES } else { 0 };
+    let (callers, requests) = traffic(rng, scale, (rate * (burst + scale.length / scale.slice)).min(MAX_JOB));
     // The attempts that find a pause can use up a slice's requests.
     let paused: u64 = deployments.iter().flat_map(|it| &it.pauses).map(|it| it.end - it.start + scale.slice).sum();
     let work = (requests.len() as u64).div_ceil(rate) * scale.slice + paused;
@@ -95,9 +103,10 @@ fn script(rng: &mut Rng, scale: Scale, overruns: Overruns) -> Script {
         (rng.below(scale.length), rng.pick(&[Change::ApiKey(at), Change::Upstream(at), Change::Revoke(caller)]))
     }));
     reloads.sort_by_key(|(at, _)| *at);
-    let reserve = rng.pick(&["auto", "auto", "learned", "bound", "bound"]);
+    let reserve = if provider.is_some() { "auto" } else { rng.pick(&["auto", "auto", "learned", "bound", "bound"]) };
     let script = Script {
         bottleneck: Bottleneck::Deployments,
+        provider,
         overruns,
         deployments,
         reserve,
@@ -171,11 +180,13 @@ fn traffic(rng: &mut Rng, scale: Scale, size: u64) -> (Vec<Caller>, Vec<Request>
 /// flight. That is often far less than the bounds of all that are queued.
 fn team(rng: &mut Rng, scale: Scale, script: &Script, number: usize) -> Team {
     let own = || script.requests.iter().filter(|it| script.callers[it.caller].team == number);
-    let usage: u64 = own().map(|it| if it.patience.is_some() { it.bound() } else { it.usage() }).sum();
+    let counts_cap = script.provider == Some("openai");
+    let usage: u64 = own().map(|it| if counts_cap || it.patience.is_some() { it.bound() } else { it.usage() }).sum();
     let count = own().count() as u64;
     let in_flight = |it: &Deployment| {
         let is_counted = it.limit.unit == Unit::Requests || script.reserve == "bound";
-        let admitted = if is_counted { 2 * it.room(scale.bound(), Classes::None, 0) } else { count };
+        let slices = 1 + if script.provider.is_some() { BUCKET_SLICES } else { 1 };
+        let admitted = if is_counted { slices * it.room(scale.bound(), Classes::None, 0) } else { count };
         admitted.min(it.slots.unwrap_or(count))
     };
     let open = script.deployments.iter().map(in_flight).sum::<u64>().min(count);

@@ -85,6 +85,7 @@ fn script(rng: &mut Rng, seed: u64, pods: usize) -> Script {
     }));
     Script {
         bottleneck: Bottleneck::Job { burst },
+        provider: None,
         overruns: Overruns::draw(seed),
         deployments: vec![Deployment {
             is_fallback: false,

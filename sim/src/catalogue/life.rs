@@ -6,6 +6,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use quotum::Quota;
+use quotum::cluster::{ClusterConfig, Seeds};
 use quotum::ledger::{Directory, RosterSettings};
 
 use super::{SECOND, base_plan};
@@ -24,7 +25,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[Scenario {
     requires: Requires { sometimes: SOMETIMES, seeds: 3, ..Requires::NOTHING },
 }];
 
-const SOMETIMES: &[(&str, f64)] = &[("every limit was used up", 1.0)];
+const SOMETIMES: &[(&str, f64)] = &[("every limit was used up", 1.0), ("a silent pod's rate limits were due", 0.3)];
 
 const HOUR: Micros = 3_600 * SECOND;
 
@@ -64,12 +65,21 @@ fn draw(seed: u64) -> Plan {
     plan.drain = plan.drain.max(30 * tick);
     plan.drift_ppm = 0;
     plan.end = 100 * HOUR;
-    plan.losses.reclaiming = if seed.is_multiple_of(3) { 0 } else { u64::MAX };
-    plan.losses.failover = seed % 3 == 2;
+    plan.preset = crate::preset::draw("life", seed);
+    if let Some(preset) = plan.preset {
+        let cluster = ClusterConfig::new(Seeds::Alone).preset(preset);
+        plan.settings.first_window = cluster.first_window;
+        plan.settings.on_silence = cluster.on_silence;
+    }
+    plan.losses.failover = plan.preset.is_some() || seed % 3 == 2;
+    plan.losses.reclaiming = if plan.losses.failover || seed % 3 == 1 { u64::MAX } else { 0 };
     let sites = rng.pick(&[1, 2, 2, 2]);
     let delay = rng.pick(&[1_000, 10_000, 40_000]);
     let mut draft = Draft { rng, tick, actions: VecDeque::new(), of_slot: Vec::new(), running: Vec::new(), sites };
     draft.live(is_long.then_some(day));
+    if plan.preset.is_some() {
+        draft.fail_over(plan.end);
+    }
     let Draft { of_slot, actions, mut rng, .. } = draft;
     let linger = rng.pick(&[0, 0, 5 * SECOND]);
     plan.losses.sites = (sites > 1).then_some(Sites { of_slot, delay, outage: 0..0, remote_name: RemoteName::Current });
@@ -96,6 +106,14 @@ impl Draft {
         }
         self.change();
         self.actions.extend([Action::AwaitRecovery, Action::EndTraffic, Action::Exhaust]);
+    }
+
+    /// Loses a node whose death nothing confirms, so that only `failover` can make the rate limits whole again.
+    fn fail_over(&mut self, listed_for: Micros) {
+        self.scale(self.running.len().max(3));
+        self.wait(80);
+        let loss = Action::LoseNode { slot: self.rng.pick(&self.running), listed_for };
+        self.actions.extend([loss, Action::AwaitTakeover, Action::EndTraffic, Action::ExhaustRates]);
     }
 
     fn change(&mut self) {

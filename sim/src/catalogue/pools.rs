@@ -14,8 +14,8 @@ const LIMIT: u64 = 200_000;
 const MAX_WORK: u64 = 270_000;
 
 /// Draws a pool of workers, and some of these: chats, large requests, and another team's chats.
-pub(super) fn script(rng: &mut Rng, pods: usize, overruns: Overruns) -> Script {
-    let reserve = rng.pick(&["auto", "auto", "learned", "bound"]);
+pub(super) fn script(rng: &mut Rng, pods: usize, overruns: Overruns, has_preset: bool) -> Script {
+    let reserve = if has_preset { "auto" } else { rng.pick(&["auto", "auto", "learned", "bound"]) };
     let (fitting, takes) = (rng.between(5, 8), rng.pick(&[300, 1_000]));
     let (workers, count) = (fitting * rng.between(2, 3), rng.between(60, 120));
     let length = takes * count / fitting;
@@ -59,6 +59,8 @@ pub(super) fn script(rng: &mut Rng, pods: usize, overruns: Overruns) -> Script {
     let work = (ahead * takes + large_count * large_takes).min(MAX_WORK);
     Script {
         bottleneck: Bottleneck::Bounds { large },
+        // At the other providers, `max_tokens` counts as usage.
+        provider: has_preset.then_some("anthropic"),
         overruns,
         deployments: vec![Deployment {
             is_fallback: false,

@@ -11,6 +11,7 @@ use quotum::ledger::FirstWindow;
 use super::base_plan;
 use super::pods::pods;
 use crate::overruns::Overruns;
+use crate::provider_bucket::PROVIDERS;
 use crate::rng::Rng;
 use crate::scenario::Plan;
 use crate::tenants::{
@@ -52,7 +53,11 @@ pub(super) fn draw(seed: u64) -> Plan {
     plan.interval = Duration::from_millis(rng.pick(&[100, 250]));
     plan.settings.first_window = FirstWindow::Admit;
 
-    let setup = setup(rng, scale, Overruns::draw(seed));
+    plan.preset = crate::preset::draw("tenants", seed);
+    let mut setup = setup(rng, scale, Overruns::draw(seed));
+    if plan.preset.is_some() {
+        use_preset(&mut Rng::stream(seed, "provider"), scale, &mut setup);
+    }
     let mut requests = Vec::new();
     for (number, tenant) in setup.tenants.iter().enumerate() {
         let rng = &mut Rng::stream(seed, &format!("tenant {number}"));
@@ -110,12 +115,26 @@ fn setup(rng: &mut Rng, scale: Scale, overruns: Overruns) -> Setup {
     let tenants = (0..behaving + misbehaving).map(tenant).collect();
     Setup {
         deployments,
+        has_preset: false,
         overruns,
         rules,
         tenants,
         has_gateway: behind_gateway > 0.0,
         default_max_tokens: scale.tokens / 20,
         has_little_memory: rng.chance(0.2),
+    }
+}
+
+/// Gives every deployment a provider's bucket, and half of them one that the traffic can empty.
+fn use_preset(rng: &mut Rng, scale: Scale, setup: &mut Setup) {
+    setup.has_preset = true;
+    setup.overruns = Overruns::Repay;
+    for deployment in &mut setup.deployments {
+        let (unit, usual) = rng.pick(&[(Unit::Tokens, scale.tokens), (Unit::Requests, scale.requests)]);
+        let limit = Limit { unit, amount: usual * rng.pick(&[1, 2, 5]), window: scale.window, parts: None };
+        deployment.tight = rng.chance(0.5).then_some(limit);
+        deployment.provider = rng.pick(&PROVIDERS);
+        deployment.reserve = if rng.chance(0.05) { "bound" } else { "auto" };
     }
 }
 

@@ -129,6 +129,10 @@ impl World {
                 self.reached.insert("a newcomer is blocked");
             }
         }
+        // Only the upstream judges this preset, so that its planted bugs must cause a real excess.
+        if self.plan.preset == Some(quotum::Preset::NeverExceed) {
+            return;
+        }
         self.check_upstreams();
         for ((quota, window), rights) in sums {
             let allowed = self.rights_allowed(quota, window);

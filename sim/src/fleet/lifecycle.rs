@@ -111,6 +111,7 @@ impl World {
                 settings.on_silence = OnSilence::FairShare;
                 settings.patience = std::time::Duration::ZERO;
             }
+            Some(Canary::PresetWaits) if self.plan.preset.is_some() => settings.first_window = FirstWindow::Wait,
             Some(Canary::BucketStartsEmpty) => settings.first_window = FirstWindow::Wait,
             Some(Canary::LossNeverConfirmed) => settings.absent_for *= 100,
             _ => {}
@@ -126,12 +127,17 @@ impl World {
         }
         let limiter = self.limiter(&clock, version);
         let reclaims = self.plan.losses.reclaiming >> (number % 64) & 1 == 1;
-        if reclaims != matches!(self.options.canary, Some(Canary::ReclaimIgnored | Canary::KeepIgnored)) {
+        if self.plan.preset.is_none()
+            && reclaims != matches!(self.options.canary, Some(Canary::ReclaimIgnored | Canary::KeepIgnored))
+        {
             limiter.set_lost_pods(LostPods::Reclaim);
         }
-        if self.plan.losses.failover {
+        if self.plan.preset.is_none() && self.plan.losses.failover {
             let is_planted = self.options.canary == Some(Canary::FailoverAsReclaim);
             limiter.set_lost_pods(if is_planted { LostPods::Reclaim } else { LostPods::Failover });
+        }
+        if self.plan.preset.is_some() && self.options.canary == Some(Canary::PresetKeeps) {
+            limiter.set_lost_pods(LostPods::Keep);
         }
         if self.plan.persists_state {
             self.restore_state(number, &limiter);

@@ -2,7 +2,7 @@
 
 use quotum::ledger::Ledger;
 
-use super::Step;
+use super::{Limit, Step};
 use crate::Micros;
 use crate::fleet::queue::Event;
 use crate::fleet::world::World;
@@ -49,6 +49,10 @@ impl World {
         self.replicas[replica].process.iter().any(|it| it.limiter.with_ledger(|ledger, now| ledger.is_ready(now)))
     }
 
+    pub(super) fn has_actions(&self) -> bool {
+        self.plan.life.as_ref().is_some_and(|life| !life.actions.is_empty())
+    }
+
     fn act(&mut self) {
         let Some(&action) = self.plan.life.as_ref().and_then(|life| life.actions.front()) else {
             return self.oracle.violated(self.at, "every request is decided", || "the last ones still wait".into());
@@ -87,9 +91,14 @@ impl World {
                 let window = self.plan.window();
                 pause += self.next_window(self.at + window, window) + window / 20 - self.at;
             }
-            Action::Exhaust => {
-                self.exhaust_limits();
-                pause = 10 * self.plan.window();
+            Action::Exhaust | Action::ExhaustRates => {
+                let limits = Limit::of_deployments(&self.plan).iter().chain(&Limit::OF_CALLERS).copied();
+                self.exhaust_limits(limits.filter(|it| matches!(action, Action::Exhaust) || it.is_rate()));
+                pause = if self.has_actions() { 1 } else { 10 } * self.plan.window();
+            }
+            Action::AwaitTakeover => {
+                self.reach("a silent pod's rate limits were due");
+                pause += self.life.losses.last().map_or(0, |loss| loss.taken_over).saturating_sub(self.at);
             }
         }
         self.life_step_after(pause, Step::Act);

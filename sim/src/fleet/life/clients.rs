@@ -21,7 +21,7 @@ impl World {
         let limit = match self.life.rng.below(3) {
             0 => Limit::CallerRate,
             1 => self.life.rng.pick(&Limit::OF_CALLERS),
-            _ => self.life.rng.pick(&Limit::OF_DEPLOYMENTS),
+            _ => self.life.rng.pick(Limit::of_deployments(&self.plan)),
         };
         let call = self.draw_call(limit);
         if self.is_pod_ready(call.replica) {
@@ -29,8 +29,8 @@ impl World {
         }
     }
 
-    pub(super) fn exhaust_limits(&mut self) {
-        for limit in Limit::OF_DEPLOYMENTS.into_iter().chain(Limit::OF_CALLERS) {
+    pub(super) fn exhaust_limits(&mut self, limits: impl Iterator<Item = Limit>) {
+        for limit in limits {
             let call = self.draw_call(limit);
             let cost = if limit.has_slots() { 1 } else { self.rest_of(call) / 8 };
             self.life.exhausting += 1;
@@ -81,6 +81,9 @@ impl World {
         let result = result.map(|finish| _ = load.running.insert(number, (call, finish)));
         self.trace.note(&[18, number, u64::from(result.is_ok())]);
         self.line(Some(replica), || format!("request {number}: {result:?}"));
+        if result.is_ok() && call.limit.is_bucket() {
+            self.check_provider_bucket(call);
+        }
         match (call.taken, result) {
             (None, Ok(())) => {
                 self.count_admission(call);

@@ -6,11 +6,12 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use quotum::ledger::Zone;
-use quotum::{Budget, Budgets, Builder, CallerSlots, Callers, Claim, Limiter, Policy, Quota, Usd};
+use quotum::{Budget, Budgets, Builder, CallerSlots, Callers, Claim, Limiter, Policy, Quota, Unit, Usd};
 
 use crate::Micros;
 use crate::fleet::DEPLOYMENT;
 use crate::fleet::waker::Woken;
+use crate::provider_bucket;
 use crate::scenario::Plan;
 
 const DAY: Micros = 86_400_000_000;
@@ -20,6 +21,7 @@ pub(super) enum Limit {
     Fixed,
     Sliding,
     Bucket,
+    RequestBucket,
     Day,
     Slots,
     CallerRate,
@@ -44,8 +46,22 @@ pub(in crate::fleet) struct Call {
 }
 
 impl Limit {
-    pub(super) const OF_DEPLOYMENTS: [Self; 5] = [Self::Fixed, Self::Sliding, Self::Bucket, Self::Day, Self::Slots];
     pub(super) const OF_CALLERS: [Self; 4] = [Self::CallerRate, Self::CallerDay, Self::Budget, Self::CallerSlots];
+
+    pub(super) const fn of_deployments(plan: &Plan) -> &'static [Self] {
+        match plan.preset {
+            None => &[Self::Fixed, Self::Sliding, Self::Bucket, Self::Day, Self::Slots],
+            Some(_) => &[Self::Fixed, Self::Sliding, Self::Bucket, Self::RequestBucket, Self::Day, Self::Slots],
+        }
+    }
+
+    pub(super) const fn is_bucket(self) -> bool {
+        matches!(self, Self::Bucket | Self::RequestBucket)
+    }
+
+    pub(super) const fn is_rate(self) -> bool {
+        self.is_bucket() || matches!(self, Self::Fixed | Self::Sliding | Self::CallerRate)
+    }
 
     pub(super) const fn has_slots(self) -> bool {
         matches!(self, Self::Slots | Self::CallerSlots)
@@ -56,13 +72,14 @@ impl Limit {
             Self::Slots => 100,
             Self::CallerSlots => 2,
             Self::CallerRate => 60,
+            Self::RequestBucket => 500,
             _ => plan.quotas[0].amount(),
         }
     }
 
     /// Returns the cost of a request in light traffic.
     pub(super) const fn cost(self) -> u64 {
-        if self.has_slots() || matches!(self, Self::CallerRate) { 1 } else { 50 }
+        if self.has_slots() || matches!(self, Self::CallerRate | Self::RequestBucket) { 1 } else { 50 }
     }
 
     pub(super) fn window(self, plan: &Plan) -> Micros {
@@ -74,14 +91,15 @@ impl Limit {
     }
 
     pub(super) fn quota(self, plan: &Plan) -> Quota {
-        let tokens = Quota::tokens(self.amount(plan));
+        let amount = self.amount(plan);
+        let units = if self == Self::RequestBucket { Quota::requests(amount) } else { Quota::tokens(amount) };
         let quota = match self.window(plan) {
-            DAY => tokens.per_day(Zone::UTC),
-            window => tokens.per(Duration::from_micros(window)),
+            DAY => units.per_day(Zone::UTC),
+            window => units.per(Duration::from_micros(window)),
         };
         match self {
             Self::Sliding => quota.sliding(),
-            Self::Bucket => quota.bucket(quota.amount()),
+            Self::Bucket | Self::RequestBucket => provider_bucket::enforced(quota),
             Self::Day => quota.at_once(),
             _ => quota,
         }
@@ -91,6 +109,7 @@ impl Limit {
         match self {
             Self::Sliding => "sliding",
             Self::Bucket => "bucket",
+            Self::RequestBucket => "requests",
             Self::Day => "day",
             _ => DEPLOYMENT,
         }
@@ -100,10 +119,9 @@ impl Limit {
 /// Adds the deployments' limits other than the plan's fixed window.
 pub(in crate::fleet) fn add_deployments(builder: Builder, plan: &Plan, policy: &Policy) -> Builder {
     let builder = builder.max_parallel_requests(DEPLOYMENT, Limit::Slots.amount(plan) as u32);
-    let limits = [Limit::Sliding, Limit::Bucket, Limit::Day];
-    limits
-        .into_iter()
-        .fold(builder, |builder, it| builder.deployment_with(it.deployment(), [it.quota(plan)], policy.clone()))
+    let builder = plan.preset.into_iter().fold(builder, Builder::preset);
+    let limits = Limit::of_deployments(plan).iter().filter(|it| it.deployment() != DEPLOYMENT);
+    limits.fold(builder, |builder, it| builder.deployment_with(it.deployment(), [it.quota(plan)], policy.clone()))
 }
 
 /// Ends an admitted request, which has used all that it reserved.
@@ -145,7 +163,8 @@ impl LifeLoad {
     pub(super) fn acquire(&self, Call { limit, caller, cost, .. }: Call) -> Decision {
         let claim = Claim::tokens(cost);
         match limit {
-            Limit::Fixed | Limit::Sliding | Limit::Bucket | Limit::Day => {
+            Limit::Fixed | Limit::Sliding | Limit::Bucket | Limit::RequestBucket | Limit::Day => {
+                let claim = if limit == Limit::RequestBucket { claim.with(Unit::Requests, cost) } else { claim };
                 let handle = self.limiter.handle(limit.deployment()).expect("a configured deployment");
                 let permit = async move { handle.acquire(claim).await.map(quotum::Permit::into_owned) };
                 decision(permit, move |permit| permit.settle(cost))

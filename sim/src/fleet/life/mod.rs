@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use self::limits::{Call, Limit};
 pub(super) use self::limits::{LifeLoad, add_deployments};
 use crate::Micros;
+use crate::provider_bucket::Bucket;
 use crate::rng::Rng;
 
 #[derive(Debug)]
@@ -47,6 +48,7 @@ pub(super) struct LifeRun {
     stopped: BTreeSet<usize>,
     /// What light traffic has used, by limit, caller and the number of the window.
     used: BTreeMap<(Limit, u8, u64), u64>,
+    provider_buckets: BTreeMap<Limit, Bucket>,
     has_traffic: bool,
     /// How many clients are still taking all that is left.
     exhausting: usize,
@@ -61,6 +63,7 @@ impl LifeRun {
             losses: Vec::new(),
             stopped: BTreeSet::new(),
             used: BTreeMap::new(),
+            provider_buckets: BTreeMap::new(),
             has_traffic: true,
             exhausting: 0,
             table_size: 0,

@@ -5,6 +5,7 @@ use crate::Micros;
 use crate::fleet::replica::EPOCH_MS;
 use crate::fleet::world::World;
 use crate::life::takeover_time;
+use crate::provider_bucket::{self, Bucket};
 
 /// A death changes the shares of windows that start this long after its confirmation.
 const LEAD: Micros = 6_000_000;
@@ -67,7 +68,9 @@ impl World {
     fn recovery(&self, loss: &Loss, call: Call) -> Micros {
         let window = call.limit.window(&self.plan);
         match call.limit {
-            Limit::Fixed | Limit::Sliding | Limit::Bucket => self.next_window(loss.noticed, window),
+            Limit::Fixed | Limit::Sliding | Limit::Bucket | Limit::RequestBucket => {
+                self.next_window(loss.noticed, window)
+            }
             Limit::CallerRate => self.next_window(loss.taken_over, window),
             Limit::Day if self.keeps_lost_shares() => self.next_window(loss.confirmed, window),
             Limit::CallerSlots if self.plan.losses.failover && call.beside == 0 => {
@@ -100,7 +103,10 @@ impl World {
     }
 
     fn is_recovering(&self, call: Call) -> bool {
-        self.lacks_new_share(call) || self.life.losses.iter().any(|loss| call.at < self.recovery(loss, call))
+        // With the preset, a new fleet's buckets are full. The first loss stands for its start.
+        let mut losses =
+            self.life.losses.iter().skip(usize::from(self.plan.preset.is_some() && call.limit.is_bucket()));
+        self.lacks_new_share(call) || losses.any(|loss| call.at < self.recovery(loss, call))
     }
 
     fn account_of(&self, call: Call) -> (Limit, u8, u64) {
@@ -111,7 +117,7 @@ impl World {
     pub(super) fn rest_of(&self, call: Call) -> u64 {
         match call.limit {
             Limit::Slots | Limit::CallerSlots => call.limit.amount(&self.plan),
-            Limit::Sliding | Limit::Bucket => call.limit.quota(&self.plan).largest_claim(),
+            Limit::Sliding | Limit::Bucket | Limit::RequestBucket => call.limit.quota(&self.plan).largest_claim(),
             limit => limit.amount(&self.plan).saturating_sub(*self.life.used.get(&self.account_of(call)).unwrap_or(&0)),
         }
     }
@@ -120,6 +126,16 @@ impl World {
         self.oracle.figures.admitted += 1;
         *self.life.used.entry(self.account_of(call)).or_default() += call.cost;
         self.oracle.figures.windows = self.life.used.len() as u64;
+    }
+
+    /// No link is cut, so no setting of `lost_pods` allows an excess.
+    pub(super) fn check_provider_bucket(&mut self, call: Call) {
+        let amount = call.limit.amount(&self.plan);
+        let full = Bucket::new(amount, self.plan.window() / 1_000);
+        let lack = self.life.provider_buckets.entry(call.limit).or_insert(full).take(self.at / 1_000, call.cost);
+        if lack > amount {
+            self.oracle.violated(self.at, provider_bucket::INVARIANT, || format!("{call:?}: {lack} of {amount}"));
+        }
     }
 
     pub(super) fn judge_rejection(&mut self, call: Call, why: &str) {
@@ -141,11 +157,11 @@ impl World {
         if taken + margin < rest && !self.is_recovering(call) {
             self.oracle.violated(self.at, "every limit is wholly usable", text);
         }
-        if taken > rest + margin && !matches!(call.limit, Limit::Sliding | Limit::Bucket) {
+        if taken > rest + margin && call.limit != Limit::Sliding && !call.limit.is_bucket() {
             self.oracle.violated(self.at, "no limit has grown", text);
         }
         self.life.exhausting -= 1;
-        if self.life.exhausting == 0 {
+        if self.life.exhausting == 0 && !self.has_actions() {
             self.reach("every limit was used up");
             self.plan.end = self.at;
         }

@@ -136,7 +136,10 @@ impl Pods {
     }
 
     /// Starts a process.
-    pub(super) fn start(&mut self, replica: usize, limiter: Limiter, config: ClusterConfig) -> Pod {
+    pub(super) fn start(&mut self, replica: usize, limiter: Limiter, mut config: ClusterConfig) -> Pod {
+        if let Some(web) = self.web.as_ref().filter(|web| web.has_preset) {
+            apply_preset(&web.config.gossip, &limiter, &mut config);
+        }
         let ip = config.listen.ip();
         let (orders, received) = mpsc::unbounded_channel();
         let seen = Rc::new(Observed::default());
@@ -248,6 +251,13 @@ pub(super) fn config(plan: &Plan, slots: &[SocketAddr], addr: SocketAddr, keys: 
         first_window: settings.first_window,
         ..ClusterConfig::new(seeds)
     }
+}
+
+/// Applies the gossip settings that a preset selects, as `quotum serve` does.
+fn apply_preset(gossip: &quotum::config::Gossip, limiter: &Limiter, config: &mut ClusterConfig) {
+    limiter.set_lost_pods(gossip.lost_pods);
+    config.first_window = gossip.first_window;
+    config.on_silence = gossip.on_silence;
 }
 
 /// The minimum and maximum latency of a TCP segment.

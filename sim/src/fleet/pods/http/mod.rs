@@ -22,7 +22,7 @@ use quotum::config::{self, Config, Flags};
 use quotum::server::pod::Serving;
 use quotum::server::{Client, Pod};
 use quotum::stub::{Behaviour, Limit, Record, Stub};
-use quotum::{Builder, Clock, Limiter};
+use quotum::{Builder, Clock, Limiter, Preset};
 use tokio::sync::mpsc;
 
 use self::callers::{ClientRequest, Outcomes};
@@ -39,7 +39,8 @@ use crate::scenario::{Http, Plan};
 /// The HTTP environment of the pods: clients, upstreams, and the oracle that checks their records.
 pub(super) struct HttpWorld {
     plan: Http,
-    config: Arc<Config>,
+    pub(super) config: Arc<Config>,
+    pub(super) has_preset: bool,
     canary: Option<Canary>,
     clock: SharedClock,
     upstreams: Vec<Arc<Stub>>,
@@ -122,7 +123,7 @@ impl HttpWorld {
                 }
             }
         });
-        let config = config::parse(&config_text(plan, &http), "plan", &|_| None, &Flags::default());
+        let config = config::parse(&config_text(plan, &http, canary), "plan", &|_| None, &Flags::default());
         let config = config.unwrap_or_else(|error| panic!("the generated configuration is invalid: {error}"));
         let loses = plan.faults.iter().any(|scheduled| matches!(scheduled.fault, Fault::UpstreamAway { .. }));
         let judge = HttpOracle::new(plan.quotas[0], plan.edge.as_millis() as u64, loses, http.provider.is_some());
@@ -130,6 +131,7 @@ impl HttpWorld {
         Some(Self {
             plan: http,
             config,
+            has_preset: plan.preset.is_some(),
             canary,
             clock,
             upstreams,
@@ -171,12 +173,24 @@ fn deployment(number: usize) -> String {
 }
 
 /// Returns the text of the configuration file for a plan.
-fn config_text(plan: &Plan, http: &Http) -> String {
+fn config_text(plan: &Plan, http: &Http, canary: Option<Canary>) -> String {
     let ms = |duration: std::time::Duration| format!("{}ms", duration.as_millis());
     let quota = plan.quotas[0];
     let window = ms(quota.window().duration());
     let provider = http.provider.map(|provider| format!("provider: {}", provider.name));
-    let provider = provider.unwrap_or_else(|| "reserve: bound".into());
+    let mut provider = provider.unwrap_or_else(|| "reserve: bound".into());
+    let mut preset = String::new();
+    if plan.preset == Some(Preset::NeverExceed) {
+        preset += "preset: never_exceed\n";
+        provider = format!("provider: {}", if plan.has_fixed_windows() { "none" } else { "anthropic" });
+        match canary {
+            Some(Canary::PresetFailsOver) => preset += "gossip: { lost_pods: failover }\n",
+            Some(Canary::PresetAdmits) => preset += "gossip: { first_window: admit }\n",
+            Some(Canary::PresetGivesUp) => preset += "gossip: { on_silence: fair_share }\n",
+            Some(Canary::PresetEstimates) => provider += ", reserve: auto",
+            _ => {}
+        }
+    }
     let deployments: Vec<String> = (0..http.upstreams)
         .map(|number| {
             format!(
@@ -195,7 +209,7 @@ fn config_text(plan: &Plan, http: &Http) -> String {
         })
         .collect();
     format!(
-        "proxy: {{ linger: {}, drain: {} }}\ndeployments:\n{}",
+        "{preset}proxy: {{ linger: {}, drain: {} }}\ndeployments:\n{}",
         ms(http.linger),
         ms(http.drain),
         deployments.concat()

@@ -7,10 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quotum::Quota;
+use quotum::ledger::WindowKind;
 use quotum::stub::Record;
 
 use super::callers::ClientOutcome;
 use crate::Micros;
+use crate::provider_bucket::Bucket;
 use crate::workload::Request;
 
 /// The requests and charges of a run, kept to be checked against the upstreams' records.
@@ -107,6 +109,18 @@ impl HttpOracle {
             }
         }
         self.executed_twice(upstreams)
+    }
+
+    /// Returns the most that an upstream has counted in a fixed window, or the most that its bucket has lacked.
+    pub(super) fn peak(&self, records: &[Record]) -> u64 {
+        let mut records = Vec::from_iter(records);
+        records.sort_by_key(|it| it.arrived_unix_ms);
+        if self.quota.kind() == WindowKind::Fixed {
+            let windows = records.chunk_by(|a, b| self.window(a.arrived_unix_ms) == self.window(b.arrived_unix_ms));
+            return windows.map(|window| window.iter().copied().map(used).sum()).max().unwrap_or(0);
+        }
+        let mut bucket = Bucket::new(self.quota.amount(), self.quota.window().ms().get());
+        records.into_iter().map(|it| bucket.take(it.arrived_unix_ms, used(it))).max().unwrap_or(0)
     }
 
     fn sum(&self, upstream: usize, window: u64) -> i64 {

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use quotum::stub::Counts;
-use quotum::{Limiter, Quota};
+use quotum::{Limiter, Preset, Quota};
 
 use super::callers::{ClientOutcome, ClientRequest};
 use super::net::PORT;
@@ -185,6 +185,9 @@ impl World {
 
     /// Checks that, at the end of the run, no request is unanswered or queued and all charges are settled.
     pub(in crate::fleet) fn check_web_end(&mut self) {
+        if self.plan.preset == Some(Preset::NeverExceed) {
+            return self.check_peak();
+        }
         let now_ms = self.true_ms();
         self.check_upstreams();
         let Some(web) = self.web() else { return };
@@ -222,6 +225,22 @@ impl World {
             if self.has_queued_requests(replica) {
                 self.oracle.violated(self.at, "no request is left queued", || format!("at replica {replica}"));
             }
+        }
+    }
+
+    /// Checks guarantee 2 by the upstream's records alone.
+    fn check_peak(&mut self) {
+        let quota = self.plan.quotas[0];
+        let Some(web) = self.web() else { return };
+        let peak = web.oracle.peak(&web.records()[0]);
+        let text = format!("the upstream counted up to {peak} of {quota}");
+        self.trace.note(&[18, peak]);
+        self.line(None, || text.clone());
+        if peak * 10 > quota.amount() * 8 {
+            self.reach("the upstream counted 80% of its limit");
+        }
+        if peak > quota.amount() {
+            self.oracle.violated(self.at, "upstream's count", || text);
         }
     }
 

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use crate::canary::Canary;
 use crate::fleet::pods::http::tenants::files::{key, limits, sha256};
 use crate::jobs::{Allowance, Bottleneck, Change, Classes, GUARANTEED, Script};
 use crate::tenants::{MODEL, SECOND_MODEL};
@@ -15,7 +16,7 @@ pub(super) fn settings(script: &Script, deployment: usize, before: u64) -> (Stri
     (format!("upstream-{host}"), format!("key-{deployment}-{key}"))
 }
 
-pub(super) fn config(script: &Script, before: u64, callers_file: &Path) -> String {
+pub(super) fn config(script: &Script, before: u64, callers_file: &Path, canary: Option<Canary>) -> String {
     let Script { reserve, wait, .. } = script;
     let classes = match script.classes {
         Classes::None => String::new(),
@@ -25,13 +26,20 @@ pub(super) fn config(script: &Script, before: u64, callers_file: &Path) -> Strin
         Classes::Weighted => ", classes: { chat: 7, batch: 3 }".into(),
         Classes::Guaranteed => format!(", classes: {{ chat: {{ weight: 9, guaranteed: {GUARANTEED}% }}, batch: 1 }}"),
     };
-    let mut text = format!("proxy: {{ callers_file: {callers_file:?}, forward_proxy: none }}\ndeployments:\n");
+    let preset = if script.provider.is_some() { "preset: whole_limit\n" } else { "" };
+    let counting = script.provider.map_or(format!("reserve: {reserve}"), |name| format!("provider: {name}"));
+    let mut text = format!("{preset}proxy: {{ callers_file: {callers_file:?}, forward_proxy: none }}\ndeployments:\n");
     for (number, it) in script.deployments.iter().enumerate() {
         let (host, key) = settings(script, number, before);
         let model = if it.is_fallback { SECOND_MODEL } else { MODEL };
         let falls_back = number == 0 && script.deployments.iter().any(|it| it.is_fallback);
         let fallbacks = if falls_back { format!(", fallbacks: [{SECOND_MODEL}]") } else { String::new() };
-        let (limits, slots, order, retries) = (limits(&[it.limit]), slots(it.slots), it.order, it.retries);
+        let limit = match script.provider {
+            Some(_) if canary == Some(Canary::BurstDoubled) => it.bucket().stretched(2),
+            Some(_) => it.bucket(),
+            None => it.limit,
+        };
+        let (limits, slots, order, retries) = (limits(&[limit]), slots(it.slots), it.order, it.retries);
         let limits = match script.bottleneck {
             Bottleneck::Job { burst: Some(burst) } => {
                 limits.replace(" }", &format!(", kind: bucket, burst: {burst} }}"))
@@ -40,7 +48,7 @@ pub(super) fn config(script: &Script, before: u64, callers_file: &Path) -> Strin
         };
         text += &format!(
             "  - {{ id: d{number}, model: {model}, order: {order}, limits: {limits}{slots}{classes}{fallbacks}, \
-             wait: {wait}ms, reserve: {reserve}, retries: {retries}, upstream: 'http://{host}/{number}/v1', \
+             wait: {wait}ms, {counting}, retries: {retries}, upstream: 'http://{host}/{number}/v1', \
              api_key: {key}, price: {{ input: {PRICE}, output: {PRICE} }} }}\n"
         );
     }
@@ -62,7 +70,8 @@ pub(super) fn callers(script: &Script, before: u64) -> String {
         let (it, hash) = (script.callers[number], sha256(&key(number)));
         format!("{{ sha256: '{hash}', team: t{}, labels: {{ class: {} }}{} }}", it.team, it.class, slots(it.slots))
     });
-    format!("{}callers: {}\nkeys: {}\n", script.overruns, list(rules), list(keys))
+    let overruns = if script.provider.is_some() { String::new() } else { script.overruns.to_string() };
+    format!("{overruns}callers: {}\nkeys: {}\n", list(rules), list(keys))
 }
 
 fn slots(slots: Option<u64>) -> String {

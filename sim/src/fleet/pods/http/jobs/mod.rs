@@ -19,6 +19,7 @@ use tokio::time::Instant;
 use self::traffic::{Call, Traffic};
 use super::tenants::net::{Time, pause};
 use super::tenants::{CALLERS_FILE, CONFIG_FILE, WARM_UP, carry, start};
+use crate::canary::Canary;
 use crate::fleet::pods::net::Wire;
 use crate::fleet::replica::EPOCH_MS;
 use crate::fleet::{Outcome, RunOptions};
@@ -67,7 +68,8 @@ pub(in crate::fleet) fn run(plan: &Plan, script: &Script, options: RunOptions) -
 
 fn describe(plan: &Plan, script: &Script, start_unix_ms: u64) -> String {
     let Script { work, overruns, teams, callers, reloads, .. } = script;
-    let (pods, count, config) = (plan.slots, script.requests.len(), files::config(script, 0, Path::new(CALLERS_FILE)));
+    let (pods, count, config) =
+        (plan.slots, script.requests.len(), files::config(script, 0, Path::new(CALLERS_FILE), None));
     let pauses = Vec::from_iter(script.deployments.iter().map(|it| &it.pauses));
     format!(
         "{pods} pods, {count} requests, {work} ms of work from Unix time {start_unix_ms} ms\n\
@@ -82,7 +84,7 @@ async fn play(plan: &Plan, script: &Script, start_unix_ms: u64, options: RunOpti
     let (seed, wire) = (plan.seed ^ options.entropy.unwrap_or(0), Wire::default());
     tokio::spawn(carry(wire.clone(), Rng::stream(seed, "network")));
     let folder = tempfile::tempdir().expect("a temporary folder can be created");
-    write(folder.path(), script, 0);
+    write(folder.path(), script, 0, options.canary);
     let mut pods = Vec::new();
     for number in 0..plan.slots {
         let traffic = traffic.clone();
@@ -103,7 +105,7 @@ async fn play(plan: &Plan, script: &Script, start_unix_ms: u64, options: RunOpti
     }
     for (at, _) in &script.reloads {
         time.until(*at).await;
-        write(folder.path(), script, at + 1);
+        write(folder.path(), script, at + 1, options.canary);
         pods.iter().for_each(|pod| (pod.reload)());
     }
     clients.join_all().await;
@@ -114,8 +116,8 @@ async fn play(plan: &Plan, script: &Script, start_unix_ms: u64, options: RunOpti
     traffic.calls().clone()
 }
 
-fn write(folder: &Path, script: &Script, before: u64) {
-    let config = files::config(script, before, &folder.join(CALLERS_FILE));
+fn write(folder: &Path, script: &Script, before: u64, canary: Option<Canary>) {
+    let config = files::config(script, before, &folder.join(CALLERS_FILE), canary);
     for (name, text) in [(CALLERS_FILE, files::callers(script, before)), (CONFIG_FILE, config)] {
         std::fs::write(folder.join(name), text).expect("the temporary folder is writable");
     }

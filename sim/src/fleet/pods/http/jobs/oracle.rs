@@ -9,6 +9,7 @@ use super::traffic::{Attempt, Call, NOTICE};
 use crate::jobs::{Allowance, Bottleneck, Caller, Change, Request, Script};
 use crate::oracle::Violation;
 use crate::overruns::{self, Admission, Overruns};
+use crate::provider_bucket::{self, Arrival, Bucket};
 
 /// How long a pod may take for a decision that needs its peers.
 const DECISION: u64 = 2_000;
@@ -92,12 +93,36 @@ impl<'a> Oracle<'a> {
             Unit::Requests => Some(counted.count() as u64),
             _ => (self.script.reserve == "bound").then(|| self.usage(counted)),
         };
-        if let Some(used) = used {
+        if let Some(provider) = self.script.provider {
+            self.check_bucket(provider, call, attempt);
+        } else if let Some(used) = used {
             let burst = if let Bottleneck::Job { burst: Some(burst) } = self.script.bottleneck { burst } else { 0 };
             self.at_most("jobs: a deployment's limit was used up", used, limit.amount + burst, at, call);
         }
         if let Some(slots) = deployment.slots {
             self.at_most("jobs: a deployment's slots were all in use", self.open(here, at), slots, at, call);
+        }
+    }
+
+    fn check_bucket(&mut self, provider: &str, call: &Call, last: &Attempt) {
+        let limit = self.script.deployments[last.deployment].bucket();
+        let here = self.attempts().filter(|(_, it)| it.deployment == last.deployment && it.at <= last.at);
+        let counted = here.filter(|(_, it)| it.is_served || limit.unit == Unit::Requests);
+        let mut arrivals = Vec::from_iter(counted.map(|(call, it)| Arrival {
+            pod: call.pod,
+            reserved: call.sent.max(it.at.saturating_sub(TRANSFER)),
+            at: it.at,
+            reported: (call.status() == Some(200)).then_some(call.ended),
+            input: self.request(call).prompt,
+            output: self.request(call).output,
+            max_tokens: Some(self.request(call).max_tokens),
+        }));
+        arrivals.sort_by_key(|it| it.at);
+        let lack =
+            provider_bucket::covered_lack(Bucket::new(limit.amount, limit.window), provider, limit.unit, &arrivals);
+        self.reach(provider_bucket::NEARLY_EMPTY, lack * 4 > limit.amount * 3);
+        if lack > limit.amount {
+            self.violated(provider_bucket::INVARIANT, last.at, call, &format!("it lacks {lack} of {limit:?}"));
         }
     }
 

@@ -30,6 +30,9 @@ pub(super) fn config(setup: &Setup, callers_file: &Path) -> String {
     if setup.has_little_memory {
         let _ = writeln!(text, "  max_body: {SMALL_MAX_BODY}\n  max_bodies: {}", 8 * SMALL_MAX_BODY);
     }
+    if setup.has_preset {
+        text += "preset: whole_limit\n";
+    }
     text += "deployments:\n";
     for (number, deployment) in setup.deployments.iter().enumerate() {
         let ample = || "[{ unit: tokens, amount: 1000000000, window: 60s }]".to_owned();
@@ -39,7 +42,7 @@ pub(super) fn config(setup: &Setup, callers_file: &Path) -> String {
             ("limits", Some(deployment.tight.map_or_else(ample, |limit| limits(&[limit])))),
             ("order", Some(deployment.order.to_string())),
             ("provider", Some(deployment.provider.to_owned())),
-            ("reserve", Some(deployment.reserve.to_owned())),
+            ("reserve", Some(deployment.reserve.to_owned()).filter(|it| !setup.has_preset || it != "auto")),
             ("default_max_tokens", Some(setup.default_max_tokens.to_string())),
             ("classes", deployment.classes.map(str::to_owned)),
             ("wait", Some(format!("{}ms", deployment.wait))),
@@ -58,7 +61,8 @@ pub(super) fn config(setup: &Setup, callers_file: &Path) -> String {
 }
 
 pub(super) fn callers(setup: &Setup) -> String {
-    let mut text = format!("{}callers:\n", setup.overruns);
+    let mut text = if setup.has_preset { String::new() } else { setup.overruns.to_string() };
+    text += "callers:\n";
     for rule in &setup.rules {
         let _ = writeln!(text, "  - {{ each: [{}], limits: {} }}", rule.each.join(", "), limits(&rule.limits));
     }

@@ -3,6 +3,7 @@
 //! Pods load and reload real files. Unlike in the other scenarios with complete pods, all hosts share one runtime with
 //! paused time, which skips idle time instead of stepping through it. That makes thousands of seeds affordable.
 
+mod buckets;
 mod client;
 pub(super) mod files;
 mod history;
@@ -148,6 +149,9 @@ fn write(folder: &Path, version: &Version, canary: Option<Canary>) {
     match canary {
         Some(Canary::TeamsMerged) => setup.tenants.iter_mut().for_each(|tenant| tenant.team = 0),
         Some(Canary::RuleDropped) if setup.rules.len() > 1 => setup.rules.truncate(1),
+        Some(Canary::BurstDoubled) if setup.has_preset => {
+            setup.deployments.iter_mut().flat_map(|it| &mut it.tight).for_each(|limit| *limit = limit.stretched(2));
+        }
         _ => {}
     }
     let callers = version.invalid.map_or_else(|| files::callers(&setup), str::to_owned);
@@ -175,7 +179,10 @@ pub(super) async fn start(
         None
     } else {
         let slots: Vec<SocketAddr> = (0..plan.slots).map(directory::address).collect();
-        let settings = pods::config(plan, &slots, slots[number], KeyRing::of(KEY));
+        let mut settings = pods::config(plan, &slots, slots[number], KeyRing::of(KEY));
+        if plan.preset.is_some() {
+            pods::apply_preset(&config.gossip, &limiter, &mut settings);
+        }
         let net = PodNet { wire: wire.clone(), ip: slots[number].ip(), replica: number };
         Some(Arc::new(Cluster::join(&limiter, settings, net).await.expect("a pod can join")))
     };

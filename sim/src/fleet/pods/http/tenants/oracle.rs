@@ -7,10 +7,12 @@ use std::ops::Range;
 
 use quotum::Unit;
 
+use super::buckets::{self, Shape};
 use super::history::{Caller, History, View, amount, is_authorized};
 use super::upstream::Attempt;
 use crate::oracle::Violation;
 use crate::overruns::{self, Admission, Overruns};
+use crate::provider_bucket;
 use crate::tenants::Limit;
 
 const AUTHENTICATED: &str = "only valid credentials reach an upstream";
@@ -86,6 +88,14 @@ pub(super) fn check_history(history: &History<'_>) -> Verdict {
         for index in 0..caller.limits(history.setup).len() {
             check_bound(history, caller, requests, index, &mut verdict);
             check_repayment(history, caller, requests, index, &mut verdict);
+        }
+    }
+    for attempt in history.attempts.iter().filter(|_| history.setup.has_preset) {
+        let percent = buckets::spent_percent(history, attempt).unwrap_or(0);
+        verdict.reach_if(percent > 75, provider_bucket::NEARLY_EMPTY);
+        if percent > 100 {
+            let text = format!("{percent}% is spent: {}", history.describe(attempt.request));
+            verdict.violated(attempt.at, provider_bucket::INVARIANT, text);
         }
     }
     verdict
@@ -190,6 +200,8 @@ fn check_served(history: &History<'_>, id: usize, verdict: &mut Verdict) -> Resu
         return Ok(());
     }
     verdict.reached.insert("service was due");
+    let is_tight = of_model().all(|number| deployments[number].tight.is_some());
+    verdict.reach_if(history.setup.has_preset && is_tight, "service was due from a bucket");
     if !reply.is_served() {
         return Err("the request was not served, although it is under its limits and a deployment has capacity".into());
     }
@@ -223,7 +235,7 @@ fn is_beyond_class_share(history: &History<'_>, id: usize) -> bool {
     let (view, _) = load(history, id, number, limit);
     let same_class = (0..history.replies.len()).filter(|other| *other != id && class_of(*other) == class_of(id));
     let used: u64 = same_class.map(|other| history.charge(other, view, Some(number))).sum();
-    (used + history.ceiling(id, view)) * total * 10 > limit.amount * own * 9
+    (used + history.ceiling(id, view)) * total * 10 > capacity(history, limit) * own * 9
 }
 
 /// Parses the deployment number from an `x-quotum-limit` value. An alias name may follow the digit.
@@ -345,7 +357,16 @@ fn load(history: &History<'_>, id: usize, deployment: usize, limit: Limit) -> (V
     view.since =
         history.window(history.script.requests[id].at.saturating_sub(EDGE), limit.window).0.saturating_sub(EDGE);
     let others = requests.iter().filter(|other| **other != id);
+    if history.setup.has_preset {
+        view.since = view.from.saturating_sub(limit.window);
+        return (view, buckets::max_lack(history, deployment, &Vec::from_iter(others.copied()), view));
+    }
     (view, others.map(|other| history.charge(*other, view, Some(deployment))).sum())
+}
+
+/// Returns the most that a deployment's limit admits at once.
+fn capacity(history: &History<'_>, limit: Limit) -> u64 {
+    if history.setup.has_preset { Shape::of(limit).capacity } else { limit.amount }
 }
 
 /// Returns whether a request fits in 90% of a deployment's limit, together with all requests that were sent or may be
@@ -357,7 +378,7 @@ fn has_capacity(history: &History<'_>, id: usize, deployment: usize) -> bool {
     let is_alone = history.setup.deployments[deployment].wait == 0;
     let shares = if is_alone { history.script.versions[0].loaded.len() as u64 } else { 1 };
     let mut limits = history.setups(None, 0, view.to).filter_map(|setup| setup.deployments[deployment].tight);
-    limits.all(|limit| (others + history.ceiling(id, view)) * shares * 10 <= limit.amount * 9)
+    limits.all(|limit| (others + history.ceiling(id, view)) * shares * 10 <= capacity(history, limit) * 9)
 }
 
 /// Returns all clients' failed attempts at a deployment, up to the time at which request `id` got its response.
@@ -478,18 +499,27 @@ fn check_429(history: &History<'_>, id: usize, verdict: &mut Verdict) -> Result<
             // Slow start reserves up to twice `default_max_tokens` (docs/internals/reservations.md).
             view.expected_output = view.expected_output.max(2 * history.setup.default_max_tokens);
         }
-        let limits = history.setups(None, 0, view.to).filter_map(|setup| setup.deployments[number].tight).collect();
+        let limits = buckets::limits(history, number, view.to);
         let own = (0..history.replies.len()).filter(|other| history.script.requests[*other].tenant == request.tenant);
         (view, limits, others, own.collect())
     };
-    ensure(limits.iter().any(|limit| limit.slice().0 == figures.limit), || "that limit is not configured".into())?;
+    let is_bucket = history.setup.has_preset && named_deployment(named).is_some();
+    let at_once = |limit: &Limit| if is_bucket { Shape::of(*limit).capacity } else { limit.slice().0 };
+    ensure(limits.iter().any(|limit| at_once(limit) == figures.limit), || "that limit is not configured".into())?;
     let ceiling = history.ceiling(id, view);
     ensure(figures.requested <= ceiling, || format!("the request needs at most {ceiling}"))?;
     let max_used = others + history.attempts_of[id].len() as u64 * ceiling;
     ensure(figures.used.unwrap_or(0) <= max_used, || format!("at most {max_used} can have been used"))?;
     // If the quota is not exhausted, the client should not be told to wait for the next window.
     let length = limits[0].slice().1;
-    let rest = history.window(reply.began, length).1 - reply.began;
+    let rest = if is_bucket {
+        let missing = (max_used + figures.requested).saturating_sub(figures.limit);
+        // In a fleet, the delay may be one refill too long.
+        let refilled = |it: Shape| (missing.div_ceil(it.refill) + 1) * it.slice;
+        limits.iter().copied().map(Shape::of).map(refilled).max().unwrap_or(0)
+    } else {
+        history.window(reply.began, length).1 - reply.began
+    };
     let is_short = adds_up || max_used + figures.requested > figures.limit;
     let longest = if is_short { rest } else { rest.min(length / 10) } + length / 10 + RETRY_SLACK;
     let longest = longest + max_debt / figures.limit * length;
