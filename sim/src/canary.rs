@@ -149,7 +149,6 @@ pub(crate) enum Canary {
     PresetWaits,
     PresetFailsOver,
     PresetAdmits,
-    PresetGivesUp,
     PresetEstimates,
     BurstDoubled,
 }
@@ -483,7 +482,6 @@ impl Canary {
         (Self::PresetWaits, "preset-waits", "whole_limit selects first_window: wait", "life"),
         (Self::PresetFailsOver, "preset-fails-over", "never_exceed selects lost_pods: failover", "pods-http-never"),
         (Self::PresetAdmits, "preset-admits", "never_exceed selects first_window: admit", "pods-http-never"),
-        (Self::PresetGivesUp, "preset-gives-up", "never_exceed selects on_silence: fair_share", "pods-http-never"),
         (Self::PresetEstimates, "preset-estimates", "never_exceed selects reserve: auto", "pods-http-never"),
         (Self::BurstDoubled, "jobs-burst-doubled", "a bucket holds twice as much as the provider's", "jobs"),
         (Self::BurstDoubled, "tenants-burst-doubled", "a bucket holds twice as much as the provider's", "tenants"),

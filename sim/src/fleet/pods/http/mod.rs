@@ -186,7 +186,6 @@ fn config_text(plan: &Plan, http: &Http, canary: Option<Canary>) -> String {
         match canary {
             Some(Canary::PresetFailsOver) => preset += "gossip: { lost_pods: failover }\n",
             Some(Canary::PresetAdmits) => preset += "gossip: { first_window: admit }\n",
-            Some(Canary::PresetGivesUp) => preset += "gossip: { on_silence: fair_share }\n",
             Some(Canary::PresetEstimates) => provider += ", reserve: auto",
             _ => {}
         }
