@@ -188,7 +188,7 @@ mod help {
 Flags override environment variables, which override the config file. An empty variable counts as unset.
 
 These variables have no flag. The config field that each one sets is in parentheses.
-  QUOTUM_PRESET        Set to whole_limit or never_exceed to select a set of defaults (preset) [default: none]
+  QUOTUM_PRESET        Set to whole_limit or never_exceed to select a set of defaults (preset) [default: unset]
   QUOTUM_LINGER        How long to keep accepting requests after SIGTERM (proxy.linger) [default: 0s]
   QUOTUM_DRAIN         How long to wait for open requests at shutdown (proxy.drain) [default: no limit]
   QUOTUM_STATE_DIR     Directory that preserves usage across restarts (node.state_dir) [default: none]

@@ -504,7 +504,7 @@ pub(crate) fn format_duration(ms: u64) -> String {
         0..10 => format!("{}.{} s", seconds, ms % 1_000 / 100),
         10..120 => format!("{seconds} s"),
         120..7_200 => format!("{} min", seconds / 60),
-        7_200..172_800 => format!("{} h", seconds / 3_600),
+        7_200..172_800 => format!("{} h", (seconds + 1_800) / 3_600),
         _ => format!("{} days", seconds / 86_400),
     }
 }

@@ -61,7 +61,7 @@ fn advice(quota: Quota) -> Vec<String> {
             minutes => format!("{} hours", minutes.div_ceil(60)),
         };
         lines.push(format!(
-            "    With first_window: admit, this bucket starts full. With wait, which most manifests set, it is closed until \
+            "    With first_window: admit, this bucket starts full. With wait, as in never_exceed, it is closed until \
              its next refill, and then starts nearly empty: a new fleet has {}, and needs up to {fill} to fill it.",
             slices.amount
         ));
