@@ -52,9 +52,9 @@ pub(crate) fn ignored_wait(preset: Option<Preset>, first_window: FirstWindow) ->
         .then_some("a pod without seeds ignores first_window: wait, so it can spend its limits again after a restart")
 }
 
-/// Warns if a pod without seeds has `first_window: wait` or `never_exceed`, and no state.
-pub fn log_ignored_wait(limiter: &Limiter, first_window: FirstWindow) {
-    if let Some(problem) = ignored_wait(limiter.preset(), first_window).filter(|_| limiter.usage_log().is_none()) {
+/// Warns if a pod without seeds has `first_window: wait` or `never_exceed`, and no state that outlives it.
+pub fn log_ignored_wait(limiter: &Limiter, first_window: FirstWindow, has_state: bool) {
+    if let Some(problem) = ignored_wait(limiter.preset(), first_window).filter(|_| !has_state) {
         tracing::warn!(
             event = "first_window_ignored",
             "{problem}. To keep its usage, set QUOTUM_STATE_DIR (node.state_dir)"

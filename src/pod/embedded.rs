@@ -141,7 +141,7 @@ impl Pod {
         let (mut tasks, mut cluster) = (JoinSet::new(), None);
         if config.seeds == Seeds::Alone {
             alone::log_unshared();
-            alone::log_ignored_wait(limiter, config.first_window);
+            alone::log_ignored_wait(limiter, config.first_window, limiter.usage_log().is_some());
             tasks.spawn(alone::drive(limiter.clone()));
         } else {
             cluster = Some(Arc::new(startup::join(limiter, config, admin).await?));

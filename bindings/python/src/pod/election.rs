@@ -144,7 +144,9 @@ impl Shared {
         if self.settings.is_alone() {
             if !history.was_guest {
                 alone::log_unshared();
-                alone::log_ignored_wait(&book.limiter(), self.settings.config.first_window);
+                // A scratch directory ends with the last worker.
+                let has_state = self.settings.state_dir.is_some();
+                alone::log_ignored_wait(&book.limiter(), self.settings.config.first_window, has_state);
             }
             if is_unknown {
                 book.forfeit();
