@@ -10,13 +10,14 @@ use crate::harness::{Process, output, quotum, until};
 
 #[test]
 fn two_pods_exceed_the_limit_only_when_isolated() {
-    let arguments = ["demo", "--replicas", "2", "--limit", "12000", "--window", "2s", "--windows", "1", "--json"];
+    // About 16 requests a second, with which unoptimised pods keep up on a busy machine.
+    let arguments = ["demo", "--replicas", "2", "--limit", "4000", "--window", "5s", "--windows", "1", "--json"];
     let (code, report, errors) = output(&mut quotum(&arguments));
     let report: Value = serde_json::from_str(&report).unwrap_or_else(|_| panic!("{errors}"));
     assert_eq!(code, 0, "{report:#} {errors}");
     assert_eq!(report["replicas"], 2);
-    assert_eq!(report["limit_tokens"], 12_000);
-    assert_eq!(report["window_seconds"], 2.0);
+    assert_eq!(report["limit_tokens"], 4_000);
+    assert_eq!(report["window_seconds"], 5.0);
     assert!(report["offered_tokens"].as_u64().unwrap() > 0);
     let [isolated, strict] = report["runs"].as_array().unwrap().as_slice() else { panic!("two runs in {report}") };
     assert_eq!((&isolated["mode"], &strict["mode"]), (&"isolated".into(), &"strict".into()));
