@@ -22,7 +22,7 @@ pub(crate) struct Bucket {
     amount: u64,
     window: u64,
     at: u64,
-    /// What it lacks to be full, multiplied by `window`.
+    /// The tokens that are missing from a full bucket, multiplied by `window`.
     lack: u64,
 }
 
