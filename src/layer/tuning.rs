@@ -24,9 +24,10 @@ pub(super) const BATCH_WAIT: std::time::Duration = std::time::Duration::from_sec
 /// of which stay below this. A `max_tokens` up to this is reserved in full, because an estimate would gain little.
 pub(super) const FIRST_OUTPUT: u64 = 500;
 
-/// Divisor of the limit: input stored at the upstream is estimated at no more than a third of the limit. Workload: one
-/// long conversation with `previous_response_id`, which must not block all others.
-pub(super) const UNSEEN_INPUT_DIVISOR: u64 = 3;
+/// Divisor of the limit: files and input stored at the upstream are guessed at no more than a third of the limit.
+/// Workloads: one scan or one long conversation with `previous_response_id`, which must not block all others, and a batch of
+/// long PDFs, of which only a few may start.
+pub(super) const GUESSED_INPUT_DIVISOR: u64 = 3;
 
 /// Divisor of a prompt estimate: a request is still attempted if 80% of its estimate fits the limit, because estimates
 /// are slightly above the mean. Not tuned on a workload.

@@ -4,6 +4,7 @@ use std::task::Poll;
 
 use quotum::Quota;
 use quotum::layer::parts::Overruns::{self, Prevent, Repay};
+use quotum::layer::parts::Profile;
 use quotum::layer::{Reserve, Tokenizer};
 
 use crate::fleet::keys::Key;
@@ -169,4 +170,40 @@ fn steady_overload_gets_at_most_115_percent_of_ten_windows() {
         }
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[test]
+fn requests_that_clients_leave_do_not_keep_a_team_above_its_limit() {
+    for (reply, pods, prompt) in cases([
+        (Reply::LeftConversation, 3, 30_000.0),
+        (Reply::LeftConversation, 1, 70_000.0),
+        (Reply::Disconnect, 3, 70_000.0),
+        (Reply::Disconnect, 1, 10_000.0),
+    ]) {
+        let mut team = team(pods, Quota::tokens(LIMIT).per_minute(), Repay);
+        team.profile = Profile::named("groq").unwrap();
+        let request = Request { bytes: 4.0 * prompt, prompt, ..chat(1_000, 10) };
+        let mut pool = Pool { reply, ..Pool::new(16, request, 5_000.0) };
+        pool.run_until(&mut team, MINUTE + 59_000);
+        pool.waits_ms.clear();
+        pool.run_until(&mut team, MINUTE + 299_000);
+        let used = pool.waits_ms.len() as f64 * prompt / (4 * LIMIT) as f64;
+        assert!((0.5..=1.0).contains(&used), "{reply:?}, {pods} pods, {prompt}: {used}");
+    }
+}
+
+#[test]
+fn long_responses_do_not_fail_a_quiet_teams_next_chats() {
+    for (overruns, max_tokens, long) in [(Repay, Some(32_000), 1), (Prevent, None, 1), (Repay, Some(32_000), 3)] {
+        let mut team = team(1, Quota::tokens(LIMIT).per_minute(), overruns);
+        team.latency = |_| 3_000.0;
+        (0..long).for_each(|_| team.send(0, chat(max_tokens, 30_000)));
+        for number in 0..20 {
+            team.run_until(MINUTE + 61_000 + 200 * number);
+            team.send(0, chat(max_tokens, 200));
+        }
+        team.decide_all();
+        assert_eq!(team.rejected.len(), 0, "{overruns:?} after {long}");
+        assert!(long > 1 || team.served.iter().all(|waited| *waited == 0), "{overruns:?}: {:?}", team.served);
+    }
 }

@@ -18,7 +18,7 @@ import quotum.litellm
 from quotum._quotum import Pod, StreamTally
 
 # The prompt's bound is 100,000 tokens, and its estimate 30,000.
-TURN = {"model": "m", "messages": [{"role": "user", "content": "word " * 20_000}], "max_tokens": 32_000}
+TURN = {"model": "m", "messages": [{"role": "system", "content": "word " * 20_000}], "max_tokens": 32_000}
 
 
 @pytest.fixture
@@ -70,6 +70,38 @@ def test_concurrent_requests_at_a_deployment_without_limits(start, monkeypatch, 
     with pytest.raises(litellm.RateLimitError, match="still in flight"):
         reserve()
     assert bool(json.loads(callback.pod.status()).get("held_by_bounds")) == names_setting
+
+
+USUAL, BY_MODEL = "default_estimated_output_tokens", "default_estimated_output_tokens_per_model"
+
+
+@pytest.mark.parametrize("overruns", ["repay", "prevent"])
+@pytest.mark.parametrize(
+    ("of_key", "of_team", "admitted"),
+    [
+        ({USUAL: 7_000}, {BY_MODEL: {"m": 100}}, 4),
+        ({USUAL: 100, BY_MODEL: {"m": "9000"}}, None, 3),
+        ({USUAL: "many", BY_MODEL: {"other": 100}}, {USUAL: 950}, 30),
+        ({USUAL: 90_000}, None, 1),
+    ],
+    ids=str,
+)
+def test_a_declared_output_is_reserved(start, monkeypatch, overruns, of_key, of_team, admitted):
+    callback = start(OVERRUNS=overruns)
+    params, info = {"model": "openai/local", "api_key": "k"}, {"quotum": {"wait": 0}}
+    router = litellm.Router(model_list=[{"model_name": "m", "litellm_params": params, "model_info": info}])
+    monkeypatch.setattr(quotum._private, "router", lambda: router)
+
+    def reserve():
+        key = SimpleNamespace(api_key="hash", tpm_limit=29_400, metadata=of_key, team_metadata=of_team)
+        request = {"model": "m", "messages": [{"role": "user", "content": "Hi"}]}
+        asyncio.run(callback.async_pre_call_hook(key, None, request, "acompletion"))
+
+    in_a_window_with(5.0)
+    for _ in range(admitted):
+        reserve()
+    with pytest.raises(litellm.RateLimitError):
+        reserve()
 
 
 def test_an_unknown_value_is_rejected(start):

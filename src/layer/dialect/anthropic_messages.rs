@@ -134,13 +134,13 @@ fn prompt(fields: &Fields<'_>) -> Result<Prompt, BadRequest> {
     let messages = fields.get("messages").ok_or_else(|| BadRequest::new("messages", "messages: Field required"))?;
     // The upstream ignores everything before the last compaction summary.
     let (mut summed_up, mut read) = (Prompt::default(), Prompt::default());
-    let count = Prompt::each_message(messages.get(), |message| {
+    let found = Prompt::each_message(messages.get(), |message| {
         if message.is_compacted {
             summed_up = summed_up.plus(std::mem::take(&mut read));
         }
         read = read.plus(message).plus(Prompt::text(TOKENS_PER_MESSAGE));
     });
-    let count = count.ok_or_else(|| {
+    let (count, new) = found.ok_or_else(|| {
         BadRequest::new("messages", "messages: Input should be an array with valid Unicode and no excessive nesting")
     })?;
     if count == 0 {
@@ -159,6 +159,7 @@ fn prompt(fields: &Fields<'_>) -> Result<Prompt, BadRequest> {
         request::tools(fields).ok_or_else(|| BadRequest::new("tools", "tools: Input should be an array of objects"))?;
     let added = if tools.count == 0 { 0 } else { 1 + tools.count - tools.custom };
     let beside = Prompt {
+        new,
         spare: tools.custom * TOKENS_OF_TOOLS,
         searches: tools.searches || fields.get("mcp_servers").is_some(),
         ..Prompt::text(request::json_bytes(fields, &JSON_FIELDS).saturating_add(added * TOKENS_OF_TOOLS))

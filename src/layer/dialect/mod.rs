@@ -4,6 +4,7 @@
 
 mod anthropic_messages;
 mod bulk;
+pub(super) mod conversation;
 mod fields;
 mod form;
 mod image;

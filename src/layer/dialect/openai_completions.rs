@@ -31,7 +31,7 @@ impl Estimate for OpenAiCompletions {
         // The prompt is optional. Without one, the model starts a new document.
         let texts = Texts::of(fields.get("prompt").map_or("\"\"", |prompt| prompt.get()), "prompt")?;
         let prompt = texts.prompt.plus(Prompt::text(request::json_bytes(&fields, &["suffix"])));
-        let prompt = prompt.noting_delivery(&fields).noting_litellm_fields(&fields, self.path());
+        let prompt = prompt.all_new().noting_delivery(&fields).noting_litellm_fields(&fields, self.path());
         let rewritten = if stream { request::ask_for_usage(&fields)? } else { None };
         let hide_usage = rewritten.is_some();
         let choices = output.choices.saturating_mul(texts.count);

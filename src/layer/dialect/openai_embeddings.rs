@@ -25,7 +25,7 @@ impl Estimate for OpenAiEmbeddings {
         let others = ["messages", "content"].into_iter().filter_map(|name| Prompt::parse(fields.get(name)?.get()));
         let prompt = input.map(|texts| texts.prompt).into_iter().chain(others).reduce(Prompt::plus);
         let prompt = prompt.ok_or_else(|| BadRequest::new("input", "'input' is required"))?;
-        let prompt = prompt.noting_litellm_fields(&fields, self.path());
+        let prompt = prompt.all_new().noting_litellm_fields(&fields, self.path());
         Ok((
             Call {
                 prompt: prompt.bound(&model),

@@ -141,7 +141,7 @@ fn prompt(fields: &Fields<'_>) -> Result<Prompt, BadRequest> {
 /// Parses `input`, which is a string or an array of items.
 fn input(input: &str) -> Result<Prompt, BadRequest> {
     if let Some(length) = Text::of(input).and_then(|text| text.length) {
-        return Ok(Prompt::text(length as u64 + TOKENS_PER_ITEM));
+        return Ok(Prompt::text(length as u64 + TOKENS_PER_ITEM).all_new());
     }
     let message = "'input' must be a string or an array of items, with valid Unicode and no excessive nesting";
     let (items, _) = Prompt::of_messages(input, TOKENS_PER_ITEM).ok_or_else(|| BadRequest::new("input", message))?;

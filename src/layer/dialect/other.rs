@@ -72,7 +72,8 @@ impl Other {
     /// Parses a request. Returns `None` if it specifies no model.
     fn named(&self, body: &Bytes, bulk: &Bulk) -> Result<Option<(Call, Prompt)>, BadRequest> {
         let call = |model: String, prompt: Prompt, cap, choices| {
-            let cap = if WITHOUT_OUTPUT.contains(&&*self.path) || Self::is_scoring(&self.path) { Some(0) } else { cap };
+            let only_reads = WITHOUT_OUTPUT.contains(&&*self.path) || Self::is_scoring(&self.path);
+            let (prompt, cap) = if only_reads { (prompt.all_new(), Some(0)) } else { (prompt, cap) };
             (Call { prompt: prompt.bound(&model), model, cap, choices, body: body.clone(), hide_usage: false }, prompt)
         };
         if let Some(boundary) = &self.boundary {

@@ -5,6 +5,7 @@
 
 use std::borrow::Cow;
 
+use super::conversation::{self, Conversation, NewSizes, Role};
 use super::fields::Fields;
 use super::image::{Detail, ImageTokens, Images};
 use super::json::{Text, Token, Tokens};
@@ -34,6 +35,8 @@ pub struct Prompt {
     pub(super) unseen: u32,
     /// Tokens that are included in the upper bound but that the prompt probably does not use.
     pub(super) spare: u64,
+    /// The part of all this that the provider's cache is unlikely to have.
+    pub(in crate::layer) new: NewSizes,
     /// Number of inputs that each fit the model's context window, as in a batch of embeddings. 0 if that is unknown.
     pub(in crate::layer) inputs: u32,
     /// Whether the request has server-side tools, such as web search, whose results are added to the prompt.
@@ -84,6 +87,7 @@ impl Prompt {
             images: self.images.plus(other.images),
             unseen: self.unseen.saturating_add(other.unseen),
             spare: self.spare.saturating_add(other.spare),
+            new: conversation::sum(self.new, other.new),
             inputs: self.inputs.max(other.inputs),
             searches: self.searches | other.searches,
             is_stream: self.is_stream | other.is_stream,
@@ -100,6 +104,13 @@ impl Prompt {
             && fields.get("background").is_none_or(|it| it.get() == "false");
         let is = |name, word| fields.get(name).and_then(|it| Text::of(it.get())).is_some_and(|it| it.word() == word);
         Self { is_stream, has_own_tier: is("speed", "fast") || is("service_tier", "flex"), ..self }
+    }
+
+    /// Marks all of the content as unlikely to be cached.
+    pub(super) fn all_new(self) -> Self {
+        let images = if self.images == Images::NONE { 0 } else { self.images.usual_tokens(ImageTokens::default()) };
+        let sizes = [self.text, images, self.files, u64::from(self.unseen) * UNSEEN_TOKENS];
+        Self { new: sizes.map(|size| u32::try_from(size).unwrap_or(u32::MAX)), ..self }
     }
 
     pub(super) fn with_inputs(self, inputs: u64) -> Self {
@@ -126,6 +137,7 @@ impl Prompt {
 #[derive(Default)]
 struct Part<'a> {
     kind: Cow<'a, str>,
+    role: Option<Role>,
     /// The [`PAYLOAD`] fields counted as text. Depending on `kind`, they are reclassified.
     payload: Prompt,
     others: Prompt,
@@ -173,10 +185,11 @@ impl Media {
 
 impl<'a> Part<'a> {
     fn add(&mut self, name: &str, value: Parsed<'a>) {
-        let Parsed { mut prompt, word, detail, media, mut syntax } = value;
+        let Parsed { mut prompt, word, detail, media, mut syntax, .. } = value;
         match name {
             // In tool arguments, `type` may be any JSON value.
             "type" => self.kind = word.map(Text::word).unwrap_or_default(),
+            "role" => self.role = word.map(|word| Role::named(&word.word())),
             "detail" => self.detail = word.and_then(|word| Detail::of(&word.word())).or(self.detail),
             "image_url" => self.detail = self.detail.or(detail),
             "mimeType" | "mime_type" => self.media = word.map(|word| Media::of(&word.prefix("image/".len()))),
@@ -267,16 +280,19 @@ impl Prompt {
         Some(part.prompt())
     }
 
-    /// Passes each element of an array of messages to `add`, and returns how many there are.
-    pub(super) fn each_message(json: &str, mut add: impl FnMut(Self)) -> Option<u64> {
+    /// Passes each element of an array of messages to `add`. Returns their number, and the size of their new content.
+    pub(super) fn each_message(json: &str, mut add: impl FnMut(Self)) -> Option<(u64, NewSizes)> {
         let mut tokens = Tokens::new(json);
         tokens.next().filter(|first| *first == Token::Array)?;
+        let mut conversation = Conversation::default();
         let mut count = 0;
         loop {
-            match tokens.next()? {
-                Token::End => return Some(count),
-                first => add(Parsed::read(first, &mut tokens, 1)?.prompt),
-            }
+            let Parsed { prompt, role, .. } = match tokens.next()? {
+                Token::End => return Some((count, conversation.new_sizes())),
+                first => Parsed::read(first, &mut tokens, 1)?,
+            };
+            conversation.add(role, prompt.all_new().new);
+            add(prompt);
             count += 1;
         }
     }
@@ -285,8 +301,8 @@ impl Prompt {
     /// message.
     pub(super) fn of_messages(json: &str, added: u64) -> Option<(Self, u64)> {
         let mut sum = Self::default();
-        let count = Self::each_message(json, |message| sum = sum.plus(message))?;
-        Some((sum.plus(Self::text(count * added)), count))
+        let (count, new) = Self::each_message(json, |message| sum = sum.plus(message))?;
+        Some((sum.plus(Self { new, ..Self::text(count * added) }), count))
     }
 }
 
@@ -299,6 +315,8 @@ struct Parsed<'a> {
     /// The `detail` field, if the value is an image object.
     detail: Option<Detail>,
     media: Option<Media>,
+    /// The author, if the value is a message.
+    role: Role,
     /// The bytes of keys, nulls and punctuation, which `prompt` leaves out.
     syntax: u64,
 }
@@ -341,7 +359,9 @@ impl<'a> Parsed<'a> {
                     part.syntax += name.length? as u64 + 2 * PUNCTUATION_BYTES;
                     part.add(&name.word(), Self::read(tokens.next()?, tokens, depth + 1)?);
                 }
-                Self { detail: part.detail, media: part.media, syntax: part.syntax, prompt: part.prompt(), word: None }
+                let Part { detail, media, syntax, .. } = part;
+                let role = part.role.unwrap_or_else(|| Role::of_type(&part.kind));
+                Self { detail, media, role, syntax, prompt: part.prompt(), word: None }
             }
         })
     }

@@ -1,8 +1,9 @@
 //! One caller's own responses, from which its requests are estimated if their overruns are repaid (docs/decisions/0087
 //! and 0093).
 
+use super::prompt_history::{MovingRatio, PromptHistory};
 use super::slow_start::RecentResponses;
-use crate::layer::tuning::{CALLER_HISTORY, CALLER_OUTPUT_FACTOR, MIN_HISTORY, SUSPENSION_WINDOWS};
+use crate::layer::tuning::{CALLER_HISTORY, CALLER_OUTPUT_FACTOR, SUSPENSION_WINDOWS};
 use crate::{Preset, Timestamp};
 
 /// How a caller's token limits of up to a minute treat requests that have a bound.
@@ -30,8 +31,11 @@ pub(in crate::layer) struct CallerHistory {
     longest: [(u64, u64); 3],
     /// Output tokens per choice.
     outputs: MovingRatio,
-    /// The charge for prompts as a multiple of their first estimate, without and with a discount for cached tokens.
-    prompts: [MovingRatio; 2],
+    /// The longest and the second longest of them.
+    two_longest: [u64; 2],
+    pub(in crate::layer) prompts: PromptHistory,
+    /// Whether the latest large request ended without a report of its prompt.
+    pub(in crate::layer) is_unreported: bool,
     /// Until then, the means are kept without any new response.
     kept_until: Timestamp,
     /// Until then, no request is proven.
@@ -45,26 +49,11 @@ pub(in crate::layer) struct Forecast {
     pub(super) proven_output: Option<u64>,
     /// Zero if it is unknown.
     pub(super) mean_output: u64,
-    /// See [`CallerHistory::prompts`].
-    pub(super) prompt_ratios: [Option<f64>; 2],
-}
-
-/// The ratio of two sums over about the last [`MIN_HISTORY`] samples.
-#[derive(Clone, Copy, Debug, Default)]
-struct MovingRatio {
-    tokens: f64,
-    size: f64,
-}
-
-impl MovingRatio {
-    fn record(&mut self, tokens: u64, size: u64) {
-        let kept = 1.0 - 1.0 / MIN_HISTORY as f64;
-        *self = Self { tokens: kept * self.tokens + tokens as f64, size: kept * self.size + size as f64 };
-    }
-
-    fn get(self) -> Option<f64> {
-        (self.size > 0.0).then(|| self.tokens / self.size)
-    }
+    /// The mean output, but at most the second longest, so that a single response raises no reservation.
+    pub(super) repeated_output: u64,
+    pub(super) prompts: PromptHistory,
+    /// See [`CallerHistory::is_unreported`].
+    pub(super) is_unreported: bool,
 }
 
 fn period(now: Timestamp) -> u64 {
@@ -72,10 +61,6 @@ fn period(now: Timestamp) -> u64 {
 }
 
 impl CallerHistory {
-    pub(in crate::layer) fn record_prompt(&mut self, charged: u64, estimated: u64, is_discounted: bool) {
-        self.prompts[usize::from(is_discounted)].record(charged, estimated);
-    }
-
     /// Keeps the history of expensive requests through the windows in which their debt lets the caller send nothing.
     /// Otherwise it would start again with the same excess.
     pub(in crate::layer) fn keep(&mut self, now: Timestamp) {
@@ -83,10 +68,13 @@ impl CallerHistory {
     }
 
     pub(super) fn forecast(&self, others: u64, now: Timestamp) -> Forecast {
+        let mean_output = self.outputs.of(1).unwrap_or(0);
         Forecast {
             proven_output: self.proven_output(others, now),
-            mean_output: self.outputs.get().unwrap_or(0.0).round() as u64,
-            prompt_ratios: self.prompts.map(MovingRatio::get),
+            mean_output,
+            repeated_output: mean_output.min(self.two_longest[1]),
+            prompts: self.prompts,
+            is_unreported: self.is_unreported,
         }
     }
 
@@ -94,6 +82,8 @@ impl CallerHistory {
         // Embeddings say nothing about the outputs of other requests.
         if output > 0 {
             self.outputs.record(output, 1);
+            let [first, second] = self.two_longest;
+            self.two_longest = [first.max(output), output.clamp(second, first)];
         }
         let (longest, number) = &mut self.longest[(period(now) % 3) as usize];
         *longest = if *number == period(now) { output.max(*longest) } else { output };

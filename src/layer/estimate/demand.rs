@@ -6,12 +6,13 @@
 use super::caller_history::{Forecast, Overruns};
 use super::meter::{Meter, Metering, Reserve, TOKENS};
 use super::prompt_bound::Prompts;
+use super::prompt_history::PromptParts;
 use crate::layer::dialect::prompt_size::{FIRST_DENSITIES, Kind};
 use crate::layer::dialect::{Call, ImageTokens};
 use crate::layer::tokenizer::Tokenizer;
 use crate::layer::tuning::{
-    FIRST_OUTPUT, FIRST_OUTPUT_DIVISOR, MAX_BYTES_PER_TOKEN, PROMPT_TOLERANCE_DIVISOR, PROVEN_OUTPUT_DIVISOR,
-    REMAINDER_DIVISOR, SMALL_REQUEST_DIVISOR,
+    FIRST_OUTPUT, FIRST_OUTPUT_DIVISOR, GUESSED_INPUT_DIVISOR, MAX_BYTES_PER_TOKEN, PROMPT_TOLERANCE_DIVISOR,
+    PROVEN_OUTPUT_DIVISOR, REMAINDER_DIVISOR, SMALL_REQUEST_DIVISOR,
 };
 use crate::{Claim, Quota, Unit};
 
@@ -20,9 +21,11 @@ use crate::{Claim, Quota, Unit};
 pub struct Demand {
     /// The upper bound of the prompt.
     pub(in crate::layer) prompt: u64,
-    pub(in crate::layer) expected_prompt: u64,
-    /// The tokenizer's count of the prompt, or else an estimate from its size.
-    pub(in crate::layer) likely_prompt: u64,
+    /// The estimate of the prompt, apart from `guessed_files`.
+    expected_prompt: u64,
+    guessed_files: u64,
+    /// The tokenizer's count of the prompt, or else an estimate from its size. It is discounted if it is at all deployments.
+    pub(in crate::layer) parts: PromptParts,
     /// A likely lower bound on the prompt's tokens.
     min_prompt: u64,
     /// The fewest tokens that a tokenizer would count in the prompt.
@@ -30,18 +33,16 @@ pub struct Demand {
     /// Maximum tokens per choice: `max_tokens`, or else the deployments' `default_max_tokens`.
     cap: u64,
     default_cap: u64,
-    /// The caller's mean output per choice, or zero if its history does not apply.
-    mean_output: u64,
-    /// Whether all deployments discount cached tokens.
-    pub(in crate::layer) is_discounted: bool,
-    /// Whether one of them counts `max_tokens` on arrival, which the caller is then charged too.
+    /// The output per choice that the caller's history or its declaration predicts, or else zero.
+    known_output: u64,
+    /// Whether one of the deployments counts `max_tokens` on arrival, which the caller is then charged too.
     counts_cap: bool,
     /// Whether one of their models may generate tokens that a stream does not show.
     pub(in crate::layer) may_reason: bool,
     /// Whether the request sets `max_tokens`. Otherwise its output has no true bound.
     pub(in crate::layer) is_capped: bool,
     pub(in crate::layer) choices: u64,
-    /// Whether one of the deployments has `reserve: bound`.
+    /// Whether the whole bound must be reserved, as it must if one of the deployments has `reserve: bound`.
     pub(in crate::layer) is_strict: bool,
     /// Whether the request only counts tokens, which costs nothing.
     pub(in crate::layer) is_free: bool,
@@ -91,7 +92,7 @@ impl Demand {
         let mut counts_cap = false;
         for meter in deployments {
             counted_text = counted_text.max(prompts.counted_text(meter.model_tokenizer()));
-            is_discounted = Some(is_discounted != Some(false) && meter.terms().cache_discount(u32::MAX.into()) > 0);
+            is_discounted = Some(is_discounted != Some(false) && meter.terms().has_cache_discount());
             may_reason = may_reason.max(Some(meter.may_reason));
             counts_cap |= meter.counts().on_arrival(0, 0).is_some();
             prompt = prompt.max(Some(meter.prompt_bound(prompts)));
@@ -102,15 +103,16 @@ impl Demand {
         let sizes = prompts.sizes(ImageTokens::default());
         let text = sizes.expected_of(Kind::Text, &FIRST_DENSITIES).min(prompt);
         let default_cap = default_cap.unwrap_or(Metering::default().default_max_tokens);
+        let parts = prompts.parts(&sizes, counted_text, is_discounted == Some(true));
         Self {
             prompt,
-            likely_prompt: sizes.likely(counted_text).min(prompt),
+            parts,
             default_cap,
-            mean_output: 0,
-            is_discounted: is_discounted == Some(true),
+            known_output: 0,
             counts_cap,
             may_reason: may_reason != Some(false),
-            expected_prompt: sizes.expected(&FIRST_DENSITIES).min(prompt),
+            expected_prompt: sizes.expected(&FIRST_DENSITIES).saturating_sub(parts.files()),
+            guessed_files: parts.files(),
             min_prompt: sizes.tokens.saturating_add(text - text / PROMPT_TOLERANCE_DIVISOR),
             least_count: (sizes.of[Kind::Text as usize] / MAX_BYTES_PER_TOKEN).min(prompt),
             cap: call.cap.unwrap_or(default_cap),
@@ -119,6 +121,24 @@ impl Demand {
             is_strict,
             is_free: prompts.are_only_counted(),
         }
+    }
+
+    /// Sets the usual output per choice that an operator has declared for the caller.
+    #[must_use]
+    pub fn with_declared_output(self, output: u64) -> Self {
+        let default_cap = if self.is_capped || self.is_strict { self.default_cap.max(output) } else { output };
+        Self { known_output: output, default_cap, cap: if self.is_capped { self.cap } else { default_cap }, ..self }
+    }
+
+    /// Returns the tokenizer's count of the prompt, or else an estimate from its size.
+    pub(in crate::layer) fn likely_prompt(&self) -> u64 {
+        self.parts.total().min(self.prompt)
+    }
+
+    /// Returns what a choice reserves without `max_tokens` or a history.
+    fn default_output(&self, capacity: Capacity) -> u64 {
+        let small = capacity.for_part(Unit::OutputTokens) / SMALL_REQUEST_DIVISOR;
+        self.default_cap.min(small).max(self.known_output).max(1)
     }
 
     /// Returns the maximum output tokens across all choices.
@@ -131,53 +151,50 @@ impl Demand {
     /// Without `max_tokens` there is no true bound. By default a choice then counts as at most 5% of the limit, so that
     /// concurrent requests fit under small limits.
     pub(in crate::layer) fn bound(&self, capacity: Capacity) -> Claim {
-        let cap = match self.is_capped || self.is_strict {
-            true => self.cap,
-            false => self.cap.min(capacity.for_part(Unit::OutputTokens) / SMALL_REQUEST_DIVISOR).max(1),
-        };
+        let cap = if self.is_capped || self.is_strict { self.cap } else { self.default_output(capacity) };
         Claim::prompt_and_output(self.prompt, cap.saturating_mul(self.choices))
     }
 
     /// Returns the demand of a request whose overrun will be repaid. Its bound is what the request is expected to use.
     pub(in crate::layer) fn expected(&self, capacity: Capacity, overruns: Overruns, forecast: Forecast) -> Self {
-        let Forecast { proven_output, mean_output, .. } = forecast;
-        let for_output = capacity.for_part(Unit::OutputTokens);
-        let unproven = self.default_cap.min(for_output / SMALL_REQUEST_DIVISOR).max(1);
+        let Forecast { proven_output, mean_output, repeated_output, .. } = forecast;
+        let unproven = self.default_output(capacity);
+        let floor = capacity.for_part(Unit::OutputTokens) / PROVEN_OUTPUT_DIVISOR;
         let proven = proven_output.map(|longest| if overruns == Overruns::Repay { mean_output } else { longest });
-        let output =
-            proven.map_or(unproven, |it| it.max(for_output / PROVEN_OUTPUT_DIVISOR).min(unproven)).max(mean_output);
+        let output = proven.map_or(unproven, |it| it.max(floor).min(unproven)).max(repeated_output);
         let cap = match self.is_capped {
             true if self.counts_cap => self.cap,
             true => self.cap.min(output),
             false => output,
         };
-        let demand = Self { cap, is_capped: true, mean_output, ..*self };
+        let known_output = mean_output.max(self.known_output).min(output);
+        let demand = Self { cap, is_capped: true, known_output, ..*self };
         if overruns == Overruns::Prevent {
             return demand;
         }
         let prompt = self.expected_charge(capacity.for_part(Unit::InputTokens), forecast);
         // Cached text may be free, so it never makes a request too large.
-        Self {
-            prompt,
-            expected_prompt: prompt,
-            min_prompt: if self.is_discounted { 0 } else { self.min_prompt },
-            ..demand
-        }
+        let min_prompt = if self.parts.is_discounted { 0 } else { self.min_prompt };
+        let demand = Self { prompt, expected_prompt: prompt, guessed_files: 0, min_prompt, ..demand };
+        // Unreported usage is never repaid, so a request that may end like that must not get in with a window's remainder.
+        Self { is_strict: forecast.is_unreported && capacity.fits(demand.bound(capacity)), ..demand }
     }
 
     /// Returns what the prompt is expected to be charged. A history can always raise that, but lowers it only if it
     /// proves the request.
     fn expected_charge(&self, capacity: u64, forecast: Forecast) -> u64 {
-        let ratio = forecast.prompt_ratios[usize::from(self.is_discounted)];
-        let learned = ratio.map(|ratio| (ratio * self.likely_prompt as f64).ceil() as u64);
-        // Twenty misses of a prompt that is larger than the limit would be a debt of any size.
-        let may_be_cached = self.is_discounted && (self.min_prompt <= capacity || learned.is_some());
-        let unproven = self.likely_prompt.min(if may_be_cached { capacity / SMALL_REQUEST_DIVISOR } else { u64::MAX });
-        match learned {
-            Some(learned) if forecast.proven_output.is_some() => learned,
-            _ => unproven.max(learned.unwrap_or(0)),
-        }
-        .min(self.prompt)
+        let (parts, history) = (self.parts, forecast.prompts);
+        let expected =
+            |first: u64, learned| if forecast.proven_output.is_some() { learned } else { first.max(learned) };
+        let on_hit = parts.all_cached().min(capacity / SMALL_REQUEST_DIVISOR);
+        let cached = match history.of_cached(parts, capacity) {
+            Some(learned) => expected(on_hit, learned),
+            // Twenty misses of a prompt that is larger than the limit would be a debt of any size.
+            None if self.min_prompt > capacity => parts.cached,
+            None => on_hit,
+        };
+        let files = expected(parts.new_files, history.of_new_files(parts)).min(history.most_for_files(capacity));
+        expected(parts.new, history.of_new(parts)).saturating_add(cached).saturating_add(files).min(self.prompt)
     }
 
     /// Returns the reservation if the caller has no other request in flight.
@@ -188,24 +205,34 @@ impl Demand {
 
     /// Returns the least that must be left of a quota for the request, whatever a tokenizer counts.
     pub(in crate::layer) fn least(&self, capacity: Capacity, quota: Quota) -> u64 {
-        let estimate = Self { expected_prompt: self.least_count, ..*self }.estimate(capacity);
+        let estimate = Self { expected_prompt: self.least_count, guessed_files: 0, ..*self }.estimate(capacity);
         estimate.amount(quota.unit()).min(quota.for_callers().map_or(0, |it| it.amount() / REMAINDER_DIVISOR).max(1))
     }
 
     /// Returns what a queued request counts as. A deployment's `mean_output` can only lower it.
+    ///
+    /// Whatever is uncertain counts as at most 5% of the limit, because the request can still be rejected later.
     pub(in crate::layer) fn while_queued(&self, capacity: Capacity, mean_output: Option<u64>) -> Claim {
-        let if_cached = capacity.for_part(Unit::InputTokens) / SMALL_REQUEST_DIVISOR;
-        let expected_prompt = self.expected_prompt.min(if self.is_discounted { if_cached } else { u64::MAX });
-        Self { expected_prompt, cap: self.cap.min(mean_output.unwrap_or(u64::MAX)), ..*self }.estimate(capacity)
+        let [input, output] =
+            [Unit::InputTokens, Unit::OutputTokens].map(|it| capacity.for_part(it) / SMALL_REQUEST_DIVISOR);
+        let prompt = match self.parts {
+            PromptParts { is_discounted: true, .. } => input,
+            PromptParts { new_files: 1.., new, .. } => new.saturating_add(input),
+            _ => u64::MAX,
+        };
+        let cap = self.cap.min(output.max(1)).min(mean_output.unwrap_or(u64::MAX));
+        Self { prompt: self.prompt.min(prompt), cap, ..*self }.estimate(capacity)
     }
 
     /// Returns the expected usage. It is clamped to the capacity, unless the prompt is very unlikely to fit.
     pub(in crate::layer) fn estimate(&self, capacity: Capacity) -> Claim {
         let output = (capacity.for_part(Unit::OutputTokens) / FIRST_OUTPUT_DIVISOR)
             .clamp(1, FIRST_OUTPUT)
-            .max(self.mean_output)
+            .max(self.known_output)
             .min(self.cap);
-        let estimate = Claim::prompt_and_output(self.expected_prompt, output.saturating_mul(self.choices));
+        let files = self.guessed_files.min(capacity.for_part(Unit::InputTokens) / GUESSED_INPUT_DIVISOR);
+        let prompt = self.expected_prompt.saturating_add(files).min(self.prompt);
+        let estimate = Claim::prompt_and_output(prompt, output.saturating_mul(self.choices));
         if self.min_prompt <= capacity.for_part(Unit::InputTokens) {
             estimate.zip_with(capacity.0, u64::min)
         } else {

@@ -8,6 +8,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use super::prompt_history::{PromptHistory, PromptParts};
 use crate::layer::dialect::prompt_size::{Densities, FIRST_DENSITIES, KINDS, Kind, Sample, Sizes};
 use crate::layer::tuning::{
     FIRST_MEAN_DENSITY, FIRST_MEAN_OUTPUT, HISTORY, MIN_HISTORY, OVERRUN_FACTOR, PRIOR_PROMPT_SIZE, PRIOR_WEIGHT,
@@ -62,6 +63,7 @@ struct Samples {
     seen: u64,
     is_established: bool,
     prompts: [CubeWeighted; KINDS.len()],
+    parts: PromptHistory,
     /// Unweighted sums of the tokens and the sizes of each content kind.
     prompt_sums: [[i128; 2]; KINDS.len()],
     /// Unweighted sums of outputs, prompts, prompt bounds and cached tokens.
@@ -206,6 +208,11 @@ impl UsageHistory {
         self.unweighted_densities.each_ref().map(|density| f64::from_bits(density.load(Ordering::Relaxed)))
     }
 
+    /// Returns what the parts of recent prompts were charged.
+    pub(super) fn parts(&self) -> PromptHistory {
+        self.lock().parts
+    }
+
     /// Returns the plain mean of the known outputs.
     pub(in crate::layer) fn unweighted_output(&self) -> u64 {
         self.unweighted_output.load(Ordering::Relaxed)
@@ -245,10 +252,11 @@ impl UsageHistory {
     }
 
     /// Records the usage of a response to a prompt with these sizes.
-    pub(in crate::layer) fn learn(&self, used: Used, sizes: &Sizes) {
+    pub(in crate::layer) fn learn(&self, used: Used, sizes: &Sizes, parts: PromptParts) {
         let sample = sizes.sample(used.prompt, &self.densities());
         let mut samples = self.lock();
         samples.push((used, sample));
+        samples.parts.record(parts, used.prompt);
         let is_overrun = used.output > Some(self.output().saturating_mul(OVERRUN_FACTOR));
         if is_overrun || samples.seen <= MIN_HISTORY as u64 || samples.seen.is_multiple_of(RELEARN_EVERY) {
             self.update_estimates(&samples);
@@ -305,7 +313,7 @@ mod tests {
     }
 
     fn text(history: &UsageHistory, used: Used) {
-        history.learn(used, &Sizes { tokens: 0, of: [used.bound, 0, 0, 0] });
+        history.learn(used, &Sizes { tokens: 0, of: [used.bound, 0, 0, 0] }, PromptParts::default());
     }
 
     /// Returns the expected output and the tokens per byte of text.

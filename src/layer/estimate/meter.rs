@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::history::{UsageHistory, Used};
 use super::in_flight::InFlightLoad;
 use super::prompt_bound::Prompts;
+use super::prompt_history::PromptParts;
 use super::slow_start::SlowStart;
 use crate::layer::dialect::prompt_size::{Densities, FIRST_DENSITIES, KINDS, Kind, Sizes};
 use crate::layer::dialect::{Call, ImageTokens, Prompt};
@@ -20,7 +21,7 @@ use crate::layer::price::list::cannot_reason;
 use crate::layer::provider::accounting::Counting;
 use crate::layer::tokenizer::Tokenizer;
 use crate::layer::tuning::{
-    FIRST_OUTPUT, FIRST_OUTPUT_DIVISOR, PROMPT_TOLERANCE_DIVISOR, SMALL_REQUEST_DIVISOR, UNSEEN_INPUT_DIVISOR,
+    FIRST_OUTPUT, FIRST_OUTPUT_DIVISOR, GUESSED_INPUT_DIVISOR, PROMPT_TOLERANCE_DIVISOR, SMALL_REQUEST_DIVISOR,
 };
 use crate::log_throttle::LogThrottle;
 use crate::quota::WindowKind;
@@ -105,6 +106,10 @@ impl Metering {
     pub(in crate::layer) fn discounted(&self, usage: crate::layer::dialect::Usage) -> Claim {
         let free = self.cache_discount(usage.cached.min(usage.prompt).min(usage.total));
         Claim::prompt_and_output(usage.prompt - free, usage.completion).with(Unit::Tokens, usage.total - free)
+    }
+
+    pub(super) fn has_cache_discount(&self) -> bool {
+        self.cache_discount(u32::MAX.into()) > 0
     }
 
     /// Returns how many of a prompt's `cached` tokens do not count against the limit.
@@ -268,8 +273,8 @@ impl Meter {
     }
 
     /// Records a response's usage in the history.
-    pub(in crate::layer) fn learn(&self, used: Used, sizes: &Sizes) {
-        self.history.learn(used, sizes);
+    pub(in crate::layer) fn learn(&self, used: Used, sizes: &Sizes, parts: PromptParts) {
+        self.history.learn(used, sizes, parts);
     }
 
     /// Records the complete response to a request that was admitted at `began`.
@@ -307,6 +312,17 @@ impl Meter {
 
     pub(in crate::layer) fn sizes(&self, prompts: &Prompts) -> Sizes {
         prompts.sizes(self.image_rule)
+    }
+
+    pub(in crate::layer) fn parts(&self, prompts: &Prompts) -> PromptParts {
+        let counted_text = prompts.counted_text(self.metering.tokenizer);
+        prompts.parts(&self.sizes(prompts), counted_text, self.metering.has_cache_discount())
+    }
+
+    /// Returns the tokens that this deployment's history expects in a prompt, unless no response has ended yet.
+    pub(in crate::layer) fn learned_prompt(&self, sizes: &Sizes) -> Option<u64> {
+        let densities = self.history.densities();
+        (densities != FIRST_DENSITIES).then(|| sizes.expected(&densities))
     }
 
     /// Returns the tokenizer for prompts. It is [`Tokenizer::Bytes`] if no limit counts prompt tokens, to avoid
@@ -471,6 +487,10 @@ impl Meter {
         let learned = self.densities(prompts);
         let capacity = self.capacity(&[Unit::Tokens, Unit::InputTokens]);
         let [text, images, files, unseen] = KINDS.map(|kind| sizes.expected_of(kind, &learned));
+        let files = if files == 0 { 0 } else { files.min(self.history.parts().most_for_files(capacity)) };
+        // With a discount, the densities may be those of cached conversations.
+        let parts = self.metering.has_cache_discount().then(|| self.parts(prompts));
+        let new = parts.map_or(0, |parts| self.history.parts().of_new(parts).min(parts.new));
         // The history may come from very different requests. Where an estimate can reject a request or is never
         // refunded, use the lower of the learned and the initial value.
         let lower = |kind, learned: u64| learned.min(sizes.expected_of(kind, &FIRST_DENSITIES));
@@ -479,11 +499,11 @@ impl Meter {
             lower(Kind::Files, files).saturating_add(lower(Kind::Unseen, unseen)).min(capacity / SMALL_REQUEST_DIVISOR);
         let least = lower(Kind::Text, text).min(bound);
         // Content stored at the upstream has no true bound, so its learned size applies to small requests too.
-        let unseen = unseen.min((capacity / UNSEEN_INPUT_DIVISOR).max(lower(Kind::Unseen, unseen)));
+        let unseen = unseen.min((capacity / GUESSED_INPUT_DIVISOR).max(lower(Kind::Unseen, unseen)));
         let beyond = if self.metering.reserve == Reserve::Auto { unseen - lower(Kind::Unseen, unseen) } else { 0 };
         PromptTokens {
             bound: bound.saturating_add(beyond),
-            expected: sum(&[text, images, files, unseen]).min(bound.saturating_add(beyond)),
+            expected: sum(&[text, images, unseen]).max(new).saturating_add(files).min(bound.saturating_add(beyond)),
             estimated: sum(&[text, images, guessed]).min(bound),
             // Cached text may be free.
             least: sum(&[if self.metering.cached_input.is_some() {

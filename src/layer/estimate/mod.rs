@@ -7,4 +7,5 @@ pub(super) mod history;
 pub(super) mod in_flight;
 pub(super) mod meter;
 pub(super) mod prompt_bound;
+pub(super) mod prompt_history;
 mod slow_start;

@@ -6,7 +6,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::layer::dialect::prompt_size::{Kind, Sizes};
+use super::prompt_history::PromptParts;
+use crate::layer::dialect::conversation::NewSizes;
+use crate::layer::dialect::prompt_size::{FIRST_DENSITIES, KINDS, Kind, Sizes};
 use crate::layer::dialect::{Bulk, Call, Dialect, ImageTokens, Images, Prompt};
 use crate::layer::offload::{OffloadPermits, offload};
 use crate::layer::tokenizer::Tokenizer;
@@ -23,6 +25,9 @@ const NON_ASCII_FACTOR: usize = 30;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Prompts {
     sizes: Sizes,
+    /// The part of the prompt that the provider's cache is unlikely to have.
+    #[serde(default)]
+    new: NewSizes,
     images: Images,
     /// The image token rule of the model that the caller named. All three bounds include images by this rule.
     image_tokens: ImageTokens,
@@ -61,6 +66,12 @@ impl Prompts {
     /// Returns the bounds of a text from precomputed counts: bytes, `o200k` and `cl100k`.
     pub fn found([bytes, o200k, cl100k]: [u64; 3]) -> Self {
         Self { sizes: Prompt::text(bytes).sizes(), bytes, o200k: Some(o200k), cl100k: Some(cl100k), ..Self::default() }
+    }
+
+    /// Declares that a text-only prompt ends with these bytes of new text and of a new file, for simulated requests.
+    pub fn ending_with(mut self, text: u32, file: u32) -> Self {
+        self.sizes.of = [self.bytes.saturating_sub(file.into()), 0, file.into(), 0];
+        Self { new: [text, 0, file, 0], ..self }
     }
 
     /// Sets whether the pod will read a stream that begins with the prompt's tokens.
@@ -106,6 +117,7 @@ impl Prompts {
         }
         Self {
             sizes: prompt.sizes(),
+            new: prompt.new,
             images: prompt.images,
             has_server_tools: prompt.searches,
             is_stream: prompt.is_stream || dialect.always_streams(),
@@ -168,6 +180,32 @@ impl Prompts {
         let bound = self.by(tokenizer).saturating_add(real.saturating_sub(named));
         let window = self.context_window.unwrap_or(DEFAULT_CONTEXT_WINDOW).max(self.extended_window);
         if self.inputs == 0 { bound } else { bound.min(window.saturating_mul(self.inputs.into())) }
+    }
+
+    /// Returns the byte-based bound without files, whose bytes say little about their tokens.
+    pub(in crate::layer) fn bytes_without_files(&self) -> u64 {
+        self.bytes.saturating_sub(self.sizes.of[Kind::Files as usize])
+    }
+
+    /// Divides the first estimate of a prompt with these `sizes` into its parts.
+    pub(super) fn parts(&self, sizes: &Sizes, counted_text: Option<u64>, is_discounted: bool) -> PromptParts {
+        let mut parts = PromptParts { new: sizes.tokens, is_discounted, ..PromptParts::default() };
+        for kind in KINDS.into_iter().filter(|kind| sizes.of[*kind as usize] > 0) {
+            let all = counted_text.filter(|_| kind == Kind::Text).unwrap_or(sizes.expected_of(kind, &FIRST_DENSITIES));
+            let size = match kind {
+                Kind::Images => self.images.usual_tokens(ImageTokens::default()),
+                _ => sizes.of[kind as usize],
+            };
+            let share = f64::from(self.new[kind as usize]) / size as f64;
+            let new = if is_discounted { all.min((all as f64 * share) as u64) } else { all };
+            if kind == Kind::Files {
+                (parts.new_files, parts.cached_files) = (new, all - new);
+            } else {
+                parts.new = parts.new.saturating_add(new);
+                parts.cached = parts.cached.saturating_add(all - new);
+            }
+        }
+        parts
     }
 
     /// Returns the size of each content kind, for a deployment with this image token rule.

@@ -24,6 +24,10 @@ use crate::{Claim, Unit};
 pub(super) struct Reservation<'a> {
     /// The reservation without slow start's surcharge.
     pub(super) claim: Claim,
+    /// The deployment's estimate of the prompt, for which `claim` may have the upper bound.
+    pub(super) likely_prompt: u64,
+    /// The least that any of the callers' limits has reserved for the prompt.
+    pub(super) callers_prompt: Option<u64>,
     /// Maximum output tokens across all choices, if the request sets `max_tokens`.
     pub(super) max_output: Option<u64>,
     pub(super) choices: u64,
@@ -144,11 +148,14 @@ pub(super) fn amounts(reserved: &Reservation<'_>, seen: &Observation, ending: En
             Head::Stream => outcome == Outcome::Cut || !seen.has_last_event,
             _ => false,
         };
-    let stopped = (is_stopped && matches!(rule, Bound(_))).then(|| reserved.stopped(seen, tokens.input)).flatten();
+    let input = if seen.tally.prompt().is_some() { tokens.input } else { tokens.input.min(reserved.likely_prompt) };
+    let stopped = (is_stopped && matches!(rule, Bound(_))).then(|| reserved.stopped(seen, input)).flatten();
     let (claim, tokens) = match stopped {
-        // A caller that pays an estimate must not cost the other callers of the deployment `max_tokens`.
-        Some(Stopped { output, .. }) if ending == Ending::Abandoned && output < tokens.output => {
-            (Claim::prompt_and_output(claim.amount(Unit::InputTokens), output), TokenCounts { output, ..tokens })
+        Some(Stopped { output, .. }) if outcome == Outcome::Cut && usage.is_none() => {
+            // A caller that pays an estimate must not cost the other callers of the deployment `max_tokens`.
+            let output = if ending == Ending::Abandoned { output.min(tokens.output) } else { tokens.output };
+            let prompt = claim.amount(Unit::InputTokens).min(input);
+            (Claim::prompt_and_output(prompt, output), TokenCounts { input, output, ..tokens })
         }
         _ => (claim, tokens),
     };
@@ -158,6 +165,7 @@ pub(super) fn amounts(reserved: &Reservation<'_>, seen: &Observation, ending: En
             prompt: reserved.discounted_prompt(seen),
             output: usage.map_or(0, |it| it.completion).max(text),
             abandoned_output: if ending == Ending::Abandoned && stopped.is_none() { tokens.output } else { 0 },
+            was_read: outcome != Outcome::Failed && !seen.head.is_failure() && !seen.has_error,
             is_reported: outcome == Outcome::Reported,
         },
         outcome: if seen.head.is_failure() { Outcome::Failed } else { outcome },
@@ -234,10 +242,8 @@ impl Reservation<'_> {
             return None;
         }
         let [likely, bound] =
-            self.quote.map_or([self.demand.likely_prompt, self.demand.prompt], |it| [it.likely_prompt, it.prompt]);
-        // A deployment without a history reserves the prompt's bound, which is no estimate.
-        let learned = if seen.head != Head::Stream && assumed_prompt >= bound { 0 } else { assumed_prompt };
-        let prompt = seen.tally.prompt().unwrap_or(likely.max(learned).min(bound));
+            self.quote.map_or([self.demand.likely_prompt(), self.demand.prompt], |it| [it.likely_prompt, it.prompt]);
+        let prompt = seen.tally.prompt().unwrap_or(likely.max(assumed_prompt).min(bound));
 
         let reported = seen.tally.usage().map_or(0, |it| it.completion);
         let received = seen.text_bytes.div_ceil(RECEIVED_BYTES_PER_TOKEN).max(reported);
@@ -256,10 +262,13 @@ impl Reservation<'_> {
     }
 
     fn caller_claim(&self, seen: &Observation, used: Claim, rule: CallerRule) -> Claim {
-        let Demand { prompt, is_capped, .. } = self.demand;
+        let Demand { prompt, parts, is_capped, .. } = self.demand;
         let used = match rule {
             Same => used,
             Stopped { prompt, output } => {
+                // Files cost at most their reservation, or a stopped scan would take a whole limit.
+                let files = self.callers_prompt.filter(|_| parts.files() > 0).unwrap_or(u64::MAX);
+                let prompt = prompt.min(parts.without_files().saturating_add(files));
                 Claim::prompt_and_output(self.discounted_prompt(seen).unwrap_or(prompt), output)
             }
             PromptBound => used.zip_with(Claim::prompt_and_output(prompt, 0), u64::max),

@@ -39,6 +39,8 @@ pub(super) struct Seen {
     /// What the deployment is charged for an output that goes on without its client. It is no debt, but it raises the
     /// caller's reservations, or a small limit could cost the deployment many such outputs in every window.
     pub(super) abandoned_output: u64,
+    /// Whether the upstream has probably read the prompt, because it returned no error.
+    pub(super) was_read: bool,
     /// Whether the response was complete, and reported them.
     pub(super) is_reported: bool,
 }
@@ -93,17 +95,28 @@ impl Repaid {
         let now = self.caller.now();
         let known = known.zip_with(Claim::prompt_and_output(0, seen.abandoned_output), u64::max);
         let [prompt, output] = [Unit::InputTokens, Unit::OutputTokens].map(|unit| known.amount(unit));
-        let is_expensive = TOKENS.into_iter().any(|unit| known.amount(unit) > self.without_history.amount(unit));
+        let exceeds = |used: Claim| TOKENS.into_iter().any(|it| used.amount(it) > self.without_history.amount(it));
         // An unfinished response shows only a lower bound, so it must not lower any reservation.
-        if !seen.is_reported && !is_expensive {
+        let is_informative = seen.is_reported || exceeds(known);
+        let is_large =
+            !Capacity::of(self.caller.quotas()).is_small(Claim::prompt_and_output(demand.likely_prompt(), 0));
+        let is_unreported = is_large && seen.was_read && seen.prompt.is_none() && !seen.is_reported;
+        if !is_informative && !is_unreported {
             return;
         }
         ticket.update_history(|history| {
             if seen.prompt.is_some() {
-                history.record_prompt(prompt, demand.likely_prompt, demand.is_discounted);
+                history.prompts.record(demand.parts, prompt);
+            } else if is_unreported {
+                history.prompts.record_unreported(demand.parts);
             }
-            history.record_output(output.div_ceil(demand.choices.max(1)), now);
-            if is_expensive {
+            if is_large {
+                history.is_unreported = is_unreported;
+            }
+            if is_informative {
+                history.record_output(output.div_ceil(demand.choices.max(1)), now);
+            }
+            if is_unreported || exceeds(known) {
                 history.keep(now);
             }
             if seen.is_reported && output <= self.expected.output().saturating_mul(OVERRUN_FACTOR) {

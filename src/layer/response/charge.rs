@@ -23,6 +23,7 @@ use crate::layer::estimate::history::Used;
 use crate::layer::estimate::in_flight::Load;
 use crate::layer::estimate::meter::{Meter, Metering, NOTHING, Reserve, TOKENS};
 use crate::layer::estimate::prompt_bound::Prompts;
+use crate::layer::estimate::prompt_history::PromptParts;
 use crate::layer::observer::Observer;
 use crate::layer::price::spend::Spend;
 use crate::layer::provider::accounting::Counting;
@@ -76,6 +77,7 @@ struct Open {
     /// Whether a stream may still settle its prompt ahead of its output.
     awaits_prompt: bool,
     sizes: Sizes,
+    parts: PromptParts,
     /// Maximum output tokens across all choices, if the request sets `max_tokens`.
     max_output: Option<u64>,
     is_cancellable: bool,
@@ -302,6 +304,7 @@ impl Open {
             finished_choices: 0,
             finished_at: None,
             sizes: meter.sizes(prompts),
+            parts: meter.parts(prompts),
             reserved: reserved.amount(Unit::Tokens),
             estimate: meter.without_surcharge(reserved, (call, prompts)),
             prompt_bound: call.prompt,
@@ -309,7 +312,7 @@ impl Open {
             awaits_prompt: meter.terms().reserve == Reserve::Auto && !prompts.has_server_tools,
             meter,
             observer,
-            load: Load { reserved, bound: call.prompt, choices: call.choices },
+            load: Load { reserved, bound: prompts.bytes_without_files(), choices: call.choices },
             max_output: call.cap.map(|cap| cap.saturating_mul(call.choices)),
             is_cancellable: false,
             background_id: None,
@@ -349,6 +352,8 @@ impl Open {
     ) -> (Settlement, Option<CallerTokens>) {
         let reservation = Reservation {
             claim: self.estimate,
+            likely_prompt: self.parts.total().max(self.meter.learned_prompt(&self.sizes).unwrap_or(0)),
+            callers_prompt: self.callers.iter().map(|it| it.claim().amount(Unit::InputTokens)).min(),
             max_output: self.max_output,
             choices: self.load.choices,
             metering: self.meter.terms(),
@@ -436,7 +441,11 @@ impl Open {
         if usage.total > 0 {
             let output = (self.max_output != Some(0)).then(|| usage.completion.div_ceil(self.load.choices.max(1)));
             let prompt = amounts.deployment.amount(Unit::InputTokens);
-            self.meter.learn(Used { bound: self.prompt_bound, prompt, cached: usage.cached, output }, &self.sizes);
+            self.meter.learn(
+                Used { bound: self.prompt_bound, prompt, cached: usage.cached, output },
+                &self.sizes,
+                self.parts,
+            );
         }
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 use http_body::{Body, Frame};
-use quotum::layer::parts::{Charge, Metered, form};
+use quotum::layer::parts::{Charge, Metered, Prompts, form};
 use quotum::layer::{AnthropicMessages, Usage};
 
 use super::requests::Request;
@@ -20,6 +20,8 @@ use super::requests::Request;
 pub enum Reply {
     /// One JSON document with the usage.
     Whole,
+    /// The same, for a prompt that is a file.
+    OfFile,
     /// The same, with all but `uncached` tokens of the prompt read from the cache.
     Cached { uncached: u64 },
     /// One JSON document with text only.
@@ -30,6 +32,8 @@ pub enum Reply {
     ZeroPrompt,
     /// A stream that the client closes before any usage is reported. The request's output is what it has received.
     Disconnect,
+    /// The same, for a conversation that is not in the cache.
+    LeftConversation,
 }
 
 impl Reply {
@@ -44,6 +48,20 @@ impl Reply {
         }
     }
 
+    /// Gives a prompt the structure of a conversation, a file or a single message.
+    pub fn structure(self, request: &Request, prompts: Prompts) -> Prompts {
+        // Larger cache misses are taken for expired conversations. This is the agents' 90th percentile.
+        const LONGEST_TURN: u64 = 9_240;
+        match self {
+            Self::Stream { uncached } | Self::Cached { uncached } => {
+                prompts.ending_with((request.bytes * uncached.min(LONGEST_TURN) as f64 / request.prompt) as u32, 0)
+            }
+            Self::LeftConversation => prompts,
+            Self::OfFile => prompts.ending_with(0, request.bytes as u32),
+            _ => prompts.ending_with(request.bytes as u32, 0),
+        }
+    }
+
     /// Returns the chunks of the body. A stream has two.
     fn chunks(self, request: &Request) -> Vec<String> {
         let Usage { prompt, cached, completion, .. } = self.usage(request);
@@ -53,11 +71,13 @@ impl Reply {
         let event = |kind: &str, fields: &str| format!("data: {{\"type\":\"{kind}\",{fields}}}\n\n");
         let start = |input: &str| event("message_start", &format!(r#""message":{{"usage":{{{input}}}}}"#));
         match self {
-            Self::Whole | Self::Cached { .. } => vec![format!("{{{usage}}}")],
+            Self::Whole | Self::OfFile | Self::Cached { .. } => vec![format!("{{{usage}}}")],
             Self::WithoutUsage => vec![format!(r#"{{"content":[{}]}}"#, text())],
             Self::Stream { .. } => vec![start(&input), event("message_delta", &usage)],
             Self::ZeroPrompt => vec![start(r#""input_tokens":0"#), event("message_delta", &usage)],
-            Self::Disconnect => vec![start(""), event("content_block_delta", &format!(r#""delta":{}"#, text()))],
+            Self::Disconnect | Self::LeftConversation => {
+                vec![start(""), event("content_block_delta", &format!(r#""delta":{}"#, text()))]
+            }
         }
     }
 }
@@ -85,9 +105,11 @@ impl Response {
     pub fn new(mut charge: Charge, request: &Request, reply: Reply, now: u64, duration_ms: u64) -> Self {
         let (first, end) = (now + duration_ms.min(1_000), now + duration_ms);
         let (media_type, reads) = match reply {
-            Reply::Whole | Reply::Cached { .. } | Reply::WithoutUsage => ("application/json", vec![end, end]),
+            Reply::Whole | Reply::OfFile | Reply::Cached { .. } | Reply::WithoutUsage => {
+                ("application/json", vec![end, end])
+            }
             Reply::Stream { .. } | Reply::ZeroPrompt => ("text/event-stream", vec![first, end, end]),
-            Reply::Disconnect => ("text/event-stream", vec![first, end]),
+            Reply::Disconnect | Reply::LeftConversation => ("text/event-stream", vec![first, end]),
         };
         let mut headers = HeaderMap::from_iter([(header::CONTENT_TYPE, HeaderValue::from_static(media_type))]);
         charge.start();

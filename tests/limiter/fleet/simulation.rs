@@ -166,11 +166,12 @@ impl Simulation {
         let payers = self.key.as_ref().map(|key| Rc::clone(&key.payers[pod])).unwrap_or_default();
         let decision = Box::pin(async move {
             let (call, counted, meter) = (&request.call(), request.prompt as u64 + 8, &backend.0.meter);
-            let prompts = &match meter.tokenizer_for(call) {
+            let prompts = match meter.tokenizer_for(call) {
                 Tokenizer::Bytes => Prompts::new(call),
                 _ => Prompts::found([call.prompt, counted, counted]),
             }
             .reported_early(matches!(reply, Reply::Stream { .. } | Reply::ZeroPrompt | Reply::Disconnect));
+            let prompts = &reply.structure(&request, prompts);
             let request =
                 selector::Request { call, prompts, class, caller, sender: 0, account: 0, gateway_headers: None };
             let mut callers = CallerAdmission::of(&payers, Demand::new((call, prompts), [&**meter]), Vec::new(), &());

@@ -8,7 +8,7 @@ mod workloads;
 
 use std::{env, thread};
 
-use quotum::layer::parts::Profile;
+use quotum::layer::parts::{Overruns, Profile};
 use quotum::layer::{Reserve, Tokenizer};
 
 use self::row::Row;
@@ -30,6 +30,11 @@ fn of_a_key(workload: Workload) -> Row {
     let row = Row { is_of_key: true, ..Row::of(workload) };
     let slowly = |request: &Request| (14_500.0 + 6.0 * request.output).max(15_000.0);
     if workload.name.starts_with("Slow") { Row { latency: slowly, ..row } } else { row }
+}
+
+fn of_a_deployment_and_a_team(workload: Workload) -> [Row; 2] {
+    let row = at_provider("anthropic", workload);
+    [row, Row { is_of_key: true, overruns: Overruns::Repay, ..row }]
 }
 
 fn with_output_limit(workload: Workload) -> Row {
@@ -63,7 +68,7 @@ fn in_every_setup(workload: Workload) -> Vec<Row> {
 }
 
 /// Returns the rows of each table, in the order of the page.
-fn groups() -> [Vec<Row>; 8] {
+fn groups() -> [Vec<Row>; 9] {
     let mut fitting = in_every_setup(CHATS);
     fitting.extend(UNUSUAL_CHATS.map(Row::of));
     fitting.extend([Row::of(ONE_LONG), at_provider("anthropic", CACHED_AGENTS)]);
@@ -107,7 +112,18 @@ fn groups() -> [Vec<Row>; 8] {
         rows.iter().zip([false, true].into_iter().cycle()).map(|(row, is_twin)| Row { is_twin, ..*row }).collect()
     };
     let batches = batches.into_iter().map(queued).collect();
-    [fitting, overloads, jobs, bursts, slow, batches, in_pairs(twins.concat()), in_pairs(OF_A_KEY.map(of_a_key).into())]
+    let documents = [DOCUMENTS, DOCUMENTS_AFTER_AGENTS, SCANS, LONG_PDFS].map(of_a_deployment_and_a_team).concat();
+    [
+        fitting,
+        overloads,
+        jobs,
+        bursts,
+        slow,
+        batches,
+        documents,
+        in_pairs(twins.concat()),
+        in_pairs(OF_A_KEY.map(of_a_key).into()),
+    ]
 }
 
 fn for_each_seed<T: Send>(run: impl Fn(u64) -> T + Sync) -> [T; SEEDS.len()] {
@@ -155,6 +171,25 @@ fn traffic_that_fits_is_served() {
     {
         let score = row.run(Reserve::Auto, SEEDS[0]);
         assert!(score.wasted <= 0.01, "{}: {score:?}", row.workload.name);
+    }
+}
+
+#[test]
+fn documents_and_long_pdfs_stay_near_a_limit() {
+    for (workload, most) in [(DOCUMENTS, 1.5), (DOCUMENTS_AFTER_AGENTS, 1.5), (LONG_PDFS, 3.0)] {
+        for row in of_a_deployment_and_a_team(workload) {
+            let score = row.run(Reserve::Auto, SEEDS[0]);
+            println!("{}, {}: {score:?}", workload.name, row.setup());
+            assert!((0.5..=most).contains(&score.fullest));
+        }
+    }
+}
+
+#[test]
+fn scans_are_served_beside_chats() {
+    for row in of_a_deployment_and_a_team(SCANS).into_iter().chain([Row::of(SCANS)]) {
+        let score = row.run(Reserve::Auto, SEEDS[0]);
+        assert!(score.wasted <= 0.01, "{}: {score:?}", row.setup());
     }
 }
 

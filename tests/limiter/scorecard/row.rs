@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quotum::layer::parts::{Profile, paired_bucket};
+use quotum::layer::parts::{Overruns, Profile, paired_bucket};
 use quotum::layer::{Reserve, Tokenizer};
 use quotum::{Policy, Quota};
 
@@ -27,6 +27,7 @@ pub(super) struct Row {
     pub(super) is_twin: bool,
     /// Whether the limit is that of the key which sends all requests. The deployment then has plenty.
     pub(super) is_of_key: bool,
+    pub(super) overruns: Overruns,
     /// If false, requests wait only for quota from peers, as in a tower layer without `burst_wait`.
     pub(super) waits: bool,
     /// The deployment's `wait`, if it is set. The ideal limiter then queues as long.
@@ -60,6 +61,7 @@ impl Row {
             is_of_output: false,
             is_twin: false,
             is_of_key: false,
+            overruns: Overruns::Prevent,
             waits: true,
             wait: None,
             latency,
@@ -74,6 +76,7 @@ impl Row {
             (self.provider != Profile::none()).then(|| format!("`{}`", self.provider.name)),
             (self.tokenizer != Tokenizer::Bytes).then(|| "tokenizer".to_owned()),
             self.is_of_key.then(|| "a key's".to_owned()),
+            (self.overruns == Overruns::Repay).then(|| "`repay`".to_owned()),
             self.is_sliding.then(|| "sliding".to_owned()),
             self.wait.map(|wait| format!("`wait: {wait:?}`")),
             (!self.waits).then(|| "no waiting".to_owned()),
@@ -84,7 +87,11 @@ impl Row {
     fn quota(&self) -> Quota {
         let quota =
             if self.is_of_output { Quota::output_tokens(self.limit) } else { Quota::tokens(self.limit) }.per_minute();
-        if self.is_sliding { quota.sliding() } else { self.provider.with_default_kind(quota) }
+        match self {
+            Self { is_sliding: true, .. } => quota.sliding(),
+            Self { is_of_key: true, .. } => quota,
+            _ => self.provider.with_default_kind(quota),
+        }
     }
 
     fn cost(&self, request: &Request, reply: Reply) -> f64 {
@@ -115,7 +122,7 @@ impl Row {
                 fleet.policy.wait = Policy::default().wait;
             }
         });
-        simulation.key = self.is_of_key.then(|| Key::new(&simulation.fleet, self.quota()));
+        simulation.key = self.is_of_key.then(|| Key::new(&simulation.fleet, self.quota()).with(self.overruns));
         (simulation.reserve, simulation.profile) = (reserve, self.provider);
         simulation.burst_wait = self.wait.unwrap_or(simulation.burst_wait);
         if !self.waits {

@@ -328,3 +328,21 @@ pub(super) const OTHER_OVERLOADS: [Workload; 4] = [
     workload("Overload of varied chats", 60_000, |it| it.steady(OVERLOAD, ALWAYS, &|rng| chat(rng, 400.0))),
     workload("Overload with `max_tokens: 300`", 10_000, |it| it.steady(OVERLOAD, ALWAYS, &even)),
 ];
+
+pub(super) const DOCUMENTS: Workload = workload("Chats, then 20 documents of 25,000", 100_000, |it| {
+    it.chats(0.2, Some(1_000)).burst(5.0, 5.0, &document(25_000.0, 4.0))
+});
+
+pub(super) const DOCUMENTS_AFTER_AGENTS: Workload = workload("Cached agents, then 20 such documents", 100_000, |it| {
+    it.replying(Reply::Cached { uncached: 100 }).steady(0.5, ALWAYS, &sized(40_000.0, 400.0, 0.3, Some(32_000)));
+    it.replying(Reply::Whole).burst(5.0, 5.0, &document(25_000.0, 4.0))
+});
+
+pub(super) const SCANS: Workload =
+    workload("Chats, and 8 scans of 2 MB and 3,200 tokens every minute", 100_000, |it| {
+        it.chats(0.2, Some(1_000)).replying(Reply::OfFile).every_minute(0.25, &document(3_200.0, 833.0))
+    });
+
+pub(super) const LONG_PDFS: Workload = workload("20 PDFs of 60,000 every minute, at new pods", 100_000, |it| {
+    it.replying(Reply::OfFile).every_minute(12.0, &document(60_000.0, 44.0))
+});

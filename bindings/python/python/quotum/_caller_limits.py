@@ -128,7 +128,12 @@ class CallerLimits:
         """
         self._log_unseen(auth, call_type)
         await self._take_slot(auth, call_type)
-        return await self.of_request(auth, request, call_type, falls_back)
+        limits = await self.of_request(auth, request, call_type, falls_back)
+        if output := _callers.declared_output(auth, str(request.get("model") or "")):
+            for payers in limits.values():
+                for payer in payers:
+                    payer["output"] = output
+        return limits
 
     async def of_request(self, auth: Any, request: Mapping[str, Any], call_type: str, falls_back: bool) -> Limits:
         """Like `find`, but takes no slot."""

@@ -5,6 +5,7 @@ Covers keys, users, teams and other scopes. A field that the installed LiteLLM v
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple, TypedDict
@@ -14,7 +15,7 @@ import litellm
 from . import _notices
 from ._quotum import Pod
 
-__all__ = ["Payer", "amount_of", "asker", "payers", "priorities", "shown_key"]
+__all__ = ["Payer", "amount_of", "asker", "declared_output", "payers", "priorities", "shown_key"]
 
 
 class Payer(TypedDict, total=False):
@@ -30,6 +31,8 @@ class Payer(TypedDict, total=False):
     seconds: int
     # Which tokens `tpm` limits: total, input or output.
     counts: str
+    # The usual output that the request's key or team declares.
+    output: int
 
 
 class _Scope(NamedTuple):
@@ -115,6 +118,20 @@ def shown_key(key: str) -> str:
     """Returns the first digits of a key's hash."""
     is_hash = len(key) == 64 and all(digit in "0123456789abcdef" for digit in key)
     return (key if is_hash else hashlib.sha256(key.encode()).hexdigest())[:8]
+
+
+def declared_output(auth: Any, model: str) -> int | None:
+    """Returns the output tokens that a key or else its team expects. LiteLLM logs a malformed value, and skips it too."""
+    for metadata in (getattr(auth, "metadata", None), getattr(auth, "team_metadata", None)):
+        if not isinstance(metadata, Mapping):
+            continue
+        by_model = metadata.get("default_estimated_output_tokens_per_model")
+        of_model = by_model.get(model) if isinstance(by_model, Mapping) else None
+        for written in (of_model, metadata.get("default_estimated_output_tokens")):
+            with contextlib.suppress(TypeError, ValueError, OverflowError):
+                if (tokens := int(float(written or 0))) > 0:
+                    return min(tokens, Pod.MAX_AMOUNT)
+    return None
 
 
 def amount_of(written: Any) -> int | None:

@@ -177,6 +177,9 @@ pub(crate) struct Payer {
     /// Whether `tpm` counts input tokens, output tokens or both. It is the same for all callers of one reservation.
     #[serde(default)]
     pub(crate) counts: Counts,
+    /// The usual output that the request's key or team declares.
+    #[serde(default)]
+    pub(crate) output: Option<u64>,
 }
 
 /// Which of a request's tokens count against a caller's limit.

@@ -28,6 +28,7 @@ impl Book {
             return Reply::Refused(refusal);
         }
         let counts = payers.first().map_or(Counts::Total, |payer| payer.counts);
+        let declared_output = payers.first().and_then(|payer| payer.output);
         // If the limit counts only input or only output tokens, do not reserve the other kind. The LiteLLM callback
         // also omits it when it settles.
         let (mut call, mut prompts) = (request.call(), request.prompts);
@@ -46,6 +47,7 @@ impl Book {
         };
         let meters = self.meters(&request);
         let demand = Demand::new((&call, &prompts), meters.iter().map(|(meter, _)| &**meter));
+        let demand = declared_output.map_or(demand, |output| demand.with_declared_output(output));
         let is_strict = meters.iter().any(|(_, is_strict)| *is_strict);
         // A probe that fails is repeated as a request, which must count once.
         let metrics: &dyn Metrics = if request.is_probe { &() } else { &*self.metrics };

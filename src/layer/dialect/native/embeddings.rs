@@ -32,7 +32,7 @@ pub(super) fn request(fields: &Fields<'_>) -> Result<(Prompt, Output), BadReques
     let images = count(&IMAGES);
     let image = Prompt { images: Images::one(Detail::Auto), ..Prompt::default() };
     let prompt = std::iter::repeat_n(image, images).fold(content(fields, &INPUTS)?, Prompt::plus);
-    Ok((prompt.with_inputs((count(&INPUTS) + images) as u64), Output { cap: Some(0), choices: 1 }))
+    Ok((prompt.all_new().with_inputs((count(&INPUTS) + images) as u64), Output { cap: Some(0), choices: 1 }))
 }
 
 #[derive(Default, Deserialize)]

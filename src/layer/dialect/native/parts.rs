@@ -8,10 +8,11 @@ use crate::layer::dialect::{BadRequest, Prompt, json};
 pub(super) fn content(fields: &Fields<'_>, names: &[&'static str]) -> Result<Prompt, BadRequest> {
     names.iter().try_fold(Prompt::default(), |sum, name| {
         let Some(json) = fields.get(name).map(|value| value.get()) else { return Ok(sum) };
-        let one = || Some(Prompt::parse(json)?.plus(Prompt::text(TOKENS_PER_MESSAGE)));
+        let one = || Some(Prompt::parse(json)?.plus(Prompt::text(TOKENS_PER_MESSAGE)).all_new());
         let size = Prompt::of_messages(json, TOKENS_PER_MESSAGE).map(|(size, _)| size).or_else(one);
         let invalid = || BadRequest::new(*name, format!("'{name}' is nested too deeply, or is not valid Unicode"));
-        Ok(sum.plus(size.ok_or_else(invalid)?))
+        let size = size.ok_or_else(invalid)?;
+        Ok(sum.plus(if name.starts_with("system") { Prompt { new: Default::default(), ..size } } else { size }))
     })
 }
 

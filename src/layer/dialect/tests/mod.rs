@@ -1,5 +1,7 @@
 //! Tests that apply to every dialect.
 
+#[cfg(feature = "server")]
+mod conversation;
 mod memory;
 
 use proptest::prelude::*;

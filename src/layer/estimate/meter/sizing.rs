@@ -105,7 +105,7 @@ impl<'a> Sizing<'a> {
         };
         UsageEstimate {
             claim,
-            likely: likely(Load { reserved: claim, bound: call.prompt, choices: call.choices }),
+            likely: likely(Load { reserved: claim, bound: self.prompts.bytes_without_files(), choices: call.choices }),
             back: in_flight.reserved.zip_with(likely(in_flight), u64::saturating_sub),
         }
     }

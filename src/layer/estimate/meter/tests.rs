@@ -33,7 +33,9 @@ fn output(meter: &Meter, call: &Call) -> u64 {
 
 fn learn(meter: &Meter, count: usize, output: u64) {
     let sizes = Sizes { tokens: 0, of: [400, 0, 0, 0] };
-    (0..count).for_each(|_| meter.learn(Used { bound: 400, prompt: 100, cached: 0, output: Some(output) }, &sizes));
+    (0..count).for_each(|_| {
+        meter.learn(Used { bound: 400, prompt: 100, cached: 0, output: Some(output) }, &sizes, Default::default())
+    });
 }
 
 #[test]
@@ -226,6 +228,7 @@ fn only_buckets_reserve_the_mean_and_not_for_a_prompt_that_a_stream_reports() {
             meter.learn(
                 Used { bound: 400_000, prompt, cached: 0, output: Some(output) },
                 &Prompt::text(400_000).sizes(),
+                Default::default(),
             );
         }
         let call = call(400_000, Some(32_000), 1);
@@ -264,7 +267,7 @@ fn cache_refunds_are_expected_only_in_input_limits() {
         let meter = metered(Mode::Strict, Reserve::Auto, [Quota::input_tokens(450_000).per_minute()]);
         let meter = meter.refunding_cached_input(refunds);
         let used = Used { bound: 200_000, prompt: 50_000, cached: 48_000, output: Some(400) };
-        (0..30).for_each(|_| meter.learn(used, &Sizes { tokens: 0, of: [200_000, 0, 0, 0] }));
+        (0..30).for_each(|_| meter.learn(used, &Sizes { tokens: 0, of: [200_000, 0, 0, 0] }, Default::default()));
         let call = call(200_000, Some(32_000), 1);
         meter.flight.begin(Load { reserved: claim(&meter, &call), bound: call.prompt, choices: 1 });
         meter.outlook(&call, &Prompts::new(&call))

@@ -109,15 +109,12 @@ fn amounts(history: &History<'_>, caller: &Caller, index: usize, from: u64, to: 
 }
 
 /// Checks that a caller's usage, as the upstreams counted it, stays within one of its limits each time a request
-/// arrives there. Where pods reserve estimates, one request per pod is allowed on top. With `overruns: repay`, only
-/// the tokens of requests under `reserve: bound` have such a bound.
+/// arrives there. Where pods reserve estimates, one request per pod is allowed on top. With `overruns: repay`,
+/// that holds only for prompts of ordinary density, except under `reserve: bound`.
 fn check_bound(history: &History<'_>, caller: &Caller, requests: &[usize], index: usize, verdict: &mut Verdict) {
     let Limit { unit, window, parts, .. } = caller.limits(history.setup)[index];
     let script = history.script;
     let mut attempts: Vec<&Attempt> = requests.iter().flat_map(|id| &history.attempts_of[*id]).collect();
-    if unit != Unit::Requests && history.setup.overruns == Overruns::Repay {
-        attempts.retain(|attempt| history.is_strict(attempt.request));
-    }
     attempts.sort_by_key(|attempt| attempt.at);
     let mut windows = BTreeSet::new();
     for (number, last) in attempts.iter().enumerate() {
@@ -133,7 +130,13 @@ fn check_bound(history: &History<'_>, caller: &Caller, requests: &[usize], index
             let is_carried = parts.is_none() || script.versions[0].loaded.len() == 1;
             if request.max_tokens.is_some() || (is_known && is_carried) { history.chargeable(attempt).1 } else { 0 }
         };
-        let used: u64 = within().map(|attempt| amount(unit, history.chargeable(attempt).0, output(attempt))).sum();
+        let counted = |attempt: &&Attempt| {
+            if history.setup.overruns == Overruns::Repay && !history.is_strict(attempt.request) {
+                return amount(unit, attempt.input.min(script.requests[attempt.request].prompt_bytes / 4), 0);
+            }
+            amount(unit, history.chargeable(attempt).0, output(attempt))
+        };
+        let used: u64 = within().map(counted).sum();
         let limit = amounts(history, caller, index, since, last.at).iter().map(|limit| limit.amount).max().unwrap_or(0);
         let is_estimated = |attempt: &&&Attempt| {
             unit != Unit::Requests && history.setup.deployments[attempt.deployment].reserve != "bound"
