@@ -119,6 +119,8 @@ pub use quota::Usd;
 #[doc(hidden)]
 pub use limiter::journal::fuzz::{usage_log as fuzz_usage_log, usage_message as fuzz_usage_message};
 #[doc(hidden)]
+pub use message::debt::fuzz as fuzz_debt_message;
+#[doc(hidden)]
 pub use message::recount::fuzz as fuzz_recount_message;
 #[doc(hidden)]
 pub use message::savings::fuzz as fuzz_savings_message;

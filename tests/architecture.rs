@@ -147,6 +147,7 @@ fn protocols_and_inputs_do_not_import_each_other() {
         ("protocols", "short_windows", &[]),
         ("protocols", "long_windows", &[]),
         ("protocols", "slots", &[]),
+        ("protocols", "debts", &[]),
         ("config", "model", &[]),
         ("config", "yaml", &["model"]),
         ("config", "litellm", &["model", "yaml"]),

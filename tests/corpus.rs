@@ -146,6 +146,11 @@ fn any_usage_log_is_read_and_can_be_continued() {
 }
 
 #[test]
+fn any_debt_message_is_decoded_or_rejected() {
+    replay_and_mutate("debt_message", decoders::debt_message);
+}
+
+#[test]
 fn any_savings_message_is_decoded_or_rejected() {
     replay_and_mutate("savings_message", decoders::savings_message);
 }

@@ -321,6 +321,11 @@ pub fn recount_message(bytes: &[u8]) {
     quotum::fuzz_recount_message(bytes);
 }
 
+/// Decodes a message about a caller's debt.
+pub fn debt_message(bytes: &[u8]) {
+    quotum::fuzz_debt_message(bytes);
+}
+
 /// Decodes a message with a token bucket's savings.
 pub fn savings_message(bytes: &[u8]) {
     quotum::fuzz_savings_message(bytes);

@@ -32,7 +32,7 @@ pub(crate) struct Options {
     /// Set the usage to this amount.
     #[arg(long, value_name = "AMOUNT", group = "change", value_parser = amount, allow_negative_numbers = true)]
     set: Option<Amount>,
-    /// Set the usage to zero.
+    /// Set the usage to zero, and clear any debt.
     #[arg(long, group = "change")]
     reset: bool,
     /// Unit of the limit to change, such as `usd` or `tokens`. Needed if there are several limits.
@@ -112,6 +112,7 @@ fn show(report: &BudgetReport) -> String {
     let mut parts = Vec::from_iter(report.adjusted.as_ref().map(show_change));
     for (title, accounts) in [("DEPLOYMENT", &report.deployments), ("CALLER", &report.callers)] {
         parts.extend((!accounts.is_empty()).then(|| table(title, accounts)));
+        parts.extend(debts(title, accounts));
     }
     if report.callers_omitted > 0 {
         parts.push(format!("{} more callers with lower usage are not shown.", report.callers_omitted));
@@ -129,14 +130,32 @@ fn show(report: &BudgetReport) -> String {
     parts.join("\n\n")
 }
 
-fn show_change(Adjusted { unit, window, before, change, .. }: &Adjusted) -> String {
+fn show_change(Adjusted { unit, window, before, change, debt_cleared, .. }: &Adjusted) -> String {
     let [from, to] = [*before, before + change].map(|amount| format_amount(amount, unit));
     let limit = terminal::line(&format!("{unit}, {window}"));
-    if *change == 0.0 {
+    let usage = if *change == 0.0 {
         format!("Usage ({limit}) is already {from}.")
     } else {
         format!("Changed usage ({limit}) from {from} to {to}.")
+    };
+    if *debt_cleared > 0.0 {
+        format!("{usage} Cleared a debt of {}.", format_amount(*debt_cleared, unit))
+    } else {
+        usage
     }
+}
+
+/// Formats one row for each limit that has a debt, if any has.
+fn debts(title: &str, accounts: &[AccountUsage]) -> Option<String> {
+    let mut rows = vec![[title, "UNIT", "WINDOW", "DEBT", "ENDS"].map(str::to_owned)];
+    for (account, usage) in accounts.iter().flat_map(|it| it.limits.iter().map(move |usage| (it, usage))) {
+        let (Some(delay), Some(time)) = (usage.debt_ends_in_ms, usage.debt_ends_at_unix_ms) else { continue };
+        let [name, unit, window] = [&account.name, &usage.unit, &usage.window].map(String::clone);
+        let ends = format!("in {} ({})", format_duration(delay), format_time(time));
+        rows.push([name, unit, window, format_amount(usage.debt, &usage.unit), ends]);
+    }
+    let note = "Usage above a limit is a debt, which the next windows repay. --reset clears it:";
+    (rows.len() > 1).then(|| format!("{note}\n{}", format_table(&rows, 3..4)))
 }
 
 /// Formats one row for each limit of each account.
@@ -188,6 +207,14 @@ mod tests {
         let limits = [json!({"unit": "requests", "limit": 8, "used": 8, "unreported": 6})];
         let table = show(&serde_json::from_value(json!({"callers": [{"name": "a", "limits": limits}]})).unwrap());
         assert!(table.contains("2 to 8") && table.contains("up to 100%"), "{table}");
+    }
+
+    #[test]
+    fn a_debt_is_shown_with_its_end() {
+        let limits = [json!({"unit": "tokens", "debt": 5000, "debt_ends_in_ms": 259_200_000,
+                             "debt_ends_at_unix_ms": 1_798_761_600_000u64})];
+        let table = show(&serde_json::from_value(json!({"callers": [{"name": "a", "limits": limits}]})).unwrap());
+        assert!(table.contains("DEBT") && table.contains("5,000  in 3 days (2027-01-01 00:00:00 UTC)"), "{table}");
     }
 
     #[test]

@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::Ledger;
 use crate::membership::roster::Snapshot;
 use crate::message::caller_update::CallerUpdate;
+use crate::message::debt::DebtMessage;
 use crate::message::{Message, ReplicaId, Seat, Target};
 use crate::quota::{Key, MAX_LEAD, Timestamp};
 
@@ -28,6 +29,7 @@ const HANDOFF_TIME: Duration = Duration::from_millis(400);
 pub(crate) struct CallerWork {
     /// Updates received from peers.
     pub(crate) received: Vec<(ReplicaId, CallerUpdate)>,
+    pub(crate) debts: Vec<(ReplicaId, DebtMessage)>,
     /// Whether it is time to process the requests that are waiting for a caller's quota.
     pub(crate) is_due: bool,
     /// Whether this replica is leaving and must send its callers' remaining quota to the peer that takes over.
@@ -190,7 +192,20 @@ impl Ledger {
         let is_due = self.mailbox.take_due(now);
         let hands_off = is_due && self.mailbox.leaving().is_some() && !self.mailbox.has_handed_over();
         let prefetches = self.mailbox.take_tick() && self.fleet.attached && !self.fleet.roster.is_leaving();
-        CallerWork { received: self.mailbox.take_received(), is_due, hands_off, prefetches }
+        CallerWork {
+            received: self.mailbox.take_received(),
+            debts: self.mailbox.take_debts(),
+            is_due,
+            hands_off,
+            prefetches,
+        }
+    }
+
+    /// Sends a message about a caller's debt to all peers.
+    pub(crate) fn send_debt(&mut self, message: DebtMessage) {
+        if self.fleet.attached {
+            self.fleet.send(Target::Everyone, Message::from_debt(&message.encode()));
+        }
     }
 
     /// Records whether the peer that takes over from this leaving replica has received every caller's quota. If not,

@@ -36,11 +36,11 @@ pub use self::budgets::{
     Budget, BudgetAccount, BudgetAmount, BudgetDenied, BudgetError, BudgetPermit, BudgetReason, BudgetStanding, Budgets,
 };
 pub use self::builder::Builder;
-#[cfg(feature = "tower")]
-pub(crate) use self::callers::InFlight;
 #[cfg(feature = "server")]
 pub(crate) use self::callers::stored::{StoredAccount, Voucher};
 pub use self::callers::{Caller, CallerDenied, CallerPermit, Callers, CallersError, DEFAULT_CALLERS};
+#[cfg(feature = "tower")]
+pub(crate) use self::callers::{InFlight, OwnDebts};
 pub use self::error::BuildError;
 use self::journal::Journal;
 pub use self::journal::UsageLogStatus;

@@ -87,6 +87,15 @@ pub struct LimitUsage {
     /// The part of `remaining` that unreachable pods hold. Only windows of more than a minute have one.
     #[serde(serialize_with = "amount", skip_serializing_if = "is_zero")]
     pub unreachable: f64,
+    /// What the caller has used above the limit, and later windows must repay. It is not part of `used`.
+    #[serde(serialize_with = "amount", skip_serializing_if = "is_zero")]
+    pub debt: f64,
+    /// When the debt is expected to leave the caller its whole limit again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub debt_ends_at_unix_ms: Option<u64>,
+    /// The time until then.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub debt_ends_in_ms: Option<u64>,
     /// The start of the window.
     pub window_start_unix_ms: u64,
     /// The end of the window.
@@ -113,6 +122,9 @@ pub struct Adjusted {
     /// The amount that was added to it, which is negative for a refund.
     #[serde(serialize_with = "amount")]
     pub change: f64,
+    /// The debt that was cleared, because the usage was set to zero.
+    #[serde(serialize_with = "amount", skip_serializing_if = "is_zero")]
+    pub debt_cleared: f64,
     /// Whether this pod's figures show the change.
     pub confirmed: bool,
 }

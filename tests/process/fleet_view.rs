@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::harness::fleet::{Fleet, LIMIT};
-use crate::harness::{Folder, Pod, until};
+use crate::harness::{Folder, Pod, combined_output, until};
 
 /// The API keys `alice` and `gateway`. The windows outlast any test.
 const CALLERS: &str = "callers:
@@ -60,6 +60,29 @@ fn quota_that_an_unreachable_pod_holds_is_marked_as_unreported() {
         assert_eq!(used, unreported, "the team has sent no request: {usage}");
         unreported > 0
     });
+}
+
+#[test]
+fn another_pod_shows_names_and_resets_a_debt() {
+    const ALICE: &str = "authorization: Bearer alice\r\n";
+    let files = Folder::new();
+    let callers = CALLERS.replace("requests, amount: 1000, window: 100d", "tokens, amount: 100, window: 2s");
+    let callers = files.write("callers.yaml", &callers.replace("amount: 2,", "amount: 9000,"));
+    let fleet = Fleet::start_with(&[LIMIT; 2], &format!("proxy: {{ callers_file: '{callers}' }}\n"));
+    let [debtor, other] = [&fleet.pods[0], &fleet.pods[1]];
+    let uncapped = json!({ "model": "m", "messages": [{ "role": "user", "content": "hi" }] }).to_string();
+    until("a long response is served", || {
+        debtor.post_chat(&format!("{ALICE}x-stub-completion-tokens: 4000\r\n"), &uncapped).starts_with("HTTP/1.1 200")
+    });
+    let usage = |pod| budgets(pod, "each=team&value=red")["callers"][0]["limits"][0].take();
+    until("the other pod shows the debt", || usage(other)["debt_ends_in_ms"].as_u64() > Some(10_000));
+    until("its rejections name the debt", || other.chat(ALICE).contains("has a debt"));
+
+    let admin = other.addr("admin").to_string();
+    let (_, printed) = combined_output(&mut files.quotum(&["budget", "team=red", "--reset", "--admin", &admin]));
+    assert!(printed.contains("Cleared a debt of"), "{printed}");
+    assert_eq!(usage(debtor)["debt"], Value::Null);
+    until("the debtor serves again", || debtor.chat(ALICE).starts_with("HTTP/1.1 200"));
 }
 
 #[test]

@@ -1,10 +1,10 @@
-//! Per-caller state on this pod: requests in flight, debts, and one turn for a request that reserves only an estimate.
+//! Per-caller state on this pod: requests in flight, a history, and one turn for a request that reserves only an estimate.
 //!
 //! Of the requests that reserve a bound, only the turn's holder can use more than it reserved, so they exceed a caller's
 //! limit by at most one upper bound per pod.
 //!
 //! The ledger blocks a caller in debt until its window ends. Sliding windows and token buckets consist of
-//! several short slices, each of which would allow that excess again, so their debts are kept here until later slices
+//! several short slices, each of which would allow that excess again, so their debts are kept until later slices
 //! repay them.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,8 +16,9 @@ use super::caller_history::{CallerHistory, Forecast, Overruns};
 use crate::layer::backlog::Backlogs;
 use crate::layer::poll_queue::PollQueues;
 use crate::layer::queued_usage::QueuedUsage;
+use crate::limiter::OwnDebts;
 use crate::quota::CallerId;
-use crate::{Claim, Preset, Quota, Standing, Timestamp, Unit};
+use crate::{Caller, Claim, Preset, Quota, Standing, Timestamp};
 
 /// The estimates of all callers on one pod. Keep it across reloads.
 #[derive(Debug, Default)]
@@ -34,12 +35,12 @@ pub struct CallerEstimates {
 
 #[derive(Debug, Default)]
 struct Table {
-    /// Only callers with requests in flight, with debts or with a history.
+    /// Only callers with requests in flight or with a history.
     callers: BTreeMap<CallerId, State>,
     /// The end and the start of each window in which a caller's budget was reported as nearly spent.
     warned: BTreeSet<(Timestamp, Timestamp, CallerId)>,
     last_ticket: u64,
-    /// Table size that triggers the next sweep of expired debts.
+    /// Table size that triggers the next sweep of expired histories.
     sweep_at: usize,
 }
 
@@ -49,18 +50,9 @@ struct State {
     reserved: Claim,
     /// The ticket that holds the turn, and the time after which its request counts in no current window.
     turn: Option<(u64, Timestamp)>,
-    debts: Vec<Debt>,
     /// The choices of the requests under slow start that are in flight or are reserving.
     choices: u64,
     history: Option<Box<CallerHistory>>,
-}
-
-#[derive(Debug)]
-struct Debt {
-    quota: Quota,
-    amount: u64,
-    /// When it is forgotten. That is never for a known overrun under slow start.
-    until: Timestamp,
 }
 
 /// One request's entry among its caller's requests in flight. Dropping it frees the turn.
@@ -68,6 +60,7 @@ struct Debt {
 pub(in crate::layer) struct Ticket {
     estimates: Arc<CallerEstimates>,
     caller: CallerId,
+    pub(in crate::layer) debts: OwnDebts,
     number: u64,
     reserved: Claim,
     choices: u64,
@@ -104,30 +97,34 @@ impl CallerEstimates {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(in crate::layer) fn enter(self: &Arc<Self>, caller: CallerId, now: Timestamp) -> Ticket {
+    pub(in crate::layer) fn enter(self: &Arc<Self>, caller: &Caller) -> Ticket {
+        self.issue(caller.id(), caller.own_debts(), caller.now())
+    }
+
+    fn issue(self: &Arc<Self>, caller: CallerId, debts: OwnDebts, now: Timestamp) -> Ticket {
         let mut table = self.lock();
         if table.callers.len() >= table.sweep_at {
-            table.callers.retain(|_, state| {
-                state.requests > 0
-                    || state.debts.iter().any(|debt| now < debt.until)
-                    || state.history.as_ref().is_some_and(|it| !it.has_expired(now))
-            });
+            table
+                .callers
+                .retain(|_, state| state.requests > 0 || state.history.as_ref().is_some_and(|it| !it.has_expired(now)));
             table.sweep_at = 2 * table.callers.len() + 64;
         }
-        let new = || State {
-            requests: 0,
-            reserved: Claim::NOTHING,
-            turn: None,
-            debts: Vec::new(),
-            choices: 0,
-            history: None,
-        };
+        let new = || State { requests: 0, reserved: Claim::NOTHING, turn: None, choices: 0, history: None };
         let state = table.callers.entry(caller).or_insert_with(new);
         state.requests += 1;
+        if let Some(history) = &mut state.history {
+            history.suspended_until = debts.suspended_until();
+        }
         state.history.take_if(|history| history.has_expired(now));
-        state.debts.retain(|debt| now < debt.until);
         table.last_ticket += 1;
-        Ticket { estimates: Arc::clone(self), caller, number: table.last_ticket, reserved: Claim::NOTHING, choices: 0 }
+        Ticket {
+            estimates: Arc::clone(self),
+            caller,
+            debts,
+            number: table.last_ticket,
+            reserved: Claim::NOTHING,
+            choices: 0,
+        }
     }
 }
 
@@ -141,11 +138,11 @@ impl Ticket {
         self.with(|state| state.turn.is_none_or(|(_, until)| until <= now))
     }
 
-    /// Takes the turn if no other request has it and the caller has no debts here.
+    /// Takes the turn if no other request has it and no debt of the caller is due here.
     pub(in crate::layer) fn take_turn(&self, now: Timestamp) -> bool {
         self.with(|state| {
-            let is_free = state.turn.is_none_or(|(holder, until)| holder == self.number || until <= now)
-                && state.debts.is_empty();
+            let is_free =
+                state.turn.is_none_or(|(holder, until)| holder == self.number || until <= now) && !self.debts.is_due();
             if is_free {
                 state.turn = Some((self.number, Timestamp::NEVER));
             }
@@ -194,23 +191,7 @@ impl Ticket {
 
     /// Records a debt that is forgotten at `until`. Returns whether it is the first with this quota and end.
     pub(in crate::layer) fn owe_until(&self, quota: Quota, amount: u64, until: Timestamp) -> bool {
-        amount > 0
-            && self.with(|state| {
-                if let Some(debt) = state.debts.iter_mut().find(|debt| (debt.quota, debt.until) == (quota, until)) {
-                    debt.amount = debt.amount.saturating_add(amount);
-                    return false;
-                }
-                state.debts.push(Debt { quota, amount, until });
-                true
-            })
-    }
-
-    /// Returns the debts that are never forgotten, in one unit.
-    pub(in crate::layer) fn lasting_debt(&self, unit: Unit) -> u64 {
-        self.with(|state| {
-            let lasting = state.debts.iter().filter(|debt| debt.until == Timestamp::NEVER && debt.quota.unit() == unit);
-            lasting.map(|debt| debt.amount).fold(0, u64::saturating_add)
-        })
+        self.debts.owe(quota, amount, until)
     }
 
     /// Counts a request under slow start as in flight, and returns its forecast.
@@ -226,9 +207,9 @@ impl Ticket {
         self.with(|state| update(state.history.get_or_insert_default()));
     }
 
-    /// Returns another ticket of the same caller, without its expired debts.
+    /// Returns another ticket of the same caller.
     pub(in crate::layer) fn sibling(&self, now: Timestamp) -> Self {
-        self.estimates.enter(self.caller, now)
+        self.estimates.issue(self.caller, self.debts.clone(), now)
     }
 
     /// Sets whether the caller's budget is nearly spent in a current window. Returns whether it has just become so.
@@ -243,22 +224,6 @@ impl Ticket {
         }
         is_high && warned.insert(key)
     }
-
-    /// Returns the oldest debt.
-    pub(in crate::layer) fn debt(&self) -> Option<(Quota, u64)> {
-        self.with(|state| state.debts.first().map(|debt| (debt.quota, debt.amount)))
-    }
-
-    /// Reduces the oldest debt for a quota by at most `max`, and returns the amount repaid.
-    pub(in crate::layer) fn repay(&self, quota: Quota, max: u64) -> u64 {
-        self.with(|state| {
-            let Some(debt) = state.debts.iter_mut().find(|debt| debt.quota == quota) else { return 0 };
-            let paid = debt.amount.min(max);
-            debt.amount -= paid;
-            state.debts.retain(|debt| debt.amount > 0);
-            paid
-        })
-    }
 }
 
 impl Drop for Ticket {
@@ -269,7 +234,7 @@ impl Drop for Ticket {
         state.choices = state.choices.saturating_sub(self.choices);
         state.reserved = state.reserved.zip_with(self.reserved, u64::saturating_sub);
         state.turn.take_if(|(holder, _)| *holder == self.number);
-        if state.requests == 0 && state.debts.is_empty() && state.history.is_none() {
+        if state.requests == 0 && state.history.is_none() {
             table.callers.remove(&self.caller);
         }
     }
@@ -280,13 +245,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn idle_callers_without_debts_are_removed() {
+    fn idle_callers_are_removed() {
         let (estimates, quota) = (Arc::new(CallerEstimates::default()), Quota::tokens(100).per_minute());
-        drop(estimates.enter(CallerId::from_bits(0), Timestamp::ZERO));
+        let caller = crate::Limiter::builder().build().unwrap().callers("key", [quota]).unwrap().caller(["a"]);
+        drop(estimates.enter(&caller));
         assert!(estimates.lock().callers.is_empty());
         for second in 0..10_000 {
             let now = Timestamp::from_unix_ms(1_000 * second);
-            estimates.enter(CallerId::from_bits(second.into()), now).owe(quota, 5, now);
+            let ticket = estimates.issue(CallerId::from_bits(second.into()), caller.own_debts(), now);
+            ticket.update_history(|history| history.suspended_until = now.plus(span(quota)));
         }
         assert!((60..200).contains(&estimates.lock().callers.len()));
     }

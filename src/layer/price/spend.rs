@@ -82,7 +82,7 @@ impl Spend {
     ) -> Result<Box<Self>, Box<Blocked>> {
         for payer in payers.into_iter().flatten() {
             let caller = &payer.account.0;
-            let mut ticket = payer.estimates.as_ref().map(|estimates| estimates.enter(caller.id(), caller.now()));
+            let mut ticket = payer.estimates.as_ref().map(|estimates| estimates.enter(caller));
             let (permit, mut overtaking) = match payer.acquire(&self.quote, ticket.as_mut(), &ahead(payer)).await {
                 Err(Blocked::Denied(_, denied, ..) | Blocked::BehindOwn(_, denied, _)) if payer.is_observed => {
                     (Err(denied), Overtaking::default())

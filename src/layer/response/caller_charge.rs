@@ -82,7 +82,7 @@ pub async fn observe<'a>(
 impl Payer {
     /// Returns what a queued request counts as. A deployment's `mean_output` can only lower it.
     pub(in crate::layer) fn usage_while_queued(&self, demand: &Demand, mean_output: Option<u64>) -> Claim {
-        let repaid = Repaid::begin(self, demand, &mut self.estimates.enter(self.caller.id(), self.caller.now()));
+        let repaid = Repaid::begin(self, demand, &mut self.estimates.enter(&self.caller));
         repaid.map_or(*demand, |it| it.expected).while_queued(Capacity::of(self.caller.quotas()), mean_output)
     }
 
@@ -96,7 +96,7 @@ impl Payer {
         if !capacity.limits_tokens() {
             return self.reserve_plainly(demand, demand.alone(capacity)).await;
         }
-        let mut ticket = self.estimates.enter(caller.id(), caller.now());
+        let mut ticket = self.estimates.enter(caller);
         let repaid = Repaid::begin(self, demand, &mut ticket);
         let (first_limits, expected) = repaid.as_ref().map_or((caller, demand), |it| (&it.caller, &it.expected));
         let alone = expected.alone(capacity);
@@ -104,12 +104,11 @@ impl Payer {
         if !capacity.fits(alone) {
             return Box::pin(self.reserve_plainly(demand, alone)).await;
         }
-        if ticket.debt().is_some()
+        if ticket.debts.is_due()
             && let Err(denied) = Box::pin(repay(caller, &ticket)).await
         {
-            let mut rejection =
-                CallerRejection::new(self, *expected, caller_debt::rejection(denied, caller, &ticket), alone);
-            rejection.debt = ticket.lasting_debt(rejection.denied().by().unit());
+            let mut rejection = CallerRejection::new(self, *expected, caller_debt::rejection(denied, caller), alone);
+            rejection.debt = ticket.debts.lasting(rejection.denied().by().unit());
             return Err(rejection);
         }
         let ahead = self.estimates.poll_queues.of(caller.id()).ahead_of(arrived);

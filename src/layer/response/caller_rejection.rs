@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::caller_debt::after_debts;
 use super::caller_slow_start::is_short;
 use super::payer::Payer;
 use crate::layer::backlog::Room;
@@ -114,7 +115,8 @@ impl<'a> CallerRejection<'a> {
 
 impl Payer {
     /// Gives a rejection its turn in the caller's backlog, or replaces it if a later payer's limit is spent for longer.
-    fn with_retry_time(&self, mut rejected: Rejected, later: &[Self], demand: &Demand) -> Rejected {
+    fn with_retry_time(&self, rejected: Rejected, later: &[Self], demand: &Demand) -> Rejected {
+        let mut rejected = self.after_debts(rejected, demand);
         let (caller, standing) = (&self.caller, *rejected.denied.denied.standing());
         let (estimate, share) =
             (demand.estimate(Capacity::of(caller.quotas())), standing.limit.div_ceil(caller.pods()));
@@ -124,7 +126,15 @@ impl Payer {
         self.estimates.backlogs.spread(caller.id(), &mut rejected.denied.denied, room, caller.now());
         let least = |quota| least_of(estimate, quota);
         let denied = later.iter().fold(rejected.denied.clone(), |denied, payer| payer.caller.or_later(denied, least));
-        if denied == rejected.denied { rejected } else { denied.into() }
+        let rejected = if denied == rejected.denied { rejected } else { denied.into() };
+        later.iter().fold(rejected, |rejected, payer| payer.after_debts(rejected, demand))
+    }
+
+    fn after_debts(&self, rejected: Rejected, demand: &Demand) -> Rejected {
+        after_debts(rejected, &self.caller, |quota| {
+            let alone = demand.alone(Capacity::of(self.caller.quotas()));
+            if demand.is_strict { alone.amount(quota.unit()) } else { least_of(alone, quota) }
+        })
     }
 }
 

@@ -135,7 +135,8 @@ impl Inner {
 
     /// Processes per-caller updates from peers, and any timeouts, handoffs and prefetches that are due.
     pub(in crate::limiter) fn work_for_callers(&self, work: CallerWork) {
-        let CallerWork { received: heard, is_due, hands_off: hands_over, prefetches: asks_ahead } = work;
+        let CallerWork { received: heard, debts, is_due, hands_off: hands_over, prefetches: asks_ahead } = work;
+        self.exchange_debts(debts);
         if is_due {
             self.with_all_shards(|shard, fleet, now| shard.accounts.handle_timeout(fleet, now));
         }

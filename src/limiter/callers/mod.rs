@@ -6,6 +6,7 @@
 //! Invariants: a request is charged to all of a caller's quotas or to none. Label values leave this module only as a
 //! hash.
 
+mod debts;
 mod drive;
 mod figures;
 mod long;
@@ -22,6 +23,8 @@ mod template;
 #[cfg(test)]
 mod tests;
 
+#[cfg(feature = "tower")]
+pub(crate) use self::debts::OwnDebts;
 #[cfg(feature = "tower")]
 pub(crate) use self::figures::InFlight;
 pub use self::permit::CallerPermit;

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError, RwLock};
 use std::task::Waker;
 
+use super::debts::SharedDebts;
 use crate::ledger::{CallerUpdate, ReplicaId, Snapshot};
 use crate::limiter::waiters::Waiters;
 use crate::protocols::short_windows::{Accounts, RejectReason, Ticket};
@@ -129,6 +130,7 @@ pub(in crate::limiter) struct Registry {
     pub(super) fleet: RwLock<Option<CachedFleet>>,
     /// The total of external refunds since startup that did not match any charge.
     pub(super) unplaced: AtomicU64,
+    pub(super) debts: SharedDebts,
 }
 
 /// A cached view of the fleet, taken at `at` and valid for windows that start by `up_to`.

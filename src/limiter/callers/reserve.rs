@@ -216,7 +216,7 @@ impl Caller {
     }
 
     /// Returns the status of one quota, and the fleet-wide usage that it is based on.
-    fn standing(&self, limited: &CallerQuota, was_exhausted: bool) -> (Standing, Usage) {
+    pub(super) fn standing(&self, limited: &CallerQuota, was_exhausted: bool) -> (Standing, Usage) {
         let now = self.of.inner.now_for_callers();
         let quota = limited.quota;
         let window = limited.window_at(now);

@@ -195,3 +195,23 @@ fn too_large_rejection_reports_the_slice_limit() {
     let Denied::TooLarge { standing, .. } = rejected.denied else { panic!("{rejected}") };
     assert_eq!((standing.quota, standing.limit), (quota, 200));
 }
+
+#[test]
+fn a_debt_ends_when_the_parts_of_all_replicas_are_repaid_or_expire() {
+    use crate::message::debt::{DebtKey, DebtMessage, Owed};
+    use crate::message::{Message, ReplicaId};
+
+    let ((limiter, clock), quota) = (limiter(), Quota::tokens(100).per_minute());
+    let caller = |limit| limiter.callers("key", [Quota::tokens(limit).per_minute()]).unwrap().caller(["a"]);
+    let minutes = |count: u64| clock.now().plus(Duration::from_secs(60 * count));
+    let debt = |limit| caller(limit).fleet_debts().next().unwrap();
+    caller(100).own_debts().owe(quota, 350, Timestamp::NEVER);
+    let owed = Owed { lasting: 140, per_window: 100, ..Owed::default() };
+    let report = Message::from_debt(&DebtMessage::Report(DebtKey::new(caller(100).id, quota), owed).encode());
+    limiter.with_ledger(|ledger, now| ledger.handle_message(ReplicaId::from_bits(1), report, now));
+    assert_eq!((debt(100).amount(), debt(100).end()), (490, minutes(6)));
+    assert_eq!([10, 11].map(|needed| debt(100).leaves(needed)), [Some(minutes(5)), Some(minutes(6))]);
+    assert_eq!((debt(1_000).leaves(10), debt(1_000).end()), (None, minutes(5)));
+    caller(100).own_debts().owe(quota, 95, minutes(9));
+    assert_eq!((debt(100).leaves(10), debt(100).end()), (Some(minutes(9)), minutes(9)));
+}

@@ -19,7 +19,7 @@ function accounts(status, kind, report) {
   if (report.error) return [line("soft note", report.error.code === "invalid_api_key" ? HIDDEN_NAMES : report.error.message)];
   if (!report.callers.length) return [line("soft note", "The callers file names no such caller, and none has sent a request to this pod yet.")];
   // The pod sorts by long windows, which keeps the order stable. A full short window must not be overlooked, though.
-  const isFull = (account) => account.limits.some((limit) => percent(reportedUsage(limit), limit.limit) >= 90);
+  const isFull = (account) => account.limits.some((limit) => limit.debt > 0 || percent(reportedUsage(limit), limit.limit) >= 90);
   const [shown, more] = shortened(`accounts ${kind}`, [...report.callers].sort((a, b) => isFull(b) - isFull(a)), 8);
   return [
     line("small soft", "Closest to a limit first. Callers that only a gateway or a JWT names are listed once this pod has had a request from them."),

@@ -61,7 +61,8 @@ function meter(name, limit) {
     line("", `${limit.unreported ? "≥ " : ""}${percent(used, limit.limit)} % of ${quota} used`),
     element("div", { class: "gauge" }, bar(used, limit.limit, `${name}, ${quota}`), limit.observed && dryRunTag()),
     element("p", { class: "small soft", title: `Resets at ${dateAndTime(limit.resets_at_unix_ms)}` }, `${figures}, resets in ${duration(limit.resets_in_ms)}`,
-      held > 0 && ` · ${show(held)} held by unreachable pods`));
+      held > 0 && ` · ${show(held)} held by unreachable pods`),
+    limit.debt > 0 && line("small warning", `Repaying a debt of ${show(limit.debt)}, which ends in ${duration(limit.debt_ends_in_ms)} (${dateAndTime(limit.debt_ends_at_unix_ms)})`));
 }
 
 // The names of the long lists that are shown in full.

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use crate::membership::roster::{Leaving, Seats};
 use crate::message::caller_update::CallerUpdate;
+use crate::message::debt::DebtMessage;
 use crate::message::{ReplicaId, Seat};
 use crate::quota::{EPSILON, Timestamp, WindowLength};
 
@@ -31,6 +32,7 @@ pub(crate) struct CallerMailbox {
     /// Whether this replica is set to use an older wire version, without per-caller limits.
     is_disabled: bool,
     inbox: Vec<(ReplicaId, CallerUpdate)>,
+    debts: Vec<(ReplicaId, DebtMessage)>,
     /// Non-urgent updates, sent with the next message to each replica or at the next tick.
     delayed: BTreeMap<ReplicaId, Vec<CallerUpdate>>,
     /// When the limiter next has to process waiting per-caller requests.
@@ -194,6 +196,18 @@ impl CallerMailbox {
         if self.inbox.len() < MAX_INBOX {
             self.inbox.push((from, update));
         }
+    }
+
+    /// Queues a peer's message about a debt for the limiter. It is dropped if the queue is full.
+    pub(crate) fn receive_debt(&mut self, from: ReplicaId, bytes: &[u8]) {
+        if self.debts.len() < MAX_INBOX {
+            self.debts.extend(DebtMessage::decode(bytes).map(|message| (from, message)));
+        }
+    }
+
+    /// Returns the messages about debts that were received since the last call.
+    pub(crate) fn take_debts(&mut self) -> Vec<(ReplicaId, DebtMessage)> {
+        std::mem::take(&mut self.debts)
     }
 
     /// Returns the updates received since the last call.

@@ -46,14 +46,24 @@ fn used(standing: &Standing) -> u64 {
     if standing.remaining() == 0 { standing.used.saturating_add(standing.debt) } else { standing.used }
 }
 
-/// Returns a sort key: the highest fraction used of any window longer than a minute, then of any window.
+/// Returns a sort key: the highest fraction used of any window longer than a minute, then of any window. A debt counts
+/// as a long window that is more than full.
 pub(in crate::server) fn fullness<'a>(callers: impl IntoIterator<Item = &'a Caller>) -> (u64, u64) {
-    callers.into_iter().flat_map(Caller::standings).fold((0, 0), |(long, any), standing| {
-        // The bits of non-negative floats sort like their values.
-        let fraction = (used(&standing) as f64 / standing.limit.max(1) as f64).to_bits();
-        let is_long = standing.window_end.since(standing.window_start) > WindowLength::MINUTE.duration();
-        (if is_long { long.max(fraction) } else { long }, any.max(fraction))
-    })
+    // The bits of non-negative floats sort like their values.
+    let fraction = |amount: u64, standing: &Standing| (amount as f64 / standing.limit.max(1) as f64).to_bits();
+    let (mut long, mut any) = (0, 0);
+    for caller in callers {
+        for standing in caller.standings() {
+            any = fraction(used(&standing), &standing).max(any);
+            if standing.window_end.since(standing.window_start) > WindowLength::MINUTE.duration() {
+                long = fraction(used(&standing), &standing).max(long);
+            }
+        }
+        for debt in caller.fleet_debts() {
+            long = fraction(debt.amount().saturating_add(debt.standing.limit), &debt.standing).max(long);
+        }
+    }
+    (long, any)
 }
 
 impl Account {
@@ -99,7 +109,13 @@ impl Account {
     /// Changes the usage of the limit that `adjustment` selects.
     pub(super) async fn adjust(&self, adjustment: &Adjustment) -> Result<Adjusted, Problem> {
         let limit = self.select(adjustment)?;
-        let before = limit.used();
+        let is_reset = matches!(adjustment.change, Change::Set(amount) if amount == 0.0);
+        // The debt goes first, or it would take the refund.
+        let debt = if is_reset { limit.debt() } else { 0 };
+        let repaid = limit.caller.fleet_debts().find(|_| is_reset).map_or(0, |debt| debt.taken_per_window());
+        let debt_left = if is_reset { limit.reset_debt().await } else { 0 };
+        // A pod that holds a whole window does not report that a repayment has spent it.
+        let before = limit.used().max(repaid);
         let after = match adjustment.change {
             Change::Add(amount) => before.saturating_add(limit.units(amount)?),
             Change::Subtract(amount) => before.saturating_sub(limit.units(amount)?),
@@ -117,7 +133,8 @@ impl Account {
             window: limit.window.clone(),
             before: limit.amount(before),
             change: if after < before { -change } else { change },
-            confirmed: limit.confirm(before, after).await,
+            debt_cleared: limit.amount(debt.saturating_sub(debt_left)),
+            confirmed: limit.confirm(before, after).await && debt_left == 0,
         })
     }
 
@@ -179,7 +196,27 @@ impl Limit {
         self.caller.standings().first().map_or(0, used)
     }
 
+    fn debt(&self) -> u64 {
+        self.caller.fleet_debts().next().map_or(0, |debt| debt.amount())
+    }
+
+    /// Forgives the debt, and waits until all pods report its end. Returns what they still report.
+    async fn reset_debt(&self) -> u64 {
+        self.caller.reset_debts();
+        // This is long enough for a lost message to be repeated.
+        for _ in 0..2 * CONFIRM_ATTEMPTS {
+            if self.debt() == 0 {
+                break;
+            }
+            tokio::time::sleep(CONFIRM_INTERVAL).await;
+            Caller::refresh_all(&[&self.caller], CONFIRM_INTERVAL).await;
+        }
+        self.debt()
+    }
+
     fn usage(&self) -> Option<LimitUsage> {
+        let debt = self.caller.fleet_debts().next();
+        let debt_end = debt.as_ref().map(|debt| debt.end());
         let (standing, unreported) = self.caller.standing_with_unreported()?;
         let reserved = self.caller.reserved().next().unwrap_or_default();
         let is_long = standing.quota.window() > crate::ledger::WindowLength::MINUTE;
@@ -193,6 +230,9 @@ impl Limit {
             unreported: self.amount(unreported),
             remaining: self.amount(standing.remaining()),
             unreachable: self.amount(if is_long { standing.margin_unreachable } else { 0 }),
+            debt: self.amount(debt.map_or(0, |debt| debt.amount())),
+            debt_ends_at_unix_ms: debt_end.map(|end| end.unix_ms()),
+            debt_ends_in_ms: debt_end.map(|end| telemetry::ms(end.since(self.caller.now()))),
             window_start_unix_ms: standing.window_start.unix_ms(),
             resets_at_unix_ms: standing.window_end.unix_ms(),
             resets_in_ms: telemetry::ms(standing.resets_in),

@@ -101,6 +101,7 @@ impl Endpoint {
             window = adjusted.window,
             before = adjusted.before,
             change = adjusted.change,
+            debt_cleared = (adjusted.debt_cleared > 0.0).then_some(adjusted.debt_cleared),
             confirmed = adjusted.confirmed,
             from = from.map(tracing::field::display),
             "an operator adjusted usage"

@@ -310,6 +310,22 @@ async fn slow_start_lowers_reservations_only_in_short_windows_and_without_max_to
 }
 
 #[tokio::test]
+async fn a_raise_is_usable_at_once_and_forgives_no_debt() {
+    let tenants = Tenants::new(LIMIT, "").await;
+    for _ in 0..15 {
+        TestResponse::of(tenants.start("alice", &ask(10, None), (10, 10)).await).await;
+    }
+    tenants.at_once(&ask(10, None), (10, 4_000)).await;
+    for (amount, status) in [("20000", 429), ("40000", 200), ("10000", 429)] {
+        tenants.load(&LIMIT.replace("20000", amount));
+        tenants.clock.0.fetch_add(60_000, Ordering::Relaxed);
+        let response = tenants.start("alice", &ask(10, Some(10)), (10, 10)).await;
+        assert_eq!(response.status(), status, "{amount}");
+        assert_eq!(TestResponse::of(response).await.text.contains("has a debt"), status == 429);
+    }
+}
+
+#[tokio::test]
 async fn a_debt_delays_only_its_caller_and_does_not_hide_a_spent_day() {
     for (daily, expected) in [(1_000_000, "is being repaid"), (50_000, "per day")] {
         let tenants = Tenants::new(&format!("{LIMIT} }}, {{ unit: tokens, amount: {daily}, window: 1d"), "").await;

@@ -137,3 +137,10 @@ fn golden_savings() {
     assert_eq!(hex(3, &messages), "2d06010203040905");
     assert_eq!(decode(3, SENDER, &encoded(3, &messages)), Ok(messages.to_vec()));
 }
+
+#[test]
+fn golden_debt() {
+    let messages = [Message::from_debt(&[1, 2, 0, 4, 1, 5])];
+    assert_eq!(hex(3, &messages), "2e06010200040105");
+    assert_eq!(decode(3, SENDER, &encoded(3, &messages)), Ok(messages.to_vec()));
+}

@@ -99,6 +99,16 @@ impl Accounts {
         }
     }
 
+    /// Tells the primary that an empty account has rights again after an external refund, or it would not recall them.
+    pub(super) fn report_refund(&mut self, name: AccountKey, fleet: &Snapshot) {
+        let primary = fleet.primary(name.caller, name.start);
+        let Some(account) = self.accounts.get_mut(name) else { return };
+        if self.reports_usage && primary != fleet.me() && account.spendable(name.start) > 0 {
+            let index = account.index_of(primary);
+            self.send_usage(name, index, Kind::Update, fleet);
+        }
+    }
+
     /// Sends the peer a usage report just before a message that requests, transfers or returns quota.
     pub(super) fn attach_usage(&mut self, name: AccountKey, index: usize, say: CallerOp, fleet: &Snapshot) {
         match say {

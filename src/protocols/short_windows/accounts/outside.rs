@@ -76,7 +76,11 @@ impl Accounts {
         account.drain_wallet(name.start);
         let placed = amount.min(account.used);
         let charge = Charge { caller: name.caller, start: name.start, reserved: placed, used: 0 };
+        let was_empty = account.free() == 0;
         self.settle(charge, fleet, self.now);
+        if was_empty {
+            self.report_refund(name, fleet);
+        }
         amount - placed
     }
 

@@ -179,3 +179,21 @@ fn primary_without_reports_is_awaited_once_and_its_share_counts_as_used() {
     assert_eq!(waits, [true, false]);
     assert_eq!(world.serve(order[1], 1), Usage { used: 100, left: 0, in_flight: 0 });
 }
+
+#[test]
+fn a_refund_of_a_spent_limit_is_usable_at_every_replica() {
+    for [charged, told, asking] in (0..27).map(|case| [case % 3, case / 3 % 3, case / 9]) {
+        let mut world = World::new(3, 1_000).reporting();
+        world.serve(charged, 1_000);
+        // These rejections make the primary recall all rights, and the charged replica keep its refunds.
+        for replica in [told, charged] {
+            world.serve(replica, 500);
+        }
+        world.give_back(told, 7, 1_000);
+        world.deliver_all();
+        let before = world.held.len();
+        world.serve(asking, 10);
+        let has_cached_rejection = asking == told || asking == charged;
+        assert!(world.held.len() > before || has_cached_rejection, "{charged}, {told}, {asking}");
+    }
+}
