@@ -101,6 +101,10 @@ pub(super) const DOMINANT_KIND: f64 = 0.75;
 /// Chosen above the speed of the models that hide their reasoning.
 pub(super) const UNSEEN_TOKENS_PER_SECOND: u64 = 250;
 
+/// Up to this many tokens of a stopped stream's reserved prompt stay charged to its deployment. Such a short prompt is largely
+/// the chat template, which [`TOKENS_PER_BYTE`] underestimates. Not tuned on a workload.
+pub(super) const TEMPLATE_TOKENS: u64 = 100;
+
 /// Bytes per token at which the text of a stopped stream is charged: the density of Chinese and Japanese.
 pub(super) const RECEIVED_BYTES_PER_TOKEN: u64 = 2;
 

@@ -16,7 +16,9 @@ use crate::layer::estimate::meter::{Metering, Reserve, Unreported};
 use crate::layer::price::quote::Quote;
 use crate::layer::price::spend::Dollars;
 use crate::layer::provider::accounting::Counting;
-use crate::layer::tuning::{LONGEST_OUTPUT, RECEIVED_BYTES_PER_TOKEN, TOKENS_PER_BYTE, UNSEEN_TOKENS_PER_SECOND};
+use crate::layer::tuning::{
+    LONGEST_OUTPUT, RECEIVED_BYTES_PER_TOKEN, TEMPLATE_TOKENS, TOKENS_PER_BYTE, UNSEEN_TOKENS_PER_SECOND,
+};
 use crate::{Claim, Unit};
 
 /// What an attempt reserved, and the settings that apply to it.
@@ -154,6 +156,7 @@ pub(super) fn amounts(reserved: &Reservation<'_>, seen: &Observation, ending: En
         Some(Stopped { output, .. }) if outcome == Outcome::Cut && usage.is_none() => {
             // A caller that pays an estimate must not cost the other callers of the deployment `max_tokens`.
             let output = if ending == Ending::Abandoned { output.min(tokens.output) } else { tokens.output };
+            let input = input.max(tokens.input.min(TEMPLATE_TOKENS));
             let prompt = claim.amount(Unit::InputTokens).min(input);
             (Claim::prompt_and_output(prompt, output), TokenCounts { input, output, ..tokens })
         }

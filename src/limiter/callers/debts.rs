@@ -5,6 +5,7 @@
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use super::template::{Caller, CallerQuota};
 use crate::limiter::shared::Inner;
@@ -137,8 +138,10 @@ impl FleetDebt {
     /// Returns the time from which the debts leave this much for a request, or `None` if they may do so now.
     pub(crate) fn leaves(&self, needed: u64) -> Option<Timestamp> {
         let (owed, spare) = (self.sum(), self.capacity.saturating_sub(needed));
-        // Nothing repays an expiring debt while the client waits.
-        let (expiry, spare) = spare.checked_sub(owed.expiring).map_or((Some(owed.until), spare), |left| (None, left));
+        // An expiring debt is not repaid while all clients wait, and can still take the slice in which it expires.
+        let slice = self.standing.quota.for_callers().unwrap_or(self.standing.quota);
+        let expired = slice.window_at(owed.until.minus(Duration::from_millis(1))).end();
+        let (expiry, spare) = spare.checked_sub(owed.expiring).map_or((Some(expired), spare), |left| (None, left));
         let repaid = if owed.per_window > spare {
             Some(self.after(owed.lasting.saturating_sub(spare).div_ceil(owed.per_window.min(self.capacity))))
         } else {

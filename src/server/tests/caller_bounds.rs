@@ -360,15 +360,19 @@ async fn repay_lowers_reservations_except_in_long_windows_and_with_reserve_bound
 
 #[tokio::test]
 async fn a_prompt_is_expected_to_be_cached_only_with_a_discount_and_by_its_own_callers_history() {
-    for (fields, misses_of, expected) in
-        [("", "bob", 4), ("provider: anthropic", "bob", 19), ("provider: anthropic", "alice", 4)]
-    {
+    for (fields, role, misses_of, expected) in [
+        ("", "system", "bob", 4),
+        ("provider: anthropic", "system", "bob", 19),
+        ("provider: anthropic", "user", "bob", 4),
+        ("provider: anthropic", "system", "alice", 4),
+    ] {
         let tenants = Tenants::new(LIMIT, fields).await;
         tenants.load_with(LIMIT, "repay");
-        let body = ask(16_000, Some(10));
+        let mut body = ask(16_000, Some(10));
+        body["messages"][0]["role"] = json!(role);
         TestResponse::of(tenants.start(misses_of, &body, (4_800, 10)).await).await;
         tenants.clock.0.fetch_add(60_000, Ordering::Relaxed);
-        assert_eq!(tenants.at_once(&body, (10, 10)).await, expected, "{fields}, {misses_of}");
+        assert_eq!(tenants.at_once(&body, (10, 10)).await, expected, "{fields}, {role}, {misses_of}");
     }
 }
 
@@ -401,9 +405,11 @@ async fn a_reported_prompt_replaces_the_callers_reservation_at_once() {
 async fn guessed_usage_ends_with_its_window() {
     let tenants = Tenants::new(LIMIT, "").await;
     tenants.load_with(LIMIT, "repay");
-    drop(tenants.start("alice", &ask(10, Some(100_000)), (10, 10)).await);
-    assert_eq!(tenants.at_once(&ask(10, Some(100)), (10, 10)).await, 0);
-    tenants.clock.0.fetch_add(60_000, Ordering::Relaxed);
-    assert_eq!(tenants.at_once(&ask(10, Some(100_000)), (10, 10)).await, 1, "it raises reservations");
+    for _ in 0..2 {
+        drop(tenants.start("alice", &ask(10, Some(100_000)), (10, 10)).await);
+        assert_eq!(tenants.at_once(&ask(10, Some(100)), (10, 10)).await, 0);
+        tenants.clock.0.fetch_add(60_000, Ordering::Relaxed);
+    }
+    assert_eq!(tenants.at_once(&ask(10, Some(100_000)), (10, 10)).await, 1, "two raise reservations");
     assert_eq!(tenants.at_once(&ask(10, Some(100)), (10, 10)).await, 30);
 }

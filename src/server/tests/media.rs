@@ -69,7 +69,8 @@ async fn files_and_encrypted_reasoning_reserve_far_fewer_tokens_than_bytes() {
 #[tokio::test]
 async fn only_text_makes_a_request_too_large() {
     let file = parts("/v1/responses", vec![json!({"type": "input_file", "file_data": "A".repeat(4_000 * KB)})]);
-    for (fields, asked) in [("", file), ("", images(40, "high")), ("weights: { cached_input: 0 }", text(600))] {
+    assert_eq!(reserves(&bench("").await, file, 1).await, 33);
+    for (fields, asked) in [("", images(40, "high")), ("weights: { cached_input: 0 }", text(600))] {
         assert_eq!(reserves(&bench(fields).await, asked, 1).await, 100, "{fields}");
     }
     let (path, mut body) = text(600);

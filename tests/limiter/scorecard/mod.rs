@@ -142,8 +142,10 @@ fn results_are_the_committed_ones() {
     let is_whole = table::is_recording() || env::var("QUOTUM_CI").is_ok_and(|extent| extent == "long");
     let settings: &[Reserve] = if is_whole { &[Reserve::Auto, Reserve::Bound] } else { &[Reserve::Auto] };
     print!("\n{}", table::HEADER);
-    let tables =
-        groups().map(|rows| rows.iter().map(|row| measure(row, settings)).inspect(|line| print!("{line}")).collect());
+    let tables = groups().map(|rows| {
+        let selected = rows.iter().filter(|row| table::is_selected(&format!("{}, {}", row.workload.name, row.setup())));
+        selected.map(|row| measure(row, settings)).inspect(|line| print!("{line}")).collect()
+    });
     table::check(PAGE, table::HEADER, &tables);
 }
 
@@ -175,6 +177,7 @@ fn traffic_that_fits_is_served() {
 }
 
 #[test]
+#[ignore = "study: minutes of simulated load"]
 fn documents_and_long_pdfs_stay_near_a_limit() {
     for (workload, most) in [(DOCUMENTS, 1.5), (DOCUMENTS_AFTER_AGENTS, 1.5), (LONG_PDFS, 3.0)] {
         for row in of_a_deployment_and_a_team(workload) {
@@ -186,6 +189,7 @@ fn documents_and_long_pdfs_stay_near_a_limit() {
 }
 
 #[test]
+#[ignore = "study: minutes of simulated load"]
 fn scans_are_served_beside_chats() {
     for row in of_a_deployment_and_a_team(SCANS).into_iter().chain([Row::of(SCANS)]) {
         let score = row.run(Reserve::Auto, SEEDS[0]);

@@ -23,8 +23,14 @@ pub(super) fn is_recording() -> bool {
     env::var_os("QUOTUM_RECORD").is_some()
 }
 
+/// Returns whether a row is measured. `QUOTUM_ROWS` selects rows by parts of their names, separated by `|`.
+pub(super) fn is_selected(name: &str) -> bool {
+    env::var("QUOTUM_ROWS").map_or(true, |parts| parts.split('|').any(|part| name.contains(part)))
+}
+
 /// Compares a page's tables that have this header with the measured ones, or rewrites them.
 pub(super) fn check(path: &str, header: &str, tables: &[String]) {
+    assert!(env::var_os("QUOTUM_ROWS").is_none(), "QUOTUM_ROWS only prints rows, so the page was not checked");
     let page = fs::read_to_string(path).unwrap();
     let measured = replace_all(&page, header, tables);
     if is_recording() {

@@ -73,7 +73,7 @@ fn line(name: &str, setup: Setup) -> String {
 #[ignore = "study: statistics over long simulated load"]
 fn results_are_the_committed_ones() {
     print!("\n{HEADER}");
-    let lines = setups().into_iter().flat_map(|setup| {
+    let lines = setups().into_iter().filter(|setup| table::is_selected(&setup.name())).flat_map(|setup| {
         [(&*setup.name(), 50), ("", 80), ("", 200)].map(|(name, load)| line(name, Setup { load, ..setup }))
     });
     table::check(PAGE, HEADER, &[lines.inspect(|line| print!("{line}")).collect()]);
