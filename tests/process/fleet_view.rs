@@ -68,7 +68,16 @@ fn another_pod_shows_names_and_resets_a_debt() {
     let files = Folder::new();
     let callers = CALLERS.replace("requests, amount: 1000, window: 100d", "tokens, amount: 100, window: 2s");
     let callers = files.write("callers.yaml", &callers.replace("amount: 2,", "amount: 9000,"));
-    let fleet = Fleet::start_with(&[LIMIT; 2], &format!("proxy: {{ callers_file: '{callers}' }}\n"));
+    let mut fleet = Fleet::without_pods("");
+    let config = format!(
+        "proxy: {{ callers_file: '{callers}' }}\n\
+         deployments: [{{ model: m, upstream: 'http://{}/v1', limits: [{{ unit: requests, amount: 900, window: 1s }}] }}]",
+        fleet.stub.addr("stub")
+    );
+    for name in ["pod-0.yaml", "pod-1.yaml"] {
+        fleet.folder.write(name, &config);
+    }
+    fleet.start_pods(2);
     let [debtor, other] = [&fleet.pods[0], &fleet.pods[1]];
     let uncapped = json!({ "model": "m", "messages": [{ "role": "user", "content": "hi" }] }).to_string();
     until("a long response is served", || {
