@@ -93,6 +93,10 @@ pub(super) const TOKENS_PER_BYTE: f64 = 0.3;
 /// Initial estimate of tokens per byte of a file. A PDF has 0.004 to 0.2 per byte of base64.
 pub(super) const TOKENS_PER_FILE_BYTE: f64 = 0.05;
 
+/// Until a file's cost has been reported, slow start reserves this multiple of that estimate: the densest usual PDF.
+/// Workload: a batch of long PDFs without images.
+pub(super) const DENSE_FILE_FACTOR: u64 = 4;
+
 /// A prompt updates the estimate for a content kind only if that kind exceeds this fraction of it. For a smaller
 /// fraction, errors in the other kinds would dominate. Workload: prompts that mix text with images or documents.
 pub(super) const DOMINANT_KIND: f64 = 0.75;

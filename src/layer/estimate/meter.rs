@@ -383,8 +383,9 @@ impl Meter {
 
     /// Returns how much the requests in flight at this pod would refund if they used nothing.
     pub fn refundable(&self) -> Claim {
-        let reserved = self.flight.sum().reserved;
-        reserved.zip_with(self.counting.settled(reserved, Claim::NOTHING), u64::saturating_sub).with(Unit::Requests, 0)
+        let load = self.flight.sum();
+        let kept = self.counting.settled(load.without_files(), Claim::NOTHING);
+        load.reserved.zip_with(kept, u64::saturating_sub).with(Unit::Requests, 0)
     }
 
     /// Returns the claim for a request's possible usage, according to the `reserve` setting.

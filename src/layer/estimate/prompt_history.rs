@@ -2,7 +2,7 @@
 //!
 //! Invariant: a prompt teaches only the ratio of its largest part, so cached conversations never make a document cheap.
 
-use crate::layer::tuning::{GUESSED_INPUT_DIVISOR, HISTORY, MIN_HISTORY};
+use crate::layer::tuning::{DENSE_FILE_FACTOR, GUESSED_INPUT_DIVISOR, HISTORY, MIN_HISTORY};
 
 /// The weight that a moving average keeps with each new sample.
 const KEPT: f64 = 1.0 - 1.0 / MIN_HISTORY as f64;
@@ -31,6 +31,10 @@ impl PromptParts {
 
     pub(in crate::layer) fn total(self) -> u64 {
         self.without_files().saturating_add(self.files())
+    }
+
+    pub(in crate::layer) fn is_mostly_files(self) -> bool {
+        self.new_files > self.new.max(self.all_cached())
     }
 
     pub(super) fn all_cached(self) -> u64 {
@@ -77,7 +81,7 @@ impl PromptHistory {
         self.file_tokens -= self.file_tokens / HISTORY as u64;
         let cached = self.cached.of(parts.cached).unwrap_or(0);
         let beside_new = charged.saturating_sub(self.of_new(parts));
-        if parts.new_files > parts.new.max(parts.all_cached()) {
+        if parts.is_mostly_files() {
             let tokens = beside_new.saturating_sub(cached);
             self.new_files.record(tokens, parts.new_files);
             self.file_tokens = tokens.max(tokens.midpoint(self.file_tokens));
@@ -91,7 +95,11 @@ impl PromptHistory {
     }
 
     /// Records a prompt that was read but never reported, as a cache miss. The size of its files shows nothing.
-    pub(in crate::layer) fn record_unreported(&mut self, parts: PromptParts) {
+    /// If it `is_repeated`, the earlier hits no longer describe the traffic.
+    pub(in crate::layer) fn record_unreported(&mut self, parts: PromptParts, is_repeated: bool) {
+        if is_repeated {
+            (self.cached, self.new[1]) = Default::default();
+        }
         let parts = PromptParts { cached_files: 0, new_files: 0, ..parts };
         let learned = self.of_new(parts).saturating_add(self.cached.of(parts.cached).unwrap_or(0));
         self.record(parts, learned.max(parts.total()));
@@ -113,7 +121,8 @@ impl PromptHistory {
 
     /// Returns the expected charge for the new files, before [`Self::most_for_files`] applies.
     pub(super) fn of_new_files(&self, parts: PromptParts) -> u64 {
-        self.new_files.of(parts.new_files).unwrap_or(parts.new_files)
+        let factor = if parts.is_mostly_files() { DENSE_FILE_FACTOR } else { 1 };
+        self.new_files.of(parts.new_files).unwrap_or(parts.new_files.saturating_mul(factor))
     }
 
     /// Returns the most that a prompt's files reserve of a limit. Providers charge by the page, so their size says little.
@@ -143,7 +152,7 @@ mod tests {
     #[test]
     fn only_reported_files_raise_their_cap_and_it_falls_again() {
         let (mut history, file) = (PromptHistory::default(), PromptParts { new_files: 500_000, ..text(0, 0) });
-        history.record_unreported(file);
+        history.record_unreported(file, false);
         assert_eq!(history.most_for_files(90_000), 30_000);
         history.record(file, 80_000);
         assert_eq!(history.most_for_files(90_000), 80_000);

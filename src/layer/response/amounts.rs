@@ -288,7 +288,10 @@ impl Reservation<'_> {
     /// Some providers count `max_tokens` regardless of actual usage. The caller is charged the same, up to its bound.
     pub(super) fn min_caller_tokens(&self) -> u64 {
         let on_arrival = self.counting.settled(self.claim, Claim::tokens(0)).amount(Unit::Tokens);
-        on_arrival.min(self.demand.prompt.saturating_add(self.demand.output()))
+        let Demand { parts, prompt, is_strict, .. } = self.demand;
+        // A guess from a file's size is no usage.
+        let prompt = if parts.files() > 0 && !is_strict { parts.without_files().min(prompt) } else { prompt };
+        on_arrival.min(prompt.saturating_add(self.demand.output()))
     }
 
     fn token_counts(&self, seen: &Observation, used: Used) -> TokenCounts {

@@ -108,7 +108,7 @@ impl Repaid {
             if seen.prompt.is_some() {
                 history.prompts.record(demand.parts, prompt);
             } else if is_unreported {
-                history.prompts.record_unreported(demand.parts);
+                history.prompts.record_unreported(demand.parts, history.is_unreported);
             }
             if is_large {
                 history.is_unreported = is_unreported;

@@ -310,9 +310,9 @@ impl Open {
             prompt_bound: call.prompt,
             // Server-side tools add to the prompt after it is first reported.
             awaits_prompt: meter.terms().reserve == Reserve::Auto && !prompts.has_server_tools,
+            load: meter.load(reserved, call, prompts),
             meter,
             observer,
-            load: Load { reserved, bound: prompts.bytes_without_files(), choices: call.choices },
             max_output: call.cap.map(|cap| cap.saturating_mul(call.choices)),
             is_cancellable: false,
             background_id: None,
@@ -351,7 +351,7 @@ impl Open {
         ending: Ending,
     ) -> (Settlement, Option<CallerTokens>) {
         let reservation = Reservation {
-            claim: self.estimate,
+            claim: self.with_reported_files(seen),
             likely_prompt: self.parts.total().max(self.meter.learned_prompt(&self.sizes).unwrap_or(0)),
             callers_prompt: self.callers.iter().map(|it| it.claim().amount(Unit::InputTokens)).min(),
             max_output: self.max_output,
@@ -402,6 +402,14 @@ impl Open {
         let settlement =
             Settlement { outcome, is_abandoned: false, tokens, reserved, charged, charged_to_caller, cost };
         (settlement, Some(CallerTokens { charged: caller, min }))
+    }
+
+    /// Returns the estimate. For a provider that counts on arrival, the reported prompt replaces a guess from a file's size.
+    fn with_reported_files(&self, seen: &Observation) -> Claim {
+        let is_guess = self.parts.is_mostly_files() && self.meter.terms().reserve == Reserve::Auto;
+        let prompt = seen.tally.prompt().filter(|prompt| is_guess && *prompt > 0);
+        let counted = prompt.and_then(|prompt| self.meter.counts().on_arrival(prompt, self.max_output.unwrap_or(0)));
+        counted.map_or(self.estimate, |tokens| self.estimate.with(Unit::Tokens, tokens))
     }
 
     /// Returns whether a response is evidence for slow start. An error or a stopped stream has an unknown length.

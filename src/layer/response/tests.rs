@@ -114,7 +114,7 @@ async fn run(settings: &str, dialect: &dyn Dialect, reply: Reply, ending: &str) 
     );
 
     // Beside another request, this one reserves a surcharge, which no cell of the table may include.
-    meter.flight.begin(Load { reserved: Claim::NOTHING, bound: 0, choices: 1 });
+    meter.flight.begin(Load { reserved: Claim::NOTHING, bound: 0, choices: 1, for_files: 0 });
     let permit = handle.try_acquire(meter.claim(request.0, request.1)).unwrap().into_owned();
     let (mut charge, settlement) =
         (Charge::new(permit, meter.clone(), Arc::new(()), request), Arc::new(OnceLock::new()));

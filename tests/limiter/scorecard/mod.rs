@@ -32,8 +32,8 @@ fn of_a_key(workload: Workload) -> Row {
     if workload.name.starts_with("Slow") { Row { latency: slowly, ..row } } else { row }
 }
 
-fn of_a_deployment_and_a_team(workload: Workload) -> [Row; 2] {
-    let row = at_provider("anthropic", workload);
+fn of_a_deployment_and_a_team(provider: &str, workload: Workload) -> [Row; 2] {
+    let row = at_provider(provider, workload);
     [row, Row { is_of_key: true, overruns: Overruns::Repay, ..row }]
 }
 
@@ -112,7 +112,9 @@ fn groups() -> [Vec<Row>; 9] {
         rows.iter().zip([false, true].into_iter().cycle()).map(|(row, is_twin)| Row { is_twin, ..*row }).collect()
     };
     let batches = batches.into_iter().map(queued).collect();
-    let documents = [DOCUMENTS, DOCUMENTS_AFTER_AGENTS, SCANS, LONG_PDFS].map(of_a_deployment_and_a_team).concat();
+    let documents = [DOCUMENTS, DOCUMENTS_AFTER_AGENTS, SCANS, LONG_PDFS]
+        .map(|it| of_a_deployment_and_a_team("anthropic", it))
+        .concat();
     [
         fitting,
         overloads,
@@ -179,8 +181,8 @@ fn traffic_that_fits_is_served() {
 #[test]
 #[ignore = "study: minutes of simulated load"]
 fn documents_and_long_pdfs_stay_near_a_limit() {
-    for (workload, most) in [(DOCUMENTS, 1.5), (DOCUMENTS_AFTER_AGENTS, 1.5), (LONG_PDFS, 3.0)] {
-        for row in of_a_deployment_and_a_team(workload) {
+    for (workload, most) in [(DOCUMENTS, 1.5), (DOCUMENTS_AFTER_AGENTS, 1.5), (LONG_PDFS, 3.0), (DENSE_PDFS, 3.0)] {
+        for row in ["anthropic", "openai"].map(|it| of_a_deployment_and_a_team(it, workload)).concat() {
             let score = row.run(Reserve::Auto, SEEDS[0]);
             println!("{}, {}: {score:?}", workload.name, row.setup());
             assert!((0.5..=most).contains(&score.fullest));
@@ -191,7 +193,7 @@ fn documents_and_long_pdfs_stay_near_a_limit() {
 #[test]
 #[ignore = "study: minutes of simulated load"]
 fn scans_are_served_beside_chats() {
-    for row in of_a_deployment_and_a_team(SCANS).into_iter().chain([Row::of(SCANS)]) {
+    for row in ["anthropic", "openai", "none"].map(|it| of_a_deployment_and_a_team(it, SCANS)).concat() {
         let score = row.run(Reserve::Auto, SEEDS[0]);
         assert!(score.wasted <= 0.01, "{}: {score:?}", row.setup());
     }

@@ -346,3 +346,7 @@ pub(super) const SCANS: Workload =
 pub(super) const LONG_PDFS: Workload = workload("20 PDFs of 60,000 every minute, at new pods", 100_000, |it| {
     it.replying(Reply::OfFile).every_minute(12.0, &document(60_000.0, 44.0))
 });
+
+pub(super) const DENSE_PDFS: Workload = workload("20 PDFs of 100 kB and 60,000 tokens, at new pods", 100_000, |it| {
+    it.replying(Reply::OfFile).burst(12.0, 5.0, &document(60_000.0, 2.2))
+});

@@ -61,7 +61,8 @@ impl<'a> Sizing<'a> {
         if !self.meter.has_slow_start() || self.prompts.are_only_counted() || self.is_proven(others) {
             return None;
         }
-        let claim = self.meter.keep_final(estimate, estimate.zip_with(self.unproven(), u64::max));
+        let claim =
+            self.meter.keep_final_unless_files(self.prompts, estimate, estimate.zip_with(self.unproven(), u64::max));
         let is_unchanged = |_, quota: Quota| u64::from(claim.amount(quota.unit()) == estimate.amount(quota.unit()));
         (self.meter.min_of_quotas(&TOKENS, is_unchanged) == Some(0)).then_some(claim)
     }
@@ -76,9 +77,11 @@ impl<'a> Sizing<'a> {
         if !permit.waited().is_zero() && self.meter.has_slow_start() && self.is_proven(self.meter.flight.sum().choices)
         {
             let reserved = permit.claim();
-            permit.resize(
-                self.meter.keep_final(reserved, reserved.zip_with(self.with_hold(self.queued_estimate()), u64::min)),
-            );
+            permit.resize(self.meter.keep_final_unless_files(
+                self.prompts,
+                reserved,
+                reserved.zip_with(self.with_hold(self.queued_estimate()), u64::min),
+            ));
         }
     }
 
@@ -97,15 +100,19 @@ impl<'a> Sizing<'a> {
         self.ticket.get_or_init(|| meter.slow_start.enqueue());
         let (mean, in_flight) = (meter.history.mean(), meter.flight.sum());
         let claim = self.claim(self.queued_estimate());
-        let likely = |Load { reserved, bound, choices }| {
+        let likely = |load @ Load { reserved, bound, choices, .. }| {
             let used =
                 Claim::prompt_and_output((bound as f64 * mean.density) as u64, mean.output.saturating_mul(choices));
             let used = meter.after_cache_refund(used, (bound as f64 * mean.cached_density) as u64);
-            meter.counting.settled(reserved, used).with(Unit::Requests, u64::MAX).zip_with(reserved, u64::min)
+            meter
+                .counting
+                .settled(load.without_files(), used)
+                .with(Unit::Requests, u64::MAX)
+                .zip_with(reserved, u64::min)
         };
         UsageEstimate {
             claim,
-            likely: likely(Load { reserved: claim, bound: self.prompts.bytes_without_files(), choices: call.choices }),
+            likely: likely(meter.load(claim, call, self.prompts)),
             back: in_flight.reserved.zip_with(likely(in_flight), u64::saturating_sub),
         }
     }
@@ -123,7 +130,9 @@ impl<'a> Sizing<'a> {
         let [for_input, for_output] =
             [Unit::InputTokens, Unit::OutputTokens].map(|unit| meter.capacity(&[Unit::Tokens, unit]));
         let prompt = meter.prompt(prompts);
-        let prompt = prompt.bound.min(prompt.expected.max(for_input / SMALL_REQUEST_DIVISOR)).min(for_input);
+        let (parts, history) = (meter.parts(prompts), meter.history.parts());
+        let files = history.of_new_files(parts).min(history.most_for_files(for_input));
+        let prompt = prompt.bound.min(prompt.expected.max(files).max(for_input / SMALL_REQUEST_DIVISOR)).min(for_input);
         let max_tokens = call.cap.unwrap_or(meter.metering.default_max_tokens.saturating_mul(2));
         let weighted = meter.capacity(&[Unit::Tokens]) / meter.counting.output;
         let floor = meter.metering.default_max_tokens.min(weighted.min(for_output) / UNPROVEN_OUTPUT_DIVISOR);
@@ -177,7 +186,7 @@ impl Meter {
             return reserved;
         }
         let estimate = self.claim_by(call, prompts, self.history.long_output());
-        self.keep_final(reserved, reserved.zip_with(estimate, u64::min))
+        self.keep_final_unless_files(prompts, reserved, reserved.zip_with(estimate, u64::min))
     }
 
     /// Returns whether requests can get a surcharge. In `observe` mode they never wait for refunds, so it would show
@@ -185,6 +194,17 @@ impl Meter {
     fn has_slow_start(&self) -> bool {
         self.metering.reserve == Reserve::Auto
             && self.min_of_quotas(&TOKENS, |mode, _| u64::from(mode != Mode::Observe)) == Some(1)
+    }
+
+    /// Returns what a request with this reservation adds to the load in flight.
+    pub(in crate::layer) fn load(&self, reserved: Claim, call: &Call, prompts: &Prompts) -> Load {
+        let for_files = if self.parts(prompts).is_mostly_files() { reserved.amount(Unit::Tokens) } else { 0 };
+        Load { reserved, bound: prompts.bytes_without_files(), choices: call.choices, for_files }
+    }
+
+    /// Like [`Self::keep_final`], but only its report shows what a provider has counted for a file.
+    fn keep_final_unless_files(&self, prompts: &Prompts, original: Claim, changed: Claim) -> Claim {
+        if self.parts(prompts).is_mostly_files() { changed } else { self.keep_final(original, changed) }
     }
 
     /// Returns `changed`, but with the total tokens of `original` if the provider counts them on arrival.

@@ -86,7 +86,7 @@ fn generous_max_tokens_is_not_reserved_once_responses_are_known() {
     let tokens = |meter, cap| claim(meter, &call(400, Some(cap), 1)).amount(Unit::Tokens);
     assert_eq!([500, 501, 16_384].map(|cap| tokens(&auto, cap)), [400 + 500, 100 + 100, 100 + 116]);
     assert_eq!(tokens(&bound, 16_384), 400 + 16_384);
-    auto.flight.begin(Load { reserved: NOTHING, bound: 0, choices: 500 });
+    auto.flight.begin(Load { reserved: NOTHING, bound: 0, choices: 500, for_files: 0 });
     assert_eq!(tokens(&auto, 16_384), 100 + 166);
     learn(&auto, 16, 30_000);
     assert_eq!(output(&auto, &call(400, None, 1)), 30_000);
@@ -126,7 +126,7 @@ fn queued_request_estimate_depends_on_finished_responses() {
     learn(&meter, 15, 100);
     assert_eq!(output(None), 100);
     for (choices, expected) in [(60, 385), (10_000, 4_096)] {
-        meter.flight.begin(Load { reserved: NOTHING, bound: 0, choices });
+        meter.flight.begin(Load { reserved: NOTHING, bound: 0, choices, for_files: 0 });
         assert_eq!((output(None), output(Some(300))), (expected, 300));
     }
 }
@@ -134,7 +134,7 @@ fn queued_request_estimate_depends_on_finished_responses() {
 #[test]
 fn expected_refunds_survive_reload_and_follow_provider_accounting() {
     let (before, call) = (meter(Reserve::Bound), call(100, Some(300), 1));
-    let load = Load { reserved: claim(&before, &call), bound: 100, choices: 1 };
+    let load = Load { reserved: claim(&before, &call), bound: 100, choices: 1, for_files: 0 };
     let back = |counted| {
         let meter = meter(Reserve::Bound).counting(Counting { counted, output: 1 }).after(Some(&before));
         meter.outlook(&call, &Prompts::new(&call)).back
@@ -251,7 +251,7 @@ proptest::proptest! {
     ) {
         let quotas = [Quota::tokens(amounts[0]), Quota::input_tokens(amounts[1]), Quota::output_tokens(amounts[2])];
         let meter = metered(Mode::Strict, Reserve::Auto, quotas.map(|it| it.per_minute())).counting(profile.counting);
-        meter.flight.begin(Load { reserved: NOTHING, bound: 0, choices: 1 });
+        meter.flight.begin(Load { reserved: NOTHING, bound: 0, choices: 1, for_files: 0 });
         let call = call(bytes, cap, choices);
         let (estimate, reserved) = (claim(&meter, &call), meter.claim(&call, &Prompts::new(&call)));
         for (unit, amount) in TOKENS.into_iter().zip(amounts) {
@@ -269,7 +269,7 @@ fn cache_refunds_are_expected_only_in_input_limits() {
         let used = Used { bound: 200_000, prompt: 50_000, cached: 48_000, output: Some(400) };
         (0..30).for_each(|_| meter.learn(used, &Sizes { tokens: 0, of: [200_000, 0, 0, 0] }, Default::default()));
         let call = call(200_000, Some(32_000), 1);
-        meter.flight.begin(Load { reserved: claim(&meter, &call), bound: call.prompt, choices: 1 });
+        meter.flight.begin(Load { reserved: claim(&meter, &call), bound: call.prompt, choices: 1, for_files: 0 });
         meter.outlook(&call, &Prompts::new(&call))
     });
     assert_eq!(plain.claim, refunding.claim);
