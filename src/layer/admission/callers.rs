@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use super::candidate::Rejection;
 use super::deployment::Deployment;
 use super::metrics::Metrics;
+use super::wait_step::{Cause, Situation, WaitStep};
 use super::wait_time::{MaxWaits, Stopwatch};
 use crate::layer::dialect::Call;
 use crate::layer::estimate::demand::{Capacity, Demand};
@@ -263,7 +264,7 @@ impl<'a> CallerAdmission<'a> {
         let Self { payers, demand, .. } = *self;
         let mut reservations = match try_reserve(&payers.enforced, &demand, None).await {
             Ok(reservations) => reservations,
-            Err(rejection) => Box::pin(self.wait_for_refunds(rejection, max())).await?,
+            Err(rejection) => Box::pin(self.wait_for_quota(rejection, max())).await?,
         };
         if !payers.observed.is_empty() {
             for (caller, quota) in
@@ -276,7 +277,7 @@ impl<'a> CallerAdmission<'a> {
         Ok(())
     }
 
-    async fn wait_for_refunds(
+    async fn wait_for_quota(
         &mut self,
         mut rejection: Box<CallerRejection<'a>>,
         max: MaxWaits,
@@ -293,12 +294,27 @@ impl<'a> CallerAdmission<'a> {
             }
             let is_for_refunds = awaits_refunds || refunds_seen_at.is_some_and(|at| at.elapsed() < STALE_USAGE);
             let queue = rejection.queue();
-            let left = stopwatch.left(max, is_for_refunds);
-            if !(is_for_refunds || rejection.awaits_report()) || left.is_zero() || !rejection.payer.caller.can_queue() {
+            let is_overloaded = queued.is_none() && max.is_overloaded(queue);
+            let situation = Situation {
+                cause: match () {
+                    () if is_for_refunds => Cause::Refunds { is_overloaded },
+                    () if rejection.awaits_report() => Cause::Report { is_overloaded },
+                    () => Cause::Closed,
+                },
+                ends_in: rejection.denied().retry_after().unwrap_or(Duration::MAX),
+                wait_left: stopwatch.left(max, false),
+                burst_wait_left: stopwatch.left(max, true),
+                // A wait for refunds alone does not entitle a request to its caller's next window.
+                was_queued: false,
+                is_final: false,
+                waits_for_refunds: true,
+                can_queue: rejection.payer.caller.can_queue(),
+            };
+            let (WaitStep::Poll(left) | WaitStep::PollForRefunds(left)) = situation.next_step() else {
                 break Err(rejection);
-            }
+            };
             if queued.is_none() {
-                queued = self.count_as_queued(None, Duration::ZERO, true).ok().filter(|_| !max.is_overloaded(queue));
+                queued = self.count_as_queued(None, Duration::ZERO, true).ok();
             }
             place = queued.as_ref().and_then(|_| queue.join(place, stopwatch.arrival()));
             let Some(place) = &mut place else { break Err(rejection) };

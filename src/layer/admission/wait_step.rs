@@ -1,4 +1,5 @@
-//! The next step of a request's wait at one candidate, as a pure function. docs/how-it-works.md states it for users.
+//! The next step of a request's wait for its caller's limits or at one candidate, as a pure function.
+//! docs/how-it-works.md states it for users.
 
 use std::time::Duration;
 
@@ -14,6 +15,8 @@ pub(super) enum Cause {
         /// Whether the queue for them moves so slowly that a new request is lasting overload.
         is_overloaded: bool,
     },
+    /// A caller's tokens are missing, and no pod has reported them yet.
+    Report { is_overloaded: bool },
     /// The provider has asked for a pause, or another pod holds the dollars.
     Delay,
     /// The caller's limit is spent, or the upstream is failing.
@@ -74,6 +77,9 @@ impl Situation {
             Cause::Refunds { is_overloaded } if !burst_wait_left.is_zero() && (was_queued || !is_overloaded) => {
                 WaitStep::PollForRefunds(burst_wait_left)
             }
+            Cause::Report { is_overloaded } if !wait_left.is_zero() && (was_queued || !is_overloaded) => {
+                WaitStep::Poll(wait_left)
+            }
             Cause::Delay if ends_in < wait_left => WaitStep::Poll(wait_left),
             // This rejects a new request at once, but does not empty a queue.
             Cause::Closed if was_queued && ends_in < wait_left => WaitStep::Poll(wait_left),
@@ -99,6 +105,8 @@ mod tests {
             (Cause::Delay, WAIT, Watch, Watch),
             (Cause::Refunds { is_overloaded: false }, soon, PollForRefunds(BURST_WAIT), PollForRefunds(BURST_WAIT)),
             (Cause::Refunds { is_overloaded: true }, soon, Watch, PollForRefunds(BURST_WAIT)),
+            (Cause::Report { is_overloaded: false }, soon, Poll(WAIT), Poll(WAIT)),
+            (Cause::Report { is_overloaded: true }, soon, Watch, Poll(WAIT)),
             (Cause::Closed, soon, Watch, Poll(WAIT)),
             (Cause::Closed, WAIT, Watch, Watch),
             (Cause::Delay, Duration::MAX, GiveUp, GiveUp),

@@ -1,6 +1,8 @@
 //! Tests of upstream health and rejection counting. Cases common to the proxy and the LiteLLM callback are in
 //! `bindings/python/tests/test_admission.py`.
 
+mod callers;
+
 use tokio::time::Instant;
 
 use super::Availability::{Available, Cooldown, Paused, Unreachable};
