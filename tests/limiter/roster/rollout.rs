@@ -269,6 +269,18 @@ fn a_pod_killed_after_it_retired_costs_no_later_window() {
 }
 
 #[test]
+fn a_retired_pod_passes_on_its_share_of_a_window_that_is_about_to_start() {
+    let mut fleet = running(3, settings());
+    fleet.drain_all(10);
+    fleet.run_until(START + 59_000);
+    fleet.pods[0].limiter.with_ledger(Ledger::retire);
+    fleet.run(5);
+    fleet.kill(0);
+    fleet.run_until(START + MINUTE + 1_000);
+    assert_eq!(fleet.drain_all(1), LIMIT);
+}
+
+#[test]
 fn a_retired_pod_serves_from_the_rights_of_its_peers() {
     let mut fleet = running(3, settings());
     fleet.run_until(START + 57_000);
