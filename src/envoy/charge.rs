@@ -12,18 +12,19 @@ pub(super) struct Reservation<'a> {
     limit: u32,
     hits: u64,
     permit: Option<CallerPermit>,
+    denied: Option<Denied>,
     fits: bool,
 }
 
 impl<'a> Reservation<'a> {
     pub(super) const fn new(caller: &'a Caller, limit: u32, hits: u64) -> Self {
-        Self { caller, limit, hits, permit: None, fits: false }
+        Self { caller, limit, hits, permit: None, denied: None, fits: false }
     }
 
     /// Refunds hits right away. A refund always fits, and no verdict reverses it.
     pub(super) fn refund(caller: &'a Caller, limit: u32, hits: u64) -> Self {
         caller.give_back(claim(hits));
-        Self { caller, limit, hits: 0, permit: None, fits: true }
+        Self { caller, limit, hits: 0, permit: None, denied: None, fits: true }
     }
 
     /// Reserves the hits, waiting for other pods if they hold the quota.
@@ -33,9 +34,15 @@ impl<'a> Reservation<'a> {
         }
         self.fits = match (self.limit, self.hits) {
             (0, hits) => hits == 0,
-            (_, 0) => is_within_limit(self.caller).await,
+            (_, 0) => {
+                self.denied = check_within_limit(self.caller).await.err();
+                self.denied.is_none()
+            }
             (_, hits) => {
-                self.permit = self.caller.acquire(claim(hits)).await.ok();
+                match self.caller.acquire_once(claim(hits)).await {
+                    Ok(permit) => self.permit = Some(permit),
+                    Err(rejected) => self.denied = Some(rejected.denied),
+                }
                 self.permit.is_some()
             }
         };
@@ -52,6 +59,9 @@ impl<'a> Reservation<'a> {
 
     /// Charges or releases the hits of a call that is rejected.
     pub(super) fn reject(mut self, charge: Charge) {
+        if let Some(denied) = &self.denied {
+            self.caller.attribute(denied, claim(self.hits));
+        }
         let is_charged = match charge {
             Charge::Always => true,
             Charge::Exceeded => !self.fits,
@@ -74,13 +84,13 @@ impl Drop for Reservation<'_> {
     }
 }
 
-/// Returns whether usage is at most the limit. Envoy makes this zero-hit check before a request whose real cost it
+/// Checks that usage is at most the limit. Envoy makes this zero-hit check before a request whose real cost it
 /// reports afterwards.
-async fn is_within_limit(caller: &Caller) -> bool {
-    match caller.acquire(claim(1)).await {
-        Ok(_refunded) => true,
-        Err(CallerDenied { denied: Denied::Exhausted { standing, .. }, .. }) => standing.debt == 0,
-        Err(_) => false,
+async fn check_within_limit(caller: &Caller) -> Result<(), Denied> {
+    match caller.acquire_once(claim(1)).await {
+        Ok(_refunded) => Ok(()),
+        Err(CallerDenied { denied: Denied::Exhausted { standing, .. }, .. }) if standing.debt == 0 => Ok(()),
+        Err(rejected) => Err(rejected.denied),
     }
 }
 

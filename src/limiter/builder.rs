@@ -10,11 +10,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use super::callers::Registry;
+use super::clock::{Clock, GuardedClock};
 use super::error::BuildError;
 use super::journal::Journal;
 use super::policy::Policy;
 use super::preset::Preset;
-use super::shared::{Clock, ClockSource, Core, Inner, Limiter};
+use super::shared::{Core, Inner, Limiter};
 use super::slots::SlotsError;
 use super::state::StateFile;
 use super::waiters::Waiters;
@@ -203,7 +204,7 @@ impl Builder {
         let clock_ahead = self.clock_ahead;
         let preset = self.preset;
         let deployments = self.validate(preset)?;
-        let clock = clock.map_or(ClockSource::System, ClockSource::Injected);
+        let clock = GuardedClock::new(clock);
         let now = clock.now();
         let seed = match seed {
             Some(seed) => seed,
@@ -224,10 +225,12 @@ impl Builder {
             waiters: Waiters::new(),
             usage_waiters: Waiters::new(),
             slot_waiters: Waiters::new(),
+            longest_wait: Duration::ZERO,
             slot_limits: BTreeMap::new(),
             usage_log: None,
             known: BTreeMap::new(),
             pauses: BTreeMap::new(),
+            silent_peers: Default::default(),
             driver: None,
             parked: false,
         };

@@ -89,6 +89,8 @@ impl Core {
     /// Installs `deployments` as the current configuration and returns their handles.
     pub(super) fn apply(&mut self, inner: &Arc<Inner>, deployments: BTreeMap<String, ValidDeployment>) -> Handles {
         let now = inner.clock.now();
+        let longest_wait = deployments.values().map(|it| it.policy.wait).max();
+        self.longest_wait = longest_wait.or_else(|| Some(inner.preset?.policy().wait)).unwrap_or_default();
         let mut limits = BTreeMap::<Arc<str>, _>::new();
         for deployment in deployments.values() {
             if !limits.contains_key(deployment.limit.as_str()) {

@@ -7,23 +7,17 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::task::Waker;
 
 use super::callers::Registry;
+use super::clock::GuardedClock;
 use super::journal::{Journal, Writer};
 use super::pause::Pause;
 use super::policy::Policy;
 use super::preset::Preset;
+use super::silent_peers::SilentPeers;
 use super::waiters::Waiters;
 use crate::ledger::{Admission, Ledger, LimitId, Ticket, Timestamp};
 use crate::protocols::{long_windows, slots};
 use crate::quota::{ClassNo, LimitNo};
 use crate::wallet::{BoundaryGuard, Counter, HeavyHitters};
-
-/// A source of wall-clock time.
-///
-/// It determines window boundaries, so the clocks of all replicas should agree within two seconds.
-pub trait Clock: Send + Sync + 'static {
-    /// Returns the current time.
-    fn now(&self) -> Timestamp;
-}
 
 /// The rate limiter for all deployments of a pod. It is cheap to clone, and clones share their state.
 #[derive(Clone)]
@@ -47,7 +41,7 @@ pub(super) type Known = BTreeMap<(Arc<str>, ClassNo), Weak<Deployment>>;
 
 /// State shared by all handles of one limiter.
 pub(super) struct Inner {
-    pub(super) clock: ClockSource,
+    pub(super) clock: GuardedClock,
     /// How far `clock` may be ahead of the upstreams' clocks.
     pub(super) clock_ahead_ms: u64,
     pub(super) preset: Option<Preset>,
@@ -70,6 +64,9 @@ pub(super) struct Core {
     /// Set if changed usage is written to the state directory.
     pub(super) usage_log: Option<Arc<Writer>>,
     pub(super) known: Known,
+    /// The longest `wait` of any deployment, or without deployments that of the preset.
+    pub(super) longest_wait: std::time::Duration,
+    pub(super) silent_peers: SilentPeers,
     /// The pause state of each limit. An entry is kept while any deployment uses it.
     pub(super) pauses: BTreeMap<LimitId, Arc<Pause>>,
     /// Wakes the cluster loop when there is an urgent message to send or a new deadline.
@@ -83,7 +80,7 @@ pub(super) struct CallerSlotLimit {
     pub(super) inner: Arc<Inner>,
     pub(super) name: Arc<str>,
     pub(super) limit: u32,
-    pub(super) wait: std::time::Duration,
+    pub(super) wait: Option<std::time::Duration>,
 }
 
 /// The configured size and rejection count of a limit on requests in flight, for the status.
@@ -94,21 +91,6 @@ pub(super) struct SlotRecord {
     /// The number of slots in each definition of a per-caller limit. A definition counts while it has handles.
     pub(super) limits: Vec<(u32, Weak<CallerSlotLimit>)>,
     pub(super) rejected: u64,
-}
-
-pub(super) enum ClockSource {
-    System,
-    Injected(Box<dyn Clock>),
-}
-
-impl ClockSource {
-    #[inline]
-    pub(super) fn now(&self) -> Timestamp {
-        match self {
-            Self::System => Timestamp::from_unix_ms(crate::platform::unix_ms()),
-            Self::Injected(clock) => clock.now(),
-        }
-    }
 }
 
 /// The state of one deployment that the fast path needs.

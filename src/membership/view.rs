@@ -47,6 +47,14 @@ impl Fleet {
         Some(hashes.fold(0, u64::wrapping_add) | 1)
     }
 
+    /// Returns whether a member is unreachable, but has not been silent for long enough to count as lost.
+    #[cfg(feature = "tower")]
+    pub(crate) fn has_stalled_peer(&self, now: Timestamp) -> bool {
+        let last_seen = |id: ReplicaId| self.peers.get(id).map_or(id.started(), |peer| peer.last_seen);
+        let is_recent = |id| now.since(last_seen(id)) < super::liveness::UNREACHABLE_AFTER;
+        self.roster.peers().any(|(id, _)| is_recent(id) && !self.is_reachable(id, now))
+    }
+
     /// Returns a replica that is still heard, although it is leaving, was declared dead or is not known yet.
     pub(crate) fn running_non_member(&self) -> Option<ReplicaId> {
         self.peers.ids().find(|id| self.peers.was_seen_recently(*id, self.time) && !self.roster.is_member(*id))

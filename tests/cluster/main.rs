@@ -3,6 +3,7 @@
 mod loopback;
 
 mod budgets;
+mod clocks;
 mod dual_stack;
 mod gossip;
 #[cfg(feature = "kube")]
@@ -11,6 +12,8 @@ mod lifecycle;
 #[path = "../support/size.rs"]
 mod size;
 mod slots;
+#[cfg(feature = "tower")]
+mod stalls;
 #[cfg(feature = "pod")]
 mod startup;
 mod traffic;

@@ -55,6 +55,7 @@ impl<'a> Reader<'a> {
             max_parallel_requests: terms.max_parallel_requests(),
             mode: policy.mode,
             wait: policy.wait,
+            has_default_wait: value["wait"].is_null(),
             burst_wait: terms.burst_wait(),
             edge: policy.edge,
             limit_id: policy.limit_id,

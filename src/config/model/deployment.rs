@@ -41,6 +41,8 @@ pub struct Deployment {
     pub classes: Classes,
     pub mode: Mode,
     pub wait: Duration,
+    /// Whether the file leaves `wait` out.
+    pub(crate) has_default_wait: bool,
     /// How long a request may wait for quota during a burst.
     pub burst_wait: Duration,
     pub edge: Duration,
@@ -92,6 +94,7 @@ impl Deployment {
             classes: Classes::default(),
             mode: Mode::Strict,
             wait: WAIT,
+            has_default_wait: true,
             burst_wait: BURST_WAIT,
             edge: Duration::from_millis(50),
             reserve: Reserve::Auto,

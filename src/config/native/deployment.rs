@@ -253,6 +253,7 @@ fn read_policy(section: &mut Section<'_, '_>, written: &mut file::Deployment, it
     }
     if let Some(wait) = section.duration("wait", written.wait.take(), up_to(600)) {
         (it.wait, it.burst_wait) = (wait, wait);
+        it.has_default_wait = false;
     }
     let burst_wait = section.duration("burst_wait", written.burst_wait.take(), up_to(600));
     it.burst_wait = burst_wait.unwrap_or(it.burst_wait).max(it.wait);

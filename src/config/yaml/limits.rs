@@ -232,13 +232,20 @@ pub(in crate::config) fn slots(check: &mut Check<'_>, written: Option<&Spanned<T
 }
 
 /// Returns how long a caller's request may queue for one of its slots.
-pub(in crate::config) fn slot_wait(check: &mut Check<'_>, written: Text, has_slots: bool, parent: &str) -> Duration {
+pub(in crate::config) fn slot_wait(
+    check: &mut Check<'_>,
+    written: Text,
+    has_slots: bool,
+    parent: &str,
+) -> Option<Duration> {
     let field = format!("{parent}.wait");
     if let Some(written) = written.as_ref().filter(|_| !has_slots) {
         let message = "needs `max_parallel_requests` beside it. To wait for tokens, set `wait` on the deployment";
         check.problem(written.referenced, field.clone(), message);
     }
-    check.duration(written, &field, Duration::ZERO, (Duration::ZERO, Duration::from_secs(600)))
+    written
+        .is_some()
+        .then(|| check.duration(written, &field, Duration::ZERO, (Duration::ZERO, Duration::from_secs(600))))
 }
 
 pub(in crate::config) fn slots_path(parent: &str) -> String {

@@ -2,9 +2,7 @@
 //!
 //! Invariant: a queued request keeps its caller's slots, and holds none of its quota.
 
-use std::future::poll_fn;
 use std::mem::take;
-use std::pin::Pin;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -13,6 +11,7 @@ use tokio::time::Instant;
 use super::candidate::Rejection;
 use super::deployment::Deployment;
 use super::metrics::Metrics;
+use super::slot_wait::SlotWait;
 use super::wait_step::{Cause, Situation, WaitStep};
 use super::wait_time::{MaxWaits, Stopwatch};
 use crate::layer::dialect::Call;
@@ -101,41 +100,12 @@ impl Payers {
         self.enforced.iter().flat_map(|payer| payer.caller.standings())
     }
 
+    fn has_spent_budget(&self) -> bool {
+        self.budgets.iter().any(|payer| payer.is_short_of(|| Usd::from_micros(1)))
+    }
+
     fn callers(&self) -> Vec<&Caller> {
         self.enforced.iter().map(|payer| &payer.caller).collect()
-    }
-}
-
-/// A request's wait for its caller's slots. It outlasts a reload, and does not count against any deployment's `wait`.
-#[derive(Debug, Default)]
-pub(crate) struct SlotWait {
-    place: Option<Box<crate::AcquireSlot>>,
-    since: Option<Instant>,
-    pub(crate) waited: Duration,
-}
-
-impl SlotWait {
-    /// Acquires a slot. If this is cancelled, the next call continues the wait.
-    async fn acquire(&mut self, slots: &Slots) -> Result<Slot, crate::SlotDenied> {
-        let left = slots.wait().saturating_sub(self.since.map_or(Duration::ZERO, |it| it.elapsed()));
-        let kept = self.place.take().filter(|place| slots.is_unchanged_for(place));
-        let place = self.place.insert(kept.unwrap_or_else(|| Box::new(slots.acquire().wait(left))));
-        let since = &mut self.since;
-        let decision = poll_fn(|cx| {
-            let decision = Pin::new(&mut **place).poll(cx);
-            if decision.is_pending() && !left.is_zero() {
-                since.get_or_insert_with(Instant::now);
-            }
-            decision
-        })
-        .await;
-        self.end();
-        decision
-    }
-
-    fn end(&mut self) {
-        self.place = None;
-        self.waited += self.since.take().map_or(Duration::ZERO, |it| it.elapsed());
     }
 }
 
@@ -147,11 +117,13 @@ pub struct CallerAdmission<'a> {
     metrics: &'a dyn Metrics,
     /// The request waits at several deployments at once, and each of those waits may reserve.
     state: Mutex<State>,
-    /// How long the request has waited for its caller's refunds before it tried any deployment.
+    /// How long the request has waited for its caller's quota before it tried any deployment.
     pub(super) waited: Duration,
     pub(crate) slot_wait: SlotWait,
     /// Whether the request has been in the queue for its caller's slots.
     pub(crate) was_queued: bool,
+    /// The end of its caller's `wait`, if it has found those slots taken.
+    pub(crate) deadline: Option<Instant>,
     /// The observed limits that would have rejected the request. `None` is a limit on requests in flight.
     pub exceeded: Vec<(Owner, Option<crate::Quota>)>,
 }
@@ -203,6 +175,7 @@ impl<'a> CallerAdmission<'a> {
             waited: Duration::ZERO,
             slot_wait: SlotWait::default(),
             was_queued: false,
+            deadline: None,
             exceeded: Vec::new(),
         }
     }
@@ -231,14 +204,19 @@ impl<'a> CallerAdmission<'a> {
     ///
     /// # Errors
     /// If the caller has its maximum number of requests.
-    pub async fn acquire_slots(&mut self, mut kept: Vec<Slot>, model: &str) -> Result<(), Refusal> {
+    pub async fn acquire_slots(
+        &mut self,
+        mut kept: Vec<Slot>,
+        model: &str,
+        max: impl Fn() -> MaxWaits,
+    ) -> Result<(), Refusal> {
         let is_free = self.demand.is_free;
         for (slots, caller) in self.payers.slots.iter().filter(|_| !is_free) {
             if let Some(index) = kept.iter().position(|slot| slots.includes(slot)) {
                 self.state().slots.push(kept.swap_remove(index));
                 continue;
             }
-            let decision = self.slot_wait.acquire(slots).await;
+            let decision = self.slot_wait.acquire(slots, &caller.each, !max().for_peers.is_zero()).await;
             let slot = decision.map_err(|denied| {
                 self.metrics.refused_to(&caller.each, &caller.who);
                 let mut refusal = refusal::no_caller_slot(&denied, model, &caller.each);
@@ -253,10 +231,12 @@ impl<'a> CallerAdmission<'a> {
         // A reload may have removed the limit that the request was queued for.
         self.slot_wait.end();
         self.was_queued = !self.slot_wait.waited.is_zero();
+        self.deadline = self.slot_wait.deadline(&self.payers.slots);
         Ok(())
     }
 
-    /// Reserves for a new request. It waits if only the caller's requests in flight hold the quota.
+    /// Reserves for a new request. It waits for quota that the caller's requests in flight or a stalled peer hold. After
+    /// a queue for the caller's slots, it also waits for later windows.
     ///
     /// # Errors
     /// If a limit is spent, or the refunds do not come in time.
@@ -284,6 +264,10 @@ impl<'a> CallerAdmission<'a> {
     ) -> Result<Vec<CallerReservation>, Box<CallerRejection<'a>>> {
         rejection.report_if_held_by_bounds(self.metrics);
         let mut stopwatch = Stopwatch::default();
+        stopwatch.set_caller_deadline(self.deadline);
+        // A wait for refunds alone does not entitle a request to its caller's next window.
+        let was_queued = self.deadline.is_some();
+        let mut awaits_peer = false;
         let mut place = None;
         let mut queued = None;
         let mut refunds_seen_at = None;
@@ -295,18 +279,21 @@ impl<'a> CallerAdmission<'a> {
             let is_for_refunds = awaits_refunds || refunds_seen_at.is_some_and(|at| at.elapsed() < STALE_USAGE);
             let queue = rejection.queue();
             let is_overloaded = queued.is_none() && max.is_overloaded(queue);
+            awaits_peer = rejection.awaits_peer(awaits_peer);
+            let wait_left = stopwatch.left(max, false);
+            let (cause, wait_left) = match () {
+                () if is_for_refunds => (Cause::Refunds { is_overloaded }, wait_left),
+                () if rejection.awaits_report() && !wait_left.is_zero() => (Cause::Report { is_overloaded }, wait_left),
+                () if awaits_peer => (Cause::Peer, wait_left.max(max.for_peers.saturating_sub(stopwatch.waited()))),
+                () => (Cause::Closed, wait_left.min(stopwatch.caller_wait_left())),
+            };
             let situation = Situation {
-                cause: match () {
-                    () if is_for_refunds => Cause::Refunds { is_overloaded },
-                    () if rejection.awaits_report() => Cause::Report { is_overloaded },
-                    () => Cause::Closed,
-                },
+                cause,
                 ends_in: rejection.denied().retry_after().unwrap_or(Duration::MAX),
-                wait_left: stopwatch.left(max, false),
+                wait_left,
                 burst_wait_left: stopwatch.left(max, true),
-                // A wait for refunds alone does not entitle a request to its caller's next window.
-                was_queued: false,
-                is_final: false,
+                was_queued,
+                is_final: was_queued && self.payers.has_spent_budget(),
                 waits_for_refunds: true,
                 can_queue: rejection.payer.caller.can_queue(),
             };
@@ -314,7 +301,7 @@ impl<'a> CallerAdmission<'a> {
                 break Err(rejection);
             };
             if queued.is_none() {
-                queued = self.count_as_queued(None, Duration::ZERO, true).ok();
+                queued = self.count_as_queued(None, Duration::ZERO, !was_queued).ok();
             }
             place = queued.as_ref().and_then(|_| queue.join(place, stopwatch.arrival()));
             let Some(place) = &mut place else { break Err(rejection) };

@@ -34,6 +34,8 @@ pub struct Deployment {
     pub profile: &'static Profile,
     /// If false, a request waits only for quota from peers.
     pub(in crate::layer) waits_for_refunds: bool,
+    /// Whether `wait` is not written, so that a request which has queued for its caller's slots keeps that `wait`.
+    pub(crate) has_default_wait: bool,
     pub(in crate::layer) backlogs: Backlogs,
     pub(super) poll_queues: PollQueues,
     /// The expected usage of the queued requests that this pod has rejected because it is stopping.
@@ -68,6 +70,7 @@ impl Deployment {
             burst_wait,
             profile,
             waits_for_refunds: true,
+            has_default_wait: false,
             backlogs: Backlogs::default(),
             poll_queues: PollQueues::default(),
             drained: Mutex::new(Claim::NOTHING),

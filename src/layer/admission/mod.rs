@@ -8,6 +8,7 @@ pub mod deployment;
 pub mod metrics;
 mod reserve;
 pub mod selector;
+pub(crate) mod slot_wait;
 mod wait;
 mod wait_step;
 pub mod wait_time;

@@ -114,7 +114,8 @@ impl<'a> Reserver<'a> {
             let output = candidate.deployment().meter.mean_output();
             let quote = || self.quote(candidate, model).ok().flatten();
             let cost = || quote().map_or(Usd::default(), |spend| spend.quote.while_queued(output));
-            callers.enqueue((output, cost), self.stopwatch.waited(), !self.was_queued())?;
+            let is_new = !self.was_queued() && callers.deadline.is_none();
+            callers.enqueue((output, cost), self.stopwatch.waited(), is_new)?;
         }
         self.was_queued.store(true, Ordering::Relaxed);
         self.stopwatch.start();
@@ -188,8 +189,10 @@ impl<'a> Reserver<'a> {
             let mut acquire = match (wait, handle.acquire(claim)) {
                 (QuotaWait::Queue, acquire) if !deployment.waits_for_refunds => acquire.uncounted(),
                 (QuotaWait::Queue, acquire) => {
-                    let wait = self.stopwatch.ordinary_wait(MaxWaits::at(deployment));
-                    acquire.after(self.stopwatch.waited(), wait).wait_in_burst(deployment.burst_wait, &outlook)
+                    let max = MaxWaits::at(deployment);
+                    let wait = self.stopwatch.ordinary_wait(max);
+                    let burst_wait = self.stopwatch.extended(deployment.burst_wait, max);
+                    acquire.after(self.stopwatch.waited(), wait).wait_in_burst(burst_wait, &outlook)
                 }
                 (_, acquire) => acquire.tentative(),
             };

@@ -68,6 +68,7 @@ where
     /// Makes each reservation include the caller's limits. `callers` has those reservations after each success.
     pub fn with_callers(mut self, callers: &'a CallerAdmission<'a>) -> Self {
         self.reserver.callers = Some(callers);
+        self.reserver.stopwatch.set_caller_deadline(callers.deadline);
         self.after_burst(callers.waited)
     }
 
@@ -201,7 +202,11 @@ where
                 handle.count_refusal(denied);
                 retry::correct(denied, candidate.deployment(), handle, &self.reserver);
             }
-            Rejection::NoSlot(slots, _) => slots.count_rejection(),
+            Rejection::NoSlot(slots, denied) => {
+                slots.count_rejection();
+                candidate.deployment().handle.attribute_slot(denied);
+            }
+            Rejection::Budget(blocked) => blocked.attribute(&candidate.deployment().handle),
             _ => {}
         }
         Some((candidate, rejection))

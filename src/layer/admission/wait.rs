@@ -88,6 +88,8 @@ struct CandidateWait<'w, 'a, C> {
     place: Option<Place<'a>>,
     /// The earliest time at which it may queue for a slot again.
     slot_queue_opens: Option<Instant>,
+    /// Whether the latest obstacle is a peer that holds the caller's quota.
+    awaits_peer: bool,
 }
 
 /// What a step of the wait has obtained for the next try.
@@ -99,7 +101,7 @@ enum Obtained<'w> {
 
 impl<'w, 'a, C: Candidate> CandidateWait<'w, 'a, C> {
     fn new(shared: &'w Waits<'w, 'a>, obstacle: &'w mut Obstacle<'a, C>) -> Self {
-        Self { shared, obstacle, is_expected: true, place: None, slot_queue_opens: None }
+        Self { shared, obstacle, is_expected: true, place: None, slot_queue_opens: None, awaits_peer: false }
     }
 
     /// Waits until this candidate admits the request, or no candidate is expected to.
@@ -198,6 +200,8 @@ impl<'w, 'a, C: Candidate> CandidateWait<'w, 'a, C> {
     fn begin_step(&mut self) -> WaitStep {
         let reserver = self.shared.reserver;
         let queue = self.poll_queue();
+        self.awaits_peer =
+            matches!(&self.obstacle.rejection, Rejection::Caller(it) if it.awaits_peer(self.awaits_peer));
         let step = self.situation(queue).next_step();
         self.place = match step {
             WaitStep::GiveUp | WaitStep::QueueForSlot(_) => None,
@@ -225,6 +229,7 @@ impl<'w, 'a, C: Candidate> CandidateWait<'w, 'a, C> {
                 Rejection::Denied(..) => Cause::Quota,
                 Rejection::NoSlot(..) => Cause::Slot,
                 _ if rejection.awaits_refunds() => Cause::Refunds { is_overloaded: max.is_overloaded(queue) },
+                _ if self.awaits_peer => Cause::Peer,
                 Rejection::Paused(_) | Rejection::Budget(_) => Cause::Delay,
                 Rejection::Caller(_) | Rejection::Unreachable(_) | Rejection::Cooldown => Cause::Closed,
             },

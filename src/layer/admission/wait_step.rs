@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use super::choose::STEP_WAIT;
+
 /// The kinds of obstacle that are waited for in different ways.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Cause {
@@ -17,6 +19,8 @@ pub(super) enum Cause {
     },
     /// A caller's tokens are missing, and no pod has reported them yet.
     Report { is_overloaded: bool },
+    /// A pod that has stopped replying holds the caller's quota.
+    Peer,
     /// The provider has asked for a pause, or another pod holds the dollars.
     Delay,
     /// The caller's limit is spent, or the upstream is failing.
@@ -34,7 +38,7 @@ pub(super) struct Situation {
     pub(super) burst_wait_left: Duration,
     /// Whether the request has been queued before, for any obstacle.
     pub(super) was_queued: bool,
-    /// Whether the candidate's own queue has already rejected it.
+    /// Whether the candidate's own queue has already rejected it, or a spent budget is going to.
     pub(super) is_final: bool,
     /// Whether the deployment lets new requests wait for more than its own quota and slots.
     pub(super) waits_for_refunds: bool,
@@ -73,6 +77,8 @@ impl Situation {
             _ if self.is_final => WaitStep::Watch,
             Cause::Quota => WaitStep::QueueForQuota,
             Cause::Slot if !wait_left.is_zero() => WaitStep::QueueForSlot(wait_left),
+            // Each try itself waits this long for the peer.
+            Cause::Peer if wait_left > STEP_WAIT => WaitStep::Poll(wait_left.saturating_sub(STEP_WAIT)),
             _ if !was_queued && !self.waits_for_refunds => WaitStep::Watch,
             Cause::Refunds { is_overloaded } if !burst_wait_left.is_zero() && (was_queued || !is_overloaded) => {
                 WaitStep::PollForRefunds(burst_wait_left)
@@ -98,6 +104,7 @@ mod tests {
     #[test]
     fn each_obstacle_has_its_documented_wait() {
         let soon = Duration::from_secs(1);
+        let for_peer = Poll(WAIT.saturating_sub(STEP_WAIT));
         for (cause, ends_in, if_new, if_queued) in [
             (Cause::Quota, BURST_WAIT, QueueForQuota, QueueForQuota),
             (Cause::Slot, soon, QueueForSlot(WAIT), QueueForSlot(WAIT)),
@@ -107,6 +114,7 @@ mod tests {
             (Cause::Refunds { is_overloaded: true }, soon, Watch, PollForRefunds(BURST_WAIT)),
             (Cause::Report { is_overloaded: false }, soon, Poll(WAIT), Poll(WAIT)),
             (Cause::Report { is_overloaded: true }, soon, Watch, Poll(WAIT)),
+            (Cause::Peer, BURST_WAIT, for_peer, for_peer),
             (Cause::Closed, soon, Watch, Poll(WAIT)),
             (Cause::Closed, WAIT, Watch, Watch),
             (Cause::Delay, Duration::MAX, GiveUp, GiveUp),

@@ -17,19 +17,34 @@ pub struct MaxWaits {
     pub(super) wait: Duration,
     /// For a burst's refunds, and for everything together.
     pub(super) burst_wait: Duration,
+    /// The longest `wait`, including that of deployments which wait only for peers.
+    pub(super) for_peers: Duration,
+    /// Whether a caller's longer `wait` replaces these.
+    is_default: bool,
 }
 
 impl MaxWaits {
-    /// Returns the longest waits of these deployments. Those that do not wait for refunds are left out.
+    /// Returns the longest waits of these deployments. Those that do not wait for refunds count only for peers.
     pub fn of<'a>(deployments: impl IntoIterator<Item = &'a Deployment>) -> Self {
-        let waits = deployments.into_iter().filter(|it| it.waits_for_refunds).map(Self::at);
-        waits
-            .fold(Self::default(), |a, b| Self { wait: a.wait.max(b.wait), burst_wait: a.burst_wait.max(b.burst_wait) })
+        deployments.into_iter().fold(Self::default(), |longest, deployment| {
+            let own = if deployment.waits_for_refunds { Self::at(deployment) } else { Self::default() };
+            Self {
+                wait: longest.wait.max(own.wait),
+                burst_wait: longest.burst_wait.max(own.burst_wait),
+                for_peers: longest.for_peers.max(deployment.handle.policy().wait),
+                is_default: longest.is_default || own.is_default,
+            }
+        })
     }
 
     pub(super) fn at(deployment: &Deployment) -> Self {
         let wait = deployment.handle.policy().wait;
-        Self { wait, burst_wait: deployment.burst_wait.max(wait) }
+        Self {
+            wait,
+            burst_wait: deployment.burst_wait.max(wait),
+            for_peers: wait,
+            is_default: deployment.has_default_wait,
+        }
     }
 
     /// Returns whether a queue for refunds moves so slowly that a new request is lasting overload, and no longer part
@@ -48,9 +63,26 @@ pub(super) struct Stopwatch {
     arrived: OnceLock<Instant>,
     /// The reading when the request last waited for a burst's refunds, in milliseconds.
     burst_ms: AtomicU64,
+    /// The end of its caller's `wait`, if the request has queued for that caller's slots.
+    caller_deadline: Option<Instant>,
 }
 
 impl Stopwatch {
+    pub(super) fn set_caller_deadline(&mut self, deadline: Option<Instant>) {
+        self.caller_deadline = deadline;
+    }
+
+    /// Returns what is left of the caller's `wait`.
+    pub(super) fn caller_wait_left(&self) -> Duration {
+        self.caller_deadline.map_or(Duration::ZERO, |deadline| deadline.saturating_duration_since(Instant::now()))
+    }
+
+    /// Extends a total wait to the caller's deadline, unless the deployment has a written `wait`.
+    pub(super) fn extended(&self, total: Duration, max: MaxWaits) -> Duration {
+        let left = self.caller_wait_left();
+        if max.is_default && !left.is_zero() { total.max(self.waited() + left) } else { total }
+    }
+
     pub(super) fn add(&mut self, waited: Duration) {
         self.earlier += waited;
     }
@@ -96,11 +128,12 @@ impl Stopwatch {
 
     /// Returns how long the request may wait in total for anything but a burst's refunds.
     pub(super) fn ordinary_wait(&self, max: MaxWaits) -> Duration {
-        max.wait.saturating_add(self.time_in_burst()).min(max.burst_wait)
+        self.extended(max.wait.saturating_add(self.time_in_burst()).min(max.burst_wait), max)
     }
 
     /// Returns how much longer the request may wait for refunds, or for anything else.
     pub(super) fn left(&self, max: MaxWaits, is_for_refunds: bool) -> Duration {
-        if is_for_refunds { max.burst_wait } else { self.ordinary_wait(max) }.saturating_sub(self.waited())
+        if is_for_refunds { self.extended(max.burst_wait, max) } else { self.ordinary_wait(max) }
+            .saturating_sub(self.waited())
     }
 }

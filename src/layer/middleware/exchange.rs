@@ -18,6 +18,7 @@ use super::route::{NotSent, Route};
 use crate::layer::admission::callers::{CallerAdmission, MAX_RENEWALS, Payers};
 use crate::layer::admission::metrics::Metrics;
 use crate::layer::admission::selector::{self, Bill, Granted, Selector};
+use crate::layer::admission::wait_time::MaxWaits;
 use crate::layer::dialect::{Bulk, Call, Dialect, Prompt};
 use crate::layer::estimate::callers::CallerEstimates;
 use crate::layer::estimate::demand::Demand;
@@ -150,8 +151,9 @@ impl Shared {
         (payers, callers): (&'a Payers, &'a mut CallerAdmission<'p>),
     ) -> Result<Admitted<'a>, Refusal> {
         let (selector::Request { call, prompts, .. }, family) = (request, self.dialect.family());
-        callers.acquire_slots(Vec::new(), &call.model).await?;
-        callers.begin((call, prompts), family, || deployments.iter().map(|it| &it.0.limits)).await?;
+        let limits = || deployments.iter().map(|it| &it.0.limits);
+        callers.acquire_slots(Vec::new(), &call.model, || MaxWaits::of(limits())).await?;
+        callers.begin((call, prompts), family, limits).await?;
         let callers = &*callers;
         let bill = Bill { payers: &payers.budgets, model: &call.model, path: self.dialect.path(), bulk: Bulk::none() };
         let selector = Selector::new(deployments.chunks(1), request, Some(&*self.metrics));

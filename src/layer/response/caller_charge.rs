@@ -67,7 +67,7 @@ pub async fn observe<'a>(
     let mut exceeded = Vec::new();
     for payer in payers.iter().filter(|_| !demand.is_free) {
         let mut reservation = payer.reserve(demand, None).await.unwrap_or_else(|rejection| {
-            if !(may_wait && rejection.awaits_refunds()) {
+            if !(may_wait && (rejection.awaits_refunds() || rejection.awaits_peer(false))) {
                 exceeded.push((&payer.shown, rejection.denied().by()));
             }
             CallerReservation::new(payer, demand, Err((payer.caller.clone(), rejection.claim)))

@@ -32,7 +32,7 @@ async fn repay_from(limit: &Caller, quota: Quota, ticket: &Ticket) -> Result<(),
         let Some(debt) = ticket.debts.find(|debt| debt.quota == quota && debt.due(now) > 0) else { return Ok(()) };
         let left = limit.standings().iter().map(Standing::remaining).fold(debt.due(now), u64::min);
         let (claim, amount) = (|amount| Claim::NOTHING.with(quota.unit(), amount), left.max(1));
-        match limit.acquire(claim(amount)).await {
+        match limit.acquire_once(claim(amount)).await {
             // A concurrent request may have repaid some of the debt in the meantime.
             Ok(permit) => permit.settle_claim(claim(ticket.debts.repay(quota, amount, now))),
             Err(denied) if (1..amount).contains(&denied.denied.standing().remaining()) => {}

@@ -12,7 +12,8 @@ use crate::layer::poll_queue::PollQueue;
 use crate::layer::precedence::Need;
 use crate::layer::rejected::Rejected;
 use crate::layer::tuning::REMAINDER_DIVISOR;
-use crate::{CallerDenied, Claim, Denied, Quota, Standing, Unit};
+use crate::membership::liveness::UNREACHABLE_AFTER;
+use crate::{CallerDenied, Claim, Denied, Obstacle, Quota, Standing, Unit};
 
 const BEHIND_QUEUED: &str = "The request would have to wait, and this caller's queued requests are expected to use the \
                              rest of the limit. Send fewer at once.";
@@ -96,6 +97,26 @@ impl<'a> CallerRejection<'a> {
             if standing.quota.unit() != Unit::Requests && standing.margin_unreachable > 0 && *retry_after < standing.resets_in)
     }
 
+    /// Returns whether the request may fit once a peer replies again, or another takes its place. A new request does not
+    /// wait for a peer that has been lost for a while, but one that `is_waiting` for it continues.
+    pub(in crate::layer) fn awaits_peer(&self, is_waiting: bool) -> bool {
+        let may_return = || is_waiting || self.payer.caller.has_stalled_peer();
+        match self.denied() {
+            // In a short window, only a peer that still counts as reachable is asked. In a long one, the retry is
+            // soon unless a peer is lost.
+            Denied::Unreachable { why: Obstacle::PeersSilent, standing, retry_after } => {
+                is_short(standing.quota) || *retry_after < UNREACHABLE_AFTER || may_return()
+            }
+            Denied::Exhausted { standing, .. } => {
+                let needed = least_of(self.claim, standing.quota).saturating_add(self.debt);
+                standing.margin_unreachable > 0
+                    && standing.used.saturating_add(needed) <= standing.limit
+                    && may_return()
+            }
+            _ => false,
+        }
+    }
+
     /// Postpones the retry until the request's deployments have room.
     pub fn not_before(&mut self, delay: Duration) {
         if let Denied::Exhausted { retry_after, .. } | Denied::Unreachable { retry_after, .. } =
@@ -108,6 +129,7 @@ impl<'a> CallerRejection<'a> {
     /// Makes the rejection final: counts it, and sets its retry time. Returns it with the claim that did not fit.
     pub fn finish(self, observer: &dyn Observer) -> (Rejected, Claim) {
         let Self { payer, later, demand, rejected, claim, .. } = self;
+        payer.caller.attribute(&rejected.denied.denied, claim);
         observer.refused_to(&payer.shown.each, &payer.shown.who);
         (payer.with_retry_time(rejected, later, &demand), claim)
     }

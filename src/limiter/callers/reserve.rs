@@ -19,7 +19,7 @@ use crate::protocols::long_windows::{self, Rejection};
 use crate::protocols::short_windows::{Admission, Figures, RejectReason, Request, Ticket, Usage};
 use crate::quota::{Claim, Denied, MAX_OBEYED_DELAY, Obstacle, Quota, Standing, Timestamp};
 
-/// How long a request waits for the replica that holds its caller's rights. It is long because no other replica can
+/// How long one try waits for the replica that holds its caller's rights. It is long because no other replica can
 /// reply instead. With one of 30 replicas paused for 100 ms per second, a wait of 20 ms rejects 0.4% of all requests,
 /// and 250 ms rejects 0.01%.
 const WAIT: Duration = Duration::from_millis(250);
@@ -96,7 +96,11 @@ impl Caller {
         Ok(starts)
     }
 
-    /// Reserves in all of the caller's quotas, waiting up to 250 ms for the replica that holds the caller's rights.
+    /// Reserves in all of the caller's quotas, waiting for the replica that holds the caller's rights.
+    ///
+    /// If that replica does not reply within 250 ms, the request keeps asking until another takes its place, which takes
+    /// about a second. It does so within the longest [`Policy::wait`](crate::Policy::wait) of the limiter's deployments.
+    /// A limiter without deployments uses that of its [`Preset`](crate::Preset).
     ///
     /// In a window longer than a minute, it waits up to 1 s for a loan if this replica's share is too small. It then
     /// waits until a second replica has the reservation, which normally takes one round trip.
@@ -107,30 +111,44 @@ impl Caller {
     /// # Cancel safety
     /// Dropping the future before it completes releases everything it has reserved.
     pub async fn acquire(&self, claim: Claim) -> Result<CallerPermit, CallerDenied> {
-        self.acquire_each(claim, &mut None).await
+        self.acquire_each(claim, &mut None, true).await
     }
 
-    /// Like [`Caller::acquire`], and reports the reservation as in flight until the returned guard is dropped.
+    /// Like [`Caller::acquire`], but does not ask a silent replica again.
+    #[cfg(feature = "tower")]
+    pub(crate) async fn acquire_once(&self, claim: Claim) -> Result<CallerPermit, CallerDenied> {
+        self.acquire_each(claim, &mut None, false).await
+    }
+
+    /// Like [`Caller::acquire_once`], and reports the reservation as in flight until the returned guard is dropped.
     #[cfg(feature = "tower")]
     pub(crate) async fn acquire_in_flight(
         &self,
         claim: Claim,
     ) -> Result<(CallerPermit, Option<InFlight>), CallerDenied> {
         let mut in_flight = None;
-        let permit = self.acquire_each(claim, &mut in_flight).await?;
+        let permit = self.acquire_each(claim, &mut in_flight, false).await?;
         permit.mark_in_flight(&mut in_flight);
         Ok((permit, in_flight))
     }
 
     /// Reserves in one quota after the other. `in_flight` covers those that were held during a wait.
-    async fn acquire_each(&self, claim: Claim, in_flight: &mut Option<InFlight>) -> Result<CallerPermit, CallerDenied> {
+    async fn acquire_each(
+        &self,
+        claim: Claim,
+        in_flight: &mut Option<InFlight>,
+        retries: bool,
+    ) -> Result<CallerPermit, CallerDenied> {
         let of = self.for_request();
         let mut permit = CallerPermit::new(of, self.id, claim, [UNCHARGED; MAX_LIMITS]);
         for (index, limited) in self.of.limits.iter().enumerate() {
             let start = match &limited.accounts {
                 Accounts::Short(table) => {
                     permit
-                        .hold_during(Reserving { caller: self, of, table, index, claim, parked: None }, in_flight)
+                        .hold_during(
+                            Reserving { caller: self, of, table, index, claim, parked: None, retries, since: None },
+                            in_flight,
+                        )
                         .await
                 }
                 // Boxed, so that it does not enlarge the future of a request that has only short windows.
@@ -351,6 +369,13 @@ impl Caller {
         self.of.inner.can_queue()
     }
 
+    /// Returns whether a peer has just become unreachable.
+    #[cfg(feature = "tower")]
+    pub(crate) fn has_stalled_peer(&self) -> bool {
+        let now = self.of.inner.clock.now();
+        self.of.inner.lock().ledger.fleet().has_stalled_peer(now)
+    }
+
     /// Returns the number of pods that may serve this caller.
     #[cfg(feature = "tower")]
     pub(crate) fn pods(&self) -> u64 {
@@ -428,11 +453,21 @@ struct Reserving<'a> {
     index: usize,
     claim: Claim,
     parked: Option<Ticket>,
+    /// Whether it asks again after a try without a reply.
+    retries: bool,
+    /// The start of its first wait.
+    since: Option<Timestamp>,
 }
 
 impl<'a> Reserving<'a> {
     fn limited(&self) -> &'a CallerQuota {
         &self.of.limits[self.index]
+    }
+
+    fn has_time_for_retry(&self) -> bool {
+        let inner = &self.of.inner;
+        let waited = self.since.map_or(Duration::ZERO, |since| inner.now_for_callers().since(since));
+        waited + WAIT <= inner.lock().longest_wait
     }
 }
 
@@ -447,12 +482,16 @@ impl Future for Reserving<'_> {
                 Admission::Denied(reason) => Poll::Ready(Err(reason)),
                 Admission::Queued(ticket) => {
                     self.parked = Some(ticket);
+                    self.since.get_or_insert(now);
                     Poll::Pending
                 }
             };
         };
         let decision = ready!(self.table.shard(self.caller.id).waiters.poll(ticket, cx.waker()));
         self.parked = None;
+        if decision == Err(RejectReason::Unanswered) && self.retries && self.has_time_for_retry() {
+            return self.poll(cx);
+        }
         Poll::Ready(decision.map(|()| ticket.start))
     }
 }

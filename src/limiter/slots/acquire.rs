@@ -53,6 +53,8 @@ impl fmt::Debug for Slot {
 pub struct AcquireSlot {
     pub(super) source: Source,
     wait: Duration,
+    /// Whether it waits for as long as the fleet may need to continue without a silent peer.
+    awaits_recovery: bool,
     is_tentative: bool,
     state: State,
 }
@@ -64,13 +66,14 @@ enum State {
 }
 
 impl AcquireSlot {
-    pub(super) const fn new(source: Source, wait: Duration) -> Self {
-        Self { source, wait, is_tentative: false, state: State::New }
+    pub(super) const fn new(source: Source, wait: Duration, awaits_recovery: bool) -> Self {
+        Self { source, wait, awaits_recovery, is_tentative: false, state: State::New }
     }
 
-    /// Sets how long the request may queue for a slot. With zero, it only waits for the peers' replies.
+    /// Sets how long the request may queue for a slot. With zero, it only waits for the peers' replies, up to 3 s.
     pub const fn wait(mut self, wait: Duration) -> Self {
         self.wait = wait;
+        self.awaits_recovery &= !wait.is_zero();
         self
     }
 
@@ -87,7 +90,7 @@ impl Future for AcquireSlot {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         assert!(!matches!(self.state, State::Done), "AcquireSlot was polled after it completed");
-        let (first, Self { source, wait, state, .. }) = (self.source.clone(), &mut *self);
+        let (first, Self { source, wait, state, awaits_recovery, .. }) = (self.source.clone(), &mut *self);
         let outcome = first.inner().with_core(|core, now| {
             let outcome = match *state {
                 State::Queued(id) => core.slot_waiters.remove(&id).map_or(Outcome::Queued(id), Outcome::Decided),
@@ -95,7 +98,14 @@ impl Future for AcquireSlot {
                     // Reconfiguration takes the same lock, so the limit cannot change before it is applied.
                     *source = source.current();
                     let wait = core.ledger.is_driven().then_some(*wait);
-                    core.ledger.use_slots(now).acquire(source.key(), source.limit(), wait, now)
+                    let slots = core.ledger.use_slots(now);
+                    let outcome = slots.acquire(source.key(), source.limit(), wait, now);
+                    if let Outcome::Queued(id) = outcome
+                        && *awaits_recovery
+                    {
+                        slots.await_recovery(id);
+                    }
+                    outcome
                 }
             };
             if let Outcome::Queued(id) = outcome {
@@ -110,10 +120,11 @@ impl Future for AcquireSlot {
             }
             Outcome::Decided(decision) => {
                 self.state = State::Done;
-                if decision.is_err() && !self.is_tentative {
-                    self.source.count_rejection();
+                let slot = Slot::of(&self.source, decision);
+                if let (Err(denied), false) = (&slot, self.is_tentative) {
+                    self.source.count_denied(denied);
                 }
-                Poll::Ready(Slot::of(&self.source, decision))
+                Poll::Ready(slot)
             }
         }
     }

@@ -55,7 +55,7 @@ impl Limiter {
     /// # Errors
     /// Returns an error if `limit` is 0 or above [`MAX_PARALLEL_REQUESTS`](crate::MAX_PARALLEL_REQUESTS).
     pub fn caller_slots(&self, name: &str, limit: u32) -> Result<CallerSlots, SlotsError> {
-        self.caller_slots_with_wait(name, limit, Duration::ZERO)
+        self.caller_slots_with_wait(name, limit, None)
     }
 
     /// Like [`Limiter::caller_slots`], for requests that queue for up to `wait`.
@@ -63,7 +63,7 @@ impl Limiter {
         &self,
         name: &str,
         limit: u32,
-        wait: Duration,
+        wait: Option<Duration>,
     ) -> Result<CallerSlots, SlotsError> {
         SlotsError::check(limit)?;
         let definition = Arc::new(CallerSlotLimit { inner: Arc::clone(&self.inner), name: name.into(), limit, wait });
@@ -113,8 +113,8 @@ impl Slots {
     /// Acquires a slot. Requests get slots in order of arrival, across all replicas.
     ///
     /// A deployment's request queues for up to [`Policy::wait`](crate::Policy::wait), and a caller's does not queue.
-    /// [`AcquireSlot::wait`] changes that. In either case it may wait one round trip for the peers, and up to 3 s if
-    /// one of them has just failed.
+    /// [`AcquireSlot::wait`] changes that. In either case it may wait one round trip for the peers. If one of them has
+    /// just failed, a deployment's request waits for up to 3 s, and a caller's for up to 7 s.
     ///
     /// Without a cluster nothing runs a timer, so this behaves like [`Slots::try_acquire`].
     ///
@@ -124,13 +124,14 @@ impl Slots {
     /// # Cancel safety
     /// Dropping the future removes the request from the queue.
     pub fn acquire(&self) -> AcquireSlot {
-        AcquireSlot::new(self.0.clone(), self.wait())
+        let awaits_recovery = matches!(&self.0, Source::Caller { of, .. } if of.wait != Some(Duration::ZERO));
+        AcquireSlot::new(self.0.clone(), self.wait(), awaits_recovery)
     }
 
     pub(crate) fn wait(&self) -> Duration {
         match &self.0 {
             Source::Deployment(handle) => handle.policy().wait,
-            Source::Caller { of, .. } => of.wait,
+            Source::Caller { of, .. } => of.wait.unwrap_or_default(),
         }
     }
 
@@ -149,13 +150,21 @@ impl Slots {
             (source, outcome)
         });
         let Outcome::Decided(decision) = outcome else { unreachable!("a request that cannot wait is never queued") };
-        Slot::of(&source, decision).inspect_err(|_| source.count_rejection())
+        Slot::of(&source, decision).inspect_err(|denied| source.count_denied(denied))
     }
 
     /// Counts the rejection of a [tentative](AcquireSlot::tentative) request in the metrics. Call this once no other
     /// deployment has admitted the request either.
     pub fn count_rejection(&self) {
         self.0.current().count_rejection();
+    }
+
+    /// Returns whether the fleet has more requests than slots, as far as this replica knows.
+    #[cfg(feature = "tower")]
+    pub(crate) fn has_queue(&self) -> bool {
+        let key = self.0.key();
+        let figures = self.0.inner().lock().ledger.slots().figures(key..=key);
+        figures.fleet_running + figures.fleet_waiting + figures.unreachable > self.limit().into()
     }
 
     /// Returns whether a slot is one of these, even if their number has changed since it was acquired.

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use super::message::{Change, Entry, Id, Key, Ticket};
-use super::peers::{Peers, Taken};
+use super::peers::{Peers, REMEMBERED_FOR, Taken};
 use super::semaphore::Semaphore;
 use crate::quota::{SteadyClock, Timestamp};
 
@@ -15,6 +15,10 @@ const MAX_WAITING: u32 = 5_000;
 /// How long a request waits for peers to see its ticket, even if it may not queue. It is longer than a dead peer stays
 /// live, so that a crash delays such requests but does not reject them.
 const REPLY_WAIT: Duration = Duration::from_secs(3);
+
+/// Replaces [`REPLY_WAIT`] for a request that has nowhere else to go. Without a stable majority, no ticket starts until
+/// a silent peer is forgotten. The 2 s cover the detection of its silence.
+const RECOVERY_WAIT: Duration = REMEMBERED_FOR.saturating_add(Duration::from_secs(2));
 
 /// How long a replica keeps an extra spare after a request that could not wait was rejected. It is longer than the
 /// `retry-after` of that rejection.
@@ -159,6 +163,18 @@ impl Semaphores {
             self.decide(id, Err(self.shortage(key)));
         }
         self.take_decision(id).map_or(Outcome::Queued(id), Outcome::Decided)
+    }
+
+    /// Lets a request that has just been queued wait for its peers' replies until a silent one is forgotten.
+    pub(crate) fn await_recovery(&mut self, id: RequestId) {
+        if let Some(request) = self.requests.get_mut(&id) {
+            request.deadline = request.deadline.max(self.now.plus(RECOVERY_WAIT));
+            if request.is_expired {
+                self.timers.remove(&(request.due, id));
+                request.due = request.deadline;
+                self.timers.insert((request.due, id));
+            }
+        }
     }
 
     /// Releases the slot of a request that has ended.

@@ -18,12 +18,13 @@ use super::{Head, Proxy};
 use crate::Slot;
 use crate::layer::admission::callers::{CallerAdmission, MAX_RENEWALS, Payers};
 use crate::layer::admission::selector::{Bill, Rejection, Request};
+use crate::layer::admission::wait_time::MaxWaits;
 use crate::layer::parts::refusal::{self, Refusal};
 use crate::layer::parts::{self, Charge, Ending, Metered, Operation, Prompt, Settle};
 use crate::layer::{Call, Dialect, Report};
 use crate::server::records::trace::Trace;
 use crate::server::routing::backend::Backend;
-use crate::server::routing::failover::{AttemptOutcome, Failover, Progress};
+use crate::server::routing::failover::{AttemptOutcome, Failover};
 use crate::server::routing::models::Models;
 use crate::server::routing::weighted::{Route, Routes};
 use crate::server::settings_version::SettingsVersion;
@@ -91,24 +92,32 @@ impl Proxy {
         let may_hold_connection =
             head.parts.version < Version::HTTP_2 && payers.slots.iter().any(|(slots, _)| !slots.wait().is_zero());
         let over_share = async { Box::pin(self.body_reader.ticket(head.tenant).lose_slot()).await };
-        let has_slots = tokio::select! {
+        let deployments = || backends().map(|(_, backend)| &backend.limits);
+        let max_waits = || MaxWaits::of(deployments());
+        let mut is_admitted = tokio::select! {
             biased;
-            acquired = held.acquire_slots(caller_slots, &call.model) => acquired.map(|()| true)?,
+            acquired = held.acquire_slots(caller_slots, &call.model, max_waits) => acquired.map(|()| true)?,
             () = version.outdated() => false,
             refusal = over_share, if may_hold_connection => return Err(refusal),
         };
-        if !has_slots {
+        if is_admitted && progress.is_none() {
+            // Check the caller's own limits first, because they are the most likely to reject.
+            let keeps_deadline = held.deadline.is_some();
+            tokio::select! {
+                biased;
+                reserved = held.begin((call, prompts), family, deployments) => reserved?,
+                () = version.outdated(), if keeps_deadline => {
+                    held.slot_wait.extend_to_now();
+                    is_admitted = false;
+                }
+            }
+        }
+        if !is_admitted {
             let slot_wait = std::mem::take(&mut held.slot_wait);
             let rerouted = Rerouted { caller_slots: held.take_slots(), slot_wait, progress };
             return Ok(ControlFlow::Continue(Box::new(rerouted)));
         }
-        let progress = if let Some(progress) = progress {
-            progress
-        } else {
-            // Check the caller's own limits first, because they are the most likely to reject.
-            held.begin((call, prompts), family, || backends().map(|(_, backend)| &backend.limits)).await?;
-            Progress::default()
-        };
+        let progress = progress.unwrap_or_default();
         if let Some(trace) = Trace::of(&head.parts) {
             trace.add_would_refuse(|| {
                 held.exceeded.drain(..).map(|(owner, quota)| (owner, DryRun::of(quota))).collect()

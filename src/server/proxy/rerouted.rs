@@ -6,7 +6,7 @@ use axum::body::Body;
 use axum::http::Response;
 
 use crate::Slot;
-use crate::layer::admission::callers::SlotWait;
+use crate::layer::admission::slot_wait::SlotWait;
 use crate::server::routing::failover::Progress;
 
 /// The state of a request that is routed again, because the settings were reloaded before it was sent.
@@ -14,7 +14,7 @@ use crate::server::routing::failover::Progress;
 pub(in crate::server) struct Rerouted {
     pub(super) caller_slots: Vec<Slot>,
     pub(super) slot_wait: SlotWait,
-    /// `None` until the request has had its caller's slots.
+    /// `None` until the request has passed its caller's limits.
     pub(super) progress: Option<Progress>,
 }
 

@@ -52,8 +52,9 @@ impl Backend {
             profile: configured.provider,
         };
         let learned = previous.map(|previous| &previous.limits);
-        let limits =
+        let mut limits =
             deployment::Deployment::with_cache_refunds(handle, settings, learned, configured.refunds_cached_input);
+        limits.has_default_wait = configured.has_default_wait;
         let supports_stream_options = AtomicBool::new(configured.stream_options);
         let accounts = previous.filter(|_| configured.access.is_passthrough).map(|it| Arc::clone(&it.accounts));
         Self {

@@ -52,8 +52,9 @@ impl Shared {
 
     /// Returns the reply timeout for a request, allowing for a wait at each candidate deployment.
     fn reply_timeout(&self, ask: &WorkerRequest) -> Duration {
-        if let WorkerRequest::AcquireSlot { wait: Some(wait), .. } = ask {
-            return REPLY_TIMEOUT.saturating_add(*wait);
+        if let WorkerRequest::AcquireSlot { wait, .. } = ask {
+            let wait = wait.or_else(|| Some(lock(self.direct.as_ref()?).longest_wait()));
+            return REPLY_TIMEOUT.saturating_add(wait.unwrap_or_default().max(ROUND_TRIP));
         }
         if let Some(limits) = &self.direct {
             let in_burst = matches!(ask, WorkerRequest::Direct(Call::Meter(estimate)) if estimate.request.waits);

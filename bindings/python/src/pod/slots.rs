@@ -18,7 +18,7 @@ use super::message::{OWNER_WORKER, RETRY_DELAY, Refusal, Reply, SlotTarget};
 use crate::process::lock;
 
 /// The longest time that the limiter waits for its peers before it grants or denies a slot.
-pub(super) const ROUND_TRIP: Duration = Duration::from_secs(3);
+pub(super) const ROUND_TRIP: Duration = Duration::from_secs(7);
 
 /// How long an owner that leaves a fleet waits for other workers to release their slots.
 pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);

@@ -122,7 +122,8 @@ impl Callers {
     pub(crate) fn describe_slots(&self) -> Vec<String> {
         let line = |rule: &PerCallerRule| {
             let limit = rule.max_parallel_requests.filter(|_| rule.observed.iter().all(|it| !it.slots))?;
-            let wait = if rule.wait.is_zero() { String::new() } else { format!(", queued for up to {:?}", rule.wait) };
+            let wait = rule.wait.filter(|wait| !wait.is_zero());
+            let wait = wait.map(|wait| format!(", queued for up to {wait:?}")).unwrap_or_default();
             Some(rule.describe(&(describe_slots(limit) + &wait)))
         };
         let keys = self.keys.values().filter(|key| key.max_parallel_requests.is_some()).count();
@@ -418,7 +419,7 @@ pub struct PerCallerRule {
     pub budgets: Vec<Budget>,
     pub max_parallel_requests: Option<u32>,
     /// How long a request may queue for one of those slots.
-    pub wait: Duration,
+    pub wait: Option<Duration>,
     pub observed: Option<Box<Observed>>,
     pub models: Option<Arc<AllowedModels>>,
     pub is_blocked: Option<bool>,
@@ -484,7 +485,7 @@ pub struct KeyEntry {
     /// Replaces the `max_parallel_requests` of the `each: key` rule.
     pub max_parallel_requests: Option<u32>,
     /// How long a request may queue for one of those slots.
-    pub wait: Duration,
+    pub wait: Option<Duration>,
     pub observed: Option<Box<Observed>>,
     /// For a gateway's key: the request header that supplies the value of each label.
     pub headers: BTreeMap<String, HeaderName>,

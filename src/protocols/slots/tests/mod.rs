@@ -300,6 +300,21 @@ fn dead_replica_costs_its_slots_for_five_seconds_and_then_its_share() {
 }
 
 #[test]
+fn request_that_awaits_recovery_outlasts_the_stall_of_the_leader() {
+    for (awaits_recovery, ticks, expected) in [(true, 55, Ok(())), (false, 31, Err(Rejection::Unreachable))] {
+        let mut fleet = Fleet::new(2, 1);
+        fleet.isolate(0);
+        let Outcome::Queued(id) = fleet.acquire(1, ALICE, 8, NO_QUEUE) else { panic!("the peer has not replied") };
+        if awaits_recovery {
+            fleet.replicas[1].await_recovery(id);
+        }
+        fleet.run(ticks);
+        fleet.replicas[1].handle_timeout(fleet.now);
+        assert_eq!(fleet.replicas[1].poll_decision(), Some((id, expected)));
+    }
+}
+
+#[test]
 fn only_the_majority_gets_a_single_slot() {
     for dead in 0..3 {
         let (mut fleet, other) = (Fleet::new(3, 1), (dead + 1) % 3);

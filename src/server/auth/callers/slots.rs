@@ -32,7 +32,7 @@ impl SlotRules {
             }
         }
         // A key's own value works like a rule with `only`, and replaces one that lists the key.
-        let mut keys: BTreeMap<(u32, Duration, bool), Vec<callers::LabelValues>> = BTreeMap::new();
+        let mut keys: BTreeMap<(u32, Option<Duration>, bool), Vec<callers::LabelValues>> = BTreeMap::new();
         for (hash, key) in &read.keys {
             if let Some(limit) = key.max_parallel_requests {
                 keys.entry((limit, key.wait, is_observed(&key.observed))).or_default().push(vec![hash.to_vec()]);
@@ -83,7 +83,7 @@ fn is_observed(observed: &Option<Box<Observed>>) -> bool {
 fn define(
     limiter: &Limiter,
     name: &str,
-    (limit, wait, is_observed): (u32, Duration, bool),
+    (limit, wait, is_observed): (u32, Option<Duration>, bool),
 ) -> Result<Arc<CallerSlots>, SlotsError> {
     let slots = limiter.caller_slots_with_wait(name, limit, wait)?;
     Ok(Arc::new(if is_observed { slots.observe() } else { slots }))
