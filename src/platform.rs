@@ -44,6 +44,11 @@ pub(crate) fn unix_ms() -> u64 {
     now.tv_sec as u64 * 1_000 + now.tv_nsec as u64 / 1_000_000
 }
 
+/// Returns the milliseconds since boot, including the time for which the machine slept.
+pub(crate) fn uptime_ms() -> i64 {
+    std::time::Duration::try_from(clock_gettime(system::UPTIME_CLOCK)).map_or(0, |it| it.as_millis() as i64)
+}
+
 /// Returns the Unix time in seconds at which the machine booted.
 pub(crate) fn boot_time() -> i64 {
     (clock_gettime(system::WALL_CLOCK) - clock_gettime(system::UPTIME_CLOCK)).tv_sec

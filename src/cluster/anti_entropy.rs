@@ -288,6 +288,21 @@ impl Membership {
         peer_values
     }
 
+    /// Publishes the step of the clock that this replica is ignoring, and reads those of its peers.
+    pub(crate) fn exchange_clock_steps(&self, own_ms: i64, peers_ms: &mut BTreeMap<ReplicaId, i64>) {
+        let State::Running { handle, .. } = &self.state else { return };
+        let chitchat = handle.chitchat();
+        let Ok(mut chitchat) = chitchat.try_lock() else { return };
+        if own_ms != 0 || chitchat.self_node_state().get(CLOCK_STEP).is_some() {
+            chitchat.self_node_state().set(CLOCK_STEP, own_ms.to_string());
+        }
+        let states = chitchat.node_states().iter();
+        let steps = states.filter_map(|(id, state)| {
+            Some((replica_id(id)?, state.get(CLOCK_STEP).and_then(|it| it.parse().ok()).unwrap_or(0)))
+        });
+        *peers_ms = steps.collect();
+    }
+
     fn stop(&mut self) {
         if let State::Running { handle, .. } = &self.state {
             handle.abort();
@@ -560,6 +575,9 @@ const PAUSES: &str = "pauses";
 const LEARNED: &str = "learned";
 
 const ABSENT: &str = "absent";
+
+/// The machine's clock minus the replica's time, in decimal milliseconds. Releases up to 0.5.0 ignore it.
+const CLOCK_STEP: &str = "clock_step";
 
 const LIMITS: &str = "limits";
 

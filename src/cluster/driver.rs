@@ -20,9 +20,9 @@ use super::anti_entropy::{Event, INTERVALS, Membership};
 use super::discovery::{Answer, DiscoveryPoller, Unanswered};
 use super::events;
 use super::fragment::{self, Kind};
-use super::frame::{Frames, KeyRing, MAX_DATAGRAM, Nonce, Rejected};
+use super::frame::{self, Frames, KeyRing, MAX_DATAGRAM, Nonce, Rejected};
 use super::inbox::{Content, Inbox};
-use super::log_persistent::{ProblemKind, ProblemLog};
+use super::log_persistent::{ProblemKind, ProblemLog, log_rejections};
 use super::outbox::{Outbox, Parcel};
 use super::socket::{Datagrams, Net};
 use super::stats::Shared;
@@ -232,6 +232,7 @@ impl<N: Net> GossipLoop<N> {
                 blocked.retain(|block| !reclaimed.contains(&block.who));
                 (blocked, ledger.silent(now), awaits_share && ledger.has_share(now))
             });
+            limiter.take_unlogged_silent_peers().iter().for_each(log_rejections);
             self.blockers.update(blocked, now);
             self.unreachable_peers.update(silent, now);
             if has_share {
@@ -275,6 +276,8 @@ impl<N: Net> GossipLoop<N> {
         self.parts.membership.set_learned(learned.map(|(limit, unit, learned, _)| (limit, unit, learned)).collect());
         let incoming = self.parts.membership.exchange(&roster, &rows, &limiter.own_pauses(), &peers);
         limiter.with_ledger(|ledger, _| {
+            let clocks = ledger.clocks_mut();
+            self.parts.membership.exchange_clock_steps(clocks.step_ms, &mut clocks.peer_steps_ms);
             ledger.handle_earlier_releases(&incoming.earlier_releases);
             ledger.handle_versions(self.parts.outbox.newest(), &incoming.versions);
         });
@@ -395,6 +398,9 @@ impl<N: Net> GossipLoop<N> {
             Err(rejected) => *stats.frames_rejected.entry(rejected.reason()).or_default() += 1,
         });
         if let Err(rejected) = &received {
+            if let Some(contact) = frame::untimely(&self.buffer[..length], *rejected, self.parts.limiter.now()) {
+                self.parts.limiter.with_ledger(|ledger, now| ledger.handle_untimely(from, contact, now));
+            }
             if let Some(why) = rejected.misconfiguration().filter(|_| self.rejected.len() < MAX_REJECTED) {
                 self.rejected.insert(from, why);
             }

@@ -294,6 +294,14 @@ impl Frames {
     }
 }
 
+/// Returns the header of a rejected frame, if a pod of this cluster sent it at a time too far from `now`.
+pub(super) fn untimely(datagram: &[u8], rejected: Rejected, now: Timestamp) -> Option<Contact> {
+    // These reasons are checked after authentication.
+    let is_authentic = matches!(rejected, Rejected::Receiver | Rejected::Old | Rejected::Early);
+    let Fields { sender, sent_at, echo, .. } = Fields::read(datagram.first_chunk().filter(|_| is_authentic)?);
+    (now.since(sent_at).max(sent_at.since(now)) > MAX_AGE).then_some(Contact { from: sender, sent_at, echo })
+}
+
 /// An authenticated and decrypted frame.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Opened<'a> {

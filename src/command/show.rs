@@ -198,6 +198,9 @@ fn condition(status: &PodStatus) -> String {
     match status {
         _ if status.declared_gone => "was declared dead and gets no share of the limits. Restart it.".into(),
         _ if status.leaving => "is shutting down".into(),
+        _ if !status.ready && status.blocked.iter().any(|it| it.why.contains("off the median")) => {
+            "is not ready: its clock differs from those of most other pods".into()
+        }
         _ if !status.ready => "is not ready: waiting for the first exchange with its peers".into(),
         _ if status.has_share => "is ready".into(),
         _ => match status.joined_at_unix_ms {

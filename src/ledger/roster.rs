@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Ledger;
+use crate::membership::clocks::Clocks;
 use crate::membership::note::Note;
 use crate::membership::roster::{Absence, Blocked, FirstWindow, ForgetError, Gone, LostPods, NameAnswer};
 use crate::message::silence::SilenceMessage;
@@ -75,6 +76,17 @@ impl Ledger {
         let now = self.fleet.time.advance(now);
         rejected.keys().for_each(|address| self.fleet.roster.handle_rejected(*address, now));
         self.fleet.peers.handle_rejected(rejected, now);
+    }
+
+    /// Records an authentic frame that was dropped because its send time is too far from `now`.
+    #[cfg(feature = "cluster")]
+    pub(crate) fn handle_untimely(&mut self, source: SocketAddr, contact: crate::message::Contact, now: Timestamp) {
+        self.fleet.time.advance(now);
+        self.fleet.handle_untimely(source, contact);
+    }
+
+    pub(crate) const fn clocks_mut(&mut self) -> &mut Clocks {
+        &mut self.fleet.clocks
     }
 
     /// Handles the platform's confirmation that replicas are dead (docs/internals/algorithm.md section 3 a).
@@ -172,7 +184,13 @@ impl Ledger {
     /// if the limits are still being loaded.
     #[doc(hidden)]
     pub const fn expect_daily_limits(&mut self) {
-        self.expects_daily_limits = true;
+        self.expected_window = WindowLength::DAY.duration();
+    }
+
+    /// Makes `first_window: admit` cover callers' windows of up to a minute that are registered after the join.
+    #[cfg(feature = "pod")]
+    pub(crate) fn expect_caller_limits(&mut self) {
+        self.expected_window = self.expected_window.max(WindowLength::MINUTE.duration());
     }
 
     /// Reacts to a roster change: completes the join if possible, then allocates the shares that are due and serves the
@@ -183,8 +201,7 @@ impl Ledger {
             true => now,
             false => {
                 let known = self.mailbox.current_starts(now).chain(self.deployments.limits.first_start(now));
-                let expected = self.expects_daily_limits.then(|| now.minus(WindowLength::DAY.duration()));
-                known.chain(expected).min().unwrap_or(now)
+                known.fold(now.minus(self.expected_window), Timestamp::min)
             }
         };
         self.fleet.roster.try_join(earliest_start, now);

@@ -175,7 +175,7 @@ impl Ledger {
             blocked: self.blocked(clock),
             silent: self.silent(clock),
             declared_gone: self.fleet.roster.is_declared_gone(),
-            clock_behind: self.fleet.time.behind(clock),
+            clock_behind: self.fleet.clocks.confirmed_step_back().unwrap_or(self.fleet.time.behind(clock)),
             peers: self
                 .fleet
                 .roster
@@ -188,7 +188,7 @@ impl Ledger {
                         addr: endpoint.addr,
                         reachable: gone.is_none() && self.fleet.is_reachable(id, now),
                         staleness: peer.map(|peer| now.since(peer.last_seen)),
-                        skew_ms: peer.map(|peer| peer.skew_ms),
+                        skew_ms: peer.map(|peer| self.fleet.clocks.machine_skew_ms(id, endpoint.addr, peer.skew_ms)),
                         gone,
                     }
                 })
@@ -261,8 +261,11 @@ impl Ledger {
             let addr = addr.or_else(|| self.address_of(ReplicaId::parse(&block.who)?));
             if let Some(why) = addr.and_then(|addr| self.fleet.peers.why_rejected(addr)) {
                 block.add_dropped_frames(why);
+            } else if let Some(addr) = addr {
+                self.fleet.explain_skew(block, addr);
             }
         }
+        blocked.extend(self.fleet.clock_problems());
         blocked
     }
 
@@ -301,6 +304,8 @@ impl Ledger {
                 }
                 if let Some(why) = self.fleet.peers.why_rejected(endpoint.addr) {
                     silent.add_dropped_frames(why);
+                } else {
+                    self.fleet.explain_skew(&mut silent, endpoint.addr);
                 }
                 silent
             })
@@ -311,11 +316,12 @@ impl Ledger {
     /// Returns whether this replica is ready for traffic: it has joined or is standalone. One that cannot join within
     /// `patience`, or has `on_silence: closed`, is ready once it has completed a discovery lookup and reached a peer.
     /// It is not ready while it is leaving, declared dead, cut off from all peers since its start, or still learning
-    /// where callers' quota is held.
+    /// where callers' quota is held, nor while most replicas show that its time is wrong.
     pub fn is_ready(&self, now: Timestamp) -> bool {
         !self.fleet.roster.is_leaving()
             && !self.deployments.awaits_history(&self.fleet, now)
             && !self.fleet.roster.is_declared_gone()
+            && !self.fleet.clocks.is_outvoted
             && !self.fleet.roster.is_isolated(now)
             && !self.fleet.roster.awaits_join(now)
             && !self.awaits_peer_details(now)

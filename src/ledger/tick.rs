@@ -63,11 +63,11 @@ impl Ledger {
     pub fn begin_tick(&mut self, now: Timestamp) -> Tick {
         let now = self.fleet.time.advance(now);
         let elapsed_ms = self.fleet.time.tick();
-        let off_ms = self.fleet.peers.compare_clocks(self.fleet.time, |id| self.fleet.roster.is_gone(id));
-        self.fleet.roster.handle_clock(off_ms);
+        self.fleet.review_clocks();
         self.watch_members(now);
         self.on_roster_change(now);
         self.fleet.roster.forget_gone(self.deployments.limits.longest().max(self.mailbox.longest()), now);
+        self.fleet.peers.forget_unknown(now, |id| self.fleet.roster.knows(id));
         self.deployments.limits.switch_all(now);
         // Drop replaced quotas before any window opens, or they would take a share of their next window.
         self.deployments.limits.forget_versions(|limit| self.deployments.queues.is_empty(limit), now);
@@ -128,6 +128,8 @@ impl Ledger {
                         self.deployments.open_entitled(&mut self.fleet, now);
                         self.deployments.hand_off_rights(&mut self.fleet, now);
                         self.hand_off_callers(now);
+                    } else if self.fleet.roster.end().is_some() && !self.fleet.roster.is_declared_gone() {
+                        self.deployments.hand_off_later_windows(&mut self.fleet, now);
                     }
                     self.announce_takeovers(now);
                     self.tick_usage(now);

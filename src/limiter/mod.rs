@@ -6,9 +6,11 @@
 //! shared reference count. Everything else runs under one mutex around the [`Ledger`].
 
 mod acquire;
+mod attribution;
 mod budgets;
 mod builder;
 mod callers;
+mod clock;
 mod error;
 mod handle;
 pub(crate) mod journal;
@@ -22,6 +24,7 @@ pub(crate) mod rejections;
 #[cfg(feature = "tower")]
 mod schedule;
 mod shared;
+pub(crate) mod silent_peers;
 mod slots;
 mod state;
 mod waiters;
@@ -41,6 +44,7 @@ pub(crate) use self::callers::stored::{StoredAccount, Voucher};
 pub use self::callers::{Caller, CallerDenied, CallerPermit, Callers, CallersError, DEFAULT_CALLERS};
 #[cfg(feature = "tower")]
 pub(crate) use self::callers::{InFlight, OwnDebts};
+pub use self::clock::Clock;
 pub use self::error::BuildError;
 use self::journal::Journal;
 pub use self::journal::UsageLogStatus;
@@ -48,7 +52,7 @@ pub use self::pause::MAX_PAUSE;
 pub use self::permit::Permit;
 pub use self::policy::Policy;
 pub use self::preset::Preset;
-pub use self::shared::{Clock, Handle, Limiter};
+pub use self::shared::{Handle, Limiter};
 pub use self::slots::{
     AcquireSlot, CallerSlots, MAX_PARALLEL_REQUESTS, Slot, SlotDenied, SlotReason, SlotStatus, Slots, SlotsError,
 };
@@ -94,7 +98,9 @@ impl Limiter {
     /// Returns the status of the cluster and of every limit, as seen by this replica.
     pub fn status(&self) -> Status {
         let now = self.now();
-        self.inner.lock().ledger.status(now)
+        let ledger = &mut self.inner.lock().ledger;
+        ledger.clocks_mut().step_ms = self.inner.clock.step_ms();
+        ledger.status(now)
     }
 
     /// Returns the state of the per-caller windows that are longer than a minute, or `None` if the fleet has none.
@@ -147,7 +153,12 @@ impl Limiter {
     pub fn with_ledger<R>(&self, act: impl FnOnce(&mut Ledger, Timestamp) -> R) -> R {
         let now = self.now();
         let mut core = self.inner.lock();
+        let step_ms = self.inner.clock.step_ms();
+        core.ledger.clocks_mut().step_ms = step_ms;
         let result = act(&mut core.ledger, now);
+        if let Some(support) = core.ledger.clocks_mut().support.take() {
+            self.inner.clock.handle_support(step_ms, support);
+        }
         let work = core.ledger.take_work(now);
         let wake = core.take_served();
         let is_state_closed = core.ledger.take_state_closed();

@@ -4,6 +4,7 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod announce;
+pub(crate) mod clocks;
 pub(crate) mod closed;
 pub(crate) mod liveness;
 pub(crate) mod note;
@@ -16,6 +17,7 @@ pub(crate) mod view;
 
 use std::collections::VecDeque;
 
+use self::clocks::Clocks;
 use self::liveness::Peers;
 use self::note::Notes;
 use self::roster::Roster;
@@ -34,6 +36,7 @@ pub(crate) struct Fleet {
     /// Whether this replica has peers or is discovering them.
     pub(crate) attached: bool,
     pub(crate) time: Time,
+    pub(crate) clocks: Clocks,
     pub(crate) roster: Roster,
     pub(crate) peers: Peers,
     pub(crate) support: PeerSupport,
@@ -48,6 +51,7 @@ impl Fleet {
         Self {
             attached: false,
             time: Time::starting(now),
+            clocks: Clocks::default(),
             roster: Roster::alone(me, node, now),
             peers: Peers::default(),
             support: PeerSupport::default(),

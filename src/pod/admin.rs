@@ -141,6 +141,8 @@ pub fn unready(pod: &dyn AdminPod) -> Option<&'static str> {
     let status = health(pod);
     if pod.is_draining() || status.leaving {
         Some("shutting down")
+    } else if !status.ready && pod.limiter().with_ledger(|ledger, _| ledger.fleet().clocks.is_outvoted) {
+        Some("its clock differs from those of most other pods")
     } else if !status.ready {
         Some("waiting for the first exchange with the other pods")
     } else {
@@ -238,6 +240,7 @@ pub fn metrics(pod: &dyn AdminPod) -> String {
     telemetry.set_budgets(pod.budgets(), long_limits.iter().map(Into::into).collect());
     *telemetry.usage_log.lock().unwrap_or_else(std::sync::PoisonError::into_inner) =
         limiter.usage_log().unwrap_or_default();
+    *telemetry.silent_peers.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = limiter.silent_peers();
     telemetry.set_slots(limiter.slot_limits());
     telemetry.unplaced(limiter.unplaced());
     telemetry.learned(LearnedLimit::all(&limiter, deployments_by_limit(&limiter).into_keys()));

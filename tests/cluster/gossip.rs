@@ -26,7 +26,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Loopback network with a pre-bound socket, so that its port cannot be taken. Every DNS lookup returns `names`.
 #[derive(Debug)]
-struct TestNet {
+pub(crate) struct TestNet {
     socket: Mutex<Option<UdpSocket>>,
     names: Vec<IpAddr>,
     broken: Arc<AtomicBool>,
@@ -37,14 +37,14 @@ struct TestNet {
 type Sent = Arc<Mutex<BTreeMap<(SocketAddr, u8), usize>>>;
 
 impl TestNet {
-    fn new(socket: UdpSocket, names: Vec<IpAddr>) -> Self {
+    pub(crate) fn new(socket: UdpSocket, names: Vec<IpAddr>) -> Self {
         Self { socket: Mutex::new(Some(socket)), names, broken: Arc::default(), sent: Sent::default() }
     }
 }
 
 /// A socket that counts the frames it sends, and fails to receive once `broken` is set.
 #[derive(Debug)]
-struct TestSocket {
+pub(crate) struct TestSocket {
     inner: UdpDatagrams,
     broken: Arc<AtomicBool>,
     sent: Sent,
@@ -116,13 +116,13 @@ fn limiter() -> Limiter {
     Limiter::builder().deployment_with("model", quotas, policy).clock(TokioClock::new()).build().unwrap()
 }
 
-fn bind_socket(ip: impl Into<IpAddr>) -> (UdpSocket, SocketAddr) {
+pub(crate) fn bind_socket(ip: impl Into<IpAddr>) -> (UdpSocket, SocketAddr) {
     let socket = UdpSocket::bind((ip.into(), 0)).unwrap();
     let addr = socket.local_addr().unwrap();
     (socket, addr)
 }
 
-fn config(seeds: Seeds, listen: SocketAddr, node: usize) -> ClusterConfig {
+pub(crate) fn config(seeds: Seeds, listen: SocketAddr, node: usize) -> ClusterConfig {
     ClusterConfig { listen, node: format!("pod-{node}"), keys: KeyRing::of([7; 32]), ..ClusterConfig::new(seeds) }
 }
 

@@ -214,3 +214,31 @@ fn skew_at_the_threshold_does_not_flap() {
     fleet.run(5);
     assert!(fleet.pods[2].limiter.status().has_share || fleet.pods[2].limiter.status().blocked.is_empty());
 }
+
+#[test]
+fn only_a_majority_makes_a_pod_unready() {
+    let ready = |offsets: &[i64]| Vec::from_iter(skewed(offsets).pods.iter().map(|pod| pod.limiter.status().ready));
+    assert_eq!(ready(&[0, 0, 3_000]), [true, true, false]);
+    assert_eq!(ready(&[0, 3_000]), [true; 2]);
+    assert_eq!(ready(&[0, 0, 5_000, 5_000]), [true; 4]);
+}
+
+#[test]
+fn state_from_the_future_is_kept_and_status_gives_the_way_out() {
+    let folder = std::env::temp_dir().join(format!("quotum-future-state-{}", std::process::id()));
+    let clock = ManualClock::default();
+    let start_at = |ms: u64| {
+        clock.set(ms);
+        let builder = Limiter::builder().deployment("gpt", [quota()]).state_dir(&folder);
+        builder.clock(clock.clone()).build().expect("a valid configuration")
+    };
+    let admits = |limiter: &Limiter| limiter.handle("gpt").expect("configured").try_acquire(Claim::tokens(1)).is_ok();
+    assert!(admits(&start_at(START + 60 * MINUTE + 1_000)));
+    let restarted = start_at(START + 1_000);
+    assert!(!admits(&restarted));
+    assert!(restarted.status().blocked.iter().any(|it| it.resolve.contains("delete quotum.state")));
+    drop(restarted);
+    std::fs::remove_file(folder.join("quotum.state")).expect("it exists");
+    assert!(admits(&start_at(START + 2_000)));
+    std::fs::remove_dir_all(&folder).expect("it exists");
+}

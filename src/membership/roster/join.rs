@@ -18,7 +18,34 @@ use crate::quota::{EPSILON, Timestamp};
 /// How long a replica that DNS lists alone waits to be contacted, before it counts budgets from zero.
 const HIDDEN_PEERS_WAIT: Duration = Duration::from_secs(3);
 
+/// No correct clock, peer or state file puts a replica's first window this far ahead.
+const MAX_JOIN_DELAY: Duration = Duration::from_secs(60);
+
+/// How to recover after shares of future windows were taken on a wrong clock.
+const FORGET_FUTURE: &str = "stop all pods, delete quotum.state in their state directories, and start them again. The \
+    deployments' current windows, including daily ones, can then be spent a second time";
+
 impl Roster {
+    /// Reports that this replica waits for windows which a wrong clock has used up in advance.
+    pub(crate) fn future_shares(&self, now: Timestamp) -> Option<Blocked> {
+        let wait = self.first?.since(now);
+        (wait > MAX_JOIN_DELAY).then(|| Blocked {
+            who: self.me.to_string(),
+            why: format!(
+                "this pod's shares begin in {} s, because an earlier process took shares until then. Its clock was \
+                 ahead, or this pod's clock is behind",
+                wait.as_secs()
+            ),
+            resolve: format!("correct this machine's clock. If it is right, either wait, or {FORGET_FUTURE}"),
+        })
+    }
+
+    /// Returns whether discovery lists an address other than this replica's.
+    #[cfg(feature = "cluster")]
+    pub(crate) fn is_listed(&self, address: SocketAddr) -> bool {
+        address != self.endpoint.addr && (self.listed.contains(&address) || self.stale.contains_key(&address))
+    }
+
     /// Returns the problems that keep this replica from taking its full share, each with its fix.
     pub fn blocked(&self) -> Vec<Blocked> {
         let mut blocked = Vec::new();
@@ -68,7 +95,10 @@ impl Roster {
                         )
                     },
                     resolve: if entry.ack_too_far_ahead {
-                        format!("correct the clock of {} and restart that pod", entry.endpoint.node)
+                        format!(
+                            "correct the clock of {} and restart that pod. If its clock is right, {FORGET_FUTURE}",
+                            entry.endpoint.node
+                        )
                     } else {
                         format!("if you are sure that it is dead, run: quotum forget {id}")
                     },
@@ -297,6 +327,9 @@ impl Roster {
     pub(super) fn join(&mut self, running: Timestamp, now: Timestamp) {
         if self.first.is_some() || self.retired {
             return;
+        }
+        if self.is_clock_off() && self.members.is_empty() {
+            return; // The peers are not silent: their frames are dropped, because this replica's clock is wrong.
         }
         let RosterSettings { on_silence, patience, .. } = self.settings;
         let waits = |asked: Timestamp| on_silence != OnSilence::FairShare || now.since(asked) < patience;

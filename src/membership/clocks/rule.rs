@@ -1,0 +1,111 @@
+//! When a replica follows a step of its machine's clock, and when its peers show that its time is wrong.
+//!
+//! A replica's *time* decides its windows. It equals the machine's *clock* until that steps, and then runs on with the
+//! machine's uptime (docs/decisions/0104-clock-steps.md). All values are in milliseconds.
+
+use crate::quota::EPSILON;
+
+const TOLERANCE_MS: i64 = EPSILON.as_millis() as i64;
+
+/// How long a step must last unopposed before a replica is the first to follow it.
+const PROBATION_MS: i64 = 60_000;
+
+/// The largest step back that is followed. A replica opens no window until it has caught up, and would make new peers
+/// wait as long. After a larger step it keeps its time, so that replicas on the new time drop its frames.
+const MAX_STEP_BACK_MS: i64 = 61_000;
+
+/// Simultaneous readings of a machine's two clocks.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Reading {
+    pub(crate) clock: i64,
+    pub(crate) uptime: i64,
+}
+
+/// Derives a replica's time from readings.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Timekeeper {
+    /// The time minus the uptime.
+    pub(crate) base: i64,
+    /// The clock minus the time.
+    pub(crate) step: i64,
+    /// The uptime at which the step will be followed. `None` while a peer opposes it.
+    follows_at: Option<i64>,
+}
+
+impl Timekeeper {
+    pub(crate) const fn starting(reading: Reading) -> Self {
+        Self { base: reading.clock - reading.uptime, step: 0, follows_at: None }
+    }
+
+    /// Takes a reading, and the peers' view of the step at the previous one. Returns the time.
+    pub(crate) fn advance(&mut self, reading: Reading, support: Option<Support>) -> i64 {
+        let step = reading.clock - reading.uptime - self.base;
+        let after_probation = Some(reading.uptime + PROBATION_MS);
+        self.follows_at = match support {
+            _ if !agree(step, self.step) => after_probation,
+            None => self.follows_at,
+            Some(Support::Opposed) => None,
+            Some(Support::Unopposed) => self.follows_at.or(after_probation),
+            Some(Support::Begun | Support::Majority) => Some(reading.uptime),
+        };
+        self.step = step;
+        if agree(step, 0) || (can_follow(step) && self.follows_at.is_some_and(|at| at <= reading.uptime)) {
+            *self = Self::starting(reading);
+        }
+        self.base + reading.uptime
+    }
+}
+
+pub(crate) const fn agree(one: i64, other: i64) -> bool {
+    one.abs_diff(other) <= TOLERANCE_MS as u64
+}
+
+pub(super) const fn can_follow(step: i64) -> bool {
+    step >= -MAX_STEP_BACK_MS
+}
+
+/// What is known of a peer that was heard recently.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct PeerClock {
+    /// Its time minus ours.
+    pub(super) skew: i64,
+    /// Its clock minus its time.
+    pub(super) step: i64,
+}
+
+/// How the peers' clocks bear on a step of ours.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Support {
+    /// A peer's clock disagrees with ours.
+    Opposed,
+    /// All clocks that are heard have made the same step, or none is heard.
+    Unopposed,
+    /// No clock disagrees, and a peer already uses the new time.
+    Begun,
+    /// Most peers already use the new time.
+    Majority,
+}
+
+/// Judges a step of our clock. `peers` also counts the members that are not heard.
+pub(super) fn support(step: i64, heard: &[PeerClock], peers: usize) -> Support {
+    let is_new = |offset: i64| agree(offset, step) && offset.abs_diff(step) < offset.unsigned_abs();
+    let using = heard.iter().filter(|it| is_new(it.skew)).count();
+    if using * 2 > peers {
+        Support::Majority
+    } else if heard.iter().any(|it| !is_new(it.skew) && !is_new(it.skew.saturating_add(it.step))) {
+        Support::Opposed
+    } else if using > 0 {
+        Support::Begun
+    } else {
+        Support::Unopposed
+    }
+}
+
+/// Returns how far our time is ahead of those of a strict majority of all replicas, or behind them if negative. It is
+/// zero for a replica with the median time, so a fleet always has one that is not off.
+pub(super) fn offset_from_majority(heard: &[PeerClock], peers: usize) -> i64 {
+    let mut skews = Vec::from_iter(heard.iter().map(|it| it.skew));
+    skews.resize(peers + 1, 0);
+    skews.sort_unstable();
+    0.clamp(skews[peers / 2], skews[peers.div_ceil(2)]).saturating_neg()
+}
