@@ -12,6 +12,7 @@ mod gossip;
 mod history;
 mod issuers;
 mod learned;
+mod log_output;
 mod notices;
 mod recent;
 mod reloads;
@@ -47,6 +48,8 @@ pub use self::gossip::{Fallback, Gossip};
 pub use self::history::{History, Hour};
 pub use self::issuers::{IssuerState, IssuerStatus, Issuers};
 pub use self::learned::LearnedLimit;
+#[doc(hidden)]
+pub use self::log_output::LogOutput;
 pub use self::notices::{HeldCaller, UnmeteredOperation};
 pub use self::recent::RecentTraffic;
 pub use self::reloads::{ReloadState, ReloadStates};
@@ -54,13 +57,14 @@ pub use self::requests::{CLIENT_LEFT, RecordMetrics, RequestMetrics, Series};
 pub use self::scraped::Traffic;
 use self::scraped::{
     Labels, Seconds, callers, classes, counters, failing_credentials, gauges, labels, limits, peers, rejected_files,
-    traffic, upstream_limits,
+    silent_peers, traffic, upstream_limits,
 };
 pub use self::sites::{Site, SiteProblem};
 pub use self::slots::{CallerSlotUsage, SlotUsage};
 pub use self::status::*;
 pub use self::upstreams::{FailingUpstream, FailingUpstreams, UpstreamOutcome};
 use crate::layer::Observer;
+use crate::limiter::silent_peers::SilentPeer;
 use crate::{Claim, SlotStatus, Status, Unit};
 
 /// The latency of one in this many decisions is recorded.
@@ -109,6 +113,7 @@ pub struct Telemetry {
     /// The number of silent pods whose share is reclaimed.
     pub(crate) reclaimed: Gauge,
     pub(crate) usage_log: Mutex<crate::UsageLogStatus>,
+    pub(crate) silent_peers: Mutex<Vec<SilentPeer>>,
     history: History,
 }
 
@@ -160,6 +165,7 @@ impl Default for Telemetry {
             unplaced: AtomicU64::new(0),
             reclaimed: Gauge::default(),
             usage_log: Mutex::default(),
+            silent_peers: Mutex::default(),
             history: History::default(),
         }
     }
@@ -355,6 +361,10 @@ impl Telemetry {
             unplaced,
         );
         peers(&mut registry, status);
+        silent_peers(&mut registry, status, &self.silent_peers.lock().unwrap_or_else(PoisonError::into_inner));
+        let dropped: Counter = Counter::default();
+        dropped.inc_by(LogOutput::dropped());
+        registry.register("log_lines_dropped", "Log lines lost because standard error could not be written", dropped);
         let help = "Silent pods whose share of the limits this pod has reclaimed";
         registry.register("pods_reclaimed", help, self.reclaimed.clone());
         usage_log::register(&mut registry, &self.usage_log.lock().unwrap_or_else(PoisonError::into_inner));

@@ -352,6 +352,13 @@ spec:
       for: 5m
       labels:
         severity: warning
+    - alert: QuotumPeerCausesRejections
+      annotations:
+        description: They needed its quota or its reply for a caller's limit, a budget or a slot. Check that pod for crashes, CPU throttling, a frozen volume and packet loss. See docs/operating.md, QuotumPeerCausesRejections.
+        summary: Other pods rejected requests because {{ $labels.peer_name }} did not respond
+      expr: sum by (namespace, peer_name) (increase(quotum_silent_peer_refused_total[10m])) > 0
+      labels:
+        severity: warning
     - alert: QuotumUncovered
       annotations:
         description: Responses used more than they reserved, and no quota was left to cover the excess. Over ten minutes it came to more than 10% of the limit. If it continues, set reserve to bound. See docs/operating.md, QuotumUncovered.

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 
 use crate::ledger::Blocked;
+use crate::limiter::silent_peers::SilentPeer;
 
 /// How long a problem must last to be logged. This is longer than peers normally take to reply.
 const MIN_DURATION: Duration = Duration::from_secs(2);
@@ -108,6 +109,16 @@ impl ProblemLog {
         let logged = before.into_iter().filter(|(_, (_, logged))| *logged).map(|((who, _), _)| who);
         (news, logged.filter(|who| !self.known.keys().any(|(other, _)| other == who)).collect())
     }
+}
+
+/// Logs the requests that were rejected because of a peer since the last such line.
+pub(crate) fn log_rejections(peer: &SilentPeer) {
+    let SilentPeer { id, node, addr, unlogged, .. } = peer;
+    tracing::warn!(
+        event = "silent_peer_refused", who = %node, replica = %id, %addr, times = *unlogged,
+        "requests were rejected because the pod {node} did not respond. Check it for crashes, CPU throttling, a frozen \
+         volume and packet loss. Logged at most once a minute per pod"
+    );
 }
 
 #[cfg(test)]

@@ -9,6 +9,13 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use tokio::net::UdpSocket;
 
+/// Returns a better error for a lookup that failed with error number 0, which would be shown as "Success". glibc
+/// reports that if it cannot open its files.
+pub(crate) fn unexplained_lookup(error: &io::Error) -> Option<io::Error> {
+    let why = "the resolver could not run, usually because of too many open files. Raise the limit on file descriptors";
+    (error.raw_os_error() == Some(0)).then(|| io::Error::other(why))
+}
+
 /// A network: the machine's own ([`UdpNet`]) or a simulated one.
 pub trait Net: Send + Sync + 'static {
     /// A bound socket.
@@ -73,7 +80,8 @@ impl Net for UdpNet {
 
     async fn lookup(&self, host: &str) -> io::Result<Vec<IpAddr>> {
         // `lookup_host` requires a port, which we ignore.
-        let found = tokio::net::lookup_host((host, 0)).await?;
+        let found =
+            tokio::net::lookup_host((host, 0)).await.map_err(|error| unexplained_lookup(&error).unwrap_or(error))?;
         Ok(found.map(|addr| addr.ip().to_canonical()).collect())
     }
 

@@ -113,6 +113,7 @@ fn show(report: &BudgetReport) -> String {
     for (title, accounts) in [("DEPLOYMENT", &report.deployments), ("CALLER", &report.callers)] {
         parts.extend((!accounts.is_empty()).then(|| table(title, accounts)));
         parts.extend(debts(title, accounts));
+        parts.extend(unreachable(title, accounts));
     }
     if report.callers_omitted > 0 {
         parts.push(format!("{} more callers with lower usage are not shown.", report.callers_omitted));
@@ -158,6 +159,20 @@ fn debts(title: &str, accounts: &[AccountUsage]) -> Option<String> {
     (rows.len() > 1).then(|| format!("{note}\n{}", format_table(&rows, 3..4)))
 }
 
+/// Formats one row for each limit of which unreachable pods hold a part, if there is any.
+fn unreachable(title: &str, accounts: &[AccountUsage]) -> Option<String> {
+    let mut rows = vec![[title, "UNIT", "WINDOW", "UNREACHABLE"].map(str::to_owned)];
+    for account in accounts {
+        for usage in account.limits.iter().filter(|usage| usage.unreachable > 0.0) {
+            let [name, unit, window] = [&account.name, &usage.unit, &usage.window].map(String::clone);
+            rows.push([name, unit, window, format_amount(usage.unreachable, &usage.unit)]);
+        }
+    }
+    let note = "While a pod is unreachable, USED can include credit that another pod has borrowed and not spent. It is not \
+                lost.\nREMAINING includes the shares of unreachable pods:";
+    (rows.len() > 1).then(|| format!("{note}\n{}", format_table(&rows, 3..4)))
+}
+
 /// Formats one row for each limit of each account.
 fn table(title: &str, accounts: &[AccountUsage]) -> String {
     let rule = if accounts.iter().any(|it| it.rule.is_some()) { "RULE" } else { "" };
@@ -194,6 +209,13 @@ fn table(title: &str, accounts: &[AccountUsage]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn unreachable_shares_and_unspent_credit_are_explained() {
+        let limits = [json!({"unit": "usd", "limit": 200, "used": 133.33, "unreachable": 66.5})];
+        let table = show(&serde_json::from_value(json!({"callers": [{"name": "a", "limits": limits}]})).unwrap());
+        assert!(table.contains("borrowed and not spent") && table.contains("$66.50"), "{table}");
+    }
 
     #[test]
     fn wide_characters_keep_the_columns_aligned() {

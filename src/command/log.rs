@@ -1,11 +1,13 @@
 //! Logging setup: human-readable lines on a terminal, JSON otherwise.
 //!
-//! Invariant: a failure to write the log never stops the pod.
+//! Invariant: a log that fails or blocks never stops the pod.
 
+use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::{self, IsTerminal, Write};
 
 use quotum::config::{environment, ratelimit};
 use quotum::pod::terminal;
+use quotum::telemetry::LogOutput;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::field::MakeExt;
 use tracing_subscriber::fmt::format::debug_fn;
@@ -19,12 +21,12 @@ struct JsonLog;
 
 impl Write for JsonLog {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
-        io::stderr().write_all(terminal::json(&String::from_utf8_lossy(event)).as_bytes())?;
+        LogOutput::default().write_all(terminal::json(&String::from_utf8_lossy(event)).as_bytes())?;
         Ok(event.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        io::stderr().flush()
+        Ok(())
     }
 }
 
@@ -52,9 +54,29 @@ pub(crate) fn start(filter: Option<&str>, is_ratelimit: bool) {
     } else {
         let logs = if is_terminal { logs } else { logs.with_ansi(false) };
         let fields = debug_fn(|out, field, value| terminal::log_field(out, field.name(), value));
-        logs.fmt_fields(fields.delimited(" ")).with_writer(io::stderr).try_init()
+        logs.fmt_fields(fields.delimited(" ")).with_writer(LogOutput::default).try_init()
     };
+    std::panic::set_hook(Box::new(log_panic));
     if let Some(error) = filter_error {
         tracing::warn!(event = "log_filter_refused", %error, "RUST_LOG is invalid; using the default filter {usual}");
+    }
+}
+
+/// Prints the error that ends a pod, after its log.
+pub(crate) fn fatal(what: std::fmt::Arguments<'_>) {
+    LogOutput::fatal(&format!("{}\n", terminal::lines(&what.to_string())));
+}
+
+/// Replaces the default panic hook, which would block its thread on a stalled reader.
+fn log_panic(panic: &std::panic::PanicHookInfo<'_>) {
+    let (thread, backtrace) = (std::thread::current(), Backtrace::capture());
+    let mut text = format!("thread '{}' {panic}\n", thread.name().unwrap_or("<unnamed>"));
+    if backtrace.status() == BacktraceStatus::Captured {
+        text += &backtrace.to_string();
+    }
+    if thread.name() == Some("main") {
+        LogOutput::fatal(&text);
+    } else {
+        let _ = LogOutput::default().write_all(text.as_bytes());
     }
 }

@@ -497,14 +497,17 @@ async fn serve(serve: Serve) -> ExitCode {
     let config = match source.load() {
         Ok(config) => config,
         Err(error) => {
-            print_error(format_args!("{error}"));
+            log::fatal(format_args!("{error}"));
             return ExitCode::from(error.exit_code());
         }
     };
     match server::serve(config, source).await {
-        Ok(()) => ExitCode::SUCCESS,
+        Ok(()) => {
+            quotum::telemetry::LogOutput::finish();
+            ExitCode::SUCCESS
+        }
         Err(error) => {
-            print_error(format_args!("quotum: {error}"));
+            log::fatal(format_args!("quotum: {error}"));
             ExitCode::from(error.exit_code())
         }
     }

@@ -20,6 +20,9 @@ const REACHABLE_TICKS: u32 = 6;
 /// retries once a second, so the record does not expire while the problem lasts.
 const REJECTED_FOR: Duration = Duration::from_secs(60);
 
+/// How long to remember a silent sender that is not on the roster. It exceeds every timeout that reads its state.
+const UNKNOWN_FOR: Duration = Duration::from_secs(600);
+
 /// Connection state for one peer.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Peer {
@@ -99,6 +102,11 @@ impl Peers {
         // On an idle link, the round trip includes the wait for a heartbeat, which a long interval makes seconds.
         let transit_ms = peer.rtt_ms.min(MAX_ROUND_TRIP.as_millis() as u64) / 2;
         peer.skew_ms = contact.sent_at.unix_ms() as i64 + transit_ms as i64 - clock.unix_ms() as i64;
+    }
+
+    /// Forgets the peers that have stopped sending and are not on the roster.
+    pub(crate) fn forget_unknown(&mut self, now: Timestamp, is_known: impl Fn(ReplicaId) -> bool) {
+        self.by_id.retain(|id, peer| now.since(peer.last_seen) < UNKNOWN_FOR || is_known(*id));
     }
 
     /// Records the addresses that sent frames which could not be decrypted or decoded, and the reasons.

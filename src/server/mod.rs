@@ -382,11 +382,18 @@ fn announce(
         line["rls"]["metrics"] = address(metrics)?.into();
     }
     tracing::info!(event = "started", node = status.node, version = VERSION, "started as replica {}", status.replica);
-    let mut out = std::io::stdout().lock();
-    if let Err(error) = writeln!(out, "{line}").and_then(|()| out.flush()) {
-        // Not fatal: a script that waits for the line will hang, but the pod can still serve callers.
-        tracing::warn!(event = "not_announced", %error, "failed to print the startup line to standard output: {line}");
-    }
+    // Standard output may be a full pipe, which must not keep the pod from serving.
+    let (printed, is_printed) = std::sync::mpsc::channel();
+    std::thread::Builder::new().name("announce".into()).spawn(move || {
+        let mut out = std::io::stdout().lock();
+        if let Err(error) = writeln!(out, "{line}").and_then(|()| out.flush()) {
+            // Not fatal: a script that waits for the line will hang, but the pod can still serve callers.
+            tracing::warn!(event = "not_announced", %error, "failed to print the startup line to standard output: {line}");
+        }
+        let _ = printed.send(());
+    })?;
+    // The line should precede all usage records.
+    let _ = is_printed.recv_timeout(std::time::Duration::from_secs(1));
     Ok(())
 }
 

@@ -14,6 +14,7 @@ use super::learned::LearnedLimit;
 use super::reloads::ReloadStates;
 use crate::Status;
 use crate::layer::parts::is_paired_bucket;
+use crate::limiter::silent_peers::SilentPeer;
 
 /// Gossip traffic since startup on one channel: direct messages or chitchat.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -256,5 +257,16 @@ pub(super) fn peers(registry: &mut Registry, status: &Status) {
     }
     for block in &status.blocked {
         blocked.get_or_create(&labels(&[("replica", &block.who)])).set(1);
+    }
+}
+
+/// Registers the rejections by silent peer. Members start at 0, so that Prometheus detects their first increase.
+pub(super) fn silent_peers(registry: &mut Registry, status: &Status, silent: &[SilentPeer]) {
+    let help =
+        "Requests that a caller's limit, a budget or a limit on slots rejected because this peer did not respond";
+    let refused = counters(registry, "silent_peer_refused", help);
+    let members = status.peers.iter().filter(|peer| peer.gone.is_none()).map(|peer| (peer.id, &*peer.node, 0));
+    for (id, name, count) in members.chain(silent.iter().map(|peer| (peer.id, &*peer.node, peer.rejected))) {
+        refused.get_or_create(&labels(&[("peer", &id.to_string()), ("peer_name", name)])).inc_by(count);
     }
 }

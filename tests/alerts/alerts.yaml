@@ -294,3 +294,16 @@ tests:
         eval_time: 8m
         exp_samples: [{ labels: '{alertname="QuotumSiteNotListed", name="west:7946"}', value: 1 }]
       - { expr: 'ALERTS{alertstate="firing"}', eval_time: 13m, exp_samples: [] }
+
+  - name: one short pause that causes rejections at two pods names the paused pod once
+    interval: 15s
+    input_series:
+      - { series: 'quotum_silent_peer_refused_total{namespace="prod",pod="a",peer="3",peer_name="c"}', values: "0x8 7x60" }
+      - { series: 'quotum_silent_peer_refused_total{namespace="prod",pod="b",peer="3",peer_name="c"}', values: "0x8 1x60" }
+      - { series: 'quotum_silent_peer_refused_total{namespace="prod",pod="a",peer="2",peer_name="b"}', values: "0x69" }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertstate="firing"}', eval_time: 2m, exp_samples: [] }
+      - expr: count by (alertname, peer_name) (ALERTS{alertstate="firing"})
+        eval_time: 3m
+        exp_samples: [{ labels: '{alertname="QuotumPeerCausesRejections", peer_name="c"}', value: 1 }]
+      - { expr: 'ALERTS{alertstate="firing"}', eval_time: 14m, exp_samples: [] }

@@ -28,6 +28,7 @@ mod records;
 mod rejected_reloads;
 mod rule_files;
 mod server;
+mod sick_pods;
 mod slot_monitoring;
 mod slot_queue;
 mod slot_settings;

@@ -12,6 +12,7 @@ use pyo3::BoundObject;
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::gc::{PyTraverseError, PyVisit};
 use pyo3::prelude::*;
+use quotum::telemetry::LogOutput;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
@@ -64,7 +65,7 @@ pub(crate) fn start_log() {
                 .with_targets(["quotum::pod::alone", "quotum::join"].map(|target| (target, LevelFilter::INFO)));
         }
         let fields = debug_fn(|out, field, value| quotum::pod::terminal::log_field(out, field.name(), value));
-        let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_ansi(false);
+        let lines = tracing_subscriber::fmt::layer().with_writer(LogOutput::default).with_ansi(false);
         let lines = lines.fmt_fields(fields.delimited(" "));
         let _ = tracing_subscriber::registry().with(lines).with(filter).try_init();
     });
@@ -78,6 +79,7 @@ pub(crate) fn stop() {
         Some((pid, runtime)) if pid == std::process::id() => runtime.shutdown_timeout(SHUTDOWN_TIMEOUT),
         other => std::mem::forget(other),
     }
+    LogOutput::finish();
 }
 
 /// A decision that may have to wait.

@@ -72,6 +72,16 @@ spec:
               with a pod's share. Compare reachable and unreachable quota in the dashboard's Unused quota
               panel.
               See docs/operating.md, QuotumRefusesWithBudgetLeft.
+        - alert: QuotumPeerCausesRejections
+          expr: sum by (namespace, peer_name) (increase(quotum_silent_peer_refused_total[10m])) > 0
+          labels:
+            severity: warning
+          annotations:
+            summary: "Other pods rejected requests because {{ $labels.peer_name }} did not respond"
+            description: >-
+              They needed its quota or its reply for a caller's limit, a budget or a slot. Check that pod for
+              crashes, CPU throttling, a frozen volume and packet loss.
+              See docs/operating.md, QuotumPeerCausesRejections.
         - alert: QuotumUncovered
           expr: >-
             sum by (namespace, deployment, unit, window) (increase(quotum_uncovered_total[10m]))

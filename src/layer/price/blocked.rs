@@ -53,6 +53,13 @@ impl Blocked {
         }
     }
 
+    /// Counts a final rejection for the silent peers that caused it, if any did.
+    pub(in crate::layer) fn attribute(&self, handle: &crate::Handle) {
+        if let Self::Denied(_, denied, ..) = self {
+            handle.attribute_budget(denied);
+        }
+    }
+
     pub(in crate::layer) fn need(&self) -> Option<Need> {
         match self {
             Self::Denied(.., need) | Self::BehindOwn(.., need) if self.awaits_refunds() => Some(**need),

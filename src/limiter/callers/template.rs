@@ -27,6 +27,12 @@ pub struct Caller {
 }
 
 impl Caller {
+    /// Counts a final rejection for the silent peers that caused it, if any did.
+    #[cfg(feature = "tower")]
+    pub(crate) fn attribute(&self, denied: &crate::quota::Denied, claim: crate::quota::Claim) {
+        self.of.inner.attribute(denied, claim.amount(denied.by().unit()));
+    }
+
     #[inline]
     pub(super) const fn new(id: CallerId, of: Arc<CallerLimit>) -> Self {
         Self { id, of, with_wallets: OnceLock::new(), is_used: AtomicBool::new(false) }

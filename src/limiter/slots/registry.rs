@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Weak};
 
-use super::error::MAX_PARALLEL_REQUESTS;
+use super::error::{MAX_PARALLEL_REQUESTS, SlotDenied};
 use crate::ledger::{LimitId, Mode, Timestamp};
 use crate::limiter::shared::{CallerSlotLimit, Core, Handle, Inner, Limiter, SlotRecord};
 use crate::protocols::slots::{Key, Limit};
@@ -107,6 +107,12 @@ impl Source {
             }
             Self::Caller { of, is_enforced, .. } => Limit { slots: of.limit, is_enforced: *is_enforced },
         }
+    }
+
+    /// Counts a final rejection, also for the silent peers that caused it.
+    pub(super) fn count_denied(&self, denied: &SlotDenied) {
+        self.count_rejection();
+        self.inner().attribute_slot(denied);
     }
 
     pub(super) fn count_rejection(&self) {

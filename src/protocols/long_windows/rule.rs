@@ -138,6 +138,11 @@ impl Own {
         i128::from(limit) + i128::from(self.credit) - rows.used()
     }
 
+    /// Returns the amount that the members' shares divide. Pending usage does not reduce it.
+    pub(super) fn divided(&self, rows: &Rows, limit: u64) -> u64 {
+        clamp(i128::from(limit) - self.counted(rows))
+    }
+
     /// Returns what this pod may spend now.
     pub(super) fn available(&self, rows: &Rows, place: Place, limit: u64) -> u64 {
         let share = place.share_of(i128::from(limit) - self.counted(rows));

@@ -8,6 +8,7 @@ use std::io::{self, ErrorKind};
 use axum::http::StatusCode;
 use rustls::{AlertDescription, CertificateError, Error as Tls};
 
+use crate::cluster::socket::unexplained_lookup;
 use crate::config::model::secret_files::is_webpki;
 
 pub(in crate::server) const NO_CLIENT_CERTIFICATE: &str = "client certificate: the server requires one, and none is configured. \
@@ -61,7 +62,9 @@ pub(in crate::server) fn of(error: &(dyn Error + 'static)) -> String {
         }
         // The underlying cause does not mention DNS, so add that.
         if cause.to_string() == "dns error" {
-            return format!("DNS: {}", causes(cause).last().unwrap_or(cause));
+            let deepest = causes(cause).last().unwrap_or(cause);
+            let better = deepest.downcast_ref().and_then(unexplained_lookup);
+            return better.map_or_else(|| format!("DNS: {deepest}"), |better| format!("DNS: {better}"));
         }
         reason = cause.downcast_ref::<io::Error>().and_then(of_io).or(reason);
     }
@@ -132,6 +135,15 @@ fn of_tls(error: &Tls) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn failed_lookup_is_never_called_a_success() {
+        #[derive(Debug, thiserror::Error)]
+        #[error("dns error")]
+        struct Lookup(#[source] io::Error);
+        assert!(of(&Lookup(io::Error::from_raw_os_error(0))).contains("too many open files"));
+        assert_eq!(of(&Lookup(io::Error::other("no such name"))), "DNS: no such name");
+    }
 
     #[test]
     fn deepest_cause_is_reported_through_any_wrapping() {

@@ -159,12 +159,17 @@ impl LongWindowState {
         let place = self.members.spending_place(key);
         let (left, available) = self.read(key, |rows, own| (own.left(rows, limit), own.available(rows, place, limit)));
         let members = place.rank.map_or(1 + self.members.others().count() as u64, |(members, _)| members);
-        let unreachable = self.members.others().filter(|peer| !peer.is_reachable).count() as u64;
+        let unreachable = self.read(key, |rows, own| {
+            let share = own.divided(rows, limit) / members;
+            let silent = self.members.others().filter(|peer| !peer.is_reachable);
+            let spent = silent.map(|peer| peer.status.map_or(0, |status| rows.get(status.writer).unproposed));
+            spent.map(|spent| share.saturating_sub(spent)).fold(0, u64::saturating_add)
+        });
         let surveyed = self.open.get(key).and_then(|open| {
             Some(open.survey.get(self.clock.steady_at(now))?.in_flight.saturating_add(open.in_flight))
         });
         let in_flight = surveyed.unwrap_or_else(|| self.reserved(key).in_flight);
-        let unreachable = (clamp(left) / members).saturating_mul(unreachable).min(clamp(left) - available);
+        let unreachable = unreachable.min(clamp(left) - available);
         Figures { used: clamp(i128::from(limit) - left), available, unreachable, in_flight }
     }
 

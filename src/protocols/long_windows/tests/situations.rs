@@ -361,3 +361,17 @@ fn nobody_lends_from_a_window_that_has_not_begun() {
     (key.period.start, key.period.end) = (START.plus(DAY), START.plus(DAY * 2));
     assert_eq!(fleet.acquire(0, key, 10, 6), Err(Rejection::Unavailable));
 }
+
+#[test]
+fn unreachable_share_does_not_shrink_as_the_others_spend() {
+    let mut fleet = Fleet::new(3);
+    fleet.isolate(&[0]);
+    fleet.run(1);
+    for turn in 0..13 {
+        assert_eq!(fleet.acquire(1 + turn % 2, account(1), 210, 10), Ok(()));
+        fleet.run(1);
+        for pod in [1, 2] {
+            assert_eq!(fleet.pods[pod].replica.figures(&account(1), 210, fleet.now).unreachable, 70, "{turn}");
+        }
+    }
+}
