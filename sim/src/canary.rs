@@ -151,6 +151,7 @@ pub(crate) enum Canary {
     PresetAdmits,
     PresetEstimates,
     BurstDoubled,
+    WaitCutShort,
 }
 
 impl Canary {
@@ -485,6 +486,8 @@ impl Canary {
         (Self::PresetEstimates, "preset-estimates", "never_exceed selects reserve: auto", "pods-http-never"),
         (Self::BurstDoubled, "jobs-burst-doubled", "a bucket holds twice as much as the provider's", "jobs"),
         (Self::BurstDoubled, "tenants-burst-doubled", "a bucket holds twice as much as the provider's", "tenants"),
+        // A bug in waiting.
+        (Self::WaitCutShort, "jobs-wait-cut-short", "a queued request gives up after a tenth of its wait", "jobs"),
     ];
 
     /// Returns whether this bug is planted by giving replicas a wrong quota, while the checks use the correct one.

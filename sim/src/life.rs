@@ -4,6 +4,9 @@ use std::collections::VecDeque;
 
 use crate::Micros;
 
+/// These regression seeds found their bugs without a preset or a sick pod.
+pub(crate) const EARLIER_SEEDS: &[u64] = &[2, 13, 38, 39, 43, 6_091, 8_177, 9_153, 9_172, 10_194];
+
 #[derive(Clone, Debug)]
 pub(crate) struct Life {
     pub(crate) day: Micros,
@@ -11,6 +14,8 @@ pub(crate) struct Life {
     pub(crate) pause: Micros,
     /// How long a stopping pod keeps serving after it has announced its departure.
     pub(crate) linger: Micros,
+    /// Whether one pod gets sick, and teams send requests meanwhile.
+    pub(crate) has_sickness: bool,
     /// Each begins when the one before it has ended. The run ends with the last.
     pub(crate) actions: VecDeque<Action>,
 }
@@ -30,6 +35,19 @@ pub(crate) enum Action {
     LoseSite {
         forgotten_after: Micros,
     },
+    /// Waits for a window that no earlier loss or new pod affects.
+    AwaitCalm,
+    /// Each team sends two requests. Half of the teams send them to the pod at this address number.
+    Visit(usize),
+    /// Makes a pod sick, while teams and callers with slots send requests to the others.
+    Sicken {
+        slot: usize,
+        sickness: Sickness,
+        lasts: Micros,
+    },
+    CorrectClock,
+    /// Restarts the pod at an address number if it fails its liveness probe.
+    Probe(usize),
     Wait(Micros),
     AwaitReady,
     /// Waits until all lost pods must have been confirmed dead.
@@ -46,6 +64,17 @@ pub(crate) enum Action {
     AwaitTakeover,
     /// Takes all that is left of the limits with short windows.
     ExhaustRates,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Sickness {
+    /// The process does not run. Its timers fire and its datagrams arrive afterwards.
+    Pause,
+    WrongClock {
+        ahead_ms: i64,
+    },
+    /// The process dies, and DNS keeps listing it.
+    Crash,
 }
 
 /// Returns how soon a silent pod's share is taken over: 15 s, unless the gossip interval lengthens the two waits.

@@ -8,7 +8,7 @@ use crate::rng::Rng;
 pub(crate) fn draw(scenario: &str, seed: u64) -> Option<Preset> {
     // These regression seeds found their bugs without a preset.
     let earlier: &[u64] = match scenario {
-        "life" => &[2, 13, 38, 39, 43, 6_091, 8_177, 9_153, 9_172, 10_194],
+        "life" => crate::life::EARLIER_SEEDS,
         "jobs" => &[43, 220, 268, 288, 950, 2_120_675_251_129],
         "tenants" => {
             &[337, 2_210, 2_777, 4_337, 4_502_107, 4_504_448, 7_304_487, 9_101_733, 9_201_075, 9_201_777, 9_301_329]

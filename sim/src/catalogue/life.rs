@@ -1,4 +1,4 @@
-//! Days of autoscaling, rollouts, lost nodes and a site that leaves, under each setting of `lost_pods`.
+//! Days of autoscaling, rollouts, sick pods, lost nodes and a site that leaves, under each setting of `lost_pods`.
 //!
 //! A run costs as much as it has ticks, so longer runs get longer gossip intervals.
 
@@ -11,21 +11,22 @@ use quotum::ledger::{Directory, RosterSettings};
 
 use super::{SECOND, base_plan};
 use crate::Micros;
-use crate::life::{Action, Life, takeover_time};
+use crate::life::{Action, EARLIER_SEEDS, Life, Sickness, takeover_time};
 use crate::lost_pods::{RemoteName, Sites};
 use crate::rng::Rng;
 use crate::scenario::{Plan, Requires, Scenario};
 
 pub(super) const SCENARIOS: &[Scenario] = &[Scenario {
     name: "life",
-    description: "days of scaling, rollouts, lost nodes and a site that leaves: every kind of limit serves what fits",
+    description: "days of scaling, rollouts, sick pods, and lost nodes and sites: every kind of limit serves what fits",
     max_seeds: u64::MAX,
     twice_every: 50,
     draw,
     requires: Requires { sometimes: SOMETIMES, seeds: 3, ..Requires::NOTHING },
 }];
 
-const SOMETIMES: &[(&str, f64)] = &[("every limit was used up", 1.0), ("a silent pod's rate limits were due", 0.3)];
+const SOMETIMES: &[(&str, f64)] =
+    &[("every limit was used up", 1.0), ("a silent pod's rate limits were due", 0.3), ("a pod paused", 0.1)];
 
 const HOUR: Micros = 3_600 * SECOND;
 
@@ -76,23 +77,31 @@ fn draw(seed: u64) -> Plan {
     let sites = rng.pick(&[1, 2, 2, 2]);
     let delay = rng.pick(&[1_000, 10_000, 40_000]);
     let mut draft = Draft { rng, tick, actions: VecDeque::new(), of_slot: Vec::new(), running: Vec::new(), sites };
-    draft.live(is_long.then_some(day));
+    // With the gossip intervals of long runs, detecting a failure takes longer than any default wait.
+    let has_sickness = !is_long && !EARLIER_SEEDS.contains(&seed);
+    plan.persists_state = has_sickness && draft.rng.chance(0.3);
+    draft.live(is_long.then_some(day), has_sickness.then_some(plan.window()));
     if plan.preset.is_some() {
         draft.fail_over(plan.end);
     }
     let Draft { of_slot, actions, mut rng, .. } = draft;
     let linger = rng.pick(&[0, 0, 5 * SECOND]);
     plan.losses.sites = (sites > 1).then_some(Sites { of_slot, delay, outage: 0..0, remote_name: RemoteName::Current });
-    Plan { life: Some(Life { day, linger, pause: if is_long { 2 * tick } else { tick }, actions }), ..plan }
+    let pause = if is_long { 2 * tick } else { tick };
+    Plan { life: Some(Life { day, linger, pause, has_sickness, actions }), ..plan }
 }
 
 impl Draft {
     /// Draws all actions. With `idle_day`, the fleet also stays unchanged until its rosters have dropped the dead.
-    fn live(&mut self, idle_day: Option<Micros>) {
+    /// With `sick_window`, the length of a window, one pod gets sick.
+    fn live(&mut self, idle_day: Option<Micros>, sick_window: Option<Micros>) {
         let pods = self.rng.pick(&[2, 3, 4]);
         self.scale(pods);
         self.actions.push_back(Action::AwaitRecovery);
         self.change();
+        if let Some(window) = sick_window {
+            self.sicken(window);
+        }
         self.change();
         if self.sites > 1 {
             self.leave_site();
@@ -114,6 +123,43 @@ impl Draft {
         self.wait(80);
         let loss = Action::LoseNode { slot: self.rng.pick(&self.running), listed_for };
         self.actions.extend([loss, Action::AwaitTakeover, Action::EndTraffic, Action::ExhaustRates]);
+    }
+
+    /// One pod of a calm fleet gets sick, in the window of the teams' visit or in the next one.
+    fn sicken(&mut self, window: Micros) {
+        let slot = self.rng.pick(&self.running);
+        self.actions.extend([Action::AwaitCalm, Action::Visit(slot)]);
+        self.actions.push_back(Action::Wait(self.rng.between(3 * SECOND, 3 * window / 2)));
+        match self.rng.below(4) {
+            0 => {
+                self.running.retain(|it| *it != slot);
+                let lasts = self.rng.between(10 * SECOND, 30 * SECOND);
+                self.actions.push_back(Action::Sicken { slot, sickness: Sickness::Crash, lasts });
+                self.start(self.of_slot[slot]);
+                self.actions.push_back(Action::AwaitReady);
+            }
+            1 => {
+                let ahead_ms = self.rng.pick(&[-3_600, -30, -5, 5, 30, 3_600, 3_600, 86_400]) * 1_000;
+                let sickness = Sickness::WrongClock { ahead_ms };
+                let lasts = self.rng.between(SECOND, 10 * SECOND);
+                self.actions.extend([Action::Sicken { slot, sickness, lasts }, Action::CorrectClock]);
+                self.probe(slot);
+                self.roll_out();
+            }
+            _ => {
+                for _ in 0..self.rng.between(1, 3) {
+                    let longest = self.rng.pick(&[SECOND, 6 * SECOND, 30 * SECOND]);
+                    let lasts = self.rng.between(3 * SECOND / 10, longest);
+                    self.actions.push_back(Action::Sicken { slot, sickness: Sickness::Pause, lasts });
+                    self.wait(30);
+                }
+                self.probe(slot);
+            }
+        }
+    }
+
+    fn probe(&mut self, slot: usize) {
+        self.actions.extend([Action::Wait(10 * SECOND), Action::Probe(slot), Action::AwaitReady]);
     }
 
     fn change(&mut self) {

@@ -102,8 +102,8 @@ impl World {
     }
 
     fn process(&mut self, number: usize, id: ReplicaId) -> Process {
-        let clock = SharedClock::default();
-        clock.set(self.replicas[number].local_ms(self.at, self.plan.phase));
+        let clock =
+            SharedClock::starting_at(self.replicas[number].local_ms(self.at, self.plan.phase), self.has_sickness());
         let mut settings = self.plan.settings;
         match self.options.canary {
             Some(Canary::FirstWindowAdmit) => settings.first_window = FirstWindow::Admit,
@@ -198,6 +198,14 @@ impl World {
             process.clock.set(ms);
         }
         ms
+    }
+
+    /// Returns the time by which a replica's gossip loop runs. If its clock can jump, that is for the limiter to say.
+    pub(super) fn loop_ms(&self, replica: usize) -> u64 {
+        match &self.replicas[replica].process {
+            Some(process) if self.has_sickness() => process.limiter.now().unix_ms(),
+            _ => self.replicas[replica].local_ms(self.at, self.plan.phase),
+        }
     }
 
     /// Calls `act` on a replica's ledger, its quota and membership state. If a planted bug gave the replica a second

@@ -222,6 +222,9 @@ impl World {
     }
 
     pub(super) fn step(&mut self, event: Event) {
+        if let Some(at) = self.postponed_until(&event) {
+            return self.queue.push(at, event);
+        }
         match event {
             Event::Start { slot } => self.start(slot),
             Event::Tick { replica } => self.tick(replica),

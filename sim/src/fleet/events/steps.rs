@@ -192,7 +192,7 @@ impl World {
     }
 
     fn schedule_timeout(&mut self, replica: usize, timeout: Option<Timestamp>) {
-        let local = self.replicas[replica].local_ms(self.at, self.plan.phase);
+        let local = self.loop_ms(replica);
         let Some(loop_state) = self.loop_state(replica) else { return };
         let at_ms = timeout.map_or(u64::MAX, Timestamp::unix_ms);
         if at_ms == loop_state.timeout_ms {
@@ -248,7 +248,7 @@ impl World {
 
     /// Sends a replica's outgoing gossip payloads as datagrams, encrypted if the plan says so.
     pub(in crate::fleet) fn send(&mut self, replica: usize, parcels: Vec<Parcel>) {
-        let local = self.replicas[replica].local_ms(self.at, self.plan.phase);
+        let local = self.loop_ms(replica);
         for parcel in parcels {
             assert!(
                 parcel.payload.len() <= MAX_PAYLOAD,
@@ -277,7 +277,8 @@ impl World {
     /// Decodes a datagram that has reached a replica, and processes its messages.
     pub(in crate::fleet) fn receive_datagram(&mut self, replica: usize, datagram: Datagram) {
         let repeated = datagram.repeated;
-        let local = Timestamp::from_unix_ms(self.set_clock(replica));
+        self.set_clock(replica);
+        let local = Timestamp::from_unix_ms(self.loop_ms(replica));
         let Some((contact, messages)) = self.open(replica, datagram, local) else { return };
         self.trace.note(&[2, replica as u64, contact.sent_at.unix_ms(), messages.len() as u64]);
         let from = self.by_id.get(&contact.from).copied();
@@ -305,6 +306,7 @@ impl World {
                     || contact.from == me
                     || receiver.is_some_and(|receiver| receiver != me)
                     || now.since(contact.sent_at) > MAX_AGE
+                    || contact.sent_at.since(now) > MAX_AGE
                 {
                     return None;
                 }

@@ -29,9 +29,8 @@ impl World {
             Step::Leave(replica) => self.leave(replica),
             Step::Forget => self.forget_unreachable(),
             Step::Gossip => {
-                self.share_absence_timers(&Vec::from_iter(
-                    self.by_addr.values().map(|it| (self.replicas[*it].slot, *it)),
-                ));
+                let running = self.by_addr.values().filter(|it| self.paused_until(**it).is_none());
+                self.share_absence_timers(&Vec::from_iter(running.map(|it| (self.replicas[*it].slot, *it))));
                 self.life_step_after(10 * self.gossip_interval(), Step::Gossip);
             }
             Step::Arrive => self.send_light_request(),
@@ -80,6 +79,17 @@ impl World {
                 self.expect_lost_site(before, forgotten_after);
                 self.life_step_after(forgotten_after, Step::Forget);
             }
+            Action::AwaitCalm => {
+                let settled = self.last_confirmation().max(self.at + self.patience());
+                pause += self.next_window(settled, self.plan.window()) - self.at;
+            }
+            Action::Visit(slot) => self.visit(slot),
+            Action::Sicken { slot, sickness, lasts } => {
+                self.sicken(slot, sickness, lasts);
+                pause = lasts;
+            }
+            Action::CorrectClock => self.correct_clocks(),
+            Action::Probe(slot) => pause += self.probe_liveness(slot),
             Action::Wait(time) => pause = time,
             Action::AwaitReady => {}
             Action::AwaitRecovery => pause += self.last_confirmation().saturating_sub(self.at),
@@ -104,14 +114,14 @@ impl World {
         self.life_step_after(pause, Step::Act);
     }
 
-    fn stop(&mut self, replica: usize) {
+    pub(super) fn stop(&mut self, replica: usize) {
         self.life.stopped.insert(replica);
         self.with(replica, Ledger::retire);
         self.flush(replica);
         self.life_step_after(self.plan.life.as_ref().map_or(0, |life| life.linger), Step::Leave(replica));
     }
 
-    fn kill(&mut self, slot: usize, listed_for: Micros) {
+    pub(super) fn kill(&mut self, slot: usize, listed_for: Micros) {
         let usual = std::mem::replace(&mut self.plan.delisted_after, listed_for);
         self.at_slot(slot).into_iter().for_each(|replica| self.die(replica));
         self.plan.delisted_after = usual;

@@ -6,7 +6,7 @@ use super::{Call, LifeLoad, Limit, Step};
 use crate::Micros;
 use crate::fleet::world::World;
 
-const CALLERS: u64 = 8;
+pub(super) const CALLERS: u64 = 8;
 const LONGEST_RESPONSE: Micros = 2_000_000;
 
 impl World {
@@ -24,7 +24,7 @@ impl World {
             _ => self.life.rng.pick(Limit::of_deployments(&self.plan)),
         };
         let call = self.draw_call(limit);
-        if self.is_pod_ready(call.replica) {
+        if self.paused_until(call.replica).is_none() && self.is_pod_ready(call.replica) {
             self.send_call(call);
         }
     }
@@ -38,7 +38,7 @@ impl World {
         }
     }
 
-    fn draw_call(&mut self, limit: Limit) -> Call {
+    pub(super) fn draw_call(&mut self, limit: Limit) -> Call {
         let pods = self.serving_pods();
         let caller = if Limit::OF_CALLERS.contains(&limit) { self.life.rng.below(CALLERS) as u8 } else { 0 };
         let replica = self.life.rng.pick(&pods);
@@ -60,14 +60,26 @@ impl World {
         self.line(Some(call.replica), || format!("request {number}: {call:?}"));
         let Some(load) = self.life_load(call.replica) else { return };
         load.waiting.insert(number, (call, load.acquire(call)));
+        self.fire_team_timers(call.replica);
         self.poll_decision(call.replica, number);
         self.flush(call.replica);
     }
 
     /// Polls the requests whose wakers have fired.
     pub(in crate::fleet) fn serve_life_requests(&mut self, replica: usize) {
+        self.fire_team_timers(replica);
         while let Some(woken) = self.life_load(replica).map(|load| load.woken.take()).filter(|it| !it.is_empty()) {
             woken.into_iter().for_each(|number| self.poll_decision(replica, number));
+        }
+    }
+
+    fn fire_team_timers(&mut self, replica: usize) {
+        let at = self.at;
+        if let Some(load) = self.life_load(replica)
+            && let Some(teams) = &load.teams
+            && load.waiting.values().any(|(call, _)| call.limit == Limit::TeamRate)
+        {
+            teams.advance_to(at);
         }
     }
 

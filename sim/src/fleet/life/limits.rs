@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::pin::Pin;
+use std::rc::Rc;
 use std::time::Duration;
 
 use quotum::ledger::Zone;
 use quotum::{Budget, Budgets, Builder, CallerSlots, Callers, Claim, Limiter, Policy, Quota, Unit, Usd};
 
+use super::teams::Teams;
 use crate::Micros;
 use crate::fleet::DEPLOYMENT;
 use crate::fleet::waker::Woken;
@@ -28,6 +30,8 @@ pub(super) enum Limit {
     CallerDay,
     Budget,
     CallerSlots,
+    /// A caller's rate limit behind the proxy's admission, which may wait for longer than the limiter.
+    TeamRate,
 }
 
 /// A request under one limit.
@@ -135,6 +139,7 @@ pub(in crate::fleet) struct LifeLoad {
     days: Callers,
     budgets: Budgets,
     slots: CallerSlots,
+    pub(super) teams: Option<Rc<Teams>>,
     pub(super) waiting: BTreeMap<u64, (Call, Decision)>,
     pub(super) running: BTreeMap<u64, (Call, Finish)>,
     pub(super) woken: Woken,
@@ -150,6 +155,7 @@ impl LifeLoad {
             days: limiter.callers("daily", [Limit::CallerDay.quota(plan)]).expect("a valid limit"),
             budgets: limiter.budgets("budget", [budget]).expect("a valid budget"),
             slots: limiter.caller_slots("slots", Limit::CallerSlots.amount(plan) as u32).expect("a valid limit"),
+            teams: plan.life.as_ref().filter(|it| it.has_sickness).map(|_| Rc::new(Teams::new(limiter, plan))),
             waiting: BTreeMap::new(),
             running: BTreeMap::new(),
             woken: Woken::default(),
@@ -172,6 +178,10 @@ impl LifeLoad {
             Limit::CallerRate | Limit::CallerDay => {
                 let caller = if limit == Limit::CallerRate { &self.rates } else { &self.days }.caller([[caller]]);
                 decision(async move { caller.acquire(claim).await }, move |permit| permit.settle(cost))
+            }
+            Limit::TeamRate => {
+                let teams = self.teams.clone().expect("the plan has a sick pod");
+                decision(teams.admit(caller, cost), |mut charge| charge.settle())
             }
             Limit::Budget => {
                 let account = self.budgets.caller([[caller]]);

@@ -6,11 +6,14 @@ mod actions;
 mod clients;
 mod limits;
 mod oracle;
+mod sickness;
+mod teams;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use self::limits::{Call, Limit};
 pub(super) use self::limits::{LifeLoad, add_deployments};
+use self::sickness::SickPod;
 use crate::Micros;
 use crate::provider_bucket::Bucket;
 use crate::rng::Rng;
@@ -33,6 +36,8 @@ pub(super) enum Step {
 /// The loss of a node or a site, and the times by which the fleet must have recovered.
 #[derive(Clone, Copy, Debug)]
 struct Loss {
+    /// Rejections before this time are judged as those beside a sick pod, without a recovery time.
+    excuses_from: Micros,
     /// No request waits for the lost pods any longer.
     noticed: Micros,
     /// Their shares of rate limits are usable in windows that start from now on.
@@ -44,6 +49,7 @@ struct Loss {
 pub(super) struct LifeRun {
     rng: Rng,
     losses: Vec<Loss>,
+    sick: Option<SickPod>,
     /// The pods that have been told to stop.
     stopped: BTreeSet<usize>,
     /// What light traffic has used, by limit, caller and the number of the window.
@@ -61,6 +67,7 @@ impl LifeRun {
         Self {
             rng,
             losses: Vec::new(),
+            sick: None,
             stopped: BTreeSet::new(),
             used: BTreeMap::new(),
             provider_buckets: BTreeMap::new(),

@@ -46,7 +46,7 @@ impl World {
         self.expect_loss(has_majority || self.plan.losses.failover, forgotten_after);
     }
 
-    fn expect_loss(&mut self, has_majority: bool, mut proven_after: Micros) {
+    pub(super) fn expect_loss(&mut self, has_majority: bool, mut proven_after: Micros) {
         let takeover = takeover_time(self.gossip_interval());
         let takes_over = has_majority && !self.keeps_lost_shares();
         if takes_over && !self.plan.losses.failover {
@@ -56,7 +56,8 @@ impl World {
         // A new pod that has joined through the lost ones takes no share until it gives up on them.
         let patience = if self.has_new_pod(self.at) { self.patience() } else { 0 };
         let noticed = confirmed.min(self.at + takeover.max(patience));
-        self.life.losses.push(Loss { noticed, taken_over: if takes_over { noticed } else { confirmed }, confirmed });
+        let taken_over = if takes_over { noticed } else { confirmed };
+        self.life.losses.push(Loss { excuses_from: 0, noticed, taken_over, confirmed });
     }
 
     pub(super) fn last_confirmation(&self) -> Micros {
@@ -71,7 +72,7 @@ impl World {
             Limit::Fixed | Limit::Sliding | Limit::Bucket | Limit::RequestBucket => {
                 self.next_window(loss.noticed, window)
             }
-            Limit::CallerRate => self.next_window(loss.taken_over, window),
+            Limit::CallerRate | Limit::TeamRate => self.next_window(loss.taken_over, window),
             Limit::Day if self.keeps_lost_shares() => self.next_window(loss.confirmed, window),
             Limit::CallerSlots if self.plan.losses.failover && call.beside == 0 => {
                 loss.noticed + self.gossip_interval()
@@ -81,7 +82,7 @@ impl World {
         }
     }
 
-    fn patience(&self) -> Micros {
+    pub(super) fn patience(&self) -> Micros {
         self.plan.settings.patience.as_micros() as Micros
     }
 
@@ -106,7 +107,9 @@ impl World {
         // With the preset, a new fleet's buckets are full. The first loss stands for its start.
         let mut losses =
             self.life.losses.iter().skip(usize::from(self.plan.preset.is_some() && call.limit.is_bucket()));
-        self.lacks_new_share(call) || losses.any(|loss| call.at < self.recovery(loss, call))
+        self.lacks_new_share(call)
+            || self.sickness_explains(call)
+            || losses.any(|loss| (loss.excuses_from..self.recovery(loss, call)).contains(&call.at))
     }
 
     fn account_of(&self, call: Call) -> (Limit, u8, u64) {

@@ -18,6 +18,7 @@ pub(super) fn settings(script: &Script, deployment: usize, before: u64) -> (Stri
 
 pub(super) fn config(script: &Script, before: u64, callers_file: &Path, canary: Option<Canary>) -> String {
     let Script { reserve, wait, .. } = script;
+    let wait = if canary == Some(Canary::WaitCutShort) { wait / 10 } else { *wait };
     let classes = match script.classes {
         Classes::None => String::new(),
         Classes::Weighted if matches!(script.bottleneck, Bottleneck::Job { .. }) => {
