@@ -3,23 +3,17 @@
 #![cfg_attr(not(feature = "server"), allow(dead_code, reason = "only the layer has debts, and the server resets them"))]
 
 use std::fmt;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
+use super::registry::SharedDebts;
 use super::template::{Caller, CallerQuota};
 use crate::limiter::shared::Inner;
 use crate::message::ReplicaId;
 use crate::message::debt::{DebtKey, DebtMessage, Owed};
 use crate::protocols::debts::{Debt, Debts};
 use crate::quota::{CallerId, Quota, Standing, Timestamp, Unit};
-
-#[derive(Default)]
-pub(super) struct SharedDebts {
-    debts: Mutex<Debts>,
-    /// Spares requests the lock while no caller has a debt.
-    is_in_use: AtomicBool,
-}
 
 impl Inner {
     fn read_debts<T: Default>(&self, read: impl FnOnce(&Debts) -> T) -> T {

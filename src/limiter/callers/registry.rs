@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError, RwLock};
 use std::task::Waker;
 
-use super::debts::SharedDebts;
 use crate::ledger::{CallerUpdate, ReplicaId, Snapshot};
 use crate::limiter::waiters::Waiters;
+use crate::protocols::debts::Debts;
 use crate::protocols::short_windows::{Accounts, RejectReason, Ticket};
 use crate::quota::{CallerId, Grid, Key, LimitId, Timestamp, Unit};
 
@@ -173,4 +173,11 @@ impl Registry {
         };
         has_room.then(|| Arc::clone(tables.entry(name).or_insert_with(create)))
     }
+}
+
+#[derive(Default)]
+pub(super) struct SharedDebts {
+    pub(super) debts: Mutex<Debts>,
+    /// Spares requests the lock while no caller has a debt.
+    pub(super) is_in_use: AtomicBool,
 }
