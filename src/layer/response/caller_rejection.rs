@@ -107,11 +107,16 @@ impl<'a> CallerRejection<'a> {
             Denied::Unreachable { why: Obstacle::PeersSilent, standing, retry_after } => {
                 is_short(standing.quota) || *retry_after < UNREACHABLE_AFTER || may_return()
             }
-            Denied::Exhausted { standing, .. } => {
+            Denied::Exhausted { standing, .. } if self.rejected.explanation != Some(BEHIND_QUEUED) => {
                 let needed = least_of(self.claim, standing.quota).saturating_add(self.debt);
-                standing.margin_unreachable > 0
-                    && standing.used.saturating_add(needed) <= standing.limit
-                    && may_return()
+                let is_missing =
+                    standing.margin_unreachable > 0 && standing.used.saturating_add(needed) <= standing.limit;
+                // A primary that has just resumed takes its peers for silent, and its rejection is cached for a second.
+                let reachable = standing.spendable.saturating_add(standing.margin_reachable);
+                let claim = self.claim.amount(standing.quota.unit()).saturating_add(self.debt);
+                let is_outdated = !self.is_behind_own && reachable >= claim.max(1);
+                // Near the limit, it is more likely the figures that are outdated.
+                (is_outdated && reachable >= standing.limit / 2) || ((is_missing || is_outdated) && may_return())
             }
             _ => false,
         }
