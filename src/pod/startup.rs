@@ -27,6 +27,8 @@ const ATTEMPTS: u32 = 4;
 /// # Errors
 /// As [`Cluster::join`].
 pub async fn join(limiter: &Limiter, config: ClusterConfig, admin: Option<&TcpListener>) -> Result<Cluster, JoinError> {
+    // The join can complete before the pod has registered its callers' limits.
+    limiter.with_ledger(|ledger, _| ledger.expect_caller_limits());
     let Some(admin) = admin else { return Cluster::join(limiter, config, UdpNet).await };
     let attempts = async {
         let mut attempt = 1;
@@ -62,4 +64,40 @@ async fn serve_probes(admin: &TcpListener) -> io::Result<()> {
         .route("/livez", get(respond(StatusCode::OK, "alive\n")))
         .fallback(respond(StatusCode::SERVICE_UNAVAILABLE, "starting: waiting for discovery to list any pod\n"));
     axum::serve(listener, router).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::Seeds;
+    use crate::quota::Timestamp;
+    use crate::{Claim, Clock, Quota};
+
+    #[derive(Debug)]
+    struct MidMinute;
+
+    impl Clock for MidMinute {
+        fn now(&self) -> Timestamp {
+            Timestamp::from_unix_ms(1_800_000_030_000)
+        }
+    }
+
+    #[tokio::test]
+    async fn new_fleet_serves_callers_whose_limits_are_registered_after_the_join() {
+        let limiter = Limiter::builder().clock(MidMinute).build().unwrap();
+        // Discovery needs the pod's address before it listens, so it advertises this socket.
+        let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let address = socket.local_addr().unwrap();
+        let config = ClusterConfig {
+            listen: "127.0.0.1:0".parse().unwrap(),
+            advertise: Some(address),
+            ..ClusterConfig::new(Seeds::Name { host: "127.0.0.1".into(), port: address.port() })
+        };
+        let _cluster = join(&limiter, config, None).await.unwrap();
+        while limiter.with_ledger(|ledger, _| ledger.fleet().roster.first().is_none()) {
+            tokio::task::yield_now().await;
+        }
+        let teams = limiter.callers("team", [Quota::tokens(100).per_minute()]).unwrap();
+        teams.caller(["search"]).try_acquire(Claim::tokens(100)).unwrap().settle(100);
+    }
 }
