@@ -67,6 +67,17 @@ pub(super) struct Account {
     pub(super) local_limit: u64,
     /// The limit for which this replica prefetched rights before the window began, or zero if it did not.
     pub(super) prefetched_limit: u64,
+    /// Once a request leaves less than this, the half of the limit that was not prefetched is requested. It stays out of
+    /// the wallet, so that such a request takes the slow path.
+    pub(super) top_up_below: u64,
+    /// A request that could not wait has lacked rights here, in this window or since the caller became sticky.
+    pub(super) cannot_wait: bool,
+    /// The highest value of `used` after a reservation.
+    pub(super) peak: u64,
+    /// When this replica first recalled another holder's share.
+    share_recalled_at: Timestamp,
+    /// That holder was slow to reply, so loans were recalled too, and both halves of the limit may arrive here.
+    pub(super) has_recalled_both: bool,
     /// Other replicas also serve this caller, so refunds here are returned to the primary.
     pub(super) is_shared: bool,
     /// Several replicas requested rights in the previous window.
@@ -196,6 +207,11 @@ impl Account {
             requests: 0,
             local_limit: 0,
             prefetched_limit: 0,
+            top_up_below: 0,
+            cannot_wait: false,
+            peak: 0,
+            share_recalled_at: Timestamp::NEVER,
+            has_recalled_both: false,
             is_shared: false,
             was_shared,
             left: 0,
@@ -315,10 +331,11 @@ impl Account {
 
     /// Moves the balance into the lock-free wallet, if the account has one and no peer is waiting for quota.
     pub(super) fn fill_wallet(&mut self, window: Window) {
-        if let Some(wallet) = self.wallet.as_ref().filter(|_| self.filled == 0 && self.balance > 0)
+        if let Some(wallet) = self.wallet.as_ref().filter(|_| self.filled == 0 && self.free() > self.top_up_below)
             && self.others.iter().all(|other| other.need == 0)
         {
-            self.filled = std::mem::take(&mut self.balance).unsigned_abs();
+            self.filled = self.free() - self.top_up_below;
+            self.balance -= self.filled as i64;
             wallet.fill(window, self.filled, self.is_shared);
         }
     }
@@ -344,11 +361,12 @@ impl Account {
     }
 
     /// Reserves from the balance. Returns whether the amount fit.
-    pub(super) const fn take(&mut self, amount: u64) -> bool {
+    pub(super) fn take(&mut self, amount: u64) -> bool {
         let fits = self.balance >= 0 && self.free() >= amount;
         if fits {
             self.balance -= amount as i64;
             self.used += amount;
+            self.peak = self.peak.max(self.used);
             self.requests = self.requests.saturating_add(1);
         }
         fits
@@ -393,6 +411,18 @@ impl Account {
             let index = self.index_of(holder);
             self.others[index].may_hold_rights = true;
         }
+    }
+
+    /// Records that another holder's share is being recalled, and returns whether its reply can still be expected.
+    pub(super) fn await_share(&mut self, round_trip: Duration, now: Timestamp) -> bool {
+        self.share_recalled_at = self.share_recalled_at.min(now);
+        now.since(self.share_recalled_at) < REQUEST_LOST_AFTER.max(2 * round_trip)
+    }
+
+    /// Returns whether refunds go back to the primary. A light caller's prefetched half stays here until it is
+    /// recalled, because the primary may hold the other half.
+    pub(super) const fn returns_refunds(&self) -> bool {
+        self.is_shared && (self.top_up_below == 0 || self.is_collected)
     }
 
     /// Merges the running totals in a peer's message: `given` is what it has sent us, and `had` what it has received
@@ -484,7 +514,8 @@ impl Account {
     pub(super) fn is_sticky(&self) -> bool {
         let least = if self.prefetched_limit > 0 || self.wallet.is_some() { 1 } else { 2 };
         let is_alone = !self.is_shared && !self.was_shared && self.others.iter().all(|other| !other.has_requested);
-        self.requests >= least && is_alone && self.others.iter().any(|other| other.received > 0)
+        let has_needed_rights = self.prefetched_limit > 0 || self.others.iter().any(|other| other.received > 0);
+        self.requests >= least && is_alone && has_needed_rights
     }
 
     /// Returns the smallest additional amount that would satisfy any waiter, local or remote, and the amount that would

@@ -10,6 +10,7 @@ mod handoff;
 mod outside;
 mod prefetch;
 mod request;
+mod stand_in;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -50,6 +51,7 @@ pub(crate) struct Accounts {
     /// The start of the latest window for which callers' quota was requested in advance.
     last_prefetched: Timestamp,
     shares: Shares,
+    stand_in: stand_in::StandIn,
     outbox: Vec<(ReplicaId, CallerUpdate)>,
     /// Low-priority messages, which may wait for the next datagram to their receiver.
     deferred: Vec<(ReplicaId, CallerUpdate)>,
@@ -114,6 +116,7 @@ impl Accounts {
             waiting: BTreeMap::new(),
             last_prefetched: Timestamp::ZERO,
             shares: Shares::new(part),
+            stand_in: stand_in::StandIn::default(),
             outbox: Vec::new(),
             deferred: Vec::new(),
             decided: Vec::new(),
@@ -157,7 +160,8 @@ impl Accounts {
         let name = AccountKey { start, caller };
         let account = self.accounts.get_mut(name)?;
         account.apply_limit(limit);
-        let fits = account.take(amount) || account.take_from_wallet(start, amount);
+        let leaves_enough = account.free().saturating_sub(amount) >= account.top_up_below;
+        let fits = (leaves_enough && account.take(amount)) || account.take_from_wallet(start, amount);
         if let Some(wallet) = wallet {
             account.attach_wallet(start, wallet);
         }
@@ -179,9 +183,11 @@ impl Accounts {
         account.drain_wallet(name.start);
         account.apply_limit(limit);
         if account.take(amount) {
+            self.top_up(name, fleet);
             self.fill_wallet(name);
             return Admission::Admitted(name.start);
         }
+        account.cannot_wait |= wait.is_zero();
         if let Some(why) = account.known_rejection(amount, now) {
             self.fill_wallet(name);
             return Admission::Denied(why);
@@ -230,7 +236,7 @@ impl Accounts {
         let is_needed_here = self.reports_usage && account.known_rejection(u64::MAX, now).is_some();
         if waits || account.owed() > 0 {
             self.serve(name, None, false, fleet);
-        } else if account.is_shared && !is_needed_here {
+        } else if account.returns_refunds() && !is_needed_here {
             // The refund goes back to the caller's primary. That can wait for the next datagram if the primary had
             // enough left for two more such requests, and has not recalled quota since.
             let may_wait = account.left / 2 >= reserved && !account.is_collected;
@@ -287,6 +293,9 @@ impl Accounts {
         let index = account.index_of(from);
         account.others[index].sends_rights_messages |=
             !matches!(totals.say, CallerOp::Recall | CallerOp::Unplaced { .. } | CallerOp::Full);
+        if totals.given > account.totals(index).1 {
+            self.stand_in.record_transfer(name, fleet, now);
+        }
         let unacknowledged = account.merge_totals(index, totals.given, totals.had);
         account.others[index].owed = totals.owed;
         let was_requested = account.others[index].requested_at.is_some();
@@ -346,6 +355,9 @@ impl Accounts {
             account.reject_until(least, why, now.plus(REJECTION_TTL));
         }
         self.serve(name, denied, again, fleet);
+        if matches!(totals.say, CallerOp::Return { .. }) && fleet.is_reachable(from) {
+            self.give_back_second_half(name, index, fleet);
+        }
         // Only replies are passed on, or two leaving replicas could return the same quota to each other forever.
         if self.shares.is_closed
             && was_requested
@@ -359,6 +371,7 @@ impl Accounts {
     /// Rejects queued requests that have timed out, and retries rights requests with exponential backoff.
     pub(crate) fn handle_timeout(&mut self, fleet: &Snapshot, now: Timestamp) {
         let now = self.advance(now);
+        self.tell_returned_primaries(fleet);
         let names: Vec<AccountKey> = self.waiting.keys().copied().collect();
         for name in names {
             let Some(queue) = self.waiting.get_mut(&name) else { continue };
@@ -391,7 +404,9 @@ impl Accounts {
     /// Returns when [`Accounts::handle_timeout`] must next be called.
     pub(crate) fn poll_timeout(&self) -> Option<Timestamp> {
         let queues = self.waiting.values();
-        queues.map(|queue| queue.requests.iter().map(|parked| parked.until).fold(queue.retry_at, Timestamp::min)).min()
+        let due =
+            queues.map(|queue| queue.requests.iter().map(|parked| parked.until).fold(queue.retry_at, Timestamp::min));
+        due.chain(self.stand_in.check_at).min()
     }
 
     /// Returns the messages to send now.
@@ -514,6 +529,19 @@ impl Accounts {
         }
         if gives_back {
             self.return_rights(name, u64::MAX, fleet);
+        }
+    }
+
+    /// Gives a peer back what exceeds half of the limit, if only a slow reply has brought both halves here.
+    fn give_back_second_half(&mut self, name: AccountKey, index: usize, fleet: &Snapshot) {
+        let Some(account) = self.accounts.get_mut(name).filter(|account| account.has_recalled_both) else { return };
+        let surplus = account.free().saturating_sub(account.limit.div_ceil(2));
+        let is_needed = self.waiting.contains_key(&name) || account.others.iter().any(|other| other.need > 0);
+        if surplus > 0 && !is_needed && account.is_contended() && !account.others[index].is_handed_over {
+            account.transfer(index, surplus);
+            // `alone` makes the peer keep its refunds, which would otherwise bring its half here again.
+            let say = CallerOp::Give { left: account.known(), denied: 0, alone: true };
+            self.send(name, index, say, fleet);
         }
     }
 

@@ -1,8 +1,10 @@
 //! Prefetching of the next window's quota for *sticky* callers, whose requests all reach this replica. Their first
 //! request in that window then does not wait for a transfer.
 //!
-//! Invariant: a prefetch is an ordinary request for the caller's whole limit, sent once. If it is lost, the caller's
-//! first request fetches quota as usual.
+//! Only half of a light caller's limit is prefetched, so that the other half survives the loss of this replica
+//! (docs/decisions/0103).
+//!
+//! Invariant: a prefetch is an ordinary request, sent once. If it is lost, the caller's requests fetch quota as usual.
 
 use super::Accounts;
 use super::request::request_rights;
@@ -14,10 +16,38 @@ use crate::quota::{CallerId, Timestamp, Window};
 /// For the work budget of prefetching, scanning this many accounts counts as much as requesting one caller's quota.
 const SCANS_PER_PREFETCH: usize = 16;
 
+/// The second half is requested once less than a tenth of the limit is left of the first.
+const TOP_UP_DIVISOR: u64 = 10;
+
+/// Requests that cannot wait find rights for a burst of this many times the previous window's reservations.
+const BURST_GROWTH: u64 = 10;
+
+/// What a sticky caller's current window says about its next one.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Sticky {
+    caller: CallerId,
+    limit: u64,
+    cannot_wait: bool,
+    /// Half of the limit is expected to be enough.
+    pub(crate) is_light: bool,
+}
+
+impl Sticky {
+    fn new(name: AccountKey, account: &Account) -> Self {
+        let (limit, used) = (account.local_limit, account.own_usage(name.start).used);
+        let expected = if account.cannot_wait {
+            used.max(account.peak).saturating_mul(BURST_GROWTH)
+        } else {
+            used.saturating_add(limit.div_ceil(TOP_UP_DIVISOR))
+        };
+        Self { caller: name.caller, limit, cannot_wait: account.cannot_wait, is_light: expected <= limit / 2 }
+    }
+}
+
 impl Accounts {
     /// Returns the callers whose quota for the `next` window should be requested in advance, and deducts the work from
     /// `budget`. Returns them once per window, shortly before `next` starts, provided that some budget is left.
-    pub(crate) fn take_sticky_callers(&mut self, next: Window, budget: &mut usize, now: Timestamp) -> Vec<CallerId> {
+    pub(crate) fn take_sticky_callers(&mut self, next: Window, budget: &mut usize, now: Timestamp) -> Vec<Sticky> {
         let now = self.advance(now);
         // Peers accept messages about a window only from a short lead time before its start. Let a quarter of that lead
         // time pass first, for peers whose clocks are behind.
@@ -29,19 +59,14 @@ impl Accounts {
         let callers = self.accounts.callers(self.current.start(), Account::is_sticky);
         *budget =
             budget.saturating_sub(callers.len().max(self.accounts.len(self.current.start()) / SCANS_PER_PREFETCH));
-        callers
+        let names = callers.into_iter().map(|caller| AccountKey { start: self.current.start(), caller });
+        names.filter_map(|name| Some(Sticky::new(name, self.accounts.get(name)?))).collect()
     }
 
-    /// Requests the whole limit of each of these callers for the `next` window.
-    pub(crate) fn prefetch(&mut self, callers: &[CallerId], next: Window, fleet: &Snapshot) {
-        let before = self.start_before(next.start());
-        for &caller in callers {
+    /// Requests the quota of these callers for the `next` window.
+    pub(crate) fn prefetch(&mut self, callers: &[Sticky], next: Window, fleet: &Snapshot) {
+        for &Sticky { caller, limit, cannot_wait, is_light } in callers {
             let name = AccountKey { start: next.start(), caller };
-            let Some(limit) =
-                self.accounts.get(AccountKey { start: before, caller }).map(|account| account.local_limit)
-            else {
-                continue;
-            };
             if self.shares.is_closed || !self.open(name, limit, fleet) {
                 continue;
             }
@@ -49,12 +74,28 @@ impl Accounts {
                 continue;
             };
             account.prefetched_limit = limit;
-            let missing = account.shortfall(limit);
-            let mut say = Vec::new();
-            if missing > 0 {
-                request_rights(account, name, (missing, missing), (false, self.now), fleet, &mut say);
-            }
-            say.into_iter().for_each(|(index, say)| self.send(name, index, say, fleet));
+            account.cannot_wait = cannot_wait;
+            account.top_up_below = if is_light { limit.div_ceil(TOP_UP_DIVISOR) } else { 0 };
+            let missing = account.shortfall(if is_light { limit / 2 } else { limit });
+            self.request_ahead(name, missing, fleet);
         }
+    }
+
+    /// Requests the second half of the limit for a caller that was light and has nearly spent the first.
+    pub(super) fn top_up(&mut self, name: AccountKey, fleet: &Snapshot) {
+        let Some(account) = self.accounts.get_mut(name).filter(|it| it.free() < it.top_up_below) else { return };
+        account.top_up_below = 0;
+        if !account.is_shared && !account.is_contended() && !self.shares.is_closed {
+            // The smallest request is enough, because a sole requester gets all that the primary has.
+            self.request_ahead(name, 1, fleet);
+        }
+    }
+
+    /// Requests rights that no request waits for yet.
+    fn request_ahead(&mut self, name: AccountKey, amount: u64, fleet: &Snapshot) {
+        let Some(account) = self.accounts.get_mut(name).filter(|_| amount > 0) else { return };
+        let mut say = Vec::new();
+        request_rights(account, name, (amount, amount), (false, self.now), fleet, &mut say);
+        say.into_iter().for_each(|(index, say)| self.send(name, index, say, fleet));
     }
 }

@@ -26,7 +26,8 @@ pub(super) fn request_rights(
         }
         return true;
     }
-    fleet.holders(name.caller, name.start).into_iter().for_each(|holder| account.expect_share_at(holder));
+    let holders = fleet.holders(name.caller, name.start);
+    holders.iter().for_each(|holder| account.expect_share_at(*holder));
     // A replica that has left passed its quota to a successor, its handoff target. Recall it from there.
     let left: Vec<usize> = (0..account.others.len()).filter(|index| account.others[*index].may_hold_rights).collect();
     for index in left {
@@ -39,9 +40,11 @@ pub(super) fn request_rights(
         }
     }
     // A replica that leaves does not pass on whom it has lent quota to, and neither does one that was the primary
-    // until a new one joined. So ask every peer once before rejecting.
+    // until a new one joined or it became unreachable. So ask every peer once before rejecting.
     if !account.others.iter().any(|other| other.may_hold_rights && fleet.is_reachable(other.id)) {
         let changes = fleet.changes(name.start, |id| account.others.iter().any(|other| other.id == id));
+        let lost_holders = holders.iter().filter(|holder| !fleet.is_reachable(**holder)).count();
+        let changes = changes.wrapping_add(lost_holders as u16);
         if std::mem::replace(&mut account.changes, changes) != changes {
             for peer in fleet.reachable_peers() {
                 let index = account.index_of(peer);
@@ -50,9 +53,11 @@ pub(super) fn request_rights(
         }
     }
     // First recall only from peers that still have their untouched initial share. Quota that peers requested is mostly
-    // spent, and recalling it too would take a third more messages.
-    let shares_first =
-        !again && account.others.iter().any(|other| other.has_its_share() && fleet.is_reachable(other.id));
+    // spent, and recalling it too would take a third more messages. An early retry does not recall it either,
+    // because a slow reply would then bring both halves of a light caller's limit to this replica.
+    let expects_share = account.others.iter().any(|other| other.has_its_share() && fleet.is_reachable(other.id));
+    let shares_first = expects_share && (account.await_share(fleet.round_trip, now) || !again);
+    account.has_recalled_both |= expects_share && !shares_first;
     let mut waits = false;
     for (index, other) in account.others.iter_mut().enumerate() {
         if other.may_hold_rights && fleet.is_reachable(other.id) && (other.has_its_share() || !shares_first) {

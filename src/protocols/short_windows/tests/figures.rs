@@ -8,7 +8,7 @@ use crate::protocols::short_windows::Usage;
 const CALLER: CallerId = CallerId::from_bits(7);
 
 impl World {
-    fn reporting(mut self) -> Self {
+    pub(super) fn reporting(mut self) -> Self {
         self.replicas.iter_mut().for_each(|replica| replica.accounts.report_usage());
         self
     }

@@ -1,6 +1,7 @@
 //! A test fleet whose messages can be lost, duplicated and reordered, with an oracle that checks total usage.
 
 mod figures;
+mod light;
 mod model;
 mod outside;
 mod prefetch;
@@ -65,6 +66,8 @@ struct World {
     /// external refunds exceeded the charges.
     used: BTreeMap<(Timestamp, CallerId), i64>,
     decided: Vec<Result<(), RejectReason>>,
+    /// Whether replicas prefetch the whole limit of light callers too, as those of 0.5.0 do.
+    prefetches_all: bool,
 }
 
 impl World {
@@ -82,6 +85,7 @@ impl World {
             held,
             used,
             decided,
+            prefetches_all: false,
         };
         (0..replicas).for_each(|_| world.join(Timestamp::ZERO, 0));
         world
@@ -232,9 +236,11 @@ impl World {
     }
 
     fn prefetch(&mut self, replica: usize) {
+        let prefetches_all = self.prefetches_all;
         self.on(replica, |accounts, fleet, now| {
             let next = WindowLength::SECOND.window_at(now.plus(Duration::from_millis(WINDOW)));
-            let regulars = accounts.take_sticky_callers(next, &mut 100, now);
+            let mut regulars = accounts.take_sticky_callers(next, &mut 100, now);
+            regulars.iter_mut().for_each(|sticky| sticky.is_light &= !prefetches_all);
             accounts.prefetch(&regulars, next, fleet);
         });
     }

@@ -1,0 +1,58 @@
+//! Rights that moved while a holder was unreachable. When it is the primary again, it must learn where they are, or it
+//! would reject requests that they cover.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::Accounts;
+use crate::membership::roster::Snapshot;
+use crate::message::ReplicaId;
+use crate::message::caller_update::CallerOp;
+use crate::protocols::short_windows::table::AccountKey;
+use crate::quota::Timestamp;
+
+/// How often a replica checks whether an unreachable holder is back.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+#[derive(Debug, Default)]
+pub(super) struct StandIn {
+    /// For each unreachable holder, the accounts that have received rights without its knowledge.
+    missed: BTreeMap<ReplicaId, BTreeSet<AccountKey>>,
+    pub(super) check_at: Option<Timestamp>,
+}
+
+impl StandIn {
+    /// Records that an account has received rights.
+    pub(super) fn record_transfer(&mut self, name: AccountKey, fleet: &Snapshot, now: Timestamp) {
+        for holder in fleet.holders(name.caller, name.start).into_iter().filter(|id| !fleet.is_reachable(*id)) {
+            self.missed.entry(holder).or_default().insert(name);
+            self.check_at.get_or_insert(now.plus(CHECK_INTERVAL));
+        }
+    }
+}
+
+impl Accounts {
+    /// Tells each primary that is reachable again which of its callers have rights here. No rights move.
+    pub(super) fn tell_returned_primaries(&mut self, fleet: &Snapshot) {
+        if self.stand_in.check_at.is_none_or(|at| self.now < at) {
+            return;
+        }
+        for (holder, mut names) in std::mem::take(&mut self.stand_in.missed) {
+            while names.first().is_some_and(|name| name.start < self.current.start()) {
+                names.pop_first();
+            }
+            if fleet.is_reachable(holder) {
+                for name in names.into_iter().filter(|name| fleet.primary(name.caller, name.start) == holder) {
+                    let Some(account) = self.accounts.get_mut(name) else { continue };
+                    let (index, left) = (account.index_of(holder), account.spendable(name.start));
+                    if left > 0 {
+                        self.send(name, index, CallerOp::Return { left }, fleet);
+                    }
+                }
+            } else if !names.is_empty() {
+                self.stand_in.missed.insert(holder, names);
+            }
+        }
+        self.stand_in.check_at = (!self.stand_in.missed.is_empty()).then(|| self.now.plus(CHECK_INTERVAL));
+    }
+}
