@@ -51,7 +51,7 @@ const MAX_ROSTER_VALUE: usize = 16_384;
 
 /// How long chitchat remembers dead replicas. This exceeds two one-minute windows plus requests in flight, so that a
 /// new replica still learns their usage.
-const DEAD_NODE_GRACE_PERIOD: Duration = Duration::from_secs(600);
+pub(super) const DEAD_NODE_GRACE_PERIOD: Duration = Duration::from_secs(600);
 
 /// Capacity of each queue between the gossip loop and chitchat. chitchat replies in microseconds, and initiates at most
 /// 15 messages per interval.
@@ -514,7 +514,7 @@ fn chitchat_id(me: ReplicaId, starts: u8, addr: SocketAddr) -> ChitchatId {
     ChitchatId::new(format!("{low:016x}{starts:02x}"), high, addr)
 }
 
-fn replica_id(id: &ChitchatId) -> Option<ReplicaId> {
+pub(super) fn replica_id(id: &ChitchatId) -> Option<ReplicaId> {
     let low = u64::from_str_radix(id.node_id.get(..16)?, 16).ok()?;
     Some(ReplicaId::from_bits((u128::from(id.generation_id) << 64) | u128::from(low)))
 }

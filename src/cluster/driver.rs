@@ -19,6 +19,7 @@ use tracing::{debug, info, warn};
 use super::anti_entropy::{Event, INTERVALS, Membership};
 use super::discovery::{Answer, DiscoveryPoller, Unanswered};
 use super::events;
+use super::expired::Expired;
 use super::fragment::{self, Kind};
 use super::frame::{self, Frames, KeyRing, MAX_DATAGRAM, Nonce, Rejected};
 use super::inbox::{Content, Inbox};
@@ -83,6 +84,7 @@ pub(crate) struct Parts<N: Net> {
 pub(crate) struct GossipLoop<N: Net> {
     parts: Parts<N>,
     nonces: Nonces,
+    expired: Expired,
     blockers: ProblemLog,
     unreachable_peers: ProblemLog,
     /// Source address and reason of recently rejected frames. They are reported to the ledger every few ticks, because
@@ -125,6 +127,7 @@ impl<N: Net> GossipLoop<N> {
         Self {
             parts,
             nonces: Nonces::new(),
+            expired: Expired::default(),
             blockers,
             unreachable_peers: ProblemLog::of(ProblemKind::Peer),
             rejected: BTreeMap::new(),
@@ -275,7 +278,8 @@ impl<N: Net> GossipLoop<N> {
         let learned = limiter.learned().into_iter().filter(|(.., own)| *own);
         self.parts.membership.set_learned(learned.map(|(limit, unit, learned, _)| (limit, unit, learned)).collect());
         let incoming = self.parts.membership.exchange(&roster, &rows, &limiter.own_pauses(), &peers);
-        limiter.with_ledger(|ledger, _| {
+        limiter.with_ledger(|ledger, now| {
+            self.expired = Expired::of(ledger.fleet(), now);
             let clocks = ledger.clocks_mut();
             self.parts.membership.exchange_clock_steps(clocks.step_ms, &mut clocks.peer_steps_ms);
             ledger.handle_earlier_releases(&incoming.earlier_releases);
@@ -470,7 +474,7 @@ impl<N: Net> GossipLoop<N> {
 
     /// Sends a message of the chitchat gossip library, in fragments if it is too large for one datagram.
     async fn send_chitchat(&mut self, to: SocketAddr, bytes: &[u8]) {
-        let parcels = self.parts.outbox.pack_chitchat(to, bytes);
+        let parcels = self.parts.outbox.pack_chitchat(to, self.expired.strip(bytes).as_deref().unwrap_or(bytes));
         self.send(parcels).await;
     }
 

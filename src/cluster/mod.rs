@@ -13,6 +13,7 @@ mod anti_entropy;
 pub mod discovery;
 mod driver;
 pub(crate) mod events;
+mod expired;
 pub mod fragment;
 pub mod frame;
 pub mod inbox;

@@ -1,0 +1,76 @@
+//! Removal of replicas that ended long ago from the digests that chitchat sends.
+//!
+//! chitchat learns of replicas from digests, and lists a dead one for five minutes from when it learned of it. So while
+//! a pod starts every five minutes, each would pass all dead replicas and their values on to the next, without end.
+
+use std::collections::BTreeSet;
+
+use chitchat::{ChitchatId, Deserializable};
+
+use super::anti_entropy::{DEAD_NODE_GRACE_PERIOD, replica_id};
+use crate::ledger::{ReplicaId, Timestamp};
+use crate::membership::Fleet;
+
+/// The types of chitchat's messages in which a digest follows the header.
+const SYN: u8 = 0;
+const SYN_ACK: u8 = 1;
+
+/// The bytes that follow each id in a digest: a heartbeat and two versions.
+const COUNTERS: usize = 24;
+
+/// The replicas that have been gone for longer than chitchat should remember them.
+#[derive(Debug, Default)]
+pub(super) struct Expired(BTreeSet<ReplicaId>);
+
+impl Expired {
+    pub(super) fn of(fleet: &Fleet, now: Timestamp) -> Self {
+        let last_seen = |id: ReplicaId| fleet.peers.get(id).map_or(id.started(), |peer| peer.last_seen);
+        let expired = fleet
+            .roster
+            .everybody()
+            .filter_map(|(id, _, gone)| (now.since(gone?.max(last_seen(id))) >= DEAD_NODE_GRACE_PERIOD).then_some(id));
+        Self(expired.collect())
+    }
+
+    /// Returns one of our own encoded messages without these replicas in its digest, or `None` if it has no digest.
+    /// chitchat has no API for that.
+    pub(super) fn strip(&self, message: &[u8]) -> Option<Vec<u8>> {
+        let (header @ [.., SYN | SYN_ACK], mut rest) = message.split_first_chunk::<4>()? else { return None };
+        let (mut count, mut entries) = (0_u16, Vec::new());
+        for _ in 0..u16::deserialize(&mut rest).ok()? {
+            let entry = rest;
+            let id = ChitchatId::deserialize(&mut rest).ok()?;
+            rest = rest.get(COUNTERS..)?;
+            if replica_id(&id).is_none_or(|id| !self.0.contains(&id)) {
+                count += 1;
+                entries.extend_from_slice(&entry[..entry.len() - rest.len()]);
+            }
+        }
+        Some([&header[..], &count.to_le_bytes(), &entries, rest].concat())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use chitchat::{ChitchatMessage, Serializable};
+
+    use super::*;
+
+    fn messages(replicas: &[u8]) -> [Vec<u8>; 2] {
+        let mut bytes = (replicas.len() as u16).serialize_to_vec();
+        for replica in replicas {
+            ChitchatId::new(format!("{replica:016x}01"), 0, ([127, 0, 0, 1], 1).into()).serialize(&mut bytes);
+            bytes.extend([*replica; COUNTERS]);
+        }
+        let digest = || Deserializable::deserialize(&mut &bytes[..]).unwrap();
+        let syn = ChitchatMessage::Syn { cluster_id: "a".into(), digest: digest() };
+        [syn, ChitchatMessage::SynAck { digest: digest(), delta: Default::default() }].map(|it| it.serialize_to_vec())
+    }
+
+    #[test]
+    fn only_expired_replicas_leave_the_digest() {
+        let expired = Expired([ReplicaId::from_bits(2)].into());
+        assert_eq!(messages(&[1, 2, 3]).map(|it| expired.strip(&it).unwrap()), messages(&[1, 3]));
+        assert_eq!(expired.strip(&ChitchatMessage::Ack { delta: Default::default() }.serialize_to_vec()), None);
+    }
+}
