@@ -385,6 +385,10 @@ fn show_limit(limit: &Limit, all_reachable: bool, only: &str, lines: &mut String
         let advice = "Consider `reserve: learned` or a lower `max_tokens`.";
         writeln!(lines, "  reservations filled the limit, but only {percent}% was used. {advice}")?;
     }
+    if let Some(count) = limit.unexpected_429s.map(grouped) {
+        let advice = "Check that the limit's `amount` is no more than the account has.";
+        writeln!(lines, "  the upstream keeps sending 429s below this limit ({count} to this pod). {advice}")?;
+    }
     for learned in &limit.learned {
         let LearnedLimit { unit, limit, used_by_others } = learned;
         let others = if *used_by_others > 0 {

@@ -18,6 +18,17 @@ const THRESHOLD: i64 = 5 * (REJECTION - 1);
 /// How long a rejection is remembered with its caller.
 const RECENT: Duration = Duration::from_secs(60);
 
+/// How long rejections far below the configured amount are reported after the last of them.
+const REPORTED_FOR: Duration = Duration::from_secs(600);
+
+/// The start of a series of rejections within one minute, during which the upstream seems to have accepted nothing.
+#[derive(Clone, Copy, Debug)]
+struct Series {
+    since: Timestamp,
+    /// The fleet's lowest usage since then.
+    used: u64,
+}
+
 /// How the latest rejections are distributed over callers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Spread {
@@ -35,6 +46,9 @@ pub(crate) struct Rejections {
     score: AtomicI64,
     /// The callers and times of the latest rejections.
     latest: Mutex<[Option<(u64, Timestamp)>; 5]>,
+    series: Mutex<Option<Series>>,
+    /// The number of recent rejections far below the configured amount, and the time of the last.
+    unexpected: Mutex<(u64, Timestamp)>,
 }
 
 impl Rejections {
@@ -55,6 +69,33 @@ impl Rejections {
         let score = self.score.fetch_add(REJECTION, Ordering::Relaxed).saturating_add(REJECTION);
         self.score.fetch_min(THRESHOLD, Ordering::Relaxed);
         score >= THRESHOLD
+    }
+
+    /// Adds a rejection to the series, and returns how long that has lasted. If the fleet has `used` over `growth` more
+    /// than before, the upstream has accepted another pod's request, and a new series begins.
+    pub(crate) fn extend_series(&self, used: u64, growth: u64, now: Timestamp) -> Duration {
+        let mut series = self.series.lock().unwrap_or_else(PoisonError::into_inner);
+        series.take_if(|it| {
+            it.since.unix_ms() / 60_000 != now.unix_ms() / 60_000 || used.saturating_sub(it.used) > growth
+        });
+        let series = series.get_or_insert(Series { since: now, used });
+        series.used = series.used.min(used);
+        now.since(series.since)
+    }
+
+    pub(crate) fn end_series(&self) {
+        *self.series.lock().unwrap_or_else(PoisonError::into_inner) = None;
+    }
+
+    pub(crate) fn count_unexpected(&self, now: Timestamp) {
+        let count = self.unexpected(now).unwrap_or(0) + 1;
+        *self.unexpected.lock().unwrap_or_else(PoisonError::into_inner) = (count, now);
+    }
+
+    /// Returns about how many rejections have recently come far below the configured amount, if any.
+    pub(crate) fn unexpected(&self, now: Timestamp) -> Option<u64> {
+        let (count, last) = *self.unexpected.lock().unwrap_or_else(PoisonError::into_inner);
+        (count > 0 && now.since(last) < REPORTED_FOR).then_some(count)
     }
 
     /// Records which caller got a rejection.

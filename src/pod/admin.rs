@@ -199,6 +199,7 @@ pub fn status(pod: &dyn AdminPod) -> PodStatus {
         limit.upstream_paused_ms = pauses.get(&limit.limit_id).map(|left| telemetry::ms(*left));
         limit.underused_percent = limiter.with_ledger(|ledger, now| ledger.underused_percent(&limit.limit_id, now));
         limit.excess = super::excess::of(&limiter, limit, |id| pod.reserves_bound(id));
+        limit.unexpected_429s = all.and_then(|all| all[0].rejections().unexpected(limiter.now()));
         limit.learned = learned.remove(&limit.limit_id).unwrap_or_default();
         limit.classes = all.map_or_else(Vec::new, |all| classes(&limiter, all[0]));
     }

@@ -212,6 +212,9 @@ pub struct Limit {
     /// The percentage that was used of a recent window, if reservations filled that window and less than half was used.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub underused_percent: Option<u8>,
+    /// The number of recent 429s from the upstream, if they were frequent although the limit was far from used up.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unexpected_429s: Option<u64>,
     /// The largest usage above one of the quotas, in the current window or a recent one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub excess: Option<Excess>,
@@ -513,6 +516,7 @@ impl From<&LimitStatus> for Limit {
             models: Vec::new(),
             upstream_paused_ms: None,
             underused_percent: None,
+            unexpected_429s: None,
             excess: None,
             learned: Vec::new(),
             classes: Vec::new(),

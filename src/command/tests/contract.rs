@@ -177,7 +177,7 @@ fn released_status_keys_exist() {
         "budgets": [{"deployments": [""], "limits": [{"unreachable": 1, "observed": true}]}], "counted_since_unix_ms": 1,
         "limits": [{
             "quotas": [{}], "switches": [{}], "mismatches": [{}], "learned": [{}], "classes": [{"quotas": [{}]}],
-            "slots": {"unreachable": 1}, "models": [""], "underused_percent": 1
+            "slots": {"unreachable": 1}, "models": [""], "underused_percent": 1, "unexpected_429s": 1
         }]
     });
     let status: PodStatus = serde_json::from_value(status).unwrap();

@@ -3,7 +3,8 @@
 //! Short responses finish first and free quota for others, so most requests still in flight at the end of a window have
 //! long responses. A plain mean or the 90th percentile would underestimate those. Each response is therefore weighted
 //! by the cube of its length (docs/decisions/0028). Outputs are first clamped at their 99th percentile, or a single
-//! outlier would outweigh all others.
+//! outlier would outweigh all others. Only the length within one window counts towards the weight: all responses that
+//! outlast a window are in flight at its end, and the longest of them are no more likely than the others.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -26,6 +27,8 @@ pub(in crate::layer) struct Used {
     pub(in crate::layer) cached: u64,
     /// Output tokens per choice, or `None` if the API has no output.
     pub(in crate::layer) output: Option<u64>,
+    /// Its duration, as a multiple of the shortest window that limits outputs.
+    pub(in crate::layer) windows: f64,
 }
 
 /// The mean usage of recent responses.
@@ -96,7 +99,7 @@ impl Samples {
 
     fn count(&mut self, times: i128, (used, sample): (Used, Option<Sample>)) {
         if let Some(Sample { kind, tokens, size }) = sample {
-            self.prompts[kind as usize].add(times, tokens, size);
+            self.prompts[kind as usize].add(times, tokens, tokens, size);
             let [all_tokens, all_sizes] = &mut self.prompt_sums[kind as usize];
             *all_tokens += times * i128::from(tokens);
             *all_sizes += times * i128::from(size);
@@ -121,9 +124,10 @@ impl CubeWeighted {
     /// large.
     const LARGEST: u64 = 1 << 29;
 
-    fn add(&mut self, times: i128, amount: u64, measure: u64) {
-        let [amount, measure] = [amount, measure].map(|number| i128::from(number.min(Self::LARGEST)));
-        let weight = times * amount.pow(3);
+    /// Adds a sample that is weighted by the cube of `length`.
+    fn add(&mut self, times: i128, length: u64, amount: u64, measure: u64) {
+        let [length, amount, measure] = [length, amount, measure].map(|number| i128::from(number.min(Self::LARGEST)));
+        let weight = times * length.pow(3);
         self.used += weight * amount;
         self.measured += weight * measure;
     }
@@ -280,7 +284,11 @@ impl UsageHistory {
             prior_weight = 0.0;
         }
         let mut weighted = CubeWeighted::default();
-        outputs.into_iter().for_each(|output| weighted.add(1, output.min(longest), 1));
+        for (used, _) in &samples.ring {
+            let Some(output) = used.output else { continue };
+            let per_window = (output as f64 / used.windows.max(1.0)).ceil() as u64;
+            weighted.add(1, per_window.min(longest), output.min(longest), 1);
+        }
         let output = weighted.with(prior_weight, self.guess.load(Ordering::Relaxed) as f64, 1.0).unwrap_or(0.0);
         // Subtract an epsilon, so that rounding errors do not raise the estimate when all outputs are equal.
         self.output.store(((output - 1e-6).ceil() as u64).max(1), Ordering::Relaxed);
@@ -322,7 +330,9 @@ mod tests {
     }
 
     fn learn(history: &UsageHistory, count: usize, output: u64) {
-        (0..count).for_each(|_| text(history, Used { bound: 4_000, prompt: 1_000, cached: 0, output: Some(output) }));
+        (0..count).for_each(|_| {
+            text(history, Used { bound: 4_000, prompt: 1_000, cached: 0, output: Some(output), windows: 0.0 })
+        });
     }
 
     #[test]
@@ -362,6 +372,19 @@ mod tests {
     }
 
     #[test]
+    fn responses_that_outlast_a_window_weigh_the_same() {
+        let estimates = [12_000.0, 3_000.0].map(|tokens_per_window| {
+            let history = history();
+            for output in [3_000, 9_000].repeat(504) {
+                let windows = output as f64 / tokens_per_window;
+                text(&history, Used { bound: 400, prompt: 100, cached: 0, output: Some(output), windows });
+            }
+            history.output()
+        });
+        assert_eq!(estimates, [8_786, 6_000]);
+    }
+
+    #[test]
     fn longest_percent_of_responses_does_not_raise_the_estimate() {
         for (short, outliers) in [(1, 1), (19, 1), (90, 1), (990, 10)] {
             let history = history();
@@ -387,7 +410,7 @@ mod tests {
     fn extreme_values_are_fully_evicted() {
         let history = history();
         (0..1_008).for_each(|_| {
-            text(&history, Used { bound: u64::MAX, prompt: u64::MAX, cached: 0, output: Some(u64::MAX) })
+            text(&history, Used { bound: u64::MAX, prompt: u64::MAX, cached: 0, output: Some(u64::MAX), windows: 0.0 })
         });
         assert_eq!(expected(&history), (CubeWeighted::LARGEST, 1.0));
         learn(&history, 1_008, 7);
@@ -398,8 +421,8 @@ mod tests {
     fn large_prompts_dominate_the_density() {
         let history = history();
         for _ in 0..50 {
-            text(&history, Used { bound: 16, prompt: 8, cached: 0, output: None });
-            text(&history, Used { bound: 80_000, prompt: 20_000, cached: 0, output: None });
+            text(&history, Used { bound: 16, prompt: 8, cached: 0, output: None, windows: 0.0 });
+            text(&history, Used { bound: 80_000, prompt: 20_000, cached: 0, output: None, windows: 0.0 });
         }
         assert!((expected(&history).1 - 0.25).abs() < 0.001);
         // No output was recorded, so the initial estimate still applies.

@@ -18,7 +18,7 @@ use super::slow_start::SlowStart;
 use crate::layer::dialect::prompt_size::{Densities, FIRST_DENSITIES, KINDS, Kind, Sizes};
 use crate::layer::dialect::{Call, ImageTokens, Prompt};
 use crate::layer::price::list::cannot_reason;
-use crate::layer::provider::accounting::Counting;
+use crate::layer::provider::accounting::{Counted, Counting};
 use crate::layer::tokenizer::Tokenizer;
 use crate::layer::tuning::{
     FIRST_OUTPUT, FIRST_OUTPUT_DIVISOR, GUESSED_INPUT_DIVISOR, PROMPT_TOLERANCE_DIVISOR, SMALL_REQUEST_DIVISOR,
@@ -277,6 +277,13 @@ impl Meter {
         self.history.learn(used, sizes, parts);
     }
 
+    /// Returns the time since `began`, as a multiple of the shortest window that limits outputs.
+    pub(in crate::layer) fn windows_since(&self, began: Timestamp) -> f64 {
+        let length_ms = |_, quota: Quota| quota.window().duration().as_millis() as u64;
+        let shortest = self.min_of_quotas(&[Unit::Tokens, Unit::OutputTokens], length_ms);
+        shortest.map_or(0.0, |ms| self.now().since(began).as_millis() as f64 / ms as f64)
+    }
+
     /// Records the complete response to a request that was admitted at `began`.
     pub(in crate::layer) fn record_response(&self, choices: u64, began: Timestamp) {
         let slice_ms = self.min_of_quotas(&TOKENS, |_, quota| match quota.kind() {
@@ -471,10 +478,11 @@ impl Meter {
     /// Returns the tokens that a prompt is expected to be charged for each unit of its size.
     fn densities(&self, prompts: &Prompts) -> Densities {
         // The weighted densities take every prompt for a cache miss, which is cheap only if a stream corrects it at once.
+        // Where `max_tokens` is held, that is margin enough.
         let reserves_mean = self.metering.cached_input.is_some()
             && !prompts.is_settled_early
             && self.counting.on_arrival(0, 0).is_none()
-            && self.repays_overruns(&[Unit::Tokens, Unit::InputTokens]);
+            && (self.counting.counted == Counted::Held || self.repays_overruns(&[Unit::Tokens, Unit::InputTokens]));
         if reserves_mean { self.history.unweighted_densities() } else { self.history.densities() }
     }
 

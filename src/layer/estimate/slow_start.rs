@@ -28,9 +28,7 @@ pub(in crate::layer) struct SlowStart {
 /// The rate and the duration of the responses that are evidence.
 #[derive(Debug, Default)]
 pub(in crate::layer) struct RecentResponses {
-    /// The number of recorded responses, up to [`MIN_HISTORY`].
-    responses: usize,
-    /// Moving average of the response time.
+    /// Moving average of the response time. Responses that are no longer evidence have no part in it.
     mean_ms: f64,
     last_end: Timestamp,
     /// The value of [`Self::recently_ended`] at `last_end`.
@@ -39,9 +37,9 @@ pub(in crate::layer) struct RecentResponses {
 
 impl RecentResponses {
     pub(in crate::layer) fn record(&mut self, choices: u64, began: Timestamp, now: Timestamp) {
-        self.responses = (self.responses + 1).min(MIN_HISTORY);
         self.ended = self.recently_ended(now) + choices as f64;
-        self.mean_ms += (now.since(began).as_millis() as f64 - self.mean_ms) / self.responses as f64;
+        self.mean_ms +=
+            (now.since(began).as_millis() as f64 - self.mean_ms) / self.ended.clamp(1.0, MIN_HISTORY as f64);
         self.last_end = now;
     }
 
@@ -121,6 +119,17 @@ mod tests {
     fn steady_traffic_proves_twice_its_concurrency_until_it_stops() {
         let steady = after((2_000..=30_000).step_by(100));
         assert_eq!([30_050, 32_050, 40_000].map(|now| proven(&steady, now)), [40, 15, 0]);
+    }
+
+    #[test]
+    fn quick_responses_of_long_ago_do_not_shorten_the_evidence_of_slow_ones() {
+        let [new, used] = [0, 50].map(|count| {
+            let slow_start = after(std::iter::repeat_n(2_000, count));
+            let [began, ended] = [60_000, 75_000].map(Timestamp::from_unix_ms);
+            (0..5).for_each(|_| slow_start.record_response(1, began, ended, 0));
+            proven(&slow_start, 85_000)
+        });
+        assert_eq!([new, used], [5, 5]);
     }
 
     #[test]

@@ -24,6 +24,14 @@ const REFILL_PAUSE: Duration = Duration::from_secs(1);
 /// Usage of a per-minute limit, in percent, at or above which a single 429 means that the limit is exhausted.
 const NEARLY_USED: u64 = 75;
 
+/// A provider that holds this many tokens for a request is usually full of such holds when it rejects one, and they end
+/// within seconds. Workload: coding agents at Bedrock.
+const LARGE_HOLD: u64 = 16_000;
+
+/// If such a provider accepts nothing for this long, the cause is no longer holds. Workload: the same agents, at an account
+/// with 60% of the configured amount.
+const HOLD_TIME: Duration = Duration::from_secs(5);
+
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// One provider's documented rate-limit behaviour.
@@ -169,12 +177,23 @@ impl Profile {
         if reported.is_empty() {
             reported.extend(refusal.and_then(|text| self.limit_format.in_rejection(text, self.refills)));
         }
+        if refusal.is_none() && self.counting.counted == Counted::Held {
+            handle.rejections().end_series();
+        }
         let mark = mark.or_else(|| refusal.map(|_| handle.mark_now()));
         if let Some(mark) = mark.filter(|_| refusal.is_some() && reported.is_empty()) {
             let is_used_up = is_nearly_used(handle, mark);
             let is_frequent = handle.rejections().count_rejection();
-            let until = pause_end(handle.now(), self.refills, is_used_up);
+            if is_frequent && !is_used_up {
+                handle.rejections().count_unexpected(handle.now());
+            }
+            let is_full_of_holds = self.is_full_of_holds(handle, mark, asked.amount(Unit::Tokens));
+            let until = pause_end(handle.now(), self.refills || is_full_of_holds, is_used_up);
             return match caller.map_or(Spread::Several, |caller| handle.rejections().attribute(caller, handle.now())) {
+                spread if is_full_of_holds => {
+                    let pauses = spread == Spread::Several && (is_used_up || is_frequent);
+                    pauses.then_some(Shortage { until, unconfirmed: None })
+                }
                 Spread::Several if is_used_up || is_frequent => {
                     handle.learn(mark, &[]);
                     Some(Shortage { until, unconfirmed: None })
@@ -201,6 +220,14 @@ impl Profile {
             .filter(|reported| reported.left < (2 * asked.amount(reported.unit)).min(reported.limit / 10));
         let until = low.map(|reported| pause_end(handle.now(), reported.refills, false)).max()?;
         Some(Shortage { until, unconfirmed: None })
+    }
+
+    /// Records the 429 of a request for `asked` tokens, and returns whether requests in flight have probably caused it.
+    fn is_full_of_holds(&self, handle: &Handle, mark: UsageSnapshot, asked: u64) -> bool {
+        let by_others = mark.used_of(Unit::Tokens).unwrap_or(0).saturating_sub(asked);
+        self.counting.counted == Counted::Held
+            && asked >= LARGE_HOLD
+            && handle.rejections().extend_series(by_others, LARGE_HOLD, handle.now()) < HOLD_TIME
     }
 }
 
@@ -239,6 +266,9 @@ fn tokens_per_minute(handle: &Handle) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicU64, Ordering};
+
     use super::*;
     use crate::{Clock, Limiter};
 
@@ -248,6 +278,35 @@ mod tests {
     impl Clock for FixedClock {
         fn now(&self) -> Timestamp {
             Timestamp::from_unix_ms(1_000 * 60_000 + 20_000)
+        }
+    }
+
+    #[test]
+    fn large_holds_pause_briefly_and_lower_the_limit_only_if_nothing_is_accepted() {
+        struct Seconds(Arc<AtomicU64>);
+        impl Clock for Seconds {
+            fn now(&self) -> Timestamp {
+                FixedClock.now().plus(Duration::from_secs(self.0.load(Ordering::Relaxed)))
+            }
+        }
+        for (asked, has_successes, growth, pause_s) in
+            [(32_000, true, 1, 1), (32_000, false, 20_000, 1), (32_000, false, 1, 10), (1_000, true, 1, 10)]
+        {
+            let (seconds, quota) = (Arc::<AtomicU64>::default(), Quota::tokens(2_000_000).per_minute());
+            let limiter = Limiter::builder().clock(Seconds(seconds.clone())).deployment("d", [quota]).build().unwrap();
+            let (handle, bedrock) = (limiter.handle("d").unwrap(), Profile::named("bedrock").unwrap());
+            let respond = |refusal| bedrock.learn(&handle, None, &HeaderMap::new(), refusal, Claim::tokens(asked));
+            let mut pause = None;
+            for second in 0..8 {
+                seconds.store(second, Ordering::Relaxed);
+                handle.try_acquire(Claim::tokens(growth)).unwrap().start();
+                if has_successes {
+                    respond(None);
+                }
+                pause = respond(Some("Too many tokens")).map(|until| until.since(handle.now()).as_secs());
+            }
+            assert_eq!((pause, limiter.learned().is_empty()), (Some(pause_s), pause_s == 1), "{asked}, {growth}");
+            assert_eq!(handle.rejections().unexpected(handle.now()), Some(5));
         }
     }
 

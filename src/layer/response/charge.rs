@@ -449,8 +449,9 @@ impl Open {
         if usage.total > 0 {
             let output = (self.max_output != Some(0)).then(|| usage.completion.div_ceil(self.load.choices.max(1)));
             let prompt = amounts.deployment.amount(Unit::InputTokens);
+            let windows = self.permit.as_ref().map_or(0.0, |permit| self.meter.windows_since(permit.reserved_at()));
             self.meter.learn(
-                Used { bound: self.prompt_bound, prompt, cached: usage.cached, output },
+                Used { bound: self.prompt_bound, prompt, cached: usage.cached, output, windows },
                 &self.sizes,
                 self.parts,
             );

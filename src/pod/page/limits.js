@@ -70,6 +70,8 @@ function limitNotes(limit) {
   if (rejected) notes.push(`${plural(rejected, "request")} rejected by this pod since it started`);
   if (limit.parked) notes.push(`${plural(limit.parked, "request")} queued on this pod`);
   if (limit.upstream_paused_ms) notes.push(`The upstream asked to pause for another ${duration(limit.upstream_paused_ms)}`);
+  if (limit.unexpected_429s)
+    notes.push(`The upstream keeps sending 429s below this limit (${grouped(limit.unexpected_429s)} to this pod). Check that the limit's amount is no more than the account has.`);
   for (const one of limit.learned ?? []) {
     const others = one.used_by_others ? `, of which clients outside this fleet use ${abbreviated(one.used_by_others)}` : "";
     notes.push(`The upstream reports a limit of ${abbreviated(one.limit)} ${words(one.unit)} per minute${others}`);

@@ -34,7 +34,11 @@ fn output(meter: &Meter, call: &Call) -> u64 {
 fn learn(meter: &Meter, count: usize, output: u64) {
     let sizes = Sizes { tokens: 0, of: [400, 0, 0, 0] };
     (0..count).for_each(|_| {
-        meter.learn(Used { bound: 400, prompt: 100, cached: 0, output: Some(output) }, &sizes, Default::default())
+        meter.learn(
+            Used { bound: 400, prompt: 100, cached: 0, output: Some(output), windows: 0.0 },
+            &sizes,
+            Default::default(),
+        )
     });
 }
 
@@ -226,7 +230,7 @@ fn only_buckets_reserve_the_mean_and_not_for_a_prompt_that_a_stream_reports() {
         for number in 0..1_008 {
             let (prompt, output) = if number % 20 == 0 { (100_000, 10_000) } else { (1_000, 100) };
             meter.learn(
-                Used { bound: 400_000, prompt, cached: 0, output: Some(output) },
+                Used { bound: 400_000, prompt, cached: 0, output: Some(output), windows: 0.0 },
                 &Prompt::text(400_000).sizes(),
                 Default::default(),
             );
@@ -266,7 +270,7 @@ fn cache_refunds_are_expected_only_in_input_limits() {
     let [plain, refunding] = [false, true].map(|refunds| {
         let meter = metered(Mode::Strict, Reserve::Auto, [Quota::input_tokens(450_000).per_minute()]);
         let meter = meter.refunding_cached_input(refunds);
-        let used = Used { bound: 200_000, prompt: 50_000, cached: 48_000, output: Some(400) };
+        let used = Used { bound: 200_000, prompt: 50_000, cached: 48_000, output: Some(400), windows: 0.0 };
         (0..30).for_each(|_| meter.learn(used, &Sizes { tokens: 0, of: [200_000, 0, 0, 0] }, Default::default()));
         let call = call(200_000, Some(32_000), 1);
         meter.flight.begin(Load { reserved: claim(&meter, &call), bound: call.prompt, choices: 1, for_files: 0 });

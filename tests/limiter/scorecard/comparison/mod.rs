@@ -1,5 +1,6 @@
 //! The comparison of quotum with having no limiter. docs/with-and-without.md has the method and the results.
 
+mod assumptions;
 mod run;
 mod setup;
 mod traffic;
@@ -34,6 +35,9 @@ fn setups() -> Vec<Setup> {
         Setup::new(Agents, "openai", 4_000_000),
         Setup::new(Agents, "azure", 1_000_000),
         Setup::new(Agents, "bedrock", 2_000_000),
+        Setup { is_streamed: false, ..Setup::new(Agents, "bedrock", 2_000_000) },
+        Setup { holds_cached: true, ..Setup::new(Agents, "bedrock", 2_000_000) },
+        Setup::new(Reasoning, "none", 450_000),
         Setup::new(Eval, "none", 450_000),
         Setup { is_bucket: true, ..Setup::new(Eval, "none", 450_000) },
         Setup::of_team(Agents, 450_000, Prevent),
@@ -61,12 +65,15 @@ fn figures(setup: Setup, outcome: &Outcome) -> [f64; 5] {
     ]
 }
 
+/// Returns some figures of a setup as cells of a table.
+fn cells<const N: usize>(setup: Setup, has_pods: bool, figures: fn(Setup, &Outcome) -> [f64; N]) -> String {
+    let seeds = for_each_seed(|seed| figures(setup, &Run::outcome(setup, has_pods, seed)));
+    Vec::from_iter((0..N).map(|column| table::cell(&seeds.map(|figures| figures[column])))).join(" | ")
+}
+
 fn line(name: &str, setup: Setup) -> String {
-    let sides = [false, true].map(|has_pods| {
-        let seeds = for_each_seed(|seed| figures(setup, &Run::outcome(setup, has_pods, seed)));
-        [0, 1, 2, 3, 4].map(|column| table::cell(&seeds.map(|figures| figures[column])))
-    });
-    format!("| {name} | {} | {} |\n", setup.load, sides.concat().join(" | "))
+    let sides = [false, true].map(|has_pods| cells(setup, has_pods, figures));
+    format!("| {name} | {} | {} |\n", setup.load, sides.join(" | "))
 }
 
 #[test]
@@ -76,7 +83,10 @@ fn results_are_the_committed_ones() {
     let lines = setups().into_iter().filter(|setup| table::is_selected(&setup.name())).flat_map(|setup| {
         [(&*setup.name(), 50), ("", 80), ("", 200)].map(|(name, load)| line(name, Setup { load, ..setup }))
     });
-    table::check(PAGE, HEADER, &[lines.inspect(|line| print!("{line}")).collect()]);
+    let results = lines.inspect(|line| print!("{line}")).collect();
+    for (header, lines) in [(HEADER, results), assumptions::failed_turns(), assumptions::smaller_account()] {
+        table::check(PAGE, header, &[lines]);
+    }
 }
 
 #[test]
@@ -110,4 +120,17 @@ fn large_requests_resume_after_another_client_has_emptied_the_limit() {
         }
     }
     assert_eq!(late, []);
+}
+
+#[test]
+#[ignore = "study: minutes of simulated load"]
+fn long_responses_fill_a_fixed_window_and_agents_can_use_bedrock() {
+    let eval = Setup::new(Eval, "none", 450_000);
+    for setup in [eval, Setup { is_streamed: false, load: 50, ..Setup::new(Agents, "bedrock", 2_000_000) }] {
+        let [direct, limited] = [false, true].map(|has_pods| Run::outcome(setup, has_pods, SEEDS[0]).served.len());
+        assert!(100 * limited >= 97 * direct, "{}: {limited} of {direct}", setup.name());
+    }
+    let overload = Setup { load: 200, ..eval };
+    let [_, used, ..] = figures(overload, &Run::outcome(overload, true, SEEDS[0]));
+    assert!((85.0..=103.0).contains(&used), "{used}");
 }

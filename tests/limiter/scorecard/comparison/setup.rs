@@ -1,5 +1,7 @@
 //! The traffic and the limits of one comparison.
 
+use std::time::Duration;
+
 use quotum::layer::Tokenizer;
 use quotum::layer::parts::{Overruns, Profile, paired_bucket};
 use quotum::{Policy, Quota};
@@ -12,6 +14,16 @@ use crate::fleet::responses::Reply;
 use crate::fleet::simulation::Simulation;
 
 pub(super) const PODS: usize = 3;
+
+/// What a gateway does about a rejection, apart from returning it.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Routing {
+    Nothing,
+    /// It tries another account, which has the rest of the configured amount and no limiter.
+    Spare,
+    /// The same, and as in LiteLLM, a pod avoids an account for 5 s after its 429.
+    SpareAndCooldown,
+}
 
 #[derive(Clone, Copy)]
 pub(super) struct Setup {
@@ -26,12 +38,22 @@ pub(super) struct Setup {
     pub(super) is_bucket: bool,
     /// Whether the provider enforces a token bucket.
     pub(super) refills: bool,
+    /// Whether a provider that holds `max_tokens` holds cached tokens too. Bedrock's user guide says that it does not.
+    pub(super) holds_cached: bool,
     /// For how long another client takes the provider's whole limit, when the measurement begins.
     pub(super) drain_ms: u64,
     /// The tokens a minute of the one team that sends everything, which are then the tightest limit.
     pub(super) team: Option<(u64, Overruns)>,
     /// Whether the provider's cache stops working when the measurement begins.
     pub(super) loses_cache: bool,
+    /// Whether a client sends a turn again after its retries have failed. Otherwise it goes on with the next one.
+    pub(super) repeats: bool,
+    pub(super) retries: u32,
+    /// The provider's real limit, in percent of the configured one.
+    pub(super) account: u64,
+    pub(super) routing: Routing,
+    /// Whether pods react to every 429 as to that of a small request, as 0.5.0 does.
+    pub(super) ignores_holds: bool,
 }
 
 impl Setup {
@@ -46,9 +68,15 @@ impl Setup {
             is_streamed: true,
             is_bucket: false,
             refills,
+            holds_cached: provider.name == "groq",
             drain_ms: 0,
             team: None,
             loses_cache: false,
+            repeats: matches!(work, Work::Agents | Work::Unattended),
+            retries: work.retries(),
+            account: 100,
+            routing: Routing::Nothing,
+            ignores_holds: false,
         }
     }
 
@@ -77,7 +105,8 @@ impl Setup {
             return format!("{}{cache}{streamed}, team {}k, `{overruns}`", self.work.name(), limit / 1_000);
         }
         let kind = if self.is_bucket { ", `kind: bucket`" } else { "" };
-        format!("{}{streamed}, `{}` {limit}{kind}", self.work.name(), self.provider.name)
+        let held = if self.holds_cached { ", cached tokens held" } else { "" };
+        format!("{}{streamed}, `{}` {limit}{kind}{held}", self.work.name(), self.provider.name)
     }
 
     /// Agents omit `max_tokens` at OpenAI and Azure.
@@ -105,7 +134,19 @@ impl Setup {
     }
 
     pub(super) fn upstream(&self) -> Upstream {
-        Upstream::new(self.provider, self.limit, self.refills)
+        self.account_with(100)
+    }
+
+    /// Returns an account that has this percentage of the configured limit.
+    pub(super) fn account_with(&self, percent: u64) -> Upstream {
+        Upstream::new(self.provider, self.limit * percent / 100, self.refills, self.holds_cached)
+    }
+
+    /// Returns the cost that a tenth of the turns exceed, in the limit that counts prompts.
+    pub(super) fn large_cost(&self) -> f64 {
+        let mut rng = Rng(0);
+        let mut costs: Vec<f64> = (0..20_000).map(|_| self.cost(&self.turn(&mut rng))[0]).collect();
+        *costs.select_nth_unstable_by(18_000, f64::total_cmp).1
     }
 
     /// Starts pods with the provider's limits, and otherwise with the proxy's defaults.
@@ -126,10 +167,16 @@ impl Setup {
             |_| 0.0,
             |fleet| {
                 fleet.second_quota = second;
+                if self.routing != Routing::Nothing {
+                    fleet.policy.wait = Policy::default().wait;
+                }
                 fleet.policy.edge = Policy::default().edge;
             },
         );
         pods.profile = self.provider;
+        if self.routing != Routing::Nothing {
+            pods.burst_wait = Duration::ZERO;
+        }
         pods.key = Some(match self.team {
             Some((limit, overruns)) => Key::new(&pods.fleet, Quota::tokens(limit).per_minute()).with(overruns),
             None => Key::unlimited(&pods.fleet),

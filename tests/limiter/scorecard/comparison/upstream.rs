@@ -16,14 +16,15 @@ pub(super) struct Upstream {
     profile: &'static Profile,
     /// Whether the limits are token buckets. Otherwise they reset every minute, which forgives an excess.
     refills: bool,
+    holds_cached: bool,
     limits: [f64; 2],
     left: [f64; 2],
 }
 
 impl Upstream {
-    pub(super) fn new(profile: &'static Profile, limit: u64, refills: bool) -> Self {
+    pub(super) fn new(profile: &'static Profile, limit: u64, refills: bool, holds_cached: bool) -> Self {
         let limits = [limit, limit / INPUT_PER_OUTPUT].map(|it| it as f64);
-        Self { profile, refills, limits, left: limits }
+        Self { profile, refills, holds_cached, limits, left: limits }
     }
 
     pub(super) fn limits_output(&self) -> bool {
@@ -43,7 +44,8 @@ impl Upstream {
     fn on_arrival(&self, turn: &Turn) -> f64 {
         match held(self.profile, &turn.request) {
             0 => self.counted(turn) - self.generated(turn),
-            held => held as f64,
+            held if self.holds_cached => held as f64,
+            held => held as f64 - (turn.request.prompt - turn.uncached),
         }
     }
 
