@@ -104,6 +104,8 @@ pub mod parts {
     #[cfg(feature = "server")]
     pub(crate) use super::provider::model_ids;
     pub use super::provider::profile::{Profile, Shortage, is_paired_bucket, paired_bucket};
+    #[cfg(feature = "pod")]
+    pub use super::provider::retry_after;
     pub use super::refusal;
     pub use super::rejected::Rejected;
     pub use super::response::attempt::AttemptObserver;

@@ -1,6 +1,7 @@
 //! The native side of `Limiter.wrap`, which rate-limits an OpenAI or Anthropic client. It follows one HTTP request of
 //! such a client from its estimate to its settlement.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::task::Poll;
 
@@ -18,8 +19,10 @@ use quotum::layer::{
 use crate::background;
 use crate::limiter::{Limiter, Metering};
 use crate::permit::Reservation;
+use crate::pod::feedback::{Feedback, Head};
 use crate::pod::message::End;
 use crate::pod::message::Estimate;
+use crate::pod::metered::Admitted;
 use crate::pod::{Request, not_reserved};
 use crate::process::{PerProcess, lock};
 use crate::slot::AnySlot;
@@ -89,24 +92,27 @@ impl Gate {
         background::start_log();
         let (metering, waits) = (limiter.metering()?, limiter.wait.is_none());
         let (class, reserve, tokenizer) = (self.class.clone(), self.reserve, Tokenizer::of_model(&call.model));
+        let provider = limiter.provider_of(&deployment);
+        let has_provider = provider.is_some();
         Ok(Box::pin(async move {
             let prompts = Prompts::count(&dialect, (&call, prompt), [tokenizer]).await;
             let request = Request { prompts, cap: call.cap, choices: call.choices, class, waits, ..Request::default() };
-            let estimate = Estimate { deployment, reserve, tokenizer, request };
-            let (until, reservation, slot) = match metering {
+            let estimate = Estimate { deployment, reserve, tokenizer, request, provider, model: call.model.clone() };
+            let (until, reservation, slot, feedback) = match metering {
                 Metering::Local(limiter, deployments) => {
                     let reserved = deployments.reserve(&limiter, estimate, Arc::new(())).await;
-                    let (held, until, slot) = reserved.map_err(|reply| not_reserved(*reply))?;
-                    (until, Reservation::Local(held), slot.map(AnySlot::Local))
+                    let Admitted { held, until, slot, feedback } = reserved.map_err(|reply| not_reserved(*reply))?;
+                    (until, Reservation::Local(held), slot.map(AnySlot::Local), feedback.map(PerProcess::new))
                 }
                 Metering::Pod(member) => {
                     let (remote, slot) = member.meter(estimate).await?;
-                    (remote.until.unwrap_or(f64::MAX), Reservation::Remote(Box::new(remote)), slot.map(AnySlot::Pod))
+                    let until = remote.until.unwrap_or(f64::MAX);
+                    (until, Reservation::Remote(Box::new(remote)), slot.map(AnySlot::Pod), None)
                 }
             };
             let (reservation, slot) = (Some(PerProcess::new(reservation)), slot.map(PerProcess::new));
-            let state = State { reservation, slot, is_sent: false, reader: None };
-            Ok(Exchange { dialect, call, until, state: Mutex::new(state) })
+            let state = State { reservation, slot, feedback, is_sent: false, reader: None };
+            Ok(Exchange { dialect, call, until, has_provider, state: Mutex::new(state) })
         }))
     }
 }
@@ -142,6 +148,9 @@ pub(crate) struct Exchange {
     /// is not charged to.
     #[pyo3(get)]
     until: f64,
+    /// Whether the response must be passed to `adapt`.
+    #[pyo3(get)]
+    has_provider: bool,
     /// Locked only with the GIL released.
     state: Mutex<State>,
 }
@@ -151,6 +160,8 @@ struct State {
     reservation: Option<PerProcess<Reservation>>,
     /// Held until `close`, because the reservation may be settled while the response is still arriving.
     slot: Option<PerProcess<AnySlot>>,
+    /// Set for a provider's deployment in a limiter that has not joined.
+    feedback: Option<PerProcess<Feedback>>,
     is_sent: bool,
     reader: Option<Reader>,
 }
@@ -196,6 +207,19 @@ impl Exchange {
     /// Records whether the request may have reached the provider. If not, `close` refunds its reservation.
     fn set_sent(&self, py: Python<'_>, is_sent: bool) {
         py.detach(|| lock(&self.state).is_sent = is_sent);
+    }
+
+    /// Follows the provider's rate limit headers and delays. `refusal` is the body of a 429. Call it before `respond`.
+    fn adapt(&self, py: Python<'_>, status: u16, headers: BTreeMap<String, String>, refusal: Option<String>) {
+        let head = Head { status, headers, refusal };
+        py.detach(|| {
+            let state = lock(&self.state);
+            if let Some(feedback) = state.feedback.as_ref().and_then(PerProcess::get) {
+                feedback.adapt(&head);
+            } else if let Some(Reservation::Remote(remote)) = state.reservation.as_ref().and_then(PerProcess::get) {
+                remote.adapt(head);
+            }
+        });
     }
 
     /// Starts to parse the response for its usage. The HTTP client has already decompressed the body.

@@ -6,6 +6,7 @@ use pyo3::exceptions::{PyTypeError, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyDict, PyString};
 use quotum::ledger::{WindowKind, WindowLength, Zone};
+use quotum::pod::terms::Terms;
 use quotum::{MAX_PARALLEL_REQUESTS, Unit};
 
 use crate::quota::{Limit, Quota};
@@ -23,6 +24,15 @@ const PARALLEL: &str = "max_parallel_requests";
 pub(crate) struct Parsed {
     pub(crate) quotas: Vec<Quota>,
     pub(crate) max_parallel_requests: Option<u32>,
+    pub(crate) provider: Option<String>,
+    /// The indexes of the quotas that were written as `tpm` or the like, whose kind of window the provider chooses.
+    without_kind: Vec<usize>,
+}
+
+/// Returns a deployment's settings with this `provider`, as the proxy reads them.
+pub(crate) fn terms_of(provider: Option<&str>) -> Result<Terms, String> {
+    let written = provider.map(|name| serde_json::json!({ "provider": name })).unwrap_or_default();
+    Terms::read(&written).map_err(|problems| problems.iter().map(ToString::to_string).collect())
 }
 
 /// Parses a dict of limits, a `Quota`, or an iterable of both. `id` names their owner in errors.
@@ -42,6 +52,20 @@ pub(crate) fn parse(id: &str, value: &Bound<'_, PyAny>) -> PyResult<Parsed> {
 }
 
 impl Parsed {
+    /// Gives the limits per minute the provider's kind of window.
+    pub(crate) fn with_providers_windows(mut self, id: &str, edge: Duration) -> PyResult<Self> {
+        let terms = terms_of(self.provider.as_deref())
+            .map_err(|why| PyValueError::new_err(format!("the limits of {id:?}: {why}")))?;
+        for index in std::mem::take(&mut self.without_kind) {
+            let Some(fixed) = self.quotas[index].count() else { continue };
+            self.quotas[index] = Quota(Limit::Count(terms.profile().with_default_kind(fixed)));
+            if terms.pairs_buckets() {
+                self.quotas.extend(Terms::paired_buckets(&[fixed], edge).into_iter().map(Limit::Count).map(Quota));
+            }
+        }
+        Ok(self)
+    }
+
     fn add(&mut self, id: &str, item: &Bound<'_, PyAny>) -> PyResult<()> {
         let Ok(limits) = item.cast::<PyDict>() else {
             self.quotas.push(*item.cast::<Quota>().map_err(PyErr::from)?.get());
@@ -49,7 +73,15 @@ impl Parsed {
         };
         for (name, amount) in limits {
             let name: String = name.extract()?;
-            if name != PARALLEL {
+            if name == "provider" {
+                let provider = amount.extract().map_err(|_| {
+                    PyTypeError::new_err(format!("provider of {id:?} is {amount:?}. Use a name such as \"openai\""))
+                })?;
+                if self.provider.replace(provider).is_some() {
+                    return Err(PyValueError::new_err(format!("provider of {id:?} is set twice. Remove one value")));
+                }
+            } else if name != PARALLEL {
+                self.without_kind.extend(LIMITS.iter().any(|(limit, _)| *limit == name).then_some(self.quotas.len()));
                 self.quotas.push(quota(id, &name, &amount)?);
             } else if self.max_parallel_requests.replace(slots(id, &amount)?).is_some() {
                 return Err(PyValueError::new_err(format!("{PARALLEL} of {id:?} is set twice. Remove one value")));
@@ -72,7 +104,7 @@ fn quota(id: &str, name: &str, amount: &Bound<'_, PyAny>) -> PyResult<Quota> {
     let (_, unit) = LIMITS.into_iter().chain(DAILY_LIMITS).find(|(limit, _)| *limit == name).ok_or_else(|| {
         PyValueError::new_err(format!(
             "{name:?} of {id:?} is not a limit. Use tpm, rpm, itpm, otpm, tpd, rpd, {PARALLEL}, or a list of Quota \
-             objects"
+             objects. A deployment also takes provider"
         ))
     })?;
     let quota = if DAILY_LIMITS.iter().any(|(limit, _)| *limit == name) {

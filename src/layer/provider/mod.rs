@@ -5,3 +5,5 @@ pub(super) mod burndown;
 pub(super) mod limit_headers;
 pub(crate) mod model_ids;
 pub(super) mod profile;
+#[cfg(feature = "pod")]
+pub mod retry_after;

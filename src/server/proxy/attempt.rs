@@ -12,6 +12,7 @@ use super::{Head, Proxy};
 use crate::config::FailoverSettings;
 use crate::layer::admission::callers::CallerAdmission;
 use crate::layer::admission::selector::Bill;
+use crate::layer::parts::retry_after;
 use crate::layer::parts::{Charge, Ending, Prompts, Settle, Shortage, Spend};
 use crate::layer::{Call, Dialect};
 use crate::server::auth::sender::Sender;
@@ -24,10 +25,10 @@ use crate::server::routing::weighted::Route;
 use crate::server::settings_version::SettingsVersion;
 use crate::server::upstream::Target;
 use crate::server::upstream::error::Failure;
+use crate::server::upstream::first_events;
 use crate::server::upstream::outcome::MAX_CONSECUTIVE_FAILURES;
 use crate::server::upstream::poll::Poller;
 use crate::server::upstream::rejection::{self, PeekedBody, RejectionCause};
-use crate::server::upstream::{first_events, retry_after};
 use crate::{MAX_PAUSE, Slot};
 
 /// An upstream's response.

@@ -20,6 +20,7 @@ use crate::layer::admission::callers::{CallerAdmission, MAX_RENEWALS, Payers};
 use crate::layer::admission::selector::{Bill, Rejection, Request};
 use crate::layer::admission::wait_time::MaxWaits;
 use crate::layer::parts::refusal::{self, Refusal};
+use crate::layer::parts::retry_after;
 use crate::layer::parts::{self, Charge, Ending, Metered, Operation, Prompt, Settle};
 use crate::layer::{Call, Dialect, Report};
 use crate::server::records::trace::Trace;
@@ -30,7 +31,7 @@ use crate::server::routing::weighted::{Route, Routes};
 use crate::server::settings_version::SettingsVersion;
 use crate::server::upstream::error::{Failure, MAX_RESENDS};
 use crate::server::upstream::rejection::{PeekedBody, RejectionCause};
-use crate::server::upstream::{Target, is_hop_by_hop, is_one_of, named_by_connection, retry_after};
+use crate::server::upstream::{Target, is_hop_by_hop, is_one_of, named_by_connection};
 use crate::telemetry::DryRun;
 
 /// Response headers that are dropped because clients would associate them with this proxy's host, not the upstream's.

@@ -14,7 +14,6 @@ pub(super) mod outcome;
 pub(super) mod passthrough;
 pub(super) mod poll;
 pub(super) mod rejection;
-pub(super) mod retry_after;
 pub(super) mod sigv4;
 pub(super) mod tls;
 pub(super) mod vertex;

@@ -26,6 +26,7 @@ class _Limits(TypedDict, total=False):
     tpd: int
     rpd: int
     max_parallel_requests: int
+    provider: str
 
 class _Class(TypedDict, total=False):
     weight: int
@@ -236,6 +237,7 @@ class Limiter:
     ) -> _Client:
         """Return a copy of an OpenAI or Anthropic client whose requests are estimated, reserved and settled.
 
+        It also takes those SDKs' `DefaultHttpxClient` and `DefaultAsyncHttpxClient`, for frameworks.
         Without `deployment`, a request's `model` is the id of its deployment. A rejected request raises `Denied`,
         which is also the SDK's `RateLimitError`. Set `stream_options=False` for a provider that rejects that field.
         """
@@ -351,6 +353,9 @@ class Exchange:
 
     @property
     def until(self) -> float: ...
+    @property
+    def has_provider(self) -> bool: ...
+    def adapt(self, status: int, headers: dict[str, str], refusal: str | None) -> None: ...
     def body_with_usage(self) -> bytes | None: ...
     def broke(self) -> None: ...
     def set_sent(self, is_sent: bool) -> None: ...

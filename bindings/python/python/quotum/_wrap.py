@@ -7,6 +7,7 @@ HTTP library: their classes are taken from the client, because some SDKs use `ht
 from __future__ import annotations
 
 import functools
+import importlib
 import re
 import sys
 import time
@@ -23,6 +24,11 @@ from ._quotum import Exchange, Gate
 
 # The base exception of each SDK. The SDK passes these on, and turns any other into a connection error.
 _SDK_ERRORS = {"openai": "OpenAIError", "anthropic": "AnthropicError"}
+
+_HTTP_PACKAGES = ("httpx", "httpx2")
+
+# The longest delay, in seconds, for which a rejection suggests waiting.
+_LONGEST_ADVISED_WAIT = 600
 
 # The endpoints that run a model, below any base URL.
 _ENDPOINT = re.compile(
@@ -41,25 +47,25 @@ _RENEW_AT = "http11.send_request_headers.started"
 
 
 def wrap(client: Any, gate: Gate, stream_options: bool) -> Any:
-    """Returns a copy of the client that shares its settings and connections."""
+    """Returns a copy of an SDK's client or HTTP client that shares its settings and connections."""
     sdk = _package_of(client, tuple(_SDK_ERRORS))
-    inner = getattr(client, "_client", None)
-    http = _package_of(inner, ("httpx", "httpx2"))
-    if sdk is None or http is None or not hasattr(client, "with_options"):
-        raise TypeError(
-            f"wrap() takes a client of the openai or anthropic package, not {type(client).__name__}. Wrap such a client, and "
-            "pass it to your framework: docs/python.md has LangChain, pydantic-ai and the OpenAI Agents SDK."
-        )
-    if isinstance(inner, _Limited):
+    inner = client if _package_of(client, _HTTP_PACKAGES) else getattr(client, "_client", None)
+    http = _package_of(inner, _HTTP_PACKAGES)
+    if isinstance(inner, _Limited) and (sdk or inner is client):
         raise ValueError("This client is already wrapped, and its requests would count twice. Wrap the original client.")
+    if sdk is None or http is None or not (inner is client or hasattr(client, "with_options")):
+        raise TypeError(
+            "wrap() takes a client of the openai or anthropic package, or its DefaultHttpxClient or DefaultAsyncHttpxClient, "
+            f"not {type(client).__name__}. Wrap one of those, and pass it to your framework: docs/python.md has the recipes."
+        )
     is_async = isinstance(inner, http.AsyncClient)
     limited = _subclass(_AsyncLimited, http.AsyncClient) if is_async else _subclass(_SyncLimited, http.Client)
-    wrapped = client.with_options(http_client=limited(inner, gate, sdk, http, stream_options))
-    for resources in (wrapped, getattr(wrapped, "beta", None)):
-        responses: Any = type(getattr(resources, "responses", None))
-        if hasattr(responses, "connect"):
-            _refuse_websockets(responses, sdk)
-    return wrapped
+    wrapped = limited(inner, gate, sdk, http, stream_options)
+    for module in ("resources.responses", "resources.beta.responses"):
+        with suppress(ImportError, AttributeError):
+            resources = importlib.import_module(f"{sdk.__name__}.{module}")
+            _refuse_websockets(resources.AsyncResponses if is_async else resources.Responses, sdk)
+    return wrapped if inner is client else client.with_options(http_client=wrapped)
 
 
 @functools.cache
@@ -85,7 +91,7 @@ def _package_of(instance: object, names: tuple[str, ...]) -> ModuleType | None:
 
 def _is_broken(error: BaseException) -> bool:
     """Returns whether the upstream's connection failed. After the client's own timeout, the upstream goes on generating."""
-    http = _package_of(error, ("httpx", "httpx2"))
+    http = _package_of(error, _HTTP_PACKAGES)
     return http is not None and isinstance(error, (http.NetworkError, http.RemoteProtocolError))
 
 
@@ -111,18 +117,22 @@ class _Limited:
     @contextmanager
     def _admitting(self, request: Any) -> Iterator[None]:
         """Raises the limiter's errors in a form that the SDK neither retries nor hides."""
+        began = time.monotonic()
         try:
             yield
         except Denied as denied:
-            headers = {"x-should-retry": "false"}
+            headers, message = {"x-should-retry": "false"}, str(denied)
+            if denied.reason == "exhausted" and denied.retry_after is not None and denied.retry_after <= _LONGEST_ADVISED_WAIT:
+                wait = 60 * (int(time.monotonic() - began + denied.retry_after) // 60 + 2)
+                message = f"{message.removesuffix('.')}. To wait instead, use Limiter(..., wait={wait}) and join()."
             if denied.retry_after is not None:
                 headers["retry-after"] = str(int(denied.retry_after) + 1)
             # Frameworks replace the exception and show only its body, which OpenAI's SDK takes out of `error`.
-            reason = {"type": "rate_limit_error", "code": denied.reason, "message": f"quotum: {denied}"}
+            reason = {"type": "rate_limit_error", "code": denied.reason, "message": f"quotum: {message}"}
             whole = {"type": "error", "error": reason}
             response = self._http.Response(429, headers=headers, json=whole, request=request)
             body = reason if self._sdk.__name__ == "openai" else whole
-            error = _rate_limit_error(self._sdk.RateLimitError)(str(denied), response=response, body=body)
+            error = _rate_limit_error(self._sdk.RateLimitError)(message, response=response, body=body)
             vars(error).update(vars(denied))
             raise error from None
         except (KeyError, ValueError, RuntimeError) as error:
@@ -158,6 +168,8 @@ class _Limited:
             outgoing.extensions = extensions
 
     def _incoming(self, response: Any, exchange: Exchange, body: _Body) -> Any:
+        if exchange.has_provider:
+            exchange.adapt(response.status_code, dict(response.headers), response.text if response.status_code == 429 else None)
         exchange.respond(response.status_code, response.headers.get("content-type", ""))
         headers = response.headers.copy()
         # The body is passed on decompressed.
@@ -250,6 +262,8 @@ class _SyncLimited(_Limited):
         attempt = _Attempt(reserve(), request.url, self._traced)
         with self._sending(request, attempt, trace) as outgoing:
             response = self._inner.send(outgoing, stream=True, **keywords)
+            if attempt.exchange.has_provider and response.status_code == 429:
+                response.read()
         exchange = attempt.take()
         metered = self._incoming(response, exchange, _subclass(_SyncBody, self._http.SyncByteStream)(response, exchange))
         if not stream:
@@ -283,6 +297,8 @@ class _AsyncLimited(_Limited):
         attempt = _Attempt(await reserve(), request.url, self._traced)
         with self._sending(request, attempt, trace) as outgoing:
             response = await self._inner.send(outgoing, stream=True, **keywords)
+            if attempt.exchange.has_provider and response.status_code == 429:
+                await response.aread()
         exchange = attempt.take()
         metered = self._incoming(response, exchange, _subclass(_AsyncBody, self._http.AsyncByteStream)(response, exchange))
         if not stream:

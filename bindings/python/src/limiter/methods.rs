@@ -17,7 +17,7 @@ use crate::exchange::Gate;
 use crate::limits::{self, Parsed};
 use crate::permit::{Permit, cost};
 use crate::pod::message::{Deployment, Limits, SlotTarget, Template};
-use crate::pod::{LEAVE_TIMEOUT, Mode};
+use crate::pod::{LEAVE_TIMEOUT, Mode, warn_of_repeat};
 use crate::process::lock;
 use crate::quota::{Standing, seconds};
 use crate::settings::{JoinArguments, Settings};
@@ -46,11 +46,13 @@ impl Limiter {
         let mut limits = Limits::default();
         for (id, quotas) in deployments {
             let id: String = id.extract()?;
-            let Parsed { quotas, max_parallel_requests } = limits::parse(&id, &quotas)?;
+            let Parsed { quotas, max_parallel_requests, provider, .. } =
+                limits::parse(&id, &quotas)?.with_providers_windows(&id, edge)?;
             let (classes, guarantees) = (classes.clone(), guarantees.clone());
-            limits
-                .deployments
-                .insert(id, Deployment { quotas, max_parallel_requests, mode, wait, edge, classes, guarantees });
+            limits.deployments.insert(
+                id,
+                Deployment { quotas, max_parallel_requests, mode, wait, edge, classes, guarantees, provider },
+            );
         }
         // Build a throwaway limiter so that invalid arguments raise here.
         build(&limits)?;
@@ -165,7 +167,11 @@ impl Limiter {
         limits: &Bound<'_, PyAny>,
         at_most: Option<usize>,
     ) -> PyResult<Callers> {
-        let Parsed { quotas, max_parallel_requests } = limits::parse(&each, limits)?;
+        let Parsed { quotas, max_parallel_requests, provider: None, .. } = limits::parse(&each, limits)? else {
+            return Err(PyValueError::new_err(
+                "provider applies only to a deployment. Remove it from a caller's limits",
+            ));
+        };
         let template = Template { each, quotas, max_parallel_requests, at_most };
         let state = &mut *lock(&slf.get().state);
         let member = state.joined.as_ref().and_then(|joined| joined.member.get());
@@ -261,7 +267,12 @@ impl Limiter {
         if let Some(member) = joined.member.get() {
             background::wait(py, member.joined())??;
         }
-        tracing::info!(target: "quotum::join", "this limiter shares its limits with {}", joined.membership.shared_with);
+        let is_repeated = joined.membership.is_repeated;
+        if is_repeated {
+            tracing::info!(target: "quotum::join", "this limiter counts separately from this process's earlier ones");
+        } else {
+            tracing::info!(target: "quotum::join", "this limiter shares its limits with {}", joined.membership.shared_with);
+        }
         if joined.membership.settings.has_successor() {
             py.import("quotum._shutdown")?.call_method0("install")?;
         }
@@ -270,7 +281,8 @@ impl Limiter {
         }
         let mut state = lock(&self.state);
         (state.local, state.joined) = (None, Some(joined));
-        Ok(())
+        drop(state);
+        if is_repeated { warn_of_repeat(py) } else { Ok(()) }
     }
 
     /// Leaves the fleet and transfers unused quota to peers. Returns whether all peers replied in time.

@@ -18,7 +18,7 @@ use quotum::pod::environment;
 use crate::pod::direct::{Source, class_handle};
 use crate::pod::message::{Limits, Target};
 use crate::pod::metered::Deployments;
-use crate::pod::{Member, Membership};
+use crate::pod::{Member, Membership, warn_if_used_again};
 use crate::process::{PerProcess, lock};
 use crate::request::{Location, Request};
 use crate::settings::{self, Settings};
@@ -115,7 +115,8 @@ impl Limiter {
     /// Returns where the limiter runs (in this process or another worker), and whether there are other pods. `reserves`
     /// is false for read-only queries.
     pub(crate) fn route(&self, reserves: bool) -> PyResult<(Route, bool)> {
-        let state = &mut *lock(&self.state);
+        let mut guard = lock(&self.state);
+        let state = &mut *guard;
         if let Some(joined) = &mut state.joined {
             let member = joined.member(&state.limits)?;
             let route = member.owned().map_or_else(|| Route::Remote(member), |(limiter, id)| Route::Local(limiter, id));
@@ -139,6 +140,10 @@ impl Limiter {
                      Call join() with seeds or state_dir before the first reservation."
                 );
             }
+            let limits = state.limits.clone();
+            // A warning runs Python code, which may switch threads.
+            drop(guard);
+            Python::attach(|py| warn_if_used_again(py, &limits))?;
         }
         Ok((Route::Local(limiter, 0), false))
     }
@@ -155,6 +160,10 @@ impl Limiter {
 
     pub(crate) fn has_deployment(&self, id: &str) -> bool {
         lock(&self.state).limits.deployments.contains_key(id)
+    }
+
+    pub(crate) fn provider_of(&self, id: &str) -> Option<String> {
+        lock(&self.state).limits.deployments.get(id)?.provider.clone()
     }
 
     fn check_deployment(&self, id: &str) -> PyResult<()> {

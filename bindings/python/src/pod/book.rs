@@ -24,10 +24,11 @@ use serde_json::Value;
 
 use super::context::{Candidate, Payment, ReservationContext, refusal};
 use super::direct::Held;
+use super::feedback::{Feedback, Head};
 use super::message::{
     Cost, Declared, End, Estimate, Limits, OWNER_WORKER, Outcome, Refusal, Reply, Request, StoppedStream, Target,
 };
-use super::metered::Deployments;
+use super::metered::{Admitted, Deployments};
 use super::slots::SlotTable;
 use crate::process::lock;
 
@@ -79,7 +80,7 @@ struct Configured {
 #[derive(Debug)]
 struct Open {
     held: Held,
-    /// The deployment and request that were reserved for. Set only for a deployment of LiteLLM.
+    /// The deployment and request that were reserved for. Set for a deployment of LiteLLM, or one with a provider.
     context: Option<ReservationContext>,
     /// Set only for the limits of a caller of LiteLLM.
     payment: Option<Arc<Payment>>,
@@ -114,6 +115,10 @@ impl Book {
     /// If a limit is invalid, or the builder's state directory cannot be opened.
     pub(super) fn direct(builder: Builder, limits: Limits, observer: Arc<dyn Metrics>) -> Result<Self, String> {
         let book = Self::empty(limits.build(builder)?, observer)?;
+        // A forked job ends with `os._exit`, which runs no hook.
+        if crate::platform::process(std::process::id()).is_some_and(|own| own.is_fork) {
+            book.limiter().with_ledger(|ledger, _| ledger.expect_sudden_exit());
+        }
         book.declare_direct(limits)?;
         Ok(book)
     }
@@ -336,22 +341,37 @@ impl Book {
             Ok(source) => source.try_acquire(cost),
             Err(why) => return Reply::Wrong(why),
         };
-        decision.map_or_else(|refusal| Reply::Refused(*refusal), |held| self.reserved(held, None, None, worker))
+        decision.map_or_else(|refusal| Reply::Refused(*refusal), |held| self.reserved(held, None, None, None, worker))
     }
 
     /// Reserves for a request of a client from `Limiter.wrap`.
     pub(super) async fn meter(&self, estimate: Estimate, worker: u64) -> Reply {
         match self.wrapped.reserve(&self.limiter(), estimate, self.observer.clone()).await {
-            Ok((held, until, slot)) => self.reserved(held, Some(until), slot, worker),
+            Ok(Admitted { held, until, slot, feedback }) => self.reserved(held, Some(until), slot, feedback, worker),
             Err(reply) => *reply,
         }
     }
 
-    fn reserved(&self, mut held: Held, until: Option<f64>, slot: Option<Slot>, worker: u64) -> Reply {
+    /// Adapts to the response that a wrapped client has received.
+    pub(super) fn adapt(&self, id: u64, head: &Head) {
+        let feedback = |open: &Open| Some(Feedback { asked: open.context.clone()?, snapshot: open.snapshot });
+        let found = self.all_open().reservations.get(&id).and_then(feedback);
+        found.inspect(|it| it.adapt(head));
+    }
+
+    fn reserved(
+        &self,
+        mut held: Held,
+        until: Option<f64>,
+        slot: Option<Slot>,
+        feedback: Option<Feedback>,
+        worker: u64,
+    ) -> Reply {
         // The worker may send its request as soon as it has the reply.
         held.start();
         let waited = held.waited();
-        match self.insert(Open { held, context: None, payment: None, snapshot: None, worker, expires: None }) {
+        let (context, snapshot) = feedback.map_or((None, None), |it| (Some(it.asked), it.snapshot));
+        match self.insert(Open { held, context, payment: None, snapshot, worker, expires: None }) {
             Some(id) => Reply::Reserved { id, waited, until, slot: slot.map(|it| self.slot_table.hold(it, worker)) },
             None => Reply::Wrong(WORKER_EXITED.to_owned()),
         }

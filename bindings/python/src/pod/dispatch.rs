@@ -9,6 +9,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::admin::Owner;
 use super::book::Book;
+use super::feedback::{Head, PAUSE_WAIT};
 use super::message::{Call, OWNER_WORKER, Refusal, Reply, WorkerRequest};
 use super::slots::ROUND_TRIP;
 use super::{LEFT, OWNER_TIMEOUT, Role, Shared, direct};
@@ -58,7 +59,11 @@ impl Shared {
         }
         if let Some(limits) = &self.direct {
             let in_burst = matches!(ask, WorkerRequest::Direct(Call::Meter(estimate)) if estimate.request.waits);
-            return REPLY_TIMEOUT.saturating_add(if in_burst { BURST_WAIT } else { lock(limits).longest_wait() });
+            return REPLY_TIMEOUT.saturating_add(if in_burst {
+                BURST_WAIT + PAUSE_WAIT
+            } else {
+                lock(limits).longest_wait()
+            });
         }
         let (WorkerRequest::Reserve(request) | WorkerRequest::Room(request) | WorkerRequest::Pay { request, .. }) = ask
         else {
@@ -110,7 +115,11 @@ impl Shared {
                 }
                 Reply::Done
             }
-            WorkerRequest::Told { id, headers, refusal } => {
+            WorkerRequest::Told { id, headers, refusal, status: Some(status) } => {
+                book.adapt(id, &Head { status, headers, refusal });
+                Reply::Done
+            }
+            WorkerRequest::Told { id, headers, refusal, status: None } => {
                 book.learn_from_headers(id, &headers, refusal.as_deref());
                 Reply::Done
             }

@@ -5,6 +5,8 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
+use pyo3::exceptions::PyUserWarning;
+use pyo3::prelude::*;
 use quotum::ledger::LimitId;
 
 use super::message::Limits;
@@ -29,6 +31,8 @@ pub(crate) struct Membership {
     pub(super) worker: Worker,
     /// Completes the sentence "This limiter shares its limits with".
     pub(crate) shared_with: String,
+    /// Whether it counts separately from an earlier limiter of this process that has the same limits.
+    pub(crate) is_repeated: bool,
 }
 
 impl Membership {
@@ -40,6 +44,7 @@ impl Membership {
         let is_worker = starter.is_some() || platform::process(pid).is_some_and(|own| own.is_fork);
         let mut worker = Worker { server: is_worker.then(|| Server::running(parent)).flatten(), registration: None };
         let with_pods = || format!("the pods of the cluster {:?} that its seeds list", settings.config.cluster);
+        let mut is_repeated = false;
         let (identity, shared_with) = match (settings.is_alone(), &settings.state_dir) {
             (false, _) if settings.config.listen.port() != 0 => (hash(&fleet), with_pods()),
             // With port 0 (any free port), each limiter is a separate pod.
@@ -59,7 +64,9 @@ impl Membership {
                 let registration = Registration { limits: hash(&format!("{fleet}\0{deployments}")), number };
                 worker.registration = Some(registration);
                 let [siblings, children] = [parent, pid].map(|of| hash(&format!("{}\0{number}", children_of(of))));
-                if let Some((ancestor, identity)) = inherited(registration) {
+                let inherited = inherited(registration);
+                is_repeated = number > 1 && inherited.is_none();
+                if let Some((ancestor, identity)) = inherited {
                     worker.server = None;
                     (identity, format!("process {ancestor}, which started it, and that process's descendants"))
                 } else if !is_worker && scratch::is_in_use(children) {
@@ -70,8 +77,23 @@ impl Membership {
                 }
             }
         };
-        Self { settings, identity, worker, shared_with }
+        Self { settings, identity, worker, shared_with, is_repeated }
     }
+}
+
+/// Warns if this process has reserved from another limiter with the same deployments, and neither has joined.
+pub(crate) fn warn_if_used_again(py: Python<'_>, limits: &Limits) -> PyResult<()> {
+    let deployments = serde_json::to_string(&limits.deployments).unwrap_or_default();
+    let number = next_number(&format!("unjoined {}\0{deployments}", std::process::id()));
+    if number > 1 && !limits.deployments.is_empty() { warn_of_repeat(py) } else { Ok(()) }
+}
+
+pub(crate) fn warn_of_repeat(py: Python<'_>) -> PyResult<()> {
+    let message =
+        c"This process has already used a Limiter with the same limits, and this one counts from zero. Create \
+                    the limiter once, or call join(state_dir=...) with the same directory on each. If they are for \
+                    separate accounts, ignore this warning.";
+    PyErr::warn(py, &py.get_type::<PyUserWarning>(), message, 1)
 }
 
 fn hash(identity: &str) -> u64 {

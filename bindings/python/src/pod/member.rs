@@ -8,6 +8,7 @@ use pyo3::exceptions::{PyOSError, PyRuntimeError, PyValueError};
 use pyo3::prelude::*;
 use quotum::Limiter;
 
+use super::feedback::Head;
 use super::identity::Membership;
 use super::lease::Lease;
 use super::message::Estimate;
@@ -135,6 +136,18 @@ pub(crate) struct Remote {
 }
 
 impl Remote {
+    /// Lets the pod's limiter adapt to the response to this request.
+    pub(crate) fn adapt(&self, head: Head) {
+        match self.member.shared.role() {
+            Role::Owner(book) => book.adapt(self.id, &head),
+            Role::Guest(link) => {
+                let Head { status, headers, refusal } = head;
+                link.send(WorkerRequest::Told { id: self.id, headers, refusal, status: Some(status) });
+            }
+            Role::Disconnected(_) => {}
+        }
+    }
+
     /// Closes the reservation with this outcome, which `drop` sends to the worker that runs the limiter.
     pub(crate) fn finish(mut self, end: End) {
         self.end = end;

@@ -263,6 +263,9 @@ pub(crate) enum WorkerRequest {
         id: u64,
         headers: BTreeMap<String, String>,
         refusal: Option<String>,
+        /// Set only for a client from `Limiter.wrap`, which also obeys the response's delay.
+        #[serde(default)]
+        status: Option<u16>,
     },
     /// Acquires a slot by itself. `wait` overrides how long the request may queue.
     AcquireSlot {
@@ -502,6 +505,9 @@ pub(crate) struct Deployment {
     /// The guaranteed shares of classes, in percent.
     #[serde(default)]
     pub(crate) guarantees: BTreeMap<String, f64>,
+    /// Left out if it is not set, because these fields identify a pod in every release.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) provider: Option<String>,
 }
 
 /// A per-caller limit: the `quotas` that apply separately to each caller of the kind `each`, such as "user".
@@ -559,6 +565,11 @@ pub(crate) struct Estimate {
     pub(crate) reserve: Reserve,
     pub(crate) tokenizer: Tokenizer,
     pub(crate) request: Request,
+    #[serde(default)]
+    pub(crate) provider: Option<String>,
+    /// The request's model, on which a provider's weights may depend.
+    #[serde(default)]
+    pub(crate) model: String,
 }
 
 /// A limit on requests in flight, in a form that can be sent to the owner.

@@ -2,26 +2,48 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use quotum::layer::admission::choose::BURST_WAIT;
 use quotum::layer::admission::deployment::{Deployment, Settings};
 use quotum::layer::admission::selector::Selector;
 use quotum::layer::parts::{Counting, Profile};
 use quotum::layer::{Metering, Observer};
-use quotum::{Limiter, Slot};
+use quotum::{Limiter, Mode, Slot};
 
 use super::context::refusal;
 use super::context::{Candidate, ReservationContext};
 use super::direct::Held;
-use super::message::{Estimate, Reply};
+use super::feedback::{Feedback, PAUSE_WAIT};
+use super::message::{Estimate, Refusal, Reply};
+use crate::limits::terms_of;
 use crate::process::lock;
 
 /// A deployment's usage estimators, one for each combination of `reserve` setting and tokenizer that clients use. All
 /// of them reserve from the same limits.
 type Variants = Vec<(Variant, Arc<Deployment>)>;
 
-/// The metering, and whether requests wait for refunds in a burst.
-type Variant = (Metering, bool);
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct Variant {
+    metering: Metering,
+    counting: Counting,
+    profile: &'static Profile,
+    waits_in_burst: bool,
+}
+
+/// The limiter's coarse clock lags by less than this.
+const CLOCK_LAG: Duration = Duration::from_millis(20);
+
+/// An admitted request.
+#[derive(Debug)]
+pub(crate) struct Admitted {
+    pub(crate) held: Held,
+    /// The Unix time after which it must be reserved again before it is sent.
+    pub(crate) until: f64,
+    /// Set if the deployment limits requests in flight.
+    pub(crate) slot: Option<Slot>,
+    pub(crate) feedback: Option<Feedback>,
+}
 
 /// The usage estimators for clients from `Limiter.wrap`, by deployment id. They learn typical response sizes from the
 /// responses of all workers.
@@ -29,8 +51,7 @@ type Variant = (Metering, bool);
 pub(crate) struct Deployments(Mutex<BTreeMap<String, Variants>>);
 
 impl Deployments {
-    /// Reserves for a request. Also returns the Unix time after which it must be reserved again before it is sent,
-    /// and its slot if the deployment limits requests in flight.
+    /// Reserves for a request, once its provider's pause is over.
     ///
     /// # Errors
     /// The reply to a request that is not admitted.
@@ -39,33 +60,61 @@ impl Deployments {
         limiter: &Limiter,
         estimate: Estimate,
         observer: Arc<dyn Observer>,
-    ) -> Result<(Held, f64, Option<Slot>), Box<Reply>> {
-        let Estimate { deployment: id, reserve, tokenizer, request } = estimate;
-        let metering = Metering { reserve, tokenizer, ..Metering::default() };
-        let deployment = self.find(limiter, &id, (metering, request.waits)).map_err(Reply::Wrong)?;
+    ) -> Result<Admitted, Box<Reply>> {
+        let Estimate { deployment: id, reserve, tokenizer, request, provider, model } = estimate;
+        let terms = terms_of(provider.as_deref()).map_err(Reply::Wrong)?;
+        let variant = Variant {
+            metering: Metering { reserve, ..terms.metering(tokenizer) },
+            counting: terms.counting([model.as_str(), &id]).0,
+            profile: terms.profile(),
+            waits_in_burst: request.waits,
+        };
+        let deployment = self.find(limiter, &id, variant).map_err(Reply::Wrong)?;
+        let handle = deployment.handle.clone();
+        let obeys_pauses = variant.profile != Profile::none() && handle.policy().mode != Mode::Observe;
+        let pause = || handle.paused_until().filter(|_| obeys_pauses).map(|until| until.since(handle.now()));
         let (levels, call) = ([[Candidate { id: &id, deployment }]], request.call());
-        let mut selector = Selector::new(levels.iter(), request.for_selector(&call), None).sole_option(true);
-        let Some(granted) = selector.next().await else { return Err(refusal(selector.rejection()).into()) };
-        let asked = ReservationContext::new(&granted, &request);
-        let until = asked.until(granted.permit.reserved_at());
-        Ok((Held::Request(Box::new(asked.charge(granted.permit, &observer))), until, granted.slot))
+        let max_wait = if request.waits { PAUSE_WAIT } else { handle.policy().wait };
+        let mut waited = Duration::ZERO;
+        loop {
+            while let Some(left) = pause() {
+                waited += left;
+                if waited > max_wait {
+                    return Err(Reply::Refused(paused(&id, left)).into());
+                }
+                tokio::time::sleep(left + CLOCK_LAG).await;
+            }
+            // A written `wait` is one deadline for pauses and for quota.
+            let earlier = if request.waits { Duration::ZERO } else { waited };
+            let selector = Selector::new(levels.iter(), request.for_selector(&call), None);
+            let mut selector = selector.sole_option(true).after(earlier, false);
+            let Some(granted) = selector.next().await else { return Err(refusal(selector.rejection()).into()) };
+            if pause().is_none() {
+                let asked = ReservationContext::new(&granted, &request);
+                let until = asked.until(granted.permit.reserved_at());
+                let held = Held::Request(Box::new(asked.charge(granted.permit, &observer)));
+                return Ok(Admitted { held, until, slot: granted.slot, feedback: Feedback::new(asked) });
+            }
+            waited += selector.waited().saturating_sub(earlier);
+            granted.permit.refund();
+        }
     }
 
-    fn find(&self, limiter: &Limiter, id: &str, metering: Variant) -> Result<Arc<Deployment>, String> {
+    fn find(&self, limiter: &Limiter, id: &str, variant: Variant) -> Result<Arc<Deployment>, String> {
         let mut all = lock(&self.0);
-        if let Some((_, known)) = all.get(id).into_iter().flatten().find(|(known, _)| *known == metering) {
+        if let Some((_, known)) = all.get(id).into_iter().flatten().find(|(known, _)| *known == variant) {
             return Ok(known.clone());
         }
-        let new = deployment(limiter, id, metering, None)?;
-        all.entry(id.to_owned()).or_default().push((metering, new.clone()));
+        let new = deployment(limiter, id, variant, None)?;
+        all.entry(id.to_owned()).or_default().push((variant, new.clone()));
         Ok(new)
     }
 
     /// Switches to a limiter with changed limits, and keeps the usage estimates learned so far.
     pub(super) fn reconfigure(&self, limiter: &Limiter) {
         for (id, variants) in lock(&self.0).iter_mut() {
-            for (metering, known) in variants {
-                if let Ok(new) = deployment(limiter, id, *metering, Some(known)) {
+            for (variant, known) in variants {
+                if let Ok(new) = deployment(limiter, id, *variant, Some(known)) {
                     *known = new;
                 }
             }
@@ -73,20 +122,25 @@ impl Deployments {
     }
 }
 
+fn paused(id: &str, left: Duration) -> Refusal {
+    let why = format!("the provider of {id:?} has asked for a pause. Try again in {left:?}");
+    Refusal { deployment: id.to_owned(), reason: "exhausted".to_owned(), ..Refusal::blocked(&why, left) }
+}
+
 fn deployment(
     limiter: &Limiter,
     id: &str,
-    (metering, waits_in_burst): Variant,
+    Variant { metering, counting, profile, waits_in_burst }: Variant,
     previous: Option<&Deployment>,
 ) -> Result<Arc<Deployment>, String> {
     let handle = limiter.handle(id).map_err(|error| error.to_string())?;
     let settings = Settings {
         metering,
-        counting: Counting::default(),
+        counting,
         // No upstream model name is configured, because a client from `Limiter.wrap` sends the one in its request.
         model: "",
         burst_wait: if waits_in_burst { BURST_WAIT } else { handle.policy().wait },
-        profile: Profile::none(),
+        profile,
     };
     Ok(Arc::new(Deployment::new(handle, settings, previous)))
 }

@@ -16,6 +16,7 @@ mod declared;
 pub(crate) mod direct;
 mod dispatch;
 mod election;
+pub(crate) mod feedback;
 mod identity;
 mod json;
 pub(crate) mod lease;
@@ -53,7 +54,7 @@ use crate::process::lock;
 use crate::settings::Settings;
 
 pub(crate) use self::body::Body;
-pub(crate) use self::identity::Membership;
+pub(crate) use self::identity::{Membership, warn_if_used_again, warn_of_repeat};
 pub(crate) use self::member::{LEAVE_TIMEOUT, Member, Remote, not_reserved};
 pub(crate) use self::message::{Mode, Refusal, Request};
 pub(crate) use self::python::Pod;

@@ -354,7 +354,7 @@ impl Pod {
     fn told(&self, id: u64, headers: BTreeMap<String, String>, refusal: Option<String>) {
         match self.shared.role() {
             Role::Owner(book) => book.learn_from_headers(id, &headers, refusal.as_deref()),
-            Role::Guest(link) => link.send(WorkerRequest::Told { id, headers, refusal }),
+            Role::Guest(link) => link.send(WorkerRequest::Told { id, headers, refusal, status: None }),
             Role::Disconnected(_) => {}
         }
     }

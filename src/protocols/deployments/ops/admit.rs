@@ -181,6 +181,7 @@ impl Deployments {
         // that window's quota if the clock stepped back.
         let is_closed = fleet.roster.is_leaving()
             || state.is_fast_path_disabled(window, fleet.time.now)
+            || self.checkpoint.as_ref().is_some_and(|it| it.expects_sudden_exit)
             || state.ring.is_in_debt(window.number())
             || self.limits[state.limit].classes.has_guarantees();
         for class in state.ring.classes() {

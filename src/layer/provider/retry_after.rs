@@ -4,9 +4,9 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use axum::http::{HeaderMap, Response, StatusCode, header};
+use http::{HeaderMap, Response, StatusCode, header};
 
-use crate::layer::parts::parse_go_duration;
+use crate::layer::date::parse_go_duration;
 
 /// Cap on a pause derived from a limit's reset time. Providers refill limits continuously, so capacity is available
 /// long before the limit is full again.
@@ -20,17 +20,17 @@ const EPOCH_SECONDS: f64 = 1e9;
 const PREFIXES: [&str; 2] = ["x-ratelimit-", "anthropic-ratelimit-"];
 
 /// How long to wait for the body of a 429, which may have its delay.
-pub(in crate::server) const BODY_WAIT: Duration = Duration::from_secs(1);
+pub const BODY_WAIT: Duration = Duration::from_secs(1);
 
 /// Returns whether a response is a 429 whose headers give no delay.
-pub(in crate::server) fn is_missing<B>(response: &Response<B>) -> bool {
+pub fn is_missing<B>(response: &Response<B>) -> bool {
     response.status() == StatusCode::TOO_MANY_REQUESTS
         && !response.headers().contains_key(header::RETRY_AFTER)
         && of(response).is_none()
 }
 
 /// Sets a missing delay from the body: Gemini's `retryDelay`, or the time in OpenAI's or Azure's message.
-pub(in crate::server) fn copy_from_body<B>(response: &mut Response<B>, body: &str) {
+pub fn copy_from_body<B>(response: &mut Response<B>, body: &str) {
     if let Some(ms) =
         is_missing(response).then(|| in_body(body)).flatten().and_then(|it| u64::try_from(it.as_millis()).ok())
     {
@@ -55,7 +55,7 @@ fn in_body(body: &str) -> Option<Duration> {
 ///
 /// Uses `retry-after-ms` or `retry-after`, or else the reset time of the exhausted limits. Without any of these there
 /// is no pause, because the upstream may have rejected just one request for its size.
-pub(in crate::server) fn of<B>(response: &Response<B>) -> Option<Duration> {
+pub fn of<B>(response: &Response<B>) -> Option<Duration> {
     // 529 is Anthropic's "overloaded".
     let is_overloaded = matches!(response.status(), StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE)
         || response.status().as_u16() == 529;
@@ -70,7 +70,7 @@ pub(in crate::server) fn of<B>(response: &Response<B>) -> Option<Duration> {
 
 /// Returns whether a response's headers show that one of the provider's limits is exhausted. A `retry-after` alone does
 /// not, because providers also send it for a single request that is too large.
-pub(in crate::server) fn shows_exhaustion<B>(response: &Response<B>) -> bool {
+pub fn shows_exhaustion<B>(response: &Response<B>) -> bool {
     exhausted(response.headers()).next().is_some()
 }
 
