@@ -50,7 +50,8 @@ pub use self::issuers::{IssuerState, IssuerStatus, Issuers};
 pub use self::learned::LearnedLimit;
 #[doc(hidden)]
 pub use self::log_output::LogOutput;
-pub use self::notices::{HeldCaller, UnmeteredOperation};
+pub(crate) use self::notices::Notices;
+pub use self::notices::{FailingLookup, HeldCaller, UnmeteredOperation};
 pub use self::recent::RecentTraffic;
 pub use self::reloads::{ReloadState, ReloadStates};
 pub use self::requests::{CLIENT_LEFT, RecordMetrics, RequestMetrics, Series};
@@ -100,8 +101,10 @@ pub struct Telemetry {
     fallback: Mutex<Option<bool>>,
     sites: Mutex<Vec<Site>>,
     failing: FailingUpstreams,
-    pub(crate) unmetered: notices::Notices,
-    pub(crate) held_by_bounds: notices::Notices,
+    pub(crate) unmetered: Notices,
+    #[cfg_attr(not(feature = "pod"), allow(dead_code, reason = "only a pod serves its status"))]
+    pub(crate) failing_lookups: std::sync::Arc<Notices>,
+    pub(crate) held_by_bounds: Notices,
     callers: BusyCallers,
     issuers: Issuers,
     dry_run: DryRun,
@@ -153,8 +156,9 @@ impl Default for Telemetry {
             fallback: Mutex::default(),
             sites: Mutex::default(),
             failing: FailingUpstreams::default(),
-            unmetered: notices::Notices::default(),
-            held_by_bounds: notices::Notices::default(),
+            unmetered: Notices::default(),
+            failing_lookups: Default::default(),
+            held_by_bounds: Notices::default(),
             callers: BusyCallers::default(),
             issuers: Issuers::default(),
             dry_run: DryRun::default(),

@@ -261,6 +261,10 @@ fn write_problems(status: &PodStatus, lines: &mut String) -> Result {
     for upstream in &status.upstreams {
         writeln!(lines, "upstream of {upstream}{}", this_pod_only(status))?;
     }
+    for it in &status.failing_lookups {
+        writeln!(lines, "DNS lookups of {} are failing{}: {}.", it.host, this_pod_only(status), it.why)?;
+        writeln!(lines, "  Its last addresses are used until they are an hour old. Check your DNS servers.")?;
+    }
     for it in &status.unmetered {
         let (requests, only) = (format_requests(it.responses), this_pod_only(status));
         writeln!(lines, "no usage reported: {} at {}, for {requests}{only}.", it.path, it.deployment)?;

@@ -120,7 +120,7 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
     };
     let certified = config.proxy.tls.as_ref().map(|tls| tls.certified.clone());
     let tls = certified.map(tls::Tls::new).transpose()?.map(Arc::new);
-    let client = clients::factory(&config.proxy)?;
+    let client = clients::factory(&config.proxy, &telemetry)?;
     clients::log_egress(&config.proxy, &[], &config.deployments);
     let pod = Pod::with_clients(&config, limiter, cluster, &client, telemetry.clone())?;
     if let Some(writer) = &records {

@@ -39,6 +39,17 @@ pub struct HeldCaller {
     pub requests: u64,
 }
 
+/// An upstream's host whose last addresses are in use, because DNS fails.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct FailingLookup {
+    /// The name that was looked up.
+    pub host: String,
+    /// The resolver's error.
+    pub why: String,
+}
+
 /// The number of events and the time of the last one.
 #[derive(Debug, Default)]
 pub(crate) struct Notices(Mutex<BTreeMap<[String; 2], (u64, Instant)>>);
@@ -48,7 +59,7 @@ pub(crate) struct Notices(Mutex<BTreeMap<[String; 2], (u64, Instant)>>);
     allow(dead_code, reason = "only a pod serves its status, and only the proxy reloads")
 )]
 impl Notices {
-    pub(super) fn record(&self, names: [&str; 2]) {
+    pub(crate) fn record(&self, names: [&str; 2]) {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
         let entry = all.entry(names.map(str::to_owned)).or_insert((0, now));
@@ -57,6 +68,11 @@ impl Notices {
             let oldest = all.iter().min_by_key(|(_, (_, last))| *last).map(|(key, _)| key.clone());
             oldest.and_then(|key| all.remove(&key));
         }
+    }
+
+    /// Removes the entries with this first name.
+    pub(crate) fn remove(&self, name: &str) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).retain(|[first, _], _| first != name);
     }
 
     pub(crate) fn clear(&self) {

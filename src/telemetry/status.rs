@@ -115,6 +115,9 @@ pub struct PodStatus {
     /// The operations of limited deployments that had responses without usage in the last hour.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unmetered: Vec<super::notices::UnmeteredOperation>,
+    /// The upstreams' hosts whose last addresses are in use, because DNS fails.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub failing_lookups: Vec<super::notices::FailingLookup>,
     /// The callers that `overruns: repay` would have served sooner in the last hour.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub held_by_bounds: Vec<super::notices::HeldCaller>,
@@ -456,6 +459,7 @@ impl From<&Status> for PodStatus {
             gossip: None,
             upstreams: Vec::new(),
             unmetered: Vec::new(),
+            failing_lookups: Vec::new(),
             held_by_bounds: Vec::new(),
             traffic: Vec::new(),
             callers: Vec::new(),

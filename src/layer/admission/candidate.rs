@@ -87,6 +87,11 @@ pub trait Candidate {
         Availability::Available
     }
 
+    /// Returns whether the upstream has been silent for so long that a fallback is better than its cooldown.
+    fn is_hung(&self) -> bool {
+        false
+    }
+
     /// Checks availability again after reserving, and may claim a circuit breaker's single probe. `has_waited` is true
     /// if the request has been queued, so that the result of [`Candidate::availability`] may be stale.
     fn enter(&self, _request: &Request<'_>, _model: &str, _has_waited: bool) -> Availability {

@@ -32,6 +32,8 @@ pub struct Selector<'a, C, L, I: Iterator<Item = &'a C>> {
     /// One for each candidate that has rejected the request, by the rank of its model and then earliest first.
     obstacles: Vec<Obstacle<'a, C>>,
     is_sole_option: bool,
+    /// Whether a hung candidate is no last resort yet, because a fallback may admit the request.
+    defers_hung: bool,
 }
 
 impl<'a, C, L, I> Selector<'a, C, L, I>
@@ -51,12 +53,19 @@ where
             model,
             obstacles: Vec::new(),
             is_sole_option: false,
+            defers_hung: false,
         }
     }
 
     /// Declares that there is one candidate and no fallback, so that [`Selector::next`] does all the waiting.
     pub fn sole_option(self, is_sole_option: bool) -> Self {
         Self { is_sole_option, ..self }
+    }
+
+    /// Declares whether the model has fallbacks. Hung candidates are then left for [`Selector::try_hung`].
+    #[cfg(feature = "server")]
+    pub(crate) fn with_fallbacks(self, has_fallbacks: bool) -> Self {
+        Self { defers_hung: has_fallbacks, ..self }
     }
 
     /// Makes each reservation include the budgets of the candidate and the caller.
@@ -172,6 +181,17 @@ where
         self.last_resort(model).await
     }
 
+    /// Uses a candidate that was passed over as hung, now that no fallback has admitted the request.
+    #[cfg(feature = "server")]
+    pub(crate) async fn try_hung(&mut self) -> Option<Granted<'a, C>> {
+        let cooling = self.obstacles.iter().find(|it| matches!(it.rejection, Rejection::Cooldown));
+        let model = cooling.filter(|_| std::mem::take(&mut self.defers_hung))?.target.model;
+        match self.last_resort(model).await {
+            None if self.obstacles.iter().any(|it| it.is_last_resort) => self.wait().await,
+            granted => granted,
+        }
+    }
+
     /// Reserves at one candidate whatever its circuit breakers say, waiting only for quota from peers.
     pub async fn again(&mut self, candidate: &'a C) -> Option<Granted<'a, C>> {
         self.try_at(candidate, self.model, QuotaWait::Peers, is_not_paused).await.ok()
@@ -224,7 +244,8 @@ where
     async fn last_resort(&mut self, model: Model<'a>) -> Option<Granted<'a, C>> {
         let is_of_model = |it: &Obstacle<'a, C>| it.target.model.rank == model.rank;
         let is_cooling = |it: &Obstacle<'a, C>| is_of_model(it) && matches!(it.rejection, Rejection::Cooldown);
-        let candidate = self.obstacles.iter().find(|it| is_cooling(it))?.target.candidate;
+        let mut cooling = self.obstacles.iter().filter(|it| is_cooling(it)).map(|it| it.target.candidate);
+        let candidate = cooling.find(|it| !(self.defers_hung && it.is_hung()))?;
         let soonest = self.obstacles.iter().find(|it| is_of_model(it) && !is_cooling(it)).map(|it| &it.rejection);
         if soonest.is_some_and(|it| !matches!(it, Rejection::Unreachable(_)) && !it.is_out_of_budget()) {
             return None;

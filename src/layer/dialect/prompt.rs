@@ -102,8 +102,11 @@ impl Prompt {
     pub(super) fn noting_delivery(self, fields: &Fields<'_>) -> Self {
         let is_stream = fields.get("stream").is_some_and(|it| it.get() == "true")
             && fields.get("background").is_none_or(|it| it.get() == "false");
-        let is = |name, word| fields.get(name).and_then(|it| Text::of(it.get())).is_some_and(|it| it.word() == word);
-        Self { is_stream, has_own_tier: is("speed", "fast") || is("service_tier", "flex"), ..self }
+        let word = |name| fields.get(name).and_then(|it| Text::of(it.get())).map(Text::word).unwrap_or_default();
+        // Google accepts both names, and protobuf's spelling of the value.
+        let is_flex = |name| word(name).trim_start_matches("SERVICE_TIER_").eq_ignore_ascii_case("flex");
+        let has_own_tier = word("speed") == "fast" || is_flex("service_tier") || is_flex("serviceTier");
+        Self { is_stream, has_own_tier, ..self }
     }
 
     /// Marks all of the content as unlikely to be cached.
@@ -413,6 +416,13 @@ mod tests {
     #[test]
     fn text_beside_an_image_still_counts() {
         assert_eq!(tokens(r#"{"type":"image","source":{},"text":"abcde"}"#), 1_445 + 5 + 5);
+    }
+
+    #[test]
+    fn the_flex_tier_is_found_in_every_spelling() {
+        let bodies = [r#"{"service_tier":"flex"}"#, r#"{"serviceTier":"FLEX"}"#, r#"{"serviceTier":"standard"}"#];
+        let found = bodies.map(|it| Prompt::default().noting_delivery(&Fields::parse(it).unwrap()).has_own_tier);
+        assert_eq!(found, [true, true, false]);
     }
 
     #[test]

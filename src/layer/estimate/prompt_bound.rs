@@ -40,7 +40,7 @@ pub struct Prompts {
     pub(in crate::layer) has_server_tools: bool,
     /// Whether the request asks for a stream, and does not run in the background.
     #[serde(default)]
-    pub(in crate::layer) is_stream: bool,
+    pub(crate) is_stream: bool,
     /// Whether the request asks for a speed or a tier that the provider limits separately.
     #[serde(default)]
     pub(crate) has_own_tier: bool,

@@ -55,7 +55,7 @@ impl LimitFormat {
     pub fn in_headers(self, headers: &HeaderMap, refills: bool, provisioned: u64) -> Vec<ProviderLimit> {
         let parse = |(unit, limit, left): &(Unit, &str, &str)| {
             let limit = number_in(headers, limit).filter(|limit| *limit > 0 && is_per_minute(headers, *unit))?;
-            Some(ProviderLimit { unit: *unit, limit, left: number_in(headers, left)?, refills })
+            Some(ProviderLimit { unit: *unit, limit, left: remainder(headers.get(*left)?.to_str().ok()?)?, refills })
         };
         match self {
             Self::Nothing => Vec::new(),
@@ -133,6 +133,11 @@ fn duration_in(headers: &HeaderMap, name: &str) -> Option<Duration> {
 /// Reads the amount in a header.
 fn number_in(headers: &HeaderMap, name: &str) -> Option<u64> {
     amount(headers.get(name)?.to_str().ok()?)
+}
+
+/// Reads what is left of a limit. Azure writes an overdraft as a negative number, but -1 if it does not know.
+pub(super) fn remainder(text: &str) -> Option<u64> {
+    text.trim().strip_prefix('-').map_or_else(|| amount(text), |overdraft| (amount(overdraft)? > 1).then_some(0))
 }
 
 /// Parses the amount that follows `word` in `text`.

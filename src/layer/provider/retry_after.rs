@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use http::{HeaderMap, Response, StatusCode, header};
 
+use super::limit_headers::remainder;
 use crate::layer::date::parse_go_duration;
 
 /// Cap on a pause derived from a limit's reset time. Providers refill limits continuously, so capacity is available
@@ -76,7 +77,7 @@ pub fn shows_exhaustion<B>(response: &Response<B>) -> bool {
 
 /// Returns the names of the rate limit headers that report 0 remaining.
 fn exhausted(headers: &HeaderMap) -> impl Iterator<Item = &str> {
-    let zero = headers.iter().filter(|(_, left)| left.to_str().is_ok_and(|left| left.trim() == "0"));
+    let zero = headers.iter().filter(|(_, left)| left.to_str().is_ok_and(|left| remainder(left) == Some(0)));
     // OpenAI has `remaining-tokens`, Anthropic `tokens-remaining`.
     zero.map(|(name, _)| name.as_str())
         .filter(|name| PREFIXES.iter().any(|prefix| name.starts_with(prefix)) && name.contains("remaining"))

@@ -101,6 +101,11 @@ impl Background {
         }
     }
 
+    /// Returns whether a poll shows a response that has not ended.
+    pub fn is_running(json: &[u8]) -> bool {
+        Polled::parse(json).is_some_and(|it| it.status.as_deref().is_some_and(|status| RUNNING.contains(&status)))
+    }
+
     /// Replaces the bound with the cost of a response that has this [`Background::outcome`].
     pub fn correct(&mut self, outcome: Outcome, json: &[u8], report: Report) {
         self.quote.iter_mut().for_each(|quote| quote.read(json, report));

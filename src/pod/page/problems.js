@@ -17,6 +17,8 @@ function problems(status) {
     const why = one.why ?? (one.status ? `status ${one.status}` : one.outcome);
     all.push([`The upstream of ${one.deployment} is failing (${grouped(one.in_a_row)} in a row on this pod): ${why}.`]);
   }
+  for (const { host, why } of status.failing_lookups ?? [])
+    all.push([`DNS lookups of ${host} are failing on this pod: ${why}.`, "Its last addresses are used until they are an hour old. Check your DNS servers."]);
   for (const { deployment, path, responses } of status.unmetered ?? [])
     all.push([`${path} at ${deployment} reported no usage for ${plural(responses, "request")} on this pod.`, "Their tokens are unknown, so the limit may be exceeded or underused."]);
   for (const { each, who, requests } of [...(status.held_by_bounds ?? [])].sort((a, b) => b.requests - a.requests).slice(0, 3))

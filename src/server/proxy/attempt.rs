@@ -54,8 +54,9 @@ pub(in crate::server) struct Outgoing<'a> {
     /// Overrides the deployment's number of retries.
     pub(in crate::server) retries: Option<u32>,
     pub(in crate::server) has_fallbacks: bool,
-    /// The API of a stream, if its opening events are held back because another attempt could replace it.
-    pub(in crate::server) held_stream: Option<&'a dyn Dialect>,
+    pub(in crate::server) dialect: &'a dyn Dialect,
+    /// Whether another attempt could replace this one, so that a stream's opening events are held back.
+    pub(in crate::server) has_another_attempt: bool,
     pub(in crate::server) sender: Sender,
     pub(in crate::server) version: SettingsVersion<'a>,
     /// How long the request has been queued so far.
@@ -140,34 +141,38 @@ impl Proxy {
         let epoch = route.health.epoch();
         let mark = served.usage_snapshot();
         let if_hung = cooldown_rule(&served.configured.failing, None, AttemptOutcome::Failed, false);
-        let mut watch = OutputWatch::new(route, &self.outcomes, sender.id, if_hung);
+        let mut watch = OutputWatch::new(route, &self.outcomes, sender.id, if_hung, prompts);
         let sent = match prepared {
             Ok(prepared) => served.upstream.send(prepared, &charge.written()).await,
             Err(failure) => Err(failure),
         };
-        let (mut sent, text) = match (sent, outgoing.held_stream) {
-            (Ok(answer), Some(dialect)) if first_events::is_stream(&answer) => {
-                let (answer, text) = Box::pin(first_events::hold(answer, dialect)).await;
+        let (mut sent, text) = match sent {
+            Ok(answer)
+                if first_events::is_stream(&answer)
+                    && (outgoing.has_another_attempt || first_events::has_delay(&answer)) =>
+            {
+                let (answer, text) = Box::pin(first_events::hold(answer, outgoing.dialect)).await;
                 (Ok(answer), text)
             }
-            (Ok(answer), _) if served.should_read_body(answer.status()) => {
+            Ok(answer) if served.should_read_body(answer.status()) => {
                 rejection::read(answer, served.upstream.idle()).await
             }
             // Finish an error response now, so that its slot is free before a backoff or another attempt.
-            (Ok(answer), _) if granted.slot.is_some() && answer.status().as_u16() >= 400 => {
+            Ok(answer) if granted.slot.is_some() && answer.status().as_u16() >= 400 => {
                 rejection::read(answer, served.upstream.idle().min(ERROR_BODY_TIMEOUT)).await
             }
-            (Ok(answer), _)
-                if retry_after::is_missing(&answer) || answer.status() == StatusCode::SERVICE_UNAVAILABLE =>
-            {
+            Ok(answer) if retry_after::is_missing(&answer) || answer.status() == StatusCode::SERVICE_UNAVAILABLE => {
                 let (answer, text) = Box::pin(rejection::peek(answer, retry_after::BODY_WAIT, |_| false)).await;
                 (Ok(answer), String::from_utf8_lossy(&text).into_owned())
             }
-            (sent, _) => (sent.map(rejection::unread), String::new()),
+            sent => (sent.map(rejection::unread), String::new()),
         };
         sent.iter_mut().for_each(|answer| retry_after::copy_from_body(answer, &text));
         let status = sent.as_ref().map(Response::status);
         let is_success = status.is_ok_and(|status| status.is_success());
+        if status == Err(&Failure::Slow) {
+            watch.judge_silence();
+        }
         if !is_success {
             watch.dismiss();
         }

@@ -150,9 +150,9 @@ impl Proxy {
             let route = current.candidate;
             let without_options = strict_route.is_some_and(|strict| std::ptr::eq(strict, route));
             let (model, retries, waited) = (failover.model(), overrides.retries, failover.waited() + slot_wait.waited);
-            let held_stream = failover.has_another_attempt(route, retries, attempts).then_some(&**dialect);
             let outgoing = Outgoing {
-                held_stream,
+                dialect: &**dialect,
+                has_another_attempt: failover.has_another_attempt(route, retries, attempts),
                 head,
                 call,
                 prompts,

@@ -6,19 +6,25 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use axum::BoxError;
 use axum::body::Bytes;
 use http_body::{Body, Frame, SizeHint};
+use tokio::time::Instant;
 
 use crate::config::Deployment;
-use crate::layer::parts::LateUsage;
+use crate::layer::parts::{LateUsage, Prompts};
 use crate::server::routing::backend::Backend;
+use crate::server::routing::first_outputs::FirstOutputs;
 use crate::server::routing::health::{Epoch, Health, Rule};
 use crate::server::routing::weighted::Route;
 use crate::server::upstream::outcome::Outcomes;
 use crate::server::upstream::rejection::PeekedBody;
 use crate::telemetry::UpstreamOutcome;
+
+/// The silence after which a deployment without any history counts as hung. Many clients give up after 30 s.
+const LONG_SILENCE: Duration = Duration::from_secs(25);
 
 /// Follows one attempt from the moment it is sent, and records how it has ended when it is dropped.
 pub(in crate::server) struct OutputWatch {
@@ -30,6 +36,12 @@ pub(in crate::server) struct OutputWatch {
     /// How a failure counts towards a cooldown.
     rule: Option<Rule>,
     outputs_before: u64,
+    first_outputs: Arc<FirstOutputs>,
+    /// Whether the request asks for a stream.
+    is_stream: bool,
+    /// Counting tokens is quick, and says nothing about the time that generating takes.
+    generates: bool,
+    sent: Instant,
     progress: Progress,
 }
 
@@ -42,7 +54,13 @@ enum Progress {
 }
 
 impl OutputWatch {
-    pub(super) fn new(route: &Route<Backend>, outcomes: &Arc<Outcomes>, caller: u64, rule: Option<Rule>) -> Self {
+    pub(super) fn new(
+        route: &Route<Backend>,
+        outcomes: &Arc<Outcomes>,
+        caller: u64,
+        rule: Option<Rule>,
+        prompts: &Prompts,
+    ) -> Self {
         Self {
             health: Arc::clone(&route.health),
             outcomes: Arc::clone(outcomes),
@@ -51,8 +69,26 @@ impl OutputWatch {
             epoch: route.health.epoch(),
             rule,
             outputs_before: route.health.outputs.load(Relaxed),
+            first_outputs: Arc::clone(&route.to.first_outputs),
+            is_stream: prompts.is_stream,
+            generates: !prompts.are_only_counted(),
+            sent: Instant::now(),
             progress: Progress::Silent,
         }
+    }
+
+    /// Returns whether the silence so far counts against the upstream, and marks that as hung if it is unusually long.
+    /// If the upstream has served others meanwhile, this request was only slow.
+    pub(super) fn judge_silence(&self) -> bool {
+        if self.health.outputs.load(Relaxed) != self.outputs_before {
+            return false;
+        }
+        let slowest = self.first_outputs.slowest(self.is_stream);
+        let is_hung = self.sent.elapsed() > slowest.unwrap_or(LONG_SILENCE);
+        if is_hung {
+            self.health.set_hung(self.outputs_before);
+        }
+        is_hung || slowest.is_none()
     }
 
     /// Ends the watch of an attempt whose error is recorded elsewhere.
@@ -71,6 +107,9 @@ impl OutputWatch {
         if self.progress == Progress::Silent {
             self.progress = Progress::HasOutput;
             self.health.succeeded(self.caller, self.epoch);
+            if self.generates {
+                self.first_outputs.record(self.is_stream, self.sent.elapsed());
+            }
         }
         if self.progress == Progress::HasOutput {
             self.health.outputs.fetch_add(1, Relaxed);
@@ -91,8 +130,8 @@ impl Drop for OutputWatch {
     fn drop(&mut self) {
         match self.progress {
             Progress::HasOutput => self.outcomes.record(&self.deployment.id, UpstreamOutcome::Ok, None, None),
-            // The client has left. If the upstream has served others meanwhile, this request was only slow.
-            Progress::Silent if self.health.outputs.load(Relaxed) == self.outputs_before => {
+            // The client has left.
+            Progress::Silent if self.judge_silence() => {
                 self.health.failed(self.caller, self.rule, None);
                 self.outcomes.record_abandoned(&self.deployment.id);
             }

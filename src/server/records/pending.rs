@@ -18,8 +18,11 @@ use crate::layer::Report;
 use crate::layer::parts::{Background, Settlement};
 use crate::server::upstream::poll::Poller;
 
-/// How long a poll can settle a response.
+/// How long a response is followed after it was last seen running.
 pub(in crate::server) const MAX_WAIT: Duration = Duration::from_secs(3_600);
+
+/// How long a response is followed in all. OpenAI's longest `completion_window` is eight hours.
+const MAX_AGE: Duration = Duration::from_secs(24 * 3_600);
 
 /// The most responses that wait. Others keep their bound at once.
 const MAX_PENDING: usize = 10_000;
@@ -46,6 +49,7 @@ pub(in crate::server) struct Entry {
     pub(in crate::server) is_stored: bool,
     report: Option<Box<dyn FnOnce(Settlement) + Send>>,
     timer: Option<AbortHandle>,
+    last_seen: Instant,
 }
 
 impl Pending {
@@ -68,13 +72,24 @@ impl Pending {
         report: impl FnOnce(Settlement) + Send + 'static,
     ) {
         let (id, pending) = (background.id().to_owned(), Arc::downgrade(self));
-        let (left, polling) = (MAX_WAIT.saturating_sub(background.age()), poller.clone());
+        let (left, polling) = (MAX_AGE.saturating_sub(background.age()), poller.clone());
         let expiry = async move {
-            let _ = timeout(left, keep_polling(&pending, &id, polling)).await;
+            tokio::select! {
+                biased;
+                () = until_lost(&pending, &id) => {}
+                _ = timeout(left, keep_polling(&pending, &id, polling)) => {}
+            }
             drop(pending.upgrade().and_then(|pending| pending.take(&id)));
         };
         let timer = Handle::try_current().ok().map(|runtime| runtime.spawn(expiry).abort_handle());
-        let entry = Entry { background, poller, is_stored: false, report: Some(Box::new(report)), timer };
+        let entry = Entry {
+            background,
+            poller,
+            is_stored: false,
+            report: Some(Box::new(report)),
+            timer,
+            last_seen: Instant::now(),
+        };
         if let Some(entries) = self.lock().as_mut().filter(|entries| entries.len() < MAX_PENDING) {
             entries.insert(entry.background.id().to_owned(), entry);
         }
@@ -90,6 +105,10 @@ impl Pending {
             && let Some(mut entry) = self.take(id)
         {
             entry.background.correct(outcome, json, report);
+        } else if Background::is_running(json)
+            && let Some(entry) = self.lock().as_mut().and_then(|entries| entries.get_mut(id))
+        {
+            entry.last_seen = Instant::now();
         }
     }
 
@@ -102,6 +121,16 @@ impl Pending {
         });
         let _ = timeout(LAST_POLL, polls).await;
         self.lock().take().unwrap_or_default().into_values().collect()
+    }
+}
+
+/// Waits until no poll has shown a response for [`MAX_WAIT`].
+async fn until_lost(pending: &Weak<Pending>, id: &str) {
+    let unseen = || Some(pending.upgrade()?.lock().as_ref()?.get(id)?.last_seen.elapsed());
+    let mut left = MAX_WAIT;
+    while !left.is_zero() {
+        sleep(left).await;
+        left = MAX_WAIT.saturating_sub(unseen().unwrap_or(MAX_WAIT));
     }
 }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 use axum::http::{Response, StatusCode};
 
 use super::accounts::AccountHealth;
+use super::first_outputs::FirstOutputs;
 use crate::config::Deployment;
 use crate::config::model::pattern::Wildcard;
 use crate::layer::admission::deployment;
@@ -31,6 +32,7 @@ pub(in crate::server) struct Backend {
     pub(in crate::server) upstream: Arc<Upstream>,
     /// The pauses and cooldowns that concern only some of its requests.
     pub(in crate::server) accounts: Arc<AccountHealth>,
+    pub(in crate::server) first_outputs: Arc<FirstOutputs>,
     supports_stream_options: AtomicBool,
 }
 
@@ -57,7 +59,12 @@ impl Backend {
         limits.has_default_wait = configured.has_default_wait;
         let supports_stream_options = AtomicBool::new(configured.stream_options);
         let accounts = previous.filter(|_| configured.access.is_passthrough).map(|it| Arc::clone(&it.accounts));
+        let is_same = |it: &&Self| {
+            (&it.configured.upstream, &it.configured.upstream_model)
+                == (&configured.upstream, &configured.upstream_model)
+        };
         Self {
+            first_outputs: previous.filter(is_same).map(|it| Arc::clone(&it.first_outputs)).unwrap_or_default(),
             configured,
             limits,
             budgets,

@@ -128,6 +128,7 @@ impl<'a> Failover<'a> {
             .with_callers(callers)
             .after_burst(progress.time_in_burst)
             .after(progress.waited.saturating_sub(progress.time_in_burst), progress.was_queued)
+            .with_fallbacks(!fallbacks.is_empty())
             .sole_option(fallbacks.is_empty() && routes.all().nth(1).is_none());
         search.skip_to(progress.first_rank);
         let tried_fallbacks = progress.first_rank.saturating_sub(1);
@@ -186,7 +187,10 @@ impl<'a> Failover<'a> {
             self.switch_to(Model { name, rank: self.tried_fallbacks });
         }
         // Boxed, so that this rare path does not enlarge the future of every request.
-        Box::pin(self.search.wait()).await
+        match Box::pin(self.search.wait()).await {
+            None => Box::pin(self.search.try_hung()).await,
+            granted => granted,
+        }
     }
 
     fn switch_to(&mut self, model: Model<'a>) {

@@ -49,6 +49,8 @@ pub(in crate::server) struct Health {
     failures: AtomicU64,
     /// The number of chunks with output that the upstream has sent, to any caller.
     pub(in crate::server) outputs: AtomicU64,
+    /// The number of the output that a request has waited for in vain, for so long that the upstream seems hung.
+    overdue_output: AtomicU64,
     state: Mutex<State>,
 }
 
@@ -111,8 +113,23 @@ impl Health {
             // A caller whose own breaker is open must not use up the probe of the shared breaker.
             let own = state.callers.get_mut(&caller).map(|record| &mut record.breaker);
             own.filter(|own| own.is_open()).unwrap_or(&mut state.shared).probe(now);
+            // A probe of a hung upstream costs its request, and stays open to show a recovery. So they are rare.
+            if self.is_hung() {
+                let own = state.callers.get_mut(&caller).map(|record| &mut record.breaker);
+                let open = own.into_iter().chain([&mut state.shared]).filter(|it| it.is_open());
+                open.for_each(|breaker| breaker.open(now, MAX_PROBE_DELAY));
+            }
         }
         availability
+    }
+
+    /// Marks the upstream as hung until it has sent more than this many `outputs`.
+    pub(in crate::server) fn set_hung(&self, outputs: u64) {
+        self.overdue_output.store(outputs + 1, Ordering::Relaxed);
+    }
+
+    pub(in crate::server) fn is_hung(&self) -> bool {
+        self.overdue_output.load(Ordering::Relaxed) > self.outputs.load(Ordering::Relaxed)
     }
 
     /// Returns the value that [`Health::succeeded`] needs for a request that is about to be sent.

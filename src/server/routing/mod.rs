@@ -5,6 +5,7 @@ pub(super) mod affinity;
 pub(super) mod backend;
 pub(super) mod budgets;
 pub(super) mod failover;
+pub(super) mod first_outputs;
 pub(super) mod health;
 pub(super) mod models;
 pub(super) mod select;

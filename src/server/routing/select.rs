@@ -46,6 +46,10 @@ impl Candidate for Route<Backend> {
         })
     }
 
+    fn is_hung(&self) -> bool {
+        self.health.is_hung()
+    }
+
     fn enter(&self, request: &Request<'_>, model: &str, has_waited: bool) -> Availability {
         let accounts = accounts(&self.to, request, model);
         has_waited

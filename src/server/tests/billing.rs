@@ -100,6 +100,14 @@ async fn a_background_response_costs_its_bound_until_a_poll_within_an_hour_settl
     tokio::time::sleep(std::time::Duration::from_secs(3_601)).await;
     tokio::time::resume();
     assert_eq!(send("GET", "/v1/responses/r3", polled("completed").to_string()).await, 1_280_600);
+    create("r4").await;
+    for _ in 0..2 {
+        tokio::time::pause();
+        tokio::time::advance(std::time::Duration::from_secs(3_000)).await;
+        tokio::time::resume();
+        send("GET", "/v1/responses/r4", polled("queued").to_string()).await;
+    }
+    assert_eq!(send("GET", "/v1/responses/r4", polled("completed").to_string()).await, 1_280_900);
 }
 
 #[tokio::test]

@@ -63,3 +63,34 @@ async fn a_deployments_headers_replace_the_callers() {
         Bench::of("deployments: [{ model: m, upstream: 'STUB/v1', unlimited: true, headers: { X-Stub-Fault: 400 } }]");
     assert_eq!(bench.await.chat(hello(), &[("x-stub-fault", "500")]).await.status, 400);
 }
+
+#[tokio::test]
+async fn a_stream_that_asks_for_a_pause_and_fails_before_any_output_is_a_429() {
+    let failed = json!({"type": "response.failed", "response": {"status": "failed", "error": null}});
+    let [limited, filtered] =
+        ["rate_limit_exceeded", "content_filter"].map(|it| json!({"type": "error", "error": {"code": it}}));
+    let text = json!({"type": "response.output_text.delta", "delta": "a"});
+    for (events, left, status) in [
+        (vec![&limited, &failed], "-27000", 429),
+        (vec![&failed, &limited], "-27000", 429),
+        (vec![&failed], "-27000", 429),
+        (vec![&failed, &filtered], "-1", 200),
+        (vec![&text, &limited], "-1", 200),
+    ] {
+        let body: String = events.iter().map(|event| format!("data: {event}\n\n")).collect();
+        let headers = [
+            ("content-type", "text/event-stream"),
+            ("retry-after", "20"),
+            ("x-ratelimit-limit-tokens", "100000"),
+            ("x-ratelimit-remaining-tokens", left),
+        ];
+        let base = upstream(Router::new().fallback(move || async move { (headers, body) })).await;
+        let limits = "provider: azure, limits: [{ unit: tokens, amount: 100000, window: 60s }]";
+        let bench = Bench::of(&format!("deployments: [{{ id: a, model: m, upstream: '{base}/v1', {limits} }}]")).await;
+        let asked = json!({"model": "m", "input": "Hello", "stream": true}).to_string();
+        assert_eq!(bench.send(request("POST", "/v1/responses", &[], asked)).await.status(), status, "{events:?}");
+        let handle = bench.limiter.handle("a").unwrap();
+        let pause = handle.paused_until().map(|until| until.since(handle.now()).as_secs());
+        assert_eq!(pause, (status == 429).then_some(20), "{events:?}");
+    }
+}

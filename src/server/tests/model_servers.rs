@@ -89,6 +89,50 @@ async fn hung_server_loses_its_traffic_and_is_named() {
     }
 }
 
+/// Starts a proxy whose upstream hangs, except that `x-stub-pings` gets output after that many tenths of a second.
+async fn with_history(settings: [&str; 2], pings: Option<&str>) -> Bench {
+    let respond = |headers: &HeaderMap| {
+        let pings = headers.get("x-stub-pings")?.to_str().ok()?.parse().ok()?;
+        events(std::iter::repeat_n(ROLE, pings).chain([WORD, USAGE, "[DONE]"]).map(String::from).collect())
+    };
+    let bench = start(settings, || false, respond).await;
+    if let Some(pings) = pings {
+        _ = timeout(60 * SECOND, bench.chat(streaming(), &[("x-stub-pings", pings)])).await;
+    }
+    bench
+}
+
+#[tokio::test(start_paused = true)]
+async fn clients_that_leave_within_the_usual_time_to_the_first_output_show_no_hang() {
+    let bench = with_history(["", SPARE], Some("50")).await;
+    for _ in 0..6 {
+        assert!(!is_served(&bench, &[]).await);
+    }
+    assert_eq!(bench.telemetry.failing().list(), []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_fallback_comes_before_a_hung_server_but_not_before_one_whose_job_was_cancelled() {
+    let cloud = "  - { model: cloud, upstream: 'http://spare/v1', limits: [{ unit: requests, amount: 2, window: 60s }], wait: 0s }";
+    for (pings, patience, is_hung) in [(Some("1"), 3, true), (None, 3, false), (None, 30, true)] {
+        let bench = with_history(["fallbacks: [cloud]", cloud], pings).await;
+        let mut statuses = Vec::new();
+        for _ in 0..6 {
+            statuses.push(timeout(patience * SECOND, bench.chat(streaming(), &[])).await.ok().map(|it| it.status));
+        }
+        let at_cloud = is_hung.then_some(StatusCode::OK);
+        assert_eq!(statuses, [None, None, None, at_cloud, at_cloud, None], "{pings:?}, {patience}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_hung_server_gets_one_probe_in_half_a_minute() {
+    let bench = &with_history(["", SPARE], Some("1")).await;
+    let at = async |second: u32| sleep(second * SECOND).then(|()| is_served(bench, &[])).await;
+    let served = future::join_all((0..70).map(at)).await;
+    assert_eq!(served[10..].iter().filter(|it| !**it).count(), 2, "{served:?}");
+}
+
 #[tokio::test(start_paused = true)]
 async fn impatient_clients_do_not_count_against_a_server_that_generates_for_others() {
     let respond = |headers: &HeaderMap| events(vec![WORD.into(); 500]).filter(|_| headers.contains_key("x-stub-fast"));

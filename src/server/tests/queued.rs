@@ -117,7 +117,7 @@ async fn a_queued_request_is_sent_to_the_new_upstream_and_keeps_its_callers_slot
     let new = upstream(Router::new().fallback(async || StatusCode::IM_A_TEAPOT)).await;
     let text = config(&new).replace("STUB", &bench.stub);
     let config = parse(&text, "test.yaml", &|_| None, &Flags::default()).unwrap();
-    let client = crate::server::upstream::clients::factory(&config.proxy).unwrap();
+    let client = crate::server::upstream::clients::factory(&config.proxy, &bench.telemetry).unwrap();
     bench.proxy.set_deployments(&config.deployments, &bench.limiter, client).unwrap();
     let queued = queue(queued);
     assert_eq!(status(send(&bench, "alice", "free", [10, 10])).await, 429);

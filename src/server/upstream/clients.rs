@@ -4,9 +4,10 @@
 
 use std::sync::Arc;
 
-use super::client::{Client, Connector};
+use super::client::{Client, Connector, Resolver};
 use super::tls::Trust;
 use crate::config::{self, Deployment, Timeouts, UpstreamTls};
+use crate::telemetry::Telemetry;
 
 /// Returns a function that makes the client of a deployment for real networks.
 ///
@@ -14,11 +15,13 @@ use crate::config::{self, Deployment, Timeouts, UpstreamTls};
 /// As [`Trust::new`].
 pub(in crate::server) fn factory(
     config: &config::Proxy,
+    telemetry: &Telemetry,
 ) -> Result<impl Fn(&Deployment) -> Client + use<>, rustls::Error> {
     let (trust, proxies) = (Trust::new(config)?, config.network.proxies());
+    let resolver = Resolver::new(Arc::clone(&telemetry.failing_lookups));
     Ok(move |deployment: &Deployment| {
         Client::new(
-            Connector::new(deployment.timeouts, deployment.tls.as_deref(), &trust, proxies.clone()),
+            Connector::new(deployment.timeouts, deployment.tls.as_deref(), &trust, proxies.clone(), resolver.clone()),
             deployment.timeouts,
         )
     })

@@ -37,6 +37,11 @@ pub(in crate::server) fn is_stream<B>(response: &Response<B>) -> bool {
     response.status().is_success() && framing(response).is_some()
 }
 
+/// Returns whether a response asks for a pause, as Azure's does when its stream will report a rate limit.
+pub(in crate::server) fn has_delay<B>(response: &Response<B>) -> bool {
+    ["retry-after", "retry-after-ms"].iter().any(|name| response.headers().contains_key(*name))
+}
+
 fn framing<B>(response: &Response<B>) -> Option<Framing> {
     Framing::of(media_type(response.headers().get(header::CONTENT_TYPE)?.as_bytes()))
 }
@@ -48,12 +53,19 @@ pub(in crate::server) async fn hold(
 ) -> (Response<PeekedBody>, String) {
     let Some(mut events) = framing(&response) else { return (rejection::unread(response), String::new()) };
     let (mut is_decided, mut failure) = (false, None);
+    let has_delay = has_delay(&response);
     let (mut response, _) = rejection::peek(response, MAX_HOLD, |chunk| {
         events.push(chunk.clone(), |json| {
             if !is_decided {
                 let event = dialect.event(json);
-                failure = event.failed.then(|| error_in(json)).flatten();
-                is_decided = event.failed || event.last || has_output(&event, json);
+                if event.failed && lacks_error(json) {
+                    // The error may follow in an event of its own.
+                    failure = has_delay.then(rate_limited);
+                } else if event.failed {
+                    (failure, is_decided) = (error_in(json), true);
+                } else {
+                    is_decided = event.last || has_output(&event, json);
+                }
             }
             true
         });
@@ -69,6 +81,18 @@ pub(in crate::server) async fn hold(
     *response.status_mut() = status;
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
     (response.map(|_| PeekedBody::whole(text.clone().into())), text)
+}
+
+/// Returns whether an event is a failed response that names no cause.
+fn lacks_error(json: &[u8]) -> bool {
+    let event: Value = serde_json::from_slice(json).unwrap_or_default();
+    event["response"].is_object() && event["response"]["error"].is_null() && event["error"].is_null()
+}
+
+fn rate_limited() -> (StatusCode, Value) {
+    let message = "The upstream ended the stream before any output, and asked for a pause.";
+    let error = json!({"type": "too_many_requests", "code": "rate_limit_exceeded", "message": message});
+    (StatusCode::TOO_MANY_REQUESTS, json!({"type": "error", "error": error}))
 }
 
 /// Returns the status and the body that match an error event, unless the request itself is at fault.

@@ -16,7 +16,7 @@ use crate::config::model::issuers::{Endpoint, KeySource, key_url};
 use crate::config::model::secret_files::{self, FileError};
 use crate::config::origin;
 use crate::config::{self, Timeouts};
-use crate::server::upstream::client::{Client, Connector};
+use crate::server::upstream::client::{Client, Connector, Resolver};
 use crate::server::upstream::identity::endpoint;
 use crate::server::upstream::tls::Trust;
 
@@ -72,7 +72,8 @@ impl Network {
         })
         .await?;
         let (trust, timeouts) = (trust.map_err(|error| format!("TLS: {error}"))?, Timeouts::default());
-        let client = Client::new(Connector::new(timeouts, None, &trust, self.proxies.clone()), timeouts);
+        let resolver = Resolver::new(Default::default());
+        let client = Client::new(Connector::new(timeouts, None, &trust, self.proxies.clone(), resolver), timeouts);
         Ok(Session { client, configured: &at.uri, authorization })
     }
 }

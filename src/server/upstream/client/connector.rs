@@ -14,6 +14,7 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tower::ServiceExt;
 
+use super::resolver::Resolver;
 use crate::config::model::forward::{Egress, ForwardProxies, ProxyServer};
 use crate::config::{Timeouts, UpstreamTls};
 use crate::server::upstream::error::{self, Explained};
@@ -54,7 +55,7 @@ impl Transport {
 
 /// Opens transports. It uses TLS for `https`, and there HTTP/2 if the upstream offers it.
 pub(in crate::server) struct Connector {
-    tcp: HttpConnector,
+    tcp: HttpConnector<Resolver>,
     timeout: Duration,
     proxies: ForwardProxies,
     upstream_tls: TlsClient,
@@ -67,8 +68,9 @@ impl Connector {
         tls: Option<&UpstreamTls>,
         trust: &Trust,
         proxies: ForwardProxies,
+        resolver: Resolver,
     ) -> Self {
-        let mut tcp = HttpConnector::new();
+        let mut tcp = HttpConnector::new_with_resolver(resolver.within(timeouts.connect));
         tcp.set_connect_timeout(Some(timeouts.connect));
         tcp.set_nodelay(true);
         tcp.set_keepalive(Some(TCP_KEEPALIVE_AFTER));

@@ -9,6 +9,7 @@ mod http1;
 mod http2;
 mod payload;
 mod pool;
+mod resolver;
 mod stream_permit;
 
 use std::cell::RefCell;
@@ -30,6 +31,7 @@ pub(in crate::server) use self::connector::Connector;
 pub(in crate::server) use self::payload::Payload;
 #[cfg(test)]
 pub(in crate::server) use self::pool::MAX_AGE;
+pub(in crate::server) use self::resolver::Resolver;
 pub(in crate::server) use self::stream_permit::{ResponseBody, StreamPermit};
 
 use self::connector::Transport;
