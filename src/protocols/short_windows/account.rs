@@ -128,7 +128,7 @@ pub(super) struct PeerState {
     /// The peer's debt, as it last reported: how much more it has used than the quota that it owns.
     pub(super) owed: u64,
     /// The peer has requested rights in this window.
-    has_requested: bool,
+    pub(super) has_requested: bool,
     /// The peer may hold spare rights.
     pub(super) may_hold_rights: bool,
     /// When we last requested rights from the peer, or `None` if it has replied since.

@@ -355,7 +355,7 @@ impl Accounts {
             account.reject_until(least, why, now.plus(REJECTION_TTL));
         }
         self.serve(name, denied, again, fleet);
-        if matches!(totals.say, CallerOp::Return { .. }) && fleet.is_reachable(from) {
+        if matches!(totals.say, CallerOp::Return { .. }) && fleet.handoff_target_of(from).is_none() {
             self.give_back_second_half(name, index, fleet);
         }
         // Only replies are passed on, or two leaving replicas could return the same quota to each other forever.
@@ -537,7 +537,8 @@ impl Accounts {
         let Some(account) = self.accounts.get_mut(name).filter(|account| account.has_recalled_both) else { return };
         let surplus = account.free().saturating_sub(account.limit.div_ceil(2));
         let is_needed = self.waiting.contains_key(&name) || account.others.iter().any(|other| other.need > 0);
-        if surplus > 0 && !is_needed && account.is_contended() && !account.others[index].is_handed_over {
+        let has_lent = account.others.iter().any(|other| other.has_requested);
+        if surplus > 0 && !is_needed && has_lent && !account.others[index].is_handed_over {
             account.transfer(index, surplus);
             // `alone` makes the peer keep its refunds, which would otherwise bring its half here again.
             let say = CallerOp::Give { left: account.known(), denied: 0, alone: true };

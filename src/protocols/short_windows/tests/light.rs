@@ -90,6 +90,20 @@ proptest! {
     }
 }
 
+#[test]
+fn halves_stay_apart_if_both_arrive_after_the_request_gave_up() {
+    let mut world = World::new(4, 100);
+    let order = world.order(7);
+    assert!(world.admits(order[2], 1, 0));
+    world.request(order[0], 7, 1, WAIT);
+    world.wait(150);
+    world.wait(150);
+    world.deliver_all();
+    assert_eq!(world.decided.pop(), Some(Err(RejectReason::Unanswered)));
+    world.replicas[order[0]].lives = false;
+    assert_eq!(world.drain(&order[3..]), 49);
+}
+
 /// A caller with a limit of 200 requests on four replicas. It has three windows of each of two phases.
 #[derive(Clone, Copy, Debug)]
 struct Traffic<'a> {
