@@ -585,5 +585,10 @@ const LIMITS: &str = "limits";
 /// this version.
 const LIMITS_VERSION: u8 = 2;
 
+/// Reads the id with which an entry of an encoded digest begins.
+pub(super) fn read_node_id(bytes: &mut &[u8]) -> Option<ChitchatId> {
+    ChitchatId::deserialize(bytes).ok()
+}
+
 #[cfg(test)]
 mod tests;

@@ -5,9 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use chitchat::{ChitchatId, Deserializable};
-
-use super::anti_entropy::{DEAD_NODE_GRACE_PERIOD, replica_id};
+use super::anti_entropy::{DEAD_NODE_GRACE_PERIOD, read_node_id, replica_id};
 use crate::ledger::{ReplicaId, Timestamp};
 use crate::membership::Fleet;
 
@@ -16,11 +14,11 @@ const SYN: u8 = 0;
 const SYN_ACK: u8 = 1;
 
 /// The bytes that follow each id in a digest: a heartbeat and two versions.
-const COUNTERS: usize = 24;
+pub(super) const COUNTERS: usize = 24;
 
 /// The replicas that have been gone for longer than chitchat should remember them.
 #[derive(Debug, Default)]
-pub(super) struct Expired(BTreeSet<ReplicaId>);
+pub(super) struct Expired(pub(super) BTreeSet<ReplicaId>);
 
 impl Expired {
     pub(super) fn of(fleet: &Fleet, now: Timestamp) -> Self {
@@ -35,11 +33,12 @@ impl Expired {
     /// Returns one of our own encoded messages without these replicas in its digest, or `None` if it has no digest.
     /// chitchat has no API for that.
     pub(super) fn strip(&self, message: &[u8]) -> Option<Vec<u8>> {
-        let (header @ [.., SYN | SYN_ACK], mut rest) = message.split_first_chunk::<4>()? else { return None };
+        let (header @ [.., SYN | SYN_ACK], rest) = message.split_first_chunk::<4>()? else { return None };
+        let (length, mut rest) = rest.split_first_chunk()?;
         let (mut count, mut entries) = (0_u16, Vec::new());
-        for _ in 0..u16::deserialize(&mut rest).ok()? {
+        for _ in 0..u16::from_le_bytes(*length) {
             let entry = rest;
-            let id = ChitchatId::deserialize(&mut rest).ok()?;
+            let id = read_node_id(&mut rest)?;
             rest = rest.get(COUNTERS..)?;
             if replica_id(&id).is_none_or(|id| !self.0.contains(&id)) {
                 count += 1;
@@ -47,30 +46,5 @@ impl Expired {
             }
         }
         Some([&header[..], &count.to_le_bytes(), &entries, rest].concat())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use chitchat::{ChitchatMessage, Serializable};
-
-    use super::*;
-
-    fn messages(replicas: &[u8]) -> [Vec<u8>; 2] {
-        let mut bytes = (replicas.len() as u16).serialize_to_vec();
-        for replica in replicas {
-            ChitchatId::new(format!("{replica:016x}01"), 0, ([127, 0, 0, 1], 1).into()).serialize(&mut bytes);
-            bytes.extend([*replica; COUNTERS]);
-        }
-        let digest = || Deserializable::deserialize(&mut &bytes[..]).unwrap();
-        let syn = ChitchatMessage::Syn { cluster_id: "a".into(), digest: digest() };
-        [syn, ChitchatMessage::SynAck { digest: digest(), delta: Default::default() }].map(|it| it.serialize_to_vec())
-    }
-
-    #[test]
-    fn only_expired_replicas_leave_the_digest() {
-        let expired = Expired([ReplicaId::from_bits(2)].into());
-        assert_eq!(messages(&[1, 2, 3]).map(|it| expired.strip(&it).unwrap()), messages(&[1, 3]));
-        assert_eq!(expired.strip(&ChitchatMessage::Ack { delta: Default::default() }.serialize_to_vec()), None);
     }
 }

@@ -5,6 +5,7 @@ use proptest::prelude::*;
 use super::super::values::{MAX_ABSENCES, MAX_LEARNED, MAX_PAUSES};
 use super::super::wire::WIRE_VERSION;
 use super::*;
+use crate::cluster::expired::{COUNTERS, Expired};
 use crate::ledger::{Learned, Unit};
 
 #[test]
@@ -352,4 +353,22 @@ mod running {
         }
         assert!(total <= 40 * allowance && total > 30 * allowance, "{total} bytes in 40 intervals");
     }
+}
+
+fn with_digests(replicas: &[u8]) -> [Vec<u8>; 2] {
+    let mut bytes = (replicas.len() as u16).serialize_to_vec();
+    for replica in replicas {
+        ChitchatId::new(format!("{replica:016x}01"), 0, ([127, 0, 0, 1], 1).into()).serialize(&mut bytes);
+        bytes.extend([*replica; COUNTERS]);
+    }
+    let digest = || Deserializable::deserialize(&mut &bytes[..]).unwrap();
+    let syn = ChitchatMessage::Syn { cluster_id: "a".into(), digest: digest() };
+    [syn, ChitchatMessage::SynAck { digest: digest(), delta: Default::default() }].map(|it| it.serialize_to_vec())
+}
+
+#[test]
+fn only_expired_replicas_leave_the_digest() {
+    let expired = Expired([ReplicaId::from_bits(2)].into());
+    assert_eq!(with_digests(&[1, 2, 3]).map(|it| expired.strip(&it).unwrap()), with_digests(&[1, 3]));
+    assert_eq!(expired.strip(&ChitchatMessage::Ack { delta: Default::default() }.serialize_to_vec()), None);
 }

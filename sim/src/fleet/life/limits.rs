@@ -155,7 +155,11 @@ impl LifeLoad {
             days: limiter.callers("daily", [Limit::CallerDay.quota(plan)]).expect("a valid limit"),
             budgets: limiter.budgets("budget", [budget]).expect("a valid budget"),
             slots: limiter.caller_slots("slots", Limit::CallerSlots.amount(plan) as u32).expect("a valid limit"),
-            teams: plan.life.as_ref().filter(|it| it.has_sickness).map(|_| Rc::new(Teams::new(limiter, plan))),
+            teams: plan
+                .life
+                .as_ref()
+                .filter(|it| it.has_sickness)
+                .map(|_| Rc::new(Teams::new(limiter, plan, Limit::TeamRate.quota(plan)))),
             waiting: BTreeMap::new(),
             running: BTreeMap::new(),
             woken: Woken::default(),

@@ -13,8 +13,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use self::limits::{Call, Limit};
 pub(super) use self::limits::{LifeLoad, add_deployments};
-use self::sickness::SickPod;
 use crate::Micros;
+use crate::life::Sickness;
 use crate::provider_bucket::Bucket;
 use crate::rng::Rng;
 
@@ -76,4 +76,13 @@ impl LifeRun {
             table_size: 0,
         }
     }
+}
+
+/// The latest sickness of a run.
+#[derive(Clone, Copy, Debug)]
+struct SickPod {
+    replica: usize,
+    sickness: Sickness,
+    since: Micros,
+    until: Micros,
 }

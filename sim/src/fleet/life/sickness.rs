@@ -1,7 +1,7 @@
 //! One pod that pauses, has a wrong clock or crashes, and the requests that the healthy pods must serve meanwhile.
 
 use super::clients::CALLERS;
-use super::{Call, Limit, Step};
+use super::{Call, Limit, SickPod, Step};
 use crate::Micros;
 use crate::fleet::queue::Event;
 use crate::fleet::world::World;
@@ -12,15 +12,6 @@ const SECOND: Micros = 1_000_000;
 
 /// A silent peer counts as unreachable after at most nine ticks, and the next tick acts on that.
 const DETECTION_TICKS: u64 = 10;
-
-/// The latest sickness of a run.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct SickPod {
-    replica: usize,
-    sickness: Sickness,
-    since: Micros,
-    until: Micros,
-}
 
 impl World {
     pub(in crate::fleet) fn has_sickness(&self) -> bool {

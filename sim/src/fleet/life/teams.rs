@@ -12,11 +12,10 @@ use quotum::layer::admission::deployment::{Deployment, Settings};
 use quotum::layer::admission::wait_time::MaxWaits;
 use quotum::layer::parts::{CallerEstimates, CallerLabels, Charge, Demand, Overruns, Payer, Profile, Prompts};
 use quotum::layer::{Call, Metering, Usage};
-use quotum::{Callers, Claim, Limiter, Policy};
+use quotum::{Callers, Claim, Limiter, Policy, Quota};
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::Instant;
 
-use super::Limit;
 use crate::Micros;
 use crate::fleet::DEPLOYMENT;
 use crate::fleet::clock::SharedClock;
@@ -36,8 +35,7 @@ pub(super) struct Teams {
 }
 
 impl Teams {
-    pub(super) fn new(limiter: &Limiter, plan: &Plan) -> Self {
-        let quota = Limit::TeamRate.quota(plan);
+    pub(super) fn new(limiter: &Limiter, plan: &Plan, quota: Quota) -> Self {
         let clock = SharedClock::starting_at(EPOCH_MS + plan.window() / 2_000, false);
         let alone = Limiter::builder().deployment_with(DEPLOYMENT, [quota], Policy { wait: WAIT, ..Policy::default() });
         let handle = alone.clock(clock).build().expect("a valid limit").handle(DEPLOYMENT).expect("it was just added");
