@@ -10,8 +10,9 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::{BoxFuture, Shared};
+use futures_util::future::BoxFuture;
 use hyper_util::client::legacy::connect::dns::Name;
+use tokio::sync::SetOnce;
 use tokio::time::{Instant, timeout_at};
 
 use crate::cluster::socket::unexplained_lookup;
@@ -27,7 +28,7 @@ const MAX_WAIT: Duration = Duration::from_secs(1);
 const TEMPORARY: [&str; 3] = ["temporary failure", "try again", "non-recoverable"];
 
 type Addresses = Vec<SocketAddr>;
-type Lookup = Shared<BoxFuture<'static, Result<Addresses, String>>>;
+type Lookup = Arc<SetOnce<Result<Addresses, String>>>;
 
 /// Cheap to clone. Hosts come only from the configuration, so there are few.
 #[derive(Clone)]
@@ -61,14 +62,15 @@ impl Resolver {
     /// Runs `query` unless a lookup of this host is running.
     async fn resolve(&self, host: &str, query: BoxFuture<'static, io::Result<Addresses>>) -> Result<Addresses, String> {
         let start = || {
-            let lookup = self.clone().look_up(host.to_owned(), query).boxed().shared();
+            let lookup = Lookup::default();
+            let result = Arc::clone(&lookup);
             // A late answer must be recorded even if no connection waits for it.
-            tokio::spawn(lookup.clone());
+            tokio::spawn(self.clone().look_up(host.to_owned(), query).map(move |answer| result.set(answer)));
             (Instant::now(), lookup)
         };
         let (began, lookup) =
             self.hosts().entry(host.to_owned()).or_default().running.get_or_insert_with(start).clone();
-        let why = match timeout_at(began + self.max_wait, lookup.clone()).await {
+        let why = match timeout_at(began + self.max_wait, lookup.wait()).await.cloned() {
             Ok(Ok(addresses)) => return Ok(addresses),
             Ok(Err(why)) => why,
             Err(_) => "no answer in time".to_owned(),
@@ -76,7 +78,7 @@ impl Resolver {
         let last = self.hosts().get(host).and_then(|it| it.last.clone()).filter(|(at, _)| at.elapsed() < MAX_AGE);
         let Some((_, addresses)) = last else {
             self.failing.remove(host);
-            return lookup.await;
+            return lookup.wait().await.clone();
         };
         self.failing.record([host, &why]);
         Ok(addresses)
