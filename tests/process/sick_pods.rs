@@ -52,28 +52,29 @@ fn log_and_metric_name_the_peer_that_causes_rejections() {
             format!("callers: [{{ each: team, {rule} }}]\nkeys: [{{ sha256: {alice}, gateway: {{ team: x-team }} }}]");
         let settings = format!("proxy: {{ callers_file: '{}' }}\n", folder.write("callers.yaml", &callers));
         let fleet = Fleet::start_with(&[1_000_000; 2], &settings);
-        let pod = &fleet.pods[0];
+        // Of two pods, the older one would keep using slots alone.
+        let (peer, pod) = (&fleet.pods[0], &fleet.pods[1]);
         let headers = "x-api-key: alice\r\nx-team: search\r\n";
         let counts = || {
             let metrics = pod.metrics();
             Vec::from_iter(metrics.lines().filter(|it| it.starts_with("quotum_silent_peer_refused")).map(str::to_owned))
         };
-        assert!(counts()[0].ends_with(r#"peer_name="pod-1"} 0"#));
+        assert!(counts()[0].ends_with(r#"peer_name="pod-0"} 0"#));
         let body = r#"{"model": "m", "stream": true, "max_tokens": 5, "messages": [{"role": "user", "content": "a"}]}"#;
         let stalling = format!("x-stub-fault: stall\r\n{headers}");
         let mut in_flight = None;
         until("the peer has a request in flight", || {
-            let stream = send(fleet.pods[1].addr("proxy"), "POST", "/v1/chat/completions", &stalling, body);
+            let stream = send(peer.addr("proxy"), "POST", "/v1/chat/completions", &stalling, body);
             let mut start = [0; 12];
             in_flight.insert(stream).read_exact(&mut start).unwrap();
             start.ends_with(b"200")
         });
 
-        fleet.pods[1].signal("STOP");
+        peer.signal("STOP");
         until(&format!("a rejection by {rule} is counted"), || {
             status_code(&pod.chat(headers)) == 429 && !counts()[0].ends_with(" 0")
         });
         assert_eq!(counts().len(), 1);
-        pod.await_log("requests were rejected because the pod pod-1 did not respond");
+        pod.await_log("requests were rejected because the pod pod-0 did not respond");
     });
 }
