@@ -70,7 +70,8 @@ def test_anthropics_cached_tokens_do_not_count(new_limiter):
 
 
 @pytest.mark.parametrize(
-    ("provider", "wait", "seconds", "sent"), [({"provider": "openai"}, 5, 50, 1), ({"provider": "openai"}, None, 200, 1), ({}, 5, 50, 2)]
+    ("provider", "wait", "seconds", "sent"),
+    [({"provider": "openai"}, 5, 50, 1), ({"provider": "openai"}, None, 200, 1), ({}, 5, 50, 2)],
 )
 def test_a_pause_that_outlasts_the_wait_rejects_and_names_a_longer_one(new_limiter, provider, wait, seconds, sent):
     requests, body = [], {"error": {"message": f"Please try again in {seconds}s."}}
@@ -128,7 +129,9 @@ def test_the_guides_first_example_slows_a_script_down(monkeypatch, threads):
 def test_http_clients_count_each_call_once(sdk):
     in_a_window_with(15.0, 600.0)
     limiter, transport, url = Limiter({"gpt-4o": {"rpd": 2}}), httpx2.MockTransport(success), "http://llm.test/v1/messages"
-    client, async_client = (limiter.wrap(kind(transport=transport)) for kind in (sdk.DefaultHttpxClient, sdk.DefaultAsyncHttpxClient))
+    client, async_client = (
+        limiter.wrap(kind(transport=transport)) for kind in (sdk.DefaultHttpxClient, sdk.DefaultAsyncHttpxClient)
+    )
     assert client.post(url, json=ASK).is_success
     assert asyncio.run(async_client.post(url, json=ASK)).is_success
     with pytest.raises(sdk.RateLimitError):

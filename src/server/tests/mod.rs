@@ -10,6 +10,7 @@ mod budgets;
 mod caller_bounds;
 mod callers;
 mod charging;
+mod churn;
 mod classes;
 mod clients;
 mod cooldown;
@@ -147,7 +148,7 @@ impl Bench {
         let telemetry = Arc::new(Telemetry::new());
         let secrets: Vec<_> = extra.credentials.iter().map(|text| crate::config::Secret::new(*text)).collect();
         let credentials = Arc::new(Credentials::new(&secrets));
-        let client = super::upstream::clients::factory(&config.proxy).unwrap();
+        let client = super::upstream::clients::factory(&config.proxy, &telemetry).unwrap();
         let client =
             |deployment: &crate::config::Deployment| extra.client.cloned().unwrap_or_else(|| client(deployment));
         let proxy =

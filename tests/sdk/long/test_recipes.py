@@ -77,7 +77,9 @@ class Recipes(unittest.TestCase):
 
     def test_pydantic_ai(self):
         arguments = "'Hello', model_settings={'timeout': 77}"
-        self.check(PYDANTIC_AI, "base_url=url", f"asyncio.run(agent.run({arguments})).output", f"agent.run_sync({arguments}).output")
+        self.check(
+            PYDANTIC_AI, "base_url=url", f"asyncio.run(agent.run({arguments})).output", f"agent.run_sync({arguments}).output"
+        )
 
     def test_agents_sdk(self):
         calls = "asyncio.run(Runner.run(agent, 'Hello')).final_output", "Runner.run_sync(agent, 'Hello').final_output"

@@ -341,13 +341,14 @@ impl Book {
             Ok(source) => source.try_acquire(cost),
             Err(why) => return Reply::Wrong(why),
         };
-        decision.map_or_else(|refusal| Reply::Refused(*refusal), |held| self.reserved(held, None, None, None, worker))
+        let reserved = |held| self.reserved(Admitted { held, until: None, slot: None, feedback: None }, worker);
+        decision.map_or_else(|refusal| Reply::Refused(*refusal), reserved)
     }
 
     /// Reserves for a request of a client from `Limiter.wrap`.
     pub(super) async fn meter(&self, estimate: Estimate, worker: u64) -> Reply {
         match self.wrapped.reserve(&self.limiter(), estimate, self.observer.clone()).await {
-            Ok(Admitted { held, until, slot, feedback }) => self.reserved(held, Some(until), slot, feedback, worker),
+            Ok(admitted) => self.reserved(admitted, worker),
             Err(reply) => *reply,
         }
     }
@@ -355,18 +356,11 @@ impl Book {
     /// Adapts to the response that a wrapped client has received.
     pub(super) fn adapt(&self, id: u64, head: &Head) {
         let feedback = |open: &Open| Some(Feedback { asked: open.context.clone()?, snapshot: open.snapshot });
-        let found = self.all_open().reservations.get(&id).and_then(feedback);
-        found.inspect(|it| it.adapt(head));
+        let Some(found) = self.all_open().reservations.get(&id).and_then(feedback) else { return };
+        found.adapt(head);
     }
 
-    fn reserved(
-        &self,
-        mut held: Held,
-        until: Option<f64>,
-        slot: Option<Slot>,
-        feedback: Option<Feedback>,
-        worker: u64,
-    ) -> Reply {
+    fn reserved(&self, Admitted { mut held, until, slot, feedback }: Admitted, worker: u64) -> Reply {
         // The worker may send its request as soon as it has the reply.
         held.start();
         let waited = held.waited();

@@ -39,7 +39,7 @@ const CLOCK_LAG: Duration = Duration::from_millis(20);
 pub(crate) struct Admitted {
     pub(crate) held: Held,
     /// The Unix time after which it must be reserved again before it is sent.
-    pub(crate) until: f64,
+    pub(crate) until: Option<f64>,
     /// Set if the deployment limits requests in flight.
     pub(crate) slot: Option<Slot>,
     pub(crate) feedback: Option<Feedback>,
@@ -91,7 +91,7 @@ impl Deployments {
             let Some(granted) = selector.next().await else { return Err(refusal(selector.rejection()).into()) };
             if pause().is_none() {
                 let asked = ReservationContext::new(&granted, &request);
-                let until = asked.until(granted.permit.reserved_at());
+                let until = Some(asked.until(granted.permit.reserved_at()));
                 let held = Held::Request(Box::new(asked.charge(granted.permit, &observer)));
                 return Ok(Admitted { held, until, slot: granted.slot, feedback: Feedback::new(asked) });
             }
