@@ -539,7 +539,8 @@ impl Accounts {
         let is_needed = self.waiting.contains_key(&name) || account.others.iter().any(|other| other.need > 0);
         let has_lent = account.others.iter().any(|other| other.has_requested);
         if surplus > 0 && !is_needed && has_lent && !account.others[index].is_handed_over {
-            account.transfer(index, surplus);
+            // What is reserved here belongs to this replica's half, because its refund will stay here.
+            account.transfer(index, surplus.saturating_add(account.used).min(account.free()));
             // `alone` makes the peer keep its refunds, which would otherwise bring its half here again.
             let say = CallerOp::Give { left: account.known(), denied: 0, alone: true };
             self.send(name, index, say, fleet);
