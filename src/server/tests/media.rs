@@ -60,7 +60,8 @@ async fn files_and_encrypted_reasoning_reserve_far_fewer_tokens_than_bytes() {
         ("/v1/responses", json!({"type": "image_generation_call", "result": data})),
     ] {
         let (bench, asked) = (bench("").await, parts(path, vec![part]));
-        assert_eq!(reserves(&bench, asked.clone(), 6_000).await, 30, "{path}");
+        // Slow start raises the first file's 30,000 to a third of the limit.
+        assert!((30..=33).contains(&reserves(&bench, asked.clone(), 6_000).await), "{path}");
         assert_eq!(reserves(&bench, asked, 6_000).await, 6, "{path}");
         assert_eq!(reserves(&bench, text(100), 0).await, 30, "the estimate for text is unchanged");
     }
@@ -125,7 +126,9 @@ async fn client_tools_and_compacted_history_do_not_inflate_the_estimate() {
 #[tokio::test]
 async fn uncertain_estimates_are_capped_lower_without_refunds() {
     let file = parts("/v1/responses", vec![json!({"type": "input_file", "file_data": "A".repeat(4_000 * KB)})]);
-    assert_eq!(reserves(&bench("provider: azure").await, file, 0).await, 5);
+    let azure = bench("provider: azure").await;
+    assert_eq!(reserves(&azure, file, 3_000).await, 33);
+    assert_eq!(azure.tokens() / 1_000, 3, "a file is the exception, because it is charged as reported");
     for (fields, expected) in [("provider: azure", 6), ("", 35)] {
         let bench = bench(fields).await;
         reserves(&bench, remembered(), 60_000).await;

@@ -127,7 +127,9 @@ async fn a_fallback_comes_before_a_hung_server_but_not_before_one_whose_job_was_
 
 #[tokio::test(start_paused = true)]
 async fn a_hung_server_gets_one_probe_in_half_a_minute() {
-    let bench = &with_history(["", SPARE], Some("1")).await;
+    // The bench's own deployment would run out of quota.
+    let more = format!("{SPARE}\n  - {{ id: c, model: m, upstream: 'http://hung/v1', unlimited: true }}");
+    let bench = &with_history(["order: 3", &more], Some("1")).await;
     let at = async |second: u32| sleep(second * SECOND).then(|()| is_served(bench, &[])).await;
     let served = future::join_all((0..70).map(at)).await;
     assert_eq!(served[10..].iter().filter(|it| !**it).count(), 2, "{served:?}");
