@@ -106,13 +106,12 @@ impl Gate {
                 }
                 Metering::Pod(member) => {
                     let (remote, slot) = member.meter(estimate).await?;
-                    let until = remote.until.unwrap_or(f64::MAX);
-                    (until, Reservation::Remote(Box::new(remote)), slot.map(AnySlot::Pod), None)
+                    (remote.until, Reservation::Remote(Box::new(remote)), slot.map(AnySlot::Pod), None)
                 }
             };
             let (reservation, slot) = (Some(PerProcess::new(reservation)), slot.map(PerProcess::new));
             let state = State { reservation, slot, feedback, is_sent: false, reader: None };
-            Ok(Exchange { dialect, call, until, has_provider, state: Mutex::new(state) })
+            Ok(Exchange { dialect, call, until: until.unwrap_or(f64::MAX), has_provider, state: Mutex::new(state) })
         }))
     }
 }

@@ -19,7 +19,7 @@ use quotum::layer::admission::selector::{Granted, Rejection, Selector};
 use quotum::layer::parts::{CallerEstimates, Charge, Observation, Settle};
 use quotum::layer::{Observer, Reserve};
 use quotum::ledger::{UsageSnapshot, WindowLength};
-use quotum::{Builder, Claim, Handle, Limiter, Slot, Unit};
+use quotum::{Builder, Claim, Handle, Limiter, Unit};
 use serde_json::Value;
 
 use super::context::{Candidate, Payment, ReservationContext, refusal};
