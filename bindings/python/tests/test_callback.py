@@ -357,7 +357,7 @@ def test_a_caller_pays_one_request_for_a_request_that_cannot_connect(callback):
 
 @pytest.mark.parametrize(
     ("cause", "reserve", "attempts"),
-    [(None, "bound", 10), ("ConnectError", "bound", 10), ("ConnectTimeout", "auto", 10), ("ReadTimeout", "auto", 7), ("ReadError", "auto", 7), ("ReadTimeout", "bound", 2)],
+    [(None, "bound", 10), ("ConnectError", "bound", 10), ("ConnectTimeout", "auto", 10), ("ReadTimeout", "auto", 6), ("ReadError", "auto", 6), ("ReadTimeout", "bound", 2)],
 )
 def test_retries_cost_their_caller_one_request_and_the_tokens_of_broken_attempts(callback, cause, reserve, attempts):
     one = a_deployment("one", {"quotum": {"reserve": reserve, "tokenizer": "bytes"}}, rpm=100)

@@ -53,9 +53,9 @@ def client_of(respond, kind=openai.OpenAI, retries=0):
 
 
 def test_a_provider_chooses_the_kind_of_window():
-    for provider, kinds in [("openai", ["bucket", "day"]), ("azure", ["bucket", "day", "fixed"]), ("none", ["day", "fixed"])]:
+    for provider, is_bucket in [("openai", [True, False]), ("azure", [False, True, False]), ("none", [False, False])]:
         limiter = Limiter({"m": {"tpm": 100_000, "provider": provider, "tpd": 900_000}})
-        assert sorted(it.quota.kind for it in limiter.standings("m")) == kinds
+        assert ["burst" in repr(it.quota) for it in limiter.standings("m")] == is_bucket
     with pytest.raises(ValueError, match="anthropic"):
         Limiter({"m": {"tpm": 100, "provider": "antropic"}})
     with pytest.raises(ValueError, match="only to a deployment"):

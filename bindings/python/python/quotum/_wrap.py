@@ -14,6 +14,7 @@ import time
 import weakref
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager, suppress
+from time import monotonic
 from types import ModuleType
 from typing import Any
 from urllib.parse import unquote
@@ -54,9 +55,10 @@ def wrap(client: Any, gate: Gate, stream_options: bool) -> Any:
     if isinstance(inner, _Limited) and (sdk or inner is client):
         raise ValueError("This client is already wrapped, and its requests would count twice. Wrap the original client.")
     if sdk is None or http is None or not (inner is client or hasattr(client, "with_options")):
+        found = f"the class {client.__name__} itself" if isinstance(client, type) else type(client).__name__
         raise TypeError(
             "wrap() takes a client of the openai or anthropic package, or its DefaultHttpxClient or DefaultAsyncHttpxClient, "
-            f"not {type(client).__name__}. Wrap one of those, and pass it to your framework: docs/python.md has the recipes."
+            f"not {found}. Wrap one of those, and pass it to your framework: docs/python.md has the recipes."
         )
     is_async = isinstance(inner, http.AsyncClient)
     limited = _subclass(_AsyncLimited, http.AsyncClient) if is_async else _subclass(_SyncLimited, http.Client)
@@ -117,14 +119,14 @@ class _Limited:
     @contextmanager
     def _admitting(self, request: Any) -> Iterator[None]:
         """Raises the limiter's errors in a form that the SDK neither retries nor hides."""
-        began = time.monotonic()
+        began = monotonic()
         try:
             yield
         except Denied as denied:
             headers, message = {"x-should-retry": "false"}, str(denied)
             if denied.reason == "exhausted" and denied.retry_after is not None and denied.retry_after <= _LONGEST_ADVISED_WAIT:
-                wait = 60 * (int(time.monotonic() - began + denied.retry_after) // 60 + 2)
-                message = f"{message.removesuffix('.')}. To wait instead, use Limiter(..., wait={wait}) and join()."
+                wait = 60 * (int(monotonic() - began + denied.retry_after) // 60 + 2)
+                message = f"{message.removesuffix('.')}. It would wait in a Limiter with wait={wait} or more, after join()."
             if denied.retry_after is not None:
                 headers["retry-after"] = str(int(denied.retry_after) + 1)
             # Frameworks replace the exception and show only its body, which OpenAI's SDK takes out of `error`.
