@@ -169,7 +169,7 @@ fn unreachable(title: &str, accounts: &[AccountUsage]) -> Option<String> {
         }
     }
     let note = "While a pod is unreachable, USED can include credit that another pod has borrowed and not spent. It is not \
-                lost.\nREMAINING includes the shares of unreachable pods:";
+                lost.\nREMAINING includes these shares of unreachable pods:";
     (rows.len() > 1).then(|| format!("{note}\n{}", format_table(&rows, 3..4)))
 }
 

@@ -26,6 +26,9 @@ use crate::telemetry::UpstreamOutcome;
 /// The silence after which a deployment without any history counts as hung. Many clients give up after 30 s.
 const LONG_SILENCE: Duration = Duration::from_secs(25);
 
+/// The shortest silence that is a hang. A history of quick chats says little about a job's documents.
+const MIN_HANG: Duration = Duration::from_secs(10);
+
 /// Follows one attempt from the moment it is sent, and records how it has ended when it is dropped.
 pub(in crate::server) struct OutputWatch {
     health: Arc<Health>,
@@ -84,11 +87,13 @@ impl OutputWatch {
             return false;
         }
         let slowest = self.first_outputs.slowest(self.is_stream);
-        let is_hung = self.sent.elapsed() > slowest.unwrap_or(LONG_SILENCE);
-        if is_hung {
+        let is_overdue = self.sent.elapsed() > slowest.unwrap_or(LONG_SILENCE);
+        let silence = self.health.extend_silence(self.outputs_before, self.sent);
+        if is_overdue && silence >= MIN_HANG {
             self.health.set_hung(self.outputs_before);
         }
-        is_hung || slowest.is_none()
+        // A stalled server never replaces its history, so one slow response must not excuse it forever.
+        is_overdue || slowest.is_none_or(|slowest| silence > slowest.max(LONG_SILENCE))
     }
 
     /// Ends the watch of an attempt whose error is recorded elsewhere.

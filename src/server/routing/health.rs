@@ -54,6 +54,14 @@ pub(in crate::server) struct Health {
     state: Mutex<State>,
 }
 
+/// The time for which requests have waited in vain since the upstream's last output. Overlapping waits count once.
+#[derive(Clone, Copy, Debug)]
+struct Silence {
+    outputs: u64,
+    length: Duration,
+    until: Instant,
+}
+
 #[derive(Debug, Default)]
 struct State {
     connections: Breaker,
@@ -63,6 +71,7 @@ struct State {
     /// The latest [`Epoch`] of a request that succeeded.
     worked_after: u64,
     next_sweep: Option<Instant>,
+    silence: Option<Silence>,
 }
 
 /// The recent failures of one caller.
@@ -121,6 +130,15 @@ impl Health {
             }
         }
         availability
+    }
+
+    /// Records a request that ends now without output, and returns the upstream's [`Silence`] after this many `outputs`.
+    pub(in crate::server) fn extend_silence(&self, outputs: u64, sent: Instant) -> Duration {
+        let (mut state, now) = (self.create(), Instant::now());
+        let earlier = state.silence.filter(|it| it.outputs == outputs);
+        let length = earlier.map_or(Duration::ZERO, |it| it.length + (now - it.until.max(sent))).max(now - sent);
+        state.silence = Some(Silence { outputs, length, until: now });
+        length
     }
 
     /// Marks the upstream as hung until it has sent more than this many `outputs`.

@@ -17,6 +17,8 @@ const WORD: &str = r#"{"choices":[{"delta":{"content":"word"}}]}"#;
 const USAGE: &str = r#"{"usage":{"total_tokens":7}}"#;
 const LOADING: &str = r#"{"error":{"message":"Loading model","code":503}}"#;
 const SPARE: &str = "  - { id: b, model: m, upstream: 'http://spare/v1', unlimited: true, order: 2 }";
+/// Replaces the bench's own deployment in tests that would spend its quota.
+const UNLIMITED: &str = "  - { id: c, model: m, upstream: 'http://hung/v1', unlimited: true }";
 
 /// Starts a proxy whose upstream refuses connections while `is_down`, and hangs if it has no response. `spare` works.
 async fn start(
@@ -112,9 +114,20 @@ async fn clients_that_leave_within_the_usual_time_to_the_first_output_show_no_ha
 }
 
 #[tokio::test(start_paused = true)]
+async fn one_slow_response_does_not_excuse_a_lasting_stall() {
+    let more = format!("{SPARE}\n{UNLIMITED}");
+    let bench = with_history(["order: 3", &more], Some("50")).await;
+    for request in 0..13 {
+        assert_eq!(is_served(&bench, &[]).await, request >= 11, "{request}");
+    }
+    assert_eq!(bench.telemetry.failing().list()[0].deployment, "c");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_fallback_comes_before_a_hung_server_but_not_before_one_whose_job_was_cancelled() {
     let cloud = "  - { model: cloud, upstream: 'http://spare/v1', limits: [{ unit: requests, amount: 2, window: 60s }], wait: 0s }";
-    for (pings, patience, is_hung) in [(Some("1"), 3, true), (None, 3, false), (None, 30, true)] {
+    for (pings, patience, is_hung) in [(Some("1"), 4, true), (Some("1"), 1, false), (None, 4, false), (None, 30, true)]
+    {
         let bench = with_history(["fallbacks: [cloud]", cloud], pings).await;
         let mut statuses = Vec::new();
         for _ in 0..6 {
@@ -127,12 +140,11 @@ async fn a_fallback_comes_before_a_hung_server_but_not_before_one_whose_job_was_
 
 #[tokio::test(start_paused = true)]
 async fn a_hung_server_gets_one_probe_in_half_a_minute() {
-    // The bench's own deployment would run out of quota.
-    let more = format!("{SPARE}\n  - {{ id: c, model: m, upstream: 'http://hung/v1', unlimited: true }}");
+    let more = format!("{SPARE}\n{UNLIMITED}");
     let bench = &with_history(["order: 3", &more], Some("1")).await;
     let at = async |second: u32| sleep(second * SECOND).then(|()| is_served(bench, &[])).await;
-    let served = future::join_all((0..70).map(at)).await;
-    assert_eq!(served[10..].iter().filter(|it| !**it).count(), 2, "{served:?}");
+    let served = future::join_all((0..85).map(at)).await;
+    assert_eq!(served[25..].iter().filter(|it| !**it).count(), 2, "{served:?}");
 }
 
 #[tokio::test(start_paused = true)]
