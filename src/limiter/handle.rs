@@ -161,6 +161,11 @@ impl Handle {
         self.get_class(name).cloned()
     }
 
+    #[cfg(feature = "tower")]
+    pub(crate) fn class_index(&self) -> usize {
+        self.current().deployment.class.index()
+    }
+
     pub(crate) fn get_class(&self, name: &str) -> Option<&Self> {
         let classes = &self.current().deployment.classes;
         classes.iter().find(|(known, _)| **known == *name).map(|(_, handle)| handle.current())

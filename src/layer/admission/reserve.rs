@@ -174,10 +174,10 @@ impl<'a> Reserver<'a> {
         on_queued: impl FnOnce() -> Result<(), Rejection<'a>>,
     ) -> Result<(&'a Handle, Permit<'static>), Rejection<'a>> {
         let (deployment, Request { call, prompts, caller, .. }) = (target.candidate.deployment(), self.request);
-        let (sizing, estimate) =
-            (Sizing::new(&deployment.meter, call, prompts), deployment.meter.estimate(call, prompts));
+        let estimate = deployment.meter.estimate(call, prompts);
         let choose_handle = || deployment.handle_for(target.candidate.class(&self.request), caller, estimate);
         let handle = *target.handle.get_or_insert_with(choose_handle);
+        let sizing = Sizing::new(&deployment.meter, call, prompts, handle.class_index());
         let (claim, outlook) = (sizing.claim(estimate), || sizing.outlook());
         let begun = Instant::now();
         let preferred = sizing.preferred_claim(estimate).and_then(|claim| handle.probe(claim).ok());

@@ -3,7 +3,7 @@
 //! A history is evidence only for about as many requests as have recently ended. A request within that number is
 //! *proven*. Any other may be the start of different traffic, and reserves a surcharge on top of its estimate.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -20,9 +20,9 @@ pub(in crate::layer) struct SlowStart {
     /// Requests that are being admitted. Without this count, a whole queue would be proven by the same few responses,
     /// and be admitted at once when a window starts.
     pub(super) waiting: AtomicU64,
-    /// The ascending tickets of those that are queued. A request does not count the ones behind it, or a queue that
-    /// never empties would keep its own surcharge.
-    queue: Mutex<VecDeque<u64>>,
+    /// The ascending tickets of those that are queued, by class. A request does not count the ones behind it, or a queue
+    /// that never empties would keep its own surcharge. Nor does it count other classes, whose queues it can overtake.
+    queues: Mutex<BTreeMap<usize, VecDeque<u64>>>,
 }
 
 /// The rate and the duration of the responses that are evidence.
@@ -71,28 +71,33 @@ impl SlowStart {
         self.lock().prove(others, now)
     }
 
-    /// Adds a request to the end of the queue, and returns its ticket.
-    pub(super) fn enqueue(&self) -> u64 {
-        let mut queue = self.queue();
+    /// Adds a request to the end of its class's queue, and returns its ticket.
+    pub(super) fn enqueue(&self, class: usize) -> u64 {
+        let mut queues = self.queues();
+        let queue = queues.entry(class).or_default();
         let ticket = queue.back().map_or(0, |last| last + 1);
         queue.push_back(ticket);
         ticket
     }
 
-    pub(super) fn dequeue(&self, ticket: u64) {
-        let mut queue = self.queue();
-        if let Ok(index) = queue.binary_search(&ticket) {
+    pub(super) fn dequeue(&self, class: usize, ticket: u64) {
+        if let Some(queue) = self.queues().get_mut(&class)
+            && let Ok(index) = queue.binary_search(&ticket)
+        {
             queue.remove(index);
         }
     }
 
-    pub(super) fn queued_behind(&self, ticket: u64) -> u64 {
-        let queue = self.queue();
-        (queue.len() - queue.partition_point(|other| *other <= ticket)) as u64
+    /// Returns the number of requests that are queued behind this ticket, or in another class.
+    pub(super) fn not_ahead_of(&self, class: usize, ticket: Option<&u64>) -> u64 {
+        let queues = self.queues();
+        let is_ahead = |other: &u64| ticket.is_none_or(|ticket| other <= ticket);
+        let ahead = queues.get(&class).map_or(0, |queue| queue.partition_point(is_ahead));
+        (queues.values().map(VecDeque::len).sum::<usize>() - ahead) as u64
     }
 
-    fn queue(&self) -> MutexGuard<'_, VecDeque<u64>> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+    fn queues(&self) -> MutexGuard<'_, BTreeMap<usize, VecDeque<u64>>> {
+        self.queues.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn lock(&self) -> MutexGuard<'_, RecentResponses> {
@@ -130,6 +135,14 @@ mod tests {
             proven(&slow_start, 85_000)
         });
         assert_eq!([new, used], [5, 5]);
+    }
+
+    #[test]
+    fn only_a_requests_own_class_is_ahead_of_it() {
+        let slow_start = SlowStart::default();
+        let [job, _, _, chat] = [0, 0, 0, 1].map(|class| slow_start.enqueue(class));
+        let requests = [(0, Some(&job)), (0, None), (1, Some(&chat)), (2, None)];
+        assert_eq!(requests.map(|(class, ticket)| slow_start.not_ahead_of(class, ticket)), [3, 1, 3, 4]);
     }
 
     #[test]

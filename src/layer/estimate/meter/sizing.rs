@@ -18,6 +18,8 @@ pub(in crate::layer) struct Sizing<'a> {
     meter: &'a Meter,
     call: &'a Call,
     prompts: &'a Prompts,
+    /// The index of its priority class.
+    class: usize,
     /// The requests that were waiting when this one arrived.
     ahead: u64,
     /// Its number in slow start's queue, once it has not fitted at once.
@@ -25,9 +27,9 @@ pub(in crate::layer) struct Sizing<'a> {
 }
 
 impl<'a> Sizing<'a> {
-    pub(in crate::layer) fn new(meter: &'a Meter, call: &'a Call, prompts: &'a Prompts) -> Self {
+    pub(in crate::layer) fn new(meter: &'a Meter, call: &'a Call, prompts: &'a Prompts, class: usize) -> Self {
         let ahead = meter.slow_start.waiting.fetch_add(call.choices, Ordering::Relaxed);
-        Self { meter, call, prompts, ahead, ticket: OnceLock::new() }
+        Self { meter, call, prompts, class, ahead, ticket: OnceLock::new() }
     }
 
     /// Returns what the request must reserve, given its estimate.
@@ -49,10 +51,10 @@ impl<'a> Sizing<'a> {
         if self.others() == 0 { self.surcharged(estimate, 0).map(|claim| self.with_hold(claim)) } else { None }
     }
 
-    /// Returns the number of requests that are in flight, or may be admitted before this one.
+    /// Returns the number of requests that are in flight, or may be admitted before this one in its class.
     fn others(&self) -> u64 {
         let waiting = self.meter.slow_start.waiting.load(Ordering::Relaxed).wrapping_sub(self.call.choices);
-        let behind = self.ticket.get().map_or(0, |ticket| self.meter.slow_start.queued_behind(*ticket));
+        let behind = if waiting == 0 { 0 } else { self.meter.slow_start.not_ahead_of(self.class, self.ticket.get()) };
         self.meter.flight.sum().choices.saturating_add(waiting.saturating_sub(behind).min(self.ahead))
     }
 
@@ -97,7 +99,7 @@ impl<'a> Sizing<'a> {
     /// Returns the latest usage estimate of a request that does not fit now.
     pub(in crate::layer) fn outlook(&self) -> UsageEstimate {
         let Self { meter, call, .. } = *self;
-        self.ticket.get_or_init(|| meter.slow_start.enqueue());
+        self.ticket.get_or_init(|| meter.slow_start.enqueue(self.class));
         let (mean, in_flight) = (meter.history.mean(), meter.flight.sum());
         let claim = self.claim(self.queued_estimate());
         let likely = |load @ Load { reserved, bound, choices, .. }| {
@@ -146,7 +148,7 @@ impl<'a> Sizing<'a> {
 
 impl Drop for Sizing<'_> {
     fn drop(&mut self) {
-        self.ticket.get().inspect(|ticket| self.meter.slow_start.dequeue(**ticket));
+        self.ticket.get().inspect(|ticket| self.meter.slow_start.dequeue(self.class, **ticket));
         self.meter.slow_start.waiting.fetch_sub(self.call.choices, Ordering::Relaxed);
     }
 }
@@ -154,13 +156,13 @@ impl Drop for Sizing<'_> {
 impl Meter {
     /// Returns the claim that is reserved for a request that arrives now.
     pub fn claim(&self, call: &Call, prompts: &Prompts) -> Claim {
-        Sizing::new(self, call, prompts).claim(self.estimate(call, prompts))
+        Sizing::new(self, call, prompts, 0).claim(self.estimate(call, prompts))
     }
 
     /// Returns the usage estimate for a request that does not fit now, for
     /// [`Acquire::wait_in_burst`](crate::Acquire::wait_in_burst).
     pub fn outlook(&self, call: &Call, prompts: &Prompts) -> UsageEstimate {
-        Sizing::new(self, call, prompts).outlook()
+        Sizing::new(self, call, prompts, 0).outlook()
     }
 
     /// Returns the mean output of one choice, unless no response has ended yet.
