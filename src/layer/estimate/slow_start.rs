@@ -28,7 +28,9 @@ pub(in crate::layer) struct SlowStart {
 /// The rate and the duration of the responses that are evidence.
 #[derive(Debug, Default)]
 pub(in crate::layer) struct RecentResponses {
-    /// Moving average of the response time. Responses that are no longer evidence have no part in it.
+    /// The number of responses in `mean_ms`, up to [`MIN_HISTORY`].
+    responses: usize,
+    /// Moving average of the response time. It starts again after traffic that has ended and is no longer evidence.
     mean_ms: f64,
     last_end: Timestamp,
     /// The value of [`Self::recently_ended`] at `last_end`.
@@ -37,9 +39,10 @@ pub(in crate::layer) struct RecentResponses {
 
 impl RecentResponses {
     pub(in crate::layer) fn record(&mut self, choices: u64, began: Timestamp, now: Timestamp) {
+        let is_new_traffic = began > self.last_end && !self.prove(0, now);
+        self.responses = if is_new_traffic { 1 } else { (self.responses + 1).min(MIN_HISTORY) };
         self.ended = self.recently_ended(now) + choices as f64;
-        self.mean_ms +=
-            (now.since(began).as_millis() as f64 - self.mean_ms) / self.ended.clamp(1.0, MIN_HISTORY as f64);
+        self.mean_ms += (now.since(began).as_millis() as f64 - self.mean_ms) / self.responses as f64;
         self.last_end = now;
     }
 
