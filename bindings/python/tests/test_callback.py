@@ -360,6 +360,7 @@ def test_a_caller_pays_one_request_for_a_request_that_cannot_connect(callback):
     [(None, "bound", 10), ("ConnectError", "bound", 10), ("ConnectTimeout", "auto", 10), ("ReadTimeout", "auto", 6), ("ReadError", "auto", 6), ("ReadTimeout", "bound", 2)],
 )
 def test_retries_cost_their_caller_one_request_and_the_tokens_of_broken_attempts(callback, cause, reserve, attempts):
+    in_a_window_with(15.0)
     one = a_deployment("one", {"quotum": {"reserve": reserve, "tokenizer": "bytes"}}, rpm=100)
     callback.router.model_list = [one]
     sent, responses = [], []
