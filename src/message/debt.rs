@@ -36,7 +36,7 @@ pub(crate) struct Owed {
     pub(crate) lasting: u64,
     /// The most of `lasting` that one window repays.
     pub(crate) per_window: u64,
-    /// What only the caller's next requests repay. It is forgotten at `until`.
+    /// What new windows repay only up to `until`, when it is forgotten.
     pub(crate) expiring: u64,
     pub(crate) until: Timestamp,
 }

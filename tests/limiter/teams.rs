@@ -6,6 +6,7 @@ use quotum::Quota;
 use quotum::layer::parts::Overruns::{self, Prevent, Repay};
 use quotum::layer::parts::Profile;
 use quotum::layer::{Reserve, Tokenizer};
+use quotum::ledger::WindowKind;
 
 use crate::fleet::keys::Key;
 use crate::fleet::requests::{Request, Rng};
@@ -205,5 +206,24 @@ fn long_responses_do_not_fail_a_quiet_teams_next_chats() {
         team.decide_all();
         assert_eq!(team.rejected.len(), 0, "{overruns:?} after {long}");
         assert!(long > 1 || team.served.iter().all(|waited| *waited == 0), "{overruns:?}: {:?}", team.served);
+    }
+}
+
+#[test]
+fn a_sliding_window_repays_a_debt_while_its_clients_wait() {
+    for (pods, other) in [(1, 0), (3, 0), (3, 1)] {
+        let quota = Quota::tokens(20_000).per_minute().of_kind(WindowKind::Sliding { parts: 4 }).unwrap();
+        let mut team = team(pods, quota, Prevent);
+        // Each slice of 15 s has 4,000 tokens, so this takes two slices and part of the third.
+        team.send(0, Request { bytes: 10_000.0, prompt: 9_000.0, ..chat(10, 10) });
+        team.run_until(MINUTE + 8_000);
+        team.send(other, chat(10, 10));
+        team.decide_all();
+        let retry_at = MINUTE + 8_000 + team.rejected[0] + team.retry_afters[0].as_millis() as u64;
+        assert_eq!(retry_at, MINUTE + 30_000, "pod {other} of {pods}");
+        team.run_until(retry_at);
+        team.send(other, chat(10, 10));
+        team.decide_all();
+        assert_eq!(team.served.len(), 2, "pod {other} of {pods}");
     }
 }

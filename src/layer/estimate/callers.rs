@@ -12,6 +12,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use tokio::runtime::Handle;
+
 use super::caller_history::{CallerHistory, Forecast, Overruns};
 use crate::layer::backlog::Backlogs;
 use crate::layer::poll_queue::PollQueues;
@@ -61,6 +63,8 @@ pub(in crate::layer) struct Ticket {
     estimates: Arc<CallerEstimates>,
     caller: CallerId,
     pub(in crate::layer) debts: OwnDebts,
+    /// Runs the repayment of a debt. A request can be settled on any thread.
+    pub(in crate::layer) runtime: Option<Handle>,
     number: u64,
     reserved: Claim,
     choices: u64,
@@ -121,6 +125,7 @@ impl CallerEstimates {
             estimates: Arc::clone(self),
             caller,
             debts,
+            runtime: Handle::try_current().ok(),
             number: table.last_ticket,
             reserved: Claim::NOTHING,
             choices: 0,
@@ -182,16 +187,6 @@ impl Ticket {
     /// Returns what the caller's requests in flight have reserved.
     pub(in crate::layer) fn in_flight(&self) -> Claim {
         self.with(|state| Some(state.reserved)).unwrap_or(Claim::NOTHING)
-    }
-
-    /// Records a debt: usage that exceeded a sliding window or a token bucket.
-    pub(in crate::layer) fn owe(&self, quota: Quota, amount: u64, now: Timestamp) {
-        self.owe_until(quota, amount, now.plus(span(quota)));
-    }
-
-    /// Records a debt that is forgotten at `until`. Returns whether it is the first with this quota and end.
-    pub(in crate::layer) fn owe_until(&self, quota: Quota, amount: u64, until: Timestamp) -> bool {
-        self.debts.owe(quota, amount, until)
     }
 
     /// Counts a request under slow start as in flight, and returns its forecast.

@@ -41,12 +41,18 @@ pub enum Blocked {
     BehindQueued(Owner, BudgetDenied),
     /// The request lets the upstream run this model, which has no price. The name is empty if the upstream chooses.
     UnpricedOther(String),
+    /// The caller's debt takes all of its sliding window or bucket for this long.
+    InDebt(Owner, BudgetDenied, Duration),
 }
 
 impl Blocked {
     /// Returns the owner of the budget that has too little left.
     pub fn owner(&self) -> Option<&Owner> {
-        if let Self::Denied(owner, ..) | Self::BehindOwn(owner, ..) | Self::BehindQueued(owner, _) = self {
+        if let Self::Denied(owner, ..)
+        | Self::BehindOwn(owner, ..)
+        | Self::BehindQueued(owner, _)
+        | Self::InDebt(owner, ..) = self
+        {
             Some(owner)
         } else {
             None
@@ -106,16 +112,23 @@ impl Blocked {
                     "it lets the upstream run {other}, which has no price. Use only priced models, {ASK}"
                 ));
             }
-            Self::Denied(owner, denied, ..) | Self::BehindOwn(owner, denied, _) | Self::BehindQueued(owner, denied) => {
-                (owner, denied)
-            }
+            Self::Denied(owner, denied, ..)
+            | Self::BehindOwn(owner, denied, _)
+            | Self::BehindQueued(owner, denied)
+            | Self::InDebt(owner, denied, _) => (owner, denied),
         };
         let (label, key, name) = match owner {
             Owner::Caller(labels) => ("limit for each", "each", &labels.each),
             Owner::Deployment(id) => ("budget", "budget", id),
         };
         let (standing, retry_after) = (denied.standing(), self.retry_after());
+        let debt_lasts = if let Self::InDebt(.., time) = self { time.as_secs() + 1 } else { 0 };
         let cause = match denied.reason() {
+            _ if debt_lasts > 0 => format!(
+                "this caller has a debt, because its earlier requests cost more than expected. Repaying it takes the \
+                 budget of {} for another {debt_lasts}s.",
+                standing.budget
+            ),
             _ if matches!(self, Self::BehindQueued(..)) => format!(
                 "this caller's queued requests are expected to use the rest of the budget of {}. Send fewer at once.",
                 standing.budget

@@ -11,7 +11,7 @@ use crate::layer::observer::Observer;
 use crate::layer::poll_queue::PollQueue;
 use crate::layer::precedence::{Need, Overtaking, Precedence};
 use crate::layer::response::caller_charge::counts_until;
-use crate::layer::response::caller_debt::repay;
+use crate::layer::response::caller_debt::{owe_for_span, repay};
 use crate::layer::response::charged_window::ChargedWindow;
 use crate::layer::response::payer::CallerLabels;
 use crate::layer::response::settlement::Cost;
@@ -84,9 +84,9 @@ impl Spend {
             let caller = &payer.account.0;
             let mut ticket = payer.estimates.as_ref().map(|estimates| estimates.enter(caller));
             let (permit, mut overtaking) = match payer.acquire(&self.quote, ticket.as_mut(), &ahead(payer)).await {
-                Err(Blocked::Denied(_, denied, ..) | Blocked::BehindOwn(_, denied, _)) if payer.is_observed => {
-                    (Err(denied), Overtaking::default())
-                }
+                Err(
+                    Blocked::Denied(_, denied, ..) | Blocked::BehindOwn(_, denied, _) | Blocked::InDebt(_, denied, _),
+                ) if payer.is_observed => (Err(denied), Overtaking::default()),
                 decided => decided.map(|(permit, overtaking)| (Ok(permit), overtaking))?,
             };
             permit.iter().for_each(|permit| overtaking.hold(permit.0.claim()));
@@ -134,7 +134,9 @@ impl Held {
         let cost = caller.map_or(dollars.total, |_| reserved.min(dollars.caller_max).max(dollars.caller_min));
         match (permit, &ticket) {
             (Ok(permit), Some(ticket)) if is_final && cost > reserved => {
-                permit.0.settle_or_owe(Claim::tokens(cost.micros()), |quota, debt, now| ticket.owe(quota, debt, now));
+                permit.0.settle_or_owe(Claim::tokens(cost.micros()), |limit, quota, debt| {
+                    owe_for_span(limit, ticket, quota, debt)
+                });
             }
             (Ok(permit), _) => permit.settle(cost),
             (Err(_), _) => account.charge(cost),
@@ -204,6 +206,9 @@ impl BudgetPayer {
             with_turn: estimate().map(Usd::micros),
         };
         let blocked = |denied: BudgetDenied| {
+            if let Some(until) = caller.fleet_debts().filter_map(|debt| debt.leaves(1)).max() {
+                return Blocked::InDebt(self.owner.clone(), denied, until.since(caller.now()));
+            }
             let need = need(&denied.inner);
             Blocked::Denied(self.owner.clone(), denied, quote.upper_bound(1), need.into())
         };

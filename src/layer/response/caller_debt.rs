@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::layer::estimate::callers::{Ticket, span};
 use crate::layer::rejected::Rejected;
 use crate::layer::tuning::SUSPENSION_WINDOWS;
-use crate::{Caller, CallerDenied, Claim, Denied, Quota, Standing};
+use crate::{Caller, CallerDenied, Claim, Denied, Quota, Standing, Timestamp};
 
 const IN_DEBT: &str = "This caller has a debt: its earlier requests used more than expected, and what they used above the \
                        limit is being repaid.";
@@ -41,20 +41,34 @@ async fn repay_from(limit: &Caller, quota: Quota, ticket: &Ticket) -> Result<(),
     }
 }
 
-/// Repays slow start's debt in one quota from each new window. It does not depend on requests, so a caller cannot avoid
-/// its debt by moving to another pod, and an idle one repays at its limit's rate.
-pub(super) async fn repay_until_done(caller: Caller, quota: Quota, ticket: Ticket) {
+/// Records usage that exceeded a sliding window or a token bucket. It is forgotten once it no longer counts there.
+pub(in crate::layer) fn owe_for_span(caller: &Caller, ticket: &Ticket, quota: Quota, amount: u64) {
+    owe(caller, ticket, quota, amount, caller.now().plus(span(quota)));
+}
+
+/// Records a debt that is forgotten at `until`, and starts its repayment.
+pub(super) fn owe(caller: &Caller, ticket: &Ticket, quota: Quota, amount: u64, until: Timestamp) {
+    if ticket.debts.owe(quota, amount, until)
+        && let Some(runtime) = &ticket.runtime
+    {
+        runtime.spawn(repay_until_done(caller.clone(), quota, until, ticket.sibling(caller.now())));
+    }
+}
+
+/// Repays one debt from each new window. It does not depend on requests, so a caller cannot avoid its debt by moving to
+/// another pod, and one that waits for its retry time repays at its limit's rate.
+async fn repay_until_done(caller: Caller, quota: Quota, until: Timestamp, ticket: Ticket) {
     let (tolerated, suspended) = SUSPENSION_WINDOWS;
-    let lasting = || ticket.debts.find(|debt| debt.quota == quota && debt.is_lasting());
-    let (Some(limit), Some(first)) = (caller.only(quota), lasting()) else { return };
+    let left = || ticket.debts.find(|debt| (debt.quota, debt.until) == (quota, until) && caller.now() < until);
+    let (Some(limit), Some(first)) = (caller.only(quota), left()) else { return };
     // A debt that begins later has its own task.
-    while lasting().is_some_and(|debt| debt.since == first.since) {
+    while left().is_some_and(|debt| debt.since == first.since) {
         let now = caller.now();
         if now.since(first.since) > span(quota) * tolerated {
             ticket.debts.suspend(quota, now.plus(span(quota) * suspended));
         }
         let delay = match repay_from(&limit, quota, &ticket).await {
-            Ok(()) if lasting().is_none() => return,
+            Ok(()) if left().is_none() => return,
             Ok(()) => first.slice().window_at(now).end().since(caller.now()),
             Err(CallerDenied { denied, .. }) => denied.retry_after().unwrap_or_default(),
         };

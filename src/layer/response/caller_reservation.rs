@@ -1,5 +1,6 @@
 //! A request's reservation in one payer's limits, and its settlement.
 
+use super::caller_debt::owe_for_span;
 use super::caller_slow_start::{Repaid, Seen, is_short};
 use super::charged_window::ChargedWindow;
 use super::payer::{CallerLabels, Payer};
@@ -57,7 +58,9 @@ impl Part {
 
     fn settle(self, actual: Claim, ticket: Option<&Ticket>) {
         match ticket {
-            Some(ticket) => self.permit.settle_or_owe(actual, |quota, amount, now| ticket.owe(quota, amount, now)),
+            Some(ticket) => {
+                self.permit.settle_or_owe(actual, |limit, quota, debt| owe_for_span(limit, ticket, quota, debt))
+            }
             None => self.permit.settle_claim(actual),
         }
     }

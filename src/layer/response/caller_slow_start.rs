@@ -3,9 +3,7 @@
 //!
 //! Invariant: what it is known to use beyond its reservation is taken from the caller's limit, however late.
 
-use tokio::runtime::Handle;
-
-use super::caller_debt::repay_until_done;
+use super::caller_debt::owe;
 use super::payer::Payer;
 use crate::layer::estimate::caller_history::{Forecast, Overruns};
 use crate::layer::estimate::callers::Ticket;
@@ -24,8 +22,6 @@ pub(super) struct Repaid {
     /// What it would reserve without any history.
     without_history: Claim,
     began: Timestamp,
-    /// Runs the repayment of a debt. A request can be settled on any thread.
-    runtime: Handle,
     /// The overrun that has been charged so far.
     owed: Claim,
 }
@@ -53,26 +49,21 @@ impl Repaid {
     /// Returns `None` if the request reserves its bound.
     pub(super) fn begin(payer: &Payer, demand: &Demand, ticket: &mut Ticket) -> Option<Box<Self>> {
         let overruns = payer.estimates.overruns();
-        if demand.is_strict || (demand.is_capped && overruns == Overruns::Prevent) {
+        if demand.is_strict || ticket.runtime.is_none() || (demand.is_capped && overruns == Overruns::Prevent) {
             return None;
         }
         let caller = payer.caller.subset(is_short)?;
         let capacity = Some(Capacity::of(caller.quotas())).filter(|it| it.limits_tokens())?;
-        let runtime = Handle::try_current().ok()?;
         let began = caller.now();
         let expected = demand.expected(capacity, overruns, ticket.forecast(demand.choices, began));
         let without_history = demand.expected(capacity, overruns, Forecast::default()).bound(capacity);
-        Some(Box::new(Self { caller, expected, without_history, began, runtime, owed: Claim::NOTHING }))
+        Some(Box::new(Self { caller, expected, without_history, began, owed: Claim::NOTHING }))
     }
 
     /// Charges an overrun to the current windows, and what they lack to the next ones.
     pub(super) fn owe(&mut self, overrun: Claim, ticket: &Ticket) {
         self.owed = self.owed.zip_with(overrun, u64::saturating_add);
-        self.caller.pay_or_owe(overrun, |quota, debt, now| {
-            if ticket.owe_until(quota, debt, Timestamp::NEVER) {
-                self.runtime.spawn(repay_until_done(self.caller.clone(), quota, ticket.sibling(now)));
-            }
-        });
+        self.caller.pay_or_owe(overrun, |limit, quota, debt| owe(limit, ticket, quota, debt, Timestamp::NEVER));
     }
 
     /// Records the response in the caller's history, and charges its known overrun. Returns the rest of `actual`, which

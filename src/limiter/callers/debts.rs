@@ -132,16 +132,17 @@ impl FleetDebt {
     /// Returns the time from which the debts leave this much for a request, or `None` if they may do so now.
     pub(crate) fn leaves(&self, needed: u64) -> Option<Timestamp> {
         let (owed, spare) = (self.sum(), self.capacity.saturating_sub(needed));
-        // An expiring debt is not repaid while all clients wait, and can still take the slice in which it expires.
+        let per_window = owed.per_window.saturating_add(owed.expiring);
+        let repaid = if per_window > spare {
+            self.after(owed.total().saturating_sub(spare).div_ceil(per_window.min(self.capacity)))
+        } else {
+            (per_window.saturating_add(needed) > self.unspent).then(|| self.after(0))?
+        };
+        // A debt can still take the slice in which it expires, and the lasting ones may get nothing until then.
         let slice = self.standing.quota.for_callers().unwrap_or(self.standing.quota);
         let expired = slice.window_at(owed.until.minus(Duration::from_millis(1))).end();
-        let (expiry, spare) = spare.checked_sub(owed.expiring).map_or((Some(expired), spare), |left| (None, left));
-        let repaid = if owed.per_window > spare {
-            Some(self.after(owed.lasting.saturating_sub(spare).div_ceil(owed.per_window.min(self.capacity))))
-        } else {
-            (owed.lasting > 0 && owed.per_window.saturating_add(needed) > self.unspent).then(|| self.after(0))
-        };
-        repaid.max(expiry)
+        let lasting = self.after(owed.lasting.div_ceil(self.taken_per_window().max(1)));
+        Some(repaid.min(lasting.plus(expired.since(self.standing.window_end))))
     }
 
     /// Returns the end of this many windows after the current one.

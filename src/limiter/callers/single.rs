@@ -29,7 +29,7 @@ impl Caller {
     }
 
     /// Charges the current windows as far as this replica's rights cover it, and passes the rest to `owe`.
-    pub(crate) fn pay_or_owe(&self, claim: Claim, mut owe: impl FnMut(Quota, u64, Timestamp)) {
+    pub(crate) fn pay_or_owe(&self, claim: Claim, mut owe: impl FnMut(&Self, Quota, u64)) {
         for limited in self.of.limits.iter().filter(|limited| claim.amount(limited.quota.unit()) > 0) {
             let caller = single(self.id, &self.of, limited);
             let unit = limited.quota.unit();
@@ -40,7 +40,7 @@ impl Caller {
                 here
             });
             if paid < amount {
-                owe(limited.quota, amount - paid, caller.now());
+                owe(&caller, limited.quota, amount - paid);
             }
         }
     }
@@ -62,7 +62,7 @@ impl CallerPermit {
     /// Like [`CallerPermit::settle_claim`], but sliding windows and buckets never go into debt. Usage above the
     /// reservation is charged to their current slice, and any amount that this replica's rights do not cover is passed
     /// to `owe`.
-    pub(crate) fn settle_or_owe(mut self, actual: Claim, mut owe: impl FnMut(Quota, u64, Timestamp)) {
+    pub(crate) fn settle_or_owe(mut self, actual: Claim, mut owe: impl FnMut(&Caller, Quota, u64)) {
         let Some(of) = self.of.take() else { return };
         for (index, (limited, start)) in of.limits.iter().zip(self.starts).enumerate() {
             let (quota, unit) = (limited.quota, limited.quota.unit());

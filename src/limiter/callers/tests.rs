@@ -213,5 +213,7 @@ fn a_debt_ends_when_the_parts_of_all_replicas_are_repaid_or_expire() {
     assert_eq!([10, 11].map(|needed| debt(100).leaves(needed)), [Some(minutes(5)), Some(minutes(6))]);
     assert_eq!((debt(1_000).leaves(10), debt(1_000).end()), (None, minutes(5)));
     caller(100).own_debts().owe(quota, 95, minutes(9));
-    assert_eq!((debt(100).leaves(10), debt(100).end()), (Some(minutes(9)), minutes(9)));
+    assert_eq!((debt(100).leaves(10), debt(100).end()), (Some(minutes(6)), minutes(7)));
+    caller(100).own_debts().owe(quota, 10_000, minutes(9));
+    assert_eq!(debt(100).end(), minutes(14));
 }

@@ -326,6 +326,16 @@ async fn a_raise_is_usable_at_once_and_forgives_no_debt() {
 }
 
 #[tokio::test]
+async fn a_sliding_budget_names_its_debt() {
+    let limit = "unit: usd, amount: 1, window: 8m, kind: sliding";
+    let tenants = Tenants::new(limit, "price: { input: 0, output: 100 }").await;
+    // This costs $0.50, and each slice of two minutes has $0.20.
+    TestResponse::of(tenants.start("alice", &ask(10, Some(5_000)), (10, 5_000)).await).await;
+    let rejected = TestResponse::of(tenants.start("alice", &ask(10, Some(10)), (10, 10)).await).await;
+    assert!(rejected.text.contains("has a debt") && rejected.text.contains("another 240s"), "{}", rejected.text);
+}
+
+#[tokio::test]
 async fn a_debt_delays_only_its_caller_and_does_not_hide_a_spent_day() {
     for (daily, expected) in [(1_000_000, "is being repaid"), (50_000, "per day")] {
         let tenants = Tenants::new(&format!("{LIMIT} }}, {{ unit: tokens, amount: {daily}, window: 1d"), "").await;
