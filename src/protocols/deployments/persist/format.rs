@@ -7,13 +7,14 @@
 //! | header | `"quotum\r\n"`, version, boot id (2 words), latest window start allocated, record count, 0, checksum |
 //! | rights | limit, quota, start, end, allocated until, left, 1 + unit, checksum |
 //! | a bucket's savings | as rights: limit, shape, start of the slice, expiry, 0, left, 1 + unit, checksum |
+//! | the fleet's totals | as rights: limit, used, start, end, 1, left, 1 + unit, checksum |
 //! | member count | replicas, 0, start, 0, 0, 0, 16, checksum |
 //!
 //! Numbers are little-endian, and times are in ms since the Unix epoch. A 64-byte record lies within one page and is
 //! written in one call, so a killed process leaves either the old or the new version. The checksum is a hash of the
 //! preceding words and the record's index.
 
-use crate::quota::{LimitId, MAX_LEAD, StableHash, Timestamp, Unit};
+use crate::quota::{Key, LimitId, MAX_LEAD, Quota, StableHash, Timestamp, Unit, Window};
 
 /// The size of one record in bytes.
 pub const PART: usize = 64;
@@ -24,6 +25,7 @@ const MAGIC: [u8; 8] = *b"quotum\r\n";
 const VERSION: u64 = 1;
 
 const MEMBER_COUNT_TAG: u64 = 16;
+const TOTALS_TAG: Timestamp = Timestamp::from_unix_ms(1);
 
 /// The machine's boot id. After a reboot the state file may overstate the unspent quota, because pages that had not
 /// reached the disk are lost.
@@ -134,7 +136,37 @@ fn header_prefix(boot: Boot) -> [u64; 4] {
     [u64::from_le_bytes(MAGIC), VERSION, u64::from_le_bytes(halves[0]), u64::from_le_bytes(halves[1])]
 }
 
+/// What the whole fleet had used and had left of a window when a process stopped.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Totals {
+    pub(crate) used: u64,
+    pub(crate) left: u64,
+}
+
+impl Totals {
+    /// Returns their record. It names no quota, so releases up to 0.5.0 skip it.
+    pub(crate) fn record(self, key: &Key, window: Window) -> Rights {
+        let (start, end, left) = (window.start(), window.end(), self.left.min(Quota::MAX_AMOUNT));
+        Rights { limit: key.limit, unit: key.quota.unit(), quota: self.used, start, end, dealt: TOTALS_TAG, left }
+    }
+
+    /// Returns what one replica keeps of its part of `left`, if only `released` may be used in all.
+    pub(crate) fn scale(self, part: u64, released: u64) -> u64 {
+        let allowed = u128::from(released.saturating_sub(self.used).min(self.left));
+        (u128::from(part) * allowed).div_ceil(self.left.max(1).into()) as u64
+    }
+}
+
 impl Rights {
+    /// Returns whether this record has a window's rights, as opposed to a bucket's savings or the fleet's totals.
+    pub(crate) fn is_of_window(&self) -> bool {
+        self.dealt > TOTALS_TAG
+    }
+
+    pub(crate) fn totals(&self) -> Option<Totals> {
+        (self.dealt == TOTALS_TAG).then_some(Totals { used: self.quota, left: self.left })
+    }
+
     /// Encodes this window's unspent quota as the state file's record at this index.
     pub(crate) fn encode(&self, index: usize) -> [u8; PART] {
         let Self { limit, unit, quota, start, end, dealt, left } = *self;
@@ -145,7 +177,7 @@ impl Rights {
     fn from_words([limit, quota, start, end, dealt, left, unit, _]: Words) -> Option<Self> {
         let unit = *Unit::ALL.get(usize::try_from(unit.checked_sub(1)?).ok()?)?;
         let [start, end, dealt] = [start, end, dealt].map(Timestamp::from_unix_ms);
-        (left <= crate::ledger::Quota::MAX_AMOUNT).then_some(Self {
+        (left <= Quota::MAX_AMOUNT).then_some(Self {
             limit: LimitId::from_bits(limit),
             unit,
             quota,
