@@ -274,11 +274,18 @@ impl Roster {
             watch.end(if self.leaving { end } else { Timestamp::ZERO });
             watch.skipped
         };
+        let counted_from = self.held_from.or(self.first).unwrap_or(self.floor.max(self.min_first));
         let peers = self.members.iter().map(|(id, entry)| Peer {
             id: *id,
             hash: entry.hash.finish(),
-            // A peer that gave up waiting for this replica takes shares before the window that it was promised.
-            counts: entry.first.unwrap_or(Timestamp::NEVER).min(entry.counted_from),
+            counts: match entry.first {
+                // A peer that gave up waiting for this replica takes shares before the window that it was promised.
+                Some(first) => first.min(entry.counted_from),
+                // With a state file, `counted_from` leaves departed replicas out of the running window. This replica has
+                // no share of that window, but must choose the same primaries as its peers.
+                None if entry.gone.is_some() && *id < self.me && entry.counted_from <= counted_from => Timestamp::ZERO,
+                None => entry.counted_from,
+            },
             primary_from: if entry.self_described && entry.first.is_none() { entry.floor } else { Timestamp::ZERO },
             gone: entry.gone.unwrap_or(Timestamp::NEVER),
             skipped: skipped(&entry.watch),
@@ -292,7 +299,7 @@ impl Roster {
             hash: hash_of(self.me).finish(),
             first,
             end,
-            counted_from: self.held_from.or(self.first).unwrap_or(self.floor.max(self.min_first)),
+            counted_from,
             frozen: self.max_start.unwrap_or(Timestamp::ZERO),
             unanswered: unknown
                 .map(|(_, there)| (there.gone.unwrap_or(Timestamp::NEVER), skipped(&there.watch)))
