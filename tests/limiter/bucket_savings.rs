@@ -41,7 +41,7 @@ fn three_pods(state: Option<&Folder>) -> Fleet {
 }
 
 /// Lets these pods leave, `ticks_apart` after one another. Each exits as soon as it may.
-fn stop(fleet: &mut Fleet, pods: &[usize], ticks_apart: usize) {
+pub(crate) fn stop(fleet: &mut Fleet, pods: &[usize], ticks_apart: usize) {
     for tick in 0..100 {
         for (_, pod) in pods.iter().enumerate().filter(|(index, _)| index * ticks_apart == tick) {
             fleet.pods[*pod].limiter.with_ledger(|ledger, now| ledger.leave(now));

@@ -1,0 +1,72 @@
+//! The exact amounts that a deployment has after a restart with state and another amount.
+
+use quotum::ledger::{Directory, LostPods, RosterSettings, Saved};
+
+use super::pods::{Method, Owner, Pods, START};
+use super::{Kind, LOST_PODS};
+use crate::fleet::{Fleet, NullStore};
+
+/// Spends 100 tokens at the first pod under each amount but the last, and returns what is then left.
+fn left_after(amounts: &[u64], kind: Kind, count: usize, lost_pods: LostPods) -> u64 {
+    let mut pods = Pods::new(count, lost_pods, Owner::Deployment, &[kind.quota(amounts[0])], START + 1_000);
+    for amount in &amounts[1..] {
+        assert!((0..10).all(|_| pods.send(pods.running[0], 10)));
+        pods.apply(&[kind.quota(*amount)], Method::Restart);
+    }
+    pods.drain(1)
+}
+
+#[test]
+fn restart_with_another_amount_leaves_what_the_smaller_one_would() {
+    for (kind, count) in [(Kind::DayAtOnce, 1), (Kind::DayAtOnce, 3), (Kind::Day, 1), (Kind::Day, 3)] {
+        for lost_pods in LOST_PODS {
+            for amounts in [&[900, 2_000][..], &[2_000, 900], &[900, 2_000, 900], &[2_000, 2_000, 900]] {
+                let expected = left_after(&vec![900; amounts.len()], kind, count, lost_pods);
+                let left = left_after(amounts, kind, count, lost_pods);
+                // Each pod rounds its part up.
+                let is_expected = expected > 0 && (expected..expected + count as u64).contains(&left);
+                assert!(
+                    is_expected,
+                    "{left} instead of {expected}: {amounts:?}, {kind:?}, {count} pods, {lost_pods:?}"
+                );
+            }
+        }
+    }
+    assert_eq!(left_after(&[900, 90], Kind::DayAtOnce, 3, LostPods::Keep), 0);
+}
+
+#[test]
+fn savings_of_a_bucket_are_not_restored_as_its_neighbours_day() {
+    for (spent, left) in [(300, 700), (1_000, 0)] {
+        let quotas = |day| [Kind::DayAtOnce.quota(day), Kind::DailyBucket.quota(100_000)];
+        let mut pods = Pods::new(1, LostPods::Keep, Owner::Deployment, &quotas(1_000), START + 1_000);
+        assert!(pods.send(0, spent));
+        pods.apply(&quotas(2_000), Method::Restart);
+        assert_eq!(pods.drain(1), left);
+    }
+}
+
+/// In this file, one of three pods had 600 of a day's 3,000 tokens left, and the fleet had 2,400.
+#[test]
+fn stored_totals_stay_readable() {
+    for (amount, left) in [(3_000, 600), (5_000, 600), (1_000, 100), (600, 0)] {
+        let mut fleet = Fleet::new(Kind::DayAtOnce.quota(amount), START);
+        fleet.start(0, Directory::Alone, RosterSettings::default());
+        let saved = Saved::read(include_bytes!("../state/v1-totals.state"), [7; 16]).unwrap();
+        fleet.pods[0].limiter.with_ledger(|ledger, now| ledger.keep(Some(saved), [7; 16], Box::new(NullStore), now));
+        assert_eq!(fleet.drain_all(1), left, "{amount}");
+    }
+}
+
+#[test]
+fn a_rollout_does_not_count_usage_twice_against_a_lower_amount() {
+    for lost_pods in LOST_PODS {
+        let day = |amount| [Kind::DayAtOnce.quota(amount)];
+        let mut pods = Pods::new(3, lost_pods, Owner::Deployment, &day(3_000), START + 1_000);
+        assert!(pods.send(0, 300));
+        pods.apply(&day(3_000), Method::Rollout);
+        pods.apply(&day(900), Method::Restart);
+        let left = pods.drain(1);
+        assert!((600..603).contains(&left), "{left} with {lost_pods:?}");
+    }
+}
