@@ -37,6 +37,7 @@ pub struct Record {
     pub cache_write_tokens: u64,
     pub output_tokens: u64,
     pub charged_tokens: u64,
+    pub caller_charged_tokens: Option<u64>,
     pub cost_usd: Option<Usd>,
     pub caller_charged_usd: Option<Usd>,
 }
@@ -67,6 +68,7 @@ pub(super) struct Fields<'a> {
     cache_write_tokens: Raw<'a>,
     output_tokens: Raw<'a>,
     charged_tokens: Raw<'a>,
+    caller_charged_tokens: Raw<'a>,
     cost_usd: Raw<'a>,
     caller_charged_usd: Raw<'a>,
     wait_ms: Raw<'a>,
@@ -122,6 +124,7 @@ impl Fields<'_> {
             cache_write_tokens: count("cache_write_tokens", self.cache_write_tokens)?,
             output_tokens: count("output_tokens", self.output_tokens)?,
             charged_tokens: count("charged_tokens", self.charged_tokens)?,
+            caller_charged_tokens: self.caller_charged_tokens.and_then(|raw| fixed_point(raw, 0)),
             cost_usd: dollars("cost_usd", self.cost_usd)?,
             caller_charged_usd: dollars("caller_charged_usd", self.caller_charged_usd)?,
         })

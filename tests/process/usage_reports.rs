@@ -336,3 +336,25 @@ fn peaks_count_each_attempt_once_when_it_was_sent() {
         }
     }
 }
+
+#[test]
+fn rows_of_callers_have_the_peaks_that_their_limits_count() {
+    let record = |id: u32, callers: &str| {
+        format!(
+            r#"{{"id":"a-{id}-1","request_id":"a-{id}","time":"2026-12-26T23:00:00Z","outcome":"reported","caller":{{"team":"red"}},"charged_tokens":570,"cost_usd":2{callers}}}"#
+        )
+    };
+    let folder = Folder::new();
+    let text = [record(1, r#","caller_charged_tokens":170,"caller_charged_usd":3"#), record(2, "")].join("\n");
+    let file = folder.write("records.jsonl", &text);
+    for (flags, expected) in [
+        (["--by=model", "--csv"], ",2,1140,4.000000\n"),
+        (["--by=team", "--csv"], ",2,1140,4.000000,740,5.000000\n"),
+        (["--where=team=red", "--json"], r#""peak_caller_charged_tokens": 740"#),
+        (["--by=team", "--wide"], "the deployment's count for 1 record "),
+    ] {
+        let report = crate::harness::quotum(&["usage", &file, "--peak=1m", flags[0], flags[1]]).output().unwrap();
+        let report = String::from_utf8(report.stdout).unwrap();
+        assert!(report.contains(expected), "{flags:?}: {report}");
+    }
+}

@@ -28,14 +28,38 @@ const COUNTS: [(&str, &str); 7] = [
     ("charged_tokens", "CHARGED"),
 ];
 
-/// The columns of `--peak`, named as in [`COUNTS`].
-const PEAKS: [(&str, &str); 3] =
-    [("peak_requests", "PEAK REQUESTS"), ("peak_charged_tokens", "PEAK CHARGED"), ("peak_cost_usd", "PEAK COST")];
+/// One cell of `--peak`, with its column's name in CSV and JSON, and the table's heading.
+struct Peak {
+    name: &'static str,
+    heading: &'static str,
+    value: Amount,
+}
 
-/// Returns the values of [`PEAKS`], if the report has them. The cost is `None` if no price is known.
-fn peaks(report: &Report, sums: &Sums) -> Option<([u128; 2], Option<u128>)> {
-    let [requests, tokens, micros] = sums.windows.peaks();
-    report.peak.map(|_| ([requests, tokens], sums.cost().and(Some(micros))))
+enum Amount {
+    Count(u128),
+    /// Millionths of a dollar, or `None` if no price is known.
+    Cost(Option<u128>),
+}
+
+/// Returns the peaks that the report shows in a row.
+fn peaks(report: &Report, sums: &Sums) -> impl Iterator<Item = Peak> {
+    let [requests, tokens, micros, callers_tokens, callers_micros] = sums.windows.peaks();
+    let cost = |micros| Amount::Cost(sums.cost().and(Some(micros)));
+    let always = report.peak.map(|_| {
+        [
+            ("peak_requests", "PEAK REQUESTS", Amount::Count(requests)),
+            ("peak_charged_tokens", "PEAK CHARGED", Amount::Count(tokens)),
+            ("peak_cost_usd", "PEAK COST", cost(micros)),
+        ]
+    });
+    let of_callers = report.has_callers_peaks().then(|| {
+        [
+            ("peak_caller_charged_tokens", "PEAK CALLER TOKENS", Amount::Count(callers_tokens)),
+            ("peak_caller_charged_usd", "PEAK CALLER COST", cost(callers_micros)),
+        ]
+    });
+    let all = always.into_iter().flatten().chain(of_callers.into_iter().flatten());
+    all.map(|(name, heading, value)| Peak { name, heading, value })
 }
 
 /// Returns the values of [`COUNTS`].
@@ -92,7 +116,7 @@ pub(super) fn table(report: &Report, skipped: Skipped, with_total: bool) -> Stri
     let headings = report.by.iter().map(|by| by.name.to_uppercase());
     let headings = headings.chain(COUNTS.map(|(_, heading)| heading.to_owned()));
     let wide = ["ERRORS", "CALLER CHARGED"].into_iter().filter(|_| report.is_wide);
-    let wide = wide.chain(report.peak.iter().flat_map(|_| PEAKS.map(|(_, heading)| heading)));
+    let wide = wide.chain(peaks(report, &report.total).map(|peak| peak.heading));
     let cost = |micros: Option<u128>| micros.map_or("-".to_owned(), |micros| format!("${}", dollars(micros, grouped)));
     let mut rows: Vec<Vec<String>> = vec![headings.chain(wide.chain(["COST"]).map(str::to_owned)).collect()];
     for (mut row, sums) in named_rows(report, with_total, cell) {
@@ -100,9 +124,10 @@ pub(super) fn table(report: &Report, skipped: Skipped, with_total: bool) -> Stri
         if report.is_wide {
             row.extend([grouped(sums.errors), format!("${}", dollars(sums.caller_charged, grouped))]);
         }
-        if let Some((counts, micros)) = peaks(report, sums) {
-            row.extend(counts.map(grouped).into_iter().chain([cost(micros)]));
-        }
+        row.extend(peaks(report, sums).map(|peak| match peak.value {
+            Amount::Count(count) => grouped(count),
+            Amount::Cost(micros) => cost(micros),
+        }));
         row.push(cost(sums.cost()));
         row.extend((sums.unpriced_records > 0 && sums.cost().is_some()).then(|| "*".to_owned()));
         rows.push(row);
@@ -123,6 +148,13 @@ fn notes(report: &Report, skipped: Skipped) -> Vec<String> {
             .peak
             .map(|it| format!("A peak is the most that was sent in one {}, without rejected requests.", it.noun())),
     );
+    if report.has_callers_peaks() && report.total.records_without_caller_limit > 0 {
+        let records = counted(report.total.records_without_caller_limit, "record");
+        notes.push(format!(
+            "PEAK CALLER TOKENS has the deployment's count for {records} of callers without a token limit. A limit with \
+             `mode: observe` records their own."
+        ));
+    }
     let left_out = [
         (skipped.damaged, "damaged record", ""),
         (report.duplicates, "duplicate", ""),
@@ -155,7 +187,7 @@ pub(super) fn csv(report: &Report, with_total: bool) -> String {
     };
     let sums = COUNTS.iter().map(|(name, _)| *name).chain(["cost_usd", "unpriced_records", "estimated_records"]);
     let sums = sums.chain(["errors", "caller_charged_usd"].into_iter().filter(|_| report.is_wide));
-    let sums = sums.chain(report.peak.iter().flat_map(|_| PEAKS.map(|(name, _)| name)));
+    let sums = sums.chain(peaks(report, &report.total).map(|peak| peak.name));
     let names = report.by.iter().map(|by| text_cell(&by.name, false)).chain(sums.map(str::to_owned));
     let mut lines = vec![names.collect::<Vec<_>>().join(",")];
     for (mut row, sums) in named_rows(report, with_total, cell) {
@@ -165,10 +197,10 @@ pub(super) fn csv(report: &Report, with_total: bool) -> String {
         if report.is_wide {
             row.extend([sums.errors.to_string(), plain_dollars(sums.caller_charged)]);
         }
-        if let Some((counts, micros)) = peaks(report, sums) {
-            row.extend(counts.map(|count| count.to_string()));
-            row.push(micros.map(plain_dollars).unwrap_or_default());
-        }
+        row.extend(peaks(report, sums).map(|peak| match peak.value {
+            Amount::Count(count) => count.to_string(),
+            Amount::Cost(micros) => micros.map(plain_dollars).unwrap_or_default(),
+        }));
         lines.push(row.join(","));
     }
     lines.join("\n")
@@ -195,12 +227,11 @@ impl Serialize for JsonRow<'_> {
             map.serialize_entry("errors", &sums.errors)?;
             map.serialize_entry("caller_charged_usd", &plain_dollars(sums.caller_charged))?;
         }
-        if let Some((counts, micros)) = peaks(report, sums) {
-            let [names @ .., (cost, _)] = PEAKS;
-            for ((name, _), count) in names.iter().zip(counts) {
-                map.serialize_entry(name, &count)?;
+        for Peak { name, value, .. } in peaks(report, sums) {
+            match value {
+                Amount::Count(count) => map.serialize_entry(name, &count)?,
+                Amount::Cost(micros) => map.serialize_entry(name, &micros.map(plain_dollars))?,
             }
-            map.serialize_entry(cost, &micros.map(plain_dollars))?;
         }
         map.end()
     }

@@ -41,20 +41,22 @@ impl Length {
     }
 }
 
-/// The attempts, the charged tokens and the millionths of a dollar of each window.
+/// The attempts of each window, its tokens and millionths of a dollar, and those two as callers' limits count them.
 #[derive(Debug, Default)]
-pub(super) struct Windows(HashMap<i64, [u64; 3]>);
+pub(super) struct Windows(HashMap<i64, [u64; 5]>);
 
 impl Windows {
     pub(super) fn add(&mut self, window: i64, record: &Record) {
-        let amounts = [1, record.charged_tokens, record.cost_usd.unwrap_or_default().micros()];
+        let (tokens, cost) = (record.charged_tokens, record.cost_usd.unwrap_or_default());
+        let callers_tokens = record.caller_charged_tokens.unwrap_or(tokens);
+        let amounts = [1, tokens, cost.micros(), callers_tokens, record.caller_charged_usd.unwrap_or(cost).micros()];
         for (sum, amount) in self.0.entry(window).or_default().iter_mut().zip(amounts) {
             *sum = sum.saturating_add(amount);
         }
     }
 
     /// Returns the highest of each amount. They may be of different windows.
-    pub(super) fn peaks(&self) -> [u128; 3] {
+    pub(super) fn peaks(&self) -> [u128; 5] {
         std::array::from_fn(|index| self.0.values().map(|sums| sums[index]).max().unwrap_or(0).into())
     }
 }

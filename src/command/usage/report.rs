@@ -45,6 +45,8 @@ pub(super) struct Sums {
     pub(super) unpriced_records: u128,
     /// Records whose tokens the upstream did not report.
     pub(super) estimated_records: u128,
+    /// Records that were charged to a deployment's tokens, but to no caller's.
+    pub(super) records_without_caller_limit: u128,
     /// Empty without `--peak`.
     pub(super) windows: Windows,
 }
@@ -68,6 +70,8 @@ impl Sums {
         self.cache_write_tokens += u128::from(record.cache_write_tokens);
         self.output_tokens += u128::from(record.output_tokens);
         self.charged_tokens += u128::from(record.charged_tokens);
+        self.records_without_caller_limit +=
+            u128::from(record.charged_tokens > 0 && record.caller_charged_tokens.is_none());
         let has_tokens = record.input_tokens > 0 || record.output_tokens > 0 || record.charged_tokens > 0;
         match record.cost_usd {
             Some(cost) => *self.micros.get_or_insert(0) += u128::from(cost.micros()),
@@ -158,6 +162,12 @@ impl Report {
             });
             sums.add(record, self.ids.insert(*scope, &record.request_id), window);
         }
+    }
+
+    /// Returns whether the report has peaks, and its rows are selected by a caller's label.
+    pub(super) fn has_callers_peaks(&self) -> bool {
+        let mut dimensions = self.by.iter().chain(self.filters.iter().map(|(by, _)| by));
+        self.peak.is_some() && dimensions.any(|by| matches!(by.source, Source::Label(_)))
     }
 
     /// Returns whether a record has one of the wanted values for each name of `--where`. Absent counts as empty.
