@@ -37,9 +37,9 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
-#[cfg(feature = "server")]
-pub(crate) use self::budgets::window_name;
 pub use self::budgets::{AccountUsage, Adjusted, BudgetReport, CallerFill, LimitUsage};
+#[cfg(feature = "server")]
+pub(crate) use self::budgets::{length_name, window_name};
 pub use self::callers::{BusyCallers, CallerStatus, CallerUsage, CallersStatus};
 pub use self::classes::{Class, ClassQuota};
 pub use self::classic::classic;

@@ -80,7 +80,6 @@ pub(super) struct CallerSlotLimit {
     pub(super) inner: Arc<Inner>,
     pub(super) name: Arc<str>,
     pub(super) limit: u32,
-    pub(super) wait: Option<std::time::Duration>,
 }
 
 /// The configured size and rejection count of a limit on requests in flight, for the status.

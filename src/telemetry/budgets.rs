@@ -206,7 +206,7 @@ pub(crate) fn window_name(quota: crate::Quota) -> String {
 }
 
 /// Returns a length in the largest unit that divides it, such as `90s` or `30d`.
-fn length_name(window: WindowLength) -> String {
+pub(crate) fn length_name(window: WindowLength) -> String {
     let ms = window.ms().get();
     let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s")];
     let (length, unit) = units.into_iter().find(|(length, _)| ms.is_multiple_of(*length)).unwrap_or((1, "ms"));

@@ -177,6 +177,7 @@ fn callers(check: &mut Check<'_>, written: RawCallers, source: &str) -> Callers 
     let mut templates: Vec<PerCallerRule> = Vec::new();
     let mut general = BTreeSet::new();
     let mut patterns = 0;
+    let mut zone_names = BTreeSet::new();
     // For each set of labels, the lasting and the expiring rule that list each caller.
     let mut listed: BTreeMap<(Vec<String>, bool), BTreeMap<LabelValues, usize>> = BTreeMap::new();
     for (i, template) in written.callers.into_iter().flatten().enumerate() {
@@ -187,6 +188,8 @@ fn callers(check: &mut Check<'_>, written: RawCallers, source: &str) -> Callers 
         let max_parallel_requests = limits::slots(check, slots, &field);
         let wait = limits::slot_wait(check, template.value.wait, slots.is_some(), &field);
         let limits = template.value.limits.as_ref();
+        let zones = limits.iter().flat_map(|it| &it.value).filter_map(|limit| limit.value.time_zone.as_ref());
+        zone_names.extend(zones.filter_map(|zone| only::spelled(source, zone)).map(str::to_owned));
         let observed = dry_run::observed(check, &template.value.mode, (limits, slots.is_some()), &field);
         let is_blocked = template.value.blocked;
         let has_access = is_blocked.is_some() || template.value.models.is_some();
@@ -303,6 +306,10 @@ fn callers(check: &mut Check<'_>, written: RawCallers, source: &str) -> Callers 
         overruns: check.written_choice(written.overruns, "overruns", &crate::pod::settings::OVERRUNS),
         issuers,
         model_groups,
+        zone_names: zone_names
+            .into_iter()
+            .filter_map(|name| Some((crate::pod::zone::parse(&name).ok()?, name)))
+            .collect(),
     }
 }
 

@@ -15,7 +15,7 @@ use serde_json::{Map, Value};
 use super::details::Tier;
 use super::rates::{Part, Price, Rate};
 use super::searches::CONTEXT_SIZES;
-use crate::layer::provider::model_ids::profile_model;
+use crate::layer::provider::model_ids::{DATES, profile_model, without_ending};
 
 /// The start of the field names of each part. A name may continue with a threshold and a tier.
 const FIELDS: [(&str, Part); 12] = [
@@ -197,11 +197,7 @@ fn without_version<'a>(provider: &str, model: &'a str) -> Option<&'a str> {
         return Some(rest);
     }
     let has_versions = provider.starts_with("vertex_ai") || provider == "gemini";
-    let shapes = ["-0000-00-00", "-00000000", "@00000000"].into_iter().chain(has_versions.then_some("-000"));
-    shapes.into_iter().find_map(|shape| {
-        let (rest, end) = model.split_at_checked(model.len().checked_sub(shape.len())?)?;
-        end.bytes().map(|byte| if byte.is_ascii_digit() { b'0' } else { byte }).eq(shape.bytes()).then_some(rest)
-    })
+    without_ending(model, DATES.into_iter().chain(has_versions.then_some("-000")))
 }
 
 /// Reads a number, which may be quoted.

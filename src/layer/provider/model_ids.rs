@@ -9,6 +9,40 @@ pub(crate) fn profile_model(id: &str) -> Option<&str> {
     BEDROCK_REGIONS.contains(&region).then_some(model)
 }
 
+/// The endings that date a snapshot. Each 0 stands for any digit.
+pub(crate) const DATES: [&str; 3] = ["-0000-00-00", "-00000000", "@00000000"];
+
+/// Removes the first of these endings that an id has. Each 0 in them stands for any digit.
+pub(crate) fn without_ending(id: &str, endings: impl IntoIterator<Item = &'static str>) -> Option<&str> {
+    endings.into_iter().find_map(|ending| {
+        let (rest, end) = id.split_at_checked(id.len().checked_sub(ending.len())?)?;
+        end.bytes().map(|byte| if byte.is_ascii_digit() { b'0' } else { byte }).eq(ending.bytes()).then_some(rest)
+    })
+}
+
+/// Returns a normalized id, and then its forms without a region, a maker, a version or a date, longest first.
+#[cfg(feature = "server")]
+pub(crate) fn shorter_forms(id: &str) -> Vec<String> {
+    const VERSIONS: [&str; 4] = ["-0000", "-000", "-v0", "-latest"];
+    /// An id such as `claude-opus-4-20250514-v1:0` has four forms. The bound keeps a made-up id cheap.
+    const MAX_FORMS: usize = 4;
+    fn shortened<'a>(name: &&'a str) -> Option<&'a str> {
+        name.split_once([':', '@'])
+            .map(|(rest, _)| rest)
+            .or_else(|| without_ending(name, DATES.into_iter().chain(VERSIONS)))
+    }
+    let (path, name) = id.split_at(id.rfind('/').map_or(0, |at| at + 1));
+    let local = profile_model(name);
+    let with_maker = local.unwrap_or(name).split_once('.').filter(|(maker, rest)| {
+        maker.bytes().all(|it| it.is_ascii_alphanumeric()) && rest.starts_with(|it: char| it.is_ascii_alphabetic())
+    });
+    let names = [Some(name), local, with_maker.map(|(_, rest)| rest)];
+    let forms = names.into_iter().flat_map(|name| std::iter::successors(name, shortened).take(MAX_FORMS));
+    let mut forms = Vec::from_iter(forms.map(|name| format!("{path}{name}")));
+    forms.sort_by_key(|form| std::cmp::Reverse(form.len()));
+    forms
+}
+
 fn without_arn(id: &str) -> &str {
     let kinds = [":foundation-model/", ":inference-profile/"];
     kinds.into_iter().find_map(|kind| id.strip_prefix("arn:")?.split_once(kind)).map_or(id, |(_, rest)| rest)

@@ -16,7 +16,7 @@ use crate::protocols::debts::{Debt, Debts};
 use crate::quota::{CallerId, Quota, Standing, Timestamp, Unit};
 
 impl Inner {
-    fn read_debts<T: Default>(&self, read: impl FnOnce(&Debts) -> T) -> T {
+    pub(super) fn read_debts<T: Default>(&self, read: impl FnOnce(&Debts) -> T) -> T {
         let SharedDebts { debts, is_in_use } = &self.callers.debts;
         if !is_in_use.load(Ordering::Acquire) {
             return T::default();

@@ -9,6 +9,8 @@
 mod debts;
 mod drive;
 mod figures;
+#[cfg(feature = "server")]
+mod in_use;
 mod long;
 mod outside;
 mod permit;

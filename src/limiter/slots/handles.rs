@@ -55,18 +55,8 @@ impl Limiter {
     /// # Errors
     /// Returns an error if `limit` is 0 or above [`MAX_PARALLEL_REQUESTS`](crate::MAX_PARALLEL_REQUESTS).
     pub fn caller_slots(&self, name: &str, limit: u32) -> Result<CallerSlots, SlotsError> {
-        self.caller_slots_with_wait(name, limit, None)
-    }
-
-    /// Like [`Limiter::caller_slots`], for requests that queue for up to `wait`.
-    pub(crate) fn caller_slots_with_wait(
-        &self,
-        name: &str,
-        limit: u32,
-        wait: Option<Duration>,
-    ) -> Result<CallerSlots, SlotsError> {
         SlotsError::check(limit)?;
-        let definition = Arc::new(CallerSlotLimit { inner: Arc::clone(&self.inner), name: name.into(), limit, wait });
+        let definition = Arc::new(CallerSlotLimit { inner: Arc::clone(&self.inner), name: name.into(), limit });
         self.inner.with_core(|core, now| {
             core.ledger.use_slots(now);
             core.define_caller_slots(&definition);
@@ -94,7 +84,7 @@ impl CallerSlots {
     /// Returns the slots of the caller that these label values identify. Always pass them in the same order.
     pub fn caller<V: AsRef<[u8]>>(&self, values: impl IntoIterator<Item = V>) -> Slots {
         let caller = (caller_id(&self.definition.name, values).bits() as u64).max(1);
-        Slots(Source::Caller { of: Arc::clone(&self.definition), caller, is_enforced: self.is_enforced })
+        Slots(Source::Caller { of: Arc::clone(&self.definition), caller, is_enforced: self.is_enforced, wait: None })
     }
 
     /// Returns a version of this limit that counts requests but never rejects them.
@@ -110,6 +100,15 @@ impl CallerSlots {
 }
 
 impl Slots {
+    /// Sets how long a request queues for one of a caller's slots. With `None`, it waits only for a peer's recovery.
+    #[cfg(any(feature = "server", test))]
+    pub(crate) fn with_wait(mut self, written: Option<Duration>) -> Self {
+        if let Source::Caller { wait, .. } = &mut self.0 {
+            *wait = written;
+        }
+        self
+    }
+
     /// Acquires a slot. Requests get slots in order of arrival, across all replicas.
     ///
     /// A deployment's request queues for up to [`Policy::wait`](crate::Policy::wait), and a caller's does not queue.
@@ -124,14 +123,14 @@ impl Slots {
     /// # Cancel safety
     /// Dropping the future removes the request from the queue.
     pub fn acquire(&self) -> AcquireSlot {
-        let awaits_recovery = matches!(&self.0, Source::Caller { of, .. } if of.wait != Some(Duration::ZERO));
+        let awaits_recovery = matches!(&self.0, Source::Caller { wait, .. } if *wait != Some(Duration::ZERO));
         AcquireSlot::new(self.0.clone(), self.wait(), awaits_recovery)
     }
 
     pub(crate) fn wait(&self) -> Duration {
         match &self.0 {
             Source::Deployment(handle) => handle.policy().wait,
-            Source::Caller { of, .. } => of.wait.unwrap_or_default(),
+            Source::Caller { wait, .. } => wait.unwrap_or_default(),
         }
     }
 

@@ -1,6 +1,7 @@
 //! The limits on requests in flight that a limiter has, and their status.
 
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use super::error::{MAX_PARALLEL_REQUESTS, SlotDenied};
 use crate::ledger::{LimitId, Mode, Timestamp};
@@ -66,7 +67,7 @@ impl Limiter {
 #[derive(Clone)]
 pub(super) enum Source {
     Deployment(Handle),
-    Caller { of: Arc<CallerSlotLimit>, caller: u64, is_enforced: bool },
+    Caller { of: Arc<CallerSlotLimit>, caller: u64, is_enforced: bool, wait: Option<Duration> },
 }
 
 impl Source {

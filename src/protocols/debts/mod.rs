@@ -146,6 +146,10 @@ impl Debts {
         self.accounts.is_empty()
     }
 
+    pub(crate) fn callers(&self) -> impl Iterator<Item = CallerId> {
+        self.accounts.keys().map(|key| key.caller)
+    }
+
     /// Returns a caller's debts at this replica.
     pub(crate) fn own(&self, caller: CallerId) -> impl Iterator<Item = Debt> {
         self.accounts.range(DebtKey::all_of(caller)).flat_map(|(_, account)| account.own.iter().copied())

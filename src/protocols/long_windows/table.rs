@@ -42,6 +42,11 @@ impl Table {
         self.get(key).map_or(Row { writer, ..Row::default() }, |rows| rows.get(writer))
     }
 
+    #[cfg(feature = "server")]
+    pub(super) fn keys(&self) -> impl Iterator<Item = &AccountKey> {
+        self.accounts.keys()
+    }
+
     pub(super) fn len(&self) -> usize {
         self.accounts.len()
     }

@@ -5,6 +5,7 @@
 mod access;
 mod directory;
 mod groups;
+mod listing;
 mod recent;
 mod slots;
 mod template;

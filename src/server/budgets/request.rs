@@ -8,7 +8,7 @@ use axum::http::StatusCode;
 use serde_json::{Map, Value};
 
 /// Maximum number of choices that a message lists.
-const MAX_CHOICES: usize = 20;
+pub(in crate::server) const MAX_CHOICES: usize = 20;
 
 const EXAMPLE: &str = r#"Send JSON such as {"each": "user", "value": "alice", "unit": "usd", "subtract": 2.5}."#;
 
@@ -31,9 +31,14 @@ impl Problem {
 
 /// Returns a sentence that lists the first few distinct choices.
 pub(in crate::server) fn choices(all: impl IntoIterator<Item = impl Into<String>>) -> String {
+    choices_and_more(all, 0)
+}
+
+/// Like [`choices`], if there are also `unnamed` others.
+pub(in crate::server) fn choices_and_more(all: impl IntoIterator<Item = impl Into<String>>, unnamed: usize) -> String {
     let all: BTreeSet<String> = all.into_iter().map(Into::into).collect();
     let first = all.iter().take(MAX_CHOICES).map(String::as_str).collect::<Vec<_>>().join("; ");
-    match all.len().saturating_sub(MAX_CHOICES) {
+    match all.len().saturating_sub(MAX_CHOICES) + unnamed {
         _ if all.is_empty() => "None is configured.".into(),
         0 => format!("Choose one of: {first}."),
         more => format!("Choose one of: {first}; or {more} more."),

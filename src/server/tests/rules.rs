@@ -73,7 +73,22 @@ async fn raise_keeps_the_patterns_models_and_expires_with_its_usage_kept() {
 async fn no_spelling_escapes_a_group_and_other_models_stay_usable() {
     let bench = start(&["each: [user, model_group] =1"], &format!("{GROUPS}\nmissing_label: reject")).await;
     assert_eq!(served(&bench, "a", "pro-1", 2).await, 1);
-    for model in ["opus", "best", "claude-opus", "PRO-2", "models/pro-2", "maker/pro-2", "opus:fast"] {
+    for model in [
+        "opus",
+        "best",
+        "claude-opus",
+        "PRO-2",
+        "models/pro-2",
+        "maker/pro-2",
+        "opus:fast",
+        "opus-2025-10-06",
+        "maker/opus-0613",
+        "opus@20251006",
+        "opus-001",
+        "opus-latest",
+        "us.maker.pro-2",
+        "eu.anthropic.claude-opus-20250514-v1:0",
+    ] {
         let response = ask(&bench, "a", json!({"model": model})).await;
         assert!(response.status == 429 && response.text.contains("group `premium`"), "{model}: {}", response.text);
     }
@@ -151,6 +166,8 @@ fn settings_without_effect_are_reported() {
         (&["each: model_group =1"], "model_groups: { a: [pro-*] }", ""),
         (&[], "model_groups: { a: [best] }", "`best` matches no deployment"),
         (&["each: model_group =1"], "", "Add `model_groups`"),
+        (&[], "model_groups: { a: [p*], b: [haiku, pro-*] }", "`pro-*` is not in this group"),
+        (&[], "model_groups: { a: [claude-*] }", "`opus` runs `claude-opus` outside"),
         (&[], GROUPS, "`haiku` has the fallback `opus`"),
     ] {
         let callers = file(rules, more).unwrap();
@@ -165,4 +182,92 @@ async fn lookup_with_too_few_labels_names_the_others() {
     let bench = start(&["each: user, only: b* =1", "each: [user, model_group] =1"], GROUPS).await;
     let problem = bench.proxy.callers.account(vec![("user".into(), "alice".into())]).err().unwrap();
     assert!(format!("{problem:?}").contains("model_group with user"), "{problem:?}");
+}
+
+#[test]
+fn a_dated_name_keeps_the_group_that_lists_it() {
+    let groups = file(&[], "model_groups: { a: [pro], b: [pro-2025-*, us.*], c: [maker.pro] }").unwrap().model_groups;
+    let group = |model| groups.of(model, None, std::iter::empty()).map_or("", |it| it);
+    let models = ["pro-2025-10-06", "us.maker.pro", "eu.maker.pro", "pro-2026-01-01", "pro-mini", "pro-2.pro"];
+    assert_eq!(models.map(group), ["b", "b", "c", "a", "", ""]);
+}
+
+#[test]
+fn a_dropped_budget_is_reported_with_a_line_that_restores_it() {
+    const RATE: &str = "{ unit: tokens, amount: 9, window: 60s }";
+    for budget in [
+        "{ unit: usd, amount: 0.5, kind: month }",
+        "{ unit: usd, amount: 20, kind: day, time_zone: \"+02:00\" }",
+        "{ unit: usd, amount: 20, window: 1h, kind: bucket, burst: 10 }",
+        "{ unit: tokens, amount: 900, window: 1h, kind: sliding, parts: 3 }",
+    ] {
+        for (raise, usual, is_replaced) in [
+            ("only: ab", "", true),
+            ("only: '*', expires: 2999-01-01", "", true),
+            ("only: ab", ", only: a*", true),
+            ("only: ab, expires: 2999-01-01", ", only: ab", true),
+            ("only: '*', expires: 2999-01-01", ", only: a*", true),
+            ("only: '*'", ", only: ab", false),
+            ("only: b", ", only: a*", false),
+            ("only: ab", ", mode: observe", false),
+            ("only: ab, expires: 2020-01-01", "", false),
+        ] {
+            let warns = |limits: &str| {
+                let raise = format!("each: user, {raise}, limits: [{limits}]");
+                let file = file(&[&raise, &format!("each: user{usual}, limits: [{RATE}, {budget}]")], "").unwrap();
+                file.warnings(Path::new("c")).concat().contains(&format!("add {budget} to callers[0].limits"))
+            };
+            assert_eq!([warns(RATE), warns(budget)], [is_replaced, false], "{raise} beside {usual}: {budget}");
+        }
+    }
+    let key = format!("- {{ sha256: {}, limits: [{RATE}] }}", "a".repeat(64));
+    assert!(file(&["each: key =9"], &key).unwrap().warnings(Path::new("c")).concat().contains("keys lose a budget"));
+}
+
+#[tokio::test]
+async fn a_rule_without_wait_inherits_it_but_a_key_does_not() {
+    let rules = [
+        "each: user, max_parallel_requests: 2, wait: 1m",
+        "each: user, only: lab-*, max_parallel_requests: 3, wait: 2m",
+        "each: user, only: [a, lab-a], max_parallel_requests: 4",
+        "each: user, only: b, max_parallel_requests: 4, wait: 0s",
+        "each: user, only: lab-*, expires: 2999-01-01, max_parallel_requests: 5",
+        "each: key, max_parallel_requests: 2, wait: 3m",
+    ];
+    let key =
+        "- { sha256: 2bd806c97f0e00af1a1fc3328fa763a9269723c8db8fac4f93af71db186d6e90, max_parallel_requests: 9 }";
+    let bench = start(&rules, key).await;
+    let slots = |key, user| {
+        let (request, callers) =
+            (request("GET", "/", &[("x-api-key", key), ("x-user", user)], ""), &bench.proxy.callers);
+        let payers = callers.payers(callers.by_key(request.headers()).as_ref(), request.headers(), "haiku");
+        (payers.slots[0].0.limit(), payers.slots[0].0.wait().as_secs())
+    };
+    assert_eq!(
+        ["a", "lab-a", "b", "lab-b"].map(|user| slots("sk-gateway", user)),
+        [(4, 60), (4, 120), (4, 0), (5, 120)]
+    );
+    assert_eq!(slots("alice", "a"), (9, 0));
+    let lines = file(&rules, "").unwrap().describe_slots();
+    assert!(lines[2].contains("60s (for callers that inherit it from callers[0]), 120s"), "{lines:?}");
+    assert!(!lines[3].contains("queued") && lines[4].ends_with("120s (inherited from callers[1])"), "{lines:?}");
+}
+
+#[tokio::test]
+async fn a_list_finds_usage_in_any_group_and_counts_the_unused_accounts() {
+    let keys = String::from_iter((100..400).map(|it| format!("- {{ sha256: {it:a>64}, user: u{it} }}\n")));
+    let more = format!("{keys}model_groups: {{ a: [haiku], b: [pro-*], c: [opus] }}");
+    let only = "each: [user, model_group], only: [[u3*, '*'], ['*', a], [u100, a], [u100, b], [other, b]] =9";
+    let per_minute = "each: [user, model_group], limits: [{ unit: requests, amount: 9, window: 60s }]";
+    for (rule, accounts) in [("each: [user, model_group] =9", 900), (per_minute, 900), (only, 502)] {
+        let bench = start(&[rule], &more).await;
+        assert_eq!(served(&bench, "u399", "opus", 1).await, 1);
+        let (listed, omitted) = bench.proxy.callers.fullest(None, false, 2).ok().unwrap();
+        let names = Vec::from_iter(listed.iter().map(|it| it.name()));
+        assert_eq!(
+            (names, omitted),
+            (vec!["model_group=c user=u399", "model_group=a user=u100"], accounts - 2),
+            "{rule}"
+        );
+    }
 }

@@ -1,11 +1,12 @@
 //! Groups of models, which give a request the label `model_group`.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
 use super::models::{AllowedModels, matches};
 use crate::config::model::deployment::Deployment;
-use crate::layer::parts::model_ids::normalized;
+use crate::layer::parts::model_ids::{normalized, shorter_forms};
 
 /// The label that names the group of a request's model, in a file with `model_groups`.
 pub(crate) const MODEL_GROUP: &str = "model_group";
@@ -41,15 +42,21 @@ impl ModelGroups {
             return listed;
         }
         // The upstream gets this name as the caller spells it, and may accept it with a provider's prefix or a variant.
-        let id = normalized(&label);
-        let bare = last_segment(&id);
-        let with_route = serving.map(|it| it.model.to_ascii_lowercase().replacen('*', &id, 1)).unwrap_or_default();
-        let spellings = [&id, bare, bare.split(':').next().unwrap_or(bare), &with_route];
-        self.find(|listed| spellings.iter().any(|it| matches(&normalized(listed), it))).or_else(|| {
-            let sends_it = |it: &&Deployment| {
-                it.upstream_model.as_deref().is_some_and(|sent| last_segment(sent).eq_ignore_ascii_case(bare))
-            };
-            all.filter(sends_it).find_map(|it| self.find(|listed| matches(listed, &it.charged_model(&it.model))))
+        let listed = self.0.iter().flat_map(|(group, models)| models.names().map(move |it| (normalized(it), group)));
+        let (listed, all) = (Vec::from_iter(listed), Vec::from_iter(all));
+        shorter_forms(&normalized(&label)).iter().find_map(|id| {
+            let bare = last_segment(id);
+            let with_route = serving.map(|it| it.model.to_ascii_lowercase().replacen('*', id, 1)).unwrap_or_default();
+            let spellings = [id, bare, bare.split(':').next().unwrap_or(bare), &with_route];
+            let by_name = listed.iter().find(|(listed, _)| spellings.iter().any(|it| matches(listed, it)));
+            by_name.map(|(_, group)| *group).or_else(|| {
+                let sends_it = |it: &&&Deployment| {
+                    it.upstream_model.as_deref().is_some_and(|sent| last_segment(sent).eq_ignore_ascii_case(bare))
+                };
+                all.iter()
+                    .filter(sends_it)
+                    .find_map(|it| self.find(|listed| matches(listed, &it.charged_model(&it.model))))
+            })
         })
     }
 
@@ -74,10 +81,21 @@ impl ModelGroups {
         })
     }
 
-    /// Returns warnings about groups and names that match no deployment, and about fallbacks that lead into a group.
+    /// Returns warnings about names that match no deployment or are hidden, and about models that escape their group.
     pub(super) fn warnings(&self, path: &Path, all: &[&Deployment]) -> Vec<String> {
-        let group_of =
-            |model: &str| self.of(model, all.iter().copied().find(|it| it.model == model), all.iter().copied());
+        if self.is_empty() {
+            return Vec::new();
+        }
+        let serving = BTreeMap::from_iter(all.iter().rev().map(|it| (it.model.as_str(), *it)));
+        let group_of = |model: &str| self.of(model, serving.get(model).copied(), all.iter().copied());
+        let in_use = BTreeSet::from_iter(all.iter().flat_map(|it| self.at(it)));
+        // For each group, the first fallback that leads into it from outside.
+        let mut fallbacks = BTreeMap::new();
+        for (from, to) in all.iter().flat_map(|it| it.failing.fallbacks.iter().map(|to| (&it.model, to))) {
+            if let Some(group) = group_of(to).filter(|group| group_of(from) != Some(group)) {
+                fallbacks.entry(group).or_insert((from, to));
+            }
+        }
         let mut warnings = Vec::new();
         for (name, models) in &self.0 {
             let place = format!("{}: model_groups.{}", path.display(), name.escape_debug());
@@ -86,20 +104,45 @@ impl ModelGroups {
                 warnings.push(format!(
                     "{place}: `{model}` matches no deployment. Use the `model` of a deployment, not an alias."
                 ));
-            } else if !all.iter().flat_map(|it| self.at(it)).any(|it| it == &**name) {
+            } else if !in_use.contains(&**name) {
                 warnings.push(format!("{place} matches no deployment, because earlier groups have all its models."));
             }
-            let mut fallbacks = all.iter().flat_map(|it| it.failing.fallbacks.iter().map(|to| (&it.model, to)));
-            if let Some((from, to)) =
-                fallbacks.find(|(from, to)| group_of(to) == Some(name) && group_of(from) != Some(name))
-            {
+            let mut owners =
+                models.names().filter_map(|model| Some((model, self.find(|listed| matches(listed, model))?)));
+            if let Some((model, earlier)) = owners.find(|(_, owner)| *owner != name) {
+                let (model, earlier) = (model.escape_debug(), earlier.escape_debug());
+                warnings.push(format!(
+                    "{place}: `{model}` is not in this group, because the earlier group `{earlier}` matches it too. Put the \
+                     narrower group first."
+                ));
+            }
+            if let Some((from, to)) = fallbacks.get(name) {
                 warnings.push(format!(
                     "{place}: `{from}` has the fallback `{to}`, which then runs outside the group's limits. Add `{from}` to the \
                      group, or remove the fallback."
                 ));
             }
         }
+        warnings.extend(BTreeSet::from_iter(all.iter().filter_map(|it| self.renamed_warning(path, it))));
         warnings
+    }
+
+    /// Returns a warning if a deployment's upstream model is in a group that its name is not in.
+    fn renamed_warning(&self, path: &Path, deployment: &Deployment) -> Option<String> {
+        let Deployment { model, upstream_model, access, .. } = deployment;
+        if access.wildcard.is_some() || access.alias_of.is_some() {
+            return None;
+        }
+        let sent = upstream_model.as_ref().unwrap_or(model);
+        let group = self.of(sent, None, std::iter::empty())?;
+        (self.of(model, Some(deployment), std::iter::empty()) != Some(group)).then(|| {
+            let (group, model, sent) = (group.escape_debug(), model.escape_debug(), sent.escape_debug());
+            format!(
+                "{}: model_groups.{group}: a deployment of `{model}` runs `{sent}` outside this group's limits, because the \
+                 group follows a deployment's `model`. Add `{model}` to the group.",
+                path.display()
+            )
+        })
     }
 }
 

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use jiff::{SignedDuration, Timestamp};
 
-use super::label_values::value_matches;
 use super::models::{AllowedModels, may_serve};
+use super::pattern_index::PatternIndex;
 use super::{Callers, KEY, KeyEntry, MODEL, name_some};
 use crate::config::model::deployment::Deployment;
 
@@ -37,16 +37,23 @@ impl Callers {
             self.rules_at(Timestamp::now()).filter(|rule| rule.has_limits() || rule.max_parallel_requests.is_some());
         let (general, listing): (Vec<_>, Vec<_>) = rules.partition(|rule| rule.only.is_empty());
         general.first().or(listing.first())?;
-        let patterns = Vec::from_iter(listing.iter().flat_map(|rule| rule.patterns().map(|it| (&rule.labels, it))));
-        let has_rule = |own: BTreeSet<&str>, key: Option<&KeyEntry>| {
+        let mut patterns = BTreeMap::<_, Vec<_>>::new();
+        listing.iter().for_each(|rule| patterns.entry(&rule.labels).or_default().extend(rule.patterns()));
+        let mut indexes = BTreeMap::new();
+        let mut has_rule = |own: BTreeSet<&str>, key: Option<&KeyEntry>| {
             let has = |label: &String| own.contains(&**label) || self.model_groups.define(label);
-            let may_match = |(label, listed): (&String, &Vec<u8>)| {
-                let fixed = key.filter(|key| !key.headers.contains_key(label)).and_then(|key| key.labels.get(label));
-                has(label) && fixed.is_none_or(|value| value_matches(label, listed, value.as_bytes()))
-            };
+            let fixed = |label: &String| key.filter(|key| !key.headers.contains_key(label))?.labels.get(label);
             general.iter().any(|rule| rule.labels.iter().all(has))
-                || patterns.iter().any(|(labels, entry)| labels.iter().zip(*entry).all(may_match))
+                || patterns.iter().filter(|(labels, _)| labels.iter().all(has)).any(|(labels, entries)| {
+                    let index = indexes.entry((*labels, Vec::from_iter(labels.iter().map(|it| fixed(it).is_some()))));
+                    let index = index.or_insert_with_key(|(_, mask)| PatternIndex::of(labels, entries, mask));
+                    let values = Vec::from_iter(labels.iter().map(|it| fixed(it).map_or("", String::as_str)));
+                    index.matching(&values).next().is_some()
+                })
         };
+        let issuers =
+            self.issuers.iter().filter(|issuer| !has_rule(issuer.labels().chain([KEY, MODEL]).collect(), None));
+        let issuers = Vec::from_iter(issuers).into_iter();
         let listed = listing.iter().flat_map(|rule| rule.only.iter().flat_map(|values| rule.labels.iter().zip(values)));
         let listed: BTreeSet<(&str, &[u8])> = listed.map(|(label, value)| (&**label, &**value)).collect();
         let keys = self.keys.iter().filter(|(hash, key)| {
@@ -57,8 +64,6 @@ impl Callers {
                 || is_listed
                 || has_rule(key.label_names(), Some(key)))
         });
-        let issuers =
-            self.issuers.iter().filter(|issuer| !has_rule(issuer.labels().chain([KEY, MODEL]).collect(), None));
         let issuers =
             issuers.map(|issuer| format!("JWTs of {} for {}", issuer.name, issuer.audiences[0].escape_debug()));
         let names = name_some(issuers.chain(keys.map(|(hash, key)| format!("key {}", key.describe(hash)))), |it| it)?;

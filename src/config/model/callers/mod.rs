@@ -7,7 +7,9 @@ mod groups;
 mod key_warnings;
 mod label_values;
 mod models;
+mod pattern_index;
 mod patterns;
+mod replacement;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,12 +24,15 @@ pub use self::expiry::parse_expiry;
 pub(crate) use self::groups::{MODEL_GROUP, ModelGroups};
 use self::label_values::prefix;
 pub use self::label_values::{KEY, LabelValues};
-pub(crate) use self::label_values::{entry_matches, is_pattern, value_matches};
+pub(crate) use self::label_values::{is_pattern, value_matches};
 pub use self::models::AllowedModels;
+pub(crate) use self::pattern_index::PatternIndex;
+use self::replacement::RulesWith;
 use super::deployment::Deployment;
 use super::describe::describe_slots;
 use super::issuers::{Issuer, TEAM};
 use crate::layer::parts::Overruns;
+use crate::ledger::Zone;
 use crate::pod::terminal;
 use crate::{Budget, Quota};
 
@@ -51,6 +56,8 @@ pub struct Callers {
     /// `None` if the file leaves it to the pod's preset.
     pub overruns: Option<Overruns>,
     pub model_groups: ModelGroups,
+    /// How the rules spell their time zones.
+    pub zone_names: BTreeMap<Zone, String>,
 }
 
 /// The values of the labels that follow from a request's model.
@@ -120,15 +127,22 @@ impl Callers {
 
     /// Returns a line for each rule that enforces `max_parallel_requests`, and one for all keys with their own.
     pub(crate) fn describe_slots(&self) -> Vec<String> {
-        let line = |rule: &PerCallerRule| {
+        let with_wait = RulesWith::new(&self.rules, |rule| rule.wait.is_some());
+        let line = |(i, rule): (usize, &PerCallerRule)| {
             let limit = rule.max_parallel_requests.filter(|_| rule.observed.iter().all(|it| !it.slots))?;
-            let wait = rule.wait.filter(|wait| !wait.is_zero());
-            let wait = wait.map(|wait| format!(", queued for up to {wait:?}")).unwrap_or_default();
+            let sources = if rule.wait.is_some() { [Some(i)].into() } else { with_wait.behind(i) };
+            let waits = sources.iter().flatten().filter_map(|at| Some((*at, self.rules[*at].wait?)));
+            let waits = name_some(waits.filter(|(_, wait)| !wait.is_zero()), |(at, wait)| match sources.len() {
+                _ if at == i => format!("{wait:?}"),
+                1 => format!("{wait:?} (inherited from callers[{at}])"),
+                _ => format!("{wait:?} (for callers that inherit it from callers[{at}])"),
+            });
+            let wait = waits.map(|waits| format!(", queued for up to {waits}")).unwrap_or_default();
             Some(rule.describe(&(describe_slots(limit) + &wait)))
         };
         let keys = self.keys.values().filter(|key| key.max_parallel_requests.is_some()).count();
         let keys = (keys > 0).then(|| format!("  keys with their own max_parallel_requests: {keys}"));
-        self.rules.iter().filter_map(line).chain(keys).collect()
+        self.rules.iter().enumerate().filter_map(line).chain(keys).collect()
     }
 
     /// Returns a line for each rule that blocks callers or restricts their models, and for each group of models.
@@ -152,28 +166,6 @@ impl Callers {
         let keys = self.keys.values().filter(|key| key.observed.is_some()).count();
         let keys = (keys > 0).then(|| format!("  keys with limits that are not enforced (mode: observe): {keys}"));
         self.rules.iter().filter_map(line).chain(keys).collect()
-    }
-
-    /// Returns a warning for each enforced rule that a dry run switches off for some callers, by replacing it.
-    fn dry_run_warnings(&self, path: &Path) -> Vec<String> {
-        let observed = Vec::from_iter(self.rules_at(Timestamp::now()).filter(|rule| rule.observed.is_some()));
-        let warning = |(i, general): (usize, &PerCallerRule)| {
-            let enforced = general.enforces().map(|it| it == Some(true));
-            let lifts = |own: [Option<bool>; 2]| own.into_iter().zip(enforced).any(|pair| pair == (Some(false), true));
-            let by_rule = observed.iter().any(|rule| lifts(rule.enforces()) && rule.is_exception_to(general));
-            let by_key = general.only.is_empty()
-                && general.labels == [KEY]
-                && self.keys.values().any(|key| lifts(key.enforces()));
-            (by_rule || by_key).then(|| {
-                format!(
-                    "{}: callers[{i}] is not enforced for some callers, because {} in `mode: observe` replaces it. \
-                     Repeat the limits that must stay enforced there, with `mode: strict`.",
-                    path.display(),
-                    if by_rule { "a rule with `only`" } else { "a key's own limit" }
-                )
-            })
-        };
-        self.rules.iter().enumerate().filter_map(warning).collect()
     }
 
     /// Returns warnings about a valid file. They are not errors, because revoking a key must always take effect.
@@ -234,6 +226,7 @@ impl Callers {
         warnings.extend(self.time_zone_warnings(path));
         warnings.extend(self.expiry_warnings(path, Timestamp::now()));
         warnings.extend(self.rule_warnings(path, Timestamp::now()));
+        warnings.extend(self.dropped_limit_warnings(path));
         warnings.extend(self.empty_models_warning(path));
         warnings.extend(self.dry_run_warnings(path));
         warnings.extend(self.issuers.iter().flat_map(|issuer| issuer.warnings(path)));
@@ -246,9 +239,9 @@ impl Callers {
             let own = rule.quotas.iter().map(|quota| ((Some(quota.unit()), quota.window()), quota.kind().zone()));
             Vec::from_iter(own.chain(rule.budgets.iter().map(|it| ((None, it.window()), it.kind().zone()))))
         };
+        let rules = RulesWith::new(&self.rules, |rule| rule.only.is_empty() && rule.has_limits());
         self.rules.iter().enumerate().filter(|(_, rule)| !rule.only.is_empty()).filter_map(move |(i, rule)| {
-            let general =
-                quotas(self.rules.iter().find(|it| it.only.is_empty() && it.has_limits() && it.labels == rule.labels)?);
+            let general = quotas(&self.rules[rules.general(&rule.labels)?]);
             let differs = |own: &(_, _)| !general.contains(own) && general.iter().any(|other| other.0 == own.0);
             quotas(rule).iter().any(differs).then(|| {
                 format!(
@@ -268,11 +261,14 @@ impl Callers {
         if deployments.iter().any(|deployment| deployment.access.wildcard.is_some()) {
             return warnings;
         }
-        let models: BTreeSet<_> = deployments.iter().map(|it| it.charged_model(&it.model)).collect();
+        let models: BTreeSet<_> =
+            deployments.iter().map(|it| it.charged_model(&it.model).as_bytes().to_vec()).collect();
         let warning = |(i, rule): (usize, &PerCallerRule)| {
             let at = rule.labels.iter().position(|label| label == MODEL)?;
-            let unknown =
-                rule.list(|values| !models.iter().any(|model| value_matches(MODEL, &values[at], model.as_bytes())))?;
+            let unknown = rule.list(|values| {
+                let first = models.range(prefix(MODEL, &values[at]).unwrap_or(&values[at]).to_vec()..).next();
+                !first.is_some_and(|model| value_matches(MODEL, &values[at], model))
+            })?;
             Some(format!(
                 "{}: callers[{i}].only: no request is charged to {unknown}. Use the `model` of a deployment, not an \
                  alias.",
@@ -289,6 +285,8 @@ struct Possible<'a> {
     patterns: BTreeSet<Vec<Option<&'a [u8]>>>,
     /// For each kind of pattern, the positions that have a value.
     masks: BTreeSet<Vec<bool>>,
+    /// The entries with a `*` that some request can match.
+    matched: BTreeSet<&'a LabelValues>,
 }
 
 impl<'a> Possible<'a> {
@@ -304,19 +302,21 @@ impl<'a> Possible<'a> {
             labels.iter().map(value).collect()
         };
         let patterns: BTreeSet<_> = callers.keys.iter().filter_map(pattern).collect();
-        let masks = patterns.iter().map(|pattern| pattern.iter().map(Option::is_some).collect()).collect();
-        Self { patterns, masks }
+        let rules = callers.rules.iter().filter(|rule| rule.labels == labels);
+        let entries = Vec::from_iter(rules.flat_map(PerCallerRule::patterns));
+        let (mut indexes, mut matched) = (BTreeMap::new(), BTreeSet::new());
+        for own in &patterns {
+            let mask = Vec::from_iter(own.iter().map(Option::is_some));
+            let index = indexes.entry(mask).or_insert_with_key(|mask| PatternIndex::of(labels, &entries, mask));
+            let values = Vec::from_iter(own.iter().map(|value| value.unwrap_or_default()));
+            matched.extend(index.take_matching(&values).into_iter().map(|at| entries[at]));
+        }
+        Self { patterns, masks: indexes.into_keys().collect(), matched }
     }
 
     fn contains(&self, labels: &[String], values: &LabelValues) -> bool {
         if is_pattern(labels, values) {
-            return self.patterns.iter().any(|own| {
-                labels
-                    .iter()
-                    .zip(values)
-                    .zip(own)
-                    .all(|((label, listed), own)| own.is_none_or(|it| value_matches(label, listed, it)))
-            });
+            return self.matched.contains(values);
         }
         self.masks.iter().any(|mask| {
             let masked = values.iter().zip(mask).map(|(value, is_fixed)| is_fixed.then_some(&value[..]));

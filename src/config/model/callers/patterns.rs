@@ -25,15 +25,6 @@ impl PerCallerRule {
         ];
         all.into_iter().filter_map(|(name, is_set)| is_set.then_some(name))
     }
-
-    /// Returns whether this rule lists some callers that the rule `broader` would otherwise apply to.
-    pub(super) fn is_exception_to(&self, broader: &Self) -> bool {
-        let is_covered = |entry: &LabelValues| {
-            broader.patterns().any(|it| it != entry && entry_matches(&self.labels, it, entry))
-                || (self.expires.is_some() && broader.only.contains(entry))
-        };
-        self.labels == broader.labels && (broader.only.is_empty() || self.only.iter().any(is_covered))
-    }
 }
 
 impl Callers {

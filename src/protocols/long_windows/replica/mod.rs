@@ -285,6 +285,12 @@ impl LongWindowState {
         RETRY + 2 * self.members.view.round_trip
     }
 
+    /// Returns the hash of the caller of each of a limit's accounts.
+    #[cfg(feature = "server")]
+    pub(crate) fn callers_of(&self, limit: u64) -> impl Iterator<Item = [u64; 2]> {
+        self.table.keys().filter(move |key| key.period.limit == limit).map(|key| key.caller)
+    }
+
     /// Runs `read` on an account's rows and this pod's state for it.
     fn read<R>(&self, key: &AccountKey, read: impl FnOnce(&Rows, &Own) -> R) -> R {
         let own = self.open.get(key).map(|open| open.own).unwrap_or_default();

@@ -59,6 +59,12 @@ impl Accounts {
         Some(Figures { fleet: self.reports_usage.then(reported).flatten().unwrap_or(by_rights), here, owed })
     }
 
+    /// Returns the callers that have an account here in the window that begins at `start`.
+    #[cfg(feature = "server")]
+    pub(crate) fn callers_in(&self, start: Timestamp) -> Vec<CallerId> {
+        self.accounts.callers(start, |_| true)
+    }
+
     /// Enables the exchange of usage reports.
     pub(crate) const fn report_usage(&mut self) {
         self.reports_usage = true;

@@ -3,16 +3,17 @@
 //! Invariant: no message repeats a value that was given for `key`, because it may be the API key itself.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use axum::http::HeaderMap;
 
+use super::listing::Listing;
 use super::{Authenticated, CallerTable, Callers, Key, Limits};
 use crate::config::model::callers::{
     KEY, KeyHash, LabelValues, MODEL, ModelLabels, describe, jwt_can_have, shown_value,
 };
 use crate::server::budgets::account::{Account, Counter, fullness};
-use crate::server::budgets::request::{Problem, choices};
+use crate::server::budgets::request::{MAX_CHOICES, Problem, choices, choices_and_more};
 use crate::telemetry::AccountUsage;
 
 /// The shortest prefix of a hash that selects a key, in hex digits.
@@ -34,8 +35,10 @@ impl Callers {
         };
         let values: LabelValues = pairs.into_iter().map(value).collect::<Result<_, _>>()?;
         let unknown = |problem: &str| {
-            let named = known.named(&labels).into_keys().map(|values| known.shown(&labels, &values).name);
-            Problem::unknown(format!("{problem} {}. {}", describe(&labels, &values), choices(named)))
+            let Listing { mut named, unused } = known.listing(&self.limiter, &labels, Vec::new(), MAX_CHOICES);
+            named.retain(|values| known.limits(&labels, values).is_some());
+            let named = named.iter().map(|values| known.shown(&labels, values).name);
+            Problem::unknown(format!("{problem} {}. {}", describe(&labels, &values), choices_and_more(named, unused)))
         };
         let limits = known.limits(&labels, &values).ok_or_else(|| {
             let rules = known.rules();
@@ -98,14 +101,14 @@ impl Callers {
             known.check_rule(&labels)?;
             rules = [labels].into();
         }
-        let mut all = Vec::new();
+        let (mut all, mut omitted) = (Vec::new(), 0);
         for labels in &rules {
-            let mut callers = known.named(labels);
-            if with_recent || !known.issuers.is_empty() {
-                let recent = self.recent.of(&labels.join(" x ")).list().into_iter();
-                callers.extend(recent.filter_map(|values| known.limits(labels, &values).map(|it| (values, it))));
-            }
-            for (values, limits) in callers {
+            let lists_recent = with_recent || !known.issuers.is_empty();
+            let recent = if lists_recent { self.recent.of(&labels.join(" x ")).list() } else { Vec::new() };
+            let Listing { named, unused } = known.listing(&self.limiter, labels, recent, max);
+            omitted += unused;
+            for values in named {
+                let Some(limits) = known.limits(labels, &values) else { continue };
                 let counters = limits.counters(&values);
                 all.push((Reverse(fullness(counters.iter().map(|counter| &counter.caller))), labels, values, limits));
             }
@@ -113,7 +116,7 @@ impl Callers {
         all.sort_by_key(|(fullness, ..)| *fullness);
         let first = all.iter().take(max);
         let first = first.map(|(_, labels, values, it)| Account::new(known.shown(labels, values), it.counters(values)));
-        Ok((first.collect(), all.len().saturating_sub(max)))
+        Ok((first.collect(), omitted + all.len().saturating_sub(max)))
     }
 }
 
@@ -182,23 +185,6 @@ impl CallerTable {
         }
     }
 
-    /// Returns the limited callers with these labels that the file names, in a key's entry or in `only`.
-    fn named(&self, labels: &[String]) -> BTreeMap<LabelValues, &Limits> {
-        let of_key = |(hash, key): (&KeyHash, &Key), group: Option<&str>| -> Option<LabelValues> {
-            let value = |label: &String| {
-                if self.groups.define(label) { group.map(str::as_bytes) } else { key.value(hash, label) }
-            };
-            labels.iter().map(|label| value(label).map(<[u8]>::to_vec)).collect()
-        };
-        let listed = self.templates.iter().filter(|it| it.labels == labels).flat_map(|it| it.listed().cloned());
-        let all = self
-            .groups_for(labels)
-            .into_iter()
-            .flat_map(|group| self.keys.iter().filter_map(move |key| of_key(key, group)))
-            .chain(listed);
-        all.filter_map(|values| self.limits(labels, &values).map(|limits| (values, limits))).collect()
-    }
-
     fn shown(&self, labels: &[String], values: &LabelValues) -> AccountUsage {
         let value: Vec<String> = labels.iter().zip(values).map(|(label, it)| shown_value(label, it).into()).collect();
         let mut parts: Vec<String> = labels.iter().zip(&value).map(|(label, it)| format!("{label}={it}")).collect();
@@ -245,13 +231,6 @@ impl CallerTable {
                 Err(Problem::invalid(format!("This name or prefix matches several keys. {choices}")))
             }
         }
-    }
-}
-
-impl Key {
-    /// Returns the value that the key's entry gives a label.
-    fn value<'a>(&'a self, hash: &'a KeyHash, label: &str) -> Option<&'a [u8]> {
-        if label == KEY { Some(hash) } else { self.known.labels.get(label).map(String::as_bytes) }
     }
 }
 

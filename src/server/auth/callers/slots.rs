@@ -16,36 +16,41 @@ use crate::{CallerSlots, Limiter, Slots, SlotsError};
 pub(super) struct SlotRules {
     /// The rule for `key` is first, so that a key over its own limit does not take its team's slots even briefly.
     templates: Vec<Template<Arc<CallerSlots>>>,
+    /// A rule without `wait` inherits it, like any other setting.
+    waits: Vec<Template<Duration>>,
     /// The kinds of caller that have at least one limit that is not in `observe` mode.
     pub(super) enforced_kinds: BTreeSet<String>,
 }
 
 impl SlotRules {
     pub(super) fn new(limiter: &Limiter, read: &callers::Callers, now: jiff::Timestamp) -> Result<Self, SlotsError> {
-        let (mut templates, mut enforced_kinds) = (Vec::new(), BTreeSet::new());
+        let (mut templates, mut waits, mut enforced_kinds) = (Vec::new(), Vec::new(), BTreeSet::new());
         for rule in read.rules_at(now) {
+            if let Some(wait) = &rule.wait {
+                Template::of(&mut waits, &rule.labels).add(rule, wait);
+            }
             // Rules with the same labels share a name, so a caller that moves between them keeps its slots.
             if let Some(limit) = rule.max_parallel_requests {
-                let slots = define(limiter, &rule.labels.join(" x "), (limit, rule.wait, is_observed(&rule.observed)))?;
+                let slots = define(limiter, &rule.labels.join(" x "), limit, is_observed(&rule.observed))?;
                 Template::of(&mut templates, &rule.labels).add(rule, &slots);
                 enforced_kinds.extend((!is_observed(&rule.observed)).then(|| rule.labels.join(" x ")));
             }
         }
         // A key's own value works like a rule with `only`, and replaces one that lists the key.
-        let mut keys: BTreeMap<(u32, Option<Duration>, bool), Vec<callers::LabelValues>> = BTreeMap::new();
+        let mut keys: BTreeMap<(u32, bool), Vec<callers::LabelValues>> = BTreeMap::new();
         for (hash, key) in &read.keys {
             if let Some(limit) = key.max_parallel_requests {
-                keys.entry((limit, key.wait, is_observed(&key.observed))).or_default().push(vec![hash.to_vec()]);
+                keys.entry((limit, is_observed(&key.observed))).or_default().push(vec![hash.to_vec()]);
             }
         }
         enforced_kinds.extend(keys.keys().any(|(.., is_observed)| !is_observed).then(|| KEY.to_owned()));
-        for (limit, only) in keys {
-            let slots = define(limiter, KEY, limit)?;
+        for ((limit, is_observed), only) in keys {
+            let slots = define(limiter, KEY, limit, is_observed)?;
             let template = Template::of(&mut templates, &[KEY.to_owned()]);
             only.into_iter().for_each(|values| template.replace(values, Arc::clone(&slots)));
         }
         templates.sort_by_key(|template| template.labels != [KEY]);
-        Ok(Self { templates, enforced_kinds })
+        Ok(Self { templates, waits, enforced_kinds })
     }
 
     /// Returns the slots of every limit whose labels the request has.
@@ -64,7 +69,9 @@ impl SlotRules {
             let Some(values) = values else { continue };
             let Some(slots) = template.get(&values) else { continue };
             let (each, who) = (labels.join(" x ").into(), display_name(labels, &values, key).into());
-            found.push((slots.caller(&values), CallerLabels { each, who }));
+            let waits = self.waits.iter().find(|waits| waits.labels == *labels);
+            let wait = if is_own { key.wait } else { waits.and_then(|waits| waits.get(&values).copied()) };
+            found.push((slots.caller(&values).with_wait(wait), CallerLabels { each, who }));
         }
         if found.iter().any(|(slots, _)| !slots.wait().is_zero()) {
             // A request queues for its smallest limit before it takes slots that more callers share. All requests use
@@ -80,11 +87,7 @@ fn is_observed(observed: &Option<Box<Observed>>) -> bool {
     observed.as_ref().is_some_and(|observed| observed.slots)
 }
 
-fn define(
-    limiter: &Limiter,
-    name: &str,
-    (limit, wait, is_observed): (u32, Option<Duration>, bool),
-) -> Result<Arc<CallerSlots>, SlotsError> {
-    let slots = limiter.caller_slots_with_wait(name, limit, wait)?;
+fn define(limiter: &Limiter, name: &str, limit: u32, is_observed: bool) -> Result<Arc<CallerSlots>, SlotsError> {
+    let slots = limiter.caller_slots(name, limit)?;
     Ok(Arc::new(if is_observed { slots.observe() } else { slots }))
 }

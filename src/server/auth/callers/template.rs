@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::config::model::callers::{LabelValues, PerCallerRule, entry_matches, is_pattern};
+use crate::config::model::callers::{LabelValues, PatternIndex, PerCallerRule, is_pattern};
 
 /// All rules with the same labels that have one setting.
 pub(super) struct Template<T> {
@@ -10,6 +10,7 @@ pub(super) struct Template<T> {
     exact: BTreeMap<LabelValues, Setting<T>>,
     /// In the order of the file.
     patterns: Vec<(LabelValues, Setting<T>)>,
+    index: PatternIndex,
     /// From the rules without `only`.
     general: Option<Setting<T>>,
 }
@@ -23,7 +24,13 @@ impl<T: Clone> Template<T> {
     /// Returns the template with these labels, and adds it to `all` if it is new.
     pub(super) fn of<'a>(all: &'a mut Vec<Self>, labels: &[String]) -> &'a mut Self {
         let at = all.iter().position(|template| template.labels == labels).unwrap_or_else(|| {
-            all.push(Self { labels: labels.to_vec(), exact: BTreeMap::new(), patterns: Vec::new(), general: None });
+            all.push(Self {
+                labels: labels.to_vec(),
+                exact: BTreeMap::new(),
+                patterns: Vec::new(),
+                index: PatternIndex::default(),
+                general: None,
+            });
             all.len() - 1
         });
         &mut all[at]
@@ -49,6 +56,7 @@ impl<T: Clone> Template<T> {
             } else if let Some((_, old)) = self.patterns.iter_mut().find(|(other, _)| other == entry) {
                 update(old);
             } else {
+                self.index.insert(&self.labels, entry, self.patterns.len());
                 self.patterns.push((entry.clone(), new()));
             }
         }
@@ -67,8 +75,18 @@ impl<T: Clone> Template<T> {
     pub(super) fn get(&self, values: &[&[u8]]) -> Option<&T> {
         let owned = || values.iter().map(|value| value.to_vec()).collect::<LabelValues>();
         let exact = if self.exact.is_empty() { None } else { self.exact.get(&owned()) };
-        let by_pattern = || self.patterns.iter().find(|(entry, _)| entry_matches(&self.labels, entry, values));
-        exact.or_else(|| Some(&by_pattern()?.1)).or(self.general.as_ref()).map(|setting| &setting.value)
+        exact.map(|setting| &setting.value).or_else(|| self.unlisted(values))
+    }
+
+    /// Returns the setting that a caller has unless `only` names it exactly.
+    pub(super) fn unlisted(&self, values: &[impl AsRef<[u8]>]) -> Option<&T> {
+        let by_pattern = self.index.matching(values).min().map(|at| &self.patterns[at].1);
+        by_pattern.or(self.general.as_ref()).map(|setting| &setting.value)
+    }
+
+    /// Returns the patterns that decide which callers have the setting. There are none if all callers have it.
+    pub(super) fn deciding_patterns(&self) -> impl Iterator<Item = &LabelValues> {
+        self.patterns.iter().filter(|_| self.general.is_none()).map(|(entry, _)| entry)
     }
 
     /// Returns the callers that `only` names exactly.

@@ -68,8 +68,8 @@ fn deployment(wait: Option<u64>) -> Upstream {
 
 /// Gives a team one slot, and this `wait` for it.
 fn with_slot(upstream: &Upstream, mut payers: Payers, wait: u64) -> Payers {
-    let slots = upstream.limiter.caller_slots_with_wait("team", 1, Some(secs(wait))).unwrap();
-    payers.slots.push((slots.caller(["a"]), payers.enforced[0].shown.clone()));
+    let slots = upstream.limiter.caller_slots("team", 1).unwrap();
+    payers.slots.push((slots.caller(["a"]).with_wait(Some(secs(wait))), payers.enforced[0].shown.clone()));
     payers
 }
 
