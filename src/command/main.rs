@@ -201,6 +201,7 @@ These variables have no flag. The config field that each one sets is in parenthe
   QUOTUM_USAGE_LOG     Output of usage records: stdout or a file (proxy.usage_log) [default: none]
   QUOTUM_PARALLEL      Set to fleet to apply LiteLLM's max_parallel_requests across all pods [default: not enforced]
   QUOTUM_OVERRUNS      Only for the LiteLLM callback. The proxy warns, and uses `overruns` in its callers file
+  QUOTUM_GOSSIP_INTERVAL  How often a pod sends to its peers (gossip.interval) [default: 100ms]
   QUOTUM_FIRST_WINDOW  Whether a new fleet admits requests in its first window (gossip.first_window) [default: admit]
   QUOTUM_ABSENT_FOR    How long a pod must be missing to count as dead (gossip.absent_for) [default: 5m]
   QUOTUM_LOST_PODS     Set to reclaim or failover to use a silent pod's share (gossip.lost_pods) [default: keep]

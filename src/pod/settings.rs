@@ -54,8 +54,8 @@ pub struct EnvError {
 impl ClusterConfig {
     /// Reads the configuration from the environment variables that `quotum serve` reads: `QUOTUM_SEEDS`,
     /// `QUOTUM_PODS`, `QUOTUM_CLUSTER`, `QUOTUM_NODE`, `QUOTUM_GOSSIP_LISTEN`, `QUOTUM_GOSSIP_ADVERTISE`,
-    /// `QUOTUM_GOSSIP_KEY_FILE`, `QUOTUM_FIRST_WINDOW`, `QUOTUM_ABSENT_FOR`, `QUOTUM_ON_SILENCE` and `QUOTUM_PATIENCE`.
-    /// `QUOTUM_PRESET` selects their defaults. Needs the feature `pod`.
+    /// `QUOTUM_GOSSIP_KEY_FILE`, `QUOTUM_GOSSIP_INTERVAL`, `QUOTUM_FIRST_WINDOW`, `QUOTUM_ABSENT_FOR`, `QUOTUM_ON_SILENCE`
+    /// and `QUOTUM_PATIENCE`. `QUOTUM_PRESET` selects their defaults. Needs the feature `pod`.
     ///
     /// Without `QUOTUM_SEEDS` the seeds are [`Seeds::Alone`], and there is no fleet to join. The key file is read
     /// once; [`Cluster::rekey`](crate::cluster::Cluster::rekey) applies later changes.
@@ -121,6 +121,7 @@ pub fn cluster(env: Environment<'_>) -> Result<(ClusterConfig, Option<PathBuf>),
     config.advertise = read(env, "QUOTUM_GOSSIP_ADVERTISE", own)?.or_else(|| config.seeds.own(config.listen));
     let keys = |path: &str| file::read(path.as_ref()).and_then(|bytes| file::keys(path.as_ref(), bytes));
     config.keys = read(env, "QUOTUM_GOSSIP_KEY_FILE", keys)?.unwrap_or(config.keys);
+    config.interval = read(env, "QUOTUM_GOSSIP_INTERVAL", gossip_interval)?.unwrap_or(config.interval);
     config.absent_for = read(env, "QUOTUM_ABSENT_FOR", absent_for)?.unwrap_or(config.absent_for);
     config.on_silence = read(env, "QUOTUM_ON_SILENCE", on_silence)?.unwrap_or(config.on_silence);
     config.patience = read(env, "QUOTUM_PATIENCE", patience)?.unwrap_or(config.patience);
@@ -179,6 +180,10 @@ fn read<T, E: fmt::Display>(
 ) -> Result<Option<T>, EnvError> {
     let parsed = env(variable).map(|text| parse(&text)).transpose();
     parsed.map_err(|problem| EnvError { variable, problem: problem.to_string() })
+}
+
+pub(crate) fn gossip_interval(text: &str) -> Result<Duration, String> {
+    duration_within(text, (Duration::from_millis(10), Duration::from_secs(10)))
 }
 
 pub(crate) fn absent_for(text: &str) -> Result<Duration, String> {

@@ -23,15 +23,18 @@ fn variables_set_how_a_pod_joins_and_override_the_file() {
         ("QUOTUM_ON_SILENCE", "closed"),
         ("QUOTUM_ABSENT_FOR", "2m"),
         ("QUOTUM_PATIENCE", "45s"),
+        ("QUOTUM_GOSSIP_INTERVAL", "1s"),
     ]);
     let expected = (FirstWindow::Wait, OnSilence::Closed, Duration::from_secs(120), Duration::from_secs(45));
     for config in [config::load(None, &env, &Flags::default()), config::parse(FILE, "q.yaml", &env, &Flags::default())]
     {
         let served = config.unwrap().gossip;
         assert_eq!((served.first_window, served.on_silence, served.absent_for, served.patience), expected);
+        assert_eq!(served.interval, Duration::from_secs(1));
     }
     let (embedded, _) = settings::cluster(&env).unwrap();
     assert_eq!((embedded.first_window, embedded.on_silence, embedded.absent_for, embedded.patience), expected);
+    assert_eq!(embedded.interval, Duration::from_secs(1));
 }
 
 #[test]
@@ -40,6 +43,7 @@ fn invalid_value_gets_the_same_message_everywhere() {
         ("QUOTUM_FIRST_WINDOW", "later", "`later` is not one of: admit, wait"),
         ("QUOTUM_ON_SILENCE", "open", "`open` is not one of: fair_share, closed"),
         ("QUOTUM_ABSENT_FOR", "10s", "`10s` is out of range"),
+        ("QUOTUM_GOSSIP_INTERVAL", "1ms", "`1ms` is out of range"),
         ("QUOTUM_PATIENCE", "30", "`30` is not a duration"),
     ] {
         let variables = [(variable, value)];

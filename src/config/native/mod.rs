@@ -277,7 +277,7 @@ impl Check<'_> {
                  gossip.insecure: true if only trusted hosts can reach the port",
             );
         }
-        let ms = Duration::from_millis;
+        let interval = self.pick(&None, "", "QUOTUM_GOSSIP_INTERVAL", file.interval, "gossip.interval");
         let absent_for = self.pick(&None, "", "QUOTUM_ABSENT_FOR", file.absent_for, "gossip.absent_for");
         let lost_pods = self.pick(&None, "", "QUOTUM_LOST_PODS", file.lost_pods, "gossip.lost_pods");
         let on_silence = self.pick(&None, "", "QUOTUM_ON_SILENCE", file.on_silence, "gossip.on_silence");
@@ -289,7 +289,7 @@ impl Check<'_> {
             advertise,
             seeds,
             pods,
-            interval: self.duration(file.interval, "gossip.interval", defaults.interval, (ms(10), ms(10_000))),
+            interval: self.parsed(interval, settings::gossip_interval).unwrap_or(defaults.interval),
             keys,
             key_file: path,
             insecure: file.insecure,

@@ -319,7 +319,8 @@ class Limiter:
 
         What is not passed is taken from QUOTUM_SEEDS, QUOTUM_GOSSIP_LISTEN, QUOTUM_GOSSIP_ADVERTISE, QUOTUM_CLUSTER,
         QUOTUM_NODE, QUOTUM_GOSSIP_KEY_FILE, QUOTUM_PATIENCE, QUOTUM_ON_SILENCE, QUOTUM_FIRST_WINDOW and QUOTUM_STATE_DIR.
-        QUOTUM_PODS, QUOTUM_ABSENT_FOR and QUOTUM_ADMIN_LISTEN are read too. Without seeds there are no other pods.
+        QUOTUM_GOSSIP_INTERVAL, QUOTUM_PODS, QUOTUM_ABSENT_FOR and QUOTUM_ADMIN_LISTEN are read too.
+        Without seeds there are no other pods.
         With `lost_pods="reclaim"` (QUOTUM_LOST_PODS) the other pods use a silent pod's share, which a partition can spend twice.
         "failover" does that only for rate limits, and also for a whole lost site if `seeds` has one DNS name per site.
         With `state_dir` a process that starts after a crash continues with what was left of the running windows.
