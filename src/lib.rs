@@ -5,19 +5,19 @@
 //! usage and transfer unused quota to each other. The fleet stays within the limit during network partitions, packet
 //! loss, crashes and rolling updates.
 //!
-//! # Design
+//! # Where to start
 //!
-//! A shared store adds a round trip to every request. When the store is slow or down, the pods must either reject
-//! everything or each enforce the full limit on their own. Gossiping counters avoids the store, but stale counts admit
-//! too much. During a partition, each side can use the whole limit.
+//! | to | use |
+//! |---|---|
+//! | Define limits | [`Builder`], with a [`Quota`] for each limit and a [`Preset`]. It builds the [`Limiter`]. |
+//! | Share them between pods | `Pod`, with the feature `pod` |
+//! | Limit an HTTP service | `Pod::layer`, with `Deployment`, `Provider` and `Route` from the module `layer` |
+//! | Limit any other call | [`Handle::acquire`], which takes a [`Claim`] and returns a [`Permit`] |
+//! | Limit each user, API key or team | [`Limiter::callers`] |
+//! | Limit dollars | [`Limiter::budgets`], with a [`Budget`] |
+//! | Limit requests in flight | [`Limiter::slots`] |
 //!
-//! `quotum` instead splits each window's limit among the replicas (the running processes), as in escrow (O'Neil 1986)
-//! and bounded counters (Balegas et al. 2015). The quota that a replica owns is called its *rights*. A replica spends
-//! only its own rights, so no network failure can push the fleet over the limit. The fast path is one compare-and-swap.
-//! A replica that has too little for a request asks a peer for more, and queues the request for a few milliseconds.
-//!
-//! `ARCHITECTURE.md` gives an overview of the code. `docs/guarantees.md` lists each guarantee and the simulation that
-//! tests it.
+//! `docs/embedding.md` has a complete proxy. Most programs need nothing from the modules `cluster` and `ledger`.
 //!
 //! # Example
 //!
@@ -38,9 +38,6 @@
 //! # }
 //! ```
 //!
-//! To limit each user, API key or team separately, see [`Limiter::callers`]. For dollars, see [`Limiter::budgets`].
-//! For requests in flight, see [`Limiter::slots`].
-//!
 //! # Features
 //!
 //! - No features: the limiter for a single process. It needs no async runtime.
@@ -50,6 +47,20 @@
 //! - `tokenizer`: exact prompt counts for OpenAI's models. `kube`: discovery through the Kubernetes API.
 //! - `server` (default): the OpenAI-compatible proxy and the `quotum` command. The library modules that it adds are for
 //!   the command and the simulator, and are not part of the public API.
+//!
+//! # Design
+//!
+//! A shared store adds a round trip to every request. When the store is slow or down, the pods must either reject
+//! everything or each enforce the full limit on their own. Gossiping counters avoids the store, but stale counts admit
+//! too much. During a partition, each side can use the whole limit.
+//!
+//! `quotum` instead splits each window's limit among the replicas (the running processes), as in escrow (O'Neil 1986)
+//! and bounded counters (Balegas et al. 2015). The quota that a replica owns is called its *rights*. A replica spends
+//! only its own rights, so no network failure can push the fleet over the limit. The fast path is one compare-and-swap.
+//! A replica that has too little for a request asks a peer for more, and queues the request for a few milliseconds.
+//!
+//! `ARCHITECTURE.md` gives an overview of the code. `docs/guarantees.md` lists each guarantee and the simulation that
+//! tests it.
 //!
 //! # Non-goals
 //!
@@ -101,7 +112,7 @@ pub use pod::{
 
 pub use ledger::{
     Claim, Denied, ForgetError, Margin, Mode, Obstacle, Portion, PortionError, Quota, QuotaAmount, QuotaError,
-    Standing, Status, Timestamp, Unit, UsageEstimate,
+    Standing, Status, Timestamp, Unit, UsageEstimate, Zone,
 };
 pub use limiter::{
     Acquire, BuildError, Builder, Caller, CallerDenied, CallerPermit, Callers, CallersError, Clock, DEFAULT_CALLERS,

@@ -6,24 +6,29 @@
 //! Invariant: the port is bound before this replica joins the fleet, and the limiter stops admitting before the port is
 //! released. A later process on the same port therefore proves that this one spends no more quota.
 //!
-//! [`wire`], [`frame`], [`fragment`], [`inbox`] and [`outbox`] are sans-I/O: they have no socket, clock or randomness
-//! of their own. The simulator can drive a ledger with only these.
+//! The modules `wire`, `frame`, `fragment`, `inbox` and `outbox` are public, but hidden from these docs. They have no
+//! socket, clock or randomness of their own, so the simulator can drive a ledger with only these.
 
 mod anti_entropy;
 pub mod discovery;
 mod driver;
 pub(crate) mod events;
 mod expired;
+#[doc(hidden)]
 pub mod fragment;
+#[doc(hidden)]
 pub mod frame;
+#[doc(hidden)]
 pub mod inbox;
 mod log_persistent;
+#[doc(hidden)]
 pub mod outbox;
 mod shards;
 pub mod socket;
 mod stats;
 mod text;
 mod values;
+#[doc(hidden)]
 pub mod wire;
 
 use std::collections::BTreeMap;
@@ -37,6 +42,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
 pub use self::discovery::{Discovery, Fallback, SeedError, Seeds};
+#[doc(inline)]
 pub use self::frame::{KeyFileError, KeyRing, Rejected};
 pub use self::socket::{Datagrams, Net, UdpDatagrams, UdpNet};
 
