@@ -5,8 +5,8 @@ use std::{env, error::Error, time::Duration};
 use axum::http::{StatusCode, Uri, header};
 use axum::{Extension, Router, extract::Request, response::IntoResponse, routing::post};
 use hyper_util::{client::legacy::Client, rt::TokioExecutor};
-use quotum::layer::{Deployment, NotSent, OpenAiChat, Route};
-use quotum::{Builder, Pod, Policy, Preset, Quota, Unit};
+use quotum::layer::{Deployment, NotSent, OpenAiChat, Provider, Route};
+use quotum::{Builder, Pod, Preset, Quota, Unit};
 use rustls::crypto::ring;
 
 #[tokio::main]
@@ -14,14 +14,13 @@ async fn main() -> Result<(), Box<dyn Error>> {
     tracing_subscriber::fmt().init();
     let var = |name, default: &str| env::var(name).unwrap_or_else(|_| default.to_owned());
     let window = Duration::from_secs(var("WINDOW_SECONDS", "60").parse()?);
-    let quota = Quota::new(Unit::Tokens, var("TOKENS", "100000").parse()?, window)?;
-    // `edge` covers the time from admission until a request reaches the provider, including a new connection.
-    let policy = Policy { edge: Duration::from_millis(500), ..Preset::WholeLimit.policy() };
-    let limiter = Builder::from_env()?.preset(Preset::WholeLimit).deployment_with("gpt-4o", [quota], policy).build()?;
+    let provider = Provider::OpenAi; // Decides the kind of window, and how a request counts.
+    let quotas = provider.quotas([Quota::new(Unit::Tokens, var("TOKENS", "100000").parse()?, window)?]);
+    let limiter = Builder::from_env()?.preset(Preset::WholeLimit).deployment("gpt-4o", quotas).build()?;
     let users = limiter.callers("user", [Quota::new(Unit::Tokens, var("USER_TOKENS", "20000").parse()?, window)?])?;
     let pod = Pod::from_env(&limiter).await?; // Serves the probes, metrics and status page at QUOTUM_ADMIN_LISTEN.
 
-    let deployment = Deployment::new(limiter.handle("gpt-4o")?).model("gpt-4o");
+    let deployment = Deployment::new(limiter.handle("gpt-4o")?).model("gpt-4o").provider(provider);
     let limit = pod.layer(OpenAiChat, deployment).route(move |request, _| {
         let user = request.headers.get("x-user"); // Your authentication must set this header.
         Route::new().caller(&users, [user.map_or(&b"anonymous"[..], |user| user.as_bytes())])
@@ -35,7 +34,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         *request.uri_mut() = upstream;
         *request.version_mut() = Default::default();
         request.headers_mut().remove(header::HOST);
-        match client.request(request).await {
+        match client.request(request).await.inspect_err(|error| tracing::warn!(?error, "the upstream failed")) {
             Ok(response) => response.into_response(),
             Err(error) if error.is_connect() => (StatusCode::BAD_GATEWAY, Extension(NotSent::new())).into_response(),
             Err(_) => StatusCode::GATEWAY_TIMEOUT.into_response(), // The provider may still be generating.

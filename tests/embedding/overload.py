@@ -1,8 +1,6 @@
-"""Overloads three pods of the Rust example, and checks each window at an upstream that compresses when it may."""
+"""Overloads three pods of the Rust example, and judges them by a token bucket that counts as OpenAI does."""
 
 import contextlib
-import gzip
-import json
 import random
 import socket
 import statistics
@@ -18,9 +16,12 @@ from mock_upstream import MockUpstream, Request, Response, completion
 from pods import free_address, status_of, until
 
 LIMIT, WINDOW_SECONDS, WINDOWS, CLIENTS = 100_000, 5, 5, 30
-# Requests set no max_tokens, and responses are four times as long as the largest first estimate.
-COMPLETION = completion(300, 2_000)
-arrivals: list[int] = []
+# OpenAI counts the larger of the prompt and max_tokens. Responses are shorter, so pods that count usage overdraw the bucket.
+MAX_TOKENS, COMPLETION = 2_000, completion(300, 200)
+# A busy machine can delay an admitted request by this long.
+TRANSIT_SECONDS = 0.5
+arrivals: list[float] = []
+encodings: set[str] = set()
 
 
 def window() -> int:
@@ -28,14 +29,22 @@ def window() -> int:
 
 
 def respond(request: Request) -> Response:
-    arrivals.append(window())
-    if "gzip" in request.headers.get("accept-encoding", ""):
-        return Response(gzip.compress(json.dumps(COMPLETION).encode()), headers={"content-encoding": "gzip"})
+    arrivals.append(time.time())
+    encodings.add(request.headers.get("accept-encoding", ""))
     return Response(COMPLETION)
 
 
+def highest_level() -> float:
+    """Returns the most that the requests drew from a bucket that refills at the limit's rate, as a share of the limit."""
+    highest = used = previous = 0.0
+    for arrival in sorted(arrivals):
+        used = max(0.0, used - (arrival - previous) / WINDOW_SECONDS) + MAX_TOKENS / LIMIT
+        highest, previous = max(highest, used), arrival
+    return highest
+
+
 def overload(clients: list[openai.OpenAI], user: int, last_window: int) -> None:
-    request = {"model": "gpt-4o", "messages": [{"role": "user", "content": "word " * 293}]}
+    request = {"model": "gpt-4o", "max_tokens": MAX_TOKENS, "messages": [{"role": "user", "content": "word " * 293}]}
     while window() <= last_window:
         with contextlib.suppress(openai.RateLimitError):
             response = random.choice(clients).chat.completions.create(**request, extra_headers={"x-user": str(user)})
@@ -66,11 +75,13 @@ def main(quotum: str, example: str, stack: contextlib.ExitStack) -> None:
         pod.terminate()
         assert pod.wait(60) == 0
 
-    used = {number: count * COMPLETION["usage"]["total_tokens"] / LIMIT for number, count in Counter(arrivals).items()}
-    whole = [used.get(first + number, 0.0) for number in range(WINDOWS)]
-    print(f"share of the limit in each whole window: {whole}")
-    assert max(used.values()) <= 1.0, used
-    assert statistics.median(whole) >= 0.95
+    counts = Counter(int(arrival // WINDOW_SECONDS) for arrival in arrivals)
+    whole = [counts[first + number] * MAX_TOKENS / LIMIT for number in range(WINDOWS)]
+    print(f"share of the limit in each whole window: {whole}, and of the bucket at most: {highest_level():.2f}")
+    assert highest_level() <= 1 + TRANSIT_SECONDS / WINDOW_SECONDS
+    # The first window can include the initial burst, and the others differ in their number of refills.
+    assert statistics.mean(whole[1:]) >= 0.95
+    assert not any("gzip" in each for each in encodings), "a compressed response would hide its usage"
 
 
 if __name__ == "__main__":

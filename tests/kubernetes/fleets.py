@@ -248,6 +248,12 @@ class AxumProxy(Embedded):
     """examples/axum_proxy.rs in the same Deployment, with the settings and probes of docs/embedding.md."""
 
     image = "axum"
+    has_bucket = True
+
+    def apply(self) -> None:
+        # The example's provider is OpenAI, which counts the larger of the prompt and `max_tokens`.
+        self.traffic.body = self.traffic.body | {"max_tokens": TOKENS}
+        super().apply()
 
     def container(self) -> dict:
         env = {"UPSTREAM": self.traffic.upstream_url, "TOKENS": REQUESTS * TOKENS, "WINDOW_SECONDS": self.options.window}
