@@ -1,4 +1,4 @@
-//! The comparison of quotum with having no limiter. docs/with-and-without.md has the method and the results.
+//! The comparison of quotum with having no limiter. docs/internals/scorecard.md has the method and the results.
 
 mod assumptions;
 mod run;
@@ -14,7 +14,7 @@ use self::setup::Setup;
 use self::traffic::Work::{Agents, Eval, Reasoning, Unattended};
 use super::{SEEDS, for_each_seed, table};
 
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/with-and-without.md");
+const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/internals/scorecard.md");
 
 const HEADER: &str = "\
 | traffic and limit | load, % | no limiter: served | used, % | failed, % | wait, s | 429s, % | quotum: served | used, % | failed, % | wait, s | 429s, % |
