@@ -27,8 +27,8 @@ def litellm(fleet: Fleet, kind: str, limits: dict[str, int], has_store: bool) ->
     return [fleet.litellm(fleet.upstream, kind, limits, router_settings=router) for _ in range(3)]
 
 
-def reclaiming(fleet: Fleet) -> list[str]:
-    fleet.variables["QUOTUM_LOST_PODS"] = "reclaim"
+def without_preset(fleet: Fleet) -> list[str]:
+    fleet.variables["QUOTUM_PRESET"] = ""
     return [fleet.proxy() for _ in range(3)]
 
 
@@ -42,7 +42,7 @@ ROWS = {
     "quotum as LiteLLM's callback": lambda fleet: [fleet.litellm(fleet.upstream, "callback") for _ in range(3)],
     "quotum as a sidecar of LiteLLM in Rust": lambda fleet: [fleet.litellm(fleet.proxy(), "rust") for _ in range(3)],
     "quotum as the proxy": lambda fleet: [fleet.proxy() for _ in range(3)],
-    "quotum as the proxy, `lost_pods: reclaim`": reclaiming,
+    "quotum as the proxy, without a preset": without_preset,
 }
 PROVIDERS = ["none", "vertex", "openai", "azure", "azure-ptu", "anthropic", "bedrock", "groq"]
 WORKLOADS = "steady | fits | burst | large | slow | stream | job"
@@ -88,13 +88,23 @@ def row(name: str, fleet: Fleet, urls: list[str], turn: int) -> str:
         # The first process is the store, or a quotum pod. Nothing replaces it.
         kill(fleet.processes[0])
         killed = after_fault(name, fleet, urls[1:] if "quotum" in name else urls)
-    return f"| {' | '.join([name, *figures, *killed, *blocked, retry_after])} |"
+    store_and_pod = ["-", *killed] if "quotum" in name else [*killed, "-"]
+    return f"| {' | '.join([name, *figures, *store_and_pod, *blocked, retry_after])} |"
+
+
+def pod_killed_beside_store(name: str) -> str:
+    """Uses a new fleet, because that of `row` has lost its store."""
+    with Fleet() as fleet:
+        urls = ROWS[name](fleet)
+        fleet.wait()
+        kill(fleet.processes[-1])
+        return f"| {' | '.join([name, *after_fault(name, fleet, urls[:-1])])} |"
 
 
 def limiters(names: list[str]) -> None:
-    print(f"| limiter | {WORKLOADS} | store or pod killed | gossip blocked | `retry-after` |\n" + "|---" * 11 + "|")
+    print(f"| limiter | {WORKLOADS} | store killed | pod killed | gossip blocked | `retry-after` |\n" + "|---" * 12 + "|")
     with contextlib.ExitStack() as stack, ThreadPoolExecutor(len(names)) as pool:
-        fleets = [stack.enter_context(Fleet(QUOTUM_PRESET="")) for _ in names]
+        fleets = [stack.enter_context(Fleet(QUOTUM_PRESET="whole_limit")) for _ in names]
         urls = [ROWS[name](fleet) for name, fleet in zip(names, fleets)]
         for fleet in fleets:
             fleet.wait()
@@ -124,9 +134,14 @@ def main() -> None:
     ip_rule("del", "pref", "0")
     # Two cores carry three fleets of Python servers at a time. More would distort the figures.
     batches = {"1": list(ROWS)[:3], "2": list(ROWS)[6:] + list(ROWS)[3:6]}
-    for number in sys.argv[1:] or "123":
+    for number in sys.argv[1:] or "1234":
         if number in batches:
             limiters(batches[number])
+            continue
+        if number == "4":
+            print("| limiter | pod killed |\n|---|---|")
+            with ThreadPoolExecutor() as pool:
+                print(*pool.map(pod_killed_beside_store, [name for name in ROWS if "Valkey" in name]), sep="\n", flush=True)
             continue
         print(f"| setting | judged as | {WORKLOADS} |\n" + "|---" * 9 + "|")
         with ThreadPoolExecutor(len(PROVIDERS) + 1) as pool:
