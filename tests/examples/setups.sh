@@ -44,9 +44,10 @@ fleet_status() {
 
 rust_proxy() {
     stub
-    eval "$(block console 1 | sed -n 's|cargo run$|"$BINARIES/axum_proxy"|p')" >>log 2>&1 &
+    eval "$(block console 1 | sed -n 's|cargo run$|"$BINARIES/axum_proxy"|p') &" >>log 2>&1
     poll curl -s 127.0.0.1:8080
     eval "$(block console 2)" | tee alone
+    kill $! && wait $!
     # Three pods must give the same result, so any difference is extra output.
     eval "$(block console 3 | sed 's|cargo run|"$BINARIES/axum_proxy"|')" >>log 2>&1
     for n in 1 2 3; do
