@@ -91,8 +91,8 @@ impl Reason {
             ),
             Self::UnknownUsage => (
                 "The window began before the fleet started or was upgraded, so its earlier usage is unknown".into(),
-                "later windows need no action. To keep the usage, restart pods one at a time. A state file applies only \
-                 to its own amount, so if you changed that, restart with the old one",
+                "later windows need no action. After a restart with state, this figure includes the earlier usage and any \
+                 raise. Next time, reload the config, or restart pods one at a time",
             ),
             Self::SumMode => ("In sum mode, a window keeps its amount".into(), "use the mode strict or elastic"),
             Self::Disagreement => (

@@ -23,7 +23,7 @@ pub(crate) fn without_ending(id: &str, endings: impl IntoIterator<Item = &'stati
 /// Returns a normalized id, and then its forms without a region, a maker, a version or a date, longest first.
 #[cfg(feature = "server")]
 pub(crate) fn shorter_forms(id: &str) -> Vec<String> {
-    const VERSIONS: [&str; 4] = ["-0000", "-000", "-v0", "-latest"];
+    const VERSIONS: [&str; 7] = ["-00-0000", "-00-00", "-0000", "-000", "-v0", "-latest", "-preview"];
     /// An id such as `claude-opus-4-20250514-v1:0` has four forms. The bound keeps a made-up id cheap.
     const MAX_FORMS: usize = 4;
     fn shortened<'a>(name: &&'a str) -> Option<&'a str> {

@@ -86,6 +86,7 @@ async fn no_spelling_escapes_a_group_and_other_models_stay_usable() {
         "opus@20251006",
         "opus-001",
         "opus-latest",
+        "opus-preview-05-06",
         "us.maker.pro-2",
         "eu.anthropic.claude-opus-20250514-v1:0",
     ] {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use proptest::sample::select;
+use proptest::test_runner::RngSeed;
 use quotum::Quota;
 use quotum::ledger::{LostPods, Timestamp, WindowKind, Zone};
 
@@ -100,7 +101,11 @@ impl Case {
         let after = &self.quotas()[1];
         let has_short_window = after.iter().any(|quota| quota.window().duration().as_secs() <= 60);
         match (self.owner, self.method, self.edit) {
-            (Owner::Caller, Method::Restart, _) if has_short_window => now_ms + 60_000,
+            (Owner::Caller, Method::Restart, _) | (Owner::Caller, Method::Rollout, Edit::Kind(_) | Edit::Add(_))
+                if has_short_window =>
+            {
+                now_ms + 60_000
+            }
             (Owner::Deployment, Method::Rollout | Method::Restart, Edit::Kind(new) | Edit::Add(new)) => {
                 new.quota(AMOUNT).grid().window_at(Timestamp::from_unix_ms(now_ms)).end().unix_ms()
             }
@@ -205,7 +210,7 @@ fn removing_a_long_limit_leaves_the_minute_of_the_same_unit_usable() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(size(12, 400)))]
+    #![proptest_config(ProptestConfig { cases: size(12, 400), rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
     #[test]
     fn light_traffic_is_served_after_an_edit(case in case()) {

@@ -131,8 +131,12 @@ impl Pods {
 
     /// Spends all that the pods admit in requests of this size.
     pub(super) fn drain(&mut self, size: u64) -> u64 {
-        let pods = self.running.clone().into_iter();
-        pods.map(|pod| size * (0..).take_while(|_| self.send(pod, size)).count() as u64).sum()
+        let mut total = 0;
+        // A pod that has run out keeps prefetching from the others, so one round is not enough.
+        for pod in self.running.repeat(3) {
+            total += size * (0..).take_while(|_| self.send(pod, size)).count() as u64;
+        }
+        total
     }
 
     /// Returns one of a caller's slots, under this limit.

@@ -70,3 +70,17 @@ fn a_rollout_does_not_count_usage_twice_against_a_lower_amount() {
         assert!((600..603).contains(&left), "{left} with {lost_pods:?}");
     }
 }
+
+#[test]
+fn undoing_a_raise_loses_nothing_if_the_first_state_had_no_totals() {
+    let left = [900, 2_000].map(|amount| {
+        let day = |amount| [Kind::DayAtOnce.quota(amount)];
+        let mut pods = Pods::new(1, LostPods::Keep, Owner::Deployment, &day(900), START + 1_000);
+        assert!(pods.send(0, 100));
+        pods.fleet.kill(0);
+        pods.apply(&day(amount), Method::Restart);
+        pods.apply(&day(900), Method::Restart);
+        pods.drain(1)
+    });
+    assert!(left[0] > 500 && left[1] == left[0], "{left:?}");
+}

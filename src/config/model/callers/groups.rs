@@ -81,7 +81,7 @@ impl ModelGroups {
         })
     }
 
-    /// Returns warnings about names that match no deployment or are hidden, and about models that escape their group.
+    /// Returns warnings about names that match no deployment, and about models that escape their group.
     pub(super) fn warnings(&self, path: &Path, all: &[&Deployment]) -> Vec<String> {
         if self.is_empty() {
             return Vec::new();
@@ -107,15 +107,6 @@ impl ModelGroups {
             } else if !in_use.contains(&**name) {
                 warnings.push(format!("{place} matches no deployment, because earlier groups have all its models."));
             }
-            let mut owners =
-                models.names().filter_map(|model| Some((model, self.find(|listed| matches(listed, model))?)));
-            if let Some((model, earlier)) = owners.find(|(_, owner)| *owner != name) {
-                let (model, earlier) = (model.escape_debug(), earlier.escape_debug());
-                warnings.push(format!(
-                    "{place}: `{model}` is not in this group, because the earlier group `{earlier}` matches it too. Put the \
-                     narrower group first."
-                ));
-            }
             if let Some((from, to)) = fallbacks.get(name) {
                 warnings.push(format!(
                     "{place}: `{from}` has the fallback `{to}`, which then runs outside the group's limits. Add `{from}` to the \
@@ -127,6 +118,20 @@ impl ModelGroups {
         warnings
     }
 
+    /// Returns a warning for each group with a name that an earlier group takes.
+    pub(super) fn hidden_warnings(&self, path: &Path) -> impl Iterator<Item = String> {
+        self.0.iter().filter_map(|(name, models)| {
+            let mut owners = models.names().filter_map(|model| Some((model, self.find(|listed| matches(listed, model))?)));
+            let (model, earlier) = owners.find(|(_, owner)| *owner != name)?;
+            let [name, model, earlier] = [&**name, model, &**earlier].map(str::escape_debug);
+            Some(format!(
+                "{}: model_groups.{name}: `{model}` is not in this group, because the earlier group `{earlier}` matches it \
+                 too. Put the narrower group first.",
+                path.display()
+            ))
+        })
+    }
+
     /// Returns a warning if a deployment's upstream model is in a group that its name is not in.
     fn renamed_warning(&self, path: &Path, deployment: &Deployment) -> Option<String> {
         let Deployment { model, upstream_model, access, .. } = deployment;
@@ -136,9 +141,10 @@ impl ModelGroups {
         let sent = upstream_model.as_ref().unwrap_or(model);
         let group = self.of(sent, None, std::iter::empty())?;
         (self.of(model, Some(deployment), std::iter::empty()) != Some(group)).then(|| {
-            let (group, model, sent) = (group.escape_debug(), model.escape_debug(), sent.escape_debug());
+            let sent = if sent == model { String::new() } else { format!(" `{}`", sent.escape_debug()) };
+            let (group, model) = (group.escape_debug(), model.escape_debug());
             format!(
-                "{}: model_groups.{group}: a deployment of `{model}` runs `{sent}` outside this group's limits, because the \
+                "{}: model_groups.{group}: a deployment of `{model}` runs{sent} outside this group's limits, because the \
                  group follows a deployment's `model`. Add `{model}` to the group.",
                 path.display()
             )

@@ -27,7 +27,6 @@ pub use self::label_values::{KEY, LabelValues};
 pub(crate) use self::label_values::{is_pattern, value_matches};
 pub use self::models::AllowedModels;
 pub(crate) use self::pattern_index::PatternIndex;
-use self::replacement::RulesWith;
 use super::deployment::Deployment;
 use super::describe::describe_slots;
 use super::issuers::{Issuer, TEAM};
@@ -125,26 +124,6 @@ impl Callers {
         self.rules.iter().filter_map(line).chain(keys).collect()
     }
 
-    /// Returns a line for each rule that enforces `max_parallel_requests`, and one for all keys with their own.
-    pub(crate) fn describe_slots(&self) -> Vec<String> {
-        let with_wait = RulesWith::new(&self.rules, |rule| rule.wait.is_some());
-        let line = |(i, rule): (usize, &PerCallerRule)| {
-            let limit = rule.max_parallel_requests.filter(|_| rule.observed.iter().all(|it| !it.slots))?;
-            let sources = if rule.wait.is_some() { [Some(i)].into() } else { with_wait.behind(i) };
-            let waits = sources.iter().flatten().filter_map(|at| Some((*at, self.rules[*at].wait?)));
-            let waits = name_some(waits.filter(|(_, wait)| !wait.is_zero()), |(at, wait)| match sources.len() {
-                _ if at == i => format!("{wait:?}"),
-                1 => format!("{wait:?} (inherited from callers[{at}])"),
-                _ => format!("{wait:?} (for callers that inherit it from callers[{at}])"),
-            });
-            let wait = waits.map(|waits| format!(", queued for up to {waits}")).unwrap_or_default();
-            Some(rule.describe(&(describe_slots(limit) + &wait)))
-        };
-        let keys = self.keys.values().filter(|key| key.max_parallel_requests.is_some()).count();
-        let keys = (keys > 0).then(|| format!("  keys with their own max_parallel_requests: {keys}"));
-        self.rules.iter().enumerate().filter_map(line).chain(keys).collect()
-    }
-
     /// Returns a line for each rule that blocks callers or restricts their models, and for each group of models.
     pub(crate) fn describe_access(&self) -> Vec<String> {
         let line = |rule: &PerCallerRule| match (&rule.models, rule.is_blocked) {
@@ -171,8 +150,10 @@ impl Callers {
     /// Returns warnings about a valid file. They are not errors, because revoking a key must always take effect.
     pub(crate) fn warnings(&self, path: &Path) -> Vec<String> {
         let file = path.display();
+        let of_edits = self.dropped_limit_warnings(path).into_iter().chain(self.model_groups.hidden_warnings(path));
         if self.keys.is_empty() && self.issuers.is_empty() {
-            return vec![format!("{file} lists no keys. Only the proxy's other credentials, if any, are accepted.")];
+            let no_keys = format!("{file} lists no keys. Only the proxy's other credentials, if any, are accepted.");
+            return [no_keys].into_iter().chain(of_edits).collect();
         }
         let of_issuers = self.issuers.iter().map(|issuer| issuer.labels().chain([KEY, MODEL]).collect());
         let label_sets: BTreeSet<BTreeSet<&str>> =
@@ -226,31 +207,11 @@ impl Callers {
         warnings.extend(self.time_zone_warnings(path));
         warnings.extend(self.expiry_warnings(path, Timestamp::now()));
         warnings.extend(self.rule_warnings(path, Timestamp::now()));
-        warnings.extend(self.dropped_limit_warnings(path));
+        warnings.extend(of_edits);
         warnings.extend(self.empty_models_warning(path));
         warnings.extend(self.dry_run_warnings(path));
         warnings.extend(self.issuers.iter().flat_map(|issuer| issuer.warnings(path)));
         warnings
-    }
-
-    /// Returns a warning for each `only` rule whose calendar differs from the general rule's.
-    fn time_zone_warnings(&self, path: &Path) -> impl Iterator<Item = String> {
-        let quotas = |rule: &PerCallerRule| {
-            let own = rule.quotas.iter().map(|quota| ((Some(quota.unit()), quota.window()), quota.kind().zone()));
-            Vec::from_iter(own.chain(rule.budgets.iter().map(|it| ((None, it.window()), it.kind().zone()))))
-        };
-        let rules = RulesWith::new(&self.rules, |rule| rule.only.is_empty() && rule.has_limits());
-        self.rules.iter().enumerate().filter(|(_, rule)| !rule.only.is_empty()).filter_map(move |(i, rule)| {
-            let general = quotas(&self.rules[rules.general(&rule.labels)?]);
-            let differs = |own: &(_, _)| !general.contains(own) && general.iter().any(|other| other.0 == own.0);
-            quotas(rule).iter().any(differs).then(|| {
-                format!(
-                    "{}: callers[{i}] has another time_zone than the general rule, so the usage of a caller that moves \
-                     between them counts from zero.",
-                    path.display()
-                )
-            })
-        })
     }
 
     /// Returns warnings about models that the file names and no deployment serves.

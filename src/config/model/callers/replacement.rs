@@ -1,4 +1,4 @@
-//! The rules that a rule with `only` replaces for its callers, and warnings about what those callers then lose.
+//! The rules that a rule with `only` replaces for its callers, and what those callers inherit or lose.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -8,11 +8,12 @@ use jiff::Timestamp;
 use super::label_values::{is_pattern, value_matches};
 use super::pattern_index::PatternIndex;
 use super::{Callers, KEY, LabelValues, PerCallerRule, name_some};
+use crate::config::model::describe::describe_slots;
 use crate::ledger::{WindowKind, WindowLength, Zone};
 use crate::{Budget, Quota};
 
 /// The unexpired rules that have one setting. A rule is named by its position in the file.
-pub(super) struct RulesWith<'a> {
+struct RulesWith<'a> {
     all: &'a [PerCallerRule],
     by_labels: BTreeMap<&'a [String], SameLabels<'a>>,
 }
@@ -27,7 +28,7 @@ struct SameLabels<'a> {
 }
 
 impl<'a> RulesWith<'a> {
-    pub(super) fn new(all: &'a [PerCallerRule], has_setting: impl Fn(&PerCallerRule) -> bool) -> Self {
+    fn new(all: &'a [PerCallerRule], has_setting: impl Fn(&PerCallerRule) -> bool) -> Self {
         let (mut by_labels, now) = (BTreeMap::<_, SameLabels<'_>>::new(), Timestamp::now());
         for (i, rule) in all.iter().enumerate().filter(|(_, rule)| has_setting(rule) && !rule.has_expired(now)) {
             let same = by_labels.entry(&rule.labels[..]).or_default();
@@ -45,13 +46,13 @@ impl<'a> RulesWith<'a> {
         Self { all, by_labels }
     }
 
-    pub(super) fn general(&self, labels: &[String]) -> Option<usize> {
+    fn general(&self, labels: &[String]) -> Option<usize> {
         self.by_labels.get(labels)?.general
     }
 
     /// Returns the rules from which the callers of rule `i` would get the setting without it. `None` stands for callers
     /// that would get it from no rule.
-    pub(super) fn behind(&self, i: usize) -> BTreeSet<Option<usize>> {
+    fn behind(&self, i: usize) -> BTreeSet<Option<usize>> {
         let (rule, mut found) = (&self.all[i], BTreeSet::new());
         let labels = &rule.labels[..];
         let Some(same) = self.by_labels.get(labels).filter(|_| !rule.has_expired(Timestamp::now())) else {
@@ -81,6 +82,46 @@ fn overlap(labels: &[String], one: &LabelValues, other: &LabelValues) -> bool {
 }
 
 impl Callers {
+    /// Returns a line for each rule that enforces `max_parallel_requests`, and one for all keys with their own.
+    pub(crate) fn describe_slots(&self) -> Vec<String> {
+        let with_wait = RulesWith::new(&self.rules, |rule| rule.wait.is_some());
+        let line = |(i, rule): (usize, &PerCallerRule)| {
+            let limit = rule.max_parallel_requests.filter(|_| rule.observed.iter().all(|it| !it.slots))?;
+            let sources = if rule.wait.is_some() { [Some(i)].into() } else { with_wait.behind(i) };
+            let waits = sources.iter().flatten().filter_map(|at| Some((*at, self.rules[*at].wait?)));
+            let waits = name_some(waits.filter(|(_, wait)| !wait.is_zero()), |(at, wait)| match sources.len() {
+                _ if at == i => format!("{wait:?}"),
+                1 => format!("{wait:?} (inherited from callers[{at}])"),
+                _ => format!("{wait:?} (for callers that inherit it from callers[{at}])"),
+            });
+            let wait = waits.map(|waits| format!(", queued for up to {waits}")).unwrap_or_default();
+            Some(rule.describe(&(describe_slots(limit) + &wait)))
+        };
+        let keys = self.keys.values().filter(|key| key.max_parallel_requests.is_some()).count();
+        let keys = (keys > 0).then(|| format!("  keys with their own max_parallel_requests: {keys}"));
+        self.rules.iter().enumerate().filter_map(line).chain(keys).collect()
+    }
+
+    /// Returns a warning for each `only` rule whose calendar differs from the general rule's.
+    pub(super) fn time_zone_warnings(&self, path: &Path) -> impl Iterator<Item = String> {
+        let quotas = |rule: &PerCallerRule| {
+            let own = rule.quotas.iter().map(|quota| ((Some(quota.unit()), quota.window()), quota.kind().zone()));
+            Vec::from_iter(own.chain(rule.budgets.iter().map(|it| ((None, it.window()), it.kind().zone()))))
+        };
+        let rules = RulesWith::new(&self.rules, |rule| rule.only.is_empty() && rule.has_limits());
+        self.rules.iter().enumerate().filter(|(_, rule)| !rule.only.is_empty()).filter_map(move |(i, rule)| {
+            let general = quotas(&self.rules[rules.general(&rule.labels)?]);
+            let differs = |own: &(_, _)| !general.contains(own) && general.iter().any(|other| other.0 == own.0);
+            quotas(rule).iter().any(differs).then(|| {
+                format!(
+                    "{}: callers[{i}] has another time_zone than the general rule, so the usage of a caller that moves \
+                     between them counts from zero.",
+                    path.display()
+                )
+            })
+        })
+    }
+
     /// Returns a warning for each rule that removes a budget or another long limit from its callers, and one for such keys.
     pub(super) fn dropped_limit_warnings(&self, path: &Path) -> Vec<String> {
         let (file, rules) = (path.display(), RulesWith::new(&self.rules, PerCallerRule::has_limits));

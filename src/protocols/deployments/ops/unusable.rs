@@ -29,7 +29,9 @@ impl Deployments {
             let window = state.window_at(now);
             let quota = state.version_at(now).quota;
             let has_rights = state.mode_in(window).has_rights();
-            let may_miss = has_rights && quota.amount() < Quota::MAX_AMOUNT && fleet.has_changed_in(window, now);
+            let is_resumed = self.checkpoint.as_ref().is_some_and(|it| it.has_record(&state.key, window));
+            let has_changed = is_resumed || fleet.has_changed_in(window, now);
+            let may_miss = has_rights && quota.amount() < Quota::MAX_AMOUNT && has_changed;
             let missing = if may_miss { self.missing(fleet, key, &mut fractions, now) } else { 0 };
             let pending = if quota == state.key.quota { 0 } else { state.key.quota.amount() };
             for (kind, amount) in [(Kind::Missing, missing), (Kind::Pending, pending)].into_iter().filter(|it| it.1 > 0)
@@ -76,7 +78,9 @@ impl Deployments {
         let peer =
             |matches: &dyn Fn(ReplicaId) -> bool| roster.peers().map(|(id, _)| id).find(|id| matches(*id)).map(name);
         let silent = peer(&|id| !fleet.is_reachable(id, now)).or_else(|| Some(roster.unresolved().next()?.to_string()));
-        if roster.lost_pods() == LostPods::Keep {
+        if !fleet.attached && kind == Kind::Missing {
+            Reason::UnknownUsage
+        } else if roster.lost_pods() == LostPods::Keep {
             let silent = silent.filter(|_| kind == Kind::Missing);
             silent.map_or(Reason::Keep, |pod| Reason::Unreachable { pod, is_recounted: false })
         } else if let Some(pod) = peer(&|id| fleet.is_reachable(id, now) && !self.recount.peers.contains_key(&id)) {
