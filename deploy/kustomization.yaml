@@ -41,4 +41,4 @@ generatorOptions:
 images:
   - name: quotum
     newName: quotum
-    newTag: 0.5.0
+    newTag: 0.6.0

@@ -30,4 +30,4 @@ generatorOptions:
 images:
   - name: quotum
     newName: registry.example.com/quotum
-    newTag: 0.5.0
+    newTag: 0.6.0

@@ -234,13 +234,34 @@ async fn connection_is_closed_if_response_framing_is_ambiguous() {
         "HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nhiHTTP/1.1 200 OK\r\n",
         "HTTP/1.1 200 OK\r\nconnection: x, Close\r\ncontent-length: 2\r\n\r\nhi",
         "HTTP/1.0 200 OK\r\ncontent-length: 2\r\n\r\nhi",
-        "HTTP/1.1 200 OK\r\ncontent-length: 99\r\ntransfer-encoding: chunked\r\n\r\n2\r\nhi\r\n0\r\n\r\n",
+        "HTTP/1.1 200 OK\r\ncontent-length: 99\r\ntransfer-encoding: chunked\r\n\r\n2\r\nhi\r\n0\r\n\r\nmore",
         "HTTP/1.1 101 Switching Protocols\r\n\r\n",
     ] {
         let (mut ends, begun) = (Ends::new(), Instant::now());
         let (mut upstream, body) = ends.send_on_new_connection(answer).await;
         text(body).await;
         assert!(soon(upstream.read_u8()).await.is_err() && begun.elapsed().is_zero(), "{answer}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn surplus_bytes_close_an_idle_connection_and_reach_no_other_request() {
+    let both = "HTTP/1.1 200 OK\r\ncontent-length: 99\r\ntransfer-encoding: chunked\r\n\r\n2\r\nhi\r\n0\r\n\r\n";
+    for (answer, pause_ms) in [(WHOLE, None), (WHOLE, Some(1)), (both, None), (both, Some(1))] {
+        let mut ends = Ends::new();
+        let (mut upstream, body) = ends.send_on_new_connection(answer).await;
+        text(body).await;
+        let reused = ends.send("http://a/v1");
+        reply(&mut upstream, answer).await;
+        text(soon(reused).await.unwrap().unwrap().into_body()).await;
+
+        upstream.write_all(WHOLE.replace("hi", "no").as_bytes()).await.unwrap();
+        if let Some(ms) = pause_ms {
+            tokio::time::sleep(Duration::from_millis(ms)).await;
+        }
+        let (_open, body) = ends.send_on_new_connection(WHOLE).await;
+        assert_eq!(text(body).await, "hi");
+        assert!(soon(upstream.read_u8()).await.is_err(), "{answer}");
     }
 }
 

@@ -226,10 +226,6 @@ fn announces_keep_alive(headers: &HeaderMap) -> bool {
 
 /// Returns how long a connection may be idle after a response with a header such as `keep-alive: timeout=5, max=100`.
 fn keep_alive(headers: &HeaderMap) -> Option<Duration> {
-    if headers.contains_key(header::TRANSFER_ENCODING) && headers.contains_key(header::CONTENT_LENGTH) {
-        // The response's end is ambiguous (RFC 9112, 6.3), so its remainder could be taken for the next response.
-        return Some(Duration::ZERO);
-    }
     let mut parameters = headers.get("keep-alive")?.to_str().ok()?.split(',').filter_map(|pair| pair.split_once('='));
     let (_, seconds) = parameters.find(|(name, _)| name.trim().eq_ignore_ascii_case("timeout"))?;
     let timeout = Duration::from_secs(seconds.trim().parse::<u32>().ok()?.into());
