@@ -1,11 +1,11 @@
-//! Failure detection and anti-entropy with the chitchat gossip crate. It is a second, slower path for *rosters* (a
+//! Anti-entropy with the chitchat gossip crate. It is a second, slower path for *rosters* (a
 //! replica's list of members) and *rows* (a replica's usage and transfer totals for one quota and window).
 //!
 //! This is the only module that uses chitchat directly. It returns bytes to send, accepts bytes from authenticated
 //! frames, and decodes the values that peers publish.
 //!
 //! Invariant: correctness never depends on chitchat. Its values are merged like any other message, its liveness view is
-//! only displayed, and if its task dies it is restarted while everything else keeps running.
+//! not used, and if its task dies it is restarted while everything else keeps running.
 //!
 //! Every chitchat key is fixed, ASCII and never deleted. A key that starts with a non-ASCII character panics every
 //! peer, and tombstone collection wipes a peer's map (docs/decisions/0001-chitchat-0.11.md).
@@ -28,13 +28,13 @@ use chitchat::{
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
+use super::limits_value::{decode_limits, limits_value};
+use super::pace::Pace;
 use super::shards::{self, Shards};
 use super::text;
 use super::values::{LearnedLimit, absences, absences_value, learned, learned_value, pauses, pauses_value};
 use super::wire::{self, OLDEST_WIRE_VERSION};
-use crate::ledger::{
-    Absence, Configuration, Key, LimitId, MAX_TOLD, Message, ReplicaId, RosterMessage, Row, Timestamp, WindowId,
-};
+use crate::ledger::{Absence, Configuration, LimitId, Message, ReplicaId, RosterMessage, Row, Timestamp};
 use crate::message::Endpoint;
 
 /// The gossip interval of the chitchat library, as a multiple of ours. Usage updates and quota requests go to peers
@@ -70,8 +70,7 @@ pub(crate) struct Identity {
     pub(crate) wire: u8,
 }
 
-/// An instance of the chitchat gossip library, which detects failed peers and repairs lost updates. It is restarted if
-/// it stops.
+/// An instance of the chitchat gossip library, which repairs lost updates. It is restarted if it stops.
 pub(crate) struct Membership {
     identity: Identity,
     interval: Duration,
@@ -92,7 +91,9 @@ pub(crate) struct Membership {
     /// Number of times chitchat has been started. It is part of our node id, because a peer that remembers the higher
     /// versions and heartbeats of an earlier instance would ignore the new one.
     starts: u8,
-    live: usize,
+    pace: Arc<Pace>,
+    /// The sum of all nodes' versions at the last exchange. Any new value changes it.
+    version_sum: u64,
     has_too_many_members: bool,
 }
 
@@ -167,7 +168,8 @@ impl Membership {
             absences: Vec::new(),
             next_peer: 0,
             starts: 0,
-            live: 0,
+            pace: Arc::default(),
+            version_sum: 0,
             has_too_many_members: false,
         };
         membership.restart().await;
@@ -179,9 +181,9 @@ impl Membership {
         matches!(self.state, State::Running { .. })
     }
 
-    /// Returns how many other replicas chitchat considers alive. For display only.
-    pub(crate) fn live(&self) -> usize {
-        self.live
+    /// Keeps chitchat from slowing down for a while, although none of its values has changed.
+    pub(crate) fn keep_full_pace(&self) {
+        self.pace.reset();
     }
 
     /// Waits for the next event.
@@ -278,7 +280,15 @@ impl Membership {
         }
         chitchat.self_node_state().set(LIMITS, limits_value(self.identity.me, &self.configured));
         let peer_values = collect(&chitchat, &self.identity, &mut self.read);
-        self.live = chitchat.live_nodes().count().saturating_sub(1);
+        let states = chitchat.node_states();
+        let version_sum = states.values().map(|state| state.max_version()).fold(0, u64::wrapping_add);
+        let tolerant = states.iter().filter(|(_, state)| state.get(SLOWS_DOWN).is_some());
+        let tolerant = BTreeSet::from_iter(tolerant.filter_map(|(id, _)| replica_id(id)));
+        self.pace.count_interval();
+        let has_changed = std::mem::replace(&mut self.version_sum, version_sum) != version_sum;
+        if has_changed || peers.iter().any(|(id, _)| !tolerant.contains(id)) {
+            self.pace.reset();
+        }
         self.has_too_many_members = chitchat.node_states().len() > MAX_MEMBERS;
         drop(chitchat);
         if self.has_too_many_members {
@@ -307,13 +317,16 @@ impl Membership {
         if let State::Running { handle, .. } = &self.state {
             handle.abort();
         }
-        self.live = 0;
         self.state = State::Ended { restart: Instant::now() + RESTART_AFTER };
     }
 
     async fn restart(&mut self) {
         let (incoming, received) = mpsc::channel(QUEUE_CAPACITY);
-        let transport = Channels { sent: self.outgoing.clone(), received: Mutex::new(Some(received)) };
+        let transport = Channels {
+            sent: self.outgoing.clone(),
+            received: Mutex::new(Some(received)),
+            pace: Arc::clone(&self.pace),
+        };
         self.starts = self.starts.wrapping_add(1);
         self.read.clear();
         self.published = Published::default();
@@ -353,7 +366,7 @@ impl Membership {
         // Peers receive the values in this order, so one that has the wire version also has the announcement before it.
         let Identity { slot, wire, .. } = &self.identity;
         let usage = (*wire >= wire::ADDITIONS).then(|| (USAGE.into(), "1".into()));
-        [("node".into(), slot.node.to_string())]
+        [("node".into(), slot.node.to_string()), (SLOWS_DOWN.into(), "1".into())]
             .into_iter()
             .chain(usage)
             .chain([(WIRE.into(), wire.to_string())])
@@ -372,7 +385,6 @@ impl fmt::Debug for Membership {
         f.debug_struct("Membership")
             .field("identity", &self.identity)
             .field("running", &self.is_running())
-            .field("live", &self.live)
             .finish_non_exhaustive()
     }
 }
@@ -399,47 +411,6 @@ fn publish(chitchat: &mut Chitchat, roster: &RosterMessage, rows: &[Row], allowa
     for (shard, value) in published.shards.publish(rows, allowance) {
         own.set(shards::name(shard), value);
     }
-}
-
-/// Encodes the `limits` value, which lets peers compare their configured quotas with ours. It has a one-byte index and
-/// a four-byte hash per group of limits, then a dot, then each quota as a usage record with zero counts.
-fn limits_value(me: ReplicaId, configured: &Configuration) -> String {
-    let rows = configured.quotas.iter().map(|key| {
-        Message::Row(Row {
-            replica: me,
-            key: *key,
-            window: WindowId::starting(Timestamp::ZERO),
-            version: 0,
-            reserved: 0,
-            refunded: 0,
-            given: Vec::new(),
-            spendable: 0,
-            demand: 0,
-            typical: 0,
-        })
-    });
-    let rows: Vec<Message> = rows.collect();
-    let mut bytes = Vec::new();
-    wire::encode(LIMITS_VERSION, me, &rows, &mut bytes);
-    let parts = configured.parts.iter().flat_map(|(part, hash)| [*part].into_iter().chain(hash.to_le_bytes()));
-    format!("{}.{}", text::encode(&parts.collect::<Vec<_>>()), text::encode(&bytes))
-}
-
-/// Decodes a `limits` value. Returns `None` if it is malformed or has too many quotas. Further dot-separated fields are
-/// ignored, so that later releases can add some.
-fn decode_limits(from: ReplicaId, value: &str) -> Option<Configuration> {
-    let mut fields = value.split('.').map(text::decode);
-    let parts = fields.next()??;
-    let rows = fields.next()??;
-    let (parts, []) = parts.as_chunks::<5>() else { return None };
-    let parts = parts.iter().map(|[part, hash @ ..]| (*part, u32::from_le_bytes(*hash))).collect();
-    let rows = wire::decode(LIMITS_VERSION, from, &rows).ok()?;
-    let quotas = rows.into_iter().filter_map(|message| match message {
-        Message::Row(row) => Some(row.key),
-        _ => None,
-    });
-    let quotas: Vec<Key> = quotas.collect();
-    (quotas.len() <= MAX_TOLD).then_some(Configuration { parts, quotas })
 }
 
 /// Returns the values that peers have published since the versions in `read`, and updates `read`.
@@ -532,6 +503,7 @@ fn decode(bytes: &[u8]) -> Option<ChitchatMessage> {
 
 /// chitchat's transport: two in-process queues to and from the gossip loop.
 struct Channels {
+    pace: Arc<Pace>,
     sent: mpsc::Sender<(SocketAddr, Vec<u8>)>,
     received: Mutex<Option<mpsc::Receiver<(SocketAddr, ChitchatMessage)>>>,
 }
@@ -541,11 +513,12 @@ impl Transport for Channels {
     async fn open(&self, _: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
         let received = self.received.lock().map_or(None, |mut received| received.take());
         let received = received.ok_or_else(|| anyhow::anyhow!("the channels are already open"))?;
-        Ok(Box::new(Channel { sent: self.sent.clone(), received }))
+        Ok(Box::new(Channel { sent: self.sent.clone(), received, pace: Arc::clone(&self.pace) }))
     }
 }
 
 struct Channel {
+    pace: Arc<Pace>,
     sent: mpsc::Sender<(SocketAddr, Vec<u8>)>,
     received: mpsc::Receiver<(SocketAddr, ChitchatMessage)>,
 }
@@ -553,6 +526,9 @@ struct Channel {
 #[async_trait]
 impl Socket for Channel {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
+        if matches!(message, ChitchatMessage::Syn { .. }) && !self.pace.allows_exchange() {
+            return Ok(());
+        }
         // If the queue is full, drop the message like a lost datagram. chitchat must never block on us.
         let _ = self.sent.try_send((to, message.serialize_to_vec()));
         Ok(())
@@ -568,6 +544,9 @@ const WIRE: &str = "wire";
 /// Announces that a replica has the protocols for long per-caller windows and for slots.
 const USAGE: &str = "usage";
 
+/// Announces that a replica expects chitchat to slow down. Releases up to 0.5.0 would show their peers as dead.
+const SLOWS_DOWN: &str = "slows_down";
+
 const ROSTER: &str = "roster";
 
 const PAUSES: &str = "pauses";
@@ -580,10 +559,6 @@ const ABSENT: &str = "absent";
 const CLOCK_STEP: &str = "clock_step";
 
 const LIMITS: &str = "limits";
-
-/// The wire version in which quotas are encoded in the `limits` value. Every release that knows that value can read
-/// this version.
-const LIMITS_VERSION: u8 = 2;
 
 /// Reads the id with which an entry of an encoded digest begins.
 pub(super) fn read_node_id(bytes: &mut &[u8]) -> Option<ChitchatId> {

@@ -21,9 +21,10 @@ use super::discovery::{Answer, DiscoveryPoller, Unanswered};
 use super::events;
 use super::expired::Expired;
 use super::fragment::{self, Kind};
-use super::frame::{self, Frames, KeyRing, MAX_DATAGRAM, Nonce, Rejected};
+use super::frame::{self, Frames, KeyRing, MAX_DATAGRAM, Rejected};
 use super::inbox::{Content, Inbox};
 use super::log_persistent::{ProblemKind, ProblemLog, log_rejections};
+use super::nonces::Nonces;
 use super::outbox::{Outbox, Parcel};
 use super::socket::{Datagrams, Net};
 use super::stats::Shared;
@@ -252,19 +253,18 @@ impl<N: Net> GossipLoop<N> {
             let Some((to, bytes)) = self.parts.membership.try_next() else { break };
             self.send_chitchat(to, &bytes).await;
         }
-        let peers = self.parts.membership.live();
         let running = self.parts.membership.is_running();
         let healthy = running && self.failed_ticks == 0;
         let unsent = self.parts.outbox.unsent();
         self.parts.shared.with(|stats| {
-            (stats.peers, stats.healthy, stats.messages_unsent) = (peers, healthy, unsent);
+            (stats.healthy, stats.messages_unsent) = (healthy, unsent);
         });
     }
 
     /// Publishes our state through the chitchat gossip library, and applies what peers have published there.
     fn exchange(&mut self) {
         let limiter = &self.parts.limiter;
-        let (roster, rows, peers, configured, absences) = limiter.with_ledger(|ledger, now| {
+        let (roster, mut rows, peers, configured, absences) = limiter.with_ledger(|ledger, now| {
             (
                 ledger.gossiped_roster(),
                 ledger.own_rows(),
@@ -273,6 +273,14 @@ impl<N: Net> GossipLoop<N> {
                 ledger.absences(now),
             )
         });
+        // A short slice can end before its turn in chitchat comes, so only the relay repairs its rows.
+        rows.retain(|row| !row.key.quota.has_short_slices());
+        let reachable = limiter
+            .with_ledger(|ledger, now| peers.iter().filter(|(id, _)| ledger.fleet().is_reachable(*id, now)).count());
+        self.parts.shared.with(|stats| stats.peers = reachable);
+        if reachable < peers.len() {
+            self.parts.membership.keep_full_pace();
+        }
         self.parts.membership.set_absences(absences);
         self.parts.membership.set_configured(configured);
         let learned = limiter.learned().into_iter().filter(|(.., own)| *own);
@@ -570,26 +578,5 @@ impl<N: Net> Drop for GossipLoop<N> {
         for waiting in self.leaving.take().into_iter().flatten() {
             let _ = waiting.send(());
         }
-    }
-}
-
-/// Random nonces, fetched 64 at a time, because a system call per frame would cost as much as encrypting it.
-struct Nonces {
-    ahead: [Nonce; 64],
-    left: usize,
-}
-
-impl Nonces {
-    fn new() -> Self {
-        Self { ahead: [[0; 24]; 64], left: 0 }
-    }
-
-    fn next(&mut self) -> io::Result<Nonce> {
-        if self.left == 0 {
-            getrandom::fill(self.ahead.as_flattened_mut()).map_err(io::Error::other)?;
-            self.left = self.ahead.len();
-        }
-        self.left -= 1;
-        Ok(self.ahead[self.left])
     }
 }

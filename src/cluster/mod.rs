@@ -20,9 +20,12 @@ pub mod fragment;
 pub mod frame;
 #[doc(hidden)]
 pub mod inbox;
+mod limits_value;
 mod log_persistent;
+mod nonces;
 #[doc(hidden)]
 pub mod outbox;
+mod pace;
 mod shards;
 pub mod socket;
 mod stats;

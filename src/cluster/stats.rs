@@ -34,7 +34,7 @@ pub struct ClusterStats {
     pub messages_unsent: u64,
     /// Number of restarts of the failure detector.
     pub membership_restarts: u64,
-    /// Number of other replicas that the failure detector considers alive. For display only: it does not affect shares.
+    /// Number of other replicas that this one reaches. For display only: it does not affect shares.
     pub peers: usize,
     /// Whether the socket works and the failure detector runs.
     pub healthy: bool,

@@ -132,6 +132,12 @@ impl Quota {
         self.slices().grid
     }
 
+    /// Returns whether this is a bucket or a sliding window of up to a minute.
+    pub(crate) fn has_short_slices(self) -> bool {
+        matches!(self.kind, WindowKind::Sliding { .. } | WindowKind::Bucket { .. })
+            && self.window <= WindowLength::MINUTE
+    }
+
     /// Returns the calendar period that contains `at`, or for other kinds the slice of [`Quota::grid`].
     pub(crate) fn window_at(self, at: Timestamp) -> Window {
         match self.kind {

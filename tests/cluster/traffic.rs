@@ -5,17 +5,18 @@
 
 use std::collections::HashMap;
 use std::future::poll_fn;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::size::size;
+use crate::size::{cases, size};
 use quotum::cluster::fragment::{self, Kind};
 use quotum::cluster::frame::{Frames, KeyRing, MAX_DATAGRAM};
 use quotum::cluster::{Cluster, ClusterConfig, Datagrams, Net, Seeds};
-use quotum::ledger::{ReplicaId, Timestamp};
-use quotum::{Claim, Clock, Limiter, Quota};
+use quotum::ledger::{ReplicaId, Timestamp, WindowKind};
+use quotum::{Claim, Clock, Limiter, Preset, Quota};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -42,6 +43,8 @@ struct Network {
     sent: Vec<(usize, bool)>,
     /// Whether the network drops direct messages between pods, leaving only the `chitchat` library's background gossip.
     only_chitchat: bool,
+    /// The percentage of datagrams that it drops.
+    loss: u64,
 }
 
 #[derive(Clone)]
@@ -91,7 +94,8 @@ impl Datagrams for MemorySocket {
         let chitchat = opened.is_ok_and(|opened| fragment::kind(opened.payload) == Some(Kind::Chitchat));
         let mut wires = self.wires.lock().unwrap();
         wires.sent.push((datagram.len(), chitchat));
-        if chitchat || !wires.only_chitchat {
+        let is_lost = pick(wires.sent.len(), 100) < wires.loss as usize;
+        if !is_lost && (chitchat || !wires.only_chitchat) {
             // A datagram to an unbound address is dropped.
             let _ = wires.bound.get(&to).map(|bound| bound.send((datagram.to_vec(), self.own)));
         }
@@ -106,6 +110,11 @@ impl Datagrams for MemorySocket {
     fn try_recv_from(&self, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
         copy(self.arrivals.lock().unwrap().try_recv().ok(), buffer)
     }
+}
+
+/// Returns a pseudo-random number below `count`.
+fn pick(seed: impl Hash, count: usize) -> usize {
+    BuildHasherDefault::<DefaultHasher>::default().hash_one(seed) as usize % count
 }
 
 fn copy(arrival: Option<Arrival>, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
@@ -124,15 +133,19 @@ struct Fleet {
 impl Fleet {
     /// Starts a fleet and waits until every pod has its share.
     async fn start(pods: u8, accounts: usize) -> Self {
+        Self::with(pods, accounts, &[Quota::tokens(1_000_000).per_minute()]).await
+    }
+
+    async fn with(pods: u8, accounts: usize, quotas: &[Quota]) -> Self {
         let clock = Virtual(Instant::now());
         let net = MemoryNet { wires: Arc::default(), clock };
         let addrs: Vec<SocketAddr> = (1..=pods).map(|pod| ([10, 0, 0, pod], 7946).into()).collect();
         let mut fleet = Self { net: net.clone(), pods: Vec::new(), accounts };
         for (number, addr) in addrs.iter().enumerate() {
-            let quota = Quota::tokens(1_000_000).per_minute();
-            let builder = Limiter::builder().clock(clock).seed(number as u64);
+            let builder = Limiter::builder().preset(Preset::WholeLimit).clock(clock).seed(number as u64);
             let names = (0..accounts).map(|account| account.to_string());
-            let limiter = names.fold(builder, |builder, name| builder.deployment(name, [quota])).build().unwrap();
+            let limiter =
+                names.fold(builder, |builder, name| builder.deployment(name, quotas.to_vec())).build().unwrap();
             let config = ClusterConfig {
                 node: format!("pod-{number}"),
                 listen: *addr,
@@ -159,6 +172,28 @@ impl Fleet {
                 handle.try_acquire(Claim::tokens(tokens)).unwrap().settle(tokens);
             }
         }
+    }
+
+    /// Sends `rate` chats a second to random pods and deployments. Returns the kB a second that each pod has sent
+    /// directly and through chitchat, with IPv4 and UDP headers.
+    async fn traffic(&self, rate: u64, seconds: u64) -> [f64; 2] {
+        self.net.wires.lock().unwrap().sent.clear();
+        let end = Instant::now() + Duration::from_secs(seconds);
+        for _ in 0..rate * seconds {
+            let now = self.net.clock.now().unix_ms();
+            let (limiter, _) = &self.pods[pick((now, "pod"), self.pods.len())];
+            let handle = limiter.handle(&pick(now, self.accounts).to_string()).unwrap();
+            let permit = handle.acquire(Claim::tokens(1_500)).await.unwrap().into_owned();
+            tokio::spawn(async move {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                permit.settle(650);
+            });
+            tokio::time::sleep(Duration::from_millis(1_000 / rate)).await;
+        }
+        tokio::time::sleep_until(end).await;
+        let sent = &self.net.wires.lock().unwrap().sent;
+        let bytes = |chitchat| sent.iter().filter(|it| it.1 == chitchat).map(|it| it.0 + 28).sum::<usize>();
+        [false, true].map(|chitchat| bytes(chitchat) as f64 / 1e3 / seconds as f64 / self.pods.len() as f64)
     }
 
     /// Returns the number of limits for which this pod reports a fleet-wide usage of `used`.
@@ -201,4 +236,76 @@ async fn chitchat_delivers_all_rows_when_direct_messages_are_lost() {
     // published in rotation.
     tokio::time::sleep(Duration::from_secs(6)).await;
     assert_eq!([fleet.limits_with_usage(0, 14), fleet.limits_with_usage(1, 14)], [limits; 2]);
+}
+
+fn buckets() -> [Quota; 2] {
+    [Quota::tokens(4_000_000).per_minute().bucket(4_000_000), Quota::requests(10_000).per_minute().bucket(10_000)]
+}
+
+#[tokio::test(start_paused = true)]
+async fn chitchat_slows_down_unless_something_changes_or_a_peer_is_unreachable() {
+    let mut fleet = Fleet::with(4, 1, &buckets()).await;
+    let [_, full] = fleet.traffic(0, 4).await;
+    fleet.traffic(0, 6).await;
+    assert!(fleet.traffic(2, 10).await[1] < full / 4.0, "the rows of short slices are no change");
+    for _ in 0..30 {
+        fleet.traffic(0, 1).await;
+        assert!(fleet.pods.iter().all(|(_, cluster)| cluster.stats().peers == 3));
+    }
+    let raised = Limiter::builder().deployment("0", [buckets()[0]]);
+    fleet.pods[0].0 = fleet.pods[0].0.reconfigure(raised).unwrap();
+    assert!(fleet.traffic(0, 4).await[1] > full / 2.0);
+    fleet.traffic(0, 6).await;
+    assert!(fleet.traffic(0, 4).await[1] < full / 4.0);
+    fleet.pods.pop();
+    fleet.traffic(0, 20).await;
+    assert!(fleet.traffic(0, 4).await[1] > full / 2.0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn pods_with_a_full_share_of_a_bucket_send_no_rows_and_still_lend_it() {
+    let fleet = Fleet::with(4, 1, &buckets()[..1]).await;
+    let handle = fleet.pods[0].0.handle("0").unwrap();
+    handle.acquire(Claim::tokens(1_000)).await.unwrap().settle(1_000);
+    fleet.traffic(0, 1).await;
+    assert!(fleet.pods[1..].iter().all(|(limiter, _)| limiter.with_ledger(|ledger, _| ledger.own_rows().is_empty())));
+    let rest = buckets()[0].largest_claim() - 1_000;
+    assert!(fleet.pods.iter().all(|(limiter, _)| limiter.status().limits[0].quotas[0].0.remaining() == rest));
+    assert!(handle.acquire(Claim::tokens(rest)).await.is_ok());
+}
+
+#[tokio::test(start_paused = true)]
+async fn short_slices_stay_usable_with_packet_loss() {
+    let minute = Quota::tokens(100_000).per_minute();
+    for quota in cases([minute.bucket(100_000), minute.of_kind(WindowKind::SLIDING).unwrap()]) {
+        let mut served = [0; 2];
+        for (loss, served) in [0, 20].into_iter().zip(&mut served) {
+            let fleet = Fleet::with(size(3, 6), 1, &[quota]).await;
+            fleet.net.wires.lock().unwrap().loss = loss;
+            let (handle, began) = (fleet.pods[0].0.handle("0").unwrap(), Instant::now());
+            while began.elapsed() < Duration::from_secs(size(55, 295)) {
+                *served += handle.acquire(Claim::tokens(1_000)).await.map(|it| it.settle(1_000)).map_or(0, |()| 1);
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        }
+        println!("{quota}: {} requests without loss, and {} with 20%", served[0], served[1]);
+        assert!(served[0] >= 80 && 100 * served[1] >= 97 * served[0], "{quota}: {served:?}");
+    }
+}
+
+/// Prints the simulated figures of "Sizing" in docs/operating.md.
+#[tokio::test(start_paused = true)]
+#[ignore = "takes minutes"]
+async fn traffic_grows_at_most_in_proportion_to_the_fleet() {
+    let mut per_peer = [f64::MAX; 2];
+    for pods in [10, 30, 100] {
+        let fleet = Fleet::with(pods, 100, &buckets()).await;
+        fleet.traffic(0, 30).await;
+        let idle = fleet.traffic(0, 7).await;
+        fleet.traffic(20, 7).await;
+        let loaded = fleet.traffic(20, 15).await;
+        println!("{pods} pods, kB/s direct and through chitchat: idle {idle:.1?}, loaded {loaded:.1?}");
+        let smaller = std::mem::replace(&mut per_peer, [idle, loaded].map(|[a, b]| (a + b) / f64::from(pods - 1)));
+        assert!(per_peer[0] <= smaller[0] && per_peer[1] <= smaller[1], "{per_peer:?} after {smaller:?}");
+    }
 }

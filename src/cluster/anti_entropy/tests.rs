@@ -6,7 +6,7 @@ use super::super::values::{MAX_ABSENCES, MAX_LEARNED, MAX_PAUSES};
 use super::super::wire::WIRE_VERSION;
 use super::*;
 use crate::cluster::expired::{COUNTERS, Expired};
-use crate::ledger::{Learned, Unit};
+use crate::ledger::{Key, Learned, MAX_TOLD, Unit};
 
 #[test]
 fn text_is_unpadded_base64url() {
@@ -211,7 +211,7 @@ mod running {
         assert!(heard.contains(&(from, Message::Row(row(1, 7, 3)))));
         assert!(heard.contains(&(from, Message::Roster(Arc::new(roster(1, 1))))));
         let back = a.exchange(&roster(1, 1), &rows, &[], &[]);
-        assert_eq!((back.messages.len(), a.live(), b.live()), (1, 1, 1));
+        assert_eq!(back.messages.len(), 1);
         talk(&mut a, &mut b).await;
         assert_eq!(b.exchange(&roster(2, 1), &[], &[], &[]).messages, []);
     }

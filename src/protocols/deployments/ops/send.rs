@@ -1,7 +1,7 @@
 //! Sending of this replica's usage reports (rows) to its peers.
 //!
 //! A row is sent when it changes, and repeated a few times in case it is lost. Peers merge by maximum, so duplicates
-//! cost only bandwidth.
+//! cost only bandwidth. A replica sends no row of a bucket whose whole share it still holds (docs/decisions/0108).
 
 use crate::membership::Fleet;
 use crate::message::{Message, ReplicaId, Row, Target};
@@ -10,7 +10,7 @@ use crate::protocols::deployments::limits::KeyState;
 use crate::protocols::deployments::peers::change_log::RowId;
 use crate::protocols::deployments::peers::index::ReplicaIndex;
 use crate::protocols::deployments::windows::account::Account;
-use crate::quota::{Key, KeyNo, Shape, Window};
+use crate::quota::{Key, KeyNo, Shape, Timestamp, Window};
 
 /// Number of consecutive ticks in which a changed usage report (row) is sent. At 20% packet loss it reaches a peer 99%
 /// of the time. Relaying by peers and the anti-entropy of the `chitchat` gossip library cover the rest.
@@ -25,6 +25,27 @@ const COPIES_PER_S: u64 = 12_000;
 /// against the cap on reports sent per second.
 const TRANSFERS_PER_COPY: usize = 3;
 
+impl KeyState {
+    /// Returns whether a row of this slice would tell peers only what they assume without it: that this replica has used
+    /// nothing, and holds an even part of a full bucket.
+    fn is_assumed(&self, slice: &Account, replicas: u64, now: Timestamp) -> bool {
+        let Some(carry) = self.carry.as_ref().filter(|_| slice.version == 0) else { return false };
+        let is_plain = slice.key.quota.has_short_slices() && slice.mode.has_rights() && !self.ring.has_classes();
+        if !is_plain || (slice.usage(&self.ring).reserved, slice.given(), slice.received()) != (0, 0, 0) {
+            return false;
+        }
+        let current = self.open.get(&self.window_at(now).number()).filter(|_| now < slice.window.end());
+        let Some(current) = current else { return true };
+        let (even, slices) = (current.key.quota.largest_claim() / replicas, self.slices.lifetime);
+        // A slice's refill makes up for this much. In the current slice, only the rounding of each share is ignored.
+        let refill = even / slices;
+        let tolerance = if now < slice.window.start() { refill } else { refill.min(slices) };
+        even > 0
+            && current.window.number() > carry.inherited_until
+            && current.lendable(&self.ring).abs_diff(even as i64) <= tolerance
+    }
+}
+
 impl Deployments {
     /// Broadcasts every changed usage report (row), in this tick and the next few, within the tick's send budget. The
     /// next tick resumes at the quota where the budget ran out.
@@ -34,6 +55,8 @@ impl Deployments {
         // Limit the number of usage reports sent in this tick, unless this replica is leaving and may get no more
         // ticks.
         let mut budget = if fleet.roster.is_leaving() { usize::MAX } else { (copies / peers).max(1) as usize };
+        let sharing = fleet.roster.sharing_peers().count() as u64 + 1;
+        let reachable = fleet.roster.peers().filter(|(id, _)| fleet.is_reachable(*id, fleet.time.now)).count();
         let turn = std::mem::replace(&mut self.cursors.next_published, KeyNo::FIRST);
         let keys: Vec<KeyNo> =
             self.limits.active.range(turn..).chain(self.limits.active.range(..turn)).copied().collect();
@@ -49,7 +72,12 @@ impl Deployments {
                 let may_transfer =
                     self.limits.may_transfer(key, self.limits.keys[key].open[&number].window, fleet.time.now);
                 let state = &mut self.limits.keys[key];
+                let is_assumed = may_transfer && state.is_assumed(&state.open[&number], sharing, fleet.time.now);
                 let account = state.open.get_mut(&number).expect("listed above");
+                account.reachable_peers = reachable as u16;
+                if is_assumed {
+                    continue;
+                }
                 if account.publish(&state.ring, state.demand, may_transfer) {
                     account.repeat = SENDS;
                     account.changed =

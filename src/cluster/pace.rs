@@ -1,0 +1,32 @@
+//! The rate at which chitchat starts exchanges, which is lower while it has nothing to spread (docs/decisions/0108).
+
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+
+/// chitchat slows down after this many of its intervals without a change: 5 s by default.
+const QUIET_INTERVALS: u32 = 10;
+
+/// It then starts one exchange in this many. That is coprime to the two to five of an interval, so each gets its turn.
+const SLOWDOWN: u32 = 7;
+
+/// The gossip loop sets the pace, and chitchat's task follows it.
+#[derive(Debug, Default)]
+pub(super) struct Pace {
+    quiet_intervals: AtomicU32,
+    exchanges: AtomicU32,
+}
+
+impl Pace {
+    pub(super) fn count_interval(&self) {
+        self.quiet_intervals.store(self.quiet_intervals.load(Relaxed).saturating_add(1), Relaxed);
+    }
+
+    /// Returns to the full pace.
+    pub(super) fn reset(&self) {
+        self.quiet_intervals.store(0, Relaxed);
+    }
+
+    pub(super) fn allows_exchange(&self) -> bool {
+        self.quiet_intervals.load(Relaxed) < QUIET_INTERVALS
+            || self.exchanges.fetch_add(1, Relaxed).is_multiple_of(SLOWDOWN)
+    }
+}
