@@ -106,6 +106,8 @@ def without_a_cluster() -> Iterator[Installation]:
         if guide == "kubernetes":  # Its config gets the preset from Helm.
             continue
         files, variables = blocks(guide, "yaml"), assigned("".join(blocks(guide, "console")))
+        if ".preset(Preset::WholeLimit)" in (ROOT / f"docs/{guide}.md").read_text():  # A Rust program sets it in its code.
+            variables = {**variables, "QUOTUM_PRESET": "whole_limit"}
         configs = [text for text in files if re.search(r"^(deployments|rls):", text, re.M)]
         for number, config in enumerate(configs, 1):
             yield Installation(f"{guide}: config {number}", config, variables, "".join(files))
