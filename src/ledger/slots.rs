@@ -98,10 +98,12 @@ impl Ledger {
         Some(Transmit { to: Target::Replica(ReplicaId::from_bits(to)), message })
     }
 
-    /// Returns whether this replica has just started, and does not know yet which slots its peers hold.
+    /// Returns whether this replica has just started or joined, and does not know yet which slots its peers hold.
     pub(crate) fn awaits_slots(&self, now: Timestamp) -> bool {
         let is_new = now.since(self.fleet.roster.me().started()) < super::short_windows::STARTUP_WAIT;
-        is_new && self.slots_viewed_at.is_some() && !self.slots.is_ready()
+        // A replica that gives up on a silent peer joins late, and its first window is then a few seconds ahead.
+        let has_just_joined = self.fleet.roster.first().is_some_and(|first| now < first);
+        (is_new || has_just_joined) && self.slots_viewed_at.is_some() && !self.slots.is_ready()
     }
 
     /// Returns whether this leaving replica has released its last slot, and its peers know that.
