@@ -5,7 +5,8 @@ use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 /// chitchat slows down after this many of its intervals without a change: 5 s by default.
 const QUIET_INTERVALS: u32 = 10;
 
-/// It then starts one exchange in this many. That is coprime to the two to five of an interval, so each gets its turn.
+/// When slowed down, chitchat starts one exchange in this many. An interval has two to five exchanges, and this
+/// number is coprime to those counts, so no position in the interval is always skipped.
 const SLOWDOWN: u32 = 7;
 
 /// The gossip loop sets the pace, and chitchat's task follows it.

@@ -36,7 +36,7 @@ pub(crate) struct Owed {
     pub(crate) lasting: u64,
     /// The most of `lasting` that one window repays.
     pub(crate) per_window: u64,
-    /// What new windows repay only up to `until`, when it is forgotten.
+    /// The part of the debt that new windows repay before `until`. Any rest is then dropped.
     pub(crate) expiring: u64,
     pub(crate) until: Timestamp,
 }

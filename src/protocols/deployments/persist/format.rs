@@ -25,6 +25,7 @@ const MAGIC: [u8; 8] = *b"quotum\r\n";
 const VERSION: u64 = 1;
 
 const MEMBER_COUNT_TAG: u64 = 16;
+/// A record whose `dealt` field has this value stores [`Totals`] instead of a share of quota.
 const TOTALS_TAG: Timestamp = Timestamp::from_unix_ms(1);
 
 /// The machine's boot id. After a reboot the state file may overstate the unspent quota, because pages that had not
@@ -136,7 +137,7 @@ fn header_prefix(boot: Boot) -> [u64; 4] {
     [u64::from_le_bytes(MAGIC), VERSION, u64::from_le_bytes(halves[0]), u64::from_le_bytes(halves[1])]
 }
 
-/// What the whole fleet had used and had left of a window when a process stopped.
+/// The whole fleet's used and remaining quota in one window, at the time when a process stopped.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Totals {
     pub(crate) used: u64,
