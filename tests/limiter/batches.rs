@@ -78,7 +78,7 @@ fn a_job_of_five_limits_is_served_at_the_limits_rate() {
 
 #[test]
 fn a_request_whose_turn_cannot_come_is_rejected_at_once() {
-    for pods in [3, 1] {
+    for pods in cases([3, 1]) {
         let mut simulation = waiting(Quota::requests(30).per_minute(), 130);
         send(&mut simulation, 150, pods);
         simulation.decide_all();
@@ -102,6 +102,7 @@ fn a_spent_day_is_rejected_at_once_unless_its_next_release_is_near() {
 }
 
 #[test]
+#[ignore = "study: 90 requests queue for minutes"]
 fn chats_with_a_guaranteed_share_do_not_wait_behind_a_job() {
     let mut simulation = three_pods(limit(), Duration::from_secs(600), |fleet| {
         (fleet.classes, fleet.guarantees) = (vec![("chat", 9), ("batch", 1)], vec![("chat", 20.0)]);

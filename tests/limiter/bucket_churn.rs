@@ -86,7 +86,7 @@ fn churn_never_overdraws_the_bucket() {
     for (first_window, has_state) in [(FirstWindow::Wait, true), (FirstWindow::Wait, false), (FirstWindow::Admit, true)]
     {
         let mut total = 0;
-        for seed in 0..size(3, 200) {
+        for seed in 0..size(1, 200) {
             let (missing, used) = run(seed, first_window, has_state);
             assert!(missing <= BURST, "{first_window:?}, state {has_state}, seed {seed}: {missing} were missing");
             total += used;

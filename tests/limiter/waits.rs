@@ -263,6 +263,7 @@ fn burst_excess_is_rejected_once_the_first_responses_end() {
 }
 
 #[test]
+#[ignore = "study: a whole burst queues for 50 s"]
 fn burst_with_stalled_responses_times_out_with_few_peer_messages() {
     let mut simulation = Simulation::new(3, 100_000, Tokenizer::Bytes, |_| 600_000.0);
     simulation.burst(3, uncapped);

@@ -18,8 +18,10 @@ fn left_after(amounts: &[u64], kind: Kind, count: usize, lost_pods: LostPods) ->
 
 #[test]
 fn restart_with_another_amount_leaves_what_the_smaller_one_would() {
-    for (kind, count) in [(Kind::DayAtOnce, 1), (Kind::DayAtOnce, 3), (Kind::Day, 1), (Kind::Day, 3)] {
-        for lost_pods in LOST_PODS {
+    for (kind, count) in
+        crate::size::cases([(Kind::Day, 3), (Kind::Day, 1), (Kind::DayAtOnce, 3), (Kind::DayAtOnce, 1)])
+    {
+        for lost_pods in crate::size::cases(LOST_PODS) {
             for amounts in [&[900, 2_000][..], &[2_000, 900], &[900, 2_000, 900], &[2_000, 2_000, 900]] {
                 let expected = left_after(&vec![900; amounts.len()], kind, count, lost_pods);
                 let left = left_after(amounts, kind, count, lost_pods);

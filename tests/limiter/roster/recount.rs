@@ -182,7 +182,9 @@ fn deployment_that_is_added_after_a_rollout_gets_the_day() {
 #[test]
 fn day_that_is_removed_and_added_again_keeps_its_usage() {
     let elsewhere = Quota::tokens(9_000).per_day(Zone::offset(3_600).unwrap()).at_once();
-    for (deployment, again) in [("other", day(9_000)), (DEPLOYMENT, day(9_000)), (DEPLOYMENT, elsewhere)] {
+    for (deployment, again) in
+        crate::size::cases([("other", day(9_000)), (DEPLOYMENT, day(9_000)), (DEPLOYMENT, elsewhere)])
+    {
         let mut fleet = running(Fleet::new(day(9_000), START));
         (fleet.deployment, fleet.quota) = (deployment, quota());
         roll(&mut fleet);

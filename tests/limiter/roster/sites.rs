@@ -111,7 +111,7 @@ impl Sites {
 
 #[test]
 fn daily_limit_holds_through_a_long_cut_with_a_rollout() {
-    for (lost_pods, limits) in [(LostPods::Keep, 1), (LostPods::Failover, 2)] {
+    for (lost_pods, limits) in crate::size::cases([(LostPods::Keep, 1), (LostPods::Failover, 2)]) {
         let mut sites = Sites::new(lost_pods);
         sites.define_daily_limit();
         sites.cut();

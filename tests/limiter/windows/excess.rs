@@ -53,7 +53,7 @@ fn reserve(fleet: &Fleet, pod: usize) -> Permit<'static> {
 fn every_pod_reports_the_fleets_excess_for_fifteen_minutes() {
     for (quota, most) in cases(kinds()) {
         // After 56 s, the request's window has ended.
-        for (over, seconds) in [(0, 1), (500, 1), (500, 56)] {
+        for (over, seconds) in cases([(500, 56), (500, 1), (0, 1)]) {
             let mut fleet = rested(quota);
             let [first, second] = [0, 1].map(|pod| reserve(&fleet, pod));
             fleet.run(10 * seconds);
