@@ -1,4 +1,8 @@
-"""Prints a table of `quotum verify` against three replicas of each limiter. Start it with `run`."""
+"""Prints a table of `quotum verify` against three replicas of each limiter. Start it with `run`.
+
+Arguments select batches: 1 and 2 are LiteLLM's limiters, 3 is quotum with each provider's counting, 4 kills a pod of LiteLLM
+beside its store, and 5 is quotum in each setup.
+"""
 
 import contextlib
 import importlib.metadata
@@ -133,8 +137,8 @@ def main() -> None:
     ip_rule("add", "pref", "2", "lookup", "local")
     ip_rule("del", "pref", "0")
     # Two cores carry three fleets of Python servers at a time. More would distort the figures.
-    batches = {"1": list(ROWS)[:3], "2": list(ROWS)[6:] + list(ROWS)[3:6]}
-    for number in sys.argv[1:] or "1234":
+    batches = {"1": list(ROWS)[:3], "2": list(ROWS)[3:6], "5": list(ROWS)[6:]}
+    for number in sys.argv[1:] or "12345":
         if number in batches:
             limiters(batches[number])
             continue
