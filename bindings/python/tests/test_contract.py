@@ -1,6 +1,7 @@
 """Compatibility check of the installed package against `tests/contract/python.txt`.
 
-Lines may be added to that file, but never removed or changed. A new parameter needs a default.
+Lines may be added to that file, but never removed or changed. A new parameter needs a default, and its release adds
+another line for that name.
 """
 
 from __future__ import annotations
@@ -66,8 +67,7 @@ def test_released_names_and_signatures_are_still_supported() -> None:
     known = names()
     if os.environ.get("QUOTUM_CONTRACT") == "add":
         lines = set(CONTRACT.read_text().splitlines()) if CONTRACT.exists() else set()
-        told = {line.partition("(")[0] for line in lines}
-        lines |= {name + text for name, text in known.items() if name not in told}
+        lines |= {name + text for name, text in known.items() if name not in lines}
         CONTRACT.write_text("\n".join(sorted(lines)) + "\n")
     promised = CONTRACT.read_text().splitlines()
     assert len(promised) > 40

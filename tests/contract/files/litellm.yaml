@@ -1,4 +1,5 @@
 quotum:
+  preset: whole_limit
   without: [guardrails, custom_auth]
   tokens:
     azure: { file: /run/token }
