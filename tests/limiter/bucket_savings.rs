@@ -142,8 +142,8 @@ fn refund_during_the_drain_reaches_the_heir() {
     assert!((FULL - REFILL.div_ceil(3)..=FULL).contains(&left), "{left}");
 }
 
-#[test]
-fn unspent_loan_outlives_its_lenders() {
+/// Returns a fleet in which a fourth pod has borrowed most of the bucket, and has not spent it.
+fn with_unspent_loan() -> Fleet {
     let mut fleet = three_pods(None);
     start(&mut fleet, &[3], FirstWindow::Admit);
     let handle = fleet.pods[3].handle.clone();
@@ -153,6 +153,24 @@ fn unspent_loan_outlives_its_lenders() {
     let Poll::Ready(Ok(permit)) = poll(&mut request, &Arc::default()) else { panic!("the bucket is full") };
     permit.settle(0);
     fleet.run(100);
+    fleet
+}
+
+#[test]
+fn unspent_loan_returns_to_a_lender_that_is_stopping() {
+    let mut fleet = with_unspent_loan();
+    fleet.pass(SLICE - fleet.now_ms % SLICE - 5_000);
+    fleet.run(10);
+    (0..3).for_each(|pod| fleet.pods[pod].limiter.with_ledger(|ledger, now| ledger.retire(now)));
+    fleet.run(50);
+    stop(&mut fleet, &[0, 1, 2], 0);
+    let left = fleet.drain_all(1);
+    assert!((FULL - REFILL..=FULL).contains(&left), "{left}");
+}
+
+#[test]
+fn unspent_loan_outlives_its_lenders() {
+    let mut fleet = with_unspent_loan();
     (0..3).for_each(|pod| stop(&mut fleet, &[pod], 0));
     next_slice(&mut fleet);
     let left = fleet.drain_all(1);
