@@ -157,9 +157,8 @@ impl Deployments {
             let state = &mut self.limits.keys[key];
             let mut shares = state.take_savings(current.number(), next.number());
             shares.extend(state.take_borrowed(current.number()));
-            if !shares.is_empty() {
-                self.freeze_slice(fleet, current, now);
-            }
+            // Also without shares, because a peer has taken the slices that began while this replica was stopping.
+            self.freeze_slice(fleet, current, now);
             let state = &mut self.limits.keys[key];
             shares.extend(state.take_savings(next.number(), next.number() + 1));
             let Some(checkpoint) = &mut self.checkpoint else { return };
