@@ -70,6 +70,7 @@ impl Deployments {
         if credit > 0 {
             self.carry_over(fleet, key, now);
             self.serve(fleet, limit, now);
+            self.report_large_surplus(fleet, key, window, now);
         }
         // A transfer, or our share of a window that this message opened, may have added quota. If there is a state
         // store, move all but a small buffer to it, because a crash loses whatever is only in memory.
