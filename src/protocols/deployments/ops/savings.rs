@@ -157,7 +157,7 @@ impl Deployments {
             let state = &mut self.limits.keys[key];
             let mut shares = state.take_savings(current.number(), next.number());
             shares.extend(state.take_borrowed(current.number()));
-            // Also without shares, because a peer has taken the slices that began while this replica was stopping.
+            // Record the slice even without a share of it: peers take those that begin while this replica is stopping.
             self.freeze_slice(fleet, current, now);
             let state = &mut self.limits.keys[key];
             shares.extend(state.take_savings(next.number(), next.number() + 1));
