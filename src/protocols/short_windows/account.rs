@@ -76,7 +76,7 @@ pub(super) struct Account {
     pub(super) peak: u64,
     /// When this replica first recalled another holder's share.
     share_recalled_at: Timestamp,
-    /// That holder was slow to reply, so loans were recalled too, and both halves of the limit may arrive here.
+    /// Both halves of the limit were recalled at once, so both may arrive here.
     pub(super) has_recalled_both: bool,
     /// Other replicas also serve this caller, so refunds here are returned to the primary.
     pub(super) is_shared: bool,
@@ -417,6 +417,13 @@ impl Account {
     pub(super) fn await_share(&mut self, round_trip: Duration, now: Timestamp) -> bool {
         self.share_recalled_at = self.share_recalled_at.min(now);
         now.since(self.share_recalled_at) < REQUEST_LOST_AFTER.max(2 * round_trip)
+    }
+
+    /// Returns whether a recall of all loans can bring both halves of the limit here: another holder's share has not
+    /// arrived yet, or two peers have each borrowed a half.
+    pub(super) fn may_regain_both_halves(&self) -> bool {
+        let borrowers = self.others.iter().filter(|other| other.may_have_used(0) >= self.limit / 2);
+        self.others.iter().any(PeerState::has_its_share) || borrowers.count() > 1
     }
 
     /// Returns whether refunds go back to the primary. A light caller's prefetched half stays here until it is

@@ -532,7 +532,7 @@ impl Accounts {
         }
     }
 
-    /// Gives a peer back what exceeds half of the limit, if only a slow reply has brought both halves here.
+    /// Gives a peer back what exceeds half of the limit, if a recall has brought both halves here needlessly.
     fn give_back_second_half(&mut self, name: AccountKey, index: usize, fleet: &Snapshot) {
         let Some(account) = self.accounts.get_mut(name).filter(|account| account.has_recalled_both) else { return };
         let surplus = account.free().saturating_sub(account.limit.div_ceil(2));

@@ -2,7 +2,7 @@
 
 use crate::membership::roster::Snapshot;
 use crate::message::caller_update::CallerOp;
-use crate::protocols::short_windows::account::{Account, PeerState};
+use crate::protocols::short_windows::account::Account;
 use crate::protocols::short_windows::table::AccountKey;
 use crate::quota::Timestamp;
 
@@ -57,7 +57,7 @@ pub(super) fn request_rights(
     // because a slow reply would then bring both halves of a light caller's limit to this replica.
     let expects_share = account.others.iter().any(|other| other.has_its_share() && fleet.is_reachable(other.id));
     let shares_first = expects_share && (account.await_share(fleet.round_trip, now) || !again);
-    account.has_recalled_both |= !shares_first && account.others.iter().any(PeerState::has_its_share);
+    account.has_recalled_both |= !shares_first && account.may_regain_both_halves();
     let mut waits = false;
     for (index, other) in account.others.iter_mut().enumerate() {
         if other.may_hold_rights && fleet.is_reachable(other.id) && (other.has_its_share() || !shares_first) {

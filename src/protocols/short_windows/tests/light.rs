@@ -104,6 +104,26 @@ fn halves_stay_apart_if_both_arrive_after_the_request_gave_up() {
     assert_eq!(world.drain(&order[3..]), 49);
 }
 
+/// After slow replies, two replicas can each take the caller for their own.
+#[test]
+fn halves_stay_apart_after_two_replicas_have_prefetched_one_each() {
+    for (next, lost) in (0..4).flat_map(|next| (0..4).map(move |lost| (next, lost))) {
+        let mut world = World::new(4, 100);
+        let order = world.order(7);
+        for ranks in [&[2, 2][..], &[3, 3, 2], &[next]] {
+            world.next_window();
+            for rank in ranks {
+                assert!(world.admits(order[*rank], 9, 150));
+                world.settle(0, 1);
+                world.deliver_all();
+            }
+        }
+        world.replicas[lost].lives = false;
+        let served = 1 + world.drain(&[(lost + 1) % 4]);
+        assert!(served >= 50, "{served} of 100 after a request at rank {next} and the loss of {lost}");
+    }
+}
+
 /// A caller with a limit of 200 requests on four replicas. It has three windows of each of two phases.
 #[derive(Clone, Copy, Debug)]
 struct Traffic<'a> {
