@@ -104,7 +104,7 @@ fn halves_stay_apart_if_both_arrive_after_the_request_gave_up() {
     assert_eq!(world.drain(&order[3..]), 49);
 }
 
-/// After slow replies, two replicas can each take the caller for their own.
+/// After slow replies, two replicas can each believe that all requests of the caller go to them.
 #[test]
 fn halves_stay_apart_after_two_replicas_have_prefetched_one_each() {
     for (next, lost) in (0..4).flat_map(|next| (0..4).map(move |lost| (next, lost))) {
