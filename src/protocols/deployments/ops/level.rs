@@ -60,7 +60,10 @@ impl Deployments {
         let (own, spendable) = (own + stored as i64, spendable + stored);
 
         // What this replica has borrowed and not spent goes back to its peers when the slice ends.
-        let borrowed = state.open.get(&current.number()).map_or(0, |account| account.returnable(&state.ring));
+        let borrowed = state
+            .open
+            .get(&current.number())
+            .map_or(0, |account| account.returnable(carry.reachable_peers, &state.ring));
         let returned = (borrowed / fleet.roster.peers().count().max(1) as u64) as i64;
         let mut refills = Refills { deployments: self, fleet, key, current, now, shares: BTreeMap::new() };
         let (mut level, mut lowest, mut unreachable) = (own, own, 0);

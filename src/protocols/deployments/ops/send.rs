@@ -67,6 +67,9 @@ impl Deployments {
                 self.cursors.rounds = keys.len().div_ceil(index) as u32;
                 return;
             }
+            if let Some(carry) = &mut self.limits.keys[key].carry {
+                carry.reachable_peers = reachable;
+            }
             let numbers: Vec<u64> = self.limits.keys[key].open.keys().collect();
             for number in numbers {
                 let may_transfer =
@@ -74,7 +77,6 @@ impl Deployments {
                 let state = &mut self.limits.keys[key];
                 let is_assumed = may_transfer && state.is_assumed(&state.open[&number], sharing, fleet.time.now);
                 let account = state.open.get_mut(&number).expect("listed above");
-                account.reachable_peers = reachable as u16;
                 if is_assumed {
                     continue;
                 }
