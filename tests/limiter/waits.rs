@@ -375,3 +375,26 @@ fn burst_of_slow_responses_that_fits_is_served_if_it_reaches_the_pods_in_turn() 
     }
     assert_eq!(failed, [], "the start of each burst, its rejections, and the first one's wait");
 }
+
+#[test]
+fn request_waits_for_the_next_window_only_if_its_wait_outlasts_the_boundary_guard() {
+    let whole = Request { bytes: 100.0, max_tokens: Some(100), prompt: 100.0, output: 100.0 };
+    let mut failed = Vec::new();
+    for (pods, wait, burst_wait) in [(1, 5, 0), (1, 5, 30), (3, 5, 30), (1, 40, 40), (3, 40, 40)] {
+        for (deadline, is_served) in [(20, false), (220, false), (260, true)] {
+            let quota = Quota::requests(30).per_minute();
+            let mut simulation = Simulation::with(pods, quota, Tokenizer::Bytes, duration_ms, |fleet| {
+                (fleet.policy.wait, fleet.policy.edge) = (Duration::from_secs(wait), Duration::from_millis(240));
+            });
+            simulation.burst_wait = Duration::from_secs(burst_wait);
+            (0..30).for_each(|number| simulation.send(number % pods, whole));
+            simulation.run_until(MINUTE + WINDOW_MS + deadline - 1_000 * wait);
+            simulation.send(0, whole);
+            simulation.decide_all();
+            if !waits(&simulation.rejected).is_empty() || is_served && !simulation.rejected.is_empty() {
+                failed.push((pods, wait, burst_wait, deadline, simulation.rejected));
+            }
+        }
+    }
+    assert_eq!(failed, [], "pods, wait, burst_wait, the deadline in the next window, and how long the rejection took");
+}

@@ -12,7 +12,7 @@ use crate::protocols::deployments::queue::{AdmissionRequest, WaitPolicy};
 use crate::protocols::deployments::tuning::{
     BURST_REFUND_RATIO, FIRST_REFUND_RATIO, MAX_BURST_AGE, MAX_TRANSFER_WAIT, MIN_TRANSFER_WAIT, SCARCE_REQUESTS,
 };
-use crate::quota::{Claim, KeyNo, LimitNo, Timestamp, Unit};
+use crate::quota::{Claim, KeyNo, LimitNo, Timestamp, Unit, WindowLength};
 
 impl Deployments {
     /// Returns whether a request will probably fit before its wait ends.
@@ -85,9 +85,10 @@ impl Deployments {
         let state = &self.limits.keys[key];
         let window = state.window_at(now);
         let balance = state.available_to(request.class, window.number(), now);
-        let coming = match now.plus(request.wait) <= window.end() {
+        let wait = self.useful_wait(key, request, now);
+        let coming = match now.plus(wait) <= window.end() {
             true => self.expected_refunds(key, request.wait, ahead, known, now),
-            false => self.allocated_within(fleet, key, request.wait, now),
+            false => self.allocated_within(fleet, key, wait, now),
         };
         let coming = coming.saturating_add(self.expected_from_margin(fleet, key, now));
         balance.saturating_add(state.part_of_free(request.class, coming, now))
@@ -107,7 +108,8 @@ impl Deployments {
         }
         let (state, peers) = (&self.limits.keys[key], self.reachable(fleet, now));
         let balance = self.reachable_rights(fleet, key, state.window_at(now), Some(request.class), &peers);
-        let shares = self.allocated_within(fleet, key, request.wait, now).saturating_mul(peers.len() as u64);
+        let share = self.allocated_within(fleet, key, self.useful_wait(key, request, now), now);
+        let shares = share.saturating_mul(peers.len() as u64);
         let coming = shares.saturating_add(self.refunds_of_peers(key, request.wait, now));
         balance.saturating_add(state.part_of_free(request.class, coming, now))
     }
@@ -126,6 +128,15 @@ impl Deployments {
         let (reserved, refunded) =
             rows.fold((0.0, 0.0), |sum, row| (sum.0 + row.reserved as f64, sum.1 + row.refunded as f64));
         (reserved * state.refund_ratio() - refunded) as u64
+    }
+
+    /// Returns the part of a request's wait in which new quota can admit it. If the wait ends within the boundary guard
+    /// of a new window, that window does not help, because the request must still fit into the previous one.
+    pub(crate) fn useful_wait(&self, key: KeyNo, request: &AdmissionRequest, now: Timestamp) -> Duration {
+        let state = &self.limits.keys[key];
+        let last = state.window_at(now.plus(request.wait.min(WindowLength::DAY.duration())));
+        let (until_last, guard) = (last.start().since(now), Duration::from_millis(request.edge.early_ms));
+        if state.slices.guarded && request.wait < until_last + guard { until_last } else { request.wait }
     }
 
     /// Estimates the new quota that this replica gets from windows that start within the next `wait`.

@@ -40,7 +40,8 @@ impl Deployments {
             // What remains of a window expires, unless it is a bucket's slice.
             let usable = |amount: u64| if slices.lifetime > 1 { amount } else { amount - amount % usage };
             let scaled = |amount| self.scale_to_provider(key, state.key.quota, amount, window.end(), now);
-            let (of_current, later, of_last) = slices.released_between(now, now.plus(request.wait));
+            let (of_current, later, of_last) =
+                slices.released_between(now, now.plus(self.useful_wait(key, request, now)));
             let at_peers = self.reachable_rights(fleet, key, window, None, &self.reachable(fleet, now));
             let is_first = ahead.amount(unit) == 0;
             // Peers serve the fleet's oldest request first, so the head of a queue can count on their quota too.
