@@ -52,7 +52,7 @@ pub use self::report::{Blocked, ForgetError, Gone, Proof, RosterNote};
 pub use self::settings::{Directory, FirstWindow, LostPods, MAX_MEMBERS, OnSilence, RosterSettings};
 pub(crate) use self::snapshot::Seats;
 pub(crate) use self::snapshot::Snapshot;
-use self::watch::{Silence, Watch};
+use self::watch::{OWN_WAIT, Silence, Watch};
 
 /// One replica's view of fleet membership. Like the ledger, it is a state machine without I/O.
 ///
@@ -346,7 +346,7 @@ impl Roster {
             // A stale mention must not bring back a long-dead replica that was removed from the roster.
             let may_be_removed = member.id.started() < self.watermark && !self.knows(member.id);
             if !may_be_removed || (trusts_mentions && member.gone.is_none()) {
-                self.merge_member(member, now);
+                self.merge_member(member, own, now);
             }
         }
         let me = self.me;
@@ -531,7 +531,8 @@ impl Roster {
         true
     }
 
-    fn merge_member(&mut self, member: &Member, now: Timestamp) {
+    /// Merges one entry of a peer's roster. `sender` is that peer's own entry.
+    fn merge_member(&mut self, member: &Member, sender: &Member, now: Timestamp) {
         if member.id == self.me {
             member.gone.into_iter().for_each(|gone| self.accept_own_gone(gone));
             return;
@@ -542,17 +543,28 @@ impl Roster {
         if !self.learn(member.id, &member.slot, None, now) {
             return;
         }
-        // A new replica begins no earlier than the sender counts it, so acknowledge it from then on too. Counting it
-        // in earlier windows would leave a share unused.
-        if is_new
-            && self.first.is_some()
-            && let Some(entry) = self.members.get_mut(&member.id)
-        {
-            entry.counted_from = entry.counted_from.max(member.counts.min(safe_floor(member.id.started())));
+        if is_new && self.first.is_some() {
+            let counted_from = self.count_introduced_from(member, sender, now);
+            self.members.entry(member.id).and_modify(|entry| entry.counted_from = entry.counted_from.max(counted_from));
         }
         if let Some(gone) = member.gone {
             self.declare_gone(member.id, gone, Proof::Told);
         }
+    }
+
+    /// Returns the earliest window start at which this joined replica counts a replica that it knows only from a peer.
+    fn count_introduced_from(&self, member: &Member, sender: &Member, now: Timestamp) -> Timestamp {
+        // Replicas that join together count each other in every window, until each has announced its first one. So
+        // none of them may get a window that opens before those announcements arrive, or a share would go unused.
+        let is_sender_joining = sender.counts == Timestamp::ZERO;
+        let may_have_shares = member.gone.is_some() || self.placeholders.contains_key(&member.slot.addr);
+        if is_sender_joining && !may_have_shares {
+            return unopened_floor(now);
+        }
+
+        // A new replica begins no earlier than the sender counts it. Counting it in earlier windows would leave a
+        // share unused.
+        member.counts.min(safe_floor(member.id.started()))
     }
 
     fn note_once(&mut self, note: RosterNote) {
@@ -567,6 +579,11 @@ impl Roster {
 /// `EPSILON` behind.
 fn safe_floor(now: Timestamp) -> Timestamp {
     now.plus(MAX_LEAD + EPSILON * 2).next()
+}
+
+/// Returns the earliest start of a window that is still unopened when a message that is sent now has arrived.
+fn unopened_floor(now: Timestamp) -> Timestamp {
+    now.plus(MAX_LEAD + OWN_WAIT / 3)
 }
 
 /// A peer acknowledges our join by naming the first window in which it counts us as a member. Returns the latest window

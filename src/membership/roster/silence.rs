@@ -7,8 +7,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::settings::{Directory, FirstWindow, LostPods, OnSilence};
-use super::watch::{OWN_WAIT, Watch};
-use super::{Entry, Roster, safe_floor};
+use super::watch::Watch;
+use super::{Entry, Roster, safe_floor, unopened_floor};
 use crate::message::silence::{MAX_SUBJECTS, Observation, SilenceMessage, Subject};
 use crate::message::{ReplicaId, Target};
 use crate::quota::{EPSILON, MAX_LEAD, Timestamp};
@@ -41,7 +41,7 @@ impl Roster {
         // One that has only just found another site is about to join, and its promise could reach that site too late.
         let is_familiar = |entry: &Entry| self.sites.all.is_empty() || now.since(entry.awaited_since) >= MAX_LEAD;
         if is_late && self.members.values().any(|entry| entry.ack > Some(self.started) && is_familiar(entry)) {
-            self.min_first = self.min_first.max(now.plus(MAX_LEAD + OWN_WAIT / 3));
+            self.min_first = self.min_first.max(unopened_floor(now));
             messages.push((Target::Everyone, SilenceMessage::Waiting(self.min_first)));
         }
         messages

@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
-use quotum::Quota;
-use quotum::ledger::{Directory, FirstWindow, OnSilence, ReplicaId, RosterSettings, Slot};
+use quotum::ledger::{
+    Contact, Directory, FirstWindow, Key, LimitId, OnSilence, ReplicaId, Roster, RosterSettings, Slot,
+};
+use quotum::{Quota, Timestamp};
 
 use super::{LIMIT, MINUTE, START, quota, settings};
 use crate::fleet::{Fleet, address};
@@ -48,6 +50,37 @@ fn newcomer_gets_its_first_share_in_the_next_window() {
     for pod in &fleet.pods {
         assert_eq!(pod.rights(next), LIMIT / 3);
     }
+}
+
+/// A running pod first hears of the second newcomer from the first, just before a window opens. If it counted the second
+/// in that window, the second would take its share before it learns that the first has none.
+#[test]
+fn newcomer_introduced_by_another_strands_nothing() {
+    let now = Timestamp::from_unix_ms(START + MINUTE - 1_900);
+    let listed = [address(0), address(1), address(2)];
+    let start = |pod: usize, listed: &[_]| {
+        let slot = Slot { node: format!("pod-{pod}").into(), addr: address(pod), exclusive: true };
+        let settings = RosterSettings { directory: Directory::Name, ..settings() };
+        let mut roster = Roster::new(ReplicaId::new(now, pod as u128), slot, settings, now);
+        roster.handle_listing(listed, now);
+        roster.handle_time(Timestamp::from_unix_ms(START), Duration::from_millis(MINUTE), now);
+        roster
+    };
+    let mut rosters = [start(0, &listed[..1]), start(1, &listed), start(2, &listed)];
+
+    for (from, to) in [(1, 2), (2, 1), (1, 2), (1, 0), (2, 0), (0, 1), (0, 2)] {
+        let contact = Contact { from: rosters[from].me(), sent_at: now, echo: Some(now) };
+        let message = rosters[from].message();
+        rosters[to].handle_message(&message, now);
+        rosters[to].handle_contact(&contact, now);
+        rosters[to].handle_time(Timestamp::from_unix_ms(START), Duration::from_millis(MINUTE), now);
+    }
+    assert!(rosters.iter().all(|roster| roster.first().is_some()));
+
+    let key = Key { limit: LimitId::of("a"), quota: quota() };
+    let next = quota().grid().window_at(Timestamp::from_unix_ms(START + MINUTE));
+    let places = rosters.iter_mut().filter_map(|roster| roster.freeze(&key, next, now));
+    assert_eq!(places.map(|place| place.share(LIMIT)).sum::<u64>(), LIMIT);
 }
 
 /// A pod gets a share only in windows that begin at least 6 s after it started, so the second newcomer is too late for
