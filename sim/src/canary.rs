@@ -77,6 +77,7 @@ pub(crate) enum Canary {
     CoverageClaimed,
     CoverageNotInherited,
     BucketReplaced,
+    BucketEnlarged,
     SavingsDropped,
     SavingsAddedTwice,
     SavingsNotStored,
@@ -97,6 +98,7 @@ pub(crate) enum Canary {
     NoGuardAtStarts,
     AnswersLost,
     SilentRefusal,
+    ClassRequestsIgnored,
     LeaksRefund,
     SlicesTooLarge,
     RightsLiveTooLong,
@@ -248,6 +250,12 @@ impl Canary {
         (Self::RetryAfterDoubled, "retry-after-doubled", "clients are sent back too late", "retry-after"),
         (Self::AnswersLost, "answers-lost", "a member never replies to newcomers", "swarm"),
         (Self::SilentRefusal, "silent-refusal", "a request is rejected although the replica has enough quota", "swarm"),
+        (
+            Self::ClassRequestsIgnored,
+            "class-requests-ignored",
+            "a request for a class's quota gets no reply",
+            "swarm-classes",
+        ),
         (Self::LeaksRefund, "refund-lost", "a refund is lost", "swarm"),
         (
             Self::SlicesTooLarge,
@@ -463,6 +471,7 @@ impl Canary {
         (Self::CoverageNotInherited, "days-coverage-lost", "a new pod never adopts a peer's coverage", "days"),
         // Bugs in keeping a bucket's tokens.
         (Self::BucketReplaced, "bucket-replaced", "a changed amount starts a second, empty bucket", "bucket-life"),
+        (Self::BucketEnlarged, "bucket-enlarged", "a changed bucket holds 1% more than its amount", "changes-held"),
         (Self::SavingsDropped, "bucket-savings-dropped", "a leaving pod's savings are lost", "bucket-life"),
         (Self::SavingsAddedTwice, "bucket-savings-twice", "a leaving pod's savings count twice", "bucket-life"),
         (Self::SavingsNotStored, "bucket-savings-not-stored", "a state file has no savings", "bucket-life"),

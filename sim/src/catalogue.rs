@@ -36,12 +36,13 @@ use self::efficiency::{
     few_requests, healthy, hundred, partition, partition_uniform, rolling, rolling_killed, thousand, tight,
     underload_10, underload_30, underload_caps,
 };
-use self::storm::{SWARM_SOMETIMES, swarm, swarm_amounts, swarm_faults, swarm_waits};
+use self::storm::{OVERRUN_EXCEEDS, SWARM_SOMETIMES, swarm, swarm_amounts, swarm_faults, swarm_waits};
 use crate::Micros;
 use crate::fault::{Fault, Scheduled};
 use crate::lost_pods::Losses;
+use crate::requirements::Requires;
 use crate::rng::Rng;
-use crate::scenario::{Layer, Network, Plan, Promise, Requires, Scenario, strict_settings};
+use crate::scenario::{Layer, Network, Plan, Promise, Scenario, strict_settings};
 use crate::workload::{Costs, Shape, Workload};
 
 const SECOND: Micros = 1_000_000;
@@ -76,31 +77,31 @@ const SCENARIOS: &[Scenario] = &[
         name: "swarm",
         description: "random faults and workloads within the guarantee's conditions: no overshoot, and recovery once \
              faults stop",
-        max_seeds: u64::MAX,
+        default_seeds: 200,
         twice_every: 10,
         draw: swarm,
-        requires: Requires { uncovered: true, sometimes: SWARM_SOMETIMES, ..Requires::NOTHING },
+        requires: Requires { sometimes: SWARM_SOMETIMES, ..Requires::NOTHING },
     },
     Scenario {
         name: "swarm-strict",
         description: "the seeds of swarm, with mode strict and fixed windows that never change",
-        max_seeds: u64::MAX,
+        default_seeds: 10,
         twice_every: 10,
         draw: swarm_faults,
-        requires: Requires { uncovered: true, ..Requires::NOTHING },
+        requires: Requires { sometimes: &[OVERRUN_EXCEEDS], ..Requires::NOTHING },
     },
     Scenario {
         name: "swarm-waits",
         description: "the seeds of swarm, with requests that wait up to 5 s for refunds",
-        max_seeds: u64::MAX,
+        default_seeds: 5,
         twice_every: 10,
         draw: swarm_waits,
-        requires: Requires { uncovered: true, sometimes: &[("queued and admitted", 0.5)], ..Requires::NOTHING },
+        requires: Requires { sometimes: &[("queued and admitted", 0.5), OVERRUN_EXCEEDS], ..Requires::NOTHING },
     },
     Scenario {
         name: "swarm-amounts",
         description: "the seeds of swarm, with limits that change only in amount",
-        max_seeds: 50,
+        default_seeds: 5,
         twice_every: 6,
         draw: swarm_amounts,
         requires: Requires::NOTHING,
@@ -108,7 +109,7 @@ const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "edge",
         description: "the upstream counts by arrival time: the boundary guard keeps its count within the limit",
-        max_seeds: 100,
+        default_seeds: 5,
         twice_every: 10,
         draw: edge,
         requires: Requires {
@@ -119,7 +120,7 @@ const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "first-window-admit",
         description: "condition broken: the whole fleet restarts inside a window with first_window: admit",
-        max_seeds: 200,
+        default_seeds: 10,
         twice_every: 10,
         draw: first_window_admit,
         requires: Requires { sometimes: &[("all die", 0.9)], ..Requires::NOTHING },
@@ -127,7 +128,7 @@ const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "fair-share",
         description: "condition broken: a newcomer stops waiting for a listed replica that is alive but unreachable",
-        max_seeds: 200,
+        default_seeds: 5,
         twice_every: 10,
         draw: fair_share,
         requires: Requires { sometimes: &[("gave up", 0.5)], ..Requires::NOTHING },
@@ -135,7 +136,7 @@ const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "lying-directory",
         description: "condition broken: discovery omits live replicas during a cold start",
-        max_seeds: 200,
+        default_seeds: 5,
         twice_every: 10,
         draw: lying_directory,
         requires: Requires { sometimes: &[("incomplete discovery", 0.9)], ..Requires::NOTHING },
@@ -143,7 +144,7 @@ const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "false-death",
         description: "condition broken: an operator runs `quotum forget` for a live, partitioned replica",
-        max_seeds: 200,
+        default_seeds: 5,
         twice_every: 10,
         draw: false_death,
         requires: Requires { sometimes: &[("false proof of death", 0.9)], ..Requires::NOTHING },
@@ -151,7 +152,7 @@ const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "clocks",
         description: "condition broken: clocks up to 8 s from true time, four times epsilon",
-        max_seeds: 200,
+        default_seeds: 5,
         twice_every: 10,
         draw: clocks,
         requires: Requires::NOTHING,
@@ -159,7 +160,7 @@ const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "healthy",
         description: "efficiency: no faults, shares of at least 20 average requests, every load shape, 2 to 30 replicas",
-        max_seeds: 60,
+        default_seeds: 1,
         twice_every: 6,
         draw: healthy,
         requires: Requires { efficiency: 0.995, ..Requires::NOTHING },
@@ -167,7 +168,7 @@ const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "tight",
         description: "efficiency: no faults, shares of 1 to 20 average requests",
-        max_seeds: 60,
+        default_seeds: 3,
         twice_every: 6,
         draw: tight,
         requires: Requires { efficiency: 0.97, ..Requires::NOTHING },
@@ -175,7 +176,7 @@ const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "hundred",
         description: "efficiency: 100 replicas, 250 ms between gossip ticks",
-        max_seeds: 50,
+        default_seeds: 2,
         twice_every: 25,
         draw: hundred,
         requires: Requires { efficiency: 0.985, sometimes: &[("fragments", 0.9)], ..Requires::NOTHING },
@@ -183,7 +184,7 @@ const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "thousand",
         description: "1,000 replicas on a static list, 10% replaced: rosters are sent in parts, and all replicas join",
-        max_seeds: 4,
+        default_seeds: 1,
         twice_every: 4,
         draw: thousand,
         requires: Requires::NOTHING,
@@ -191,7 +192,7 @@ const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "partition",
         description: "efficiency: the fleet is split into two or three parts for longer than a window, any load shape",
-        max_seeds: 60,
+        default_seeds: 2,
         twice_every: 6,
         draw: partition,
         requires: Requires { efficiency_of_components: 0.99, ..Requires::NOTHING },
@@ -199,7 +200,7 @@ const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "partition-uniform",
         description: "efficiency: a partition under uniform load, compared with a single central counter",
-        max_seeds: 60,
+        default_seeds: 2,
         twice_every: 6,
         draw: partition_uniform,
         requires: Requires { efficiency: 0.99, efficiency_of_components: 0.99, ..Requires::NOTHING },
@@ -207,7 +208,7 @@ const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "rolling",
         description: "efficiency: all replicas are replaced gracefully in turn, at new addresses behind a headless Service",
-        max_seeds: 60,
+        default_seeds: 3,
         twice_every: 6,
         draw: rolling,
         requires: Requires { efficiency: 0.98, ..Requires::NOTHING },
@@ -215,7 +216,7 @@ const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "rolling-killed",
         description: "efficiency: every replica is killed and restarted in its slot, which confirms its death",
-        max_seeds: 60,
+        default_seeds: 3,
         twice_every: 6,
         draw: rolling_killed,
         requires: Requires::NOTHING,
@@ -223,7 +224,7 @@ const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "underload-10",
         description: "unnecessary rejections at 90% of the limit, 2 to 10 replicas",
-        max_seeds: 60,
+        default_seeds: 3,
         twice_every: 6,
         draw: underload_10,
         requires: Requires { wrongful: Some(0.006), ..Requires::NOTHING },
@@ -231,7 +232,7 @@ const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "underload-30",
         description: "unnecessary rejections at 90% of the limit, 30 replicas",
-        max_seeds: 50,
+        default_seeds: 1,
         twice_every: 10,
         draw: underload_30,
         requires: Requires { wrongful: Some(0.01), ..Requires::NOTHING },
@@ -239,7 +240,7 @@ const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "underload-caps",
         description: "unnecessary rejections when reservations exceed twice the usage, 2 to 10 replicas (reported only)",
-        max_seeds: 60,
+        default_seeds: 3,
         twice_every: 6,
         draw: underload_caps,
         requires: Requires::NOTHING,
@@ -247,7 +248,7 @@ const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "few-requests",
         description: "10 requests a minute on 30 replicas",
-        max_seeds: 50,
+        default_seeds: 1,
         twice_every: 10,
         draw: few_requests,
         requires: Requires { efficiency: 0.99, ..Requires::NOTHING },
@@ -255,7 +256,7 @@ const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "sliding",
         description: "sliding windows: no interval of the window's length exceeds the limit; faults in half of the seeds",
-        max_seeds: 200,
+        default_seeds: 5,
         twice_every: 6,
         draw: kinds::sliding,
         requires: Requires { efficiency: 0.80, ..Requires::NOTHING },
@@ -263,7 +264,7 @@ const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "bucket",
         description: "token buckets: a continuously refilled bucket is never overdrawn; faults in half of the seeds",
-        max_seeds: 200,
+        default_seeds: 3,
         twice_every: 6,
         draw: kinds::bucket,
         requires: Requires { efficiency: 0.90, ..Requires::NOTHING },
@@ -271,7 +272,7 @@ const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "day",
         description: "local days of 23, 24 and 25 hours, with and without gradual release; faults in half of the seeds",
-        max_seeds: 60,
+        default_seeds: 1,
         twice_every: 10,
         draw: kinds::day,
         requires: Requires { efficiency: 0.98, ..Requires::NOTHING },
@@ -279,7 +280,7 @@ const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "several-windows",
         description: "three simultaneous windows of different kinds for one unit",
-        max_seeds: 100,
+        default_seeds: 3,
         twice_every: 6,
         draw: kinds::several_windows,
         requires: Requires::NOTHING,
@@ -287,7 +288,7 @@ const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "kinds-upstream",
         description: "the upstream counts sliding windows and buckets by arrival time, within the boundary guard",
-        max_seeds: 100,
+        default_seeds: 3,
         twice_every: 6,
         draw: kinds::upstream,
         requires: Requires::NOTHING,
@@ -295,7 +296,7 @@ const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "elastic",
         description: "mode elastic under random faults: at most (1 + beta) times the limit",
-        max_seeds: 400,
+        default_seeds: 10,
         twice_every: 6,
         draw: kinds::elastic,
         requires: Requires::NOTHING,
@@ -303,7 +304,7 @@ const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "sum",
         description: "mode sum with a margin of 5%; faults in half of the seeds",
-        max_seeds: 400,
+        default_seeds: 5,
         twice_every: 6,
         draw: kinds::sum_fixed,
         requires: Requires::NOTHING,
@@ -311,7 +312,7 @@ const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "sum-auto",
         description: "mode sum with an automatic margin; faults in half of the seeds",
-        max_seeds: 400,
+        default_seeds: 5,
         twice_every: 6,
         draw: kinds::sum_auto,
         requires: Requires::NOTHING,
@@ -319,7 +320,7 @@ const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "sum-alone",
         description: "mode sum with a margin of 10% and all replicas isolated: the worst case of its bound",
-        max_seeds: 100,
+        default_seeds: 5,
         twice_every: 6,
         draw: kinds::sum_alone,
         requires: Requires { sometimes: &[("over the limit, as the mode allows", 0.9)], ..Requires::NOTHING },
@@ -327,7 +328,7 @@ const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "limit-change",
         description: "limits rise and fall replica by replica under random faults: at most the larger limit, then the new one",
-        max_seeds: 400,
+        default_seeds: 10,
         twice_every: 6,
         draw: kinds::limit_change,
         requires: Requires {
@@ -339,7 +340,7 @@ const SCENARIOS: &[Scenario] = &[
         name: "limit-halved",
         description: "efficiency: limits are halved or doubled replica by replica without faults, compared with the \
              larger limit",
-        max_seeds: 60,
+        default_seeds: 5,
         twice_every: 6,
         draw: kinds::limit_halved,
         requires: Requires { efficiency: 0.95, ..Requires::NOTHING },
@@ -347,7 +348,7 @@ const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "limit-unknown",
         description: "efficiency: a new deployment is rolled out pod by pod, measured from the first pod that has it",
-        max_seeds: 60,
+        default_seeds: 5,
         twice_every: 6,
         draw: kinds::limit_unknown,
         requires: Requires { efficiency: 0.95, ..Requires::NOTHING },

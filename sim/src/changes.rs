@@ -138,6 +138,23 @@ impl Changes {
         spells.push(Period { set, mode_from_ms, from_ms, free_from_ms, until_ms: u64::MAX });
     }
 
+    /// Returns the most that all replicas may own in the slice of a token bucket that starts at `start_ms`, or `None`
+    /// for another kind of window.
+    ///
+    /// Buckets with the same slices are one bucket whose amount changes, and its tokens stay until they expire. So a
+    /// slice may hold what the largest of them holds that was in force while the unexpired refills arrived. A bucket with
+    /// other slices replaces this one only after the longer of their refill times.
+    pub(crate) fn max_bucket_rights(&self, bucket: Quota, start_ms: u64) -> Option<u64> {
+        refill_ms(bucket)?;
+        let longest_refill_ms = self.sets.iter().flat_map(|set| &set.quotas).copied().filter_map(refill_ms).max()?;
+        let oldest_ms = start_ms.saturating_sub(longest_refill_ms + self.range_ms);
+
+        let periods = self.periods.values().flatten().filter(|period| period.until_ms > oldest_ms);
+        let quotas = periods.flat_map(|period| &self.sets[period.set].quotas);
+        let versions = quotas.filter(|quota| quota.unit() == bucket.unit() && quota.grid() == bucket.grid());
+        Some(versions.map(|quota| quota.largest_claim()).max().unwrap_or(0))
+    }
+
     /// Returns how much the fleet may reserve in an interval, in `quota`'s unit, or `None` if that unit may be
     /// unlimited then.
     pub(crate) fn allowed(&self, quota: Quota, from_ms: u64, to_ms: u64) -> Option<Allowed> {
@@ -180,6 +197,12 @@ impl Changes {
         }
         shapes.pop().map(|(_, allowed)| allowed)
     }
+}
+
+/// Returns how long an empty token bucket takes to fill, or `None` for another kind of window.
+fn refill_ms(quota: Quota) -> Option<u64> {
+    let WindowKind::Bucket { burst } = quota.kind() else { return None };
+    Some(quota.window().ms().get() * burst.get() / quota.amount())
 }
 
 /// The properties that two quotas must share to have the same windows: length, kind and, for a token bucket, the
@@ -346,6 +369,22 @@ mod tests {
             let allowed = |number| changes.allowed(requests, number * MINUTE, (number + 1) * MINUTE).is_none();
             assert_eq!([9, 10, 20].map(allowed), [false, is_free, false]);
         }
+    }
+
+    #[test]
+    fn bucket_may_hold_a_larger_amount_only_while_its_refills_last() {
+        let bucket = |amount| Quota::tokens(amount).per_minute().bucket(amount);
+        let sets = [1_000, 2_000].map(|amount| Limits { quotas: vec![bucket(amount)], mode: Mode::Strict });
+        let mut changes = Changes::new(sets.to_vec(), 0);
+        let most = |changes: &Changes, minute| changes.max_bucket_rights(bucket(1_000), minute * MINUTE);
+
+        changes.starts(0, 0, 0);
+        assert_eq!(most(&changes, 5), Some(bucket(1_000).largest_claim()));
+
+        changes.reconfigured(0, 1, 5 * MINUTE);
+        changes.reconfigured(0, 0, 10 * MINUTE);
+        assert_eq!(most(&changes, 11), Some(bucket(2_000).largest_claim()));
+        assert_eq!(most(&changes, 14), Some(bucket(1_000).largest_claim()));
     }
 
     #[test]

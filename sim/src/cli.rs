@@ -53,7 +53,8 @@ pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
 struct Options {
     scenario: String,
     layer: String,
-    seeds: u64,
+    /// Without it, each scenario runs its default number.
+    seeds: Option<u64>,
     start_seed: u64,
     seed: u64,
     json: bool,
@@ -68,7 +69,7 @@ impl Options {
         let mut options = Self {
             scenario: "all".to_owned(),
             layer: "all".to_owned(),
-            seeds: 200,
+            seeds: None,
             start_seed: 1,
             seed: 1,
             json: false,
@@ -88,7 +89,7 @@ impl Options {
             match name.as_str() {
                 "--scenario" => options.scenario.clone_from(value),
                 "--layer" => options.layer.clone_from(value),
-                "--seeds" => options.seeds = number()?,
+                "--seeds" => options.seeds = Some(number()?),
                 "--start-seed" => options.start_seed = number()?,
                 "--seed" => options.seed = number()?,
                 "--report" => options.report = Some(value.into()),
@@ -119,13 +120,18 @@ impl Options {
 
     /// Returns the command that repeats this sweep.
     fn sweep_command(&self, folder: &Path) -> String {
+        let seeds = self.seeds.map(|seeds| format!(" --seeds {seeds}")).unwrap_or_default();
         format!(
-            "cargo sim sweep --scenario {} --seeds {} --start-seed {} --report {}",
+            "cargo sim sweep --scenario {} --layer {}{seeds} --start-seed {} --report {}",
             self.scenario,
-            self.seeds,
+            self.layer,
             self.start_seed,
             folder.display()
         )
+    }
+
+    fn seeds_of(&self, scenario: &Scenario) -> u64 {
+        self.seeds.unwrap_or(scenario.default_seeds)
     }
 
     fn scenarios(&self) -> impl Iterator<Item = &'static Scenario> + '_ {
@@ -207,10 +213,10 @@ const BATCH_SEEDS: u64 = 1_000;
 fn resume_sweep(options: &Options, file: &Path, violations: u64) -> Result<ExitCode, String> {
     let scenario = scenario(&options.scenario).ok_or("--resume requires --scenario NAME")?;
     let mut progress = Progress::read(file, scenario.name, options.start_seed)?;
-    let end = options.start_seed.saturating_add(options.seeds.min(scenario.max_seeds));
+    let end = options.start_seed.saturating_add(options.seeds_of(scenario));
     while progress.next_seed < end {
         let seeds = BATCH_SEEDS.min(end - progress.next_seed);
-        let batch = Options { start_seed: progress.next_seed, seeds, ..options.clone() };
+        let batch = Options { start_seed: progress.next_seed, seeds: Some(seeds), ..options.clone() };
         let summary = sweep_one(scenario, &batch, Summary::after(progress.hash));
         progress.next_seed += seeds;
         progress.violations += summary.violations;
@@ -228,8 +234,7 @@ fn resume_sweep(options: &Options, file: &Path, violations: u64) -> Result<ExitC
 
 fn sweep_one(scenario: &Scenario, options: &Options, mut summary: Summary) -> Summary {
     let began = Instant::now();
-    let fewest = if options.scenario == "all" { scenario.requires.seeds } else { 0 };
-    let count = options.seeds.max(fewest).min(scenario.max_seeds);
+    let count = options.seeds_of(scenario);
     let seed_of = |number: usize| options.start_seed + number as u64;
     let is_twice = |number: usize| (number as u64).is_multiple_of(scenario.twice_every);
     let work = |number: usize| run_seed(scenario, seed_of(number), is_twice(number), options.canary);
@@ -238,7 +243,9 @@ fn sweep_one(scenario: &Scenario, options: &Options, mut summary: Summary) -> Su
         let seed = seed_of(number);
         match result {
             Ok(mut outcome) => {
+                let was_violated = outcome.violation.is_some();
                 outcome.violation = known.judge(seed, outcome.violation);
+                summary.missed_goals += u64::from(was_violated && outcome.violation.is_none());
                 summary.add(&scenario.plan(seed), &outcome, 1 + u64::from(is_twice(number)));
                 if let Some(violation) = outcome.violation {
                     summary.failed.push(seed);
@@ -254,10 +261,8 @@ fn sweep_one(scenario: &Scenario, options: &Options, mut summary: Summary) -> Su
         }
     });
     summary.wall_seconds = began.elapsed().as_secs_f64();
-    let excused =
-        (0..count as usize).map(seed_of).filter(|seed| known.contains(*seed) && !summary.failed.contains(seed));
-    if let excused @ 1.. = excused.count() {
-        eprintln!("{}: {excused} of {count} seeds fail as listed in sim/known-*.txt", scenario.name);
+    if let missed @ 1.. = summary.missed_goals {
+        eprintln!("{}: {missed} of {count} seeds miss a goal, as sim/known-*.txt allows", scenario.name);
     }
     for shortfall in summary.shortfalls(scenario) {
         eprintln!("REQUIREMENT NOT MET: {}: {shortfall}", scenario.name);
@@ -362,7 +367,7 @@ fn rewrite_known_waste(options: &Options) -> ExitCode {
     let (mut known, mut is_worse) = (KnownWaste::of(scenario.name), false);
     let seed_of = |number: usize| options.start_seed + number as u64;
     let work = |number: usize| run_seed(scenario, seed_of(number), false, None);
-    in_parallel(options.seeds as usize, work, |number, result| {
+    in_parallel(options.seeds_of(scenario) as usize, work, |number, result| {
         let (seed, violation) = (seed_of(number), result.map_or_else(Some, |outcome| outcome.violation));
         match &violation {
             None if known.contains(seed) => println!("{seed} passes"),
@@ -406,7 +411,7 @@ fn agree(options: &Options) -> ExitCode {
     for scenario in
         options.scenarios().filter(|scenario| scenario.layer() == Layer::Turmoil).filter(light).filter(comparable)
     {
-        let count = options.seeds.min(scenario.max_seeds);
+        let count = options.seeds_of(scenario);
         match agree::compare(scenario, options.start_seed, count) {
             Ok(agreement) => {
                 println!("{:<20} {agreement}", scenario.name);
@@ -429,7 +434,7 @@ const MAX_POD_SEEDS: u64 = 60;
 
 /// Plants each bug in turn and counts the seeds until it is detected.
 fn canaries(options: &Options) -> ExitCode {
-    let most = options.seeds.max(500);
+    let most = options.seeds.unwrap_or(0).max(500);
     let mut detections = Vec::new();
     let planted: Vec<_> =
         Canary::ALL.iter().filter(|(canary, ..)| options.canary.is_none_or(|only| only == *canary)).collect();
@@ -493,7 +498,8 @@ fn check_determinism() -> Result<(), String> {
 /// Runs the regression seeds in `seeds.toml` and returns the number of violations.
 fn run_corpus(options: &Options) -> Result<u64, String> {
     let mut entries = corpus::entries()?;
-    entries.retain(|entry| options.scenario == "all" || options.scenario == entry.scenario);
+    let swept: Vec<&str> = options.scenarios().map(|scenario| scenario.name).collect();
+    entries.retain(|entry| swept.contains(&entry.scenario.as_str()) || scenario(&entry.scenario).is_none());
     let mut violations = 0;
     let work = |number: usize| {
         let entry: &corpus::Entry = &entries[number];

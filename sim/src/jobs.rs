@@ -156,3 +156,6 @@ impl Script {
 }
 
 pub(crate) const WAIT_INVARIANT: &str = "a small class does not wait for a job";
+
+/// The invariant that a job uses the limit beside a small class.
+pub(crate) const FILL_INVARIANT: &str = "a job fills what a small class leaves";

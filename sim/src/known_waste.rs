@@ -1,19 +1,23 @@
 //! The seeds that are known to fail: those of `waste` from `known-waste.txt`, those of `retry-after-parallel` from
 //! `known-retries.txt`, and those of `jobs-chats` from `known-waits.txt`.
 //!
-//! Invariant: a list excuses only a delay up to the seed's ceiling, a failed retry of a seed without one, or wasted
-//! quota down to the seed's floor. A listed seed that passes is a failure.
+//! Each list covers the seeds up to some number. Among these, it excuses only a delay up to the seed's ceiling, a failed
+//! retry of a seed without one, or wasted quota down to the seed's floor. A listed seed that passes is a failure. Later
+//! seeds are as likely to miss those goals, so they must only be safe.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
-use crate::jobs::WAIT_INVARIANT;
+use crate::jobs::{FILL_INVARIANT, WAIT_INVARIANT};
 use crate::oracle::Violation;
 use crate::traffic::RETRY_INVARIANT;
 use crate::waste;
 
 /// The invariant that a listed seed violates by passing.
 pub(crate) const INVARIANT: &str = "only failing seeds are listed";
+
+/// The invariants that are goals of the scenarios with a list. None of them is about an excess.
+pub(crate) const GOALS: [&str; 4] = [waste::INVARIANT, RETRY_INVARIANT, WAIT_INVARIANT, FILL_INVARIANT];
 
 pub(crate) const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/known-waste.txt");
 
@@ -36,42 +40,47 @@ fn number_after(label: &str, text: &str) -> Option<u64> {
 }
 
 /// Failing seeds, each with a description. For `waste`, it begins with the least that the fleet must serve.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct KnownWaste(BTreeMap<u64, String>);
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct KnownWaste {
+    entries: BTreeMap<u64, String>,
+    /// The last seed that the list covers.
+    last_seed: u64,
+}
 
 impl KnownWaste {
     /// Returns a scenario's list, which is empty for most.
     pub(crate) fn of(scenario: &str) -> Self {
         let list = match scenario {
-            waste::SCENARIO => include_str!("../known-waste.txt"),
-            "retry-after-parallel" => include_str!("../known-retries.txt"),
-            "jobs-chats" => include_str!("../known-waits.txt"),
-            _ => "",
+            waste::SCENARIO => Self::parse(include_str!("../known-waste.txt"), 500),
+            "retry-after-parallel" => Self::parse(include_str!("../known-retries.txt"), 1_000),
+            "jobs-chats" => Self::parse(include_str!("../known-waits.txt"), 40),
+            _ => Self::parse("", u64::MAX),
         };
-        Self::parse(list).expect("each line of a list is `SEED: DESCRIPTION`")
+        list.expect("each line of a list is `SEED: DESCRIPTION`")
     }
 
-    fn parse(text: &str) -> Option<Self> {
+    fn parse(text: &str, last_seed: u64) -> Option<Self> {
         let entries = text.lines().filter(|line| !line.is_empty() && !line.starts_with('#')).map(|line| {
             let (seed, description) = line.split_once(": ")?;
             Some((seed.parse().ok()?, description.to_owned()))
         });
-        entries.collect::<Option<_>>().map(Self)
+        Some(Self { entries: entries.collect::<Option<_>>()?, last_seed })
     }
 
     pub(crate) fn contains(&self, seed: u64) -> bool {
-        self.0.contains_key(&seed)
+        self.entries.contains_key(&seed)
     }
 
     fn floor(&self, seed: u64) -> Option<u64> {
-        percent_after("floor ", self.0.get(&seed)?)
+        percent_after("floor ", self.entries.get(&seed)?)
     }
 
     /// Returns the violation that a sweep reports for a seed whose run found `violation`.
     pub(crate) fn judge(&self, seed: u64, violation: Option<Violation>) -> Option<Violation> {
         match violation {
+            Some(found) if seed > self.last_seed && GOALS.contains(&found.invariant) => None,
             Some(found) if self.contains(seed) && [RETRY_INVARIANT, WAIT_INVARIANT].contains(&found.invariant) => {
-                let entry = &self.0[&seed];
+                let entry = &self.entries[&seed];
                 let is_excused = match number_after("ceiling ", entry) {
                     Some(ms) => number_after("must wait ", &found.text).is_some_and(|us| us <= ms * 1_000),
                     None => found.text.contains("was rejected again"),
@@ -101,10 +110,10 @@ impl KnownWaste {
                 let description = found.text.split(", tokenizer").next().unwrap_or_default();
                 let floor = percent_after("served ", description).map(|served| served.saturating_sub(FLOOR_MARGIN));
                 let floor = floor.max(self.floor(seed)).unwrap_or_default();
-                self.0.insert(seed, format!("floor {floor}%; {}", description.replace("Traffic { ", "")));
+                self.entries.insert(seed, format!("floor {floor}%; {}", description.replace("Traffic { ", "")));
             }
             Some(_) => {}
-            None => _ = self.0.remove(&seed),
+            None => _ = self.entries.remove(&seed),
         }
     }
 }
@@ -112,7 +121,7 @@ impl KnownWaste {
 impl fmt::Display for KnownWaste {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(HEADER)?;
-        self.0.iter().try_for_each(|(seed, description)| writeln!(f, "{seed}: {description}"))
+        self.entries.iter().try_for_each(|(seed, description)| writeln!(f, "{seed}: {description}"))
     }
 }
 
@@ -126,7 +135,7 @@ mod tests {
 
     #[test]
     fn only_waste_of_a_listed_seed_is_excused() {
-        let known = KnownWaste::parse("7: floor 70%\n9: floor 71%").expect("valid");
+        let known = KnownWaste::parse("7: floor 70%\n9: floor 71%", 500).expect("valid");
         let found = [None, Some(waste::INVARIANT), Some("token bucket limit")];
         let judge = |seed| found.map(|found| known.judge(seed, found.map(violation)).map(|it| it.invariant));
         assert_eq!(judge(7), [Some(INVARIANT), None, Some("token bucket limit")]);
@@ -135,8 +144,16 @@ mod tests {
     }
 
     #[test]
+    fn seed_after_the_list_must_only_be_safe() {
+        let known = KnownWaste::of(waste::SCENARIO);
+        assert_eq!(known.judge(501, Some(violation(waste::INVARIANT))), None);
+        assert!(known.judge(501, Some(violation("token bucket limit"))).is_some());
+        assert!(KnownWaste::of("retry-after").judge(501, Some(violation(RETRY_INVARIANT))).is_some());
+    }
+
+    #[test]
     fn retry_time_is_excused_up_to_its_ceiling() {
-        let known = KnownWaste::parse("7: ceiling 5 ms; sent away\n9: a retry is rejected").expect("valid");
+        let known = KnownWaste::parse("7: ceiling 5 ms; sent away\n9: a retry is rejected", 500).expect("valid");
         let found = ["must wait 5000 us", "must wait 5001 us", "was rejected again"]
             .map(|text| Violation { text: text.into(), ..violation(RETRY_INVARIANT) });
         let excused = |seed| found.clone().map(|found| known.judge(seed, Some(found)).is_none());
@@ -145,12 +162,12 @@ mod tests {
 
     #[test]
     fn rewriting_lists_only_waste_and_keeps_seeds_that_did_not_run() {
-        let mut known = KnownWaste::parse("1: old\n2: old\n5: floor 68%").expect("valid");
+        let mut known = KnownWaste::parse("1: old\n2: old\n5: floor 68%", 500).expect("valid");
         known.record(2, None);
         known.record(3, Some(violation(waste::INVARIANT)));
         known.record(5, Some(violation(waste::INVARIANT)));
         known.record(4, Some(violation("nothing panics")));
         assert_eq!(known.to_string(), format!("{HEADER}1: old\n3: floor 65%; served 70%\n5: floor 68%; served 70%\n"));
-        assert_eq!(KnownWaste::parse(&known.to_string()), Some(known));
+        assert_eq!(KnownWaste::parse(&known.to_string(), 500), Some(known));
     }
 }

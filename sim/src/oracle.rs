@@ -11,6 +11,7 @@ use quotum::{Mode, Quota, Unit};
 use crate::Micros;
 use crate::central::amount_of;
 use crate::changes::Changes;
+use crate::classes::ClassUsage;
 use crate::fault::Fault;
 use crate::promise::{Allowed, Log};
 use crate::scenario::{Plan, Promise};
@@ -65,12 +66,15 @@ pub(crate) struct Oracle {
     by_replica: BTreeMap<(usize, usize, u64), i64>,
     /// Refunds by (process, quota index, window number).
     refunded: BTreeMap<(usize, usize, u64), i64>,
+    by_class: ClassUsage,
     /// Amounts rejected although the fleet had enough quota, by quota and window.
     forgone: BTreeMap<(usize, u64), i64>,
     permits: BTreeMap<u64, HeldPermit>,
     /// Whether to check the upstream's count, which requires exact clocks.
     check_upstream: bool,
     pub(crate) violation: Option<Violation>,
+    /// The first missed goal. Unlike a violation, it does not end the run, so that it cannot hide a later excess.
+    pub(crate) missed_goal: Option<Violation>,
     pub(crate) figures: Figures,
 }
 
@@ -179,9 +183,11 @@ impl Oracle {
             by_replica: BTreeMap::new(),
             refunded: BTreeMap::new(),
             forgone: BTreeMap::new(),
+            by_class: ClassUsage::new(&plan.classes),
             permits: BTreeMap::new(),
             check_upstream,
             violation: None,
+            missed_goal: None,
             figures: Figures::default(),
             quotas,
         }
@@ -232,6 +238,9 @@ impl Oracle {
         for (quota, window) in self.charged_windows(reserved_ms) {
             let amount = amount_of(self.quotas[quota].unit(), request, false);
             self.charge(at, replica, quota, window, amount, 0);
+            if quota == 0 {
+                self.by_class.charge(request, window, amount);
+            }
         }
         for quota in 0..self.quotas.len() {
             let amount = amount_of(self.quotas[quota].unit(), request, false);
@@ -270,6 +279,9 @@ impl Oracle {
                 End::Unsettled => reserved,
             };
             self.charge(at, held.replica, quota, window, actual.min(reserved) - reserved, (actual - reserved).max(0));
+            if quota == 0 {
+                self.by_class.charge(&held.request, window, actual - reserved);
+            }
         }
         for quota in 0..self.quotas.len() {
             let unit = self.quotas[quota].unit();
@@ -311,11 +323,24 @@ impl Oracle {
         enough
     }
 
+    /// Returns whether a request fits into its class's part of the first quota's fixed window. Without classes, that part
+    /// is the whole limit.
+    pub(crate) fn fits_class(&self, request: &Request, replica_ms: u64) -> bool {
+        let quota = self.quotas[0];
+        let window = replica_ms / quota.window().ms().get();
+        amount_of(quota.unit(), request, false) <= self.by_class.left_of_part(request, window, quota.amount())
+    }
+
     /// Records a violation, unless one was already recorded.
     pub(crate) fn violated(&mut self, at: Micros, invariant: &'static str, text: impl FnOnce() -> String) {
         if self.violation.is_none() {
             self.violation = Some(Violation { at, invariant, text: text() });
         }
+    }
+
+    /// Records a missed goal, unless one was already recorded.
+    pub(crate) fn missed(&mut self, at: Micros, invariant: &'static str, text: impl FnOnce() -> String) {
+        self.missed_goal.get_or_insert_with(|| Violation { at, invariant, text: text() });
     }
 
     /// Returns what one process has charged to a quota in a window, net of refunds.

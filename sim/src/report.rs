@@ -11,6 +11,7 @@ use quotum::ledger::WindowKind;
 use crate::fault::{Fault, Scheduled};
 use crate::fleet::Outcome;
 use crate::oracle::Violation;
+use crate::requirements::{is_too_rare, margin_of_error, mean};
 use crate::scenario::{Plan, Promise, Scenario};
 use crate::trace::Line;
 
@@ -44,6 +45,8 @@ pub(crate) struct Summary {
     pub(crate) waits: BTreeMap<u64, u64>,
     /// The seeds with a violation.
     pub(crate) failed: Vec<u64>,
+    /// How many seeds missed a goal without failing, because of a list of known failures.
+    pub(crate) missed_goals: u64,
 }
 
 impl Summary {
@@ -109,33 +112,41 @@ impl Summary {
 
     /// Returns a message for each of the scenario's statistical requirements that the seeds did not meet.
     pub(crate) fn shortfalls(&self, scenario: &Scenario) -> Vec<String> {
-        let mut short = Vec::new();
-        if self.seeds < MIN_SEEDS {
-            return short;
-        }
         let requires = &scenario.requires;
-        let mut at_least = |what: &str, mean: Option<f64>, least: f64| {
-            if least > 0.0 && mean.is_none_or(|mean| mean < least) {
-                short.push(format!("{what} is {mean:.4?}, at least {least} is required"));
+        let mut shortfalls = Vec::new();
+
+        let efficiencies = [
+            ("mean efficiency", &self.efficiencies, requires.efficiency),
+            ("mean efficiency of components", &self.components, requires.efficiency_of_components),
+        ];
+        for (what, values, least) in efficiencies {
+            if let Some((mean, margin)) = mean(values).zip(margin_of_error(values))
+                && mean + margin < least
+            {
+                shortfalls.push(format!("{what} is {mean:.4} ± {margin:.4}, but at least {least} is required"));
             }
-        };
-        at_least("mean efficiency", mean(&self.efficiencies), requires.efficiency);
-        at_least("mean efficiency of components", mean(&self.components), requires.efficiency_of_components);
-        // A sweep with fewer seeds than the scenario needs can miss a rare case by chance.
-        let cases = if self.seeds < requires.seeds { &[] } else { requires.sometimes };
-        for (what, share) in cases {
-            let reached = self.reached.get(what).copied().unwrap_or(0) as f64 / self.seeds as f64;
-            at_least(&format!("the fraction of seeds that reached {what:?}"), Some(reached), *share);
+            if least > 0.0 && is_too_rare(values.len() as u64, self.seeds, MEASURED_SEEDS) {
+                shortfalls.push(format!("{what} was measured in only {} of {} seeds", values.len(), self.seeds));
+            }
         }
-        if let (Some(most), Some(mean)) = (requires.wrongful, mean(&self.wrongful))
-            && mean > most
+
+        if let Some(most) = requires.wrongful
+            && let Some((mean, margin)) = mean(&self.wrongful).zip(margin_of_error(&self.wrongful))
+            && mean - margin > most
         {
-            short.push(format!("the rate of unnecessary rejections is {mean:.4}, at most {most} is allowed"));
+            shortfalls.push(format!(
+                "the rate of unnecessary rejections is {mean:.4} ± {margin:.4}, but at most {most} is allowed"
+            ));
         }
-        if requires.uncovered && self.uncovered_max == 0 {
-            short.push("usage above reservations never exceeded the limit, so that bound was not tested".to_owned());
+
+        for (what, required) in requires.sometimes {
+            let occurrences = self.reached.get(what).copied().unwrap_or(0);
+            if is_too_rare(occurrences, self.seeds, *required) {
+                let percent = required * 100.0;
+                shortfalls.push(format!("{occurrences} of {} seeds reached {what:?}, but {percent}% must", self.seeds));
+            }
         }
-        short
+        shortfalls
     }
 
     /// Returns the JSON object that `--json` prints for a scenario.
@@ -166,6 +177,7 @@ impl Summary {
             ",\"measured_over_bound_max\":{:.6},\"simulated_seconds\":{:.0},\"wall_seconds\":{:.2}",
             self.measured_over_bound, self.simulated_seconds, self.wall_seconds
         );
+        let _ = write!(text, ",\"missed_goals\":{}", self.missed_goals);
         let counts = |counts: &BTreeMap<&str, u64>| {
             let each: Vec<String> = counts.iter().map(|(name, count)| format!("\"{name}\":{count}")).collect();
             format!("{{{}}}", each.join(","))
@@ -283,12 +295,9 @@ pub(crate) fn replay_command(scenario: &Scenario, seed: u64) -> String {
     format!("cargo sim replay --scenario {} --seed {seed}", scenario.name)
 }
 
-fn mean(values: &[f64]) -> Option<f64> {
-    (!values.is_empty()).then(|| values.iter().sum::<f64>() / values.len() as f64)
-}
-
-/// Minimum number of seeds for checking statistical requirements. Means over fewer seeds vary too much.
-const MIN_SEEDS: u64 = 50;
+/// The fraction of its seeds in which a scenario with a required efficiency must measure it. Some scenarios give half
+/// of their seeds faults instead.
+const MEASURED_SEEDS: f64 = 0.4;
 
 /// How much simulated time before a violation the failure report shows events for.
 const CONTEXT: crate::Micros = 1_500_000;
@@ -298,11 +307,28 @@ const MAX_LINES: usize = 40;
 mod tests {
     use super::*;
 
+    fn shortfalls(name: &str, summary: &Summary) -> Vec<String> {
+        summary.shortfalls(crate::runner::scenario(name).expect("it exists"))
+    }
+
     #[test]
     fn coverage_is_required_only_of_enough_seeds() {
-        let slots = crate::catalogue::scenarios().find(|scenario| scenario.name == "slots").unwrap();
-        let missed = |seeds| Summary { seeds, ..Summary::default() }.shortfalls(slots).len();
-        assert_eq!(missed(slots.requires.seeds - 1), 0);
-        assert_eq!(missed(slots.requires.seeds), slots.requires.sometimes.len());
+        let missed = |seeds| shortfalls("fair-share", &Summary { seeds, ..Summary::default() });
+        assert_eq!(missed(9), [""; 0]);
+        assert_eq!(missed(10), ["0 of 10 seeds reached \"gave up\", but 50% must"]);
+    }
+
+    #[test]
+    fn low_mean_fails_once_chance_cannot_explain_it() {
+        let missed = |pairs: usize| {
+            let efficiencies = [0.9, 1.0].repeat(pairs);
+            shortfalls("tight", &Summary { seeds: 2 * pairs as u64, efficiencies, ..Summary::default() }).len()
+        };
+        assert_eq!([5, 50].map(missed), [0, 1]);
+    }
+
+    #[test]
+    fn efficiency_that_is_never_measured_fails() {
+        assert_eq!(shortfalls("tight", &Summary { seeds: 20, ..Summary::default() }).len(), 1);
     }
 }

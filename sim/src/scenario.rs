@@ -15,6 +15,7 @@ use crate::changes::Limits;
 use crate::fault::Scheduled;
 use crate::in_flight::InFlight;
 use crate::lost_pods::Losses;
+use crate::requirements::Requires;
 use crate::tenants::Script;
 use crate::traffic::Traffic;
 use crate::workload::Workload;
@@ -24,32 +25,12 @@ use crate::workload::Workload;
 pub(crate) struct Scenario {
     pub(crate) name: &'static str,
     pub(crate) description: &'static str,
-    /// Maximum number of seeds to run, however many are requested.
-    pub(crate) max_seeds: u64,
+    /// The number of seeds in a sweep that names none, such as that of every CI run.
+    pub(crate) default_seeds: u64,
     /// One seed in this many is run twice, to check determinism.
     pub(crate) twice_every: u64,
     pub(crate) draw: fn(u64) -> Plan,
     pub(crate) requires: Requires,
-}
-
-/// Requirements on a scenario's results over all its seeds. They are checked only if at least 50 seeds ran.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Requires {
-    /// Minimum mean efficiency: the tokens that the fleet admits, as a fraction of what an ideal central counter
-    /// admits.
-    pub(crate) efficiency: f64,
-    /// Like `efficiency`, but during a partition, compared with one ideal counter on each side.
-    pub(crate) efficiency_of_components: f64,
-    /// Maximum fraction of requests rejected although the fleet had enough quota.
-    pub(crate) wrongful: Option<f64>,
-    /// Whether, in at least one seed, responses that use more than they reserved must push usage over the limit.
-    /// Otherwise the bound on that excess goes untested.
-    pub(crate) uncovered: bool,
-    /// Coverage: named cases, each with the minimum fraction of seeds in which it must occur.
-    pub(crate) sometimes: &'static [(&'static str, f64)],
-    /// The fewest seeds that cover the scenario's cases. Coverage is not checked in a smaller sweep, and a sweep over
-    /// all scenarios runs at least this many.
-    pub(crate) seeds: u64,
 }
 
 impl Scenario {
@@ -62,17 +43,6 @@ impl Scenario {
     pub(crate) fn layer(&self) -> Layer {
         self.plan(1).layer
     }
-}
-
-impl Requires {
-    pub(crate) const NOTHING: Self = Self {
-        efficiency: 0.0,
-        efficiency_of_components: 0.0,
-        wrongful: None,
-        uncovered: false,
-        sometimes: &[],
-        seeds: 0,
-    };
 }
 
 /// Which of the two simulators runs a plan.

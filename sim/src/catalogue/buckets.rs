@@ -13,13 +13,14 @@ use super::{EPOCH_MS, SECOND, base_plan};
 use crate::Micros;
 use crate::buckets::{Action, Script};
 use crate::changes::Limits;
+use crate::requirements::Requires;
 use crate::rng::Rng;
-use crate::scenario::{Plan, Requires, Scenario};
+use crate::scenario::{Plan, Scenario};
 
 pub(super) const SCENARIOS: &[Scenario] = &[Scenario {
     name: "bucket-life",
     description: "a token bucket keeps its tokens through starts, reloads, rollouts and restarts, and gains none",
-    max_seeds: u64::MAX,
+    default_seeds: 100,
     twice_every: 50,
     draw,
     requires: Requires { sometimes: SOMETIMES, ..Requires::NOTHING },

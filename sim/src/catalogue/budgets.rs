@@ -10,13 +10,14 @@ use super::{EPOCH_MS, SECOND, base_plan};
 use crate::Micros;
 use crate::budgets::{Budgets, CALLERS, Change, PROBE, Spend, Window};
 use crate::fault::{Fault, Scheduled, Swarm};
+use crate::requirements::Requires;
 use crate::rng::Rng;
-use crate::scenario::{Plan, Promise, Requires, Scenario, strict_settings};
+use crate::scenario::{Plan, Promise, Scenario, strict_settings};
 
 pub(super) const SCENARIOS: &[Scenario] = &[Scenario {
     name: "budgets",
     description: "per-caller windows longer than a minute under random faults: never over the limit, and nothing is lost",
-    max_seeds: u64::MAX,
+    default_seeds: 100,
     twice_every: 50,
     draw: budgets,
     requires: Requires {
@@ -27,7 +28,6 @@ pub(super) const SCENARIOS: &[Scenario] = &[Scenario {
             ("budget: a window ended", 0.1),
             ("budget: a lower amount took effect", 0.02),
         ],
-        seeds: 300,
         ..Requires::NOTHING
     },
 }];

@@ -9,8 +9,9 @@ use quotum::Quota;
 use super::budgets::with_budgets;
 use super::in_flight::with_slots;
 use super::{pods, swarm_faults};
+use crate::requirements::Requires;
 use crate::rng::Rng;
-use crate::scenario::{Plan, Requires, Scenario};
+use crate::scenario::{Plan, Scenario};
 
 const SOMETIMES: &[(&str, f64)] = &[("a caller waits for its rights", 0.5)];
 const IN_STORMS: &[(&str, f64)] = &[("a caller waits for its rights", 0.5), ("handoff of callers", 0.2)];
@@ -19,7 +20,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "swarm-callers",
         description: "the faults of swarm, with per-caller limits",
-        max_seeds: u64::MAX,
+        default_seeds: 5,
         twice_every: 4,
         draw: |seed| with_callers(swarm_faults(seed), seed),
         requires: Requires { sometimes: IN_STORMS, ..Requires::NOTHING },
@@ -27,7 +28,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "pods-callers",
         description: "the faults of pods-swarm, with per-caller limits",
-        max_seeds: 400,
+        default_seeds: 5,
         twice_every: 6,
         draw: |seed| with_callers(pods::swarm(seed), seed),
         requires: Requires { sometimes: SOMETIMES, ..Requires::NOTHING },

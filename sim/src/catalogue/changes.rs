@@ -14,8 +14,9 @@ use super::{SECOND, base_plan, set_load, swarm_faults};
 use crate::Micros;
 use crate::changes::{Limits, all_quotas};
 use crate::fault::{Fault, Scheduled};
+use crate::requirements::Requires;
 use crate::rng::Rng;
-use crate::scenario::{Plan, Requires, Scenario};
+use crate::scenario::{Plan, Scenario};
 use crate::workload::Shape;
 
 pub(super) const SCENARIOS: &[Scenario] = &[
@@ -23,7 +24,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         name: "changes",
         description: "windows, kinds, units and modes change, and deployments are removed and re-added: at most the \
              larger limit",
-        max_seeds: 1_000,
+        default_seeds: 15,
         twice_every: 6,
         draw: changes,
         requires: Requires {
@@ -40,7 +41,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         name: "changes-held",
         description: "the rate and burst of a bucket change; only some replicas have it configured, and the others hold \
              rights for them",
-        max_seeds: 200,
+        default_seeds: 5,
         twice_every: 6,
         draw: held,
         requires: Requires { sometimes: &[("rights transferred", 0.9)], ..Requires::NOTHING },

@@ -12,17 +12,18 @@ use crate::Micros;
 use crate::changes::Limits;
 use crate::days::Days;
 use crate::fault::{Fault, Scheduled};
+use crate::requirements::Requires;
 use crate::rng::Rng;
-use crate::scenario::{Plan, Requires, Scenario};
+use crate::scenario::{Plan, Scenario};
 use crate::workload::{Costs, Shape};
 
 pub(super) const SCENARIOS: &[Scenario] = &[Scenario {
     name: "days",
     description: "whole days with crashes, cuts, rollouts and changed limits: only the stated excess, and 95% is usable",
-    max_seeds: u64::MAX,
+    default_seeds: 11,
     twice_every: 50,
     draw,
-    requires: Requires { sometimes: SOMETIMES, seeds: 12, ..Requires::NOTHING },
+    requires: Requires { sometimes: SOMETIMES, ..Requires::NOTHING },
 }];
 
 const SOMETIMES: &[(&str, f64)] = &[

@@ -13,8 +13,9 @@ use super::{SECOND, base_plan, set_load};
 use crate::Micros;
 use crate::fault::{Fault, Scheduled};
 use crate::provider_bucket;
+use crate::requirements::Requires;
 use crate::rng::Rng;
-use crate::scenario::{Http, Plan, Provider, Requires, Scenario};
+use crate::scenario::{Http, Plan, Provider, Scenario};
 use crate::workload::{Costs, Shape};
 
 /// Every scenario in which requests go through the pods' HTTP proxies.
@@ -23,7 +24,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         name: "tenants",
         description: "generated configurations and misbehaving tenants on 1 to 3 pods, checked from the clients' and \
              upstreams' view",
-        max_seeds: u64::MAX,
+        default_seeds: 100,
         twice_every: 50,
         draw: super::tenants::draw,
         requires: Requires {
@@ -49,7 +50,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         name: "pods-http",
         description: "3 proxies behind round robin, streaming and not: the upstream's count stays within the limit, and \
              responses are complete",
-        max_seeds: 40,
+        default_seeds: 5,
         twice_every: 6,
         draw: healthy,
         requires: Requires {
@@ -65,7 +66,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "pods-http-cut",
         description: "streams that cross a window boundary, and callers that disconnect at any point",
-        max_seeds: 40,
+        default_seeds: 5,
         twice_every: 6,
         draw: cut,
         requires: Requires {
@@ -76,7 +77,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "pods-http-slow",
         description: "an upstream that is slow, stalls in mid-response or never responds: timeouts settle the request",
-        max_seeds: 40,
+        default_seeds: 5,
         twice_every: 6,
         draw: slow,
         requires: Requires { sometimes: &[("the upstream was too slow", 0.9)], ..Requires::NOTHING },
@@ -84,7 +85,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "pods-http-connect",
         description: "connecting takes up to 0.9 s, so requests are ready to leave only in the window after their reservation",
-        max_seeds: 40,
+        default_seeds: 5,
         twice_every: 6,
         draw: slow_connect,
         requires: Requires { sometimes: &[("answered", 1.0), ("settled to the token", 0.5)], ..Requires::NOTHING },
@@ -92,7 +93,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "pods-http-drain",
         description: "every pod is shut down under load and replaced: every accepted request gets a response, even if queued",
-        max_seeds: 40,
+        default_seeds: 5,
         twice_every: 6,
         draw: drain,
         requires: Requires {
@@ -108,7 +109,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         name: "pods-http-split",
         description: "pods are partitioned and lose up to 30% of their datagrams, while callers and the upstream reach \
              all of them",
-        max_seeds: 40,
+        default_seeds: 5,
         twice_every: 6,
         draw: split,
         requires: Requires { sometimes: &[("split", 0.9), ("loss", 0.9)], ..Requires::NOTHING },
@@ -117,7 +118,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         name: "pods-http-never",
         description: "preset: never_exceed through partitions, crashes, rollouts and restarts of all pods: the upstream \
              counts no excess",
-        max_seeds: u64::MAX,
+        default_seeds: 2,
         twice_every: 50,
         draw: never_exceed,
         requires: Requires {
@@ -134,7 +135,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         name: "pods-http-upstream",
         description: "the first of two upstreams is unreachable, loses responses or rejects: requests fail over, and none \
              runs twice",
-        max_seeds: 40,
+        default_seeds: 5,
         twice_every: 6,
         draw: upstream,
         requires: Requires {
@@ -151,7 +152,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         name: "pods-http-provider",
         description: "the upstream counts like a real provider, and another client uses 30% of its limit: pods learn how \
              much is left",
-        max_seeds: 14,
+        default_seeds: 5,
         twice_every: 14,
         draw: provider,
         requires: Requires { sometimes: &[("answered", 1.0), ("refused", 1.0)], ..Requires::NOTHING },

@@ -10,14 +10,15 @@ use super::{SECOND, base_plan};
 use crate::Micros;
 use crate::fault::{Fault, Scheduled, Swarm};
 use crate::in_flight::{CALLERS, Call, InFlight, PROBE};
+use crate::requirements::Requires;
 use crate::rng::Rng;
-use crate::scenario::{Plan, Requires, Scenario, strict_settings};
+use crate::scenario::{Plan, Scenario, strict_settings};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "slots",
         description: "limits on requests in flight under random faults: never over the limit, and no slot is lost",
-        max_seeds: u64::MAX,
+        default_seeds: 40,
         twice_every: 50,
         draw: faults,
         requires: Requires {
@@ -28,17 +29,16 @@ pub(super) const SCENARIOS: &[Scenario] = &[
                 // About 1.3% of seeds reach this. A sweep of 500 fresh seeds must not miss the minimum by chance.
                 ("slots: over the limit in a long outage", 0.002),
             ],
-            seeds: 200,
             ..Requires::NOTHING
         },
     },
     Scenario {
         name: "slots-saturated",
         description: "efficiency: the use of slots at twice their capacity, also in a rolling update and with packet loss",
-        max_seeds: 200,
+        default_seeds: 3,
         twice_every: 10,
         draw: saturated,
-        requires: Requires { efficiency: 0.97, seeds: 12, ..Requires::NOTHING },
+        requires: Requires { efficiency: 0.97, ..Requires::NOTHING },
     },
 ];
 

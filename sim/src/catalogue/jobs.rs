@@ -12,19 +12,19 @@ use crate::jobs::{
 };
 use crate::overruns::Overruns;
 use crate::provider_bucket::{NEARLY_EMPTY, PROVIDERS};
+use crate::requirements::Requires;
 use crate::rng::Rng;
-use crate::scenario::{Plan, Requires, Scenario};
+use crate::scenario::{Plan, Scenario};
 use crate::tenants::Limit;
 
 pub(super) const SCENARIO: Scenario = Scenario {
     name: "jobs",
     description: "queued jobs on real proxies, through providers' pauses, reloads and disconnects: a job that fits \
                   its wait is served, with the current settings",
-    max_seeds: u64::MAX,
+    default_seeds: 40,
     twice_every: 50,
     draw,
     requires: Requires {
-        seeds: 30,
         sometimes: &[
             ("jobs: the work fits twice into the wait", 0.5),
             ("jobs: a request waited over a minute", 0.02),

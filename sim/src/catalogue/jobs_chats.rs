@@ -9,15 +9,16 @@ use super::base_plan;
 use super::pods::pods;
 use crate::jobs::{Bottleneck, Caller, Classes, Deployment, Request, Script, Team};
 use crate::overruns::Overruns;
+use crate::requirements::Requires;
 use crate::rng::Rng;
-use crate::scenario::{Plan, Requires, Scenario};
+use crate::scenario::{Plan, Scenario};
 use crate::tenants::Limit;
 
 pub(super) const SCENARIO: Scenario = Scenario {
     name: "jobs-chats",
     description: "chats with a high weight beside a queued job, on real proxies: the chats stay fast, and the job fills \
                   the limit",
-    max_seeds: u64::MAX,
+    default_seeds: 6,
     twice_every: 50,
     draw,
     requires: Requires::NOTHING,

@@ -10,14 +10,15 @@ use quotum::ledger::{Directory, FirstWindow, OnSilence, RosterSettings};
 use super::{SECOND, base_plan};
 use crate::Micros;
 use crate::fault::{Fault, Scheduled, Swarm};
+use crate::requirements::Requires;
 use crate::rng::Rng;
-use crate::scenario::{Discovery, Kubernetes, Plan, Readiness, Requires, Scenario, Since, Utilization};
+use crate::scenario::{Discovery, Kubernetes, Plan, Readiness, Scenario, Since, Utilization};
 use crate::workload::Costs;
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     scenario("k8s-cold-start", "pods start behind a DNS cache of 30 s: no pod gives up on a healthy peer", cold_start),
     Scenario {
-        requires: ALL_START_TIMES,
+        default_seeds: ALL_START_TIMES,
         ..scenario(
             "k8s-rollout",
             "a rollout of proxies, as in deploy/base: 90% of every window is used",
@@ -25,7 +26,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         )
     },
     Scenario {
-        requires: ALL_START_TIMES,
+        default_seeds: ALL_START_TIMES,
         ..scenario(
             "k8s-rollout-embedded",
             "a rollout of applications that are ready before their limiter has joined: 90% of every window is \
@@ -61,7 +62,6 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         forget,
     ),
     Scenario {
-        max_seeds: u64::MAX,
         requires: Requires {
             sometimes: &[("rollout", 0.5), ("forced deletion", 0.3), ("lost node", 0.2), ("crash loop", 0.2)],
             ..Requires::NOTHING
@@ -71,12 +71,11 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 ];
 
 const fn scenario(name: &'static str, about: &'static str, draw: fn(u64) -> Plan) -> Scenario {
-    Scenario { name, description: about, max_seeds: 200, twice_every: 10, draw, requires: Requires::NOTHING }
+    Scenario { name, description: about, default_seeds: 5, twice_every: 10, draw, requires: Requires::NOTHING }
 }
 
-/// Requires at least 20 seeds of a rollout scenario. Any 20 consecutive seeds start the rollout at ten points in the
-/// window, for each of two window lengths.
-const ALL_START_TIMES: Requires = Requires { seeds: 20, ..Requires::NOTHING };
+/// Any 20 consecutive seeds start a rollout at ten points in the window, for each of two window lengths.
+const ALL_START_TIMES: u64 = 20;
 
 /// Time allowed for a cold start: a cached DNS response expires, the pods start, and they wait for their first share.
 const WARM_UP: Micros = 50 * SECOND;

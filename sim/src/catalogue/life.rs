@@ -13,16 +13,17 @@ use super::{SECOND, base_plan};
 use crate::Micros;
 use crate::life::{Action, EARLIER_SEEDS, Life, Sickness, takeover_time};
 use crate::lost_pods::{RemoteName, Sites};
+use crate::requirements::Requires;
 use crate::rng::Rng;
-use crate::scenario::{Plan, Requires, Scenario};
+use crate::scenario::{Plan, Scenario};
 
 pub(super) const SCENARIOS: &[Scenario] = &[Scenario {
     name: "life",
     description: "days of scaling, rollouts, sick pods, and lost nodes and sites: every kind of limit serves what fits",
-    max_seeds: u64::MAX,
+    default_seeds: 6,
     twice_every: 50,
     draw,
-    requires: Requires { sometimes: SOMETIMES, seeds: 3, ..Requires::NOTHING },
+    requires: Requires { sometimes: SOMETIMES, ..Requires::NOTHING },
 }];
 
 const SOMETIMES: &[(&str, f64)] =

@@ -11,8 +11,9 @@ use super::{SECOND, base_plan};
 use crate::Micros;
 use crate::fault::{Fault, Scheduled, Swarm};
 use crate::lost_pods::Usable;
+use crate::requirements::Requires;
 use crate::rng::Rng;
-use crate::scenario::{Discovery, Kubernetes, Plan, Promise, Readiness, Requires, Scenario};
+use crate::scenario::{Discovery, Kubernetes, Plan, Promise, Readiness, Scenario};
 use crate::workload::{Costs, Shape};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
@@ -22,7 +23,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         |seed| draw(seed, 0),
     ),
     Scenario {
-        requires: Requires { sometimes: &[("a cut-off pod exceeded the limit", 0.05)], ..EVERY_CASE },
+        requires: Requires { sometimes: &[("a cut-off pod exceeded the limit", 0.05)], ..Requires::NOTHING },
         ..scenario(
             "lost-reclaim",
             "the same with lost_pods: reclaim: 95% is usable, with only the stated excess",
@@ -40,10 +41,15 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 ];
 
 const fn scenario(name: &'static str, description: &'static str, draw: fn(u64) -> Plan) -> Scenario {
-    Scenario { name, description, max_seeds: u64::MAX, twice_every: 50, draw, requires: EVERY_CASE }
+    Scenario {
+        name,
+        description,
+        default_seeds: 8 * CASES.len() as u64,
+        twice_every: 50,
+        draw,
+        requires: Requires::NOTHING,
+    }
 }
-
-const EVERY_CASE: Requires = Requires { seeds: CASES.len() as u64, ..Requires::NOTHING };
 
 const CASES: [fn(&mut Draft); 8] = [
     Draft::deaths,

@@ -14,8 +14,9 @@ use super::in_flight::with_slots;
 use super::{SECOND, base_plan, set_load};
 use crate::Micros;
 use crate::fault::{Fault, Scheduled};
+use crate::requirements::Requires;
 use crate::rng::Rng;
-use crate::scenario::{Layer, Plan, Promise, Requires, Scenario};
+use crate::scenario::{Layer, Plan, Promise, Scenario};
 use crate::workload::Shape;
 
 /// The scenarios that run whole pods, without their HTTP proxies.
@@ -23,7 +24,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "pods-swarm",
         description: "the faults, kinds, modes and workloads of swarm, on whole pods",
-        max_seeds: 400,
+        default_seeds: 20,
         twice_every: 6,
         draw: swarm,
         requires: Requires { sometimes: SWARM_SOMETIMES, ..Requires::NOTHING },
@@ -31,7 +32,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "pods-healthy",
         description: "efficiency: 3 whole pods without faults, with the cluster loop, chitchat and encrypted frames",
-        max_seeds: 60,
+        default_seeds: 5,
         twice_every: 6,
         draw: healthy,
         requires: Requires { efficiency: 0.985, sometimes: &[], ..Requires::NOTHING },
@@ -39,7 +40,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "pods-sigterm",
         description: "efficiency: every pod is shut down gracefully and replaced in turn, under load",
-        max_seeds: 60,
+        default_seeds: 5,
         twice_every: 6,
         draw: sigterm,
         requires: Requires { sometimes: &[("left gracefully", 0.9)], ..Requires::NOTHING },
@@ -47,7 +48,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "pods-window-edge",
         description: "responses that outlast a window and settle late: the upstream's count stays within the limit",
-        max_seeds: 60,
+        default_seeds: 5,
         twice_every: 6,
         draw: window_edge,
         requires: Requires { sometimes: &[("late settlement", 0.9), ("boundary guard", 0.9)], ..Requires::NOTHING },
@@ -55,7 +56,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "pods-endless",
         description: "endless responses on pods that shut down: they are cut off after the drain and still charged",
-        max_seeds: 60,
+        default_seeds: 5,
         twice_every: 6,
         draw: endless,
         requires: Requires { sometimes: &[("cut off while it left", 0.9)], ..Requires::NOTHING },
@@ -63,7 +64,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "pods-slow-upstream",
         description: "a slow upstream, with usage above reservations, unsettled permits and callers that give up",
-        max_seeds: 60,
+        default_seeds: 5,
         twice_every: 6,
         draw: slow_upstream,
         requires: Requires { sometimes: &[("late settlement", 0.9), ("debt", 0.3)], ..Requires::NOTHING },
@@ -71,7 +72,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "pods-parked",
         description: "pods shut down while requests wait for rights: every request gets a result",
-        max_seeds: 60,
+        default_seeds: 5,
         twice_every: 6,
         draw: parked,
         requires: Requires { sometimes: &[("left gracefully", 0.5)], ..Requires::NOTHING },
@@ -79,7 +80,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "pods-directory",
         description: "DNS responses lag by seconds while pods join and leave",
-        max_seeds: 60,
+        default_seeds: 5,
         twice_every: 6,
         draw: lagging_directory,
         requires: Requires { sometimes: &[("stale discovery", 0.9), ("joined", 0.9)], ..Requires::NOTHING },
@@ -87,7 +88,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "pods-lying-directory",
         description: "condition broken: DNS omits live pods during a cold start",
-        max_seeds: 60,
+        default_seeds: 5,
         twice_every: 6,
         draw: lying_directory,
         requires: Requires { sometimes: &[("incomplete discovery", 0.9)], ..Requires::NOTHING },
@@ -96,7 +97,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         name: "pods-keys",
         description: "the gossip key is rotated in three steps, pod by pod, while pods run and are replaced: no frame is \
              dropped",
-        max_seeds: 60,
+        default_seeds: 5,
         twice_every: 6,
         draw: keys,
         requires: Requires {
@@ -107,7 +108,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "pods-versions",
         description: "garbage and frames of other wire versions accompany half of the frames and have no effect",
-        max_seeds: 60,
+        default_seeds: 5,
         twice_every: 6,
         draw: versions,
         requires: Requires { efficiency: 0.97, sometimes: &[("other wire versions", 0.9)], ..Requires::NOTHING },
@@ -115,7 +116,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "pods-upgrade",
         description: "upgrade, rollback and upgrade again under load: no pod is sent a wire version that it cannot read",
-        max_seeds: 100,
+        default_seeds: 5,
         twice_every: 6,
         draw: upgrade,
         requires: Requires {
@@ -132,7 +133,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "pods-chitchat",
         description: "chitchat stops in one pod after another: it is restarted, and no quota state is lost",
-        max_seeds: 60,
+        default_seeds: 5,
         twice_every: 6,
         draw: chitchat,
         requires: Requires { efficiency: 0.97, sometimes: &[("chitchat started again", 0.9)], ..Requires::NOTHING },
@@ -140,7 +141,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "pods-hundred",
         description: "100 whole pods: rosters are fragmented, no datagram is too large, and all pods join",
-        max_seeds: 4,
+        default_seeds: 1,
         twice_every: 4,
         draw: hundred,
         requires: Requires::NOTHING,
@@ -148,7 +149,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "pods-three-hundred",
         description: "300 whole pods: rosters are sent in parts, and all pods join",
-        max_seeds: 4,
+        default_seeds: 1,
         twice_every: 4,
         draw: three_hundred,
         requires: Requires::NOTHING,

@@ -11,8 +11,9 @@ use super::{SECOND, base_plan};
 use crate::Micros;
 use crate::fault::{Fault, Scheduled};
 use crate::lost_pods::{RemoteName, Sites, Usable};
+use crate::requirements::Requires;
 use crate::rng::Rng;
-use crate::scenario::{Plan, Promise, Requires, Scenario};
+use crate::scenario::{Plan, Promise, Scenario};
 use crate::workload::Costs;
 
 pub(super) const SCENARIOS: &[Scenario] = &[
@@ -25,8 +26,14 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 ];
 
 const fn scenario(name: &'static str, description: &'static str, draw: fn(u64) -> Plan) -> Scenario {
-    let requires = Requires { seeds: CASES.len() as u64, ..Requires::NOTHING };
-    Scenario { name, description, max_seeds: u64::MAX, twice_every: 50, draw, requires }
+    Scenario {
+        name,
+        description,
+        default_seeds: 6 * CASES.len() as u64,
+        twice_every: 50,
+        draw,
+        requires: Requires::NOTHING,
+    }
 }
 
 const CASES: [fn(&mut Draft); 5] =

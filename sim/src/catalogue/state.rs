@@ -5,16 +5,18 @@
 use quotum::ledger::{Directory, FirstWindow};
 
 use super::budgets::with_budgets;
-use super::{SECOND, first_window_admit, swarm_amounts};
+use super::{OVERRUN_EXCEEDS, SECOND, first_window_admit, swarm_amounts};
+use crate::Micros;
 use crate::fault::{Fault, Scheduled};
+use crate::requirements::Requires;
 use crate::rng::Rng;
-use crate::scenario::{Plan, Promise, Requires, Scenario};
+use crate::scenario::{Plan, Promise, Scenario};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "state",
         description: "the whole fleet restarts inside a window with first_window: admit and resumes from persisted state",
-        max_seeds: 200,
+        default_seeds: 10,
         twice_every: 10,
         draw: restart,
         requires: Requires {
@@ -25,19 +27,31 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "swarm-state",
         description: "the faults of swarm plus crashes of the whole fleet, with persisted state",
-        max_seeds: u64::MAX,
+        default_seeds: 5,
         twice_every: 4,
         draw: storm,
         requires: Requires {
-            uncovered: true,
-            sometimes: &[("resumed from persisted state", 0.5)],
+            sometimes: &[("resumed from persisted state", 0.5), OVERRUN_EXCEEDS],
             ..Requires::NOTHING
         },
     },
 ];
 
 fn restart(seed: u64) -> Plan {
-    Plan { persists_state: true, promise: Promise::Zero, ..first_window_admit(seed) }
+    let mut plan = Plan { persists_state: true, promise: Promise::Zero, ..first_window_admit(seed) };
+    crash_with_quota_left(&mut plan, 40 * SECOND);
+    plan
+}
+
+/// Adds a crash of all pods just after the start of the first window that follows `earliest`. At a random time, an
+/// overloaded fleet has usually spent its window, and there is nothing to resume.
+fn crash_with_quota_left(plan: &mut Plan, earliest: Micros) {
+    let mut rng = Rng::stream(plan.seed, "crash with quota left");
+    let window_start = (plan.phase + earliest).next_multiple_of(plan.window()) - plan.phase;
+    let at = window_start + rng.below(plan.window() / 20);
+    // With an odd time, the pods return at the same addresses, where their state files are.
+    let down = rng.between(100_000, 2 * SECOND) | 1;
+    plan.faults.push(Scheduled { at, until: at + 1, fault: Fault::AllDie { down } });
 }
 
 fn storm(seed: u64) -> Plan {
@@ -54,5 +68,7 @@ fn storm(seed: u64) -> Plan {
         let down = rng.between(100_000, 3 * SECOND);
         plan.faults.push(Scheduled { at, until: at + 1, fault: Fault::AllDie { down } });
     }
+    let earliest = rng.below(plan.storm.saturating_sub(plan.window()).max(1));
+    crash_with_quota_left(&mut plan, earliest);
     with_budgets(plan)
 }

@@ -15,6 +15,10 @@ use crate::rng::Rng;
 use crate::scenario::{Plan, strict_settings};
 use crate::workload::{Costs, Shape};
 
+/// Responses that use more than they reserved must sometimes exceed the limit. Otherwise the bound on that excess goes
+/// untested.
+pub(super) const OVERRUN_EXCEEDS: (&str, f64) = ("an overrun exceeded the limit", 0.02);
+
 /// Cases that the random-fault scenario `swarm` must exercise, each with the minimum fraction of seeds.
 pub(super) const SWARM_SOMETIMES: &[(&str, f64)] = &[
     ("loss", 0.05),
@@ -50,6 +54,7 @@ pub(super) const SWARM_SOMETIMES: &[(&str, f64)] = &[
     ("a newcomer is blocked", 0.3),
     ("debt", 0.1),
     ("uncovered", 0.01),
+    OVERRUN_EXCEEDS,
     ("a death at the end", 0.2),
     ("recovered", 0.3),
     ("converged", 0.3),

@@ -7,15 +7,16 @@ use quotum::ledger::{Directory, FirstWindow, OnSilence};
 use super::base_plan;
 use super::pods::pods;
 use crate::overruns::Overruns;
+use crate::requirements::Requires;
 use crate::rng::Rng;
-use crate::scenario::{Plan, Requires, Scenario};
+use crate::scenario::{Plan, Scenario};
 use crate::together::{Limits, Outage, Script, Step};
 
 pub(super) const SCENARIO: Scenario = Scenario {
     name: "together",
     description: "every kind of limit on real proxies, through crashes, partitions, rollouts and reloads: none is \
                   exceeded, and what fits is served",
-    max_seeds: u64::MAX,
+    default_seeds: 10,
     twice_every: 50,
     draw,
     requires: Requires {

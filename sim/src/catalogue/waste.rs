@@ -9,8 +9,9 @@ use quotum::ledger::{FirstWindow, WindowKind};
 use quotum::{Margin, Mode, Portion, Quota};
 
 use super::{SECOND, base_plan};
+use crate::requirements::Requires;
 use crate::rng::{Rng, exp, ln};
-use crate::scenario::{Plan, Requires, Scenario};
+use crate::scenario::{Plan, Scenario};
 use crate::traffic::{Clients, MEASURED_WINDOWS, Sizes, Traffic, WARM_UP_WINDOWS};
 use crate::workload::Shape;
 
@@ -18,7 +19,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "waste",
         description: "no faults, random limits, providers and clients: the fleet serves 90% of what one pod serves",
-        max_seeds: u64::MAX,
+        default_seeds: 5,
         twice_every: 25,
         draw: waste,
         requires: Requires { sometimes: &[("refused", 0.5), ("one pod serves traffic", 0.9)], ..Requires::NOTHING },
@@ -26,7 +27,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "retry-after",
         description: "no faults, one client: it succeeds when `retry-after` says, and not much earlier",
-        max_seeds: u64::MAX,
+        default_seeds: 40,
         twice_every: 25,
         draw: retry_after,
         requires: Requires { sometimes: &[("retry succeeded", 0.5), ("early retry failed", 0.3)], ..Requires::NOTHING },
@@ -34,7 +35,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "retry-after-parallel",
         description: "no faults, parallel clients: `retry-after` is short if they fit, and one of them then succeeds",
-        max_seeds: u64::MAX,
+        default_seeds: 40,
         twice_every: 25,
         draw: retry_after_parallel,
         requires: Requires {

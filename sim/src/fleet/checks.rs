@@ -177,7 +177,9 @@ impl World {
         } else {
             0
         };
-        self.oracle.max_rights(quota, window * length.ms().get()) + covered
+        let start_ms = window * length.ms().get();
+        let of_changed_bucket = self.oracle.changes.as_ref().and_then(|it| it.max_bucket_rights(*plan, start_ms));
+        of_changed_bucket.unwrap_or_else(|| self.oracle.max_rights(quota, start_ms)) + covered
     }
 
     /// Checks that a duplicated request for quota does not cause a second transfer. A transfer is legitimate if any
@@ -347,7 +349,7 @@ impl World {
         clocks.len() > 2 && clock.abs_diff(middle) > MAX_CLOCK_OFFSET_MS
     }
 
-    /// Checks that every serving replica has a share, and rejects at most half of its requests while the fleet has
+    /// Checks that every serving replica has a share, and rejects at most 20% of its requests while the fleet has
     /// quota for them. Requires that all dead replicas are confirmed dead.
     fn check_shares(&mut self) {
         for number in 0..self.replicas.len() {
@@ -375,7 +377,8 @@ impl World {
                 });
                 continue;
             }
-            let (offered, wrongful) = (replica.calm_offered, replica.calm_wrongful);
+            let offered = replica.calm_offered;
+            let wrongful = replica.calm_wrongful;
             let is_ample = self.plan.wait.as_millis() >= 20 && self.has_ample_shares();
             if is_ample && offered >= 20 && wrongful * 5 > offered {
                 self.oracle.violated(self.at, "no replica is starved", || {

@@ -12,6 +12,7 @@ use super::replica::{Flight, Waiting};
 use super::world::World;
 use crate::Micros;
 use crate::canary::Canary;
+use crate::classes::class_of;
 use crate::oracle::quota_of;
 use crate::workload::{End, Request, choose};
 
@@ -67,9 +68,7 @@ impl World {
             }
             _ => process.handle.clone(),
         };
-        // Cycle through the classes, plus one request without a class.
-        let class = self.plan.classes.get(request.number as usize % (self.plan.classes.len() + 1));
-        let handle = class.and_then(|(class, _)| handle.class(class)).unwrap_or(handle);
+        let handle = class_of(&self.plan.classes, &request).and_then(|class| handle.class(class)).unwrap_or(handle);
         // Every third request comes from the same caller.
         let caller = if request.number.is_multiple_of(3) { 0 } else { request.number % 50 };
         let handle = handle.for_caller(caller.to_le_bytes(), claim).clone();
@@ -208,7 +207,7 @@ impl World {
             )
         });
         self.measure_rejection(wrongful);
-        if wrongful && self.is_steady() {
+        if wrongful && self.is_steady() && self.oracle.fits_class(&request, asked_ms.max(local)) {
             self.replicas[replica].calm_wrongful += 1;
         }
         self.reach("refused");

@@ -55,6 +55,8 @@ impl World {
             let is_replaced = self.options.canary == Some(Canary::BucketReplaced);
             let shorten = |quota: &Quota| quota.bucket(quota.amount() - quota.amount() * version as u64 / 5_000);
             let quotas = quotas.iter().map(|quota| if is_replaced { shorten(quota) } else { *quota });
+            let is_enlarged = self.options.canary == Some(Canary::BucketEnlarged) && version > 1;
+            let quotas = quotas.map(|quota| if is_enlarged { enlarged(quota) } else { quota });
             return self.with_classes(builder.deployment_with(DEPLOYMENT, quotas, policy));
         }
         let quotas = quotas.iter().map(|quota| canary::quota(self.options.canary, *quota));
@@ -216,4 +218,10 @@ fn scaled(quota: Quota, percent: u64) -> Quota {
         WindowKind::Bucket { .. } => quota,
         kind => other.of_kind(kind).unwrap_or(quota),
     }
+}
+
+/// Planted bug: raises a bucket's amount and burst by 1%.
+fn enlarged(bucket: Quota) -> Quota {
+    let WindowKind::Bucket { burst } = bucket.kind() else { return bucket };
+    Quota::tokens(bucket.amount() * 101 / 100).per(bucket.window().duration()).bucket(burst.get() * 101 / 100)
 }

@@ -271,6 +271,9 @@ impl World {
         if self.plan.mode != Mode::Strict && self.oracle.figures.overshoot_max > 0 {
             self.reach("over the limit, as the mode allows");
         }
+        if self.oracle.figures.uncovered_max > 0 {
+            self.reach("an overrun exceeded the limit");
+        }
         let (mut efficiency, mut efficiency_of_components) =
             (self.check_utilization().or(self.slot_efficiency()), None);
         if let Some(measure) = self.measure.take() {
@@ -283,7 +286,7 @@ impl World {
         self.replicas.clear();
         Outcome {
             hash: self.trace.hash(),
-            violation: self.oracle.violation,
+            violation: self.oracle.violation.or(self.oracle.missed_goal),
             figures: self.oracle.figures,
             reached: self.reached,
             efficiency,

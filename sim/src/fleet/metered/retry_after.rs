@@ -23,7 +23,7 @@ impl World {
     pub(super) fn check_parallel_retry(&mut self, traffic: &Traffic, job: Job, retry_after: Micros) {
         let (Clients::Parallel { count }, admitted) = (traffic.clients, self.metered.admitted) else { return };
         if matches!(job.attempt, Attempt::After(earlier) if earlier == admitted) && self.metered.in_flight.is_empty() {
-            self.oracle.violated(self.at, INVARIANT, || format!("{job:?} was rejected again, with no other admitted"));
+            self.oracle.missed(self.at, INVARIANT, || format!("{job:?} was rejected again, with no other admitted"));
         }
         if self.plan.quotas.iter().all(|quota| 2 * count * traffic.counted(job.tokens) <= quota.largest_claim()) {
             self.reach("a batch that fits was rejected");
@@ -32,7 +32,7 @@ impl World {
             let slice = quota.grid().window_at(Default::default()).length().as_micros() as Micros;
             let is_sliced = self.plan.slots > 1 && quota.kind() != WindowKind::Fixed;
             if retry_after > UNTIL_REFUNDS + if is_sliced { slice } else { 0 } {
-                self.oracle.violated(self.at, INVARIANT, || format!("{job:?} fits, but must wait {retry_after} us"));
+                self.oracle.missed(self.at, INVARIANT, || format!("{job:?} fits, but must wait {retry_after} us"));
             }
         }
         self.schedule_metered(retry_after, Step::Retry(Job { attempt: Attempt::After(admitted), ..job }));
@@ -40,7 +40,7 @@ impl World {
 
     pub(super) fn check_admitted_retry(&mut self, job: &Job) {
         match job.attempt {
-            Attempt::Early => self.oracle.violated(self.at, INVARIANT, || format!("{job:?} succeeded much earlier")),
+            Attempt::Early => self.oracle.missed(self.at, INVARIANT, || format!("{job:?} succeeded much earlier")),
             Attempt::InTime | Attempt::After(_) => self.reach("retry succeeded"),
             Attempt::First => {}
         }
@@ -50,7 +50,7 @@ impl World {
         match job.attempt {
             Attempt::Early => return self.reach("early retry failed"),
             Attempt::InTime => {
-                return self.oracle.violated(self.at, INVARIANT, || format!("{job:?} was rejected again"));
+                return self.oracle.missed(self.at, INVARIANT, || format!("{job:?} was rejected again"));
             }
             Attempt::First | Attempt::After(_) => {}
         }

@@ -53,6 +53,9 @@ impl World {
         if canary == Canary::SavingsDropped {
             messages.retain(|message| message.to_savings().is_none());
         }
+        if canary == Canary::ClassRequestsIgnored {
+            messages.retain(|message| !matches!(message, Message::RequestFor(..)));
+        }
         if canary == Canary::SavingsAddedTwice {
             let other = ReplicaId::from_bits(from.bits() ^ 1);
             for message in messages.iter().filter(|message| message.to_savings().is_some()) {

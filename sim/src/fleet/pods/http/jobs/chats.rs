@@ -1,7 +1,7 @@
 //! The checks of `jobs-chats`: chats stay fast beside a job, and the limit stays in use. Times are in ms.
 
 use super::traffic::Call;
-use crate::jobs::{Script, WAIT_INVARIANT};
+use crate::jobs::{FILL_INVARIANT, Script, WAIT_INVARIANT};
 use crate::oracle::Violation;
 
 /// The longest wait of 95% of the chats.
@@ -42,6 +42,6 @@ pub(super) fn check(script: &Script, calls: &[Call], violations: &mut Vec<Violat
 
     let percent = percent_in(2);
     if percent < FULL {
-        violated("a job fills what a small class leaves", format!("{percent}% of the limit was used"));
+        violated(FILL_INVARIANT, format!("{percent}% of the limit was used"));
     }
 }

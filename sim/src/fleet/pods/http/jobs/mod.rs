@@ -24,6 +24,7 @@ use crate::fleet::pods::net::Wire;
 use crate::fleet::replica::EPOCH_MS;
 use crate::fleet::{Outcome, RunOptions};
 use crate::jobs::Script;
+use crate::known_waste::GOALS;
 use crate::oracle::{Figures, Violation};
 use crate::rng::Rng;
 use crate::scenario::Plan;
@@ -49,7 +50,8 @@ pub(in crate::fleet) fn run(plan: &Plan, script: &Script, options: RunOptions) -
         *kinds.entry(violation.invariant).or_default() += 1;
         trace.line(violation.at, None, || format!("VIOLATED: {}: {}", violation.invariant, violation.text));
     }
-    let first = verdict.violations.into_iter().min_by_key(|violation| violation.at);
+    // A missed goal may be excused, so it must not hide another violation.
+    let first = verdict.violations.into_iter().min_by_key(|it| (GOALS.contains(&it.invariant), it.at));
     let count = |status| calls.iter().filter(|call| call.status() == Some(status)).count() as u64;
     Outcome {
         hash: trace.hash(),
