@@ -559,7 +559,9 @@ impl Roster {
         let is_sender_joining = sender.counts == Timestamp::ZERO;
         let may_have_shares = member.gone.is_some() || self.placeholders.contains_key(&member.slot.addr);
         if is_sender_joining && !may_have_shares {
-            return unopened_floor(now);
+            // The new replica ignores an acknowledgement that is too far ahead of its own clock.
+            let slowest_clock = member.id.started().max(now.minus(EPSILON * 2));
+            return unopened_floor(now).min(latest_plausible_ack(slowest_clock));
         }
 
         // A new replica begins no earlier than the sender counts it. Counting it in earlier windows would leave a
