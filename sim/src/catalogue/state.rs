@@ -43,15 +43,16 @@ fn restart(seed: u64) -> Plan {
     plan
 }
 
-/// Adds a crash of all pods just after the start of the first window that follows `earliest`. At a random time, an
-/// overloaded fleet has usually spent its window, and there is nothing to resume.
-fn crash_with_quota_left(plan: &mut Plan, earliest: Micros) {
+/// Adds a crash of all pods just after the start of the first window that follows `earliest`, and returns its time. At
+/// a random time, an overloaded fleet has usually spent its window, and there is nothing to resume.
+fn crash_with_quota_left(plan: &mut Plan, earliest: Micros) -> Micros {
     let mut rng = Rng::stream(plan.seed, "crash with quota left");
     let window_start = (plan.phase + earliest).next_multiple_of(plan.window()) - plan.phase;
     let at = window_start + rng.below(plan.window() / 20);
     // With an odd time, the pods return at the same addresses, where their state files are.
     let down = rng.between(100_000, 2 * SECOND) | 1;
     plan.faults.push(Scheduled { at, until: at + 1, fault: Fault::AllDie { down } });
+    at
 }
 
 fn storm(seed: u64) -> Plan {
@@ -63,12 +64,13 @@ fn storm(seed: u64) -> Plan {
         // DNS, a process without state could be the first to start after the whole fleet has died, and must wait.
         plan.settings.first_window = FirstWindow::Admit;
     }
+
+    // The first crash comes when the pods have joined. After it, they often have no share for most of the storm.
+    let first_crash = crash_with_quota_left(&mut plan, 8 * SECOND);
     for _ in 0..rng.between(1, 2) {
-        let at = rng.between(2 * SECOND, plan.storm);
+        let at = rng.between(first_crash, plan.storm);
         let down = rng.between(100_000, 3 * SECOND);
         plan.faults.push(Scheduled { at, until: at + 1, fault: Fault::AllDie { down } });
     }
-    let earliest = rng.below(plan.storm.saturating_sub(plan.window()).max(1));
-    crash_with_quota_left(&mut plan, earliest);
     with_budgets(plan)
 }
