@@ -366,7 +366,9 @@ fn upstream(seed: u64) -> Plan {
         1 => Fault::UpstreamAway { upstream: 0, only_responses: true },
         _ => Fault::UpstreamFails { upstream: 0, with: rng.pick(&["429", "503", "529"]) },
     };
-    let from = rng.between(6, 10) * SECOND;
+    // New pods send nothing upstream before their first window, which starts at least 6 s after they do.
+    let first_window = (plan.phase + 7 * SECOND).next_multiple_of(WINDOW) - plan.phase;
+    let from = first_window + rng.below(3 * SECOND);
     plan.faults.push(Scheduled { at: from, until: from + rng.between(2, 8) * SECOND, fault });
     plan
 }
