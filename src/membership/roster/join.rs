@@ -11,8 +11,8 @@ use std::time::Duration;
 use super::report::{Blocked, RosterNote};
 use super::settings::{Directory, FirstWindow, MAX_MEMBERS, OnSilence, RosterSettings};
 use super::watch::Watch;
-use super::{Placeholder, Roster, safe_floor};
-use crate::message::ReplicaId;
+use super::{Placeholder, Roster, latest_plausible_ack, safe_floor, unopened_floor};
+use crate::message::{Member, ReplicaId};
 use crate::quota::{EPSILON, Timestamp};
 
 /// How long a replica that DNS lists alone waits to be contacted, before it counts budgets from zero.
@@ -439,6 +439,23 @@ impl Roster {
             None => false,
         });
         self.ranked_from = ranked_from;
+    }
+
+    /// Returns the earliest window start at which this joined replica counts a replica that it knows only from a peer.
+    pub(super) fn count_introduced_from(&self, member: &Member, sender: &Member, now: Timestamp) -> Timestamp {
+        // Replicas that join together count each other in every window, until each has announced its first one. So
+        // none of them may get a window that opens before those announcements arrive, or a share would go unused.
+        let is_sender_joining = sender.counts == Timestamp::ZERO;
+        let may_have_shares = member.gone.is_some() || self.placeholders.contains_key(&member.slot.addr);
+        if is_sender_joining && !may_have_shares {
+            // The new replica ignores an acknowledgement that is too far ahead of its own clock.
+            let slowest_clock = member.id.started().max(now.minus(EPSILON * 2));
+            return unopened_floor(now).min(latest_plausible_ack(slowest_clock));
+        }
+
+        // A new replica begins no earlier than the sender counts it. Counting it in earlier windows would leave a
+        // share unused.
+        member.counts.min(safe_floor(member.id.started()))
     }
 
     /// Returns the addresses of live replicas that are missing from the static list. If there are any, the list is

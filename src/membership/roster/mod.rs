@@ -552,23 +552,6 @@ impl Roster {
         }
     }
 
-    /// Returns the earliest window start at which this joined replica counts a replica that it knows only from a peer.
-    fn count_introduced_from(&self, member: &Member, sender: &Member, now: Timestamp) -> Timestamp {
-        // Replicas that join together count each other in every window, until each has announced its first one. So
-        // none of them may get a window that opens before those announcements arrive, or a share would go unused.
-        let is_sender_joining = sender.counts == Timestamp::ZERO;
-        let may_have_shares = member.gone.is_some() || self.placeholders.contains_key(&member.slot.addr);
-        if is_sender_joining && !may_have_shares {
-            // The new replica ignores an acknowledgement that is too far ahead of its own clock.
-            let slowest_clock = member.id.started().max(now.minus(EPSILON * 2));
-            return unopened_floor(now).min(latest_plausible_ack(slowest_clock));
-        }
-
-        // A new replica begins no earlier than the sender counts it. Counting it in earlier windows would leave a
-        // share unused.
-        member.counts.min(safe_floor(member.id.started()))
-    }
-
     fn note_once(&mut self, note: RosterNote) {
         if !self.notes.contains(&note) {
             self.notes.push(note);
