@@ -10,7 +10,7 @@ const SIGNIFICANCE: f64 = 0.001;
 /// [`SIGNIFICANCE`]. They are the critical values of Student's t-distribution.
 const STANDARD_ERRORS: [(usize, f64); 6] = [(100, 3.18), (30, 3.40), (15, 3.79), (10, 4.30), (7, 5.21), (5, 7.18)];
 
-/// What a scenario's seeds must achieve together.
+/// Requirements on the combined results of a scenario's seeds.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Requires {
     /// Minimum mean efficiency: the tokens that the fleet admits, as a fraction of what an ideal central counter

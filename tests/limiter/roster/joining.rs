@@ -52,7 +52,7 @@ fn newcomer_gets_its_first_share_in_the_next_window() {
     }
 }
 
-/// A running pod first hears of the second newcomer from the first, just before a window opens. If it counted the second
+/// One new pod introduces a second to a running pod, just before a window opens. If the running pod counted the second
 /// in that window, the second would take its share before it learns that the first has none.
 #[test]
 fn newcomer_introduced_by_another_strands_nothing() {
