@@ -21,6 +21,7 @@ mod scraped;
 mod sites;
 mod slots;
 mod status;
+pub(crate) mod takeovers;
 mod upstreams;
 mod usage_log;
 
@@ -115,6 +116,7 @@ pub struct Telemetry {
     unplaced: AtomicU64,
     /// The number of silent pods whose share is reclaimed.
     pub(crate) reclaimed: Gauge,
+    pub(crate) takeovers: Mutex<takeovers::Takeovers>,
     pub(crate) usage_log: Mutex<crate::UsageLogStatus>,
     pub(crate) silent_peers: Mutex<Vec<SilentPeer>>,
     history: History,
@@ -168,6 +170,7 @@ impl Default for Telemetry {
             slots: Mutex::default(),
             unplaced: AtomicU64::new(0),
             reclaimed: Gauge::default(),
+            takeovers: Mutex::default(),
             usage_log: Mutex::default(),
             silent_peers: Mutex::default(),
             history: History::default(),
@@ -371,6 +374,7 @@ impl Telemetry {
         registry.register("log_lines_dropped", "Log lines lost because standard error could not be written", dropped);
         let help = "Silent pods whose share of the limits this pod has reclaimed";
         registry.register("pods_reclaimed", help, self.reclaimed.clone());
+        self.takeovers.lock().unwrap_or_else(PoisonError::into_inner).register(&mut registry);
         usage_log::register(&mut registry, &self.usage_log.lock().unwrap_or_else(PoisonError::into_inner));
         if let Some(fallback) = *self.fallback.lock().unwrap_or_else(PoisonError::into_inner) {
             let help = "1 while the Kubernetes API is unavailable and peers are discovered through DNS only";

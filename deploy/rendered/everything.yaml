@@ -320,6 +320,13 @@ spec:
       for: 6m
       labels:
         severity: warning
+    - alert: QuotumMutualTakeover
+      annotations:
+        description: They have met again, but the provider may have got twice the limit meanwhile. Check the network between the pods, and run at least three of them. See docs/operating.md, QuotumMutualTakeover.
+        summary: '{{ $labels.pod }} and a peer each used the whole limit while they were separated'
+      expr: sum by (namespace, pod) (increase(quotum_mutual_takeovers_total[10m])) > 0
+      labels:
+        severity: warning
     - alert: QuotumRosterBlocked
       annotations:
         description: New pods are waiting for it, and can serve only with quota from their peers. Run quotum status on a blocked pod to see the reason and the fix. See docs/operating.md, QuotumRosterBlocked.

@@ -1,5 +1,4 @@
 preset: whole_limit
-gossip: { lost_pods: reclaim }         # the other pods also take over a lost pod's slots
 proxy: { callers_file: callers.yaml }
 deployments:
   - id: local

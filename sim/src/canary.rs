@@ -149,6 +149,12 @@ pub(crate) enum Canary {
     RetryAfterDoubled,
     PresetKeeps,
     PresetWaits,
+    NoTakeover,
+    TakeoverIgnoresBalances,
+    TakeoverForgetsDeparted,
+    TakeoverForgetsStored,
+    TakeoverForgetsCallers,
+    TakeoverNeverTakesBack,
     PresetFailsOver,
     PresetAdmits,
     PresetEstimates,
@@ -495,6 +501,13 @@ impl Canary {
         (Self::PresetEstimates, "preset-estimates", "never_exceed selects reserve: auto", "pods-http-never"),
         (Self::BurstDoubled, "jobs-burst-doubled", "a bucket holds twice as much as the provider's", "jobs"),
         (Self::BurstDoubled, "tenants-burst-doubled", "a bucket holds twice as much as the provider's", "tenants"),
+        // Bugs in the takeover.
+        (Self::NoTakeover, "takeover-off", "whole_limit only selects lost_pods: failover", "life-outages"),
+        (Self::TakeoverIgnoresBalances, "takeover-ignores-balances", "peers seem to hold nothing", "life-outages"),
+        (Self::TakeoverForgetsDeparted, "takeover-forgets-departed", "ended pods' usage is unknown", "life-outages"),
+        (Self::TakeoverForgetsStored, "takeover-forgets-stored", "a state file has no usage", "life-outages"),
+        (Self::TakeoverForgetsCallers, "takeover-forgets-callers", "callers' reports have no usage", "life-outages"),
+        (Self::TakeoverNeverTakesBack, "takeover-keeps-surplus", "debts are not repaid after a return", "life-outages"),
         // A bug in waiting.
         (Self::WaitCutShort, "jobs-wait-cut-short", "a queued request gives up after a tenth of its wait", "jobs"),
     ];

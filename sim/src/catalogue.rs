@@ -17,6 +17,7 @@ mod kinds;
 mod kubernetes;
 mod life;
 mod lost_pods;
+mod outages;
 mod pods;
 mod pools;
 mod sites;
@@ -67,6 +68,7 @@ pub(crate) fn scenarios() -> impl Iterator<Item = &'static Scenario> {
         .chain(days::SCENARIOS)
         .chain(buckets::SCENARIOS)
         .chain(life::SCENARIOS)
+        .chain(outages::SCENARIOS)
         .chain(pods::SCENARIOS)
         .chain(http::SCENARIOS)
 }

@@ -16,6 +16,8 @@ pub(crate) struct Life {
     pub(crate) linger: Micros,
     /// Whether one pod gets sick, and teams send requests meanwhile.
     pub(crate) has_sickness: bool,
+    /// Set in the scenario `life-outages`, which has its own oracle.
+    pub(crate) outages: Option<Outages>,
     /// Each begins when the one before it has ended. The run ends with the last.
     pub(crate) actions: VecDeque<Action>,
 }
@@ -64,6 +66,68 @@ pub(crate) enum Action {
     AwaitTakeover,
     /// Takes all that is left of the limits with short windows.
     ExhaustRates,
+    Outage(Outage),
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Outages {
+    pub(crate) edit: Option<Edit>,
+    /// Whether the provider reports half of the fixed window's limit.
+    pub(crate) has_learned_limit: bool,
+}
+
+/// The one edit of a run. It results in the limits of the scenario `life`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Edit {
+    pub(crate) kind: EditKind,
+    /// A bit for each limit, which is set if the edit applies to it.
+    pub(crate) limits: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum EditKind {
+    /// The deployment had only a generous limit with a short window, and keeps it.
+    Added,
+    /// The same, but that limit is removed.
+    Replaced,
+    /// The amount is doubled.
+    Raised,
+    NewDeployment,
+}
+
+impl EditKind {
+    pub(crate) const ALL: [Self; 4] = [Self::Added, Self::Replaced, Self::Raised, Self::NewDeployment];
+}
+
+/// The actions of the scenario `life-outages`. Pods are named by their address numbers.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Outage {
+    Start(usize),
+    /// Kills a pod, which discovery keeps listing.
+    Crash(usize),
+    Stall {
+        slot: usize,
+        lasts: Micros,
+    },
+    /// Blocks the gossip of a pod, which keeps serving.
+    Cut {
+        slot: usize,
+    },
+    /// Ends a stall or a cut.
+    Heal,
+    /// Pods that start or reload from now on get the edited limits.
+    Edit,
+    Reload(usize),
+    AwaitExits,
+    /// Waits until no event explains a rejection.
+    AwaitCalm,
+    /// Clients take this part of each rate limit and daily limit, or until they are rejected.
+    Take {
+        percent: u64,
+    },
+    /// Ends the light traffic, and takes all slots.
+    TakeSlots,
+    End,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -80,4 +144,9 @@ pub(crate) enum Sickness {
 /// Returns how soon a silent pod's share is taken over: 15 s, unless the gossip interval lengthens the two waits.
 pub(crate) fn takeover_time(interval: Micros) -> Micros {
     9_000_000 + 2 * (9 * interval).max(3_000_000)
+}
+
+/// Returns for how long an event may cause rejections with `whole_limit`: 10 s at the default gossip interval.
+pub(crate) fn outage_time(interval: Micros) -> Micros {
+    4_000_000 + (9 * interval).max(3_000_000) + 30 * interval
 }

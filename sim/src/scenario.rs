@@ -327,6 +327,10 @@ impl Plan {
         self.quotas.iter().all(|quota| quota.kind() == WindowKind::Fixed)
     }
 
+    pub(crate) fn outages(&self) -> Option<crate::life::Outages> {
+        self.life.as_ref()?.outages
+    }
+
     pub(crate) fn uses_headless_service(&self) -> bool {
         self.settings.directory == Directory::Name
     }

@@ -22,7 +22,8 @@ pub(crate) fn log_note(note: &Note, now: Timestamp) {
             let when = if from < 0.05 { "from now on".to_owned() } else { format!("in {from:.1} s or later") };
             info!(event, replica, "joined the cluster; this pod gets a share of every window that starts {when}");
         }
-        Note::Roster(RosterNote::Gone { .. } | RosterNote::ClockRight | RosterNote::Restored { .. }) => {
+        Note::Roster(RosterNote::Gone { .. } | RosterNote::ClockRight | RosterNote::Restored { .. })
+        | Note::QuotaTakenOver { .. } => {
             info!(event, replica, "{note}");
         }
         _ => warn!(event, replica, "{note}"),
@@ -43,6 +44,8 @@ fn name(note: &Note) -> &'static str {
         Note::Roster(RosterNote::Full) => "roster_full",
         Note::Roster(RosterNote::Reclaimed { .. }) => "share_reclaimed",
         Note::Roster(RosterNote::Restored { .. }) => "share_restored",
+        Note::Roster(RosterNote::MutualTakeover { .. }) => "mutual_takeover",
+        Note::QuotaTakenOver { .. } => "quota_taken_over",
         Note::Mismatch { .. } => "limit_mismatch",
         Note::WindowClosed { .. } => "window_closed",
         Note::QuotaUnusable { .. } => "quota_unusable",

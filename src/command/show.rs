@@ -255,6 +255,9 @@ fn write_problems(status: &PodStatus, lines: &mut String) -> Result {
         writeln!(lines, "unreachable: {}.\n  To fix: {}", silent.why, one_case_per_line(&silent.resolve))?;
     }
     status.reclaimed.iter().try_for_each(|who| show_reclaimed(status, who, lines))?;
+    for takeover in &status.taken_over {
+        writeln!(lines, "taken over: {}.\n  Advice: {}.", takeover.why, takeover.resolve)?;
+    }
     for limit in &status.limits {
         limit.excess.iter().try_for_each(|excess| show_excess(limit, excess, lines))?;
     }

@@ -15,7 +15,7 @@ use crate::ledger::{FirstWindow, LostPods, OnSilence};
 use crate::pod::{alone, preset};
 use crate::protocols::deployments::recount::is_recounted;
 use crate::quota::WindowKind;
-use crate::{Mode, Quota, Unit};
+use crate::{Mode, Preset, Quota, Unit};
 
 /// Estimates hold well while each request uses at most this percentage of a limit: docs/internals/scorecard.md.
 const SMALL_REQUEST_PERCENT: u64 = 2;
@@ -33,8 +33,12 @@ pub(super) fn describe(name: &str, config: &Config, is_complete: bool) -> Vec<St
     sentences.extend(config.rls.as_ref().map(|_| ENVOY.to_owned()));
     if limits.has_rates || limits.has_slots || limits.may_be_long {
         sentences.extend(longest_wait(config));
-        sentences.push(lost_pod(config, limits.may_be_long || limits.has_slots));
-        sentences.extend(lost_day(config));
+        if takes_over(config) {
+            sentences.push(takeover(config, limits.may_be_long));
+        } else {
+            sentences.push(lost_pod(config, limits.may_be_long || limits.has_slots));
+            sentences.extend(lost_day(config));
+        }
     } else {
         sentences.push("No limit is enforced.".into());
     }
@@ -215,6 +219,27 @@ fn longest_wait(config: &Config) -> Option<String> {
     })
 }
 
+fn takes_over(config: &Config) -> bool {
+    config.preset == Some(Preset::WholeLimit)
+        && config.gossip.lost_pods != LostPods::Keep
+        && config.gossip.first_window == FirstWindow::Admit
+}
+
+fn takeover(config: &Config, has_long_limits: bool) -> String {
+    let rule = "Quota that a restart, an edit or a lost pod leaves without a holder is taken over within seconds. Usage \
+                that the pods cannot hear of can be spent again, so two separated pods or sites can each use the whole \
+                limit (preset: whole_limit).";
+    if !has_long_limits {
+        return rule.into();
+    }
+
+    let fate = match config.gossip.lost_pods {
+        LostPods::Reclaim => format!("follows after {}", readable(config.gossip.absent_for)),
+        LostPods::Keep | LostPods::Failover => "stays unused until it is confirmed dead".into(),
+    };
+    format!("{rule} A lost pod's share of {LONG_LIMITS} {fate}.")
+}
+
 /// With `has_others`, there are limits besides rate limits.
 fn lost_pod(config: &Config, has_others: bool) -> String {
     let (setting, others) = match config.gossip.lost_pods {
@@ -280,7 +305,9 @@ fn restart(config: &Config) -> String {
             )
         }
     };
-    format!("A restart of all pods {effect}.")
+    let forgets_callers = takes_over(config) && config.state_dir.is_some();
+    let callers = if forgets_callers { " Callers can spend their windows of up to a minute again." } else { "" };
+    format!("A restart of all pods {effect}.{callers}")
 }
 
 fn restart_with_long_limits(config: &Config) -> String {

@@ -9,7 +9,7 @@ use crate::membership::roster::Snapshot;
 use crate::message::caller_update::CallerUpdate;
 use crate::message::debt::DebtMessage;
 use crate::message::{Message, ReplicaId, Seat, Target};
-use crate::quota::{Key, MAX_LEAD, Timestamp};
+use crate::quota::{Key, MAX_LEAD, Timestamp, Unit};
 
 /// How long a new replica waits to learn its peers' protocol versions, and which departed replicas' per-caller quota
 /// they took over, before it reports ready anyway. Gossip normally delivers both within a second or two.
@@ -199,6 +199,12 @@ impl Ledger {
             hands_off,
             prefetches,
         }
+    }
+
+    /// Records that a caller's primary has taken over rights.
+    pub(crate) fn record_callers_takeover(&mut self, unit: Unit, amount: u64, now: Timestamp) {
+        self.fleet.time.advance(now);
+        self.fleet.record_takeover(None, unit, amount, false);
     }
 
     /// Sends a message about a caller's debt to all peers.

@@ -12,8 +12,8 @@ use crate::ledger::{FirstWindow, LostPods, OnSilence};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Preset {
-    /// Requests reserve their expected usage, callers repay overruns, and the other pods take over a lost pod's rate
-    /// limits. Wrong estimates, a partition or a restart of all pods can exceed a limit.
+    /// Requests reserve their expected usage, callers repay overruns, and the pods take over quota that a restart,
+    /// an edit or a lost pod has left without a holder. Wrong estimates, a partition or a crash can exceed a limit.
     WholeLimit,
     /// Requests reserve their upper bound, and quota that may have been spent stays unused. Requests must set
     /// `max_tokens`, and a pod without peers needs a state directory.

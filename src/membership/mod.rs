@@ -11,17 +11,20 @@ pub(crate) mod note;
 pub(crate) mod roster;
 pub(crate) mod share;
 mod support;
+pub(crate) mod taken_over;
 mod time;
 pub(crate) mod unusable;
 pub(crate) mod view;
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use self::clocks::Clocks;
 use self::liveness::Peers;
 use self::note::Notes;
 use self::roster::Roster;
 use self::support::PeerSupport;
+use self::taken_over::TakenOver;
 use self::time::Time;
 use crate::message::{Message, ReplicaId, Target, Transmit};
 use crate::quota::Timestamp;
@@ -44,6 +47,7 @@ pub(crate) struct Fleet {
     /// How many more roster entries may be sent in this tick.
     roster_budget: usize,
     pub(crate) notes: Notes,
+    pub(crate) taken_over: TakenOver,
 }
 
 impl Fleet {
@@ -58,6 +62,7 @@ impl Fleet {
             outbox: VecDeque::new(),
             roster_budget: ROSTER_BUDGET,
             notes: Notes::default(),
+            taken_over: TakenOver::default(),
         }
     }
 
@@ -69,6 +74,12 @@ impl Fleet {
     pub(crate) fn has_lost_peer(&self, now: Timestamp) -> bool {
         let last_seen = |id: ReplicaId| self.peers.get(id).map_or(id.started(), |peer| peer.last_seen);
         self.roster.peers().any(|(id, _)| now.since(last_seen(id)) >= liveness::UNREACHABLE_AFTER)
+    }
+
+    /// Returns whether a member that is not skipped has been silent for this long.
+    pub(crate) fn has_silent_holder(&self, silence: Duration, now: Timestamp) -> bool {
+        let last_seen = |id: ReplicaId| self.peers.get(id).map_or(id.started(), |peer| peer.last_seen);
+        self.roster.sharing_peers().any(|id| now.since(last_seen(id)) >= silence)
     }
 
     /// Returns whether a member is silent to this replica, but not to all of its peers.

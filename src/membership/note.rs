@@ -119,6 +119,12 @@ pub enum Note {
         /// How much, why and for how long, and what prevents it.
         problem: Blocked,
     },
+    /// This replica has issued quota that was neither known to be used, nor held by a pod that still counts.
+    #[non_exhaustive]
+    QuotaTakenOver {
+        /// How much of which limit, why, and whether the operator needs to act.
+        takeover: Blocked,
+    },
 }
 
 impl fmt::Display for Note {
@@ -134,6 +140,7 @@ impl fmt::Display for Note {
             }
             Self::WindowClosed { problem } => write!(f, "{}. To open it now, {}", problem.why, problem.resolve),
             Self::QuotaUnusable { problem } => write!(f, "{}. To fix: {}", problem.why, problem.resolve),
+            Self::QuotaTakenOver { takeover } => write!(f, "{}; {}", takeover.why, takeover.resolve),
             Self::StateLost => f.write_str(
                 "the state file could not be written. If this pod restarts, it loses its unused quota for the \
                  current windows. Check whether the state directory is full",

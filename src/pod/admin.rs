@@ -175,6 +175,7 @@ pub fn status(pod: &dyn AdminPod) -> PodStatus {
         let fleet = ledger.fleet();
         let heard = fleet.roster.peers().filter(|(id, _)| fleet.is_heard_by_peer(*id, now));
         shown.heard_by_peers = heard.map(|(id, _)| id.to_string()).collect();
+        shown.taken_over = fleet.taken_over.recent(now).iter().map(Into::into).collect();
         shown.needs_third_pod = fleet.roster.needs_third_pod();
         shown.lost_pods = settings::name_of(&fleet.roster.lost_pods(), &settings::LOST_PODS);
         shown.first_window = settings::name_of(&fleet.roster.first_window(), &settings::FIRST_WINDOW);
@@ -257,8 +258,17 @@ pub fn metrics(pod: &dyn AdminPod) -> String {
     // A pod whose share is reclaimed must not raise the alert that it blocks the others.
     status.blocked.retain(|block| !reclaimed.contains(&block.who));
     telemetry.reclaimed.set(reclaimed.len() as i64);
+    *telemetry.takeovers.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = takeovers(&limiter);
     telemetry.set_sites(sites(&limiter, &status));
     telemetry.render(&status, &pauses(&limiter), &rejected)
+}
+
+fn takeovers(limiter: &Limiter) -> telemetry::takeovers::Takeovers {
+    limiter.with_ledger(|ledger, _| {
+        let fleet = ledger.fleet();
+        let totals = fleet.taken_over.all().map(|(subject, amounts)| (subject.clone(), amounts.total));
+        telemetry::takeovers::Takeovers { totals: totals.collect(), mutual: fleet.roster.mutual_takeovers() }
+    })
 }
 
 /// Returns the status without its limits, so that the cost of a health probe does not grow with their number.

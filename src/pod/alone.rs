@@ -52,6 +52,11 @@ pub(crate) fn ignored_wait(preset: Option<Preset>, first_window: FirstWindow) ->
         .then_some("a pod without seeds ignores first_window: wait, so it can spend its limits again after a restart")
 }
 
+/// Applies `first_window` to a pod without seeds. It never joins, so `wait` only rules out takeovers.
+pub fn apply_first_window(limiter: &Limiter, first_window: FirstWindow) {
+    limiter.with_ledger(|ledger, _| ledger.set_first_window_alone(first_window));
+}
+
 /// Warns if a pod without seeds has `first_window: wait` or `never_exceed`, and no state that outlives it.
 pub fn log_ignored_wait(limiter: &Limiter, first_window: FirstWindow, has_state: bool) {
     if let Some(problem) = ignored_wait(limiter.preset(), first_window).filter(|_| !has_state) {

@@ -140,6 +140,7 @@ impl Pod {
         let choices = Choices::of_gossip(&config, None);
         let (mut tasks, mut cluster) = (JoinSet::new(), None);
         if config.seeds == Seeds::Alone {
+            alone::apply_first_window(limiter, config.first_window);
             alone::log_unshared();
             alone::log_ignored_wait(limiter, config.first_window, limiter.usage_log().is_some());
             tasks.spawn(alone::drive(limiter.clone()));

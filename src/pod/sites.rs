@@ -32,6 +32,7 @@ fn summary(site: &SiteStatus, members: usize) -> String {
     parts.extend(site.round_trip.map(|it| format!("round trip {} ms", it.as_millis().max(1))));
     if !site.unreachable.is_empty() {
         let held = match site.is_reclaimed {
+            true if site.takes_over_slots => "budgets and callers' long windows (the other limits are taken over)",
             true => "budgets, long windows and slots (rate limits are taken over)",
             false => "every limit and budget",
         };
@@ -86,6 +87,7 @@ fn silent_site_shows_what_it_holds_and_is_not_called_retired() {
             reachable,
             unreachable,
             is_reclaimed: false,
+            takes_over_slots: false,
             is_heard: false,
             unplaced,
             round_trip: None,

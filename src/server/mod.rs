@@ -314,6 +314,7 @@ async fn join(config: &Config, limiter: &Limiter, admin: &TcpListener) -> Result
     let gossip = &config.gossip;
     limiter.set_lost_pods(gossip.lost_pods);
     if gossip.seeds == Seeds::Alone && gossip.pods.is_none() {
+        crate::pod::alone::apply_first_window(limiter, gossip.first_window);
         crate::pod::alone::log_unshared();
         crate::pod::alone::log_ignored_wait(limiter, gossip.first_window, limiter.usage_log().is_some());
         tokio::spawn(crate::pod::alone::drive(limiter.clone()));

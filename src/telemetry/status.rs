@@ -55,6 +55,9 @@ pub struct PodStatus {
     /// Other limits with such a window of which a part cannot be used, or whose changed amount has to wait.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unusable: Vec<Trouble>,
+    /// What this pod has taken over in the last hour, and why.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub taken_over: Vec<Trouble>,
     /// The ids of the peers that are silent to this pod, but that another pod hears.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub heard_by_peers: Vec<String>,
@@ -432,6 +435,7 @@ impl From<&Status> for PodStatus {
             first_window: String::new(),
             on_silence: String::new(),
             unusable: Vec::new(),
+            taken_over: Vec::new(),
             sites: Vec::new(),
             blocked: status.blocked.iter().map(Trouble::from).collect(),
             silent: status.silent.iter().map(Trouble::from).collect(),

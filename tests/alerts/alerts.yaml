@@ -295,6 +295,18 @@ tests:
         exp_samples: [{ labels: '{alertname="QuotumSiteNotListed", name="west:7946"}', value: 1 }]
       - { expr: 'ALERTS{alertstate="firing"}', eval_time: 13m, exp_samples: [] }
 
+  - name: two pods meet again after each has used the whole limit
+    interval: 15s
+    input_series:
+      - { series: 'quotum_mutual_takeovers_total{namespace="prod",pod="a"}', values: "0x8 1x60" }
+      - { series: 'quotum_mutual_takeovers_total{namespace="prod",pod="c"}', values: "0x69" }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertstate="firing"}', eval_time: 2m, exp_samples: [] }
+      - expr: count by (alertname, pod) (ALERTS{alertstate="firing"})
+        eval_time: 3m
+        exp_samples: [{ labels: '{alertname="QuotumMutualTakeover", pod="a"}', value: 1 }]
+      - { expr: 'ALERTS{alertstate="firing"}', eval_time: 14m, exp_samples: [] }
+
   - name: one short pause that causes rejections at two pods names the paused pod once
     interval: 15s
     input_series:

@@ -17,15 +17,8 @@ from guide_steps import ROOT, blocks, edited, page
 
 WHOLE_LIMIT = dict(lost_pods="failover", first_window="admit", on_silence="fair_share", reserve="auto", overruns="repay")
 NEVER_EXCEED = dict(lost_pods="keep", first_window="wait", on_silence="closed", reserve="bound", overruns="prevent")
-# No discovery confirms a death in these installations, so their slots or daily limits need `reclaim` to recover.
-RECLAIMING = {
-    "envoy: config 2",
-    "envoy: Envoy Gateway",
-    "self-hosted: config 1",
-    "without-kubernetes: exports",
-    "examples/self-hosted",
-    "examples/vllm",
-}
+# No discovery confirms a death in these installations, so their hourly and daily rules need `reclaim` to recover.
+RECLAIMING = {"envoy: config 2", "envoy: Envoy Gateway"}
 VARIABLES = {f"QUOTUM_{name.upper()}" for name in ("preset", *WHOLE_LIMIT)}
 LIMITS = [{"unit": "tokens", "amount": 100_000, "window": "60s"}]
 

@@ -22,6 +22,16 @@ spec:
               confirmed dead within absent_for (5 min), so suspect a network partition, a hung pod or a lost
               node. Run quotum status on both sides.
               See docs/operating.md, QuotumPartitioned.
+        - alert: QuotumMutualTakeover
+          expr: sum by (namespace, pod) (increase(quotum_mutual_takeovers_total[10m])) > 0
+          labels:
+            severity: warning
+          annotations:
+            summary: "{{ $labels.pod }} and a peer each used the whole limit while they were separated"
+            description: >-
+              They have met again, but the provider may have got twice the limit meanwhile. Check the network
+              between the pods, and run at least three of them.
+              See docs/operating.md, QuotumMutualTakeover.
         - alert: QuotumRosterBlocked
           expr: max by (namespace, replica) (quotum_roster_blocked) > 0
           for: 2m

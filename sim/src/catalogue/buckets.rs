@@ -1,4 +1,5 @@
-//! A token bucket through starts, reloads, rollouts, crashes and restarts, under each setting of `lost_pods`.
+//! A token bucket through starts, reloads, rollouts, crashes and restarts, with `whole_limit` and under each
+//! setting of `lost_pods`.
 //!
 //! A run costs as much as it has ticks. So a daily bucket runs for minutes around the end of a slice, and hours pass
 //! only while all pods are down.
@@ -32,6 +33,7 @@ const SOMETIMES: &[(&str, f64)] = &[
     ("tokens were due after a pod left", 0.2),
     ("tokens were due after a crash", 0.02),
     ("tokens were due from state files", 0.05),
+    ("quota was taken over", 0.1),
     ("the ideal bucket was nearly empty", 0.3),
 ];
 
@@ -98,6 +100,13 @@ impl Draft {
         let setting = rng.below(3);
         plan.losses.reclaiming = if setting == 0 { 0 } else { u64::MAX };
         plan.losses.failover = setting == 2;
+
+        plan.preset = crate::preset::draw("bucket-life", plan.seed);
+        if let Some(preset) = plan.preset {
+            plan.settings.on_silence = OnSilence::FairShare;
+            plan.settings.first_window = FirstWindow::Admit;
+            plan.wait = preset.policy().wait;
+        }
     }
 
     fn pause(&mut self, most_ticks: u64) {

@@ -89,7 +89,7 @@ fn draw(seed: u64) -> Plan {
     let linger = rng.pick(&[0, 0, 5 * SECOND]);
     plan.losses.sites = (sites > 1).then_some(Sites { of_slot, delay, outage: 0..0, remote_name: RemoteName::Current });
     let pause = if is_long { 2 * tick } else { tick };
-    Plan { life: Some(Life { day, linger, pause, has_sickness, actions }), ..plan }
+    Plan { life: Some(Life { day, linger, pause, has_sickness, outages: None, actions }), ..plan }
 }
 
 impl Draft {

@@ -203,16 +203,12 @@ impl World {
                 || key.quota.grid().window_at(window.start()).end() > now
         });
         let given: BTreeSet<_> = given.map(|((key, window), _)| (key.limit, key.quota.unit(), window)).collect();
-        if given.is_empty() {
-            return;
-        }
-        let mut has_new_request = false;
-        for (number, key, window) in requests {
-            if given.contains(&(key.limit, key.quota.unit(), window)) {
-                has_new_request |= self.granted.insert((replica, from, number));
-            }
-        }
-        if !has_new_request {
+
+        // The same datagram can complete a recount, whose result is transferred without a request.
+        let granted =
+            requests.into_iter().filter(|(_, key, window)| given.contains(&(key.limit, key.quota.unit(), *window)));
+        let are_new = Vec::from_iter(granted.map(|(number, ..)| self.granted.insert((replica, from, number))));
+        if !are_new.is_empty() && !are_new.contains(&true) {
             self.oracle.violated(self.at, "a rights request is granted only once", || {
                 format!("replica {replica} transferred rights again for an old request from {from}")
             });

@@ -46,6 +46,7 @@ impl World {
             born: self.at,
             died: None,
             leaving: None,
+            version: self.version_of(slot),
             wire: self.current_wire_version(),
             misdirected: 0,
             offset_ms,
@@ -139,13 +140,17 @@ impl World {
         if self.plan.preset.is_some() && self.options.canary == Some(Canary::PresetKeeps) {
             limiter.set_lost_pods(LostPods::Keep);
         }
+        if self.options.canary == Some(Canary::NoTakeover) {
+            limiter.set_lost_pods(LostPods::Failover);
+        }
         if self.plan.persists_state {
             self.restore_state(number, &limiter);
         }
         let askers = CallerLoad::new(&limiter, &self.plan.callers);
         let budget_load = self.budget_load(self.replicas[number].slot, &limiter);
         let slot_load = SlotLoad::new(&limiter, &self.plan);
-        let life_load = self.plan.life.as_ref().map(|_| LifeLoad::new(&limiter, &self.plan));
+        let life_load = self.plan.life.as_ref().map(|_| LifeLoad::new(&limiter, &self.plan, version > 0));
+        super::life::report_provider_limit(&limiter, &self.plan);
         let keys = self.keys(number);
         let drive = match &mut self.pods {
             None => {
@@ -282,7 +287,7 @@ impl World {
         if done || self.at >= since + self.plan.drain {
             self.replicas[replica].left_gracefully = done;
             self.write_usage_log(replica, usize::MAX);
-            if self.plan.buckets.is_some() {
+            if self.plan.buckets.is_some() || self.plan.outages().is_some() {
                 self.with(replica, |ledger, _| ledger.close_state());
             }
             self.reach(if done { "left gracefully" } else { "cut off while it left" });
@@ -299,6 +304,7 @@ impl World {
         self.measure_slots();
         let left_behind = self.rights_of(replica);
         self.note_charges(replica);
+        self.detach_state(replica);
         let incarnation = &mut self.replicas[replica];
         if incarnation.process.take().is_none() {
             return;

@@ -43,8 +43,12 @@ impl World {
         if let Some(script) = &self.plan.in_flight {
             builder = builder.max_parallel_requests(DEPLOYMENT, script.limit);
         }
+        let has_preset = self.plan.life.is_some() || self.plan.buckets.is_some();
+        if has_preset && self.options.canary != Some(Canary::NoTakeover) {
+            builder = self.plan.preset.into_iter().fold(builder, Builder::preset);
+        }
         if self.plan.life.is_some() {
-            builder = super::life::add_deployments(builder, &self.plan, &policy);
+            builder = super::life::add_deployments(builder, &self.plan, &policy, version > 0);
         }
         if self.plan.unknown || !self.plan.sets.is_empty() {
             let builder = builder.deployment(deployment_name(false), [Quota::requests(1).per_second()]);
@@ -131,6 +135,7 @@ impl World {
     fn reconfigure_replica(&mut self, replica: usize, version: usize) {
         self.line(Some(replica), || format!("is reconfigured to version {version} of the limits"));
         self.last_reconfigured = Some(self.at);
+        self.replicas[replica].version = version;
         if self.plan.days.is_some() {
             self.observe_amounts();
         }

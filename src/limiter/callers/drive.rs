@@ -84,6 +84,9 @@ impl Inner {
         if effects.unplaced > 0 {
             self.callers.unplaced.fetch_add(effects.unplaced, Ordering::Relaxed);
         }
+        for (unit, amount) in effects.taken_over {
+            self.lock().ledger.record_callers_takeover(unit, amount, self.clock.now());
+        }
         if !effects.totals.is_empty() || !effects.deferred.is_empty() || effects.due.is_some() {
             // Report unmatched refunds immediately, because the caller's next request may arrive before the next tick.
             let is_urgent = effects.totals.iter().any(|(_, totals)| matches!(totals.say, CallerOp::Unplaced { .. }));

@@ -48,6 +48,7 @@ pub(super) struct Effects {
     pub(super) deferred: Vec<(ReplicaId, CallerUpdate)>,
     pub(super) due: Option<Timestamp>,
     pub(super) unplaced: u64,
+    pub(super) taken_over: Vec<(Unit, u64)>,
 }
 
 impl Table {
@@ -81,6 +82,7 @@ impl Shard {
             due: self.accounts.poll_timeout(),
             wake: Vec::new(),
             unplaced: self.accounts.take_unplaced(),
+            taken_over: Vec::from_iter(self.accounts.take_taken_over()),
         };
         for (ticket, decision) in self.accounts.take_decided() {
             effects.wake.extend(self.waiters.decide(&ticket, decision));
@@ -96,6 +98,7 @@ impl Effects {
         self.deferred.extend(other.deferred);
         self.due = self.due.into_iter().chain(other.due).min();
         self.unplaced = self.unplaced.saturating_add(other.unplaced);
+        self.taken_over.extend(other.taken_over);
     }
 }
 

@@ -64,6 +64,12 @@ pub enum RosterNote {
         /// The pod's node name and address, or only its address if it has never replied.
         pod: String,
     },
+    /// This replica hears a pod again, after each of them had taken over the other's quota.
+    #[non_exhaustive]
+    MutualTakeover {
+        /// The pod's node name and address.
+        pod: String,
+    },
 }
 
 impl fmt::Display for RosterNote {
@@ -99,10 +105,15 @@ impl fmt::Display for RosterNote {
             }
             Self::Reclaimed { pod } => write!(
                 f,
-                "{pod} is silent, so the other pods use its share from the next window on. If it is still serving \
-                 requests, the limits can be exceeded by that share"
+                "{pod} is silent, so the other pods reclaim its share. If it is still serving requests, \
+                 the limits can be exceeded by that share"
             ),
             Self::Restored { pod } => write!(f, "{pod} has its share again from the next window on"),
+            Self::MutualTakeover { pod } => write!(
+                f,
+                "this pod and {pod} were cut off from each other, and each side used the whole of the rate limits and \
+                 slots. Those can have been exceeded. Check the network between the pods"
+            ),
             Self::Full => write!(f, "the roster is full ({MAX_MEMBERS} replicas), so a new pod cannot join"),
         }
     }
@@ -217,8 +228,8 @@ impl Blocked {
                     "If most pods of this site reach each other, they take over its share"
                 }
                 LostPods::Keep => {
-                    "If you set preset: whole_limit, the other pods take over its rate limits (with gossip.lost_pods: \
-                     reclaim, also its slots and budgets), but a pod that is only cut off can then exceed them"
+                    "If you set preset: whole_limit, the other pods take over its rate limits and slots (with \
+                     gossip.lost_pods: reclaim, also its budgets), but a pod that is only cut off can then exceed them"
                 }
                 LostPods::Reclaim | LostPods::Failover => {
                     "If most pods reach each other and none receives its gossip, they reclaim its share"
@@ -242,6 +253,17 @@ impl Blocked {
              If it is dead, no action is needed: its share of rate limits is used in new windows, and its share of \
              budgets, long windows and slots follows in {} s",
             dead_in.as_secs()
+        );
+    }
+
+    /// Extends the description of a silent pod whose quota the other pods take over.
+    pub(crate) fn add_takeover(&mut self) {
+        self.why = format!("{}, so the other pods have reclaimed its share", self.why.trim_end_matches(UNAVAILABLE));
+        self.resolve = format!(
+            "if the pod is still serving, allow UDP between the pods, because it exceeds the limits by what it admits. \
+             If it is dead, only its share of budgets and of callers' long windows stays unused until that is \
+             confirmed. If you are sure that it is dead, run: quotum forget {}",
+            self.who
         );
     }
 

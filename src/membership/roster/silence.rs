@@ -79,7 +79,10 @@ impl Roster {
             SilenceMessage::Unlisted(pairs) => self.place_unlisted(&pairs),
             SilenceMessage::Waiting(until) => sender.counted_from = sender.counted_from.max(until),
             SilenceMessage::Reclaimed(period) if period.is_empty() => {}
-            SilenceMessage::Reclaimed(period) => self.silence.reclaimed.add(period),
+            SilenceMessage::Reclaimed(period) => {
+                self.note_mutual_takeover(from, &period);
+                self.silence.reclaimed.add(period);
+            }
         }
         None
     }

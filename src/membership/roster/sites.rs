@@ -97,8 +97,20 @@ impl Roster {
         listed.filter(|address| !self.has_known(*address)).take(unlisted.count()).collect()
     }
 
+    /// Returns whether the seeds name sites. With `whole_limit`, three or more names with one address each name hosts,
+    /// each of which would otherwise be its own majority.
+    pub(super) fn has_sites(&self) -> bool {
+        let is_host = |site: &Site| site.answer.listed.len() == 1 || site.addresses.len() <= 1;
+        let names_hosts = self.is_whole_limit() && self.sites.all.len() >= 3 && self.sites.all.iter().all(is_host);
+        !self.sites.all.is_empty() && !names_hosts
+    }
+
     /// Returns whether this replica reaches more than half of the pods under its own name.
     pub(super) fn has_site_majority(&self, is_reached: impl Fn(&Entry) -> bool) -> bool {
+        if !self.has_sites() {
+            return false;
+        }
+
         // DNS lists a pod for a while after it has left.
         let pods = self.sites.own.iter().filter(|address| {
             **address == self.endpoint.addr || self.occupant(**address).is_some() || !self.has_known(**address)

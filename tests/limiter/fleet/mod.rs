@@ -31,7 +31,7 @@ use std::time::Duration;
 use quotum::ledger::{
     Contact, Directory, Ledger, Message, PART, ReplicaId, RosterSettings, Slot, StateStore, Target, Timestamp, Transmit,
 };
-use quotum::{Claim, Clock, Handle, Limiter, Mode, Policy, Quota, Unit};
+use quotum::{Claim, Clock, Handle, Limiter, Mode, Policy, Preset, Quota, Unit};
 
 /// The deployment every test uses.
 pub const DEPLOYMENT: &str = "gpt";
@@ -127,6 +127,8 @@ pub struct Fleet {
     /// A second quota of the same deployment.
     pub second_quota: Option<Quota>,
     pub policy: Policy,
+    /// The preset of newly started pods.
+    pub preset: Option<Preset>,
     /// The deployment that newly started pods are configured with.
     pub deployment: &'static str,
     /// The deployment's caller classes and their weights.
@@ -153,6 +155,7 @@ impl Fleet {
             quota,
             second_quota: None,
             policy,
+            preset: None,
             deployment: DEPLOYMENT,
             classes: Vec::new(),
             guarantees: Vec::new(),
@@ -204,6 +207,7 @@ impl Fleet {
             builder.guarantee(self.deployment, *class, *percent)
         };
         let builder = self.guarantees.iter().fold(builder, guarantee);
+        let builder = self.preset.into_iter().fold(builder, quotum::Builder::preset);
         let builder = match &self.state {
             Some(folder) => builder.state_dir(folder.join(slot.to_string())),
             None => builder,

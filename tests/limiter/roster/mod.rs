@@ -10,6 +10,7 @@ mod lost_pods;
 mod recount;
 mod rollout;
 mod sites;
+mod takeover;
 
 use quotum::Quota;
 use quotum::ledger::RosterSettings;

@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quotum::Limiter;
 use quotum::cluster::{Cluster, ClusterConfig, JoinError};
-use quotum::ledger::FirstWindow;
+use quotum::ledger::{FirstWindow, LostPods};
 use quotum::pod::file::FileError;
 use quotum::pod::reread::{Files, Reread};
 use quotum::pod::{alone, startup};
 use quotum::telemetry::Telemetry;
+use quotum::{Limiter, Preset};
 use tokio::net::{TcpListener, UnixListener, UnixStream};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -31,7 +31,7 @@ impl Shared {
     /// Runs the pod's limiter, or connects to the worker that does and tries to take over when that one exits. Returns
     /// when this worker leaves.
     pub(super) async fn run(self: Arc<Self>, worker: Worker) {
-        let wants_scratch = self.direct.is_some() && self.settings.state_dir.is_none();
+        let wants_scratch = (self.direct.is_some() || self.takes_over()) && self.settings.state_dir.is_none();
         let scratch = wants_scratch.then(|| Scratch::open(self.identity, &worker)).flatten();
         let state_dir = self.settings.state_dir.as_deref().or(scratch.as_ref().map(Scratch::path));
         let mut history = History::default();
@@ -74,6 +74,13 @@ impl Shared {
         }
         drop(scratch);
         self.left.send_replace(Some(in_time));
+    }
+
+    /// Returns whether the settings let the pod take over quota that has no holder.
+    fn takes_over(&self) -> bool {
+        self.settings.preset == Some(Preset::WholeLimit)
+            && self.settings.lost_pods != Some(LostPods::Keep)
+            && self.settings.config.first_window == FirstWindow::Admit
     }
 
     /// Runs a future. Returns `None` if a stop is requested before it completes.
@@ -129,8 +136,8 @@ impl Shared {
     ) -> Result<bool, RoleError> {
         let book = Arc::new(self.open_book(state_dir).map_err(|why| history.blocked(Failure::Setting(why)))?);
         // When taking over from another worker without saved state, there is no record of how much quota that worker
-        // spent.
-        let is_unknown = history.was_guest && state_dir.is_none();
+        // spent. A takeover accepts that such usage is spent again.
+        let is_unknown = history.was_guest && state_dir.is_none() && !self.takes_over();
         // If the port is busy, `admin::serve` retries and reports it.
         let admin_port = match self.settings.admin {
             Some(at) => TcpListener::bind(at).await.ok(),
@@ -142,6 +149,7 @@ impl Shared {
         self.settings.choices().log_warnings(self.settings.preset);
         quotum::pod::variables::log_unknown();
         if self.settings.is_alone() {
+            alone::apply_first_window(&book.limiter(), self.settings.config.first_window);
             if !history.was_guest {
                 alone::log_unshared();
                 // A scratch directory ends with the last worker.

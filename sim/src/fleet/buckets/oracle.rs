@@ -7,8 +7,11 @@ use std::ops::Range;
 use quotum::Denied;
 use quotum::ledger::FirstWindow;
 
+use super::Charge;
+use crate::Micros;
 use crate::fleet::replica::EPOCH_MS;
 use crate::fleet::world::World;
+use crate::life::outage_time;
 
 /// A bucket holds the refills of 7 slices, and its window lasts 8.25 slices.
 const LIFETIME: i64 = 7;
@@ -53,7 +56,7 @@ impl World {
         let since = if forgets { self.last_cold_start() as u64 } else { 0 };
         let (window, mut used) = (self.plan.window(), 0);
         for charge in self.buckets.charges.values().rev().take_while(|it| it.at >= since) {
-            used += charge.reserved - charge.refunded;
+            used += if self.is_unheard(charge) { 0 } else { charge.reserved - charge.refunded };
             let oldest = self.slice_start(charge.at as i64 - self.skew()) - (LIFETIME - 1) * self.slice_length();
             let burst = self.amounts_since(oldest).max().unwrap_or(0);
             let most = burst + burst * (self.at - charge.at + self.skew() as u64) / window;
@@ -98,8 +101,33 @@ impl World {
         due
     }
 
+    /// Returns the time from which, with `whole_limit`, no start, stop or reload explains a rejection.
+    pub(super) fn bucket_calm_from(&self) -> Micros {
+        let starts_and_ends = self.replicas.iter().map(|it| it.died.unwrap_or(it.born));
+        let last_event = starts_and_ends.chain(self.last_reconfigured).max().unwrap_or(0);
+        let recovery = outage_time(self.plan.interval.as_micros() as Micros) + self.skew() as Micros;
+
+        // Tokens without a holder are taken over anew in each slice. In a long one, that may take as long as after an event.
+        let has_long_slices = self.slice_length() as Micros > recovery;
+        let slice_start = self.slice_start(self.at as i64).max(0) as Micros;
+        recovery + if has_long_slices { last_event.max(slice_start) } else { last_event }
+    }
+
+    /// Returns whether a crash can have kept the peers and the state file from hearing of a request.
+    fn is_unheard(&self, charge: &Charge) -> bool {
+        let ticks = if self.plan.network.loss > 0.0 { 10 } else { 3 };
+        let reported = charge.at + ticks * self.plan.interval.as_micros() as Micros;
+        let has_crashed = self.replicas[charge.replica].died.is_some_and(|at| at <= reported);
+        self.plan.preset.is_some() && has_crashed && !self.buckets.stopped.contains_key(&charge.replica)
+    }
+
     /// Returns the fraction of a slice's refill that no stated loss can have taken.
     fn part_kept(&self, slice: &Range<i64>) -> f64 {
+        // A takeover ignores 1% of the bucket.
+        if self.plan.preset.is_some() && self.at >= self.bucket_calm_from() {
+            return 0.98;
+        }
+
         let admits = self.plan.settings.first_window == FirstWindow::Admit;
         let recovery = self.plan.buckets.as_ref().map_or(0, |it| it.recovery) as i64;
         let fixed = slice.start - JOIN - self.spread();

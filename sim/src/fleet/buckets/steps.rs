@@ -36,7 +36,9 @@ impl World {
         let is_queued = self.replicas.iter().flat_map(|it| &it.process).any(|it| !it.queued.is_empty());
         let must_wait = match next {
             Some(Action::AwaitPods) => !self.are_pods_ready(),
-            Some(Action::Probe) => !self.is_bucket_settled(),
+            Some(Action::Probe) => {
+                !self.is_bucket_settled() || (self.plan.preset.is_some() && self.at < self.bucket_calm_from())
+            }
             _ => false,
         };
         if is_queued || must_wait {

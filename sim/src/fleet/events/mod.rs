@@ -10,6 +10,7 @@ mod recount_bugs;
 mod silence_bugs;
 mod slot_bugs;
 mod steps;
+mod takeover_bugs;
 mod usage_bugs;
 
 use std::net::SocketAddr;

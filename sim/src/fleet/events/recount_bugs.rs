@@ -43,7 +43,7 @@ pub(super) fn corrupt(canary: Canary, message: &mut Message) {
         (Canary::PollIgnored, [POLL, ..]) => fields.clear(),
         (Canary::CoverageClaimed, [SUMMARY, since, ..]) => *since = 0,
         (Canary::CoverageNotInherited, [SUMMARY, since, ..]) => *since = u64::MAX,
-        (Canary::HistoryWithoutUsage, [PAGE, rest @ ..]) => {
+        (Canary::HistoryWithoutUsage | Canary::TakeoverForgetsDeparted, [PAGE, rest @ ..]) => {
             for [.., reserved, refunded] in rest.as_chunks_mut::<8>().0.iter_mut().skip(1) {
                 *refunded = *reserved;
             }

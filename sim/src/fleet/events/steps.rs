@@ -241,6 +241,8 @@ impl World {
             }
             Note::Roster(RosterNote::NotListed) => self.reach("not listed"),
             Note::Roster(RosterNote::DeclaredGone) => self.reach("declared gone"),
+            Note::Roster(RosterNote::MutualTakeover { .. }) => self.reach("two pods took over from each other"),
+            Note::QuotaTakenOver { .. } => self.reach("quota was taken over"),
             Note::Uncovered { .. } => self.reach("uncovered"),
             _ => {}
         }

@@ -31,6 +31,9 @@ impl World {
             Step::Gossip => {
                 let running = self.by_addr.values().filter(|it| self.paused_until(**it).is_none());
                 self.share_absence_timers(&Vec::from_iter(running.map(|it| (self.replicas[*it].slot, *it))));
+                for process in self.replicas.iter().flat_map(|it| &it.process) {
+                    super::report_provider_limit(&process.limiter, &self.plan);
+                }
                 self.life_step_after(10 * self.gossip_interval(), Step::Gossip);
             }
             Step::Arrive => self.send_light_request(),
@@ -56,7 +59,12 @@ impl World {
         let Some(&action) = self.plan.life.as_ref().and_then(|life| life.actions.front()) else {
             return self.oracle.violated(self.at, "every request is decided", || "the last ones still wait".into());
         };
-        if matches!(action, Action::AwaitReady) && !self.check_readiness() {
+        let must_wait = match action {
+            Action::AwaitReady => !self.check_readiness(),
+            Action::Outage(outage) => self.delays(outage),
+            _ => false,
+        };
+        if must_wait {
             return self.life_step_after(self.gossip_interval(), Step::Act);
         }
         self.plan.life.as_mut().and_then(|life| life.actions.pop_front());
@@ -92,6 +100,7 @@ impl World {
             Action::Probe(slot) => pause += self.probe_liveness(slot),
             Action::Wait(time) => pause = time,
             Action::AwaitReady => {}
+            Action::Outage(outage) => self.begin_outage(outage),
             Action::AwaitRecovery => pause += self.last_confirmation().saturating_sub(self.at),
             Action::MeasureTables => self.life.table_size = self.table_size(),
             Action::CheckTables => self.check_tables(),

@@ -7,7 +7,7 @@ use crate::Micros;
 use crate::fleet::world::World;
 
 pub(super) const CALLERS: u64 = 8;
-const LONGEST_RESPONSE: Micros = 2_000_000;
+pub(super) const LONGEST_RESPONSE: Micros = 2_000_000;
 
 impl World {
     fn life_load(&mut self, replica: usize) -> Option<&mut LifeLoad> {
@@ -23,10 +23,19 @@ impl World {
             1 => self.life.rng.pick(&Limit::OF_CALLERS),
             _ => self.life.rng.pick(Limit::of_deployments(&self.plan)),
         };
-        let call = self.draw_call(limit);
-        if self.paused_until(call.replica).is_none() && self.is_pod_ready(call.replica) {
+        if let Some(call) = self.draw_ready_call(limit) {
             self.send_call(call);
         }
+    }
+
+    /// Draws a call, unless its pod is not ready or lacks the limit.
+    pub(super) fn draw_ready_call(&mut self, limit: Limit) -> Option<Call> {
+        if self.serving_pods().is_empty() {
+            return None;
+        }
+        let call = self.draw_call(limit);
+        let has_limit = self.life_load(call.replica)?.has(limit);
+        (has_limit && self.paused_until(call.replica).is_none() && self.is_pod_ready(call.replica)).then_some(call)
     }
 
     pub(super) fn exhaust_limits(&mut self, limits: impl Iterator<Item = Limit>) {
@@ -93,6 +102,9 @@ impl World {
         let result = result.map(|finish| _ = load.running.insert(number, (call, finish)));
         self.trace.note(&[18, number, u64::from(result.is_ok())]);
         self.line(Some(replica), || format!("request {number}: {result:?}"));
+        if self.plan.outages().is_some() {
+            return self.decide_in_outages(call, number, result);
+        }
         if result.is_ok() && call.limit.is_bucket() {
             self.check_provider_bucket(call);
         }

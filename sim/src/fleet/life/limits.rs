@@ -13,6 +13,7 @@ use super::teams::Teams;
 use crate::Micros;
 use crate::fleet::DEPLOYMENT;
 use crate::fleet::waker::Woken;
+use crate::life::EditKind;
 use crate::provider_bucket;
 use crate::scenario::Plan;
 
@@ -32,6 +33,7 @@ pub(super) enum Limit {
     CallerSlots,
     /// A caller's rate limit behind the proxy's admission, which may wait for longer than the limiter.
     TeamRate,
+    DailyBucket,
 }
 
 /// A request under one limit.
@@ -52,15 +54,48 @@ pub(in crate::fleet) struct Call {
 impl Limit {
     pub(super) const OF_CALLERS: [Self; 4] = [Self::CallerRate, Self::CallerDay, Self::Budget, Self::CallerSlots];
 
-    pub(super) const fn of_deployments(plan: &Plan) -> &'static [Self] {
+    pub(super) fn of_deployments(plan: &Plan) -> &'static [Self] {
+        const ALL: [Limit; 7] = {
+            use Limit::{Bucket, DailyBucket, Day, Fixed, RequestBucket, Sliding, Slots};
+            [Fixed, Sliding, Bucket, RequestBucket, Day, Slots, DailyBucket]
+        };
         match plan.preset {
             None => &[Self::Fixed, Self::Sliding, Self::Bucket, Self::Day, Self::Slots],
-            Some(_) => &[Self::Fixed, Self::Sliding, Self::Bucket, Self::RequestBucket, Self::Day, Self::Slots],
+            Some(_) if plan.outages().is_some() => &ALL,
+            Some(_) => &ALL[..6],
         }
     }
 
     pub(super) const fn is_bucket(self) -> bool {
-        matches!(self, Self::Bucket | Self::RequestBucket)
+        matches!(self, Self::Bucket | Self::RequestBucket | Self::DailyBucket)
+    }
+
+    /// Returns whether it is a deployment's limit of over a minute.
+    pub(super) const fn is_long(self) -> bool {
+        matches!(self, Self::Day | Self::DailyBucket)
+    }
+
+    /// Returns how the run's edit changes this limit.
+    pub(super) fn edit(self, plan: &Plan) -> Option<EditKind> {
+        let edit = plan.outages()?.edit.filter(|edit| edit.limits >> self as u64 & 1 == 1)?;
+        match self {
+            Self::CallerRate => Some(EditKind::NewDeployment),
+            _ => (self.deployment() != DEPLOYMENT).then_some(edit.kind),
+        }
+    }
+
+    /// Returns a deployment's quotas before or after the edit. It is not configured if there are none.
+    fn quotas(self, plan: &Plan, is_edited: bool) -> Vec<Quota> {
+        let quota = self.quota(plan);
+        let generous =
+            Quota::new(quota.unit(), 1_000 * quota.amount(), Duration::from_secs(20)).expect("a valid quota");
+        match (self.edit(plan), is_edited) {
+            (Some(EditKind::Added), true) => vec![generous, quota],
+            (None, _) | (_, true) => vec![quota],
+            (Some(EditKind::Added | EditKind::Replaced), false) => vec![generous],
+            (Some(EditKind::Raised), false) => vec![self.quota_of(plan, self.amount(plan) / 2)],
+            (Some(EditKind::NewDeployment), false) => Vec::new(),
+        }
     }
 
     pub(super) const fn is_rate(self) -> bool {
@@ -88,22 +123,26 @@ impl Limit {
 
     pub(super) fn window(self, plan: &Plan) -> Micros {
         match self {
-            Self::Day | Self::CallerDay => plan.life.as_ref().map_or(DAY, |life| life.day),
+            Self::Day | Self::DailyBucket | Self::CallerDay => plan.life.as_ref().map_or(DAY, |life| life.day),
             Self::Budget => 30 * DAY,
             _ => plan.window(),
         }
     }
 
     pub(super) fn quota(self, plan: &Plan) -> Quota {
-        let amount = self.amount(plan);
+        self.quota_of(plan, self.amount(plan))
+    }
+
+    fn quota_of(self, plan: &Plan, amount: u64) -> Quota {
         let units = if self == Self::RequestBucket { Quota::requests(amount) } else { Quota::tokens(amount) };
         let quota = match self.window(plan) {
-            DAY => units.per_day(Zone::UTC),
+            DAY if !self.is_bucket() => units.per_day(Zone::UTC),
             window => units.per(Duration::from_micros(window)),
         };
         match self {
             Self::Sliding => quota.sliding(),
             Self::Bucket | Self::RequestBucket => provider_bucket::enforced(quota),
+            Self::DailyBucket => quota.bucket(amount),
             Self::Day => quota.at_once(),
             _ => quota,
         }
@@ -115,17 +154,26 @@ impl Limit {
             Self::Bucket => "bucket",
             Self::RequestBucket => "requests",
             Self::Day => "day",
+            Self::DailyBucket => "daily bucket",
             _ => DEPLOYMENT,
         }
     }
 }
 
 /// Adds the deployments' limits other than the plan's fixed window.
-pub(in crate::fleet) fn add_deployments(builder: Builder, plan: &Plan, policy: &Policy) -> Builder {
-    let builder = builder.max_parallel_requests(DEPLOYMENT, Limit::Slots.amount(plan) as u32);
-    let builder = plan.preset.into_iter().fold(builder, Builder::preset);
-    let limits = Limit::of_deployments(plan).iter().filter(|it| it.deployment() != DEPLOYMENT);
-    limits.fold(builder, |builder, it| builder.deployment_with(it.deployment(), [it.quota(plan)], policy.clone()))
+pub(in crate::fleet) fn add_deployments(builder: Builder, plan: &Plan, policy: &Policy, is_edited: bool) -> Builder {
+    let mut builder = builder.max_parallel_requests(DEPLOYMENT, Limit::Slots.amount(plan) as u32);
+    for limit in Limit::of_deployments(plan).iter().filter(|it| it.deployment() != DEPLOYMENT) {
+        let quotas = limit.quotas(plan, is_edited);
+        if quotas.is_empty() {
+            continue;
+        }
+        builder = builder.deployment_with(limit.deployment(), quotas, policy.clone());
+        if !plan.classes.is_empty() {
+            builder = builder.classes(limit.deployment(), plan.classes.iter().copied());
+        }
+    }
+    builder
 }
 
 /// Ends an admitted request, which has used all that it reserved.
@@ -135,7 +183,8 @@ type Decision = Pin<Box<dyn Future<Output = Result<Finish, String>>>>;
 /// One process's limits, and its requests by their number.
 pub(in crate::fleet) struct LifeLoad {
     limiter: Limiter,
-    rates: Callers,
+    /// `None` until the edit adds it.
+    rates: Option<Callers>,
     days: Callers,
     budgets: Budgets,
     slots: CallerSlots,
@@ -146,12 +195,12 @@ pub(in crate::fleet) struct LifeLoad {
 }
 
 impl LifeLoad {
-    pub(in crate::fleet) fn new(limiter: &Limiter, plan: &Plan) -> Self {
+    pub(in crate::fleet) fn new(limiter: &Limiter, plan: &Plan, is_edited: bool) -> Self {
         let budget = Budget::of(Usd::from_micros(Limit::Budget.amount(plan)));
         let budget = budget.per(Duration::from_micros(Limit::Budget.window(plan)));
         Self {
             limiter: limiter.clone(),
-            rates: limiter.callers("rate", [Limit::CallerRate.quota(plan)]).expect("a valid limit"),
+            rates: (is_edited || Limit::CallerRate.edit(plan).is_none()).then(|| caller_rates(limiter, plan)),
             days: limiter.callers("daily", [Limit::CallerDay.quota(plan)]).expect("a valid limit"),
             budgets: limiter.budgets("budget", [budget]).expect("a valid budget"),
             slots: limiter.caller_slots("slots", Limit::CallerSlots.amount(plan) as u32).expect("a valid limit"),
@@ -166,21 +215,36 @@ impl LifeLoad {
         }
     }
 
+    pub(super) fn apply_edit(&mut self, limiter: &Limiter, plan: &Plan) {
+        self.limiter = limiter.clone();
+        self.rates.get_or_insert_with(|| caller_rates(limiter, plan));
+    }
+
+    pub(super) fn has(&self, limit: Limit) -> bool {
+        match limit {
+            Limit::CallerRate => self.rates.is_some(),
+            _ => self.limiter.get(limit.deployment()).is_ok(),
+        }
+    }
+
     pub(in crate::fleet) fn is_idle(&self) -> bool {
         self.waiting.is_empty() && self.running.is_empty()
     }
 
-    pub(super) fn acquire(&self, Call { limit, caller, cost, .. }: Call) -> Decision {
+    pub(super) fn acquire(&self, Call { limit, caller, cost, at, taken, .. }: Call) -> Decision {
         let claim = Claim::tokens(cost);
         match limit {
-            Limit::Fixed | Limit::Sliding | Limit::Bucket | Limit::RequestBucket | Limit::Day => {
+            Limit::Fixed | Limit::Sliding | Limit::Bucket | Limit::RequestBucket | Limit::Day | Limit::DailyBucket => {
                 let claim = if limit == Limit::RequestBucket { claim.with(Unit::Requests, cost) } else { claim };
                 let handle = self.limiter.handle(limit.deployment()).expect("a configured deployment");
+                let class = if taken.is_some() || at % 2 == 0 { "chat" } else { "batch" };
+                let handle = handle.class(class).unwrap_or(handle);
                 let permit = async move { handle.acquire(claim).await.map(quotum::Permit::into_owned) };
                 decision(permit, move |permit| permit.settle(cost))
             }
             Limit::CallerRate | Limit::CallerDay => {
-                let caller = if limit == Limit::CallerRate { &self.rates } else { &self.days }.caller([[caller]]);
+                let callers = self.rates.as_ref().filter(|_| limit == Limit::CallerRate).unwrap_or(&self.days);
+                let caller = callers.caller([[caller]]);
                 decision(async move { caller.acquire(claim).await }, move |permit| permit.settle(cost))
             }
             Limit::TeamRate => {
@@ -196,6 +260,10 @@ impl LifeLoad {
             Limit::CallerSlots => decision(self.slots.caller([[caller]]).acquire(), drop),
         }
     }
+}
+
+fn caller_rates(limiter: &Limiter, plan: &Plan) -> Callers {
+    limiter.callers("rate", [Limit::CallerRate.quota(plan)]).expect("a valid limit")
 }
 
 fn decision<P: 'static, E: fmt::Display>(

@@ -1,4 +1,4 @@
-//! The operator, the clients and the oracle of the scenario `life`.
+//! The operator, the clients and the oracle of the scenarios `life` and `life-outages`.
 //!
 //! Invariant: recovery times follow from the actions and the guarantees, never from what the pods report.
 
@@ -6,6 +6,8 @@ mod actions;
 mod clients;
 mod limits;
 mod oracle;
+mod outage_oracle;
+mod outages;
 mod sickness;
 mod teams;
 
@@ -13,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use self::limits::{Call, Limit};
 pub(super) use self::limits::{LifeLoad, add_deployments};
+pub(super) use self::outages::report_provider_limit;
 use crate::Micros;
 use crate::life::Sickness;
 use crate::provider_bucket::Bucket;
@@ -59,6 +62,7 @@ pub(super) struct LifeRun {
     /// How many clients are still taking all that is left.
     exhausting: usize,
     table_size: usize,
+    record: outage_oracle::Record,
 }
 
 impl LifeRun {
@@ -74,6 +78,7 @@ impl LifeRun {
             has_traffic: true,
             exhausting: 0,
             table_size: 0,
+            record: Default::default(),
         }
     }
 }

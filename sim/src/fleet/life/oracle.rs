@@ -4,7 +4,7 @@ use super::{Call, Limit, Loss};
 use crate::Micros;
 use crate::fleet::replica::EPOCH_MS;
 use crate::fleet::world::World;
-use crate::life::takeover_time;
+use crate::life::{outage_time, takeover_time};
 use crate::provider_bucket::{self, Bucket};
 
 /// A death changes the shares of windows that start this long after its confirmation.
@@ -18,7 +18,7 @@ impl World {
         self.plan.interval.as_micros() as Micros
     }
 
-    fn since_epoch(&self, at: Micros) -> Micros {
+    pub(super) fn since_epoch(&self, at: Micros) -> Micros {
         EPOCH_MS * 1_000 + self.plan.phase + at
     }
 
@@ -37,7 +37,7 @@ impl World {
     }
 
     pub(super) fn expect_lost_node(&mut self, listed_for: Micros) {
-        let has_majority = self.serving_pods().len() > 1;
+        let has_majority = self.serving_pods().len() > 1 || self.plan.preset.is_some();
         self.expect_loss(has_majority, listed_for + self.plan.settings.absent_for.as_micros() as Micros);
     }
 
@@ -47,7 +47,10 @@ impl World {
     }
 
     pub(super) fn expect_loss(&mut self, has_majority: bool, mut proven_after: Micros) {
-        let takeover = takeover_time(self.gossip_interval());
+        let takeover = match self.plan.preset {
+            Some(_) => outage_time(self.gossip_interval()),
+            None => takeover_time(self.gossip_interval()),
+        };
         let takes_over = has_majority && !self.keeps_lost_shares();
         if takes_over && !self.plan.losses.failover {
             proven_after = proven_after.min(takeover + self.plan.settings.absent_for.as_micros() as Micros);
@@ -69,7 +72,9 @@ impl World {
     fn recovery(&self, loss: &Loss, call: Call) -> Micros {
         let window = call.limit.window(&self.plan);
         match call.limit {
-            Limit::Fixed | Limit::Sliding | Limit::Bucket | Limit::RequestBucket => {
+            Limit::CallerDay | Limit::Budget => loss.noticed,
+            _ if self.plan.preset.is_some() => loss.taken_over,
+            Limit::Fixed | Limit::Sliding | Limit::Bucket | Limit::RequestBucket | Limit::DailyBucket => {
                 self.next_window(loss.noticed, window)
             }
             Limit::CallerRate | Limit::TeamRate => self.next_window(loss.taken_over, window),
@@ -78,7 +83,7 @@ impl World {
                 loss.noticed + self.gossip_interval()
             }
             Limit::Day | Limit::CallerSlots => loss.confirmed,
-            Limit::CallerDay | Limit::Budget | Limit::Slots => loss.noticed,
+            Limit::Slots => loss.noticed,
         }
     }
 

@@ -11,6 +11,14 @@ use quotum::ledger::{PART, StateStore};
 #[derive(Clone, Debug, Default)]
 pub(super) struct MemoryStore(Arc<Mutex<Vec<u8>>>);
 
+impl MemoryStore {
+    /// Returns a separate file with the same contents.
+    fn copy(&self) -> Self {
+        let bytes = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        Self(Arc::new(Mutex::new(bytes)))
+    }
+}
+
 impl StateStore for MemoryStore {
     fn write(&mut self, index: usize, part: &[u8; PART]) -> bool {
         let mut bytes = self.0.lock().unwrap_or_else(PoisonError::into_inner);

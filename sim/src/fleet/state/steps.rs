@@ -11,7 +11,19 @@ use crate::fleet::world::World;
 /// The machine's boot id, which is saved with the state. It is constant because simulated machines never reboot.
 const BOOT: Boot = [1; 16];
 
+/// The value of `dealt` in a record of the fleet's usage.
+const USAGE_TAG: u64 = 2;
+
 impl World {
+    /// Keeps a process that is about to die from changing its state file. Dropping it refunds its open reservations,
+    /// which a killed process cannot do.
+    pub(in crate::fleet) fn detach_state(&mut self, replica: usize) {
+        let pod = &self.replicas[replica];
+        if let Some(store) = self.stores.get_mut(&pod.slot).filter(|_| pod.is_alive()) {
+            *store = store.copy();
+        }
+    }
+
     /// Restores the state that the previous process at this address persisted. The recovered quota is subtracted from
     /// that recorded as lost with that process, so that it is not counted twice.
     pub(in crate::fleet) fn restore_state(&mut self, replica: usize, limiter: &Limiter) {
@@ -20,6 +32,9 @@ impl World {
         let mut saved = Saved::read(&pages.0.lock().unwrap_or_else(PoisonError::into_inner), BOOT);
         if self.options.canary == Some(Canary::SavingsNotStored) {
             saved.iter_mut().for_each(|saved| saved.rights.clear());
+        }
+        if self.options.canary == Some(Canary::TakeoverForgetsStored) {
+            saved.iter_mut().for_each(|saved| saved.rights.retain(|(_, it)| it.dealt.unix_ms() != USAGE_TAG));
         }
         let quotas = self.plan.quotas.clone();
         let before = self.replicas[..replica].iter_mut().rev().find(|earlier| earlier.slot == slot);

@@ -34,7 +34,7 @@ impl Deployments {
         let until = state.slices.latest_step_period(state.window_at(before), before).end();
         let is_recounted =
             fleet.roster.lost_pods() != LostPods::Keep && window.start() >= self.recount.history.coverage.since;
-        if first <= window.start() || until <= now || is_recounted {
+        if first <= window.start() || until <= now || is_recounted || self.can_take_over(fleet, key, now) {
             return None;
         }
         // Replicas also get quota from predecessors, through a handoff or the state file.

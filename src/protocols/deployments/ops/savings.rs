@@ -175,6 +175,7 @@ impl Deployments {
         if state.open.contains_key(&state.window_at(now).number()) {
             for share in checkpoint.take_savings(&state.key, now) {
                 state.add_savings(share, now);
+                self.takeovers.add_restored(Shape::of(&state.key), state.window_at(now), share.amount);
             }
         }
     }

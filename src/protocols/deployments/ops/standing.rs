@@ -43,6 +43,9 @@ impl Deployments {
                 (state.used_in(window), owned + state.mode.allowance(share) as i64, owned, reachable as u64)
             }
         };
+        // The usage of earlier fleets is in no row.
+        let has_totals = fleet.roster.is_whole_limit() && slices.lifetime == 1 && self.has_total(key, window);
+        let used = if has_totals { used.max(self.known_usage(fleet, key, window).used) } else { used };
         let spendable = balance.max(0) as u64;
         // Count only the quota that this replica owns, without the extra that `elastic` mode lets it spend. The peers'
         // quota (`margin`) is the limit minus usage minus this amount, so including the extra would understate it.
@@ -212,6 +215,8 @@ impl Deployments {
         let queue_time = self.queue_time(fleet, key, request.class, now);
         let earliest = if standing.spendable + standing.margin_reachable >= amount && queue_time.is_zero() {
             TRANSFER_TIME.min(window)
+        } else if let Some(time) = self.takeover_time(fleet, key, request, now) {
+            time.min(current.end().since(now))
         } else if slices.lifetime > 1 {
             // A bucket's recent usage does not show its level, because the oldest refills are spent first.
             let at_peers = self.reachable_rights(fleet, key, current, None, &self.reachable(fleet, now));

@@ -3,6 +3,7 @@
 //! The result is advice for operators. No admission decision depends on it.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use crate::membership::Fleet;
 use crate::membership::roster::LostPods;
@@ -11,6 +12,9 @@ use crate::message::ReplicaId;
 use crate::protocols::deployments::Deployments;
 use crate::protocols::deployments::recount::is_recounted;
 use crate::quota::{KeyNo, Mode, Quota, Timestamp, Window};
+
+/// With a majority, a silent pod is skipped within this time, unless the gossip interval is over a second.
+const SKIPPED_WITHIN: Duration = Duration::from_secs(15);
 
 /// For windows of one layout and for some replicas, the fraction of each release step that those can still take.
 type Fractions = BTreeMap<(Quota, Vec<ReplicaId>), Vec<f64>>;
@@ -31,7 +35,9 @@ impl Deployments {
             let has_rights = state.mode_in(window).has_rights();
             let is_resumed = self.checkpoint.as_ref().is_some_and(|it| it.has_record(&state.key, window));
             let has_changed = is_resumed || fleet.has_changed_in(window, now);
-            let may_miss = has_rights && quota.amount() < Quota::MAX_AMOUNT && has_changed;
+            // A takeover finds all missing rights, except those of a pod that is silent and still counts.
+            let is_taken_over = self.can_take_over(fleet, key, now) && !fleet.has_silent_holder(SKIPPED_WITHIN, now);
+            let may_miss = has_rights && quota.amount() < Quota::MAX_AMOUNT && has_changed && !is_taken_over;
             let missing = if may_miss { self.missing(fleet, key, &mut fractions, now) } else { 0 };
             let pending = if quota == state.key.quota { 0 } else { state.key.quota.amount() };
             for (kind, amount) in [(Kind::Missing, missing), (Kind::Pending, pending)].into_iter().filter(|it| it.1 > 0)
@@ -51,6 +57,10 @@ impl Deployments {
         let slices = quota.slices();
         let account = state.open.get(&window.number());
         let mut known = account.map_or(0, |it| i128::from(it.used(&state.ring)) + i128::from(it.owned(&state.ring)));
+        if self.has_total(key, window) {
+            let in_rows = account.map_or(0, |it| it.used(&state.ring));
+            known += i128::from(self.known_usage(fleet, key, window).used.saturating_sub(in_rows));
+        }
         // A replica takes its shares only when it first uses a window.
         let mut idle = Vec::from_iter(account.is_none().then(|| fleet.roster.me()));
         for (actor, id) in self.reachable(fleet, now) {

@@ -109,6 +109,11 @@ impl History {
         self.fetch.map(|it| (it.peer, RecountMessage::Fetch { number: self.fetches, after: it.after }))
     }
 
+    /// Returns whether a peer's history is being read.
+    pub(crate) const fn is_reading(&self) -> bool {
+        self.fetch.is_some()
+    }
+
     /// Returns whether a peer's history has been read since it stopped admitting requests.
     pub(crate) fn has_read_last(&self, peer: ReplicaId) -> bool {
         self.read.get(&peer).is_some_and(|it| it.is_leaving)

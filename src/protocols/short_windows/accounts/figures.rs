@@ -13,7 +13,7 @@ use crate::message::compat::encode_report;
 use crate::message::report::{Kind, Usage};
 use crate::protocols::short_windows::account::Account;
 use crate::protocols::short_windows::table::AccountKey;
-use crate::quota::{CallerId, Key, Timestamp, WindowId};
+use crate::quota::{CallerId, Key, Timestamp, Unit, WindowId};
 
 /// How long a replica relies on the primary's summary of a caller's usage before it queries again.
 const FRESH: Duration = Duration::from_millis(250);
@@ -63,6 +63,11 @@ impl Accounts {
     #[cfg(feature = "server")]
     pub(crate) fn callers_in(&self, start: Timestamp) -> Vec<CallerId> {
         self.accounts.callers(start, |_| true)
+    }
+
+    /// Returns the unit and the sum of the rights that takeovers have issued since the last call, if there were any.
+    pub(crate) fn take_taken_over(&mut self) -> Option<(Unit, u64)> {
+        (self.taken_over > 0).then(|| (self.key.quota.unit(), std::mem::take(&mut self.taken_over)))
     }
 
     /// Enables the exchange of usage reports.
@@ -177,7 +182,7 @@ impl Accounts {
 
     fn send_usage(&mut self, name: AccountKey, index: usize, kind: Kind, fleet: &Snapshot) {
         let Some(account) = self.accounts.get(name) else { return };
-        let (to, own) = (account.others[index].id, account.own_usage(name.start));
+        let (to, own) = (account.others[index].id, account.usage_to_report(name.start, fleet));
         let key = Key { quota: self.key.quota.with_amount(account.limit), ..self.key };
         let usage = match kind {
             Kind::Summary => own.plus(account.sum_reports(Some(index), shared_limit(name, account), fleet)),

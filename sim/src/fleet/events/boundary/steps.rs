@@ -4,7 +4,7 @@ use quotum::ledger::{CallerOp, Message, ReplicaId, Row, Transmit};
 
 use super::corrupt_outgoing;
 use crate::canary::Canary;
-use crate::fleet::events::{recount_bugs, silence_bugs, slot_bugs};
+use crate::fleet::events::{recount_bugs, silence_bugs, slot_bugs, takeover_bugs};
 use crate::fleet::world::World;
 
 impl World {
@@ -45,7 +45,7 @@ impl World {
         let me = self.replicas[replica].id;
         let local = self.replicas[replica].local_ms(self.at, self.plan.phase);
         self.boundary.has_reply = messages.iter().any(recount_bugs::is_reply);
-        if canary == Canary::DeadSpendLost {
+        if matches!(canary, Canary::DeadSpendLost | Canary::TakeoverForgetsDeparted) {
             let dead: Vec<ReplicaId> =
                 self.replicas.iter().filter(|other| !other.is_alive()).map(|other| other.id).collect();
             messages.retain(|message| !matches!(message, Message::Row(row) if dead.contains(&row.replica)));
@@ -73,6 +73,7 @@ impl World {
             messages.extend(repeated_in_next_slice);
         }
         for message in &mut messages {
+            takeover_bugs::corrupt(canary, message);
             match message {
                 Message::Row(row) => self.boundary.corrupt_incoming_row(canary, replica, me, from, first, local, row),
                 Message::Request(request) if canary == Canary::RequestAnsweredTwice => {

@@ -1,0 +1,69 @@
+//! The state file's records of the fleet's usage, which keep a takeover from refilling a window after all pods restart.
+//!
+//! Invariant: the header says that the file has all usage only while every process that writes it stores usage. An
+//! earlier release clears that word when it starts.
+
+use std::collections::BTreeMap;
+
+use super::Checkpoint;
+use super::format::Rights;
+use crate::message::recount::WindowKey;
+use crate::protocols::deployments::recount::totals::Total;
+use crate::quota::{Key, Timestamp, Window};
+
+#[derive(Debug, Default)]
+pub(super) struct StoredUsage {
+    pub(super) records: BTreeMap<WindowKey, StoredTotal>,
+    /// Whether the header says that the file has all usage.
+    pub(super) is_complete: bool,
+    /// If the previous process did not store usage, the latest window start for which it may have had a share.
+    pub(super) unrecorded_until: Option<Timestamp>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct StoredTotal {
+    pub(super) index: usize,
+    pub(super) total: Total,
+}
+
+impl Checkpoint {
+    /// Returns the stored usage of all windows.
+    pub(crate) fn usage(&self) -> impl Iterator<Item = (WindowKey, Total)> {
+        self.usage.records.iter().map(|(window, stored)| (*window, stored.total))
+    }
+
+    /// Stores the fleet's usage of a window or slice if it has changed, and returns whether that succeeded.
+    pub(crate) fn store_usage(&mut self, key: &Key, window: Window, total: Total, now: Timestamp) -> bool {
+        while let Some(ended) = self.usage.records.first_entry().filter(|it| it.key().end <= now) {
+            self.free.push(ended.remove().index);
+        }
+
+        let window = WindowKey::of(key, window);
+        let stored = self.usage.records.get(&window).copied();
+        if stored.map_or(0, |it| it.total.used) == total.used {
+            return true;
+        }
+        let index = stored.map_or_else(|| self.next_index(), |it| it.index);
+        self.usage.records.insert(window, StoredTotal { index, total });
+        self.put(index, &Rights::of_usage(key, window, total).encode(index))
+    }
+
+    /// Returns whether the previous process may have used a window or slice without storing that.
+    pub(crate) fn lacks_usage_of(&self, key: &Key, window: Window) -> bool {
+        let Some(until) = self.usage.unrecorded_until else { return false };
+
+        // A process that has emptied a bucket leaves no record of it.
+        let was_used = key.quota.lifetime() > 1 || self.has_record(key, window);
+        was_used && window.start() <= until
+    }
+
+    pub(crate) const fn has_all_usage(&self) -> bool {
+        self.usage.is_complete
+    }
+
+    /// Notes in the header that the file has all usage, and returns whether that succeeded.
+    pub(crate) fn set_has_all_usage(&mut self) -> bool {
+        self.usage.is_complete = true;
+        self.write_header()
+    }
+}

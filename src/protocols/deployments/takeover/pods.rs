@@ -1,0 +1,84 @@
+//! The pods that count in a takeover, and what their rows show of one window.
+
+use super::rule::Holdings;
+use crate::membership::Fleet;
+use crate::message::ReplicaId;
+use crate::protocols::deployments::peers::index::{ReplicaIndex, ReplicaIndices};
+use crate::protocols::deployments::windows::peer_rows::PeerRow;
+use crate::quota::Timestamp;
+
+/// The other pods that may hold rights: those that are neither gone nor skipped, and those that are still leaving.
+#[derive(Debug, Default)]
+pub(crate) struct CountedPods {
+    pub(crate) peers: Vec<CountedPeer>,
+    /// The number of listed addresses that have not replied.
+    addresses: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CountedPeer {
+    pub(crate) id: ReplicaId,
+    pub(crate) index: Option<ReplicaIndex>,
+    pub(crate) is_reachable: bool,
+    pub(crate) is_leaving: bool,
+    /// Whether it started before this replica.
+    pub(crate) is_older: bool,
+    /// Whether it may still take a share that its row does not show.
+    is_joining: bool,
+}
+
+impl CountedPods {
+    pub(crate) fn of(fleet: &Fleet, indices: &ReplicaIndices, now: Timestamp) -> Self {
+        let roster = &fleet.roster;
+        let mut peers = Vec::new();
+        for (id, _, gone) in roster.everybody() {
+            let is_reachable = fleet.is_reachable(id, now);
+            if is_reachable || (gone.is_none() && !roster.is_skipped(id)) {
+                peers.push(CountedPeer {
+                    id,
+                    index: indices.known(id),
+                    is_reachable,
+                    is_leaving: gone.is_some(),
+                    is_older: id < roster.me(),
+                    is_joining: gone.is_none() && roster.may_join_running_windows(id, now),
+                });
+            }
+        }
+        Self { peers, addresses: roster.counted_addresses() }
+    }
+
+    pub(crate) const fn is_empty(&self) -> bool {
+        self.peers.is_empty() && self.addresses == 0
+    }
+
+    /// Adds up the rights of all pods. A pod without a reliable row may hold an equal part of `capacity`.
+    pub(crate) fn holdings<'a>(
+        &self,
+        own: i64,
+        capacity: u64,
+        row_of: impl Fn(&CountedPeer) -> Option<&'a PeerRow>,
+    ) -> Holdings {
+        let staying = self.peers.iter().filter(|peer| !peer.is_leaving).count() as u64;
+        let equal_part = capacity / (1 + staying + self.addresses);
+
+        let mut holdings = Holdings::default();
+        holdings.add_balance(own);
+
+        let mut unknown_pods = self.addresses;
+        for peer in &self.peers {
+            match row_of(peer) {
+                Some(row) if peer.is_reachable && !peer.is_joining => holdings.add_balance(row.spendable),
+                row => {
+                    let last_balance = i128::from(row.map_or(0, |row| row.spendable));
+                    holdings.assumed += (last_balance - i128::from(equal_part)).max(0);
+                    unknown_pods += 1;
+                }
+            }
+        }
+
+        // Either a leaving pod has a part, or the others have larger ones. This replica has one in both cases.
+        let own_part = capacity / (1 + self.peers.len() as u64 + self.addresses);
+        holdings.assumed += i128::from(equal_part.saturating_mul(unknown_pods).min(capacity - own_part));
+        holdings
+    }
+}

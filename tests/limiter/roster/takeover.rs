@@ -1,0 +1,371 @@
+//! The conditions of a takeover, one by one. The simulator's `life-outages` combines them.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use quotum::ledger::{Directory, FirstWindow, Ledger, LostPods, NameAnswer, Note, RosterNote, RosterSettings, Saved};
+use quotum::{Claim, Preset, Quota};
+
+use super::{LIMIT, START, settings};
+use crate::fleet::{Fleet, NullStore, WakeCount, address, poll};
+
+const HOUR: Duration = Duration::from_secs(3_600);
+
+/// The seconds within which a takeover is promised.
+const PROMISED: usize = 10;
+
+/// A caller's limit per hour.
+const BUDGET: u64 = 60;
+
+fn hour() -> Quota {
+    Quota::tokens(LIMIT).per(HOUR).at_once()
+}
+
+/// It holds just over `LIMIT` tokens.
+fn daily_bucket() -> Quota {
+    Quota::tokens(10_614).per(24 * HOUR).bucket(10_614)
+}
+
+/// A fleet with `whole_limit`, whose discovery lists the addresses in `listed`.
+struct Pods {
+    fleet: Fleet,
+    listed: Vec<usize>,
+    settings: RosterSettings,
+    lost_pods: LostPods,
+    /// Whether each address has its own DNS name.
+    has_names: bool,
+}
+
+impl Pods {
+    fn new(quota: Quota, listed: usize) -> Self {
+        let mut fleet = Fleet::new(quota, START + 10 * 24 * 3_600_000);
+        fleet.preset = Some(Preset::WholeLimit);
+        let listed = Vec::from_iter(0..listed);
+        Self { fleet, listed, settings: settings(), lost_pods: LostPods::Failover, has_names: false }
+    }
+
+    fn with_state(mut self, name: &str) -> Self {
+        let folder = std::env::temp_dir().join(format!("quotum-takeover-{}-{name}", std::process::id()));
+        self.fleet.state = Some(folder);
+        self
+    }
+
+    fn started(mut self) -> Self {
+        self.start(self.listed.clone());
+        self
+    }
+
+    fn start(&mut self, slots: impl IntoIterator<Item = usize>) {
+        for slot in slots {
+            let directory = if self.listed.len() == 1 { Directory::Alone } else { Directory::Name };
+            let pod = self.fleet.start(slot, directory, self.settings);
+            self.fleet.pods[pod].limiter.set_lost_pods(self.lost_pods);
+        }
+        self.run(4);
+    }
+
+    fn live(&self) -> Vec<usize> {
+        (0..self.fleet.pods.len()).filter(|pod| self.fleet.pods[*pod].alive).collect()
+    }
+
+    fn run(&mut self, seconds: usize) {
+        let addresses: Vec<SocketAddr> = self.listed.iter().copied().map(address).collect();
+        let name = |at: &SocketAddr| NameAnswer { name: at.to_string(), listed: vec![*at], error: None };
+        let names: Vec<NameAnswer> = addresses.iter().filter(|_| self.has_names).map(name).collect();
+        let versions = self.fleet.pods.iter().map(|pod| (pod.id, 3)).collect();
+        for _ in 0..seconds {
+            for pod in self.live() {
+                self.fleet.pods[pod].limiter.with_ledger(|ledger, now| {
+                    ledger.handle_names(names.clone(), now);
+                    ledger.handle_listing(&addresses, now);
+                    ledger.handle_versions(3, &versions);
+                });
+            }
+            self.fleet.run(10);
+        }
+    }
+
+    fn cut_off(&mut self, pod: usize) {
+        self.fleet.cut.extend((0..9).flat_map(|other| [(pod, other), (other, pod)]));
+    }
+
+    /// Spends a tenth of the limit at each live pod.
+    fn spend(&mut self) {
+        assert!(self.live().into_iter().all(|pod| self.fleet.pods[pod].try_take(LIMIT / 10)));
+        self.run(1);
+    }
+
+    fn crash_all(&mut self) {
+        self.live().into_iter().for_each(|pod| self.fleet.kill(pod));
+    }
+
+    fn stop(&mut self, pod: usize) {
+        self.fleet.pods[pod].limiter.with_ledger(Ledger::leave);
+        self.run(8);
+        self.fleet.pods[pod].limiter.with_ledger(|ledger, _| ledger.close_state());
+        self.fleet.kill(pod);
+    }
+
+    fn roll_out(&mut self) {
+        for old in self.live() {
+            let slot = self.fleet.pods.len();
+            self.listed.push(slot);
+            self.start([slot]);
+            self.stop(old);
+            self.listed.retain(|it| address(*it) != self.fleet.pods[old].addr);
+        }
+    }
+
+    /// Returns what the live pods can spend once a takeover is due.
+    fn drain(&mut self) -> u64 {
+        self.run(PROMISED);
+        self.fleet.drain_all(1)
+    }
+
+    fn notes(&self, pod: usize) -> Vec<Note> {
+        self.fleet.pods[pod].limiter.with_ledger(|ledger, _| std::iter::from_fn(|| ledger.poll_note()).collect())
+    }
+
+    /// Returns how much of a caller's long window the first live pod admits after this many seconds.
+    fn drain_budget(&mut self, seconds: usize) -> u64 {
+        let define = |pod: usize| self.fleet.pods[pod].limiter.callers("team", [Quota::tokens(BUDGET).per(HOUR)]);
+        let limits = Vec::from_iter(self.live().into_iter().map(|pod| define(pod).unwrap()));
+        self.run(seconds);
+
+        let caller = limits[0].caller(["a"]);
+        let mut admitted = 0;
+        loop {
+            let mut request = Box::pin(caller.acquire(Claim::tokens(1)));
+            let permit = loop {
+                match poll(&mut request, &Arc::new(WakeCount::default())) {
+                    Poll::Ready(result) => break result,
+                    Poll::Pending => self.fleet.run(1),
+                }
+            };
+            let Ok(permit) = permit else { return admitted };
+            permit.settle(1);
+            admitted += 1;
+        }
+    }
+}
+
+impl Drop for Pods {
+    fn drop(&mut self) {
+        self.fleet.pods.clear();
+        self.fleet.state.iter().for_each(|folder: &PathBuf| _ = std::fs::remove_dir_all(folder));
+    }
+}
+
+/// Each of three pods spends a tenth of the limit, and one is lost. Returns what the others can spend.
+fn left_after_a_loss(pods: Pods) -> u64 {
+    let mut pods = pods.started();
+    pods.spend();
+    pods.fleet.kill(0);
+    pods.drain()
+}
+
+#[test]
+fn lost_pods_part_is_taken_over_without_its_usage() {
+    for quota in [hour(), daily_bucket()] {
+        assert_eq!(left_after_a_loss(Pods::new(quota, 3)), quota.largest_claim() - 2_700, "{quota}");
+    }
+}
+
+#[test]
+fn only_whole_limit_with_its_own_settings_takes_over() {
+    let changes: [fn(&mut Pods); 3] = [
+        |pods| pods.fleet.preset = None,
+        |pods| pods.fleet.preset = Some(Preset::NeverExceed),
+        |pods| pods.lost_pods = LostPods::Keep,
+    ];
+    for change in changes {
+        let mut pods = Pods::new(hour(), 3);
+        change(&mut pods);
+        assert_eq!(left_after_a_loss(pods), 4_200);
+    }
+
+    let mut pods = Pods::new(hour(), 3);
+    pods.settings.first_window = FirstWindow::Wait;
+    assert_eq!(pods.started().drain(), 0);
+}
+
+#[test]
+fn silent_pod_counts_until_it_is_skipped() {
+    let mut pods = Pods::new(hour(), 3).started();
+    pods.spend();
+    pods.cut_off(2);
+    pods.run(6);
+    assert_eq!(pods.fleet.drain_all(1), 6_300);
+}
+
+#[test]
+fn returning_pods_part_is_taken_back() {
+    for quota in [hour(), daily_bucket()] {
+        let mut pods = Pods::new(quota, 3).started();
+        pods.spend();
+        pods.cut_off(0);
+        pods.run(PROMISED);
+        let is_takeover =
+            |note: &Note| matches!(note, Note::QuotaTakenOver { .. }) && note.to_string().contains("pod-0");
+        assert!(pods.notes(1).iter().any(is_takeover));
+
+        pods.fleet.cut.clear();
+        assert_eq!(pods.drain(), quota.largest_claim() - 2_700, "{quota}");
+    }
+}
+
+#[test]
+fn two_pods_that_have_met_each_take_over_and_report_it() {
+    let mut pods = Pods::new(hour(), 2).started();
+    pods.spend();
+    pods.cut_off(0);
+    assert_eq!(pods.drain(), 2 * 7_200);
+
+    pods.fleet.cut.clear();
+    pods.run(3);
+    for pod in 0..2 {
+        let notes = pods.notes(pod).into_iter();
+        assert_eq!(notes.filter(|it| matches!(it, Note::Roster(RosterNote::MutualTakeover { .. }))).count(), 1);
+    }
+}
+
+#[test]
+fn two_pods_that_have_never_met_keep_their_halves() {
+    let mut pods = Pods::new(hour(), 2);
+    pods.cut_off(0);
+    let mut pods = pods.started();
+    pods.run(60);
+    assert_eq!([0, 1].map(|pod| pods.fleet.pods[pod].drain(1)), [LIMIT / 2; 2]);
+}
+
+#[test]
+fn three_names_with_one_address_each_need_the_majority() {
+    let mut pods = Pods::new(hour(), 3);
+    pods.has_names = true;
+    let mut pods = pods.started();
+    pods.spend();
+    pods.cut_off(0);
+    pods.run(PROMISED);
+    assert_eq!(pods.fleet.pods[0].drain(1), 2_100);
+    assert_eq!(pods.drain(), 6_300);
+}
+
+#[test]
+fn nobody_takes_a_known_members_share_of_a_callers_long_window() {
+    let mut pods = Pods::new(hour(), 3).started();
+    for pod in &pods.fleet.pods {
+        pod.limiter.callers("team", [Quota::tokens(BUDGET).per(HOUR)]).unwrap();
+    }
+    pods.run(3);
+    pods.fleet.kill(2);
+    assert_eq!(pods.drain_budget(60), BUDGET * 2 / 3);
+}
+
+#[test]
+fn address_that_never_replies_closes_callers_long_windows_only_without_a_majority() {
+    for (running, listed, seconds, admitted) in [(2, 3, 15, 0), (2, 3, 35, BUDGET), (2, 4, 60, 0), (1, 2, 60, 0)] {
+        let mut pods = Pods::new(hour(), listed);
+        pods.start(0..running);
+        assert_eq!(pods.drain_budget(seconds), admitted, "{running} of {listed} after {seconds} s");
+    }
+}
+
+#[test]
+fn restarts_and_a_rollout_with_state_keep_the_usage() {
+    for quota in [hour(), daily_bucket()] {
+        let mut pods = Pods::new(quota, 3).with_state("restarts").started();
+        for _ in 0..2 {
+            pods.spend();
+            pods.crash_all();
+            pods.start(0..3);
+        }
+        pods.roll_out();
+
+        let standing = pods.fleet.pods[pods.live()[0]].handle.standings().remove(0);
+        assert_eq!(standing.used, 5_400, "{quota}");
+        assert_eq!(pods.drain(), quota.largest_claim() - 5_400, "{quota}");
+    }
+}
+
+#[test]
+fn crash_loop_of_a_lone_pod_neither_refills_nor_closes_a_limit() {
+    for quota in [hour(), daily_bucket()] {
+        let mut pods = Pods::new(quota, 1).with_state("loop");
+        let mut admitted = 0;
+        for _ in 0..40 {
+            let pod = pods.fleet.start(0, Directory::Alone, settings());
+            admitted += (0..30).filter(|_| pods.fleet.pods[pod].try_take(10)).count() as u64 * 10;
+            pods.fleet.kill(pod);
+            pods.fleet.pass(100);
+        }
+        assert!((LIMIT * 99 / 100..=quota.largest_claim()).contains(&admitted), "{admitted} of {quota}");
+    }
+}
+
+#[test]
+fn late_pod_gives_up_stored_rights_that_were_taken_over() {
+    let mut pods = Pods::new(hour(), 3).with_state("late").started();
+    pods.spend();
+    pods.crash_all();
+    pods.start(0..2);
+    pods.run(30);
+    assert_eq!(pods.drain(), 6_300);
+
+    let late = pods.fleet.start(2, Directory::Name, settings());
+    while !pods.fleet.pods[late].limiter.status().ready {
+        pods.run(1);
+    }
+    assert_eq!(pods.fleet.drain_all(1), 0);
+}
+
+/// Without the preset, this release writes and gossips what 0.6.0 does.
+#[test]
+fn usage_of_pods_without_takeovers_is_not_issued_again() {
+    for quota in [hour(), daily_bucket()] {
+        let mut pods = Pods::new(quota, 3).with_state("rollback").started();
+        for preset in [None, Some(Preset::WholeLimit), Some(Preset::WholeLimit)] {
+            pods.spend();
+            pods.live().into_iter().for_each(|pod| pods.fleet.pods[pod].limiter.with_ledger(|it, _| it.close_state()));
+            pods.crash_all();
+            pods.fleet.preset = preset;
+            pods.start(0..3);
+        }
+        pods.roll_out();
+        assert_eq!(pods.drain(), quota.largest_claim() - 8_100, "{quota}");
+    }
+}
+
+#[test]
+fn rollout_from_pods_without_takeovers_does_not_refill_a_bucket() {
+    let mut pods = Pods::new(daily_bucket(), 3);
+    pods.fleet.preset = None;
+    let mut pods = pods.started();
+    assert!(pods.drain() >= LIMIT);
+
+    // The accounts of that slice close, and one refill arrives.
+    let slice = daily_bucket().grid().window_at(pods.fleet.pods[0].limiter.now());
+    while pods.fleet.now_ms < slice.end().unix_ms() + 700_000 {
+        pods.fleet.pass(1_000);
+        pods.fleet.tick_all();
+        pods.fleet.settle();
+    }
+    pods.fleet.preset = Some(Preset::WholeLimit);
+    pods.roll_out();
+    assert_eq!(pods.drain(), daily_bucket().largest_claim() / 7);
+}
+
+/// In this file, a fleet had used 2,500 tokens of the hour, and this pod had no rights left.
+#[test]
+fn stored_usage_stays_readable() {
+    for (preset, left) in [(Some(Preset::WholeLimit), LIMIT - 2_500), (None, 0)] {
+        let mut fleet = Fleet::new(hour(), START);
+        fleet.preset = preset;
+        fleet.start(0, Directory::Alone, settings());
+        let saved = Saved::read(include_bytes!("../state/v1-usage.state"), [7; 16]).unwrap();
+        fleet.pods[0].limiter.with_ledger(|ledger, now| ledger.keep(Some(saved), [7; 16], Box::new(NullStore), now));
+        assert_eq!(fleet.drain_all(1), left);
+    }
+}
