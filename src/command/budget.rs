@@ -3,6 +3,7 @@
 use anyhow::Context;
 use axum::http::Method;
 use clap::{ArgGroup, Args};
+use quotum::pod::commands::client::request;
 use quotum::pod::terminal;
 use quotum::telemetry::{AccountUsage, Adjusted, BudgetReport};
 use serde_json::json;
@@ -95,7 +96,7 @@ pub(crate) async fn run(options: Options) -> anyhow::Result<()> {
     let change = options.change()?;
     let method = if change.is_some() { Method::POST } else { Method::GET };
     let path = format!("/budgets?{}", options.query());
-    let response = admin::request(&options.admin.address(), method, &path, change.unwrap_or_default()).await?;
+    let response = request(&options.admin.address(), method, &path, change.unwrap_or_default()).await?;
     let report: BudgetReport = serde_json::from_slice(&response)
         .context("the response is not from quotum. Check that --admin is a pod's admin port")?;
     let text = if options.json { terminal::json(String::from_utf8_lossy(&response).trim_end()) } else { show(&report) };

@@ -11,8 +11,6 @@ use hyper_rustls::HttpsConnector;
 use hyper_util::client::legacy::Client as HyperClient;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
-use quotum::config::environment;
-use quotum::pod::operator;
 use rustls::{ClientConfig, RootCertStore};
 use serde::de::DeserializeOwned;
 
@@ -21,7 +19,7 @@ const MAX_RESPONSE: usize = 256 << 20;
 
 /// The client; cheap to clone.
 #[derive(Clone, Debug)]
-pub(crate) struct Client(HyperClient<HttpsConnector<HttpConnector>, Full<Bytes>>, HeaderMap);
+pub(crate) struct Client(HyperClient<HttpsConnector<HttpConnector>, Full<Bytes>>);
 
 impl Default for Client {
     fn default() -> Self {
@@ -54,21 +52,7 @@ impl Client {
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(Duration::from_secs(1))
             .build((connector, tls).into());
-        Self(client, HeaderMap::new())
-    }
-
-    /// Returns a client whose `fetch` sends the operator's credential from the environment, if there is one.
-    pub(crate) fn of_operator() -> Result<Self> {
-        let credential = match (environment("QUOTUM_ADMIN_KEY"), environment(operator::CREDENTIALS_FILE)) {
-            (None, Some(path)) => operator::credentials(path.as_ref())?.into_iter().next(),
-            (credential, _) => credential,
-        };
-        let mut client = Self::new();
-        if let Some(credential) = credential {
-            let value = format!("Bearer {}", credential.trim()).parse();
-            client.1.insert(header::AUTHORIZATION, value.context("the admin credential has a control character")?);
-        }
-        Ok(client)
+        Self(client)
     }
 
     /// Sends a request and returns as soon as the response headers arrive.
@@ -91,7 +75,7 @@ impl Client {
 
     /// Sends a request and reads the complete response body.
     pub(crate) async fn fetch(&self, method: Method, url: &str, body: Bytes) -> Result<(StatusCode, Bytes)> {
-        let response = self.send(method, url, self.1.clone(), body).await?;
+        let response = self.send(method, url, HeaderMap::new(), body).await?;
         let status = response.status();
         let body = Limited::new(response.into_body(), MAX_RESPONSE).collect().await;
         let body = body.map_err(|error| anyhow::anyhow!("cannot read the response from {url}: {error}"))?;

@@ -9,12 +9,10 @@ mod children;
 mod client;
 mod demo;
 mod dev;
-mod forget;
 mod key;
 mod load;
 mod log;
 mod ratelimit;
-mod show;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -32,6 +30,8 @@ use clap::{Args, CommandFactory, Parser, Subcommand};
 use serde_json::json;
 
 use quotum::config::Flags;
+use quotum::pod::commands::output::print;
+use quotum::pod::commands::{forget, show, status};
 use quotum::pod::terminal;
 use quotum::{config, server, stub};
 
@@ -390,9 +390,9 @@ async fn run(command: Command) -> ExitCode {
         Command::Verify(options) => verify::run(options).await,
         Command::Dev(options) => dev::run(options).await,
         Command::CheckConfig { file, config, offline } => check_config(&file.or(config).unwrap_or_default(), offline),
-        Command::Status { admin, check: true, .. } => to_exit_code(admin::check(&admin.address()).await),
+        Command::Status { admin, check: true, .. } => to_exit_code(status::check(&admin.address()).await),
         Command::Status { admin, json, watch, .. } => {
-            to_exit_code(admin::show_status(&admin.address(), json, watch).await)
+            to_exit_code(status::show_status(&admin.address(), json, watch).await)
         }
         Command::Budget(options) => to_exit_code(budget::run(options).await),
         Command::Usage(options) => usage::run(options),
@@ -428,22 +428,6 @@ fn to_exit_code(result: anyhow::Result<()>) -> ExitCode {
             print_error(format_args!("quotum: {error:#}"));
             ExitCode::FAILURE
         }
-    }
-}
-
-/// Prints a line to stdout. A closed pipe, as in `quotum status | head -1`, is not an error.
-fn print(text: std::fmt::Arguments<'_>) -> std::io::Result<()> {
-    try_print("", text).map(drop)
-}
-
-/// Prints a terminal control sequence followed by escaped text. Returns `false` if the pipe is closed.
-fn try_print(control: &'static str, text: std::fmt::Arguments<'_>) -> std::io::Result<bool> {
-    let text = format!("{control}{}\n", terminal::lines(&text.to_string()));
-    let mut out = std::io::stdout().lock();
-    match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
-        Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(false),
-        Err(error) => Err(std::io::Error::new(error.kind(), format!("standard output cannot be written: {error}"))),
-        Ok(()) => Ok(true),
     }
 }
 

@@ -5,6 +5,9 @@
 
 pub mod admin;
 pub mod alone;
+#[cfg(feature = "commands")]
+#[doc(hidden)]
+pub mod commands;
 pub(crate) mod embedded;
 mod excess;
 pub mod file;

@@ -55,6 +55,9 @@ pub struct PodStatus {
     /// Other limits with such a window of which a part cannot be used, or whose changed amount has to wait.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unusable: Vec<Trouble>,
+    /// Settings that are valid, but probably not what was meant.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub hints: Vec<Trouble>,
     /// What this pod has taken over in the last hour, and why.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub taken_over: Vec<Trouble>,
@@ -435,6 +438,7 @@ impl From<&Status> for PodStatus {
             first_window: String::new(),
             on_silence: String::new(),
             unusable: Vec::new(),
+            hints: Vec::new(),
             taken_over: Vec::new(),
             sites: Vec::new(),
             blocked: status.blocked.iter().map(Trouble::from).collect(),

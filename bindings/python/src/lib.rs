@@ -6,6 +6,7 @@
 mod background;
 mod callers;
 mod classes;
+mod commands;
 mod denied;
 mod draining;
 mod exchange;
@@ -40,6 +41,8 @@ fn _quotum(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<slot::HeldSlot>()?;
     module.add_class::<slot::SlotSource>()?;
     module.add_function(wrap_pyfunction!(background::stop, module)?)?;
+    module.add_function(wrap_pyfunction!(commands::status_command, module)?)?;
+    module.add_function(wrap_pyfunction!(commands::forget_command, module)?)?;
     module.add_function(wrap_pyfunction!(pod::leave_all, module)?)?;
     module.add_function(wrap_pyfunction!(draining::end_waiting, module)?)?;
     Ok(())

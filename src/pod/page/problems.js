@@ -13,7 +13,8 @@ function problems(status) {
     all.push([why.startsWith(nameOf(who)) ? `${why}.` : `${nameOf(who)}: ${why}.`, capitalized(resolve)]);
   for (const { why, resolve } of status.closed ?? []) all.push([`${why}.`, `To open it now, ${resolve}.`]);
   for (const { why, resolve } of status.unusable ?? []) all.push([`${why}.`, `${capitalized(resolve)}.`]);
-  for (const { why, resolve } of status.taken_over ?? []) all.push([`${capitalized(why)}.`, `${capitalized(resolve)}.`]);
+  for (const { why, resolve } of [...(status.hints ?? []), ...(status.taken_over ?? [])])
+    all.push([`${capitalized(why)}.`, `${capitalized(resolve)}.`]);
   for (const one of status.upstreams) {
     const why = one.why ?? (one.status ? `status ${one.status}` : one.outcome);
     all.push([`The upstream of ${one.deployment} is failing (${grouped(one.in_a_row)} in a row on this pod): ${why}.`]);

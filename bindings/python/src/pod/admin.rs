@@ -6,11 +6,15 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use axum::http::{StatusCode, header};
+use axum::response::IntoResponse;
+use axum::routing::any;
 use quotum::Limiter;
 use quotum::cluster::Cluster;
 use quotum::pod::admin::{self, AdminPod};
 use quotum::pod::preset::Choices;
 use quotum::telemetry::{PodStatus, Telemetry, Workers};
+use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::time::sleep;
 
@@ -70,7 +74,17 @@ impl AdminPod for Owner {
         let workers = self.shared.workers.load(Ordering::Relaxed) + 1;
         let owner = std::process::id();
         status.pod = Some(Workers { owner, workers, open: self.book.open(), late: self.book.late_count() });
+        status.hints = self.book.hints();
     }
+}
+
+/// Tells `quotum budget` why this pod has nothing for it.
+async fn no_budgets() -> impl IntoResponse {
+    let message = "this pod is a LiteLLM server or a Python program, and only `quotum serve` can show and correct \
+                   budgets. LiteLLM keeps its budgets itself, so use its API or its UI. `quotum status` shows this pod's \
+                   limits and its busiest callers";
+    let body = json!({ "error": { "message": message } }).to_string();
+    (StatusCode::NOT_FOUND, [(header::CONTENT_TYPE, "application/json")], body)
 }
 
 /// Binds the port, retrying until it is free.
@@ -97,7 +111,8 @@ pub(super) async fn serve(address: SocketAddr, bound: Option<TcpListener>, owner
         None => bind(address).await,
     };
     let owner = Arc::new(owner);
-    let router = admin::router(owner.clone()).into_make_service_with_connect_info::<SocketAddr>();
+    let router = admin::router(owner.clone()).route("/budgets", any(no_budgets));
+    let router = router.into_make_service_with_connect_info::<SocketAddr>();
     tokio::select! {
         // Runs until the runtime shuts down.
         _ = axum::serve(listener, router) => {}

@@ -5,12 +5,13 @@
 use std::fmt::{Result, Write};
 use std::time::Duration;
 
-use quotum::pod::terminal;
-use quotum::telemetry::{
+use serde_json::Value;
+
+use crate::pod::terminal;
+use crate::telemetry::{
     CallerUsage, CallersStatus, Class, ClassQuota, Excess, LearnedLimit, Limit, LimitUsage, Peer, PodStatus,
     QuotaStatus, ShownMode, SlotUsage, WouldRefuse,
 };
-use serde_json::Value;
 
 /// Maximum number of peers listed by name. The rest are only counted.
 const MAX_NAMED_PEERS: usize = 12;
@@ -19,7 +20,7 @@ const MAX_NAMED_PEERS: usize = 12;
 const MILLION: u64 = 1_000_000;
 
 /// Formats a status as text.
-pub(crate) fn show(status: &PodStatus) -> String {
+pub(super) fn show(status: &PodStatus) -> String {
     let mut lines = String::new();
     // Writing to a string cannot fail.
     let _ = write_status(&escaped(status), &mut lines);
@@ -65,7 +66,7 @@ fn write_status(status: &PodStatus, lines: &mut String) -> Result {
     }
     let PodStatus { lost_pods, first_window, on_silence, .. } = status;
     if !status.preset.is_empty() {
-        writeln!(lines, "runs with {}", quotum::pod::preset::describe(&status.preset, &status.preset_exceptions))?;
+        writeln!(lines, "runs with {}", crate::pod::preset::describe(&status.preset, &status.preset_exceptions))?;
     } else if status.addr.is_some() && !lost_pods.is_empty() {
         writeln!(lines, "runs with lost_pods: {lost_pods}, first_window: {first_window}, on_silence: {on_silence}")?;
     }
@@ -153,16 +154,16 @@ fn show_slots(slots: SlotUsage, has_peers: bool, lines: &mut String) -> Result {
 }
 
 /// Returns the percentage of a limit that is used, rounded down.
-pub(crate) fn percent(usage: &LimitUsage) -> u64 {
+pub fn percent(usage: &LimitUsage) -> u64 {
     // The small addition keeps floating-point error from rounding an exact percentage down.
     (usage.used * 100.0 / usage.limit + 1e-9) as u64
 }
 
 /// Formats an amount: `20,000`, or in dollars `$1,200.50`. Only amounts below a dollar show fractions of a cent.
 /// Others are rounded down, so that a budget never looks spent or untouched when it is not.
-pub(crate) fn format_amount(amount: f64, unit: &str) -> String {
+pub fn format_amount(amount: f64, unit: &str) -> String {
     match unit {
-        "usd" if amount < 1.0 => quotum::Usd::from_micros((amount * 1e6).round() as u64).to_string(),
+        "usd" if amount < 1.0 => crate::Usd::from_micros((amount * 1e6).round() as u64).to_string(),
         "usd" => {
             let cents = (amount * 1e6).round() as u64 / 10_000;
             format!("${}.{:02}", grouped(cents / 100), cents % 100)
@@ -255,6 +256,9 @@ fn write_problems(status: &PodStatus, lines: &mut String) -> Result {
         writeln!(lines, "unreachable: {}.\n  To fix: {}", silent.why, one_case_per_line(&silent.resolve))?;
     }
     status.reclaimed.iter().try_for_each(|who| show_reclaimed(status, who, lines))?;
+    for hint in &status.hints {
+        writeln!(lines, "hint: {}.\n  Advice: {}.", hint.why, hint.resolve)?;
+    }
     for takeover in &status.taken_over {
         writeln!(lines, "taken over: {}.\n  Advice: {}.", takeover.why, takeover.resolve)?;
     }
@@ -382,7 +386,7 @@ fn show_limit(limit: &Limit, all_reachable: bool, only: &str, lines: &mut String
     }
     for quota in &limit.quotas {
         // This placeholder stands in for the quota of a deployment that is unlimited, or has only a budget or slots.
-        if quota.limit < quotum::Quota::MAX_AMOUNT {
+        if quota.limit < crate::Quota::MAX_AMOUNT {
             show_quota(quota, all_reachable, all_pods(only), lines)?;
         } else if limit.slots.is_none() {
             writeln!(lines, "  no limit on tokens or requests")?;
@@ -504,7 +508,7 @@ fn abbreviated(number: u64) -> String {
 }
 
 /// Returns a number with commas: 100,000.
-pub(crate) fn grouped(number: impl Into<u128>) -> String {
+pub fn grouped(number: impl Into<u128>) -> String {
     let digits = number.into().to_string();
     let parts: Vec<&str> =
         digits.as_bytes().rchunks(3).rev().map(|part| std::str::from_utf8(part).unwrap_or("")).collect();
@@ -512,7 +516,7 @@ pub(crate) fn grouped(number: impl Into<u128>) -> String {
 }
 
 /// Formats a duration in milliseconds, with a decimal only below 10 s.
-pub(crate) fn format_duration(ms: u64) -> String {
+pub fn format_duration(ms: u64) -> String {
     let seconds = Duration::from_millis(ms).as_secs();
     match seconds {
         0..10 => format!("{}.{} s", seconds, ms % 1_000 / 100),
@@ -524,7 +528,7 @@ pub(crate) fn format_duration(ms: u64) -> String {
 }
 
 /// Formats a Unix time in milliseconds as UTC.
-pub(crate) fn format_time(unix_ms: u64) -> String {
+pub fn format_time(unix_ms: u64) -> String {
     format_time_as(unix_ms, "%F %T UTC")
 }
 

@@ -1,6 +1,6 @@
 //! Tests of the output of `quotum status`.
 
-use quotum::telemetry::{CallerStatus, Mismatch};
+use crate::telemetry::{CallerStatus, Mismatch};
 
 use super::*;
 
@@ -64,7 +64,7 @@ fn status_shows_requests_in_flight() {
     });
     let status = serde_json::json!({
         "peers": [{}],
-        "limits": [{"limit_id": "llama", "slots": slots, "quotas": [{"limit": quotum::Quota::MAX_AMOUNT}]}],
+        "limits": [{"limit_id": "llama", "slots": slots, "quotas": [{"limit": crate::Quota::MAX_AMOUNT}]}],
         "caller_slots": [slots]
     });
     assert_eq!(

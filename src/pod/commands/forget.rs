@@ -3,20 +3,20 @@
 use std::net::SocketAddr;
 
 use anyhow::{Context, bail};
-use axum::http::Method;
-use quotum::ledger::ReplicaId;
-use quotum::pod::terminal;
-use quotum::telemetry::{Peer, PodStatus};
+use http::Method;
 use serde_json::{Value, json};
 
-use crate::admin::request;
-use crate::print;
+use super::client::request;
+use super::output::print;
+use crate::ledger::ReplicaId;
+use crate::pod::terminal;
+use crate::telemetry::{Peer, PodStatus};
 
 /// A pod that was heard or started within this time is taken to be running.
 const RUNNING_MS: u64 = 5_000;
 
 /// Forgets `target`, or without one every unreachable pod.
-pub(crate) async fn run(target: Option<&str>, admin: &str) -> anyhow::Result<()> {
+pub async fn run(target: Option<&str>, admin: &str) -> anyhow::Result<()> {
     if let Some(target) = target.filter(|it| ReplicaId::parse(it).is_some() || it.parse::<SocketAddr>().is_ok()) {
         return Ok(print(format_args!("{} was declared dead", terminal::line(&forget(target, admin).await?)))?);
     }

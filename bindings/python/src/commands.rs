@@ -1,0 +1,39 @@
+//! The commands of `python -m quotum`. They print to the process's standard output, as the `quotum` binary does.
+
+use std::fmt::Display;
+
+use pyo3::exceptions::PyRuntimeError;
+use pyo3::prelude::*;
+use quotum::pod::commands::client::default_address;
+use quotum::pod::commands::{forget, status};
+use quotum::pod::terminal;
+
+use crate::background;
+
+/// Runs `quotum status`. Raises `RuntimeError` if it fails.
+#[pyfunction]
+pub(crate) fn status_command(
+    py: Python<'_>,
+    admin: Option<String>,
+    as_json: bool,
+    watch: bool,
+    check: bool,
+) -> PyResult<()> {
+    let admin = admin.unwrap_or_else(default_address);
+    let command = async move {
+        if check { status::check(&admin).await } else { status::show_status(&admin, as_json, watch).await }
+    };
+    background::wait(py, command)?.map_err(failure)
+}
+
+/// Runs `quotum forget` for one replica, or for all that are unreachable. Raises `RuntimeError` if it fails.
+#[pyfunction]
+pub(crate) fn forget_command(py: Python<'_>, admin: Option<String>, replica: Option<String>) -> PyResult<()> {
+    let admin = admin.unwrap_or_else(default_address);
+    let command = async move { forget::run(replica.as_deref(), &admin).await };
+    background::wait(py, command)?.map_err(failure)
+}
+
+fn failure(error: impl Display) -> PyErr {
+    PyRuntimeError::new_err(terminal::lines(&format!("{error:#}")))
+}
