@@ -18,6 +18,7 @@ __all__ = [
     "end",
     "for_routing",
     "for_sending",
+    "has_further_rounds",
     "is_request",
     "note_written",
     "select",
@@ -37,6 +38,7 @@ class _Send:
 
     deployment: Any
     is_written: bool = False
+    has_further_rounds: bool = False
 
 
 @dataclass(frozen=True)
@@ -49,6 +51,8 @@ class _Call:
     is_request: bool = False
     send: _Send | None = None
     values: Mapping[object, Any] = field(default_factory=dict)
+    # If it is a further round of another call, the values of that call.
+    first_round: Mapping[object, Any] = field(default_factory=dict)
 
 
 # The selected call is the last.
@@ -61,6 +65,10 @@ class Variable(Generic[_Value]):
 
     def __init__(self, default: _Value) -> None:
         self._default = default
+
+    def of_first_round(self) -> _Value:
+        """Returns the value in the call that the selected one is a further round of."""
+        return _selected().first_round.get(self, self._default)
 
     def get(self) -> _Value:
         return _selected().values.get(self, self._default)
@@ -115,6 +123,12 @@ def is_request() -> bool:
     return _selected().is_request
 
 
+def has_further_rounds() -> bool:
+    """Whether another round has been sent inside the selected call. Its response may then be that round's."""
+    send = _selected().send
+    return send is not None and send.has_further_rounds
+
+
 def start_request(data: Mapping[str, Any]) -> None:
     _add(_Call(_ids(data), is_request=True))
 
@@ -155,7 +169,9 @@ def for_sending(kwargs: Mapping[str, Any], deployment: Any) -> None:
             _add(_Call(_ids(kwargs)))
     send = _selected().send
     if send is not None and send.is_written:
-        _add(_Call(_ids(kwargs), send=_Send(deployment)))
+        send.has_further_rounds = True
+        earlier = _selected()
+        _add(_Call(_ids(kwargs), send=_Send(deployment), first_round=earlier.first_round or earlier.values))
     elif send is None:
         _update(send=_Send(deployment), routing=None)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from . import _in_flight, _notices, _refusals, _streams, _websocket
+from . import _free_calls, _in_flight, _notices, _refusals, _streams, _websocket
 
 __all__ = ["Middleware"]
 
@@ -35,6 +35,7 @@ class Middleware:
 
         response_token, socket_token = _refusals.current.set(response), _websocket.current.set(socket)
         tap_token = _streams.current.set(tap)
+        scope_token = _free_calls.scope.set(scope)
         try:
             await self.app(scope, socket.receive if socket else receive, observe)
         finally:
@@ -43,3 +44,4 @@ class Middleware:
             _refusals.current.reset(response_token)
             _websocket.current.reset(socket_token)
             _streams.current.reset(tap_token)
+            _free_calls.scope.reset(scope_token)

@@ -8,7 +8,16 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-__all__ = ["UNLIMITED", "check_budgets", "check_route", "counted_twice", "is_out_of_range", "no_limit", "unlimited_kind"]
+__all__ = [
+    "UNLIMITED",
+    "check_budgets",
+    "check_route",
+    "counted_twice",
+    "hint",
+    "is_out_of_range",
+    "no_limit",
+    "unlimited_kind",
+]
 
 _log = logging.getLogger("quotum")
 
@@ -61,6 +70,10 @@ def no_limit(what: str, written: Any, largest: int) -> None:
         written
     ).startswith("-")
     _warn(f"{what} is {written!r}, which quotum takes as no limit. It enforces amounts from 0 to {largest:,}.{advice}")
+
+
+def hint(why: str, advice: str) -> None:
+    _warn(f"{why[0].upper()}{why[1:]}. {advice[0].upper()}{advice[1:]}.")
 
 
 def counted_twice() -> None:

@@ -17,12 +17,16 @@ from typing import Any, Literal, TypeVar
 
 from . import _in_flight, _private, _streams, _websocket
 from ._caller_limits import Counting, Held, Limits, end, is_hang_up
-from ._quotum import Body, Pod, StreamTally
+from ._quotum import Pod, StreamTally
+from ._sizing import Size
 
-__all__ = ["Payment", "Stopwatch", "applies_without_limits", "find"]
+__all__ = ["WRITTEN", "Payment", "Stopwatch", "applies_without_limits", "find"]
 
 _Result = TypeVar("_Result")
 _Obstacle = Literal["caller", "deployment"]
+
+# Set in a request's log entry once LiteLLM has written the request to a provider.
+WRITTEN = "quotum_written"
 
 _WAITS = ("wait", "burst_wait")
 # The settings that size a caller's reservation.
@@ -93,22 +97,24 @@ class Payment:
         self,
         pod: Pod,
         limits: Limits,
-        request: tuple[str, Body],
+        size: Size,
         deployments: list[str],
         unlimited: Mapping[str, tuple[str, object]],
         stopwatch: Stopwatch,
         is_stream: bool,
         is_background: bool,
     ) -> None:
-        """`request` is an API and a body. `deployments` are the names of all that may serve it.
+        """`deployments` are the names of all that may serve the request.
 
         `unlimited` has the model and the settings of those without limits.
         """
         waits = {name: own for name, (_, terms) in unlimited.items() if (own := _waits_of(terms))}
         self._pod, self._limits, self._stopwatch = pod, limits, stopwatch
-        self._request = (*request, deployments, json.dumps(waits, default=str))
+        self._size = size
+        self._deployments = deployments
+        self._waits = json.dumps(waits, default=str)
         self._unlimited = json.dumps(unlimited, default=str)
-        self._api, self._is_stream = request[0], is_stream and not is_background
+        self._api, self._is_stream = size.api, is_stream and not is_background
         # A background response goes on when its connection is closed.
         self._is_background = is_background
         # What the latest attempt has streamed to the client.
@@ -118,6 +124,8 @@ class Payment:
         self.held: tuple[Held, ...] = ()
         # LiteLLM's log entry of the request, once an attempt has started.
         self.event: Mapping[str, Any] = {}
+        # The type of the call that the client asked for. LiteLLM may announce a translation of it too.
+        self._call_type: Any = None
         # Whether an attempt has started with this reservation.
         self.is_sent = False
         # Whether an attempt has ended with this reservation, so that another one needs its own tokens.
@@ -143,6 +151,23 @@ class Payment:
                 restarts += 1
                 await self._add(missing[0], waits=True)
 
+    def may_resize(self, call_type: Any) -> bool:
+        """Whether an announced call is the client's own, and not yet a translation or a further round of it."""
+        self._call_type = self._call_type or call_type
+        return call_type == self._call_type and not self.event.get(WRITTEN)
+
+    def resize(self, size: Size) -> None:
+        """Makes the next `reserve` replace the reservation, if the request has outgrown it."""
+        if size.api == self._size.api and size.exceeds(self._size):
+            self._size = size
+            self.may_be_released = True
+
+    def charge_round(self, tokens: tuple[int, int, int, int]) -> None:
+        """Charges the prompt, cached, completion and total tokens of a further round, even beyond the limits."""
+        for counting, payers in self._limits.items():
+            prompt, completion, total = counting.of(*tokens)
+            self._pod.charge(None, json.dumps(payers), (prompt, 0, completion, total))
+
     async def try_complete(self) -> bool:
         """Takes back what `keep_first` has refunded, without waiting. If that fails, the request holds nothing."""
         for counting in self._missing():
@@ -159,7 +184,8 @@ class Payment:
         try:
             payers = json.dumps([{**payer, "counts": counting.tokens} for payer in self._limits[counting]])
             waited = sum(self._stopwatch.waited.values())
-            decision = self._pod.pay(payers, *self._request, waits, is_probe, waited, self._unlimited)
+            request = (self._size.api, self._size.body, self._deployments, self._waits)
+            decision = self._pod.pay(payers, *request, waits, is_probe, waited, self._unlimited)
             number = await self._stopwatch.wait("caller" if waits else None, decision, self._discard)
         finally:
             if number:

@@ -58,6 +58,7 @@ __all__ = [
     "is_from_cache",
     "is_own_argument",
     "keeps_context",
+    "key_of",
     "limiter_has",
     "limits_fallbacks",
     "limits_sessions",
@@ -67,13 +68,16 @@ __all__ = [
     "parallel_counter",
     "picks_by_weight",
     "preferred_id",
+    "provider_response",
     "release_key_slot",
     "route",
     "router",
     "routers",
     "select_router",
+    "spare_deployment",
     "steering",
     "stream_reader",
+    "sums_rounds",
     "token_rate_limit_type",
     "try_all",
 ]
@@ -213,7 +217,7 @@ def _by_context(router: Any, model: str, request: Mapping[str, Any]) -> bool:
 
 # Whether LiteLLM selects by a plain weighted shuffle among the deployments that quotum's filter returns.
 picks_by_weight = _Question(
-    "quotum reserves after LiteLLM selects a deployment, and a rejection at that point puts it in cooldown for 5 s",
+    "quotum reserves after LiteLLM selects a deployment, so a request does not wait at all of its deployments",
     lambda router, model, request: False,
     _by_settings,  # 1.109 and later
     _by_context,  # up to 1.108
@@ -583,6 +587,13 @@ caller_rejection = _Question(
     _caller_rejection,
 )
 
+# Marks an exception as no fault of the selected deployment, so that LiteLLM starts no cooldown.
+spare_deployment = _Question(
+    "a rejection after LiteLLM has selected a deployment puts that deployment in cooldown",
+    lambda error: None,
+    lambda error: importlib.import_module("litellm.router_utils.cooldown_handlers").mark_advisor_orchestration_failure(error),
+)
+
 _no_cooldowns = _Question("a rejection's retry-after ignores the deployments that are in cooldown", lambda: False)
 
 
@@ -650,6 +661,24 @@ def carried(event: Mapping[str, Any], name: str) -> Any:
 def log_entry(request: Mapping[str, Any]) -> Mapping[str, Any]:
     """Returns what LiteLLM will pass to the request's success event. It changes while the request runs."""
     return getattr(request.get("litellm_logging_obj"), "model_call_details", None) or request
+
+
+def provider_response(request: Mapping[str, Any]) -> Any:
+    """Returns the provider's response to a request as LiteLLM has logged it, as text or as an object. It may be None."""
+    return log_entry(request).get("original_response")
+
+
+@functools.cache
+def sums_rounds() -> bool:
+    """Whether the success event of a stream with MCP tools has the usage of all its rounds, and not only of the first."""
+    return importlib.util.find_spec("litellm.responses.mcp.stream_round_billing") is not None
+
+
+def key_of(request: Mapping[str, Any]) -> str:
+    """Returns the hash of the API key that a request was sent with. Empty without a proxy."""
+    notes = (request.get(metadata) for metadata in ("litellm_metadata", "metadata"))
+    keys = (note.get("user_api_key_hash") or note.get("user_api_key") for note in notes if isinstance(note, Mapping))
+    return next((str(key) for key in keys if key), "")
 
 
 def metadata_of_event(event: Mapping[str, Any]) -> Mapping[str, Any]:

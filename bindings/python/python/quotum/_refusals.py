@@ -54,7 +54,7 @@ def headers_of(denied: Denied) -> dict[str, str]:
 
 
 def refusal(model: str, denied: Denied, retry: bool = False, in_retry_loop: bool = False) -> litellm.RateLimitError:
-    """Returns the exception for a rejection. LiteLLM passes it on at once, unless `retry` is set.
+    """Returns the exception for a rejection. LiteLLM passes it on at once, unless `retry` is set, and starts no cooldown.
 
     Inside its retry loop LiteLLM would sleep for the `retry-after`, so only the client gets that header there.
     """
@@ -63,7 +63,8 @@ def refusal(model: str, denied: Denied, retry: bool = False, in_retry_loop: bool
     if error is None:
         response = httpx.Response(429, request=httpx.Request("POST", "https://quotum.invalid"))
         error = litellm.RateLimitError(message=message, llm_provider="", model=model, response=response)
-    error.num_retries = None if retry else 0
+    error.num_retries = 1 if retry else 0
+    _private.spare_deployment(error)
     headers = headers_of(denied)
     error.headers = {name: value for name, value in headers.items() if not (in_retry_loop and name.startswith("retry-after"))}
     if (http := current.get()) is not None:

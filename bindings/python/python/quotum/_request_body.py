@@ -9,7 +9,7 @@ from typing import Any
 from . import _private
 from ._quotum import Body
 
-__all__ = ["Cache", "are_embedders", "of_call"]
+__all__ = ["Cache", "are_embedders", "fields_of", "of_call", "own_fields"]
 
 # The fields of OpenAI's and Anthropic's APIs.
 _FIELDS = (
@@ -41,10 +41,20 @@ class Cache:
         return self._latest[1]
 
 
-def of_call(
-    model: str, kwargs: Mapping[str, Any], messages: list[Any] | None, embeds: bool = False, cache: Cache | None = None
-) -> tuple[str, Body]:
-    """Returns the name of a call's API, and its body as JSON. A call of no known API is counted by its size."""
+def of_call(model: str, kwargs: Mapping[str, Any], messages: list[Any] | None, embeds: bool = False) -> tuple[str, Body]:
+    """Returns the name of a call's API, and its body as JSON."""
+    api, fields = fields_of(model, kwargs, messages, embeds)
+    return api, Body(fields)
+
+
+def own_fields(deployment: Mapping[str, Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the fields that LiteLLM's router adds to a call from a deployment's parameters, such as `max_tokens`."""
+    params = deployment.get("litellm_params") or {}
+    return {field: params[field] for field in _FIELDS if params.get(field) is not None and kwargs.get(field) is None}
+
+
+def fields_of(model: str, kwargs: Mapping[str, Any], messages: list[Any] | None, embeds: bool) -> tuple[str, dict[str, Any]]:
+    """Returns the name of a call's API, and the fields of its body. A call of no known API is counted by its size."""
     body = {field: kwargs[field] for field in _FIELDS if kwargs.get(field) is not None}
     # Some versions of LiteLLM's router take these out of a call's arguments before they run the filters.
     sent = _private.client_body(kwargs)
@@ -58,8 +68,7 @@ def of_call(
         body.setdefault("input", "?")  # The router's filters may not get it.
     if api in ("rerank", "other"):
         body = _everything({**kwargs, **body})
-    fields = dict(sorted({**body, "model": model or "unnamed"}.items()))
-    return api, cache.serialize(fields) if cache else Body(fields)
+    return api, dict(sorted({**body, "model": model or "unnamed"}.items()))
 
 
 def are_embedders(deployments: Iterable[Mapping[str, Any]]) -> bool:

@@ -24,6 +24,7 @@ from ._candidates import id_of
 from ._denied import Denied
 from ._quotum import Body, HeldSlot, Pod
 from ._refusals import refusal
+from ._sizing import Sizer
 
 __all__ = ["check", "install", "release", "written"]
 
@@ -57,10 +58,12 @@ class _Call:
         self._falls_back = _private.falls_back(router, request)
         # Waiting would block the server's event loop, and so the responses that it waits for.
         self._waits = _routers.server() is None
+        self._sizer = Sizer(self.model, request, request.get("messages"), _request_body.Cache(), method == "embedding")
 
-    @functools.cached_property
-    def _body(self) -> tuple[str, Body]:
-        return _request_body.of_call(self.model, self._request, self._request.get("messages"), self._method == "embedding")
+    def _body(self, by_name: Mapping[str, Any]) -> tuple[str, Body]:
+        """Returns the call's API, and its body at that one of these deployments which allows the most output."""
+        size = self._sizer.largest(by_name)
+        return size.api, size.body
 
     def excluded(self) -> list[Any]:
         """Returns the ids of the model's full deployments. If all are full, it waits for one, or raises Denied."""
@@ -71,7 +74,7 @@ class _Call:
             by_name = self._hooks._usable(group)
             if not by_name:
                 return []
-            room = self._hooks.pod.room_blocking(list(by_name), *self._body, self._waits) if len(by_name) > 1 else []
+            room = self._hooks.pod.room_blocking(list(by_name), *self._body(by_name), self._waits) if len(by_name) > 1 else []
             if room:
                 return [id_of(one) for one in group if id_of(one) not in {id_of(by_name[name]) for name in room}]
             held = self._reserve(by_name, self.model)
@@ -93,7 +96,7 @@ class _Call:
             if not by_name or not self._reserve(by_name, model).is_for_fallback:
                 return
         # A rejection here keeps the fallback's reservation.
-        here = _Reservation(by_name, *self._hooks.pod.reserve_blocking([list(by_name)], *self._body, False))
+        here = _Reservation(by_name, *self._hooks.pod.reserve_blocking([list(by_name)], *self._body(by_name), False))
         self.end()
         self.reservation = here
 
@@ -106,7 +109,7 @@ class _Call:
             levels.append([name for name in level if name not in everywhere])
             everywhere |= level
         try:
-            held = _Reservation(everywhere, *self._hooks.pod.reserve_blocking(levels, *self._body, waits))
+            held = _Reservation(everywhere, *self._hooks.pod.reserve_blocking(levels, *self._body(by_name), waits))
         except Denied:
             self._waits &= not waits
             raise

@@ -70,6 +70,8 @@ class Journey:
         self._kept: _Kept | None = None
         self.stopwatch = Stopwatch()
         self.bodies = _request_body.Cache()
+        # The type and the arguments with which LiteLLM has announced the call to the last hook.
+        self.announced: tuple[Any, Mapping[str, Any]] | None = None
 
     def has_reserved(self, names: Iterable[str]) -> bool:
         return self._kept is not None and self._kept.granted[1] in names

@@ -23,11 +23,9 @@ import multiprocessing.util
 import os
 import random
 import threading
-import time
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Literal
+from typing import Any
 
-import httpx
 import litellm
 
 # OpenAI's SDK imports this at the first request, after the last hook: 0.4 s, and 3 s on a busy machine, in
@@ -35,11 +33,12 @@ import litellm
 import openai.resources  # noqa: F401
 from litellm.integrations.custom_logger import CustomLogger
 
-from . import _callers, _caller_limits, _calls, _candidates, _declarations, _in_flight, _middleware, _notices, _parallel, _payment, _private, _refusals, _request_body, _routers, _shutdown, _stream_finalizer, _sync, _unreserved, _waiting, _watch, _websocket
+from . import _callers, _caller_limits, _calls, _candidates, _declarations, _free_calls, _in_flight, _middleware, _notices, _parallel, _payment, _private, _refusals, _request_body, _routers, _settlement, _shared_upstreams, _shutdown, _sizing, _stream_finalizer, _sync, _unreserved, _waiting, _watch, _websocket
 from ._candidates import id_of as _id, order_of as _order
 from ._refusals import refusal as _refusal
 from ._denied import Denied
-from ._quotum import Body, HeldSlot, Pod
+from ._quotum import Body, Pod
+from ._settlement import LEARNS as _LEARNS, PAYING as _PAYING, STASH as _STASH, Attempt as _Attempt, outcome as _outcome
 
 __all__ = ["handler"]
 
@@ -51,12 +50,6 @@ _DAILY = ("tpd", "rpd")
 # The position of `max_parallel_requests` in the result of `_limits`.
 _SLOTS = len(_LIMITS + _DAILY)
 
-# Where the numbers of reservations wait for the success event, which runs later and elsewhere: the deployment's, and
-# the caller's.
-_STASH = "quotum_reservation"
-_PAYING = "quotum_paying"
-# Set for the success event if the deployment names its provider, whose headers are then read.
-_LEARNS = "quotum_learns"
 # Set for the failure event of a synchronous call, which no other hook settles.
 _SYNC = "quotum_sync"
 
@@ -64,27 +57,9 @@ _SYNC = "quotum_sync"
 _HAS_LAST_HOOK = hasattr(CustomLogger, "async_pre_call_deployment_hook")
 
 
-class _Attempt:
-    """One reservation, until when its request must leave, and how far that has come."""
-
-    __slots__ = ("deployment", "hold", "number", "sent", "until")
-
-    def __init__(self, number: int, deployment: str, until: float, slot: HeldSlot | None = None) -> None:
-        self.number = number
-        self.deployment = deployment
-        self.until = until
-        self.sent = False
-        # The deployment's slot, if it limits requests in flight. It outlives the reservation if another call comes between.
-        self.hold = None if slot is None else _in_flight.Hold(slot)
-
-    def is_late(self) -> bool:
-        """Whether a request that leaves now may arrive in a window in which it is not charged."""
-        return time.time() >= self.until
-
-
-# A call's running attempt, and what was asked.
+# A call's running attempt. If LiteLLM picks its deployment, how to size it there, and how many it picks from.
 _attempt: _calls.Variable[_Attempt | None] = _calls.Variable(None)
-_asked: _calls.Variable[tuple[str, Body, int] | None] = _calls.Variable(None)
+_asked: _calls.Variable[tuple[_sizing.Sizer, int] | None] = _calls.Variable(None)
 # The priority of who asks, among those that share a deployment's limits, and what tells it from others with that one.
 _asker: contextvars.ContextVar[tuple[str | None, str | None]] = contextvars.ContextVar("quotum_asker", default=(None, None))
 # Whether the request may wait if no deployment has room. That needs its router, which knows its fallbacks.
@@ -195,7 +170,10 @@ class Callback(CustomLogger):
         paused = {name for name in limits if _is_paused(limits[name])}
         models = {name: one.get("model_name") for name, one in by_name.items() if _is_limited(limits[name]) and name not in paused}
         classes = {"priorities": _callers.priorities()} if self._holds_callers else {}
-        self._declared.update(models, lambda name: _declared(name, by_name[name], limits[name]) | classes)
+        hints = _shared_upstreams.hints({name: by_name[name] for name in models})
+        self._declared.update(models, lambda name: _declared(name, by_name[name], limits[name]) | classes | {"hint": hints.get(name)})
+        for hint in hints.values():
+            _notices.hint(hint["why"], hint["resolve"])
         for name in sorted(paused - self._closed):
             _log.warning("The deployment %r of the model %r has a limit of 0, so quotum sends it no requests.", name, by_name[name].get("model_name"))
         self._closed = (self._closed - limits.keys()) | paused | self._declared.problems.keys()
@@ -318,7 +296,7 @@ class Callback(CustomLogger):
             # `_limited` also declares those that have changed.
             limited = self._limited(serving)
             unlimited = {name: (_model(one), self._limits.get(name, (None,))[-1]) for name, one in by_name.items() if name not in limited}
-            payment = _payment.Payment(self.pod, limits, _body(model, data, data.get("messages")), list(by_name), unlimited, self._journey().stopwatch, data.get("stream") is True, bool(data.get("background")))
+            payment = _payment.Payment(self.pod, limits, self._sizer(model, data, data.get("messages")).largest(by_name), list(by_name), unlimited, self._journey().stopwatch, data.get("stream") is True, bool(data.get("background")))
             await payment.reserve(waits=True)
             if call_type != _caller_limits.TOOL_CALL and (response := _refusals.current.get()) is not None:
                 response.remaining.callers = limits
@@ -340,6 +318,9 @@ class Callback(CustomLogger):
 
     async def _choose(self, call: _candidates.Call) -> list[Any]:
         _calls.for_routing(call.kwargs)
+        if not _takes_slot.get() or _free_calls.is_counting():
+            return call.deployments
+        _settlement.forget_rounds(call.kwargs)
         if _unreserved.auth.get() is None and _routers.server() is None and _routers.live() and call.deployments:
             _private.select_router(_id(call.deployments[0]))
             _waits.set(_private.router() is _routers.current())
@@ -351,7 +332,6 @@ class Callback(CustomLogger):
         _rejected.set(None)
         _check_client(model)
         _in_flight.supersede(call.kwargs)
-        # Here, because a rejection in a later hook would put the deployment into LiteLLM's cooldown.
         await self._pay_for_retry(model, waits=True)
         try:
             return await self._filter(call)
@@ -364,7 +344,7 @@ class Callback(CustomLogger):
                 raise self._broken(model, error) from error
             if not self._is_passed_on:
                 self._is_passed_on = True
-                _log.warning("Cannot check limits before LiteLLM selects a deployment: %s. They are enforced afterwards (behind LiteLLM's pick), so a rejection puts the deployment in cooldown.", error, exc_info=error)
+                _log.warning("Cannot check limits before LiteLLM selects a deployment: %s. They are enforced afterwards (behind LiteLLM's pick), so a full deployment is not skipped.", error, exc_info=error)
             # The hook before the call asks nothing of LiteLLM's router. It reserves, or refuses.
             return call.deployments
 
@@ -392,11 +372,11 @@ class Callback(CustomLogger):
             journey.release()
             return deployments
         router, waits = _private.router(), _waits.get()
-        api, body = _body(model, kwargs, call.messages, not _calls.is_request() and _request_body.are_embedders(deployments))
+        sizer = self._sizer(model, kwargs, call.messages, not _calls.is_request() and _request_body.are_embedders(deployments))
         allowed = None if router is None else await _candidates.allowed(router, call)
         if allowed == []:
             # LiteLLM will say so itself.
-            _asked.set((api, body, 1))
+            _asked.set((sizer, 1))
             return deployments
         deployments = allowed or deployments
         if self._closed:
@@ -409,18 +389,20 @@ class Callback(CustomLogger):
             # It must not wait at a deployment that LiteLLM drops afterwards.
             waits = waits and (allowed is not None or len(deployments) == 1 or not _private.filters_later(router, kwargs))
             by_name = {self._name(deployment): deployment for deployment in deployments}
-            room = [] if journey.has_reserved(by_name) else await self.pod.room([list(by_name)], self._api(by_name, api), body, *_asker.get(), waits)
-            # Leaving for a fallback from a later hook would start a cooldown, so a request without a choice reserves here.
+            room = [] if journey.has_reserved(by_name) else await _sizing.rooms(self.pod, sizer.groups(by_name), _asker.get(), waits)
+            # A request without a choice reserves here, where it can also wait for its fallbacks.
             if len(room) > 1 or (room and not (waits and journey.falls_back)):
-                _asked.set((api, body, len(room)))
+                _asked.set((sizer, len(room)))
                 return [by_name[name] for name in room]
         levels = _levels(deployments, kwargs)
         if not levels:
             # LiteLLM will say so itself.
             return deployments
         by_name = {self._name(deployment): deployment for level in levels for deployment in level}
-        names = [{self._name(deployment): _id(deployment) for deployment in level} for level in levels]
-        attempt = await self._admit(names, api, body, waits)
+        size, alike = await _sizing.with_most_room(self.pod, sizer.groups(by_name), list(by_name), _asker.get(), journey.has_reserved)
+        names = [{name: _id(deployment) for deployment in level if (name := self._name(deployment)) in alike} for level in levels]
+        attempt = await self._admit(names, size.api, size.body, waits)
+        attempt.size = size
         return [by_name[attempt.deployment]]
 
     async def async_pre_call_check(self, deployment: dict[str, Any], parent_otel_span: Any) -> None:
@@ -431,11 +413,11 @@ class Callback(CustomLogger):
         try:
             attempt, name = _attempt.get(), self._name(deployment)
             if self._limited([self._journey().current(deployment) or deployment]) and (attempt is None or attempt.deployment != name):
-                # Losing a race for the last slot is normal under load, and must not start a cooldown.
-                await self._reserve(name, _id(deployment), asked[0], asked[1], _waits.get() and (asked[2] == 1 or self._has_slots([name])))
+                # Losing a race for the last slot is normal under load, and worth a wait.
+                await self._reserve_size(name, _id(deployment), asked[0].at(deployment), _waits.get() and (asked[1] == 1 or self._has_slots([name])))
         except Denied as denied:
             # Another deployment had room a moment ago: LiteLLM may try again.
-            raise _refusal(model, denied, retry=asked[2] > 1) from None
+            raise _refusal(model, denied, retry=asked[1] > 1, in_retry_loop=asked[1] > 1) from None
         except Exception as error:
             raise self._broken(model, error) from error
 
@@ -463,15 +445,20 @@ class Callback(CustomLogger):
 
     async def _before_sending(self, kwargs: dict[str, Any], about: Mapping[str, Any], call_type: Any) -> None:
         embeds = not _calls.is_request() and "embedding" in str(call_type)
-        payment = _paying.get()
+        runs_model, payment = _runs_model(call_type), _paying.get()
         if payment is not None:
+            if runs_model and payment.may_resize(call_type):
+                payment.resize(self._size_when_sent(kwargs, call_type, embeds))
             await self._pay_for_retry(str(kwargs.get("model")), waits=False)
             payment.start_attempt(_private.log_entry(kwargs))
         elif _calls.is_request() or _websocket.current.get() is not None:
             _private.carry(kwargs, _PAYING, ())
+        if not runs_model:
+            self._supersede()
+            return
         if not about.get("id"):
             return
-        model = str(kwargs.get("model"))
+        model, has_choice = str(kwargs.get("model")), False
         try:
             attempt, number = _attempt.get(), str(about.get("original_model_id") or about["id"])
             name, socket = self._names.get(number), _websocket.current.get()
@@ -490,30 +477,48 @@ class Callback(CustomLogger):
             if attempt is not None and attempt.hold is not None and attempt.hold.is_released():
                 # This is a further round of a call whose earlier round has ended, or another call came between.
                 attempt = None
-            if attempt is not None and attempt.sent and attempt.deployment == name:
+            size, is_reserved = self._size_when_sent(kwargs, call_type, embeds), attempt is not None and attempt.deployment == name
+            has_grown = is_reserved and attempt.call_type in (None, call_type) and attempt.size is not None and size.exceeds(attempt.size)
+            if is_reserved and attempt.sent and not has_grown:
                 # LiteLLM has translated the call to another API: one reservation is enough.
-                _private.carry(kwargs, _STASH, attempt.number)
+                _settlement.carry_reservation(kwargs, attempt.number)
                 return
-            if attempt is None or attempt.deployment != name or attempt.is_late() or embeds:
+            if not is_reserved or attempt.is_late() or embeds or has_grown:
                 # The request names its deployment, or something after the filter picked another one,
                 # or it lay so long that the upstream may count it in a window in which it is not charged.
-                # The filter may also have had to guess an embedding's input.
-                api, body = _body(model, kwargs, kwargs.get("messages"), embeds)
+                # The filter may also have had to guess an embedding's input, or LiteLLM has added to the request.
+                waits, journey = _waits.get(), self._journey()
+                if has_grown:
+                    # It has not been written yet. If it no longer fits here, the router can still send it elsewhere.
+                    attempt.sent, has_choice = False, len(journey.call.deployments) > 1
+                    waits = waits and not has_choice and not journey.falls_back
                 _in_flight.supersede(kwargs)
-                attempt = await self._reserve(name, number, api, body, _waits.get())
+                attempt = await self._reserve_size(name, number, size, waits)
             if socket is not None and "websocket" in kwargs:
                 socket.connect(name, self._as_turn(attempt), functools.partial(self._reserve_turn, number, dict(kwargs)))
                 _private.carry(kwargs, _STASH, 0)
                 return
-            attempt.sent = True
+            attempt.sent, attempt.call_type = True, call_type
             if attempt.hold is not None:
                 attempt.hold.send(kwargs)
-            _private.carry(kwargs, _STASH, attempt.number)
+            _settlement.carry_reservation(kwargs, attempt.number)
             _private.carry(kwargs, _LEARNS, self._learns(attempt))
         except Denied as denied:
-            raise _refusal(model, denied) from None
+            raise _refusal(model, denied, retry=has_choice, in_retry_loop=has_choice) from None
         except Exception as error:
             raise self._broken(model, error) from error
+
+    def _size_when_sent(self, kwargs: dict[str, Any], call_type: Any, embeds: bool) -> _sizing.Size:
+        """LiteLLM announces a call with MCP servers twice: as it came, and with their tools."""
+        journey = self._journey()
+        if journey.announced is not None and journey.announced[0] == call_type:
+            _sizing.remember_mcp_tools(journey.announced[1], kwargs)
+        else:
+            journey.announced = call_type, kwargs
+        return self._sizer(str(kwargs.get("model")), kwargs, kwargs.get("messages"), embeds).as_given()
+
+    def _sizer(self, model: str, kwargs: Mapping[str, Any], messages: list[Any] | None, embeds: bool = False) -> _sizing.Sizer:
+        return _sizing.Sizer(model, kwargs, messages, self._journey().bodies, embeds)
 
     def log_pre_api_call(self, model: Any, messages: Any, kwargs: Any) -> None:
         """The last that LiteLLM calls before it connects. It listens to no refusal here, so what lay too
@@ -522,6 +527,7 @@ class Callback(CustomLogger):
         if (number := _sync.written(kwargs)) is not None:
             kwargs[_STASH], kwargs[_LEARNS], kwargs[_SYNC] = number, True, True
             return
+        kwargs[_payment.WRITTEN] = True
         attempt = _attempt.get() if _calls.note_written(kwargs) else None
         if attempt is not None and attempt.sent and attempt.is_late():
             self.pod.late(attempt.number)
@@ -537,9 +543,13 @@ class Callback(CustomLogger):
             raise self._why_closed(name)
         return await self._admit([{name: number}], api, body, waits)
 
+    async def _reserve_size(self, name: str, number: Any, size: _sizing.Size, waits: bool) -> _Attempt:
+        attempt = await self._reserve(name, number, size.api, size.body, waits)
+        attempt.size = size
+        return attempt
+
     async def _admit(self, levels: list[dict[str, Any]], api: str, body: Body, waits: bool) -> _Attempt:
-        names = [name for level in levels for name in level]
-        ask = _waiting.Ask(self._api(names, api), body, *_asker.get())
+        ask = _waiting.Ask(api, body, *_asker.get())
         attempt = _Attempt(*await self._journey().reserve(levels, ask, waits, _paying.get()))
         _attempt.set(attempt)
         if (response := _refusals.current.get()) is not None:
@@ -574,10 +584,6 @@ class Callback(CustomLogger):
 
     def _has_slots(self, names: Iterable[str]) -> bool:
         return any(self._limits[name][_SLOTS] is not None for name in names if name in self._limits)
-
-    def _api(self, names: Iterable[str], api: str) -> str:
-        """Returns the API to reserve for. A request for `no model` takes no slot."""
-        return "no model" if not _takes_slot.get() and self._has_slots(names) else api
 
     def _supersede(self) -> None:
         """A new attempt of the same request ends the one before, if nobody said how it ended."""
@@ -615,21 +621,25 @@ class Callback(CustomLogger):
 
     async def async_post_call_success_deployment_hook(self, request_data: Any, response: Any, call_type: Any) -> None:
         _calls.select(request_data)
-        attempt, payment = _attempt.get(), _paying.get()
+        attempt, payment, payer_of_round = _attempt.get(), _paying.get(), _paying.of_first_round()
+        has_further_rounds, runs_model = _calls.has_further_rounds(), _runs_model(call_type)
         _calls.end(has_failed=False)
         _in_flight.finish(request_data, response)
         try:
-            usage = response.get("usage") if isinstance(response, Mapping) else getattr(response, "usage", None)
-            if usage is None and (billed := ((getattr(response, "meta", None) or {}).get("billed_units") or {}).get("total_tokens")):
-                # A rerank response. Some versions of LiteLLM leave its tokens out of the success event.
-                usage = {"prompt_tokens": billed, "completion_tokens": 0, "total_tokens": billed}
+            usage = _settlement.usage_of_first_round(request_data) if has_further_rounds else _settlement.usage_of_response(response)
             if attempt is not None and _private.is_from_cache(response):
                 self.pod.ended(attempt.number, "unsent")
             elif attempt is not None:
                 self._tell(attempt, response)
-                self._used(attempt.number, usage)
-            if payment is not None and self._callers_used(payment.held, usage):
+                _settlement.settle_deployment(self.pod, attempt.number, usage)
+            if payment is not None and not runs_model:
+                _caller_limits.end(self.pod, payment.held, "rejected")  # A stored response repeats its earlier usage.
+            elif payment is not None and _settlement.settle_callers(self.pod, payment.held, usage):
                 payment.is_used = True
+            elif payer_of_round is not None and not _private.is_from_cache(response) and (tokens := _unreserved.tokens_of(usage)):
+                payer_of_round.charge_round(tokens)
+                # The round's own success event, if it has one, must not charge the caller again.
+                _private.carry(request_data, _PAYING, _private.carried(_private.log_entry(request_data), _PAYING) or ())
         except Exception:
             # It stays open, and the success event settles it.
             _log.exception("Cannot read the token usage of a response.")
@@ -638,7 +648,7 @@ class Callback(CustomLogger):
         _in_flight.logged(kwargs)
         self._settle_event(kwargs, response_obj)
         if self._holds_callers and self._is_declared and _private.carried(kwargs, _PAYING) is None and _unreserved.has_run_model(kwargs):
-            await _unreserved.charge_caller(self.pod, self._caller_limits, kwargs, _usage(kwargs.get("standard_logging_object") or {}))
+            await _unreserved.charge_caller(self.pod, self._caller_limits, kwargs, _settlement.usage_of_event(kwargs))
 
     def log_success_event(self, kwargs: Any, response_obj: Any, start_time: Any, end_time: Any) -> None:
         if _private.carried(kwargs, _SYNC) or _private.carried(kwargs, _STASH) is None:
@@ -658,29 +668,12 @@ class Callback(CustomLogger):
             name = self._names.get(str(logged.get("model_id")), "")
             # LiteLLM logs some calls twice, in two threads.
             if number is None and _is_limited(self._limits.get(name, ())) and _unreserved.has_run_model(kwargs) and kwargs.setdefault("quotum_charged", mark := random.random()) == mark:
-                _unreserved.charge_deployment(self.pod, name, _usage(logged))
+                _unreserved.charge_deployment(self.pod, name, _settlement.usage_of_event(kwargs))
                 if not self._is_unlimited:
                     self._is_unlimited = True
                     _log.error("A request of type %s reached %s unlimited (without a limit check), because LiteLLM called no hook before sending it. Its usage is charged afterwards.", logged.get("call_type"), name)
-            if number is not None and (logged.get("cache_hit") or kwargs.get("cache_hit")):
-                self.pod.ended(number, "unsent")
-            elif number is not None:
-                if _private.carried(kwargs, _LEARNS):
-                    # A stream does not pass the hook above. For a settled reservation this does nothing.
-                    self.pod.told(number, _private.told_in_event(logged))
-                if not self._used(number, _usage(logged)):
-                    self.pod.unreported(number, _choices(response_obj))
-            paying = _private.carried(kwargs, _PAYING) or ()
-            is_cached = logged.get("cache_hit") or kwargs.get("cache_hit")
-            payment, has_hung_up = _payment.find(paying), _private.has_hung_up(kwargs) and not is_cached
-            if has_hung_up and payment is None:
-                _caller_limits.end(self.pod, paying, "unreported")
-            elif has_hung_up and payment is not None and not payment.has_final_usage(response_obj):
-                # LiteLLM may have counted only the text that it received.
-                payment.charge_unfinished(_unreserved.tokens_of(_usage(logged)), Pod.text_bytes(_choices(response_obj)))
-            elif not self._callers_used(paying, _usage(logged)):
-                has_generated = _caller_limits.generates_text(logged.get("call_type")) and not is_cached
-                _caller_limits.end(self.pod, paying, "unreported" if has_generated else "rejected")
+            _settlement.settle_logged_deployment(self.pod, kwargs, response_obj)
+            _settlement.settle_logged_callers(self.pod, kwargs, response_obj)
         except Exception:
             _log.exception("Cannot read the token usage of a response. Its full reservation stays charged.")
 
@@ -698,23 +691,13 @@ class Callback(CustomLogger):
             refusal = str(answer) if getattr(answer, "status_code", None) == 429 else None
             self.pod.told(attempt.number, _private.told(answer), refusal)
 
-    def _callers_used(self, paying: Sequence[_caller_limits.Held], usage: Any) -> bool:
-        """Settles a caller's reservations. Returns False if there are none, or if the usage is empty."""
-        tokens = _unreserved.tokens_of(usage) if paying else None
-        if tokens is not None:
-            _caller_limits.settle(self.pod, paying, *tokens)
-        return tokens is not None
-
-    def _used(self, number: int, usage: Any) -> bool:
-        """Settles with a usage object; False if it says nothing."""
-        return self.pod.answered(number, json.dumps({"usage": usage}, default=_fields))
-
     async def async_post_call_failure_deployment_hook(
         self, request_data: Any, exception: Exception, call_type: Any, fallback_depth: int | None = None
     ) -> None:
         _calls.select(request_data)
         attempt, payment = _attempt.get(), _paying.get()
         _in_flight.finish(request_data)
+        _settlement.forget_rounds(request_data)
         if (socket := _websocket.current.get()) is not None and "websocket" in request_data:
             socket.disconnect(_outcome(exception))
         is_ours = "x-quotum-refused-by" in (getattr(exception, "headers", None) or ())
@@ -722,7 +705,7 @@ class Callback(CustomLogger):
             response.attempt_failed(exception)
         if payment is not None and not is_ours:
             payment.is_used = True
-            if _may_have_generated(exception) or payment.has_streamed():
+            if _settlement.may_have_generated(exception) or payment.has_streamed():
                 payment.charge_failure(exception, _unreserved.tokens_of(payment.event.get("combined_usage_object")))
         if attempt is not None:
             self._tell(attempt, exception)
@@ -745,7 +728,7 @@ class Callback(CustomLogger):
         has_streamed = getattr(partial, "completion_tokens", 0) or (payment is not None and payment.has_streamed())
         if payment is not None and _refusals.is_caller_rejection(original_exception):
             payment.refund_unless_attempted()
-        if payment is not None and payment.is_sent and (has_streamed or _may_have_generated(original_exception)):
+        if payment is not None and payment.is_sent and (has_streamed or _settlement.may_have_generated(original_exception)):
             payment.charge_failure(original_exception, _unreserved.tokens_of(partial))
         else:
             _caller_limits.end(self.pod, _held(payment), "rejected")
@@ -754,8 +737,9 @@ class Callback(CustomLogger):
             await response.failed_with(original_exception, self._journey().has_cooldown)
 
 
-def _may_have_generated(error: BaseException) -> bool:
-    return _outcome(error) != "unsent" and _caller_limits.may_have_generated(error)
+def _runs_model(call_type: Any) -> bool:
+    """Older versions of LiteLLM give a deployment's hooks no type for some calls. That of the request then decides."""
+    return _takes_slot.get() if call_type is None else _free_calls.runs_model(call_type)
 
 
 def _check_client(model: str) -> None:
@@ -916,47 +900,6 @@ def _shuffled(level: list[Any], own_weights: Mapping[str, Mapping[str, float]]) 
     # those that are left. What weighs nothing comes last.
     turns = [(random.expovariate(weight) if weight > 0 else math.inf, random.random()) for weight in weights]
     return [level[number] for number in sorted(range(len(level)), key=turns.__getitem__)]
-
-
-def _body(model: str, kwargs: Mapping[str, Any], messages: list[Any] | None, embeds: bool = False) -> tuple[str, Body]:
-    """Returns a call's API and body. Those of a WebSocket are its first turn's."""
-    socket = _websocket.current.get()
-    if socket is not None and "websocket" in kwargs:
-        kwargs, messages = socket.first or {"input": ""}, None
-    journey = _journey.get()
-    return _request_body.of_call(model, kwargs, messages, embeds, journey.bodies if journey else None)
-
-
-def _fields(usage: Any) -> Any:
-    """Returns an object of LiteLLM's as JSON can carry it."""
-    return usage.model_dump(warnings=False) if hasattr(usage, "model_dump") else getattr(usage, "__dict__", None)
-
-
-def _choices(response: Any) -> str:
-    return json.dumps({"choices": getattr(response, "choices", None) or []}, default=_fields)
-
-
-def _usage(logged: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the usage of a success event: LiteLLM's totals, with the answer's details."""
-    totals = {name: logged.get(name) for name in ("prompt_tokens", "completion_tokens", "total_tokens")}
-    return {**((logged.get("metadata") or {}).get("usage_object") or {}), **totals}
-
-
-def _outcome(error: BaseException) -> Literal["unsent", "rejected", "failed", "abandoned"]:
-    """Returns what a failed attempt costs: docs/internals/algorithm.md, section 4."""
-    if _caller_limits.is_hang_up(error):
-        return "abandoned"
-    cause: BaseException | None = error
-    for _ in range(8):
-        if isinstance(cause, (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout)):
-            return "unsent"
-        if cause is None:
-            break
-        cause = cause.__cause__ or cause.__context__
-    status = getattr(error, "status_code", None)
-    if isinstance(status, int) and 400 <= status < 500 and status != 408:
-        return "rejected"
-    return "failed"
 
 
 def _after_fork() -> None:

@@ -79,8 +79,6 @@ pub(super) fn dialect(api: &str) -> Arc<dyn Dialect> {
         "messages" => Arc::new(AnthropicMessages),
         "rerank" => Arc::new(Other::new("/rerank", "application/json")),
         "other" => Arc::new(Other::new("/", "application/json")),
-        // Like a request that only counts tokens, it needs neither tokens nor a slot.
-        "no model" => Arc::new(Other::new("/responses/input_tokens", "application/json")),
         _ => Arc::new(OpenAiChat),
     }
 }

@@ -19,6 +19,7 @@ use quotum::layer::admission::selector::{Granted, Rejection, Selector};
 use quotum::layer::parts::{CallerEstimates, Charge, Observation, Settle};
 use quotum::layer::{Observer, Reserve};
 use quotum::ledger::{UsageSnapshot, WindowLength};
+use quotum::telemetry::Trouble;
 use quotum::{Builder, Claim, Handle, Limiter, Unit};
 use serde_json::Value;
 
@@ -238,6 +239,13 @@ impl Book {
             .values()
             .filter_map(|(it, _)| Some((it.id.clone(), it.read_terms().ok()?.reserve()?)))
             .collect()
+    }
+
+    /// Returns the declared deployments' hints, without repetitions.
+    pub(super) fn hints(&self) -> Vec<Trouble> {
+        let served = self.configured.read().unwrap_or_else(PoisonError::into_inner);
+        let hints = served.deployments.values().filter_map(|(declared, _)| declared.hint.clone());
+        hints.map(|hint| (hint.why.clone(), hint)).collect::<BTreeMap<_, _>>().into_values().collect()
     }
 
     /// Returns the deployments that may serve a request, grouped by priority level.

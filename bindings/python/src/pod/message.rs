@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use quotum::layer::parts::{Prompts, Receipt};
 use quotum::layer::{Reserve, Tokenizer};
+use quotum::telemetry::Trouble;
 use quotum::{Claim, Unit, Usd};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -46,6 +47,9 @@ pub(crate) struct Declared {
     /// The deployment's `base_model` and `model` settings in LiteLLM.
     #[serde(default)]
     pub(crate) model_ids: Vec<String>,
+    /// Advice about its settings, for the status.
+    #[serde(default)]
+    pub(crate) hint: Option<Trouble>,
     /// Whether any deployment that shares this limit also enforces its per-minute quotas as token buckets, as is done
     /// for Azure. If so, all of them must. [`declared`] sets it.
     #[serde(default)]

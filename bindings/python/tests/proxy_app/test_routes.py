@@ -9,7 +9,7 @@ os.environ["LITELLM_LOCAL_MODEL_COST_MAP"] = "True"
 from fastapi import FastAPI
 from litellm.proxy import _lazy_features, proxy_server
 
-from quotum import _notices
+from quotum import _free_calls, _notices
 
 TESTS = Path(__file__).parents[1]
 
@@ -49,3 +49,9 @@ def test_unlimited_routes_are_named_in_a_warning_and_in_the_manual():
         assert (_notices.unlimited_kind(handler) is not None) == (kind == "unlimited"), handler
     manual = " ".join((TESTS.parents[2] / "docs/litellm-reference.md").read_text().split())
     assert [kind for kind in _notices.UNLIMITED if kind not in manual] == []
+
+
+def test_the_handlers_that_count_tokens_exist_and_run_no_model():
+    counting = {name: kind for name, kind in classified().items() if name.rpartition(".")[2] in _free_calls.COUNTING_HANDLERS}
+    assert len(counting) == len(_free_calls.COUNTING_HANDLERS)
+    assert set(counting.values()) == {"other"}
