@@ -474,21 +474,22 @@ class Callback(CustomLogger):
                 self._supersede()
                 _in_flight.supersede(kwargs)
                 return
-            if attempt is not None and attempt.hold is not None and attempt.hold.is_released():
-                # This is a further round of a call whose earlier round has ended, or another call came between.
+            if attempt is not None and (attempt.deployment != name or (attempt.hold is not None and attempt.hold.is_released())):
+                # It was reserved elsewhere, or this is a further round of a call whose earlier round has ended.
                 attempt = None
-            size, is_reserved = self._size_when_sent(kwargs, call_type, embeds), attempt is not None and attempt.deployment == name
-            has_grown = is_reserved and attempt.call_type in (None, call_type) and attempt.size is not None and size.exceeds(attempt.size)
-            if is_reserved and attempt.sent and not has_grown:
+            size = self._size_when_sent(kwargs, call_type, embeds)
+            reserved = attempt.size if attempt is not None and attempt.call_type in (None, call_type) else None
+            has_grown = reserved is not None and size.exceeds(reserved)
+            if attempt is not None and attempt.sent and not has_grown:
                 # LiteLLM has translated the call to another API: one reservation is enough.
                 _settlement.carry_reservation(kwargs, attempt.number)
                 return
-            if not is_reserved or attempt.is_late() or embeds or has_grown:
+            if attempt is None or attempt.is_late() or embeds or has_grown:
                 # The request names its deployment, or something after the filter picked another one,
                 # or it lay so long that the upstream may count it in a window in which it is not charged.
                 # The filter may also have had to guess an embedding's input, or LiteLLM has added to the request.
                 waits, journey = _waits.get(), self._journey()
-                if has_grown:
+                if attempt is not None and has_grown:
                     # It has not been written yet. If it no longer fits here, the router can still send it elsewhere.
                     attempt.sent, has_choice = False, len(journey.call.deployments) > 1
                     waits = waits and not has_choice and not journey.falls_back
