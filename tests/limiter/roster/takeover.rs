@@ -321,6 +321,20 @@ fn late_pod_gives_up_stored_rights_that_were_taken_over() {
     assert_eq!(pods.fleet.drain_all(1), 0);
 }
 
+#[test]
+fn restarted_pod_gives_up_a_minutes_stored_rights_before_its_first_request() {
+    let mut pods = Pods::new(Quota::tokens(LIMIT).per_minute(), 3).with_state("minute").started();
+    pods.spend();
+    pods.fleet.kill(2);
+    assert_eq!(pods.drain(), 6_300);
+
+    let restarted = pods.fleet.start(2, Directory::Name, settings());
+    while !pods.fleet.pods[restarted].limiter.status().ready {
+        pods.run(1);
+    }
+    assert_eq!(pods.fleet.drain_all(1), 0);
+}
+
 /// Without the preset, this release writes and gossips what 0.6.0 does.
 #[test]
 fn usage_of_pods_without_takeovers_is_not_issued_again() {
