@@ -374,7 +374,7 @@ impl Telemetry {
         registry.register("log_lines_dropped", "Log lines lost because standard error could not be written", dropped);
         let help = "Silent pods whose share of the limits this pod has reclaimed";
         registry.register("pods_reclaimed", help, self.reclaimed.clone());
-        self.takeovers.lock().unwrap_or_else(PoisonError::into_inner).register(&mut registry);
+        self.takeovers.lock().unwrap_or_else(PoisonError::into_inner).register(&mut registry, status);
         usage_log::register(&mut registry, &self.usage_log.lock().unwrap_or_else(PoisonError::into_inner));
         if let Some(fallback) = *self.fallback.lock().unwrap_or_else(PoisonError::into_inner) {
             let help = "1 while the Kubernetes API is unavailable and peers are discovered through DNS only";

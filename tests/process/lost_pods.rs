@@ -45,6 +45,29 @@ fn a_killed_pods_share_is_reclaimed_and_shown() {
 }
 
 #[test]
+fn with_whole_limit_a_killed_pods_day_is_taken_over_and_shown() {
+    let limits = "[{ unit: requests, amount: 90, kind: day, at_once: true }]";
+    let deployment = format!("{{ id: a, model: m, upstream: 'http://127.0.0.1:1/v1', limits: {limits} }}");
+    let mut fleet = Fleet::without_pods("");
+    for number in 0..2 {
+        let config = format!("preset: whole_limit\ndeployments: [{deployment}]");
+        fleet.folder.write(&format!("pod-{number}.yaml"), &config);
+    }
+    fleet.start_pods(2);
+    let survivor = &fleet.pods[0];
+    await_quota(survivor, 45, 0);
+
+    fleet.pods[1].signal("KILL");
+    await_quota(survivor, 90, 0);
+
+    survivor.await_log("quota_taken_over");
+    let series = r#"quotum_taken_over_total{deployment="a",unit="requests",cause="lost_pod"}"#;
+    assert_eq!(survivor.metric(series), 45.0);
+    let shown = survivor.printed_status();
+    assert!(shown.contains("taken over") && shown.contains("pod-1"), "{shown}");
+}
+
+#[test]
 fn by_default_a_killed_pod_keeps_its_share_and_the_advice_names_the_setting() {
     let fleet = lose_a_pod("");
     let pod = &fleet.pods[0];
