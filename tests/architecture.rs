@@ -275,7 +275,8 @@ fn words(line: &str) -> impl Iterator<Item = &str> {
 /// If `line` starts a `use` statement, returns whether it is a re-export, and the text after `use`.
 fn import(line: &str) -> Option<(bool, &str)> {
     let (before, path) = line.split_once("use ")?;
-    (before.is_empty() || before.starts_with("pub")).then_some((!before.is_empty(), path))
+    let is_visibility = before.starts_with("pub") && before.ends_with(' ');
+    (before.is_empty() || is_visibility).then_some((!before.is_empty(), path))
 }
 
 /// The crate's modules, keyed by their path from the crate root.

@@ -17,17 +17,18 @@ pub(crate) mod unusable;
 pub(crate) mod view;
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use self::clocks::Clocks;
 use self::liveness::Peers;
-use self::note::Notes;
+use self::note::{Note, Notes};
 use self::roster::Roster;
 use self::support::PeerSupport;
-use self::taken_over::TakenOver;
+use self::taken_over::{Cause, Subject, TakenOver};
 use self::time::Time;
 use crate::message::{Message, ReplicaId, Target, Transmit};
-use crate::quota::Timestamp;
+use crate::quota::{Timestamp, Unit};
 
 /// Maximum number of member list (roster) entries sent per tick when the list is large, at 70 bytes each. The entry
 /// that acknowledges a peer's join is exempt and sent immediately. Other changed entries wait for this budget.
@@ -68,6 +69,23 @@ impl Fleet {
 
     pub(crate) fn send(&mut self, to: Target, message: Message) {
         self.outbox.push_back(Transmit { to, message });
+    }
+
+    /// Records a takeover, and logs it unless a similar one has just been logged.
+    pub(crate) fn record_takeover(&mut self, limit: Option<Arc<str>>, unit: Unit, amount: u64, is_reload: bool) {
+        let lost_pods = self.roster.skipped_names().join(", ");
+        let cause = if !lost_pods.is_empty() {
+            Cause::LostPod
+        } else if is_reload {
+            Cause::Reload
+        } else {
+            Cause::Restart
+        };
+
+        let subject = Subject { limit, unit, cause };
+        if let Some(takeover) = self.taken_over.record(subject, amount, lost_pods, self.time.now) {
+            self.notes.add(Note::QuotaTakenOver { takeover });
+        }
     }
 
     /// Returns whether a member has been silent for so long that clients should not count on its return.

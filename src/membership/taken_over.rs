@@ -4,8 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Fleet;
-use super::note::Note;
 use super::roster::Blocked;
 use crate::quota::{Timestamp, Unit};
 
@@ -71,21 +69,16 @@ impl TakenOver {
         let recent = self.0.iter().filter(|(_, amounts)| now.since(amounts.latest) < LISTED_FOR);
         recent.map(|(subject, amounts)| describe(subject, amounts)).collect()
     }
-}
 
-impl Fleet {
-    /// Records a takeover, and logs it unless a similar one has just been logged.
-    pub(crate) fn record_takeover(&mut self, limit: Option<Arc<str>>, unit: Unit, amount: u64, is_reload: bool) {
-        let now = self.time.now;
-        let lost_pods = self.roster.skipped_names().join(", ");
-        let cause = match () {
-            () if !lost_pods.is_empty() => Cause::LostPod,
-            () if is_reload => Cause::Reload,
-            () => Cause::Restart,
-        };
-        let subject = Subject { limit, unit, cause };
-
-        let amounts = self.taken_over.0.entry(subject.clone()).or_default();
+    /// Records a takeover while these pods are skipped. Returns its description, unless a similar one has just been logged.
+    pub(super) fn record(
+        &mut self,
+        subject: Subject,
+        amount: u64,
+        lost_pods: String,
+        now: Timestamp,
+    ) -> Option<Blocked> {
+        let amounts = self.0.entry(subject.clone()).or_default();
         if now.since(amounts.latest) >= LISTED_FOR {
             amounts.listed = 0;
         }
@@ -94,10 +87,11 @@ impl Fleet {
         amounts.latest = now;
         amounts.lost_pods = lost_pods;
 
-        if amounts.logged.is_none_or(|at| now.since(at) >= LOG_EVERY) {
-            amounts.logged = Some(now);
-            self.notes.add(Note::QuotaTakenOver { takeover: describe(&subject, amounts) });
+        if amounts.logged.is_some_and(|at| now.since(at) < LOG_EVERY) {
+            return None;
         }
+        amounts.logged = Some(now);
+        Some(describe(&subject, amounts))
     }
 }
 

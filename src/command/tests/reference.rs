@@ -342,7 +342,13 @@ pub(crate) fn variables() -> Names {
     }
     let _ = config::load(None, &env, &Flags::default());
     let mut looked_up = looked_up.into_inner();
-    for source in ["src/command/main.rs", "src/command/client.rs", "src/command/demo/mod.rs", "src/server/mod.rs"] {
+    for source in [
+        "src/command/main.rs",
+        "src/command/client.rs",
+        "src/pod/commands/client.rs",
+        "src/command/demo/mod.rs",
+        "src/server/mod.rs",
+    ] {
         looked_up.extend(after(&file(source), "environment(\"").map(str::to_owned));
     }
     looked_up

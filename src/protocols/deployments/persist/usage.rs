@@ -3,28 +3,11 @@
 //! Invariant: the header says that the file has all usage only while every process that writes it stores usage. An
 //! earlier release clears that word when it starts.
 
-use std::collections::BTreeMap;
-
-use super::Checkpoint;
 use super::format::Rights;
+use super::{Checkpoint, StoredTotal};
 use crate::message::recount::WindowKey;
 use crate::protocols::deployments::recount::totals::Total;
 use crate::quota::{Key, Timestamp, Window};
-
-#[derive(Debug, Default)]
-pub(super) struct StoredUsage {
-    pub(super) records: BTreeMap<WindowKey, StoredTotal>,
-    /// Whether the header says that the file has all usage.
-    pub(super) is_complete: bool,
-    /// If the previous process did not store usage, the latest window start for which it may have had a share.
-    pub(super) unrecorded_until: Option<Timestamp>,
-}
-
-#[derive(Clone, Copy, Debug)]
-pub(super) struct StoredTotal {
-    pub(super) index: usize,
-    pub(super) total: Total,
-}
 
 impl Checkpoint {
     /// Returns the stored usage of all windows.
