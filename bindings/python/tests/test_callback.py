@@ -10,6 +10,7 @@ import uuid
 from types import SimpleNamespace
 from typing import Any
 
+import httpx
 import pytest
 from machine import in_a_window_with, until
 
@@ -346,7 +347,7 @@ def test_a_caller_pays_one_request_for_a_request_that_cannot_connect(callback):
             await callback.hooks.async_post_call_success_deployment_hook(kwargs, {"usage": usage}, "acompletion")
         else:
             error = litellm.APIConnectionError(message="x", llm_provider="", model="gpt")
-            error.__cause__ = quotum.litellm.httpx.ConnectError("refused")
+            error.__cause__ = httpx.ConnectError("refused")
             await callback.hooks.async_post_call_failure_hook(data, error, who)
 
     for works in (False, True):
@@ -371,7 +372,7 @@ def test_retries_cost_their_caller_one_request_and_the_tokens_of_broken_attempts
         await callback.hooks.async_pre_call_hook(SimpleNamespace(api_key="hash", rpm_limit=3, tpm_limit=21_000), None, data, "completion")
         kwargs = {**one["litellm_params"], "model_info": one["model_info"], **data}
         error = litellm.InternalServerError(message="x", llm_provider="", model="gpt")
-        error.__cause__ = cause and getattr(quotum.litellm.httpx, cause)("failed")
+        error.__cause__ = cause and getattr(httpx, cause)("failed")
         try:
             for _ in range(10):
                 await callback.hooks.async_filter_deployments("gpt", [one], data["messages"], data)

@@ -86,7 +86,12 @@ class Proxy:
             await receive()
             data = {**ASK, **more, "litellm_call_id": uuid.uuid4().hex, "extra_headers": {"x-stub-fault": fault}}
             await self.callback.async_pre_call_hook(who or SimpleNamespace(), None, data, call_type)
-            response = await asyncio.create_task(self.router.acompletion(**data))
+            if call_type == "acompletion":
+                response = await asyncio.create_task(self.router.acompletion(**data))
+            else:
+                chosen = await self.router.async_get_available_deployment(data["model"], data, data["messages"])
+                sent = {**data, **chosen["litellm_params"], "model_info": chosen["model_info"]}
+                await self.callback.async_pre_call_deployment_hook(sent, call_type)
             if more.get("stream") and reads:
                 async for _ in response:
                     await send({"type": "http.response.body", "body": b'data: {"text":"data: [DONE]"}\n\n', "more_body": True})

@@ -39,17 +39,23 @@ class Declarations:
         self.valid: dict[str, Declaration] = {}
         # Why each invalid deployment gets no requests.
         self.problems: dict[str, str] = {}
+        # The status's hint for each deployment, or None. A new hint does not make its deployment a changed one.
+        self.hints: dict[str, Mapping[str, str] | None] = {}
 
     def remove(self, name: str) -> None:
         self.valid.pop(name, None)
         self.problems.pop(name, None)
+        self.hints.pop(name, None)
+
+    def _with_hints(self, declarations: Iterable[Declaration]) -> list[Declaration]:
+        return [one | {"hint": self.hints.get(one["id"])} for one in declarations]
 
     def update(self, models: Mapping[str, object], describe: Callable[[str], Declaration]) -> None:
         """Declares these deployments beside the known ones. `models` maps each one's name to that of its model."""
         changed, problems = dict[str, Declaration](), dict[str, str]()
 
         def attempt(action: Callable[[str], None], declarations: Iterable[Declaration]) -> bool:
-            listed = list(declarations)
+            listed = self._with_hints(declarations)
             try:
                 action(json.dumps(listed))
             except (TypeError, ValueError) as error:
@@ -72,7 +78,7 @@ class Declarations:
                 attempt(Pod.check, group)
         # A change can still conflict with the deployments of another worker.
         if not attempt(self._pod.declare, (self.valid | changed).values()):
-            self._pod.declare(json.dumps(list(self.valid.values())))
+            self._pod.declare(json.dumps(self._with_hints(self.valid.values())))
 
         for name, problem in problems.items():
             if problem != self.problems.get(name):

@@ -171,7 +171,8 @@ class Callback(CustomLogger):
         models = {name: one.get("model_name") for name, one in by_name.items() if _is_limited(limits[name]) and name not in paused}
         classes = {"priorities": _callers.priorities()} if self._holds_callers else {}
         hints = _shared_upstreams.hints({name: by_name[name] for name in models})
-        self._declared.update(models, lambda name: _declared(name, by_name[name], limits[name]) | classes | {"hint": hints.get(name)})
+        self._declared.hints |= {name: hints.get(name) for name in models}
+        self._declared.update(models, lambda name: _declared(name, by_name[name], limits[name]) | classes)
         for hint in hints.values():
             _notices.hint(hint["why"], hint["resolve"])
         for name in sorted(paused - self._closed):
