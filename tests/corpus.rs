@@ -121,6 +121,11 @@ fn any_aws_event_stream_is_forwarded_unchanged() {
 }
 
 #[test]
+fn any_pdf_is_counted_or_guessed() {
+    replay_and_mutate("pdf", decoders::pdf);
+}
+
+#[test]
 fn any_form_names_a_model_or_none() {
     replay_and_mutate("form", decoders::form);
 }

@@ -3,6 +3,7 @@
 //! Each function takes arbitrary bytes and asserts properties that must hold for any input. None may panic or hang. The
 //! input comes from the fuzzer, or from `tests/corpus.rs`, which replays and mutates the saved corpus.
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use quotum::cluster::KeyRing;
 use quotum::cluster::fragment::{Assembled, Assembler, MAX_SPLIT};
@@ -192,6 +193,21 @@ pub fn form(bytes: &[u8]) {
         assert!(!call.model.is_empty() && !call.body_for(Some("another")).is_empty());
     }
     outlined(&Other::new("/images/edits", &kind), body, boundary(&kind).as_deref());
+}
+
+/// Sends the bytes as an inline PDF. Its pages can only raise the bound, however its base64 is broken into lines.
+pub fn pdf(bytes: &[u8]) {
+    let bound_beside_data = |data: &str| {
+        let part = format!(r#"{{"type":"file","file":{{"file_data":"{}"}}}}"#, data.escape_default());
+        let body = format!(r#"{{"model":"m","messages":[{{"role":"user","content":[{part}]}}]}}"#);
+        let call = OpenAiChat.call(body.into()).expect("any file makes a valid request");
+        call.prompt.checked_sub(data.len() as u64).expect("the bound has a token for each byte")
+    };
+
+    // The padding gives both versions the same length, and so the same budget for inflating.
+    let data = BASE64_STANDARD.encode(bytes);
+    let (start, end) = data.split_at(data.len().min(76));
+    assert_eq!(bound_beside_data(&format!("{data}\n")), bound_beside_data(&format!("{start}\n{end}")));
 }
 
 /// Parses a quotum or LiteLLM config file. The result must have a deployment, or be an error with a message.

@@ -90,12 +90,16 @@ pub(super) const FIRST_MEAN_DENSITY: f64 = 0.2;
 /// Initial estimate of tokens per byte of text. English and code have 0.25, Chinese and Japanese up to 0.5.
 pub(super) const TOKENS_PER_BYTE: f64 = 0.3;
 
-/// Initial estimate of tokens per byte of a file. A PDF has 0.004 to 0.2 per byte of base64.
+/// Initial estimate of tokens per byte of a file whose pages are unknown. A scan has 0.001, and a PDF of text up to 2.
 pub(super) const TOKENS_PER_FILE_BYTE: f64 = 0.05;
 
-/// Until a file's cost has been reported, slow start reserves this multiple of that estimate: the densest usual PDF.
-/// Workload: a batch of long PDFs without images.
-pub(super) const DENSE_FILE_FACTOR: u64 = 4;
+/// Initial estimate of tokens per page of a PDF. Claude charges about 1,600 for a page's image, plus its text.
+pub(super) const TOKENS_PER_PAGE: u64 = 2_000;
+
+/// How many unreported prompts of a caller are taken for cache hits, in how long a time. Workload: an agent's user who
+/// interrupts two turns. At each pod, the caller can thereby use at most two prompts beyond 30 minutes of its limit.
+pub(super) const ASSUMED_HITS: usize = 2;
+pub(super) const ASSUMED_HITS_PERIOD: std::time::Duration = std::time::Duration::from_secs(30 * 60);
 
 /// A prompt updates the estimate for a content kind only if that kind exceeds this fraction of it. For a smaller
 /// fraction, errors in the other kinds would dominate. Workload: prompts that mix text with images or documents.

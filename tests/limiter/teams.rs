@@ -193,6 +193,60 @@ fn requests_that_clients_leave_do_not_keep_a_team_above_its_limit() {
     }
 }
 
+/// A turn of an agent, whose context of 80,000 tokens is cached if the reply says so.
+fn turn() -> Request {
+    Request { bytes: 320_000.0, prompt: 80_000.0, ..chat(4_000, 100) }
+}
+
+/// Sends one such turn, and waits for its end. Returns whether it was admitted.
+fn take_turn(team: &mut Simulation, reply: Reply) -> bool {
+    let mut pending = team.begin(0, turn(), reply);
+    let admitted = loop {
+        match team.poll(&mut pending) {
+            Poll::Ready(result) => break result,
+            Poll::Pending => team.step(),
+        }
+    };
+    let Ok(admitted) = admitted else {
+        team.run_until(team.fleet.now_ms + 1_000);
+        return false;
+    };
+
+    let mut response = Response::new(admitted.charge, &turn(), reply, team.fleet.now_ms, 2_000);
+    while response.read(team.fleet.now_ms) {
+        team.step();
+    }
+    true
+}
+
+fn team_at_groq() -> Simulation {
+    let mut team = team(1, Quota::tokens(LIMIT).per_minute(), Repay);
+    team.profile = Profile::named("groq").unwrap();
+    team
+}
+
+const HIT: Reply = Reply::Cached { uncached: 200 };
+
+#[test]
+fn two_interrupted_turns_of_a_cached_agent_do_not_stop_its_team() {
+    let mut team = team_at_groq();
+    let replies = [HIT, HIT, Reply::LeftConversation, Reply::LeftConversation, HIT, HIT, HIT];
+    assert_eq!(replies.map(|reply| take_turn(&mut team, reply)), [true; 7]);
+}
+
+#[test]
+fn cache_hits_between_interrupted_misses_do_not_keep_a_team_above_its_limit() {
+    let mut team = team_at_groq();
+    let end_ms = team.fleet.now_ms + 20 * 60_000;
+    let mut misses = 0;
+    while team.fleet.now_ms < end_ms {
+        (0..3).for_each(|_| _ = take_turn(&mut team, HIT));
+        misses += u64::from(take_turn(&mut team, Reply::LeftConversation));
+    }
+    let percent = 100 * misses * turn().prompt as u64 / (20 * LIMIT);
+    assert!((30..=110).contains(&percent), "{percent}%");
+}
+
 #[test]
 fn long_responses_do_not_fail_a_quiet_teams_next_chats() {
     for (overruns, max_tokens, long) in [(Repay, Some(32_000), 1), (Prevent, None, 1), (Repay, Some(32_000), 3)] {

@@ -535,3 +535,22 @@ def test_an_exception_says_what_is_left_too():
     refused = SimpleNamespace(status_code=429, response=SimpleNamespace(headers=headers))
     assert quotum._private.told(refused) == {"x-ratelimit-remaining-tokens": "0"}
     assert quotum._private.told(ValueError()) == {}
+
+
+@pytest.mark.parametrize(
+    ("params", "request_", "is_always_on", "is_marked"),
+    [
+        ({}, {}, False, False),
+        ({"cache_control_injection_points": []}, {"enable_prompt_caching": False}, False, False),
+        ({"cache_control_injection_points": [{"location": "message", "role": "system"}]}, {}, False, True),
+        ({}, {"cache_control_injection_points": [{"location": "message", "index": -1}]}, False, True),
+        ({}, {"enable_prompt_caching": True}, False, True),
+        ({}, {"cache_control": {"type": "ephemeral"}}, False, True),
+        ({}, {}, True, True),
+    ],
+)
+def test_the_pod_is_told_of_cache_markers_that_litellm_will_add(monkeypatch, params, request_, is_always_on, is_marked):
+    monkeypatch.setattr(litellm, "enable_anthropic_prompt_caching", is_always_on, raising=False)
+    bodies = SimpleNamespace(serialize=lambda fields: fields)
+    size = quotum._sizing.Sizer("gpt", request_, MESSAGES, bodies).at(a_deployment("one", **params))
+    assert ("cache_control" in size.body) == is_marked

@@ -60,7 +60,7 @@ impl Deployment {
         let Settings { metering, counting, model, burst_wait, profile } = settings;
         let meter = Meter::of(&handle, metering)
             .counting(counting)
-            .holding_input(profile.holds_max_tokens_as_input())
+            .at_provider(profile)
             .refunding_cached_input(refunds_cached_input)
             .of_model(model);
         let meter = Arc::new(meter.after(previous.map(|previous| &*previous.meter)));

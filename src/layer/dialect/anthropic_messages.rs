@@ -38,8 +38,11 @@ impl Estimate for AnthropicMessages {
         let is_reported_early = request::flag(fields.get("stream"), "stream")?;
         // `max_tokens: 0` is allowed. Such a request only caches the prompt.
         let output = request::output(&fields, 0)?;
-        let prompt =
-            prompt(&fields)?.with_inputs(1).noting_delivery(&fields).noting_litellm_fields(&fields, self.path());
+        let prompt = prompt(&fields)?
+            .with_inputs(1)
+            .noting_delivery(&fields)
+            .noting_cache_markers(&fields)
+            .noting_litellm_fields(&fields, self.path());
         Ok((
             Call {
                 prompt: prompt.bound(&model),

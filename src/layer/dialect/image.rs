@@ -68,6 +68,10 @@ const FAMILIES: [Family; 10] = [
 /// Tokens for all other models, including custom names chosen by an operator.
 const UNKNOWN: [u64; 4] = [5_000, 5_000, ORIGINAL, 5_000];
 
+/// The least that a PDF's page adds to the upper bound, for the image that a provider makes of it. Claude charges about
+/// 1,600 tokens for that, and Gemini at most 1,120.
+const MIN_PAGE_TOKENS: u64 = 3_000;
+
 /// Returns the tokens for models that process a thumbnail plus up to eight tiles.
 const fn tiles(picture: u64, tile: u64) -> [u64; 4] {
     let all = picture + 8 * tile;
@@ -110,6 +114,12 @@ impl ImageTokens {
     /// Returns this rule, or `other` if the model's family is unknown.
     pub(in crate::layer) fn or(self, other: Self) -> Self {
         Self(self.0.or(other.0))
+    }
+
+    /// Returns the upper bound of the image of a PDF's page.
+    pub(super) fn page_tokens(self) -> u64 {
+        let of_family = if self.0.is_some() { self.tokens()[Detail::High as usize] } else { 0 };
+        of_family.max(MIN_PAGE_TOKENS)
     }
 
     fn tokens(self) -> [u64; 4] {

@@ -44,6 +44,23 @@ impl<'a> Text<'a> {
         if self.length.is_some_and(|length| length <= MAX_WORD) { self.prefix(MAX_WORD) } else { Cow::default() }
     }
 
+    /// Returns the decoded string in parts, without a copy. It ends before the first escape that is not ASCII.
+    pub(super) fn parts(self) -> impl Iterator<Item = &'a [u8]> {
+        static ASCII: [u8; 128] = ascii_table();
+
+        let mut rest = self.raw.as_bytes();
+        std::iter::from_fn(move || {
+            let plain = memchr::memchr(b'\\', rest).unwrap_or(rest.len());
+            if plain > 0 {
+                return rest.split_off(..plain);
+            }
+
+            let (char, taken) = escape(rest)?;
+            rest = &rest[taken..];
+            ASCII.get(char as usize).map(std::slice::from_ref)
+        })
+    }
+
     /// Decodes as many characters as fit into `max` bytes.
     pub(super) fn prefix(self, max: usize) -> Cow<'a, str> {
         if self.length == Some(self.raw.len()) {
@@ -64,6 +81,17 @@ impl<'a> Text<'a> {
             }
         }
     }
+}
+
+/// Returns a table in which each ASCII character is at the index of its own code.
+const fn ascii_table() -> [u8; 128] {
+    let mut table = [0; 128];
+    let mut code = 0;
+    while code < table.len() {
+        table[code] = code as u8;
+        code += 1;
+    }
+    table
 }
 
 fn truncated(text: &str, max: usize) -> &str {

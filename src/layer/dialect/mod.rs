@@ -18,6 +18,7 @@ mod openai_embeddings;
 mod openai_responses;
 mod other;
 pub(super) mod other_models;
+mod pdf;
 mod plain;
 mod prompt;
 pub(super) mod prompt_size;
@@ -47,6 +48,7 @@ pub use split::outline;
 pub use usage::{Report, Tally, Usage};
 
 pub(super) use self::image::{ImageTokens, Images};
+pub(super) use self::pdf::Pdfs;
 use super::refusal;
 pub use super::refusal::Family;
 use super::tokenizer::Tokenizer;

@@ -40,8 +40,11 @@ impl Estimate for OpenAiChat {
         let model = request::model(&fields)?;
         let stream = request::flag(fields.get("stream"), "stream")?;
         let output = request::output(&fields, 1)?;
-        let prompt =
-            prompt(&fields)?.with_inputs(1).noting_delivery(&fields).noting_litellm_fields(&fields, self.path());
+        let prompt = prompt(&fields)?
+            .with_inputs(1)
+            .noting_delivery(&fields)
+            .noting_cache_markers(&fields)
+            .noting_litellm_fields(&fields, self.path());
         let rewritten = if stream { request::ask_for_usage(&fields)? } else { None };
         let hide_usage = rewritten.is_some();
         let body = rewritten.unwrap_or_else(|| body.clone());

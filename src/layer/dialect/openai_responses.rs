@@ -37,8 +37,11 @@ impl Estimate for OpenAiResponses {
         let model = request::model(&fields)?;
         request::flag(fields.get("stream"), "stream")?;
         let output = request::output(&fields, 1)?;
-        let prompt =
-            prompt(&fields)?.with_inputs(1).noting_delivery(&fields).noting_litellm_fields(&fields, self.path());
+        let prompt = prompt(&fields)?
+            .with_inputs(1)
+            .noting_delivery(&fields)
+            .noting_cache_markers(&fields)
+            .noting_litellm_fields(&fields, self.path());
         Ok((
             Call {
                 prompt: prompt.bound(&model),

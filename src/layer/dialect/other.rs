@@ -92,7 +92,8 @@ impl Other {
         let output = request::output(&fields, 0)?;
         let prompt = Prompt::of_fields(&fields)
             .ok_or_else(|| BadRequest::new(None, "The body of your request is too deeply nested."))?;
-        let prompt = prompt.noting_delivery(&fields).noting_litellm_fields(&fields, self.path());
+        let prompt =
+            prompt.noting_delivery(&fields).noting_cache_markers(&fields).noting_litellm_fields(&fields, self.path());
         let spare = if Self::is_scoring(&self.path) { repeated_query(&fields).unwrap_or(0) } else { 0 };
         Ok(Some(call(model, prompt.plus(Prompt { spare, ..Prompt::default() }), output.cap, output.choices)))
     }

@@ -9,6 +9,7 @@ use super::conversation::{self, Conversation, NewSizes, Role};
 use super::fields::Fields;
 use super::image::{Detail, ImageTokens, Images};
 use super::json::{Text, Token, Tokens};
+use super::pdf::Pdfs;
 use super::text::{BOOL_BYTES, FLOAT_BYTES, INTEGER_BYTES};
 use crate::layer::dialect::prompt_size::Sizes;
 
@@ -30,6 +31,8 @@ pub struct Prompt {
     /// Bytes of files and encrypted reasoning, plus the upper bound of audio. Actual tokens are rarely more than 5% of
     /// this.
     pub(super) files: u64,
+    /// Those of the files whose pages have been counted.
+    pub(in crate::layer) pdfs: Pdfs,
     pub(in crate::layer) images: Images,
     /// Number of parts whose content is stored at the upstream.
     pub(super) unseen: u32,
@@ -49,6 +52,8 @@ pub struct Prompt {
     pub(crate) is_reported_early: bool,
     /// Whether it contains a compaction summary that replaces all earlier messages.
     pub(super) is_compacted: bool,
+    /// Whether the request has a `cache_control` anywhere.
+    pub(in crate::layer) has_cache_marker: bool,
     /// Whether the request has fields that only LiteLLM understands.
     pub(super) has_litellm_fields: bool,
 }
@@ -61,14 +66,16 @@ impl Prompt {
 
     /// Returns an upper bound on the prompt's tokens for a model.
     pub(super) fn bound(self, model: &str) -> u64 {
-        let images = self.images.tokens(self.image_rule(model));
+        let rule = self.image_rule(model);
+        let images = self.images.tokens(rule).saturating_add(self.pdfs.allowance(rule));
         let all = [self.text, self.tokens, self.files, images, u64::from(self.unseen) * UNSEEN_TOKENS, self.spare];
         all.into_iter().fold(0, u64::saturating_add)
     }
 
-    /// Returns the model's image token rule, skipping the lookup if the prompt has no images.
+    /// Returns the model's image token rule, skipping the lookup if the prompt has neither images nor pages.
     pub(in crate::layer) fn image_rule(&self, model: &str) -> ImageTokens {
-        if self.images == Images::NONE { ImageTokens::default() } else { ImageTokens::of(model) }
+        let is_needed = self.images != Images::NONE || self.pdfs.pages > 0;
+        if is_needed { ImageTokens::of(model) } else { ImageTokens::default() }
     }
 
     /// Returns the size of each content kind except images, which depend on the model.
@@ -84,6 +91,7 @@ impl Prompt {
             text: self.text.saturating_add(other.text),
             tokens: self.tokens.saturating_add(other.tokens),
             files: self.files.saturating_add(other.files),
+            pdfs: self.pdfs.plus(other.pdfs),
             images: self.images.plus(other.images),
             unseen: self.unseen.saturating_add(other.unseen),
             spare: self.spare.saturating_add(other.spare),
@@ -94,6 +102,7 @@ impl Prompt {
             has_own_tier: self.has_own_tier | other.has_own_tier,
             is_reported_early: self.is_reported_early | other.is_reported_early,
             is_compacted: self.is_compacted | other.is_compacted,
+            has_cache_marker: self.has_cache_marker | other.has_cache_marker,
             has_litellm_fields: self.has_litellm_fields | other.has_litellm_fields,
         }
     }
@@ -109,10 +118,18 @@ impl Prompt {
         Self { is_stream, has_own_tier, ..self }
     }
 
+    /// Records a `cache_control` at the top of the request or in its tools. Those in messages are found as they are read.
+    pub(super) fn noting_cache_markers(self, fields: &Fields<'_>) -> Self {
+        let is_in_tools = || fields.get("tools").is_some_and(|tools| tools.get().contains(r#""cache_control""#));
+        let has_cache_marker = self.has_cache_marker || fields.get("cache_control").is_some() || is_in_tools();
+        Self { has_cache_marker, ..self }
+    }
+
     /// Marks all of the content as unlikely to be cached.
     pub(super) fn all_new(self) -> Self {
         let images = if self.images == Images::NONE { 0 } else { self.images.usual_tokens(ImageTokens::default()) };
-        let sizes = [self.text, images, self.files, u64::from(self.unseen) * UNSEEN_TOKENS];
+        let files = self.pdfs.size_of_files(self.files);
+        let sizes = [self.text, images, files, u64::from(self.unseen) * UNSEEN_TOKENS];
         Self { new: sizes.map(|size| u32::try_from(size).unwrap_or(u32::MAX)), ..self }
     }
 
@@ -197,6 +214,10 @@ impl<'a> Part<'a> {
             "image_url" => self.detail = self.detail.or(detail),
             "mimeType" | "mime_type" => self.media = word.map(|word| Media::of(&word.prefix("image/".len()))),
             "source" => self.media = Some(Media::File),
+            "cache_control" => prompt.has_cache_marker = prompt.text > 0,
+            "data" | "file_data" | "bytes" | "url" if word.is_some() => {
+                prompt.pdfs = word.map(Pdfs::in_text).unwrap_or_default()
+            }
             "inlineData" | "inline_data" => prompt = media.map_or(prompt, |media| media.size(prompt)),
             "image" | "audio" | "video" | "document" if media.is_some() => prompt = Media::of(name).size(prompt),
             _ if TOOL_JSON.contains(&name) => prompt = prompt.plus(Prompt::text(std::mem::take(&mut syntax))),
@@ -222,6 +243,8 @@ impl<'a> Part<'a> {
 
     fn prompt(self) -> Prompt {
         let payload = match &*self.kind {
+            // LiteLLM and some gateways accept a PDF in the place of an image.
+            "image_url" if self.payload.pdfs.pages > 0 => self.payload.packed(1),
             "image_url" | "input_image" | "image" | "computer_screenshot" => {
                 Prompt { images: Images::one(self.detail.unwrap_or_default()), ..Prompt::default() }
             }

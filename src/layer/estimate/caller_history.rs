@@ -1,9 +1,11 @@
 //! One caller's own responses, from which its requests are estimated if their overruns are repaid (docs/decisions/0087
 //! and 0093).
 
-use super::prompt_history::{MovingRatio, PromptHistory};
+use super::prompt_history::{MovingRatio, PromptHistory, PromptParts};
 use super::slow_start::RecentResponses;
-use crate::layer::tuning::{CALLER_HISTORY, CALLER_OUTPUT_FACTOR, SUSPENSION_WINDOWS};
+use crate::layer::tuning::{
+    ASSUMED_HITS, ASSUMED_HITS_PERIOD, CALLER_HISTORY, CALLER_OUTPUT_FACTOR, SUSPENSION_WINDOWS,
+};
 use crate::{Preset, Timestamp};
 
 /// How a caller's token limits of up to a minute treat requests that have a bound.
@@ -36,6 +38,8 @@ pub(in crate::layer) struct CallerHistory {
     pub(in crate::layer) prompts: PromptHistory,
     /// Whether the latest large request ended without a report of its prompt.
     pub(in crate::layer) is_unreported: bool,
+    /// When each of the unreported prompts that may be taken for cache hits is available again, earliest first.
+    assumed_hits: [Timestamp; ASSUMED_HITS],
     /// Until then, the means are kept without any new response.
     kept_until: Timestamp,
     /// Until then, no request is proven.
@@ -65,6 +69,19 @@ impl CallerHistory {
     /// Otherwise it would start again with the same excess.
     pub(in crate::layer) fn keep(&mut self, now: Timestamp) {
         self.kept_until = now.plus(CALLER_HISTORY * SUSPENSION_WINDOWS.1);
+    }
+
+    /// Returns whether a prompt that was never reported is taken for a cache hit, as the caller's earlier ones were. That
+    /// is rationed, because a caller could otherwise leave each of its misses before the report.
+    pub(super) fn may_assume_hit(&self, parts: PromptParts, now: Timestamp) -> bool {
+        self.assumed_hits[0] <= now && self.prompts.expects_hit(parts)
+    }
+
+    pub(in crate::layer) fn record_assumed_hit(&mut self, now: Timestamp) {
+        let available = now.plus(ASSUMED_HITS_PERIOD);
+        self.assumed_hits[0] = available;
+        self.assumed_hits.rotate_left(1);
+        self.kept_until = self.kept_until.max(available);
     }
 
     pub(super) fn forecast(&self, others: u64, now: Timestamp) -> Forecast {

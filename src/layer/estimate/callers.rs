@@ -15,6 +15,7 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 
 use super::caller_history::{CallerHistory, Forecast, Overruns};
+use super::prompt_history::PromptParts;
 use crate::layer::backlog::Backlogs;
 use crate::layer::poll_queue::PollQueues;
 use crate::layer::queued_usage::QueuedUsage;
@@ -196,6 +197,11 @@ impl Ticket {
             state.choices = state.choices.saturating_add(choices);
             state.history.as_ref().map(|it| it.forecast(state.choices.saturating_sub(1), now)).unwrap_or_default()
         })
+    }
+
+    /// See [`CallerHistory::may_assume_hit`].
+    pub(in crate::layer) fn may_assume_hit(&self, parts: PromptParts, now: Timestamp) -> bool {
+        self.with(|state| state.history.as_ref().is_some_and(|it| it.may_assume_hit(parts, now)))
     }
 
     pub(in crate::layer) fn update_history(&self, update: impl FnOnce(&mut CallerHistory)) {

@@ -6,7 +6,7 @@
 use super::caller_history::{Forecast, Overruns};
 use super::meter::{Meter, Metering, Reserve, TOKENS};
 use super::prompt_bound::Prompts;
-use super::prompt_history::PromptParts;
+use super::prompt_history::{Caching, PromptParts};
 use crate::layer::dialect::prompt_size::{FIRST_DENSITIES, Kind};
 use crate::layer::dialect::{Call, ImageTokens};
 use crate::layer::tokenizer::Tokenizer;
@@ -86,13 +86,13 @@ impl Demand {
         let mut prompt = None;
         let mut counted_text = None;
         let mut default_cap = None;
-        let mut is_discounted = None;
+        let mut caching: Option<Caching> = None;
         let mut may_reason = None;
         let mut is_strict = false;
         let mut counts_cap = false;
         for meter in deployments {
             counted_text = counted_text.max(prompts.counted_text(meter.model_tokenizer()));
-            is_discounted = Some(is_discounted != Some(false) && meter.terms().has_cache_discount());
+            caching = Some(caching.unwrap_or(Caching::Automatic).min(meter.caching()));
             may_reason = may_reason.max(Some(meter.may_reason));
             counts_cap |= meter.counts().on_arrival(0, 0).is_some();
             prompt = prompt.max(Some(meter.prompt_bound(prompts)));
@@ -103,7 +103,7 @@ impl Demand {
         let sizes = prompts.sizes(ImageTokens::default());
         let text = sizes.expected_of(Kind::Text, &FIRST_DENSITIES).min(prompt);
         let default_cap = default_cap.unwrap_or(Metering::default().default_max_tokens);
-        let parts = prompts.parts(&sizes, counted_text, is_discounted == Some(true));
+        let parts = prompts.parts(&sizes, counted_text, caching.unwrap_or(Caching::NoDiscount));
         Self {
             prompt,
             parts,

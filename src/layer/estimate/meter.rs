@@ -3,6 +3,7 @@
 //!
 //! Invariant: an estimate never causes a request that may fit to be rejected as too large.
 
+mod prompt;
 pub(in crate::layer) mod sizing;
 
 use std::collections::BTreeMap;
@@ -13,16 +14,15 @@ use serde::{Deserialize, Serialize};
 use super::history::{UsageHistory, Used};
 use super::in_flight::InFlightLoad;
 use super::prompt_bound::Prompts;
-use super::prompt_history::PromptParts;
+use super::prompt_history::{Caching, PromptParts};
 use super::slow_start::SlowStart;
-use crate::layer::dialect::prompt_size::{Densities, FIRST_DENSITIES, KINDS, Kind, Sizes};
+use crate::layer::dialect::prompt_size::{FIRST_DENSITIES, Sizes};
 use crate::layer::dialect::{Call, ImageTokens, Prompt};
 use crate::layer::price::list::cannot_reason;
-use crate::layer::provider::accounting::{Counted, Counting};
+use crate::layer::provider::accounting::Counting;
+use crate::layer::provider::profile::Profile;
 use crate::layer::tokenizer::Tokenizer;
-use crate::layer::tuning::{
-    FIRST_OUTPUT, FIRST_OUTPUT_DIVISOR, GUESSED_INPUT_DIVISOR, PROMPT_TOLERANCE_DIVISOR, SMALL_REQUEST_DIVISOR,
-};
+use crate::layer::tuning::{FIRST_OUTPUT, FIRST_OUTPUT_DIVISOR, SMALL_REQUEST_DIVISOR};
 use crate::log_throttle::LogThrottle;
 use crate::quota::WindowKind;
 use crate::{Claim, Handle, Mode, Portion, Quota, Timestamp, Unit};
@@ -108,7 +108,7 @@ impl Metering {
         Claim::prompt_and_output(usage.prompt - free, usage.completion).with(Unit::Tokens, usage.total - free)
     }
 
-    pub(super) fn has_cache_discount(&self) -> bool {
+    fn has_cache_discount(&self) -> bool {
         self.cache_discount(u32::MAX.into()) > 0
     }
 
@@ -127,6 +127,8 @@ pub struct Meter {
     holds_input: bool,
     /// Whether cached tokens are refunded in the deployment's input limits, although they count in all other limits.
     refunds_cached_input: bool,
+    /// Whether the provider caches only prompts that have a `cache_control`.
+    needs_cache_markers: bool,
     /// False if the model's name shows that it generates no hidden tokens.
     pub(in crate::layer) may_reason: bool,
     image_rule: ImageTokens,
@@ -164,6 +166,7 @@ impl Meter {
             counting,
             holds_input: false,
             refunds_cached_input: false,
+            needs_cache_markers: false,
             may_reason: true,
             image_rule,
             limits,
@@ -224,8 +227,17 @@ impl Meter {
         Self { counting, ..self }
     }
 
+    /// Applies those of a provider's rules that no setting overrides.
+    #[doc(hidden)]
+    pub fn at_provider(self, profile: &Profile) -> Self {
+        Self {
+            needs_cache_markers: profile.needs_cache_markers(),
+            ..self.holding_input(profile.holds_max_tokens_as_input())
+        }
+    }
+
     /// Sets whether the provider holds `max_tokens` in its input limits.
-    pub(in crate::layer) fn holding_input(self, holds_input: bool) -> Self {
+    fn holding_input(self, holds_input: bool) -> Self {
         Self { holds_input, ..self }
     }
 
@@ -323,7 +335,23 @@ impl Meter {
 
     pub(in crate::layer) fn parts(&self, prompts: &Prompts) -> PromptParts {
         let counted_text = prompts.counted_text(self.metering.tokenizer);
-        prompts.parts(&self.sizes(prompts), counted_text, self.metering.has_cache_discount())
+        prompts.parts(&self.sizes(prompts), counted_text, self.caching())
+    }
+
+    pub(super) fn caching(&self) -> Caching {
+        if !self.metering.has_cache_discount() {
+            Caching::NoDiscount
+        } else if self.needs_cache_markers {
+            Caching::WithMarkers
+        } else {
+            Caching::Automatic
+        }
+    }
+
+    /// Returns whether the reported prompt replaces the reservation at a provider that counts on arrival. Only its report
+    /// shows what it has counted for a file.
+    pub(in crate::layer) fn awaits_report_of_files(&self, parts: PromptParts) -> bool {
+        parts.is_mostly_files() || (self.metering.reserve == Reserve::Bound && parts.files() > 0)
     }
 
     /// Returns the tokens that this deployment's history expects in a prompt, unless no response has ended yet.
@@ -475,52 +503,9 @@ impl Meter {
         shortest_window(true) < shortest_window(false)
     }
 
-    /// Returns the tokens that a prompt is expected to be charged for each unit of its size.
-    fn densities(&self, prompts: &Prompts) -> Densities {
-        // The weighted densities take every prompt for a cache miss, which is cheap only if a stream corrects it at once.
-        // Where `max_tokens` is held, that is margin enough.
-        let reserves_mean = self.metering.cached_input.is_some()
-            && !prompts.is_settled_early
-            && self.counting.on_arrival(0, 0).is_none()
-            && (self.counting.counted == Counted::Held || self.repays_overruns(&[Unit::Tokens, Unit::InputTokens]));
-        if reserves_mean { self.history.unweighted_densities() } else { self.history.densities() }
-    }
-
     /// Returns the length of a long response to a request without `max_tokens`.
     fn assumed_max_tokens(&self) -> u64 {
         self.metering.default_max_tokens.max(self.history.long_output().unwrap_or(0))
-    }
-
-    fn prompt(&self, prompts: &Prompts) -> PromptTokens {
-        let (bound, sizes) = (self.prompt_bound(prompts), self.sizes(prompts));
-        let learned = self.densities(prompts);
-        let capacity = self.capacity(&[Unit::Tokens, Unit::InputTokens]);
-        let [text, images, files, unseen] = KINDS.map(|kind| sizes.expected_of(kind, &learned));
-        let files = if files == 0 { 0 } else { files.min(self.history.parts().most_for_files(capacity)) };
-        // With a discount, the densities may be those of cached conversations.
-        let parts = self.metering.has_cache_discount().then(|| self.parts(prompts));
-        let new = parts.map_or(0, |parts| self.history.parts().of_new(parts).min(parts.new));
-        // The history may come from very different requests. Where an estimate can reject a request or is never
-        // refunded, use the lower of the learned and the initial value.
-        let lower = |kind, learned: u64| learned.min(sizes.expected_of(kind, &FIRST_DENSITIES));
-        let sum = |parts: &[u64]| parts.iter().fold(sizes.tokens, |sum, part| sum.saturating_add(*part));
-        let guessed =
-            lower(Kind::Files, files).saturating_add(lower(Kind::Unseen, unseen)).min(capacity / SMALL_REQUEST_DIVISOR);
-        let least = lower(Kind::Text, text).min(bound);
-        // Content stored at the upstream has no true bound, so its learned size applies to small requests too.
-        let unseen = unseen.min((capacity / GUESSED_INPUT_DIVISOR).max(lower(Kind::Unseen, unseen)));
-        let beyond = if self.metering.reserve == Reserve::Auto { unseen - lower(Kind::Unseen, unseen) } else { 0 };
-        PromptTokens {
-            bound: bound.saturating_add(beyond),
-            expected: sum(&[text, images, unseen]).max(new).saturating_add(files).min(bound.saturating_add(beyond)),
-            estimated: sum(&[text, images, guessed]).min(bound),
-            // Cached text may be free.
-            least: sum(&[if self.metering.cached_input.is_some() {
-                0
-            } else {
-                least - least / PROMPT_TOLERANCE_DIVISOR
-            }]),
-        }
     }
 
     /// Clamps an output estimate so that the request fits the limits. An estimate must not cause a request that may fit

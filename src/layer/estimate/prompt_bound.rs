@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::prompt_history::PromptParts;
+use super::prompt_history::{Caching, PromptParts};
 use crate::layer::dialect::conversation::NewSizes;
 use crate::layer::dialect::prompt_size::{FIRST_DENSITIES, KINDS, Kind, Sizes};
-use crate::layer::dialect::{Bulk, Call, Dialect, ImageTokens, Images, Prompt};
+use crate::layer::dialect::{Bulk, Call, Dialect, ImageTokens, Images, Pdfs, Prompt};
 use crate::layer::offload::{OffloadPermits, offload};
 use crate::layer::tokenizer::Tokenizer;
 use crate::layer::tuning::DEFAULT_CONTEXT_WINDOW;
@@ -28,6 +28,11 @@ pub struct Prompts {
     /// The part of the prompt that the provider's cache is unlikely to have.
     #[serde(default)]
     new: NewSizes,
+    /// Whether the request is known to have no `cache_control`.
+    #[serde(default)]
+    lacks_cache_marker: bool,
+    #[serde(default)]
+    pdfs: Pdfs,
     images: Images,
     /// The image token rule of the model that the caller named. All three bounds include images by this rule.
     image_tokens: ImageTokens,
@@ -74,6 +79,18 @@ impl Prompts {
         Self { new: [text, 0, file, 0], ..self }
     }
 
+    /// Declares that the file of [`Prompts::ending_with`] is a PDF with this many pages, for simulated requests.
+    pub fn with_pages(mut self, pages: u64) -> Self {
+        self.pdfs = Pdfs { pages, bytes: self.sizes.of[Kind::Files as usize] };
+        self.new[Kind::Files as usize] = u32::try_from(self.pdfs.size_of_files(0)).unwrap_or(u32::MAX);
+        Self { bytes: self.bytes.saturating_add(self.pdfs.allowance(self.image_tokens)), ..self }
+    }
+
+    /// Declares that a simulated request has no `cache_control`.
+    pub fn without_cache_marker(self) -> Self {
+        Self { lacks_cache_marker: true, ..self }
+    }
+
     /// Sets whether the pod will read a stream that begins with the prompt's tokens.
     pub fn reported_early(self, is_reported_early: bool) -> Self {
         Self { is_settled_early: is_reported_early && !self.has_server_tools, ..self }
@@ -118,6 +135,8 @@ impl Prompts {
         Self {
             sizes: prompt.sizes(),
             new: prompt.new,
+            lacks_cache_marker: !prompt.has_cache_marker,
+            pdfs: prompt.pdfs,
             images: prompt.images,
             has_server_tools: prompt.searches,
             is_stream: prompt.is_stream || dialect.always_streams(),
@@ -176,7 +195,7 @@ impl Prompts {
     /// different rule, so the larger result applies.
     pub(in crate::layer) fn bound(&self, tokenizer: Tokenizer, image_tokens: ImageTokens) -> u64 {
         let [named, real] = [self.image_tokens, image_tokens.or(self.image_tokens)]
-            .map(|image_tokens| self.images.tokens(image_tokens));
+            .map(|rule| self.images.tokens(rule).saturating_add(self.pdfs.allowance(rule)));
         let bound = self.by(tokenizer).saturating_add(real.saturating_sub(named));
         let window = self.context_window.unwrap_or(DEFAULT_CONTEXT_WINDOW).max(self.extended_window);
         if self.inputs == 0 { bound } else { bound.min(window.saturating_mul(self.inputs.into())) }
@@ -184,12 +203,23 @@ impl Prompts {
 
     /// Returns the byte-based bound without files, whose bytes say little about their tokens.
     pub(in crate::layer) fn bytes_without_files(&self) -> u64 {
-        self.bytes.saturating_sub(self.sizes.of[Kind::Files as usize])
+        self.bytes.saturating_sub(self.bound_of_files(self.image_tokens))
+    }
+
+    /// Returns the upper bound of the files alone, for a deployment with this image token rule.
+    pub(super) fn bound_of_files(&self, image_tokens: ImageTokens) -> u64 {
+        let allowance = self.pdfs.allowance(image_tokens.or(self.image_tokens));
+        self.sizes.of[Kind::Files as usize].saturating_add(allowance)
     }
 
     /// Divides the first estimate of a prompt with these `sizes` into its parts.
-    pub(super) fn parts(&self, sizes: &Sizes, counted_text: Option<u64>, is_discounted: bool) -> PromptParts {
-        let mut parts = PromptParts { new: sizes.tokens, is_discounted, ..PromptParts::default() };
+    pub(super) fn parts(&self, sizes: &Sizes, counted_text: Option<u64>, caching: Caching) -> PromptParts {
+        let is_discounted = caching != Caching::NoDiscount;
+        let is_unmarked = caching == Caching::WithMarkers && self.lacks_cache_marker;
+        let has_pages = self.pdfs.are_most_of(self.sizes.of[Kind::Files as usize]);
+        let mut parts =
+            PromptParts { new: sizes.tokens, is_discounted, is_unmarked, has_pages, ..PromptParts::default() };
+
         for kind in KINDS.into_iter().filter(|kind| sizes.of[*kind as usize] > 0) {
             let all = counted_text.filter(|_| kind == Kind::Text).unwrap_or(sizes.expected_of(kind, &FIRST_DENSITIES));
             let size = match kind {
@@ -199,7 +229,8 @@ impl Prompts {
             let share = f64::from(self.new[kind as usize]) / size as f64;
             let new = if is_discounted { all.min((all as f64 * share) as u64) } else { all };
             if kind == Kind::Files {
-                (parts.new_files, parts.cached_files) = (new, all - new);
+                parts.new_files = if is_unmarked { all } else { new };
+                parts.cached_files = all - parts.new_files;
             } else {
                 parts.new = parts.new.saturating_add(new);
                 parts.cached = parts.cached.saturating_add(all - new);
@@ -212,6 +243,7 @@ impl Prompts {
     pub(in crate::layer) fn sizes(&self, image_tokens: ImageTokens) -> Sizes {
         let mut sizes = self.sizes;
         sizes.of[Kind::Images as usize] = self.images.usual_tokens(image_tokens.or(self.image_tokens));
+        sizes.of[Kind::Files as usize] = self.pdfs.size_of_files(sizes.of[Kind::Files as usize]);
         sizes
     }
 }

@@ -2,10 +2,19 @@
 //!
 //! Invariant: a prompt teaches only the ratio of its largest part, so cached conversations never make a document cheap.
 
-use crate::layer::tuning::{DENSE_FILE_FACTOR, GUESSED_INPUT_DIVISOR, HISTORY, MIN_HISTORY};
+use crate::layer::tuning::{GUESSED_INPUT_DIVISOR, HISTORY, MIN_HISTORY};
 
 /// The weight that a moving average keeps with each new sample.
 const KEPT: f64 = 1.0 - 1.0 / MIN_HISTORY as f64;
+
+/// When a deployment charges less for a prompt that repeats an earlier one. The most favourable case is the last.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Caching {
+    NoDiscount,
+    /// Only if the request has a `cache_control`.
+    WithMarkers,
+    Automatic,
+}
 
 /// The first estimate of a prompt's tokens, in parts whose charges are unrelated.
 #[derive(Clone, Copy, Debug, Default)]
@@ -18,6 +27,10 @@ pub(in crate::layer) struct PromptParts {
     pub(super) new_files: u64,
     /// Whether cached tokens are discounted.
     pub(super) is_discounted: bool,
+    /// Whether the request lacks the marker that the cache needs. Then only a later gateway can make `cached` a hit.
+    pub(super) is_unmarked: bool,
+    /// Whether the files' estimate comes mostly from counted pages, and not from their bytes.
+    pub(super) has_pages: bool,
 }
 
 impl PromptParts {
@@ -64,12 +77,14 @@ impl MovingRatio {
 /// The charge for each of the [`PromptParts`], as a multiple of its first estimate.
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::layer) struct PromptHistory {
-    cached: MovingRatio,
+    /// With and without a cache marker.
+    cached: [MovingRatio; 2],
     /// Without and with a discount for cached tokens.
     new: [MovingRatio; 2],
     /// About the largest recent size in each of `new`.
     largest_new: [u64; 2],
-    new_files: MovingRatio,
+    /// For files that are estimated by their bytes, and by their pages.
+    new_files: [MovingRatio; 2],
     /// What a prompt's files have recently cost. It rises at once, and falls halfway to each cheaper sample.
     file_tokens: u64,
 }
@@ -79,14 +94,14 @@ impl PromptHistory {
     pub(in crate::layer) fn record(&mut self, parts: PromptParts, charged: u64) {
         // One expensive file must not keep all later ones out, because a rejected file corrects nothing.
         self.file_tokens -= self.file_tokens / HISTORY as u64;
-        let cached = self.cached.of(parts.cached).unwrap_or(0);
+        let cached = self.of_cached_text(parts).unwrap_or(0);
         let beside_new = charged.saturating_sub(self.of_new(parts));
         if parts.is_mostly_files() {
             let tokens = beside_new.saturating_sub(cached);
-            self.new_files.record(tokens, parts.new_files);
+            self.new_files[usize::from(parts.has_pages)].record(tokens, parts.new_files);
             self.file_tokens = tokens.max(tokens.midpoint(self.file_tokens));
         } else if parts.all_cached() > parts.new {
-            self.cached.record(beside_new, parts.all_cached());
+            self.cached[usize::from(parts.is_unmarked)].record(beside_new, parts.all_cached());
         } else {
             let index = usize::from(parts.is_discounted);
             self.new[index].record(charged.saturating_sub(cached), parts.new);
@@ -101,14 +116,32 @@ impl PromptHistory {
             (self.cached, self.new[1]) = Default::default();
         }
         let parts = PromptParts { cached_files: 0, new_files: 0, ..parts };
-        let learned = self.of_new(parts).saturating_add(self.cached.of(parts.cached).unwrap_or(0));
+        let learned = self.of_new(parts).saturating_add(self.of_cached_text(parts).unwrap_or(0));
         self.record(parts, learned.max(parts.total()));
     }
 
     /// Returns the expected charge for the cached parts under a limit, if any is known.
     pub(super) fn of_cached(&self, parts: PromptParts, capacity: u64) -> Option<u64> {
-        let files = self.cached.of(parts.cached_files)?.min(self.most_for_files(capacity));
-        Some(self.cached.of(parts.cached)?.saturating_add(files))
+        let files = self.cached[0].of(parts.cached_files).unwrap_or(0).min(self.most_for_files(capacity));
+        Some(self.of_cached_text(parts)?.saturating_add(files))
+    }
+
+    /// Returns the expected charge for the cached part without files. An unmarked one is a miss until hits are reported.
+    fn of_cached_text(&self, parts: PromptParts) -> Option<u64> {
+        let learned = self.cached[usize::from(parts.is_unmarked)].of(parts.cached);
+        learned.or(parts.is_unmarked.then_some(parts.cached))
+    }
+
+    /// Returns whether earlier reports suggest that most of this prompt was read from the cache.
+    pub(in crate::layer) fn expects_hit(&self, parts: PromptParts) -> bool {
+        let Some(cached) = self.of_cached(parts, u64::MAX) else { return false };
+        cached.saturating_add(parts.new).saturating_add(parts.new_files) < parts.total() / 2
+    }
+
+    /// Returns the expected charge for the text that the cache is not expected to have.
+    pub(super) fn of_uncached_text(&self, parts: PromptParts) -> u64 {
+        let unmarked = self.of_cached_text(parts).filter(|_| parts.is_unmarked).unwrap_or(0);
+        self.of_new(parts).min(parts.new).saturating_add(unmarked.min(parts.cached))
     }
 
     /// Returns the expected charge for the new part. Such parts can share a cached prefix, but none longer than they were.
@@ -121,11 +154,11 @@ impl PromptHistory {
 
     /// Returns the expected charge for the new files, before [`Self::most_for_files`] applies.
     pub(super) fn of_new_files(&self, parts: PromptParts) -> u64 {
-        let factor = if parts.is_mostly_files() { DENSE_FILE_FACTOR } else { 1 };
-        self.new_files.of(parts.new_files).unwrap_or(parts.new_files.saturating_mul(factor))
+        self.new_files[usize::from(parts.has_pages)].of(parts.new_files).unwrap_or(parts.new_files)
     }
 
-    /// Returns the most that a prompt's files reserve of a limit. Providers charge by the page, so their size says little.
+    /// Returns the most that a prompt's files reserve of a limit. Providers' prices for a page differ tenfold, and a
+    /// file that reserves too much to be admitted would never correct its estimate.
     pub(super) fn most_for_files(&self, capacity: u64) -> u64 {
         self.file_tokens.max(capacity / GUESSED_INPUT_DIVISOR)
     }
@@ -147,6 +180,30 @@ mod tests {
             history.of_new(text(0, 60_000)) / 100
         });
         assert_eq!(expected, [600, 555, 5]);
+    }
+
+    #[test]
+    fn unmarked_prefix_is_a_miss_until_unmarked_prompts_report_hits() {
+        let unmarked = PromptParts { is_unmarked: true, ..text(60_000, 100) };
+        let mut history = PromptHistory::default();
+        history.record(text(60_000, 100), 100);
+        assert_eq!([text(60_000, 100), unmarked].map(|it| history.of_cached(it, 100_000)), [Some(0), Some(60_000)]);
+
+        history.record(unmarked, 100);
+        assert_eq!(history.of_cached(unmarked, 100_000), Some(0));
+        assert_eq!(history.of_new(PromptParts { is_unmarked: true, ..text(0, 60_000) }), 60_000);
+    }
+
+    #[test]
+    fn only_counted_pages_correct_the_estimate_of_pages() {
+        let guessed = PromptParts { new_files: 60_000, ..text(0, 0) };
+        let counted = PromptParts { has_pages: true, ..guessed };
+        let mut history = PromptHistory::default();
+        history.record(guessed, 1_000);
+        assert_eq!(history.of_new_files(counted), 60_000);
+
+        history.record(counted, 8_000);
+        assert_eq!([guessed, counted].map(|it| history.of_new_files(it)), [1_000, 8_000]);
     }
 
     #[test]

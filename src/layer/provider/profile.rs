@@ -121,6 +121,11 @@ impl Profile {
         self.name == "bedrock"
     }
 
+    /// Returns whether the provider caches only prompts that have a `cache_control`.
+    pub(in crate::layer) fn needs_cache_markers(&self) -> bool {
+        self.name == "anthropic"
+    }
+
     /// Returns whether the weight of an output token depends on the model.
     pub fn weighs_by_model(&self) -> bool {
         self.name == "bedrock"

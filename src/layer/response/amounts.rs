@@ -30,6 +30,8 @@ pub(super) struct Reservation<'a> {
     pub(super) likely_prompt: u64,
     /// The least that any of the callers' limits has reserved for the prompt.
     pub(super) callers_prompt: Option<u64>,
+    /// Whether the callers' histories take the prompt for a cache hit if it is never reported.
+    pub(super) may_assume_hit: bool,
     /// Maximum output tokens across all choices, if the request sets `max_tokens`.
     pub(super) max_output: Option<u64>,
     pub(super) choices: u64,
@@ -163,6 +165,7 @@ pub(super) fn amounts(reserved: &Reservation<'_>, seen: &Observation, ending: En
         _ => (claim, tokens),
     };
     let text = if seen.is_in_background() { 0 } else { as_tokens(seen.text_bytes) };
+    let callers_rule = stopped.filter(|_| !reserved.demand.is_strict).unwrap_or(rule);
     let amounts = Amounts {
         shown: Seen {
             prompt: reserved.discounted_prompt(seen),
@@ -170,12 +173,13 @@ pub(super) fn amounts(reserved: &Reservation<'_>, seen: &Observation, ending: En
             abandoned_output: if ending == Ending::Abandoned && stopped.is_none() { tokens.output } else { 0 },
             was_read: outcome != Outcome::Failed && !seen.head.is_failure() && !seen.has_error,
             is_reported: outcome == Outcome::Reported,
+            is_assumed_hit: matches!(callers_rule, Stopped { prompt, .. } if reserved.assumed_hit(prompt).is_some()),
         },
         outcome: if seen.head.is_failure() { Outcome::Failed } else { outcome },
         usage,
         tokens,
         deployment: reserved.counting.settled(reserved.claim, claim),
-        caller: reserved.caller_claim(seen, claim, stopped.filter(|_| !reserved.demand.is_strict).unwrap_or(rule)),
+        caller: reserved.caller_claim(seen, claim, callers_rule),
         dollars: Dollars::default(),
     };
     let is_declined = matches!(seen.head, Head::Declined | Head::ServerError)
@@ -264,6 +268,11 @@ impl Reservation<'_> {
         seen.tally.prompt().map(|prompt| prompt - self.metering.cache_discount(seen.tally.cache_use().0.min(prompt)))
     }
 
+    /// Returns the callers' reservation for an unreported prompt of this size, if it is taken for a cache hit.
+    fn assumed_hit(&self, prompt: u64) -> Option<u64> {
+        self.callers_prompt.filter(|reserved| self.may_assume_hit && *reserved < prompt)
+    }
+
     fn caller_claim(&self, seen: &Observation, used: Claim, rule: CallerRule) -> Claim {
         let Demand { prompt, parts, is_capped, .. } = self.demand;
         let used = match rule {
@@ -271,7 +280,8 @@ impl Reservation<'_> {
             Stopped { prompt, output } => {
                 // Files cost at most their reservation, or a stopped scan would take a whole limit.
                 let files = self.callers_prompt.filter(|_| parts.files() > 0).unwrap_or(u64::MAX);
-                let prompt = prompt.min(parts.without_files().saturating_add(files));
+                let prompt =
+                    self.assumed_hit(prompt).unwrap_or(prompt.min(parts.without_files().saturating_add(files)));
                 Claim::prompt_and_output(self.discounted_prompt(seen).unwrap_or(prompt), output)
             }
             PromptBound => used.zip_with(Claim::prompt_and_output(prompt, 0), u64::max),

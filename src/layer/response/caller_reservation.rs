@@ -77,6 +77,12 @@ impl CallerReservation {
         self.part.as_ref().map_or_else(|(_, claim)| *claim, |part| part.permit.claim())
     }
 
+    /// Returns whether the caller's history takes an unreported prompt for a cache hit, or `None` if none is kept.
+    pub(super) fn may_assume_hit(&self) -> Option<bool> {
+        let now = self.repaid.as_ref()?.caller.now();
+        Some(self.ticket.as_ref()?.may_assume_hit(self.demand.parts, now))
+    }
+
     fn permits(&self) -> impl Iterator<Item = &CallerPermit> {
         self.part.iter().chain(self.long.as_deref()).map(|part| &part.permit)
     }

@@ -39,6 +39,8 @@ pub(super) struct Seen {
     pub(super) was_read: bool,
     /// Whether the response was complete, and reported them.
     pub(super) is_reported: bool,
+    /// Whether the prompt was never reported, and is charged as a cache hit.
+    pub(super) is_assumed_hit: bool,
 }
 
 pub(super) fn is_short(quota: Quota) -> bool {
@@ -84,6 +86,11 @@ impl Repaid {
 
     fn learn(&self, demand: &Demand, known: Claim, seen: Seen, ticket: &Ticket) {
         let now = self.caller.now();
+        if seen.is_assumed_hit {
+            ticket.update_history(|history| history.record_assumed_hit(now));
+            return;
+        }
+
         let known = known.zip_with(Claim::prompt_and_output(0, seen.abandoned_output), u64::max);
         let [prompt, output] = [Unit::InputTokens, Unit::OutputTokens].map(|unit| known.amount(unit));
         let exceeds = |used: Claim| TOKENS.into_iter().any(|it| used.amount(it) > self.without_history.amount(it));

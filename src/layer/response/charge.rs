@@ -354,6 +354,7 @@ impl Open {
             claim: self.with_reported_files(seen),
             likely_prompt: self.parts.total().max(self.meter.learned_prompt(&self.sizes).unwrap_or(0)),
             callers_prompt: self.callers.iter().map(|it| it.claim().amount(Unit::InputTokens)).min(),
+            may_assume_hit: seen.tally.prompt().unwrap_or(0) == 0 && self.may_assume_hit(),
             max_output: self.max_output,
             choices: self.load.choices,
             metering: self.meter.terms(),
@@ -404,9 +405,14 @@ impl Open {
         (settlement, Some(CallerTokens { charged: caller, min }))
     }
 
-    /// Returns the estimate. For a provider that counts on arrival, the reported prompt replaces a guess from a file's size.
+    /// Returns whether some of the callers' limits keep a history, and all of those take the prompt for a cache hit.
+    fn may_assume_hit(&self) -> bool {
+        self.callers.iter().filter_map(CallerReservation::may_assume_hit).min() == Some(true)
+    }
+
+    /// Returns the estimate. For a provider that counts on arrival, the reported prompt replaces that of files.
     fn with_reported_files(&self, seen: &Observation) -> Claim {
-        let is_guess = self.parts.is_mostly_files() && self.meter.terms().reserve == Reserve::Auto;
+        let is_guess = self.meter.awaits_report_of_files(self.parts);
         let prompt = seen.tally.prompt().filter(|prompt| is_guess && *prompt > 0);
         let counted = prompt.and_then(|prompt| self.meter.counts().on_arrival(prompt, self.max_output.unwrap_or(0)));
         counted.map_or(self.estimate, |tokens| self.estimate.with(Unit::Tokens, tokens))

@@ -20,8 +20,12 @@ use super::requests::Request;
 pub enum Reply {
     /// One JSON document with the usage.
     Whole,
-    /// The same, for a prompt that is a file.
+    /// The same, for a prompt that is a file whose pages cannot be counted.
     OfFile,
+    /// The same, for a PDF with pages of 1,600 tokens.
+    OfPdf,
+    /// The same, for a prompt that is a system message without `cache_control`.
+    OfSystemPrompt,
     /// The same, with all but `uncached` tokens of the prompt read from the cache.
     Cached { uncached: u64 },
     /// One JSON document with text only.
@@ -58,7 +62,9 @@ impl Reply {
             }
             Self::LeftConversation => prompts,
             Self::OfFile => prompts.ending_with(0, request.bytes as u32),
-            _ => prompts.ending_with(request.bytes as u32, 0),
+            Self::OfPdf => prompts.ending_with(0, request.bytes as u32).with_pages((request.prompt / 1_600.0) as u64),
+            Self::OfSystemPrompt => prompts.without_cache_marker(),
+            _ => prompts.ending_with(request.bytes as u32, 0).without_cache_marker(),
         }
     }
 
@@ -71,7 +77,9 @@ impl Reply {
         let event = |kind: &str, fields: &str| format!("data: {{\"type\":\"{kind}\",{fields}}}\n\n");
         let start = |input: &str| event("message_start", &format!(r#""message":{{"usage":{{{input}}}}}"#));
         match self {
-            Self::Whole | Self::OfFile | Self::Cached { .. } => vec![format!("{{{usage}}}")],
+            Self::Whole | Self::OfFile | Self::OfPdf | Self::OfSystemPrompt | Self::Cached { .. } => {
+                vec![format!("{{{usage}}}")]
+            }
             Self::WithoutUsage => vec![format!(r#"{{"content":[{}]}}"#, text())],
             Self::Stream { .. } => vec![start(&input), event("message_delta", &usage)],
             Self::ZeroPrompt => vec![start(r#""input_tokens":0"#), event("message_delta", &usage)],
@@ -105,11 +113,9 @@ impl Response {
     pub fn new(mut charge: Charge, request: &Request, reply: Reply, now: u64, duration_ms: u64) -> Self {
         let (first, end) = (now + duration_ms.min(1_000), now + duration_ms);
         let (media_type, reads) = match reply {
-            Reply::Whole | Reply::OfFile | Reply::Cached { .. } | Reply::WithoutUsage => {
-                ("application/json", vec![end, end])
-            }
             Reply::Stream { .. } | Reply::ZeroPrompt => ("text/event-stream", vec![first, end, end]),
             Reply::Disconnect | Reply::LeftConversation => ("text/event-stream", vec![first, end]),
+            _ => ("application/json", vec![end, end]),
         };
         let mut headers = HeaderMap::from_iter([(header::CONTENT_TYPE, HeaderValue::from_static(media_type))]);
         charge.start();

@@ -112,9 +112,10 @@ fn groups() -> [Vec<Row>; 9] {
         rows.iter().zip([false, true].into_iter().cycle()).map(|(row, is_twin)| Row { is_twin, ..*row }).collect()
     };
     let batches = batches.into_iter().map(queued).collect();
-    let documents = [DOCUMENTS, DOCUMENTS_AFTER_AGENTS, SCANS, LONG_PDFS]
-        .map(|it| of_a_deployment_and_a_team("anthropic", it))
-        .concat();
+    let documents =
+        [DOCUMENTS, DOCUMENTS_AFTER_AGENTS, SYSTEM_DOCUMENTS, SHORT_PDFS, TEXT_PDFS, DENSE_FILES, SCANS, LONG_PDFS]
+            .map(|it| of_a_deployment_and_a_team("anthropic", it))
+            .concat();
     [
         fitting,
         overloads,
@@ -181,7 +182,9 @@ fn traffic_that_fits_is_served() {
 #[test]
 #[ignore = "study: minutes of simulated load"]
 fn documents_and_long_pdfs_stay_near_a_limit() {
-    for (workload, most) in [(DOCUMENTS, 1.5), (DOCUMENTS_AFTER_AGENTS, 1.5), (LONG_PDFS, 3.0), (DENSE_PDFS, 3.0)] {
+    for (workload, most) in
+        [(DOCUMENTS, 1.5), (DOCUMENTS_AFTER_AGENTS, 1.5), (SYSTEM_DOCUMENTS, 1.5), (LONG_PDFS, 3.0), (TEXT_PDFS, 3.0)]
+    {
         for row in ["anthropic", "openai"].map(|it| of_a_deployment_and_a_team(it, workload)).concat() {
             let score = row.run(Reserve::Auto, SEEDS[0]);
             println!("{}, {}: {score:?}", workload.name, row.setup());
@@ -193,9 +196,21 @@ fn documents_and_long_pdfs_stay_near_a_limit() {
 #[test]
 #[ignore = "study: minutes of simulated load"]
 fn scans_are_served_beside_chats() {
-    for row in ["anthropic", "openai", "none"].map(|it| of_a_deployment_and_a_team(it, SCANS)).concat() {
-        let score = row.run(Reserve::Auto, SEEDS[0]);
-        assert!(score.wasted <= 0.01, "{}: {score:?}", row.setup());
+    for workload in [SCANS, SHORT_PDFS] {
+        for row in ["anthropic", "openai", "none"].map(|it| of_a_deployment_and_a_team(it, workload)).concat() {
+            let score = row.run(Reserve::Auto, SEEDS[0]);
+            assert!(score.wasted <= 0.01, "{}, {}: {score:?}", workload.name, row.setup());
+        }
+    }
+}
+
+#[test]
+fn reserving_the_bound_holds_with_pdfs_at_every_provider() {
+    for provider in cases(["openai", "none", "azure", "anthropic"]) {
+        for row in of_a_deployment_and_a_team(provider, SPARSE_PDFS) {
+            let score = row.run(Reserve::Bound, SEEDS[0]);
+            assert!((0.3..=1.0).contains(&score.fullest), "{}: {score:?}", row.setup());
+        }
     }
 }
 

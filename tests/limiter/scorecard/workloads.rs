@@ -347,6 +347,26 @@ pub(super) const LONG_PDFS: Workload = workload("20 PDFs of 60,000 every minute,
     it.replying(Reply::OfFile).every_minute(12.0, &document(60_000.0, 44.0))
 });
 
-pub(super) const DENSE_PDFS: Workload = workload("20 PDFs of 100 kB and 60,000 tokens, at new pods", 100_000, |it| {
+pub(super) const SYSTEM_DOCUMENTS: Workload =
+    workload("Cached agents, then 20 such documents as system prompts", 100_000, |it| {
+        it.replying(Reply::Cached { uncached: 100 }).steady(0.5, ALWAYS, &sized(40_000.0, 400.0, 0.3, Some(32_000)));
+        it.replying(Reply::OfSystemPrompt).burst(5.0, 5.0, &document(25_000.0, 4.0))
+    });
+
+pub(super) const SHORT_PDFS: Workload =
+    workload("Chats, and 8 PDFs of 2 MB and two pages every minute", 100_000, |it| {
+        it.chats(0.2, Some(1_000)).replying(Reply::OfPdf).every_minute(0.25, &document(3_200.0, 833.0))
+    });
+
+pub(super) const TEXT_PDFS: Workload = workload("20 PDFs of 100 kB and 37 pages, at new pods", 100_000, |it| {
+    it.replying(Reply::OfPdf).burst(12.0, 5.0, &document(60_000.0, 2.2))
+});
+
+pub(super) const DENSE_FILES: Workload = workload("20 such PDFs whose pages cannot be counted", 100_000, |it| {
     it.replying(Reply::OfFile).burst(12.0, 5.0, &document(60_000.0, 2.2))
+});
+
+/// These have more tokens than bytes.
+pub(super) const SPARSE_PDFS: Workload = workload("PDFs of 8 kB and ten pages, at new pods", 100_000, |it| {
+    it.replying(Reply::OfPdf).burst(OVERLOAD, 5.0, &document(16_000.0, 0.5))
 });

@@ -6,6 +6,8 @@ import marshal
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+import litellm
+
 from . import _private
 from ._quotum import Body
 
@@ -15,8 +17,11 @@ __all__ = ["Cache", "are_embedders", "fields_of", "of_call", "own_fields"]
 _FIELDS = (
     "messages", "prompt", "suffix", "input", "system", "instructions", "tools", "tool_choice", "functions",
     "response_format", "text", "max_tokens", "max_completion_tokens", "max_output_tokens", "n", "best_of",
-    "thinking", "reasoning", "previous_response_id", "speed", "service_tier",
+    "thinking", "reasoning", "previous_response_id", "speed", "service_tier", "cache_control",
 )  # fmt: skip
+
+# The arguments with which LiteLLM adds Anthropic's `cache_control` to a call's messages.
+_ADDS_CACHE_MARKERS = ("cache_control_injection_points", "enable_prompt_caching")
 
 # Where Gemini and Bedrock keep their output settings, and OpenAI's names for those.
 _SETTINGS = ("config", "generationConfig", "generation_config", "inferenceConfig")
@@ -50,7 +55,8 @@ def of_call(model: str, kwargs: Mapping[str, Any], messages: list[Any] | None, e
 def own_fields(deployment: Mapping[str, Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the fields that LiteLLM's router adds to a call from a deployment's parameters, such as `max_tokens`."""
     params = deployment.get("litellm_params") or {}
-    return {field: params[field] for field in _FIELDS if params.get(field) is not None and kwargs.get(field) is None}
+    fields = _FIELDS + _ADDS_CACHE_MARKERS
+    return {field: params[field] for field in fields if params.get(field) is not None and kwargs.get(field) is None}
 
 
 def fields_of(model: str, kwargs: Mapping[str, Any], messages: list[Any] | None, embeds: bool) -> tuple[str, dict[str, Any]]:
@@ -61,6 +67,8 @@ def fields_of(model: str, kwargs: Mapping[str, Any], messages: list[Any] | None,
     body |= {field: sent[field] for field in ("input", "prompt") if field not in body and sent.get(field) is not None}
     if messages is not None:
         body["messages"] = messages
+    if _gets_cache_markers(kwargs):
+        body.setdefault("cache_control", {"type": "ephemeral"})
     # A call inside a request may carry that request's metadata, and so its route.
     is_inner = "proxy_server_request" not in kwargs and "litellm_trace_id" in kwargs
     api = "embeddings" if embeds else _api("" if is_inner else _private.route(kwargs), body, kwargs)
@@ -69,6 +77,11 @@ def fields_of(model: str, kwargs: Mapping[str, Any], messages: list[Any] | None,
     if api in ("rerank", "other"):
         body = _everything({**kwargs, **body})
     return api, dict(sorted({**body, "model": model or "unnamed"}.items()))
+
+
+def _gets_cache_markers(kwargs: Mapping[str, Any]) -> bool:
+    is_always_on = getattr(litellm, "enable_anthropic_prompt_caching", False) is True
+    return is_always_on or any(kwargs.get(name) for name in _ADDS_CACHE_MARKERS)
 
 
 def are_embedders(deployments: Iterable[Mapping[str, Any]]) -> bool:

@@ -82,7 +82,7 @@ impl Book {
             // Workers run only the tokenizers of declared deployments.
             let metering = terms.metering(Tokenizer::Bytes);
             let meter = Meter::new(metering, Mode::Strict, Vec::new()).counting(terms.counting([model.as_str()]).0);
-            (Arc::new(meter.of_model(model)), metering.reserve == Reserve::Bound)
+            (Arc::new(meter.at_provider(terms.profile()).of_model(model)), metering.reserve == Reserve::Bound)
         };
         self.candidates(request).into_iter().flatten().map(meter).collect()
     }

@@ -37,6 +37,30 @@ fn everything_from_the_models_last_answered_turn_is_new() {
 }
 
 #[test]
+fn a_cache_marker_is_found_wherever_a_request_can_have_one() {
+    let marker = r#""cache_control":{"type":"ephemeral"}"#;
+    let messages = r#""messages":[{"role":"user","content":"a"}]"#;
+    let has_marker = |dialect: &dyn Dialect, fields: &str| {
+        dialect.read(format!(r#"{{"model":"m",{fields}}}"#).into()).unwrap().1.has_cache_marker
+    };
+    for (fields, expected) in [
+        (format!("{marker},{messages}"), true),
+        (format!(r#""tools":[{{"name":"f",{marker}}}],{messages}"#), true),
+        (format!(r#""messages":[{{"role":"user","content":[{{"type":"image","source":{{}},{marker}}}]}}]"#), true),
+        (messages.to_owned(), false),
+        (format!(r#""cache_control":null,{messages}"#), false),
+        (r#""messages":[{"role":"user","content":[{"text":"cache_control","cache_control":null}]}]"#.to_owned(), false),
+    ] {
+        assert_eq!(
+            [has_marker(&AnthropicMessages, &fields), has_marker(&OpenAiChat, &fields)],
+            [expected; 2],
+            "{fields}"
+        );
+    }
+    assert!(has_marker(&AnthropicMessages, &format!(r#""system":[{{"text":"a",{marker}}}],{messages}"#)));
+}
+
+#[test]
 fn a_tool_call_is_a_turn_of_the_model() {
     let call = r#"{"type":"function_call","name":"f"},{"type":"function_call_output","output":NEW}"#;
     check(&OpenAiResponses, &format!(r#""input":[{{"role":"user","content":OLD}},{call}]"#));

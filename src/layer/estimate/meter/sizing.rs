@@ -200,13 +200,14 @@ impl Meter {
 
     /// Returns what a request with this reservation adds to the load in flight.
     pub(in crate::layer) fn load(&self, reserved: Claim, call: &Call, prompts: &Prompts) -> Load {
-        let for_files = if self.parts(prompts).is_mostly_files() { reserved.amount(Unit::Tokens) } else { 0 };
+        let for_files =
+            if self.awaits_report_of_files(self.parts(prompts)) { reserved.amount(Unit::Tokens) } else { 0 };
         Load { reserved, bound: prompts.bytes_without_files(), choices: call.choices, for_files }
     }
 
     /// Like [`Self::keep_final`], but only its report shows what a provider has counted for a file.
     fn keep_final_unless_files(&self, prompts: &Prompts, original: Claim, changed: Claim) -> Claim {
-        if self.parts(prompts).is_mostly_files() { changed } else { self.keep_final(original, changed) }
+        if self.awaits_report_of_files(self.parts(prompts)) { changed } else { self.keep_final(original, changed) }
     }
 
     /// Returns `changed`, but with the total tokens of `original` if the provider counts them on arrival.
