@@ -370,19 +370,23 @@ async fn repay_lowers_reservations_except_in_long_windows_and_with_reserve_bound
 
 #[tokio::test]
 async fn a_prompt_is_expected_to_be_cached_only_with_a_discount_and_by_its_own_callers_history() {
-    for (fields, role, misses_of, expected) in [
-        ("", "system", "bob", 4),
-        ("provider: anthropic", "system", "bob", 19),
-        ("provider: anthropic", "user", "bob", 4),
-        ("provider: anthropic", "system", "alice", 4),
+    let marker = json!({"type": "ephemeral"});
+    for (fields, role, marker, misses_of, expected) in [
+        ("", "system", &marker, "bob", 4),
+        ("provider: anthropic", "system", &marker, "bob", 19),
+        ("provider: anthropic", "system", &json!(null), "bob", 4),
+        ("provider: groq", "system", &json!(null), "bob", 19),
+        ("provider: anthropic", "user", &marker, "bob", 4),
+        ("provider: anthropic", "system", &marker, "alice", 4),
     ] {
         let tenants = Tenants::new(LIMIT, fields).await;
         tenants.load_with(LIMIT, "repay");
         let mut body = ask(16_000, Some(10));
         body["messages"][0]["role"] = json!(role);
+        body["cache_control"] = marker.clone();
         TestResponse::of(tenants.start(misses_of, &body, (4_800, 10)).await).await;
         tenants.clock.0.fetch_add(60_000, Ordering::Relaxed);
-        assert_eq!(tenants.at_once(&body, (10, 10)).await, expected, "{fields}, {role}, {misses_of}");
+        assert_eq!(tenants.at_once(&body, (10, 10)).await, expected, "{fields}, {role}, {marker}, {misses_of}");
     }
 }
 
