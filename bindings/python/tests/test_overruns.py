@@ -18,7 +18,8 @@ import quotum.litellm
 from quotum._quotum import Pod, StreamTally
 
 # The prompt's bound is 100,000 tokens, and its estimate 30,000.
-TURN = {"model": "m", "messages": [{"role": "system", "content": "word " * 20_000}], "max_tokens": 32_000}
+SYSTEM = {"role": "system", "content": "word " * 20_000}
+TURN = {"model": "m", "messages": [SYSTEM], "max_tokens": 32_000, "cache_control": {"type": "ephemeral"}}
 
 
 @pytest.fixture

@@ -195,6 +195,11 @@ fn format_usage(usage: &CallerUsage) -> String {
     format!("{requests}, {tokens} tokens, {} rejected{others}", grouped(usage.rejected()))
 }
 
+/// Returns whether the pod's settings let it use a running window of which it was given no share.
+fn takes_over(status: &PodStatus) -> bool {
+    status.preset == "whole_limit" && status.lost_pods != "keep" && status.first_window != "wait"
+}
+
 fn condition(status: &PodStatus) -> String {
     match status {
         _ if status.declared_gone => "was declared dead and gets no share of the limits. Restart it.".into(),
@@ -203,7 +208,7 @@ fn condition(status: &PodStatus) -> String {
             "is not ready: its clock differs from those of most other pods".into()
         }
         _ if !status.ready => "is not ready: waiting for the first exchange with its peers".into(),
-        _ if status.has_share => "is ready".into(),
+        _ if status.has_share || takes_over(status) => "is ready".into(),
         _ => match status.joined_at_unix_ms {
             Some(at) => format!("is ready, but only has a share of windows that start at or after {}", format_time(at)),
             None => "is ready, but has no share of the limits yet".into(),

@@ -12,6 +12,18 @@ fn status_reports_duplicate_node_name() {
 }
 
 #[test]
+fn a_pod_that_takes_over_is_not_said_to_lack_a_share() {
+    let is_just_ready = |preset: &str, lost_pods: &str| {
+        let status =
+            PodStatus { ready: true, preset: preset.into(), lost_pods: lost_pods.into(), ..PodStatus::default() };
+        super::condition(&status) == "is ready"
+    };
+    assert!(is_just_ready("whole_limit", "failover"));
+    assert!(!is_just_ready("whole_limit", "keep"));
+    assert!(!is_just_ready("", "failover"));
+}
+
+#[test]
 fn status_shows_peers_and_usage() {
     let peer = |node: &str, reachable, gone_from_unix_ms| Peer {
         replica: format!("id of {node}"),
