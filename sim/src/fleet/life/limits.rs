@@ -195,6 +195,12 @@ pub(in crate::fleet) struct LifeLoad {
 }
 
 impl LifeLoad {
+    /// Returns what this pod holds of a deployment's limit. It is zero for a caller's.
+    pub(super) fn spendable(&self, limit: Limit) -> u64 {
+        let handle = self.limiter.get(limit.deployment()).ok().filter(|_| !Limit::OF_CALLERS.contains(&limit));
+        handle.and_then(|it| it.standings().iter().map(|it| it.spendable).min()).unwrap_or(0)
+    }
+
     pub(in crate::fleet) fn new(limiter: &Limiter, plan: &Plan, is_edited: bool) -> Self {
         let budget = Budget::of(Usd::from_micros(Limit::Budget.amount(plan)));
         let budget = budget.per(Duration::from_micros(Limit::Budget.window(plan)));

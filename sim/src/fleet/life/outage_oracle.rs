@@ -208,7 +208,7 @@ impl World {
             || self.follows_large_request_elsewhere(call)
             || self.life.record.isolations.iter().any(is_minority)
             || self.life.stopped.contains(&call.replica);
-        if !is_excused {
+        if !is_excused && !self.has_missed_transfer(call) {
             let used = self.used_before(call);
             self.oracle.violated(self.at, "no event closes a limit", || format!("{call:?} after {used}: {why}"));
         }
@@ -221,6 +221,22 @@ impl World {
         let mut recent = self.life.record.admissions.iter().rev().take_while(|it| it.at >= since);
         let is_large_elsewhere = |other: Call| other.taken.is_some() && other.replica != call.replica;
         call.limit != Limit::CallerRate && recent.any(|it| it.call.limit == call.limit && is_large_elsewhere(it.call))
+    }
+
+    /// Returns whether a pod has just borrowed for large requests, while its peers passed the rest between them. It learns
+    /// of the new holder only from the next row, which is also part of the waste of steady traffic.
+    fn has_missed_transfer(&self, call: Call) -> bool {
+        let since = call.at.saturating_sub(self.report_time());
+        let mut recent = self.life.record.admissions.iter().rev().take_while(|it| it.at >= since);
+        if !recent.any(|it| it.call.limit == call.limit && it.call.taken.is_some()) {
+            return false;
+        }
+
+        let peers = self.by_addr.values().filter(|it| **it != call.replica);
+        let loads = peers.filter_map(|it| self.replicas[*it].process.as_ref()?.life_load.as_ref());
+        let held: u64 = loads.map(|load| load.spendable(call.limit)).sum();
+        let unused = self.capacity(call.limit).saturating_sub(self.used_before(call));
+        held >= call.cost && held + call.cost + self.capacity(call.limit) / 50 >= unused
     }
 
     /// Returns whether an admission may have spent the quota of an isolated pod a second time.
