@@ -57,8 +57,15 @@ impl Window {
         gap.clamp(-i128::from(self.released), self.released.into()) as i64
     }
 
-    /// A bucket has at least what it would have if it had been empty before any unexpired slice.
     fn missing(&self) -> i128 {
+        // A window's usage includes its debts. A bucket's debts can be older than its slices, and must not be forgiven.
+        let Holdings { balances, debts, assumed } = self.holdings;
+        let held = if self.usage.len() > 1 { balances + debts } else { balances - debts };
+        self.least() - held.max(0) - assumed
+    }
+
+    /// A bucket has at least what it would have if it had been empty before any unexpired slice.
+    fn least(&self) -> i128 {
         let slices = self.usage.len();
         let mut used = 0;
         let mut least = 0;
@@ -70,11 +77,7 @@ impl Window {
                 least = least.max(i128::from(self.usable) * count as i128 / slices as i128 - used);
             }
         }
-
-        // A window's usage includes its debts. A bucket's debts can be older than its slices, and must not be forgiven.
-        let Holdings { balances, debts, assumed } = self.holdings;
-        let held = if slices > 1 { balances + debts } else { balances - debts };
-        least - i128::from(self.replaced) - held.max(0) - assumed
+        least - i128::from(self.replaced)
     }
 
     /// A bucket has at most what it would have if it had been full at the start of any unexpired slice.
@@ -87,8 +90,11 @@ impl Window {
             level += i128::from(self.amount);
         }
 
+        // After a bucket was lowered, earlier usage can exceed its capacity. What would be issued again must not be taken back.
+        let most = most.max(self.least()).max(0);
+
         let held = self.holdings.balances - self.holdings.debts;
-        (held - most.max(0)).max(0)
+        (held - most).max(0)
     }
 }
 
@@ -132,6 +138,14 @@ mod tests {
         // The last two refills have repaid an overrun of 200.
         let repaid = Window { unchanged_slices: 2, ..window(&[0, 0, 500], &[]) };
         assert_eq!(repaid.gap(), 0);
+    }
+
+    #[test]
+    fn what_is_issued_after_a_lowered_bucket_is_not_taken_back() {
+        let used_under_the_old_amount = 500;
+        assert_eq!(window(&[30, used_under_the_old_amount, 0], &[]).gap(), 70);
+        assert_eq!(window(&[30, used_under_the_old_amount, 0], &[70]).gap(), 0);
+        assert_eq!(window(&[30, used_under_the_old_amount, 0], &[90]).gap(), -20);
     }
 
     proptest! {
