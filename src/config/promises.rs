@@ -226,11 +226,14 @@ fn takes_over(config: &Config) -> bool {
 }
 
 fn takeover(config: &Config, has_long_limits: bool) -> String {
-    let rule = "Quota that a restart, an edit or a lost pod leaves without a holder is taken over within seconds. Usage \
-                that the pods cannot hear of can be spent again, so two separated pods or sites can each use the whole \
-                limit (preset: whole_limit).";
+    let setting = if config.gossip.lost_pods == LostPods::Reclaim { "reclaim" } else { "failover" };
+    let rule = format!(
+        "With whole_limit, quota that a restart, an edit or a lost pod leaves without a holder is taken over within \
+         seconds. Usage that the pods cannot hear of can be spent again, so two separated pods or sites can each use the \
+         whole limit (lost_pods: {setting})."
+    );
     if !has_long_limits {
-        return rule.into();
+        return rule;
     }
 
     let fate = match config.gossip.lost_pods {
