@@ -78,7 +78,7 @@ impl AdminPod for Owner {
     }
 }
 
-/// Tells `quotum budget` why this pod has nothing for it.
+/// Responds to `quotum budget` with the reason why this pod has no budgets.
 async fn no_budgets() -> impl IntoResponse {
     let message = "this pod is a LiteLLM server or a Python program, and only `quotum serve` can show and correct \
                    budgets. LiteLLM keeps its budgets itself, so use its API or its UI. `quotum status` shows this pod's \

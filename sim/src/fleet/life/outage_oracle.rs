@@ -13,7 +13,7 @@ use crate::provider_bucket::Bucket;
 const SECOND: Micros = 1_000_000;
 const DAY: Micros = 86_400 * SECOND;
 
-/// What the clients and the operator have done.
+/// The record of the clients' requests and the operator's actions.
 #[derive(Debug, Default)]
 pub(super) struct Record {
     admissions: Vec<Admission>,

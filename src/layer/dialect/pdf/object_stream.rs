@@ -25,7 +25,7 @@ const MAX_EXPANSION: usize = 16;
 /// The most bytes that are inflated for one file, which is far more than the objects of a thousand pages need.
 const MAX_INFLATED: usize = 32 << 20;
 
-/// What starting a block of deflate costs, in inflated bytes. A block can be empty, and still needs its code tables built.
+/// The cost of starting a deflate block, in inflated bytes. Even an empty block needs its code tables built.
 const BLOCK_COST: usize = 2 << 10;
 
 /// The bytes that a file may still inflate.

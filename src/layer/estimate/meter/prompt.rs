@@ -7,7 +7,7 @@ use crate::layer::estimate::prompt_bound::Prompts;
 use crate::layer::provider::accounting::Counted;
 use crate::layer::tuning::{GUESSED_INPUT_DIVISOR, PROMPT_TOLERANCE_DIVISOR, SMALL_REQUEST_DIVISOR};
 
-/// What a prompt's files add to its [`PromptTokens`].
+/// The tokens that a prompt's files add to its [`PromptTokens`].
 #[derive(Default)]
 struct FileTokens {
     expected: u64,
