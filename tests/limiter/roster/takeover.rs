@@ -233,6 +233,31 @@ fn two_pods_that_have_met_each_take_over_and_report_it() {
 }
 
 #[test]
+fn two_pods_that_meet_again_create_no_third_copy_of_a_minute() {
+    let mut pods = Pods::new(Quota::tokens(LIMIT).per_minute(), 2).started();
+    pods.cut_off(0);
+    pods.run(60);
+    pods.spend();
+
+    pods.fleet.cut.clear();
+    let used = 1_800 + pods.drain();
+    assert!((LIMIT..=2 * LIMIT).contains(&used), "{used}");
+}
+
+#[test]
+fn lost_pods_part_of_an_idle_minute_is_shown_as_available() {
+    for size in [2, 3] {
+        let mut pods = Pods::new(Quota::tokens(LIMIT).per_minute(), size).started();
+        pods.run(60);
+        pods.fleet.kill(0);
+        pods.run(PROMISED);
+
+        let standing = &pods.fleet.pods[1].handle.standings()[0];
+        assert_eq!(standing.spendable + standing.margin_reachable, LIMIT, "{size} pods");
+    }
+}
+
+#[test]
 fn two_pods_that_have_never_met_keep_their_halves() {
     let mut pods = Pods::new(hour(), 2);
     pods.cut_off(0);

@@ -66,6 +66,7 @@ impl World {
     pub(super) fn begin_isolation(&mut self, replica: usize, until: Micros) {
         self.life.record.isolations.push(Isolation { replica, from: self.at, until });
         self.life.record.last_event = self.at;
+        self.excuse_callers_usage_at_ended_pods();
     }
 
     pub(super) fn end_isolation(&mut self) {
@@ -85,7 +86,8 @@ impl World {
         }
     }
 
-    /// A caller's usage is known only where it happened and at the caller's primary, which may be the pod that crashed.
+    /// A caller's usage at a pod that has ended is known only to that pod's handoff target and to the caller's primary.
+    /// Both can be the pod that has just crashed or been isolated.
     pub(super) fn excuse_callers_usage_at_ended_pods(&mut self) {
         for admission in self.life.record.admissions.iter_mut().filter(|it| it.call.limit == Limit::CallerRate) {
             admission.is_excused |= !self.replicas[admission.call.replica].is_alive();

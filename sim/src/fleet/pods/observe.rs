@@ -71,7 +71,12 @@ impl World {
         }
         // A backward clock step delays deadlines.
         let steps = self.plan.faults.iter().any(|scheduled| matches!(scheduled.fault, Fault::ClockStep { .. }));
-        let patience = self.plan.wait.as_micros() as Micros + if steps { 6 * SECOND } else { SECOND };
+
+        // Even without a `wait`, a large request waits for a transfer: four round trips of a slow link, up to 2 s.
+        let has_slow_link = self.plan.faults.iter().any(|scheduled| matches!(scheduled.fault, Fault::Reorder(_)));
+        let wait =
+            if self.plan.wait.is_zero() && has_slow_link { 2 * SECOND } else { self.plan.wait.as_micros() as Micros };
+        let patience = wait + if steps { 6 * SECOND } else { SECOND };
         let since = process.queued.values().map(|waiting| waiting.since).min();
         if let Some(since) = since.filter(|since| (*since).max(self.replicas[replica].resumed_at) + patience < self.at)
         {

@@ -24,6 +24,7 @@ impl Deployments {
             };
             let reclaimed = periods.filter(|(period, _)| roster.is_reclaimed(period.start())).map(share).sum();
             account.reclaimed = account.reclaimed.max(reclaimed);
+            account.allows_takeover = roster.allows_takeover();
         }
     }
 }

@@ -6,6 +6,7 @@ use super::admit::{Shortfall, required};
 use crate::membership::Fleet;
 use crate::protocols::deployments::Deployments;
 use crate::protocols::deployments::queue::AdmissionRequest;
+use crate::protocols::deployments::takeover::pods::counts_silent_pod;
 use crate::quota::{ClassNo, Denied, KeyNo, LimitNo, MAX_OBEYED_DELAY, Obstacle, Standing, Timestamp, Window};
 
 /// The retry time if peers have enough quota. A transfer takes only a few round trips.
@@ -40,7 +41,11 @@ impl Deployments {
                 let others = (self.replicas_in(fleet, None, window) - 1).saturating_sub(skipped);
                 let reachable = fleet.roster.peers().filter(|(id, _)| fleet.is_reachable(*id, now)).count();
                 let reachable = u128::from(rest) * reachable as u128 / u128::from(others.max(1));
-                (state.used_in(window), owned + state.mode.allowance(share) as i64, owned, reachable as u64)
+
+                // A skipped pod's part is taken over as soon as a request opens the window.
+                let is_taken_over = fleet.roster.takes_over(now) && !counts_silent_pod(fleet, now);
+                let reachable = if is_taken_over { rest } else { reachable as u64 };
+                (state.used_in(window), owned + state.mode.allowance(share) as i64, owned, reachable)
             }
         };
         // The usage of earlier fleets is in no row.

@@ -2,6 +2,7 @@
 
 use super::rule::Holdings;
 use crate::membership::Fleet;
+use crate::membership::liveness::UNREACHABLE_AFTER;
 use crate::message::ReplicaId;
 use crate::protocols::deployments::peers::index::{ReplicaIndex, ReplicaIndices};
 use crate::protocols::deployments::windows::peer_rows::PeerRow;
@@ -81,4 +82,9 @@ impl CountedPods {
         holdings.assumed += i128::from(equal_part.saturating_mul(unknown_pods).min(capacity - own_part));
         holdings
     }
+}
+
+/// Returns whether a pod is silent but has not been skipped, so that nobody can use its rights.
+pub(crate) fn counts_silent_pod(fleet: &Fleet, now: Timestamp) -> bool {
+    fleet.has_silent_holder(UNREACHABLE_AFTER, now) || fleet.roster.counted_addresses() > 0
 }
