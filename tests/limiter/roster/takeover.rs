@@ -233,15 +233,16 @@ fn two_pods_that_have_met_each_take_over_and_report_it() {
 }
 
 #[test]
-fn two_pods_that_meet_again_create_no_third_copy_of_a_minute() {
-    let mut pods = Pods::new(Quota::tokens(LIMIT).per_minute(), 2).started();
-    pods.cut_off(0);
-    pods.run(60);
-    pods.spend();
+fn pods_that_meet_again_keep_one_copy_of_a_minute() {
+    for size in [2, 3] {
+        let mut pods = Pods::new(Quota::tokens(LIMIT).per_minute(), size).started();
+        pods.cut_off(0);
+        pods.run(60);
+        pods.spend();
 
-    pods.fleet.cut.clear();
-    let used = 1_800 + pods.drain();
-    assert!((LIMIT..=2 * LIMIT).contains(&used), "{used}");
+        pods.fleet.cut.clear();
+        assert_eq!(pods.drain(), LIMIT - size as u64 * LIMIT / 10, "{size} pods");
+    }
 }
 
 #[test]

@@ -245,19 +245,18 @@ impl World {
     fn is_near_isolation(&self, admission: &Admission, isolation: &Isolation) -> bool {
         let taken_back = isolation.until + 30 * self.gossip_interval() + self.clock_skew();
         let window = admission.call.limit.window(&self.plan);
+
+        // A caller's rights are never taken back, and neither are refills that both sides got.
+        let stays = admission.call.limit == Limit::CallerRate || (admission.call.limit.is_bucket() && window < DAY);
+        let until = if stays { taken_back + window } else { taken_back };
         if admission.call.replica != isolation.replica {
-            // A caller's rights are never taken back, and neither are refills that both sides got.
-            let stays = admission.call.limit == Limit::CallerRate || (admission.call.limit.is_bucket() && window < DAY);
-            let until = if stays { taken_back + window } else { taken_back };
             return (isolation.until..until).contains(&admission.at);
         }
 
-        // The isolated pod keeps its shares of the windows that began meanwhile.
         let from = match admission.call.limit {
             Limit::CallerRate => isolation.from.saturating_sub(window),
             _ => isolation.from.saturating_sub(self.report_time()),
         };
-        let until = if window < DAY { taken_back + window } else { taken_back };
         (from..until).contains(&admission.at)
     }
 

@@ -23,8 +23,8 @@ impl Deployments {
                 None => amount,
             };
             let reclaimed = periods.filter(|(period, _)| roster.is_reclaimed(period.start())).map(share).sum();
-            account.reclaimed = account.reclaimed.max(reclaimed);
             account.allows_takeover = roster.allows_takeover();
+            account.mark_reclaimed(reclaimed);
         }
     }
 }

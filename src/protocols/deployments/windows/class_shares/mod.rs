@@ -179,6 +179,11 @@ impl ClassShares {
         self.share += share;
     }
 
+    /// Shrinks this replica's share by rights that were taken back, so that no class keeps a part of them set aside.
+    pub(crate) fn remove_share(&mut self, amount: u64) {
+        self.share = self.share.saturating_sub_unsigned(amount).max(0);
+    }
+
     /// Follows a change of the window's amount. A larger share arrives separately, with its rights.
     pub(crate) fn resize(&mut self, from: u64, to: u64) {
         let shrunk = |it: i64| (i128::from(it) * i128::from(to.min(from)) / i128::from(from)) as i64;
