@@ -15,7 +15,7 @@ use tokio::task::{JoinError, JoinSet};
 use super::admin::Admin;
 use super::auth::credentials::Credentials;
 use super::background_files;
-use super::downstream::connection::{Endpoints, ListenerConfig};
+use super::downstream::connection::{Endpoints, Leaving, ListenerConfig};
 use super::downstream::listener::{self, Listener};
 use super::downstream::tls::Tls;
 use super::downstream::workers::Threads;
@@ -137,6 +137,7 @@ impl Pod {
             cluster: self.cluster.clone(),
             pending: self.proxy.recorder.pending.clone(),
             state_dir: self.state_dir.clone(),
+            leaving: Leaving::default(),
             stop: watch::Sender::new(false),
             ports: JoinSet::new(),
             linger: self.linger,
@@ -152,6 +153,7 @@ pub struct Serving {
     cluster: Option<Arc<Cluster>>,
     pending: Arc<Pending>,
     state_dir: Option<PathBuf>,
+    leaving: Leaving,
     stop: watch::Sender<bool>,
     /// One accept loop per port. They normally run until `stop` is set.
     ports: JoinSet<io::Result<()>>,
@@ -167,6 +169,7 @@ impl Serving {
         endpoints: impl Into<Endpoints>,
         listener_config: ListenerConfig,
     ) {
+        let listener_config = ListenerConfig { leaving: self.leaving.clone(), ..listener_config };
         self.ports.spawn(listener::serve(listener, endpoints.into(), listener_config, self.stop.subscribe()));
     }
 
@@ -175,9 +178,10 @@ impl Serving {
         self.ports.join_next().await
     }
 
-    /// Shuts down gracefully: fails the readiness check, drains requests in flight within the time limit, and transfers
-    /// this pod's rights to its peers.
+    /// Shuts down gracefully: fails the readiness check, asks clients to reconnect, drains requests in flight within the
+    /// time limit, and transfers this pod's rights to its peers.
     pub async fn leave(mut self) {
+        self.leaving.begin();
         self.admin.drain();
         shutdown::begin(&self.admin.limiter(), self.cluster.as_deref(), self.linger, || {
             _ = self.stop.send_replace(true)

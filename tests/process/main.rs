@@ -17,6 +17,7 @@ mod guaranteed_share;
 mod health;
 mod identity;
 mod jwt;
+mod kept_connections;
 mod lost_pods;
 mod networks;
 mod operators;

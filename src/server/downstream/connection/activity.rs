@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::leaving::Leaving;
 use crate::config::Bounds;
 
 /// The first bytes of every HTTP/2 connection, and of no other (RFC 9113, 3.4).
@@ -36,6 +37,7 @@ pub(super) struct Activity {
     http2_start_bytes: AtomicUsize,
     /// Set when the request headers timed out, so that the caller is sent a 408.
     pub(super) header_timed_out: AtomicBool,
+    leaving: Leaving,
 }
 
 /// No bytes have been received yet.
@@ -59,7 +61,7 @@ pub(super) enum Verdict {
 }
 
 impl Activity {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(leaving: Leaving) -> Self {
         Self {
             accepted: Instant::now(),
             in_flight: AtomicU32::new(0),
@@ -70,6 +72,7 @@ impl Activity {
             http2: AtomicBool::new(false),
             http2_start_bytes: AtomicUsize::new(0),
             header_timed_out: AtomicBool::new(false),
+            leaving,
         }
     }
 
@@ -171,6 +174,11 @@ impl InFlight {
     pub(super) fn new(activity: &Arc<Activity>) -> Self {
         activity.in_flight.fetch_add(1, Ordering::AcqRel);
         Self(activity.clone())
+    }
+
+    /// Returns whether the response must have `connection: close`.
+    pub(super) fn closes_connection(&self) -> bool {
+        self.0.leaving.has_begun() && !self.0.http2.load(Ordering::Relaxed)
     }
 }
 

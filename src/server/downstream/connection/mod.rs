@@ -9,9 +9,11 @@ mod age;
 mod body;
 mod grace;
 mod io;
+mod leaving;
 mod service;
 
 use std::convert::Infallible;
+use std::future::pending;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -20,7 +22,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::Request;
-use axum::http::Response;
+use axum::http::{HeaderValue, Response, header};
 use hyper::body::Incoming;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
@@ -32,6 +34,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 pub(in crate::server) use self::body::SlowSender;
+pub(in crate::server) use self::leaving::Leaving;
 pub(in crate::server) use self::service::Endpoints;
 
 use self::activity::{Activity, InFlight, Verdict};
@@ -71,12 +74,13 @@ pub(in crate::server) struct ListenerConfig {
     pub(in crate::server) telemetry: Arc<Telemetry>,
     pub(in crate::server) threads: Threads,
     pub(in crate::server) max_age: Option<ConnectionAge>,
+    pub(in crate::server) leaving: Leaving,
 }
 
 impl ListenerConfig {
     /// Returns settings without worker threads or a maximum connection age.
     pub(in crate::server) fn new(tls: Option<Arc<Tls>>, bounds: Bounds, telemetry: Arc<Telemetry>) -> Self {
-        Self { tls, bounds, telemetry, threads: Threads::default(), max_age: None }
+        Self { tls, bounds, telemetry, threads: Threads::default(), max_age: None, leaving: Leaving::default() }
     }
 }
 
@@ -143,7 +147,7 @@ pub(in crate::server) async fn serve_http<I>(
     I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let bounds = &config.bounds;
-    let activity = Arc::new(Activity::new());
+    let activity = Arc::new(Activity::new(config.leaving.clone()));
     let Some(io) = detect_version(io, &activity, bounds.header, &mut stop).await else { return };
     let service_activity = activity.clone();
     let total_timeout = bounds.body;
@@ -158,16 +162,18 @@ pub(in crate::server) async fn serve_http<I>(
     // Errors are ignored: they only mean that the caller disconnected or did not send valid HTTP.
     if activity.http2.load(Ordering::Relaxed) {
         let mut connection = Box::pin(http2(bounds).serve_connection(io, service));
-        let _ = drive(connection.as_mut(), &activity, &config, stop).await;
+        let goaway_due = Box::pin(config.leaving.goaway_due());
+        let _ = drive(connection.as_mut(), &activity, &config, stop, goaway_due).await;
         return;
     }
     let connection = pin!(http1(bounds).serve_connection(io, service));
-    if drive(connection, &activity, &config, stop).await.is_err_and(|error| error.is_parse_too_large()) {
+    if drive(connection, &activity, &config, stop, pending()).await.is_err_and(|error| error.is_parse_too_large()) {
         config.telemetry.turned_away("headers");
     }
 }
 
-/// Wraps a response so that its request counts as in flight until the last byte of the body.
+/// Wraps a response so that its request counts as in flight until the last byte of the body. During a shutdown, the
+/// response also closes its HTTP/1 connection.
 #[expect(
     clippy::manual_async_fn,
     reason = "the compiler cannot prove an `async fn` to be `Send` inside hyper's connection"
@@ -176,7 +182,14 @@ fn track_in_flight(
     response: ResponseFuture,
     in_flight: InFlight,
 ) -> impl Future<Output = Result<Response<TrackedResponseBody>, Infallible>> + Send {
-    async { Ok(response.await.map(|body| TrackedResponseBody::new(body, in_flight))) }
+    async {
+        let mut response = response.await;
+        if in_flight.closes_connection() {
+            response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+        }
+
+        Ok(response.map(|body| TrackedResponseBody::new(body, in_flight)))
+    }
 }
 
 /// Reads ahead to detect the HTTP version and returns the connection, or `None` if the pod shuts down first.
@@ -208,6 +221,7 @@ async fn drive<C: GracefulConnection>(
     activity: &Activity,
     config: &ListenerConfig,
     mut stop: watch::Receiver<bool>,
+    mut goaway_due: impl Future<Output = ()> + Unpin,
 ) -> Result<(), C::Error> {
     // When the graceful shutdown began.
     let mut ending: Option<Instant> = None;
@@ -239,6 +253,10 @@ async fn drive<C: GracefulConnection>(
             biased;
             ended = connection.as_mut() => return ended,
             () = stopped(&mut stop), if ending.is_none() => {
+                ending = Some(Instant::now());
+                connection.as_mut().graceful_shutdown();
+            }
+            () = &mut goaway_due, if ending.is_none() => {
                 ending = Some(Instant::now());
                 connection.as_mut().graceful_shutdown();
             }
