@@ -1,9 +1,17 @@
 # With these defaults, a gossip key, credentials and upstream keys, the chart renders the same objects as
-# `kubectl apply -k deploy/`. tests/manifests/run checks that.
+# `kubectl apply -k deploy/` with deploy/spread, and the config check. tests/manifests/run checks that.
+
+# As a dependency, the chart also accepts `enabled`, for the parent's `condition: quotum.enabled`.
+
+# The name of the workload and the Service, and the prefix of the other objects. Set it in a parent chart, whose own
+# objects may have the default name. Choose it before you install, because a change replaces all pods at once.
+fullnameOverride: "" # Default: the release's name.
+commonLabels: {} # Labels for every object and pod. A change replaces the pods.
 
 image:
   repository: quotum
   tag: "" # Default: the chart's appVersion.
+  digest: "" # sha256:..., which pins the image whatever the tag.
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
@@ -12,6 +20,11 @@ replicas: 3
 # The contents of quotum's configuration file: helm install ... --set-file config=quotum.yaml
 # Default: the example quotum.yaml in this chart.
 config: ""
+
+# Checks config and callers.file in a Job before each install and upgrade, which fails if they are invalid.
+# Not used with embedded.enabled.
+configCheck:
+  enabled: true
 
 # Recommended: whole_limit (docs/guarantees.md). It overrides a preset in config, and the chart then omits its own
 # `first_window: wait`. A change replaces the proxy's pods. With embedded.enabled, restart your own.
@@ -63,7 +76,7 @@ usageRecords:
 lingerSeconds: 5
 drainSeconds: 100
 
-# The memory limit must be at least proxy.max_bodies + 256Mi.
+# If config sets proxy.max_bodies, the memory limit must be at least 256Mi above it.
 resources:
   requests:
     cpu: 250m
@@ -92,6 +105,10 @@ discovery: dns # dns | kubernetes
 
 networkPolicy:
   enabled: true
+  # The clients of each port, in the format of a NetworkPolicy's `from`.
+  proxyFrom: [] # Port 4000. Default: any address.
+  adminFrom: [] # Port 9090, which Prometheus scrapes. Default: any pod in the cluster.
+  #  - namespaceSelector: { matchLabels: { kubernetes.io/metadata.name: monitoring } }
   istioAmbient: false # Also admits the tunnel port of Istio's ambient mode, and the addresses that it gives to probes.
 podDisruptionBudget:
   enabled: true
@@ -102,6 +119,7 @@ autoscaling:
   targetCPUUtilizationPercentage: 70
 
 # Creates a ServiceMonitor, a PrometheusRule and a Grafana dashboard. Requires the Prometheus operator.
+# With embedded.enabled, a PodMonitor scrapes the port named quotum-admin of your pods instead.
 monitoring:
   enabled: false
   labels: {} # Labels that your Prometheus selects, such as release: prometheus.

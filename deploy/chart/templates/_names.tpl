@@ -1,5 +1,5 @@
 {{- define "quotum.name" -}}
-{{- .Release.Name | trunc 48 | trimSuffix "-" -}}
+{{- .Values.fullnameOverride | default .Release.Name | trunc 48 | trimSuffix "-" -}}
 {{- end -}}
 
 {{/* The kind of the workload. Only a StatefulSet gives each pod a volume that outlives it. */}}
@@ -7,9 +7,25 @@
 {{- if (.Values.persistence).enabled -}}StatefulSet{{- else -}}Deployment{{- end -}}
 {{- end -}}
 
-{{- define "quotum.labels" -}}
-app.kubernetes.io/name: quotum
+{{/*
+The chart's name is its alias in a parent chart, which separates two fleets in one release. Selectors are immutable, so
+the alias applies only with fullnameOverride, which two fleets need anyway.
+*/}}
+{{- define "quotum.application" -}}
+{{- if .Values.fullnameOverride }}{{ .Chart.Name }}{{ else }}quotum{{ end -}}
+{{- end -}}
+
+{{- define "quotum.identity" -}}
+app.kubernetes.io/name: {{ include "quotum.application" . }}
 app.kubernetes.io/instance: {{ .Release.Name }}
+{{- end -}}
+
+{{/* The labels of every object. Never use them in a selector, because commonLabels can change. */}}
+{{- define "quotum.labels" -}}
+{{ include "quotum.identity" . }}
+{{- with .Values.commonLabels }}
+{{ toYaml . }}
+{{- end }}
 {{- end -}}
 
 {{/* The labels that select this fleet's pods. */}}
@@ -17,7 +33,7 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 {{- if .Values.embedded.enabled -}}
 {{- toYaml .Values.embedded.podLabels -}}
 {{- else -}}
-{{- include "quotum.labels" . -}}
+{{- include "quotum.identity" . -}}
 {{- end -}}
 {{- end -}}
 

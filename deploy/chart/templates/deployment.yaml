@@ -56,7 +56,7 @@ spec:
     metadata:
       labels:
         {{- /* The chart's own labels win, because selectors depend on them. */}}
-        {{- merge (include "quotum.labels" . | fromYaml) (.Values.podLabels | default dict) | toYaml | nindent 8 }}
+        {{- merge (include "quotum.identity" . | fromYaml) (.Values.podLabels | default dict) (.Values.commonLabels | default dict) | toYaml | nindent 8 }}
       {{- $annotations := .Values.podAnnotations | default dict }}
       {{- if and .Values.upstream.env (not .Values.upstream.existingSecret) }}
       {{- /* Variables are read only at startup, so a change must replace the pods. */}}
@@ -71,54 +71,32 @@ spec:
       automountServiceAccountToken: {{ or (eq .Values.discovery "kubernetes") (.Values.serviceAccount).automountToken | default false }}
       enableServiceLinks: false
       terminationGracePeriodSeconds: {{ add .Values.lingerSeconds .Values.drainSeconds 15 }}
-      {{- with .Values.imagePullSecrets }}
-      imagePullSecrets:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.priorityClassName }}
-      priorityClassName: {{ . }}
-      {{- end }}
-      securityContext:
-        runAsNonRoot: true
-        {{- if not .Values.platformUser }}
-        runAsUser: 65532
-        runAsGroup: 65532
-        fsGroup: 65532
-        {{- end }}
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile:
-          type: RuntimeDefault
+      {{- include "quotum.pod" . | trim | nindent 6 }}
       topologySpreadConstraints:
         {{- range list "kubernetes.io/hostname" "topology.kubernetes.io/zone" }}
         - maxSkew: 1
           topologyKey: {{ . }}
           whenUnsatisfiable: ScheduleAnyway
+          {{- /* Ignores the pods that a rollout is about to remove. A StatefulSet removes each pod before it adds one. */}}
+          {{- if and (not $persistence.enabled) (semverCompare ">=1.27.0-0" $.Capabilities.KubeVersion.Version) }}
+          matchLabelKeys: [pod-template-hash]
+          {{- end }}
           labelSelector:
             matchLabels:
               {{- include "quotum.selector" $ | nindent 14 }}
         {{- end }}
-      {{- with .Values.nodeSelector }}
-      nodeSelector:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.tolerations }}
-      tolerations:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
       {{- with .Values.affinity }}
       affinity:
         {{- toYaml . | nindent 8 }}
       {{- end }}
       containers:
         - name: quotum
-          image: {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          {{- include "quotum.container" . | nindent 10 }}
           args: ["serve"]
-          terminationMessagePolicy: FallbackToLogsOnError
           env:
             {{- if eq .Values.discovery "kubernetes" }}
             - name: QUOTUM_PODS
-              value: app.kubernetes.io/name=quotum,app.kubernetes.io/instance={{ .Release.Name }}
+              value: app.kubernetes.io/name={{ include "quotum.application" . }},app.kubernetes.io/instance={{ .Release.Name }}
             - name: QUOTUM_CONTAINER
               value: quotum
             - name: QUOTUM_NAMESPACE
@@ -192,13 +170,6 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
-          resources:
-            {{- toYaml .Values.resources | nindent 12 }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities:
-              drop: ["ALL"]
           volumeMounts:
             - name: config
               mountPath: /etc/quotum/config

@@ -1,11 +1,14 @@
 {{- /* The same files as kubectl apply -k deploy/monitoring, under this release's names. */}}
-{{- if and .Values.monitoring.enabled (not .Values.embedded.enabled) }}
-{{- range list "monitoring/servicemonitor.yaml" "monitoring/prometheusrule.yaml" }}
+{{- if .Values.monitoring.enabled }}
+{{- $monitor := .Values.embedded.enabled | ternary "monitoring/embedded/podmonitor.yaml" "monitoring/servicemonitor.yaml" }}
+{{- range list $monitor "monitoring/prometheusrule.yaml" }}
 {{- $object := $.Files.Get . | fromYaml }}
-{{- $labels := include "quotum.labels" $ | fromYaml }}
-{{- $_ := set $object "metadata" (dict "name" (include "quotum.name" $) "labels" (merge (deepCopy $labels) $.Values.monitoring.labels)) }}
+{{- $labels := include "quotum.identity" $ | fromYaml }}
+{{- $_ := set $object "metadata" (dict "name" (include "quotum.name" $) "labels" (merge (deepCopy $labels) $.Values.monitoring.labels ($.Values.commonLabels | default dict))) }}
 {{- if eq $object.kind "ServiceMonitor" }}
 {{- $_ := set $object.spec.selector "matchLabels" (merge (dict "app.kubernetes.io/component" "directory") $labels) }}
+{{- else if eq $object.kind "PodMonitor" }}
+{{- $_ := set $object.spec.selector "matchLabels" $.Values.embedded.podLabels }}
 {{- end }}
 ---
 {{ toYaml $object }}

@@ -30,6 +30,10 @@ spec:
     - ports:
         - port: 4000
           protocol: TCP
+      {{- with .Values.networkPolicy.proxyFrom }}
+      from:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
         {{- if .Values.networkPolicy.istioAmbient }}
         - port: 15008
           protocol: TCP
@@ -41,7 +45,7 @@ spec:
           protocol: TCP
         {{- end }}
     - from:
-        - namespaceSelector: {}
+        {{- .Values.networkPolicy.adminFrom | default (list (dict "namespaceSelector" dict)) | toYaml | nindent 8 }}
       ports:
         - port: 9090
           protocol: TCP

@@ -1,4 +1,7 @@
 {{- /* Rejects values that would have no effect, or cannot work. Renders nothing. */ -}}
+{{- if eq (toString .Values.enabled) "false" -}}
+{{- fail "enabled=false has no effect unless a parent chart names it. Add `condition: quotum.enabled` to the dependency, or remove the value." -}}
+{{- end -}}
 {{- $callers := include "quotum.has.callers" . -}}
 {{- $tls := include "quotum.has.tls" . -}}
 {{- if and .Values.embedded.enabled (or $callers $tls) -}}
@@ -27,6 +30,20 @@
 {{- end -}}
 {{- if and .Values.gossip.otherSites (eq .Values.discovery "kubernetes") -}}
 {{- fail "gossip.otherSites cannot be combined with discovery=kubernetes, because an API server lists only its own cluster's pods. Set discovery=dns." -}}
+{{- end -}}
+{{- if or .Values.networkPolicy.proxyFrom .Values.networkPolicy.adminFrom -}}
+{{- if not .Values.networkPolicy.enabled -}}
+{{- fail "networkPolicy.proxyFrom and adminFrom have no effect without networkPolicy.enabled. Set that too, or remove them." -}}
+{{- else if .Values.embedded.enabled -}}
+{{- fail "networkPolicy.proxyFrom and adminFrom protect the proxy's ports, which embedded.enabled does not install. Remove them." -}}
+{{- else if .Values.networkPolicy.istioAmbient -}}
+{{- fail "networkPolicy.proxyFrom and adminFrom cannot be combined with istioAmbient, whose tunnel reaches every port. Use Istio's AuthorizationPolicy." -}}
+{{- end -}}
+{{- end -}}
+{{- range list "app.kubernetes.io/name" "app.kubernetes.io/instance" "app.kubernetes.io/component" -}}
+{{- if hasKey ($.Values.commonLabels | default dict) . -}}
+{{- fail (printf "commonLabels has %s, which the chart's selectors use. Remove it." .) -}}
+{{- end -}}
 {{- end -}}
 {{- $headless := printf "%s-headless" (include "quotum.name" .) -}}
 {{- $own := printf `^%s(\.%s(\.svc(\.cluster(set)?\.local\.?)?)?)?:` $headless .Release.Namespace -}}

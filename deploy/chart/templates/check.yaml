@@ -1,0 +1,88 @@
+{{- /*
+A hook that checks the new config and callers file with the new image, before any object of the release changes.
+Argo CD runs it as a PreSync hook.
+
+At that time the release's objects, and those of a parent chart, are old or absent. So the hook has its own copy of the
+files, and checks them offline. It gets no gossip key, provider key or token.
+
+`helm upgrade --reuse-values` from a chart without configCheck leaves that value unset, which counts as enabled.
+*/ -}}
+{{- if and (not .Values.embedded.enabled) (dig "enabled" true (.Values.configCheck | default dict)) }}
+{{- $name := printf "%s-check" (include "quotum.name" .) }}
+{{- /* Another name keeps the pod out of peer discovery, the Services and the disruption budget. */}}
+{{- $labels := include "quotum.labels" . | fromYaml }}
+{{- $_ := set $labels "app.kubernetes.io/name" "quotum-check" }}
+{{- $files := dict "quotum" (include "quotum.config" .) }}
+{{- with (.Values.callers).file }}
+{{- $_ := set $files "callers" . }}
+{{- end }}
+apiVersion: v1
+kind: Secret
+metadata:
+  name: {{ $name }}
+  labels:
+    {{- toYaml $labels | nindent 4 }}
+  annotations:
+    helm.sh/hook: pre-install,pre-upgrade
+    helm.sh/hook-weight: "1"
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded,hook-failed
+type: Opaque
+data:
+  {{- range $file, $text := $files }}
+  {{ $file }}.yaml: {{ b64enc $text }}
+  {{- end }}
+---
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: {{ $name }}
+  labels:
+    {{- toYaml $labels | nindent 4 }}
+  annotations:
+    helm.sh/hook: pre-install,pre-upgrade
+    helm.sh/hook-weight: "2"
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    helm.sh/hook-output-log-policy: hook-failed
+spec:
+  backoffLimit: 0
+  # Below Helm's timeout of five minutes. Argo CD would wait forever for a pod that cannot start.
+  activeDeadlineSeconds: 280
+  # A failed check keeps its log for a day.
+  ttlSecondsAfterFinished: 86400
+  template:
+    metadata:
+      # A service mesh's sidecar would keep the Job from finishing.
+      labels:
+        {{- merge (dict "sidecar.istio.io/inject" "false") $labels | toYaml | nindent 8 }}
+      annotations:
+        linkerd.io/inject: disabled
+    spec:
+      restartPolicy: Never
+      {{- with (.Values.serviceAccount).existing }}
+      # The account may hold the registry's credentials.
+      serviceAccountName: {{ quote . }}
+      {{- end }}
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      {{- include "quotum.pod" . | trim | nindent 6 }}
+      {{- /* An anti-affinity to the fleet's pods could leave no node for this one. */}}
+      {{- with (.Values.affinity).nodeAffinity }}
+      affinity:
+        nodeAffinity:
+          {{- toYaml . | nindent 10 }}
+      {{- end }}
+      {{- /* The checks run in turn, so the pod needs no more resources than the extra pod of a rollout. */}}
+      {{- range keys $files | sortAlpha }}
+      {{ eq . "callers" | ternary "initContainers" "containers" }}:
+        - name: {{ . }}
+          {{- include "quotum.container" $ | nindent 10 }}
+          args: ["check-config", "--offline", "/etc/quotum/check/{{ . }}.yaml"]
+          volumeMounts:
+            - { name: files, mountPath: /etc/quotum/check, readOnly: true }
+      {{- end }}
+      volumes:
+        - name: files
+          secret:
+            secretName: {{ $name }}
+            defaultMode: 288 # 0440
+{{- end }}
