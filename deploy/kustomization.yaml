@@ -1,7 +1,9 @@
 # kubectl apply -k deploy/
 #
-# First create gossip.key, credentials and upstream.env (see docs/kubernetes.md), set your image below, and put
-# your deployments and limits into chart/quotum.yaml. Replace that file's `gossip` block with `preset: whole_limit`.
+# The proxy without a preset. For a new fleet, use recommended/proxy (docs/kubernetes.md).
+#
+# First create gossip.key (openssl rand -hex 32), credentials (one API key per line) and upstream.env
+# (UPSTREAM_API_KEY=...). Set your image below, and put your deployments and limits into chart/quotum.yaml.
 # Requires kubectl 1.21 or later.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
@@ -12,8 +14,9 @@ resources:
 #  - kubernetes/rbac.yaml
 #patches:
 #  - path: kubernetes/deployment.yaml
-# For a persistent volume per pod, uncomment the next two lines (docs/kubernetes.md).
+# From Kubernetes 1.27, uncomment the next two lines. The third gives each pod a persistent volume (docs/kubernetes.md).
 #components:
+#  - spread
 #  - persistent
 configMapGenerator:
   - name: quotum

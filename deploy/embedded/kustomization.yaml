@@ -20,7 +20,8 @@ configMapGenerator:
       - QUOTUM_CLUSTER=quotum
       - QUOTUM_SEEDS=quotum-headless:7946
       - QUOTUM_GOSSIP_KEY_FILE=/etc/quotum/gossip/gossip.key
-      # BEGIN marked block. Replace it with the preset, as docs/kubernetes.md describes.
+      # BEGIN marked block. For the preset of docs/kubernetes.md without deploy/recommended, replace it with
+      # `- QUOTUM_PRESET=whole_limit`.
       # A new fleet waits for its first window, which closes a daily limit for up to a day.
       - QUOTUM_FIRST_WINDOW=wait
       # END marked block

@@ -70,7 +70,8 @@ spec:
               value: /etc/quotum/gossip/gossip.key
             - name: QUOTUM_LINGER
               value: 5s
-            # BEGIN marked block. Replace it with the preset, as docs/envoy.md describes.
+            # BEGIN marked block. For the preset of docs/envoy.md without deploy/recommended, replace it with
+            # `- { name: QUOTUM_PRESET, value: whole_limit }`.
             - name: QUOTUM_FIRST_WINDOW
               value: wait
             # END marked block

@@ -62,7 +62,8 @@ data:
               # A terminating pod serves until the Service has stopped sending connections to it.
               - name: QUOTUM_LINGER
                 value: 5s
-              # BEGIN marked block. Replace it with the preset, as docs/envoy.md describes.
+              # BEGIN marked block. For the preset of docs/envoy.md without deploy/recommended, replace it with
+              # `- { name: QUOTUM_PRESET, value: whole_limit }` and `- { name: QUOTUM_LOST_PODS, value: reclaim }`.
               - name: QUOTUM_FIRST_WINDOW
                 value: wait
               # END marked block

@@ -34,6 +34,22 @@ spec:
                 envoy_grpc:
                   cluster_name: outbound|8081||ratelimit.quotum.svc.cluster.local
                   authority: ratelimit.quotum.svc.cluster.local
+    # Closes a connection to a lost node, on which every call would fail.
+    - applyTo: CLUSTER
+      match:
+        context: GATEWAY
+        cluster:
+          service: ratelimit.quotum.svc.cluster.local
+          portNumber: 8081
+      patch:
+        operation: MERGE
+        value:
+          typed_extension_protocol_options:
+            envoy.extensions.upstreams.http.v3.HttpProtocolOptions:
+              "@type": type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions
+              explicit_http_config:
+                http2_protocol_options:
+                  connection_keepalive: { interval: 2s, timeout: 2s }
     - applyTo: VIRTUAL_HOST
       match:
         context: GATEWAY

@@ -17,6 +17,7 @@ resources:
 #components:
 #  - kubernetes
 #  - ../persistent
+#  - ../spread # Recommended from Kubernetes 1.27.
 configMapGenerator:
   - name: ratelimit-rules
     files:

@@ -1,4 +1,5 @@
-# The objects that both values files refer to: deploy/embedded with Kubernetes discovery. See docs/litellm.md.
+# The objects that both values files refer to: deploy/embedded with Kubernetes discovery.
+# docs/litellm.md installs deploy/recommended/embedded instead, which has the same objects and the preset.
 #
 #   openssl rand -hex 32 > deploy/embedded/gossip.key
 #   kubectl apply -k deploy/litellm
@@ -13,7 +14,8 @@ configMapGenerator:
   - name: quotum-env
     behavior: merge
     literals:
-      # BEGIN marked block. Replace it with the preset, as docs/litellm.md describes.
+      # BEGIN marked block. For the preset of docs/litellm.md without deploy/recommended, replace it with
+      # `- QUOTUM_PRESET=whole_limit` and `- QUOTUM_FIRST_WINDOW=`.
       - QUOTUM_FIRST_WINDOW=admit
       - QUOTUM_LOST_PODS=reclaim
       # END marked block

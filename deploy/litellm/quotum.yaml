@@ -1,5 +1,5 @@
 # The limits for sidecar.yaml. The callback does not use this file.
-# Set the preset in kustomization.yaml, whose variables override this file.
+# The preset comes from the ConfigMap quotum-env, whose variables override this file.
 proxy:
   max_bodies: 256MiB # Keep the sidecar's memory limit 256Mi above this.
 deployments:

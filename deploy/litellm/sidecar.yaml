@@ -6,7 +6,7 @@ database:
   writer: { host: postgres.example.com, dbname: litellm }
 
 serviceAccounts:
-  # The account with the Role to watch pods. To keep your own, name it here and in ../embedded/kubernetes/rbac.yaml.
+  # The account with the Role to watch pods. To keep your own, name it here and bind the Role quotum to it.
   gateway: { name: quotum, automount: true }
 
 backend:

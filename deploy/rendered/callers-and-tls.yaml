@@ -1,4 +1,4 @@
-# helm template quotum deploy/chart, case `callers-and-tls` of tests/manifests/check.py; written by it.
+# helm template --no-hooks quotum deploy/chart, case `callers-and-tls` of tests/manifests/check.py; written by it.
 apiVersion: v1
 data:
   quotum.yaml: "# quotum's configuration: deployments and their limits. The manifests set names, ports, seeds and keys\n# through environment variables. Pods reload this file within two minutes of `kubectl apply`. If it is\n# invalid, they keep the previous version and report the error in the log and in `quotum status`.\n# To validate it first: quotum check-config --offline quotum.yaml\ngossip:\n  # After all pods restart, wait for the next window so that the current one is not spent twice.\n  # `admit` serves immediately instead, and may spend the whole limit again.\n  first_window: wait\n  # Recommended: the other pods use a lost pod's share. With budgets, write `failover` (docs/operating.md).\n  # lost_pods: reclaim\nproxy:\n  callers_file: /etc/quotum/callers/callers.yaml\n  tls: { certificate: /etc/quotum/tls/tls.crt, key: /etc/quotum/tls/tls.key }\n  max_bodies: 256MiB # Keep the container's memory limit 256Mi above this.\ndeployments:\n  - id: gpt-4o-eastus\n    model: gpt-4o # The\
@@ -137,6 +137,8 @@ spec:
           matchLabels:
             app.kubernetes.io/instance: quotum
             app.kubernetes.io/name: quotum
+        matchLabelKeys:
+        - pod-template-hash
         maxSkew: 1
         topologyKey: kubernetes.io/hostname
         whenUnsatisfiable: ScheduleAnyway
@@ -144,6 +146,8 @@ spec:
           matchLabels:
             app.kubernetes.io/instance: quotum
             app.kubernetes.io/name: quotum
+        matchLabelKeys:
+        - pod-template-hash
         maxSkew: 1
         topologyKey: topology.kubernetes.io/zone
         whenUnsatisfiable: ScheduleAnyway

@@ -1,4 +1,4 @@
-# helm template quotum deploy/chart, case `embedded` of tests/manifests/check.py; written by it.
+# helm template --no-hooks quotum deploy/chart, case `embedded` of tests/manifests/check.py; written by it.
 apiVersion: v1
 data:
   QUOTUM_CLUSTER: quotum

@@ -40,7 +40,9 @@ static_resources:
       typed_extension_protocol_options:
         envoy.extensions.upstreams.http.v3.HttpProtocolOptions:
           "@type": type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions
-          explicit_http_config: { http2_protocol_options: {} }
+          explicit_http_config:
+            # Closes a connection to a lost node, on which every call would fail.
+            http2_protocol_options: { connection_keepalive: { interval: 2s, timeout: 2s } }
       load_assignment:
         cluster_name: quotum
         endpoints:

@@ -9,8 +9,6 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-import guide_steps
-
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGE = "docker-compose=5.5.1"
 # Podman's default limits can exceed the hard limits of the machine.
@@ -33,8 +31,6 @@ def follow_guide(podman: list[str], image: str, folder: Path, until: Callable[..
     with tempfile.TemporaryDirectory() as temporary:
         checkout = Path(temporary)
         project = shutil.copytree(ROOT / "deploy/compose", checkout / "deploy/compose")
-        config = "deploy/compose/config/quotum.yaml"
-        (checkout / config).write_text(guide_steps.edited("without-kubernetes", config))
         socket, settings = checkout / "podman.sock", checkout / "containers.conf"
         settings.write_text(CONTAINERS_CONF)
         env = {

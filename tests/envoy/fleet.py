@@ -203,12 +203,8 @@ class Envoy:
             assignment = {"cluster_name": name, "endpoints": [{"lb_endpoints": hosts}]}
             return {"name": name, "type": "STATIC", "connect_timeout": "1s", "load_assignment": assignment, **more}
 
-        http2 = {
-            "envoy.extensions.upstreams.http.v3.HttpProtocolOptions": {
-                "@type": "type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions",
-                "explicit_http_config": {"http2_protocol_options": {}},
-            }
-        }
+        (options,) = (text for text in guide_steps.blocks("envoy", "text") if "connection_keepalive" in text)
+        http2 = yaml.safe_load(options)["typed_extension_protocol_options"]
         check = {
             "timeout": "0.5s",
             "interval": "0.5s",

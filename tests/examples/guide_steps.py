@@ -1,14 +1,10 @@
-"""Code blocks of the guides, and the edits that they ask for in deploy/, for the tests that follow a guide."""
+"""Code blocks of the guides, and the edits that give a manifest their preset, for the tests that follow a guide."""
 
 import re
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-# The chart renders the comments of its quotum.yaml, so that file's block has no marks.
-BLOCKS = {
-    "marked": re.compile(r"^( *)# BEGIN marked block.*?# END marked block\n", re.M | re.S),
-    "`gossip`": re.compile(r"^( *)gossip:\n(?:\1 .*\n)+", re.M),
-}
+MARKED = re.compile(r"^( *)# BEGIN marked block(.*?)# END marked block\n", re.M | re.S)
 
 
 def page(guide: str) -> str:
@@ -26,11 +22,10 @@ def preset(guide: str) -> str:
 
 
 def edited(guide: str, path: str) -> str:
-    """Returns the file at `path` after the guide's step "Replace the marked block in `PATH` with `LINE` and `LINE`"."""
-    sentence = rf"Replace the (\S+) block in `{re.escape(path)}` with (`[^`]+`(?: and `[^`]+`)*)"
-    step = re.search(sentence, " ".join(page(guide).split()))
-    assert step, f"docs/{guide}.md replaces no block in {path}."
-    lines = re.findall(r"`([^`]+)`", step[2])
-    text, count = BLOCKS[step[1]].subn(lambda old: "".join(f"{old[1]}{line}\n" for line in lines), (ROOT / path).read_text())
-    assert count == 1, f"{path} has {count} such blocks instead of one."
-    return text
+    """Returns the file at `path` with the guide's preset. The comment of its marked block quotes the new lines."""
+    text = (ROOT / path).read_text()
+    (block,) = MARKED.finditer(text)
+    assert f"docs/{guide}.md" in block[2], f"{path} does not belong to docs/{guide}.md."
+
+    lines = re.findall(r"`([^`]+)`", block[2])
+    return text.replace(block[0], "".join(f"{block[1]}{line}\n" for line in lines))

@@ -12,10 +12,12 @@ import subprocess
 import sys
 import tempfile
 
+import chart_rules
 import helm_python
 import installations
 import kubernetes_validate
 import litellm_values
+import overlays
 import yaml
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
@@ -122,6 +124,15 @@ REFUSED = {
     "twice": NEEDED | with_sites(WEST, WEST),
     "own Service": NEEDED | with_sites(WEST | {"seed": "quotum-headless.default.svc.clusterset.local:7946"}),
     "the same names": CASES["persistent"] | with_sites(WEST | {"seed": "quotum-headless.default.svc.west.example:7946"}),
+    "Set upstream.env.UPSTREAM_API_KEY": NEEDED | {"upstream": {"env": {"OPENAI_API_KEY": "a-key"}}},
+    "digest": NEEDED | {"image": {"digest": "latest"}},
+    "fullnameOverride": NEEDED | {"fullnameOverride": "Not a name"},
+    "condition: quotum.enabled": NEEDED | {"enabled": False},
+    "selectors use": NEEDED | {"commonLabels": {"app.kubernetes.io/name": "other"}},
+    "adminFrom": NEEDED | {"networkPolicy": {"adminFrom": [{"namespace": "monitoring"}]}},
+    "without networkPolicy.enabled": NEEDED | {"networkPolicy": {"enabled": False, "proxyFrom": [{"podSelector": {}}]}},
+    "AuthorizationPolicy": NEEDED | {"networkPolicy": {"istioAmbient": True, "adminFrom": [{"podSelector": {}}]}},
+    "the proxy's ports": CASES["embedded"] | {"networkPolicy": {"proxyFrom": [{"podSelector": {}}]}},
     "has no cidrs": NEEDED | with_sites({"seed": WEST["seed"]}),
     "cidrs": NEEDED | with_sites(WEST | {"cidrs": ["10.2.0.0"]}),
     "otherSites": NEEDED | with_sites(*(WEST | {"seed": f"site-{n}.example:7946"} for n in range(16))),
@@ -129,9 +140,8 @@ REFUSED = {
 
 
 def render(values, name="quotum"):
-    rendered = helm_python.Chart.load(str(CHART)).render(values, name=name, namespace="default")
-    manifests = [text for path, text in sorted(rendered.items()) if path.endswith(".yaml")]
-    return [document for text in manifests for document in yaml.safe_load_all(text) if document]
+    """The release's objects. chart_rules checks its hooks."""
+    return [each for each in chart_rules.render(values, name=name) if not chart_rules.is_hook(each)]
 
 
 def identity(document):
@@ -235,8 +245,8 @@ def without_checksum(documents):
 def uncommented(folder, persistent=False):
     """The folder's kustomization with its optional lines enabled, and persistent volumes only on request."""
     text = (DEPLOY / folder / "kustomization.yaml").read_text()
-    if not persistent:
-        text = re.sub(r"^#  - .*persistent\n", "", text, flags=re.MULTILINE)
+    unused = "spread" if persistent else "persistent"
+    text = re.sub(rf"^#  - .*{unused}.*\n", "", text, flags=re.MULTILINE)
     return {"kustomization.yaml": re.sub(r"^#(  - |patches:|components:)", r"\1", text, flags=re.MULTILINE)}
 
 
@@ -284,11 +294,11 @@ def main():
         check(not worst and not report["errors"], f"lint {name}: {worst} {report['errors']}")
         text = yaml.safe_dump_all(in_order(render(values)), sort_keys=True, width=1000)
         path = DEPLOY / "rendered" / f"{name}.yaml"
-        text = f"# helm template quotum deploy/chart, case `{name}` of tests/manifests/check.py; written by it.\n{text}"
+        text = f"# helm template --no-hooks quotum deploy/chart, case `{name}` of tests/manifests/check.py; written by it.\n{text}"
         if "--write" in sys.argv:
             path.write_text(text)
         check(path.exists() and path.read_text() == text, f"{path} is not what Helm renders: run with --write")
-        for document in render(values):
+        for document in chart_rules.render(values):
             for release in RELEASES:
                 if document["apiVersion"].startswith("monitoring.coreos.com/"):
                     continue
@@ -370,11 +380,14 @@ def main():
     base = kustomized(".", files)
     if base is not None:
         compared = "the base, monitoring and embedded are what the chart renders"
-        check(*same("deploy/", base, without_checksum(render(NEEDED))))
+        old_cluster = chart_rules.render_for("v1.26.15", NEEDED | {"configCheck": {"enabled": False}})
+        check(*same("deploy/", base, without_checksum(old_cluster)))
         asked = kustomized(".", files | uncommented("."))
         check(*same("deploy/kubernetes", asked, without_checksum(render(NEEDED | {"discovery": "kubernetes"}))))
         monitoring = kustomized("monitoring", {})
         everything = render(NEEDED | {"monitoring": {"enabled": True}})
+        everything += render(CASES["embedded"] | {"monitoring": {"enabled": True}})
+        everything += yaml.safe_load_all((DEPLOY / "monitoring/envoy.yaml").read_text())
         of_chart = [document for document in everything if identity(document) in map(identity, monitoring)]
         check(*same("deploy/monitoring", monitoring, of_chart))
         check(*same("deploy/embedded", kustomized("embedded", files), render(CASES["embedded"])))
@@ -389,7 +402,14 @@ def main():
         problems += [f"deploy/envoy with deploy/persistent: {problem}" for problem in volume_problems(asked)]
         objects = kustomized("litellm", {"../embedded/gossip.key": KEY})
         problems += [f"deploy/litellm: {problem}" for problem in litellm_values.problems(objects)]
-        problems += installations.problems(render, kustomized)
+        recommended = overlays.follow("litellm", "recommended/embedded")
+        for each in *objects, *recommended:
+            for name in installations.VARIABLES | {"gossip.key"}:
+                each.get("data", {}).pop(name, None)
+        check(not differences(objects, recommended), "LiteLLM's overlay differs from deploy/litellm beyond the preset")
+        problems += installations.problems(render)
+        problems += overlays.problems(RELEASES)
+    problems += chart_rules.problems(CASES["callers-and-tls"])
     if problems:
         sys.exit("\n".join(problems))
     print(f"helm {helm_python.helm_sdk_version()}: {len(CASES)} cases are as committed and valid in {RELEASES};")

@@ -12,8 +12,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import yaml
+from overlays import follow, gateway_settings
 
-from guide_steps import ROOT, blocks, edited, page
+from guide_steps import ROOT, blocks, page
 
 WHOLE_LIMIT = dict(lost_pods="failover", first_window="admit", on_silence="fair_share", reserve="auto", overruns="repay")
 NEVER_EXCEED = dict(lost_pods="keep", first_window="wait", on_silence="closed", reserve="bound", overruns="prevent")
@@ -23,7 +24,6 @@ VARIABLES = {f"QUOTUM_{name.upper()}" for name in ("preset", *WHOLE_LIMIT)}
 LIMITS = [{"unit": "tokens", "amount": 100_000, "window": "60s"}]
 
 Helm = Callable[[dict], list[dict]]
-Kustomize = Callable[[str, dict[str, str]], list[dict]]
 
 
 @dataclass
@@ -57,7 +57,7 @@ def load(path: str) -> dict:
 
 
 def with_helm(helm: Helm) -> Iterator[Installation]:
-    (command,) = (each for each in blocks("kubernetes", "console") if each.startswith("helm install"))
+    (command,) = (each for each in blocks("kubernetes", "console") if "helm install" in each)
     values: dict = {"callers": {"file": "keys: []"}, "config": blocks("kubernetes", "yaml")[0]}
     for path, value in re.findall(r"--set ([\w.]+)=(\S+)", command):
         *sections, name = path.split(".")
@@ -65,30 +65,23 @@ def with_helm(helm: Helm) -> Iterator[Installation]:
         for section in sections:
             target = target.setdefault(section, {})
         target[name] = value
-    values["gossip"]["key"] = "0" * 64
     yield rendered("kubernetes: Helm", helm(values))
     site = yaml.safe_load(blocks("several-clusters", "text")[0])
     site["gossip"] = values["gossip"] | site["gossip"]
     yield rendered("several-clusters: Helm", helm(values | site | {"discovery": "dns"}))
 
 
-def with_kubectl(kustomize: Kustomize) -> Iterator[Installation]:
-    def follow(guide: str, folder: str, file: str = "kustomization.yaml") -> list[dict]:
-        key = "../embedded/gossip.key" if folder == "litellm" else "gossip.key"
-        secrets = dict.fromkeys([key, "credentials", "upstream.env"], "A=b")
-        return kustomize(folder, secrets | {file: edited(guide, str(Path("deploy", folder, file)))})
-
+def with_kubectl() -> Iterator[Installation]:
     example, sidecar = (load(f"embedded/{name}.yaml")["spec"]["template"]["spec"] for name in ("example", "sidecar"))
-    yield rendered("kubernetes: kubectl", follow("kubernetes", ".", "chart/quotum.yaml"))
+    yield rendered("kubernetes: kubectl", follow("kubernetes", "recommended/proxy"))
     yield rendered("kubernetes: embedded", follow("kubernetes", "embedded"), container=example["containers"][0])
     yield rendered("sidecar: patch", follow("sidecar", "embedded"), blocks("sidecar", "yaml")[0], sidecar["initContainers"][0])
-    objects = follow("litellm", "litellm")
+    objects = follow("litellm", "embedded")
     yield rendered("litellm: chart", objects, container={"env": load("litellm/callback.yaml")["gateway"]["extraEnv"]})
     (container,) = load("litellm/sidecar.yaml")["gateway"]["extraInitContainers"]
     yield rendered("sidecar: chart", objects, (ROOT / "deploy/litellm/quotum.yaml").read_text(), container)
-    yield rendered("envoy: kubectl", follow("envoy", "envoy", "deployment.yaml"))
-    config_map = next(yaml.safe_load_all(edited("envoy", "deploy/envoy/gateway.yaml")))
-    provider = yaml.safe_load(config_map["data"]["envoy-gateway.yaml"])["provider"]
+    yield rendered("envoy: kubectl", follow("envoy", "recommended/envoy"))
+    provider = gateway_settings(follow("envoy", "envoy-gateway.yaml"))["provider"]
     yield Installation("envoy: Envoy Gateway", variables=env_of(provider["kubernetes"]["rateLimitDeployment"]["container"]))
 
 
@@ -106,8 +99,11 @@ def without_a_cluster() -> Iterator[Installation]:
             yield Installation(f"{guide}: config {number}", config, variables, "".join(files))
         if "QUOTUM_SEEDS" in variables and not configs:
             yield Installation(f"{guide}: exports", variables=variables)
-    config = edited("without-kubernetes", "deploy/compose/config/quotum.yaml")
-    yield Installation("without-kubernetes: Compose", config, load("compose/compose.yaml")["services"]["quotum"]["environment"])
+    (override,) = re.findall(r"^cp (\S+) compose.override.yaml", page("without-kubernetes"), re.M)
+    variables = {}
+    for file in "compose.yaml", override:
+        variables |= load(f"compose/{file}")["services"]["quotum"]["environment"]
+    yield Installation("without-kubernetes: Compose", (ROOT / "deploy/compose/config/quotum.yaml").read_text(), variables)
     for script in sorted(ROOT.glob("examples/*/run")):
         texts = {file.stem: file.read_text() for file in script.parent.glob("*.yaml")}
         variables = assigned((ROOT / "examples/common.sh").read_text() + script.read_text())
@@ -140,12 +136,12 @@ def settings(installation: Installation) -> dict[str, str]:
     }
 
 
-def problems(helm: Helm, kustomize: Kustomize) -> Iterator[str]:
+def problems(helm: Helm) -> Iterator[str]:
     def compare(installation: Installation, expected: dict[str, str]) -> Iterator[str]:
         if (found := settings(installation)) != expected:
             yield f"{installation.name} runs with {found} instead of {expected}"
 
-    installations = [*with_helm(helm), *with_kubectl(kustomize), *without_a_cluster()]
+    installations = [*with_helm(helm), *with_kubectl(), *without_a_cluster()]
     for each in installations:
         yield from compare(each, WHOLE_LIMIT | ({"lost_pods": "reclaim"} if each.name in RECLAIMING else {}))
     yield from (f"{name} was not found" for name in RECLAIMING - {each.name for each in installations})

@@ -8,6 +8,19 @@ files, and checks them offline. It gets no gossip key, provider key or token.
 `helm upgrade --reuse-values` from a chart without configCheck leaves that value unset, which counts as enabled.
 */ -}}
 {{- if and (not .Values.embedded.enabled) (dig "enabled" true (.Values.configCheck | default dict)) }}
+{{- /* The Job cannot see a missing provider key. If the release owns the keys, their names are known here. */}}
+{{- if and .Values.upstream.env (not .Values.upstream.existingSecret) }}
+{{- $variables := keys .Values.upstream.env }}
+{{- range .Values.env }}
+{{- $variables = append $variables .name }}
+{{- end }}
+{{- $deployments := (include "quotum.config" . | fromYaml).deployments | toJson }}
+{{- range regexFindAll `"api_key":"os\.environ/[^"]+` $deployments -1 }}
+{{- if not (has (base .) $variables) }}
+{{- fail (printf "config uses os.environ/%s, which the pods would not have. Set upstream.env.%s, or configCheck.enabled=false if something else sets it." (base .) (base .)) }}
+{{- end }}
+{{- end }}
+{{- end }}
 {{- $name := printf "%s-check" (include "quotum.name" .) }}
 {{- /* Another name keeps the pod out of peer discovery, the Services and the disruption budget. */}}
 {{- $labels := include "quotum.labels" . | fromYaml }}
@@ -71,15 +84,22 @@ spec:
         nodeAffinity:
           {{- toYaml . | nindent 10 }}
       {{- end }}
-      {{- /* The checks run in turn, so the pod needs no more resources than the extra pod of a rollout. */}}
-      {{- range keys $files | sortAlpha }}
-      {{ eq . "callers" | ternary "initContainers" "containers" }}:
+      {{- /* Neither check is an init container, because Helm would not print its log. */}}
+      containers:
+        {{- range keys $files | sortAlpha }}
         - name: {{ . }}
           {{- include "quotum.container" $ | nindent 10 }}
+          resources:
+            # Small, so that a limit can also be changed in a full cluster.
+            requests: { cpu: 50m, memory: 64Mi }
+            {{- with ($.Values.resources).limits }}
+            limits:
+              {{- toYaml . | nindent 14 }}
+            {{- end }}
           args: ["check-config", "--offline", "/etc/quotum/check/{{ . }}.yaml"]
           volumeMounts:
             - { name: files, mountPath: /etc/quotum/check, readOnly: true }
-      {{- end }}
+        {{- end }}
       volumes:
         - name: files
           secret:

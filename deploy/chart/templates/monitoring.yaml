@@ -1,6 +1,6 @@
 {{- /* The same files as kubectl apply -k deploy/monitoring, under this release's names. */}}
 {{- if .Values.monitoring.enabled }}
-{{- $monitor := .Values.embedded.enabled | ternary "monitoring/embedded/podmonitor.yaml" "monitoring/servicemonitor.yaml" }}
+{{- $monitor := .Values.embedded.enabled | ternary "monitoring/podmonitor.yaml" "monitoring/servicemonitor.yaml" }}
 {{- range list $monitor "monitoring/prometheusrule.yaml" }}
 {{- $object := $.Files.Get . | fromYaml }}
 {{- $labels := include "quotum.identity" $ | fromYaml }}

@@ -1,9 +1,8 @@
 # The replicas reload the deployments within 5 s of a change.
-# BEGIN marked block. Replace it with the preset, as docs/without-kubernetes.md describes.
+# ../recommended.yaml overrides the `gossip` section.
 gossip:
   first_window: wait
   lost_pods: reclaim
-# END marked block
 proxy:
   credentials_file: /run/secrets/credentials
   drain: 100s

@@ -429,6 +429,12 @@ fn default_chart_equals_kustomize_base() {
     let deployment = chart.objects.iter_mut().find(|object| object["kind"] == "Deployment").unwrap();
     let annotations = deployment["spec"]["template"]["metadata"].as_object_mut().unwrap().remove("annotations");
     assert_eq!(annotations.unwrap().as_object().unwrap().keys().collect::<Vec<_>>(), ["checksum/upstream"]);
+
+    // Only Helm knows the cluster's version. A kustomization gets these keys from `deploy/spread`.
+    for constraint in deployment["spec"]["template"]["spec"]["topologySpreadConstraints"].as_array_mut().unwrap() {
+        assert_eq!(constraint.as_object_mut().unwrap().remove("matchLabelKeys"), Some(json!(["pod-template-hash"])));
+    }
+
     assert_eq!(by_name(&base.objects), by_name(&chart.objects));
     let top = documents(&read("kustomization.yaml")).remove(0);
     let generated: BTreeSet<&str> =
@@ -508,7 +514,7 @@ fn shipped_config_passes_offline_check() {
     for what in ["proxy.credentials_file (/etc/quotum/proxy/credentials)", "(os.environ/UPSTREAM_API_KEY)"] {
         assert!(unseen.contains(what), "{unseen}");
     }
-    assert!(read("../docs/kubernetes.md").contains("quotum check-config --offline deploy/chart/quotum.yaml"));
+    assert!(read("../docs/kubernetes.md").contains("quotum check-config --offline quotum.yaml"));
 }
 
 #[test]

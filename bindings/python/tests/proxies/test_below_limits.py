@@ -113,8 +113,10 @@ def written(base: str, **settings: Any) -> dict[str, Any]:
 
 
 def variables_of_the_recipe() -> dict[str, str]:
-    """Returns the variables with which the guide replaces the marked block of deploy/litellm, and a state directory."""
-    found = dict(re.findall(r"`- (QUOTUM_\w+)=(\w*)`", GUIDE.read_text()))
+    """Returns the variables that the guide's overlay adds, and a state directory."""
+    (overlay,) = re.findall(r"^kubectl apply -k (\S+)", GUIDE.read_text(), re.M)
+    patches = (GUIDE.parents[1] / overlay / "kustomization.yaml").read_text()
+    found = dict(re.findall(r"/data/(QUOTUM_\w+), value: (\w+)", patches))
     assert "QUOTUM_PRESET" in found
     return found | {"QUOTUM_STATE_DIR": "state"}
 

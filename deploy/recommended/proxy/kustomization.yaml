@@ -1,0 +1,27 @@
+# The proxy with the preset whole_limit, Kubernetes discovery and a callers file. docs/kubernetes.md shows how to add
+# your image, the ConfigMap quotum, and the Secrets quotum-gossip, quotum-callers and quotum-upstream.
+apiVersion: kustomize.config.k8s.io/v1beta1
+kind: Kustomization
+resources:
+  - ../../base
+components:
+  - ../../kubernetes
+patches:
+  - patch: |
+      apiVersion: apps/v1
+      kind: Deployment
+      metadata:
+        name: quotum
+      spec:
+        template:
+          spec:
+            containers:
+              - name: quotum
+                env:
+                  - { name: QUOTUM_PRESET, value: whole_limit }
+                volumeMounts:
+                  - { name: callers, mountPath: /etc/quotum/callers, readOnly: true }
+            volumes:
+              - { name: callers, secret: { secretName: quotum-callers, defaultMode: 288 } } # 0440
+              # Operators' keys, for proxy.credentials_file: /etc/quotum/proxy/credentials.
+              - { name: proxy, secret: { optional: true } }
