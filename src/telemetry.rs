@@ -14,6 +14,7 @@ mod issuers;
 mod learned;
 mod log_output;
 mod notices;
+mod process;
 mod recent;
 mod reloads;
 mod requests;
@@ -58,8 +59,8 @@ pub use self::reloads::{ReloadState, ReloadStates};
 pub use self::requests::{CLIENT_LEFT, RecordMetrics, RequestMetrics, Series};
 pub use self::scraped::Traffic;
 use self::scraped::{
-    Labels, Seconds, callers, classes, counters, failing_credentials, gauges, labels, limits, peers, rejected_files,
-    silent_peers, traffic, upstream_limits,
+    Labels, Seconds, below_limit, budget_share, callers, classes, counters, failing_credentials, gauges, labels,
+    limits, peers, rejected_files, silent_peers, traffic, upstream_limits,
 };
 pub use self::sites::{Site, SiteProblem};
 pub use self::slots::{CallerSlotUsage, SlotUsage};
@@ -119,6 +120,7 @@ pub struct Telemetry {
     pub(crate) takeovers: Mutex<takeovers::Takeovers>,
     pub(crate) usage_log: Mutex<crate::UsageLogStatus>,
     pub(crate) silent_peers: Mutex<Vec<SilentPeer>>,
+    pub(crate) below_limit: Mutex<BTreeMap<String, u64>>,
     history: History,
 }
 
@@ -173,6 +175,7 @@ impl Default for Telemetry {
             takeovers: Mutex::default(),
             usage_log: Mutex::default(),
             silent_peers: Mutex::default(),
+            below_limit: Mutex::default(),
             history: History::default(),
         }
     }
@@ -367,7 +370,10 @@ impl Telemetry {
             "Hits that Envoy refunded but that matched no charge on any pod",
             unplaced,
         );
+        process::register(&mut registry, status);
         peers(&mut registry, status);
+        budget_share(&mut registry, status);
+        below_limit(&mut registry, status, &self.below_limit.lock().unwrap_or_else(PoisonError::into_inner));
         silent_peers(&mut registry, status, &self.silent_peers.lock().unwrap_or_else(PoisonError::into_inner));
         let dropped: Counter = Counter::default();
         dropped.inc_by(LogOutput::dropped());

@@ -1,14 +1,26 @@
-//! Attribution of final rejections to silent peers. A request that waits and is then admitted is not counted.
+//! Attribution of final rejections to their causes. A request that waits and is then admitted is not counted.
 #![cfg_attr(not(feature = "pod"), allow(dead_code, reason = "only a pod reports all of this"))]
 
+use std::collections::BTreeMap;
+
+use super::below_limit::is_below_limit;
 use super::shared::{Core, Handle, Inner, Limiter};
 use super::silent_peers::SilentPeer;
 use super::slots::{SlotDenied, SlotReason};
 use crate::quota::{Denied, Obstacle};
 
 impl Inner {
-    /// Counts a rejection by a caller's limit or a budget, if the request would fit with the quota of silent peers.
+    /// Counts a rejection by a caller's limit or a budget, if it is below the limit or silent peers caused it.
     pub(super) fn attribute(&self, denied: &Denied, requested: u64) {
+        let standing = denied.standing();
+        // Rejections at a used-up limit do not take the lock.
+        if standing.remaining() >= requested.max(1) {
+            let Core { ledger, below_limit, .. } = &mut *self.lock();
+            if is_below_limit(denied, standing.vested, ledger.fleet().has_lost_peer(self.clock.now())) {
+                below_limit.count("");
+            }
+        }
+
         let is_for_silence = match denied {
             Denied::Unreachable { why, .. } => matches!(why, Obstacle::PeersSilent | Obstacle::NoShare),
             Denied::Exhausted { standing, .. } => {
@@ -48,6 +60,11 @@ impl Handle {
 }
 
 impl Limiter {
+    /// Returns the number of rejections far below each limit.
+    pub(crate) fn rejected_below_limit(&self) -> BTreeMap<String, u64> {
+        self.inner.lock().below_limit.0.clone()
+    }
+
     /// Returns the peers whose silence has caused rejections.
     pub(crate) fn silent_peers(&self) -> Vec<SilentPeer> {
         self.inner.lock().silent_peers.all()

@@ -2,7 +2,7 @@
 
 use std::sync::Mutex;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicI64, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
 use std::time::Duration;
 
 use crate::membership::clocks::rule::{Reading, Support, Timekeeper, agree};
@@ -68,6 +68,7 @@ pub(super) struct GuardedClock {
     /// Copies of the keeper's fields.
     base_ms: AtomicI64,
     step_ms: AtomicI64,
+    has_step_lasted: AtomicBool,
 }
 
 impl GuardedClock {
@@ -80,6 +81,7 @@ impl GuardedClock {
             keeper: keeper.map(Mutex::new),
             base_ms: AtomicI64::new(keeper.map_or(0, |it| it.base)),
             step_ms: AtomicI64::new(0),
+            has_step_lasted: AtomicBool::new(false),
         }
     }
 
@@ -93,6 +95,11 @@ impl GuardedClock {
     /// Returns the wall clock minus the limiter's time, as of the latest reading.
     pub(super) fn step_ms(&self) -> i64 {
         self.step_ms.load(Relaxed)
+    }
+
+    /// Returns whether that step has passed its probation, and is ignored only because it goes too far back.
+    pub(super) fn has_step_lasted(&self) -> bool {
+        self.has_step_lasted.load(Relaxed)
     }
 
     /// Applies the peers' view of the step. It can be lost to a concurrent reading, so repeat it at every tick.
@@ -112,6 +119,7 @@ impl GuardedClock {
         let time = keeper.advance(reading, support) as u64;
         self.base_ms.store(keeper.base, Relaxed);
         self.step_ms.store(keeper.step, Relaxed);
+        self.has_step_lasted.store(keeper.has_step_lasted(reading.uptime), Relaxed);
         self.checked_ms.store(if keeper.step == 0 { time } else { UNCHECKED }, Relaxed);
         Some(time)
     }

@@ -10,6 +10,7 @@ use std::task::Waker;
 use std::time::Duration;
 
 use super::acquire::Acquire;
+use super::below_limit::is_below_limit;
 use super::permit::{Charge, Permit};
 use super::policy::Policy;
 use super::preset::Preset;
@@ -51,7 +52,14 @@ impl Handle {
     /// once no other deployment has admitted the request either.
     pub fn count_refusal(&self, denied: &Denied) {
         let deployment = &self.current().deployment;
-        deployment.inner.lock().ledger.count_rejection(deployment.limit, deployment.class, denied);
+        let core = &mut *deployment.inner.lock();
+        core.ledger.count_rejection(deployment.limit, deployment.class, denied);
+
+        let released = core.ledger.released(deployment.limit, denied.standing());
+        let has_lost_peer = core.ledger.fleet().has_lost_peer(deployment.inner.clock.now());
+        if is_below_limit(denied, released, has_lost_peer) {
+            core.below_limit.count(core.ledger.name_of_limit(deployment.limit));
+        }
     }
 
     /// Reserves `claim`, waiting up to [`Policy::wait`] for quota from peers.

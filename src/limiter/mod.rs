@@ -7,6 +7,7 @@
 
 mod acquire;
 mod attribution;
+mod below_limit;
 mod budgets;
 mod builder;
 mod callers;
@@ -100,6 +101,7 @@ impl Limiter {
         let now = self.now();
         let ledger = &mut self.inner.lock().ledger;
         ledger.clocks_mut().step_ms = self.inner.clock.step_ms();
+        ledger.clocks_mut().has_step_lasted = self.inner.clock.has_step_lasted();
         ledger.status(now)
     }
 
@@ -155,6 +157,7 @@ impl Limiter {
         let mut core = self.inner.lock();
         let step_ms = self.inner.clock.step_ms();
         core.ledger.clocks_mut().step_ms = step_ms;
+        core.ledger.clocks_mut().has_step_lasted = self.inner.clock.has_step_lasted();
         let result = act(&mut core.ledger, now);
         if let Some(support) = core.ledger.clocks_mut().support.take() {
             self.inner.clock.handle_support(step_ms, support);

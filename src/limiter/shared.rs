@@ -6,6 +6,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::task::Waker;
 
+use super::below_limit::BelowLimit;
 use super::callers::Registry;
 use super::clock::GuardedClock;
 use super::journal::{Journal, Writer};
@@ -67,6 +68,7 @@ pub(super) struct Core {
     /// The longest `wait` of any deployment, or without deployments that of the preset.
     pub(super) longest_wait: std::time::Duration,
     pub(super) silent_peers: SilentPeers,
+    pub(super) below_limit: BelowLimit,
     /// The pause state of each limit. An entry is kept while any deployment uses it.
     pub(super) pauses: BTreeMap<LimitId, Arc<Pause>>,
     /// Wakes the cluster loop when there is an urgent message to send or a new deadline.

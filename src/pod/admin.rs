@@ -20,6 +20,7 @@ use super::settings;
 use super::sites::sites;
 use crate::cluster::{Cluster, ClusterStats};
 use crate::layer::parts::refusal;
+use crate::ledger::Blocked;
 use crate::membership::unusable::Kind;
 use crate::telemetry::{
     self, AccountUsage, Class, HeldCaller, LearnedLimit, PodStatus, Telemetry, Traffic, UnmeteredOperation,
@@ -245,6 +246,7 @@ pub fn metrics(pod: &dyn AdminPod) -> String {
     *telemetry.usage_log.lock().unwrap_or_else(std::sync::PoisonError::into_inner) =
         limiter.usage_log().unwrap_or_default();
     *telemetry.silent_peers.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = limiter.silent_peers();
+    *telemetry.below_limit.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = limiter.rejected_below_limit();
     telemetry.set_slots(limiter.slot_limits());
     telemetry.unplaced(limiter.unplaced());
     telemetry.learned(LearnedLimit::all(&limiter, deployments_by_limit(&limiter).into_keys()));
@@ -256,7 +258,7 @@ pub fn metrics(pod: &dyn AdminPod) -> String {
     let rejected = stats.map(|stats| stats.frames_rejected).unwrap_or_default();
     let (mut status, reclaimed) = (limiter.status(), limiter.with_ledger(|ledger, _| ledger.reclaimed()));
     // A pod whose share is reclaimed must not raise the alert that it blocks the others.
-    status.blocked.retain(|block| !reclaimed.contains(&block.who));
+    status.blocked.retain(|block| !reclaimed.contains(&block.who) || block.why.starts_with(Blocked::NO_USAGE_SHARE));
     telemetry.reclaimed.set(reclaimed.len() as i64);
     *telemetry.takeovers.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = takeovers(&limiter);
     telemetry.set_sites(sites(&limiter, &status));

@@ -14,6 +14,7 @@ use super::learned::LearnedLimit;
 use super::reloads::ReloadStates;
 use crate::Status;
 use crate::layer::parts::is_paired_bucket;
+use crate::ledger::Blocked;
 use crate::limiter::silent_peers::SilentPeer;
 
 /// Gossip traffic since startup on one channel: direct messages or chitchat.
@@ -255,7 +256,7 @@ pub(super) fn peers(registry: &mut Registry, status: &Status) {
             skew.get_or_create(&set).set(ms as f64 / 1_000.0);
         }
     }
-    for block in &status.blocked {
+    for block in status.blocked.iter().filter(|it| !it.why.starts_with(Blocked::NO_USAGE_SHARE)) {
         blocked.get_or_create(&labels(&[("replica", &block.who)])).set(1);
     }
 }
@@ -268,5 +269,34 @@ pub(super) fn silent_peers(registry: &mut Registry, status: &Status, silent: &[S
     let members = status.peers.iter().filter(|peer| peer.gone.is_none()).map(|peer| (peer.id, &*peer.node, 0));
     for (id, name, count) in members.chain(silent.iter().map(|peer| (peer.id, &*peer.node, peer.rejected))) {
         refused.get_or_create(&labels(&[("peer", &id.to_string()), ("peer_name", name)])).inc_by(count);
+    }
+}
+
+/// Registers the silent peers that keep this pod from a share of the long windows.
+pub(super) fn budget_share(registry: &mut Registry, status: &Status) {
+    let help = "1 for each silent peer because of which this pod can only borrow budgets and callers' longer windows";
+    let blocked = gauges(registry, "budget_share_blocked", help);
+    let members = status.peers.iter().filter(|peer| peer.gone.is_none());
+    for peer in members.clone() {
+        blocked.get_or_create(&labels(&[("peer_name", &peer.node)])).set(0);
+    }
+
+    for block in status.blocked.iter().filter(|it| it.why.starts_with(Blocked::NO_USAGE_SHARE)) {
+        let name = match members.clone().find(|peer| !peer.reachable && peer.addr.to_string() == block.who) {
+            Some(peer) => peer.node.as_str(),
+            None if block.who == status.replica.to_string() => "(unknown)",
+            None => &block.who,
+        };
+        blocked.get_or_create(&labels(&[("peer_name", name)])).set(1);
+    }
+}
+
+/// Registers the rejections below a limit. Every series starts at 0, so that Prometheus detects its first increase.
+pub(super) fn below_limit(registry: &mut Registry, status: &Status, counts: &BTreeMap<String, u64>) {
+    let help = "Requests rejected because much of a limit was unused but unavailable. `deployment` is empty for \
+                callers' limits and budgets";
+    let refused = counters(registry, "refused_below_limit", help);
+    for name in status.limits.iter().map(|limit| limit.name.as_str()).chain([""]) {
+        refused.get_or_create(&labels(&[("deployment", name)])).inc_by(counts.get(name).copied().unwrap_or(0));
     }
 }

@@ -97,6 +97,80 @@ tests:
         eval_time: 4m15s
         exp_samples: [{ labels: '{alertname="QuotumRosterBlocked", replica="10.0.0.9:7946"}', value: 1 }]
 
+  - name: a lost node is named, and is not critical while its replacement borrows
+    interval: 15s
+    input_series:
+      - { series: 'quotum_budget_share_blocked{namespace="prod",pod="a",peer_name="lost"}', values: "1x60" }
+      - { series: 'quotum_budget_share_blocked{namespace="prod",pod="a",peer_name="b"}', values: "0x60" }
+      - { series: 'quotum_ready{namespace="prod",pod="a"}', values: "1x60" }
+      - { series: 'quotum_refused_below_limit_total{namespace="prod",pod="a",deployment="gpt"}', values: "0x60" }
+    promql_expr_test:
+      - expr: count by (alertname, peer_name, severity) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: [{ labels: '{alertname="QuotumBudgetShareBlocked", peer_name="lost", severity="warning"}', value: 1 }]
+
+  - name: a pod without a share is critical only once it keeps rejecting
+    interval: 15s
+    input_series:
+      - { series: 'quotum_roster_blocked{namespace="prod",pod="a",replica="10.0.0.9:7946"}', values: "1x60" }
+      - { series: 'quotum_ready{namespace="prod",pod="a"}', values: "1x60" }
+      - { series: 'quotum_refused_below_limit_total{namespace="prod",pod="a",deployment="gpt"}', values: "0x4 9x19 9+3x30" }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertstate="firing",severity="critical"}', eval_time: 3m, exp_samples: [] }
+      - { expr: 'ALERTS{alertstate="firing",severity="critical"}', eval_time: 4m, exp_samples: [] }
+      - expr: count by (alertname) (ALERTS{alertstate="firing",severity="critical"})
+        eval_time: 9m15s
+        exp_samples: [{ labels: '{alertname="QuotumBlockedPodsFail"}', value: 1 }]
+
+  - name: a pod without a share of budgets is critical only once it keeps rejecting
+    interval: 15s
+    input_series:
+      - { series: 'quotum_budget_share_blocked{namespace="prod",pod="a",peer_name="lost"}', values: "1x60" }
+      - { series: 'quotum_ready{namespace="prod",pod="a"}', values: "1x60" }
+      - { series: 'quotum_refused_below_limit_total{namespace="prod",pod="a",deployment="gpt"}', values: "0x4 9x19 9+3x30" }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertstate="firing",severity="critical"}', eval_time: 3m, exp_samples: [] }
+      - { expr: 'ALERTS{alertstate="firing",severity="critical"}', eval_time: 4m, exp_samples: [] }
+      - expr: count by (alertname) (ALERTS{alertstate="firing",severity="critical"})
+        eval_time: 9m15s
+        exp_samples: [{ labels: '{alertname="QuotumBlockedPodsFail"}', value: 1 }]
+
+  - name: a blocked pod that is unready is critical only once no pod is ready
+    interval: 15s
+    input_series:
+      - { series: 'quotum_roster_blocked{namespace="prod",pod="a",replica="10.0.0.9:7946"}', values: "1x60" }
+      - { series: 'quotum_ready{namespace="prod",pod="a"}', values: "0x60" }
+      - { series: 'quotum_ready{namespace="prod",pod="b"}', values: "1x20 stale" }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertstate="firing",severity="critical"}', eval_time: 5m, exp_samples: [] }
+      - expr: count by (alertname) (ALERTS{alertstate="firing",severity="critical"})
+        eval_time: 8m
+        exp_samples: [{ labels: '{alertname="QuotumBlockedPodsFail"}', value: 1 }]
+
+  - name: rejections below a limit are reported at the next scrape, unless they are very few
+    interval: 15s
+    input_series:
+      - { series: 'quotum_process_start_time_seconds{namespace="prod",pod="a"}', values: "-600x60" }
+      - { series: 'quotum_refused_below_limit_total{namespace="prod",pod="a",deployment="gpt"}', values: "70x8 72x10 90x40" }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertstate="firing"}', eval_time: 1m, exp_samples: [] }
+      - { expr: 'ALERTS{alertstate="firing"}', eval_time: 3m, exp_samples: [] }
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: [{ labels: '{alertname="QuotumRejectsBelowLimit"}', value: 1 }]
+      - { expr: 'ALERTS{alertstate="firing"}', eval_time: 8m, exp_samples: [] }
+
+  - name: a new pod rejected requests before its first scrape
+    interval: 15s
+    input_series:
+      - { series: 'quotum_process_start_time_seconds{namespace="prod",pod="a"}', values: "_x20 280x40" }
+      - { series: 'quotum_refused_below_limit_total{namespace="prod",pod="a"}', values: "_x20 30x40" }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: [{ labels: '{alertname="QuotumRejectsBelowLimit"}', value: 1 }]
+      - { expr: 'ALERTS{alertstate="firing"}', eval_time: 8m, exp_samples: [] }
+
   - name: a clock that is behind counts as much as one that is ahead
     interval: 15s
     input_series:

@@ -96,6 +96,7 @@ async fn one_clock_that_steps_changes_no_result_and_is_named_by_every_pod() {
         pods[0].machine.set(offset_ms);
         pass(70).await;
         assert!(pods.iter().all(|it| it.error_ms() == 0 && it.limiter.status().ready));
+        assert!(pods.iter().all(|it| it.limiter.status().stuck().is_none()));
         assert!(pods[0].reports("clock of this pod has jumped") && pods[1].reports("clock of pod-0 has jumped"));
         assert_eq!(pods.iter().map(Pod::drain).sum::<u64>(), LIMIT);
         pods[0].machine.set(0);
@@ -105,17 +106,18 @@ async fn one_clock_that_steps_changes_no_result_and_is_named_by_every_pod() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_step_of_all_clocks_is_followed_after_a_minute_unless_it_goes_far_back() {
+async fn a_step_of_all_clocks_is_followed_after_a_minute_or_ends_in_a_restart() {
     for (offset_ms, followed_ms) in [(HOUR, HOUR), (-20_000, -20_000), (-HOUR, 0)] {
         let pods = fleet(&[0; 3]).await;
         pods.iter().for_each(|it| it.machine.set(offset_ms));
         pass(50).await;
-        assert!(pods.iter().all(|it| it.error_ms() == 0));
+        assert!(pods.iter().all(|it| it.error_ms() == 0 && it.limiter.status().stuck().is_none()));
         pass(40).await;
         for pod in &pods {
             let status = pod.limiter.status();
             assert_eq!(pod.error_ms(), followed_ms);
-            assert!(status.ready && status.has_share && status.stuck().is_none(), "{status:?}");
+            assert!(status.ready && status.has_share, "{status:?}");
+            assert_eq!(status.stuck().is_some(), followed_ms != offset_ms);
         }
     }
 }
@@ -151,4 +153,44 @@ async fn a_limiter_without_peers_follows_only_a_step_that_lasts() {
     assert_eq!(pod.drain(), 0);
     pass(61).await;
     assert_eq!(pod.drain(), 0, "the first window is not opened again");
+    assert!(pod.limiter.status().stuck().is_some());
+}
+
+fn set_all(pods: &[Pod], offset_ms: i64) {
+    for pod in pods {
+        pod.machine.set(offset_ms);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn clocks_that_are_corrected_again_and_again_are_followed() {
+    for (size, step_ms, every) in [(1, 3_500, 32), (3, 3_500, 32), (3, -3_500, 32), (2, 3_500, 8)] {
+        let pods = fleet(&vec![0; size]).await;
+        for count in 1..=128 / every {
+            set_all(&pods, count * step_ms);
+            pass(every as u64).await;
+        }
+
+        for pod in &pods {
+            assert!(pod.error_ms() / step_ms >= 96 / every, "{size} pods, {step_ms} ms: {}", pod.error_ms());
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_glitch_at_the_end_of_another_steps_probation_is_not_followed() {
+    for glitch_ms in [HOUR, 30_000, -30_000, -HOUR] {
+        let pods = fleet(&[0]).await;
+        set_all(&pods, 3_500);
+        pass(55).await;
+
+        set_all(&pods, glitch_ms);
+        pass(10).await;
+        assert_eq!(pods[0].error_ms(), 0);
+        assert_eq!(pods[0].limiter.status().stuck(), None);
+
+        set_all(&pods, 3_500);
+        pass(62).await;
+        assert_eq!(pods[0].error_ms(), 3_500);
+    }
 }

@@ -53,6 +53,9 @@ async fn endpoints_show_the_layers_requests() {
         ("request_duration_seconds_count", "added", 1),
         ("estimate_error_count", "over", 1),
         ("active_requests", "", 0),
+        ("refused_below_limit_total", "added", 0),
+        ("build_info", env!("CARGO_PKG_VERSION"), 1),
+        ("ready", "", 1),
     ] {
         let mut lines = metrics.lines().filter(|it| it.starts_with(&format!("quotum_{name}")) && it.contains(labels));
         assert!(lines.any(|line| line.ends_with(&format!(" {value}"))), "{name} in {metrics}");
@@ -76,4 +79,26 @@ async fn draining_pod_is_unready_but_serves_and_its_quota_survives_a_restart() {
     tokio::time::advance(Duration::from_secs(2)).await;
     assert_eq!([99_990, 99_989].map(|tokens| restarted.try_acquire(Claim::tokens(tokens)).is_ok()), [false, true]);
     std::fs::remove_dir_all(dir).unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn process_metrics_leave_the_plain_names_to_the_host() {
+    let limiter = builder().build().unwrap();
+    let metrics = get(&alone(&limiter).await, "/metrics").await;
+    let value = |name| metrics.lines().find_map(|line| line.strip_prefix(name)).unwrap().parse::<f64>().unwrap();
+
+    assert!(metrics.lines().all(|line| line.starts_with('#') || line.starts_with("quotum_")));
+    assert_eq!(value("quotum_process_start_time_seconds ") as u64, limiter.now().unix_ms() / 1_000);
+    assert_eq!(value("quotum_process_resident_memory_bytes ") > 1e6, cfg!(target_os = "linux"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn rejection_at_an_unused_limit_is_counted() {
+    let limiter = builder().build().unwrap();
+    let pod = alone(&limiter).await;
+    let app = app(pod.layer(OpenAiChat, limiter.handle("d").unwrap()));
+    limiter.with_ledger(|ledger, now| ledger.leave(now));
+
+    assert_ne!(ask(&app, "a").await, "d");
+    assert!(get(&pod, "/metrics").await.contains("quotum_refused_below_limit_total{deployment=\"d\"} 1\n"));
 }

@@ -204,7 +204,11 @@ fn new_pods_admit_nothing_while_the_only_pod_with_the_usage_is_cut_off() {
     pods.fleet.cut.extend([(a, holder), (holder, a), (b, holder), (holder, b)]);
     pods.seconds(60);
     assert_eq!(pods.spend("key", "alice"), 0);
-    assert!(pods.limiter(0).status().blocked.iter().any(|blocked| blocked.why.contains("no share of budgets")));
+
+    let status = pods.limiter(0).status();
+    let problem = status.blocked.iter().find(|blocked| blocked.why.contains("no share of budgets")).unwrap();
+    assert_eq!(problem.who.parse().ok(), pods.limiter(2).status().addr, "the silent pod is named");
+
     pods.fleet.cut.clear();
     pods.seconds(20);
     assert_eq!((pods.spend("key", "alice"), pods.spend("key", "bob")), (0, LIMIT));

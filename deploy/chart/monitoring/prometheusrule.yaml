@@ -36,13 +36,53 @@ spec:
           expr: max by (namespace, replica) (quotum_roster_blocked) > 0
           for: 2m
           labels:
-            severity: critical
+            severity: warning
           annotations:
             summary: "{{ $labels.replica }} prevents pods from getting their share"
             description: >-
               New pods are waiting for it, and can serve only with quota from their peers. Run quotum status
               on a blocked pod to see the reason and the fix.
               See docs/operating.md, QuotumRosterBlocked.
+        - alert: QuotumBudgetShareBlocked
+          expr: max by (namespace, peer_name) (quotum_budget_share_blocked) > 0
+          for: 2m
+          labels:
+            severity: warning
+          annotations:
+            summary: "New pods can only borrow budgets, because {{ $labels.peer_name }} does not respond"
+            description: >-
+              It may have usage that the others lack. Requests are served while other pods have some to lend.
+              See docs/operating.md, QuotumBudgetShareBlocked.
+        - alert: QuotumBlockedPodsFail
+          expr: >-
+            count by (namespace) (
+            max by (namespace, pod) (quotum_roster_blocked > 0 or quotum_budget_share_blocked > 0)
+            and on (namespace, pod) (increase(quotum_refused_below_limit_total[2m]) > 0
+            or (quotum_ready unless on (namespace) quotum_ready == 1)))
+          # Longer than the range above, so that one burst of rejections is not enough.
+          for: 150s
+          labels:
+            severity: critical
+          annotations:
+            summary: "{{ $value }} pods have no share and fail to serve requests"
+            description: >-
+              They keep rejecting requests below a limit, or no pod is ready. QuotumRosterBlocked or
+              QuotumBudgetShareBlocked names the cause.
+              See docs/operating.md, QuotumBlockedPodsFail.
+        - alert: QuotumRejectsBelowLimit
+          # A new pod's whole count is recent, and increase() would miss the part before its first scrape.
+          expr: >-
+            sum by (namespace) (
+            (quotum_refused_below_limit_total and on (namespace, pod) time() - quotum_process_start_time_seconds < 120)
+            or increase(quotum_refused_below_limit_total[2m])) >= 5
+          labels:
+            severity: warning
+          annotations:
+            summary: "Requests are rejected although much of their limit is unused"
+            description: >-
+              Pods cannot get the unused quota. quotum_refused_below_limit_total shows the pods and the
+              deployment. Run quotum status on one of them to see the reason.
+              See docs/operating.md, QuotumRejectsBelowLimit.
         - alert: QuotumClockSkew
           expr: max by (namespace, pod, peer) (abs(quotum_clock_skew_seconds)) > 1
           for: 2m

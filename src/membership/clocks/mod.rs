@@ -26,6 +26,8 @@ pub(crate) struct Clocks {
     pub(crate) support: Option<Support>,
     /// Whether most peers use the time that this machine's clock has stepped to.
     is_step_confirmed: bool,
+    /// Whether the step has passed its probation unopposed.
+    pub(crate) has_step_lasted: bool,
     /// Whether a majority shows that this replica's time is wrong.
     pub(crate) is_outvoted: bool,
     dropped: BTreeMap<SocketAddr, Dropped>,
@@ -55,9 +57,9 @@ impl Clocks {
         self.dropped_skew_ms(addr).unwrap_or(skew_ms.saturating_add(self.step_of(id))).saturating_sub(self.step_ms)
     }
 
-    /// Returns the size of a step back that most peers confirm, but that only a restart can follow.
+    /// Returns the size of a step back that has lasted or that most peers confirm, but that only a restart can follow.
     pub(crate) fn confirmed_step_back(&self) -> Option<Duration> {
-        let needs_restart = self.is_step_confirmed && !rule::can_follow(self.step_ms);
+        let needs_restart = (self.is_step_confirmed || self.has_step_lasted) && !rule::can_follow(self.step_ms);
         needs_restart.then(|| Duration::from_millis(self.step_ms.unsigned_abs()))
     }
 }

@@ -92,12 +92,13 @@ impl World {
         Ok(())
     }
 
-    /// Checks that pods whose clocks all agree use that time a minute later, unless it is far behind one of theirs.
+    /// Checks that pods whose clocks all agree use that time a minute later, or ask for a restart if it is far behind.
     fn check_progress(&self, bug: Option<Bug>) -> Result<(), Violation> {
-        if self.pods.iter().all(|it| it.offset == self.pods[0].offset && it.keeper.step >= -MINUTE) {
+        if self.pods.iter().all(|it| it.offset == self.pods[0].offset) {
             let mut later = Self { uptime: self.uptime + MINUTE, ..self.clone() };
             later.tick(bug)?;
-            if later.pods.iter().any(|it| it.keeper.base != it.offset) {
+            let restarts = |pod: &Pod| pod.keeper.step < -MINUTE && pod.keeper.has_step_lasted(later.uptime);
+            if later.pods.iter().any(|it| it.keeper.base != it.offset && !restarts(it)) {
                 return Err(Violation::NotFollowed);
             }
         }

@@ -109,7 +109,10 @@ fn ignored_step(id: ReplicaId, pod: &str, step_ms: i64) -> Blocked {
     let direction = if step_ms > 0 { "ahead" } else { "back" };
     let if_right = match rule::can_follow(step_ms) {
         true => "the pod follows it within a minute, once the other pods' clocks agree",
-        false => "stop all pods that report this, delete quotum.state in their state directories, and start them again",
+        false => {
+            "the pod fails /livez within a minute, once the other pods' clocks agree. Stop all pods that report this, \
+             delete quotum.state in their state directories, and start them again"
+        }
     };
     Blocked {
         who: id.to_string(),

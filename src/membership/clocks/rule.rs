@@ -10,8 +10,12 @@ const TOLERANCE_MS: i64 = EPSILON.as_millis() as i64;
 /// How long a step must last unopposed before a replica is the first to follow it.
 const PROBATION_MS: i64 = 60_000;
 
+/// How long a further step or a peer's opposition may be a passing one. Peers report their steps within a few seconds.
+const SETTLING_MS: i64 = 15_000;
+
 /// The largest step back that is followed. A replica opens no window until it has caught up, and would make new peers
-/// wait as long. After a larger step it keeps its time, so that replicas on the new time drop its frames.
+/// wait as long. After a larger step it keeps its time, so that replicas on the new time drop its frames, and
+/// asks for a restart.
 const MAX_STEP_BACK_MS: i64 = 61_000;
 
 /// Simultaneous readings of a machine's two clocks.
@@ -28,31 +32,76 @@ pub(crate) struct Timekeeper {
     pub(crate) base: i64,
     /// The clock minus the time.
     pub(crate) step: i64,
-    /// The uptime at which the step will be followed. `None` while a peer opposes it.
-    follows_at: Option<i64>,
+    /// The uptime at which the step's probation ends.
+    probation_end: i64,
+    /// How much further steps have added to the probation.
+    extension: i64,
+    /// The uptime since which a peer opposes the step.
+    opposed_since: Option<i64>,
 }
 
 impl Timekeeper {
     pub(crate) const fn starting(reading: Reading) -> Self {
-        Self { base: reading.clock - reading.uptime, step: 0, follows_at: None }
+        Self { base: reading.clock - reading.uptime, step: 0, probation_end: 0, extension: 0, opposed_since: None }
     }
 
     /// Takes a reading, and the peers' view of the step at the previous one. Returns the time.
     pub(crate) fn advance(&mut self, reading: Reading, support: Option<Support>) -> i64 {
         let step = reading.clock - reading.uptime - self.base;
-        let after_probation = Some(reading.uptime + PROBATION_MS);
-        self.follows_at = match support {
-            _ if !agree(step, self.step) => after_probation,
-            None => self.follows_at,
-            Some(Support::Opposed) => None,
-            Some(Support::Unopposed) => self.follows_at.or(after_probation),
-            Some(Support::Begun | Support::Majority) => Some(reading.uptime),
-        };
+        if !agree(step, self.step) {
+            self.handle_step(step, reading.uptime);
+        } else if let Some(support) = support {
+            self.handle_support(support, reading.uptime);
+        }
         self.step = step;
-        if agree(step, 0) || (can_follow(step) && self.follows_at.is_some_and(|at| at <= reading.uptime)) {
+
+        if agree(step, 0) || (can_follow(step) && self.has_step_lasted(reading.uptime)) {
             *self = Self::starting(reading);
         }
         self.base + reading.uptime
+    }
+
+    /// Returns whether a step has passed its probation. After `advance`, that is one which cannot be followed.
+    pub(crate) const fn has_step_lasted(&self, uptime: i64) -> bool {
+        self.step != 0 && self.opposed_since.is_none() && self.probation_end <= uptime
+    }
+
+    /// Starts a probation, unless the step only adjusts the pending one by an amount that could be taken back. Such
+    /// steps at most double the probation, so a clock that is corrected again and again is still followed.
+    fn handle_step(&mut self, step: i64, uptime: i64) {
+        let is_adjustment = step.signum() == self.step.signum() && (step - self.step).abs() <= MAX_STEP_BACK_MS;
+        if !is_adjustment {
+            self.start_probation(uptime);
+            self.opposed_since = None;
+            return;
+        }
+
+        let end = self.probation_end.max(uptime);
+        let added = (uptime + SETTLING_MS - end).clamp(0, PROBATION_MS - self.extension);
+        self.probation_end = end + added;
+        self.extension += added;
+    }
+
+    fn handle_support(&mut self, support: Support, uptime: i64) {
+        if support == Support::Opposed {
+            self.opposed_since.get_or_insert(uptime);
+            return;
+        }
+
+        // Clocks that step together oppose each other until their reports arrive.
+        if self.opposed_since.take().is_some_and(|since| uptime - since >= SETTLING_MS) {
+            self.start_probation(uptime);
+        }
+
+        // One pod that started during a glitch must not restart the others.
+        if support != Support::Unopposed && can_follow(self.step) {
+            self.probation_end = uptime;
+        }
+    }
+
+    const fn start_probation(&mut self, uptime: i64) {
+        self.probation_end = uptime + PROBATION_MS;
+        self.extension = 0;
     }
 }
 

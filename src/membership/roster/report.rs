@@ -182,6 +182,24 @@ pub struct Blocked {
 const UNAVAILABLE: &str = ", so its share of each limit is unavailable";
 
 impl Blocked {
+    /// The start of the reason in [`Blocked::no_usage_share`].
+    pub(crate) const NO_USAGE_SHARE: &str = "this pod has no share of budgets";
+
+    /// Describes a missing share of the long windows. `target` is the silent pod as an argument of `quotum forget`.
+    pub(crate) fn no_usage_share(who: String, pod: &str, target: &str) -> Self {
+        Self {
+            who,
+            why: format!(
+                "{} and of per-caller windows longer than a minute, because {pod} is unreachable and may have usage \
+                 that the others lack. It can only borrow from pods that have a share",
+                Self::NO_USAGE_SHARE
+            ),
+            resolve: format!(
+                "restore the network to the unreachable pod. If you are sure that it is dead, run quotum forget {target}"
+            ),
+        }
+    }
+
     /// Describes a peer that is unreachable but not confirmed dead.
     pub(crate) fn unreachable_peer(
         id: ReplicaId,

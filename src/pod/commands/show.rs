@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
+use crate::ledger::Blocked;
 use crate::pod::terminal;
 use crate::telemetry::{
     CallerUsage, CallersStatus, Class, ClassQuota, Excess, LearnedLimit, Limit, LimitUsage, Peer, PodStatus,
@@ -239,7 +240,11 @@ fn write_problems(status: &PodStatus, lines: &mut String) -> Result {
     for problem in status.sites.iter().filter_map(|site| site.problem.as_ref()) {
         writeln!(lines, "site problem: {}.\n  To fix: {}", problem.why, problem.resolve)?;
     }
-    for block in status.blocked.iter().filter(|it| !status.reclaimed.contains(&it.who)) {
+    for block in &status.blocked {
+        if status.reclaimed.contains(&block.who) && !block.why.starts_with(Blocked::NO_USAGE_SHARE) {
+            continue;
+        }
+
         // A command ends its line, so that it can be copied.
         let (advice, command) = block.resolve.split_at(block.resolve.find(" run: ").unwrap_or(block.resolve.len()));
         writeln!(lines, "blocked {}: {}; {advice}{}", block.who, block.why, command.replacen(". If ", "\n    If ", 1))?;
