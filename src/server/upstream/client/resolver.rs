@@ -43,6 +43,8 @@ pub(in crate::server) struct Resolver {
 struct Host {
     last: Option<(Instant, Addresses)>,
     running: Option<(Instant, Lookup)>,
+    /// The number of connections that have used the last answer.
+    turns: usize,
 }
 
 impl Resolver {
@@ -59,8 +61,23 @@ impl Resolver {
         self.hosts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Runs `query` unless a lookup of this host is running.
+    /// Returns the addresses in the order in which one connection should try them.
+    ///
+    /// The first connection after an answer keeps its order, which may be a preference. Those that share it
+    /// start at the following addresses, or a burst of connections would all reach one server.
     async fn resolve(&self, host: &str, query: BoxFuture<'static, io::Result<Addresses>>) -> Result<Addresses, String> {
+        let mut addresses = self.answer(host, query).await?;
+
+        let mut hosts = self.hosts();
+        let host = hosts.entry(host.to_owned()).or_default();
+        rotate(&mut addresses, host.turns);
+        host.turns = host.turns.wrapping_add(1);
+
+        Ok(addresses)
+    }
+
+    /// Runs `query` unless a lookup of this host is running.
+    async fn answer(&self, host: &str, query: BoxFuture<'static, io::Result<Addresses>>) -> Result<Addresses, String> {
         let start = || {
             let lookup = Lookup::default();
             let result = Arc::clone(&lookup);
@@ -95,9 +112,20 @@ impl Resolver {
         host.running = None;
         if !answer.as_ref().is_err_and(is_temporary) {
             host.last = answer.as_ref().ok().map(|addresses| (Instant::now(), addresses.clone()));
+            host.turns = 0;
             self.failing.remove(&name);
         }
         answer.map_err(|error| unexplained_lookup(&error).map_or_else(|| error.to_string(), |it| it.to_string()))
+    }
+}
+
+/// Rotates the addresses of each family. The preferred family stays first, and the other is its fallback.
+fn rotate(addresses: &mut [SocketAddr], turns: usize) {
+    let prefers_ipv4 = addresses.first().is_some_and(SocketAddr::is_ipv4);
+    addresses.sort_by_key(|address| address.is_ipv4() != prefers_ipv4);
+
+    for family in addresses.chunk_by_mut(|a, b| a.is_ipv4() == b.is_ipv4()) {
+        family.rotate_left(turns % family.len());
     }
 }
 
@@ -127,6 +155,24 @@ mod tests {
     use tokio::time::sleep;
 
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn connections_that_share_an_answer_start_at_different_addresses() {
+        let resolver = Resolver::new(Arc::default());
+        let ports = async |answer: Result<[&str; 5], &str>| {
+            let found = answer.map(|all| all.map(|it| it.parse().unwrap()).to_vec()).map_err(io::Error::other);
+            let query = sleep(Duration::from_millis(20)).map(|()| found).boxed();
+            Vec::from_iter(resolver.resolve("llm.test", query).await.unwrap().iter().map(SocketAddr::port))
+        };
+        let answer = Ok(["[::1]:1", "127.0.0.1:8", "[::1]:2", "[::1]:3", "127.0.0.1:9"]);
+
+        let mut burst = futures_util::future::join_all([ports(answer), ports(answer), ports(answer)]).await;
+        burst.sort();
+        assert_eq!(burst, [[1, 2, 3, 8, 9], [2, 3, 1, 9, 8], [3, 1, 2, 8, 9]]);
+
+        assert_eq!(ports(answer).await, [1, 2, 3, 8, 9], "a new answer keeps its order");
+        assert_eq!(ports(Err("Try again")).await, [2, 3, 1, 9, 8], "the last answer is shared too");
+    }
 
     #[tokio::test(start_paused = true)]
     async fn the_last_addresses_serve_until_an_answer_or_their_age_replaces_them() {
