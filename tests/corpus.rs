@@ -184,3 +184,8 @@ fn any_usage_message_is_decoded_or_rejected() {
 fn any_jwt_without_a_real_signature_is_rejected() {
     replay_and_mutate("jwt", decoders::jwt);
 }
+
+#[test]
+fn any_cgroup_files_give_a_limit_or_none() {
+    replay_and_mutate("cgroup", decoders::cgroup);
+}

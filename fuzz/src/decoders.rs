@@ -356,3 +356,8 @@ pub fn silence_message(bytes: &[u8]) {
 pub fn jwt(bytes: &[u8]) {
     quotum::server::fuzz_jwt(bytes);
 }
+
+/// Reads a memory limit from the kernel's files about control groups.
+pub fn cgroup(bytes: &[u8]) {
+    quotum::config::fuzz_cgroup(bytes);
+}

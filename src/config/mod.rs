@@ -5,9 +5,11 @@
 //! Invariant: every [`Config`] can be served. Each error gives the file, line, field and a suggested fix.
 
 pub mod callers;
+mod cgroup;
 pub mod envoy;
 mod inspect;
 mod litellm;
+mod memory;
 pub(crate) mod model;
 mod native;
 mod new_key;
@@ -25,6 +27,8 @@ use self::native::file::File;
 use self::yaml::diagnostics;
 pub use crate::layer::{Reserve, Tokenizer, Unreported};
 
+// For the target in fuzz/.
+pub use self::cgroup::fuzz as fuzz_cgroup;
 pub use self::inspect::check_path;
 pub(crate) use self::model::access::origin;
 pub use self::model::access::{Access, CLAUDE_ON_VERTEX, TokenSource};
@@ -54,12 +58,18 @@ pub struct Source {
 }
 
 impl Source {
-    /// Reads the configuration.
+    /// Reads the configuration, and fits it to this process's memory limit.
     ///
     /// # Errors
     /// As [`load`].
     pub fn load(&self) -> Result<Config, ConfigError> {
-        with_process_environment(|env| load(self.path.as_deref(), env, &self.flags))
+        let mut config = with_process_environment(|env| load(self.path.as_deref(), env, &self.flags))?;
+
+        if let Some(limit) = cgroup::memory_limit() {
+            memory::fit(&mut config, limit);
+        }
+
+        Ok(config)
     }
 
     /// Returns the file, if there is one.

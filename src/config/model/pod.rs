@@ -120,6 +120,8 @@ pub struct Proxy {
     pub max_body: usize,
     /// Maximum total size of the request bodies held in memory, in bytes.
     pub max_bodies: usize,
+    /// Whether the file sets `max_bodies`. Otherwise a memory limit may lower it.
+    pub(in crate::config) is_max_bodies_set: bool,
     pub bounds: Bounds,
     /// The allowed CORS origins. `*` allows any.
     pub cors_origins: Vec<HeaderValue>,

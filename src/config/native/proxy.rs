@@ -103,6 +103,7 @@ impl Check<'_> {
             usage_log,
             max_body,
             max_bodies: max_bodies.unwrap_or(max_body.max(1 << 30)),
+            is_max_bodies_set: max_bodies.is_some(),
             linger: linger.unwrap_or_default(),
             drain,
             bounds: Bounds {
