@@ -55,7 +55,7 @@ class BudgetFleet:
         for node in self.namespace.nodes.values():
             node.load("quotum")
         if self.has_volumes:
-            self._create_volumes()
+            self.namespace.create_volumes("state-quotum", PODS)
         values = {
             "image": {"tag": "local"},
             "replicas": self.replicas,
@@ -70,23 +70,6 @@ class BudgetFleet:
         run("helm", "install", "quotum", chart, "--namespace", self.namespace.name, "--values", "-", stdin=json.dumps(values))
         self.service = self.namespace.field("service/quotum", ".spec.clusterIP")
         self._wait()
-
-    def _create_volumes(self) -> None:
-        """The cluster has no provisioner. A local volume belongs to root until the kubelet applies the chart's fsGroup."""
-        name, nodes = self.namespace.name, list(self.namespace.nodes)
-        for number in range(PODS):
-            folder = self.namespace.cluster.state / name / f"volume-{number}"
-            folder.mkdir(parents=True)
-            node = {"key": "kubernetes.io/hostname", "operator": "In", "values": [nodes[number % len(nodes)]]}
-            spec = {
-                "capacity": {"storage": "1Gi"},
-                "accessModes": ["ReadWriteOnce"],
-                "local": {"path": str(folder)},
-                "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [node]}]}},
-                "claimRef": {"namespace": name, "name": f"state-quotum-{number}"},
-            }
-            volume = {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": f"{name}-{number}"}, "spec": spec}
-            self.kubectl("create", "-f", "-", stdin=json.dumps(volume))
 
     def _wait(self, ended: list[Pod] | None = None) -> None:
         old = {pod.container for pod in ended or []}

@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import re
 import secrets
 import shutil
 import socket
@@ -12,6 +13,7 @@ from pathlib import Path
 from typing import Literal
 
 import guide_steps
+from guide_shell import GuideShell, pushed_image
 from images import CHECKOUT, HERE
 from namespace import Namespace
 from shell import Failure, run, wait_for
@@ -21,7 +23,8 @@ from traffic import HOST, REQUESTS, TOKENS, Traffic
 # that delay up to `edge`, by charging both windows. The default of 50 ms would make the verdict depend on the machine.
 EDGE_SECONDS = 2
 
-# For each folder of deploy/, the guide that sets its preset and the file with the marked block.
+# For each folder of deploy/, the guide that sets its preset and the file with the marked block. The overlays in
+# deploy/recommended also select Kubernetes discovery, so they cannot test the preset with DNS.
 PRESET_STEPS = {"embedded": ("kubernetes", "kustomization.yaml"), "envoy": ("envoy", "deployment.yaml")}
 
 
@@ -201,12 +204,13 @@ class TwoSites(Proxy):
 
 
 class SecuredProxy(Proxy):
-    """The chart with the config of docs/kubernetes.md, which has TLS, and a callers file instead of credentials."""
+    """The chart with the config of docs/kubernetes.md, its setting for TLS, and a callers file instead of credentials."""
 
     has_bucket = True
 
     def config(self) -> str:
-        return self.config_of("kubernetes")
+        [tls] = re.findall(r"`proxy.tls` to `([^`]+)`", guide_steps.page("kubernetes"))
+        return replace(self.config_of("kubernetes"), "proxy:\n", f"proxy:\n  tls: {tls}\n")
 
     def initial_values(self) -> dict:
         certificate, key = self.folder / "tls.crt", self.folder / "tls.key"
@@ -308,17 +312,11 @@ class Sidecar(LiteLLM):
         }
         self.kubectl("create", "configmap", "litellm", f"--from-literal=config.yaml={json.dumps(config)}")
         shutil.copy(HERE / "workloads/app.yaml", self.folder)
-        self.namespace.own_node.load("quotum")
+        self.namespace.own_node.load_as("quotum", pushed_image())
         self.kustomize({"resources": ["app.yaml"]}, self.container(), self.pod())
 
         (self.folder / "quotum.yaml").write_text(self.config_of("sidecar"))
-        patch = shutil.copytree(CHECKOUT / "deploy/embedded", self.folder / "deploy/embedded") / "sidecar.yaml"
-        text = replace(patch.read_text(), "image: quotum", "image: quotum:local")
-        patch.write_text(replace(text, "      initContainers:", "      serviceAccountName: quotum\n      initContainers:"))
-        marked = "deploy/embedded/kustomization.yaml"
-        (self.folder / marked).write_text(with_discovery(guide_steps.edited("sidecar", marked)))
-        commands = replace(guide_steps.blocks("sidecar", "console")[0], "kubectl", f"kubectl --namespace {self.namespace.name}")
-        print(run("bash", "-ec", f'cd "$0"\n{commands}', self.folder))
+        GuideShell(self.namespace).run(guide_steps.blocks("sidecar", "console")[0])
 
 
 class BareSidecar(Fleet):

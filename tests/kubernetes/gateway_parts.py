@@ -9,8 +9,7 @@ from pathlib import Path
 
 import yaml
 
-import guide_steps
-from images import HERE
+from images import CHECKOUT, HERE
 from namespace import Namespace
 from shell import Failure, run, wait_for
 from traffic import HOST
@@ -80,9 +79,9 @@ def install_predecessor(namespace: Namespace) -> None:
 
 
 def install(namespace: Namespace, xds_port: int) -> dict:
-    """Creates what Envoy Gateway creates from deploy/envoy/gateway.yaml, and returns that file's `rateLimit`."""
+    """Creates what Envoy Gateway creates from deploy/recommended/envoy-gateway.yaml, and returns that file's `rateLimit`."""
     folder = namespace.folder
-    config_map, *shipped = yaml.safe_load_all(guide_steps.edited("envoy", "deploy/envoy/gateway.yaml"))
+    config_map, *shipped = yaml.safe_load_all((CHECKOUT / "deploy/recommended/envoy-gateway.yaml").read_text())
     settings = yaml.safe_load(config_map["data"]["envoy-gateway.yaml"])
     deployment, *generated = yaml.safe_load_all((HERE / "workloads/gateway.yaml").read_text())
     deployment = merge_deployment(deployment, settings["provider"]["kubernetes"]["rateLimitDeployment"])

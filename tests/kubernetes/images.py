@@ -20,6 +20,8 @@ HERE = Path(__file__).resolve().parent
 CHECKOUT = HERE.parents[1]
 NAMES = ("pause", "quotum", "axum", "fastapi", "litellm")
 CERTIFICATES = Path("/etc/ssl/certs/ca-certificates.crt")
+# cluster/control-plane resolves this name to the mock in guide_traffic.py.
+PROVIDER = "api.openai.com"
 
 
 def libraries(programs: Iterable[Path]) -> dict[str, Path]:
@@ -50,6 +52,8 @@ class Images:
 
     def __init__(self, quotum: Path, wheel: Path, example: Path, installed: Path, state: Path) -> None:
         self.quotum, self.wheel, self.example, self.installed, self.state = quotum, wheel, example, installed, state
+        self.provider_certificate = state / "provider.crt"
+        self.provider_key = state / "provider.key"
 
     def archive(self, name: str) -> Path:
         return self.state / f"{name}.tar"
@@ -63,11 +67,21 @@ class Images:
         if name == "quotum":
             # The released image's top layer and settings, on this machine's libraries.
             release = runpy.run_path(str(CHECKOUT / "release/image.py"))
-            base = layer(libraries([self.quotum]) | {str(CERTIFICATES): CERTIFICATES})
+            base = layer(libraries([self.quotum]) | {str(CERTIFICATES): self._trust_store()})
             return [base, release["layer_of"](self.quotum)], json.loads(release["settings"]([]))["config"]
         if name == "axum":
             return [layer({"proxy": self.example} | libraries([self.example]))], {"Entrypoint": ["/proxy"], "User": "65532"}
         return self._python(name)
+
+    def _trust_store(self) -> Path:
+        """Creates the mock provider's certificate, and returns a file with it and the system's certificates."""
+        subject = ["-subj", f"/CN={PROVIDER}", "-addext", f"subjectAltName=DNS:{PROVIDER}"]
+        files = ["-keyout", self.provider_key, "-out", self.provider_certificate]
+        run("openssl", "req", "-x509", "-newkey", "ed25519", "-nodes", "-addext", "basicConstraints=CA:FALSE", *subject, *files)
+
+        store = self.state / CERTIFICATES.name
+        store.write_text(CERTIFICATES.read_text() + self.provider_certificate.read_text())
+        return store
 
     def _python(self, environment: str) -> tuple[list[bytes], dict]:
         python, standard = Path(sys.executable).resolve(), Path(sysconfig.get_path("stdlib"))

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import budget
 import gateway
+import helm_guide
 import scenarios
 import service_accounts
 from fleets import AxumProxy, BareSidecar, Embedded, Envoy, Fleet, LiteLLM, Options, Proxy, SecuredProxy, Sidecar, TwoSites
@@ -72,8 +73,12 @@ CASES = DEFAULT | LONG
 # These scenarios have their own load and verdicts.
 SEPARATE = dict.fromkeys(budget.SCENARIOS, budget.play) | dict.fromkeys(gateway.SCENARIOS, gateway.play)
 SEPARATE |= dict.fromkeys(service_accounts.SCENARIOS, service_accounts.play)
+SEPARATE |= dict.fromkeys(helm_guide.SCENARIOS, helm_guide.play)
 NAMES = [*CASES, *SEPARATE]
-GROUPS = {"default": [*DEFAULT, *service_accounts.SCENARIOS], "long": [*budget.SCENARIOS, *gateway.SCENARIOS, *LONG]}
+GROUPS = {
+    "default": [*helm_guide.SCENARIOS, *DEFAULT, *service_accounts.SCENARIOS],
+    "long": [*budget.SCENARIOS, *gateway.SCENARIOS, *LONG],
+}
 
 
 def play(name: str, cluster: Cluster, out: Path, utilisation: bool) -> list[str]:

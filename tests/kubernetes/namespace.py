@@ -45,8 +45,30 @@ class Namespace:
         self.own_node = self.cluster.add_node(self.name)
         self.nodes[self.own_node.name] = self.own_node
 
+    def create_volumes(self, claim: str, count: int) -> None:
+        """Creates the volumes for a StatefulSet's claims, because the cluster has no provisioner.
+
+        A local volume belongs to root until the kubelet applies the pod's fsGroup.
+        """
+        nodes = list(self.nodes)
+        for number in range(count):
+            folder = self.cluster.state / self.name / f"volume-{number}"
+            folder.mkdir(parents=True)
+
+            node = {"key": "kubernetes.io/hostname", "operator": "In", "values": [nodes[number % len(nodes)]]}
+            spec = {
+                "capacity": {"storage": "1Gi"},
+                "accessModes": ["ReadWriteOnce"],
+                "local": {"path": str(folder)},
+                "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [node]}]}},
+                "claimRef": {"namespace": self.name, "name": f"{claim}-{number}"},
+            }
+            metadata = {"name": f"{self.name}-{number}"}
+            volume = {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": metadata, "spec": spec}
+            self.kubectl("create", "-f", "-", stdin=json.dumps(volume))
+
     def pods(self) -> list[Pod]:
-        """Returns the pods that have a container and are not being deleted."""
+        """Returns the pods that have a container and are not being deleted, without those of the chart's hook."""
         return [
             Pod(
                 name=pod["metadata"]["name"],
@@ -55,7 +77,7 @@ class Namespace:
                 container=status["containerID"].split("/")[-1],
                 is_ready=status["ready"],
             )
-            for pod in json.loads(self.kubectl("get", "pods", "--output=json"))["items"]
+            for pod in json.loads(self.kubectl("get", "pods", "--selector=!job-name", "--output=json"))["items"]
             for status in pod["status"].get("containerStatuses", [])
             if "containerID" in status and "deletionTimestamp" not in pod["metadata"]
         ]

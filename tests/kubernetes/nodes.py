@@ -31,6 +31,12 @@ class Node:
                 self._ctr("images", "import", self.images.archive(image))
                 self.loaded.add(image)
 
+    def load_as(self, image: str, reference: str) -> None:
+        """Loads the image as if the node had pulled it from a registry."""
+        self.load(image)
+        with self.locks[image]:
+            self._ctr("images", "tag", "--force", f"docker.io/library/{image}:local", reference)
+
     def kill(self, container: str, signal_name: str) -> None:
         """Signals the container's process from outside, as the OOM killer does."""
         self._ctr("tasks", "kill", "--signal", signal_name, container)

@@ -164,7 +164,7 @@ def crash_loop(fleet: Proxy, judge: Judge) -> None:
     """A container is killed while the configuration is invalid, so it cannot start again."""
     namespace = fleet.namespace
     with judge.step("an invalid configuration"):
-        fleet.upgrade(config=fleet.config().replace("amount:", "amuont:"))
+        fleet.upgrade(config=fleet.config().replace("amount:", "amuont:"), configCheck={"enabled": False})
         namespace.refresh_volumes()
         dead, alive, _ = namespace.pods()
         wait_for("config_refused", lambda: "config_refused" in namespace.log(dead.name))

@@ -30,7 +30,7 @@ static_resources:
         cluster_name: upstream
         endpoints: [{ lb_endpoints: [{ endpoint: { address: { socket_address: { address: $host, port_value: $upstream } } } }] }]
     - name: rls
-      http2_protocol_options: {}
+      http2_protocol_options: { connection_keepalive: { interval: 2s, timeout: 2s } }
       load_assignment:
         cluster_name: rls
         endpoints: [{ lb_endpoints: [{ endpoint: { address: { socket_address: { address: $service, port_value: 8081 } } } }] }]
