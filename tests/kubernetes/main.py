@@ -11,6 +11,7 @@ from pathlib import Path
 import budget
 import gateway
 import helm_guide
+import kubectl_guides
 import scenarios
 import service_accounts
 from fleets import AxumProxy, BareSidecar, Embedded, Envoy, Fleet, LiteLLM, Options, Proxy, SecuredProxy, Sidecar, TwoSites
@@ -74,10 +75,11 @@ CASES = DEFAULT | LONG
 SEPARATE = dict.fromkeys(budget.SCENARIOS, budget.play) | dict.fromkeys(gateway.SCENARIOS, gateway.play)
 SEPARATE |= dict.fromkeys(service_accounts.SCENARIOS, service_accounts.play)
 SEPARATE |= dict.fromkeys(helm_guide.SCENARIOS, helm_guide.play)
+SEPARATE |= dict.fromkeys(kubectl_guides.SCENARIOS, kubectl_guides.play)
 NAMES = [*CASES, *SEPARATE]
 GROUPS = {
     "default": [*helm_guide.SCENARIOS, *DEFAULT, *service_accounts.SCENARIOS],
-    "long": [*budget.SCENARIOS, *gateway.SCENARIOS, *LONG],
+    "long": [*budget.SCENARIOS, *gateway.SCENARIOS, *LONG, *kubectl_guides.SCENARIOS],
 }
 
 
