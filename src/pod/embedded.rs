@@ -46,7 +46,7 @@ struct State {
     limiter: Mutex<Limiter>,
     cluster: std::sync::Weak<Cluster>,
     telemetry: Arc<Telemetry>,
-    is_draining: AtomicBool,
+    is_draining: Arc<AtomicBool>,
     credentials_file: OnceLock<PathBuf>,
     choices: Choices,
 }
@@ -151,7 +151,7 @@ impl Pod {
             limiter: Mutex::new(limiter.clone()),
             cluster: cluster.as_ref().map(Arc::downgrade).unwrap_or_default(),
             telemetry: Arc::default(),
-            is_draining: AtomicBool::new(false),
+            is_draining: Arc::default(),
             credentials_file: OnceLock::new(),
             choices,
         });
@@ -174,10 +174,14 @@ impl Pod {
         self
     }
 
-    /// Returns a layer whose requests appear in this pod's metrics and status.
+    /// Returns a layer whose requests appear in this pod's metrics and status. Once the pod [drains](Pod::drain), the
+    /// layer's HTTP/1 responses ask their clients to reconnect.
     pub fn layer(&self, dialect: impl Dialect, deployment: impl Into<Deployment>) -> LimitLayer {
-        LimitLayer::for_deployment(dialect, deployment.into())
-            .in_pod(self.state.telemetry.clone(), self.estimates.clone())
+        LimitLayer::for_deployment(dialect, deployment.into()).in_pod(
+            self.state.telemetry.clone(),
+            self.estimates.clone(),
+            self.state.is_draining.clone(),
+        )
     }
 
     /// Returns the admin endpoints of `quotum serve`: `/livez`, `/readyz`, `/metrics`, `/status` and the page at `/`.

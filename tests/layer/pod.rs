@@ -82,6 +82,24 @@ async fn draining_pod_is_unready_but_serves_and_its_quota_survives_a_restart() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn draining_pod_asks_http1_clients_to_reconnect() {
+    let limiter = builder().build().unwrap();
+    let pod = alone(&limiter).await.linger(Duration::from_secs(5));
+    let app = axum::Router::new().fallback("served").layer(pod.layer(OpenAiChat, limiter.handle("d").unwrap()));
+    let closes = async |version| {
+        let request = Request::get("/").version(version).body(Body::empty()).unwrap();
+        let response = app.clone().oneshot(request).await.unwrap();
+        response.headers().get("connection").is_some_and(|value| value == "close")
+    };
+    assert!(!closes(axum::http::Version::HTTP_11).await);
+
+    assert!(tokio::time::timeout(Duration::from_secs(1), pod.drain()).await.is_err());
+
+    assert!(closes(axum::http::Version::HTTP_11).await);
+    assert!(!closes(axum::http::Version::HTTP_2).await);
+}
+
+#[tokio::test(start_paused = true)]
 async fn process_metrics_leave_the_plain_names_to_the_host() {
     let limiter = builder().build().unwrap();
     let metrics = get(&alone(&limiter).await, "/metrics").await;

@@ -2,11 +2,12 @@
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use http::request::Parts;
-use http::{HeaderValue, Request, Response, StatusCode, header};
+use http::{HeaderValue, Request, Response, StatusCode, Version, header};
 use http_body::Body;
 use http_body_util::{Either, Full};
 use tower_service::Service;
@@ -47,6 +48,8 @@ pub(super) struct Shared {
     pub(super) estimates: Arc<CallerEstimates>,
     pub(super) max_body: usize,
     pub(super) idle: Duration,
+    /// Set once the layer's pod has begun to shut down.
+    pub(super) is_draining: Arc<AtomicBool>,
 }
 
 type ChooseRoute = dyn Fn(&Parts, &Call) -> Route + Send + Sync;
@@ -65,9 +68,28 @@ impl Shared {
     /// Serves a request. `C` is the type of body that the inner service takes.
     pub(super) async fn serve<S, B, C, A>(
         self: Arc<Self>,
-        mut service: S,
+        service: S,
         request: Request<B>,
     ) -> Result<Response<Answer<A>>, S::Error>
+    where
+        S: Service<Request<C>, Response = Response<A>>,
+        B: Body<Data = Bytes>,
+        B::Error: Into<BoxError>,
+        C: From<Bytes>,
+        A: Body<Data = Bytes> + Unpin,
+    {
+        let is_http1 = request.version() <= Version::HTTP_11;
+        let mut response = self.exchange(service, request).await?;
+
+        // Otherwise the client would send its next request just as the host's server closes the connection.
+        if is_http1 && self.is_draining.load(Ordering::Relaxed) {
+            response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+        }
+        Ok(response)
+    }
+
+    /// Admits a request, calls the inner service, and meters its response.
+    async fn exchange<S, B, C, A>(&self, mut service: S, request: Request<B>) -> Result<Response<Answer<A>>, S::Error>
     where
         S: Service<Request<C>, Response = Response<A>>,
         B: Body<Data = Bytes>,

@@ -55,20 +55,24 @@ impl LimitLayer {
             estimates,
             max_body: MAX_BODY,
             idle: IDLE,
+            is_draining: Arc::default(),
         };
         Self { shared: Arc::new(shared) }
     }
 
-    /// Uses the metrics and the callers' estimates that all layers of a pod share.
+    /// Uses the metrics, the callers' estimates and the shutdown flag that all layers of a pod share.
     #[cfg(feature = "pod")]
     pub(crate) fn in_pod(
         self,
         metrics: Arc<dyn crate::layer::admission::metrics::Metrics>,
         estimates: Arc<CallerEstimates>,
+        is_draining: Arc<std::sync::atomic::AtomicBool>,
     ) -> Self {
         self.with(|shared| {
             shared.observer = metrics.clone();
-            (shared.metrics, shared.estimates) = (metrics, estimates);
+            shared.metrics = metrics;
+            shared.estimates = estimates;
+            shared.is_draining = is_draining;
         })
     }
 
