@@ -1,5 +1,5 @@
-//! Benchmark of per-caller limits: the time of a decision, compared with a deployment's and with governor's keyed
-//! check, and the memory per caller.
+//! Benchmark of per-caller limits: the time of a decision, compared with a deployment's and with the keyed checks
+//! of governor and rateguard, and the memory per caller.
 //!
 //! `cargo bench -p quotum-bench --features rivals --bench callers` takes about 30 s and prints the Markdown tables for
 //! docs/internals/measurements.md. Exits with 1 if a million callers exceed the memory target. Times are CPU time and
@@ -34,6 +34,7 @@ fn main() -> ExitCode {
     println!("| operation | fastest, ns | median, ns | ratio | compared with |");
     println!("|---|---:|---:|---:|---|");
     print_race(&kept(), SHORT);
+    print_race(&among_few(), SHORT);
     print_race(&by_name("a caller by its name: 1,000 of 100,000 come", 1_000), LONG);
     print_race(&by_name("a caller by its name: all 100,000 come in turn", KNOWN as usize), LONG);
     print_race(&by_name("the same, while the two push one another out of the cache", KNOWN as usize), SHORT);
@@ -121,6 +122,39 @@ fn by_name(title: &'static str, active: usize) -> Vec<Contender<'static>> {
                     .check_key_n(black_box(&name(number)), tokens)
                     .expect("it fits")
                     .expect("the quota is large enough");
+            }
+        }),
+    ]
+}
+
+/// Returns quotum and rateguard as contenders that decide by name among 1,000 keys, on a node without peers.
+fn among_few() -> Vec<Contender<'static>> {
+    const RATEGUARD: &str = "rateguard `check`";
+    const KEYS: usize = 1_000;
+    let names = Vec::from_iter((0..KEYS).map(|key| format!("the-user-no-{key:04}")));
+    let their_names = names.clone();
+    let (_limiter, callers) = users(KEYS as u32);
+
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
+    let runtime = runtime.expect("a runtime can be built");
+    let builder = rateguard::Guard::builder().bind("127.0.0.1:0").limit(1_000_000_000);
+    let guard = runtime.block_on(async { builder.spawn() }).expect("the configuration is valid");
+
+    let ours = AtomicUsize::new(0);
+    let theirs = AtomicUsize::new(0);
+    vec![
+        Contender::new("a caller by its name, among 1,000", Some(RATEGUARD), move |_, n| {
+            let first = ours.fetch_add(n, Ordering::Relaxed);
+            for turn in first..first + n {
+                admit(&callers.caller([black_box(&names[turn % KEYS])]));
+            }
+        }),
+        Contender::new(RATEGUARD, None, move |_, n| {
+            // The node runs for as long as this closure owns its runtime.
+            let _ = &runtime;
+            let first = theirs.fetch_add(n, Ordering::Relaxed);
+            for turn in first..first + n {
+                assert!(guard.check(black_box(&their_names[turn % KEYS])).is_allowed());
             }
         }),
     ]

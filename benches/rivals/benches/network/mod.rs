@@ -1,4 +1,4 @@
-//! A lossless simulated network for running complete pods in virtual time.
+//! A simulated network for running complete pods in virtual time. It loses only the datagrams of an isolated pod.
 
 use std::collections::{BTreeMap, HashMap};
 use std::future::poll_fn;
@@ -35,6 +35,10 @@ impl Clock for Virtual {
     }
 }
 
+pub(crate) fn address(pod: usize) -> SocketAddr {
+    SocketAddr::from(([10, 0, 0, pod as u8], 7946))
+}
+
 type Arrival = (Vec<u8>, SocketAddr);
 
 /// The network's state. Datagrams in flight are ordered by arrival time, then by the order of sending.
@@ -45,6 +49,7 @@ struct Wires {
     bound: HashMap<SocketAddr, mpsc::UnboundedSender<Arrival>>,
     random: u64,
     slowest_ms: u64,
+    isolated: Option<SocketAddr>,
 }
 
 #[derive(Clone, Debug)]
@@ -66,13 +71,14 @@ impl SimulatedNet {
             bound: HashMap::new(),
             random: 1,
             slowest_ms,
+            isolated: None,
         })))
     }
 
     /// Starts pod `number` of `pods`. Also returns an inbox with which the benchmark can decode copies of the pod's
     /// datagrams.
     pub(crate) async fn join(&self, limiter: &Limiter, number: usize, pods: usize) -> (Cluster, Inbox) {
-        let addrs: Vec<SocketAddr> = (0..pods).map(|pod| SocketAddr::from(([10, 0, 0, pod as u8], 7946))).collect();
+        let addrs: Vec<SocketAddr> = (0..pods).map(address).collect();
         let config = ClusterConfig {
             cluster: CLUSTER.into(),
             node: format!("pod-{number}"),
@@ -83,6 +89,12 @@ impl SimulatedNet {
         let cluster = Cluster::join(limiter, config, self.clone()).await.expect("the address is free");
         let inbox = Inbox::new(Frames::new(KeyRing::of(KEY), CLUSTER, cluster.me()));
         (cluster, inbox)
+    }
+
+    /// Drops all further datagrams from and to this pod.
+    #[allow(dead_code, reason = "only one of the benchmarks that share this module has faults")]
+    pub(crate) fn isolate(&self, pod: usize) {
+        self.0.lock().expect("the lock is not poisoned").isolated = Some(address(pod));
     }
 
     /// Delivers the datagrams that are due. Returns a copy of each, with the number of the pod that got it.
@@ -124,6 +136,10 @@ impl Datagrams for SimulatedSocket {
 
     async fn send_to(&self, datagram: &[u8], to: SocketAddr) -> io::Result<()> {
         let mut wires = self.wires.lock().expect("the lock is not poisoned");
+        if wires.isolated == Some(self.own) || wires.isolated == Some(to) {
+            return Ok(());
+        }
+
         // Draw a pseudo-random delay with SplitMix64.
         wires.random = wires.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut bits = (wires.random ^ (wires.random >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
