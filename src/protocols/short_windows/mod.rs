@@ -17,6 +17,7 @@
 
 mod account;
 mod accounts;
+mod id_hash;
 pub(crate) mod mailbox;
 mod queue;
 mod shares;

@@ -5,14 +5,14 @@
 use std::collections::BTreeMap;
 
 use super::account::Account;
+use super::id_hash::IdHash;
 use crate::quota::{CallerId, Timestamp};
 
 /// One window's accounts. They are boxed, because a table that has just grown is half empty.
 ///
-/// Caller names come from outside, so the hasher must stay the standard one, whose random key prevents chosen
-/// collisions.
+/// Caller names come from outside, so the hasher must have a random key, which prevents chosen collisions.
 #[expect(clippy::disallowed_types, reason = "lookups are on the request path; `callers` sorts what it returns")]
-type AccountMap = std::collections::HashMap<CallerId, Box<Account>>;
+type AccountMap = std::collections::HashMap<CallerId, Box<Account>, IdHash>;
 
 /// The key of an account. Sorted by window first, so that the oldest accounts come first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
