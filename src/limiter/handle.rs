@@ -23,6 +23,9 @@ use crate::wallet::Counter;
 impl Handle {
     /// Reserves `claim` if this replica holds enough quota for it. Never waits.
     ///
+    /// If this replica holds too little and its peers have enough, the call fails and requests quota from them. Calls
+    /// that come a round trip later can then use it.
+    ///
     /// # Errors
     /// Returns the reason for the rejection and when to retry. Nothing is charged.
     #[inline(always)]
@@ -34,9 +37,9 @@ impl Handle {
         self.admit_now(claim, false)
     }
 
-    /// Like [`Handle::try_acquire`], but does not count a rejection in the metrics. Use this if you will try another
-    /// deployment next. If all of them reject the request, pass the rejection that you return to
-    /// [`Handle::count_refusal`].
+    /// Like [`Handle::try_acquire`], but neither counts a rejection in the metrics nor requests quota from peers. Use
+    /// this if you will try another deployment next. If all of them reject the request, pass the rejection that you
+    /// return to [`Handle::count_refusal`].
     ///
     /// # Errors
     /// See [`Handle::try_acquire`].
@@ -302,7 +305,7 @@ impl Handle {
 
     #[inline(always)]
     pub(super) fn permit(&self, claim: Claim, at: Timestamp) -> Permit<'_> {
-        Permit { handle: Cow::Borrowed(self), claim, at, waited_ms: 0, state: Charge::Reserved }
+        Permit { handle: Cow::Borrowed(self), claim, at, waited_ms: 0, state: Charge::Reserved, is_counted: false }
     }
 
     #[cold]
@@ -338,7 +341,7 @@ impl Handle {
             return self.permit(claim, at);
         }
         let handle = Self { deployment: Arc::new(self.deployment.charging(charged)) };
-        Permit { handle: Cow::Owned(handle), claim, at, waited_ms: 0, state: Charge::Reserved }
+        Permit { handle: Cow::Owned(handle), claim, at, waited_ms: 0, state: Charge::Reserved, is_counted: false }
     }
 
     /// The slow path, which decides under the ledger lock. Returns the latest handle, the time and the decision. The

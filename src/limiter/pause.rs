@@ -3,10 +3,12 @@
 //! Invariant: a pause never ends more than [`MAX_PAUSE`] from now, apart from an allowance for clock skew. This holds
 //! for any input from an upstream or a peer, and after clock steps.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::ledger::{EPSILON, LimitId, Timestamp};
+use crate::wallet::OpenPermits;
 
 /// The maximum pause that an upstream can request: 10 minutes.
 ///
@@ -27,6 +29,8 @@ pub(super) struct Pause {
     local_until: AtomicU64,
     /// When the last usage snapshot was taken for comparison with the upstream's rate-limit headers.
     last_snapshot_ms: AtomicU64,
+    /// The requests in flight at this upstream. The ledger shares the count.
+    pub(super) open_permits: Arc<OpenPermits>,
     #[cfg(feature = "tower")]
     pub(super) rejections: super::rejections::Rejections,
     #[cfg(feature = "tower")]
@@ -43,6 +47,7 @@ impl Pause {
             until: AtomicU64::new(0),
             local_until: AtomicU64::new(0),
             last_snapshot_ms: AtomicU64::new(0),
+            open_permits: Arc::default(),
             #[cfg(feature = "tower")]
             rejections: Default::default(),
             #[cfg(feature = "tower")]

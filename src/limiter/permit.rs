@@ -23,6 +23,8 @@ pub struct Permit<'a> {
     /// nanoseconds field, and every move would become a series of unaligned copies.
     pub(super) waited_ms: u32,
     pub(super) state: Charge,
+    /// Whether it is in its limit's count of open permits.
+    pub(super) is_counted: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,10 +102,19 @@ impl Permit<'_> {
     }
 
     /// Converts the permit into one that does not borrow its handle, for example to store it in a response body.
+    ///
+    /// Peers stop waiting for this replica's refunds once all its owned permits are settled. So if you use
+    /// [`wait_in_burst`](crate::Acquire::wait_in_burst), convert either all permits of a deployment or none.
     pub fn into_owned(mut self) -> Permit<'static> {
         let handle = Cow::Owned(self.handle.as_ref().clone());
         let state = std::mem::replace(&mut self.state, Charge::Settled);
-        Permit { handle, claim: self.claim, at: self.at, waited_ms: self.waited_ms, state }
+
+        let was_counted = std::mem::take(&mut self.is_counted);
+        if !was_counted {
+            self.handle.deployment.pause.open_permits.open();
+        }
+
+        Permit { handle, claim: self.claim, at: self.at, waited_ms: self.waited_ms, state, is_counted: true }
     }
 }
 
@@ -112,6 +123,9 @@ impl Drop for Permit<'_> {
     fn drop(&mut self) {
         if self.state == Charge::Reserved {
             self.handle.replace(self.claim, self.at, Claim::NOTHING);
+        }
+        if self.is_counted {
+            self.handle.deployment.pause.open_permits.close();
         }
     }
 }

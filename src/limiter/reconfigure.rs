@@ -115,6 +115,7 @@ impl Core {
             let inner = Arc::clone(inner);
             let pause = self.pauses.entry(LimitId::of(&name)).or_insert_with(|| Arc::new(Pause::new(&name)));
             let pause = Arc::clone(pause);
+            self.ledger.watch_permits(limit, Arc::clone(&pause.open_permits));
             #[cfg(feature = "tower")]
             pause.schedule.set(self.ledger.limits().schedule(limit, now));
             let next = Deployment::new(inner, id.clone(), name, limit, counters, deployment.policy, pause);

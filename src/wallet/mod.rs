@@ -9,6 +9,7 @@
 mod caller;
 mod counter;
 mod heavy_hitters;
+mod open_permits;
 mod ring;
 mod wallets;
 mod word;
@@ -16,5 +17,6 @@ mod word;
 pub(crate) use self::caller::CallerWallet;
 pub(crate) use self::counter::{BoundaryGuard, Counter, windows};
 pub(crate) use self::heavy_hitters::HeavyHitters;
+pub(crate) use self::open_permits::OpenPermits;
 pub(crate) use self::ring::RING;
 pub(crate) use self::wallets::Wallets;

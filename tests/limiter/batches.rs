@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use quotum::layer::{Reserve, Tokenizer};
-use quotum::{Claim, Policy, Quota};
+use quotum::ledger::ProviderLimit;
+use quotum::{Claim, Policy, Quota, Unit};
 
 use crate::fleet::Fleet;
 use crate::fleet::requests::Request;
@@ -85,6 +86,40 @@ fn a_request_whose_turn_cannot_come_is_rejected_at_once() {
         assert_eq!(simulation.served.len(), 90, "{pods}");
         assert!(simulation.rejected.iter().all(|ms| *ms < 1_000), "{pods}: {:?}", simulation.rejected);
     }
+}
+
+#[test]
+fn a_request_waits_for_a_later_minute_of_which_the_providers_limit_releases_enough() {
+    // After a response's headers, a new minute starts with 80% of the limit, and has 90% after 30 s.
+    let batch = Request { bytes: 108_000.0, max_tokens: Some(1), prompt: 26_900.0, output: 1.0 };
+    for (wait, is_served) in [(600, true), (100, true), (60, false)] {
+        let mut simulation = waiting(limit(), wait);
+        let handle = simulation.fleet.pods[0].handle.clone();
+        let before = handle.mark_now();
+        simulation.send(0, batch);
+        simulation.run_until(simulation.fleet.now_ms + 3_000);
+        handle.learn(before, &[ProviderLimit { unit: Unit::Tokens, limit: 30_000, left: 30_000, refills: false }]);
+
+        simulation.send(0, batch);
+        simulation.decide_all();
+
+        let rejected: &[u64] = if is_served { &[] } else { &[0] };
+        assert_eq!(simulation.rejected, rejected, "wait of {wait} s");
+    }
+}
+
+#[test]
+fn a_request_waits_for_the_only_window_in_reach_if_that_holds_its_reservation() {
+    let mut simulation = waiting(limit(), 100);
+    let large = Request { bytes: 68_000.0, max_tokens: Some(4_000), prompt: 17_000.0, output: 100.0 };
+
+    for _ in 0..2 {
+        simulation.send(0, large);
+        simulation.run_until(simulation.fleet.now_ms + 3_000);
+    }
+    simulation.decide_all();
+
+    assert_eq!(simulation.served.len(), 2);
 }
 
 #[test]

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use quotum::layer::{Reserve, Tokenizer};
 use quotum::ledger::{Directory, RosterSettings};
-use quotum::{Claim, Mode, Quota};
+use quotum::{Claim, Mode, Preset, Quota};
 
 use crate::fleet::requests::{Request, Rng, agent, chat, counted, duration_ms, even};
 use crate::fleet::simulation::{MINUTE, RequestGenerator, STEP_MS, Simulation, WAIT};
@@ -211,6 +211,32 @@ fn request_does_not_wait_for_a_share_that_a_peer_has_used_up() {
     simulation.send(1, Request { max_tokens: Some(4_000), ..even(&mut Rng(1)) });
     simulation.decide_all();
     assert_eq!(simulation.rejected.last(), Some(&0));
+}
+
+#[test]
+fn lone_request_at_a_spent_limit_does_not_wait_for_peers_that_have_nothing_in_flight() {
+    let cases: [(usize, &[usize], u64); 4] = [
+        (3, &[0, 0, 1, 2], 6_000),
+        (3, &[0, 0, 0, 0, 1], 9_000),
+        (2, &[0, 0, 1], 6_000),
+        (5, &[0, 1, 0, 2, 0, 3, 4], 12_000),
+    ];
+    for (pods, turns, limit) in cases {
+        let whole_limit = |fleet: &mut Fleet| fleet.preset = Some(Preset::WholeLimit);
+        let quota = Quota::tokens(limit).per_minute();
+        let mut simulation = Simulation::with(pods, quota, Tokenizer::Bytes, |_| 40.0, whole_limit);
+        let mut rng = Rng(limit);
+
+        while simulation.rejected.len() < 10 {
+            let pod = turns[simulation.decisions.len() % turns.len()];
+            simulation.send(pod, even(&mut rng));
+            simulation.decide_all();
+            simulation.run_until(simulation.fleet.now_ms + 60);
+        }
+
+        assert!(simulation.rejected.iter().all(|ms| *ms <= 1_200), "{turns:?}: {:?}", simulation.rejected);
+        assert!((limit - 400..=limit).contains(&simulation.used), "{turns:?}: {}", simulation.used);
+    }
 }
 
 #[test]

@@ -90,8 +90,18 @@ impl Pod {
         self.limiter.status().joined.map(Timestamp::unix_ms)
     }
 
+    /// Takes tokens from this pod's own quota. Unlike `try_acquire`, it fetches nothing from peers if that fails.
     pub fn try_take(&self, tokens: u64) -> bool {
-        self.handle.try_acquire(Claim::tokens(tokens)).map(|mut permit| permit.start()).is_ok()
+        match self.handle.probe(Claim::tokens(tokens)) {
+            Ok(mut permit) => {
+                permit.start();
+                true
+            }
+            Err(denied) => {
+                self.handle.count_refusal(&denied);
+                false
+            }
+        }
     }
 
     /// Takes `step` tokens at a time until rejected. Returns the total.

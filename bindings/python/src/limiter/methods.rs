@@ -70,7 +70,7 @@ impl Limiter {
         })
     }
 
-    /// Reserves from this pod's local quota. Never waits.
+    /// Reserves from this pod's local quota. Never waits. If peers have enough, a rejection fetches quota for later calls.
     #[pyo3(signature = (deployment, tokens = None, *, input_tokens = None, output_tokens = None, requests = 1, priority = None))]
     #[expect(clippy::too_many_arguments, reason = "they are keywords in Python")]
     fn try_acquire(

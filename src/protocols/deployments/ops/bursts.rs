@@ -38,7 +38,7 @@ impl Deployments {
                 .waited_ms(limit, request.class, clock.minus(request.waited))
                 .is_none_or(|ms| u64::from(ms) < MAX_BURST_AGE_MS)
             && self.queues.has_room_in_burst(limit, request.class, self.limits[limit].classes.configured().count())
-            && self.expects_refunds(limit, request, now)
+            && self.expects_refunds(fleet, limit, request, now)
             && self.will_have_capacity(fleet, limit, request, ahead(), now)
     }
 
@@ -50,11 +50,11 @@ impl Deployments {
 
     /// Returns whether refunds will come, from requests in flight or from those queued ahead. At the start of a window
     /// there are only the latter.
-    fn expects_refunds(&self, limit: LimitNo, request: &AdmissionRequest, now: Timestamp) -> bool {
+    fn expects_refunds(&self, fleet: &Fleet, limit: LimitNo, request: &AdmissionRequest, now: Timestamp) -> bool {
         let first = self.first_of_fitting_burst(limit, request.class, now);
         self.limits.in_force(limit, now).any(|key| {
             let claimed = |claim: Claim| self.limits.keys[key].claimed(&claim);
-            self.burst_refunds(key, request, now) > 0
+            self.burst_refunds(fleet, key, request, now) > 0
                 || first.is_some_and(|first| claimed(first.expected_usage()) < claimed(first.claim))
         })
     }
@@ -62,7 +62,7 @@ impl Deployments {
     /// Returns whether requests in flight will refund a large part of this replica's share.
     fn is_largely_refundable(&self, fleet: &Fleet, key: KeyNo, request: &AdmissionRequest, now: Timestamp) -> bool {
         let state = &self.limits.keys[key];
-        let refunds = state.claimed(&request.expected_refunds()).max(self.burst_refunds(key, request, now));
+        let refunds = state.claimed(&request.expected_refunds()).max(self.burst_refunds(fleet, key, request, now));
         let share = state.slices.max_spendable() / (fleet.roster.sharing_peers().count() as u64 + 1);
         refunds > share / NEW_BURST_DIVISOR
     }
@@ -125,7 +125,7 @@ impl Deployments {
 
     /// Estimates how much of the current window's reservations will be refunded and so become available to this
     /// replica.
-    pub(crate) fn burst_refunds(&self, key: KeyNo, request: &AdmissionRequest, now: Timestamp) -> u64 {
+    pub(crate) fn burst_refunds(&self, fleet: &Fleet, key: KeyNo, request: &AdmissionRequest, now: Timestamp) -> u64 {
         let state = &self.limits.keys[key];
         let unit = state.key.quota.unit();
         // A refund goes to the window that was charged. So refunds in earlier windows help only in a token bucket,
@@ -144,7 +144,7 @@ impl Deployments {
         let burst = request.burst().filter(|_| self.first_of_fitting_burst(state.limit, request.class, now).is_some());
         let silence = burst.map_or(request.wait, |burst| burst.wait.max(request.wait));
         let at_peers =
-            u128::from(self.net_transferred(key, silence, now)) * u128::from(unused) / u128::from(claim.max(1));
+            u128::from(self.net_transferred(fleet, key, silence, now)) * u128::from(unused) / u128::from(claim.max(1));
         here.saturating_add(at_peers as u64)
     }
 
@@ -162,7 +162,7 @@ impl Deployments {
             let state = &self.limits.keys[key];
             let (unit, window) = (state.key.quota.unit(), state.window_at(now));
             let balance = state.available_to(request.class, window.number(), now);
-            let refunds = self.burst_refunds(key, request, now);
+            let refunds = self.burst_refunds(fleet, key, request, now);
             let coming = state.part_of_free(
                 request.class,
                 refunds.saturating_add(self.allocated_within(fleet, key, request.wait, now)),

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use super::send::SENDS;
 use crate::membership::Fleet;
 use crate::membership::view::wait_for_peers;
 use crate::protocols::deployments::Deployments;
@@ -87,7 +88,7 @@ impl Deployments {
         let balance = state.available_to(request.class, window.number(), now);
         let wait = self.useful_wait(key, request, now);
         let coming = match now.plus(wait) <= window.end() {
-            true => self.expected_refunds(key, request.wait, ahead, known, now),
+            true => self.expected_refunds(fleet, key, request.wait, ahead, known, now),
             false => self.allocated_within(fleet, key, wait, now),
         };
         let coming = coming.saturating_add(self.expected_from_margin(fleet, key, now));
@@ -114,9 +115,9 @@ impl Deployments {
         balance.saturating_add(state.part_of_free(request.class, coming, now))
     }
 
-    /// Estimates what peers will still refund. They do not report what they have in flight, so this assumes that the
-    /// fleet refunds as large a fraction of its reservations as it did in earlier windows. It expects nothing of peers that
-    /// have been idle for longer than `wait`.
+    /// Estimates what peers will still refund. They do not report how much they have in flight, so this assumes that
+    /// the fleet refunds as large a fraction of its reservations as it did in earlier windows. It expects nothing of peers
+    /// whose reservations are settled, or that have been idle for longer than `wait`.
     fn refunds_of_peers(&self, key: KeyNo, wait: Duration, now: Timestamp) -> u64 {
         let state = &self.limits.keys[key];
         if now.since(self.limits[state.limit].peers_busy) > wait {
@@ -124,7 +125,7 @@ impl Deployments {
         }
         let current = state.window_at(now).number();
         let refundable = state.open.range((current + 1).saturating_sub(state.slices.lifetime)..=current);
-        let rows = refundable.iter().flat_map(|account| account.peers.values());
+        let rows = refundable.iter().flat_map(|account| account.peers.values()).filter(|row| row.may_refund());
         let (reserved, refunded) =
             rows.fold((0.0, 0.0), |sum, row| (sum.0 + row.reserved as f64, sum.1 + row.refunded as f64));
         (reserved * state.refund_ratio() - refunded) as u64
@@ -149,7 +150,7 @@ impl Deployments {
         let length = state.slices.length();
         let starts = 1 + end.since(next.start()).as_millis() / length.as_millis().max(1);
         let replicas = self.replicas_in(fleet, None, next).max(1);
-        let amount = self.scale_to_provider(key, state.key.quota, state.slices.amount, next.start(), now);
+        let amount = self.usable_by(key, state.slices.amount, next, end, now);
         let new = match amount / replicas {
             // Only some replicas get a share of so small a limit, and the others fetch it from them.
             0 => (u128::from(amount) * starts).div_ceil(u128::from(replicas)),
@@ -159,18 +160,38 @@ impl Deployments {
     }
 
     /// Returns the quota transferred to peers in the current window, minus the quota received. Requests in flight there
-    /// will refund part of it, which this replica can then fetch back. Returns 0 if peers have been idle for longer
-    /// than `wait`, because no more refunds are expected then.
-    pub(crate) fn net_transferred(&self, key: KeyNo, wait: Duration, now: Timestamp) -> u64 {
+    /// will refund part of it, which this replica can then fetch back. Returns 0 if no more refunds are expected, because
+    /// peers have settled their reservations or have been idle for longer than `wait`.
+    pub(crate) fn net_transferred(&self, fleet: &Fleet, key: KeyNo, wait: Duration, now: Timestamp) -> u64 {
         let state = &self.limits.keys[key];
-        let account = state.open.get(&state.window_at(now).number());
-        let account = account.filter(|_| now.since(self.limits[state.limit].peers_busy) <= wait.min(MAX_BURST_AGE));
-        account.map_or(0, |account| account.given().saturating_sub(account.received()))
+        let Some(account) = state.open.get(&state.window_at(now).number()) else { return 0 };
+
+        let idle_for = now.since(self.limits[state.limit].peers_busy);
+        if idle_for > wait.min(MAX_BURST_AGE) {
+            return 0;
+        }
+
+        // A peer that has just got quota may have reserved it before its row arrives.
+        let row_delay = fleet.time.interval.saturating_mul(self.cursors.rounds.max(SENDS.into()));
+        let are_rows_current = idle_for > row_delay + fleet.slowest_link(now);
+        if are_rows_current && !account.peers.values().any(|row| row.may_refund()) {
+            return 0;
+        }
+
+        account.given().saturating_sub(account.received())
     }
 
     /// Estimates the refunds that requests of the current window will make within `wait`. The `requests` unit is never
     /// refunded.
-    fn expected_refunds(&self, key: KeyNo, wait: Duration, ahead: u64, known: Option<u64>, now: Timestamp) -> u64 {
+    fn expected_refunds(
+        &self,
+        fleet: &Fleet,
+        key: KeyNo,
+        wait: Duration,
+        ahead: u64,
+        known: Option<u64>,
+        now: Timestamp,
+    ) -> u64 {
         let state = &self.limits.keys[key];
         if state.key.quota.unit() == Unit::Requests {
             return 0;
@@ -189,7 +210,7 @@ impl Deployments {
         }
         let begun = state.used_from.max(current.start());
         if reserved == 0 && now.since(begun) <= wait {
-            let net_transferred = self.net_transferred(key, wait, now);
+            let net_transferred = self.net_transferred(fleet, key, wait, now);
             let ended = u128::from(usage.refunded) * FIRST_REFUND_RATIO.1 / FIRST_REFUND_RATIO.0;
             let back = |amount: u128| amount * BURST_REFUND_RATIO.0 / BURST_REFUND_RATIO.1;
             let first = back(u128::from(usage.reserved.saturating_add(net_transferred)).saturating_sub(ended));

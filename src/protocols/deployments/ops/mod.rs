@@ -7,6 +7,7 @@ pub(crate) mod bursts;
 mod closed;
 pub(crate) mod excess;
 pub(crate) mod fair_share;
+mod fetch;
 pub(crate) mod forecast;
 pub(crate) mod guarantees;
 mod known_usage;

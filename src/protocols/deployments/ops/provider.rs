@@ -4,10 +4,12 @@
 //! share in later windows. Reports from an upstream or a peer can therefore only lower the fleet's quota, never raise
 //! it above the configured amount.
 
+use std::time::Duration;
+
 use crate::membership::Fleet;
 use crate::protocols::deployments::Deployments;
 use crate::protocols::deployments::limits::provider::{ESTIMATE_TTL, Learned, MINUTE, ProviderLimit, UsageSnapshot};
-use crate::quota::{Claim, EPSILON, KeyNo, LimitId, LimitNo, Quota, Timestamp, Unit, WindowKind};
+use crate::quota::{Claim, EPSILON, KeyNo, LimitId, LimitNo, Quota, Timestamp, Unit, Window, WindowKind};
 
 impl Deployments {
     /// Takes a snapshot of the fleet's usage when a request is sent, to compare with the rate limit headers of its
@@ -100,6 +102,20 @@ impl Deployments {
         now: Timestamp,
     ) -> u64 {
         self.provider_limit(key, now).map_or(amount, |known| known.left_of(quota, amount, start.max(now), now))
+    }
+
+    /// Scales a later window's `amount` down to what the provider's limit lets the fleet use of it by `deadline`. That
+    /// grows during a minute, so a request that can wait finds more than there is at the start.
+    pub(super) fn usable_by(
+        &self,
+        key: KeyNo,
+        amount: u64,
+        window: Window,
+        deadline: Timestamp,
+        now: Timestamp,
+    ) -> u64 {
+        let last_moment = window.end().min(deadline).minus(Duration::from_millis(1));
+        self.scale_to_provider(key, self.limits.keys[key].key.quota, amount, last_moment, now)
     }
 
     /// Returns the current estimate of the provider's own rate limit for a quota's unit, if one applies.

@@ -68,6 +68,7 @@ impl Deployments {
             self.record_mismatch(fleet, row, now); // Only the amount differs, so the peer's transfers are still valid.
         }
         if credit > 0 {
+            self.limits[limit].next_fetch = now;
             self.carry_over(fleet, key, now);
             self.serve(fleet, limit, now);
             self.report_large_surplus(fleet, key, window, now);

@@ -14,7 +14,7 @@ use crate::quota::{Key, KeyNo, Shape, Timestamp, Window};
 
 /// Number of consecutive ticks in which a changed usage report (row) is sent. At 20% packet loss it reaches a peer 99%
 /// of the time. Relaying by peers and the anti-entropy of the `chitchat` gossip library cover the rest.
-const SENDS: u8 = 3;
+pub(super) const SENDS: u8 = 3;
 
 /// Maximum number of usage reports (rows) sent per second, counting each recipient's copy. At 55 bytes each (wire
 /// version 1) that is 0.75 MB including frame overhead. Beyond it, quotas take turns being reported. Peers then have
@@ -70,6 +70,8 @@ impl Deployments {
             if let Some(carry) = &mut self.limits.keys[key].carry {
                 carry.reachable_peers = reachable;
             }
+            let limit = self.limits.keys[key].limit;
+            let is_idle = self.limits[limit].open_permits.are_all_settled() && self.queues.is_empty(limit);
             let numbers: Vec<u64> = self.limits.keys[key].open.keys().collect();
             for number in numbers {
                 let may_transfer =
@@ -79,6 +81,9 @@ impl Deployments {
                 let account = state.open.get_mut(&number).expect("listed above");
                 if is_assumed {
                     continue;
+                }
+                if is_idle {
+                    account.mark_settled(&state.ring);
                 }
                 if account.publish(&state.ring, state.demand, may_transfer) {
                     account.repeat = SENDS;
@@ -123,7 +128,10 @@ impl Deployments {
                 self.cursors.changes.record(RowId { key, window: window.number(), actor: ReplicaIndex::ME });
         }
         let total = account.given_to(actor);
-        let given = if total > 0 { vec![(id, total)] } else { Vec::new() };
+        let mut given = if total > 0 { vec![(id, total)] } else { Vec::new() };
+        if account.is_settled {
+            given.push(Row::settled_marker(me));
+        }
         let row = own_row(me, state, &state.open[&window.number()], given);
         // Send the per-class report first. The peer must know which class the transferred quota is guaranteed to before
         // its queued requests can spend it.
@@ -161,7 +169,10 @@ impl Deployments {
     pub(crate) fn rows_of(&self, fleet: &Fleet, key: KeyNo, window: Window, actor: ReplicaIndex) -> Vec<Row> {
         let state = &self.limits.keys[key];
         let Some(account) = state.open.get(&window.number()) else { return Vec::new() };
-        let given: Vec<_> = account.given_by(actor).map(|(to, total)| (self.actors.id_of(to), total)).collect();
+        let mut given: Vec<_> = account.given_by(actor).map(|(to, total)| (self.actors.id_of(to), total)).collect();
+        if actor == ReplicaIndex::ME && account.is_settled {
+            given.push(Row::settled_marker(fleet.roster.me()));
+        }
         let row = if actor == ReplicaIndex::ME {
             own_row(fleet.roster.me(), state, account, Vec::new())
         } else {

@@ -10,6 +10,32 @@ use crate::protocols::deployments::queue::AdmissionRequest;
 use crate::protocols::deployments::tuning::{MAX_BURST_AGE, MAX_TRANSFER_WAIT};
 use crate::quota::{Claim, ClassNo, KeyNo, LimitNo, Timestamp};
 
+/// The quota that becomes available within a request's wait.
+struct Supply {
+    /// This replica's part of the running window.
+    of_current: u64,
+    /// The fleet's amount in each of the `whole_windows` that follow.
+    of_each: u64,
+    whole_windows: u64,
+    /// The fleet's amount in the window in which the wait ends.
+    of_last: u64,
+    /// The fraction of the fleet's amounts that this replica can count on.
+    own_part: f64,
+}
+
+impl Supply {
+    /// Returns this replica's total, with each window's amount rounded down to a multiple of `size`.
+    fn in_multiples_of(&self, size: u64) -> u64 {
+        let rounded = |amount: u64| amount - amount % size;
+        let later = rounded(self.of_each).saturating_mul(self.whole_windows).saturating_add(rounded(self.of_last));
+        rounded(self.of_current).saturating_add(part_of(later, self.own_part))
+    }
+}
+
+fn part_of(amount: u64, fraction: f64) -> u64 {
+    (amount as f64 * fraction).ceil() as u64
+}
+
 impl Deployments {
     /// Returns whether a request may wait for longer than a window or slice, or than responses usually take.
     pub(crate) fn waits_long(&self, limit: LimitNo, request: &AdmissionRequest, now: Timestamp) -> bool {
@@ -35,23 +61,50 @@ impl Deployments {
     ) -> bool {
         self.limits.in_force(limit, now).all(|key| {
             let state = &self.limits.keys[key];
-            let (unit, window, slices) = (state.key.quota.unit(), state.window_at(now), state.slices);
-            let (usage, part) = (request.expected_usage().amount(unit).max(1), self.own_part(fleet, key, now));
-            // What remains of a window expires, unless it is a bucket's slice.
-            let usable = |amount: u64| if slices.lifetime > 1 { amount } else { amount - amount % usage };
-            let scaled = |amount| self.scale_to_provider(key, state.key.quota, amount, window.end(), now);
-            let (of_current, later, of_last) =
-                slices.released_between(now, now.plus(self.useful_wait(key, request, now)));
-            let at_peers = self.reachable_rights(fleet, key, window, None, &self.reachable(fleet, now));
-            let is_first = ahead.amount(unit) == 0;
-            // Peers serve the fleet's oldest request first, so the head of a queue can count on their quota too.
-            let own = |amount: u64| if is_first { amount } else { (amount as f64 * part).ceil() as u64 };
-            let here = state.balance(window.number()).saturating_add_unsigned(self.burst_refunds(key, request, now));
-            let new = usable(scaled(slices.amount)).saturating_mul(later).saturating_add(usable(scaled(of_last)));
-            let supply = usable(own(at_peers + of_current).saturating_add_signed(here)).saturating_add(own(new));
-            let supply = state.part_of_free(request.class, supply, now).max(supply.saturating_sub(rivals.amount(unit)));
-            supply >= ahead.amount(unit).saturating_add(usage).max(request.claim.amount(unit))
+            let unit = state.key.quota.unit();
+            let usage = request.expected_usage().amount(unit).max(1);
+            let ahead = ahead.amount(unit);
+            let supply = self.supply_within_wait(fleet, key, request, ahead == 0, now);
+            let for_class = |amount: u64| {
+                state.part_of_free(request.class, amount, now).max(amount.saturating_sub(rivals.amount(unit)))
+            };
+
+            // What remains of a window expires, unless it is a bucket's slice. So only whole requests count as served.
+            let request_size = if state.slices.lifetime > 1 { 1 } else { usage };
+            let is_reached = for_class(supply.in_multiples_of(request_size)) >= ahead.saturating_add(usage);
+            let fits = for_class(supply.in_multiples_of(1)) >= request.claim.amount(unit);
+            is_reached && fits
         })
+    }
+
+    /// Forecasts what a quota supplies within a request's wait. `is_first` says that no request is queued before it.
+    fn supply_within_wait(
+        &self,
+        fleet: &Fleet,
+        key: KeyNo,
+        request: &AdmissionRequest,
+        is_first: bool,
+        now: Timestamp,
+    ) -> Supply {
+        let state = &self.limits.keys[key];
+        let window = state.window_at(now);
+        let deadline = now.plus(self.useful_wait(key, request, now));
+        let (of_current, whole_windows, of_last) = state.slices.released_between(now, deadline);
+
+        // Peers serve the fleet's oldest request first, so the head of a queue can count on their quota too.
+        let own_part = if is_first { 1.0 } else { self.own_part(fleet, key, now) };
+        let at_peers = self.reachable_rights(fleet, key, window, None, &self.reachable(fleet, now));
+        let refunds = self.burst_refunds(fleet, key, request, now);
+        let here = state.balance(window.number()).saturating_add_unsigned(refunds);
+
+        let last_window = state.window_at(deadline.minus(Duration::from_millis(1)));
+        Supply {
+            of_current: part_of(at_peers + of_current, own_part).saturating_add_signed(here),
+            of_each: self.usable_by(key, state.slices.amount, state.window_after(now), deadline, now),
+            whole_windows,
+            of_last: self.usable_by(key, of_last, last_window, deadline, now),
+            own_part,
+        }
     }
 
     /// Returns the fraction of a quota's rate that this replica can count on: its own share, and what reachable peers

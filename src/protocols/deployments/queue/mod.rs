@@ -90,6 +90,11 @@ impl AdmissionRequest {
         }
     }
 
+    /// Returns whether it is a library's call that can neither wait nor try another deployment, like `try_acquire`.
+    pub(crate) const fn fetches_for_later_calls(&self) -> bool {
+        self.wait.is_zero() && matches!(self.policy, WaitPolicy::Only { is_counted: true })
+    }
+
     /// Returns whether the request is regularly asked for a new usage estimate while it is queued.
     const fn is_revised(&self) -> bool {
         self.is_always_revised || self.burst().is_some()

@@ -21,6 +21,8 @@ use crate::protocols::deployments::peers::index::ReplicaIndex;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PeerRow {
     pub(crate) peer: ReplicaIndex,
+    /// Whether the peer has said that all these reservations are settled. Releases up to 0.6.0 never do.
+    pub(crate) is_settled: bool,
     pub(crate) version: u32,
     /// Cumulative amounts reserved and refunded, in units.
     pub(crate) reserved: u64,
@@ -37,6 +39,7 @@ impl PeerRow {
     pub(crate) fn of(peer: ReplicaIndex, row: &Row) -> Self {
         Self {
             peer,
+            is_settled: row.is_settled(),
             version: hint(row.version),
             reserved: row.reserved,
             refunded: row.refunded,
@@ -45,6 +48,11 @@ impl PeerRow {
             typical: hint(row.typical),
             changed: 0,
         }
+    }
+
+    /// Returns whether the peer may have requests in flight that will refund some of this usage.
+    pub(crate) const fn may_refund(&self) -> bool {
+        self.reserved > self.refunded && !self.is_settled
     }
 }
 
@@ -69,7 +77,12 @@ impl CvRDT for PeerRow {
     }
 
     fn merge(&mut self, other: Self) {
+        // A relayed copy of a row, or one part of a long row, lacks the marker.
+        if other.version == self.version {
+            self.is_settled |= other.is_settled;
+        }
         if other.version > self.version {
+            self.is_settled = other.is_settled;
             (self.version, self.spendable) = (other.version, other.spendable);
             (self.demand, self.typical) = (other.demand, other.typical);
         }
@@ -188,8 +201,9 @@ mod tests {
     use super::*;
 
     fn row() -> impl Strategy<Value = PeerRow> {
-        (0u32..6, 0u64..50, 0u64..50).prop_map(|(version, reserved, refunded)| PeerRow {
+        (0u32..6, 0u64..50, 0u64..50, any::<bool>()).prop_map(|(version, reserved, refunded, is_settled)| PeerRow {
             peer: ReplicaIndex(1),
+            is_settled,
             version,
             reserved,
             refunded,
