@@ -61,7 +61,7 @@ fn layered(bench: &Bench) -> Router {
         }
     };
     let limit = LimitLayer::new(OpenAiChat, bench.limiter.handle("a").unwrap());
-    Router::new().fallback(forward).layer(limit.in_pod(bench.telemetry.clone(), Arc::default()))
+    Router::new().fallback(forward).layer(limit.in_pod(bench.telemetry.clone(), Arc::default(), Arc::default()))
 }
 
 async fn run(case: &Value, body: &str, host: fn(&Bench) -> Router) {
