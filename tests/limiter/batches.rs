@@ -89,22 +89,26 @@ fn a_request_whose_turn_cannot_come_is_rejected_at_once() {
 }
 
 #[test]
-fn a_request_waits_for_a_later_minute_of_which_the_providers_limit_releases_enough() {
-    // After a response's headers, a new minute starts with 80% of the limit, and has 90% after 30 s.
+fn a_request_waits_for_a_later_minute_that_the_providers_headers_no_longer_reduce() {
     let batch = Request { bytes: 108_000.0, max_tokens: Some(1), prompt: 26_900.0, output: 1.0 };
-    for (wait, is_served) in [(600, true), (100, true), (60, false)] {
-        let mut simulation = waiting(limit(), wait);
-        let handle = simulation.fleet.pods[0].handle.clone();
-        let before = handle.mark_now();
-        simulation.send(0, batch);
-        simulation.run_until(simulation.fleet.now_ms + 3_000);
-        handle.learn(before, &[ProviderLimit { unit: Unit::Tokens, limit: 30_000, left: 30_000, refills: false }]);
+    // After the first report, a new minute starts with 80% of the limit. After the second, it would have 30%.
+    let unused_minute = ProviderLimit { unit: Unit::Tokens, limit: 30_000, left: 30_000, refills: false };
+    let low_bucket = ProviderLimit { left: 3_000, refills: true, ..unused_minute };
+    for reported in [unused_minute, low_bucket] {
+        for (wait, is_served) in [(600, true), (100, true), (55, false)] {
+            let mut simulation = waiting(limit(), wait);
+            let handle = simulation.fleet.pods[0].handle.clone();
+            let before = handle.mark_now();
+            simulation.send(0, batch);
+            simulation.run_until(simulation.fleet.now_ms + 3_000);
+            handle.learn(before, &[reported]);
 
-        simulation.send(0, batch);
-        simulation.decide_all();
+            simulation.send(0, batch);
+            simulation.decide_all();
 
-        let rejected: &[u64] = if is_served { &[] } else { &[0] };
-        assert_eq!(simulation.rejected, rejected, "wait of {wait} s");
+            let rejected: &[u64] = if is_served { &[] } else { &[0] };
+            assert_eq!(simulation.rejected, rejected, "wait of {wait} s after {reported:?}");
+        }
     }
 }
 

@@ -125,6 +125,11 @@ impl Learned {
         (left as u64).max(amount.min(1))
     }
 
+    /// Returns whether the estimate is too old at this time to keep a request from being sent.
+    pub(crate) fn can_be_withdrawn(&self, at: Timestamp) -> bool {
+        at.since(self.at) >= MINUTE
+    }
+
     /// Returns how much more this fleet can use in the current minute, given that the upstream reported `left`
     /// remaining.
     fn headroom(&self, left: u64, now: Timestamp) -> u128 {
@@ -243,7 +248,7 @@ impl ProviderEstimates {
     /// Withdraws an estimate that is a minute old and leaves no room for two requests of this `amount`. Such requests might
     /// never be sent otherwise, so no response would correct it. Returns whether it did.
     pub(crate) fn withdraw_if_blocking(&mut self, quota: Quota, amount: u64, now: Timestamp) -> bool {
-        let Some(known) = self.for_quota(quota, now).filter(|known| now.since(known.at) >= MINUTE) else {
+        let Some(known) = self.for_quota(quota, now).filter(|known| known.can_be_withdrawn(now)) else {
             return false;
         };
         let largest = quota.largest_claim();

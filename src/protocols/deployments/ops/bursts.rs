@@ -165,7 +165,7 @@ impl Deployments {
             let refunds = self.burst_refunds(fleet, key, request, now);
             let coming = state.part_of_free(
                 request.class,
-                refunds.saturating_add(self.allocated_within(fleet, key, request.wait, now)),
+                refunds.saturating_add(self.allocated_within(fleet, key, &request.claim, request.wait, now)),
                 now,
             );
             // One replica's share may be smaller than the request's whole reservation. While refunds are expected,

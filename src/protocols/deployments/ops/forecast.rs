@@ -89,7 +89,7 @@ impl Deployments {
         let wait = self.useful_wait(key, request, now);
         let coming = match now.plus(wait) <= window.end() {
             true => self.expected_refunds(fleet, key, request.wait, ahead, known, now),
-            false => self.allocated_within(fleet, key, wait, now),
+            false => self.allocated_within(fleet, key, &request.claim, wait, now),
         };
         let coming = coming.saturating_add(self.expected_from_margin(fleet, key, now));
         balance.saturating_add(state.part_of_free(request.class, coming, now))
@@ -109,7 +109,7 @@ impl Deployments {
         }
         let (state, peers) = (&self.limits.keys[key], self.reachable(fleet, now));
         let balance = self.reachable_rights(fleet, key, state.window_at(now), Some(request.class), &peers);
-        let share = self.allocated_within(fleet, key, self.useful_wait(key, request, now), now);
+        let share = self.allocated_within(fleet, key, &request.claim, self.useful_wait(key, request, now), now);
         let shares = share.saturating_mul(peers.len() as u64);
         let coming = shares.saturating_add(self.refunds_of_peers(key, request.wait, now));
         balance.saturating_add(state.part_of_free(request.class, coming, now))
@@ -141,7 +141,14 @@ impl Deployments {
     }
 
     /// Estimates the new quota that this replica gets from windows that start within the next `wait`.
-    pub(crate) fn allocated_within(&self, fleet: &Fleet, key: KeyNo, wait: Duration, now: Timestamp) -> u64 {
+    pub(crate) fn allocated_within(
+        &self,
+        fleet: &Fleet,
+        key: KeyNo,
+        claim: &Claim,
+        wait: Duration,
+        now: Timestamp,
+    ) -> u64 {
         let (state, end) = (&self.limits.keys[key], now.plus(wait));
         if end <= state.window_at(now).end() {
             return 0;
@@ -150,7 +157,7 @@ impl Deployments {
         let length = state.slices.length();
         let starts = 1 + end.since(next.start()).as_millis() / length.as_millis().max(1);
         let replicas = self.replicas_in(fleet, None, next).max(1);
-        let amount = self.usable_by(key, state.slices.amount, next, end, now);
+        let amount = self.usable_by(key, state.slices.amount, next, claim, end, now);
         let new = match amount / replicas {
             // Only some replicas get a share of so small a limit, and the others fetch it from them.
             0 => (u128::from(amount) * starts).div_ceil(u128::from(replicas)),

@@ -111,11 +111,17 @@ impl Deployments {
         key: KeyNo,
         amount: u64,
         window: Window,
+        claim: &Claim,
         deadline: Timestamp,
         now: Timestamp,
     ) -> u64 {
-        let last_moment = window.end().min(deadline).minus(Duration::from_millis(1));
-        self.scale_to_provider(key, self.limits.keys[key].key.quota, amount, last_moment, now)
+        let Some(known) = self.provider_limit(key, now) else { return amount };
+        let state = &self.limits.keys[key];
+        let last_moment = window.end().min(deadline).minus(Duration::from_millis(1)).max(now);
+        let usable = known.left_of(state.key.quota, amount, last_moment, now);
+
+        // By then, an estimate that leaves no room for the claim would be withdrawn.
+        if known.can_be_withdrawn(last_moment) { usable.max(state.claimed(claim).min(amount)) } else { usable }
     }
 
     /// Returns the current estimate of the provider's own rate limit for a quota's unit, if one applies.

@@ -100,9 +100,9 @@ impl Deployments {
         let last_window = state.window_at(deadline.minus(Duration::from_millis(1)));
         Supply {
             of_current: part_of(at_peers + of_current, own_part).saturating_add_signed(here),
-            of_each: self.usable_by(key, state.slices.amount, state.window_after(now), deadline, now),
+            of_each: self.usable_by(key, state.slices.amount, state.window_after(now), &request.claim, deadline, now),
             whole_windows,
-            of_last: self.usable_by(key, of_last, last_window, deadline, now),
+            of_last: self.usable_by(key, of_last, last_window, &request.claim, deadline, now),
             own_part,
         }
     }
