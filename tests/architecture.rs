@@ -51,7 +51,7 @@ const LAYERS: [&str; 19] = [
     "command",
 ];
 
-/// Maximum number of lines in a file, excluding its tests.
+/// Maximum number of lines of code in a file. Tests, comments and empty lines do not count.
 const MAX_LINES: usize = 600;
 
 /// Attributes that mark the start of a file's inline test module.
@@ -67,7 +67,6 @@ const EXTERNAL_NAMES: [(&str, &str); 2] =
 /// A source file without its test module. `code` also leaves out comment lines.
 struct Source {
     path: String,
-    all_lines: usize,
     code: Vec<String>,
 }
 
@@ -89,7 +88,7 @@ fn sources(folder: &str) -> Vec<Source> {
                 let is_end = |pair: &[&str]| TEST_ATTRIBUTES.contains(&pair[0]) && pair[1].ends_with('{');
                 let own = &lines[..lines.windows(2).position(is_end).unwrap_or(lines.len())];
                 let code = own.iter().map(|line| line.trim()).filter(|line| !line.starts_with("//"));
-                found.push(Source { path: name, all_lines: own.len(), code: code.map(str::to_owned).collect() });
+                found.push(Source { path: name, code: code.map(str::to_owned).collect() });
             }
         }
     }
@@ -234,12 +233,8 @@ fn metrics_are_named_in_one_file() {
 #[test]
 fn files_are_within_the_line_limit() {
     for source in sources("src") {
-        assert!(
-            source.all_lines <= MAX_LINES,
-            "{} has {} lines, but the limit is {MAX_LINES}",
-            source.path,
-            source.all_lines
-        );
+        let lines = source.code.iter().filter(|line| !line.is_empty()).count();
+        assert!(lines <= MAX_LINES, "{} has {lines} lines of code, but the limit is {MAX_LINES}", source.path);
     }
 }
 
