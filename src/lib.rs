@@ -87,6 +87,7 @@ mod platform;
 #[cfg(feature = "pod")]
 #[doc(hidden)]
 pub mod pod;
+mod poison;
 mod protocols;
 mod quota;
 #[cfg(feature = "server")]

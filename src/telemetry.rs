@@ -27,8 +27,8 @@ mod upstreams;
 mod usage_log;
 
 use std::collections::BTreeMap;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use prometheus_client::encoding::EncodeLabelSet;
@@ -68,6 +68,7 @@ pub use self::status::*;
 pub use self::upstreams::{FailingUpstream, FailingUpstreams, UpstreamOutcome};
 use crate::layer::Observer;
 use crate::limiter::silent_peers::SilentPeer;
+use crate::poison::IgnorePoison;
 use crate::{Claim, SlotStatus, Status, Unit};
 
 /// The latency of one in this many decisions is recorded.
@@ -209,7 +210,7 @@ impl Telemetry {
 
     /// Sets the gossip traffic totals. These metrics have no series until this is called.
     pub fn set_gossip_traffic(&self, traffic: Vec<Traffic>) {
-        *self.traffic.lock().unwrap_or_else(PoisonError::into_inner) = traffic;
+        *self.traffic.lock().ignore_poison() = traffic;
     }
 
     /// Sets the total number of hits that Envoy refunded but that matched no charge on any pod.
@@ -220,12 +221,12 @@ impl Telemetry {
     /// Sets whether peer discovery through the Kubernetes API is failing, so that a fallback is in use. The metric is
     /// absent until this is called, as in a pod that runs alone.
     pub fn set_discovery_fallback(&self, fallback: bool) {
-        *self.fallback.lock().unwrap_or_else(PoisonError::into_inner) = Some(fallback);
+        *self.fallback.lock().ignore_poison() = Some(fallback);
     }
 
     /// Sets the sites of a fleet with several DNS names.
     pub fn set_sites(&self, sites: Vec<Site>) {
-        *self.sites.lock().unwrap_or_else(PoisonError::into_inner) = sites;
+        *self.sites.lock().ignore_poison() = sites;
     }
 
     /// Counts a request rejected before any limit was checked. `why` is `connections` (too many connections) or
@@ -259,22 +260,22 @@ impl Telemetry {
 
     /// Sets the state of each limit's caller classes, by limit id.
     pub fn set_classes(&self, classes: Vec<(String, Vec<Class>)>) {
-        *self.classes.lock().unwrap_or_else(PoisonError::into_inner) = classes;
+        *self.classes.lock().ignore_poison() = classes;
     }
 
     /// Sets the learned upstream limits, by limit id.
     pub fn learned(&self, learned: BTreeMap<String, Vec<LearnedLimit>>) {
-        *self.learned.lock().unwrap_or_else(PoisonError::into_inner) = learned;
+        *self.learned.lock().ignore_poison() = learned;
     }
 
     /// Sets the usage of deployments' budgets, and how many callers each long limit tracks.
     pub fn set_budgets(&self, budgets: Vec<AccountUsage>, fills: Vec<CallerFill>) {
-        *self.budgets.lock().unwrap_or_else(PoisonError::into_inner) = (budgets, fills);
+        *self.budgets.lock().ignore_poison() = (budgets, fills);
     }
 
     /// Sets the state of the limits on requests in flight.
     pub fn set_slots(&self, slots: Vec<SlotStatus>) {
-        *self.slots.lock().unwrap_or_else(PoisonError::into_inner) = slots;
+        *self.slots.lock().ignore_poison() = slots;
     }
 
     /// Returns the usage statistics for per-caller limits.
@@ -299,7 +300,7 @@ impl Telemetry {
 
     /// Returns the p50 and p99 of decision latency in nanoseconds, and the number of samples.
     pub fn decisions(&self) -> Decisions {
-        let mut ns = self.decision_ns.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let mut ns = self.decision_ns.lock().ignore_poison().clone();
         ns.sort_unstable();
         let [p50, p99] = [50, 99].map(|percent| ns.get(ns.len() * percent / 100).copied().unwrap_or(0));
         Decisions { p50, p99, samples: ns.len() }
@@ -344,10 +345,10 @@ impl Telemetry {
         let help = "Requests sent to an upstream, by outcome";
         registry.register("upstream_responses", help, self.answered.clone());
         let refused = limits(&mut registry, status);
-        for ((deployment, reason), count) in self.refused.lock().unwrap_or_else(PoisonError::into_inner).iter() {
+        for ((deployment, reason), count) in self.refused.lock().ignore_poison().iter() {
             refused.get_or_create(&labels(&[("deployment", deployment), ("reason", reason)])).inc_by(*count);
         }
-        slots::register(&mut registry, &self.slots.lock().unwrap_or_else(PoisonError::into_inner), &refused);
+        slots::register(&mut registry, &self.slots.lock().ignore_poison(), &refused);
         let paused = Seconds::default();
         registry.register(
             "upstream_paused_seconds",
@@ -357,11 +358,11 @@ impl Telemetry {
         for (limit, left) in pauses {
             paused.get_or_create(&labels(&[("deployment", limit)])).set(left.as_secs_f64());
         }
-        upstream_limits(&mut registry, &self.learned.lock().unwrap_or_else(PoisonError::into_inner));
+        upstream_limits(&mut registry, &self.learned.lock().ignore_poison());
         callers(&mut registry, &self.callers.list());
         self.dry_run.register(&mut registry, status);
-        classes(&mut registry, &self.classes.lock().unwrap_or_else(PoisonError::into_inner));
-        let (budgets, fills) = self.budgets.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        classes(&mut registry, &self.classes.lock().ignore_poison());
+        let (budgets, fills) = self.budgets.lock().ignore_poison().clone();
         budgets::register(&mut registry, &budgets, &fills);
         let unplaced: Counter = Counter::default();
         unplaced.inc_by(self.unplaced.load(Ordering::Relaxed));
@@ -373,23 +374,23 @@ impl Telemetry {
         process::register(&mut registry, status);
         peers(&mut registry, status);
         budget_share(&mut registry, status);
-        below_limit(&mut registry, status, &self.below_limit.lock().unwrap_or_else(PoisonError::into_inner));
-        silent_peers(&mut registry, status, &self.silent_peers.lock().unwrap_or_else(PoisonError::into_inner));
+        below_limit(&mut registry, status, &self.below_limit.lock().ignore_poison());
+        silent_peers(&mut registry, status, &self.silent_peers.lock().ignore_poison());
         let dropped: Counter = Counter::default();
         dropped.inc_by(LogOutput::dropped());
         registry.register("log_lines_dropped", "Log lines lost because standard error could not be written", dropped);
         let help = "Silent pods whose share of the limits this pod has reclaimed";
         registry.register("pods_reclaimed", help, self.reclaimed.clone());
-        self.takeovers.lock().unwrap_or_else(PoisonError::into_inner).register(&mut registry, status);
-        usage_log::register(&mut registry, &self.usage_log.lock().unwrap_or_else(PoisonError::into_inner));
-        if let Some(fallback) = *self.fallback.lock().unwrap_or_else(PoisonError::into_inner) {
+        self.takeovers.lock().ignore_poison().register(&mut registry, status);
+        usage_log::register(&mut registry, &self.usage_log.lock().ignore_poison());
+        if let Some(fallback) = *self.fallback.lock().ignore_poison() {
             let help = "1 while the Kubernetes API is unavailable and peers are discovered through DNS only";
             let gauge: Gauge = Gauge::default();
             gauge.set(i64::from(fallback));
             registry.register("discovery_fallback", help, gauge);
         }
         let listed = gauges(&mut registry, "discovery_name_pods", "Pods that each of several DNS names lists");
-        for site in self.sites.lock().unwrap_or_else(PoisonError::into_inner).iter() {
+        for site in self.sites.lock().ignore_poison().iter() {
             listed.get_or_create(&labels(&[("name", &site.name)])).set(site.listed as i64);
         }
         let frames =
@@ -397,7 +398,7 @@ impl Telemetry {
         for (reason, count) in rejected {
             frames.get_or_create(&labels(&[("reason", reason)])).inc_by(*count);
         }
-        traffic(&mut registry, &self.traffic.lock().unwrap_or_else(PoisonError::into_inner));
+        traffic(&mut registry, &self.traffic.lock().ignore_poison());
         let mut text = String::new();
         // Writing to a string fails only if a metric's own encoding does.
         let _ = encode(&mut text, &registry);

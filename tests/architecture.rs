@@ -29,7 +29,7 @@ const COMPONENTS: [(&str, &str); 9] = [
 
 /// The top-level modules, lowest layer first. Each may import only those before it. `command` is a separate crate that
 /// imports the library.
-const LAYERS: [&str; 19] = [
+const LAYERS: [&str; 20] = [
     "quota",
     "wallet",
     "message",
@@ -37,6 +37,7 @@ const LAYERS: [&str; 19] = [
     "protocols",
     "ledger",
     "platform",
+    "poison",
     "limiter",
     "log_throttle",
     "layer",

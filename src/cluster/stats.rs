@@ -1,9 +1,10 @@
 //! Gossip traffic statistics.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use super::frame::Rejected;
+use crate::poison::IgnorePoison;
 
 /// Gossip statistics of one pod. The counters never decrease.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -49,7 +50,7 @@ pub(crate) struct Shared {
 impl Shared {
     pub(crate) fn with<R>(&self, f: impl FnOnce(&mut ClusterStats) -> R) -> R {
         // The counters are valid after every single update, so a poisoned lock is harmless.
-        f(&mut self.stats.lock().unwrap_or_else(PoisonError::into_inner))
+        f(&mut self.stats.lock().ignore_poison())
     }
 }
 

@@ -1,11 +1,12 @@
 //! Updates of the rate limit rules from files or xDS, and reporting of what was not applied.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use crate::CallersError;
 use crate::config::model::rules::Rules;
 use crate::config::model::rules::merge::{Document, Kind, Loaded, Report};
+use crate::poison::IgnorePoison;
 use crate::telemetry::{ReloadState, Telemetry};
 
 /// Maximum number of problems that the status lists for one file or snapshot.
@@ -50,7 +51,7 @@ impl Loader {
         merges: bool,
         apply: impl FnOnce(Rules) -> Result<(), CallersError>,
     ) -> Result<bool, CallersError> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock().ignore_poison();
         let (loaded, reports) = state.loaded.merge(documents, merges);
         apply(loaded.rules.clone())?;
         state.loaded = loaded;

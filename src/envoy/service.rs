@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashSet};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, RwLock};
 
 use futures_util::future::join_all;
 use prost_types::{Duration, Struct};
@@ -17,6 +17,7 @@ use super::metrics::{Charged, Metrics};
 use crate::config::model::envoy::{Health, ResponseOptions};
 use crate::config::model::rules::merge::Document;
 use crate::config::model::rules::{Found, Limit, Period, Rate, Rules};
+use crate::poison::IgnorePoison;
 use crate::telemetry::{CallerUsage, DryRun, ReloadState, Telemetry};
 use crate::{Caller, Callers, CallersError, Limiter, Quota};
 
@@ -127,25 +128,25 @@ impl Service {
         let bounded = |accounts: Accounts| accounts.map(|callers| callers.at_most(self.max_callers));
         let accounts = rules.0.keys().map(|domain| Ok((domain.clone(), bounded(accounts(&self.limiter, domain)?))));
         let accounts = accounts.collect::<Result<_, CallersError>>()?;
-        *self.active.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(ActiveRules { rules, accounts }));
+        *self.active.write().ignore_poison() = Some(Arc::new(ActiveRules { rules, accounts }));
         Ok(())
     }
 
     /// Returns whether at least one domain has rules.
     pub(crate) fn has_rules(&self) -> bool {
-        let known = self.active.read().unwrap_or_else(PoisonError::into_inner);
+        let known = self.active.read().ignore_poison();
         known.as_ref().is_some_and(|known| !known.rules.0.is_empty())
     }
 
     /// Returns the domains that have rules.
     pub(crate) fn domains(&self) -> Vec<String> {
-        let known = self.active.read().unwrap_or_else(PoisonError::into_inner);
+        let known = self.active.read().ignore_poison();
         known.iter().flat_map(|known| known.accounts.keys().cloned()).collect()
     }
 
     /// Returns the account that a descriptor with these entries is charged to, if its rule counts anything.
     pub(crate) fn account(&self, domain: &str, entries: &[(String, String)]) -> Option<Caller> {
-        let known = self.active.read().unwrap_or_else(PoisonError::into_inner).clone()?;
+        let known = self.active.read().ignore_poison().clone()?;
         let entries = entries.iter().cloned().map(|(key, value)| Entry { key, value }).collect();
         let found = known.limit_of(domain, &Descriptor { entries, ..Descriptor::default() }).ok()??;
         known.counted(domain, found).filter(|counted| counted.rate.hits > 0).map(|counted| counted.caller)
@@ -155,7 +156,7 @@ impl Service {
     pub(crate) fn is_healthy(&self, requirement: Health) -> bool {
         match requirement {
             Health::Always => true,
-            Health::AfterFirstSnapshot => self.active.read().unwrap_or_else(PoisonError::into_inner).is_some(),
+            Health::AfterFirstSnapshot => self.active.read().ignore_poison().is_some(),
             Health::WithRules => self.has_rules(),
         }
     }
@@ -170,7 +171,7 @@ impl Service {
 
     async fn decide(&self, request: &Request) -> Result<RateLimitResponse, ServiceError> {
         let began = Instant::now();
-        let known = self.active.read().unwrap_or_else(PoisonError::into_inner).clone().ok_or(ServiceError::NoRules)?;
+        let known = self.active.read().ignore_poison().clone().ok_or(ServiceError::NoRules)?;
         if request.domain.is_empty() {
             return Err(ServiceError::NoDomain);
         }

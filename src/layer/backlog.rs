@@ -5,9 +5,10 @@
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
+use crate::poison::IgnorePoison;
 use crate::quota::MAX_OBEYED_DELAY;
 use crate::{Denied, Timestamp};
 
@@ -64,7 +65,7 @@ impl Backlogs {
         let first = standing.window_start.plus(length * slices_in(earliest.since(standing.window_start)));
         let last = first.plus(length * slices_in(latest.since(first)));
 
-        let table = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let table = &mut *self.0.lock().ignore_poison();
         if now < table.swept || now.since(table.swept) > MAX_OBEYED_DELAY {
             table.turns.retain(|_, turn| (now..=latest).contains(&turn.due));
             table.swept = now;

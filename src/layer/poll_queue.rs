@@ -8,13 +8,14 @@ use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 use super::precedence::{Need, Precedence, Waiter};
+use crate::poison::IgnorePoison;
 use crate::protocols::deployments::tuning::{MAX_IN_BURST, MAX_RETRY_INTERVAL_MS};
 
 /// The time until a request's first check. It doubles up to one gossip interval, so short obstacles cause short delays.
@@ -68,7 +69,7 @@ impl PollQueues {
     }
 
     fn lock(&self) -> MutexGuard<'_, Table> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().ignore_poison()
     }
 }
 

@@ -4,9 +4,10 @@
 //! counts in the windows in which it arrived. A caller that stays below its rate can therefore keep queueing.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use crate::poison::IgnorePoison;
 use crate::quota::{CallerId, MAX_OBEYED_DELAY};
 use crate::{Caller, CallerDenied, Claim, Quota, Timestamp};
 
@@ -48,7 +49,7 @@ impl QueuedUsage {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Key, u64>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().ignore_poison()
     }
 }
 

@@ -3,10 +3,11 @@
 //! A score rises with each rejection and falls with each request, like gRPC's retry throttling. It grows only while
 //! more than one request in five is rejected. Five rejections in a row reach the threshold.
 
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use crate::poison::IgnorePoison;
 use crate::quota::Timestamp;
 
 /// The increase of the score for each rejection. Each request subtracts 1.
@@ -74,7 +75,7 @@ impl Rejections {
     /// Adds a rejection to the series, and returns how long that has lasted. If the fleet has `used` over `growth` more
     /// than before, the upstream has accepted another pod's request, and a new series begins.
     pub(crate) fn extend_series(&self, used: u64, growth: u64, now: Timestamp) -> Duration {
-        let mut series = self.series.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut series = self.series.lock().ignore_poison();
         series.take_if(|it| {
             it.since.unix_ms() / 60_000 != now.unix_ms() / 60_000 || used.saturating_sub(it.used) > growth
         });
@@ -84,23 +85,23 @@ impl Rejections {
     }
 
     pub(crate) fn end_series(&self) {
-        *self.series.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.series.lock().ignore_poison() = None;
     }
 
     pub(crate) fn count_unexpected(&self, now: Timestamp) {
         let count = self.unexpected(now).unwrap_or(0) + 1;
-        *self.unexpected.lock().unwrap_or_else(PoisonError::into_inner) = (count, now);
+        *self.unexpected.lock().ignore_poison() = (count, now);
     }
 
     /// Returns about how many rejections have recently come far below the configured amount, if any.
     pub(crate) fn unexpected(&self, now: Timestamp) -> Option<u64> {
-        let (count, last) = *self.unexpected.lock().unwrap_or_else(PoisonError::into_inner);
+        let (count, last) = *self.unexpected.lock().ignore_poison();
         (count > 0 && now.since(last) < REPORTED_FOR).then_some(count)
     }
 
     /// Records which caller got a rejection.
     pub(crate) fn attribute(&self, caller: u64, now: Timestamp) -> Spread {
-        let mut latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut latest = self.latest.lock().ignore_poison();
         latest.rotate_right(1);
         latest[0] = Some((caller, now));
         let callers = || latest.iter().flatten().filter(|(_, at)| now.since(*at) < RECENT).map(|(caller, _)| *caller);

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasherDefault, DefaultHasher};
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::task::Waker;
 
 use super::below_limit::BelowLimit;
@@ -16,6 +16,7 @@ use super::preset::Preset;
 use super::silent_peers::SilentPeers;
 use super::waiters::Waiters;
 use crate::ledger::{Admission, Ledger, LimitId, Ticket, Timestamp};
+use crate::poison::IgnorePoison;
 use crate::protocols::{long_windows, slots};
 use crate::quota::{ClassNo, LimitNo};
 use crate::wallet::{BoundaryGuard, Counter, HeavyHitters};
@@ -176,7 +177,7 @@ impl Inner {
 
     pub(super) fn lock(&self) -> MutexGuard<'_, Core> {
         // Ignore poisoning. A panic under the lock is a bug for tests to find, and should not cause an outage.
-        self.core.lock().unwrap_or_else(PoisonError::into_inner)
+        self.core.lock().ignore_poison()
     }
 
     /// Runs `act` on long windows or slots, with the clock's reading under the lock. Then wakes the cluster loop and

@@ -22,6 +22,7 @@ use crate::cluster::{Cluster, ClusterStats};
 use crate::layer::parts::refusal;
 use crate::ledger::Blocked;
 use crate::membership::unusable::Kind;
+use crate::poison::IgnorePoison;
 use crate::telemetry::{
     self, AccountUsage, Class, HeldCaller, LearnedLimit, PodStatus, Telemetry, Traffic, UnmeteredOperation,
 };
@@ -243,10 +244,9 @@ pub fn metrics(pod: &dyn AdminPod) -> String {
     }
     let long_limits = limiter.long_windows().map(|long| long.limits).unwrap_or_default();
     telemetry.set_budgets(pod.budgets(), long_limits.iter().map(Into::into).collect());
-    *telemetry.usage_log.lock().unwrap_or_else(std::sync::PoisonError::into_inner) =
-        limiter.usage_log().unwrap_or_default();
-    *telemetry.silent_peers.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = limiter.silent_peers();
-    *telemetry.below_limit.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = limiter.rejected_below_limit();
+    *telemetry.usage_log.lock().ignore_poison() = limiter.usage_log().unwrap_or_default();
+    *telemetry.silent_peers.lock().ignore_poison() = limiter.silent_peers();
+    *telemetry.below_limit.lock().ignore_poison() = limiter.rejected_below_limit();
     telemetry.set_slots(limiter.slot_limits());
     telemetry.unplaced(limiter.unplaced());
     telemetry.learned(LearnedLimit::all(&limiter, deployments_by_limit(&limiter).into_keys()));
@@ -260,7 +260,7 @@ pub fn metrics(pod: &dyn AdminPod) -> String {
     // A pod whose share is reclaimed must not raise the alert that it blocks the others.
     status.blocked.retain(|block| !reclaimed.contains(&block.who) || block.why.starts_with(Blocked::NO_USAGE_SHARE));
     telemetry.reclaimed.set(reclaimed.len() as i64);
-    *telemetry.takeovers.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = takeovers(&limiter);
+    *telemetry.takeovers.lock().ignore_poison() = takeovers(&limiter);
     telemetry.set_sites(sites(&limiter, &status));
     telemetry.render(&status, &pauses(&limiter), &rejected)
 }

@@ -5,7 +5,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use axum::Router;
@@ -21,6 +21,7 @@ use super::{alone, environment, shutdown, startup};
 use crate::cluster::{Cluster, ClusterConfig, JoinError, Seeds};
 use crate::layer::parts::CallerEstimates;
 use crate::layer::{Deployment, Dialect, LimitLayer};
+use crate::poison::IgnorePoison;
 use crate::telemetry::Telemetry;
 use crate::{BuildError, Builder, Limiter};
 
@@ -210,7 +211,7 @@ impl Pod {
     /// # Errors
     /// If the configuration is invalid. Nothing is changed.
     pub fn reconfigure(&self, builder: Builder) -> Result<Limiter, BuildError> {
-        let mut limiter = self.state.limiter.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut limiter = self.state.limiter.lock().ignore_poison();
         if builder.preset.is_some() && builder.preset != limiter.preset() {
             tracing::warn!(event = "restart_needed", "these changes take effect only after a restart: preset");
         }
@@ -274,7 +275,7 @@ impl fmt::Debug for Pod {
 
 impl AdminPod for State {
     fn limiter(&self) -> Limiter {
-        self.limiter.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.limiter.lock().ignore_poison().clone()
     }
 
     fn cluster(&self) -> Option<Arc<Cluster>> {

@@ -6,11 +6,12 @@
 use std::fmt;
 use std::hash::{BuildHasher, Hash, RandomState};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use super::file::{self, FileError};
 use crate::cluster::Cluster;
+use crate::poison::IgnorePoison;
 use crate::telemetry::{ReloadState, Telemetry};
 
 /// Polling interval. Kubernetes itself takes up to a minute to update a mounted Secret.
@@ -99,14 +100,14 @@ impl Files {
 
     /// Shows rejected files in the status and the metrics of a pod.
     pub fn report_to(&self, telemetry: &Telemetry) {
-        for one in &*self.all.lock().unwrap_or_else(PoisonError::into_inner) {
+        for one in &*self.all.lock().ignore_poison() {
             telemetry.reload_states().track(&one.state);
         }
     }
 
     /// Reads all files and applies those that changed. Does blocking I/O.
     pub fn reload_blocking(&self) {
-        for one in &mut *self.all.lock().unwrap_or_else(PoisonError::into_inner) {
+        for one in &mut *self.all.lock().ignore_poison() {
             let Some(applied) = (one.poll)(&self.hasher) else { continue };
             let is_first = std::mem::take(&mut one.is_first);
             match &applied {
@@ -127,7 +128,7 @@ impl Files {
 
     /// Polls the files periodically while `are_needed` returns true.
     pub async fn watch(self: Arc<Self>, are_needed: impl Fn() -> bool) {
-        if self.all.lock().unwrap_or_else(PoisonError::into_inner).is_empty() {
+        if self.all.lock().ignore_poison().is_empty() {
             return;
         }
         while are_needed() {

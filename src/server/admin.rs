@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use axum::Router;
@@ -15,6 +15,7 @@ use crate::Limiter;
 use crate::cluster::Cluster;
 use crate::pod::admin::{self, AdminPod};
 use crate::pod::preset::Choices;
+use crate::poison::IgnorePoison;
 use crate::telemetry::{AccountUsage, PodStatus, Telemetry};
 
 /// How often to poll whether the pod has become ready.
@@ -55,7 +56,7 @@ impl Admin {
 
     /// Replaces the limiter after a configuration reload.
     pub(crate) fn set_limiter(&self, limiter: Limiter) {
-        *self.limiter.lock().unwrap_or_else(PoisonError::into_inner) = limiter;
+        *self.limiter.lock().ignore_poison() = limiter;
     }
 
     /// Marks the pod as draining, which makes its readiness check fail.
@@ -79,7 +80,7 @@ impl Admin {
 
 impl AdminPod for Admin {
     fn limiter(&self) -> Limiter {
-        self.limiter.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.limiter.lock().ignore_poison().clone()
     }
 
     fn cluster(&self) -> Option<Arc<Cluster>> {

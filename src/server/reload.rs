@@ -5,11 +5,12 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crate::Limiter;
 use crate::ledger::LostPods;
+use crate::poison::IgnorePoison;
 use crate::protocols::deployments::recount::is_recounted;
 use tokio::signal::unix::Signal;
 
@@ -119,7 +120,7 @@ impl Reload {
 
     /// Reloads the configuration if one of its files has changed, or unconditionally if `forced` (SIGHUP).
     fn check(&self, forced: bool) {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock().ignore_poison();
         let file = self.source.file();
         let Some(file) = file else {
             if forced {

@@ -1,6 +1,5 @@
 //! The events of admission and of the middleware, recorded as metrics.
 
-use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -11,6 +10,7 @@ use super::{DECISION_SAMPLE, DECISIONS, Telemetry};
 use crate::Quota;
 use crate::layer::admission::metrics::{EndedRequest, Metrics};
 use crate::layer::parts::{Outcome, Owner};
+use crate::poison::IgnorePoison;
 
 impl Metrics for Telemetry {
     fn decided(&self, took: Duration) {
@@ -19,7 +19,7 @@ impl Metrics for Telemetry {
             return;
         }
         let ns = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
-        let mut ring = self.decision_ns.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ring = self.decision_ns.lock().ignore_poison();
         let index = usize::try_from(number / DECISION_SAMPLE).unwrap_or(0) % DECISIONS;
         match ring.get_mut(index) {
             Some(oldest) => *oldest = ns,
@@ -32,7 +32,7 @@ impl Metrics for Telemetry {
     }
 
     fn refused(&self, deployment: &str, why: &'static str) {
-        let mut refused = self.refused.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut refused = self.refused.lock().ignore_poison();
         *refused.entry((deployment.to_owned(), why)).or_default() += 1;
     }
 

@@ -3,10 +3,12 @@
 //! Invariant: memory use is bounded regardless of the number of callers.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
+
+use crate::poison::IgnorePoison;
 
 /// Length of a counting period. Per-caller figures cover the current period and the previous one.
 const PERIOD: Duration = Duration::from_secs(600);
@@ -101,7 +103,7 @@ impl BusyCallers {
     }
 
     fn record_at(&self, each: &str, who: &str, asked: CallerUsage, now: Instant) {
-        let mut kinds = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kinds = self.0.lock().ignore_poison();
         if !kinds.contains_key(each) {
             let (current, previous) = Default::default();
             let new = Kind { total: CallerUsage::default(), began: now, since: now, current, previous };
@@ -116,7 +118,7 @@ impl BusyCallers {
 
     /// Returns the totals and the busiest callers of each kind.
     pub fn list(&self) -> Vec<CallersStatus> {
-        let mut kinds = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kinds = self.0.lock().ignore_poison();
         let shown = kinds.iter_mut().map(|(each, kind)| {
             let now = Instant::now();
             kind.rotate(now);

@@ -4,13 +4,14 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use prometheus_client::registry::Registry;
 use serde::{Deserialize, Serialize};
 
 use super::scraped::{counters, labels};
 use crate::layer::parts::Owner;
+use crate::poison::IgnorePoison;
 use crate::{Mode, Status};
 
 /// The `limit` of a deployment's limits on tokens and requests, which are counted together.
@@ -106,7 +107,7 @@ impl DryRun {
 
     fn update(&self, limit: [&str; 3], update_callers: impl FnOnce(&mut BTreeMap<String, u64>)) {
         let limit = limit.map(str::to_owned);
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock().ignore_poison();
         let (total, callers) = all.entry(limit).or_default();
         *total += 1;
         update_callers(callers);
@@ -121,7 +122,7 @@ impl DryRun {
             count: limit.observed,
             ..WouldRefuse::default()
         });
-        let all = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let all = self.0.lock().ignore_poison().clone();
         let others = all.into_iter().map(|([deployment, each, limit], (count, callers))| {
             let mut callers: Vec<_> =
                 callers.into_iter().map(|(who, count)| WouldRefuseCaller { who, count }).collect();

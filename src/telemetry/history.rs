@@ -1,9 +1,11 @@
 //! Peak usage of each quota per minute over the last hour, for the admin page. 1,000 quotas take about 250 kB.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use serde::Serialize;
+
+use crate::poison::IgnorePoison;
 
 /// Number of minutes retained.
 const MINUTES: usize = 60;
@@ -39,7 +41,7 @@ struct Samples {
 impl History {
     /// Records a usage sample. Each item is `(limit id, quota, amount used, amount allowed)`.
     pub fn record(&self, unix_ms: u64, usage: impl IntoIterator<Item = (String, String, u64, u64)>) {
-        let mut samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut samples = self.0.lock().ignore_poison();
         samples.advance_to(unix_ms / MINUTE_MS);
         let slot = slot(samples.minute);
         for (limit, quota, used, allowed) in usage {
@@ -56,7 +58,7 @@ impl History {
 
     /// Returns the usage in the hour that ends at `unix_ms`.
     pub fn hours(&self, unix_ms: u64) -> Vec<Hour> {
-        let mut samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut samples = self.0.lock().ignore_poison();
         samples.advance_to(unix_ms / MINUTE_MS);
         let first = slot(samples.minute) + 1;
         let hours = samples.quotas.iter().map(|((limit, quota), minutes)| Hour {

@@ -2,7 +2,7 @@
 //!
 //! Invariant: nothing here comes from a JWT, so callers cannot create series.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -10,6 +10,7 @@ use prometheus_client::registry::Registry;
 use serde::{Deserialize, Serialize};
 
 use super::scraped::{Labels, gauges, labels};
+use crate::poison::IgnorePoison;
 
 /// The signing keys that a pod has of one issuer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,7 +47,7 @@ impl IssuerState {
 
     /// Locks the status.
     pub fn lock(&self) -> MutexGuard<'_, IssuerStatus> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().ignore_poison()
     }
 }
 
@@ -60,12 +61,12 @@ pub struct Issuers {
 impl Issuers {
     /// Replaces the issuers that are reported.
     pub fn set(&self, states: Vec<IssuerState>) {
-        *self.states.lock().unwrap_or_else(PoisonError::into_inner) = states;
+        *self.states.lock().ignore_poison() = states;
     }
 
     /// Returns the status of each issuer.
     pub fn list(&self) -> Vec<IssuerStatus> {
-        self.states.lock().unwrap_or_else(PoisonError::into_inner).iter().map(|state| state.lock().clone()).collect()
+        self.states.lock().ignore_poison().iter().map(|state| state.lock().clone()).collect()
     }
 
     /// Counts a rejected JWT. docs/callers-file.md lists the reasons.

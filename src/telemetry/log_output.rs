@@ -5,10 +5,12 @@
 use std::collections::VecDeque;
 use std::io::{self, Write};
 use std::os::fd::AsFd;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use rustix::io::Errno;
+
+use crate::poison::IgnorePoison;
 
 /// The size of the queue in bytes, which is enough for about 3,000 lines.
 const CAPACITY: usize = 1 << 20;
@@ -87,13 +89,13 @@ struct State {
 
 impl Queue {
     fn current() -> Option<Arc<Self>> {
-        let queue = QUEUE.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let queue = QUEUE.lock().ignore_poison().clone();
         queue.filter(|queue| queue.pid == std::process::id())
     }
 
     fn current_or_new() -> Option<Arc<Self>> {
         let pid = std::process::id();
-        let mut queue = QUEUE.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut queue = QUEUE.lock().ignore_poison();
         if queue.as_ref().is_none_or(|queue| queue.pid != pid) {
             *queue = Self::start(io::stderr()).ok();
         }
@@ -141,7 +143,7 @@ impl Queue {
         let mut reported = 0;
         loop {
             let waiting = self.changed.wait_while(self.lock(), |state| state.lines.is_empty());
-            let Some(line) = waiting.unwrap_or_else(PoisonError::into_inner).lines.pop_front() else { continue };
+            let Some(line) = waiting.ignore_poison().lines.pop_front() else { continue };
             let is_written = write_line(&output, &line).is_ok();
             let mut state = self.lock();
             state.dropped += u64::from(!is_written);
@@ -161,14 +163,11 @@ impl Queue {
     }
 
     fn wait_until_idle<'a>(&self, state: MutexGuard<'a, State>, timeout: Duration) -> MutexGuard<'a, State> {
-        self.changed
-            .wait_timeout_while(state, timeout, |state| state.bytes > 0)
-            .unwrap_or_else(PoisonError::into_inner)
-            .0
+        self.changed.wait_timeout_while(state, timeout, |state| state.bytes > 0).ignore_poison().0
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().ignore_poison()
     }
 }
 

@@ -1,11 +1,13 @@
 //! Counts of recent events that `/status` lists as problems, each under two names.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
+
+use crate::poison::IgnorePoison;
 
 /// How long an entry stays listed after its last event.
 const RETENTION: Duration = Duration::from_secs(3_600);
@@ -60,7 +62,7 @@ pub(crate) struct Notices(Mutex<BTreeMap<[String; 2], (u64, Instant)>>);
 )]
 impl Notices {
     pub(crate) fn record(&self, names: [&str; 2]) {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock().ignore_poison();
         let now = Instant::now();
         let entry = all.entry(names.map(str::to_owned)).or_insert((0, now));
         *entry = (entry.0 + 1, now);
@@ -72,15 +74,15 @@ impl Notices {
 
     /// Removes the entries with this first name.
     pub(crate) fn remove(&self, name: &str) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).retain(|[first, _], _| first != name);
+        self.0.lock().ignore_poison().retain(|[first, _], _| first != name);
     }
 
     pub(crate) fn clear(&self) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.0.lock().ignore_poison().clear();
     }
 
     pub(crate) fn list<T>(&self, entry: impl Fn([String; 2], u64) -> T) -> Vec<T> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock().ignore_poison();
         all.retain(|_, (_, last)| last.elapsed() < RETENTION);
         all.iter().map(|(names, (count, _))| entry(names.clone(), *count)).collect()
     }

@@ -1,10 +1,12 @@
 //! A deployment's requests in the last five minutes, for `/status` and the admin page.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
+
+use crate::poison::IgnorePoison;
 
 const MINUTES: u64 = 5;
 
@@ -64,7 +66,7 @@ impl Recent {
 
     pub(super) fn update(&self, now: Instant, change: impl FnOnce(&mut Minute)) {
         let number = now.duration_since(self.started).as_secs() / 60;
-        let mut minutes = self.minutes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut minutes = self.minutes.lock().ignore_poison();
         if minutes.front().is_none_or(|latest| latest.number < number) {
             minutes.truncate(MINUTES as usize - 1);
             minutes.push_front(Minute { number, ..Minute::default() });
@@ -76,7 +78,7 @@ impl Recent {
     pub(super) fn read(&self, deployment: &str, now: Instant) -> Option<RecentTraffic> {
         let age = now.duration_since(self.started).as_secs();
         let first = (age / 60 + 1).saturating_sub(MINUTES);
-        let minutes = self.minutes.lock().unwrap_or_else(PoisonError::into_inner);
+        let minutes = self.minutes.lock().ignore_poison();
         let sum = |of: &dyn Fn(&Minute) -> u64| minutes.iter().filter(|it| it.number >= first).map(of).sum::<u64>();
         let up_to = |bucket: usize| sum(&|it| it.durations[..=bucket].iter().sum());
         let percentile = |percent: u64| {

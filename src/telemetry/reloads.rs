@@ -3,7 +3,9 @@
 //! Each reader of a file has its own [`ReloadState`], so a valid file never clears the rejection of another one, and a
 //! rejection ends when its reader is dropped.
 
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
+
+use crate::poison::IgnorePoison;
 
 /// A file whose current contents were rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,7 +27,7 @@ pub struct ReloadState(Arc<LastRejection>);
 impl ReloadState {
     /// Records that the file was applied.
     pub fn accept(&self) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.0.lock().ignore_poison() = None;
     }
 
     /// Records that the file was rejected. The message is public on the admin port, so it must name the file and the
@@ -37,7 +39,7 @@ impl ReloadState {
     /// As [`ReloadState::reject`], for a file in which this many rate limit rules are skipped.
     pub(crate) fn reject_rules(&self, file: &str, message: String, rules: usize) {
         let rejection = Rejection { file: file.to_owned(), message, rules };
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(rejection);
+        *self.0.lock().ignore_poison() = Some(rejection);
     }
 }
 
@@ -49,7 +51,7 @@ impl ReloadStates {
     /// Reports this state for as long as it exists. Tracking it twice has no effect.
     pub fn track(&self, state: &ReloadState) {
         let state = Arc::downgrade(&state.0);
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock().ignore_poison();
         all.retain(|known| known.strong_count() > 0 && !known.ptr_eq(&state));
         all.push(state);
     }
@@ -68,8 +70,8 @@ impl ReloadStates {
     }
 
     pub(crate) fn rejections(&self) -> Vec<Rejection> {
-        let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let all = self.0.lock().ignore_poison();
         let slots = all.iter().filter_map(Weak::upgrade);
-        slots.filter_map(|slot| slot.lock().unwrap_or_else(PoisonError::into_inner).clone()).collect()
+        slots.filter_map(|slot| slot.lock().ignore_poison().clone()).collect()
     }
 }

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, OnceLock, RwLock};
 use std::time::{Duration, Instant};
 
 use prometheus_client::metrics::counter::Counter;
@@ -17,6 +17,7 @@ use super::recent::{BUCKETS, Minute, Recent, RecentTraffic};
 use super::scraped::{Labels, labels};
 use crate::Usd;
 use crate::layer::parts::TokenCounts;
+use crate::poison::IgnorePoison;
 
 /// The status of a request whose client disconnected before the end of the response, as in nginx.
 pub const CLIENT_LEFT: u16 = 499;
@@ -121,12 +122,12 @@ impl RequestMetrics {
     /// Returns the series of a model at a deployment. Both names must come from the configuration, or be empty.
     pub fn route(&self, model: &str, deployment: &str) -> Arc<Series> {
         {
-            let routes = self.routes.read().unwrap_or_else(PoisonError::into_inner);
+            let routes = self.routes.read().ignore_poison();
             if let Some(series) = routes.series.get(routes.label(model, deployment)).and_then(|of| of.get(deployment)) {
                 return Arc::clone(series);
             }
         }
-        let routes = &mut *self.routes.write().unwrap_or_else(PoisonError::into_inner);
+        let routes = &mut *self.routes.write().ignore_poison();
         let model = routes.label(model, deployment);
         let series = routes.series.entry(model.to_owned()).or_default().entry(deployment.to_owned());
         Arc::clone(series.or_insert_with(|| {
@@ -142,12 +143,12 @@ impl RequestMetrics {
     /// Returns the series of a team, or the shared series of all teams beyond the limit.
     pub fn team(&self, team: &str) -> Arc<Series> {
         {
-            let teams = self.teams.read().unwrap_or_else(PoisonError::into_inner);
+            let teams = self.teams.read().ignore_poison();
             if let Some(series) = teams.series.get(team).or_else(|| teams.series.get(teams.label(team))) {
                 return Arc::clone(series);
             }
         }
-        let teams = &mut *self.teams.write().unwrap_or_else(PoisonError::into_inner);
+        let teams = &mut *self.teams.write().ignore_poison();
         let team = teams.label(team);
         Arc::clone(teams.series.entry(team.to_owned()).or_insert_with(|| {
             teams.counts[usize::from(teams.listed.contains(team))] += usize::from(team != OVERFLOW);
@@ -158,7 +159,7 @@ impl RequestMetrics {
     /// Sets the teams that the callers file names, so that teams from headers and tokens cannot displace them. If
     /// all of them fit, their counters start at zero, because `increase()` cannot see a series' first sample.
     pub fn set_listed_teams(&self, listed: BTreeSet<String>) {
-        self.teams.write().unwrap_or_else(PoisonError::into_inner).listed.clone_from(&listed);
+        self.teams.write().ignore_poison().listed.clone_from(&listed);
         for series in listed.iter().filter(|_| listed.len() <= MAX_TEAMS).map(|team| self.team(team)) {
             series.add_tokens(TokenCounts::default());
             series.add_cost(Usd::default());
@@ -170,7 +171,7 @@ impl RequestMetrics {
 
     /// Returns the requests of the last minutes, for each deployment that had any.
     pub fn recent(&self) -> Vec<RecentTraffic> {
-        let (all, now) = (self.recent.lock().unwrap_or_else(PoisonError::into_inner).clone(), Instant::now());
+        let (all, now) = (self.recent.lock().ignore_poison().clone(), Instant::now());
         all.iter().filter_map(|(deployment, recent)| recent.read(deployment, now)).collect()
     }
 
@@ -179,7 +180,7 @@ impl RequestMetrics {
     }
 
     fn recent_of(&self, deployment: &str) -> Arc<Recent> {
-        let mut all = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.recent.lock().ignore_poison();
         Arc::clone(all.entry(deployment.to_owned()).or_insert_with(|| Recent::new(self.started).into()))
     }
 
@@ -265,7 +266,7 @@ impl Series {
             minute.rejected += u64::from(status == 429);
             minute.failed += u64::from(status >= 500);
         });
-        let statuses = || self.statuses.lock().unwrap_or_else(PoisonError::into_inner);
+        let statuses = || self.statuses.lock().ignore_poison();
         if statuses().iter().find(|(known, _)| *known == status).map(|(_, counter)| counter.inc()).is_none() {
             // Not under the lock, because creating a series waits for a scrape in progress.
             let counter = self.counter(&self.families.requests, ("status", &status.to_string()));

@@ -4,9 +4,11 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use serde::{Deserialize, Serialize};
+
+use crate::poison::IgnorePoison;
 
 /// An upstream whose most recent requests failed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,17 +47,17 @@ pub struct FailingUpstreams(Mutex<BTreeMap<String, FailingUpstream>>);
 impl FailingUpstreams {
     /// Records a failure, replacing the deployment's previous entry.
     pub fn insert(&self, failing: FailingUpstream) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(failing.deployment.clone(), failing);
+        self.0.lock().ignore_poison().insert(failing.deployment.clone(), failing);
     }
 
     /// Removes a deployment whose upstream has recovered.
     pub fn remove(&self, deployment: &str) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(deployment);
+        self.0.lock().ignore_poison().remove(deployment);
     }
 
     /// Returns all failing upstreams.
     pub fn list(&self) -> Vec<FailingUpstream> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
+        self.0.lock().ignore_poison().values().cloned().collect()
     }
 }
 

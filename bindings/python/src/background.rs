@@ -4,7 +4,7 @@
 //! waiter is dropped, which refunds any reservation in it.
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, Once, PoisonError};
+use std::sync::{Arc, Mutex, Once};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -21,6 +21,8 @@ use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::fmt::format::debug_fn;
 use tracing_subscriber::prelude::*;
 
+use crate::poison::IgnorePoison;
+
 /// How often a blocked thread checks for Ctrl-C.
 const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -32,7 +34,7 @@ static RUNTIME: Mutex<Option<(u32, Runtime)>> = Mutex::new(None);
 
 /// Returns this process's runtime, starting it if needed.
 pub(crate) fn runtime() -> PyResult<Handle> {
-    let mut runtime = RUNTIME.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut runtime = RUNTIME.lock().ignore_poison();
     let pid = std::process::id();
     if let Some((owner_pid, runtime)) = runtime.as_ref()
         && *owner_pid == pid
@@ -74,7 +76,7 @@ pub(crate) fn start_log() {
 /// Shuts the runtime down at process exit, so that no task calls into Python afterwards.
 #[pyfunction]
 pub(crate) fn stop() {
-    let runtime = RUNTIME.lock().unwrap_or_else(PoisonError::into_inner).take();
+    let runtime = RUNTIME.lock().ignore_poison().take();
     match runtime {
         Some((pid, runtime)) if pid == std::process::id() => runtime.shutdown_timeout(SHUTDOWN_TIMEOUT),
         other => std::mem::forget(other),
@@ -210,7 +212,7 @@ struct Delivery {
 }
 
 fn take_result(result: &Mutex<Option<Converted>>) -> Option<Converted> {
-    result.lock().unwrap_or_else(PoisonError::into_inner).take()
+    result.lock().ignore_poison().take()
 }
 
 #[pymethods]

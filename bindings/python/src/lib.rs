@@ -15,6 +15,7 @@ mod limits;
 mod permit;
 mod platform;
 mod pod;
+mod poison;
 mod private_dir;
 mod process;
 mod quota;

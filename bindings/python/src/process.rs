@@ -1,6 +1,8 @@
 //! Values that belong to one process, in a program that may fork.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
+
+use crate::poison::IgnorePoison;
 
 /// A value that only the process that created it can use.
 ///
@@ -44,5 +46,5 @@ impl<T> Drop for PerProcess<T> {
 
 /// Locks a mutex and ignores poisoning. That is safe because no value guarded in this crate is ever left half updated.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock().ignore_poison()
 }

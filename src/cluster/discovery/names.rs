@@ -3,7 +3,7 @@
 //! Invariant: the names are looked up concurrently, so one that hangs delays a result by at most one timeout.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -13,6 +13,7 @@ use tokio::task::JoinSet;
 use super::{Answer, Discovery, Dns, LOOKUP_EVERY, LOOKUP_EVERY_JOINING, MAX_LISTED, Unanswered};
 use crate::cluster::socket::Net;
 use crate::ledger::{Directory, NameAnswer, Timestamp};
+use crate::poison::IgnorePoison;
 
 pub(super) struct Names<N> {
     names: Vec<Arc<Dns<N>>>,
@@ -60,7 +61,7 @@ impl<N: Net> Discovery for Names<N> {
             answer.listed.dedup();
             answer.listed.truncate(MAX_LISTED);
         }
-        self.latest.lock().unwrap_or_else(PoisonError::into_inner).clone_from(&answers);
+        self.latest.lock().ignore_poison().clone_from(&answers);
         if answers.iter().all(|answer| answer.error.is_some()) {
             return Err(Unanswered {
                 why: format!("none of {self:?} gives an answer"),
@@ -85,7 +86,7 @@ impl<N: Net> Discovery for Names<N> {
     }
 
     fn names(&self) -> Vec<NameAnswer> {
-        self.latest.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.latest.lock().ignore_poison().clone()
     }
 }
 

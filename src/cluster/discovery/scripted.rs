@@ -4,7 +4,7 @@
 
 use std::collections::VecDeque;
 use std::fmt;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -12,6 +12,7 @@ use tokio::sync::Notify;
 
 use super::{Answer, Discovery, Unanswered};
 use crate::ledger::{Directory, Timestamp};
+use crate::poison::IgnorePoison;
 
 /// A discovery for tests that returns queued results, each after a delay on tokio's clock. Use one per replica, because
 /// each result is returned only once.
@@ -48,7 +49,7 @@ impl Scripted {
 
     fn lines(&self) -> MutexGuard<'_, VecDeque<Line>> {
         // Every update is a single push or pop, so a poisoned lock is harmless.
-        self.lines.lock().unwrap_or_else(PoisonError::into_inner)
+        self.lines.lock().ignore_poison()
     }
 
     fn next_after(&self) -> Option<Duration> {

@@ -3,12 +3,13 @@
 //! Invariant: a parameter that the caller sets is never changed.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use bytes::Bytes;
 use serde_json::{Map, Value};
 
 use crate::layer::parts::{Operation, field, with_unset, without};
+use crate::poison::IgnorePoison;
 
 /// The names of `max_tokens` in the various APIs.
 const CAPS: [&str; 3] = ["max_tokens", "max_completion_tokens", "max_output_tokens"];
@@ -122,7 +123,7 @@ pub(in crate::config) fn with_default(body: Bytes, path: &str, name: &str, json:
         _ if endpoints.contains(&endpoint) && (endpoint == "chat" || !has_chat_tools()) => set(name, json),
         _ => {
             static LOGGED: Mutex<BTreeSet<[&str; 2]>> = Mutex::new(BTreeSet::new());
-            if LOGGED.lock().unwrap_or_else(PoisonError::into_inner).insert([name, endpoint]) {
+            if LOGGED.lock().ignore_poison().insert([name, endpoint]) {
                 tracing::warn!(
                     parameter = name,
                     path,

@@ -9,7 +9,7 @@ mod text;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use self::name::Name;
@@ -18,6 +18,7 @@ use self::text::Text;
 use super::message::Descriptor;
 use crate::config::model::metrics::{self as settings, RESPONSE_TIME, RULE_COUNTERS};
 use crate::config::model::rules::Rules;
+use crate::poison::IgnorePoison;
 
 /// Cardinality limits: for label sets derived from the rules alone, and for those that contain text from requests.
 const MAX_CONFIGURED: usize = 10_000;
@@ -273,5 +274,5 @@ fn render_process(text: &mut Text) {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock().ignore_poison()
 }

@@ -3,7 +3,7 @@
 //! Invariant: a queued request keeps its caller's slots, and holds none of its quota.
 
 use std::mem::take;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -29,6 +29,7 @@ use crate::layer::response::charge::Charge;
 use crate::layer::response::observation::Ending;
 use crate::layer::response::payer::{CallerLabels, Payer};
 use crate::layer::response::settle::Settle;
+use crate::poison::IgnorePoison;
 use crate::{BudgetDenied, Caller, Claim, Slot, Slots, Standing, Unit, Usd};
 
 /// Maximum number of times that a request reserves again because its window ended before it was sent. Once is usually
@@ -432,6 +433,6 @@ impl<'a> CallerAdmission<'a> {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().ignore_poison()
     }
 }

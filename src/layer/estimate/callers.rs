@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::runtime::Handle;
@@ -20,6 +20,7 @@ use crate::layer::backlog::Backlogs;
 use crate::layer::poll_queue::PollQueues;
 use crate::layer::queued_usage::QueuedUsage;
 use crate::limiter::OwnDebts;
+use crate::poison::IgnorePoison;
 use crate::quota::CallerId;
 use crate::{Caller, Claim, Preset, Quota, Standing, Timestamp};
 
@@ -99,7 +100,7 @@ impl CallerEstimates {
     }
 
     fn lock(&self) -> MutexGuard<'_, Table> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock().ignore_poison()
     }
 
     pub(in crate::layer) fn enter(self: &Arc<Self>, caller: &Caller) -> Ticket {

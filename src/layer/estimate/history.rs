@@ -7,7 +7,7 @@
 //! outlast a window are in flight at its end, and the longest of them are no more likely than the others.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use super::prompt_history::{PromptHistory, PromptParts};
 use crate::layer::dialect::prompt_size::{Densities, FIRST_DENSITIES, KINDS, Kind, Sample, Sizes};
@@ -15,6 +15,7 @@ use crate::layer::tuning::{
     FIRST_MEAN_DENSITY, FIRST_MEAN_OUTPUT, HISTORY, MIN_HISTORY, OVERRUN_FACTOR, PRIOR_PROMPT_SIZE, PRIOR_WEIGHT,
     RELEARN_EVERY,
 };
+use crate::poison::IgnorePoison;
 
 /// One response's usage, as recorded in the history.
 #[derive(Clone, Copy, Debug)]
@@ -173,7 +174,7 @@ impl UsageHistory {
     }
 
     fn lock(&self) -> MutexGuard<'_, Samples> {
-        self.samples.lock().unwrap_or_else(PoisonError::into_inner)
+        self.samples.lock().ignore_poison()
     }
 
     /// Returns the 90th percentile of the outputs, once there are enough samples.

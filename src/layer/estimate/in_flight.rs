@@ -3,8 +3,9 @@
 //! Invariant: ending a request exactly undoes its contribution, even if the totals overflowed (they use wrapping
 //! arithmetic).
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
+use crate::poison::IgnorePoison;
 use crate::{Claim, Unit};
 
 /// The reservation and size of one request, or the sum for several.
@@ -60,6 +61,6 @@ impl InFlightLoad {
     }
 
     fn lock(&self) -> MutexGuard<'_, Load> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().ignore_poison()
     }
 }

@@ -7,7 +7,7 @@ mod prompt;
 pub(in crate::layer) mod sizing;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use serde::{Deserialize, Serialize};
 
@@ -24,6 +24,7 @@ use crate::layer::provider::profile::Profile;
 use crate::layer::tokenizer::Tokenizer;
 use crate::layer::tuning::{FIRST_OUTPUT, FIRST_OUTPUT_DIVISOR, SMALL_REQUEST_DIVISOR};
 use crate::log_throttle::LogThrottle;
+use crate::poison::IgnorePoison;
 use crate::quota::WindowKind;
 use crate::{Claim, Handle, Mode, Portion, Quota, Timestamp, Unit};
 
@@ -206,7 +207,7 @@ impl Meter {
     /// Logs a response without readable usage, at most once a minute for each path and reason.
     pub(crate) fn log_unreported(&self, path: &str, reason: &'static str, cause: &str) {
         let Some(deployment) = self.deployment() else { return };
-        let mut paths = self.unreported_log.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut paths = self.unreported_log.lock().ignore_poison();
         let key = if paths.len() < MAX_LOGGED_PATHS || paths.contains_key(path) { path } else { "" };
         let due = paths.entry(key.to_owned()).or_default().record(reason, tokio::time::Instant::now());
         drop(paths);

@@ -5,11 +5,12 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use crate::Timestamp;
 use crate::layer::tuning::{MIN_HISTORY, SLOW_START_GROWTH};
+use crate::poison::IgnorePoison;
 
 /// The evidence that one pod has for one deployment. A request counts once for each of its choices.
 #[derive(Debug, Default)]
@@ -100,11 +101,11 @@ impl SlowStart {
     }
 
     fn queues(&self) -> MutexGuard<'_, BTreeMap<usize, VecDeque<u64>>> {
-        self.queues.lock().unwrap_or_else(PoisonError::into_inner)
+        self.queues.lock().ignore_poison()
     }
 
     fn lock(&self) -> MutexGuard<'_, RecentResponses> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().ignore_poison()
     }
 }
 

@@ -3,7 +3,7 @@
 //! Invariant: every request is counted once, when the last owner of its progress drops it.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use http::StatusCode;
@@ -14,6 +14,7 @@ use super::route::{OnUsage, RequestUsage, Route};
 use crate::layer::admission::metrics::{EndedRequest, Metrics};
 use crate::layer::response::attempt::AttemptObserver;
 use crate::layer::response::settlement::{Outcome, Settlement};
+use crate::poison::IgnorePoison;
 
 pub(super) struct Progress {
     metrics: Arc<dyn Metrics>,
@@ -65,7 +66,7 @@ impl AttemptObserver for Progress {
 
     fn settled(&self, settlement: Settlement) {
         let Settlement { outcome, tokens, charged, cost, .. } = *self.settlement.get_or_init(|| settlement);
-        let Some(report) = self.on_usage.lock().unwrap_or_else(PoisonError::into_inner).take() else { return };
+        let Some(report) = self.on_usage.lock().ignore_poison().take() else { return };
         report(RequestUsage {
             deployment: self.deployment().id().to_owned(),
             is_reported: outcome == Outcome::Reported,

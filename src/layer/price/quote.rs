@@ -1,7 +1,7 @@
 //! What one request can cost at one deployment, and what its response did cost.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 
@@ -19,6 +19,7 @@ use crate::layer::estimate::demand::Demand;
 use crate::layer::estimate::meter::Meter;
 use crate::layer::estimate::prompt_bound::Prompts;
 use crate::layer::tuning::{FIRST_OUTPUT, LONGEST_OUTPUT};
+use crate::poison::IgnorePoison;
 
 /// The endpoints whose cost follows from their tokens, as does that of every native `:OPERATION`.
 const PRICED_BY_TOKENS: [&str; 6] =
@@ -246,7 +247,7 @@ impl Quote {
     fn price_of(&self, model: &str) -> &Price {
         static LOGGED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
         self.prices.other(model).unwrap_or_else(|| {
-            let mut logged = LOGGED.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut logged = LOGGED.lock().ignore_poison();
             if logged.len() < MAX_LOGGED && logged.insert(model.to_owned()) {
                 tracing::warn!(
                     event = "model_not_priced",

@@ -4,7 +4,9 @@
 //! that gets another's count.
 
 use std::hash::{BuildHasher, Hash, RandomState};
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::{LazyLock, Mutex};
+
+use crate::poison::IgnorePoison;
 
 /// The entries that a hash chooses among. The one that was used longest ago is replaced.
 const WAYS: usize = 8;
@@ -41,7 +43,7 @@ impl Cache {
 
     fn get(&self, input: impl Hash, count: impl FnOnce() -> Count) -> Count {
         let hash = self.key.hash_one(input);
-        let lock = || self.sets[hash as usize % self.sets.len()].lock().unwrap_or_else(PoisonError::into_inner);
+        let lock = || self.sets[hash as usize % self.sets.len()].lock().ignore_poison();
         let known = lock().iter().find(|entry| entry.0 == hash).map(|entry| entry.1);
         let (count, mut set) = (known.unwrap_or_else(count), lock());
         let replaced = set.iter().position(|entry| entry.0 == hash).unwrap_or(WAYS - 1);

@@ -3,8 +3,8 @@
 #![cfg_attr(not(feature = "server"), allow(dead_code, reason = "only the layer has debts, and the server resets them"))]
 
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use super::registry::SharedDebts;
@@ -12,6 +12,7 @@ use super::template::{Caller, CallerQuota};
 use crate::limiter::shared::Inner;
 use crate::message::ReplicaId;
 use crate::message::debt::{DebtKey, DebtMessage, Owed};
+use crate::poison::IgnorePoison;
 use crate::protocols::debts::{Debt, Debts};
 use crate::quota::{CallerId, Quota, Standing, Timestamp, Unit};
 
@@ -21,13 +22,13 @@ impl Inner {
         if !is_in_use.load(Ordering::Acquire) {
             return T::default();
         }
-        read(&debts.lock().unwrap_or_else(PoisonError::into_inner))
+        read(&debts.lock().ignore_poison())
     }
 
     /// Runs `change`, and then sends the messages that are due.
     fn change_debts<T>(&self, change: impl FnOnce(&mut Debts, Timestamp) -> T) -> T {
         let now = self.now_for_callers();
-        let mut debts = self.callers.debts.debts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut debts = self.callers.debts.debts.lock().ignore_poison();
         let result = change(&mut debts, now);
         let messages = debts.poll(now);
         self.callers.debts.is_in_use.store(!debts.is_empty(), Ordering::Release);

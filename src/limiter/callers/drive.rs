@@ -1,13 +1,14 @@
 //! Background work for per-caller accounts: peer messages, timeouts, and joining or leaving a fleet.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 use std::task::Waker;
 use std::time::Duration;
 
 use super::registry::{CachedFleet, Effects, Shard, Table, lock};
 use crate::ledger::{CallerOp, CallerWork, Snapshot};
 use crate::limiter::shared::Inner;
+use crate::poison::IgnorePoison;
 use crate::quota::{CallerId, Timestamp};
 
 /// The number of callers per handoff batch: 25 datagrams. The target's socket buffer holds about 150 datagrams.
@@ -35,14 +36,14 @@ impl Inner {
 
     /// Returns a cached view of the fleet's members and their reachability, valid for windows that start by `start`.
     pub(super) fn snapshot(&self, start: Timestamp, now: Timestamp) -> Arc<Snapshot> {
-        let seen = self.callers.fleet.read().unwrap_or_else(PoisonError::into_inner);
+        let seen = self.callers.fleet.read().ignore_poison();
         if let Some(seen) = seen.as_ref().filter(|seen| start <= seen.up_to && now.since(seen.at) < FLEET_VIEW_TTL) {
             return Arc::clone(&seen.fleet);
         }
         drop(seen);
         // Hold the write lock while querying the ledger, so that a view from before joining cannot overwrite a newer
         // one.
-        let mut seen = self.callers.fleet.write().unwrap_or_else(PoisonError::into_inner);
+        let mut seen = self.callers.fleet.write().ignore_poison();
         let fleet = Arc::new(self.lock().ledger.snapshot(start, now));
         *seen = Some(CachedFleet { fleet: Arc::clone(&fleet), at: now, up_to: start });
         fleet
@@ -104,7 +105,7 @@ impl Inner {
     /// Sends the next batch of per-caller quota to the handoff target, and records whether it has received everything.
     fn hand_callers_over(&self) {
         // Drop the cached view, because the handoff target may have changed.
-        *self.callers.fleet.write().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.callers.fleet.write().ignore_poison() = None;
         let mut budget = HANDOFF_BATCH;
         let mut all = true;
         self.with_all_shards(|shard, fleet, now| all &= shard.accounts.hand_over(fleet, &mut budget, now));
@@ -169,7 +170,7 @@ impl Inner {
     /// Switches to cluster operation. Requests may wait for peers, and quota owned in standalone operation is
     /// forfeited.
     pub(in crate::limiter) fn enable_waiting(&self) {
-        *self.callers.fleet.write().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.callers.fleet.write().ignore_poison() = None;
         self.callers.is_driven.store(true, Ordering::Relaxed);
         self.with_all_shards(|shard, _, _| shard.accounts.forfeit());
     }

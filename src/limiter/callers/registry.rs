@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, Once, RwLock};
 use std::task::Waker;
 
 use crate::ledger::{CallerUpdate, ReplicaId, Snapshot};
 use crate::limiter::waiters::Waiters;
+use crate::poison::IgnorePoison;
 use crate::protocols::debts::Debts;
 use crate::protocols::short_windows::{Accounts, RejectReason, Ticket};
 use crate::quota::{CallerId, Grid, Key, LimitId, Timestamp, Unit};
@@ -110,7 +111,7 @@ const fn first_of(shard: usize) -> CallerId {
 /// Locks a shard, ignoring poisoning. A panic under the lock is a bug for tests to find, and should not cause an
 /// outage.
 pub(super) fn lock(shard: &Mutex<Shard>) -> MutexGuard<'_, Shard> {
-    shard.lock().unwrap_or_else(PoisonError::into_inner)
+    shard.lock().ignore_poison()
 }
 
 /// Returns the capacity of one shard. Callers hash to shards at random, so it is the mean plus five standard
@@ -147,12 +148,12 @@ pub(super) struct CachedFleet {
 impl Registry {
     /// Returns all tables.
     pub(super) fn all(&self) -> Vec<Arc<Table>> {
-        self.tables.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
+        self.tables.read().ignore_poison().values().cloned().collect()
     }
 
     /// Enables usage reports in all present and future tables.
     pub(super) fn report_usage(&self) {
-        let tables = self.tables.write().unwrap_or_else(PoisonError::into_inner);
+        let tables = self.tables.write().ignore_poison();
         self.reports_usage.store(true, Ordering::Relaxed);
         drop(tables);
         self.all().iter().for_each(|table| table.report_usage());
@@ -162,10 +163,10 @@ impl Registry {
     /// if there are too many tables or the quota is not valid for callers.
     pub(super) fn table(&self, key: Key, is_ours: bool) -> Option<Arc<Table>> {
         let name = (key.limit, key.quota.unit(), key.quota.grid());
-        if let Some(table) = self.tables.read().unwrap_or_else(PoisonError::into_inner).get(&name) {
+        if let Some(table) = self.tables.read().ignore_poison().get(&name) {
             return Some(Arc::clone(table));
         }
-        let mut tables = self.tables.write().unwrap_or_else(PoisonError::into_inner);
+        let mut tables = self.tables.write().ignore_poison();
         let has_room = is_ours || (tables.len() < MAX_TABLES && key.quota.for_callers() == Some(key.quota));
         let create = || {
             let table = Table::new(key);

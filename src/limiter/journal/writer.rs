@@ -11,7 +11,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, TryLockError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, TryLockError};
 use std::task::Wake;
 use std::time::{Duration, Instant};
 
@@ -20,6 +20,7 @@ use super::format::Encoded;
 use super::health::{Health, Role, UsageLogStatus};
 use super::retention::{self, TrustedTime};
 use super::seal::Seal;
+use crate::poison::IgnorePoison;
 use crate::protocols::long_windows::Record;
 use crate::quota::Timestamp;
 
@@ -115,7 +116,7 @@ struct SyncState {
 }
 
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock().ignore_poison()
 }
 
 impl Writer {
@@ -159,7 +160,7 @@ impl Writer {
         self.has_rows.notify_one();
         let is_pending = |control: &mut Control| control.is_running == [true; 2] && control.synced < number;
         let waited = self.progress.wait_timeout_while(control, FLUSH_WITHIN, is_pending);
-        let (mut control, waited) = waited.unwrap_or_else(PoisonError::into_inner);
+        let (mut control, waited) = waited.ignore_poison();
         if waited.timed_out() {
             control.health.fail(format_args!("the disk did not respond within {FLUSH_WITHIN:?}"));
             control.health.log_change();
@@ -235,9 +236,9 @@ impl Writer {
                 !self.is_awaited.load(Ordering::Relaxed) && !control.is_closed && control.appended == control.requested
             };
             let paused = self.has_rows.wait_timeout_while(lock(&self.control), MIN_PAUSE, can_wait);
-            let (control, _) = paused.unwrap_or_else(PoisonError::into_inner);
+            let (control, _) = paused.ignore_poison();
             let waited = self.has_rows.wait_timeout_while(control, APPEND_EVERY, |it| can_wait(it) && !it.is_urgent);
-            let (mut control, _) = waited.unwrap_or_else(PoisonError::into_inner);
+            let (mut control, _) = waited.ignore_poison();
             if control.is_closed {
                 return;
             }
@@ -292,7 +293,7 @@ impl Writer {
         loop {
             let is_idle = |control: &mut Control| !control.is_closed && control.synced == control.appended;
             let waited = self.progress.wait_timeout_while(lock(&self.control), SYNC_EVERY, is_idle);
-            let (mut control, _) = waited.unwrap_or_else(PoisonError::into_inner);
+            let (mut control, _) = waited.ignore_poison();
             if control.is_closed {
                 return;
             }

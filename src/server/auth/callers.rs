@@ -12,7 +12,7 @@ mod template;
 
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, RwLock};
 
 use axum::http::{HeaderMap, HeaderName, StatusCode};
 use jiff::Timestamp;
@@ -32,6 +32,7 @@ use crate::layer::admission::callers::Payers;
 use crate::layer::parts::refusal::Refusal;
 use crate::layer::parts::{BudgetPayer, CallerEstimates, CallerLabels, Outcome, Overruns, Owner, Payer};
 use crate::pod::operator::presented;
+use crate::poison::IgnorePoison;
 use crate::server::routing::budgets;
 use crate::server::settings_version::SettingsVersions;
 use crate::server::start_error::StartError;
@@ -140,7 +141,7 @@ impl Callers {
     /// # Errors
     /// If the limiter rejects one of the limits. Nothing is changed in that case.
     pub(crate) fn replace(&self, read: &callers::Callers) -> Result<(), StartError> {
-        let mut expiring = self.expiring.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut expiring = self.expiring.lock().ignore_poison();
         self.apply(read, Timestamp::now())?;
         *expiring = self.table().valid_until.map(|_| read.clone());
         Ok(())
@@ -148,7 +149,7 @@ impl Callers {
 
     /// Applies the file again if one of its rules has expired by `now`.
     pub(in crate::server) fn expire_rules(&self, now: Timestamp) {
-        let mut expiring = self.expiring.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut expiring = self.expiring.lock().ignore_poison();
         if let Some(read) = expiring.take_if(|_| self.table().valid_until.is_some_and(|time| time <= now)) {
             match self.apply(&read, now) {
                 Ok(()) => *expiring = self.table().valid_until.map(|_| read),
@@ -208,7 +209,7 @@ impl Callers {
         }
         self.estimates.set_overruns(overruns);
         self.observed_estimates.set_overruns(overruns);
-        *self.known.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(known);
+        *self.known.write().ignore_poison() = Arc::new(known);
         self.versions.advance();
         self.telemetry.requests().set_listed_teams(read.teams());
         Ok(())
@@ -255,11 +256,11 @@ impl Callers {
 
     /// Returns the deployments, whose prices a new callers file is checked against.
     pub(in crate::server) fn deployments(&self) -> Arc<[Arc<Deployment>]> {
-        Arc::clone(&self.deployments.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.deployments.read().ignore_poison())
     }
 
     pub(in crate::server) fn set_deployments(&self, deployments: &[Arc<Deployment>]) {
-        *self.deployments.write().unwrap_or_else(PoisonError::into_inner) = deployments.into();
+        *self.deployments.write().ignore_poison() = deployments.into();
         self.versions.advance();
     }
 
@@ -307,7 +308,7 @@ impl Callers {
     pub(in crate::server) fn is_current(&self, caller: &Authenticated) -> bool {
         caller.identity.entry.expired_at().is_none()
             && !caller.table.is_outdated()
-            && Arc::ptr_eq(&caller.table, &self.known.read().unwrap_or_else(PoisonError::into_inner))
+            && Arc::ptr_eq(&caller.table, &self.known.read().ignore_poison())
     }
 
     /// Returns the limits that apply to the request's caller.
@@ -355,7 +356,7 @@ impl Callers {
     }
 
     fn table(&self) -> Arc<CallerTable> {
-        Arc::clone(&self.known.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.known.read().ignore_poison())
     }
 }
 

@@ -4,13 +4,14 @@
 
 use std::fmt;
 use std::hash::{BuildHasher, RandomState};
-use std::sync::{PoisonError, RwLock};
+use std::sync::RwLock;
 
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 
 use crate::config::Secret;
 use crate::layer::parts::refusal::Refusal;
 use crate::pod::operator::presented;
+use crate::poison::IgnorePoison;
 
 /// The set of accepted API keys.
 pub(crate) struct Credentials {
@@ -37,12 +38,12 @@ impl Credentials {
     /// Replaces the accepted API keys.
     pub(crate) fn replace(&self, secrets: &[Secret]) {
         let hashes = secrets.iter().map(|secret| hash(&self.keys, secret.reveal().as_bytes())).collect();
-        *self.hashes.write().unwrap_or_else(PoisonError::into_inner) = hashes;
+        *self.hashes.write().ignore_poison() = hashes;
     }
 
     /// Returns whether no API key is configured.
     pub(crate) fn is_empty(&self) -> bool {
-        self.hashes.read().unwrap_or_else(PoisonError::into_inner).is_empty()
+        self.hashes.read().ignore_poison().is_empty()
     }
 
     /// Returns whether the request carries an accepted API key.
@@ -52,7 +53,7 @@ impl Credentials {
 
     /// Returns the number of API keys.
     pub(crate) fn count(&self) -> usize {
-        self.hashes.read().unwrap_or_else(PoisonError::into_inner).len()
+        self.hashes.read().ignore_poison().len()
     }
 
     /// Returns a keyed hash of the API key with which a request was authenticated.
@@ -71,7 +72,7 @@ impl Credentials {
     fn contains(&self, presented: &[u8]) -> bool {
         let presented = hash(&self.keys, presented);
         // Constant time: every hash is compared in full, even after a match.
-        let hashes = self.hashes.read().unwrap_or_else(PoisonError::into_inner);
+        let hashes = self.hashes.read().ignore_poison();
         let found = hashes.iter().fold(0u64, |found, known| {
             let difference = (known[0] ^ presented[0]) | (known[1] ^ presented[1]);
             found | u64::from(std::hint::black_box(difference) == 0)

@@ -6,11 +6,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use tokio::sync::Notify;
 
 use crate::layer::parts::OffloadPermits;
+use crate::poison::IgnorePoison;
 
 /// The heaviest tenant must leave `1 / HEADROOM` of the capacity free, so that small requests from other tenants need
 /// no eviction.
@@ -88,7 +89,7 @@ impl BodyMemory {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().ignore_poison()
     }
 }
 

@@ -5,7 +5,7 @@
 use std::fmt;
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, RwLock};
 use std::task::{Context, Poll, Waker};
 
 use rustls::client::verify_server_name;
@@ -18,6 +18,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use super::socket::{Stream, try_write};
+use crate::poison::IgnorePoison;
 
 /// The first byte of every TLS connection: the handshake record type (RFC 8446, 5.1).
 const HANDSHAKE: u8 = 0x16;
@@ -69,7 +70,7 @@ impl Tls {
     /// As [`Tls::new`]. The old certificate stays in use.
     pub(crate) fn replace(&self, certified: Arc<CertifiedKey>) -> Result<(), Error> {
         let config = server(certified, &self.authorities)?;
-        *self.config.write().unwrap_or_else(PoisonError::into_inner) = config;
+        *self.config.write().ignore_poison() = config;
         Ok(())
     }
 
@@ -84,7 +85,7 @@ impl Tls {
             discard_pending(&mut io);
             return Err(io::Error::other("the client did not start a TLS handshake"));
         }
-        let config = self.config.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let config = self.config.read().ignore_poison().clone();
         let stream = TlsAcceptor::from(config).accept(io).await?;
         if let Some(name) = &self.client_name {
             let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);

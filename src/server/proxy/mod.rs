@@ -24,7 +24,7 @@ mod unsupported;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::ControlFlow;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
 use axum::Router;
@@ -68,6 +68,7 @@ use crate::layer::{
     AnthropicMessages, BadRequest, Dialect, Family, OpenAiChat, OpenAiCompletions, OpenAiEmbeddings, OpenAiResponses,
     Other,
 };
+use crate::poison::IgnorePoison;
 use crate::telemetry::Telemetry;
 use crate::{BudgetAccount, Limiter};
 
@@ -181,7 +182,7 @@ impl Proxy {
             all.push((Box::new(backend), priority));
         }
         let models = Models::new(all);
-        *self.models.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(models);
+        *self.models.write().ignore_poison() = Arc::new(models);
         self.callers.set_deployments(deployments);
         Ok(())
     }
@@ -194,7 +195,7 @@ impl Proxy {
     }
 
     pub(super) fn models(&self) -> Arc<Models> {
-        Arc::clone(&self.models.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.models.read().ignore_poison())
     }
 
     /// Returns the router. Every route is served under each of the supported path prefixes.

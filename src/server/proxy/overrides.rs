@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use bytes::Bytes;
 use serde_json::Value;
@@ -10,6 +10,7 @@ use serde_json::Value;
 use crate::config::Deployment;
 use crate::layer::parts::Prompt;
 use crate::layer::{BadRequest, Call};
+use crate::poison::IgnorePoison;
 use crate::server::routing::affinity::Session;
 
 /// Maximum number of retries that a caller can request.
@@ -103,7 +104,7 @@ fn parse<T>(
 /// Logs that a field has no effect, once for each name.
 fn warn_once(field: &'static str, reason: &'static str) {
     static LOGGED: Mutex<BTreeSet<&str>> = Mutex::new(BTreeSet::new());
-    if LOGGED.lock().unwrap_or_else(PoisonError::into_inner).insert(field) {
+    if LOGGED.lock().ignore_poison().insert(field) {
         tracing::warn!(field, reason, "a LiteLLM request field was removed and not applied");
     }
 }

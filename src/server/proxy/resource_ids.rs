@@ -5,9 +5,11 @@
 //! are forwarded only with the caller's own provider credential.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use axum::http::Method;
+
+use crate::poison::IgnorePoison;
 
 /// Maximum number of resource ids whose deployment is cached.
 const MAX_CACHED: usize = 10_000;
@@ -47,11 +49,11 @@ pub(in crate::server) struct ResourceLocations(Mutex<BTreeMap<String, String>>);
 
 impl ResourceLocations {
     pub(in crate::server) fn of(&self, id: &str) -> Option<String> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).get(id).cloned()
+        self.0.lock().ignore_poison().get(id).cloned()
     }
 
     pub(in crate::server) fn insert(&self, id: &str, deployment: &str) {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.0.lock().ignore_poison();
         if known.len() >= MAX_CACHED {
             known.pop_first();
         }

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::unsettled;
 use crate::layer::Report;
 use crate::layer::parts::{Background, Settlement};
+use crate::poison::IgnorePoison;
 use crate::server::upstream::poll::Poller;
 
 /// How long a response is followed after it was last seen running.
@@ -58,7 +59,7 @@ impl Pending {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<BTreeMap<String, Entry>>> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+        self.entries.lock().ignore_poison()
     }
 
     fn take(&self, id: &str) -> Option<Entry> {

@@ -4,7 +4,7 @@
 //! overlap: each is settled before the next one begins.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use axum::http::request::Parts;
@@ -20,6 +20,7 @@ use crate::config::model::callers::MODEL_GROUP;
 use crate::config::model::issuers::TEAM;
 use crate::layer::parts::{AttemptObserver, Background, Outcome, Owner, Settlement, refusal};
 use crate::layer::{Call, Dialect};
+use crate::poison::IgnorePoison;
 use crate::server::auth::identity::Identity;
 use crate::server::upstream::poll::Poller;
 use crate::telemetry::{CLIENT_LEFT, Series, Telemetry};
@@ -117,7 +118,7 @@ impl Trace {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().ignore_poison()
     }
 
     fn series(&self, state: &State, deployment: &str) -> Arc<Series> {

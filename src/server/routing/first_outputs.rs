@@ -1,7 +1,9 @@
 //! How long a deployment's recent responses took to their first output (docs/decisions/0097).
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
+
+use crate::poison::IgnorePoison;
 
 /// A response stays recent for between one and two times this many later ones.
 const GENERATION: u32 = 100;
@@ -19,7 +21,7 @@ struct Slowest {
 
 impl FirstOutputs {
     fn of(&self, is_stream: bool) -> MutexGuard<'_, Slowest> {
-        self.0[usize::from(is_stream)].lock().unwrap_or_else(PoisonError::into_inner)
+        self.0[usize::from(is_stream)].lock().ignore_poison()
     }
 
     pub(in crate::server) fn record(&self, is_stream: bool, took: Duration) {

@@ -5,12 +5,13 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 use crate::layer::admission::selector::Availability;
+use crate::poison::IgnorePoison;
 
 /// The time until the first probe: 20% of the usual connect timeout, and long enough for a proxy in front of the
 /// upstream to restart.
@@ -238,11 +239,11 @@ impl Health {
     }
 
     fn existing(&self) -> Option<MutexGuard<'_, State>> {
-        self.has_state.load(Ordering::Relaxed).then(|| self.state.lock().unwrap_or_else(PoisonError::into_inner))
+        self.has_state.load(Ordering::Relaxed).then(|| self.state.lock().ignore_poison())
     }
 
     fn create(&self) -> MutexGuard<'_, State> {
-        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = self.state.lock().ignore_poison();
         self.has_state.store(true, Ordering::Relaxed);
         state
     }

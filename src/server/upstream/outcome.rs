@@ -4,7 +4,7 @@
 //! logged at most once a minute.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use axum::http::Response;
@@ -12,6 +12,7 @@ use prometheus_client::metrics::counter::Counter;
 use tokio::time::Instant;
 
 use super::error::Failure;
+use crate::poison::IgnorePoison;
 use crate::telemetry::{FailingUpstream, Telemetry, UpstreamOutcome as Outcome};
 
 /// Number of consecutive failures after which a deployment counts as failing. Any upstream has one or two occasionally.
@@ -130,7 +131,7 @@ impl Outcomes {
     /// Records a request that its client left while the upstream gave nobody any output. Clients stop requests all the
     /// time, so only a series counts.
     pub(in crate::server) fn record_abandoned(&self, deployment: &str) {
-        let mut records = self.records.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut records = self.records.lock().ignore_poison();
         let abandoned = &mut records.entry(deployment.to_owned()).or_default().abandoned;
         *abandoned = abandoned.saturating_add(1);
         if *abandoned > MAX_CONSECUTIVE_FAILURES {
@@ -144,7 +145,7 @@ impl Outcomes {
             self.telemetry.answered(deployment, outcome.name());
         }
         let Some(is_bad) = outcome.is_bad() else { return };
-        let mut records = self.records.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut records = self.records.lock().ignore_poison();
         let Record { successes, streak, abandoned } = match records.get_mut(deployment) {
             Some(record) => record,
             None => records.entry(deployment.to_owned()).or_default(),

@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 use std::time::{Duration, Instant};
 
 use quotum::layer::admission::callers::CallerAdmission;
@@ -31,6 +31,7 @@ use super::message::{
 };
 use super::metered::{Admitted, Deployments};
 use super::slots::SlotTable;
+use crate::poison::IgnorePoison;
 use crate::process::lock;
 
 /// How long an unsettled reservation is tracked before it is forgotten and left charged. Longer than any request takes.
@@ -160,7 +161,7 @@ impl Book {
 
     /// Adds or updates the limits that a worker's Python `Limiter` was created with.
     pub(super) fn declare_direct(&self, mut limits: Limits) -> Result<(), String> {
-        let mut served = self.configured.write().unwrap_or_else(PoisonError::into_inner);
+        let mut served = self.configured.write().ignore_poison();
         let mut declared = lock(&self.direct);
         for (id, deployment) in &declared.deployments {
             limits.deployments.entry(id.clone()).or_insert_with(|| deployment.clone());
@@ -180,11 +181,11 @@ impl Book {
     }
 
     pub(crate) fn limiter(&self) -> Limiter {
-        self.configured.read().unwrap_or_else(PoisonError::into_inner).limiter.clone()
+        self.configured.read().ignore_poison().limiter.clone()
     }
 
     fn all_open(&self) -> MutexGuard<'_, OpenReservations> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open.lock().ignore_poison()
     }
 
     /// Registers a connected worker, which allows it to reserve.
@@ -197,7 +198,7 @@ impl Book {
     /// # Errors
     /// If a deployment's limits are invalid. The message names the deployment, and nothing is changed.
     pub(crate) fn declare(&self, declared: &[Declared], worker: u64) -> Result<(), String> {
-        let mut served = self.configured.write().unwrap_or_else(PoisonError::into_inner);
+        let mut served = self.configured.write().ignore_poison();
         let mut all: BTreeMap<&str, &Declared> =
             served.deployments.values().map(|(known, _)| (known.id.as_str(), known)).collect();
         all.retain(|id, _| {
@@ -220,20 +221,20 @@ impl Book {
     }
 
     pub(super) fn deployment(&self, id: &str) -> Option<Arc<Deployment>> {
-        let served = self.configured.read().unwrap_or_else(PoisonError::into_inner);
+        let served = self.configured.read().ignore_poison();
         served.deployments.get(id).map(|(_, deployment)| deployment.clone())
     }
 
     /// Returns whether a deployment has `reserve: bound`, by its declaration or by the preset.
     pub(super) fn reserves_bound(&self, id: &str) -> bool {
-        let served = self.configured.read().unwrap_or_else(PoisonError::into_inner);
+        let served = self.configured.read().ignore_poison();
         let terms = served.deployments.get(id).and_then(|(declared, _)| declared.read_terms().ok());
         terms.unwrap_or_default().with_preset(served.limiter.preset()).reserve() == Some(Reserve::Bound)
     }
 
     /// Returns the id and the value of each declared deployment that sets `reserve`.
     pub(super) fn written_reserves(&self) -> Vec<(String, Reserve)> {
-        let served = self.configured.read().unwrap_or_else(PoisonError::into_inner);
+        let served = self.configured.read().ignore_poison();
         served
             .deployments
             .values()
@@ -243,14 +244,14 @@ impl Book {
 
     /// Returns the declared deployments' hints, without repetitions.
     pub(super) fn hints(&self) -> Vec<Trouble> {
-        let served = self.configured.read().unwrap_or_else(PoisonError::into_inner);
+        let served = self.configured.read().ignore_poison();
         let hints = served.deployments.values().filter_map(|(declared, _)| declared.hint.clone());
         hints.map(|hint| (hint.why.clone(), hint)).collect::<BTreeMap<_, _>>().into_values().collect()
     }
 
     /// Returns the deployments that may serve a request, grouped by priority level.
     pub(super) fn candidates<'a>(&self, request: &'a Request) -> Vec<Vec<Candidate<'a>>> {
-        let served = self.configured.read().unwrap_or_else(PoisonError::into_inner);
+        let served = self.configured.read().ignore_poison();
         let candidate = |id: &'a String| {
             let deployment = served.deployments.get(id).map_or(&self.unlimited, |(_, deployment)| deployment);
             Candidate { id, deployment: Arc::clone(deployment) }
@@ -261,7 +262,7 @@ impl Book {
     /// Marks all of this pod's currently spendable quota as used. The worker that ran the limiter before died without
     /// saving its state, and may have spent it.
     pub(crate) fn forfeit(&self) {
-        let served = self.configured.read().unwrap_or_else(PoisonError::into_inner);
+        let served = self.configured.read().ignore_poison();
         for handle in served.limiter.deployments().filter_map(|id| served.limiter.handle(id).ok()) {
             while charge_spendable(&handle) {}
         }
@@ -446,7 +447,7 @@ impl Book {
     }
 
     fn is_wildcard(&self, id: &str) -> bool {
-        let served = self.configured.read().unwrap_or_else(PoisonError::into_inner);
+        let served = self.configured.read().ignore_poison();
         served.deployments.get(id).is_some_and(|(declared, _)| declared.model_ids.iter().any(|it| it.contains('*')))
     }
 
@@ -487,7 +488,7 @@ impl Book {
 
     /// Unregisters a disconnected worker. Its open reservations stay charged, and its queued requests reserve nothing.
     pub(crate) fn abandon(&self, worker: u64) {
-        self.configured.write().unwrap_or_else(PoisonError::into_inner).by_worker.remove(&worker);
+        self.configured.write().ignore_poison().by_worker.remove(&worker);
         let mut open = self.all_open();
         open.workers.remove(&worker);
         let of_worker = open.reservations.iter().filter(|(_, open)| open.worker == worker);

@@ -1,6 +1,6 @@
 //! Delivery of a worker's request to the owner, and its handling there.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use quotum::layer::admission::choose::{BURST_WAIT, STEP_WAIT};
@@ -14,6 +14,7 @@ use super::message::{Call, OWNER_WORKER, Refusal, Reply, WorkerRequest};
 use super::slots::ROUND_TRIP;
 use super::{LEFT, OWNER_TIMEOUT, Role, Shared, direct};
 use crate::draining::unless_draining;
+use crate::poison::IgnorePoison;
 use crate::process::lock;
 
 /// Timeout for a reply from the worker that runs the limiter, on top of any time spent waiting for peers. It expires
@@ -69,7 +70,7 @@ impl Shared {
         else {
             return REPLY_TIMEOUT;
         };
-        let declared = self.declared.lock().unwrap_or_else(PoisonError::into_inner);
+        let declared = self.declared.lock().ignore_poison();
         let undeclared = request.undeclared_waits.values().flat_map(Terms::read).map(|terms| terms.burst_wait());
         // A caller's refunds are also waited for at deployments without any settings.
         let default = (request.paid.is_some() || matches!(ask, WorkerRequest::Pay { .. })).then_some(BURST_WAIT);
@@ -86,7 +87,7 @@ impl Shared {
     /// unlimited.
     fn check_limited(&self, reply: Reply) -> Reply {
         let Reply::Granted { id: 0, deployment, .. } = &reply else { return reply };
-        let declared = self.declared.lock().unwrap_or_else(PoisonError::into_inner);
+        let declared = self.declared.lock().ignore_poison();
         if !declared.iter().any(|one| one.id == *deployment) {
             return reply;
         }

@@ -6,13 +6,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::sync::{mpsc, oneshot};
 
 use super::message::{Numbered, Refusal, Reply, WorkerRequest};
+use crate::poison::IgnorePoison;
 
 /// A connection to the worker that runs the pod's limiter. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -51,7 +52,7 @@ struct CancelGuard<'a> {
 
 impl Drop for CancelGuard<'_> {
     fn drop(&mut self) {
-        let waiting = self.link.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let waiting = self.link.waiting.lock().ignore_poison();
         if waiting.as_ref().is_some_and(|waiting| waiting.contains_key(&self.number)) {
             let _ = self.link.requests.send(Numbered { number: self.number, body: WorkerRequest::Cancel });
         }
@@ -80,7 +81,7 @@ pub(super) fn open(stream: UnixStream) -> (Link, impl Future<Output = ()>) {
         let mut lines = BufReader::new(reader).lines();
         while let Ok(Some(line)) = lines.next_line().await {
             let Ok(Numbered { number, body }) = serde_json::from_str::<Numbered<Reply>>(&line) else { break };
-            let mut waiting = waiting.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut waiting = waiting.lock().ignore_poison();
             if let Some(waiter) = waiting.as_mut().and_then(|waiting| waiting.remove(&number)) {
                 // Sending fails if the requester has stopped waiting.
                 let _ = waiter.send(ReplyGuard { number, reply: Some(body), requests: requests.clone() });
@@ -88,7 +89,7 @@ pub(super) fn open(stream: UnixStream) -> (Link, impl Future<Output = ()>) {
         }
         writing.abort();
         // Dropping the reply channels fails all pending requests.
-        waiting.lock().unwrap_or_else(PoisonError::into_inner).take();
+        waiting.lock().ignore_poison().take();
     });
     (link, async move { drop(reading.await) })
 }
@@ -99,7 +100,7 @@ impl Link {
         let (waiter, reply) = oneshot::channel();
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         {
-            let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut waiting = self.waiting.lock().ignore_poison();
             let waiting = waiting.as_mut()?;
             // Cancelled requests also count until their reply arrives.
             if waiting.len() >= MAX_PENDING {

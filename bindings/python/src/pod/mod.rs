@@ -34,7 +34,7 @@ mod unreserved;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicUsize;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use pyo3::prelude::*;
@@ -50,6 +50,7 @@ use self::message::{Declared, Limits, SlotTarget};
 use self::scratch::Worker;
 use self::slots::DRAIN_TIMEOUT;
 use crate::background;
+use crate::poison::IgnorePoison;
 use crate::process::lock;
 use crate::settings::Settings;
 
@@ -168,17 +169,17 @@ impl Shared {
     }
 
     fn declared(&self) -> Vec<Declared> {
-        self.declared.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.declared.lock().ignore_poison().clone()
     }
 
     /// Returns the tokenizer of each declared deployment whose id is wanted.
     fn tokenizers(&self, is_wanted: impl Fn(&String) -> bool) -> Vec<Tokenizer> {
-        let declared = self.declared.lock().unwrap_or_else(PoisonError::into_inner);
+        let declared = self.declared.lock().ignore_poison();
         declared.iter().filter(|one| is_wanted(&one.id)).map(|one| one.tokenizer).collect()
     }
 
     fn cluster(&self) -> Option<Arc<Cluster>> {
-        self.cluster.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.cluster.lock().ignore_poison().clone()
     }
 }
 

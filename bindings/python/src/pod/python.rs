@@ -3,7 +3,7 @@
 //! Invariant: a decision that needs no waiting is made immediately on the calling thread.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -26,6 +26,7 @@ use super::scratch::Worker;
 use super::{LEFT, Role, Shared};
 use crate::background::{self, Pending};
 use crate::denied::denied;
+use crate::poison::IgnorePoison;
 use crate::process::lock;
 use crate::quota::Standing;
 use crate::settings::{self, JoinArguments, Settings};
@@ -117,7 +118,7 @@ impl Pod {
     fn declare(&self, deployments: &str) -> PyResult<()> {
         let declared = message::declared(deployments).map_err(PyValueError::new_err)?;
         let shared = &self.shared;
-        *shared.declared.lock().unwrap_or_else(PoisonError::into_inner) = declared.clone();
+        *shared.declared.lock().ignore_poison() = declared.clone();
         let validate = || {
             let book = settings::builder().and_then(|builder| Book::new(builder, &declared, Arc::new(())));
             book.map(drop).map_err(PyValueError::new_err)

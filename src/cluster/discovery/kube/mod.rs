@@ -10,7 +10,7 @@ mod spec;
 use std::fmt;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex as StdMutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex as StdMutex, MutexGuard};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -25,6 +25,7 @@ use self::pods::Pods;
 use super::{Answer, Discovery, Dns, Fallback, LOOKUP_EVERY, LOOKUP_EVERY_JOINING, Unanswered};
 use crate::cluster::socket::Net;
 use crate::ledger::{Directory, Timestamp};
+use crate::poison::IgnorePoison;
 
 /// Delay before the API server is retried after a failure.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
@@ -211,7 +212,7 @@ impl<N: Net> Kube<N> {
 
     fn lock_fallback(&self) -> MutexGuard<'_, Option<Fallback>> {
         // The value is always replaced as a whole, so a poisoned lock is harmless.
-        self.fallback.lock().unwrap_or_else(PoisonError::into_inner)
+        self.fallback.lock().ignore_poison()
     }
 }
 

@@ -1,6 +1,5 @@
 //! The retry time of a request that a deployment has finally rejected.
 
-use std::sync::PoisonError;
 use std::time::Duration;
 
 use crate::layer::admission::deployment::Deployment;
@@ -8,6 +7,7 @@ use crate::layer::admission::reserve::Reserver;
 use crate::layer::backlog::Room;
 use crate::layer::shortfall::RETRY_ELSEWHERE;
 use crate::membership::liveness::UNREACHABLE_AFTER;
+use crate::poison::IgnorePoison;
 use crate::quota::MAX_OBEYED_DELAY;
 use crate::{Denied, Handle, Obstacle, Unit};
 
@@ -73,7 +73,7 @@ pub(super) fn turn_after_stop(deployment: &Deployment, reserver: &Reserver<'_>) 
     }
     let usage = meter.outlook(request.call, request.prompts).likely;
     let queued = {
-        let mut drained = deployment.drained.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut drained = deployment.drained.lock().ignore_poison();
         *drained = drained.zip_with(usage, u64::saturating_add);
         *drained
     };

@@ -1,7 +1,7 @@
 //! The rules that block callers or restrict their models, and the detection of requests that no label ties to a rule.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::http::{HeaderMap, StatusCode};
@@ -13,6 +13,7 @@ use crate::config::model::callers::{
 };
 use crate::layer::parts::Outcome;
 use crate::layer::parts::refusal::Refusal;
+use crate::poison::IgnorePoison;
 use crate::server::auth::identity::Identity;
 
 /// A key's missing label is logged at most this often, and for at most [`MAX_LOGGED`] keys in that time.
@@ -99,7 +100,7 @@ pub(super) struct MissingLabelLog(Mutex<BTreeMap<KeyHash, Instant>>);
 
 impl MissingLabelLog {
     pub(super) fn warn(&self, caller: &Identity, label: &str) {
-        let (mut logged, now) = (self.0.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        let (mut logged, now) = (self.0.lock().ignore_poison(), Instant::now());
         logged.retain(|_, at| now - *at < LOG_INTERVAL);
         if logged.len() < MAX_LOGGED && !logged.contains_key(&caller.hash) {
             logged.insert(caller.hash, now);

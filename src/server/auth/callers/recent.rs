@@ -6,9 +6,10 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasher, RandomState};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use crate::config::model::callers::LabelValues;
+use crate::poison::IgnorePoison;
 
 /// Number of callers in a generation. A caller is remembered until at least this many others of its kind have come.
 const GENERATION: usize = 1_000;
@@ -30,7 +31,7 @@ pub(super) struct Recent {
 
 impl RecentByKind {
     pub(super) fn of(&self, each: &str) -> Arc<Recent> {
-        Arc::clone(self.0.lock().unwrap_or_else(PoisonError::into_inner).entry(each.to_owned()).or_default())
+        Arc::clone(self.0.lock().ignore_poison().entry(each.to_owned()).or_default())
     }
 }
 
@@ -41,7 +42,7 @@ impl Recent {
             return;
         }
         let hash = self.hasher.hash_one(values);
-        let [current, previous] = &mut *self.generations.lock().unwrap_or_else(PoisonError::into_inner);
+        let [current, previous] = &mut *self.generations.lock().ignore_poison();
         if !current.contains_key(&hash) {
             let values = previous.remove(&hash).unwrap_or_else(|| values.iter().map(|it| it.to_vec()).collect());
             if current.len() >= GENERATION {
@@ -52,7 +53,7 @@ impl Recent {
     }
 
     pub(super) fn list(&self) -> Vec<LabelValues> {
-        let generations = self.generations.lock().unwrap_or_else(PoisonError::into_inner);
+        let generations = self.generations.lock().ignore_poison();
         generations.iter().flat_map(HashMap::values).cloned().collect()
     }
 }

@@ -1,10 +1,12 @@
 //! A bounded cache of verification results, by the hash of the JWT.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{PoisonError, RwLock};
+use std::sync::RwLock;
 use std::time::Duration;
 
 use tokio::time::Instant;
+
+use crate::poison::IgnorePoison;
 
 const MAX_ENTRIES: usize = 10_000;
 
@@ -27,13 +29,13 @@ impl<T> Default for Cache<T> {
 
 impl<T: Clone> Cache<T> {
     pub(super) fn get(&self, hash: &Hash) -> Option<T> {
-        let entries = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let entries = self.0.read().ignore_poison();
         let (value, expires) = entries.values.get(hash)?;
         (Instant::now() < *expires).then(|| value.clone())
     }
 
     pub(super) fn insert(&self, hash: Hash, value: T, lifetime: Duration) {
-        let Entries { values, order } = &mut *self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let Entries { values, order } = &mut *self.0.write().ignore_poison();
         if values.insert(hash, (value, Instant::now() + lifetime)).is_none() {
             order.push_back(hash);
         }

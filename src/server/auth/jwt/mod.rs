@@ -18,7 +18,7 @@ mod token;
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
 use tokio::runtime::Handle;
@@ -32,6 +32,7 @@ use self::token::Token;
 use crate::config;
 use crate::config::model::callers::{KeyEntry, KeyHash};
 use crate::config::model::issuers::Issuer;
+use crate::poison::IgnorePoison;
 use crate::telemetry::Telemetry;
 
 /// The longest time for which an accepted JWT is not verified again.
@@ -77,7 +78,7 @@ impl Verifier {
         if !entries.is_empty() {
             provider::install();
         }
-        let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.table.write().ignore_poison();
         let entry = |issuer: &Issuer| {
             let known = table.issuers.get(&issuer.name).filter(|(known, _)| known[0].keys == issuer.keys);
             let store = known.map_or_else(|| Arc::new(self.start(issuer)), |(_, store)| Arc::clone(store));
@@ -105,7 +106,7 @@ impl Verifier {
     /// Returns whether a credential that is not an API key must be passed to [`Verifier::verify`]: there are issuers, and
     /// it has the form of a JWT.
     pub(in crate::server) fn is_jwt(&self, credential: &[u8]) -> bool {
-        let has_issuers = !self.table.read().unwrap_or_else(PoisonError::into_inner).issuers.is_empty();
+        let has_issuers = !self.table.read().ignore_poison().issuers.is_empty();
         has_issuers && token::is_jwt(credential)
     }
 
@@ -114,7 +115,7 @@ impl Verifier {
     /// # Errors
     /// The check that failed. It is counted in the metrics.
     pub(in crate::server) async fn verify(&self, jwt: &[u8]) -> Result<JwtCaller, Rejection> {
-        let table = Arc::clone(&self.table.read().unwrap_or_else(PoisonError::into_inner));
+        let table = Arc::clone(&self.table.read().ignore_poison());
         let hash = *blake3::hash(jwt).as_bytes();
         if let Some(accepted) = table.cache.get(&hash).filter(|accepted| accepted.store.is_current(&accepted.keys)) {
             return Ok(accepted.caller);

@@ -6,7 +6,7 @@
 use std::io;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use axum::BoxError;
@@ -19,6 +19,7 @@ use super::connector::Transport;
 use super::stream_permit::StreamPermit;
 use super::{http1, http2};
 use crate::config::Timeouts;
+use crate::poison::IgnorePoison;
 use crate::server::upstream::error::{self, Failure};
 
 /// How long a connection takes new requests. Requests in flight on it may take longer.
@@ -71,7 +72,7 @@ impl Pool {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().ignore_poison()
     }
 
     /// Returns a free permit. Every new connection serves or fails at least one waiter, so the loop ends.

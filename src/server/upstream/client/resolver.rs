@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -16,6 +16,7 @@ use tokio::sync::SetOnce;
 use tokio::time::{Instant, timeout_at};
 
 use crate::cluster::socket::unexplained_lookup;
+use crate::poison::IgnorePoison;
 use crate::telemetry::Notices;
 
 /// How long after its answer an address may be used. Later, it may belong to somebody else.
@@ -58,7 +59,7 @@ impl Resolver {
     }
 
     fn hosts(&self) -> MutexGuard<'_, BTreeMap<String, Host>> {
-        self.hosts.lock().unwrap_or_else(PoisonError::into_inner)
+        self.hosts.lock().ignore_poison()
     }
 
     /// Returns the addresses in the order in which one connection should try them.

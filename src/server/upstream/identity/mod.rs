@@ -12,7 +12,7 @@ pub(in crate::server) mod endpoint;
 mod google;
 mod refresh;
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::time::timeout;
@@ -22,6 +22,7 @@ pub(in crate::server) use self::refresh::Lease;
 use self::refresh::{Refresh, Refreshed};
 use super::client::Client;
 use crate::config::{Secret, TokenSource};
+use crate::poison::IgnorePoison;
 use crate::telemetry::Telemetry;
 
 /// Maximum interval between reads of a token file, which may be rewritten at any time.
@@ -62,7 +63,7 @@ impl Token {
         let shared = (Arc::clone(&source), Arc::clone(&client));
         let refreshed = Refreshed::spawn(Refresh { name, max_interval, state: states.add() }, move || {
             let source = Arc::clone(&shared.0);
-            let client = shared.1.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            let client = shared.1.lock().ignore_poison().clone();
             async move {
                 let fetched = timeout(FETCH_TIMEOUT, fetch(&source, &client)).await;
                 fetched.unwrap_or_else(|_| Err(format!("{source}: no credential in {FETCH_TIMEOUT:?}")))
@@ -96,7 +97,7 @@ impl Tokens {
             return token;
         }
         let token = find(&self.previous).unwrap_or_else(|| Token::new(source, client, telemetry));
-        *token.client.lock().unwrap_or_else(PoisonError::into_inner) = client.clone();
+        *token.client.lock().ignore_poison() = client.clone();
         self.current.push(token.clone());
         token
     }
