@@ -17,8 +17,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
-/// Generous timeout that only keeps a failing test from hanging.
-const TIMEOUT: Duration = Duration::from_secs(30);
+use crate::gossip::{until, within};
 
 /// The API server's initial resource version.
 const FIRST_VERSION: u64 = 1_000;
@@ -253,20 +252,6 @@ fn config_of(server: &ApiServer) -> KubeConfig {
 fn kube(server: &ApiServer, port: u16, names: &[&str]) -> Arc<Kube<TestNet>> {
     let names = names.iter().map(|name| name.parse().unwrap()).collect();
     Arc::new(Kube::new(Arc::new(TestNet(names, Mutex::default())), "quotum", port, config_of(server)).unwrap())
-}
-
-async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(TIMEOUT, future).await.unwrap_or_else(|_| panic!("timed out waiting until {what}"))
-}
-
-async fn until(what: &str, condition: impl Fn() -> bool) {
-    let mut polls = tokio::time::interval(Duration::from_millis(5));
-    within(what, async {
-        while !condition() {
-            polls.tick().await;
-        }
-    })
-    .await;
 }
 
 /// Polls discovery until it lists exactly `ips`, and returns that result.
