@@ -48,9 +48,8 @@ pub(crate) struct Demand {
     pub(crate) class: &'static str,
     /// Tokens per minute that the traffic would use if all of it were admitted, as a fraction of the limit.
     pub(crate) load: f64,
-    /// Start and end of the traffic within each minute, in seconds.
+    /// Start of the traffic within each minute, in seconds. It lasts until the minute ends.
     pub(crate) from_s: u64,
-    pub(crate) until_s: u64,
     /// Whether all requests go to the first pod.
     pub(crate) at_one_pod: bool,
     /// Number of distinct callers.
@@ -59,7 +58,7 @@ pub(crate) struct Demand {
 
 impl Demand {
     pub(crate) const fn steady(class: &'static str, load: f64) -> Self {
-        Self { class, load, from_s: 0, until_s: 60, at_one_pod: false, callers: 50 }
+        Self { class, load, from_s: 0, at_one_pod: false, callers: 50 }
     }
 }
 
@@ -178,9 +177,9 @@ impl Load {
                 self.by_caller_count.clear();
             }
             let second = self.fleet.now_ms % MINUTE / 1_000;
-            for demand in demands.iter().filter(|demand| (demand.from_s..demand.until_s).contains(&second)) {
+            for demand in demands.iter().filter(|demand| demand.from_s <= second) {
                 let mean = f64::from(MEAN_USED);
-                let length_ms = ((demand.until_s - demand.from_s) * 1_000) as f64;
+                let length_ms = (MINUTE - demand.from_s * 1_000) as f64;
                 let mut requests = demand.load * self.limit() as f64 / mean * STEP_MS as f64 / length_ms;
                 while requests > 0.0 {
                     if self.draw() < requests {

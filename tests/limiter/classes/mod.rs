@@ -4,7 +4,6 @@ mod edges;
 mod guarantees;
 mod load;
 mod queues;
-mod study;
 
 use std::num::NonZeroU64;
 use std::sync::Arc;
