@@ -73,6 +73,11 @@ pub(crate) fn scenarios() -> impl Iterator<Item = &'static Scenario> {
         .chain(http::SCENARIOS)
 }
 
+/// Returns the scenario with this name.
+pub(crate) fn scenario(name: &str) -> Option<&'static Scenario> {
+    scenarios().find(|scenario| scenario.name == name)
+}
+
 /// The general scenarios. They run on the event layer, the fast simulator that calls the limiter without any I/O.
 const SCENARIOS: &[Scenario] = &[
     Scenario {

@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use crate::agree;
 use crate::canary::Canary;
-use crate::catalogue::scenarios;
+use crate::catalogue::{scenario, scenarios};
 use crate::corpus;
 use crate::fleet::RunOptions;
 use crate::known_waste::{self, KnownWaste};
@@ -19,7 +19,7 @@ use crate::page::{self, SweepResults};
 use crate::process;
 use crate::report::{Summary, failure, replay_command};
 use crate::resume::Progress;
-use crate::runner::{in_parallel, run_plan, run_seed, scenario, shrink};
+use crate::runner::{in_parallel, run_plan, run_seed, shrink};
 use crate::scenario::{Layer, Scenario};
 use crate::waste;
 

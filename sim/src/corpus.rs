@@ -53,7 +53,7 @@ mod tests {
     #[test]
     fn every_entry_names_a_scenario_that_exists() {
         for entry in entries().expect("seeds.toml is valid") {
-            assert!(crate::runner::scenario(&entry.scenario).is_some(), "{}", entry.scenario);
+            assert!(crate::catalogue::scenario(&entry.scenario).is_some(), "{}", entry.scenario);
         }
     }
 

@@ -38,6 +38,7 @@ mod lost_pods;
 mod oracle;
 mod overruns;
 mod page;
+mod panics;
 mod preset;
 mod process;
 mod promise;

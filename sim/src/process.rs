@@ -13,9 +13,10 @@ use std::thread;
 use std::time::Duration;
 
 use crate::canary::Canary;
+use crate::catalogue::scenario;
 use crate::fleet::{Outcome, RunOptions};
 use crate::oracle::{Figures, Violation};
-use crate::runner::{panicked, run_here, scenario};
+use crate::panics::{panicked, run_here};
 use crate::scenario::{Layer, Plan};
 use crate::trace::Line;
 

@@ -308,7 +308,7 @@ mod tests {
     use super::*;
 
     fn shortfalls(name: &str, summary: &Summary) -> Vec<String> {
-        summary.shortfalls(crate::runner::scenario(name).expect("it exists"))
+        summary.shortfalls(crate::catalogue::scenario(name).expect("it exists"))
     }
 
     #[test]

@@ -1,26 +1,17 @@
-//! Parallel execution of seeds, with panic capture, determinism checks and minimization of failing fault schedules.
+//! Parallel execution of seeds, with determinism checks and minimization of failing fault schedules.
 //!
 //! Invariant: results do not depend on the number or speed of threads.
 
-use std::cell::RefCell;
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Once;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc;
 use std::thread;
 
 use crate::canary::Canary;
-use crate::catalogue::scenarios;
 use crate::fleet::{Outcome, RunOptions};
 use crate::oracle::Violation;
+use crate::panics::run_here;
 use crate::process;
 use crate::scenario::{Layer, Plan, Scenario};
-use crate::waste::run;
-
-/// Returns the scenario with this name.
-pub(crate) fn scenario(name: &str) -> Option<&'static Scenario> {
-    scenarios().find(|scenario| scenario.name == name)
-}
 
 /// Runs a plan. A panic anywhere is a violation.
 pub(crate) fn run_plan(plan: &Plan, options: RunOptions) -> Result<Outcome, Violation> {
@@ -28,38 +19,6 @@ pub(crate) fn run_plan(plan: &Plan, options: RunOptions) -> Result<Outcome, Viol
         Layer::Events => run_here(plan, options),
         Layer::Turmoil => process::run(plan, options),
     }
-}
-
-/// Runs a plan in this process.
-pub(crate) fn run_here(plan: &Plan, options: RunOptions) -> Result<Outcome, Violation> {
-    install_hook();
-    match plan.layer {
-        Layer::Events => guarded(plan, options),
-        // Hash maps and `rand` cache their entropy per thread, so each run gets a new thread.
-        Layer::Turmoil => thread::scope(|scope| {
-            let run = scope.spawn(|| {
-                #[cfg(target_os = "linux")]
-                crate::entropy::seed(plan.seed ^ options.entropy.unwrap_or(0));
-                guarded(plan, options)
-            });
-            run.join().unwrap_or_else(|_| Err(panicked(String::new())))
-        }),
-    }
-}
-
-fn guarded(plan: &Plan, options: RunOptions) -> Result<Outcome, Violation> {
-    PANIC.with_borrow_mut(Option::take);
-    let outcome = catch_unwind(AssertUnwindSafe(|| run(plan, options)));
-    // tokio catches panics in its tasks, so they are detected through the panic hook.
-    match (outcome, PANIC.with_borrow_mut(Option::take)) {
-        (Ok(outcome), None) => Ok(outcome),
-        (_, panic) => Err(panicked(panic.unwrap_or_default())),
-    }
-}
-
-/// Returns the violation for a run that panicked.
-pub(crate) fn panicked(text: String) -> Violation {
-    Violation { at: 0, invariant: "nothing panics", text }
 }
 
 /// Runs a seed. If `twice` is set, runs it again and requires the same trace hash.
@@ -138,22 +97,4 @@ pub(crate) fn shrink(plan: &Plan, violation: &Violation, canary: Option<Canary>)
         size /= 2;
     }
     smallest
-}
-
-thread_local! {
-    static PANIC: RefCell<Option<String>> = const { RefCell::new(None) };
-}
-
-/// Installs a panic hook that stores each thread's last panic message for the report.
-fn install_hook() {
-    static ONCE: Once = Once::new();
-    ONCE.call_once(|| {
-        let before = std::panic::take_hook();
-        std::panic::set_hook(Box::new(move |info| {
-            PANIC.with_borrow_mut(|panic| *panic = Some(info.to_string()));
-            if thread::current().name().is_some() {
-                before(info); // Worker threads are unnamed, so their panics are not printed.
-            }
-        }));
-    });
 }

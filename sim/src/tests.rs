@@ -2,8 +2,8 @@
 //! planted bugs in an optimised build.
 
 use crate::canary::Canary;
-use crate::catalogue::scenarios;
-use crate::runner::{in_parallel, run_seed, scenario};
+use crate::catalogue::{scenario, scenarios};
+use crate::runner::{in_parallel, run_seed};
 use crate::size::{cases, size};
 
 #[test]

@@ -2,8 +2,8 @@
 
 use quotum::Timestamp;
 
-use super::replica::EPOCH_MS;
 use super::world::World;
+use crate::catalogue::EPOCH_MS;
 
 impl World {
     pub(super) fn check_losses(&mut self) {

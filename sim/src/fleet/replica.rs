@@ -24,8 +24,6 @@ use super::waker::{TicketWaker, Woken};
 use crate::Micros;
 use crate::workload::Request;
 
-pub(super) use crate::catalogue::EPOCH_MS;
-
 /// The record of one process, which is kept after the process dies.
 #[derive(Debug)]
 pub(super) struct Replica {

@@ -1,8 +1,8 @@
 //! The check that every window reaches a minimum utilization of the limit.
 
-use super::replica::EPOCH_MS;
 use super::world::World;
 use crate::Micros;
+use crate::catalogue::EPOCH_MS;
 use crate::scenario::Since;
 
 impl World {

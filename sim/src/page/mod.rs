@@ -319,8 +319,9 @@ td:first-child, th:first-child { text-align: left } td.text { text-align: left; 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::catalogue::scenario;
     use crate::fleet::RunOptions;
-    use crate::runner::{run_plan, scenario};
+    use crate::runner::run_plan;
 
     #[test]
     #[ignore = "study: simulates whole fleets"]

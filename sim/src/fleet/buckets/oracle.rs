@@ -9,7 +9,7 @@ use quotum::ledger::FirstWindow;
 
 use super::Charge;
 use crate::Micros;
-use crate::fleet::replica::EPOCH_MS;
+use crate::catalogue::EPOCH_MS;
 use crate::fleet::world::World;
 use crate::life::outage_time;
 

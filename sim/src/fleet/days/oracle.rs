@@ -5,9 +5,10 @@ use quotum::ledger::{FirstWindow, Note, RosterNote};
 
 use super::{Charge, Day, Pod};
 use crate::Micros;
+use crate::catalogue::EPOCH_MS;
 use crate::fault::Fault;
 use crate::fleet::queue::Event;
-use crate::fleet::replica::{EPOCH_MS, Flight};
+use crate::fleet::replica::Flight;
 use crate::fleet::world::World;
 use crate::workload::{End, Request};
 

@@ -62,7 +62,7 @@ pub(super) struct LifeRun {
     /// How many clients are still taking all that is left.
     exhausting: usize,
     table_size: usize,
-    record: outage_oracle::Record,
+    record: Record,
 }
 
 impl LifeRun {
@@ -89,5 +89,36 @@ struct SickPod {
     replica: usize,
     sickness: Sickness,
     since: Micros,
+    until: Micros,
+}
+
+/// The record of the clients' requests and the operator's actions.
+#[derive(Debug, Default)]
+struct Record {
+    admissions: Vec<Admission>,
+    isolations: Vec<Isolation>,
+    /// The time of the latest event other than the start or the end of a process.
+    last_event: Micros,
+    /// The time of the latest reload.
+    reloaded: Option<Micros>,
+    /// When a client that takes a part of a limit last got a decision, by limit and caller.
+    last_taken: BTreeMap<(Limit, u8), Micros>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Admission {
+    call: Call,
+    at: Micros,
+    /// The reading of its pod's clock.
+    local_ms: u64,
+    /// Whether it may be spent again, because the pods could not hear of it or its pod did not have that limit.
+    is_excused: bool,
+}
+
+/// A time in which one pod was stalled or cut off.
+#[derive(Clone, Copy, Debug)]
+struct Isolation {
+    replica: usize,
+    from: Micros,
     until: Micros,
 }

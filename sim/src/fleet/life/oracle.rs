@@ -2,7 +2,7 @@
 
 use super::{Call, Limit, Loss};
 use crate::Micros;
-use crate::fleet::replica::EPOCH_MS;
+use crate::catalogue::EPOCH_MS;
 use crate::fleet::world::World;
 use crate::life::{outage_time, takeover_time};
 use crate::provider_bucket::{self, Bucket};

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use super::outages::LARGE_REQUESTS;
-use super::{Call, Limit};
+use super::{Admission, Call, Isolation, Limit};
 use crate::Micros;
 use crate::fleet::world::World;
 use crate::life::{EditKind, outage_time};
@@ -12,37 +12,6 @@ use crate::provider_bucket::Bucket;
 
 const SECOND: Micros = 1_000_000;
 const DAY: Micros = 86_400 * SECOND;
-
-/// The record of the clients' requests and the operator's actions.
-#[derive(Debug, Default)]
-pub(super) struct Record {
-    admissions: Vec<Admission>,
-    isolations: Vec<Isolation>,
-    /// The time of the latest event other than the start or the end of a process.
-    pub(super) last_event: Micros,
-    /// The time of the latest reload.
-    pub(super) reloaded: Option<Micros>,
-    /// When a client that takes a part of a limit last got a decision, by limit and caller.
-    pub(super) last_taken: BTreeMap<(Limit, u8), Micros>,
-}
-
-#[derive(Clone, Copy, Debug)]
-struct Admission {
-    call: Call,
-    at: Micros,
-    /// The reading of its pod's clock.
-    local_ms: u64,
-    /// Whether it may be spent again, because the pods could not hear of it or its pod did not have that limit.
-    is_excused: bool,
-}
-
-/// A time in which one pod was stalled or cut off.
-#[derive(Clone, Copy, Debug)]
-struct Isolation {
-    replica: usize,
-    from: Micros,
-    until: Micros,
-}
 
 impl World {
     /// Returns the largest difference between two clocks.

@@ -17,9 +17,9 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::time::Instant;
 
 use crate::Micros;
+use crate::catalogue::EPOCH_MS;
 use crate::fleet::DEPLOYMENT;
 use crate::fleet::clock::SharedClock;
-use crate::fleet::replica::EPOCH_MS;
 use crate::scenario::Plan;
 
 const WAIT: Duration = Duration::from_secs(5);

@@ -7,8 +7,8 @@ mod steps;
 
 use std::collections::BTreeMap;
 
-use super::replica::EPOCH_MS;
 use crate::Micros;
+use crate::catalogue::EPOCH_MS;
 use crate::central::Central;
 use crate::oracle::Oracle;
 use crate::scenario::Plan;

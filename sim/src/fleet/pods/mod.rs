@@ -30,9 +30,9 @@ use self::http::{HttpWorld, ProxySettings};
 use self::net::{PodNet, Wire};
 use super::directory::PORT;
 use super::network::{Bytes, Datagram};
-use super::replica::EPOCH_MS;
 use crate::Micros;
 use crate::canary::Canary;
+use crate::catalogue::EPOCH_MS;
 use crate::scenario::Plan;
 
 pub(super) use self::http::jobs::run as run_jobs;

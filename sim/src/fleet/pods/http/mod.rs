@@ -29,10 +29,10 @@ use self::callers::{ClientRequest, Outcomes};
 use self::net::{Connector, Port};
 use self::oracle::HttpOracle;
 use crate::canary::Canary;
+use crate::catalogue::EPOCH_MS;
 use crate::fault::Fault;
 use crate::fleet::DEPLOYMENT;
 use crate::fleet::clock::SharedClock;
-use crate::fleet::replica::EPOCH_MS;
 use crate::rng::Rng;
 use crate::scenario::{Http, Plan};
 

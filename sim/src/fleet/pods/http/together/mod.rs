@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use self::fleet::Fleet;
 use self::traffic::{Exchange, Log, Request};
 use super::tenants::net::{Time, pause};
-use crate::fleet::replica::EPOCH_MS;
+use crate::catalogue::EPOCH_MS;
 use crate::fleet::{Outcome, RunOptions};
 use crate::rng::Rng;
 use crate::scenario::Plan;

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::traffic::Exchange;
+use crate::catalogue::EPOCH_MS;
 use crate::fleet::Outcome;
-use crate::fleet::replica::EPOCH_MS;
 use crate::oracle::{Figures, Violation};
 use crate::scenario::Plan;
 use crate::together::{BUDGET, Limits, Outage, Script, Step, WINDOW};
