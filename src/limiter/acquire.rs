@@ -115,11 +115,14 @@ impl<'a> Acquire<'a> {
     /// Passes the queued request's latest usage estimate to the ledger.
     fn revise(&mut self, ticket: Ticket) {
         let Some((_, estimate)) = self.wait_in_burst else { return };
-        let (estimate, deployment) = (estimate(), &self.handle.deployment);
+        let estimate = estimate();
+        let deployment = &self.handle.deployment;
+
         let mut core = deployment.inner.lock();
         if core.ledger.revise(deployment.limit, ticket, estimate, deployment.inner.clock.now()) {
             self.claim = estimate.claim;
         }
+
         let wake = core.take_served();
         drop(core);
         wake.into_iter().for_each(Waker::wake);
@@ -132,6 +135,7 @@ impl<'a> Future for Acquire<'a> {
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.get_mut();
         let handle = this.handle;
+
         let (requested_at, admission) = match this.state {
             Waiting::NotAsked => {
                 let handle = handle.current();
@@ -141,12 +145,14 @@ impl<'a> Future for Acquire<'a> {
                     this.state = Waiting::Done;
                     return Poll::Ready(Ok(handle.permit(this.claim, now)));
                 }
+
                 let policy = this.wait_in_burst.map_or(this.policy, |(wait, estimate)| {
                     WaitPolicy::Burst(BurstWait { wait, estimate: estimate(), is_last: this.policy.is_last() })
                 });
                 let (handle, requested_at, admission) =
                     handle.admit(this.claim, Some((cx.waker(), this.resumed)), policy);
                 this.handle = handle;
+
                 // NotAsked => Parked
                 if let Admission::Queued(ticket) = admission {
                     this.state = Waiting::Parked(ticket);
@@ -155,13 +161,17 @@ impl<'a> Future for Acquire<'a> {
                 }
                 (requested_at, admission)
             }
+
             Waiting::Parked(ticket) => {
                 this.revise(ticket);
                 let mut core = handle.deployment.inner.lock();
-                (this.requested_at, ready!(core.waiters.poll(ticket, cx.waker())))
+                let admission = ready!(core.waiters.poll(ticket, cx.waker()));
+                (this.requested_at, admission)
             }
+
             Waiting::Done => panic!("Acquire polled after completion"),
         };
+
         // (NotAsked | Parked) => Done
         this.state = Waiting::Done;
         Poll::Ready(match admission {
@@ -182,12 +192,14 @@ impl Drop for Acquire<'_> {
         let Waiting::Parked(ticket) = self.state else { return };
         let handle = self.handle;
         let now = handle.deployment.inner.clock.now();
+
         let mut core = handle.deployment.inner.lock();
         let decided = core.waiters.remove(&ticket);
         core.ledger.cancel(handle.deployment.limit, ticket, now);
         let wake = core.take_served();
         drop(core);
         wake.into_iter().for_each(Waker::wake);
+
         if let Some(Admission::Admitted(at, charged)) = decided {
             // The request was admitted, but the permit was never returned. Refund it so that the next waiter can use
             // it.

@@ -13,6 +13,7 @@ impl Inner {
     /// Counts a rejection by a caller's limit or a budget, if it is below the limit or silent peers caused it.
     pub(super) fn attribute(&self, denied: &Denied, requested: u64) {
         let standing = denied.standing();
+
         // Rejections at a used-up limit do not take the lock.
         if standing.remaining() >= requested.max(1) {
             let Core { ledger, below_limit, .. } = &mut *self.lock();

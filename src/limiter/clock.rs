@@ -46,7 +46,7 @@ impl Source {
     fn uptime_ms(&self) -> Option<i64> {
         match self {
             Self::System => Some(platform::uptime_ms()),
-            Self::Injected(clock) => clock.uptime().map(|it| it.as_millis() as i64),
+            Self::Injected(clock) => clock.uptime().map(|uptime| uptime.as_millis() as i64),
         }
     }
 
@@ -79,7 +79,7 @@ impl GuardedClock {
             source,
             checked_ms: AtomicU64::new(UNCHECKED),
             keeper: keeper.map(Mutex::new),
-            base_ms: AtomicI64::new(keeper.map_or(0, |it| it.base)),
+            base_ms: AtomicI64::new(keeper.map_or(0, |keeper| keeper.base)),
             step_ms: AtomicI64::new(0),
             has_step_lasted: AtomicBool::new(false),
         }
@@ -112,10 +112,13 @@ impl GuardedClock {
     fn check(&self, support: Option<Support>) -> Option<u64> {
         let keeper = self.keeper.as_ref()?.try_lock();
         let reading = self.source.read()?;
+
         let Ok(mut keeper) = keeper else {
+            // Another thread has the keeper, so the copy of its base is used instead of waiting.
             let time = self.base_ms.load(Relaxed) + reading.uptime;
             return Some(if agree(time, reading.clock) { reading.clock } else { time } as u64);
         };
+
         let time = keeper.advance(reading, support) as u64;
         self.base_ms.store(keeper.base, Relaxed);
         self.step_ms.store(keeper.step, Relaxed);

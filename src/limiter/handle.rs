@@ -85,11 +85,15 @@ impl Handle {
     pub fn pause(&self, until: Timestamp) {
         let Deployment { inner, pause, .. } = &*self.deployment;
         let Some(until) = pause.apply_local(until, inner.clock.now()) else { return };
+
         let mut core = inner.lock();
         core.ledger.broadcast_pause(pause.limit(), until);
         let driver = core.driver.take();
         drop(core);
-        driver.into_iter().for_each(Waker::wake);
+
+        if let Some(driver) = driver {
+            driver.wake();
+        }
     }
 
     /// Returns the end of the pause that the upstream requested from this replica or a peer, or `None` if it is not
@@ -233,11 +237,12 @@ impl Handle {
     pub(super) fn take(&self, claim: Claim, now: Timestamp) -> bool {
         let deployment = &self.deployment;
         let reach_ms = deployment.fast_path_margin_ms.load(Ordering::Relaxed);
+
         for counter in deployment.counters.iter() {
             let amount = claim.amount(counter.unit);
             let (number, left_ms) = counter.position_at(now.unix_ms(), deployment.edge.early_ms);
-            let rule = left_ms > reach_ms;
-            if !(rule && counter.ring.reserve(number, amount)) {
+            let is_clear_of_boundary = left_ms > reach_ms;
+            if !(is_clear_of_boundary && counter.ring.reserve(number, amount)) {
                 return self.take_out_of_line(claim, now, counter);
             }
         }
@@ -253,12 +258,14 @@ impl Handle {
         let index = counters.iter().take_while(|counter| !std::ptr::eq(*counter, stuck)).count();
         let taken = counters[..index].iter();
         let taken = taken.map(|counter| (counter, counter.position_at(now.unix_ms(), 0).0, claim.amount(counter.unit)));
+
         // Fall back to the ledger if the deployment was reconfigured, or if the clock stepped back to before this quota
         // was added. The ledger's time never goes back, so it knows which quotas apply.
         if self.deployment.successor.get().is_some() || now < stuck.listed_at {
             self.roll_back(taken);
             return false;
         }
+
         let charges = self.charges_from(index, claim, now);
         for (done, (counter, number, amount)) in charges.clone().enumerate() {
             if counter.ring.take(number, amount).is_err() {
@@ -311,11 +318,9 @@ impl Handle {
     #[cold]
     fn admit_now(&self, claim: Claim, tentative: bool) -> Result<Permit<'_>, Denied> {
         if let Some(next) = self.deployment.successor.get() {
-            return match tentative {
-                true => next.probe(claim),
-                false => next.try_acquire(claim),
-            };
+            return if tentative { next.probe(claim) } else { next.try_acquire(claim) };
         }
+
         let policy = if tentative { WaitPolicy::Tentative } else { WaitPolicy::Only { is_counted: true } };
         let (handle, _, admission) = self.admit(claim, None, policy);
         match admission {
@@ -357,22 +362,30 @@ impl Handle {
         let handle = self.current();
         let deployment = &handle.deployment;
         let now = deployment.inner.clock.now();
-        let [waited, wait] =
-            waiter.map_or([Duration::ZERO; 2], |(_, it)| it.unwrap_or([Duration::ZERO, deployment.policy.wait]));
+
+        let [waited, wait] = match waiter {
+            Some((_, Some(resumed))) => resumed,
+            Some((_, None)) => [Duration::ZERO, deployment.policy.wait],
+            None => [Duration::ZERO; 2],
+        };
         // Only the layer states a wait so far. For other callers, `wait_in_burst` keeps the claim outside a burst.
         let is_always_revised = matches!((waiter, policy), (Some((_, Some(_))), WaitPolicy::Burst(_)));
-        let (class, edge) = (deployment.class, deployment.edge);
+        let class = deployment.class;
+        let edge = deployment.edge;
         let is_transfer_only = waiter.is_some() && wait.is_zero();
         let request =
             AdmissionRequest { claim, class, edge, wait, waited, policy, is_always_revised, is_transfer_only };
+
         let admission = core.ledger.admit(deployment.limit, request, now);
         if let (Admission::Queued(ticket), Some((waker, _))) = (&admission, waiter) {
             core.waiters.park(*ticket, waker);
             core.parked = true;
         }
+
         let wake = core.take_served();
         drop(core);
         wake.into_iter().for_each(Waker::wake);
+
         (handle, now, admission)
     }
 
@@ -382,7 +395,8 @@ impl Handle {
     /// can stay in registers.
     #[inline(never)]
     pub(super) fn replace(&self, reserved: Claim, at: Timestamp, actual: Claim) {
-        let (mut needs_recheck, mut has_overrun) = (false, false);
+        let mut needs_recheck = false;
+        let mut has_overrun = false;
         for (counter, number, reserved) in self.charges(reserved, at) {
             let used = actual.amount(counter.unit);
             if used < reserved {
@@ -399,6 +413,7 @@ impl Handle {
                 }
             }
         }
+
         if has_overrun {
             needs_recheck |= self.charge_new_buckets(reserved, at, actual);
         }

@@ -47,7 +47,6 @@ pub use self::callers::{Caller, CallerDenied, CallerPermit, Callers, CallersErro
 pub(crate) use self::callers::{InFlight, OwnDebts};
 pub use self::clock::Clock;
 pub use self::error::BuildError;
-use self::journal::Journal;
 pub use self::journal::UsageLogStatus;
 pub use self::pause::MAX_PAUSE;
 pub use self::permit::Permit;
@@ -158,7 +157,9 @@ impl Limiter {
         let step_ms = self.inner.clock.step_ms();
         core.ledger.clocks_mut().step_ms = step_ms;
         core.ledger.clocks_mut().has_step_lasted = self.inner.clock.has_step_lasted();
+
         let result = act(&mut core.ledger, now);
+
         if let Some(support) = core.ledger.clocks_mut().support.take() {
             self.inner.clock.handle_support(step_ms, support);
         }
@@ -166,9 +167,12 @@ impl Limiter {
         let wake = core.take_served();
         let is_state_closed = core.ledger.take_state_closed();
         drop(core);
-        wake.into_iter().for_each(Waker::wake);
-        if is_state_closed {
-            self.inner.usage_log.iter().for_each(Journal::close);
+
+        for waker in wake {
+            waker.wake();
+        }
+        if is_state_closed && let Some(log) = &self.inner.usage_log {
+            log.close();
         }
         self.inner.work_for_callers(work);
         result
@@ -219,7 +223,9 @@ impl Limiter {
     pub fn receive_pause(&self, limit: LimitId, until: Timestamp) {
         let now = self.now();
         let core = self.inner.lock();
-        core.pauses.values().filter(|pause| pause.limit() == limit).for_each(|pause| pause.apply_from_peer(until, now));
+        for pause in core.pauses.values().filter(|pause| pause.limit() == limit) {
+            pause.apply_from_peer(until, now);
+        }
     }
 
     /// Earlier name of [`Self::receive_pause`].
@@ -250,9 +256,11 @@ impl Limiter {
     /// Returns `Ready` when the ledger has a message to send immediately, or a new deadline.
     pub fn poll_work(&self, cx: &mut Context<'_>) -> Poll<()> {
         let mut core = self.inner.lock();
-        if std::mem::take(&mut core.parked) || core.ledger.has_transmits() {
+        let has_parked = std::mem::take(&mut core.parked);
+        if has_parked || core.ledger.has_transmits() {
             return Poll::Ready(());
         }
+
         match &mut core.driver {
             Some(driver) => driver.clone_from(cx.waker()),
             driver => *driver = Some(cx.waker().clone()),

@@ -77,7 +77,8 @@ impl Pause {
         let until = until.min(now.plus(MAX_PAUSE));
         extend(&self.until, until, now);
         extend(&self.local_until, until, now);
-        self.local_until(now).filter(|_| !was_paused)
+
+        if was_paused { None } else { self.local_until(now) }
     }
 
     /// Applies a pause that a peer reported.

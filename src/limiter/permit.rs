@@ -67,7 +67,8 @@ impl Permit<'_> {
     /// Replaces the reserved amounts as [`Permit::settle_claim`] does, but keeps the permit open.
     #[cfg(feature = "tower")]
     pub(crate) fn resize(&mut self, claim: Claim) {
-        self.handle.replace(std::mem::replace(&mut self.claim, claim), self.at, claim);
+        let reserved = std::mem::replace(&mut self.claim, claim);
+        self.handle.replace(reserved, self.at, claim);
     }
 
     /// Refunds the whole reservation. Use this if the request never reached the upstream.
@@ -89,7 +90,8 @@ impl Permit<'_> {
     /// Returns whether a request sent now would arrive in a window that this permit was charged to.
     #[cfg(feature = "tower")]
     pub(crate) fn is_current(&self) -> bool {
-        let (deployment, now) = (&self.handle.deployment, self.handle.now());
+        let deployment = &self.handle.deployment;
+        let now = self.handle.now();
         deployment.counters.iter().all(|counter| {
             let last_window = |at| counter.windows(at, deployment.edge).last();
             last_window(now) <= last_window(self.at)

@@ -47,7 +47,9 @@ impl Preset {
     }
 
     pub(crate) const fn values(self) -> Values {
-        let (wait, burst_wait) = (Duration::from_secs(5), Duration::from_secs(50));
+        let wait = Duration::from_secs(5);
+        let burst_wait = Duration::from_secs(50);
+
         match self {
             Self::WholeLimit => Values {
                 lost_pods: LostPods::Failover,

@@ -65,12 +65,16 @@ impl Limiter {
         let deployments = builder.validate(self.inner.preset)?;
         let mut core = self.inner.lock();
         core.check_capacity(&deployments)?;
+
         // Deliver pending decisions first, because they were made under the old limits.
         let mut wake = core.take_served();
         let handles = core.apply(&self.inner, deployments);
         wake.extend(core.take_served());
         drop(core);
-        wake.into_iter().for_each(std::task::Waker::wake);
+
+        for waker in wake {
+            waker.wake();
+        }
         Ok(Self { inner: Arc::clone(&self.inner), handles: Arc::new(handles) })
     }
 }
@@ -80,30 +84,32 @@ impl Core {
     pub(super) fn check_capacity(&self, deployments: &BTreeMap<String, ValidDeployment>) -> Result<(), BuildError> {
         let limits: BTreeMap<&str, &[Quota]> =
             deployments.values().map(|settled| (settled.limit.as_str(), &settled.quotas[..])).collect();
-        match self.ledger.limits().quota_count_with(limits) {
-            needed if needed > MAX_QUOTAS => Err(BuildError::TooManyQuotas { needed, most: MAX_QUOTAS }),
-            _ => Ok(()),
-        }
+        let needed = self.ledger.limits().quota_count_with(limits);
+        if needed > MAX_QUOTAS { Err(BuildError::TooManyQuotas { needed, most: MAX_QUOTAS }) } else { Ok(()) }
     }
 
     /// Installs `deployments` as the current configuration and returns their handles.
     pub(super) fn apply(&mut self, inner: &Arc<Inner>, deployments: BTreeMap<String, ValidDeployment>) -> Handles {
         let now = inner.clock.now();
-        let longest_wait = deployments.values().map(|it| it.policy.wait).max();
+        let longest_wait = deployments.values().map(|deployment| deployment.policy.wait).max();
         self.longest_wait = longest_wait.or_else(|| Some(inner.preset?.policy().wait)).unwrap_or_default();
+
         let mut limits = BTreeMap::<Arc<str>, _>::new();
         for deployment in deployments.values() {
             if !limits.contains_key(deployment.limit.as_str()) {
                 let name: Arc<str> = deployment.limit.as_str().into();
-                let configured = self.ledger.configure(&name, &deployment.quotas, deployment.policy.mode, now);
-                self.ledger.configure_classes(configured.0, &deployment.classes, now);
-                self.ledger.configure_guarantees(configured.0, &deployment.guarantees);
-                limits.insert(name, configured);
+                let (limit, counters) = self.ledger.configure(&name, &deployment.quotas, deployment.policy.mode, now);
+                self.ledger.configure_classes(limit, &deployment.classes, now);
+                self.ledger.configure_guarantees(limit, &deployment.guarantees);
+                limits.insert(name, (limit, counters));
             }
         }
         self.ledger.configure_only(&limits.values().map(|(limit, _)| *limit).collect::<Vec<_>>());
-        let slots = deployments.values().map(|it| (it.limit.as_str(), it.max_parallel_requests, it.policy.mode));
+
+        let slots =
+            deployments.values().map(|valid| (valid.limit.as_str(), valid.max_parallel_requests, valid.policy.mode));
         self.configure_slots(slots, now);
+
         let mut handles = Handles::default();
         for (id, deployment) in deployments {
             let (name, (limit, counters)) = limits.get_key_value(deployment.limit.as_str()).expect("configured above");
@@ -113,15 +119,18 @@ impl Core {
             // Share the string if the id equals the limit name. It usually does, and there may be 10,000 deployments.
             let id = if *id == *name { Arc::clone(&name) } else { id.into() };
             let inner = Arc::clone(inner);
+
             let pause = self.pauses.entry(LimitId::of(&name)).or_insert_with(|| Arc::new(Pause::new(&name)));
             let pause = Arc::clone(pause);
             self.ledger.watch_permits(limit, Arc::clone(&pause.open_permits));
             #[cfg(feature = "tower")]
             pause.schedule.set(self.ledger.limits().schedule(limit, now));
+
             let next = Deployment::new(inner, id.clone(), name, limit, counters, deployment.policy, pause);
             let next = Deployment { max_parallel_requests: deployment.max_parallel_requests, ..next };
             handles.insert(id, self.replace_all(next));
         }
+
         self.follow_switches();
         self.pauses.retain(|_, pause| Arc::strong_count(pause) > 1);
         handles
@@ -131,6 +140,7 @@ impl Core {
     fn replace_all(&mut self, mut next: Deployment) -> Handle {
         let classes = self.ledger.limits()[next.limit].classes.configured();
         let classes: Vec<(ClassNo, Arc<str>)> = classes.map(|(class, name, _)| (class, Arc::clone(name))).collect();
+
         let mut handles = Vec::new();
         for (class, name) in classes {
             let limits = self.ledger.limits();
@@ -141,11 +151,14 @@ impl Core {
             });
             let heavy = self.replace(heavy);
             let heavy_hitters = heavy_hitters.map(|heavy_hitters| (heavy_hitters, heavy));
-            match class == next.class {
-                true => next.heavy_hitters = heavy_hitters,
-                false => handles.push((name, self.replace(Deployment { heavy_hitters, ..light }))),
+
+            if class == next.class {
+                next.heavy_hitters = heavy_hitters;
+            } else {
+                handles.push((name, self.replace(Deployment { heavy_hitters, ..light })));
             }
         }
+
         next.classes = handles.into();
         self.replace(next)
     }
@@ -158,6 +171,7 @@ impl Core {
         if let Some(deployment) = before.as_ref().filter(|before| before.is_same(&next)) {
             return Handle { deployment: Arc::clone(deployment) };
         }
+
         let handle = Handle { deployment: Arc::new(next) };
         if let Some(before) = before {
             before.retire(handle.clone());
@@ -173,6 +187,7 @@ impl Core {
             let Some(deployment) = known.upgrade() else { return false };
             #[cfg(feature = "tower")]
             deployment.pause.schedule.set(ledger.limits().schedule(deployment.limit, ledger.fleet().time.now));
+
             let counters = ledger.limits().counters_of(deployment.limit, deployment.class);
             if !Arc::ptr_eq(&deployment.counters, &counters) {
                 let next = Handle { deployment: Arc::new(deployment.charging(counters)) };

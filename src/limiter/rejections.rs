@@ -76,9 +76,11 @@ impl Rejections {
     /// than before, the upstream has accepted another pod's request, and a new series begins.
     pub(crate) fn extend_series(&self, used: u64, growth: u64, now: Timestamp) -> Duration {
         let mut series = self.series.lock().ignore_poison();
-        series.take_if(|it| {
-            it.since.unix_ms() / 60_000 != now.unix_ms() / 60_000 || used.saturating_sub(it.used) > growth
+        series.take_if(|series| {
+            let is_other_minute = series.since.unix_ms() / 60_000 != now.unix_ms() / 60_000;
+            is_other_minute || used.saturating_sub(series.used) > growth
         });
+
         let series = series.get_or_insert(Series { since: now, used });
         series.used = series.used.min(used);
         now.since(series.since)
@@ -104,12 +106,19 @@ impl Rejections {
         let mut latest = self.latest.lock().ignore_poison();
         latest.rotate_right(1);
         latest[0] = Some((caller, now));
-        let callers = || latest.iter().flatten().filter(|(_, at)| now.since(*at) < RECENT).map(|(caller, _)| *caller);
-        let count = |caller| callers().filter(|other| *other == caller).count();
-        match callers().count() - callers().map(count).max().unwrap_or(0) {
-            2.. => Spread::Several,
-            _ if count(caller) > 1 => Spread::ThisCaller,
-            _ => Spread::Isolated,
+
+        let recent = latest.iter().flatten().filter(|(_, at)| now.since(*at) < RECENT);
+        let callers = recent.map(|(caller, _)| *caller);
+        let count = |caller| callers.clone().filter(|other| *other == caller).count();
+        let of_most_rejected = callers.clone().map(count).max().unwrap_or(0);
+        let of_others = callers.clone().count() - of_most_rejected;
+
+        if of_others >= 2 {
+            Spread::Several
+        } else if count(caller) > 1 {
+            Spread::ThisCaller
+        } else {
+            Spread::Isolated
         }
     }
 }

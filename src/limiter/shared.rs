@@ -138,6 +138,7 @@ impl Deployment {
         let classes = Arc::default();
         let successor = OnceLock::new();
         let heavy_hitters = None;
+
         Self {
             inner,
             id,
@@ -188,9 +189,12 @@ impl Inner {
         let due = |Core { ledger, .. }: &Core| {
             [ledger.usage().poll_timeout(), ledger.slots().poll_timeout()].map(|at| at.unwrap_or(Timestamp::NEVER))
         };
+
         let before = due(&core);
         let result = act(&mut core, now);
+        // The cluster loop must learn of a timeout that is now due sooner.
         core.parked |= due(&core).into_iter().zip(before).any(|(due, before)| due < before);
+
         let wake = core.take_served();
         drop(core);
         super::wake_batch::wake_all(wake);
@@ -214,6 +218,7 @@ impl Core {
         while let Some((id, decision)) = self.ledger.poll_slot() {
             wake.extend(self.slot_waiters.decide(&id, decision));
         }
+
         wake.extend(self.journal_waker());
         if self.ledger.take_switched() {
             self.follow_switches();

@@ -40,11 +40,13 @@ impl SilentPeers {
         let silence = |id| fleet.peers.get(id).map_or(Duration::MAX, |peer| now.since(peer.last_seen));
         // A peer sends at least every second tick. Requests that cannot wait fail before it counts as unreachable.
         let is_silent = |id| silence(id) >= fleet.time.interval * 5 / 2 || !fleet.is_reachable(id, now);
+
         let mut causes = Vec::from_iter(fleet.roster.peers().filter(|(id, _)| is_silent(*id)));
         if causes.is_empty() {
             let all = fleet.roster.everybody().map(|(id, endpoint, _)| (id, endpoint));
             causes.extend(all.filter(|(id, _)| fleet.roster.is_unaware(*id) && silence(*id) < MISSED_FOR));
         }
+
         for (id, endpoint) in causes {
             let peer = self.0.entry(id).or_insert_with(|| SilentPeer {
                 id,
@@ -70,7 +72,8 @@ impl SilentPeers {
             peer.logged_at = peer.logged_at.min(now); // The clock may have stepped back.
             if peer.unlogged > 0 && now.since(peer.logged_at) >= LOG_INTERVAL {
                 due.push(peer.clone());
-                (peer.unlogged, peer.logged_at) = (0, now);
+                peer.unlogged = 0;
+                peer.logged_at = now;
             }
             fleet.roster.is_member(*id) || now.since(peer.logged_at) < KEPT_FOR
         });

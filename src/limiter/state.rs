@@ -35,6 +35,7 @@ impl StateFile {
     pub(super) fn open(folder: &Path, now: Timestamp) -> Result<(Self, Option<Saved>, Boot), BuildError> {
         let unusable = |why: String| BuildError::State { folder: folder.display().to_string(), why };
         let io_error = |error: std::io::Error| unusable(error.to_string());
+
         let boot = platform::boot_id().map_err(io_error)?.to_le_bytes();
         fs::create_dir_all(folder).map_err(io_error)?;
         let (mut file, is_new) = open_locked(folder, boot).map_err(|error| match error {
@@ -43,6 +44,7 @@ impl StateFile {
             }
             TryLockError::Error(error) => io_error(error),
         })?;
+
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes).map_err(io_error)?;
         let saved = Saved::read(&bytes, boot).or_else(|| {
@@ -62,22 +64,26 @@ impl StateFile {
 
 /// Opens and locks the file, creating it if needed. Also returns whether it was created.
 fn open_locked(folder: &Path, boot: Boot) -> Result<(File, bool), TryLockError> {
-    let (path, new_path) = (folder.join(NAME), folder.join(NEW_NAME));
+    let path = folder.join(NAME);
+    let new_path = folder.join(NEW_NAME);
     let open = |path: &Path, create: bool| {
         let file = OpenOptions::new().read(true).write(true).create(create).truncate(false).open(path);
         let file = file.map_err(TryLockError::Error)?;
         file.try_lock().map(|()| file)
     };
+
     match open(&path, false) {
         Err(TryLockError::Error(error)) if error.kind() == ErrorKind::NotFound => {}
         opened => return opened.map(|file| (file, false)),
     }
+
     let file = open(&new_path, true)?;
     if path.try_exists().map_err(TryLockError::Error)? {
         // Another process has created it in the meantime.
         let _ = fs::remove_file(&new_path);
         return open(&path, false).map(|file| (file, false));
     }
+
     // On a full disk this fails, and so does the ledger's first write, which reports it.
     let _ = file.write_all_at(&Saved::initial(boot), 0);
     fs::rename(&new_path, &path).map_err(TryLockError::Error)?;

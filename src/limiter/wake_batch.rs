@@ -16,6 +16,7 @@ pub(super) fn wake_all(mut wakers: Vec<Waker>) {
     if wakers.is_empty() {
         return;
     }
+
     let postpone = |batch: &RefCell<Option<(Vec<Waker>, Waker)>>| {
         let mut batch = batch.borrow_mut();
         let Some((postponed, task)) = &mut *batch else { return };
@@ -28,7 +29,10 @@ pub(super) fn wake_all(mut wakers: Vec<Waker>) {
         wakers.push(task.clone());
     };
     let _ = BATCH.try_with(postpone);
-    wakers.into_iter().for_each(Waker::wake);
+
+    for waker in wakers {
+        waker.wake();
+    }
 }
 
 /// The endless task that calls postponed wakers. Spawn it on a single-threaded runtime.
@@ -41,7 +45,7 @@ impl Future for WakeBatch {
 
     fn poll(self: std::pin::Pin<&mut Self>, cx: &mut std::task::Context<'_>) -> std::task::Poll<()> {
         let batch = BATCH.replace(Some((Vec::new(), cx.waker().clone())));
-        batch.into_iter().flat_map(|(postponed, _)| postponed).for_each(Waker::wake);
+        wake_postponed(batch);
         std::task::Poll::Pending
     }
 }
@@ -49,7 +53,15 @@ impl Future for WakeBatch {
 #[cfg(feature = "server")]
 impl Drop for WakeBatch {
     fn drop(&mut self) {
-        BATCH.take().into_iter().flat_map(|(postponed, _)| postponed).for_each(Waker::wake);
+        wake_postponed(BATCH.take());
+    }
+}
+
+#[cfg(feature = "server")]
+fn wake_postponed(batch: Option<(Vec<Waker>, Waker)>) {
+    let Some((postponed, _)) = batch else { return };
+    for waker in postponed {
+        waker.wake();
     }
 }
 

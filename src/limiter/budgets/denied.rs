@@ -100,10 +100,12 @@ impl BudgetDenied {
 
     /// Describes the rejection without the name, starting with "the budget of" or "a request for".
     pub(crate) fn explanation(&self) -> String {
-        let (standing, requested) = (self.standing(), self.requested);
+        let standing = self.standing();
+        let requested = self.requested;
         let BudgetStanding { budget, limit, used, .. } = standing;
         let debt = if used < limit { 0 } else { self.inner.denied.standing().debt };
         let used = Usd::from_micros(used.micros().saturating_add(debt));
+
         match self.reason() {
             BudgetReason::TooLarge => format!(
                 "a request for {requested} can never be admitted: the budget of {budget} allows at most {limit} at once"

@@ -33,15 +33,24 @@ impl Inner {
         let messages = debts.poll(now);
         self.callers.debts.is_in_use.store(!debts.is_empty(), Ordering::Release);
         drop(debts);
+
         if !messages.is_empty() {
-            self.with_core(|core, _| messages.into_iter().for_each(|message| core.ledger.send_debt(message)));
+            self.with_core(|core, _| {
+                for message in messages {
+                    core.ledger.send_debt(message);
+                }
+            });
         }
         result
     }
 
     pub(super) fn exchange_debts(&self, received: Vec<(ReplicaId, DebtMessage)>) {
         if !received.is_empty() || self.callers.debts.is_in_use.load(Ordering::Acquire) {
-            self.change_debts(|debts, now| received.into_iter().for_each(|(from, it)| debts.handle(from, it, now)));
+            self.change_debts(|debts, now| {
+                for (from, message) in received {
+                    debts.handle(from, message, now);
+                }
+            });
         }
     }
 }
@@ -126,19 +135,25 @@ impl FleetDebt {
     /// Returns the time from which the caller has its whole limit again.
     pub(crate) fn end(&self) -> Timestamp {
         // Under a raised limit, the largest part can take longer than the sum would.
-        let slowest = self.parts.iter().map(|it| it.lasting.div_ceil(it.per_window.max(1))).max().unwrap_or(0);
+        let slowest = self.parts.iter().map(|part| part.lasting.div_ceil(part.per_window.max(1))).max().unwrap_or(0);
         self.leaves(self.capacity).unwrap_or_default().max(self.after(slowest))
     }
 
     /// Returns the time from which the debts leave this much for a request, or `None` if they may do so now.
     pub(crate) fn leaves(&self, needed: u64) -> Option<Timestamp> {
-        let (owed, spare) = (self.sum(), self.capacity.saturating_sub(needed));
+        let owed = self.sum();
+        let spare = self.capacity.saturating_sub(needed);
         let per_window = owed.per_window.saturating_add(owed.expiring);
+
         let repaid = if per_window > spare {
-            self.after(owed.total().saturating_sub(spare).div_ceil(per_window.min(self.capacity)))
+            let windows = owed.total().saturating_sub(spare).div_ceil(per_window.min(self.capacity));
+            self.after(windows)
+        } else if per_window.saturating_add(needed) > self.unspent {
+            self.after(0)
         } else {
-            (per_window.saturating_add(needed) > self.unspent).then(|| self.after(0))?
+            return None;
         };
+
         // A debt can still take the slice in which it expires, and the lasting ones may get nothing until then.
         let slice = self.standing.quota.for_callers().unwrap_or(self.standing.quota);
         let expired = slice.window_at(owed.until.minus(Duration::from_millis(1))).end();
@@ -167,15 +182,19 @@ impl Caller {
     /// Returns the debt of each quota that has one.
     pub(crate) fn fleet_debts(&self) -> impl Iterator<Item = FleetDebt> {
         self.of.limits.iter().filter(|limited| limited.can_have_debts()).filter_map(|limited| {
-            let (inner, now) = (&self.of.inner, self.of.inner.now_for_callers());
+            let inner = &self.of.inner;
+            let now = inner.now_for_callers();
             let parts = inner.read_debts(|debts| debts.parts(DebtKey::new(self.id, limited.quota), now));
             if parts.is_empty() {
                 return None;
             }
+
             let (standing, usage) = self.standing(limited, false);
+
             // Two pods hold a caller's limit, and the half of a lost one repays nothing.
             let has_lost_peer = inner.lock().ledger.fleet().has_lost_peer(now);
             let lost = if has_lost_peer { standing.used.saturating_sub(usage.used).min(standing.limit / 2) } else { 0 };
+
             let unspent = standing.limit.saturating_sub(usage.used.saturating_sub(usage.in_flight));
             Some(FleetDebt { standing, parts, capacity: (standing.limit - lost).max(1), unspent })
         })

@@ -36,16 +36,20 @@ impl Inner {
 
     /// Returns a cached view of the fleet's members and their reachability, valid for windows that start by `start`.
     pub(super) fn snapshot(&self, start: Timestamp, now: Timestamp) -> Arc<Snapshot> {
-        let seen = self.callers.fleet.read().ignore_poison();
-        if let Some(seen) = seen.as_ref().filter(|seen| start <= seen.up_to && now.since(seen.at) < FLEET_VIEW_TTL) {
-            return Arc::clone(&seen.fleet);
+        let cached = self.callers.fleet.read().ignore_poison();
+        if let Some(view) = cached.as_ref()
+            && start <= view.up_to
+            && now.since(view.at) < FLEET_VIEW_TTL
+        {
+            return Arc::clone(&view.fleet);
         }
-        drop(seen);
+        drop(cached);
+
         // Hold the write lock while querying the ledger, so that a view from before joining cannot overwrite a newer
         // one.
-        let mut seen = self.callers.fleet.write().ignore_poison();
+        let mut cached = self.callers.fleet.write().ignore_poison();
         let fleet = Arc::new(self.lock().ledger.snapshot(start, now));
-        *seen = Some(CachedFleet { fleet: Arc::clone(&fleet), at: now, up_to: start });
+        *cached = Some(CachedFleet { fleet: Arc::clone(&fleet), at: now, up_to: start });
         fleet
     }
 
@@ -58,10 +62,12 @@ impl Inner {
     ) -> R {
         let now = self.now_for_callers();
         let fleet = self.snapshot(table.grid.window_at(now).start(), now);
+
         let mut shard = table.shard(caller);
         let result = act(&mut shard, &fleet, now);
         let effects = shard.effects();
         drop(shard);
+
         self.publish(effects);
         result
     }
@@ -72,6 +78,7 @@ impl Inner {
         let tables = self.callers.all();
         let Some(start) = tables.iter().map(|table| table.grid.window_at(now).start()).max() else { return };
         let fleet = self.snapshot(start, now);
+
         let mut effects = Effects::default();
         for shard in tables.iter().flat_map(|table| table.shards.iter()) {
             let mut shard = lock(shard);
@@ -85,9 +92,11 @@ impl Inner {
         if effects.unplaced > 0 {
             self.callers.unplaced.fetch_add(effects.unplaced, Ordering::Relaxed);
         }
+
         for (unit, amount) in effects.taken_over {
             self.lock().ledger.record_callers_takeover(unit, amount, self.clock.now());
         }
+
         if !effects.totals.is_empty() || !effects.deferred.is_empty() || effects.due.is_some() {
             // Report unmatched refunds immediately, because the caller's next request may arrive before the next tick.
             let is_urgent = effects.totals.iter().any(|(_, totals)| matches!(totals.say, CallerOp::Unplaced { .. }));
@@ -99,18 +108,23 @@ impl Inner {
             drop(core);
             wake.into_iter().for_each(Waker::wake);
         }
-        effects.wake.into_iter().for_each(Waker::wake);
+
+        for waker in effects.wake {
+            waker.wake();
+        }
     }
 
     /// Sends the next batch of per-caller quota to the handoff target, and records whether it has received everything.
     fn hand_callers_over(&self) {
         // Drop the cached view, because the handoff target may have changed.
         *self.callers.fleet.write().ignore_poison() = None;
+
         let mut budget = HANDOFF_BATCH;
-        let mut all = true;
-        self.with_all_shards(|shard, fleet, now| all &= shard.accounts.hand_over(fleet, &mut budget, now));
+        let mut is_complete = true;
+        self.with_all_shards(|shard, fleet, now| is_complete &= shard.accounts.hand_over(fleet, &mut budget, now));
+
         let now = self.now_for_callers();
-        self.lock().ledger.record_handoff(all, now);
+        self.lock().ledger.record_handoff(is_complete, now);
     }
 
     /// Prefetches the next window's quota for sticky callers (those that only use this replica), up to the per-tick
@@ -119,11 +133,13 @@ impl Inner {
         let now = self.now_for_callers();
         let mut budget = PREFETCH_BATCH;
         let mut effects = Effects::default();
+
         for table in self.callers.all() {
             let next = table.grid.next(table.grid.window_at(now));
             if now < next.opens() {
                 continue;
             }
+
             for shard in &table.shards {
                 let sticky_callers = lock(shard).accounts.take_sticky_callers(next, &mut budget, now);
                 if !sticky_callers.is_empty() {
@@ -134,36 +150,41 @@ impl Inner {
                 }
             }
         }
+
         self.publish(effects);
     }
 
     /// Processes per-caller updates from peers, and any timeouts, handoffs and prefetches that are due.
     pub(in crate::limiter) fn work_for_callers(&self, work: CallerWork) {
-        let CallerWork { received: heard, debts, is_due, hands_off: hands_over, prefetches: asks_ahead } = work;
+        let CallerWork { received, debts, is_due, hands_off, prefetches } = work;
         self.exchange_debts(debts);
+
         if is_due {
             self.with_all_shards(|shard, fleet, now| shard.accounts.handle_timeout(fleet, now));
         }
-        if hands_over {
+        if hands_off {
             self.hand_callers_over();
         }
-        if asks_ahead {
+        if prefetches {
             self.prefetch();
         }
-        if heard.is_empty() {
+        if received.is_empty() {
             return;
         }
+
         let now = self.now_for_callers();
         let mut effects = Effects::default();
-        for (from, totals) in heard {
+        for (from, totals) in received {
             let Some(table) = self.callers.table(totals.key, false) else { continue };
             let fleet = self.snapshot(totals.window.start(), now);
             let mut shard = table.shard(totals.caller);
             shard.accounts.handle(from, &totals, &fleet, now);
+
             let readers = shard.usage_waiters.range((totals.caller, 0)..=(totals.caller, u64::MAX));
             effects.wake.extend(readers.map(|(_, waker)| waker.clone()));
             effects.add(shard.effects());
         }
+
         self.publish(effects);
     }
 

@@ -31,7 +31,9 @@ impl Callers {
     #[doc(hidden)]
     #[must_use]
     pub fn with_fleet_figures(self) -> Self {
-        self.0.limits.iter().filter_map(CallerQuota::table).for_each(|table| table.report_usage());
+        for table in self.0.limits.iter().filter_map(CallerQuota::table) {
+            table.report_usage();
+        }
         self
     }
 }
@@ -61,6 +63,7 @@ impl Caller {
                 if !part.accounts.awaits_reply(self.id, now) {
                     return Poll::Ready(());
                 }
+
                 let last = part.usage_waiters.range((self.id, 0)..=(self.id, u64::MAX)).next_back();
                 let number = *reader.number.get_or_insert(last.map_or(0, |((_, number), _)| number + 1));
                 part.usage_waiters.insert((self.id, number), cx.waker().clone());
@@ -133,10 +136,16 @@ impl CallerPermit {
     /// Extends this permit's `guard` to all the quotas that it has reserved so far.
     pub(super) fn mark_in_flight(&self, guard: &mut Option<InFlight>) {
         let Some(of) = &self.of else { return };
-        let (caller, claim, starts) = (self.caller, self.claim(), self.starts.map(|_| UNCHARGED));
-        let guard = guard.get_or_insert_with(|| InFlight { of: Arc::clone(of), caller, claim, starts });
+        let guard = guard.get_or_insert_with(|| InFlight {
+            of: Arc::clone(of),
+            caller: self.caller,
+            claim: self.claim(),
+            starts: [UNCHARGED; _],
+        });
+
         let marked = std::mem::replace(&mut guard.starts, self.starts);
-        guard.record(std::array::from_fn(|at| if marked[at] == UNCHARGED { self.starts[at] } else { UNCHARGED }), true);
+        let unmarked = std::array::from_fn(|at| if marked[at] == UNCHARGED { self.starts[at] } else { UNCHARGED });
+        guard.record(unmarked, true);
     }
 
     /// Runs a further `step` of the reservation. If that has to wait, the earlier steps are marked as in flight, because
@@ -162,13 +171,15 @@ impl InFlight {
             // Request counts are never refunded once the request is sent, so they are not reported as in flight.
             let unit = limited.quota.unit();
             let amount = if unit == Unit::Requests { 0 } else { self.claim.amount(unit) };
+
             match &limited.accounts {
-                Accounts::Short(table) => {
-                    self.of.inner.with_shard(table, self.caller, |part, fleet, _| match has_started {
-                        true => part.accounts.begin_request((self.caller, start), amount, fleet),
-                        false => part.accounts.end_request((self.caller, start), amount, fleet),
-                    })
-                }
+                Accounts::Short(table) => self.of.inner.with_shard(table, self.caller, |shard, fleet, _| {
+                    if has_started {
+                        shard.accounts.begin_request((self.caller, start), amount, fleet);
+                    } else {
+                        shard.accounts.end_request((self.caller, start), amount, fleet);
+                    }
+                }),
                 Accounts::Long(_) if amount == 0 => {}
                 Accounts::Long(quota) => self.of.inner.with_core(|core, _| {
                     core.ledger.usage_mut().track(long::account(quota, self.caller, start), amount, has_started);

@@ -15,15 +15,19 @@ pub(crate) struct CallersInUse {
 
 impl Limiter {
     pub(crate) fn callers_in_use(&self, name: &str) -> CallersInUse {
-        let (inner, limit) = (&self.inner, LimitId::of(name));
+        let inner = &self.inner;
+        let limit = LimitId::of(name);
+
         let long = Vec::from_iter(inner.lock().ledger.usage().callers_of(limit.bits()));
         let long = long.into_iter().map(|[high, low]| CallerId::from_bits(u128::from(high) << 64 | u128::from(low)));
-        let mut ids: BTreeSet<CallerId> =
-            long.chain(inner.read_debts(|debts| Vec::from_iter(debts.callers()))).collect();
+        let debtors = inner.read_debts(|debts| Vec::from_iter(debts.callers()));
+        let mut ids: BTreeSet<CallerId> = long.chain(debtors).collect();
+
         for table in inner.callers.all().iter().filter(|table| table.key.limit == limit) {
             let start = table.grid.window_at(inner.now_for_callers()).start();
             ids.extend(table.shards.iter().flat_map(|shard| lock(shard).accounts.callers_in(start)));
         }
+
         CallersInUse { name: name.to_owned(), ids }
     }
 }

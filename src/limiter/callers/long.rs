@@ -32,7 +32,10 @@ impl Inner {
     /// Starts to wait until the reservations so far are on a second pod and in the log. `None` if there is no need to.
     pub(super) fn await_backup(&self) -> Option<Decision<'_>> {
         self.with_core(|core, now| {
-            let ticket = core.ledger.is_driven().then(|| core.ledger.usage_mut().await_backup(now))??;
+            if !core.ledger.is_driven() {
+                return None;
+            }
+            let ticket = core.ledger.usage_mut().await_backup(now)?;
             Some(Decision::new(self, core, ticket, None))
         })
     }

@@ -22,19 +22,17 @@ impl Caller {
     /// request both ways.
     pub fn charge(&self, claim: Claim) {
         for limited in &self.of.limits {
-            let (caller, amount) = ((self.id, limited.amount), claim.amount(limited.quota.unit()));
+            let caller = (self.id, limited.amount);
+            let amount = claim.amount(limited.quota.unit());
+
             match &limited.accounts {
                 Accounts::Short(table) => self.of.inner.with_shard(table, self.id, |part, fleet, now| {
                     part.accounts.charge(caller, amount, fleet, now);
                 }),
                 Accounts::Long(_) if amount == 0 => {}
                 Accounts::Long(quota) => self.of.inner.with_core(|core, now| {
-                    core.ledger.usage_mut().charge(
-                        long::account(quota, self.id, self.of.inner.now_for_callers()),
-                        limited.amount,
-                        amount,
-                        now,
-                    );
+                    let key = long::account(quota, self.id, self.of.inner.now_for_callers());
+                    core.ledger.usage_mut().charge(key, limited.amount, amount, now);
                 }),
             }
         }
@@ -44,19 +42,17 @@ impl Caller {
     /// charged in that window.
     pub fn give_back(&self, claim: Claim) {
         for limited in &self.of.limits {
-            let (caller, amount) = ((self.id, limited.amount), claim.amount(limited.quota.unit()));
+            let caller = (self.id, limited.amount);
+            let amount = claim.amount(limited.quota.unit());
+
             match &limited.accounts {
                 Accounts::Short(table) => self.of.inner.with_shard(table, self.id, |part, fleet, now| {
                     part.accounts.give_back(caller, amount, fleet, now);
                 }),
                 Accounts::Long(_) if amount == 0 => {}
                 Accounts::Long(quota) => self.of.inner.with_core(|core, now| {
-                    core.ledger.usage_mut().give_back(
-                        long::account(quota, self.id, self.of.inner.now_for_callers()),
-                        limited.amount,
-                        amount,
-                        now,
-                    );
+                    let key = long::account(quota, self.id, self.of.inner.now_for_callers());
+                    core.ledger.usage_mut().give_back(key, limited.amount, amount, now);
                 }),
             }
         }

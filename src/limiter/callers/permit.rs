@@ -71,7 +71,8 @@ impl CallerPermit {
     #[cfg(feature = "tower")]
     pub(crate) fn resize(&mut self, claim: Claim) {
         if let Some(of) = &self.of {
-            replace(of, self.caller, self.starts, std::mem::replace(&mut self.claim, claim), claim);
+            let reserved = std::mem::replace(&mut self.claim, claim);
+            replace(of, self.caller, self.starts, reserved, claim);
         }
     }
 
@@ -124,24 +125,21 @@ fn replace(of: &CallerLimit, caller: CallerId, starts: Starts, reserved: Claim, 
     for (index, (limited, start)) in of.limits.iter().zip(&starts).enumerate() {
         let unit = limited.quota.unit();
         if *start != UNCHARGED {
-            give_back(of, caller, index, *start, (reserved.amount(unit), actual.amount(unit)));
+            give_back(of, caller, index, *start, reserved.amount(unit), actual.amount(unit));
         }
     }
 }
 
 /// Replaces the reserved amount with the actual usage in one quota.
-pub(super) fn give_back(
-    of: &CallerLimit,
-    caller: CallerId,
-    index: usize,
-    start: Timestamp,
-    (reserved, used): (u64, u64),
-) {
+pub(super) fn give_back(of: &CallerLimit, caller: CallerId, index: usize, start: Timestamp, reserved: u64, used: u64) {
     let CallerQuota { accounts, amount, wallet, .. } = &of.limits[index];
     let is_done = reserved == used
         || (reserved > used && wallet.as_ref().is_some_and(|wallet| wallet.put(start, reserved - used)));
+    if is_done {
+        return;
+    }
+
     match accounts {
-        _ if is_done => {}
         Accounts::Short(table) => {
             let charge = Charge { caller, start, reserved, used };
             of.inner.with_shard(table, caller, |part, fleet, now| part.accounts.settle(charge, fleet, now));

@@ -67,11 +67,17 @@ impl Table {
     }
 
     pub(super) fn report_usage(&self) {
-        self.reports_usage.call_once(|| self.shards.iter().for_each(|shard| lock(shard).accounts.report_usage()));
+        self.reports_usage.call_once(|| {
+            for shard in &self.shards {
+                lock(shard).accounts.report_usage();
+            }
+        });
     }
 
     pub(super) fn set_max_callers(&self, callers: usize) {
-        self.shards.iter().for_each(|shard| lock(shard).accounts.set_max_callers(shard_capacity(callers)));
+        for shard in &self.shards {
+            lock(shard).accounts.set_max_callers(shard_capacity(callers));
+        }
     }
 }
 
@@ -85,6 +91,7 @@ impl Shard {
             unplaced: self.accounts.take_unplaced(),
             taken_over: Vec::from_iter(self.accounts.take_taken_over()),
         };
+
         for (ticket, decision) in self.accounts.take_decided() {
             effects.wake.extend(self.waiters.decide(&ticket, decision));
         }
@@ -156,7 +163,10 @@ impl Registry {
         let tables = self.tables.write().ignore_poison();
         self.reports_usage.store(true, Ordering::Relaxed);
         drop(tables);
-        self.all().iter().for_each(|table| table.report_usage());
+
+        for table in &self.all() {
+            table.report_usage();
+        }
     }
 
     /// Returns the table for a quota, creating it if needed. For a key from a peer (`is_ours` is false), returns `None`
@@ -166,8 +176,13 @@ impl Registry {
         if let Some(table) = self.tables.read().ignore_poison().get(&name) {
             return Some(Arc::clone(table));
         }
+
         let mut tables = self.tables.write().ignore_poison();
         let has_room = is_ours || (tables.len() < MAX_TABLES && key.quota.for_callers() == Some(key.quota));
+        if !has_room {
+            return None;
+        }
+
         let create = || {
             let table = Table::new(key);
             if self.reports_usage.load(Ordering::Relaxed) {
@@ -175,7 +190,7 @@ impl Registry {
             }
             Arc::new(table)
         };
-        has_room.then(|| Arc::clone(tables.entry(name).or_insert_with(create)))
+        Some(Arc::clone(tables.entry(name).or_insert_with(create)))
     }
 }
 

@@ -76,14 +76,18 @@ impl Caller {
             if starts[index] != UNCHARGED {
                 continue;
             }
+
             let admission = match &limited.accounts {
                 Accounts::Short(table) => self.reserve(limited, table, claim, None, now),
                 Accounts::Long(quota) => {
                     let request = self.long_request(limited, quota, claim, false);
-                    let admitted = Admission::Admitted(request.key.period.start);
-                    self.of.inner.reserve_long(request).map_or_else(|why| Admission::Denied(reason(why)), |_| admitted)
+                    match self.of.inner.reserve_long(request) {
+                        Ok(_) => Admission::Admitted(request.key.period.start),
+                        Err(why) => Admission::Denied(reason(why)),
+                    }
                 }
             };
+
             match admission {
                 Admission::Admitted(start) => starts[index] = start,
                 Admission::Denied(reason) => {
@@ -141,6 +145,7 @@ impl Caller {
     ) -> Result<CallerPermit, CallerDenied> {
         let of = self.for_request();
         let mut permit = CallerPermit::new(of, self.id, claim, [UNCHARGED; MAX_LIMITS]);
+
         for (index, limited) in self.of.limits.iter().enumerate() {
             let start = match &limited.accounts {
                 Accounts::Short(table) => {
@@ -156,6 +161,7 @@ impl Caller {
                     permit.hold_during(Box::pin(self.acquire_long(limited, quota, claim)), in_flight).await
                 }
             };
+
             match start {
                 Ok(start) => permit.hold(index, start),
                 Err(reason) => {
@@ -165,12 +171,15 @@ impl Caller {
                 }
             }
         }
+
+        // Reservations in long windows, which have no table, must survive a crash of this replica.
         if let Some(limited) = self.of.limits.iter().find(|limited| limited.table().is_none())
             && let Err(why) = permit.hold_during(Box::pin(self.back_up()), in_flight).await
         {
             drop((permit, in_flight.take()));
             return Err(self.denied(limited, claim, reason(why)));
         }
+
         Ok(permit)
     }
 
@@ -239,6 +248,7 @@ impl Caller {
         let quota = limited.quota;
         let window = limited.window_at(now);
         let limit = limited.amount;
+
         let (figures, unreachable) = match &limited.accounts {
             Accounts::Short(table) => {
                 let fleet = self.of.inner.snapshot(window.start(), now);
@@ -247,12 +257,14 @@ impl Caller {
                 (table.shard(self.id).accounts.figures(self.id, was_exhausted, &fleet, now).unwrap_or(new), 0)
             }
             Accounts::Long(quota) => {
-                let (key, clock) = (long::account(quota, self.id, now), self.of.inner.clock.now());
+                let key = long::account(quota, self.id, now);
+                let clock = self.of.inner.clock.now();
                 let seen = self.of.inner.lock().ledger.usage().figures(&key, limit, clock);
                 let fleet = Usage { used: seen.used, left: limit.saturating_sub(seen.used), in_flight: seen.in_flight };
                 (Figures { fleet, here: seen.available, owed: seen.used.saturating_sub(limit) }, seen.unreachable)
             }
         };
+
         let spendable = figures.here.min(limit);
         let left = figures.fleet.left.min(limit);
         let standing = Standing {
@@ -285,6 +297,7 @@ impl Caller {
         if let Some(start) = limited.take_from_wallet(claim, now) {
             return Admission::Admitted(start);
         }
+
         let taken = table.shard(self.id).accounts.take((self.id, limited.amount), amount, limited.wallet.as_ref(), now);
         taken.map_or_else(|| self.admit(limited, table, amount, waker), Admission::Admitted)
     }
@@ -297,12 +310,14 @@ impl Caller {
         if amount > limit {
             return Admission::Denied(RejectReason::Exhausted);
         }
+
         self.of.inner.with_shard(table, caller, |shard, fleet, now| {
             // Read this under the shard lock. A stopping cluster loop rejects all waiters under that lock, so none is
             // missed.
             let is_driven = self.of.inner.callers.is_driven.load(Ordering::Relaxed);
             let wait =
                 if waker.is_some() && is_driven { wait_for_peers(WAIT, fleet.round_trip) } else { Duration::ZERO };
+
             let admission = shard.accounts.admit(Request { caller, limit, amount, wait }, fleet, now);
             if let (Admission::Queued(ticket), Some(waker)) = (admission, waker) {
                 shard.waiters.park(ticket, waker);
@@ -327,6 +342,7 @@ impl Caller {
             {
                 return denied;
             }
+
             let needed = needed(limited.quota);
             if !self.lacks(limited, needed) {
                 return denied;
@@ -337,7 +353,7 @@ impl Caller {
 
     /// Returns whether settled usage leaves less than `needed` of a quota that could admit that much.
     fn lacks(&self, limited: &CallerQuota, needed: u64) -> bool {
-        let usage = self.standing(limited, false).1;
+        let (_, usage) = self.standing(limited, false);
         needed <= limited.amount && usage.used.saturating_sub(usage.in_flight) > limited.amount - needed
     }
 
@@ -352,7 +368,8 @@ impl Caller {
     pub(crate) fn unspent(&self) -> impl Iterator<Item = (Standing, u64, u64)> {
         self.of.limits.iter().map(|limited| {
             let (standing, usage) = self.standing(limited, false);
-            (standing, limited.amount.saturating_sub(usage.used.saturating_sub(usage.in_flight)), usage.in_flight)
+            let settled = usage.used.saturating_sub(usage.in_flight);
+            (standing, limited.amount.saturating_sub(settled), usage.in_flight)
         })
     }
 
@@ -384,14 +401,18 @@ impl Caller {
     }
 
     fn denied_by(&self, limited: &CallerQuota, claim: Claim, reason: RejectReason) -> CallerDenied {
-        let (now, is_short) = (self.of.inner.now_for_callers(), limited.table().is_some());
+        let now = self.of.inner.now_for_callers();
+        let is_short = limited.table().is_some();
         let requested = claim.amount(limited.quota.unit());
-        let (standing, usage) =
-            self.standing(limited, reason == RejectReason::Exhausted && requested <= limited.amount);
+        let was_exhausted = reason == RejectReason::Exhausted && requested <= limited.amount;
+        let (standing, usage) = self.standing(limited, was_exhausted);
+
+        // A rejection shows only reported usage as used, and the rest of `standing.used` as unreachable.
         let used = usage.used.min(standing.used);
         let margin_unreachable = standing.margin_unreachable + standing.used - used;
         let standing = Box::new(Standing { used, margin_unreachable, ..standing });
         let retry_after = standing.resets_in;
+
         let denied = match reason {
             RejectReason::Exhausted if requested > standing.limit => Denied::TooLarge { standing, requested },
             RejectReason::Exhausted => {
@@ -414,16 +435,16 @@ impl Caller {
                 let retry_after = retry_after.min(if is_lost { MAX_OBEYED_DELAY } else { RETRY });
                 let why = match &limited.accounts {
                     Accounts::Short(_) => Obstacle::PeersSilent,
-                    Accounts::Long(quota) => self.of.inner.lock().ledger.usage_obstacle(&long::account(
-                        quota,
-                        self.id,
-                        standing.window_start,
-                    )),
+                    Accounts::Long(quota) => {
+                        let key = long::account(quota, self.id, standing.window_start);
+                        self.of.inner.lock().ledger.usage_obstacle(&key)
+                    }
                 };
                 Denied::Unreachable { standing, retry_after, why }
             }
             RejectReason::TooMany => Denied::Unreachable { standing, retry_after, why: Obstacle::TooManyCallers },
         };
+
         CallerDenied { template: Arc::clone(&self.of.name), denied }
     }
 }
@@ -487,8 +508,10 @@ impl Future for Reserving<'_> {
                 }
             };
         };
+
         let decision = ready!(self.table.shard(self.caller.id).waiters.poll(ticket, cx.waker()));
         self.parked = None;
+
         if decision == Err(RejectReason::Unanswered) && self.retries && self.has_time_for_retry() {
             return self.poll(cx);
         }
@@ -499,14 +522,16 @@ impl Future for Reserving<'_> {
 impl Drop for Reserving<'_> {
     fn drop(&mut self) {
         let Some(ticket) = self.parked else { return };
+
         let mut shard = self.table.shard(self.caller.id);
         shard.accounts.cancel(self.caller.id, ticket);
         let decided = shard.waiters.remove(&ticket);
         drop(shard);
+
         if let Some(Ok(())) = decided {
             // The request was admitted, but the result was never returned. Refund it.
             let reserved = self.claim.amount(self.limited().quota.unit());
-            give_back(self.of, self.caller.id, self.index, ticket.start, (reserved, 0));
+            give_back(self.of, self.caller.id, self.index, ticket.start, reserved, 0);
         }
     }
 }

@@ -24,8 +24,12 @@ impl Caller {
     pub(crate) fn subset(&self, includes: impl Fn(Quota) -> bool) -> Option<Self> {
         let included = self.of.limits.iter().filter(|limited| includes(limited.quota));
         let limits: Box<[_]> = included.map(|limited| CallerQuota { wallet: None, ..limited.clone() }).collect();
-        let of = |limits| CallerLimit { inner: Arc::clone(&self.of.inner), name: Arc::clone(&self.of.name), limits };
-        (!limits.is_empty()).then(|| Self::new(self.id, Arc::new(of(limits))))
+        if limits.is_empty() {
+            return None;
+        }
+
+        let of = CallerLimit { inner: Arc::clone(&self.of.inner), name: Arc::clone(&self.of.name), limits };
+        Some(Self::new(self.id, Arc::new(of)))
     }
 
     /// Charges the current windows as far as this replica's rights cover it, and passes the rest to `owe`.
@@ -34,11 +38,13 @@ impl Caller {
             let caller = single(self.id, &self.of, limited);
             let unit = limited.quota.unit();
             let amount = claim.amount(unit);
+
             let here = caller.standings().iter().fold(amount, |min, standing| min.min(standing.spendable));
             let paid = caller.try_acquire(Claim::NOTHING.with(unit, here)).map_or(0, |mut permit| {
                 permit.start();
                 here
             });
+
             if paid < amount {
                 owe(&caller, limited.quota, amount - paid);
             }
@@ -64,13 +70,18 @@ impl CallerPermit {
     /// to `owe`.
     pub(crate) fn settle_or_owe(mut self, actual: Claim, mut owe: impl FnMut(&Caller, Quota, u64)) {
         let Some(of) = self.of.take() else { return };
+
         for (index, (limited, start)) in of.limits.iter().zip(self.starts).enumerate() {
-            let (quota, unit) = (limited.quota, limited.quota.unit());
-            let (reserved, used) = (self.claim().amount(unit), actual.amount(unit));
+            let quota = limited.quota;
+            let unit = quota.unit();
+            let reserved = self.claim().amount(unit);
+            let used = actual.amount(unit);
+
             if used <= reserved || quota.lookback().is_zero() {
-                super::permit::give_back(&of, self.caller, index, start, (reserved, used));
+                super::permit::give_back(&of, self.caller, index, start, reserved, used);
                 continue;
             }
+
             single(self.caller, &of, limited).pay_or_owe(Claim::NOTHING.with(unit, used - reserved), &mut owe);
         }
     }

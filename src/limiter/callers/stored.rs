@@ -41,17 +41,26 @@ impl StoredAccount {
     }
 
     fn key(&self) -> AccountKey {
-        let [start, end] = [self.start_unix_ms, self.end_unix_ms].map(Timestamp::from_unix_ms);
+        let start = Timestamp::from_unix_ms(self.start_unix_ms);
+        let end = Timestamp::from_unix_ms(self.end_unix_ms);
         AccountKey { caller: self.caller, period: Period { limit: self.limit_id, unit: self.unit, start, end } }
     }
 
     /// Replaces a charge, unless the window has ended.
     pub(crate) fn correct(&self, limiter: &Limiter, charged: u64, actual: u64) {
-        let (key, limit) = (self.key(), self.amount.min(Quota::MAX_AMOUNT));
-        limiter.inner.with_core(|core, now| match core.ledger.usage_mut() {
-            _ if now >= key.period.end => {}
-            usage if actual < charged => usage.give_back(key, limit, charged - actual, now),
-            usage => usage.charge(key, limit, actual - charged, now),
+        let key = self.key();
+        let limit = self.amount.min(Quota::MAX_AMOUNT);
+
+        limiter.inner.with_core(|core, now| {
+            let usage = core.ledger.usage_mut();
+            if now >= key.period.end {
+                return;
+            }
+            if actual < charged {
+                usage.give_back(key, limit, charged - actual, now);
+            } else {
+                usage.charge(key, limit, actual - charged, now);
+            }
         });
     }
 }
@@ -68,17 +77,21 @@ impl Voucher {
 
     /// Returns whether this process got the right, or `None` while the fleet cannot decide that.
     pub(crate) async fn redeem(&self, limiter: &Limiter) -> Option<bool> {
-        let (key, limit) = (self.0.key(), 2);
+        let key = self.0.key();
+        let limit = 2;
         if limiter.now() >= key.period.end {
             return Some(false);
         }
+
         let used = limiter.inner.with_core(|core, now| {
             let usage = core.ledger.usage_mut();
             (usage.is_active() && usage.is_healthy()).then(|| usage.figures(&key, limit, now).used)
         });
+        // Only a voucher that is issued and not yet redeemed has a usage of 1.
         if used? != 1 {
             return Some(false);
         }
+
         if let Some(loan) = limiter.inner.reserve_long(Request { key, limit, cost: 1, may_wait: true }).ok()? {
             loan.await.ok()?;
         }

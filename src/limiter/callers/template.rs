@@ -159,6 +159,7 @@ impl Limiter {
         let mut quotas: Vec<Quota> = quotas.into_iter().collect();
         quotas.sort_unstable_by_key(|quota| (quota.unit(), quota.window(), quota.kind()));
         Callers::check(name, &quotas)?;
+
         let limit = LimitId::of(name);
         let slices: Vec<Quota> = quotas.iter().filter_map(|quota| quota.for_callers()).collect();
         let limits = quotas.iter().zip(&slices).enumerate().filter_map(|(index, (quota, slice))| {
@@ -169,6 +170,7 @@ impl Limiter {
             Some(CallerQuota { accounts, quota: *quota, amount: slice.amount(), wallet: None })
         });
         let limits: Box<[CallerQuota]> = limits.collect();
+
         self.with_ledger(|ledger, now| {
             for limited in &limits {
                 match &limited.accounts {
@@ -177,6 +179,7 @@ impl Limiter {
                 }
             }
         });
+
         Ok(Callers(Arc::new(CallerLimit { inner: Arc::clone(&self.inner), name: name.into(), limits })))
     }
 }
@@ -193,8 +196,13 @@ impl Callers {
     #[cfg(feature = "server")]
     pub(crate) fn subset(&self, keep: impl Fn(Quota) -> bool) -> Option<Self> {
         let limits: Box<[_]> = self.0.limits.iter().filter(|limited| keep(limited.quota)).cloned().collect();
-        let (inner, name) = (Arc::clone(&self.0.inner), Arc::clone(&self.0.name));
-        (!limits.is_empty()).then(|| Self(Arc::new(CallerLimit { inner, name, limits })))
+        if limits.is_empty() {
+            return None;
+        }
+
+        let inner = Arc::clone(&self.0.inner);
+        let name = Arc::clone(&self.0.name);
+        Some(Self(Arc::new(CallerLimit { inner, name, limits })))
     }
 
     /// Validates the quotas of a per-caller limit.
@@ -203,6 +211,7 @@ impl Callers {
         if !(1..=MAX_LIMITS).contains(&quotas.len()) {
             return Err(CallersError::Quotas(template));
         }
+
         let mut tables = BTreeSet::new();
         for &quota in quotas {
             let Some(slice) = quota.for_callers() else { return Err(CallersError::Window { template, quota }) };
@@ -260,7 +269,10 @@ impl fmt::Debug for Caller {
 pub(in crate::limiter) fn caller_id<V: AsRef<[u8]>>(template: &str, values: impl IntoIterator<Item = V>) -> CallerId {
     let mut text = IdHasher { short: [0; SHORT], length: 0, long: None };
     text.add(template.as_bytes());
-    values.into_iter().for_each(|value| text.add(value.as_ref()));
+    for value in values {
+        text.add(value.as_ref());
+    }
+
     let hash = text.hash();
     let (bits, _) = hash.as_bytes().split_first_chunk().expect("a hash has 32 bytes");
     CallerId::from_bits(u128::from_be_bytes(*bits))

@@ -48,7 +48,8 @@ impl LogFile {
     /// Creates an empty log at `path`, in place of any other.
     pub(super) fn create(path: &Path) -> io::Result<Self> {
         let mut new = Self { file: Some(Arc::new(File::create(path)?)), ..Self::default() };
-        new.append(path, &Encoded::new(&[])).map(|()| new)
+        new.append(path, &Encoded::new(&[]))?;
+        Ok(new)
     }
 
     pub(super) fn append(&mut self, path: &Path, encoded: &Encoded) -> io::Result<()> {
@@ -59,14 +60,17 @@ impl LogFile {
                 self.file.insert(Arc::new(OpenOptions::new().write(true).create(is_new).truncate(false).open(path)?))
             }
         };
+
         if self.has_tail {
             // Left in place, its end would follow a shorter write and look like damage.
             file.set_len(self.bytes)?;
         }
+
         let bytes = encoded.at(self.bytes);
         let written = file.write_all_at(&bytes, self.bytes);
         self.has_tail = written.is_err();
         written?;
+
         self.bytes += bytes.len() as u64;
         self.records += encoded.records;
         self.is_unsynced = true;

@@ -52,10 +52,13 @@ impl Encoded {
             bytes.push(0);
             bytes.extend([caller[0], caller[1], period.limit, *writer].iter().flat_map(|word| word.to_le_bytes()));
             bytes.push(period.unit);
-            let (start, end) = (period.start.unix_ms(), period.end.unix_ms());
+            let start = period.start.unix_ms();
+            let end = period.end.unix_ms();
             for number in [start, end.wrapping_sub(start), *charged, *refunded] {
                 put_number(number, &mut bytes);
             }
+
+            // The first byte was left as a placeholder for the row's length.
             bytes[at] = (bytes.len() - at - 1) as u8;
             bytes.extend(checksum(&bytes[at..]));
         }
@@ -66,6 +69,7 @@ impl Encoded {
     pub(super) fn at(&self, offset: u64) -> Vec<u8> {
         let mut out = if offset == 0 { header() } else { Vec::new() };
         let in_block = (offset % BLOCK_BYTES as u64) as usize;
+
         let mut rest = &self.bytes[..];
         while let Some(length) = rest.first() {
             let (record, after) = rest.split_at(1 + usize::from(*length) + CHECKSUM_BYTES);
@@ -106,24 +110,31 @@ pub(super) fn read(mut file: impl Read, mut restore: impl FnMut(Record)) -> io::
         if block.is_empty() {
             break;
         }
-        let (mut rest, mut is_damaged) = (&block[..], false);
+
+        let mut rest = &block[..];
+        let mut is_damaged = false;
         if offset == 0 {
             let (found, records) = block.split_at(HEADER_BYTES.min(block.len()));
             let version = found.strip_prefix(&MAGIC).and_then(|bytes| Some(u16::from_le_bytes(*bytes.first_chunk()?)));
             contents.newer_version = version.filter(|version| *version > VERSION);
-            (rest, is_damaged) = (records, !header().starts_with(found));
+            rest = records;
+            is_damaged = !header().starts_with(found);
+            // The start of a valid header is an unfinished first write.
             if found.len() < HEADER_BYTES && !is_damaged {
                 break;
             }
         }
+
         while let Some((record, after)) = decode_record(rest) {
             restore(record);
             contents.records += 1;
             rest = after;
         }
+
         is_damaged |= !is_padding(rest) && !is_unfinished(rest, block.len());
         contents.damaged_blocks += u64::from(is_damaged);
-        contents.end = offset + if is_damaged { BLOCK_BYTES } else { block.len() - rest.len() } as u64;
+        let kept_bytes = if is_damaged { BLOCK_BYTES } else { block.len() - rest.len() };
+        contents.end = offset + kept_bytes as u64;
     }
     Ok(contents)
 }
@@ -150,12 +161,17 @@ fn decode_record(bytes: &[u8]) -> Option<(Record, &[u8])> {
     if checksum(covered) != *found {
         return None;
     }
+
     let (words, rest) = covered[1..].split_first_chunk::<32>()?;
     let [low, high, limit, writer] = std::array::from_fn(|index| u64::from_le_bytes(words.as_chunks().0[index]));
     let (unit, mut rest) = rest.split_first()?;
-    let mut next = || take_number(&mut rest);
-    let [start, length, charged, refunded] = [next()?, next()?, next()?, next()?];
-    let [start, end] = [start, start.wrapping_add(length)].map(Timestamp::from_unix_ms);
+    let start = take_number(&mut rest)?;
+    let length = take_number(&mut rest)?;
+    let charged = take_number(&mut rest)?;
+    let refunded = take_number(&mut rest)?;
+
+    let end = Timestamp::from_unix_ms(start.wrapping_add(length));
+    let start = Timestamp::from_unix_ms(start);
     let key = AccountKey { caller: [low, high], period: Period { limit, unit: *unit, start, end } };
     rest.is_empty().then_some((Record { key, writer, charged, refunded }, after))
 }

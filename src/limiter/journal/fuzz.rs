@@ -17,7 +17,10 @@ fn read(bytes: &[u8]) -> (Vec<Record>, Contents) {
 
 fn restore(bytes: &[u8]) -> LongWindowState {
     let mut replica = LongWindowState::new(1, NOW);
-    read(bytes).0.into_iter().for_each(|record| replica.restore(record, NOW));
+    let (records, _) = read(bytes);
+    for record in records {
+        replica.restore(record, NOW);
+    }
     replica
 }
 
@@ -75,6 +78,7 @@ pub fn usage_message(mut bytes: &[u8]) {
     let mut replica = LongWindowState::new(1, NOW);
     replica.attach(1, 0);
     let mut replica = start(replica, vec![PeerView { id: 2, is_leaving: false, is_reachable: true }]);
+
     while let Some((length, rest)) = bytes.split_first() {
         let encoded;
         (encoded, bytes) = rest.split_at(rest.len().min(usize::from(*length)));

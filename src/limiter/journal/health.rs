@@ -101,6 +101,7 @@ impl Health {
                 self.path.display()
             )
         });
+
         UsageLogStatus {
             bytes: self.bytes,
             damaged_blocks: self.damaged_blocks,
@@ -111,7 +112,10 @@ impl Health {
     /// Logs the start or the end of a failure, once.
     pub(super) fn log_change(&mut self) {
         let failing = self.status().failing;
-        if std::mem::replace(&mut self.is_failure_logged, failing.is_some()) != failing.is_some() {
+        let has_changed = self.is_failure_logged != failing.is_some();
+        self.is_failure_logged = failing.is_some();
+
+        if has_changed {
             #[cfg(feature = "cluster")]
             match failing {
                 Some(message) => tracing::error!(event = "usage_log_failing", "{message}"),

@@ -53,24 +53,30 @@ impl Journal {
         // The process may change its working directory later.
         let folder = std::path::absolute(folder).unwrap_or_else(|_| folder.to_owned());
         let path = folder.join(NAME);
-        let (seal, found) = (Seal::read(&folder), fs::metadata(&path).ok());
+
+        let seal = Seal::read(&folder);
+        let found = fs::metadata(&path).ok();
         let intact = seal.as_ref().zip(found.as_ref()).filter(|(seal, log)| seal.matches(log));
         usage.restore_share(intact.map_or(&[], |(seal, _)| &seal.share));
         #[cfg(feature = "cluster")]
         if seal.is_some() && found.is_some() && intact.is_none() {
             health::log_seal_mismatch(&path);
         }
+
         let mut latest_start = None;
         let read = file::read(&folder, |record| {
             latest_start = latest_start.max(Some(record.key.period.start));
             usage.restore(record, now);
         });
+        // The share is resumed only with a log that was read completely.
         if !matches!(read, Ok(Some(format::Contents { damaged_blocks: 0, newer_version: None, .. }))) {
             usage.restore_share(&[]);
         }
+
         // An earlier release may have written to the log since it was sealed.
         let sealed_at = seal.as_ref().map(|seal| seal.time);
         let last_run = if intact.is_some() { sealed_at } else { sealed_at.max(latest_start) };
+
         let missing = seal.zip(found).map_or(0, |(seal, log)| seal.log_bytes.saturating_sub(log.len()));
         let has_file = matches!(read, Ok(Some(_)));
         let (file, health) = match read.map(Option::unwrap_or_default) {
@@ -90,12 +96,15 @@ impl Journal {
                 (Some(LogFile::after(contents)), Health::new(&path, contents.end, damaged_blocks))
             }
         };
-        let sealed = (usage.stored_share().to_vec(), TrustedTime::new(last_run.unwrap_or(now), now, Instant::now()));
-        let writer = Arc::new(Writer::new(folder, file, health, rows, sealed));
+
+        let share = usage.stored_share().to_vec();
+        let time = TrustedTime::new(last_run.unwrap_or(now), now, Instant::now());
+        let writer = Arc::new(Writer::new(folder, file, health, rows, share, time));
         if has_file {
             // It may need a rewrite even if no row changes.
             writer.wake_by_ref();
         }
+
         let folder_lock = Mutex::new(Some(folder_lock));
         Self { writer, folder_lock, process: std::process::id() }
     }
@@ -110,7 +119,9 @@ impl Journal {
         if self.process == std::process::id() {
             self.writer.close();
             // A forked child shares the descriptor, so closing it may not release the lock.
-            lock(&self.folder_lock).take().iter().for_each(|file| _ = file.unlock());
+            if let Some(file) = &lock(&self.folder_lock).take() {
+                _ = file.unlock();
+            }
         }
     }
 }

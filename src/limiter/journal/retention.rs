@@ -17,21 +17,28 @@ const PROBATION: Duration = Duration::from_secs(86_400);
 /// A time that follows the wall clock, but makes its forward jumps one to two [`PROBATION`]s late.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct TrustedTime {
-    trusted: (Timestamp, Instant),
+    trusted: Reading,
     /// The reading that is on probation.
-    candidate: (Timestamp, Instant),
+    candidate: Reading,
+}
+
+/// A wall-clock time, and the moment at which it applied.
+#[derive(Clone, Copy, Debug)]
+struct Reading {
+    wall: Timestamp,
+    at: Instant,
 }
 
 impl TrustedTime {
     pub(super) const fn new(stored: Timestamp, wall: Timestamp, now: Instant) -> Self {
-        Self { trusted: (stored, now), candidate: (wall, now) }
+        Self { trusted: Reading { wall: stored, at: now }, candidate: Reading { wall, at: now } }
     }
 
     pub(super) fn advance(&mut self, wall: Timestamp, now: Instant) -> Timestamp {
-        if now - self.candidate.1 >= PROBATION {
-            self.trusted = std::mem::replace(&mut self.candidate, (wall, now));
+        if now - self.candidate.at >= PROBATION {
+            self.trusted = std::mem::replace(&mut self.candidate, Reading { wall, at: now });
         }
-        self.trusted.0.plus(now - self.trusted.1).min(wall)
+        self.trusted.wall.plus(now - self.trusted.at).min(wall)
     }
 }
 
@@ -41,12 +48,14 @@ pub(super) fn retained(folder: &Path, trusted: Timestamp, wall: Timestamp) -> io
     if wall.since(trusted) < Duration::from_secs(60) {
         return Ok(Vec::new());
     }
+
     let mut rows = BTreeMap::new();
     file::read(folder, |record| {
         let period = record.key.period;
         if (period.start..period.end).contains(&trusted) && period.expires() <= wall {
             let row = rows.entry((record.key, record.writer)).or_insert(record);
-            (row.charged, row.refunded) = (row.charged.max(record.charged), row.refunded.max(record.refunded));
+            row.charged = row.charged.max(record.charged);
+            row.refunded = row.refunded.max(record.refunded);
         }
     })?;
     Ok(rows.into_values().collect())

@@ -14,12 +14,14 @@ use crate::quota::Timestamp;
 impl Core {
     /// Returns the writer's waker if a request has changed a row, or if this is the first usage to store.
     pub(in crate::limiter) fn journal_waker(&self) -> Option<Waker> {
-        let (writer, usage) = (self.usage_log.as_ref()?, self.ledger.usage());
+        let writer = self.usage_log.as_ref()?;
+        let usage = self.ledger.usage();
         let is_due = if writer.is_started() {
             usage.has_urgent_records()
         } else {
             usage.accounts() > 0 || !usage.stored_share().is_empty()
         };
+
         if is_due && usage.has_barriers() {
             writer.is_awaited.store(true, Ordering::Relaxed);
         }
@@ -36,7 +38,12 @@ impl Limiter {
 
     /// Waits until all usage so far is written and synced, within a time limit.
     pub(crate) fn flush_usage_log(&self) {
-        self.inner.usage_log.iter().filter(|log| log.process == std::process::id()).for_each(|log| log.writer.flush());
+        // A forked child has none of the writer's threads.
+        if let Some(log) = &self.inner.usage_log
+            && log.process == std::process::id()
+        {
+            log.writer.flush();
+        }
     }
 }
 
@@ -55,12 +62,16 @@ impl Rows for Weak<Mutex<Core>> {
         let Some((batch, number, has_more)) = with_core(self, |core| take(core.ledger.usage_mut())).flatten() else {
             return false;
         };
+
         write(batch);
         let released = with_core(self, |core| {
             core.ledger.usage_mut().handle_logged(number);
             core.take_served()
         });
-        released.into_iter().flatten().for_each(Waker::wake);
+
+        for waker in released.unwrap_or_default() {
+            waker.wake();
+        }
         has_more
     }
 

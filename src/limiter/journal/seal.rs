@@ -38,7 +38,10 @@ impl Seal {
     /// Returns `None` if the file is missing, damaged or of a newer version. The log is then used without a share.
     pub(super) fn read(folder: &Path) -> Option<Self> {
         let path = folder.join(NAME);
-        Self::decode(&path.is_file().then(|| fs::read(path))?.ok()?)
+        if !path.is_file() {
+            return None;
+        }
+        Self::decode(&fs::read(path).ok()?)
     }
 
     /// Returns whether the log is as its last writer left it.
@@ -74,6 +77,8 @@ impl Seal {
         let [_, _, log_bytes, inode, ctime, time, length] = words;
         let share = bytes[size_of_val(&words)..].get(..usize::try_from(length).ok()?)?.to_vec();
         let seal = Self { log_bytes, identity: [inode, ctime], time: Timestamp::from_unix_ms(time), share };
+
+        // Encoding it again checks the magic number, the version and the hash at once.
         bytes.starts_with(&seal.encode()).then_some(seal)
     }
 }

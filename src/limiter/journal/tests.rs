@@ -195,9 +195,9 @@ impl Running {
         let folder = std::env::temp_dir().join(format!("quotum-usage-log-{}-{name}", std::process::id()));
         fs::create_dir_all(&folder).unwrap();
         let (table, health) = (Arc::<Table>::default(), Health::new(Path::new(NAME), 0, 0));
-        let sealed = (Vec::new(), TrustedTime::new(Timestamp::ZERO, Timestamp::ZERO, Instant::now()));
-        let writer =
-            Arc::new(Writer::new(folder.clone(), Some(LogFile::default()), health, Box::new(table.clone()), sealed));
+        let time = TrustedTime::new(Timestamp::ZERO, Timestamp::ZERO, Instant::now());
+        let rows = Box::new(table.clone());
+        let writer = Arc::new(Writer::new(folder.clone(), Some(LogFile::default()), health, rows, Vec::new(), time));
         writer.clone().wake();
         Self { folder, table, writer }
     }

@@ -126,7 +126,8 @@ impl Writer {
         file: Option<LogFile>,
         health: Health,
         rows: Box<dyn Rows>,
-        (share, time): (Vec<u8>, TrustedTime),
+        share: Vec<u8>,
+        time: TrustedTime,
     ) -> Self {
         Self {
             folder,
@@ -158,6 +159,7 @@ impl Writer {
         control.requested += 1;
         let number = control.requested;
         self.has_rows.notify_one();
+
         let is_pending = |control: &mut Control| control.is_running == [true; 2] && control.synced < number;
         let waited = self.progress.wait_timeout_while(control, FLUSH_WITHIN, is_pending);
         let (mut control, waited) = waited.ignore_poison();
@@ -173,11 +175,14 @@ impl Writer {
         if self.is_closed() {
             return;
         }
+
         self.flush();
+
         let mut control = lock(&self.control);
         control.is_closed = true;
         self.has_rows.notify_one();
         self.progress.notify_all();
+
         let left = deadline.saturating_duration_since(Instant::now());
         drop(self.progress.wait_timeout_while(control, left, |control| control.is_running != [false; 2]));
     }
@@ -187,6 +192,7 @@ impl Writer {
             if control.is_running[role as usize] {
                 continue;
             }
+
             let writer = Arc::clone(self);
             match std::thread::Builder::new().name(name.into()).spawn(move || writer.run(role)) {
                 Ok(_) => control.is_running[role as usize] = true,
@@ -217,6 +223,7 @@ impl Writer {
         }
         control.health.busy_since[role as usize] = Some(Instant::now());
         drop(control);
+
         let result = operation();
         lock(&self.control).health.busy_since[role as usize] = None;
         result
@@ -237,18 +244,24 @@ impl Writer {
             };
             let paused = self.has_rows.wait_timeout_while(lock(&self.control), MIN_PAUSE, can_wait);
             let (control, _) = paused.ignore_poison();
-            let waited = self.has_rows.wait_timeout_while(control, APPEND_EVERY, |it| can_wait(it) && !it.is_urgent);
+            let waited = self
+                .has_rows
+                .wait_timeout_while(control, APPEND_EVERY, |control| can_wait(control) && !control.is_urgent);
             let (mut control, _) = waited.ignore_poison();
             if control.is_closed {
                 return;
             }
+
             control.is_urgent = false;
             self.is_awaited.store(false, Ordering::Relaxed);
             control.health.log_change();
             let requested = control.requested;
             drop(control);
+
             while self.rows.write_changed(PIECE, &mut |batch| self.append(batch)) {}
-            if std::mem::replace(&mut lock(&self.control).appended, requested) < requested {
+
+            let previous = std::mem::replace(&mut lock(&self.control).appended, requested);
+            if previous < requested {
                 self.progress.notify_all();
             }
         }
@@ -261,6 +274,7 @@ impl Writer {
             Ok(()) => lock(&self.control).health.bytes = files.current.bytes,
             Err(error) => self.fail(&error),
         }
+
         files.share = share;
         self.seal(Role::Append, &mut files, time);
         self.append_to_next(Role::Append, &mut files, &encoded);
@@ -269,7 +283,12 @@ impl Writer {
     /// Records the log's state after a write. A failure costs only the share at the next start.
     fn seal(&self, role: Role, files: &mut Files, wall: Timestamp) {
         let time = files.time.advance(wall, Instant::now());
-        let log = files.current.file.as_ref().filter(|_| !lock(&self.control).health.has_failed());
+        // After a failure the log lacks rows, so its seal is removed.
+        let log = match &files.current.file {
+            Some(file) if !lock(&self.control).health.has_failed() => Some(file),
+            _ => None,
+        };
+
         let _ = self.on_disk(role, || {
             let found = log.map_or_else(|| Err(io::ErrorKind::NotFound.into()), |log| log.metadata());
             let written =
@@ -289,7 +308,9 @@ impl Writer {
     fn keep_syncing(&self) {
         let is_damaged = self.status().damaged_blocks > 0;
         let mut state = SyncState { synced_at: Instant::now(), is_folder_synced: false, is_damaged, retained: 0 };
-        let (mut retry_at, mut retry_delay) = (Instant::now(), SYNC_EVERY);
+        let mut retry_at = Instant::now();
+        let mut retry_delay = SYNC_EVERY;
+
         loop {
             let is_idle = |control: &mut Control| !control.is_closed && control.synced == control.appended;
             let waited = self.progress.wait_timeout_while(lock(&self.control), SYNC_EVERY, is_idle);
@@ -297,26 +318,36 @@ impl Writer {
             if control.is_closed {
                 return;
             }
+
             control.health.log_change();
-            let (appended, is_flushing) = (control.appended, control.appended > control.synced);
+            let appended = control.appended;
+            let is_flushing = appended > control.synced;
             drop(control);
+
             self.sync(&mut state);
+
             let has_failed = lock(&self.control).health.has_failed();
-            let is_due = match is_flushing {
-                true => has_failed || state.is_damaged,
-                false => {
-                    Instant::now() >= retry_at && (has_failed || state.is_damaged || self.is_mostly_obsolete(&state))
-                }
+            let needs_repair = has_failed || state.is_damaged;
+            let is_due = if is_flushing {
+                needs_repair
+            } else {
+                Instant::now() >= retry_at && (needs_repair || self.is_mostly_obsolete(&state))
             };
+
             if is_due {
                 match self.rewrite(&mut state) {
-                    Ok(()) => (state.is_damaged, retry_delay) = (false, SYNC_EVERY),
+                    Ok(()) => {
+                        state.is_damaged = false;
+                        retry_delay = SYNC_EVERY;
+                    }
                     Err(error) => {
                         self.fail(&error);
-                        (retry_at, retry_delay) = (Instant::now() + retry_delay, MAX_RETRY_DELAY.min(retry_delay * 2));
+                        retry_at = Instant::now() + retry_delay;
+                        retry_delay = MAX_RETRY_DELAY.min(retry_delay * 2);
                     }
                 }
             }
+
             self.finish_flush(appended);
         }
     }
@@ -350,8 +381,12 @@ impl Writer {
     fn sync(&self, state: &mut SyncState) {
         let mut files = self.files();
         let is_unsynced = std::mem::take(&mut files.current.is_unsynced);
-        let Some(file) = files.current.file.clone().filter(|_| is_unsynced) else { return };
+        if !is_unsynced {
+            return;
+        }
+        let Some(file) = files.current.file.clone() else { return };
         drop(files);
+
         let synced = self.on_disk(Role::Sync, || {
             file.sync_data()?;
             if file.metadata()?.nlink() == 0 {
@@ -359,6 +394,7 @@ impl Writer {
             }
             if state.is_folder_synced { Ok(()) } else { file::sync_folder(&self.folder) }
         });
+
         match synced {
             Ok(()) => state.is_folder_synced = true,
             // The kernel may have dropped the pages that it could not write, so a later sync would not make up for it.
@@ -373,9 +409,11 @@ impl Writer {
         let replaced = self.write_replacement(state).and_then(|()| {
             self.on_disk(Role::Sync, || fs::rename(&new_path, self.folder.join(NAME))) // Both files still get appends.
         });
+
         let wall = self.rows.time();
         let mut files = self.files();
         let next = files.next.take().unwrap_or_else(|| Err(io::ErrorKind::NotFound.into()));
+
         match replaced.and(next) {
             Ok(next) => {
                 // Under the lock on the files, so that this cannot hide the failure of a later append.
@@ -405,6 +443,7 @@ impl Writer {
         let next = self.on_disk(Role::Sync, || LogFile::create(&self.folder.join(NEW_NAME)))?;
         let file = next.file.clone();
         self.files().next = Some(Ok(next));
+
         let check = |files: &mut Files| files.next.take_if(|next| next.is_err()).transpose().map(drop);
         let mut write = |records: &[Record]| {
             self.sync_during_rewrite(state);
@@ -414,12 +453,14 @@ impl Writer {
             check(&mut files)
         };
         self.rows.write_all(PIECE, &mut write)?;
+
         let wall = self.rows.time();
         let trusted = self.files().time.advance(wall, Instant::now());
         // The old file may be unreadable, and the reason for this rewrite.
         let retained = retention::retained(&self.folder, trusted, wall).unwrap_or_default();
         retained.chunks(PIECE).try_for_each(write)?;
         state.retained = retained.len() as u64;
+
         self.on_disk(Role::Sync, || file.iter().try_for_each(|file| file.sync_data()))?;
         check(&mut self.files())
     }
@@ -427,8 +468,10 @@ impl Writer {
     /// Keeps syncing the current file on schedule, and completes flushes with it if it is intact and has every row.
     fn sync_during_rewrite(&self, state: &mut SyncState) {
         let control = lock(&self.control);
-        let (appended, is_flushing) = (control.appended, control.appended > control.synced);
+        let appended = control.appended;
+        let is_flushing = appended > control.synced;
         drop(control);
+
         if is_flushing || state.synced_at.elapsed() >= SYNC_EVERY {
             self.sync(state);
             let has_failed = lock(&self.control).health.has_failed();
@@ -446,10 +489,13 @@ impl Wake for Writer {
         if control.is_closed {
             return;
         }
+
         if !self.is_started() {
             self.start(&mut control);
         }
-        if !std::mem::replace(&mut control.is_urgent, true) || self.is_awaited.load(Ordering::Relaxed) {
+
+        let was_urgent = std::mem::replace(&mut control.is_urgent, true);
+        if !was_urgent || self.is_awaited.load(Ordering::Relaxed) {
             drop(control);
             self.has_rows.notify_one();
         }

@@ -23,8 +23,9 @@ impl Slot {
     /// Returns whether the fleet has more requests in flight than a limit in `observe` mode allows. Peers' requests are
     /// known as of the last gossip interval. Always false if the limit is enforced.
     pub fn is_over_limit(&self) -> bool {
-        let (limit, key, inner) = (self.0.limit(), self.0.key(), self.0.inner());
-        let in_flight = || inner.lock().ledger.slots().figures(key..=key).fleet_running;
+        let limit = self.0.limit();
+        let key = self.0.key();
+        let in_flight = || self.0.inner().lock().ledger.slots().figures(key..=key).fleet_running;
         !limit.is_enforced && in_flight() > limit.slots.into()
     }
 
@@ -90,7 +91,10 @@ impl Future for AcquireSlot {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         assert!(!matches!(self.state, State::Done), "AcquireSlot was polled after it completed");
-        let (first, Self { source, wait, state, awaits_recovery, .. }) = (self.source.clone(), &mut *self);
+
+        // The clone lends the limiter while the closure replaces `source`.
+        let first = self.source.clone();
+        let Self { source, wait, state, awaits_recovery, .. } = &mut *self;
         let outcome = first.inner().with_core(|core, now| {
             let outcome = match *state {
                 State::Queued(id) => core.slot_waiters.remove(&id).map_or(Outcome::Queued(id), Outcome::Decided),
@@ -108,11 +112,13 @@ impl Future for AcquireSlot {
                     outcome
                 }
             };
+
             if let Outcome::Queued(id) = outcome {
                 core.slot_waiters.park(id, cx.waker());
             }
             outcome
         });
+
         match outcome {
             Outcome::Queued(id) => {
                 self.state = State::Queued(id);
@@ -121,7 +127,9 @@ impl Future for AcquireSlot {
             Outcome::Decided(decision) => {
                 self.state = State::Done;
                 let slot = Slot::of(&self.source, decision);
-                if let (Err(denied), false) = (&slot, self.is_tentative) {
+                if !self.is_tentative
+                    && let Err(denied) = &slot
+                {
                     self.source.count_denied(denied);
                 }
                 Poll::Ready(slot)

@@ -83,6 +83,7 @@ impl CallerSlots {
 
     /// Returns the slots of the caller that these label values identify. Always pass them in the same order.
     pub fn caller<V: AsRef<[u8]>>(&self, values: impl IntoIterator<Item = V>) -> Slots {
+        // The caller 0 is the key of a deployment's slots.
         let caller = (caller_id(&self.definition.name, values).bits() as u64).max(1);
         Slots(Source::Caller { of: Arc::clone(&self.definition), caller, is_enforced: self.is_enforced, wait: None })
     }
@@ -148,6 +149,7 @@ impl Slots {
             let outcome = core.ledger.use_slots(now).acquire(source.key(), source.limit(), None, now);
             (source, outcome)
         });
+
         let Outcome::Decided(decision) = outcome else { unreachable!("a request that cannot wait is never queued") };
         Slot::of(&source, decision).inspect_err(|denied| source.count_denied(denied))
     }

@@ -40,12 +40,14 @@ impl Limiter {
     pub fn slot_limits(&self) -> Vec<SlotStatus> {
         let core = self.inner.lock();
         let limits = core.slot_limits.iter().filter_map(|((is_per_caller, name), record)| {
-            let limit =
-                record.limits.iter().filter(|(_, users)| users.strong_count() > 0).map(|(limit, _)| *limit).max();
-            let limit = record.configured.or(limit)?;
+            let in_use = record.limits.iter().filter(|(_, users)| users.strong_count() > 0);
+            let largest = in_use.map(|(limit, _)| *limit).max();
+            let limit = record.configured.or(largest)?;
+
             let key = |caller| Key { limit: LimitId::of(name).bits(), caller };
             let keys = if *is_per_caller { key(1)..=key(u64::MAX) } else { key(0)..=key(0) };
             let figures = core.ledger.slots().figures(keys);
+
             Some(SlotStatus {
                 name: Arc::clone(name),
                 is_per_caller: *is_per_caller,
@@ -133,15 +135,19 @@ impl Core {
         limits: impl Iterator<Item = (&'a str, Option<u32>, Mode)> + Clone,
         now: Timestamp,
     ) {
-        self.slot_limits.values_mut().for_each(|record| record.configured = None);
+        for record in self.slot_limits.values_mut() {
+            record.configured = None;
+        }
         for (name, slots, _) in limits.clone().filter(|(_, slots, _)| slots.is_some()) {
             self.slot_limits.entry((false, name.into())).or_default().configured = slots;
         }
+
         if !self.slot_limits.is_empty() {
             let key = |name| Key { limit: LimitId::of(name).bits(), caller: 0 };
             let limits = limits.map(|(name, slots, mode)| (key(name), limit_of(slots, mode))).collect();
             self.ledger.use_slots(now).configure(&limits, now);
         }
+
         self.slot_limits.retain(|_, record| record.configured.is_some() || !record.limits.is_empty());
     }
 
