@@ -18,11 +18,13 @@ use crate::scenario::{Layer, Plan, Scenario};
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Agreement {
     seeds: u64,
-    /// Total requests admitted by each simulator: (event layer, turmoil layer).
-    admitted: (u64, u64),
+    /// Total requests admitted by the event layer and by the turmoil layer.
+    on_events: u64,
+    on_turmoil: u64,
     /// The largest difference in admitted requests between the two simulators, as a fraction of the event layer's
     /// count, and the seed that produced it. Seeds that admitted few requests are ignored.
-    worst: (f64, u64),
+    worst: f64,
+    worst_seed: u64,
 }
 
 impl Agreement {
@@ -35,23 +37,22 @@ impl Agreement {
     /// restarts of whole pods, which delay their first shares. The second term is statistical: two random counts differ
     /// by a few times their square root.
     fn noise(&self) -> f64 {
-        NOISE + 3.0 / (self.admitted.0.max(1) as f64).sqrt()
+        NOISE + 3.0 / (self.on_events.max(1) as f64).sqrt()
     }
 
     fn ratio(&self) -> f64 {
-        self.admitted.1 as f64 / self.admitted.0.max(1) as f64
+        self.on_turmoil as f64 / self.on_events.max(1) as f64
     }
 }
 
 impl fmt::Display for Agreement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (events, pods) = self.admitted;
-        let (worst, seed) = self.worst;
+        let Self { on_events, on_turmoil, worst, worst_seed, .. } = *self;
         let verdict = if self.agrees() { "agree" } else { "DISAGREE" };
         write!(
             f,
-            "{} seeds: admitted {events} (events) and {pods} (turmoil), ratio {:.4}: {verdict} within {:.3}; \
-             worst seed {seed}: {worst:+.3}",
+            "{} seeds: admitted {on_events} (events) and {on_turmoil} (turmoil), ratio {:.4}: {verdict} within {:.3}; \
+             worst seed {worst_seed}: {worst:+.3}",
             self.seeds,
             self.ratio(),
             self.noise()
@@ -72,15 +73,18 @@ pub(crate) fn compare(scenario: &Scenario, start_seed: u64, seeds: u64) -> Resul
         };
         Ok((on(Layer::Events)?, on(Layer::Turmoil)?))
     };
+
     let mut agreement = Agreement { seeds, ..Agreement::default() };
     let mut first_violation = None;
     in_parallel(seeds as usize, work, |number, found| match found {
         Ok((events, pods)) => {
-            agreement.admitted.0 += events;
-            agreement.admitted.1 += pods;
+            agreement.on_events += events;
+            agreement.on_turmoil += pods;
+
             let difference = (pods as f64 - events as f64) / events.max(1) as f64;
-            if events.max(pods) >= MIN_ADMITTED && difference.abs() >= agreement.worst.0.abs() {
-                agreement.worst = (difference, start_seed + number as u64);
+            if events.max(pods) >= MIN_ADMITTED && difference.abs() >= agreement.worst.abs() {
+                agreement.worst = difference;
+                agreement.worst_seed = start_seed + number as u64;
             }
         }
         Err(violation) => {

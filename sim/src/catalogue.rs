@@ -450,11 +450,13 @@ fn edge(seed: u64) -> Plan {
     let mut plan = base_plan(seed, &mut rng, 5, 2);
     plan.clock_range_ms = 0;
     plan.drift_ppm = 0;
+
     plan.workload.hold = (50_000, SECOND);
     set_load(&mut plan, 10.0, 5.0);
     plan.workload.rate = plan.workload.rate.min(400.0);
     plan.end = 30 * SECOND;
     plan.storm = plan.end;
+
     skew_upstream_clock(&mut plan);
     plan
 }
@@ -472,12 +474,14 @@ fn first_window_admit(seed: u64) -> Plan {
     let mut plan = base_plan(seed, &mut rng, 4, 10);
     plan.settings.first_window = FirstWindow::Admit;
     set_load(&mut plan, 20.0, 5.0);
+
     let deaths = rng.between(1, 3);
     for _ in 0..deaths {
         let at = rng.between(2 * SECOND, 40 * SECOND);
         let down = rng.between(200_000, 2 * SECOND);
         plan.faults.push(Scheduled { at, until: at + 1, fault: Fault::AllDie { down } });
     }
+
     plan.promise = Promise::Bounded {
         broken: "a restart of the whole fleet inside one window (first_window: admit)",
         limits: deaths as f64,
@@ -495,12 +499,14 @@ fn fair_share(seed: u64) -> Plan {
     plan.settings.absent_for = Duration::from_secs(3_600);
     plan.exclusive = false;
     set_load(&mut plan, 20.0, 5.0);
+
     // A new pod starts during the partition, so it reaches only one side and gives up waiting for the other.
     let at = rng.between(14 * SECOND, 25 * SECOND);
     let until = at + rng.between(12 * SECOND, 25 * SECOND);
     plan.faults.push(Scheduled { at, until, fault: Fault::Split { ways: 2, salt: rng.next() } });
     let to = slots + 1;
     plan.faults.push(Scheduled { at: at + 100_000, until: plan.end, fault: Fault::Scale { to } });
+
     plan.promise = Promise::Bounded {
         broken: "a newcomer gave up on live replicas (on_silence: fair_share): L/n each",
         limits: 1.0 / (slots + 1) as f64,
@@ -515,6 +521,7 @@ fn lying_directory(seed: u64) -> Plan {
     plan.settings.directory = Directory::Name;
     set_load(&mut plan, 20.0, 5.0);
     plan.faults.push(Scheduled { at: 0, until: 20 * SECOND, fault: Fault::LyingDirectory });
+
     plan.promise = Promise::Bounded {
         broken: "discovery omits live replicas (condition D): (k-1) L for k groups that do not know each other",
         limits: 1.0,
@@ -527,11 +534,13 @@ fn false_death(seed: u64) -> Plan {
     let slots = rng.between(3, 6) as usize;
     let mut plan = base_plan(seed, &mut rng, slots, 5);
     set_load(&mut plan, 20.0, 5.0);
+
     let slot = rng.index(slots);
     let at = rng.between(14 * SECOND, 20 * SECOND);
     // The replica is isolated, so it does not learn that it was declared dead.
     plan.faults.push(Scheduled { at, until: at + 25 * SECOND, fault: Fault::Flap { slot, period: 0 } });
     plan.faults.push(Scheduled { at: at + SECOND, until: at + SECOND + 1, fault: Fault::ForgetAlive { slot } });
+
     plan.promise = Promise::Bounded {
         broken: "a false proof of death: L/|U| for each live replica declared dead",
         // The pod that was wrongly declared dead still spends its share, so allow that much overshoot, plus a little
@@ -547,11 +556,14 @@ fn clocks(seed: u64) -> Plan {
     let mut plan = base_plan(seed, &mut rng, slots, 5);
     plan.clock_range_ms = 8_000;
     set_load(&mut plan, 20.0, 5.0);
+
     let rolling = Fault::Rolling { pause: rng.between(200_000, 2 * SECOND), same_slot: true };
     plan.faults.push(Scheduled { at: 15 * SECOND, until: 15 * SECOND + 1, fault: rolling });
+
     let at = rng.between(35 * SECOND, 45 * SECOND);
     let crash = Fault::Crash { slot: rng.index(slots), down: Some(rng.between(50_000, SECOND)), same_slot: true };
     plan.faults.push(Scheduled { at, until: at + 1, fault: crash });
+
     plan.promise = Promise::Bounded {
         broken: "clocks outside epsilon: L m / |U|, for m dead replicas that had taken a share of the window",
         limits: 1.0,

@@ -72,18 +72,20 @@ impl Central {
     /// `now_ms` selects the window.
     pub(crate) fn offer(&mut self, request: &Request, component: usize, at: Micros, now_ms: u64) -> bool {
         self.settle_until(at);
+
         let mut charges = Vec::with_capacity(4);
         for (index, quota) in self.quotas.iter().enumerate() {
+            let amount = amount_of(quota.unit(), request, false);
             if self.logs[index].is_some() {
-                charges.push((index, now_ms, amount_of(quota.unit(), request, false)));
+                charges.push((index, now_ms, amount));
                 continue;
             }
             let length = quota.window().ms().get();
-            let amount = amount_of(quota.unit(), request, false);
             for window in self.charged(now_ms, length) {
                 charges.push((index, window, amount));
             }
         }
+
         let covered = charges.iter().all(|(quota, window, amount)| match &self.logs[*quota] {
             Some(log) => log.over(now_ms, Allowed::of(&self.quotas[*quota])) + amount <= 0,
             None => self.left(component, *quota, *window) >= *amount,
@@ -91,6 +93,7 @@ impl Central {
         if !covered {
             return false;
         }
+
         for (quota, window, amount) in charges {
             match &mut self.logs[quota] {
                 Some(log) => log.add(window, amount),
@@ -99,22 +102,12 @@ impl Central {
             if quota == 0 && self.logs[0].is_none() {
                 *self.admitted.entry(window).or_default() += amount;
             }
-            let back = match request.end {
-                End::Settled => amount - amount_of(self.quotas[quota].unit(), request, true),
-                End::Cancelled => amount,
-                End::Unsettled => 0,
-            };
-            if back != 0 {
+
+            let refund = refund_of(self.quotas[quota].unit(), request);
+            if refund != 0 {
                 self.order += 1;
                 let at = at + request.hold;
-                self.settlements.push(Reverse(Settlement {
-                    at,
-                    order: self.order,
-                    component,
-                    quota,
-                    window,
-                    refund: back,
-                }));
+                self.settlements.push(Reverse(Settlement { at, order: self.order, component, quota, window, refund }));
             }
         }
         true
@@ -124,14 +117,8 @@ impl Central {
     /// flight.
     pub(crate) fn expect(&mut self, component: usize, request: &Request, reserved_ms: u64, ends: Micros) {
         for quota in 0..self.quotas.len() {
-            let unit = self.quotas[quota].unit();
             let length = self.quotas[quota].window().ms().get();
-            let amount = amount_of(unit, request, false);
-            let back = match request.end {
-                End::Settled => amount - amount_of(unit, request, true),
-                End::Cancelled => amount,
-                End::Unsettled => 0,
-            };
+            let refund = refund_of(self.quotas[quota].unit(), request);
             for window in self.charged(reserved_ms, length) {
                 self.order += 1;
                 self.settlements.push(Reverse(Settlement {
@@ -140,7 +127,7 @@ impl Central {
                     component,
                     quota,
                     window,
-                    refund: back,
+                    refund,
                 }));
             }
         }
@@ -171,6 +158,7 @@ impl Central {
                 log.add(next.window, -next.refund);
                 continue;
             }
+
             *self.left.entry((next.component, next.quota, next.window)).or_default() += next.refund;
             if next.quota == 0 {
                 *self.admitted.entry(next.window).or_default() -= next.refund;
@@ -181,6 +169,16 @@ impl Central {
     fn left(&mut self, component: usize, quota: usize, window: u64) -> i64 {
         let start = (self.quotas[quota].amount() as f64 * self.parts.get(component).copied().unwrap_or(0.0)) as i64;
         *self.left.entry((component, quota, window)).or_insert(start)
+    }
+}
+
+/// Returns how much of its reservation a request gives back when it ends. A negative value is an additional charge.
+fn refund_of(unit: Unit, request: &Request) -> i64 {
+    let reserved = amount_of(unit, request, false);
+    match request.end {
+        End::Settled => reserved - amount_of(unit, request, true),
+        End::Cancelled => reserved,
+        End::Unsettled => 0,
     }
 }
 

@@ -79,8 +79,10 @@ impl Changes {
     /// Records that a process has ended. Its reservations still count in the windows that were open.
     pub(crate) fn ends(&mut self, replica: usize, true_ms: u64) {
         self.membership_events(true_ms);
-        for spell in self.periods.get_mut(&replica).into_iter().flatten() {
-            spell.until_ms = spell.until_ms.min(true_ms + self.longest_ms + self.range_ms);
+
+        let Some(periods) = self.periods.get_mut(&replica) else { return };
+        for period in periods {
+            period.until_ms = period.until_ms.min(true_ms + self.longest_ms + self.range_ms);
         }
     }
 
@@ -97,45 +99,57 @@ impl Changes {
         if quotas.is_empty() {
             return;
         }
+
         let is_new = self.forgetful.remove(&replica);
-        let spells = self.periods.entry(replica).or_default();
+        let periods = self.periods.entry(replica).or_default();
+
         // The latest time until which the old limits may apply: the current window ends, and the new limits may take
         // one of their own windows plus `LEAD_MS` to start.
         let ends_ms = true_ms + 2 * self.longest_ms + LEAD_MS + 2 * self.range_ms;
+
         // This change cancels earlier ones that have not taken effect by `frozen_ms`. If a cancelled change left a unit
         // unlimited, it stays so until other limits start.
         let frozen_ms = true_ms + LEAD_MS + 2 * self.range_ms;
-        for spell in spells.iter_mut().skip(1).filter(|spell| spell.from_ms > frozen_ms && spell.from_ms < NEVER) {
-            (spell.mode_from_ms, spell.from_ms, spell.until_ms) = (NEVER, NEVER, ends_ms);
+        for period in periods.iter_mut().skip(1).filter(|period| period.from_ms > frozen_ms && period.from_ms < NEVER) {
+            period.mode_from_ms = NEVER;
+            period.from_ms = NEVER;
+            period.until_ms = ends_ms;
         }
-        spells.retain(|spell| spell.from_ms < NEVER || spell.free_from_ms <= true_ms);
-        if let Some(last) = spells.iter_mut().rfind(|spell| spell.from_ms < NEVER) {
+        periods.retain(|period| period.from_ms < NEVER || period.free_from_ms <= true_ms);
+
+        if let Some(last) = periods.iter_mut().rfind(|period| period.from_ms < NEVER) {
             last.until_ms = u64::MAX;
             if last.set == set {
                 return;
             }
         }
-        let next = |quota: &Quota| quota.grid().window_at(Timestamp::from_unix_ms(true_ms)).end().unix_ms();
-        let first = |quotas: &[Quota]| quotas.iter().map(next).min().unwrap_or(true_ms).saturating_sub(self.range_ms);
-        let (mut mode_from_ms, mut from_ms, mut free_from_ms) = (true_ms, true_ms, true_ms);
-        let in_force = spells.iter().filter(|spell| spell.from_ms <= true_ms && spell.until_ms > true_ms);
+
+        let window_end = |quota: &Quota| quota.grid().window_at(Timestamp::from_unix_ms(true_ms)).end().unix_ms();
+        let first_boundary =
+            |quotas: &[Quota]| quotas.iter().map(window_end).min().unwrap_or(true_ms).saturating_sub(self.range_ms);
+        let in_force = periods.iter().filter(|period| period.from_ms <= true_ms && period.until_ms > true_ms);
         let known: Vec<(Unit, Shape)> =
-            in_force.flat_map(|spell| &self.sets[spell.set].quotas).map(identity_of).collect();
-        if let Some(last) = spells.iter_mut().rfind(|spell| spell.from_ms < NEVER) {
-            (mode_from_ms, from_ms) = (first(&self.sets[last.set].quotas), first(quotas));
+            in_force.flat_map(|period| &self.sets[period.set].quotas).map(identity_of).collect();
+
+        let mut next =
+            Period { set, mode_from_ms: true_ms, from_ms: true_ms, free_from_ms: true_ms, until_ms: u64::MAX };
+        if let Some(last) = periods.iter_mut().rfind(|period| period.from_ms < NEVER) {
+            next.mode_from_ms = first_boundary(&self.sets[last.set].quotas);
+            next.from_ms = first_boundary(quotas);
+
             let goes_on = quotas.iter().all(|quota| known.contains(&identity_of(quota)));
             // A unit that the new configuration omits stays limited until its new quotas have started.
             if !is_new && !goes_on {
-                free_from_ms = from_ms;
+                next.free_from_ms = next.from_ms;
             }
             // The deployment was removed and no handle still enforces an old limit, so the new one can apply to the
             // current window.
             if is_new {
-                from_ms = true_ms;
+                next.from_ms = true_ms;
             }
             last.until_ms = ends_ms;
         }
-        spells.push(Period { set, mode_from_ms, from_ms, free_from_ms, until_ms: u64::MAX });
+        periods.push(next);
     }
 
     /// Returns the most that all replicas may own in the slice of a token bucket that starts at `start_ms`, or `None`
@@ -158,17 +172,23 @@ impl Changes {
     /// Returns how much the fleet may reserve in an interval, in `quota`'s unit, or `None` if that unit may be
     /// unlimited then.
     pub(crate) fn allowed(&self, quota: Quota, from_ms: u64, to_ms: u64) -> Option<Allowed> {
-        let (early, late) = (from_ms.saturating_sub(self.range_ms), to_ms + self.range_ms);
-        let lasting = || self.periods.values().flatten().filter(|spell| spell.until_ms > early);
-        let mode = lasting()
-            .filter(|spell| spell.mode_from_ms.min(spell.from_ms) < late)
-            .map(|spell| self.sets[spell.set].mode);
-        let mode = mode.max_by_key(|mode| Allowed::in_window(1_000_000).in_mode(*mode, 1).amount).unwrap_or_default();
+        let early = from_ms.saturating_sub(self.range_ms);
+        let late = to_ms + self.range_ms;
+        let lasting = || self.periods.values().flatten().filter(|period| period.until_ms > early);
+
+        // The most generous mode that may apply counts.
+        let modes = lasting()
+            .filter(|period| period.mode_from_ms.min(period.from_ms) < late)
+            .map(|period| self.sets[period.set].mode);
+        let mode = modes.max_by_key(|mode| Allowed::in_window(1_000_000).in_mode(*mode, 1).amount).unwrap_or_default();
+
         let is_limited = |set: usize| self.sets[set].quotas.iter().any(|other| other.unit() == quota.unit());
-        let from_ms_of = |spell: &Period| if is_limited(spell.set) { spell.from_ms } else { spell.free_from_ms };
-        let mut sets: Vec<usize> = lasting().filter(|spell| from_ms_of(spell) < late).map(|spell| spell.set).collect();
+        let from_ms_of = |period: &Period| if is_limited(period.set) { period.from_ms } else { period.free_from_ms };
+        let mut sets: Vec<usize> =
+            lasting().filter(|period| from_ms_of(period) < late).map(|period| period.set).collect();
         sets.sort_unstable();
         sets.dedup();
+
         // Group the configurations by their windows. Those that differ only in amounts count as one limit, with the
         // largest amount.
         let mut shapes: Vec<(Vec<Shape>, Allowed)> = Vec::new();
@@ -177,18 +197,21 @@ impl Changes {
             let of_unit: Vec<Quota> = quotas.iter().copied().filter(|other| other.unit() == quota.unit()).collect();
             let through = of_unit.iter().map(|other| through(*other, quota, from_ms, to_ms).in_mode(mode, 1));
             let least = through.min_by_key(|allowed| (allowed.amount, allowed.burst))?;
+
             let shape: Vec<Shape> = of_unit.iter().map(shape_of).collect();
             match shapes.iter_mut().find(|(known, _)| *known == shape) {
                 Some((_, allowed)) => *allowed = allowed.or(least),
                 None => shapes.push((shape, least)),
             }
         }
+
         if shapes.len() > 1 {
             // Windows of different lengths are split between the replicas separately, so rounding may give each replica
             // one extra unit in each.
             let mut kinds = shapes.iter().flat_map(|(shape, _)| shape).map(|(_, kind, _)| kind);
             let slices = if kinds.all(|kind| *kind == WindowKind::Fixed) { 1 } else { MAX_SLICES };
             let rounding = self.periods.len() as u64 * slices;
+
             let around = early.saturating_sub(self.longest_ms + JOINING_MS)..late + LEAD_MS;
             let membership_changed = self.membership_events.iter().any(|at| around.contains(at));
             let all = shapes.into_iter().map(|(_, allowed)| allowed);
@@ -226,9 +249,12 @@ fn through(quota: Quota, by: Quota, from_ms: u64, to_ms: u64) -> Allowed {
     if shape_of(&quota) == shape_of(&by) {
         return own;
     }
-    let (window_ms, by_ms) = (quota.window().ms().get(), by.window().ms().get());
+
+    let window_ms = quota.window().ms().get();
+    let by_ms = by.window().ms().get();
     let flows_in = (quota.amount() * by_ms).div_ceil(window_ms);
     let intervals = by_ms.div_ceil(window_ms);
+
     match (quota.kind(), by.kind()) {
         (WindowKind::Bucket { .. }, WindowKind::Bucket { .. }) => Allowed { amount: flows_in, ..own },
         // Two adjacent fixed windows can both be filled close to their boundary.
@@ -265,7 +291,8 @@ pub(crate) fn all_quotas(sets: &[Limits]) -> Vec<Quota> {
     let same = |a: &Quota, b: &Quota| identity_of(a) == identity_of(b);
     for quota in sets.iter().flat_map(|set| &set.quotas) {
         match all.iter_mut().find(|known| same(known, quota)) {
-            Some(known) => *known = if quota.amount() > known.amount() { *quota } else { *known },
+            Some(known) if quota.amount() > known.amount() => *known = *quota,
+            Some(_) => {}
             None => all.push(*quota),
         }
     }

@@ -12,7 +12,7 @@ use crate::agree;
 use crate::canary::Canary;
 use crate::catalogue::{scenario, scenarios};
 use crate::corpus;
-use crate::fleet::RunOptions;
+use crate::fleet::{Outcome, RunOptions};
 use crate::known_waste::{self, KnownWaste};
 use crate::oracle::Violation;
 use crate::page::{self, SweepResults};
@@ -20,7 +20,7 @@ use crate::process;
 use crate::report::{Summary, failure, replay_command};
 use crate::resume::Progress;
 use crate::runner::{in_parallel, run_plan, run_seed, shrink};
-use crate::scenario::{Layer, Scenario};
+use crate::scenario::{Layer, Plan, Scenario};
 use crate::waste;
 
 /// Runs the command with these arguments.
@@ -32,11 +32,13 @@ pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
             Err(error) => usage(&error),
         };
     }
+
     let Some((command, rest)) = arguments.split_first() else { return usage("missing command") };
     let options = match Options::parse(rest) {
         Ok(options) => options,
         Err(error) => return usage(&error),
     };
+
     match command.as_str() {
         "sweep" => sweep(&options),
         "replay" => replay(&options),
@@ -78,12 +80,14 @@ impl Options {
             canary: None,
             resume: None,
         };
+
         let mut arguments = arguments.iter();
         while let Some(name) = arguments.next() {
             if name == "--json" {
                 options.json = true;
                 continue;
             }
+
             let value = arguments.next().ok_or_else(|| format!("{name} requires a value"))?;
             let number = || value.parse::<u64>().map_err(|_| format!("{name} requires a number, not {value:?}"));
             match name.as_str() {
@@ -101,6 +105,7 @@ impl Options {
                 _ => return Err(format!("unknown option {name:?}")),
             }
         }
+
         if !["events", "turmoil", "all"].contains(&options.layer.as_str()) {
             return Err(format!("unknown layer {:?}. Use events, turmoil or all.", options.layer));
         }
@@ -168,10 +173,13 @@ fn sweep(options: &Options) -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
+
     if let Some(file) = &options.resume {
         return resume_sweep(options, file, violations).unwrap_or_else(|error| usage(&error));
     }
-    let (mut total, mut hash) = (0, 0);
+
+    let mut total = 0;
+    let mut hash = 0;
     let mut swept = Vec::new();
     let is_run = |scenario: &&Scenario| options.scenario != "all" || !HEAVY.contains(&scenario.name);
     for scenario in options.scenarios().filter(is_run) {
@@ -179,14 +187,18 @@ fn sweep(options: &Options) -> ExitCode {
         total += summary.seeds;
         violations += summary.violations;
         hash = crate::rng::mix(hash ^ summary.hash);
+
         if options.json {
             println!("{}", summary.json(scenario));
         } else {
             println!("{}", summary.line(scenario));
-            summary.case_lines().for_each(|line| println!("{line}"));
+            for line in summary.case_lines() {
+                println!("{line}");
+            }
         }
         swept.push((scenario, summary));
     }
+
     if let Some(folder) = &options.report {
         let swept = SweepResults { scenarios: &swept, violations, hash, command: options.sweep_command(folder) };
         match page::write(folder, &swept) {
@@ -197,6 +209,7 @@ fn sweep(options: &Options) -> ExitCode {
             }
         }
     }
+
     if options.json {
         println!("{{\"total_seeds\":{total},\"violations\":{violations},\"trace_hash\":\"{hash:016x}\"}}");
     } else {
@@ -214,10 +227,12 @@ fn resume_sweep(options: &Options, file: &Path, violations: u64) -> Result<ExitC
     let scenario = scenario(&options.scenario).ok_or("--resume requires --scenario NAME")?;
     let mut progress = Progress::read(file, scenario.name, options.start_seed)?;
     let end = options.start_seed.saturating_add(options.seeds_of(scenario));
+
     while progress.next_seed < end {
         let seeds = BATCH_SEEDS.min(end - progress.next_seed);
         let batch = Options { start_seed: progress.next_seed, seeds: Some(seeds), ..options.clone() };
         let summary = sweep_one(scenario, &batch, Summary::after(progress.hash));
+
         progress.next_seed += seeds;
         progress.violations += summary.violations;
         progress.hash = summary.hash;
@@ -225,7 +240,9 @@ fn resume_sweep(options: &Options, file: &Path, violations: u64) -> Result<ExitC
         progress.write(file)?;
         eprintln!("{} of {end}: {}", progress.next_seed, summary.line(scenario));
     }
-    let (seeds, found) = (progress.next_seed - progress.start_seed, progress.violations + violations);
+
+    let seeds = progress.next_seed - progress.start_seed;
+    let found = progress.violations + violations;
     let hours = progress.wall_ms as f64 / 3.6e6;
     let hash = crate::rng::mix(progress.hash);
     println!("{seeds} seeds, {found} violations, trace hash {hash:016x}, {:.0} seeds per hour", seeds as f64 / hours);
@@ -239,6 +256,7 @@ fn sweep_one(scenario: &Scenario, options: &Options, mut summary: Summary) -> Su
     let is_twice = |number: usize| (number as u64).is_multiple_of(scenario.twice_every);
     let work = |number: usize| run_seed(scenario, seed_of(number), is_twice(number), options.canary);
     let known = KnownWaste::of(scenario.name);
+
     in_parallel(count as usize, work, |number, result| {
         let seed = seed_of(number);
         match result {
@@ -260,8 +278,10 @@ fn sweep_one(scenario: &Scenario, options: &Options, mut summary: Summary) -> Su
             }
         }
     });
+
     summary.wall_seconds = began.elapsed().as_secs_f64();
-    if let missed @ 1.. = summary.missed_goals {
+    if summary.missed_goals > 0 {
+        let missed = summary.missed_goals;
         eprintln!("{}: {missed} of {count} seeds miss a goal, as sim/known-*.txt allows", scenario.name);
     }
     for shortfall in summary.shortfalls(scenario) {
@@ -279,6 +299,7 @@ fn report_failure(scenario: &Scenario, seed: u64, violation: &Violation, number:
         eprintln!("VIOLATED: {}: {}; {}", violation.invariant, violation.text, replay_command(scenario, seed));
         return;
     }
+
     let text = explain(scenario, seed, violation, options.canary);
     match &options.report {
         Some(folder) => {
@@ -314,25 +335,17 @@ fn explain(scenario: &Scenario, seed: u64, violation: &Violation, canary: Option
 fn replay(options: &Options) -> ExitCode {
     let Some(scenario) = scenario(&options.scenario) else { return usage("replay requires --scenario NAME") };
     let plan = scenario.plan(options.seed);
-    let outcome =
-        run_plan(&plan, RunOptions { trace: options.trace.is_some(), canary: options.canary, ..RunOptions::default() });
-    let (violation, lines) = match outcome {
+    let run_options = RunOptions { trace: options.trace.is_some(), canary: options.canary, ..RunOptions::default() };
+
+    let (violation, lines) = match run_plan(&plan, run_options) {
         Ok(outcome) => {
             println!("{} seed {}: trace hash {:016x}", scenario.name, options.seed, outcome.hash);
-            let quotas: Vec<String> = plan.quotas.iter().map(ToString::to_string).collect();
-            println!("{} replicas, {}, {}", plan.slots, quotas.join(" and "), plan.mode);
-            for (number, set) in plan.sets.iter().enumerate() {
-                let quotas: Vec<String> = set.quotas.iter().map(ToString::to_string).collect();
-                println!("limits {number}: {}, {}", quotas.join(" and "), set.mode);
-            }
-            println!("{:?}", outcome.figures);
-            if let Some(efficiency) = outcome.efficiency {
-                println!("efficiency {efficiency:.4}");
-            }
+            print_run(&plan, &outcome);
             (outcome.violation, outcome.lines)
         }
         Err(violation) => (Some(violation), Vec::new()),
     };
+
     if let Some(file) = &options.trace {
         let text: String = lines
             .iter()
@@ -346,6 +359,7 @@ fn replay(options: &Options) -> ExitCode {
             return ExitCode::FAILURE;
         }
     }
+
     match violation {
         Some(violation) => {
             // Print the violation first, because shrinking the fault schedule takes many runs.
@@ -360,15 +374,33 @@ fn replay(options: &Options) -> ExitCode {
     }
 }
 
+/// Prints a run's limits and figures.
+fn print_run(plan: &Plan, outcome: &Outcome) {
+    let quotas: Vec<String> = plan.quotas.iter().map(ToString::to_string).collect();
+    println!("{} replicas, {}, {}", plan.slots, quotas.join(" and "), plan.mode);
+    for (number, set) in plan.sets.iter().enumerate() {
+        let quotas: Vec<String> = set.quotas.iter().map(ToString::to_string).collect();
+        println!("limits {number}: {}, {}", quotas.join(" and "), set.mode);
+    }
+
+    println!("{:?}", outcome.figures);
+    if let Some(efficiency) = outcome.efficiency {
+        println!("efficiency {efficiency:.4}");
+    }
+}
+
 /// Runs seeds of `waste` and updates their entries in the list of known failures. Fails if that adds a seed, or if a
 /// seed violates another invariant.
 fn rewrite_known_waste(options: &Options) -> ExitCode {
     let Some(scenario) = scenario(waste::SCENARIO) else { return usage("a scenario is missing") };
-    let (mut known, mut is_worse) = (KnownWaste::of(scenario.name), false);
+    let mut known = KnownWaste::of(scenario.name);
+    let mut is_worse = false;
+
     let seed_of = |number: usize| options.start_seed + number as u64;
     let work = |number: usize| run_seed(scenario, seed_of(number), false, None);
     in_parallel(options.seeds_of(scenario) as usize, work, |number, result| {
-        let (seed, violation) = (seed_of(number), result.map_or_else(Some, |outcome| outcome.violation));
+        let seed = seed_of(number);
+        let violation = result.map_or_else(Some, |outcome| outcome.violation);
         match &violation {
             None if known.contains(seed) => println!("{seed} passes"),
             Some(found) if known.judge(seed, violation.clone()).is_some() => {
@@ -379,11 +411,13 @@ fn rewrite_known_waste(options: &Options) -> ExitCode {
         }
         known.record(seed, violation);
     });
+
     if let Err(error) = std::fs::write(known_waste::PATH, known.to_string()) {
         eprintln!("cannot write {}: {error}", known_waste::PATH);
         return ExitCode::FAILURE;
     }
     eprintln!("wrote {}", known_waste::PATH);
+
     if is_worse {
         eprintln!("There are new failures, but the list may only shrink. Fix them before you commit it.");
         return ExitCode::FAILURE;
@@ -401,29 +435,29 @@ fn list(options: &Options) -> ExitCode {
 /// Runs the whole-pod scenarios on both simulators (layers), and fails unless they admit about the same number of
 /// requests.
 fn agree(options: &Options) -> ExitCode {
-    let mut all = true;
     // Skip plans with HTTP proxies. The fast simulator (event layer) has none, so it would queue different requests.
     let comparable = |scenario: &&Scenario| {
         let plan = scenario.plan(1);
         plan.http.is_none() && plan.tenants.is_none() && plan.together.is_none() && plan.jobs.is_none()
     };
     let light = |scenario: &&Scenario| options.scenario != "all" || !HEAVY.contains(&scenario.name);
-    for scenario in
-        options.scenarios().filter(|scenario| scenario.layer() == Layer::Turmoil).filter(light).filter(comparable)
-    {
+    let of_whole_pods = options.scenarios().filter(|scenario| scenario.layer() == Layer::Turmoil);
+
+    let mut all_agree = true;
+    for scenario in of_whole_pods.filter(light).filter(comparable) {
         let count = options.seeds_of(scenario);
         match agree::compare(scenario, options.start_seed, count) {
             Ok(agreement) => {
                 println!("{:<20} {agreement}", scenario.name);
-                all &= agreement.agrees();
+                all_agree &= agreement.agrees();
             }
             Err(violation) => {
                 println!("{:<20} {}: {}", scenario.name, violation.invariant, violation.text);
-                all = false;
+                all_agree = false;
             }
         }
     }
-    if all { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if all_agree { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 /// Scenarios whose seeds take half a minute or more. A sweep over all scenarios skips them.
@@ -438,10 +472,12 @@ fn canaries(options: &Options) -> ExitCode {
     let mut detections = Vec::new();
     let planted: Vec<_> =
         Canary::ALL.iter().filter(|(canary, ..)| options.canary.is_none_or(|only| only == *canary)).collect();
+
     let work = |number: usize| {
         let (canary, _, _, name) = *planted[number];
         let scenario = scenario(name)?;
         let most = if scenario.layer() == Layer::Turmoil { MAX_POD_SEEDS } else { most };
+
         // A seed that fails without the planted bug does not detect it.
         let known = KnownWaste::of(name);
         (0..most).filter(|tried| !known.contains(options.start_seed + tried)).find_map(|tried| {
@@ -452,6 +488,7 @@ fn canaries(options: &Options) -> ExitCode {
             }
         })
     };
+
     in_parallel(planted.len(), work, |number, found| {
         let (_, name, about, _) = *planted[number];
         match found {
@@ -462,6 +499,7 @@ fn canaries(options: &Options) -> ExitCode {
             None => println!("{name:<28} NOT CAUGHT in {most} seeds: {about}"),
         }
     });
+
     let caught = detections.len();
     detections.sort_unstable();
     let median = detections.get(caught / 2).copied().unwrap_or(most);
@@ -480,7 +518,10 @@ fn check_determinism() -> Result<(), String> {
                 .map(|outcome| outcome.hash)
                 .map_err(|violation| violation.text)
         };
-        let (first, again, planted) = (hash(None)?, hash(None)?, hash(Some(seed))?);
+        let first = hash(None)?;
+        let again = hash(None)?;
+        let planted = hash(Some(seed))?;
+
         if first != again {
             return Err(format!("NOT DETERMINISTIC: seed {seed}: trace hash {first:016x}, then {again:016x}"));
         }
@@ -500,11 +541,13 @@ fn run_corpus(options: &Options) -> Result<u64, String> {
     let mut entries = corpus::entries()?;
     let swept: Vec<&str> = options.scenarios().map(|scenario| scenario.name).collect();
     entries.retain(|entry| swept.contains(&entry.scenario.as_str()) || scenario(&entry.scenario).is_none());
+
     let mut violations = 0;
     let work = |number: usize| {
         let entry: &corpus::Entry = &entries[number];
         scenario(&entry.scenario).map(|scenario| (scenario, run_seed(scenario, entry.seed, true, None)))
     };
+
     in_parallel(entries.len(), work, |number, result| {
         let entry = &entries[number];
         let found = match result {
@@ -516,6 +559,7 @@ fn run_corpus(options: &Options) -> Result<u64, String> {
                 None
             }
         };
+
         if let Some((scenario, violation)) = found {
             violations += 1;
             eprintln!("REGRESSION: {} (seed {}): {}", entry.why, entry.seed, violation.text);

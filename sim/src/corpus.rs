@@ -29,6 +29,7 @@ fn parse(text: &str) -> Result<Vec<Entry>, String> {
             entries.push(Entry { scenario: String::new(), seed: 0, why: String::new() });
             continue;
         }
+
         let (key, value) = line.split_once('=').ok_or_else(wrong)?;
         let entry = entries.last_mut().ok_or_else(wrong)?;
         let value = value.trim();
@@ -40,6 +41,7 @@ fn parse(text: &str) -> Result<Vec<Entry>, String> {
             _ => return Err(wrong()),
         }
     }
+
     match entries.iter().find(|entry| entry.scenario.is_empty() || entry.why.is_empty()) {
         Some(entry) => Err(format!("seeds.toml: seed {} needs both `scenario` and `why`", entry.seed)),
         None => Ok(entries),

@@ -29,11 +29,13 @@ unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, _flags: u32) -> i
     if length == 0 {
         return 0;
     }
+
     // SAFETY: the caller owns these bytes. They are zeroed first because they may be uninitialised.
     let bytes = unsafe {
         buffer.write_bytes(0, length);
         slice::from_raw_parts_mut(buffer, length)
     };
+
     // Reading `STATE` fails only in an exiting thread. That is not running a simulation, so it gets real entropy.
     match STATE.try_with(Cell::get).ok().flatten() {
         Some(mut state) => {

@@ -177,6 +177,7 @@ impl Swarm {
                 }
             }
         }
+
         schedule.sort_by_key(|scheduled| (scheduled.at, scheduled.until));
         schedule
     }
@@ -189,6 +190,7 @@ impl Swarm {
             let boundary = at + self.window - (self.phase + at) % self.window;
             at = (boundary + rng.below(2_000_000)).saturating_sub(1_500_000).min(self.faults_end);
         }
+
         let until = (at + 200_000 + rng.below(self.faults_end / 2)).min(self.faults_end);
         (at, until.max(at + 1))
     }
@@ -196,6 +198,7 @@ impl Swarm {
     fn fault(self, kind: usize, rng: &mut Rng) -> Option<Fault> {
         let slot = rng.index(self.slots);
         let same_slot = !self.new_slots || rng.chance(0.5);
+
         Some(match kind {
             0 => Fault::Loss(rng.pick(&[0.02, 0.1, 0.3, 0.6])),
             1 => Fault::Delay(rng.between(2_000, 400_000)),

@@ -141,10 +141,11 @@ impl Deployment {
 
     /// Returns how many requests with this bound fit into a slice, beside the guaranteed share.
     pub(crate) fn room(&self, bound: u64, classes: Classes, pods: u64) -> u64 {
-        let amount = self.limit.slice().0;
+        let (amount, _) = self.limit.slice();
         // Each pod rounds its part of the guaranteed share up.
         let kept = if classes == Classes::Guaranteed { amount * GUARANTEED / 100 + pods } else { 0 };
-        (amount - kept) / if self.limit.unit == Unit::Requests { 1 } else { bound }
+        let cost = if self.limit.unit == Unit::Requests { 1 } else { bound };
+        (amount - kept) / cost
     }
 }
 

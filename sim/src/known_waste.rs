@@ -121,7 +121,10 @@ impl KnownWaste {
 impl fmt::Display for KnownWaste {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(HEADER)?;
-        self.entries.iter().try_for_each(|(seed, description)| writeln!(f, "{seed}: {description}"))
+        for (seed, description) in &self.entries {
+            writeln!(f, "{seed}: {description}")?;
+        }
+        Ok(())
     }
 }
 

@@ -123,13 +123,13 @@ impl Figures {
     }
 
     pub(crate) fn from_bits(bits: [u64; 13]) -> Self {
-        let [windows, admitted, offered, refused, wrongful, rest @ ..] = bits;
+        let [windows, admitted, offered, rejected, wrongful, rest @ ..] = bits;
         let [measured_offered, measured_wrongful, overshoot, uncovered, bound, most, sum, count] = rest;
         Self {
             windows,
             admitted,
             offered,
-            rejected: refused,
+            rejected,
             wrongful,
             measured_offered,
             measured_wrongful,
@@ -161,15 +161,27 @@ struct HeldPermit {
     reserved_ms: u64,
 }
 
+/// Usage above a reservation, in one slice of a token bucket.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct BucketOverrun {
+    pub(crate) replica: usize,
+    /// An index into the plan's quotas.
+    pub(crate) quota: usize,
+    pub(crate) slice: u64,
+    pub(crate) amount: i64,
+}
+
 impl Oracle {
     pub(crate) fn new(plan: &Plan, check_upstream: bool) -> Self {
         let quotas = plan.quotas.clone();
         let log =
             |quota| Log::of(quota, &plan.midnights).map(|log| if plan.sets.is_empty() { log } else { log.nearby() });
         let logs = || quotas.iter().map(log).collect();
+
         // Allow for clock error whenever the plan has clock jumps, even if all clocks start out exact.
-        let steps = plan.faults.iter().any(|scheduled| matches!(scheduled.fault, Fault::ClockStep { .. }));
-        let range_ms = plan.clock_range_ms.max(if steps || plan.clock_range_ms > 0 { 1_900 } else { 0 });
+        let has_jumps = plan.faults.iter().any(|scheduled| matches!(scheduled.fault, Fault::ClockStep { .. }));
+        let range_ms = plan.clock_range_ms.max(if has_jumps || plan.clock_range_ms > 0 { 1_900 } else { 0 });
+
         Self {
             edge_ms: plan.edge.as_millis() as u64,
             promise: plan.promise,
@@ -215,10 +227,12 @@ impl Oracle {
             let to_ms = to_ms.max(from_ms + quota.window().ms().get());
             return changes.allowed(quota, from_ms, to_ms).unwrap_or(Allowed::UNLIMITED);
         }
+
         // In mode `sum` a new process admits requests without waiting for a share, so its new limits can apply to a
         // window that has already started.
         let runs_ms = if self.mode.name() == "sum" { self.quotas[quota].window().ms().get() } else { 0 };
         let to_ms = to_ms + runs_ms + self.range_ms;
+
         let in_force = |version: &&Version| version.from_ms <= to_ms && version.until_ms >= from_ms;
         let all = self.versions.iter().filter(in_force).map(|version| Allowed::of(&version.quotas[quota]));
         all.reduce(Allowed::or).unwrap_or(Allowed::in_window(0))
@@ -235,6 +249,7 @@ impl Oracle {
     /// Records that a client was granted a permit.
     pub(crate) fn admitted(&mut self, at: Micros, replica: usize, permit: u64, request: &Request, reserved_ms: u64) {
         self.figures.admitted += 1;
+
         for (quota, window) in self.charged_windows(reserved_ms) {
             let amount = amount_of(self.quotas[quota].unit(), request, false);
             self.charge(at, replica, quota, window, amount, 0);
@@ -242,23 +257,28 @@ impl Oracle {
                 self.by_class.charge(request, window, amount);
             }
         }
+
         for quota in 0..self.quotas.len() {
             let amount = amount_of(self.quotas[quota].unit(), request, false);
             self.log(at, quota, reserved_ms, amount, false);
         }
+
         self.permits.insert(permit, HeldPermit { replica, request: *request, reserved_ms });
     }
 
-    /// Returns the replica, the quota, the slice and the amount of each overrun that a permit causes in a token bucket.
-    pub(crate) fn bucket_overruns(&self, permit: u64) -> Vec<(usize, usize, u64, i64)> {
+    /// Returns each overrun that a permit causes in a token bucket.
+    pub(crate) fn bucket_overruns(&self, permit: u64) -> Vec<BucketOverrun> {
         let Some(HeldPermit { replica, request, reserved_ms }) = self.permits.get(&permit) else { return Vec::new() };
-        let overruns = self.charged_windows(*reserved_ms).into_iter().filter_map(|(index, slice)| {
+
+        let mut overruns = Vec::new();
+        for (index, slice) in self.charged_windows(*reserved_ms) {
             let quota = self.quotas[index];
-            let overrun = amount_of(quota.unit(), request, true) - amount_of(quota.unit(), request, false);
-            (overrun > 0 && matches!(quota.kind(), WindowKind::Bucket { .. }))
-                .then_some((*replica, index, slice, overrun))
-        });
-        overruns.collect()
+            let amount = amount_of(quota.unit(), request, true) - amount_of(quota.unit(), request, false);
+            if amount > 0 && matches!(quota.kind(), WindowKind::Bucket { .. }) {
+                overruns.push(BucketOverrun { replica: *replica, quota: index, slice, amount });
+            }
+        }
+        overruns
     }
 
     /// Records that a replica must count an overrun in this slice, because the request's own slice has closed.
@@ -270,6 +290,7 @@ impl Oracle {
     /// request reached the upstream.
     pub(crate) fn ended(&mut self, at: Micros, permit: u64, end: End, arrived_ms: u64) {
         let Some(held) = self.permits.remove(&permit) else { return };
+
         for (quota, window) in self.charged_windows(held.reserved_ms) {
             let unit = self.quotas[quota].unit();
             let reserved = amount_of(unit, &held.request, false);
@@ -278,11 +299,15 @@ impl Oracle {
                 End::Cancelled => 0,
                 End::Unsettled => reserved,
             };
-            self.charge(at, held.replica, quota, window, actual.min(reserved) - reserved, (actual - reserved).max(0));
+
+            let refund = reserved - actual.min(reserved);
+            let excess = (actual - reserved).max(0);
+            self.charge(at, held.replica, quota, window, -refund, excess);
             if quota == 0 {
                 self.by_class.charge(&held.request, window, actual - reserved);
             }
         }
+
         for quota in 0..self.quotas.len() {
             let unit = self.quotas[quota].unit();
             let reserved = amount_of(unit, &held.request, false);
@@ -295,6 +320,7 @@ impl Oracle {
                 log.add(held.reserved_ms, kept - reserved);
             }
         }
+
         if end != End::Cancelled {
             self.arrive(at, &held, end, arrived_ms);
         }
@@ -304,8 +330,9 @@ impl Oracle {
     /// cover this request and all earlier unnecessary rejections in the window.
     pub(crate) fn rejected(&mut self, request: &Request, replica_ms: u64) -> bool {
         self.figures.rejected += 1;
+
         let windows = self.charged_windows(replica_ms);
-        let enough = windows.iter().all(|&(quota, window)| {
+        let is_unnecessary = windows.iter().all(|&(quota, window)| {
             let count = self.windows.get(&(quota, window)).copied().unwrap_or_default();
             let forgone = self.forgone.get(&(quota, window)).copied().unwrap_or(0);
             let amount = forgone + amount_of(self.quotas[quota].unit(), request, false);
@@ -316,11 +343,15 @@ impl Oracle {
                 _ => count.reserved + count.excess + amount <= self.max_rights(quota, replica_ms) as i64,
             }
         });
-        for (quota, window) in windows.into_iter().filter(|_| enough) {
-            *self.forgone.entry((quota, window)).or_default() += amount_of(self.quotas[quota].unit(), request, false);
+
+        if is_unnecessary {
+            for (quota, window) in windows {
+                *self.forgone.entry((quota, window)).or_default() +=
+                    amount_of(self.quotas[quota].unit(), request, false);
+            }
+            self.figures.wrongful += 1;
         }
-        self.figures.wrongful += u64::from(enough);
-        enough
+        is_unnecessary
     }
 
     /// Returns whether a request fits into its class's part of the first quota's fixed window. Without classes, that part
@@ -406,6 +437,7 @@ impl Oracle {
                 WindowKind::Fixed => ms / quota.window().ms().get(),
                 _ => quota.grid().window_at(Timestamp::from_unix_ms(ms)).number(),
             };
+
             // A reservation within `edge_ms` of a window boundary is charged to both windows. A token bucket has no
             // such boundary.
             let guarded = !matches!(quota.kind(), WindowKind::Bucket { .. });
@@ -413,6 +445,7 @@ impl Oracle {
             // If the plan reconfigures windows, the previous window may belong to a replaced limit, so do not charge
             // it.
             let early_ms = if self.changes.is_some() { 0 } else { late_ms };
+
             windows.extend((number(ms - early_ms)..=number(ms + late_ms)).map(|window| (index, window)));
         }
         windows
@@ -424,22 +457,29 @@ impl Oracle {
         let logs = if arrived { &mut self.arrivals } else { &mut self.logs };
         let Some(log) = &mut logs[quota] else { return };
         log.add(ms, amount);
+
         let reach = log.reach_ms();
         let allowed = self.allowed(quota, ms.saturating_sub(reach), ms + reach);
         let replicas = self.admitting(quota, ms.saturating_sub(reach), ms + reach);
         let promised = allowed.in_mode(self.mode, replicas).plus(|amount| self.promise.allows(amount));
+
         let logs = if arrived { &self.arrivals } else { &self.logs };
         let Some(log) = &logs[quota] else { return };
         let over = log.over(ms, allowed);
         let beyond = if promised == allowed { over } else { log.over(ms, promised) };
+
         if !arrived {
             let bound = (promised.amount + promised.burst) - (allowed.amount + allowed.burst);
             self.note_over(over, allowed.amount, bound);
             self.figures.over_limit_sum += over.max(0) as f64 / allowed.amount.max(1) as f64;
             self.figures.over_limit_count += 1;
         }
+
         let Some(log) = &self.logs[quota] else { return };
-        if let Some((from_ms, to_ms)) = log.day(ms).filter(|_| !arrived && !self.quotas[quota].is_at_once()) {
+        if !arrived
+            && !self.quotas[quota].is_at_once()
+            && let Some((from_ms, to_ms)) = log.day(ms)
+        {
             // A daily quota is released gradually: 25% at midnight, and the rest in 144 equal steps, each at its start.
             // Compute how much the fastest possible clock has released.
             let passed = ms + 2 * self.range_ms - from_ms;
@@ -452,6 +492,7 @@ impl Oracle {
                 });
             }
         }
+
         if beyond > 0 {
             let quota = self.quotas[quota];
             let invariant = match quota.kind() {
@@ -470,6 +511,7 @@ impl Oracle {
         if self.mode.name() != "sum" {
             return 1;
         }
+
         let number = |ms: u64| self.quotas[quota].grid().window_at(Timestamp::from_unix_ms(ms)).number();
         let windows = number(from_ms)..=number(to_ms);
         let mut replicas: Vec<usize> = (self.by_replica.keys())
@@ -485,6 +527,7 @@ impl Oracle {
         if reserved < 0 {
             *self.refunded.entry((replica, quota, window)).or_default() -= reserved;
         }
+
         let count = self.windows.entry((quota, window)).or_default();
         count.reserved += reserved;
         count.excess += excess;
@@ -492,20 +535,24 @@ impl Oracle {
             let reserved = count.reserved;
             self.violated(at, "reservations", || format!("{reserved} reserved in window {window}"));
         }
+
         if self.logs[quota].is_some() {
             return; // This quota's guarantee is checked in `log`.
         }
-        let length = self.quotas[quota].window().ms().get();
-        let allowed = self.allowed(quota, window * length, window * length).amount;
-        let replicas = self.admitting(quota, window * length, window * length);
-        let bound = Allowed::in_window(allowed).in_mode(self.mode, replicas).amount - allowed;
-        let bound = bound + self.promise.allows(allowed);
+
+        let start_ms = window * self.quotas[quota].window().ms().get();
+        let allowed = self.allowed(quota, start_ms, start_ms).amount;
+        let replicas = self.admitting(quota, start_ms, start_ms);
+        let overshoot_of_mode = Allowed::in_window(allowed).in_mode(self.mode, replicas).amount - allowed;
+        let bound = overshoot_of_mode + self.promise.allows(allowed);
+
         let limit = allowed as i64;
         let count = self.windows.entry((quota, window)).or_default();
         count.overshoot = count.overshoot.max(count.reserved - limit);
         count.uncovered = count.uncovered.max(count.reserved + count.excess - limit);
         let count = *count;
         self.note_over(count.reserved - limit, allowed, bound);
+
         let allowed = bound as i64;
         let unit = self.quotas[quota].unit();
         if count.reserved - limit > allowed {
@@ -518,6 +565,7 @@ impl Oracle {
                 )
             });
         }
+
         // Usage may exceed the limit by at most what requests used above their reservations (docs/guarantees.md).
         if count.reserved + count.excess - limit > count.excess + allowed {
             self.violated(at, "actual usage", || {
@@ -533,6 +581,7 @@ impl Oracle {
         if !self.check_upstream || !covered.contains(&arrived_ms) {
             return;
         }
+
         for quota in 0..self.quotas.len() {
             let unit = self.quotas[quota].unit();
             let window = arrived_ms / self.quotas[quota].window().ms().get();
@@ -542,13 +591,15 @@ impl Oracle {
                 self.log(at, quota, arrived_ms, used, true);
                 continue;
             }
+
             let count = self.windows.entry((quota, window)).or_default();
             count.upstream += used;
             let upstream = count.upstream;
-            let length = self.quotas[quota].window().ms().get();
-            let limit = self.allowed(quota, window * length, window * length);
-            let replicas = self.admitting(quota, window * length, window * length);
-            let limit = limit.in_mode(self.mode, replicas).plus(|amount| self.promise.allows(amount)).amount;
+
+            let start_ms = window * self.quotas[quota].window().ms().get();
+            let allowed = self.allowed(quota, start_ms, start_ms);
+            let replicas = self.admitting(quota, start_ms, start_ms);
+            let limit = allowed.in_mode(self.mode, replicas).plus(|amount| self.promise.allows(amount)).amount;
             if upstream > limit as i64 {
                 self.violated(at, "upstream's count", || {
                     format!("the upstream counts {upstream} {unit} in window {window}, limit {limit}")

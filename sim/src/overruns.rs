@@ -49,14 +49,18 @@ pub(crate) struct Admission {
 /// admission has been paid, and in any run of consecutive windows it is at most the sum of their limits.
 pub(crate) fn check_repaid(admissions: &[Admission], limit: u64) -> Result<(), String> {
     let Some(last) = admissions.last() else { return Ok(()) };
+
     let mut paid_until = BTreeMap::new();
-    for it in admissions {
-        let until = paid_until.entry(it.pod).or_default();
-        *until = it.reserved.max(*until);
+    for admission in admissions {
+        let until = paid_until.entry(admission.pod).or_default();
+        *until = admission.reserved.max(*until);
     }
-    for first in BTreeSet::from_iter(admissions.iter().map(|it| it.window)) {
-        let paid = admissions.iter().filter(|it| it.window >= first && it.ended < paid_until[&it.pod]);
-        let (used, windows) = (paid.map(|it| it.usage).sum::<u64>(), last.window - first + 1);
+
+    let is_paid = |admission: &&Admission| admission.ended < paid_until[&admission.pod];
+    for first in BTreeSet::from_iter(admissions.iter().map(|admission| admission.window)) {
+        let paid = admissions.iter().filter(|admission| admission.window >= first).filter(is_paid);
+        let used: u64 = paid.map(|admission| admission.usage).sum();
+        let windows = last.window - first + 1;
         if used > windows * limit {
             return Err(format!("a request was admitted after {used} were reported in {windows} windows of {limit}"));
         }

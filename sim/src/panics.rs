@@ -30,6 +30,7 @@ pub(crate) fn run_here(plan: &Plan, options: RunOptions) -> Result<Outcome, Viol
 fn guarded(plan: &Plan, options: RunOptions) -> Result<Outcome, Violation> {
     PANIC.with_borrow_mut(Option::take);
     let outcome = catch_unwind(AssertUnwindSafe(|| run(plan, options)));
+
     // tokio catches panics in its tasks, so they are detected through the panic hook.
     match (outcome, PANIC.with_borrow_mut(Option::take)) {
         (Ok(outcome), None) => Ok(outcome),

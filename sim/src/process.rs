@@ -34,12 +34,14 @@ pub(crate) fn run(plan: &Plan, options: RunOptions) -> Result<Outcome, Violation
     } else {
         command.arg(COMMAND);
     }
+
     let output = command
         .env(JOB, job(plan, options))
         .stdin(Stdio::null())
         .stderr(Stdio::piped())
         .output()
         .map_err(|error| failed(error.to_string()))?;
+
     let text = String::from_utf8_lossy(&output.stdout);
     let read =
         text.lines().filter_map(|line| line.strip_prefix(LINE_PREFIX)).try_fold(Parsed::default(), Parsed::parse_line);
@@ -54,6 +56,7 @@ pub(crate) fn run(plan: &Plan, options: RunOptions) -> Result<Outcome, Violation
 pub(crate) fn run_child() -> Result<(), String> {
     let job = env::var(JOB).map_err(|_| format!("{COMMAND} requires the environment variable {JOB}"))?;
     let (plan, options) = parse(&job).ok_or_else(|| format!("{JOB}: invalid job {job:?}"))?;
+
     start_watchdog(&plan);
     let text = serialize(&run_here(&plan, options));
     // Use a single write, because the test harness also writes to standard output.
@@ -67,6 +70,7 @@ fn start_watchdog(plan: &Plan) {
     let longest = TIMEOUT * (plan.slots.div_ceil(100) as u32).pow(2);
     let text = format!("{scenario} seed {seed} did not finish within {} s of real time", longest.as_secs());
     let late = serialize(&Err(Violation { at: 0, invariant: "every run ends", text }));
+
     let watch = move || {
         thread::sleep(longest);
         let _ = std::io::stdout().write_all(late.as_bytes());
@@ -91,6 +95,7 @@ fn job(plan: &Plan, options: RunOptions) -> String {
             numbers.push(number.to_string());
         }
     }
+
     let canary = options.canary.map_or("-", Canary::name);
     let entropy = options.entropy.map_or("-".to_owned(), |entropy| entropy.to_string());
     let trace = u8::from(options.trace);
@@ -107,6 +112,7 @@ fn parse(job: &str) -> Option<(Plan, RunOptions)> {
     let canary = Canary::named(next()?);
     let entropy = next()?.parse().ok();
     let trace = next()? == "1";
+
     let kept: Vec<usize> = next()?.split(',').filter_map(|number| number.parse().ok()).collect();
     plan.faults = kept.iter().map(|number| plan.faults.get(*number).cloned()).collect::<Option<_>>()?;
     Some((plan, RunOptions { trace, canary, entropy }))
@@ -121,14 +127,17 @@ fn serialize(result: &Result<Outcome, Violation>) -> String {
         let text = violation.text.replace('\n', "; ");
         format!("{kind}\t{}\t{}\t{text}", violation.at, violation.invariant)
     };
+
     match result {
         Err(failure) => lines.push(violation("failure", failure)),
         Ok(outcome) => {
             let numbers = outcome.figures.to_bits().map(|number| number.to_string());
             lines.push(format!("outcome\t{}\t{}", outcome.hash, numbers.join(",")));
             let bits = |value: Option<f64>| value.map_or("-".to_owned(), |value| value.to_bits().to_string());
-            let (whole, parts) = (bits(outcome.efficiency), bits(outcome.efficiency_of_components));
+            let whole = bits(outcome.efficiency);
+            let parts = bits(outcome.efficiency_of_components);
             lines.push(format!("efficiency\t{whole}\t{parts}"));
+
             let waits: Vec<String> = outcome.waits.iter().map(ToString::to_string).collect();
             lines.push(format!("waits\t{}", waits.join(",")));
             lines.extend(outcome.violation.iter().map(|found| violation("violation", found)));
@@ -139,6 +148,7 @@ fn serialize(result: &Result<Outcome, Violation>) -> String {
             }));
         }
     }
+
     // Start with a newline, because the test harness may have left an unfinished line.
     lines.iter().fold("\n".to_owned(), |text, line| text + LINE_PREFIX + line + "\n")
 }
@@ -156,11 +166,9 @@ impl Parsed {
         let mut words = line.split('\t');
         let mut next = || words.next();
         let kind = next()?;
+
         match (kind, &mut self.outcome) {
-            ("failure", _) => {
-                let (at, invariant, text) = (next()?.parse().ok()?, intern(next()?), next()?.to_owned());
-                self.failure = Some(Violation { at, invariant, text });
-            }
+            ("failure", _) => self.failure = Some(parse_violation(next)?),
             ("outcome", _) => {
                 let hash = next()?.parse().ok()?;
                 let numbers = next()?.split(',').map(|number| number.parse().ok()).collect::<Option<Vec<u64>>>()?;
@@ -168,27 +176,34 @@ impl Parsed {
                 self.outcome = Some(Outcome { hash, figures, ..Outcome::default() });
             }
             ("efficiency", Some(outcome)) => {
-                let mut value = || Some(next()?.parse().ok().map(f64::from_bits));
-                (outcome.efficiency, outcome.efficiency_of_components) = (value()?, value()?);
+                outcome.efficiency = next()?.parse().ok().map(f64::from_bits);
+                outcome.efficiency_of_components = next()?.parse().ok().map(f64::from_bits);
             }
             ("waits", Some(outcome)) => {
                 outcome.waits = next()?.split(',').filter_map(|number| number.parse().ok()).collect();
             }
-            ("violation", Some(outcome)) => {
-                let (at, invariant, text) = (next()?.parse().ok()?, intern(next()?), next()?.to_owned());
-                outcome.violation = Some(Violation { at, invariant, text });
-            }
+            ("violation", Some(outcome)) => outcome.violation = Some(parse_violation(next)?),
             ("reached", Some(outcome)) => {
                 outcome.reached.insert(intern(next()?));
             }
             ("line", Some(outcome)) => {
-                let (at, replica, text) = (next()?.parse().ok()?, next()?.parse().ok(), next()?.to_owned());
+                let at = next()?.parse().ok()?;
+                let replica = next()?.parse().ok();
+                let text = next()?.to_owned();
                 outcome.lines.push(Line { at, replica, text });
             }
             _ => return None,
         }
         Some(self)
     }
+}
+
+/// Parses a violation from the fields that `next` returns.
+fn parse_violation<'a>(mut next: impl FnMut() -> Option<&'a str>) -> Option<Violation> {
+    let at = next()?.parse().ok()?;
+    let invariant = intern(next()?);
+    let text = next()?.to_owned();
+    Some(Violation { at, invariant, text })
 }
 
 /// Interns a name as a `&'static str`. The leak is bounded, because there are only a few dozen names.

@@ -158,7 +158,8 @@ impl Log {
 
     /// Returns the overshoot of the worst interval that contains `ms`. A negative value is the remaining capacity.
     pub(crate) fn over(&self, ms: u64, allowed: Allowed) -> i64 {
-        let (amount, burst) = (allowed.amount as i64, allowed.burst as i64);
+        let amount = allowed.amount as i64;
+        let burst = allowed.burst as i64;
         match &self.rule {
             Rule::Interval(length) => self.max_in_any_interval(ms, *length) - amount,
             Rule::Bucket(window_ms) => {
@@ -173,14 +174,17 @@ impl Log {
     fn max_in_any_interval(&self, ms: u64, length: u64) -> i64 {
         let around: Vec<(u64, i64)> =
             (self.entries.range((ms + 1).saturating_sub(length)..ms + length)).map(|(at, sum)| (*at, *sum)).collect();
-        let (mut sum, mut end, mut most) = (0, 0, 0);
+
+        // Slide an interval over the reservations. Only one that starts at a reservation can be the fullest.
+        let mut sum = 0;
+        let mut most = 0;
+        let mut ahead = around.iter().peekable();
         for (start, first) in &around {
             if *start > ms {
                 break;
             }
-            while end < around.len() && around[end].0 < start + length {
-                sum += around[end].1;
-                end += 1;
+            while let Some((_, amount)) = ahead.next_if(|(at, _)| *at < start + length) {
+                sum += amount;
             }
             most = most.max(sum);
             sum -= first;
@@ -191,12 +195,15 @@ impl Log {
     /// Returns the burst that a token bucket needs to admit the reservations around `ms`: the largest excess of
     /// reservations over refill in any interval that contains `ms`. It is multiplied by `window_ms` to avoid division.
     fn max_beyond_refill(&self, ms: u64, window_ms: u64, allowed: Allowed) -> i128 {
-        let (window, rate) = (i128::from(window_ms), i128::from(allowed.amount));
+        let window = i128::from(window_ms);
+        let rate = i128::from(allowed.amount);
         // In no interval do reservations exceed the refill by twice the burst. So once the running total is that far
         // below the best one, it cannot catch up and the scan stops.
         let cap = i128::from(allowed.burst) * 2 * window;
+
         let side = |entries: &mut dyn Iterator<Item = (&u64, &i64)>| {
-            let (mut sum, mut best) = (0, 0);
+            let mut sum = 0;
+            let mut best = 0;
             for (at, amount) in entries {
                 let refilled = rate * i128::from(ms.abs_diff(*at));
                 if sum - refilled + cap < best {
@@ -207,7 +214,9 @@ impl Log {
             }
             best
         };
-        let (from, to) = (ms.saturating_sub(self.farthest_ms), ms.saturating_add(self.farthest_ms));
+
+        let from = ms.saturating_sub(self.farthest_ms);
+        let to = ms.saturating_add(self.farthest_ms);
         side(&mut self.entries.range(from..=ms).rev()) + side(&mut self.entries.range(ms + 1..to))
     }
 }

@@ -33,7 +33,8 @@ impl Bucket {
 
     /// Takes units, and returns what the bucket then lacks to be full. More than its amount is an overdraft.
     pub(crate) fn take(&mut self, at: u64, units: u64) -> u64 {
-        self.lack = self.lack.saturating_sub((at - self.at).saturating_mul(self.amount)) + units * self.window;
+        let refilled = (at - self.at).saturating_mul(self.amount);
+        self.lack = self.lack.saturating_sub(refilled) + units * self.window;
         self.at = at;
         self.lack.div_ceil(self.window)
     }
@@ -59,18 +60,24 @@ pub(crate) struct Arrival {
 /// that was reported before the same pod's latest admission.
 pub(crate) fn covered_lack(mut bucket: Bucket, provider: &str, unit: Unit, arrivals: &[Arrival]) -> u64 {
     let mut paid_until = BTreeMap::new();
-    for it in arrivals {
-        let until = paid_until.entry(it.pod).or_default();
-        *until = it.reserved.max(*until);
+    for arrival in arrivals {
+        let until = paid_until.entry(arrival.pod).or_default();
+        *until = arrival.reserved.max(*until);
     }
-    let covered = |it: &Arrival| match provider {
+
+    let covered = |arrival: &Arrival| match provider {
         _ if unit == Unit::Requests => 1,
-        "openai" => it.max_tokens.unwrap_or(0),
-        _ if it.reported.is_some_and(|at| at < paid_until[&it.pod]) => it.input + it.output,
-        "groq" if it.max_tokens.is_some() && it.reported.is_some() => it.output,
+        "openai" => arrival.max_tokens.unwrap_or(0),
+        _ if arrival.reported.is_some_and(|at| at < paid_until[&arrival.pod]) => arrival.input + arrival.output,
+        "groq" if arrival.max_tokens.is_some() && arrival.reported.is_some() => arrival.output,
         _ => 0,
     };
-    arrivals.iter().fold(0, |_, it| bucket.take(it.at, covered(it)))
+
+    let mut lack = 0;
+    for arrival in arrivals {
+        lack = bucket.take(arrival.at, covered(arrival));
+    }
+    lack
 }
 
 #[cfg(test)]

@@ -60,6 +60,7 @@ impl Summary {
         let figures = &outcome.figures;
         self.seeds += 1;
         self.windows += figures.windows;
+
         if plan.mode == Mode::Strict {
             self.overshoot_max = self.overshoot_max.max(figures.overshoot_max);
         } else {
@@ -68,10 +69,12 @@ impl Summary {
             self.over_limit_sum += figures.over_limit_sum;
             self.over_limit_count += figures.over_limit_count;
         }
+
         *self.modes.entry(plan.mode.name()).or_default() += 1;
         *self.kinds.entry(kind_of(plan)).or_default() += 1;
         let changes = |fault: &Scheduled| matches!(fault.fault, Fault::Limits { .. } | Fault::Change { .. });
         self.changes += u64::from(plan.faults.iter().any(changes));
+
         self.uncovered_max = self.uncovered_max.max(figures.uncovered_max);
         self.violations += u64::from(outcome.violation.is_some());
         self.efficiencies.extend(outcome.efficiency);
@@ -80,10 +83,12 @@ impl Summary {
             self.wrongful.push(figures.measured_wrongful as f64 / figures.measured_offered as f64);
         }
         self.measured_over_bound = self.measured_over_bound.max(figures.measured_over_bound);
+
         self.admitted += figures.admitted;
         for wait in &outcome.waits {
             *self.waits.entry(wait / 1_000).or_default() += 1;
         }
+
         self.simulated_seconds += plan.end as f64 / 1e6 * runs as f64;
         for what in &outcome.reached {
             *self.reached.entry(what).or_default() += 1;
@@ -153,6 +158,7 @@ impl Summary {
     pub(crate) fn json(&self, scenario: &Scenario) -> String {
         let number = |value: Option<f64>| value.map_or("null".to_owned(), |value| format!("{value:.6}"));
         let least = self.efficiencies.iter().copied().reduce(f64::min);
+
         let mut text = format!("{{\"scenario\":\"{}\",\"layer\":\"{}\"", scenario.name, scenario.layer().name());
         let _ = write!(text, ",\"mode\":\"{}\"", self.mode());
         let _ = write!(
@@ -178,6 +184,7 @@ impl Summary {
             self.measured_over_bound, self.simulated_seconds, self.wall_seconds
         );
         let _ = write!(text, ",\"missed_goals\":{}", self.missed_goals);
+
         let counts = |counts: &BTreeMap<&str, u64>| {
             let each: Vec<String> = counts.iter().map(|(name, count)| format!("\"{name}\":{count}")).collect();
             format!("{{{}}}", each.join(","))
@@ -253,13 +260,17 @@ pub(crate) fn failure(
     if let Promise::Bounded { broken, .. } = plan.promise {
         let _ = writeln!(text, "  condition broken in this scenario: {broken}");
     }
+
     let quotas: Vec<String> = plan.quotas.iter().map(ToString::to_string).collect();
     let _ = writeln!(text, "  {} replicas, {}, {}, seed {}", plan.slots, quotas.join(" and "), plan.mode, plan.seed);
+
     let _ = writeln!(text, "FAULTS: {} of {} are enough to reproduce it", shrunk.faults.len(), plan.faults.len());
     for scheduled in &shrunk.faults {
-        let (at, until) = (scheduled.at as f64 / 1e6, scheduled.until as f64 / 1e6);
+        let at = scheduled.at as f64 / 1e6;
+        let until = scheduled.until as f64 / 1e6;
         let _ = writeln!(text, "  {at:>10.6} .. {until:>10.6}  {:?}", scheduled.fault);
     }
+
     let near: Vec<&Line> = lines
         .iter()
         .filter(|line| line.at + CONTEXT >= violation.at && line.at <= violation.at + CONTEXT / 10)
@@ -267,6 +278,7 @@ pub(crate) fn failure(
     let mut replicas: Vec<Option<usize>> = near.iter().map(|line| line.replica).collect();
     replicas.sort_unstable();
     replicas.dedup();
+
     for replica in replicas {
         let name = replica.map_or("ENVIRONMENT".to_owned(), |replica| format!("REPLICA {replica}"));
         let _ = writeln!(text, "{name}");
@@ -275,19 +287,20 @@ pub(crate) fn failure(
             let _ = writeln!(text, "  {:>10.6}  {}", line.at as f64 / 1e6, line.text);
         }
     }
+
     let _ = writeln!(text, "{}", replay_command(scenario, plan.seed));
     text
 }
 
 /// Returns the plan's first window kind that is not fixed, or `fixed` if there is none.
 fn kind_of(plan: &Plan) -> &'static str {
-    let kinds = plan.quotas.iter().map(|quota| match quota.kind() {
+    let mut kinds = plan.quotas.iter().map(|quota| match quota.kind() {
         WindowKind::Fixed => "fixed",
         WindowKind::Sliding { .. } => "sliding",
         WindowKind::Bucket { .. } => "bucket",
         _ => "day",
     });
-    kinds.reduce(|first, other| if first == "fixed" { other } else { first }).unwrap_or("fixed")
+    kinds.find(|kind| *kind != "fixed").unwrap_or("fixed")
 }
 
 /// Returns the command that repeats a seed.

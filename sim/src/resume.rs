@@ -32,6 +32,7 @@ impl Progress {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(fresh),
             Err(error) => return Err(format!("{}: {error}", file.display())),
         };
+
         let field = |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
         let number = |name: &str| field(name).and_then(|value| value.parse().ok());
         let found = || {
@@ -45,7 +46,8 @@ impl Progress {
             })
         };
         let found = found().ok_or_else(|| format!("{} is not a valid checkpoint file", file.display()))?;
-        if (found.scenario.as_str(), found.start_seed) != (scenario, start_seed) {
+
+        if found.scenario != scenario || found.start_seed != start_seed {
             return Err(format!(
                 "{} belongs to a sweep of scenario {} from seed {}. Use another file, or resume that sweep.",
                 file.display(),

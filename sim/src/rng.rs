@@ -80,6 +80,7 @@ pub(crate) fn ln(value: f64) -> f64 {
     let bits = value.to_bits();
     let exponent = ((bits >> 52) & 0x7ff) as i64 - 1023;
     let mantissa = f64::from_bits((bits & ((1 << 52) - 1)) | (1023 << 52));
+
     // ln m = 2 atanh((m - 1) / (m + 1)), with m in [1, 2).
     let ratio = (mantissa - 1.0) / (mantissa + 1.0);
     let square = ratio * ratio;
@@ -89,6 +90,7 @@ pub(crate) fn ln(value: f64) -> f64 {
         sum += term / f64::from(odd);
         term *= square;
     }
+
     2.0 * sum + exponent as f64 * std::f64::consts::LN_2
 }
 
@@ -96,12 +98,14 @@ pub(crate) fn ln(value: f64) -> f64 {
 pub(crate) fn exp(value: f64) -> f64 {
     let doublings = (value / std::f64::consts::LN_2).floor();
     let rest = value - doublings * std::f64::consts::LN_2;
+
     let mut term = 1.0;
     let mut sum = 1.0;
     for step in 1..20 {
         term *= rest / f64::from(step);
         sum += term;
     }
+
     let exponent = (doublings as i64).clamp(-1000, 1000) + 1023;
     sum * f64::from_bits((exponent as u64) << 52)
 }

@@ -31,6 +31,7 @@ pub(crate) fn run_seed(
     let plan = scenario.plan(seed);
     let options = RunOptions { canary, ..RunOptions::default() };
     let outcome = run_plan(&plan, options)?;
+
     if twice {
         let again = run_plan(&plan, options)?;
         if again.hash != outcome.hash {
@@ -49,9 +50,12 @@ pub(crate) fn in_parallel<T: Send>(count: usize, work: impl Fn(usize) -> T + Syn
     let threads = thread::available_parallelism().map_or(1, usize::from);
     let next = AtomicUsize::new(0);
     let (tx, rx) = mpsc::channel();
+
     thread::scope(|scope| {
         for _ in 0..threads {
-            let (tx, next, work) = (tx.clone(), &next, &work);
+            let tx = tx.clone();
+            let next = &next;
+            let work = &work;
             scope.spawn(move || {
                 loop {
                     let number = next.fetch_add(1, Ordering::Relaxed);
@@ -62,6 +66,8 @@ pub(crate) fn in_parallel<T: Send>(count: usize, work: impl Fn(usize) -> T + Syn
             });
         }
         drop(tx);
+
+        // Results arrive in any order, so hold each one until all earlier ones have been passed on.
         let mut early = std::collections::BTreeMap::new();
         let mut due = 0;
         for (number, result) in rx {
@@ -80,6 +86,7 @@ pub(crate) fn shrink(plan: &Plan, violation: &Violation, canary: Option<Canary>)
         Ok(outcome) => outcome.violation.is_some_and(|found| found.invariant == violation.invariant),
         Err(found) => found.invariant == violation.invariant,
     };
+
     let mut smallest = plan.clone();
     let mut size = smallest.faults.len();
     while size > 0 {

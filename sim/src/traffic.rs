@@ -94,7 +94,8 @@ impl Traffic {
 
     /// Returns the tokens that the provider counts against its limit for a finished request.
     pub(crate) fn counted(&self, Tokens { prompt, output }: Tokens) -> u64 {
-        let (counting, max_tokens) = (self.profile().counting, self.max_tokens.unwrap_or(0));
+        let counting = self.profile().counting;
+        let max_tokens = self.max_tokens.unwrap_or(0);
         match counting.counted {
             Counted::Used | Counted::Held => prompt + output * counting.output,
             Counted::Asked => prompt + max_tokens,

@@ -16,18 +16,23 @@ const MIN_PERCENT: u64 = 90;
 /// Runs a plan. If it has metered traffic, also runs it with one pod and compares what the two served.
 pub(crate) fn run(plan: &Plan, options: RunOptions) -> Outcome {
     let mut outcome = fleet::run(plan, options);
-    let Some(traffic) = plan.traffic.filter(|_| outcome.violation.is_none() && plan.scenario == SCENARIO) else {
+    let Some(traffic) = plan.traffic else { return outcome };
+    if outcome.violation.is_some() || plan.scenario != SCENARIO {
         return outcome;
-    };
+    }
+
     let reference = fleet::run(&Plan { slots: 1, ..plan.clone() }, options);
     if reference.violation.is_some() {
         return reference;
     }
-    let (fleet, alone) = (outcome.served.total, reference.served.total);
+
+    let fleet = outcome.served.total;
+    let alone = reference.served.total;
     if alone > 0 {
         outcome.reached.insert("one pod serves traffic");
         outcome.efficiency = Some(fleet as f64 / alone as f64);
     }
+
     if (fleet + reference.served.largest_request) * 100 < alone * MIN_PERCENT {
         let quotas: Vec<String> = plan.quotas.iter().map(ToString::to_string).collect();
         let text = format!(

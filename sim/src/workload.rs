@@ -125,6 +125,7 @@ impl Costs {
         }
     }
 
+    /// Draws a request's prompt, reserved output and actual output, in tokens.
     fn draw(self, rng: &mut Rng) -> (u64, u64, u64) {
         match self {
             Self::Flat { tokens } => (tokens, 0, 0),
@@ -159,17 +160,21 @@ impl Arrivals {
     pub(crate) fn next(&mut self, load: f64) -> Request {
         let rng = &mut self.rng;
         let workload = &self.workload;
+
         let gap = rng.exponential(1e6 / (workload.rate * load));
         self.at += (gap as Micros).max(1);
         self.number += 1;
+
         let (mut prompt, mut reserved_output, mut output) = workload.costs.draw(rng);
         if workload.large > 0.0 && rng.chance(workload.large) {
             prompt = rng.between(1, workload.large_tokens.max(1));
-            (reserved_output, output) = (workload.large_tokens / 4, workload.large_tokens / 8);
+            reserved_output = workload.large_tokens / 4;
+            output = workload.large_tokens / 8;
         }
         if workload.above > 0.0 && rng.chance(workload.above) {
             output = reserved_output + rng.below(reserved_output + prompt + 1);
         }
+
         let end = if rng.chance(workload.cancelled) {
             End::Cancelled
         } else if rng.chance(workload.unsettled) {
@@ -177,6 +182,7 @@ impl Arrivals {
         } else {
             End::Settled
         };
+
         Request {
             number: self.number,
             at: self.at,

@@ -11,14 +11,16 @@ use quotum::{Clock as _, Denied, Limiter, Mode, Quota, Timestamp};
 
 use super::DEPLOYMENT;
 use super::queue::Event;
+use super::replica::WindowRights;
 use super::world::World;
 use crate::Micros;
 use crate::central::amount_of;
+use crate::oracle::BucketOverrun;
 use crate::workload::End;
 use crate::workload::Request;
 
-/// The quota that a replica owns (its rights), as entries of (index in the plan's quotas, window number, amount).
-pub(super) type Rights = Vec<(usize, u64, u64)>;
+/// The quota that all replicas own together, by index in the plan's quotas and window number.
+type RightsSums = BTreeMap<(usize, u64), u64>;
 
 /// The total quota that a replica has transferred to its peers, by quota key and window.
 pub(super) type Transfers = BTreeMap<(Key, WindowId), u64>;
@@ -29,10 +31,12 @@ pub(super) type RightsRequestId = (u64, Key, WindowId);
 impl World {
     /// Returns the quota that a replica has transferred to its peers, in the windows that it still tracks.
     pub(super) fn transfers_of(&self, replica: usize) -> Transfers {
-        let process = self.replicas[replica].process.as_ref().filter(|process| process.is_running());
-        let rows = process.map(|process| process.limiter.with_ledger(|ledger, _| ledger.own_rows()));
         let mut transfers = Transfers::new();
-        for row in rows.into_iter().flatten() {
+        let Some(process) = self.replicas[replica].process.as_ref().filter(|process| process.is_running()) else {
+            return transfers;
+        };
+
+        for row in process.limiter.with_ledger(|ledger, _| ledger.own_rows()) {
             let given: u64 = row.given.iter().map(|(_, total)| total).sum();
             *transfers.entry((row.key, row.window)).or_default() += given;
         }
@@ -40,26 +44,27 @@ impl World {
     }
 
     /// Returns the quota that a replica owns, spent or not, in each window that it still tracks.
-    pub(super) fn rights_of(&self, replica: usize) -> Rights {
+    pub(super) fn rights_of(&self, replica: usize) -> Vec<WindowRights> {
         let Some(process) = self.replicas[replica].process.as_ref().filter(|process| process.is_running()) else {
             return Vec::new();
         };
+
         let mut rights = Vec::new();
         for limiter in [Some(&process.limiter), process.twin.as_ref()].into_iter().flatten() {
-            rights.extend(
-                self.open_windows(limiter).into_iter().map(|(quota, window, open)| (quota, window, open.rights)),
-            );
+            for open in self.open_windows(limiter) {
+                rights.push(WindowRights { quota: open.quota, window: open.number, amount: open.rights });
+            }
         }
         rights
     }
 
-    fn open_windows(&self, limiter: &Limiter) -> Vec<(usize, u64, OpenWindow)> {
+    fn open_windows(&self, limiter: &Limiter) -> Vec<OpenWindow> {
         let mut all = Vec::new();
         for (index, quota) in self.plan.quotas.iter().enumerate() {
             let windows = limiter.with_ledger(|ledger, _| ledger.open_windows_of(DEPLOYMENT, *quota));
             for (start, reserved, refunded, rights) in windows {
                 let number = quota.grid().window_at(start).number();
-                all.push((index, number, OpenWindow { reserved, refunded, rights }));
+                all.push(OpenWindow { quota: index, number, reserved, refunded, rights });
             }
         }
         all
@@ -67,16 +72,24 @@ impl World {
 
     /// Tells the oracle that a permit has ended.
     pub(super) fn end_permit(&mut self, ticket: u64, end: End, arrived_ms: u64) {
-        for (replica, index, slice, overrun) in self.oracle.bucket_overruns(ticket) {
-            let Some(process) = self.replicas[replica].process.as_ref().filter(|_| end == End::Settled) else { break };
-            let (quota, open) = (self.plan.quotas[index], self.open_windows(&process.limiter));
-            if open.iter().all(|(of, number, _)| (*of, *number) != (index, slice))
+        for BucketOverrun { replica, quota: index, slice, amount } in self.oracle.bucket_overruns(ticket) {
+            if end != End::Settled {
+                break;
+            }
+            let Some(process) = &self.replicas[replica].process else { break };
+
+            // If the request's own slice has closed, the replica must count the overrun in its current one.
+            let quota = self.plan.quotas[index];
+            let is_open =
+                self.open_windows(&process.limiter).iter().any(|open| open.quota == index && open.number == slice);
+            if !is_open
                 && let Some(standing) = process.handle.standings().iter().find(|standing| standing.quota == quota)
             {
                 let current = quota.grid().window_at(standing.window_start).number();
-                self.oracle.charged_late(self.at, replica, index, current, overrun);
+                self.oracle.charged_late(self.at, replica, index, current, amount);
             }
         }
+
         self.oracle.ended(self.at, ticket, end, arrived_ms);
     }
 
@@ -86,53 +99,20 @@ impl World {
         if self.plan.days.is_some() {
             return self.observe_days();
         }
-        let mut sums: BTreeMap<(usize, u64), u64> = BTreeMap::new();
+
+        let mut sums = RightsSums::new();
         for number in 0..self.replicas.len() {
             if self.pods.is_some() {
                 self.observe(number);
             }
-            let Some(process) = &self.replicas[number].process else {
-                for (quota, window, rights) in &self.replicas[number].left_behind {
-                    *sums.entry((*quota, *window)).or_default() += rights;
-                }
-                continue;
-            };
-            if !process.is_running() {
-                continue;
-            }
-            let mut open: BTreeMap<(usize, u64), (i64, u64)> = BTreeMap::new();
-            for limiter in [Some(&process.limiter), process.twin.as_ref()].into_iter().flatten() {
-                for (quota, window, found) in self.open_windows(limiter) {
-                    let entry = open.entry((quota, window)).or_default();
-                    entry.0 += found.reserved as i64 - found.refunded as i64;
-                    entry.1 += found.rights;
-                }
-            }
-            for ((quota, window), (charged, rights)) in open {
-                *sums.entry((quota, window)).or_default() += rights;
-                let truth = self.oracle.charged_by(number, quota, window);
-                // Skip this if the plan switches between sets of limits. Window lengths may then change, so the
-                // simulator cannot know which window a request was charged to.
-                if truth != charged && self.plan.http.is_none() && self.plan.sets.is_empty() {
-                    self.oracle.violated(self.at, "usage is counted exactly", || {
-                        format!("replica {number} counts {charged} in window {window}, but it admitted {truth}")
-                    });
-                }
-                if rights == 0 && self.plan.quotas[quota].amount() < self.plan.slots as u64 {
-                    self.reached.insert("a limit smaller than the fleet");
-                }
-            }
-            let blocked = process
-                .limiter
-                .with_ledger(|ledger, now| ledger.status(now).joined.is_none() && !ledger.blocked(now).is_empty());
-            if blocked {
-                self.reached.insert("a newcomer is blocked");
-            }
+            self.check_replica(number, &mut sums);
         }
+
         // Only the upstream judges this preset, so that its planted bugs must cause a real excess.
         if self.plan.preset == Some(quotum::Preset::NeverExceed) {
             return;
         }
+
         self.check_upstreams();
         for ((quota, window), rights) in sums {
             let allowed = self.rights_allowed(quota, window);
@@ -144,6 +124,51 @@ impl World {
         }
     }
 
+    /// Checks one replica's recorded usage, and adds the quota that it owns to `sums`.
+    fn check_replica(&mut self, number: usize, sums: &mut RightsSums) {
+        let Some(process) = &self.replicas[number].process else {
+            for rights in &self.replicas[number].left_behind {
+                *sums.entry((rights.quota, rights.window)).or_default() += rights.amount;
+            }
+            return;
+        };
+        if !process.is_running() {
+            return;
+        }
+
+        let mut totals: BTreeMap<(usize, u64), (i64, u64)> = BTreeMap::new();
+        for limiter in [Some(&process.limiter), process.twin.as_ref()].into_iter().flatten() {
+            for open in self.open_windows(limiter) {
+                let (charged, rights) = totals.entry((open.quota, open.number)).or_default();
+                *charged += open.reserved as i64 - open.refunded as i64;
+                *rights += open.rights;
+            }
+        }
+
+        for ((quota, window), (charged, rights)) in totals {
+            *sums.entry((quota, window)).or_default() += rights;
+
+            let truth = self.oracle.charged_by(number, quota, window);
+            // Skip this if the plan switches between sets of limits. Window lengths may then change, so the
+            // simulator cannot know which window a request was charged to.
+            if truth != charged && self.plan.http.is_none() && self.plan.sets.is_empty() {
+                self.oracle.violated(self.at, "usage is counted exactly", || {
+                    format!("replica {number} counts {charged} in window {window}, but it admitted {truth}")
+                });
+            }
+            if rights == 0 && self.plan.quotas[quota].amount() < self.plan.slots as u64 {
+                self.reached.insert("a limit smaller than the fleet");
+            }
+        }
+
+        let is_blocked = process
+            .limiter
+            .with_ledger(|ledger, now| ledger.status(now).joined.is_none() && !ledger.blocked(now).is_empty());
+        if is_blocked {
+            self.reached.insert("a newcomer is blocked");
+        }
+    }
+
     /// Returns the most quota that all replicas together may own in one window, or in one slice (a part of a sliding
     /// window or token bucket). A daily limit is released gradually, so its bound is the amount released by the fastest
     /// clock.
@@ -152,17 +177,20 @@ impl World {
         let Grid::Even(length) = plan.grid() else {
             let latest = self.replicas.iter().map(|replica| replica.latest_ms).max().unwrap_or(0);
             let max_rights = self.oracle.max_rights(quota, latest);
-            let Some((from, to)) = self.oracle.day(quota, latest).filter(|_| !plan.is_at_once()) else {
+            if plan.is_at_once() {
                 return max_rights;
-            };
+            }
+            let Some((from, to)) = self.oracle.day(quota, latest) else { return max_rights };
             if plan.grid().window_at(Timestamp::from_unix_ms(latest)).number() != window {
                 return max_rights;
             }
+
             // 25% of a daily limit is released at midnight and the rest in 144 equal steps, the first of them also at
             // midnight.
             let steps = ((latest - from) * 144 / (to - from) + 1).min(144);
             return (max_rights as f64 * (0.25 + 0.75 * steps as f64 / 144.0) + 1e-6) as u64;
         };
+
         // A token bucket is allocated in short time slices. It moves quota from later slices to an earlier one to pay
         // for usage above a reservation, and for the excess that `elastic` mode allows. So a slice may own that much
         // more.
@@ -177,8 +205,10 @@ impl World {
         } else {
             0
         };
+
         let start_ms = window * length.ms().get();
-        let of_changed_bucket = self.oracle.changes.as_ref().and_then(|it| it.max_bucket_rights(*plan, start_ms));
+        let of_changed_bucket =
+            self.oracle.changes.as_ref().and_then(|changes| changes.max_bucket_rights(*plan, start_ms));
         of_changed_bucket.unwrap_or_else(|| self.oracle.max_rights(quota, start_ms)) + covered
     }
 
@@ -205,10 +235,16 @@ impl World {
         let given: BTreeSet<_> = given.map(|((key, window), _)| (key.limit, key.quota.unit(), window)).collect();
 
         // The same datagram can complete a recount, whose result is transferred without a request.
-        let granted =
-            requests.into_iter().filter(|(_, key, window)| given.contains(&(key.limit, key.quota.unit(), *window)));
-        let are_new = Vec::from_iter(granted.map(|(number, ..)| self.granted.insert((replica, from, number))));
-        if !are_new.is_empty() && !are_new.contains(&true) {
+        let mut is_any_granted = false;
+        let mut is_any_new = false;
+        for (number, key, window) in requests {
+            if given.contains(&(key.limit, key.quota.unit(), window)) {
+                is_any_granted = true;
+                is_any_new |= self.granted.insert((replica, from, number));
+            }
+        }
+
+        if is_any_granted && !is_any_new {
             self.oracle.violated(self.at, "a rights request is granted only once", || {
                 format!("replica {replica} transferred rights again for an old request from {from}")
             });
@@ -221,6 +257,7 @@ impl World {
         let Some(process) = &self.replicas[replica].process else { return };
         let quota = denied.by();
         let requested = amount_of(quota.unit(), request, false);
+
         match denied {
             Denied::TooLarge { .. } => {
                 self.reached.insert("too large");
@@ -241,20 +278,19 @@ impl World {
             }
             _ => {}
         }
+
         if self.pods.is_some() && since != self.at {
             return; // It was rejected earlier in this time step, and the replica's quota then is unknown.
         }
-        let unknown = process.twin.is_some() || !self.plan.sets.is_empty();
+        let is_unknown = process.twin.is_some() || !self.plan.sets.is_empty();
         // With classes of callers, the remaining quota may be held for another class, which justifies a rejection.
         let is_shared = !self.plan.classes.is_empty();
-        if self.replicas[replica].leaving.is_some() || !process.queued.is_empty() || unknown || is_shared {
+        if self.replicas[replica].leaving.is_some() || !process.queued.is_empty() || is_unknown || is_shared {
             return;
         }
-        let open: BTreeMap<(usize, u64), OpenWindow> = self
-            .open_windows(&process.limiter)
-            .into_iter()
-            .map(|(quota, window, open)| ((quota, window), open))
-            .collect();
+
+        let open: BTreeMap<(usize, u64), OpenWindow> =
+            self.open_windows(&process.limiter).into_iter().map(|open| ((open.quota, open.number), open)).collect();
         // After the clock jumps back, the limiter may have decided by either its current or its highest reading,
         // because only some operations record the time. Report a violation only if the request fits at both times.
         let latest = self.replicas[replica].latest_ms;
@@ -264,6 +300,7 @@ impl World {
                 let amount = amount_of(self.plan.quotas[quota].unit(), request, false);
                 amount <= open.get(&(quota, window)).map_or(0, |open| open.balance())
             });
+
         if covered {
             let number = request.number;
             self.oracle.violated(self.at, "rejections are justified", || {
@@ -289,6 +326,7 @@ impl World {
         if !self.plan.recovers {
             return;
         }
+
         if !self.plan.finale {
             self.check_recovery();
         }
@@ -314,6 +352,7 @@ impl World {
         if missing {
             self.reach("unconfirmed death");
         }
+
         if steady && !missing {
             self.reach("recovered");
             self.check_shares();
@@ -322,16 +361,19 @@ impl World {
 
     /// Returns whether a dead replica has not been confirmed dead yet, or a listed address has no running replica.
     pub(super) fn is_any_replica_missing(&self) -> bool {
-        let empty_slot =
+        let has_empty_slot =
             !self.plan.uses_headless_service() && (0..self.slots.len()).any(|slot| self.at_slot(slot).is_none());
-        empty_slot
-            || self.replicas.iter().filter_map(|replica| replica.process.as_ref()).any(|process| {
-                process.limiter.with_ledger(|ledger, now| {
-                    let unproven = |id: &ReplicaId| self.by_id.get(id).is_none_or(|at| !self.replicas[*at].is_alive());
-                    ledger.status(now).peers.iter().any(|peer| peer.gone.is_none() && unproven(&peer.id))
-                        || ledger.unresolved().iter().any(|addr| !self.by_addr.contains_key(addr))
-                })
+        if has_empty_slot {
+            return true;
+        }
+
+        let is_dead = |id: &ReplicaId| self.by_id.get(id).is_none_or(|number| !self.replicas[*number].is_alive());
+        self.replicas.iter().filter_map(|replica| replica.process.as_ref()).any(|process| {
+            process.limiter.with_ledger(|ledger, now| {
+                ledger.status(now).peers.iter().any(|peer| peer.gone.is_none() && is_dead(&peer.id))
+                    || ledger.unresolved().iter().any(|addr| !self.by_addr.contains_key(addr))
             })
+        })
     }
 
     /// Returns whether a replica may refuse to take a share because its clock looks wrong: its offset from the fleet's
@@ -340,9 +382,10 @@ impl World {
         let alive = self.replicas.iter().filter(|replica| replica.is_alive());
         let mut clocks: Vec<u64> = alive.map(|replica| replica.local_ms(self.at, self.plan.phase)).collect();
         clocks.sort_unstable();
+        let median = u64::midpoint(clocks[(clocks.len() - 1) / 2], clocks[clocks.len() / 2]);
+
         let clock = self.replicas[number].local_ms(self.at, self.plan.phase);
-        let middle = u64::midpoint(clocks[(clocks.len() - 1) / 2], clocks[clocks.len() / 2]);
-        clocks.len() > 2 && clock.abs_diff(middle) > MAX_CLOCK_OFFSET_MS
+        clocks.len() > 2 && clock.abs_diff(median) > MAX_CLOCK_OFFSET_MS
     }
 
     /// Checks that every serving replica has a share, and rejects at most 20% of its requests while the fleet has
@@ -350,10 +393,14 @@ impl World {
     fn check_shares(&mut self) {
         for number in 0..self.replicas.len() {
             let replica = &self.replicas[number];
-            let Some(process) = replica.process.as_ref().filter(|_| replica.serves()) else { continue };
+            if !replica.serves() {
+                continue;
+            }
+            let Some(process) = &replica.process else { continue };
             if self.is_clock_off(number) {
                 continue; // A replica with a wrong clock takes no share, by design.
             }
+
             process.clock.set(replica.local_ms(self.at, self.plan.phase));
             let status = process.limiter.status();
             if self.plan.uses_headless_service() && status.joined > Some(process.clock.now()) {
@@ -362,6 +409,7 @@ impl World {
                 self.reach("joined late");
                 continue;
             }
+
             if status.joined.is_none() || !status.has_share {
                 let blocked = status.blocked;
                 let joined = status.joined;
@@ -373,6 +421,7 @@ impl World {
                 });
                 continue;
             }
+
             let offered = replica.calm_offered;
             let wrongful = replica.calm_wrongful;
             let is_ample = self.plan.wait.as_millis() >= 20 && self.has_ample_shares();
@@ -393,11 +442,14 @@ impl World {
         if self.plan.clock_range_ms > 20 || self.replicas.iter().any(|replica| replica.offset_ms.abs() > 20) {
             return false; // A peer whose clock is behind has no quota to transfer for a new window yet.
         }
+
         let (reserved, _) = self.plan.workload.costs.means();
-        let share = self.plan.quotas[0].amount() / self.replicas.iter().filter(|r| r.is_alive()).count().max(1) as u64;
-        let held_back = matches!(self.plan.mode, Mode::Sum { .. });
-        let usual = !held_back && self.plan.has_fixed_windows() && self.versions.len() == 1;
-        usual && self.plan.workload.large == 0.0 && self.plan.quotas.len() == 1 && share as f64 >= 5.0 * reserved
+        let alive = self.replicas.iter().filter(|replica| replica.is_alive()).count();
+        let share = self.plan.quotas[0].amount() / alive.max(1) as u64;
+
+        let holds_back = matches!(self.plan.mode, Mode::Sum { .. });
+        let is_usual = !holds_back && self.plan.has_fixed_windows() && self.versions.len() == 1;
+        is_usual && self.plan.workload.large == 0.0 && self.plan.quotas.len() == 1 && share as f64 >= 5.0 * reserved
     }
 
     /// Checks that all replicas report the same usage after a quiet period. It must equal the true usage, except for
@@ -412,47 +464,40 @@ impl World {
         if self.last_change + QUIET_AFTER_CHANGE > self.at || switching || !self.plan.sets.is_empty() {
             return;
         }
+
         for index in 0..self.plan.quotas.len() {
             let quota = self.plan.quotas[index];
             if matches!(quota.kind(), WindowKind::Bucket { .. }) {
                 continue; // The status shows the whole bucket's usage, but the simulator counts by time slice.
             }
-            let mut known: Vec<(usize, u64, u64)> = Vec::new();
-            for (number, replica) in self.replicas.iter().enumerate() {
-                // Skip leaving replicas, because peers stop sending them updates.
-                let Some(process) = replica.process.as_ref().filter(|_| replica.serves()) else { continue };
-                let now = replica.local_ms(self.at, self.plan.phase).max(replica.latest_ms);
-                process.clock.set(now);
-                let standings = process.handle.standings();
-                let of_it = |other: Quota| {
-                    (other.unit(), other.window(), other.kind()) == (quota.unit(), quota.window(), quota.kind())
-                };
-                let Some(standing) = standings.iter().find(|standing| of_it(standing.quota)) else { continue };
-                known.push((number, quota.grid().window_at(standing.window_start).number(), standing.used));
-            }
-            let Some(&(_, number, used)) = known.first() else { continue };
+
+            let reports = self.usage_reports(quota);
+            let Some(&UsageReport { replica: first, window: number, used }) = reports.first() else { continue };
             // Skip the check if the replicas' clocks are in different windows, or the window has only just begun.
-            if known.iter().any(|(_, other, _)| *other != number) || !self.has_settled_into(slice_ms(quota), number) {
+            if reports.iter().any(|report| report.window != number) || !self.has_settled_into(slice_ms(quota), number) {
                 continue;
             }
             self.reached.insert("converged");
+
             let count = self.oracle.count(index, number);
             let truth = count.reserved + count.excess;
             // A dead replica's last charges and refunds may never have reached its peers.
             let dead = || self.replicas.iter().enumerate().filter(|(_, replica)| !replica.is_alive());
             let lost: i64 = dead().map(|(dead, _)| self.oracle.charged_by(dead, index, number).max(0)).sum();
             let unsent_refunds: i64 = dead().map(|(dead, _)| self.oracle.refunded_by(dead, index, number)).sum();
-            let (unit, at) = (quota.unit(), self.at);
-            if let Some((other, _, theirs)) = known.iter().find(|(.., theirs)| *theirs != used) {
-                let (first, theirs) = (known[0].0, *theirs);
-                self.oracle.violated(at, "replicas converge", || {
+
+            let unit = quota.unit();
+            if let Some(&UsageReport { replica: other, used: theirs, .. }) =
+                reports.iter().find(|report| report.used != used)
+            {
+                self.oracle.violated(self.at, "replicas converge", || {
                     format!(
                         "replica {first} reports {used} {unit} used in window {number}, but replica {other} \
                          reports {theirs}"
                     )
                 });
             } else if (used as i64) > truth + unsent_refunds || (used as i64) < truth - lost - unsent_refunds {
-                self.oracle.violated(at, "replicas converge", || {
+                self.oracle.violated(self.at, "replicas converge", || {
                     format!(
                         "all replicas report {used} {unit} used in window {number}, but the true usage is \
                          {truth} ({lost} by dead replicas)"
@@ -460,6 +505,31 @@ impl World {
                 });
             }
         }
+    }
+
+    /// Returns the usage of a quota that each serving replica reports for its current window.
+    fn usage_reports(&self, quota: Quota) -> Vec<UsageReport> {
+        let is_same_limit = |other: Quota| {
+            other.unit() == quota.unit() && other.window() == quota.window() && other.kind() == quota.kind()
+        };
+
+        let mut reports = Vec::new();
+        for (number, replica) in self.replicas.iter().enumerate() {
+            // Skip leaving replicas, because peers stop sending them updates.
+            if !replica.serves() {
+                continue;
+            }
+            let Some(process) = &replica.process else { continue };
+
+            let now = replica.local_ms(self.at, self.plan.phase).max(replica.latest_ms);
+            process.clock.set(now);
+
+            let standings = process.handle.standings();
+            let Some(standing) = standings.iter().find(|standing| is_same_limit(standing.quota)) else { continue };
+            let window = quota.grid().window_at(standing.window_start).number();
+            reports.push(UsageReport { replica: number, window, used: standing.used });
+        }
+        reports
     }
 
     /// Returns whether every replica has been in this window long enough to have received its peers' usage.
@@ -479,9 +549,20 @@ fn slice_ms(quota: Quota) -> Micros {
     }
 }
 
+/// The fleet's usage in one window, according to one replica.
+#[derive(Clone, Copy, Debug)]
+struct UsageReport {
+    replica: usize,
+    window: u64,
+    used: u64,
+}
+
 /// A replica's counters for one open window.
 #[derive(Clone, Copy, Debug, Default)]
 struct OpenWindow {
+    /// An index into the plan's quotas.
+    quota: usize,
+    number: u64,
     reserved: u64,
     refunded: u64,
     rights: u64,

@@ -24,6 +24,7 @@ impl World {
         if next.at < self.quiet_from() {
             self.queue.push(next.at, Event::Arrival(Box::new(next)));
         }
+
         self.offer(request);
     }
 
@@ -39,11 +40,13 @@ impl World {
         if serving.is_empty() {
             return;
         }
+
         if self.weights.len() < serving.len() {
             self.weights = crate::workload::zipf_weights(serving.len() * 2);
         }
         let chosen = choose(self.plan.workload.shape, request.position, self.at, serving.len(), &self.weights);
         let replica = serving[chosen];
+
         self.oracle.figures.offered += 1;
         if self.is_steady() {
             self.replicas[replica].calm_offered += 1;
@@ -56,12 +59,14 @@ impl World {
         if self.plan.http.is_some() && self.pods.is_some() {
             return self.send_over_tcp(replica, &request);
         }
+
         self.set_clock(replica);
         self.next_permit += 1;
         let ticket = self.next_permit;
         let claim = self.claimed(replica, &request);
         let at = self.at;
         let Some(process) = &mut self.replicas[replica].process else { return };
+
         let handle = match &process.twin {
             Some(twin) if ticket.is_multiple_of(2) => {
                 twin.handle(super::DEPLOYMENT).expect("the twin has the same deployment")
@@ -69,9 +74,11 @@ impl World {
             _ => process.handle.clone(),
         };
         let handle = class_of(&self.plan.classes, &request).and_then(|class| handle.class(class)).unwrap_or(handle);
+
         // Every third request comes from the same caller.
         let caller = if request.number.is_multiple_of(3) { 0 } else { request.number % 50 };
         let handle = handle.for_caller(caller.to_le_bytes(), claim).clone();
+
         let mut waiting = Waiting::new(&handle, claim, request, at, process.woken.waker(ticket));
         match waiting.poll() {
             Poll::Ready(result) => self.on_decision(replica, ticket, request, at, result),
@@ -83,12 +90,13 @@ impl World {
                 }
             }
         }
+
         self.flush(replica);
     }
 
     /// Returns the tokens to reserve for a request: its prompt and estimated output, unless a planted bug changes that.
     fn claimed(&mut self, replica: usize, request: &Request) -> Claim {
-        let (mut prompt, output) = (request.prompt, request.reserved_output);
+        let mut prompt = request.prompt;
         match self.options.canary {
             Some(Canary::ChargeOffByOne) => prompt = prompt.saturating_sub(1),
             Some(Canary::SilentRefusal) if request.number.is_multiple_of(50) => {
@@ -101,7 +109,8 @@ impl World {
             }
             _ => {}
         }
-        Claim::prompt_and_output(prompt, output)
+
+        Claim::prompt_and_output(prompt, request.reserved_output)
     }
 
     /// Polls every queued request whose waker has fired, and handles its admission or rejection.
@@ -112,8 +121,10 @@ impl World {
             if woken.is_empty() {
                 return;
             }
+
             for ticket in woken {
                 self.poll_job(replica, ticket);
+
                 let Some(process) = &mut self.replicas[replica].process else { return };
                 let Some(mut waiting) = process.queued.remove(&ticket) else { continue };
                 match waiting.poll() {
@@ -135,6 +146,7 @@ impl World {
     pub(super) fn hang_up(&mut self, replica: usize, ticket: u64) {
         self.set_clock(replica);
         let Some(process) = &mut self.replicas[replica].process else { return };
+
         if process.queued.remove(&ticket).is_some() {
             self.trace.note(&[8, replica as u64, ticket]);
             self.reach("a caller left while queued");
@@ -151,6 +163,7 @@ impl World {
         result: Result<Permit<'static>, Denied>,
     ) {
         self.trace.note(&[9, replica as u64, request.number, u64::from(result.is_ok())]);
+
         match result {
             _ if self.plan.buckets.is_some() => self.decide_in_bucket(replica, ticket, request, result),
             Ok(permit) if self.plan.days.is_some() => self.admit_in_day(replica, ticket, request, permit),
@@ -174,9 +187,11 @@ impl World {
         if self.oracle.charged_windows(reserved_ms).len() > self.plan.quotas.len() {
             self.reach("boundary guard");
         }
+
         if request.end != End::Cancelled {
             permit.start();
         }
+
         let behind = self.plan.upstream_behind.as_micros() as u64;
         let arrived_ms = (self.true_ms() * 1_000 + request.transit - behind) / 1_000;
         let window = self.plan.quotas[0].window().ms().get();
@@ -186,6 +201,7 @@ impl World {
         if self.plan.has_fixed_windows() && arrived_ms / window < reserved_ms / window {
             self.reach("upstream window before");
         }
+
         let Some(process) = &mut self.replicas[replica].process else { return };
         let ends = self.at + request.hold;
         process.flights.insert(ticket, Flight { permit, request, arrived_ms, ends });
@@ -196,7 +212,9 @@ impl World {
         let local = self.replicas[replica].local_ms(self.at, self.plan.phase);
         let asked_ms = self.replicas[replica].local_ms(since, self.plan.phase);
         let at = self.at;
-        let wrongful = self.oracle.rejected(&request, asked_ms.max(local));
+        let decided_ms = asked_ms.max(local);
+        let wrongful = self.oracle.rejected(&request, decided_ms);
+
         let verdict = if wrongful { "UNNECESSARILY" } else { "correctly" };
         self.line(Some(replica), || {
             let waited = (at - since) / 1_000;
@@ -206,22 +224,25 @@ impl World {
                 request.reserved()
             )
         });
+
         self.measure_rejection(wrongful);
-        if wrongful && self.is_steady() && self.oracle.fits_class(&request, asked_ms.max(local)) {
+        if wrongful && self.is_steady() && self.oracle.fits_class(&request, decided_ms) {
             self.replicas[replica].calm_wrongful += 1;
         }
+
         self.reach("refused");
         if !self.plan.classes.is_empty() {
             self.reach("a class is short");
         }
         self.check_rejection(replica, &request, since, denied);
+
         if let Some(after) = denied.retry_after()
             && request.retries > 0
         {
-            let back = Request { retries: request.retries - 1, ..request };
+            let retry = Request { retries: request.retries - 1, ..request };
             let at = self.at + after.as_micros() as Micros;
             if at < self.quiet_from() {
-                self.queue.push(at, Event::Retry(Box::new(back)));
+                self.queue.push(at, Event::Retry(Box::new(retry)));
             }
         }
     }
@@ -231,21 +252,27 @@ impl World {
         if self.at >= self.quiet_from() {
             return; // Nothing is settled at the end of a run, so that the replicas can converge.
         }
+
         let local = self.set_clock(replica);
         let Some(process) = &mut self.replicas[replica].process else { return };
         let Some(flight) = process.flights.remove(&ticket) else { return };
         self.trace.note(&[10, replica as u64, ticket]);
+
         let Flight { permit, request, arrived_ms, .. } = flight;
         let grid = self.plan.quotas[0].grid();
         if grid.window_at(permit.reserved_at()).end().unix_ms() <= local {
             self.reach("late settlement");
         }
+
         // Record the end in the simulator's own count first, because the refund can admit queued requests.
-        match self.plan.days {
-            Some(_) => self.settle_in_day(replica, &request, &permit),
-            None if self.plan.buckets.is_some() => self.settle_in_bucket(ticket, &request),
-            None => self.end_permit(ticket, request.end, arrived_ms),
+        if self.plan.days.is_some() {
+            self.settle_in_day(replica, &request, &permit);
+        } else if self.plan.buckets.is_some() {
+            self.settle_in_bucket(ticket, &request);
+        } else {
+            self.end_permit(ticket, request.end, arrived_ms);
         }
+
         let end = request.end;
         self.line(Some(replica), || {
             format!("ends request {}: {end:?}, {} of {} used", request.number, request.actual(), request.reserved())
@@ -282,8 +309,8 @@ impl World {
 
     fn note_debt(&mut self, replica: usize) {
         let Some(process) = &self.replicas[replica].process else { return };
-        let debt = process.handle.standings().iter().any(|standing| standing.debt > 0);
-        if debt && quota_of(&self.plan.quotas, quotum::Unit::Tokens).is_some() {
+        let has_debt = process.handle.standings().iter().any(|standing| standing.debt > 0);
+        if has_debt && quota_of(&self.plan.quotas, quotum::Unit::Tokens).is_some() {
             self.reach("debt");
         }
     }

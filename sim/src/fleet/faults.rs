@@ -13,10 +13,12 @@ impl World {
         if self.plan.days.is_some() {
             self.aim_at_running_pod(fault);
         }
+
         let scheduled = self.plan.faults[fault].clone();
         self.trace.note(&[11, fault as u64]);
         self.line(None, || format!("fault begins: {:?}", scheduled.fault));
         self.reach(scheduled.fault.kind());
+
         match scheduled.fault {
             Fault::Loss(probability) => self.links.loss = probability,
             Fault::Delay(by) => self.links.delay = by,
@@ -44,9 +46,7 @@ impl World {
             Fault::Change { to, only, pause } => self.change(to, only, pause),
             Fault::ChangeAtRestart { to } => self.add_version(to),
             Fault::GossipOverflow { slot } => self.overflow_chitchat(slot),
-            Fault::UpstreamAway { upstream, only_responses: only_answers } => {
-                self.cut_upstream(upstream, only_answers, true)
-            }
+            Fault::UpstreamAway { upstream, only_responses } => self.cut_upstream(upstream, only_responses, true),
             Fault::UpstreamFails { upstream, with } => self.fail_upstream(upstream, with),
             Fault::Rollout
             | Fault::ForceDelete { .. }
@@ -72,11 +72,15 @@ impl World {
                 let slot = self.new_slot();
                 self.start(slot);
             }
-            Fault::Leave { slot } => self.at_slot(slot).into_iter().for_each(|replica| self.leave(replica)),
+            Fault::Leave { slot } => {
+                if let Some(replica) = self.at_slot(slot) {
+                    self.leave(replica);
+                }
+            }
             Fault::Replace { slot, same_slot } => self.replace(slot, same_slot),
             Fault::Rolling { pause, same_slot } => {
-                let slots = self.replicas.iter().filter(|replica| replica.serves()).map(|replica| replica.slot);
-                let slots = slots.collect();
+                let serving = self.replicas.iter().filter(|replica| replica.serves());
+                let slots = serving.map(|replica| replica.slot).collect();
                 self.replace_next(slots, pause, same_slot);
             }
             Fault::Scale { to } => self.scale(to),
@@ -94,6 +98,7 @@ impl World {
                 let Some(victim) = self.at_slot(slot) else { return };
                 self.end_budget_member(victim);
                 let id = self.replicas[victim].id.to_string();
+
                 for replica in (0..self.replicas.len()).filter(|replica| *replica != victim) {
                     self.with(replica, |ledger, now| {
                         let _ = ledger.forget(&id, now);
@@ -108,6 +113,7 @@ impl World {
         let scheduled = self.plan.faults[fault].clone();
         self.trace.note(&[12, fault as u64]);
         self.line(None, || format!("fault ends: {:?}", scheduled.fault));
+
         match scheduled.fault {
             Fault::Loss(_) => self.links.loss = 0.0,
             Fault::Delay(_) => self.links.delay = 0,
@@ -127,9 +133,7 @@ impl World {
             Fault::StaleDirectory(_) => self.registry.stale = 0,
             Fault::LyingDirectory => self.registry.lies = false,
             Fault::Scale { .. } => self.scale(self.plan.slots),
-            Fault::UpstreamAway { upstream, only_responses: only_answers } => {
-                self.cut_upstream(upstream, only_answers, false)
-            }
+            Fault::UpstreamAway { upstream, only_responses } => self.cut_upstream(upstream, only_responses, false),
             Fault::UpstreamFails { upstream, .. } => self.fail_upstream(upstream, ""),
             _ => {}
         }
@@ -146,12 +150,18 @@ impl World {
     }
 
     fn pause(&mut self, slot: usize, paused: bool) {
-        self.at_slot(slot).into_iter().for_each(|replica| self.disturb_pod(replica, self.at));
+        if let Some(replica) = self.at_slot(slot) {
+            self.disturb_pod(replica, self.at);
+        }
+
         for replica in self.replicas.iter_mut().filter(|replica| replica.slot == slot) {
             replica.paused = paused;
             replica.resumed_at = self.at;
         }
-        if let Some((pods, addr)) = self.pods.as_mut().zip(self.slots.get(slot)) {
+
+        if let Some(pods) = &mut self.pods
+            && let Some(addr) = self.slots.get(slot)
+        {
             pods.set_stuck(*addr, paused && self.by_addr.contains_key(addr));
         }
     }
@@ -172,6 +182,7 @@ impl World {
         if !self.replicas[replica].serves() {
             return;
         }
+
         if same_slot {
             self.replicas[replica].respawns = true;
         } else {
@@ -185,6 +196,7 @@ impl World {
         if slots.is_empty() {
             return;
         }
+
         let slot = slots.remove(0);
         self.replace(slot, same_slot);
         self.queue.push(self.at + pause, Event::Roll { slots, pause, same_slot });
@@ -197,6 +209,7 @@ impl World {
             let later = self.pods_rng.below(1_000_000);
             self.queue.push(self.at + later, Event::Start { slot });
         }
+
         for replica in serving.into_iter().skip(to) {
             self.leave(replica);
         }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use quotum::cluster::ClusterConfig;
 use quotum::cluster::wire::{OLDEST_WIRE_VERSION, WIRE_VERSION};
-use quotum::ledger::{Directory, FirstWindow, Ledger, LostPods, OnSilence, ReplicaId, Slot};
+use quotum::ledger::{Directory, FirstWindow, Ledger, LostPods, OnSilence, ReplicaId, RosterSettings, Slot};
 use quotum::{Limiter, Timestamp};
 
 use super::caller_load::CallerLoad;
@@ -17,7 +17,7 @@ use super::events::LoopState;
 use super::in_flight::SlotLoad;
 use super::life::LifeLoad;
 use super::queue::Event;
-use super::replica::{Drive, Process, Replica};
+use super::replica::{Drive, Process, Replica, WindowRights};
 use super::waker::Woken;
 use super::world::World;
 use super::{DEPLOYMENT, pods};
@@ -34,6 +34,7 @@ impl World {
         if self.plan.days.is_some() {
             self.start_day_pod(slot);
         }
+
         let number = self.replicas.len();
         let range = self.plan.clock_range_ms;
         let offset_ms = self.pods_rng.around_zero(range);
@@ -62,6 +63,7 @@ impl World {
             calm_wrongful: 0,
             calm_offered: 0,
         };
+
         let started = Timestamp::from_unix_ms(replica.local_ms(self.at, self.plan.phase));
         replica.id = ReplicaId::new(started, random);
         let before = self.replicas.iter().rev().find(|earlier| earlier.slot == slot).map(|earlier| earlier.id);
@@ -71,21 +73,26 @@ impl World {
         if matches!(self.options.canary, Some(Canary::NoFloor | Canary::ShareWithoutEntitlement)) {
             replica.behind_ms = 30_000;
         }
+
         let id = replica.id;
-        match self.kubernetes {
-            Some(_) => self.container_started(slot),
-            None => self.registry.register(addr, self.at),
+        if self.kubernetes.is_some() {
+            self.container_started(slot);
+        } else {
+            self.registry.register(addr, self.at);
         }
         self.last_change = self.at;
         self.by_addr.insert(addr, number);
         self.by_id.insert(id, number);
         self.replicas.push(replica);
         self.replicas[number].process = Some(self.process(number, id));
+
         self.trace.note(&[3, slot as u64, id.bits() as u64]);
         self.line(Some(number), || format!("starts in slot {slot} as {id}, clock {offset_ms:+} ms {drift_ppm:+} ppm"));
+
         if self.pods.is_some() {
             return;
         }
+
         self.lookup(number);
         let tick = self.pods_rng.below(self.plan.interval.as_micros() as u64);
         self.queue.push(self.at + tick, Event::Tick { replica: number });
@@ -105,52 +112,32 @@ impl World {
     fn process(&mut self, number: usize, id: ReplicaId) -> Process {
         let clock =
             SharedClock::starting_at(self.replicas[number].local_ms(self.at, self.plan.phase), self.has_sickness());
-        let mut settings = self.plan.settings;
-        match self.options.canary {
-            Some(Canary::FirstWindowAdmit) => settings.first_window = FirstWindow::Admit,
-            Some(Canary::ShareWithoutEntitlement | Canary::NoAck) => {
-                settings.on_silence = OnSilence::FairShare;
-                settings.patience = std::time::Duration::ZERO;
-            }
-            Some(Canary::PresetWaits) if self.plan.preset.is_some() => settings.first_window = FirstWindow::Wait,
-            Some(Canary::BucketStartsEmpty) => settings.first_window = FirstWindow::Wait,
-            Some(Canary::LossNeverConfirmed) => settings.absent_for *= 100,
-            _ => {}
-        }
+        let settings = self.roster_settings();
+
         let addr = self.replicas[number].addr;
         let pod_name = self.kubernetes.as_ref().and_then(|cluster| cluster.pod_name(self.replicas[number].slot));
         let slot = Slot { node: pod_name.unwrap_or_else(|| node(addr)).into(), addr, exclusive: self.plan.exclusive };
+
         let version = self.version_of(self.replicas[number].slot);
-        let knows = !self.versions[version].is_empty();
-        let (true_ms, set) = (self.true_ms(), self.sets[version]);
+        let has_deployment = !self.versions[version].is_empty();
+        let true_ms = self.true_ms();
         if let Some(changes) = &mut self.oracle.changes {
-            changes.starts(number, set, true_ms);
+            changes.starts(number, self.sets[version], true_ms);
         }
+
         let limiter = self.limiter(&clock, version);
-        let reclaims = self.plan.losses.reclaiming >> (number % 64) & 1 == 1;
-        if self.plan.preset.is_none()
-            && reclaims != matches!(self.options.canary, Some(Canary::ReclaimIgnored | Canary::KeepIgnored))
-        {
-            limiter.set_lost_pods(LostPods::Reclaim);
-        }
-        if self.plan.preset.is_none() && self.plan.losses.failover {
-            let is_planted = self.options.canary == Some(Canary::FailoverAsReclaim);
-            limiter.set_lost_pods(if is_planted { LostPods::Reclaim } else { LostPods::Failover });
-        }
-        if self.plan.preset.is_some() && self.options.canary == Some(Canary::PresetKeeps) {
-            limiter.set_lost_pods(LostPods::Keep);
-        }
-        if self.options.canary == Some(Canary::NoTakeover) {
-            limiter.set_lost_pods(LostPods::Failover);
-        }
+        self.set_lost_pods(number, &limiter);
+
         if self.plan.persists_state {
             self.restore_state(number, &limiter);
         }
-        let askers = CallerLoad::new(&limiter, &self.plan.callers);
+
+        let caller_load = CallerLoad::new(&limiter, &self.plan.callers);
         let budget_load = self.budget_load(self.replicas[number].slot, &limiter);
         let slot_load = SlotLoad::new(&limiter, &self.plan);
         let life_load = self.plan.life.as_ref().map(|_| LifeLoad::new(&limiter, &self.plan, version > 0));
         super::life::report_provider_limit(&limiter, &self.plan);
+
         let keys = self.keys(number);
         let drive = match &mut self.pods {
             None => {
@@ -166,25 +153,67 @@ impl World {
                 Drive::Pod(pods.start(number, limiter.clone(), config))
             }
         };
+
         let twin = matches!(self.options.canary, Some(Canary::ShareTakenTwice | Canary::ReleaseStepTwice)).then(|| {
             let twin = self.limiter(&clock, version);
             twin.attach(id, slot, settings, self.plan.interval).expect("a new limiter");
             twin
         });
+
         Process {
-            handle: limiter.handle(deployment_name(knows)).expect("the deployment was just added"),
+            handle: limiter.handle(deployment_name(has_deployment)).expect("the deployment was just added"),
             limiter,
-            has_deployment: knows,
+            has_deployment,
             twin,
             clock,
             queued: Default::default(),
             flights: Default::default(),
             woken: Woken::default(),
-            caller_load: askers,
+            caller_load,
             budget_load,
             slot_load,
             life_load,
             drive,
+        }
+    }
+
+    /// Returns the plan's membership settings, unless a planted bug changes them.
+    fn roster_settings(&self) -> RosterSettings {
+        let mut settings = self.plan.settings;
+        match self.options.canary {
+            Some(Canary::FirstWindowAdmit) => settings.first_window = FirstWindow::Admit,
+            Some(Canary::ShareWithoutEntitlement | Canary::NoAck) => {
+                settings.on_silence = OnSilence::FairShare;
+                settings.patience = std::time::Duration::ZERO;
+            }
+            Some(Canary::PresetWaits) if self.plan.preset.is_some() => settings.first_window = FirstWindow::Wait,
+            Some(Canary::BucketStartsEmpty) => settings.first_window = FirstWindow::Wait,
+            Some(Canary::LossNeverConfirmed) => settings.absent_for *= 100,
+            _ => {}
+        }
+        settings
+    }
+
+    /// Sets how a new replica treats lost pods, according to the plan and the planted bug.
+    fn set_lost_pods(&self, number: usize, limiter: &Limiter) {
+        let canary = self.options.canary;
+
+        if self.plan.preset.is_none() {
+            let reclaims = self.plan.losses.reclaiming >> (number % 64) & 1 == 1;
+            let is_inverted = matches!(canary, Some(Canary::ReclaimIgnored | Canary::KeepIgnored));
+            if reclaims != is_inverted {
+                limiter.set_lost_pods(LostPods::Reclaim);
+            }
+            if self.plan.losses.failover {
+                let is_planted = canary == Some(Canary::FailoverAsReclaim);
+                limiter.set_lost_pods(if is_planted { LostPods::Reclaim } else { LostPods::Failover });
+            }
+        } else if canary == Some(Canary::PresetKeeps) {
+            limiter.set_lost_pods(LostPods::Keep);
+        }
+
+        if canary == Some(Canary::NoTakeover) {
+            limiter.set_lost_pods(LostPods::Failover);
         }
     }
 
@@ -254,14 +283,18 @@ impl World {
         if !self.replicas[replica].serves() {
             return;
         }
+
         self.replicas[replica].leaving = Some(self.at);
         self.note_membership_change();
+
         let has_parked = self.replicas[replica].process.as_ref().is_some_and(|process| !process.queued.is_empty());
         if has_parked || self.has_queued_requests(replica) {
             self.reach("queued while the pod left");
         }
+
         self.trace.note(&[6, replica as u64]);
         self.line(Some(replica), || "begins to leave".to_owned());
+
         match self.replicas[replica].process.as_ref().map(|process| &process.drive) {
             Some(Drive::Pod(pod)) => pod.hand_over(),
             _ => self.with(replica, Ledger::leave),
@@ -274,6 +307,7 @@ impl World {
     pub(super) fn finish_leaving(&mut self, replica: usize) {
         let Some(since) = self.replicas[replica].leaving else { return };
         let Some(process) = &self.replicas[replica].process else { return };
+
         let idle = process.flights.is_empty()
             && process.queued.is_empty()
             && process.budget_load.is_idle()
@@ -284,6 +318,7 @@ impl World {
                 Drive::Simulated(_) => process.limiter.with_ledger(|ledger, now| ledger.has_left(now)),
                 Drive::Pod(pod) => pod.leave(),
             };
+
         if done || self.at >= since + self.plan.drain {
             self.replicas[replica].left_gracefully = done;
             self.write_usage_log(replica, usize::MAX);
@@ -305,16 +340,19 @@ impl World {
         let left_behind = self.rights_of(replica);
         self.note_charges(replica);
         self.detach_state(replica);
+
         let incarnation = &mut self.replicas[replica];
         if incarnation.process.take().is_none() {
             return;
         }
+
         incarnation.left_behind = left_behind;
         incarnation.died = Some(self.at);
         let true_ms = self.true_ms();
         if let Some(changes) = &mut self.oracle.changes {
             changes.ends(replica, true_ms);
         }
+
         let incarnation = &mut self.replicas[replica];
         let addr = incarnation.addr;
         if let Some(pods) = &mut self.pods {
@@ -325,13 +363,17 @@ impl World {
             let slot = incarnation.slot;
             self.queue.push(self.at + 50_000, Event::Start { slot });
         }
+
         self.last_change = self.at;
         self.trace.note(&[7, replica as u64]);
+        let unspent =
+            |rights: &WindowRights| rights.amount as i64 - self.oracle.charged_by(replica, rights.quota, rights.window);
         let stranded: Vec<(u64, i64)> = (self.replicas[replica].left_behind.iter())
-            .map(|(quota, window, rights)| (*window, *rights as i64 - self.oracle.charged_by(replica, *quota, *window)))
+            .map(|rights| (rights.window, unspent(rights)))
             .filter(|(_, left)| *left != 0)
             .collect();
         self.line(Some(replica), || format!("dies; lost (window, unspent rights): {stranded:?}"));
+
         if self.kubernetes.is_some() {
             self.container_ended(replica);
         } else if self.plan.settings.directory == Directory::Name {
@@ -344,6 +386,6 @@ impl World {
 const OTHER: &str = "other";
 
 /// Returns [`DEPLOYMENT`] if the replica has it configured, and [`OTHER`] if not.
-pub(super) const fn deployment_name(knows: bool) -> &'static str {
-    if knows { DEPLOYMENT } else { OTHER }
+pub(super) const fn deployment_name(has_deployment: bool) -> &'static str {
+    if has_deployment { DEPLOYMENT } else { OTHER }
 }

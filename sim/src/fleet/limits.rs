@@ -27,6 +27,7 @@ impl World {
         if let Some(builder) = self.pods.as_ref().and_then(|pods| pods.configured()) {
             return builder;
         }
+
         let guarded = self.options.canary != Some(Canary::NoEdgeGuard);
         let edge = if guarded { self.plan.edge } else { Duration::ZERO };
         let mode = self.plan.sets.get(self.sets[version]).map_or(self.plan.mode, |set| set.mode);
@@ -36,6 +37,7 @@ impl World {
         let limit_id = forgets.then(|| format!("limits {version}"));
         let policy = Policy { wait: self.plan.wait, edge, mode, limit_id };
         let quotas = &self.versions[version];
+
         let mut builder = Limiter::builder();
         if self.options.canary == Some(Canary::NoGuardAtStarts) {
             builder = builder.clock_ahead(Duration::ZERO);
@@ -43,18 +45,24 @@ impl World {
         if let Some(script) = &self.plan.in_flight {
             builder = builder.max_parallel_requests(DEPLOYMENT, script.limit);
         }
+
         let has_preset = self.plan.life.is_some() || self.plan.buckets.is_some();
-        if has_preset && self.options.canary != Some(Canary::NoTakeover) {
-            builder = self.plan.preset.into_iter().fold(builder, Builder::preset);
+        if has_preset
+            && self.options.canary != Some(Canary::NoTakeover)
+            && let Some(preset) = self.plan.preset
+        {
+            builder = builder.preset(preset);
         }
         if self.plan.life.is_some() {
             builder = super::life::add_deployments(builder, &self.plan, &policy, version > 0);
         }
+
         if self.plan.unknown || !self.plan.sets.is_empty() {
             let builder = builder.deployment(deployment_name(false), [Quota::requests(1).per_second()]);
             if quotas.is_empty() {
                 return builder;
             }
+
             // Planted bug: each version has slightly shorter slices, so a second bucket replaces the first.
             let is_replaced = self.options.canary == Some(Canary::BucketReplaced);
             let shorten = |quota: &Quota| quota.bucket(quota.amount() - quota.amount() * version as u64 / 5_000);
@@ -63,29 +71,27 @@ impl World {
             let quotas = quotas.map(|quota| if is_enlarged { enlarged(quota) } else { quota });
             return self.with_classes(builder.deployment_with(DEPLOYMENT, quotas, policy));
         }
+
         let quotas = quotas.iter().map(|quota| canary::quota(self.options.canary, *quota));
         self.with_classes(builder.deployment_with(DEPLOYMENT, quotas, policy))
     }
 
     fn with_classes(&self, builder: Builder) -> Builder {
-        match self.plan.classes.is_empty() {
-            true => builder,
-            false => builder.classes(DEPLOYMENT, self.plan.classes.iter().copied()),
+        if self.plan.classes.is_empty() {
+            return builder;
         }
+        builder.classes(DEPLOYMENT, self.plan.classes.iter().copied())
     }
 
     /// Scales all limits to `percent` of the plan's amounts, reconfiguring one pod after another, `pause` apart.
     pub(super) fn roll_out(&mut self, percent: u64, pause: Micros) {
         let quotas: Vec<Quota> = self.plan.quotas.iter().map(|quota| scaled(*quota, percent)).collect();
         self.oracle.rolls_out(&quotas, self.true_ms());
-        // Existing pod addresses keep their current limits until their turn. Addresses added later start with the new
-        // ones.
-        for slot in 0..self.slots.len() {
-            let version = self.version_of(slot);
-            self.slot_versions.insert(slot, version);
-        }
+
+        self.pin_versions();
         self.versions.push(quotas);
         self.sets.push(0);
+
         let version = self.versions.len() - 1;
         for slot in 0..self.slots.len() {
             self.queue.push(self.at + 1 + slot as Micros * pause, Event::Reconfigure { slot, version });
@@ -94,12 +100,18 @@ impl World {
 
     /// Makes `plan.sets[to]` the latest version of the limits, without reconfiguring any pod.
     pub(super) fn add_version(&mut self, to: usize) {
+        self.pin_versions();
+        self.versions.push(self.plan.sets[to].quotas.clone());
+        self.sets.push(to);
+    }
+
+    /// Makes existing pod addresses keep their current limits until their turn. Addresses added later start with the
+    /// latest ones.
+    fn pin_versions(&mut self) {
         for slot in 0..self.slots.len() {
             let version = self.version_of(slot);
             self.slot_versions.insert(slot, version);
         }
-        self.versions.push(self.plan.sets[to].quotas.clone());
-        self.sets.push(to);
     }
 
     /// Switches the deployment to the limits `plan.sets[to]`, at address number `only`, or else at every pod, `pause`
@@ -107,7 +119,9 @@ impl World {
     pub(super) fn change(&mut self, to: usize, only: Option<usize>, pause: Micros) {
         self.add_version(to);
         let version = self.versions.len() - 1;
-        for (index, slot) in only.map_or(0..self.slots.len(), |slot| slot..slot + 1).enumerate() {
+
+        let slots = only.map_or(0..self.slots.len(), |slot| slot..slot + 1);
+        for (index, slot) in slots.enumerate() {
             self.queue.push(self.at + 1 + index as Micros * pause, Event::Reconfigure { slot, version });
         }
     }
@@ -117,11 +131,13 @@ impl World {
         if self.version_of(slot) >= version {
             return;
         }
+
         self.slot_versions.insert(slot, version);
         self.trace.note(&[13, slot as u64, version as u64]);
         if let Some(replica) = self.at_slot(slot) {
             self.reconfigure_replica(replica, version);
         }
+
         if (0..self.slots.len()).all(|slot| self.version_of(slot) >= version) {
             self.reach("limits changed everywhere");
             let true_ms = self.true_ms();
@@ -136,13 +152,15 @@ impl World {
         self.line(Some(replica), || format!("is reconfigured to version {version} of the limits"));
         self.last_reconfigured = Some(self.at);
         self.replicas[replica].version = version;
+
         if self.plan.days.is_some() {
             self.observe_amounts();
         }
-        let (true_ms, set) = (self.true_ms(), self.sets[version]);
+        let true_ms = self.true_ms();
         if let Some(changes) = &mut self.oracle.changes {
-            changes.reconfigured(replica, set, true_ms);
+            changes.reconfigured(replica, self.sets[version], true_ms);
         }
+
         self.set_clock(replica);
         match self.options.canary {
             Some(Canary::OldLimitKept) if replica == 0 => return,
@@ -151,10 +169,12 @@ impl World {
             }
             _ => {}
         }
+
         let builder = self.deployments(version);
         let is_removed = self.versions[version].is_empty();
         let Some(process) = &mut self.replicas[replica].process else { return };
         process.limiter = process.limiter.reconfigure(builder).expect("the plan's quotas are valid");
+
         // A deployment handle obtained before a change of limits must keep working. To test that, every second pod
         // keeps its old handle.
         let is_kept = !replica.is_multiple_of(2) && process.has_deployment && self.plan.days.is_none();
@@ -169,11 +189,12 @@ impl World {
                     process.limiter.handle(deployment_name(false)).expect("this deployment is always configured");
             }
             process.has_deployment = is_kept;
-            if let Some(changes) = self.oracle.changes.as_mut().filter(|_| !is_kept) {
+            if !is_kept && let Some(changes) = &mut self.oracle.changes {
                 changes.forgets(replica);
             }
             return self.flush(replica);
         }
+
         if !is_kept {
             process.handle = process.limiter.handle(DEPLOYMENT).expect("it was just configured");
         }
@@ -192,19 +213,23 @@ impl World {
         let id = self.replicas[replica].id;
         let addr = self.replicas[replica].addr;
         let slot = Slot { node: format!("node-{}", addr.ip()).into(), addr, exclusive: self.plan.exclusive };
+
         let mut settings = self.plan.settings;
         if inside {
             settings.on_silence = OnSilence::FairShare;
             settings.patience = Duration::ZERO;
         }
+
         let now = self.set_clock(replica);
         clock.set(now - if inside { 30_000 } else { 0 });
         let next = self.limiter(&clock, version);
         next.attach(id, slot, settings, self.plan.interval).expect("a new limiter");
         clock.set(now);
+
         let Some(process) = &mut self.replicas[replica].process else { return };
         let lookup: Vec<_> = self.by_addr.keys().copied().collect();
         next.with_ledger(|ledger, now| ledger.handle_listing(&lookup, now));
+
         if inside {
             process.handle = next.handle(DEPLOYMENT).expect("it was just built");
             process.limiter = next;

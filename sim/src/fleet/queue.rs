@@ -119,7 +119,7 @@ impl Queue {
 
     /// Removes and returns the next event if it is due before `until`.
     pub(super) fn pop_before(&mut self, until: Micros) -> Option<(Micros, Event)> {
-        self.heap.peek().is_some_and(|entry| entry.at < until).then(|| self.pop()).flatten()
+        if self.heap.peek()?.at < until { self.pop() } else { None }
     }
 
     pub(super) fn pop(&mut self) -> Option<(Micros, Event)> {

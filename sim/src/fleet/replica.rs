@@ -48,9 +48,8 @@ pub(super) struct Replica {
     /// How far a planted bug sets the clock back, until discovery first lists this replica.
     pub(super) behind_ms: i64,
     pub(super) process: Option<Process>,
-    /// The quota that the process owned when it died, as (quota index, window number, amount). It still counts towards
-    /// the fleet's total.
-    pub(super) left_behind: Vec<(usize, u64, u64)>,
+    /// The quota that the process owned when it died. It still counts towards the fleet's total.
+    pub(super) left_behind: Vec<WindowRights>,
     /// Whether the process left gracefully, so that its peers can know that it is gone.
     pub(super) left_gracefully: bool,
     /// Whether a new process starts at the same address when this one ends.
@@ -61,6 +60,15 @@ pub(super) struct Replica {
     /// quota, and all those offered.
     pub(super) calm_wrongful: u64,
     pub(super) calm_offered: u64,
+}
+
+/// The quota that a replica owns in one window, spent or not.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct WindowRights {
+    /// An index into the plan's quotas.
+    pub(super) quota: usize,
+    pub(super) window: u64,
+    pub(super) amount: u64,
 }
 
 /// The state that is lost when the process dies.
@@ -131,12 +139,14 @@ impl Waiting {
         wake: Arc<TicketWaker>,
     ) -> Self {
         let handle = handle.clone();
+
         // Every second request may also wait for refunds in a burst. Its estimate, that it will use only 1 token, is
         // deliberately unrealistic: the limit must hold anyway.
         let wait = handle.policy().wait * u32::from(request.number.is_multiple_of(2));
         let outlook = move || quotum::UsageEstimate { claim, likely: quotum::Claim::tokens(1), back: claim };
         let future =
             Box::pin(async move { handle.acquire(claim).wait_in_burst(wait, &outlook).await.map(Permit::into_owned) });
+
         Self { request, since, future, waker: Waker::from(wake) }
     }
 

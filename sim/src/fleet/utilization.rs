@@ -9,6 +9,7 @@ impl World {
     /// Checks the plan's minimum utilization at the end of a run. Returns the utilization of the worst window.
     pub(super) fn check_utilization(&mut self) -> Option<f64> {
         let promise = self.plan.utilization?;
+
         let cluster = self.kubernetes.as_ref();
         let is_rolling_out = cluster.is_some_and(|cluster| cluster.is_rolling_out());
         let from = match promise.since {
@@ -18,15 +19,21 @@ impl World {
                 listed_at + self.plan.settings.absent_for.as_micros() as Micros + margin
             }
         };
-        let (length, origin) = (self.plan.window(), EPOCH_MS * 1_000 + self.plan.phase);
+
+        let length = self.plan.window();
+        let origin = EPOCH_MS * 1_000 + self.plan.phase;
         let limit = self.plan.quotas[0].amount() as f64;
-        let used = |window| (window * length - origin, self.oracle.count(0, window).reserved as f64 / limit);
-        let windows: Vec<(Micros, f64)> = (origin.div_ceil(length)..(origin + self.at) / length).map(used).collect();
+        let whole_windows = origin.div_ceil(length)..(origin + self.at) / length;
+        let start_and_usage = |window| (window * length - origin, self.oracle.count(0, window).reserved as f64 / limit);
+        let windows: Vec<(Micros, f64)> = whole_windows.map(start_and_usage).collect();
+
         let checked = windows.iter().filter(|(start, _)| *start >= from);
-        let worst = checked.min_by(|a, b| a.1.total_cmp(&b.1)).copied();
+        let worst = checked.min_by(|(_, used), (_, other)| used.total_cmp(other)).copied();
+
         let percentages: Vec<String> = windows.iter().map(|(_, used)| format!("{:.0}", used * 100.0)).collect();
         let summary = format!("all windows, in percent: {}", percentages.join(" "));
         self.line(None, || summary.clone());
+
         let seconds = |at: Micros| at as f64 / 1e6;
         match worst {
             None => self.oracle.violated(self.at, "every window is used", || {
@@ -43,6 +50,7 @@ impl World {
             }),
             Some(_) => {}
         }
+
         if is_rolling_out {
             self.oracle.violated(self.at, "a rollout finishes", || "old pods remain at the end of the run".to_owned());
         }

@@ -45,12 +45,14 @@ pub(crate) fn run(plan: &Plan, options: RunOptions) -> Outcome {
     if let Some(script) = &plan.tenants {
         return super::pods::run_tenants(plan, script, options);
     }
+
     let mut world = World::new(plan.clone(), options);
     world.begin();
     if world.pods.is_some() {
         world.run_pods();
         return world.finish();
     }
+
     let max_pending = MAX_PENDING * world.plan.slots.div_ceil(100).max(1);
     while let Some((at, event)) = world.queue.pop() {
         // Stop at the end or at the first violated invariant. A run that measures every window's utilization continues
@@ -58,6 +60,7 @@ pub(crate) fn run(plan: &Plan, options: RunOptions) -> Outcome {
         if at > world.plan.end || (world.oracle.violation.is_some() && world.plan.utilization.is_none()) {
             break;
         }
+
         world.at = at;
         world.step(event);
         if world.queue.len() > max_pending {
@@ -65,6 +68,7 @@ pub(crate) fn run(plan: &Plan, options: RunOptions) -> Outcome {
             break;
         }
     }
+
     world.at = world.plan.end;
     world.finish()
 }
@@ -132,10 +136,13 @@ impl World {
     fn new(plan: Plan, options: RunOptions) -> Self {
         let check_upstream = plan.clock_range_ms == 0 && plan.drift_ppm == 0;
         let slots = (0..plan.slots + plan.ghosts).map(super::directory::address).collect();
-        let mut network_rng = Rng::stream(plan.seed, "network");
-        if let Some(entropy) = options.entropy {
-            network_rng = Rng::stream(plan.seed ^ entropy, "network");
-        }
+        let network_rng = Rng::stream(plan.seed ^ options.entropy.unwrap_or(0), "network");
+        let first_limits = match plan.sets.first() {
+            Some(set) => set.quotas.clone(),
+            None if plan.unknown => Vec::new(),
+            None => plan.quotas.clone(),
+        };
+
         Self {
             at: 0,
             queue: Queue::default(),
@@ -146,11 +153,7 @@ impl World {
             by_addr: BTreeMap::new(),
             by_id: BTreeMap::new(),
             slots,
-            versions: vec![match plan.sets.first() {
-                Some(set) => set.quotas.clone(),
-                None if plan.unknown => Vec::new(),
-                None => plan.quotas.clone(),
-            }],
+            versions: vec![first_limits],
             sets: vec![0],
             slot_versions: BTreeMap::new(),
             registry: Registry::default(),
@@ -190,20 +193,22 @@ impl World {
         if self.plan.buckets.is_some() {
             return self.begin_buckets();
         }
+
         if self.plan.ghosts > 0 {
             self.reach("a listed replica never starts");
             for ghost in self.plan.slots..self.slots.len() {
                 self.registry.register(self.slots[ghost], 0);
             }
         }
+
         for slot in 0..self.plan.slots {
             let at = self.pods_rng.below(self.plan.start_spread.max(1));
             self.queue.push(at, Event::Start { slot });
         }
-        for fault in 0..self.plan.faults.len() {
-            let (at, until) = (self.plan.faults[fault].at, self.plan.faults[fault].until);
-            self.queue.push(at, Event::Begin { fault });
-            self.queue.push(until, Event::Finish { fault });
+
+        for (fault, scheduled) in self.plan.faults.iter().enumerate() {
+            self.queue.push(scheduled.at, Event::Begin { fault });
+            self.queue.push(scheduled.until, Event::Finish { fault });
         }
         if self.plan.finale {
             self.queue.push(self.plan.end - FINALE, Event::Finale);
@@ -211,6 +216,7 @@ impl World {
         if self.kubernetes.is_some() {
             self.schedule(0, Action::Reconcile);
         }
+
         self.schedule_budgets();
         self.schedule_slots();
         if let Some(traffic) = self.plan.traffic {
@@ -219,6 +225,7 @@ impl World {
             let first = self.arrivals.next(1.0);
             self.queue.push(first.at, Event::Arrival(Box::new(first)));
         }
+
         self.queue.push(self.check_every(), Event::Check);
     }
 
@@ -226,6 +233,7 @@ impl World {
         if let Some(at) = self.postponed_until(&event) {
             return self.queue.push(at, event);
         }
+
         match event {
             Event::Start { slot } => self.start(slot),
             Event::Tick { replica } => self.tick(replica),
@@ -264,27 +272,34 @@ impl World {
             self.check_end();
             self.check_losses();
         }
+
         self.oracle.finish();
         self.count_days();
         if let Some(windows) = self.windows_of_upstreams() {
             self.oracle.figures.windows = windows;
         }
+
         if self.plan.mode != Mode::Strict && self.oracle.figures.overshoot_max > 0 {
             self.reach("over the limit, as the mode allows");
         }
         if self.oracle.figures.uncovered_max > 0 {
             self.reach("an overrun exceeded the limit");
         }
-        let (mut efficiency, mut efficiency_of_components) =
-            (self.check_utilization().or(self.slot_efficiency()), None);
+
+        let mut efficiency = self.check_utilization().or(self.slot_efficiency());
+        let mut efficiency_of_components = None;
         if let Some(measure) = self.measure.take() {
-            for (window, mine, central) in measure.windows(&self.oracle) {
-                self.line(None, || format!("window {window}: {mine} admitted, {central} by a central counter"));
+            for (window, admitted, central) in measure.windows(&self.oracle) {
+                self.line(None, || format!("window {window}: {admitted} admitted, {central} by a central counter"));
             }
-            (efficiency, efficiency_of_components) = measure.results(&self.oracle, &self.plan, self.at);
+            let measured = measure.results(&self.oracle, &self.plan, self.at);
+            efficiency = measured.overall;
+            efficiency_of_components = measured.of_components;
         }
+
         // Drop the remaining processes. This is not part of the run, so their refunds are not counted.
         self.replicas.clear();
+
         Outcome {
             hash: self.trace.hash(),
             violation: self.oracle.violation.or(self.oracle.missed_goal),

@@ -13,28 +13,36 @@ use crate::Micros;
 /// The log of all registrations and removals, in order.
 #[derive(Debug, Default)]
 pub(super) struct Registry {
-    log: Vec<(Micros, SocketAddr, bool)>,
+    log: Vec<Registration>,
     /// How much older than usual lookup results are while a `StaleDirectory` fault is active.
     pub(super) stale: Micros,
     pub(super) lies: bool,
 }
 
+/// The listing or the removal of an address.
+#[derive(Debug)]
+struct Registration {
+    at: Micros,
+    addr: SocketAddr,
+    is_listed: bool,
+}
+
 impl Registry {
     pub(super) fn register(&mut self, addr: SocketAddr, at: Micros) {
-        self.log.push((at, addr, true));
+        self.log.push(Registration { at, addr, is_listed: true });
     }
 
     pub(super) fn remove(&mut self, addr: SocketAddr, at: Micros) {
-        self.log.push((at, addr, false));
+        self.log.push(Registration { at, addr, is_listed: false });
     }
 
     fn as_of(&self, at: Micros) -> Vec<SocketAddr> {
         let mut listed = BTreeSet::new();
-        for (_, addr, added) in self.log.iter().take_while(|(when, ..)| *when <= at) {
-            if *added {
-                listed.insert(*addr);
+        for entry in self.log.iter().take_while(|entry| entry.at <= at) {
+            if entry.is_listed {
+                listed.insert(entry.addr);
             } else {
-                listed.remove(addr);
+                listed.remove(&entry.addr);
             }
         }
         listed.into_iter().collect()

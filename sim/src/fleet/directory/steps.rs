@@ -19,14 +19,17 @@ impl World {
         if self.kubernetes.is_some() {
             return self.lookup_in_cluster(replica);
         }
+
         let own = self.replicas[replica].addr;
         let addresses = self.look_up_names(replica).unwrap_or_else(|| self.lookup_result(replica));
         self.with(replica, |ledger, now| ledger.handle_listing(&addresses, now));
         if self.replicas[replica].behind_ms != 0 && addresses.contains(&own) {
             self.replicas[replica].behind_ms = 0;
         }
+
         self.refresh_peers(replica);
         self.flush(replica);
+
         // A lookup in every second would be most of the cost of a long day.
         let has_days = self.plan.days.is_some() || self.plan.life.is_some();
         let usual = if has_days { self.plan.interval.as_micros() as u64 } else { 0 }.max(1_000_000);
@@ -38,9 +41,11 @@ impl World {
     fn look_up_names(&mut self, replica: usize) -> Option<Vec<SocketAddr>> {
         let sites = self.plan.losses.sites.as_ref()?;
         let own = sites.of_slot[self.replicas[replica].slot];
+
         let answer = |site: usize| {
             let is_hidden = (site == 0) != (own == 0) && sites.outage.contains(&self.at);
-            let mut listed = match if is_hidden { sites.remote_name } else { RemoteName::Current } {
+            let name = if is_hidden { sites.remote_name } else { RemoteName::Current };
+            let mut listed = match name {
                 RemoteName::Current => self.registry.as_of(self.at),
                 RemoteName::Empty => Vec::new(),
                 RemoteName::Frozen => self.registry.as_of(sites.outage.start),
@@ -49,12 +54,16 @@ impl World {
             NameAnswer { name: site.to_string(), listed, error: None }
         };
         let answers: Vec<NameAnswer> = (0..=*sites.of_slot.iter().max()?).map(answer).collect();
+
         let is_new = self.replicas[replica].born == self.at;
         match self.options.canary {
-            Some(Canary::NamesMerged) if !is_new => self.with(replica, |it, now| it.handle_names(Vec::new(), now)),
+            Some(Canary::NamesMerged) if !is_new => {
+                self.with(replica, |ledger, now| ledger.handle_names(Vec::new(), now))
+            }
             Some(Canary::EmptyNameTrusted) if is_new => {}
             _ => self.with(replica, |ledger, now| ledger.handle_names(answers.clone(), now)),
         }
+
         Some(answers.into_iter().flat_map(|answer| answer.listed).collect())
     }
 
@@ -68,12 +77,14 @@ impl World {
             self.slots.clone()
         };
         self.note_listing(replica, &addresses);
+
         let lies = self.registry.lies || self.options.canary == Some(Canary::IncompleteList);
         if lies && self.plan.settings.directory != Directory::Alone {
             // The fleet forms two fixed groups, unless the seed puts all of it into one.
             let group = |addr: &SocketAddr| Rng::stream(self.plan.seed, &addr.to_string()).below(2);
             addresses.retain(|addr| group(addr) == group(&own));
         }
+
         self.trace.note(&[1, replica as u64, addresses.len() as u64]);
         let count = addresses.len();
         self.line(Some(replica), || format!("discovery returns {count} addresses"));

@@ -62,6 +62,7 @@ fn describe_recount(fields: &[u64]) -> String {
     fn list<const N: usize>(fields: &[u64], entry: impl Fn(&[u64; N]) -> String) -> String {
         fields.as_chunks().0.iter().map(entry).collect::<Vec<_>>().join(", ")
     }
+
     let poll = |[end, .., amount]: &[u64; 5]| format!("{amount} until {end}");
     let tally = |[.., view, amount, configured, stake, used, debt]: &[u64; 10]| {
         let stake = *stake as i64;
@@ -71,6 +72,7 @@ fn describe_recount(fields: &[u64]) -> String {
         let id = ReplicaId::from_bits(u128::from(*high) << 64 | u128::from(*low));
         format!("{id} reserved {reserved} refunded {refunded}")
     };
+
     match fields {
         [0, since, founded, hashes @ ..] => format!("recount summary: since {since} founded {founded} {hashes:x?}"),
         [1, number, windows @ ..] => format!("recount poll {number}: {}", list(windows, poll)),
@@ -86,6 +88,7 @@ fn describe(message: &Message) -> String {
     if let Some(bytes) = message.to_savings() {
         return format!("savings {:?}", recount_bugs::numbers(&bytes));
     }
+
     match message {
         Message::Row(row) => format!(
             "row of {} for {:?} v{}: reserved {} refunded {} spendable {} given {:?}",
@@ -107,7 +110,7 @@ fn describe(message: &Message) -> String {
             (.., Some(bytes)) => format!("silence {}", hex(&bytes)),
             (_, Some(bytes), _) => format!("slots {}", hex(&bytes)),
             _ => recount_bugs::fields(message)
-                .map_or_else(|| format!("handoff target of {of:?}"), |it| describe_recount(&it)),
+                .map_or_else(|| format!("handoff target of {of:?}"), |fields| describe_recount(&fields)),
         },
         Message::Pause(limit, until) => format!("{limit:?} pauses until {until:?}"),
         Message::Roster(roster) => {

@@ -33,12 +33,13 @@ fn encode(fields: Vec<u64>) -> Message {
 }
 
 pub(super) fn is_reply(message: &Message) -> bool {
-    fields(message).is_some_and(|it| it.first() == Some(&REPLY))
+    fields(message).is_some_and(|fields| fields.first() == Some(&REPLY))
 }
 
 /// Alters an incoming message as the planted bug requires.
 pub(super) fn corrupt(canary: Canary, message: &mut Message) {
     let Some(mut fields) = fields(message) else { return };
+
     match (canary, fields.as_mut_slice()) {
         (Canary::PollIgnored, [POLL, ..]) => fields.clear(),
         (Canary::CoverageClaimed, [SUMMARY, since, ..]) => *since = 0,
@@ -60,5 +61,6 @@ pub(super) fn corrupt(canary: Canary, message: &mut Message) {
         }
         _ => return,
     }
+
     *message = encode(fields);
 }

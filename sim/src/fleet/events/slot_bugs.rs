@@ -13,7 +13,9 @@ const CLOSE: u8 = 6;
 /// Alters a message, if it is about slots and the planted bug applies to it.
 pub(super) fn corrupt(canary: Canary, is_from_leaving_pod: bool, message: &mut Message) {
     let Some(mut bytes) = message.to_slots() else { return };
-    let (mut at, mut is_snapshot) = (16, false);
+
+    let mut at = 16;
+    let mut is_snapshot = false;
     while let Some(length) = bytes.get(at).map(|length| usize::from(*length)) {
         let change = &mut bytes[at + 1..=at + length];
         match (canary, change[0]) {
@@ -26,5 +28,6 @@ pub(super) fn corrupt(canary: Canary, is_from_leaving_pod: bool, message: &mut M
         }
         at += 1 + length;
     }
+
     *message = Message::from_slots(&bytes);
 }

@@ -35,11 +35,13 @@ impl World {
         if !self.replicas[replica].is_alive() {
             return;
         }
+
         let interval = self.plan.interval.as_micros() as Micros;
         self.queue.push(self.at + interval, Event::Tick { replica });
         if self.replicas[replica].paused {
             return;
         }
+
         self.trace.note(&[4, replica as u64]);
         if self.options.canary == Some(Canary::ReclaimByTimeout) {
             self.reclaim_unreachable(replica);
@@ -51,11 +53,13 @@ impl World {
                 }
             });
         }
+
         self.refresh_peers(replica);
         self.with(replica, Ledger::handle_tick);
         self.write_usage_log(replica, usize::MAX);
         self.serve_callers(replica);
         self.flush(replica);
+
         let parcels = match &mut self.replicas[replica].process {
             Some(Process { drive: Drive::Simulated(loop_state), .. }) => loop_state.outbox.tick(),
             _ => return,
@@ -81,6 +85,7 @@ impl World {
         if loop_state.timeout_ms != at_ms {
             return;
         }
+
         loop_state.timeout_ms = u64::MAX;
         self.trace.note(&[5, replica as u64]);
         self.with(replica, Ledger::handle_timeout);
@@ -103,11 +108,13 @@ impl World {
             })
             .collect();
         let messages = self.incoming(replica, contact.from, messages);
+
         let before = (!requests.is_empty()).then(|| self.transfers_of(replica));
         if repeated && before.is_some() {
             self.reach("replayed request");
         }
-        let is_recent_release = messages.iter().any(|it| matches!(it, Message::Heir(_) | Message::Totals(_)));
+
+        let is_recent_release = messages.iter().any(|message| matches!(message, Message::Heir(_) | Message::Totals(_)));
         if let Some(loop_state) = self.loop_state(replica) {
             loop_state.outbox.heard(contact.from, contact.sent_at);
             if is_recent_release {
@@ -115,12 +122,14 @@ impl World {
                 loop_state.outbox.raise_version(contact.from, crate::fleet::WIRE_VERSION);
             }
         }
+
         self.with(replica, |ledger, now| {
             ledger.handle_contact(contact, now);
             for message in &messages {
                 ledger.handle_message(contact.from, message.clone(), now);
             }
         });
+
         if let Some(before) = before {
             self.check_granted_once(replica, contact.from, requests, &before);
         }
@@ -135,8 +144,11 @@ impl World {
         else {
             return;
         };
+
         limiter.with_ledger(|ledger, _| {
-            if std::mem::replace(&mut loop_state.revision, ledger.roster_revision()) != ledger.roster_revision() {
+            let revision = ledger.roster_revision();
+            if loop_state.revision != revision {
+                loop_state.revision = revision;
                 loop_state.outbox.set_peers(&ledger.peers());
                 // A leaving peer can drop out of the list and return before the next tick.
                 loop_state.negotiated_peers.clear();
@@ -152,10 +164,12 @@ impl World {
         if matches!(&process.drive, Drive::Simulated(loop_state) if loop_state.negotiated_peers == peers) {
             return;
         }
+
         let known = peers.iter().filter_map(|(id, _)| Some((*id, &self.replicas[*self.by_id.get(id)?])));
         let announced = known.filter(|(_, peer)| peer.born + ANNOUNCED_AFTER <= self.at);
         let versions: BTreeMap<ReplicaId, u8> = announced.map(|(id, peer)| (id, peer.wire)).collect();
         process.limiter.with_ledger(|ledger, _| ledger.handle_versions(self.replicas[replica].wire, &versions));
+
         if let Some(loop_state) = self.loop_state(replica) {
             loop_state.outbox.set_peers(&peers);
             let all_announced = versions.len() == peers.len();
@@ -178,14 +192,18 @@ impl World {
             let notes: Vec<Note> = std::iter::from_fn(|| ledger.poll_note()).collect();
             (transmits, addresses, notes, ledger.poll_timeout())
         });
+
         self.schedule_timeout(replica, timeout);
         if !transmits.is_empty() {
             let transmits = self.outgoing(replica, transmits);
             let Some(loop_state) = self.loop_state(replica) else { return };
-            addresses.into_iter().for_each(|(id, addr)| loop_state.outbox.set_address(id, || Some(addr)));
+            for (id, addr) in addresses {
+                loop_state.outbox.set_address(id, || Some(addr));
+            }
             let parcels = loop_state.outbox.pack(transmits);
             self.send(replica, parcels);
         }
+
         for note in notes {
             self.take_note(replica, note);
         }
@@ -194,10 +212,12 @@ impl World {
     fn schedule_timeout(&mut self, replica: usize, timeout: Option<Timestamp>) {
         let local = self.loop_ms(replica);
         let Some(loop_state) = self.loop_state(replica) else { return };
+
         let at_ms = timeout.map_or(u64::MAX, Timestamp::unix_ms);
         if at_ms == loop_state.timeout_ms {
             return;
         }
+
         loop_state.timeout_ms = at_ms;
         if at_ms != u64::MAX {
             let at = self.at + (at_ms.saturating_sub(local) * 1_000).max(100);
@@ -258,11 +278,14 @@ impl World {
                 parcel.payload.len()
             );
             self.trace.note_bytes(&parcel.payload);
+
             let sent_at = Timestamp::from_unix_ms(local);
             let bytes = if self.plan.sealed {
                 let Some(frames) = self.loop_state(replica).map(|loop_state| loop_state.frames.clone()) else { return };
                 let mut nonce = [0; 24];
-                nonce.chunks_mut(8).for_each(|chunk| chunk.copy_from_slice(&self.network_rng.next().to_le_bytes()));
+                for chunk in nonce.chunks_mut(8) {
+                    chunk.copy_from_slice(&self.network_rng.next().to_le_bytes());
+                }
                 let frame = parcel.seal(&frames, sent_at, nonce);
                 assert!(frame.len() <= MAX_DATAGRAM, "a datagram of {} bytes is too large", frame.len());
                 Bytes::Sealed(frame)
@@ -271,6 +294,7 @@ impl World {
                 let Parcel { receiver, version, payload, .. } = parcel;
                 Bytes::Open { contact, receiver, version, payload }
             };
+
             let from_slot = self.replicas[replica].slot;
             self.send_datagram(Datagram { to: parcel.to, from_slot, bytes, repeated: false, delayed: false });
         }
@@ -282,18 +306,22 @@ impl World {
         self.set_clock(replica);
         let local = Timestamp::from_unix_ms(self.loop_ms(replica));
         let Some((contact, messages)) = self.open(replica, datagram, local) else { return };
+
         self.trace.note(&[2, replica as u64, contact.sent_at.unix_ms(), messages.len() as u64]);
         let from = self.by_id.get(&contact.from).copied();
         self.line(Some(replica), || {
             let kinds: Vec<String> = messages.iter().map(describe).collect();
             format!("receives from replica {from:?}: {}", kinds.join("; "))
         });
+
         self.receive(replica, contact, messages, repeated);
     }
 
     fn open(&mut self, replica: usize, datagram: Datagram, now: Timestamp) -> Option<(Contact, Vec<Message>)> {
-        let (me, newest) = (self.replicas[replica].id, self.replicas[replica].wire);
+        let me = self.replicas[replica].id;
+        let newest = self.replicas[replica].wire;
         let loop_state = self.loop_state(replica)?;
+
         match datagram.bytes {
             Bytes::Sealed(mut bytes) => {
                 let received = loop_state.inbox.receive(&mut bytes, now).ok()?;
@@ -312,6 +340,7 @@ impl World {
                 {
                     return None;
                 }
+
                 match loop_state.assembler.accept(contact.from, version, &payload, now).ok()? {
                     Assembled::Empty => Some((contact, Vec::new())),
                     Assembled::Partial => {

@@ -16,18 +16,28 @@ const PAGE: u8 = 7;
 /// The flags of a status.
 const SETTLED: u8 = 4;
 
-/// The members' digest and the writer id in each pod's latest status.
+/// The latest status of each pod.
 #[derive(Debug, Default)]
-pub(super) struct UsageBugs(BTreeMap<ReplicaId, [Vec<u8>; 2]>);
+pub(super) struct UsageBugs(BTreeMap<ReplicaId, Status>);
+
+/// The encoded fields of a status that the planted bugs need.
+#[derive(Debug)]
+struct Status {
+    members_digest: Vec<u8>,
+    writer_id: Vec<u8>,
+}
 
 impl UsageBugs {
     /// Alters a message from one pod to another, if it is about usage and the planted bug applies to it.
-    pub(super) fn corrupt(&mut self, canary: Canary, (from, to): (ReplicaId, ReplicaId), message: &mut Message) {
+    pub(super) fn corrupt(&mut self, canary: Canary, from: ReplicaId, to: ReplicaId, message: &mut Message) {
         let Some(mut bytes) = message.to_usage() else { return };
         if bytes[0] == STATUS {
             let digest = skip(&bytes, 0, 3);
-            self.0.insert(from, [bytes[digest..digest + 8].to_vec(), bytes[digest + 9..digest + 17].to_vec()]);
+            let members_digest = bytes[digest..digest + 8].to_vec();
+            let writer_id = bytes[digest + 9..digest + 17].to_vec();
+            self.0.insert(from, Status { members_digest, writer_id });
         }
+
         match (canary, bytes[0]) {
             (Canary::ObjectionsRemoved, ACK) => replace_after(&mut bytes, 4, &[0]),
             (Canary::RowsNotStored, UPDATES) => replace_after(&mut bytes, 3, &[0]),
@@ -36,18 +46,21 @@ impl UsageBugs {
             (Canary::LoanDropped, REPLY) => scale_loan(&mut bytes, 0),
             (Canary::AgreementClaimed, STATUS) => {
                 let digest = skip(&bytes, 0, 3);
-                self.0.get(&to).into_iter().for_each(|[theirs, _]| bytes[digest..digest + 8].copy_from_slice(theirs));
+                if let Some(receiver) = self.0.get(&to) {
+                    bytes[digest..digest + 8].copy_from_slice(&receiver.members_digest);
+                }
                 bytes[digest + 17] |= SETTLED;
             }
             (Canary::WriterShared, UPDATES | ACK | REPLY | PAGE) => {
-                for (_, [_, writer]) in self.0.iter().filter(|(id, _)| **id != to) {
-                    if let Some(at) = bytes.windows(8).position(|word| word == writer) {
+                for (_, status) in self.0.iter().filter(|(id, _)| **id != to) {
+                    if let Some(at) = bytes.windows(8).position(|word| word == status.writer_id) {
                         bytes[at..at + 8].fill(1);
                     }
                 }
             }
             _ => return,
         }
+
         *message = Message::from_usage(&bytes);
     }
 }
@@ -71,6 +84,7 @@ fn scale_loan(bytes: &mut Vec<u8>, factor: u64) {
     if bytes[has_loan] == 0 {
         return;
     }
+
     let digits = skip(bytes, has_loan, 3)..skip(bytes, has_loan, 4);
     let amount = bytes[digits.clone()].iter().rev().fold(0, |sum, digit| sum << 7 | u64::from(digit & 0x7f)) * factor;
     let scaled = (0..8).map(|place| (amount >> (7 * place)) as u8 & 0x7f | if place < 7 { 0x80 } else { 0 });

@@ -20,8 +20,8 @@ pub(super) struct Measure {
     from: Micros,
     central: Central,
     partition: Option<Partition>,
-    /// The amounts admitted during the partition: by the fleet, and by one central counter for each side.
-    during_partition: Option<(i64, i64)>,
+    /// The amounts admitted during the partition, whose baseline is one central counter for each side.
+    during_partition: Option<Admitted>,
     offered: u64,
     wrongful: u64,
 }
@@ -32,6 +32,26 @@ struct Partition {
     /// The amount charged in each window when the partition began.
     before: BTreeMap<u64, i64>,
     first_window: u64,
+}
+
+/// The amounts that the fleet and its baseline admitted.
+#[derive(Clone, Copy, Debug)]
+struct Admitted {
+    by_fleet: i64,
+    by_central: i64,
+}
+
+impl Admitted {
+    fn ratio(self) -> Option<f64> {
+        (self.by_central > 0).then(|| self.by_fleet as f64 / self.by_central as f64)
+    }
+}
+
+/// The amount that the fleet admitted, as a fraction of each baseline.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Efficiency {
+    pub(super) overall: Option<f64>,
+    pub(super) of_components: Option<f64>,
 }
 
 impl Measure {
@@ -48,25 +68,31 @@ impl Measure {
 
     /// Returns the amount that the fleet admitted as a fraction of two baselines: one ideal central counter, and,
     /// during a partition, one such counter for each side.
-    pub(super) fn results(mut self, oracle: &Oracle, plan: &Plan, end: Micros) -> (Option<f64>, Option<f64>) {
+    pub(super) fn results(mut self, oracle: &Oracle, plan: &Plan, end: Micros) -> Efficiency {
         self.central.settle_until(end);
+
         let ms = |at: Micros| EPOCH_MS + (plan.phase + at) / 1_000;
         // With a daily limit, only the middle day of the run is complete.
         let (from_ms, to_ms) = match plan.midnights[..] {
             [_, midnight, next, ..] => (midnight, next),
             _ => (ms(self.from), ms(end)),
         };
-        if let (Some(mine), Some(theirs)) = (oracle.logged(from_ms, to_ms), self.central.logged(from_ms, to_ms)) {
-            return ((theirs > 0).then(|| mine as f64 / theirs as f64), None);
+        if let Some(by_fleet) = oracle.logged(from_ms, to_ms)
+            && let Some(by_central) = self.central.logged(from_ms, to_ms)
+        {
+            return Efficiency { overall: Admitted { by_fleet, by_central }.ratio(), of_components: None };
         }
+
         let length = plan.quotas[0].window().ms().get();
         let start = |window: u64| (window * length).saturating_sub(EPOCH_MS) * 1_000;
         let counts =
             |window: u64| start(window) >= plan.phase + self.from && start(window) + length * 1_000 <= plan.phase + end;
-        let admitted: i64 = oracle.first_quota().filter(|(window, _)| counts(*window)).map(|(_, sum)| sum).sum();
-        let central: i64 =
-            self.central.admitted.iter().filter(|(window, _)| counts(**window)).map(|(_, sum)| *sum).sum();
-        let ratio = |(mine, theirs): (i64, i64)| (theirs > 0).then(|| mine as f64 / theirs as f64);
-        (ratio((admitted, central)), self.during_partition.and_then(ratio))
+        let by_fleet = oracle.first_quota().filter(|(window, _)| counts(*window)).map(|(_, sum)| sum).sum();
+        let by_central = self.central.admitted.iter().filter(|(window, _)| counts(**window)).map(|(_, sum)| *sum).sum();
+
+        Efficiency {
+            overall: Admitted { by_fleet, by_central }.ratio(),
+            of_components: self.during_partition.and_then(Admitted::ratio),
+        }
     }
 }

@@ -9,10 +9,9 @@ use crate::fleet::budgets::MAX_DELAY;
 use crate::fleet::queue::Event;
 use crate::fleet::world::World;
 
-const RECEIVER: std::ops::Range<usize> = 32..48;
-
 /// Byte offsets of the protocol version and the receiver's id in a gossip datagram's header.
 const VERSION: usize = 3;
+const RECEIVER: std::ops::Range<usize> = 32..48;
 
 /// The deadline for learning peers' protocol versions in gossip intervals, for large fleets that gossip less often. It
 /// equals `ANNOUNCED` at 100 pods, where the interval is 250 ms.
@@ -29,6 +28,7 @@ impl World {
         if self.links.is_cut(datagram.from_slot, to_slot, self.at) || (loss > 0.0 && self.network_rng.chance(loss)) {
             return self.disturb_link(datagram.from_slot, to_slot, self.at);
         }
+
         self.forge(&datagram);
         if self.links.duplicate > 0.0 && self.network_rng.chance(self.links.duplicate) {
             let delay = self.delay() + self.network_rng.below(50_000);
@@ -38,8 +38,9 @@ impl World {
         if self.links.replay > 0.0 {
             self.remember(&datagram);
         }
-        let crossed =
-            self.plan.losses.sites.as_ref().filter(|it| it.of_slot[datagram.from_slot] != it.of_slot[to_slot]);
+
+        let sites = self.plan.losses.sites.as_ref();
+        let crossed = sites.filter(|sites| sites.of_slot[datagram.from_slot] != sites.of_slot[to_slot]);
         let delay = crossed.map_or(0, |sites| sites.delay) + self.delay();
         if delay > MAX_DELAY {
             self.disturb_link(datagram.from_slot, to_slot, self.at + delay);
@@ -68,6 +69,7 @@ impl World {
             let cursor = self.links.past_cursor;
             self.links.past[cursor] = datagram.clone();
         }
+
         if self.network_rng.chance(self.links.replay) {
             let old = self.links.past[self.network_rng.index(self.links.past.len())].clone();
             let delay = self.delay() + 100_000;
@@ -99,9 +101,11 @@ impl World {
                     }
                 }
             }
+
             let delay = self.delay();
             self.queue.push(self.at + delay, Event::Datagram(Box::new(forged)));
         }
+
         if self.links.other_versions > 0.0 && self.network_rng.chance(self.links.other_versions) {
             let mut forged = datagram.clone();
             match &mut forged.bytes {
@@ -110,6 +114,7 @@ impl World {
                 Bytes::Sealed(bytes) => bytes[VERSION] = bytes[VERSION].wrapping_add(1),
                 Bytes::Open { version, .. } => *version = WIRE_VERSION + 1,
             }
+
             let delay = self.delay();
             self.queue.push(self.at + delay, Event::Datagram(Box::new(forged)));
         }
@@ -127,6 +132,7 @@ impl World {
                 (bytes.get(VERSION).copied().unwrap_or(0), receiver)
             }
         };
+
         let Some(receiver) = receiver else { return };
         if receiver != self.replicas[replica].id {
             let newer = version > self.replicas[replica].wire;
@@ -144,7 +150,11 @@ impl World {
     /// Checks that a pod sends the newest protocol version that both sides support, once they have had time to
     /// negotiate it. Applies only to runs with complete pods, because the simulator otherwise sets the versions itself.
     fn check_announced(&mut self, replica: usize, from_slot: usize, version: u8) {
-        let Some(sender) = self.at_slot(from_slot).filter(|_| self.pods.is_some()) else { return };
+        if self.pods.is_none() {
+            return;
+        }
+        let Some(sender) = self.at_slot(from_slot) else { return };
+
         let newest = self.replicas[replica].wire.min(self.replicas[sender].wire);
         let announced = ANNOUNCED.max(ROUNDS * self.plan.interval.as_micros() as Micros);
         if version < newest && self.at > self.plan.storm.max(self.last_change) + announced {
@@ -160,6 +170,7 @@ impl World {
     pub(in crate::fleet) fn deliver(&mut self, mut datagram: Datagram) {
         let Some(&replica) = self.by_addr.get(&datagram.to) else { return };
         let slot = self.replicas[replica].slot;
+
         if !datagram.delayed
             && let Some((_, by)) = self.links.slow.iter().find(|(slow, _)| *slow == slot)
         {
@@ -169,10 +180,12 @@ impl World {
             self.queue.push(at, Event::Datagram(Box::new(datagram)));
             return;
         }
+
         self.note_version(replica, &datagram);
         if !datagram.repeated {
             self.note_arrival(datagram.from_slot, replica);
         }
+
         match &mut self.pods {
             Some(pods) => pods.deliver(datagram),
             None => self.receive_datagram(replica, datagram),

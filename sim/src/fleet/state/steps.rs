@@ -19,7 +19,9 @@ impl World {
     /// which a killed process cannot do.
     pub(in crate::fleet) fn detach_state(&mut self, replica: usize) {
         let pod = &self.replicas[replica];
-        if let Some(store) = self.stores.get_mut(&pod.slot).filter(|_| pod.is_alive()) {
+        if pod.is_alive()
+            && let Some(store) = self.stores.get_mut(&pod.slot)
+        {
             *store = store.copy();
         }
     }
@@ -30,29 +32,38 @@ impl World {
         let slot = self.replicas[replica].slot;
         let pages = self.stores.entry(slot).or_default().clone();
         let mut saved = Saved::read(&pages.0.lock().unwrap_or_else(PoisonError::into_inner), BOOT);
-        if self.options.canary == Some(Canary::SavingsNotStored) {
-            saved.iter_mut().for_each(|saved| saved.rights.clear());
+
+        if let Some(saved) = &mut saved {
+            match self.options.canary {
+                Some(Canary::SavingsNotStored) => saved.rights.clear(),
+                Some(Canary::TakeoverForgetsStored) => {
+                    saved.rights.retain(|(_, rights)| rights.dealt.unix_ms() != USAGE_TAG)
+                }
+                _ => {}
+            }
         }
-        if self.options.canary == Some(Canary::TakeoverForgetsStored) {
-            saved.iter_mut().for_each(|saved| saved.rights.retain(|(_, it)| it.dealt.unix_ms() != USAGE_TAG));
+
+        let mut is_restored = false;
+        if let Some(saved) = &saved
+            && let Some(previous) = self.replicas[..replica].iter_mut().rev().find(|earlier| earlier.slot == slot)
+        {
+            for lost in &mut previous.left_behind {
+                let quota = self.plan.quotas[lost.quota];
+                let is_same_window = |rights: &quotum::ledger::Rights| {
+                    let window = quota.grid().window_at(rights.start);
+                    rights.unit == quota.unit() && window.number() == lost.window && window.start() == rights.start
+                };
+                let found = saved.rights.iter().find(|(_, rights)| is_same_window(rights));
+                let recovered = found.map_or(0, |(_, rights)| rights.left);
+
+                lost.amount = lost.amount.saturating_sub(recovered);
+                is_restored |= recovered > 0;
+            }
         }
-        let quotas = self.plan.quotas.clone();
-        let before = self.replicas[..replica].iter_mut().rev().find(|earlier| earlier.slot == slot);
-        let left_behind = before.map(|before| &mut before.left_behind);
-        let mut restored = false;
-        for (quota, number, had) in left_behind.into_iter().flatten() {
-            let is_this = |rights: &quotum::ledger::Rights| {
-                let window = quotas[*quota].grid().window_at(rights.start);
-                rights.unit == quotas[*quota].unit() && (window.number(), window.start()) == (*number, rights.start)
-            };
-            let left = saved.iter().flat_map(|saved| &saved.rights).find(|(_, rights)| is_this(rights));
-            let left = left.map_or(0, |(_, rights)| rights.left);
-            *had = had.saturating_sub(left);
-            restored |= left > 0;
-        }
-        if restored {
+        if is_restored {
             self.reach("resumed from persisted state");
         }
+
         limiter.with_ledger(|ledger, now| ledger.keep(saved, BOOT, Box::new(pages), now));
     }
 }

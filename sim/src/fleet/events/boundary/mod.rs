@@ -43,6 +43,19 @@ impl Boundary {
     }
 }
 
+/// The circumstances in which a replica receives a datagram.
+#[derive(Clone, Copy, Debug)]
+struct Receipt {
+    /// The receiver's number and id.
+    replica: usize,
+    me: ReplicaId,
+    from: ReplicaId,
+    /// The run's first replica other than the receiver.
+    first_peer: Option<ReplicaId>,
+    /// The reading of the receiver's clock.
+    local_ms: u64,
+}
+
 impl Boundary {
     /// Planted bug: returns a forged message that credits a received transfer again in the next window, or in the next
     /// time slice of a sliding window or token bucket.
@@ -50,28 +63,21 @@ impl Boundary {
         let Message::Row(row) = message else { return None };
         let grid = row.key.quota.grid();
         let next = grid.next(grid.window_of(row.window)?);
+
         let given: Vec<_> = row.given.iter().copied().filter(|(to, total)| *to == me && *total > 0).collect();
         let again = Row { window: next.id(), given, reserved: 0, refunded: 0, version: 0, ..row.clone() };
         (!again.given.is_empty()).then_some(Message::Row(again))
     }
 
-    #[expect(clippy::too_many_arguments, reason = "each planted bug needs different context")]
-    fn corrupt_incoming_row(
-        &mut self,
-        canary: Canary,
-        replica: usize,
-        me: ReplicaId,
-        from: ReplicaId,
-        first: Option<ReplicaId>,
-        local: u64,
-        row: &mut Row,
-    ) {
+    fn corrupt_incoming_row(&mut self, canary: Canary, receipt: Receipt, row: &mut Row) {
+        let Receipt { replica, me, from, first_peer, local_ms } = receipt;
         let length = row.key.quota.window();
+
         match canary {
-            Canary::WindowLeak if row.window.start().unix_ms() + length.ms().get() <= local => {
-                row.window = length.window_at(Timestamp::from_unix_ms(local)).id();
+            Canary::WindowLeak if row.window.start().unix_ms() + length.ms().get() <= local_ms => {
+                row.window = length.window_at(Timestamp::from_unix_ms(local_ms)).id();
             }
-            Canary::ScalarMaximum => row.replica = first.unwrap_or(row.replica),
+            Canary::ScalarMaximum => row.replica = first_peer.unwrap_or(row.replica),
             Canary::TransferToAnother => {
                 let others: u64 = row.given.iter().filter(|(to, _)| *to != me).map(|(_, total)| *total).sum();
                 if others > 0 {
@@ -98,9 +104,9 @@ pub(in crate::fleet) fn corrupt_outgoing(canary: Canary, me: ReplicaId, message:
         Message::Row(row) if row.replica == me => match canary {
             // Inflate transfers by 10%. The bug goes unnoticed at 5% or less, which the `elastic` scenario always
             // allows above the limit.
-            Canary::AllowanceGivenAway => row.given.iter_mut().for_each(|(_, total)| *total += *total / 10 + 1),
+            Canary::AllowanceGivenAway => inflate_transfers(row, 10),
             Canary::DroppedHits => row.reserved -= row.reserved / 8,
-            Canary::TransferWithoutDebit => row.given.iter_mut().for_each(|(_, total)| *total += *total / 20 + 1),
+            Canary::TransferWithoutDebit => inflate_transfers(row, 20),
             _ => {}
         },
         Message::Totals(totals) if canary == Canary::CallerTransferWithoutDebit && totals.given > 0 => {
@@ -116,11 +122,19 @@ pub(in crate::fleet) fn corrupt_outgoing(canary: Canary, me: ReplicaId, message:
     }
 }
 
+/// Raises each of a row's transfer totals by a little more than `1 / divisor`.
+fn inflate_transfers(row: &mut Row, divisor: u64) {
+    for (_, total) in &mut row.given {
+        *total += *total / divisor + 1;
+    }
+}
+
 fn corrupt_roster(canary: Canary, roster: &mut RosterMessage) {
     if canary == Canary::FragmentDropped {
         let half = roster.members.len() / 2;
         roster.members.truncate(half);
     }
+
     for member in &mut roster.members {
         match canary {
             Canary::AckOfZero => member.counts = Timestamp::ZERO,
