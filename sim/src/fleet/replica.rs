@@ -22,6 +22,7 @@ use super::life::LifeLoad;
 use super::pods::Pod;
 use super::waker::{TicketWaker, Woken};
 use crate::Micros;
+use crate::catalogue::EPOCH_MS;
 use crate::workload::Request;
 
 /// The record of one process, which is kept after the process dies.
