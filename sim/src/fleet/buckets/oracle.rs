@@ -47,19 +47,26 @@ impl World {
     /// Returns the amounts that may apply to slices that start at `start` or later.
     fn amounts_since(&self, start: i64) -> impl Iterator<Item = u64> {
         let fixed = start - LEAD - self.spread();
-        self.buckets.amounts.iter().filter(move |it| it.until.is_none_or(|at| at as i64 >= fixed)).map(|it| it.tokens)
+        self.buckets
+            .amounts
+            .iter()
+            .filter(move |amount| amount.until.is_none_or(|at| at as i64 >= fixed))
+            .map(|amount| amount.tokens)
     }
 
     /// Checks every interval that ends now against the burst and the refill.
     pub(super) fn check_ideal_bucket(&mut self) {
         let forgets = self.plan.settings.first_window == FirstWindow::Admit && !self.plan.persists_state;
         let since = if forgets { self.last_cold_start() as u64 } else { 0 };
-        let (window, mut used) = (self.plan.window(), 0);
-        for charge in self.buckets.charges.values().rev().take_while(|it| it.at >= since) {
+        let window = self.plan.window();
+
+        let mut used = 0;
+        for charge in self.buckets.charges.values().rev().take_while(|charge| charge.at >= since) {
             used += if self.is_unheard(charge) { 0 } else { charge.reserved - charge.refunded };
             let oldest = self.slice_start(charge.at as i64 - self.skew()) - (LIFETIME - 1) * self.slice_length();
             let burst = self.amounts_since(oldest).max().unwrap_or(0);
             let most = burst + burst * (self.at - charge.at + self.skew() as u64) / window;
+
             if used + burst / 4 > most {
                 self.reached.insert("the ideal bucket was nearly empty");
             }
@@ -76,7 +83,7 @@ impl World {
         let now = self.at as i64;
         self.slice_start(now - self.spread()) == self.slice_start(now + self.skew())
             && now >= self.last_change as i64 + self.spread()
-            && self.by_addr.values().all(|it| !self.buckets.stopped.contains_key(it))
+            && self.by_addr.values().all(|replica| !self.buckets.stopped.contains_key(replica))
     }
 
     /// Returns the largest request that any pod must serve now.
@@ -86,15 +93,21 @@ impl World {
         if !self.is_bucket_settled() || self.plan.network.loss > 0.0 {
             return 0;
         }
-        let (current, length) = (self.slice_start(self.at as i64), self.slice_length());
-        let (mut due, mut unpaid) = (0, 0_u64);
+
+        let current = self.slice_start(self.at as i64);
+        let length = self.slice_length();
+        let mut due = 0;
+        let mut unpaid = 0_u64;
         for start in (0..LIFETIME).map(|age| current - age * length) {
             let slice = start..start + length;
-            let charges = self.buckets.charges.values().filter(|it| slice.contains(&(it.at as i64 + self.skew())));
-            unpaid += charges.map(|it| it.reserved).sum::<u64>();
+            let charges =
+                self.buckets.charges.values().filter(|charge| slice.contains(&(charge.at as i64 + self.skew())));
+            unpaid += charges.map(|charge| charge.reserved).sum::<u64>();
+
             let refill = self.amounts_since(start).min().unwrap_or(0) * length as u64 / self.plan.window();
             // Each pod's share may be rounded down.
             let kept = ((refill as f64 * self.part_kept(&slice)) as u64).saturating_sub(self.replicas.len() as u64);
+
             due += kept.saturating_sub(unpaid);
             unpaid = unpaid.saturating_sub(kept);
         }
@@ -103,7 +116,7 @@ impl World {
 
     /// Returns the time from which, with `whole_limit`, no start, stop or reload explains a rejection.
     pub(super) fn bucket_calm_from(&self) -> Micros {
-        let starts_and_ends = self.replicas.iter().map(|it| it.died.unwrap_or(it.born));
+        let starts_and_ends = self.replicas.iter().map(|replica| replica.died.unwrap_or(replica.born));
         let last_event = starts_and_ends.chain(self.last_reconfigured).max().unwrap_or(0);
         let recovery = outage_time(self.plan.interval.as_micros() as Micros) + self.skew() as Micros;
 
@@ -129,14 +142,18 @@ impl World {
         }
 
         let admits = self.plan.settings.first_window == FirstWindow::Admit;
-        let recovery = self.plan.buckets.as_ref().map_or(0, |it| it.recovery) as i64;
+        let recovery = self.plan.buckets.as_ref().map_or(0, |script| script.recovery) as i64;
         let fixed = slice.start - JOIN - self.spread();
+
         // Without state files, only the pods since the last cold start matter.
         let since = if self.plan.persists_state { 0 } else { self.last_cold_start() };
         let pods = self.replicas.iter().enumerate().filter(|(_, pod)| pod.born as i64 >= since);
-        let (mut keepers, mut losers) = (0_u32, 0_u32);
+
+        let mut keepers = 0_u32;
+        let mut losers = 0_u32;
         for (number, pod) in pods {
-            let (born, died) = (pod.born as i64, pod.died.map_or(i64::MAX, |at| at as i64));
+            let born = pod.born as i64;
+            let died = pod.died.map_or(i64::MAX, |at| at as i64);
             match self.buckets.stopped.get(&number).map(|at| *at as i64) {
                 None if pod.is_alive() => keepers += u32::from(born < fixed),
                 None if died + recovery < fixed => {}
@@ -147,6 +164,7 @@ impl World {
                 Some(_) => keepers += u32::from(born < fixed),
             }
         }
+
         match keepers {
             0 => f64::from(admits && losers == 0 && fixed - 2 * SECOND < self.last_cold_start()),
             _ => f64::from(keepers) / f64::from(keepers + losers),
@@ -156,9 +174,13 @@ impl World {
     /// Returns whether a crashed pod may have inherited or borrowed tokens of this slice.
     fn may_hold_others_tokens(&self, replica: usize, slice: &Range<i64>) -> bool {
         let died = self.replicas[replica].died.unwrap_or(self.at) as i64;
-        let mut exits = self.buckets.stopped.keys().filter_map(|it| self.replicas[*it].died);
+        let mut exits = self.buckets.stopped.keys().filter_map(|stopped| self.replicas[*stopped].died);
         exits.any(|at| (slice.start - self.spread()..=died).contains(&(at as i64)))
-            || self.buckets.charges.values().any(|it| it.replica == replica && it.at as i64 >= slice.start - JOIN)
+            || self
+                .buckets
+                .charges
+                .values()
+                .any(|charge| charge.replica == replica && charge.at as i64 >= slice.start - JOIN)
     }
 
     pub(super) fn judge_due_request(&mut self, tokens: u64, due: u64, denied: Option<&Denied>) {
@@ -168,15 +190,18 @@ impl World {
                 format!("a request for {tokens} is rejected although {due} must be left: {denied}")
             });
         }
+
         // A request covers an event only if the refills since then cannot pay for it.
         let refill = self.versions[self.versions.len() - 1][0].amount() * 4 / 33;
         let oldest = self.slice_start(self.at as i64) - (tokens / refill) as i64 * self.slice_length();
         let is_covered = |at: &u64| tokens > refill && *at as i64 > oldest;
+
         let has_ended = |was_stopped: bool| {
             let ends = self.replicas.iter().enumerate().filter(|(_, pod)| pod.died.iter().any(is_covered));
             ends.into_iter().any(|(number, _)| self.buckets.stopped.contains_key(&number) == was_stopped)
         };
         let has_restarted = self.buckets.cold_starts.iter().skip(1).any(is_covered);
+
         let cases = [
             ("tokens were due in a new fleet", is_covered(&0)),
             ("tokens were due after a reload", self.last_reconfigured.iter().any(is_covered)),

@@ -59,9 +59,12 @@ impl Copies {
             Some(_) => link.works_from = link.works_from.max(at + RECOVERY),
             None => link.works_from = link.works_from.max(at + self.introduction),
         }
+
         if link.heard.contains(&None) && link.to_fetch.is_none() {
             let known = link.to_fetch.insert(Horizons::new());
-            [from, to].iter().filter_map(|pod| self.held.get(pod)).for_each(|held| merge(known, held));
+            for held in [from, to].iter().filter_map(|pod| self.held.get(pod)) {
+                merge(known, held);
+            }
         }
     }
 
@@ -97,7 +100,9 @@ impl Copies {
             if one < other && self.works(one, other, at) {
                 let fetched = self.links.get_mut(&(one, other)).and_then(|link| link.to_fetch.take());
                 for (holder, writer) in [(one, other), (other, one)] {
-                    fetched.iter().for_each(|fetched| merge(self.held.entry(holder).or_default(), fetched));
+                    if let Some(fetched) = &fetched {
+                        merge(self.held.entry(holder).or_default(), fetched);
+                    }
                     self.raise(holder, writer, at.saturating_sub(self.lag));
                 }
             }

@@ -56,7 +56,7 @@ impl World {
     /// Returns how many release steps of a day have begun at a time.
     fn steps_at(&self, day: u64, at: Micros) -> u64 {
         let elapsed = self.unix(at).checked_sub(day * self.plan.window());
-        elapsed.map_or(0, |it| (it * self.release_steps() / self.plan.window() + 1).min(self.release_steps()))
+        elapsed.map_or(0, |elapsed| (elapsed * self.release_steps() / self.plan.window() + 1).min(self.release_steps()))
     }
 
     fn released(&self, amount: u64, steps: u64) -> u64 {
@@ -64,16 +64,16 @@ impl World {
     }
 
     pub(super) fn live_pods(&self) -> impl Iterator<Item = usize> {
-        (0..self.replicas.len()).filter(|it| self.replicas[*it].is_alive())
+        (0..self.replicas.len()).filter(|replica| self.replicas[*replica].is_alive())
     }
 
     /// Returns the amount in a running replica's configuration, or 0 if that lacks the deployment.
     pub(super) fn amount_at(&self, replica: usize) -> u64 {
-        self.versions[self.version_of(self.replicas[replica].slot)].first().map_or(0, |it| it.amount())
+        self.versions[self.version_of(self.replicas[replica].slot)].first().map_or(0, |quota| quota.amount())
     }
 
     pub(in crate::fleet) fn runs_old_release(&self, replica: usize) -> bool {
-        self.plan.days.as_ref().is_some_and(|it| it.old_release.contains(&self.replicas[replica].born))
+        self.plan.days.as_ref().is_some_and(|days| days.old_release.contains(&self.replicas[replica].born))
     }
 
     fn keeps_shares(&self) -> bool {
@@ -86,11 +86,14 @@ impl World {
 
     /// Replaces the numbers in a fault, which count the running pods from the oldest, by their addresses' numbers.
     pub(in crate::fleet) fn aim_at_running_pod(&mut self, fault: usize) {
-        let slots: Vec<usize> = self.live_pods().map(|it| self.replicas[it].slot).collect();
+        let slots: Vec<usize> = self.live_pods().map(|replica| self.replicas[replica].slot).collect();
         let aim = |slot: &mut usize| *slot = slots.iter().cycle().nth(*slot).copied().unwrap_or(0);
         match &mut self.plan.faults[fault].fault {
             Fault::Crash { slot, .. } | Fault::Flap { slot, .. } => aim(slot),
-            Fault::OneWay { from, to } => [from, to].into_iter().for_each(aim),
+            Fault::OneWay { from, to } => {
+                aim(from);
+                aim(to);
+            }
             _ => {}
         }
     }
@@ -108,7 +111,8 @@ impl World {
         } else if self.is_connected_for(RECOUNT_TICKS) && !self.days.pods[replica].is_written_off {
             self.days.pods[replica].unheard.clear();
         }
-        let survives = self.live_pods().any(|it| it != replica && self.days.pods[it].joined.is_some());
+
+        let survives = self.live_pods().any(|other| other != replica && self.days.pods[other].joined.is_some());
         if !survives && self.plan.settings.first_window == FirstWindow::Admit {
             let today = self.today();
             today.forgotten = today.reserved - today.refunded;
@@ -119,8 +123,8 @@ impl World {
         let is_cut = self.days.cut.is_some_and(|at| at + self.ticks(5) >= self.at);
         match note {
             Note::Roster(RosterNote::Joined { .. }) => {
-                let is_first = self.days.pods.iter().all(|it| it.joined.is_none())
-                    && self.replicas.iter().all(|it| it.serves())
+                let is_first = self.days.pods.iter().all(|pod| pod.joined.is_none())
+                    && self.replicas.iter().all(|replica| replica.serves())
                     && self.plan.settings.first_window == FirstWindow::Admit;
                 let since = if is_first { 0 } else { self.at + LEAD + self.ticks(1) };
                 self.days.pods[replica].joined = Some(self.at);
@@ -139,21 +143,24 @@ impl World {
     pub(in crate::fleet) fn observe_days(&mut self) {
         self.observe_network();
         self.observe_amounts();
+
         let running: Vec<usize> = self.live_pods().collect();
         // Membership stays settled until the next change, and asking for the status is slow.
         let may_differ = self.days.unsettled.max(self.last_change) + self.ticks(1) >= self.at;
-        if may_differ && running.iter().any(|it| self.is_unsettled(*it)) {
+        if may_differ && running.iter().any(|replica| self.is_unsettled(*replica)) {
             self.days.unsettled = self.at;
         }
+
         if self.is_connected_for(RECOUNT_TICKS) {
             self.share_coverage();
             // A pod that has been declared dead needs a restart.
-            if let Some(replica) = running.into_iter().find(|it| self.days.pods[*it].is_written_off) {
+            if let Some(replica) = running.into_iter().find(|replica| self.days.pods[*replica].is_written_off) {
                 self.reach("a cut-off pod was declared dead");
                 self.replicas[replica].respawns = true;
                 self.die(replica);
             }
         }
+
         self.start_due_burst();
     }
 
@@ -164,24 +171,27 @@ impl World {
             || pod.is_written_off
             || process.limiter.with_ledger(|ledger, now| {
                 let peers = ledger.status(now).peers;
-                peers.iter().any(|it| it.gone.is_none() && !self.replicas[self.by_id[&it.id]].is_alive())
+                peers.iter().any(|peer| peer.gone.is_none() && !self.replicas[self.by_id[&peer.id]].is_alive())
                     || ledger.unresolved().iter().any(|addr| !self.by_addr.contains_key(addr))
             })
     }
 
     fn share_coverage(&mut self) {
-        let has_read = |it: &usize| {
-            let pod = &self.days.pods[*it];
-            let is_member = self.replicas[*it].serves() && !pod.is_written_off;
+        let has_read = |replica: &usize| {
+            let pod = &self.days.pods[*replica];
+            let is_member = self.replicas[*replica].serves() && !pod.is_written_off;
             is_member && pod.since.is_some() && pod.joined.is_some_and(|at| at + self.ticks(HISTORY_TICKS) <= self.at)
         };
+
         let readers: Vec<usize> = self.live_pods().filter(has_read).collect();
-        let since = readers.iter().filter_map(|it| self.days.pods[*it].since).min();
-        readers.into_iter().for_each(|it| self.days.pods[it].since = since);
+        let since = readers.iter().filter_map(|replica| self.days.pods[*replica].since).min();
+        for replica in readers {
+            self.days.pods[replica].since = since;
+        }
     }
 
     pub(in crate::fleet) fn observe_amounts(&mut self) {
-        let largest = self.live_pods().map(|it| self.amount_at(it)).max().unwrap_or(0);
+        let largest = self.live_pods().map(|replica| self.amount_at(replica)).max().unwrap_or(0);
         for day in [self.at.saturating_sub(LEAD), self.at + LEAD + self.ticks(1)].map(|at| self.day_at(at)) {
             let day = self.days.days.entry(day).or_default();
             day.largest = day.largest.max(largest);
@@ -195,22 +205,26 @@ impl World {
             from != to && self.links.is_cut(self.replicas[from].slot, self.replicas[to].slot, self.at)
         };
         let has_cut = running.iter().any(|from| running.iter().any(|to| is_cut(*from, *to)));
-        let apart_from = |pod: &usize| running.iter().filter(|it| is_cut(*pod, **it) && is_cut(**it, *pod)).count();
+        let apart_from =
+            |pod: &usize| running.iter().filter(|other| is_cut(*pod, **other) && is_cut(**other, *pod)).count();
         let minority = running.iter().map(apart_from).min().unwrap_or(0);
+
         if has_cut {
             self.days.cut = Some(self.at);
             let share = if self.keeps_shares() { 0.0 } else { minority as f64 / running.len() as f64 };
             self.allow_twice(if self.days.gave_up { 1.0 } else { share });
         }
         self.days.gave_up &= has_cut;
+
         if has_cut || self.links.loss > 0.0 || self.links.reorder > 0 {
             self.days.disturbed = Some(self.at);
         }
+
         if self.is_connected_for(RECOUNT_TICKS) {
             let sent = self.at.saturating_sub(self.ticks(1) + DELAY);
             for replica in running {
                 let pod = &mut self.days.pods[replica];
-                pod.unheard.retain(|it| pod.is_written_off || it.at > sent);
+                pod.unheard.retain(|charge| pod.is_written_off || charge.at > sent);
             }
         }
     }
@@ -227,8 +241,9 @@ impl World {
 
     /// Returns the charges of departed pods that no survivor need have heard of.
     fn lost_charges(&self, day: u64) -> impl Iterator<Item = &Charge> {
-        let departed = self.days.pods.iter().zip(&self.replicas).filter(|(pod, it)| pod.is_written_off || !it.serves());
-        departed.flat_map(|(pod, _)| &pod.unheard).filter(move |it| it.day == day)
+        let departed =
+            self.days.pods.iter().zip(&self.replicas).filter(|(pod, replica)| pod.is_written_off || !replica.serves());
+        departed.flat_map(|(pod, _)| &pod.unheard).filter(move |charge| charge.day == day)
     }
 
     /// Returns the amount that must be in force today, if the fleet has been healthy for long enough.
@@ -236,11 +251,14 @@ impl World {
         let amount = self.amount_at(self.live_pods().next()?);
         let changes = [self.last_reconfigured, self.days.disturbed, Some(self.days.unsettled), Some(self.last_change)];
         let settled = changes.into_iter().flatten().max()? + self.ticks(RECOUNT_TICKS);
+
         let start = self.start_of_today();
         let is_recounted = !self.keeps_shares()
-            && self.live_pods().all(|it| self.days.pods[it].since.is_some_and(|since| since <= start));
+            && self.live_pods().all(|replica| self.days.pods[replica].since.is_some_and(|since| since <= start));
         let is_due = if is_recounted { settled <= self.at } else { settled + LEAD <= start };
-        let agree = self.live_pods().all(|it| self.replicas[it].serves() && self.amount_at(it) == amount);
+
+        let agree =
+            self.live_pods().all(|replica| self.replicas[replica].serves() && self.amount_at(replica) == amount);
         (is_due && agree && amount > 0 && start + self.ticks(RECOUNT_TICKS) <= self.at).then_some(amount)
     }
 
@@ -249,7 +267,8 @@ impl World {
         let amount = self.promised_amount()?;
         let number = self.day_at(self.at);
         let day = self.days.days.get(&number)?;
-        let used = day.reserved - day.refunded + self.lost_charges(number).map(|it| it.refunded).sum::<u64>();
+
+        let used = day.reserved - day.refunded + self.lost_charges(number).map(|charge| charge.refunded).sum::<u64>();
         let released = self.released(amount, self.steps_at(number, self.at - self.ticks(RECOUNT_TICKS)));
         released.checked_sub(used).filter(|rest| *rest >= amount / 50)
     }
@@ -272,9 +291,11 @@ impl World {
     ) {
         self.line(Some(replica), || format!("admits request {} for {}", request.number, request.reserved()));
         self.oracle.figures.admitted += 1;
+
         self.observe_amounts();
         let day = self.charge_day(replica, &permit, request.reserved(), 0);
         self.check_day(day);
+
         if request.end != End::Cancelled {
             permit.start();
         }
@@ -293,14 +314,20 @@ impl World {
         let day = &self.days.days[&number];
         let steps = self.steps_at(number, self.at + (self.plan.clock_range_ms + 1) * 1_000);
         let size_of_step = |step| self.released(day.largest, step) - self.released(day.largest, step - 1);
+
         let doubled: u64 =
             day.doubled.iter().map(|(step, part)| (size_of_step(*step) as f64 * part).ceil() as u64).sum();
-        let unheard = if self.keeps_shares() { 0 } else { self.lost_charges(number).map(|it| it.reserved).sum() };
+        let unheard =
+            if self.keeps_shares() { 0 } else { self.lost_charges(number).map(|charge| charge.reserved).sum() };
         let forgotten = day.forgotten;
+
         let used = day.reserved - day.refunded;
         let most = self.released(day.largest, steps);
-        let agreed = self.promised_amount().filter(|_| number == self.day_at(self.at));
-        let agreed = agreed.map_or(most, |amount| self.released(amount, steps));
+        let agreed = match self.promised_amount() {
+            Some(amount) if number == self.day_at(self.at) => self.released(amount, steps),
+            _ => most,
+        };
+
         for (invariant, released) in [("a day stays within its limit", most), ("a lowered amount applies", agreed)] {
             if used > released + unheard + doubled + forgotten {
                 self.oracle.violated(self.at, invariant, || {
@@ -311,6 +338,7 @@ impl World {
                 });
             }
         }
+
         if used > most {
             self.reach("a day exceeded its limit, as stated");
             self.oracle.figures.overshoot_max = self.oracle.figures.overshoot_max.max((used - most) as i64);
@@ -318,6 +346,6 @@ impl World {
     }
 
     pub(in crate::fleet) fn count_days(&mut self) {
-        self.oracle.figures.windows += self.days.days.values().filter(|it| it.reserved > 0).count() as u64;
+        self.oracle.figures.windows += self.days.days.values().filter(|day| day.reserved > 0).count() as u64;
     }
 }

@@ -47,15 +47,15 @@ impl World {
     }
 
     pub(super) fn expect_loss(&mut self, has_majority: bool, mut proven_after: Micros) {
-        let takeover = match self.plan.preset {
-            Some(_) => outage_time(self.gossip_interval()),
-            None => takeover_time(self.gossip_interval()),
-        };
+        let interval = self.gossip_interval();
+        let takeover = if self.plan.preset.is_some() { outage_time(interval) } else { takeover_time(interval) };
+
         let takes_over = has_majority && !self.keeps_lost_shares();
         if takes_over && !self.plan.losses.failover {
             proven_after = proven_after.min(takeover + self.plan.settings.absent_for.as_micros() as Micros);
         }
-        let confirmed = self.at + proven_after + LEAD + RECOUNT_TICKS * self.gossip_interval();
+        let confirmed = self.at + proven_after + LEAD + RECOUNT_TICKS * interval;
+
         // A new pod that has joined through the lost ones takes no share until it gives up on them.
         let patience = if self.has_new_pod(self.at) { self.patience() } else { 0 };
         let noticed = confirmed.min(self.at + takeover.max(patience));
@@ -92,7 +92,7 @@ impl World {
     }
 
     fn has_new_pod(&self, at: Micros) -> bool {
-        self.replicas.iter().any(|it| (it.born..it.born + self.patience()).contains(&at))
+        self.replicas.iter().any(|pod| (pod.born..pod.born + self.patience()).contains(&at))
     }
 
     /// Returns whether a pod that was new when the window began may lack its share.
@@ -110,8 +110,9 @@ impl World {
 
     fn is_recovering(&self, call: Call) -> bool {
         // With the preset, a new fleet's buckets are full. The first loss stands for its start.
-        let mut losses =
-            self.life.losses.iter().skip(usize::from(self.plan.preset.is_some() && call.limit.is_bucket()));
+        let starts_full = self.plan.preset.is_some() && call.limit.is_bucket();
+        let mut losses = self.life.losses.iter().skip(usize::from(starts_full));
+
         self.lacks_new_share(call)
             || self.sickness_explains(call)
             || losses.any(|loss| (loss.excuses_from..self.recovery(loss, call)).contains(&call.at))
@@ -150,6 +151,7 @@ impl World {
         self.oracle.figures.rejected += 1;
         let fits = (call.beside + 1) * call.cost <= self.rest_of(call);
         self.oracle.figures.wrongful += u64::from(fits);
+
         // A pod that stops rejects its queued requests.
         if fits && self.replicas[call.replica].serves() && !self.is_recovering(call) {
             self.oracle.violated(self.at, "a request that fits is served", || format!("{call:?}: {why}"));
@@ -162,12 +164,14 @@ impl World {
         // This covers a few requests that were open when their pod died. It is 0 for slots and callers' rates.
         let margin = rest / 200;
         let text = || format!("{call:?}: got {taken} of {rest}: {why}");
+
         if taken + margin < rest && !self.is_recovering(call) {
             self.oracle.violated(self.at, "every limit is wholly usable", text);
         }
         if taken > rest + margin && call.limit != Limit::Sliding && !call.limit.is_bucket() {
             self.oracle.violated(self.at, "no limit has grown", text);
         }
+
         self.life.exhausting -= 1;
         if self.life.exhausting == 0 && !self.has_actions() {
             self.reach("every limit was used up");
@@ -177,7 +181,8 @@ impl World {
 
     /// Returns whether all pods are ready, and checks that none takes too long.
     pub(super) fn check_readiness(&mut self) -> bool {
-        let Some(pod) = self.serving_pods().into_iter().find(|it| !self.is_pod_ready(*it)) else { return true };
+        let Some(pod) = self.serving_pods().into_iter().find(|pod| !self.is_pod_ready(*pod)) else { return true };
+
         let allowed = self.patience() + takeover_time(self.gossip_interval());
         if self.at > self.replicas[pod].born + allowed {
             self.oracle.violated(self.at, "a new pod becomes ready", || format!("replica {pod} is not ready"));
@@ -187,8 +192,8 @@ impl World {
 
     /// Returns the ledgers as text, so that the checks cover every table in them without naming it.
     fn ledgers(&self) -> String {
-        let processes = self.replicas.iter().filter_map(|it| it.process.as_ref());
-        Vec::from_iter(processes.map(|it| it.limiter.with_ledger(|ledger, _| format!("{ledger:?}")))).concat()
+        let processes = self.replicas.iter().filter_map(|replica| replica.process.as_ref());
+        Vec::from_iter(processes.map(|process| process.limiter.with_ledger(|ledger, _| format!("{ledger:?}")))).concat()
     }
 
     /// Returns about how many values the ledgers hold.
@@ -207,7 +212,8 @@ impl World {
         if size > before + before / 4 {
             self.oracle.violated(self.at, "tables stay bounded", || format!("{before} values grew to {size}"));
         }
-        for process in self.replicas.iter().filter_map(|it| it.process.as_ref()) {
+
+        for process in self.replicas.iter().filter_map(|replica| replica.process.as_ref()) {
             let members = process.limiter.status().peers.len() + 1;
             if members != self.by_addr.len() {
                 self.oracle.violated(self.at, "tables stay bounded", || format!("a roster has {members} members"));

@@ -26,8 +26,8 @@ impl World {
 
     /// Returns the time from which no event explains a rejection.
     pub(super) fn calm_from(&self) -> Micros {
-        let starts_and_ends = self.replicas.iter().map(|it| it.died.unwrap_or(it.born));
-        let end_of_stall = self.life.sick.map(|it| it.until).filter(|until| *until <= self.at);
+        let starts_and_ends = self.replicas.iter().map(|replica| replica.died.unwrap_or(replica.born));
+        let end_of_stall = self.life.sick.map(|sick| sick.until).filter(|until| *until <= self.at);
         let last_event = starts_and_ends.chain(end_of_stall).fold(self.life.record.last_event, Micros::max);
         last_event + outage_time(self.gossip_interval()) + self.clock_skew()
     }
@@ -58,7 +58,9 @@ impl World {
     /// A caller's usage at a pod that has ended is known only to that pod's handoff target and to the caller's primary.
     /// Both can be the pod that has just crashed or been isolated.
     pub(super) fn excuse_callers_usage_at_ended_pods(&mut self) {
-        for admission in self.life.record.admissions.iter_mut().filter(|it| it.call.limit == Limit::CallerRate) {
+        for admission in
+            self.life.record.admissions.iter_mut().filter(|admission| admission.call.limit == Limit::CallerRate)
+        {
             admission.is_excused |= !self.replicas[admission.call.replica].is_alive();
         }
     }
@@ -68,13 +70,15 @@ impl World {
         if self.plan.persists_state {
             self.reach("all pods restarted with state");
         } else {
-            self.life.record.admissions.iter_mut().for_each(|it| it.is_excused = true);
+            for admission in &mut self.life.record.admissions {
+                admission.is_excused = true;
+            }
         }
     }
 
     /// Returns whether every running pod has the edited limits.
     fn is_edit_complete(&self) -> bool {
-        self.by_addr.values().all(|it| self.replicas[*it].version > 0)
+        self.by_addr.values().all(|replica| self.replicas[*replica].version > 0)
     }
 
     /// Returns whether a reload may still be replacing a limit's earlier windows.
@@ -93,6 +97,7 @@ impl World {
 
     pub(super) fn record_admission(&mut self, call: Call) {
         self.oracle.figures.admitted += 1;
+
         let pod = &self.replicas[call.replica];
         let has_other_windows = matches!(call.limit.edit(&self.plan), Some(EditKind::Added | EditKind::Replaced))
             && call.limit != Limit::CallerRate
@@ -108,7 +113,7 @@ impl World {
         let is_excused = has_other_windows || spans_boundary;
         self.life.record.admissions.push(Admission { call, at: self.at, local_ms, is_excused });
 
-        let is_connected = self.life.record.isolations.iter().all(|it| it.until <= self.at);
+        let is_connected = self.life.record.isolations.iter().all(|isolation| isolation.until <= self.at);
         if call.limit.has_slots() && self.at >= self.calm_from() && is_connected {
             let running = self.running_beside(call);
             if running > call.limit.amount(&self.plan) {
@@ -118,7 +123,7 @@ impl World {
     }
 
     fn running_beside(&self, call: Call) -> u64 {
-        let loads = self.replicas.iter().filter_map(|it| it.process.as_ref()?.life_load.as_ref());
+        let loads = self.replicas.iter().filter_map(|replica| replica.process.as_ref()?.life_load.as_ref());
         let running = loads.flat_map(|load| load.running.values());
         running.filter(|(other, _)| other.limit == call.limit && other.caller == call.caller).count() as u64
     }
@@ -141,8 +146,11 @@ impl World {
         let passed = if call.limit.is_bucket() { length } else { self.since_epoch(sent) % length };
         let since = sent.saturating_sub(passed + margin);
 
-        let recent = self.life.record.admissions.iter().rev().take_while(|it| it.at >= since);
-        recent.filter(|it| it.call.limit == call.limit && it.call.caller == call.caller).map(|it| it.call.cost).sum()
+        let recent = self.life.record.admissions.iter().rev().take_while(|admission| admission.at >= since);
+        recent
+            .filter(|admission| admission.call.limit == call.limit && admission.call.caller == call.caller)
+            .map(|admission| admission.call.cost)
+            .sum()
     }
 
     fn fits(&self, call: Call) -> bool {
@@ -168,17 +176,21 @@ impl World {
         self.oracle.figures.wrongful += 1;
 
         // Each of two pods is a survivor, but one of three that is cut off is a minority.
-        let is_minority = |it: &Isolation| it.replica == call.replica && call.at < it.until && self.by_addr.len() > 2;
-        let is_stalled = self.life.sick.is_some_and(|it| it.replica == call.replica && call.at < it.until);
+        let is_minority = |isolation: &Isolation| {
+            isolation.replica == call.replica && call.at < isolation.until && self.by_addr.len() > 2
+        };
+        let is_stalled = self.life.sick.is_some_and(|sick| sick.replica == call.replica && call.at < sick.until);
         let last_taken = self.life.record.last_taken.get(&(call.limit, call.caller));
         let was_behind_large_request =
             call.taken.is_none() && (self.is_being_taken(call) || last_taken.is_some_and(|at| *at >= call.at));
+
         let is_excused = call.at < self.calm_from()
             || is_stalled
             || was_behind_large_request
             || self.follows_large_request_elsewhere(call)
             || self.life.record.isolations.iter().any(is_minority)
             || self.life.stopped.contains(&call.replica);
+
         if !is_excused && !self.has_missed_transfer(call) {
             let used = self.used_before(call);
             self.oracle.violated(self.at, "no event closes a limit", || format!("{call:?} after {used}: {why}"));
@@ -189,22 +201,23 @@ impl World {
     /// left, which is part of the waste of steady traffic.
     fn follows_large_request_elsewhere(&self, call: Call) -> bool {
         let since = call.at.saturating_sub(self.report_time());
-        let mut recent = self.life.record.admissions.iter().rev().take_while(|it| it.at >= since);
+        let mut recent = self.life.record.admissions.iter().rev().take_while(|admission| admission.at >= since);
         let is_large_elsewhere = |other: Call| other.taken.is_some() && other.replica != call.replica;
-        call.limit != Limit::CallerRate && recent.any(|it| it.call.limit == call.limit && is_large_elsewhere(it.call))
+        call.limit != Limit::CallerRate
+            && recent.any(|admission| admission.call.limit == call.limit && is_large_elsewhere(admission.call))
     }
 
     /// Returns whether a pod has just borrowed for large requests, while its peers passed the rest between them. It learns
     /// of the new holder only from the next row, which is also part of the waste of steady traffic.
     fn has_missed_transfer(&self, call: Call) -> bool {
         let since = call.at.saturating_sub(self.report_time());
-        let mut recent = self.life.record.admissions.iter().rev().take_while(|it| it.at >= since);
-        if !recent.any(|it| it.call.limit == call.limit && it.call.taken.is_some()) {
+        let mut recent = self.life.record.admissions.iter().rev().take_while(|admission| admission.at >= since);
+        if !recent.any(|admission| admission.call.limit == call.limit && admission.call.taken.is_some()) {
             return false;
         }
 
-        let peers = self.by_addr.values().filter(|it| **it != call.replica);
-        let loads = peers.filter_map(|it| self.replicas[*it].process.as_ref()?.life_load.as_ref());
+        let peers = self.by_addr.values().filter(|peer| **peer != call.replica);
+        let loads = peers.filter_map(|peer| self.replicas[*peer].process.as_ref()?.life_load.as_ref());
         let held: u64 = loads.map(|load| load.spendable(call.limit)).sum();
         let unused = self.capacity(call.limit).saturating_sub(self.used_before(call));
         held >= call.cost && held + call.cost + self.capacity(call.limit) / 50 >= unused
@@ -242,7 +255,8 @@ impl World {
                 self.reach("unheard usage was spent again");
             }
 
-            let is_isolated = self.life.record.isolations.iter().any(|it| self.is_near_isolation(&admission, it));
+            let is_isolated =
+                self.life.record.isolations.iter().any(|isolation| self.is_near_isolation(&admission, isolation));
             if !admission.is_excused
                 && !is_isolated
                 && let Some(used) = self.add_usage(&mut heard, &admission)

@@ -126,6 +126,7 @@ impl Pods {
             .max_message_latency(LATENCY.1)
             .tcp_capacity(TCP_CAPACITY)
             .build();
+
         let web = HttpWorld::new(plan, canary, &mut sim);
         Self { sim, wire: Wire::default(), web, hosts: BTreeMap::new() }
     }
@@ -140,12 +141,14 @@ impl Pods {
         if let Some(web) = self.web.as_ref().filter(|web| web.has_preset) {
             apply_preset(&web.config.gossip, &limiter, &mut config);
         }
+
         let ip = config.listen.ip();
         let (orders, received) = mpsc::unbounded_channel();
         let seen = Rc::new(Observed::default());
         let net = PodNet { wire: self.wire.clone(), ip, replica };
         let site = self.web.as_ref().map(HttpWorld::proxy_settings);
         let start = Start { limiter, config, net, site, orders: received, seen: Rc::clone(&seen) };
+
         if let Some(next) = self.hosts.get(&ip) {
             *next.borrow_mut() = Some(start);
             self.sim.bounce(ip);
@@ -154,6 +157,7 @@ impl Pods {
             self.hosts.insert(ip, Rc::clone(&next));
             self.sim.host(ip, move || process(next.take()));
         }
+
         self.link_upstreams(ip);
         Pod { orders, seen, leave_sent: Cell::new(false) }
     }
@@ -189,6 +193,7 @@ async fn process(start: Option<Start>) -> turmoil::Result {
     let Some(Start { limiter, config, net, site, mut orders, seen }) = start else {
         return Ok(());
     };
+
     let cluster = match Cluster::join(&limiter, config, net).await {
         Ok(cluster) => Arc::new(cluster),
         Err(error) => {
@@ -197,6 +202,7 @@ async fn process(start: Option<Start>) -> turmoil::Result {
         }
     };
     *seen.cluster.borrow_mut() = Some(Arc::clone(&cluster));
+
     let mut serving = None;
     if let Some(site) = site {
         match site.serve(&limiter, &cluster).await {
@@ -207,6 +213,7 @@ async fn process(start: Option<Start>) -> turmoil::Result {
             }
         }
     }
+
     seen.me.set(Some(cluster.me()));
     while let Some(order) = orders.recv().await {
         match order {
@@ -237,6 +244,7 @@ pub(super) fn config(plan: &Plan, slots: &[SocketAddr], addr: SocketAddr, keys: 
         Directory::Static => Seeds::Static(slots.to_vec()),
         _ => Seeds::Alone,
     };
+
     let port = if plan.exclusive { addr.port() } else { 0 };
     ClusterConfig {
         cluster: super::CLUSTER.into(),

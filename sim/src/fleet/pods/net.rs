@@ -89,10 +89,14 @@ impl Wire {
         let Some(arrived) = shared.sockets.get_mut(&to).filter(|arrived| arrived.datagrams.len() < BUFFER) else {
             return;
         };
+
         arrived.datagrams.push_back((from, bytes));
         let waiting = arrived.waiting.take();
         drop(shared);
-        waiting.into_iter().for_each(Waker::wake);
+
+        if let Some(waker) = waiting {
+            waker.wake();
+        }
     }
 
     /// Blocks or unblocks sends on a socket.
@@ -101,7 +105,9 @@ impl Wire {
             self.lock().stuck.entry(addr).or_default();
         } else {
             let waiting = self.lock().stuck.remove(&addr);
-            waiting.into_iter().flatten().for_each(Waker::wake);
+            for waker in waiting.unwrap_or_default() {
+                waker.wake();
+            }
         }
     }
 }
@@ -120,6 +126,7 @@ impl Net for PodNet {
     async fn bind(&self, addr: SocketAddr) -> io::Result<PodSocket> {
         let port = if addr.port() == 0 { PORT } else { addr.port() };
         let addr = SocketAddr::new(self.ip, port);
+
         let mut shared = self.wire.lock();
         if shared.sockets.contains_key(&addr) {
             return Err(io::ErrorKind::AddrInUse.into());
@@ -175,13 +182,17 @@ impl Datagrams for PodSocket {
 
     async fn send_to(&self, datagram: &[u8], to: SocketAddr) -> io::Result<()> {
         poll_fn(|cx| self.poll_free(cx)).await;
+
         let mut shared = self.wire.lock();
         if datagram.len() > MAX_DATAGRAM {
             shared.oversized = Some(datagram.len());
             return Err(io::ErrorKind::InvalidInput.into());
         }
+
         shared.sent.push(Sent { from: self.addr, to, bytes: datagram.to_vec() });
-        shared.carrier.take().into_iter().for_each(Waker::wake);
+        if let Some(carrier) = shared.carrier.take() {
+            carrier.wake();
+        }
         Ok(())
     }
 

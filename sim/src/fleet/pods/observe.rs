@@ -27,11 +27,13 @@ impl World {
         let Some(process) = self.replicas[replica].process.as_ref().filter(|process| process.is_running()) else {
             return;
         };
+
         let status = process.limiter.status();
         let gone = status.peers.iter().filter(|peer| peer.gone.is_some()).map(|peer| peer.id);
         let news: Vec<(usize, ReplicaId)> =
             gone.map(|id| (replica, id)).filter(|death| !self.deaths.contains(death)).collect();
         let joined = status.joined.is_some() && self.joined.insert(replica);
+
         if joined {
             self.reach("joined");
         }
@@ -44,6 +46,7 @@ impl World {
             self.reach("gone");
         }
         self.deaths.extend(news);
+
         self.rekey(replica);
         self.check_queued(replica);
         self.check_stats(replica);
@@ -53,11 +56,14 @@ impl World {
     fn rekey(&mut self, replica: usize) {
         let Replica { slot, born, process: Some(process), .. } = &self.replicas[replica] else { return };
         let Drive::Pod(pod) = &process.drive else { return };
+
         let rings = |until: Micros| self.plan.keys.iter().filter(|(from, _)| *from <= until).count();
         let due = rings(self.at.saturating_sub(*slot as Micros * FILE_LAG)).max(rings(*born));
-        if due <= pod.seen.rings.replace(due).max(rings(*born)) {
+        let given = pod.seen.rings.replace(due).max(rings(*born));
+        if due <= given {
             return;
         }
+
         let Some(cluster) = pod.seen.cluster.borrow().clone() else { return };
         cluster.rekey(ring(self.plan.keys[due - 1].1)).expect("the cluster was started with keys");
         self.reach("keys changed while it ran");
@@ -69,6 +75,7 @@ impl World {
         if self.replicas[replica].paused {
             return;
         }
+
         // A backward clock step delays deadlines.
         let steps = self.plan.faults.iter().any(|scheduled| matches!(scheduled.fault, Fault::ClockStep { .. }));
 
@@ -77,8 +84,10 @@ impl World {
         let wait =
             if self.plan.wait.is_zero() && has_slow_link { 2 * SECOND } else { self.plan.wait.as_micros() as Micros };
         let patience = wait + if steps { 6 * SECOND } else { SECOND };
+
         let since = process.queued.values().map(|waiting| waiting.since).min();
-        if let Some(since) = since.filter(|since| (*since).max(self.replicas[replica].resumed_at) + patience < self.at)
+        if let Some(since) = since
+            && since.max(self.replicas[replica].resumed_at) + patience < self.at
         {
             self.oracle.violated(self.at, "queued requests meet their deadline", || {
                 format!("replica {replica} has had a request queued since {:.3} s", since as f64 / 1e6)
@@ -91,12 +100,12 @@ impl World {
         let Some(process) = &self.replicas[replica].process else { return };
         let Drive::Pod(pod) = &process.drive else { return };
         let Some(stats) = pod.seen.cluster.borrow().as_ref().map(|cluster| cluster.stats()) else { return };
-        let (restarts, paused, has_left) =
-            (stats.membership_restarts, self.replicas[replica].paused, pod.seen.left.get());
-        let unhealthy_since =
-            (!stats.healthy && !paused && !has_left).then(|| pod.seen.unhealthy_since.get().unwrap_or(self.at));
+
+        let is_down = !stats.healthy && !self.replicas[replica].paused && !pod.seen.left.get();
+        let unhealthy_since = is_down.then(|| pod.seen.unhealthy_since.get().unwrap_or(self.at));
         pod.seen.unhealthy_since.set(unhealthy_since);
-        if restarts > 0 {
+
+        if stats.membership_restarts > 0 {
             self.reach("chitchat started again");
         }
         if unhealthy_since.is_some() {
@@ -107,11 +116,13 @@ impl World {
                 format!("chitchat has been down on replica {replica} for {} s", MAX_CHITCHAT_DOWNTIME / SECOND)
             });
         }
+
         let forged =
             |fault: &Fault| matches!(fault, Fault::Garbage(_) | Fault::OtherVersions(_) | Fault::GossipOverflow { .. });
         if self.plan.faults.iter().any(|scheduled| forged(&scheduled.fault)) {
             return;
         }
+
         // A pod of an older release may get newer-version datagrams meant for an earlier process at its address. It
         // rightly drops those for their unknown version, so allow that many.
         let misdirected = self.replicas[replica].misdirected;
@@ -120,11 +131,10 @@ impl World {
             reason => EXCUSED.contains(&reason),
         };
         let mut rejected = String::new();
-        for (reason, count) in stats.frames_rejected.iter().filter(|(reason, count)| !excused(reason, **count)) {
-            if *count == 0 {
-                continue;
+        for (reason, count) in &stats.frames_rejected {
+            if *count > 0 && !excused(reason, *count) {
+                let _ = write!(rejected, "{count} {reason}; ");
             }
-            let _ = write!(rejected, "{count} {reason}; ");
         }
         if !rejected.is_empty() {
             self.oracle.violated(self.at, "no valid frame is dropped", || format!("replica {replica}: {rejected}"));
@@ -145,7 +155,11 @@ impl World {
     /// Crashes chitchat, a pod's membership library, by sending it a correctly encrypted message that lists more
     /// replicas than it allows. The pod must restart it.
     pub(in crate::fleet) fn overflow_chitchat(&mut self, slot: usize) {
-        let (Some(to), Some(_)) = (self.slots.get(slot).copied(), &self.pods) else { return };
+        if self.pods.is_none() {
+            return;
+        }
+        let Some(&to) = self.slots.get(slot) else { return };
+
         let mut syn = vec![0x53, 0xb0, 0, 0]; // Magic number, version, SYN.
         syn.extend(TOO_MANY_REPLICAS.to_le_bytes());
         for number in 0..TOO_MANY_REPLICAS {
@@ -157,6 +171,7 @@ impl World {
         }
         syn.extend((CLUSTER.len() as u16).to_le_bytes());
         syn.extend(CLUSTER.bytes());
+
         let now = Timestamp::from_unix_ms(self.true_ms());
         let stranger = Frames::new(KeyRing::of(KEY), CLUSTER, ReplicaId::from_bits(1));
         let fragments = fragment::split(Kind::Chitchat, 1, &syn).expect("64 fragments are enough");

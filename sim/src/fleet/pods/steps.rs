@@ -16,6 +16,7 @@ impl World {
                 self.at = at;
                 self.step(event);
             }
+
             self.at = until;
             self.step_pods();
         }
@@ -27,15 +28,19 @@ impl World {
             self.set_clock(*replica);
         }
         self.set_web_clock();
+
         let Some(pods) = &mut self.pods else { return };
         if let Err(error) = pods.sim.step() {
             self.oracle.violated(self.at, "nothing panics", || error.to_string());
         }
-        let (sent, questions) = (pods.wire.take_sent(), pods.wire.take_lookups());
+
+        let sent = pods.wire.take_sent();
+        let lookups = pods.wire.take_lookups();
         if let Some(length) = pods.wire.take_oversized() {
             self.oracle
                 .violated(self.at, "datagrams fit the size limit", || format!("a pod tried to send {length} bytes"));
         }
+
         for sent in sent {
             let sent = self.tampered(sent);
             let Some(from_slot) = crate::fleet::directory::slot_of(sent.from) else { continue };
@@ -44,12 +49,13 @@ impl World {
             let bytes = Bytes::Sealed(sent.bytes);
             self.send_datagram(Datagram { to: sent.to, from_slot, bytes, repeated: false, delayed: false });
         }
-        for question in questions {
-            let replica = question.replica;
-            let answer = self.lookup_result(replica).into_iter().map(|addr| addr.ip()).collect();
+
+        for lookup in lookups {
+            let answer = self.lookup_result(lookup.replica).into_iter().map(|addr| addr.ip()).collect();
             // The pod may have died since it started the lookup.
-            let _ = question.reply.send(answer);
+            let _ = lookup.reply.send(answer);
         }
+
         self.collect_outcomes();
         for replica in alive {
             self.serve_woken(replica);
@@ -67,10 +73,12 @@ impl World {
     fn record_id(&mut self, replica: usize) {
         let Some(process) = &self.replicas[replica].process else { return };
         let Drive::Pod(pod) = &process.drive else { return };
+
         if let Some(why) = pod.seen.failed.take() {
             self.oracle.violated(self.at, "a pod joins", || format!("replica {replica}: {why}"));
             return;
         }
+
         let Some(id) = pod.seen.me.get().filter(|id| self.replicas[replica].id != *id) else { return };
         self.replicas[replica].id = id;
         self.by_id.insert(id, replica);

@@ -25,13 +25,19 @@ impl World {
 
     fn falsified(&mut self, sent: &Sent) -> Option<Vec<u8>> {
         let canary = self.options.canary?;
-        let (from, to) = (*self.by_addr.get(&sent.from)?, *self.by_addr.get(&sent.to)?);
-        let (sender, receiver) = (self.replicas[from].id, self.replicas[to].id);
+        let from = *self.by_addr.get(&sent.from)?;
+        let to = *self.by_addr.get(&sent.to)?;
+        let sender = self.replicas[from].id;
+        let receiver = self.replicas[to].id;
+
         let now = Timestamp::from_unix_ms(self.replicas[to].local_ms(self.at, self.plan.phase));
         let frames = |me| Frames::new(KeyRing::of(KEY), CLUSTER, me);
         let mut bytes = sent.bytes.clone();
         let opened = frames(receiver).open(&mut bytes, now).ok()?;
-        let (contact, addressee, version) = (opened.contact, opened.to, opened.version);
+        let contact = opened.contact;
+        let addressee = opened.to;
+        let version = opened.version;
+
         // Choose the protocol version in which the buggy pod encodes the payload, and the version that it puts in the
         // header.
         let is_ours = self.replicas[from].wire == WIRE_VERSION;
@@ -40,6 +46,7 @@ impl World {
             Canary::VersionNotSaid if is_ours => (WIRE_VERSION, version),
             _ => (version, version),
         };
+
         let (kind, body) = opened.payload.split_first()?;
         let mut payload = vec![*kind];
         if canary == Canary::PayloadDamaged {
@@ -50,12 +57,17 @@ impl World {
                 return None;
             }
             let mut messages = wire::decode(version, sender, body).ok()?;
-            messages.iter_mut().for_each(|message| corrupt_outgoing(canary, sender, message));
+            for message in &mut messages {
+                corrupt_outgoing(canary, sender, message);
+            }
             let received = self.incoming(to, contact.from, messages);
             wire::encode(written, sender, &received, &mut payload);
         }
+
         let mut nonce = [0; 24];
-        nonce.chunks_mut(8).for_each(|chunk| chunk.copy_from_slice(&self.network_rng.next().to_le_bytes()));
+        for chunk in nonce.chunks_mut(8) {
+            chunk.copy_from_slice(&self.network_rng.next().to_le_bytes());
+        }
         let fits = payload.len() <= MAX_PAYLOAD;
         fits.then(|| frames(sender).seal(header_version, addressee, contact.sent_at, contact.echo, nonce, &payload))
     }

@@ -35,14 +35,21 @@ impl SlotOracle {
     pub(in crate::fleet) fn new(plan: &Plan) -> Self {
         let mut periods: Vec<Range<Micros>> = plan.faults.iter().filter_map(outage).collect();
         periods.sort_by_key(|period| period.start);
+
         // Outages with less than `RECOVERY` in between act like one.
         periods.dedup_by(|next, earlier| {
             let joins = next.start <= earlier.end + RECOVERY;
-            earlier.end = earlier.end.max(if joins { next.end } else { 0 });
+            if joins {
+                earlier.end = earlier.end.max(next.end);
+            }
             joins
         });
+
         let long = periods.into_iter().filter(|period| period.end - period.start >= LONG_OUTAGE);
-        Self { outages: long.map(|it| it.start + LONG_OUTAGE..it.end + RECOVERY).collect(), ..Self::default() }
+        Self {
+            outages: long.map(|period| period.start + LONG_OUTAGE..period.end + RECOVERY).collect(),
+            ..Self::default()
+        }
     }
 
     pub(super) const fn next_number(&mut self) -> u64 {

@@ -28,16 +28,20 @@ impl World {
     }
 
     pub(in crate::fleet) fn limit_of(&self, caller: Option<usize>) -> usize {
-        self.plan.in_flight.as_ref().map_or(0, |it| if caller.is_some() { it.caller_limit } else { it.limit }) as usize
+        let Some(script) = &self.plan.in_flight else { return 0 };
+        let limit = if caller.is_some() { script.caller_limit } else { script.limit };
+        limit as usize
     }
 
     /// Checks the limit and the order of the queue, after a request has started.
     pub(in crate::fleet) fn check_start(&mut self, replica: usize, call: Call) {
-        let (running, limit) = (self.running(call.caller).count(), self.limit_of(call.caller));
+        let running = self.running(call.caller).count();
+        let limit = self.limit_of(call.caller);
         if call.caller.is_none() {
             // The slot time up to now was used without this request.
             self.add_slot_time(running - 1);
         }
+
         if running == limit {
             self.reach("slots: all were in use");
         } else if running > limit && running <= limit.saturating_add(self.allowed_excess(call.caller)) {
@@ -47,13 +51,17 @@ impl World {
                 format!("replica {replica} starts {call:?} as number {running} of {limit}")
             });
         }
+
         // Without faults, only a request that waits for its peers' replies can be overtaken, and only briefly.
         let is_earlier = |other: &Call| other.caller == call.caller && other.at + ORDER_TOLERANCE < call.at;
         let processes = self.replicas.iter().filter_map(|replica| replica.process.as_ref());
-        let waiting = processes.flat_map(|it| it.slot_load.waiting.values());
+        let waiting = processes.flat_map(|process| process.slot_load.waiting.values());
         // A request is not overtaken if a slot is left for it, even though its pod has yet to learn that.
         let overtaken = waiting.filter(|(other, _)| is_earlier(other)).nth(limit.saturating_sub(running));
-        if let Some((other, _)) = overtaken.filter(|(it, _)| self.plan.faults.is_empty() && it.at > 2 * RECOVERY) {
+        if self.plan.faults.is_empty()
+            && let Some((other, _)) = overtaken
+            && other.at > 2 * RECOVERY
+        {
             let detail = format!("{call:?} starts before {other:?}");
             self.oracle.violated(self.at, "the oldest request gets the next slot", || detail);
         }
@@ -63,7 +71,9 @@ impl World {
     /// shares when it took its present shape.
     fn allowed_excess(&self, caller: Option<usize>) -> usize {
         let Some(period) = self.slot_oracle.outages.iter().find(|outage| outage.contains(&self.at)) else { return 0 };
-        let (began, pods) = (period.start - LONG_OUTAGE, self.by_addr.len());
+        let began = period.start - LONG_OUTAGE;
+        let pods = self.by_addr.len();
+
         let changed = |scheduled: &Scheduled| {
             let period = outage(scheduled).filter(|period| period.start <= self.at)?;
             let is_steady =
@@ -72,13 +82,13 @@ impl World {
         };
         let changed = self.plan.faults.iter().filter_map(changed).max().unwrap_or(0);
         let shaped = changed + if changed == began { RECOVERY } else { SETTLING };
+
         let beyond_share = |process: &Process| {
             let running = process.slot_load.running.values().filter(|(call, _)| call.caller == caller);
-            match self.has_churned_in(period) {
-                true => running.count().min(self.limit_of(caller)),
-                false => {
-                    running.filter(|(call, _)| call.at < shaped).count().saturating_sub(self.limit_of(caller) / pods)
-                }
+            if self.has_churned_in(period) {
+                running.count().min(self.limit_of(caller))
+            } else {
+                running.filter(|(call, _)| call.at < shaped).count().saturating_sub(self.limit_of(caller) / pods)
             }
         };
         self.replicas.iter().filter_map(|replica| replica.process.as_ref()).map(beyond_share).sum()
@@ -87,7 +97,8 @@ impl World {
     /// Returns whether pods came or went around an outage. Its sides then count different members, and each may lead.
     fn has_churned_in(&self, outage: &Range<Micros>) -> bool {
         let began = outage.start - LONG_OUTAGE;
-        let mut events = self.replicas.iter().flat_map(|it| [Some(it.born), it.leaving, it.died]).flatten();
+        let mut events =
+            self.replicas.iter().flat_map(|replica| [Some(replica.born), replica.leaving, replica.died]).flatten();
         events.any(|at| at + if at < RECOVERY / 2 { RECOVERY } else { SETTLING } > began && at < outage.end)
     }
 
@@ -100,20 +111,28 @@ impl World {
             let keys = if is_per_caller { (0..CALLERS).map(Some).collect() } else { vec![None] };
             let excess: usize =
                 keys.iter().map(|key| self.running(*key).count().saturating_sub(self.limit_of(*key))).sum();
-            let limiters = self.replicas.iter().filter_map(|it| it.process.as_ref().filter(|_| excess > 0));
-            let limits = limiters.flat_map(|process| process.limiter.slot_limits());
-            let reported: u64 = limits.filter(|it| it.is_per_caller == is_per_caller).map(|it| it.uncovered).sum();
+            let reported = if excess > 0 { self.reported_excess(is_per_caller) } else { 0 };
+
             let mut outages = self.slot_oracle.outages.iter().filter(|outage| outage.contains(&self.at));
             if reported >= excess as u64 || outages.any(|outage| self.has_churned_in(outage)) {
                 self.slot_oracle.unreported_since.remove(&is_per_caller);
-            } else if *self.slot_oracle.unreported_since.entry(is_per_caller).or_insert(self.at) + REPORT_WITHIN
-                < self.at
-            {
+                continue;
+            }
+
+            let since = *self.slot_oracle.unreported_since.entry(is_per_caller).or_insert(self.at);
+            if since + REPORT_WITHIN < self.at {
                 self.oracle.violated(self.at, "an excess of requests in flight is reported", || {
                     format!("{excess} requests are over the limit, and {reported} are reported as uncovered")
                 });
             }
         }
+    }
+
+    /// Returns how many requests the replicas report as uncovered, under the callers' limits or the deployment's.
+    fn reported_excess(&self, is_per_caller: bool) -> u64 {
+        let processes = self.replicas.iter().filter_map(|replica| replica.process.as_ref());
+        let limits = processes.flat_map(|process| process.limiter.slot_limits());
+        limits.filter(|limit| limit.is_per_caller == is_per_caller).map(|limit| limit.uncovered).sum()
     }
 
     /// Adds the deployment's slot time up to now. Call it before a request ends.
@@ -123,7 +142,9 @@ impl World {
 
     fn add_slot_time(&mut self, running: usize) {
         let Some(period) = self.plan.in_flight.as_ref().and_then(|script| script.measured.as_ref()) else { return };
-        let (from, to) = (self.slot_oracle.measured_until.max(period.start), self.at.min(period.end));
+
+        let from = self.slot_oracle.measured_until.max(period.start);
+        let to = self.at.min(period.end);
         self.slot_oracle.busy += to.saturating_sub(from) * running as Micros;
         self.slot_oracle.measured_until = self.at;
     }

@@ -89,13 +89,19 @@ impl HttpOracle {
 
     /// Checks the upstreams' records so far against the limit and the pods' charges. Returns the first violation.
     pub(super) fn find_violation(&self, upstreams: &[Vec<Record>]) -> Option<Failure> {
-        for (upstream, records) in upstreams.iter().enumerate().filter(|_| !self.is_limited) {
+        if self.is_limited {
+            return self.executed_twice(upstreams);
+        }
+
+        for (upstream, records) in upstreams.iter().enumerate() {
             let mut counts: BTreeMap<u64, u64> = BTreeMap::new();
             for record in records {
                 *counts.entry(self.window(record.arrived_unix_ms)).or_default() += used(record);
             }
+
             for (window, count) in counts {
-                let (limit, charged) = (self.quota.amount(), self.sum(upstream, window));
+                let limit = self.quota.amount();
+                let charged = self.sum(upstream, window);
                 let known = if self.loses_responses { count.min(charged.max(0) as u64) } else { count };
                 if known > limit {
                     let text = format!("upstream {upstream} counts {count} tokens in window {window}, limit {limit}");
@@ -114,18 +120,20 @@ impl HttpOracle {
     /// Returns the most that an upstream has counted in a fixed window, or the most that its bucket has lacked.
     pub(super) fn peak(&self, records: &[Record]) -> u64 {
         let mut records = Vec::from_iter(records);
-        records.sort_by_key(|it| it.arrived_unix_ms);
+        records.sort_by_key(|record| record.arrived_unix_ms);
+
         if self.quota.kind() == WindowKind::Fixed {
             let windows = records.chunk_by(|a, b| self.window(a.arrived_unix_ms) == self.window(b.arrived_unix_ms));
             return windows.map(|window| window.iter().copied().map(used).sum()).max().unwrap_or(0);
         }
+
         let mut bucket = Bucket::new(self.quota.amount(), self.quota.window().ms().get());
-        records.into_iter().map(|it| bucket.take(it.arrived_unix_ms, used(it))).max().unwrap_or(0)
+        records.into_iter().map(|record| bucket.take(record.arrived_unix_ms, used(record))).max().unwrap_or(0)
     }
 
     fn sum(&self, upstream: usize, window: u64) -> i64 {
-        let of_it = |(key, _): &(&(usize, usize, u64), &i64)| (key.1, key.2) == (upstream, window);
-        self.charged.iter().filter(of_it).map(|(_, charged)| charged).sum()
+        let in_window = self.charged.iter().filter(|((_, at, number), _)| *at == upstream && *number == window);
+        in_window.map(|(_, charged)| charged).sum()
     }
 
     /// Checks that a request is never sent again after it may have been executed. All its records but one must be 429s.
@@ -136,8 +144,9 @@ impl HttpOracle {
             *all += 1;
             *refused += u64::from(record.status == 429);
         }
-        let twice = seen.into_iter().find(|(_, (all, refused))| all - refused > 1)?;
-        let text = format!("request {} arrived {} times and was rejected only {} times", twice.0, twice.1.0, twice.1.1);
+
+        let (id, (all, refused)) = seen.into_iter().find(|(_, (all, refused))| all - refused > 1)?;
+        let text = format!("request {id} arrived {all} times and was rejected only {refused} times");
         Some(("nothing is executed twice", text))
     }
 
@@ -145,17 +154,22 @@ impl HttpOracle {
     /// in the current window must equal the usage. Returns the number of requests whose charges were compared.
     pub(super) fn settled(&self, upstreams: &[Vec<Record>], now_ms: u64) -> Result<usize, Failure> {
         if let Some((number, sent)) = self.in_flight.first_key_value() {
-            let (at, replica) = (sent.at as f64 / 1e6, sent.replica);
+            let at = sent.at as f64 / 1e6;
+            let replica = sent.replica;
             let text = format!(
                 "no response to request {number}, sent to replica {replica} at {at:.3} s, and to {} others",
                 self.in_flight.len() - 1
             );
             return Err(("every request gets a response", text));
         }
+        if self.is_limited {
+            return Ok(0);
+        }
+
         let mut seen = 0;
         let window = self.window(now_ms);
         let start = window * self.quota.window().ms().get();
-        for (upstream, records) in upstreams.iter().enumerate().filter(|_| !self.is_limited) {
+        for (upstream, records) in upstreams.iter().enumerate() {
             let late = |record: &&Record| record.arrived_unix_ms + 2 * self.edge_ms >= start;
             let records: Vec<&Record> = records.iter().filter(late).collect();
             let is_clean = |record: &&Record| record.id.parse().is_ok_and(|number| self.clean.contains(&number));
@@ -164,8 +178,10 @@ impl HttpOracle {
                 // only the pod knows how much of an interrupted response it received.
                 continue;
             }
+
             seen += records.len();
-            let (count, charged) = (records.into_iter().map(used).sum::<u64>(), self.sum(upstream, window));
+            let count: u64 = records.into_iter().map(used).sum();
+            let charged = self.sum(upstream, window);
             if charged != count as i64 {
                 let text =
                     format!("{charged} tokens are charged in window {window}, upstream {upstream} counts {count}");

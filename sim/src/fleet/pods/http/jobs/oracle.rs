@@ -39,6 +39,7 @@ pub(super) fn check(script: &Script, pods: u64, start_unix_ms: u64, calls: &[Cal
             oracle.check_deployment_limits(call, attempt);
             oracle.check_caller_limits(call, attempt);
         }
+
         oracle.check_wait(call);
         match script.bottleneck {
             Bottleneck::Deployments => oracle.check_idleness(call),
@@ -52,6 +53,7 @@ pub(super) fn check(script: &Script, pods: u64, start_unix_ms: u64, calls: &[Cal
             oracle.check_result(call);
         }
     }
+
     if let Bottleneck::Job { .. } = script.bottleneck {
         super::chats::check(script, calls, &mut oracle.verdict.violations);
     }
@@ -84,21 +86,25 @@ impl<'a> Oracle<'a> {
 
     /// Checks guarantees 1 and 2, and the slots. Reservations can be seen from outside only in limits on requests.
     fn check_deployment_limits(&mut self, call: &Call, attempt: &Attempt) {
-        let (deployment, at) = (&self.script.deployments[attempt.deployment], attempt.at);
+        let deployment = &self.script.deployments[attempt.deployment];
+        let at = attempt.at;
         let limit = deployment.limit;
-        let here = self.attempts().filter(|(_, it)| it.deployment == attempt.deployment && it.at <= at);
+
+        let here = self.attempts().filter(|(_, other)| other.deployment == attempt.deployment && other.at <= at);
         let age = if limit.parts.is_some() { limit.window - 1 } else { (self.start_unix_ms + at) % limit.window };
-        let counted = here.clone().filter(|(_, it)| at - it.at <= age);
+        let counted = here.clone().filter(|(_, other)| at - other.at <= age);
         let used = match limit.unit {
             Unit::Requests => Some(counted.count() as u64),
             _ => (self.script.reserve == "bound").then(|| self.usage(counted)),
         };
+
         if let Some(provider) = self.script.provider {
             self.check_bucket(provider, call, attempt);
         } else if let Some(used) = used {
             let burst = if let Bottleneck::Job { burst: Some(burst) } = self.script.bottleneck { burst } else { 0 };
             self.at_most("jobs: a deployment's limit was used up", used, limit.amount + burst, at, call);
         }
+
         if let Some(slots) = deployment.slots {
             self.at_most("jobs: a deployment's slots were all in use", self.open(here, at), slots, at, call);
         }
@@ -106,18 +112,19 @@ impl<'a> Oracle<'a> {
 
     fn check_bucket(&mut self, provider: &str, call: &Call, last: &Attempt) {
         let limit = self.script.deployments[last.deployment].bucket();
-        let here = self.attempts().filter(|(_, it)| it.deployment == last.deployment && it.at <= last.at);
-        let counted = here.filter(|(_, it)| it.is_served || limit.unit == Unit::Requests);
-        let mut arrivals = Vec::from_iter(counted.map(|(call, it)| Arrival {
+        let here = self.attempts().filter(|(_, other)| other.deployment == last.deployment && other.at <= last.at);
+        let counted = here.filter(|(_, other)| other.is_served || limit.unit == Unit::Requests);
+        let mut arrivals = Vec::from_iter(counted.map(|(call, other)| Arrival {
             pod: call.pod,
-            reserved: call.sent.max(it.at.saturating_sub(TRANSFER)),
-            at: it.at,
+            reserved: call.sent.max(other.at.saturating_sub(TRANSFER)),
+            at: other.at,
             reported: (call.status() == Some(200)).then_some(call.ended),
             input: self.request(call).prompt,
             output: self.request(call).output,
             max_tokens: Some(self.request(call).max_tokens),
         }));
-        arrivals.sort_by_key(|it| it.at);
+        arrivals.sort_by_key(|arrival| arrival.at);
+
         let lack =
             provider_bucket::covered_lack(Bucket::new(limit.amount, limit.window), provider, limit.unit, &arrivals);
         self.reach(provider_bucket::NEARLY_EMPTY, lack * 4 > limit.amount * 3);
@@ -128,11 +135,15 @@ impl<'a> Oracle<'a> {
 
     /// Checks guarantee 3, and the slots.
     fn check_caller_limits(&mut self, call: &Call, attempt: &Attempt) {
-        let (script, caller, at) = (self.script, self.caller(call), attempt.at);
+        let script = self.script;
+        let caller = self.caller(call);
+        let at = attempt.at;
+
         let team =
-            Vec::from_iter(self.attempts().filter(|(of, it)| it.at <= at && self.caller(of).team == caller.team));
+            Vec::from_iter(self.attempts().filter(|(of, other)| other.at <= at && self.caller(of).team == caller.team));
         let largest = team.iter().map(|(of, _)| self.request(of).bound()).max().unwrap_or(0);
         let excess = if script.reserve == "bound" { 0 } else { self.pods * largest };
+
         for (kind, amount) in &script.teams[caller.team].limits {
             let from = match kind {
                 Allowance::TokensPerWindow(window)
@@ -148,9 +159,11 @@ impl<'a> Oracle<'a> {
                 }
                 Allowance::MonthlyTokens | Allowance::MonthlyBudget => 0,
             };
-            let used = self.usage(team.iter().copied().filter(|(_, it)| it.at >= from));
+
+            let used = self.usage(team.iter().copied().filter(|(_, other)| other.at >= from));
             self.at_most("jobs: a team's limit was used up", used, amount + excess, at, call);
         }
+
         if let Some(slots) = caller.slots {
             let own = team.into_iter().filter(|(of, _)| self.request(of).caller == self.request(call).caller);
             self.at_most("jobs: a caller's slots were all in use", self.open(own, at), slots, at, call);
@@ -159,21 +172,23 @@ impl<'a> Oracle<'a> {
 
     fn admissions(&self, attempts: &[(&Call, &Attempt)], length: u64) -> Vec<Admission> {
         let window = |at| (self.start_unix_ms + at) / length;
-        let mut admissions = Vec::from_iter(attempts.iter().map(|(call, it)| {
-            let reserved = call.sent.max(it.at.saturating_sub(TRANSFER));
-            let is_reported = it.is_served && call.status() == Some(200);
+        let mut admissions = Vec::from_iter(attempts.iter().map(|(call, attempt)| {
+            let reserved = call.sent.max(attempt.at.saturating_sub(TRANSFER));
+            let is_reported = attempt.is_served && call.status() == Some(200);
             let usage = if is_reported { self.request(call).usage() } else { 0 };
-            Admission { pod: call.pod, reserved, window: window(it.at), ended: call.ended, usage }
+            Admission { pod: call.pod, reserved, window: window(attempt.at), ended: call.ended, usage }
         }));
-        admissions.sort_by_key(|it| it.window);
+        admissions.sort_by_key(|admission| admission.window);
         admissions
     }
 
     /// Checks that no newer request at the same pod takes a refund that the call could use.
     fn check_order(&mut self, call: &Call, large: u64) {
         let request = self.request(call);
-        let newer = self.teammates(call).filter(|it| it.pod == call.pod && it.sent > call.sent + TRANSFER);
-        for other in newer.filter(|it| !it.attempts.is_empty() && it.waited_until() + TRANSFER < call.waited_until()) {
+        let newer = self.teammates(call).filter(|other| other.pod == call.pod && other.sent > call.sent + TRANSFER);
+        for other in
+            newer.filter(|other| !other.attempts.is_empty() && other.waited_until() + TRANSFER < call.waited_until())
+        {
             if self.request(other).bound() >= request.bound() {
                 let why = format!("request {} is newer and no smaller, but was sent first", other.request);
                 return self.violated(
@@ -190,16 +205,21 @@ impl<'a> Oracle<'a> {
     /// Checks that the call waits no longer than its older teammates need one after another, plus one round of those
     /// that overtake it or a large request. Only a large request waits for the response to another.
     fn check_wait_for_refunds(&mut self, call: &Call, large: u64) {
-        let (until, takes) = (call.waited_until(), |it: &Call| self.request(it).takes);
-        let is_large = |it: &Call| self.request(it).max_tokens == large;
-        let open = self.teammates(call).filter(|it| it.sent <= until && it.ended >= call.sent);
-        let (large, small): (Vec<_>, Vec<_>) = open.partition(|it| is_large(it));
+        let until = call.waited_until();
+        let takes = |other: &Call| self.request(other).takes;
+        let is_large = |other: &Call| self.request(other).max_tokens == large;
+        let open = self.teammates(call).filter(|other| other.sent <= until && other.ended >= call.sent);
+        let (large, small): (Vec<_>, Vec<_>) = open.partition(|other| is_large(other));
         let round = small.iter().copied().map(takes).max().unwrap_or(0);
+
         // There is no order between pods (docs/decisions/0094). Each progresses by its turn, which `bound` disables.
-        let may_precede = |it: &&Call| it.sent <= call.sent || (self.script.reserve == "bound" && it.pod != call.pod);
+        let may_precede =
+            |other: &&Call| other.sent <= call.sent || (self.script.reserve == "bound" && other.pod != call.pod);
         let older: u64 = small.into_iter().filter(may_precede).map(takes).sum();
-        let for_large: u64 = large.into_iter().map(|it| round + if is_large(call) { takes(it) } else { 0 }).sum();
-        let (waited, longest) = (until - call.sent, older + round + for_large + DECISION);
+        let for_large: u64 = large.into_iter().map(|other| round + if is_large(call) { takes(other) } else { 0 }).sum();
+        let longest = older + round + for_large + DECISION;
+
+        let waited = until - call.sent;
         self.reach("jobs: a request waited for its team's refunds", waited > TRANSFER);
         if waited > longest {
             let why = format!("it waited {waited} ms, and its teammates explain {longest} ms");
@@ -208,13 +228,16 @@ impl<'a> Oracle<'a> {
     }
 
     fn check_wait(&mut self, call: &Call) {
-        let (queued, waited) = (call.sent + 1..call.waited_until(), call.waited_until() - call.sent);
-        let is_paused = self.attempts().any(|(_, it)| !it.is_served && queued.contains(&it.at));
+        let queued = call.sent + 1..call.waited_until();
+        let waited = call.waited_until() - call.sent;
+
+        let is_paused = self.attempts().any(|(_, attempt)| !attempt.is_served && queued.contains(&attempt.at));
         let is_reloaded = self.script.reloads.iter().any(|(at, _)| queued.contains(at));
         self.reach("jobs: a request waited over a minute", waited > 60_000);
         self.reach("jobs: a request waited during a pause", is_paused);
         self.reach("jobs: a request waited during a reload", is_reloaded);
         self.reach("jobs: a queued client left", call.reply.is_none() && call.attempts.is_empty());
+
         if waited > self.script.wait + DECISION {
             self.violated("no request waits longer than its wait", queued.end, call, &format!("it waited {waited} ms"));
         }
@@ -225,15 +248,22 @@ impl<'a> Oracle<'a> {
 
     /// Checks that no deployment gets nothing for a whole window and another slice, while the call waits for one.
     fn check_idleness(&mut self, call: &Call) {
-        let (script, until) = (self.script, call.waited_until());
+        let script = self.script;
+        let until = call.waited_until();
         if !script.teams[self.caller(call).team].is_allowed || self.is_revoked(call, until) {
             return;
         }
+
         for (number, deployment) in script.deployments.iter().enumerate() {
-            let attempts = self.attempts().filter(|(_, it)| it.deployment == number).map(|(_, it)| it.at..it.at);
-            let mut busy = Vec::from_iter(attempts.chain(deployment.pauses.clone()).filter(|it| it.start < until));
+            let attempts = self
+                .attempts()
+                .filter(|(_, attempt)| attempt.deployment == number)
+                .map(|(_, attempt)| attempt.at..attempt.at);
+            let mut busy =
+                Vec::from_iter(attempts.chain(deployment.pauses.clone()).filter(|period| period.start < until));
             busy.push(until..until);
             busy.sort_by_key(|period| period.start);
+
             let mut from = call.sent;
             for period in busy {
                 if period.start > from + deployment.limit.window + deployment.limit.slice().1 + DECISION {
@@ -247,19 +277,22 @@ impl<'a> Oracle<'a> {
 
     /// Checks a request's last call.
     fn check_result(&mut self, call: &Call) {
-        let (caller, fits) = (self.caller(call), 2 * self.script.work <= self.script.wait);
+        let caller = self.caller(call);
+        let fits = 2 * self.script.work <= self.script.wait;
         self.reach("jobs: the work fits twice into the wait", fits);
+
         let is_justified = match call.status() {
             None => self.request(call).patience.is_some(),
-            Some(200) => call.attempts.iter().any(|it| it.is_served),
+            Some(200) => call.attempts.iter().any(|attempt| attempt.is_served),
             Some(401) => self.is_revoked(call, call.ended + 1),
             Some(429) if lacks_own_slot(call) => self.exceeds_own_slots(call),
             Some(429) => {
-                let is_from_provider = call.attempts.last().is_some_and(|it| !it.is_served);
+                let is_from_provider = call.attempts.last().is_some_and(|attempt| !attempt.is_served);
                 is_from_provider || !fits || !self.script.teams[caller.team].is_allowed
             }
             Some(_) => false,
         };
+
         if !is_justified {
             self.violated(
                 "a job that fits its wait is served",
@@ -271,8 +304,9 @@ impl<'a> Oracle<'a> {
     }
 
     fn exceeds_own_slots(&self, call: &Call) -> bool {
-        let own = self.calls.iter().filter(|it| self.request(it).caller == self.request(call).caller);
-        let open = own.filter(|it| it.sent <= call.sent + NOTICE && call.sent <= it.ended + NOTICE).count() as u64;
+        let own = self.calls.iter().filter(|other| self.request(other).caller == self.request(call).caller);
+        let open =
+            own.filter(|other| other.sent <= call.sent + NOTICE && call.sent <= other.ended + NOTICE).count() as u64;
         let Caller { slots, workers, .. } = self.caller(call);
         slots.is_some_and(|slots| open.min(workers.unwrap_or(open)) > slots)
     }
@@ -287,9 +321,12 @@ impl<'a> Oracle<'a> {
 
     /// Returns the calls of the same team's other requests.
     fn teammates(&self, call: &Call) -> impl Iterator<Item = &'a Call> + use<'a> {
-        let (script, request, team) = (self.script, call.request, self.caller(call).team);
-        let others = self.calls.iter().filter(move |it| it.request != request);
-        others.filter(move |it| script.callers[script.requests[it.request].caller].team == team)
+        let script = self.script;
+        let request = call.request;
+        let team = self.caller(call).team;
+
+        let others = self.calls.iter().filter(move |other| other.request != request);
+        others.filter(move |other| script.callers[script.requests[other.request].caller].team == team)
     }
 
     fn is_revoked(&self, call: &Call, before: u64) -> bool {
@@ -301,13 +338,14 @@ impl<'a> Oracle<'a> {
     }
 
     fn usage(&self, attempts: impl Iterator<Item = (&'a Call, &'a Attempt)>) -> u64 {
-        attempts.filter(|(_, it)| it.is_served).map(|(call, _)| self.request(call).usage()).sum()
+        attempts.filter(|(_, attempt)| attempt.is_served).map(|(call, _)| self.request(call).usage()).sum()
     }
 
     /// Counts the attempts that are still in flight. One whose client has left holds no slot.
     fn open(&self, attempts: impl Iterator<Item = (&'a Call, &'a Attempt)>, at: u64) -> u64 {
-        attempts.filter(|(call, it)| it.is_served && at < call.ended.min(it.at + self.request(call).takes)).count()
-            as u64
+        attempts
+            .filter(|(call, attempt)| attempt.is_served && at < call.ended.min(attempt.at + self.request(call).takes))
+            .count() as u64
     }
 
     fn reach(&mut self, situation: &'static str, is_reached: bool) {
@@ -322,7 +360,7 @@ impl<'a> Oracle<'a> {
     }
 
     fn violated(&mut self, invariant: &'static str, at: u64, call: &Call, why: &str) {
-        let calls = Vec::from_iter(self.calls.iter().filter(|it| it.request == call.request));
+        let calls = Vec::from_iter(self.calls.iter().filter(|other| other.request == call.request));
         let text = format!("{why}: {:?} made {calls:?}", self.request(call));
         self.verdict.violations.push(Violation { at: at * 1_000, invariant, text });
     }
@@ -330,5 +368,7 @@ impl<'a> Oracle<'a> {
 
 /// Returns whether a call was rejected by its caller's `max_parallel_requests`.
 fn lacks_own_slot(call: &Call) -> bool {
-    call.reply.as_ref().is_some_and(|it| it.limit.starts_with("parallel_requests") && !it.limit.contains("deployment"))
+    call.reply
+        .as_ref()
+        .is_some_and(|reply| reply.limit.starts_with("parallel_requests") && !reply.limit.contains("deployment"))
 }

@@ -62,7 +62,9 @@ impl Verdict {
 pub(super) fn check_history(history: &History<'_>) -> Verdict {
     let mut verdict = Verdict::default();
     for (id, request) in history.script.requests.iter().enumerate() {
-        let (reply, attempts) = (&history.replies[id], &history.attempts_of[id]);
+        let reply = &history.replies[id];
+        let attempts = &history.attempts_of[id];
+
         let mut setups = history.setups(Some(request.pod), request.at, request.at);
         if !setups.any(|setup| is_authorized(setup, request)) {
             verdict.reached.insert("invalid credential");
@@ -84,13 +86,23 @@ pub(super) fn check_history(history: &History<'_>) -> Verdict {
         verdict.reach_if(attempts.len() > 1, "several attempts");
         verdict.reach_if(!attempts.is_empty() && !reply.is_complete, "hang-up");
     }
+
     for (caller, requests) in &history.callers {
         for index in 0..caller.limits(history.setup).len() {
             check_bound(history, caller, requests, index, &mut verdict);
             check_repayment(history, caller, requests, index, &mut verdict);
         }
     }
-    for attempt in history.attempts.iter().filter(|_| history.setup.has_preset) {
+
+    if history.setup.has_preset {
+        check_provider_buckets(history, &mut verdict);
+    }
+    verdict
+}
+
+/// Checks that no attempt overdraws its provider's bucket.
+fn check_provider_buckets(history: &History<'_>, verdict: &mut Verdict) {
+    for attempt in history.attempts {
         let percent = buckets::spent_percent(history, attempt).unwrap_or(0);
         verdict.reach_if(percent > 75, provider_bucket::NEARLY_EMPTY);
         if percent > 100 {
@@ -98,7 +110,6 @@ pub(super) fn check_history(history: &History<'_>) -> Verdict {
             verdict.violated(attempt.at, provider_bucket::INVARIANT, text);
         }
     }
-    verdict
 }
 
 /// Returns every version of a caller's limit that may have been in force from `from` to `to`, given reloads. A lowered
@@ -116,15 +127,18 @@ fn check_bound(history: &History<'_>, caller: &Caller, requests: &[usize], index
     let script = history.script;
     let mut attempts: Vec<&Attempt> = requests.iter().flat_map(|id| &history.attempts_of[*id]).collect();
     attempts.sort_by_key(|attempt| attempt.at);
+
     let mut windows = BTreeSet::new();
     for (number, last) in attempts.iter().enumerate() {
         let (start, end) = history.window(last.at, window);
         windows.insert(end);
         let since = if parts.is_some() { (last.at + 1).saturating_sub(window) } else { start };
         let within = || attempts[..=number].iter().filter(|attempt| attempt.at >= since);
+
         // Without `max_tokens`, a response's length is unknown until it has ended and the other pods have heard of it.
         let output = |attempt: &Attempt| {
-            let (request, reply) = (&script.requests[attempt.request], &history.replies[attempt.request]);
+            let request = &script.requests[attempt.request];
+            let reply = &history.replies[attempt.request];
             let is_known = reply.is_served() && reply.ended + GOSSIP_LAG < script.requests[last.request].at;
             // Usage beyond a slice is taken only from the same pod's later slices.
             let is_carried = parts.is_none() || script.versions[0].loaded.len() == 1;
@@ -138,6 +152,7 @@ fn check_bound(history: &History<'_>, caller: &Caller, requests: &[usize], index
         };
         let used: u64 = within().map(counted).sum();
         let limit = amounts(history, caller, index, since, last.at).iter().map(|limit| limit.amount).max().unwrap_or(0);
+
         let is_estimated = |attempt: &&&Attempt| {
             unit != Unit::Requests && history.setup.deployments[attempt.deployment].reserve != "bound"
         };
@@ -147,6 +162,7 @@ fn check_bound(history: &History<'_>, caller: &Caller, requests: &[usize], index
         };
         let allowance =
             script.versions[0].loaded.len() as u64 * within().filter(is_estimated).map(bound).max().unwrap_or(0);
+
         verdict.reach_if(unit == Unit::Requests && used == limit, "request limit used up");
         verdict.reach_if(unit != Unit::Requests && used * 10 >= limit * 8, "token limit nearly used up");
         if used > limit + allowance {
@@ -164,19 +180,30 @@ fn check_bound(history: &History<'_>, caller: &Caller, requests: &[usize], index
 /// Checks that a caller's reported usage above one of its token limits is taken from its later windows.
 fn check_repayment(history: &History<'_>, caller: &Caller, requests: &[usize], index: usize, verdict: &mut Verdict) {
     let limit = caller.limits(history.setup)[index];
-    let (unit, length) = (limit.unit, limit.slice().1);
+    let unit = limit.unit;
+    if unit == Unit::Requests {
+        return;
+    }
+    let (_, length) = limit.slice();
+
     let mut admissions = Vec::new();
-    for attempt in history.attempts.iter().filter(|it| unit != Unit::Requests && requests.contains(&it.request)) {
+    for attempt in history.attempts.iter().filter(|attempt| requests.contains(&attempt.request)) {
         let id = attempt.request;
-        let (request, reply) = (&history.script.requests[id], &history.replies[id]);
+        let request = &history.script.requests[id];
+        let reply = &history.replies[id];
         let is_reported = reply.is_served() && history.attempts_of[id].last().is_some_and(|last| last.at == attempt.at);
         let is_paid = history.is_repaid(id) || (history.is_strict(id) && request.max_tokens.is_some());
         let usage = if is_reported && is_paid { amount(unit, attempt.input, attempt.output) } else { 0 };
+
         let window = history.window(attempt.at, length).1 / length;
         admissions.push(Admission { pod: request.pod, reserved: request.at, window, ended: reply.ended, usage });
-        let most = amounts(history, caller, index, 0, attempt.at).iter().map(|it| it.slice().0).max().unwrap_or(0);
-        let used: u64 = admissions.iter().filter(|it| it.window == window).map(|it| it.usage).sum();
+
+        let most =
+            amounts(history, caller, index, 0, attempt.at).iter().map(|limit| limit.slice().0).max().unwrap_or(0);
+        let used: u64 =
+            admissions.iter().filter(|admission| admission.window == window).map(|admission| admission.usage).sum();
         verdict.reach_if(used > most, "overrun to repay");
+
         if let Err(why) = overruns::check_repaid(&admissions, most) {
             let text = format!("{unit} of {caller}: {why}: {}", history.describe(id));
             return verdict.violated(attempt.at, overruns::INVARIANT, text);
@@ -186,9 +213,12 @@ fn check_repayment(history: &History<'_>, caller: &Caller, requests: &[usize], i
 
 /// Checks that a well-behaved tenant's request was served, if it is under its limits and a deployment has capacity.
 fn check_served(history: &History<'_>, id: usize, verdict: &mut Verdict) -> Result<(), String> {
-    let (request, reply, attempts) = (&history.script.requests[id], &history.replies[id], &history.attempts_of[id]);
+    let request = &history.script.requests[id];
+    let reply = &history.replies[id];
+    let attempts = &history.attempts_of[id];
     let deployments = &history.setup.deployments;
     let of_model = || (0..deployments.len()).filter(|number| deployments[*number].model == request.resolved_model());
+
     let is_cut_off = |attempt: &Attempt| {
         let mut outages = history.script.outages.iter().filter(|outage| outage.deployment == attempt.deployment);
         attempt.in_outage
@@ -202,12 +232,14 @@ fn check_served(history: &History<'_>, id: usize, verdict: &mut Verdict) -> Resu
     if !is_due {
         return Ok(());
     }
+
     verdict.reached.insert("service was due");
     let is_tight = of_model().all(|number| deployments[number].tight.is_some());
     verdict.reach_if(history.setup.has_preset && is_tight, "service was due from a bucket");
     if !reply.is_served() {
         return Err("the request was not served, although it is under its limits and a deployment has capacity".into());
     }
+
     // Check that no preferred, healthy deployment was skipped. Ignore those with a limit low enough to reach, because a
     // pod may skip one when its own share runs low.
     let first =
@@ -224,10 +256,13 @@ fn check_served(history: &History<'_>, id: usize, verdict: &mut Verdict) -> Resu
 /// share of that deployment.
 fn is_beyond_class_share(history: &History<'_>, id: usize) -> bool {
     let reply = &history.replies[id];
-    let named = reply.header("x-quotum-limit").and_then(named_deployment);
-    let Some(number) = named.filter(|_| reply.message.contains("reserved for other classes")) else { return false };
+    if !reply.message.contains("reserved for other classes") {
+        return false;
+    }
+    let Some(number) = reply.header("x-quotum-limit").and_then(named_deployment) else { return false };
     let deployment = &history.setup.deployments[number];
     let (Some(classes), Some(limit)) = (deployment.classes, deployment.tight) else { return false };
+
     let weights = classes.trim_matches(['{', '}']).split(',').filter_map(|class| class.split_once(':'));
     let weights: Vec<(&str, u64)> =
         weights.map(|(name, weight)| (name.trim(), weight.trim().parse().expect("a generated weight"))).collect();
@@ -235,6 +270,7 @@ fn is_beyond_class_share(history: &History<'_>, id: usize) -> bool {
     // A class that is not listed is `default`, with weight 1.
     let own = weights.iter().find(|(name, _)| *name == class_of(id)).map_or(1, |(_, weight)| *weight);
     let total = 1 + weights.iter().map(|(_, weight)| weight).sum::<u64>();
+
     let (view, _) = load(history, id, number, limit);
     let same_class = (0..history.replies.len()).filter(|other| *other != id && class_of(*other) == class_of(id));
     let used: u64 = same_class.map(|other| history.charge(other, view, Some(number))).sum();
@@ -259,12 +295,14 @@ fn is_under_limits(history: &History<'_>, id: usize, caller: &Caller, requests: 
         let others = || requests.iter().copied().filter(|other| *other != id);
         let overlaps =
             |other: usize| history.script.requests[other].at <= view.to && history.replies[other].ended >= view.from;
+
         let mut needs = history.ceiling(id, view);
         // If a caller has no other request in flight, only the expected output must fit, however large `max_tokens` is.
         if !is_bound && !others().any(overlaps) {
             needs = needs.min(amount(limit.unit, request.prompt_bound(), view.expected_output));
         }
-        let total = needs + caller_load(history, id, (caller, requests), index, view);
+
+        let total = needs + caller_load(history, id, caller, requests, index, view);
         let percent = if limit.unit == Unit::Requests { 100 } else { 90 };
         amounts(history, caller, index, view.since, view.to)
             .iter()
@@ -275,18 +313,14 @@ fn is_under_limits(history: &History<'_>, id: usize, caller: &Caller, requests: 
 /// Returns an upper bound on what requests other than `id` were charged under a caller's limit. A sliding window is
 /// enforced in consecutive parts. Usage above an earlier part's quota, or settled after its end, is charged to later
 /// parts, so it is included.
-fn caller_load(
-    history: &History<'_>,
-    id: usize,
-    (caller, requests): (&Caller, &[usize]),
-    index: usize,
-    view: View,
-) -> u64 {
+fn caller_load(history: &History<'_>, id: usize, caller: &Caller, requests: &[usize], index: usize, view: View) -> u64 {
     let charged = |view| -> u64 {
         requests.iter().filter(|other| **other != id).map(|other| history.charge(*other, view, None)).sum()
     };
     let limit = caller.limits(history.setup)[index];
-    let (mut overdrawn, mut since) = (0, 0);
+
+    let mut overdrawn = 0;
+    let mut since = 0;
     while limit.parts.is_some() && since < view.since {
         let end = history.window(since, limit.slice().1).1;
         let min_amount =
@@ -295,6 +329,7 @@ fn caller_load(
         let late = requests.iter().filter(|other| **other != id && history.replies[**other].ended >= end);
         let late =
             late.filter(|other| history.attempts_of[**other].iter().any(|attempt| (since..end).contains(&attempt.at)));
+
         // A pod cannot tell whether its peers spent a part that the caller skipped, so such a part repays nothing. A
         // debt is forgotten after one window (docs/internals/reservations.md). A request that another limit rejects
         // may not reach this one.
@@ -310,6 +345,7 @@ fn caller_load(
         let repaid = if has_sent || !requests.iter().any(is_recent) { min_amount } else { 0 };
         overdrawn = (overdrawn + charged(part)).saturating_sub(repaid);
         overdrawn += late.map(|other| history.charge(*other, part, None)).sum::<u64>();
+
         // In a fleet, a request can use more than its own pod's quota even if other pods have some left, so add the
         // largest such request. Those of up to 5% of this part's quota reserve their upper bound, so they cannot.
         let pods = history.script.versions[0].loaded.len();
@@ -318,21 +354,27 @@ fn caller_load(
         overdrawn += charges.filter(|charge| *charge > min_amount / 20).max().unwrap_or(0);
         since = end;
     }
-    charged(view) + overdrawn + debt(history, (caller, requests), index, view)
+
+    charged(view) + overdrawn + debt(history, caller, requests, index, view)
 }
 
 /// Returns an upper bound on the overruns of earlier windows that a caller has to repay from `view.since` on.
-fn debt(history: &History<'_>, (caller, requests): (&Caller, &[usize]), index: usize, view: View) -> u64 {
+fn debt(history: &History<'_>, caller: &Caller, requests: &[usize], index: usize, view: View) -> u64 {
     let attempts = requests.iter().flat_map(|id| &history.attempts_of[*id]);
     // The usage of the attempts that were sent before one time, and ended in a period.
     let usage = |sent: u64, ended: Range<u64>| -> u64 {
-        let found = attempts.clone().filter(|it| it.at < sent && ended.contains(&history.replies[it.request].ended));
-        found.map(|it| history.max_overrun(it, view)).sum()
+        let found = attempts
+            .clone()
+            .filter(|attempt| attempt.at < sent && ended.contains(&history.replies[attempt.request].ended));
+        found.map(|attempt| history.max_overrun(attempt, view)).sum()
     };
-    let (mut debt, mut since) = (0, 0);
+
+    let mut debt = 0;
+    let mut since = 0;
     while since < view.since {
         let end = history.window(since, caller.limits(history.setup)[index].slice().1).1;
-        let limit = amounts(history, caller, index, since, end).iter().map(|it| it.slice().0).min().unwrap_or(0);
+        let limit = amounts(history, caller, index, since, end).iter().map(|limit| limit.slice().0).min().unwrap_or(0);
+
         // A debt is carried over if reservations held the quota, even if they were refunded later.
         let unsettled = View { since, from: since, to: end - 1, ..view };
         let reserved: u64 = requests.iter().map(|id| history.charge(*id, unsettled, None)).sum();
@@ -345,9 +387,11 @@ fn debt(history: &History<'_>, (caller, requests): (&Caller, &[usize]), index: u
 
 /// Returns an upper bound on the overruns of the requests that were sent in `view`.
 fn repayable(history: &History<'_>, requests: &[usize], view: View) -> u64 {
-    let attempts =
-        requests.iter().flat_map(|id| &history.attempts_of[*id]).filter(|it| (view.since..=view.to).contains(&it.at));
-    attempts.map(|it| history.max_overrun(it, view)).sum()
+    let attempts = requests
+        .iter()
+        .flat_map(|id| &history.attempts_of[*id])
+        .filter(|attempt| (view.since..=view.to).contains(&attempt.at));
+    attempts.map(|attempt| history.max_overrun(attempt, view)).sum()
 }
 
 /// Returns the time span whose charges count against a deployment's `limit` when request `id` is decided, and an upper
@@ -357,8 +401,10 @@ fn load(history: &History<'_>, id: usize, deployment: usize, limit: Limit) -> (V
     let requests: Vec<usize> =
         all.filter(|(_, other)| history.can_reach(other, deployment)).map(|(id, _)| id).collect();
     let mut view = history.view(id, &requests, limit.unit, limit.window, GOSSIP_LAG);
-    view.since =
-        history.window(history.script.requests[id].at.saturating_sub(EDGE), limit.window).0.saturating_sub(EDGE);
+    let earliest = history.script.requests[id].at.saturating_sub(EDGE);
+    let (window_start, _) = history.window(earliest, limit.window);
+    view.since = window_start.saturating_sub(EDGE);
+
     let others = requests.iter().filter(|other| **other != id);
     if history.setup.has_preset {
         view.since = view.from.saturating_sub(limit.window);
@@ -377,6 +423,7 @@ fn capacity(history: &History<'_>, limit: Limit) -> u64 {
 fn has_capacity(history: &History<'_>, id: usize, deployment: usize) -> bool {
     let Some(limit) = history.setup.deployments[deployment].tight else { return true };
     let (view, others) = load(history, id, deployment, limit);
+
     // With `wait: 0s` a pod does not wait for a transfer from its peers, so only its own share counts.
     let is_alone = history.setup.deployments[deployment].wait == 0;
     let shares = if is_alone { history.script.versions[0].loaded.len() as u64 } else { 1 };
@@ -396,23 +443,34 @@ fn failures<'a>(history: &History<'a>, id: usize, deployment: usize) -> impl Ite
 /// Returns whether pods may be avoiding a deployment for all callers (a cooldown) when request `id` is decided. That
 /// requires an outage, or failures from two callers. It ends with the next probe.
 fn may_cool_down(history: &History<'_>, id: usize, deployment: usize) -> bool {
-    let (request, requests) = (&history.script.requests[id], &history.script.requests);
-    let failing: BTreeSet<usize> = failures(history, id, deployment).map(|it| requests[it.request].tenant).collect();
+    let requests = &history.script.requests;
+    let request = &requests[id];
+
+    let failing: BTreeSet<usize> =
+        failures(history, id, deployment).map(|attempt| requests[attempt.request].tenant).collect();
     let outages = history.script.outages.iter().filter(|outage| outage.deployment == deployment);
-    let outages = outages.filter(|outage| outage.from <= history.replies[id].began).map(|it| (it.from, it.until));
+    let outages =
+        outages.filter(|outage| outage.from <= history.replies[id].began).map(|outage| (outage.from, outage.until));
     let failed = failures(history, id, deployment).map(|attempt| (attempt.at, attempt.at));
     let trouble = outages.clone().chain(failed).reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)));
-    let Some((first, last)) = trouble.filter(|_| failing.len() > 1 || outages.count() > 0) else { return false };
+    let Some((first, last)) = trouble else { return false };
+    if failing.len() <= 1 && outages.count() == 0 {
+        return false;
+    }
+
     // The interval between probes starts at the cooldown and doubles, so it is at most that plus the trouble's length.
     let settings = &history.setup.deployments[deployment];
     let cooldown = settings.cooldown.unwrap_or(if settings.allowed_failures.is_some() { 5_000 } else { 1_000 });
-    let throttled = failures(history, id, deployment).filter(|it| it.status == 429 && !it.in_outage).count();
+    let throttled =
+        failures(history, id, deployment).filter(|attempt| attempt.status == 429 && !attempt.in_outage).count();
     let is_paused = settings.provider != "none" && failing.len() > 1 && throttled >= 5;
     let cooldown = if is_paused { cooldown.max(LONGEST_FIRST_PAUSE) } else { cooldown };
+
     // Only one request probes at a time.
-    let is_probing = |it: &Attempt| {
-        let is_here = it.deployment == deployment && requests[it.request].pod == request.pod && it.request != id;
-        is_here && it.at <= history.replies[id].began && history.replies[it.request].ended >= request.at
+    let is_probing = |attempt: &Attempt| {
+        let is_here =
+            attempt.deployment == deployment && requests[attempt.request].pod == request.pod && attempt.request != id;
+        is_here && attempt.at <= history.replies[id].began && history.replies[attempt.request].ended >= request.at
     };
     request.at <= last + (last - first) + cooldown + GOSSIP_LAG || history.attempts.iter().any(is_probing)
 }
@@ -420,11 +478,15 @@ fn may_cool_down(history: &History<'_>, id: usize, deployment: usize) -> bool {
 /// Returns whether pods may rightly send a deployment nothing, even as a last resort, while request `id` is decided:
 /// during or soon after an outage, or in a cooldown after its 429s.
 fn may_be_paused(history: &History<'_>, id: usize, deployment: usize) -> bool {
-    let (from, to) = (history.script.requests[id].at, history.replies[id].began);
+    let from = history.script.requests[id].at;
+    let to = history.replies[id].began;
+
     let mut outages = history.script.outages.iter().filter(|outage| outage.deployment == deployment);
     // The circuit breaker doubles its delay, so after an outage it stays open for at most the outage's length plus 1 s.
     let is_down = outages.any(|outage| outage.from <= to && from <= 2 * outage.until - outage.from + 1_000);
-    is_down || (may_cool_down(history, id, deployment) && failures(history, id, deployment).any(|it| it.status == 429))
+    is_down
+        || (may_cool_down(history, id, deployment)
+            && failures(history, id, deployment).any(|attempt| attempt.status == 429))
 }
 
 /// The figures in the message of a 429.
@@ -454,8 +516,10 @@ impl Figures {
 
 /// Checks that a 429 has a cause that exists, figures that add up, and a `retry-after` that is not far too long.
 fn check_429(history: &History<'_>, id: usize, verdict: &mut Verdict) -> Result<(), String> {
-    let (request, reply) = (&history.script.requests[id], &history.replies[id]);
+    let request = &history.script.requests[id];
+    let reply = &history.replies[id];
     let retry_after = reply.header("retry-after-ms").and_then(|ms| ms.parse::<u64>().ok());
+
     if reply.header("x-quotum-refused-by") == Some("upstream") {
         let is_own = |attempt: &Attempt| history.script.requests[attempt.request].tenant == request.tenant;
         let has_cause = |number: usize| {
@@ -463,11 +527,13 @@ fn check_429(history: &History<'_>, id: usize, verdict: &mut Verdict) -> Result<
             rejected.any(|attempt| is_own(attempt) || may_cool_down(history, id, number))
         };
         let mut reachable = (0..history.setup.deployments.len()).filter(|number| history.can_reach(request, *number));
+
         ensure(reachable.any(has_cause), || {
             "the 429 blames the upstream, which has rejected at most one other caller".into()
         })?;
         return ensure(retry_after.is_none_or(|ms| ms <= 60_000), || "the pause is longer than a minute".into());
     }
+
     let figures = Figures::parse(&reply.message).ok_or("the message has no figures")?;
     let named = reply.header("x-quotum-limit").ok_or("the x-quotum-limit header is missing")?;
     let is_named = |limit: &Limit| named.starts_with(&format!("{}=", limit.unit));
@@ -485,8 +551,8 @@ fn check_429(history: &History<'_>, id: usize, verdict: &mut Verdict) -> Result<
         let index = caller.limits(history.setup).iter().position(is_named).ok_or("the rule has no such limit")?;
         let limit = caller.limits(history.setup)[index];
         let view = history.view(id, requests, limit.unit, limit.slice().1, GOSSIP_LAG + REJECTION_CACHE);
-        let others = caller_load(history, id, (caller, requests), index, view);
-        max_debt = debt(history, (caller, requests), index, view) + repayable(history, requests, view);
+        let others = caller_load(history, id, caller, requests, index, view);
+        max_debt = debt(history, caller, requests, index, view) + repayable(history, requests, view);
         (view, amounts(history, caller, index, view.since, view.to), others, requests.to_vec())
     } else {
         verdict.reached.insert("429 of a deployment's limit");
@@ -506,19 +572,22 @@ fn check_429(history: &History<'_>, id: usize, verdict: &mut Verdict) -> Result<
         let own = (0..history.replies.len()).filter(|other| history.script.requests[*other].tenant == request.tenant);
         (view, limits, others, own.collect())
     };
+
     let is_bucket = history.setup.has_preset && named_deployment(named).is_some();
     let at_once = |limit: &Limit| if is_bucket { Shape::of(*limit).capacity } else { limit.slice().0 };
     ensure(limits.iter().any(|limit| at_once(limit) == figures.limit), || "that limit is not configured".into())?;
+
     let ceiling = history.ceiling(id, view);
     ensure(figures.requested <= ceiling, || format!("the request needs at most {ceiling}"))?;
     let max_used = others + history.attempts_of[id].len() as u64 * ceiling;
     ensure(figures.used.unwrap_or(0) <= max_used, || format!("at most {max_used} can have been used"))?;
+
     // If the quota is not exhausted, the client should not be told to wait for the next window.
     let length = limits[0].slice().1;
     let rest = if is_bucket {
         let missing = (max_used + figures.requested).saturating_sub(figures.limit);
         // In a fleet, the delay may be one refill too long.
-        let refilled = |it: Shape| (missing.div_ceil(it.refill) + 1) * it.slice;
+        let refilled = |shape: Shape| (missing.div_ceil(shape.refill) + 1) * shape.slice;
         limits.iter().copied().map(Shape::of).map(refilled).max().unwrap_or(0)
     } else {
         history.window(reply.began, length).1 - reply.began
@@ -526,13 +595,16 @@ fn check_429(history: &History<'_>, id: usize, verdict: &mut Verdict) -> Result<
     let is_short = adds_up || max_used + figures.requested > figures.limit;
     let longest = if is_short { rest } else { rest.min(length / 10) } + length / 10 + RETRY_SLACK;
     let longest = longest + max_debt / figures.limit * length;
+
     // The same caller's earlier rejections come first, at this pod's share of the rate.
     let is_ahead = |other: &usize| {
-        let (sent, answer) = (&history.script.requests[*other], &history.replies[*other]);
+        let sent = &history.script.requests[*other];
+        let answer = &history.replies[*other];
         // A client can hang up between the pod's decision and the arrival of its 429.
         let may_be_rejected = answer.status.map_or(history.attempts_of[*other].is_empty(), |status| status == 429);
         *other != id && sent.pod == request.pod && may_be_rejected && answer.began <= reply.began
     };
+
     let backlog: u64 = siblings.into_iter().filter(is_ahead).map(|other| history.ceiling(other, view)).sum();
     let slices = (backlog * history.script.versions[0].loaded.len() as u64).div_ceil(figures.limit);
     let longest = longest.max((longest + slices * length).min(60_000));
@@ -542,17 +614,24 @@ fn check_429(history: &History<'_>, id: usize, verdict: &mut Verdict) -> Result<
 
 /// Returns for how many milliseconds after its rejection all deployments of request `id` stayed paused at its pod.
 fn paused_for(history: &History<'_>, id: usize) -> u64 {
-    let (requests, rejected) = (&history.script.requests, history.replies[id].began);
+    let requests = &history.script.requests;
+    let rejected = history.replies[id].began;
+
     let reachable = (0..history.setup.deployments.len()).filter(|number| history.can_reach(&requests[id], *number));
     let pauses = reachable.map(|number| {
-        let is_here = |it: &&Attempt| it.deployment == number && requests[it.request].pod == requests[id].pod;
-        let later = history.attempts.iter().filter(is_here).filter_map(|it| it.at.checked_sub(rejected));
+        let is_here =
+            |attempt: &&Attempt| attempt.deployment == number && requests[attempt.request].pod == requests[id].pod;
+        let later = history.attempts.iter().filter(is_here).filter_map(|attempt| attempt.at.checked_sub(rejected));
         // A pause doubles with each failed probe, so it grows by at most the time since the first failure.
-        let doubled = failures(history, id, number).map(|it| LONGEST_FIRST_PAUSE + rejected - it.at);
+        let doubled = failures(history, id, number).map(|attempt| LONGEST_FIRST_PAUSE + rejected - attempt.at);
         // The 429s of an outage say when it ends.
-        let outages = history.script.outages.iter().filter(|it| it.deployment == number && it.from <= rejected);
-        let longest = doubled.chain(outages.map(|it| it.until.saturating_sub(rejected))).max();
-        longest.filter(|_| may_be_paused(history, id, number)).map_or(0, |longest| later.fold(longest, u64::min))
+        let outages =
+            history.script.outages.iter().filter(|outage| outage.deployment == number && outage.from <= rejected);
+        let longest = doubled.chain(outages.map(|outage| outage.until.saturating_sub(rejected))).max();
+        match longest {
+            Some(longest) if may_be_paused(history, id, number) => later.fold(longest, u64::min),
+            _ => 0,
+        }
     });
     pauses.min().unwrap_or(0).min(60_000)
 }
