@@ -32,7 +32,7 @@ mod waiters;
 mod wake_batch;
 
 use std::fmt;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 pub use self::acquire::Acquire;
