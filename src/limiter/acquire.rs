@@ -7,11 +7,11 @@
 use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
-use std::task::{Context, Poll, Waker, ready};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use super::permit::Permit;
-use super::shared::Handle;
+use super::shared::{Handle, unlock_and_wake};
 use crate::ledger::{
     Admission, BurstWait, Claim, Denied, MAX_TRANSFER_WAIT, Ticket, Timestamp, UsageEstimate, WaitPolicy,
 };
@@ -123,9 +123,7 @@ impl<'a> Acquire<'a> {
             self.claim = estimate.claim;
         }
 
-        let wake = core.take_served();
-        drop(core);
-        wake.into_iter().for_each(Waker::wake);
+        unlock_and_wake(core);
     }
 }
 
@@ -196,9 +194,7 @@ impl Drop for Acquire<'_> {
         let mut core = handle.deployment.inner.lock();
         let decided = core.waiters.remove(&ticket);
         core.ledger.cancel(handle.deployment.limit, ticket, now);
-        let wake = core.take_served();
-        drop(core);
-        wake.into_iter().for_each(Waker::wake);
+        unlock_and_wake(core);
 
         if let Some(Admission::Admitted(at, charged)) = decided {
             // The request was admitted, but the permit was never returned. Refund it so that the next waiter can use

@@ -14,7 +14,7 @@ use super::below_limit::is_below_limit;
 use super::permit::{Charge, Permit};
 use super::policy::Policy;
 use super::preset::Preset;
-use super::shared::{Deployment, Handle};
+use super::shared::{Deployment, Handle, unlock_and_wake};
 use crate::ledger::{
     Admission, AdmissionRequest, Claim, Denied, ProviderLimit, Quota, Standing, Timestamp, UsageSnapshot, WaitPolicy,
 };
@@ -382,9 +382,7 @@ impl Handle {
             core.parked = true;
         }
 
-        let wake = core.take_served();
-        drop(core);
-        wake.into_iter().for_each(Waker::wake);
+        unlock_and_wake(core);
 
         (handle, now, admission)
     }
@@ -454,9 +452,7 @@ impl Handle {
         let now = self.deployment.inner.clock.now();
         let mut core = self.deployment.inner.lock();
         core.ledger.recheck(self.deployment.limit, now);
-        let wake = core.take_served();
-        drop(core);
-        wake.into_iter().for_each(Waker::wake);
+        unlock_and_wake(core);
     }
 }
 

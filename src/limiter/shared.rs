@@ -202,6 +202,17 @@ impl Inner {
     }
 }
 
+/// Releases the limiter's lock, and then wakes the requests that were decided. Unlike [`Inner::with_core`], it never
+/// postpones the wake-ups to a batch.
+pub(super) fn unlock_and_wake(mut core: MutexGuard<'_, Core>) {
+    let wakers = core.take_served();
+    drop(core);
+
+    for waker in wakers {
+        waker.wake();
+    }
+}
+
 impl Core {
     /// Delivers the ledger's decisions to queued requests. Returns the wakers to call after releasing the lock.
     pub(super) fn take_served(&mut self) -> Vec<Waker> {

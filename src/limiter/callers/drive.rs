@@ -2,12 +2,11 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::task::Waker;
 use std::time::Duration;
 
 use super::registry::{CachedFleet, Effects, Shard, Table, lock};
 use crate::ledger::{CallerOp, CallerWork, Snapshot};
-use crate::limiter::shared::Inner;
+use crate::limiter::shared::{Inner, unlock_and_wake};
 use crate::poison::IgnorePoison;
 use crate::quota::{CallerId, Timestamp};
 
@@ -104,9 +103,7 @@ impl Inner {
             core.ledger.queue_caller_updates(effects.deferred);
             let is_sooner = core.ledger.send_caller_updates(effects.totals, effects.due);
             core.parked |= is_sooner || is_urgent;
-            let wake = core.take_served();
-            drop(core);
-            wake.into_iter().for_each(Waker::wake);
+            unlock_and_wake(core);
         }
 
         for waker in effects.wake {
