@@ -30,7 +30,7 @@ impl From<Preset> for Overruns {
 pub(in crate::layer) struct CallerHistory {
     pub(in crate::layer) responses: RecentResponses,
     /// The longest output in each of the last three periods of half of [`CALLER_HISTORY`], with the period's number.
-    longest: [(u64, u64); 3],
+    longest: [PeriodMaximum; 3],
     /// Output tokens per choice.
     outputs: MovingRatio,
     /// The longest and the second longest of them.
@@ -44,6 +44,12 @@ pub(in crate::layer) struct CallerHistory {
     kept_until: Timestamp,
     /// Until then, no request is proven.
     pub(in crate::layer) suspended_until: Timestamp,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct PeriodMaximum {
+    output: u64,
+    period: u64,
 }
 
 /// What a caller's history predicts for one request.
@@ -102,19 +108,24 @@ impl CallerHistory {
             let [first, second] = self.two_longest;
             self.two_longest = [first.max(output), output.clamp(second, first)];
         }
-        let (longest, number) = &mut self.longest[(period(now) % 3) as usize];
-        *longest = if *number == period(now) { output.max(*longest) } else { output };
-        *number = period(now);
+
+        let period = period(now);
+        let longest = &mut self.longest[(period % 3) as usize];
+        longest.output = if longest.period == period { output.max(longest.output) } else { output };
+        longest.period = period;
     }
 
     fn longest(&self, now: Timestamp) -> Option<u64> {
-        self.longest.iter().filter(|(_, number)| number + 3 > period(now)).map(|(output, _)| *output).max()
+        self.longest.iter().filter(|longest| longest.period + 3 > period(now)).map(|longest| longest.output).max()
     }
 
     /// Returns the output to reserve for each choice of a request, if it is proven beside this many `others`.
     fn proven_output(&self, others: u64, now: Timestamp) -> Option<u64> {
         let is_proven = now >= self.suspended_until && self.responses.prove(others, now);
-        self.longest(now).filter(|_| is_proven).map(|longest| (longest as f64 * CALLER_OUTPUT_FACTOR) as u64)
+        if !is_proven {
+            return None;
+        }
+        self.longest(now).map(|longest| (longest as f64 * CALLER_OUTPUT_FACTOR) as u64)
     }
 
     pub(super) fn has_expired(&self, now: Timestamp) -> bool {

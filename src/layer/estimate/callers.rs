@@ -52,11 +52,18 @@ struct Table {
 struct State {
     requests: usize,
     reserved: Claim,
-    /// The ticket that holds the turn, and the time after which its request counts in no current window.
-    turn: Option<(u64, Timestamp)>,
+    turn: Option<Turn>,
     /// The choices of the requests under slow start that are in flight or are reserving.
     choices: u64,
     history: Option<Box<CallerHistory>>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Turn {
+    /// The number of the ticket that holds the turn.
+    holder: u64,
+    /// The time after which its request counts in no current window.
+    until: Timestamp,
 }
 
 /// One request's entry among its caller's requests in flight. Dropping it frees the turn.
@@ -80,7 +87,8 @@ pub(in crate::layer) fn span(quota: Quota) -> Duration {
 impl CallerEstimates {
     /// Returns estimates for the tower layer, in which only the preset decides about overruns.
     pub(crate) fn for_preset(preset: Option<Preset>) -> Self {
-        Self { repays_overruns: preset.is_some_and(|it| it.values().repays_overruns).into(), ..Self::default() }
+        let repays_overruns = preset.is_some_and(|preset| preset.values().repays_overruns);
+        Self { repays_overruns: repays_overruns.into(), ..Self::default() }
     }
 
     /// Sets how new requests reserve. Debts and histories are kept.
@@ -110,11 +118,11 @@ impl CallerEstimates {
     fn issue(self: &Arc<Self>, caller: CallerId, debts: OwnDebts, now: Timestamp) -> Ticket {
         let mut table = self.lock();
         if table.callers.len() >= table.sweep_at {
-            table
-                .callers
-                .retain(|_, state| state.requests > 0 || state.history.as_ref().is_some_and(|it| !it.has_expired(now)));
+            let is_current = |history: &CallerHistory| !history.has_expired(now);
+            table.callers.retain(|_, state| state.requests > 0 || state.history.as_deref().is_some_and(is_current));
             table.sweep_at = 2 * table.callers.len() + 64;
         }
+
         let new = || State { requests: 0, reserved: Claim::NOTHING, turn: None, choices: 0, history: None };
         let state = table.callers.entry(caller).or_insert_with(new);
         state.requests += 1;
@@ -122,6 +130,7 @@ impl CallerEstimates {
             history.suspended_until = debts.suspended_until();
         }
         state.history.take_if(|history| history.has_expired(now));
+
         table.last_ticket += 1;
         Ticket {
             estimates: Arc::clone(self),
@@ -142,16 +151,16 @@ impl Ticket {
     }
 
     pub(in crate::layer) fn is_turn_free(&self, now: Timestamp) -> bool {
-        self.with(|state| state.turn.is_none_or(|(_, until)| until <= now))
+        self.with(|state| state.turn.is_none_or(|turn| turn.until <= now))
     }
 
     /// Takes the turn if no other request has it and no debt of the caller is due here.
     pub(in crate::layer) fn take_turn(&self, now: Timestamp) -> bool {
         self.with(|state| {
             let is_free =
-                state.turn.is_none_or(|(holder, until)| holder == self.number || until <= now) && !self.debts.is_due();
+                state.turn.is_none_or(|turn| turn.holder == self.number || turn.until <= now) && !self.debts.is_due();
             if is_free {
-                state.turn = Some((self.number, Timestamp::NEVER));
+                state.turn = Some(Turn { holder: self.number, until: Timestamp::NEVER });
             }
             is_free
         })
@@ -162,8 +171,10 @@ impl Ticket {
     pub(in crate::layer) fn hold(&mut self, claim: Claim, until: Timestamp) {
         self.resize(claim);
         self.with(|state| {
-            if let Some(turn) = state.turn.as_mut().filter(|(holder, _)| *holder == self.number) {
-                turn.1 = until;
+            if let Some(turn) = &mut state.turn
+                && turn.holder == self.number
+            {
+                turn.until = until;
             }
         });
     }
@@ -182,7 +193,7 @@ impl Ticket {
 
     /// Frees the turn of a request that has been settled, and then wakes the queue.
     pub(in crate::layer) fn finish(self) {
-        self.with(|state| state.turn.take_if(|(holder, _)| *holder == self.number));
+        self.with(|state| state.turn.take_if(|turn| turn.holder == self.number));
         self.wake_queue();
     }
 
@@ -196,13 +207,14 @@ impl Ticket {
         self.choices = choices;
         self.with(|state| {
             state.choices = state.choices.saturating_add(choices);
-            state.history.as_ref().map(|it| it.forecast(state.choices.saturating_sub(1), now)).unwrap_or_default()
+            let others = state.choices.saturating_sub(1);
+            state.history.as_ref().map(|history| history.forecast(others, now)).unwrap_or_default()
         })
     }
 
     /// See [`CallerHistory::may_assume_hit`].
     pub(in crate::layer) fn may_assume_hit(&self, parts: PromptParts, now: Timestamp) -> bool {
-        self.with(|state| state.history.as_ref().is_some_and(|it| it.may_assume_hit(parts, now)))
+        self.with(|state| state.history.as_ref().is_some_and(|history| history.may_assume_hit(parts, now)))
     }
 
     pub(in crate::layer) fn update_history(&self, update: impl FnOnce(&mut CallerHistory)) {
@@ -216,15 +228,18 @@ impl Ticket {
 
     /// Sets whether the caller's budget is nearly spent in a current window. Returns whether it has just become so.
     pub(in crate::layer) fn set_warned(&self, standing: &Standing, is_high: bool) -> bool {
-        let (warned, key) =
-            (&mut self.estimates.lock().warned, (standing.window_end, standing.window_start, self.caller));
+        let warned = &mut self.estimates.lock().warned;
         while warned.first().is_some_and(|(end, ..)| *end <= standing.window_start) {
             warned.pop_first();
         }
-        if !is_high {
+
+        let key = (standing.window_end, standing.window_start, self.caller);
+        if is_high {
+            warned.insert(key)
+        } else {
             warned.remove(&key);
+            false
         }
-        is_high && warned.insert(key)
     }
 }
 
@@ -232,10 +247,12 @@ impl Drop for Ticket {
     fn drop(&mut self) {
         let mut table = self.estimates.lock();
         let Some(state) = table.callers.get_mut(&self.caller) else { return };
+
         state.requests -= 1;
         state.choices = state.choices.saturating_sub(self.choices);
         state.reserved = state.reserved.zip_with(self.reserved, u64::saturating_sub);
-        state.turn.take_if(|(holder, _)| *holder == self.number);
+        state.turn.take_if(|turn| turn.holder == self.number);
+
         if state.requests == 0 && state.history.is_none() {
             table.callers.remove(&self.caller);
         }

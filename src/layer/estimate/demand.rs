@@ -99,11 +99,13 @@ impl Demand {
             default_cap = default_cap.max(Some(meter.terms().default_max_tokens));
             is_strict |= meter.terms().reserve == Reserve::Bound;
         }
+
         let prompt = prompt.unwrap_or_else(|| prompts.bound(Tokenizer::Bytes, ImageTokens::default()));
         let sizes = prompts.sizes(ImageTokens::default());
         let text = sizes.expected_of(Kind::Text, &FIRST_DENSITIES).min(prompt);
         let default_cap = default_cap.unwrap_or(Metering::default().default_max_tokens);
         let parts = prompts.parts(&sizes, counted_text, caching.unwrap_or(Caching::NoDiscount));
+
         Self {
             prompt,
             parts,
@@ -127,7 +129,8 @@ impl Demand {
     #[must_use]
     pub fn with_declared_output(self, output: u64) -> Self {
         let default_cap = if self.is_capped || self.is_strict { self.default_cap.max(output) } else { output };
-        Self { known_output: output, default_cap, cap: if self.is_capped { self.cap } else { default_cap }, ..self }
+        let cap = if self.is_capped { self.cap } else { default_cap };
+        Self { known_output: output, default_cap, cap, ..self }
     }
 
     /// Returns the tokenizer's count of the prompt, or else an estimate from its size.
@@ -161,21 +164,26 @@ impl Demand {
         let unproven = self.default_output(capacity);
         let floor = capacity.for_part(Unit::OutputTokens) / PROVEN_OUTPUT_DIVISOR;
         let proven = proven_output.map(|longest| if overruns == Overruns::Repay { mean_output } else { longest });
-        let output = proven.map_or(unproven, |it| it.max(floor).min(unproven)).max(repeated_output);
-        let cap = match self.is_capped {
-            true if self.counts_cap => self.cap,
-            true => self.cap.min(output),
-            false => output,
+        let output = proven.map_or(unproven, |proven| proven.max(floor).min(unproven)).max(repeated_output);
+
+        let cap = if !self.is_capped {
+            output
+        } else if self.counts_cap {
+            self.cap
+        } else {
+            self.cap.min(output)
         };
         let known_output = mean_output.max(self.known_output).min(output);
         let demand = Self { cap, is_capped: true, known_output, ..*self };
         if overruns == Overruns::Prevent {
             return demand;
         }
+
         let prompt = self.expected_charge(capacity.for_part(Unit::InputTokens), forecast);
         // Cached text may be free, so it never makes a request too large.
         let min_prompt = if self.parts.is_discounted { 0 } else { self.min_prompt };
         let demand = Self { prompt, expected_prompt: prompt, guessed_files: 0, min_prompt, ..demand };
+
         // Unreported usage is never repaid, so a request that may end like that must not get in with a window's remainder.
         Self { is_strict: forecast.is_unreported && capacity.fits(demand.bound(capacity)), ..demand }
     }
@@ -183,9 +191,11 @@ impl Demand {
     /// Returns what the prompt is expected to be charged. A history can always raise that, but lowers it only if it
     /// proves the request.
     fn expected_charge(&self, capacity: u64, forecast: Forecast) -> u64 {
-        let (parts, history) = (self.parts, forecast.prompts);
+        let parts = self.parts;
+        let history = forecast.prompts;
         let expected =
             |first: u64, learned| if forecast.proven_output.is_some() { learned } else { first.max(learned) };
+
         let on_hit = parts.all_cached().min(capacity / SMALL_REQUEST_DIVISOR);
         let cached = match history.of_cached(parts, capacity) {
             Some(learned) => expected(on_hit, learned),
@@ -193,8 +203,10 @@ impl Demand {
             None if self.min_prompt > capacity => parts.cached,
             None => on_hit,
         };
+
         let files = expected(parts.new_files, history.of_new_files(parts)).min(history.most_for_files(capacity));
-        expected(parts.new, history.of_new(parts)).saturating_add(cached).saturating_add(files).min(self.prompt)
+        let new = expected(parts.new, history.of_new(parts));
+        new.saturating_add(cached).saturating_add(files).min(self.prompt)
     }
 
     /// Returns the reservation if the caller has no other request in flight.
@@ -206,20 +218,23 @@ impl Demand {
     /// Returns the least that must be left of a quota for the request, whatever a tokenizer counts.
     pub(in crate::layer) fn least(&self, capacity: Capacity, quota: Quota) -> u64 {
         let estimate = Self { expected_prompt: self.least_count, guessed_files: 0, ..*self }.estimate(capacity);
-        estimate.amount(quota.unit()).min(quota.for_callers().map_or(0, |it| it.amount() / REMAINDER_DIVISOR).max(1))
+        let remainder = quota.for_callers().map_or(0, |slice| slice.amount() / REMAINDER_DIVISOR);
+        estimate.amount(quota.unit()).min(remainder.max(1))
     }
 
     /// Returns what a queued request counts as. A deployment's `mean_output` can only lower it.
     ///
     /// Whatever is uncertain counts as at most 5% of the limit, because the request can still be rejected later.
     pub(in crate::layer) fn while_queued(&self, capacity: Capacity, mean_output: Option<u64>) -> Claim {
-        let [input, output] =
-            [Unit::InputTokens, Unit::OutputTokens].map(|it| capacity.for_part(it) / SMALL_REQUEST_DIVISOR);
+        let input = capacity.for_part(Unit::InputTokens) / SMALL_REQUEST_DIVISOR;
+        let output = capacity.for_part(Unit::OutputTokens) / SMALL_REQUEST_DIVISOR;
+
         let prompt = match self.parts {
             PromptParts { is_discounted: true, .. } => input,
             PromptParts { new_files: 1.., new, .. } => new.saturating_add(input),
             _ => u64::MAX,
         };
+
         let cap = self.cap.min(output.max(1)).min(mean_output.unwrap_or(u64::MAX));
         Self { prompt: self.prompt.min(prompt), cap, ..*self }.estimate(capacity)
     }
@@ -232,6 +247,7 @@ impl Demand {
             .min(self.cap);
         let files = self.guessed_files.min(capacity.for_part(Unit::InputTokens) / GUESSED_INPUT_DIVISOR);
         let prompt = self.expected_prompt.saturating_add(files).min(self.prompt);
+
         let estimate = Claim::prompt_and_output(prompt, output.saturating_mul(self.choices));
         if self.min_prompt <= capacity.for_part(Unit::InputTokens) {
             estimate.zip_with(capacity.0, u64::min)

@@ -70,20 +70,29 @@ struct Samples {
     parts: PromptHistory,
     /// Unweighted sums of the tokens and the sizes of each content kind.
     prompt_sums: [[i128; 2]; KINDS.len()],
-    /// Unweighted sums of outputs, prompts, prompt bounds and cached tokens.
-    sums: [i128; 4],
+    sums: Sums,
+}
+
+/// Unweighted sums over the samples.
+#[derive(Clone, Debug, Default)]
+struct Sums {
+    outputs: i128,
+    prompts: i128,
+    bounds: i128,
+    cached: i128,
 }
 
 impl Samples {
-    fn push(&mut self, used: (Used, Option<Sample>)) {
+    fn push(&mut self, used: Used, sample: Option<Sample>) {
         match self.ring.get_mut((self.seen % HISTORY as u64) as usize) {
             Some(place) => {
-                let oldest = std::mem::replace(place, used);
-                self.count(-1, oldest);
+                let (oldest, oldest_sample) = std::mem::replace(place, (used, sample));
+                self.count(-1, oldest, oldest_sample);
             }
-            None => self.ring.push(used),
+            None => self.ring.push((used, sample)),
         }
-        self.count(1, used);
+
+        self.count(1, used, sample);
         self.seen += 1;
     }
 
@@ -98,17 +107,19 @@ impl Samples {
         outputs
     }
 
-    fn count(&mut self, times: i128, (used, sample): (Used, Option<Sample>)) {
+    /// Adds a response to all sums, or removes it if `times` is -1.
+    fn count(&mut self, times: i128, used: Used, sample: Option<Sample>) {
         if let Some(Sample { kind, tokens, size }) = sample {
             self.prompts[kind as usize].add(times, tokens, tokens, size);
             let [all_tokens, all_sizes] = &mut self.prompt_sums[kind as usize];
             *all_tokens += times * i128::from(tokens);
             *all_sizes += times * i128::from(size);
         }
-        for (sum, amount) in self.sums.iter_mut().zip([used.output.unwrap_or(0), used.prompt, used.bound, used.cached])
-        {
-            *sum += times * i128::from(amount);
-        }
+
+        self.sums.outputs += times * i128::from(used.output.unwrap_or(0));
+        self.sums.prompts += times * i128::from(used.prompt);
+        self.sums.bounds += times * i128::from(used.bound);
+        self.sums.cached += times * i128::from(used.cached);
     }
 }
 
@@ -226,11 +237,13 @@ impl UsageHistory {
     /// Returns the mean usage. It predicts refunds and is never used to size a reservation.
     pub(in crate::layer) fn mean(&self) -> Mean {
         let samples = self.lock();
-        let [outputs, prompts, bounds, cached] = samples.sums.map(|sum| sum as f64);
+        let Sums { outputs, prompts, bounds, cached } = samples.sums;
         let count = samples.ring.len() as f64;
-        let output = (outputs + PRIOR_WEIGHT * FIRST_MEAN_OUTPUT as f64) / (count + PRIOR_WEIGHT);
-        let density = (prompts + PRIOR_PROMPT_SIZE * FIRST_MEAN_DENSITY) / (bounds + PRIOR_PROMPT_SIZE);
-        Mean { output: output as u64, density, cached_density: cached / (bounds + PRIOR_PROMPT_SIZE) }
+        let size = bounds as f64 + PRIOR_PROMPT_SIZE;
+
+        let output = (outputs as f64 + PRIOR_WEIGHT * FIRST_MEAN_OUTPUT as f64) / (count + PRIOR_WEIGHT);
+        let density = (prompts as f64 + PRIOR_PROMPT_SIZE * FIRST_MEAN_DENSITY) / size;
+        Mean { output: output as u64, density, cached_density: cached as f64 / size }
     }
 
     /// Returns the mean output, unless no response has ended yet.
@@ -250,6 +263,7 @@ impl UsageHistory {
         let samples = self.lock();
         let longest = || samples.ring.iter().take(MIN_HISTORY).filter_map(|(used, _)| used.output).max();
         let output = self.long_output().or_else(longest)?.max(1) as f64;
+
         let ended = samples.seen as f64;
         let factor = (1.0 + in_flight as f64 / ended).max((MIN_HISTORY as f64 / ended).sqrt());
         let shortness = (1.0 - 2.0 * output / max as f64).max(0.0);
@@ -260,8 +274,9 @@ impl UsageHistory {
     pub(in crate::layer) fn learn(&self, used: Used, sizes: &Sizes, parts: PromptParts) {
         let sample = sizes.sample(used.prompt, &self.densities());
         let mut samples = self.lock();
-        samples.push((used, sample));
+        samples.push(used, sample);
         samples.parts.record(parts, used.prompt);
+
         let is_overrun = used.output > Some(self.output().saturating_mul(OVERRUN_FACTOR));
         if is_overrun || samples.seen <= MIN_HISTORY as u64 || samples.seen.is_multiple_of(RELEARN_EVERY) {
             self.update_estimates(&samples);
@@ -274,16 +289,22 @@ impl UsageHistory {
     fn update_estimates(&self, samples: &Samples) {
         let mut outputs = samples.outputs();
         let count = outputs.len();
-        self.unweighted_output.store((samples.sums[0] as u64).div_ceil(count.max(1) as u64).max(1), Ordering::Relaxed);
+        let mean = (samples.sums.outputs as u64).div_ceil(count.max(1) as u64);
+        self.unweighted_output.store(mean.max(1), Ordering::Relaxed);
+
+        let mut nth_shortest = |place: usize| *outputs.select_nth_unstable(place).1;
         if count >= MIN_HISTORY {
-            self.long_output.store((*outputs.select_nth_unstable(count * 9 / 10).1).max(1), Ordering::Relaxed);
+            self.long_output.store(nth_shortest(count * 9 / 10).max(1), Ordering::Relaxed);
         }
-        let longest = (count * 99 / 100).checked_sub(1).map_or(u64::MAX, |place| *outputs.select_nth_unstable(place).1);
+        // Outputs are clamped at their 99th percentile, or a single outlier would outweigh all others.
+        let longest = (count * 99 / 100).checked_sub(1).map_or(u64::MAX, nth_shortest);
+
         let mut prior_weight = samples.prior_weight();
         if samples.is_established {
             self.established.store(count.max(1) as u64, Ordering::Relaxed);
             prior_weight = 0.0;
         }
+
         let mut weighted = CubeWeighted::default();
         for (used, _) in &samples.ring {
             let Some(output) = used.output else { continue };
@@ -293,6 +314,7 @@ impl UsageHistory {
         let output = weighted.with(prior_weight, self.guess.load(Ordering::Relaxed) as f64, 1.0).unwrap_or(0.0);
         // Subtract an epsilon, so that rounding errors do not raise the estimate when all outputs are equal.
         self.output.store(((output - 1e-6).ceil() as u64).max(1), Ordering::Relaxed);
+
         self.update_densities(samples);
     }
 
@@ -304,11 +326,10 @@ impl UsageHistory {
             let mean = (tokens + first * PRIOR_PROMPT_SIZE) / (size + PRIOR_PROMPT_SIZE);
             density.store(mean.to_bits(), Ordering::Relaxed);
         }
+
         for ((known, first), density) in samples.prompts.iter().zip(FIRST_DENSITIES).zip(&self.densities) {
-            density.store(
-                known.with(prior_weight, first * PRIOR_PROMPT_SIZE, PRIOR_PROMPT_SIZE).unwrap_or(first).to_bits(),
-                Ordering::Relaxed,
-            );
+            let weighted = known.with(prior_weight, first * PRIOR_PROMPT_SIZE, PRIOR_PROMPT_SIZE).unwrap_or(first);
+            density.store(weighted.to_bits(), Ordering::Relaxed);
         }
     }
 }

@@ -57,7 +57,7 @@ impl Reserve {
     /// Returns the value of a deployment that does not set one.
     #[doc(hidden)]
     pub fn default_for(preset: Option<crate::Preset>) -> Self {
-        if preset.is_some_and(|it| it.values().reserves_bound) { Self::Bound } else { Self::Auto }
+        if preset.is_some_and(|preset| preset.values().reserves_bound) { Self::Bound } else { Self::Auto }
     }
 }
 
@@ -161,21 +161,22 @@ impl Meter {
     }
 
     fn with_limits(metering: Metering, limits: Limits) -> Self {
-        let (counting, image_rule, unreported_log, flight, slow_start) = Default::default();
         let meter = Self {
             metering,
-            counting,
+            counting: Counting::default(),
             holds_input: false,
             refunds_cached_input: false,
             needs_cache_markers: false,
             may_reason: true,
-            image_rule,
+            image_rule: ImageTokens::default(),
             limits,
-            unreported_log,
+            unreported_log: Mutex::default(),
             history: UsageHistory::new(1),
-            flight,
-            slow_start,
+            flight: Arc::default(),
+            slow_start: Arc::default(),
         };
+
+        // The first estimate depends on the limits, which only a complete meter can read.
         Self { history: UsageHistory::new(meter.first_output()), ..meter }
     }
 
@@ -207,10 +208,12 @@ impl Meter {
     /// Logs a response without readable usage, at most once a minute for each path and reason.
     pub(crate) fn log_unreported(&self, path: &str, reason: &'static str, cause: &str) {
         let Some(deployment) = self.deployment() else { return };
+
         let mut paths = self.unreported_log.lock().ignore_poison();
         let key = if paths.len() < MAX_LOGGED_PATHS || paths.contains_key(path) { path } else { "" };
         let due = paths.entry(key.to_owned()).or_default().record(reason, tokio::time::Instant::now());
         drop(paths);
+
         if let Some(responses) = due {
             tracing::warn!(
                 event = "usage_unreported",
@@ -303,7 +306,8 @@ impl Meter {
             WindowKind::Sliding { .. } => quota.slices().length().as_millis() as u64,
             _ => u64::MAX,
         });
-        self.slow_start.record_response(choices, began, self.now(), slice_ms.filter(|ms| *ms < u64::MAX).unwrap_or(0));
+        let slice_ms = slice_ms.filter(|ms| *ms < u64::MAX).unwrap_or(0);
+        self.slow_start.record_response(choices, began, self.now(), slice_ms);
     }
 
     /// Returns when the requests in flight will probably have ended.
@@ -364,10 +368,8 @@ impl Meter {
     /// Returns the tokenizer for prompts. It is [`Tokenizer::Bytes`] if no limit counts prompt tokens, to avoid
     /// needless work.
     pub fn tokenizer(&self) -> Tokenizer {
-        match self.capacity(&[Unit::Tokens, Unit::InputTokens]) < u64::MAX {
-            true => self.metering.tokenizer,
-            false => Tokenizer::Bytes,
-        }
+        let limits_prompts = self.capacity(&[Unit::Tokens, Unit::InputTokens]) < u64::MAX;
+        if limits_prompts { self.metering.tokenizer } else { Tokenizer::Bytes }
     }
 
     /// Returns the tokenizer that a request's reservation needs. Expected usage is learned per byte, so a count matters
@@ -376,9 +378,11 @@ impl Meter {
         let prompt = Prompt::text(call.prompt).sizes().expected(&self.history.densities());
         let is_refunded = self.counting.on_arrival(0, 0).is_none();
         let is_learned = self.always_estimates(call) && self.history.established().is_some();
-        match is_learned && is_refunded && self.is_small(&Claim::prompt_and_output(prompt, 0)) {
-            true => Tokenizer::Bytes,
-            false => self.tokenizer(),
+
+        if is_learned && is_refunded && self.is_small(&Claim::prompt_and_output(prompt, 0)) {
+            Tokenizer::Bytes
+        } else {
+            self.tokenizer()
         }
     }
 
@@ -404,9 +408,11 @@ impl Meter {
         if prompts.are_only_counted() {
             return NOTHING;
         }
+
         let prompt = self.prompt(prompts);
         let max_output = call.cap.map(|cap| cap.saturating_mul(call.choices));
         let claim = self.used(call, prompt, max_output, long_output);
+
         // Providers that count on arrival also estimate the prompt from its text, so use our estimate.
         let asked = |prompt| self.counting.on_arrival(prompt, max_output.unwrap_or(0));
         match asked(prompt.estimated).zip(asked(prompt.least)) {
@@ -438,6 +444,7 @@ impl Meter {
         if self.metering.reserve != Reserve::Auto {
             return claim;
         }
+
         let expected = self.expected(call, prompt, max_output);
         // Output limits count generated tokens rather than `max_tokens`, so reserve the expected output.
         let output = expected.amount(Unit::OutputTokens);
@@ -479,13 +486,16 @@ impl Meter {
     /// One long response is added to the known ones, because a short history may have missed those.
     fn expected_output(&self, call: &Call) -> u64 {
         let Some(known) = self.history.established() else { return self.history.output() };
+
         let max_tokens = call.cap.unwrap_or_else(|| self.assumed_max_tokens().max(self.history.output()));
         let is_repaid = self.repays_overruns(&[Unit::Tokens, Unit::OutputTokens]);
         let typical = if is_repaid { self.history.unweighted_output() } else { self.history.output() };
         let typical = typical.min(max_tokens) as f64;
-        let known = known as f64;
+
         let long = self.capacity(&[Unit::Tokens, Unit::OutputTokens]) / FIRST_OUTPUT_DIVISOR;
         let long = (long.min(max_tokens) as f64).max(typical);
+
+        let known = known as f64;
         let raised = (typical * (1.0 + self.flight.sum().choices as f64 / known)).min(long);
         ((known * raised + long) / (known + 1.0)).round() as u64
     }
@@ -495,10 +505,8 @@ impl Meter {
     fn repays_overruns(&self, units: &[Unit]) -> bool {
         let shortest_window = |of_buckets: bool| {
             self.min_of_quotas(units, |_, quota| {
-                match matches!(quota.kind(), WindowKind::Bucket { .. }) == of_buckets {
-                    true => quota.window().duration().as_millis() as u64,
-                    false => u64::MAX,
-                }
+                let is_bucket = matches!(quota.kind(), WindowKind::Bucket { .. });
+                if is_bucket == of_buckets { quota.window().duration().as_millis() as u64 } else { u64::MAX }
             })
         };
         shortest_window(true) < shortest_window(false)

@@ -132,6 +132,7 @@ impl Prompts {
         if dialect.only_counts() {
             return Self { only_counted: true, ..Self::new(call) };
         }
+
         Self {
             sizes: prompt.sizes(),
             new: prompt.new,
@@ -157,22 +158,26 @@ impl Prompts {
     ) -> Self {
         let mut o200k = false;
         let mut cl100k = false;
-        for tokenizer in wanted.into_iter().filter(|_| !self.only_counted) {
-            o200k |= tokenizer == Tokenizer::O200k;
-            cl100k |= tokenizer == Tokenizer::Cl100k;
+        if !self.only_counted {
+            for tokenizer in wanted {
+                o200k |= tokenizer == Tokenizer::O200k;
+                cl100k |= tokenizer == Tokenizer::Cl100k;
+            }
         }
+
         if o200k {
-            self.o200k = count(dialect, (call, bulk), Tokenizer::O200k, &turns).await;
+            self.o200k = count(dialect, call, bulk, Tokenizer::O200k, &turns).await;
         }
         if cl100k {
-            self.cl100k = count(dialect, (call, bulk), Tokenizer::Cl100k, &turns).await;
+            self.cl100k = count(dialect, call, bulk, Tokenizer::Cl100k, &turns).await;
         }
         self
     }
 
     /// Limits each input to the largest context window of the models that may read it. `None` is an unknown one.
     pub(crate) fn within(self, windows: impl IntoIterator<Item = Option<u64>>) -> Self {
-        Self { context_window: windows.into_iter().map(|it| it.unwrap_or(DEFAULT_CONTEXT_WINDOW)).max(), ..self }
+        let context_window = windows.into_iter().map(|window| window.unwrap_or(DEFAULT_CONTEXT_WINDOW)).max();
+        Self { context_window, ..self }
     }
 
     /// Returns the tokens of the prompt's text, if this tokenizer has counted any of it.
@@ -194,9 +199,11 @@ impl Prompts {
     /// Returns the bound for a deployment with this tokenizer and image token rule. The caller's model name may imply a
     /// different rule, so the larger result applies.
     pub(in crate::layer) fn bound(&self, tokenizer: Tokenizer, image_tokens: ImageTokens) -> u64 {
-        let [named, real] = [self.image_tokens, image_tokens.or(self.image_tokens)]
-            .map(|rule| self.images.tokens(rule).saturating_add(self.pdfs.allowance(rule)));
+        let allowance = |rule| self.images.tokens(rule).saturating_add(self.pdfs.allowance(rule));
+        let named = allowance(self.image_tokens);
+        let real = allowance(image_tokens.or(self.image_tokens));
         let bound = self.by(tokenizer).saturating_add(real.saturating_sub(named));
+
         let window = self.context_window.unwrap_or(DEFAULT_CONTEXT_WINDOW).max(self.extended_window);
         if self.inputs == 0 { bound } else { bound.min(window.saturating_mul(self.inputs.into())) }
     }
@@ -221,13 +228,17 @@ impl Prompts {
             PromptParts { new: sizes.tokens, is_discounted, is_unmarked, has_pages, ..PromptParts::default() };
 
         for kind in KINDS.into_iter().filter(|kind| sizes.of[*kind as usize] > 0) {
-            let all = counted_text.filter(|_| kind == Kind::Text).unwrap_or(sizes.expected_of(kind, &FIRST_DENSITIES));
+            let all = match (kind, counted_text) {
+                (Kind::Text, Some(counted)) => counted,
+                _ => sizes.expected_of(kind, &FIRST_DENSITIES),
+            };
             let size = match kind {
                 Kind::Images => self.images.usual_tokens(ImageTokens::default()),
                 _ => sizes.of[kind as usize],
             };
             let share = f64::from(self.new[kind as usize]) / size as f64;
             let new = if is_discounted { all.min((all as f64 * share) as u64) } else { all };
+
             if kind == Kind::Files {
                 parts.new_files = if is_unmarked { all } else { new };
                 parts.cached_files = all - parts.new_files;
@@ -250,19 +261,26 @@ impl Prompts {
 
 async fn count(
     dialect: &Arc<dyn Dialect>,
-    (call, bulk): (&Call, &Bulk),
+    call: &Call,
+    bulk: &Bulk,
     tokenizer: Tokenizer,
     turns: &impl Fn() -> Option<OffloadPermits>,
 ) -> Option<u64> {
     let length = bulk.length(&call.body);
-    let cost = || match bulk.is_empty() {
-        true => cost(&call.body),
-        false => bulk.chunks(call.body.clone()).iter().map(|piece| cost(piece)).sum(),
+    let cost = || {
+        if bulk.is_empty() {
+            cost(&call.body)
+        } else {
+            bulk.chunks(call.body.clone()).iter().map(|piece| cost(piece)).sum()
+        }
     };
     if length <= INLINE_BYTES && cost() <= INLINE_BYTES && tokenizer.is_loaded() {
         return Some(dialect.outline_prompt(call, bulk, tokenizer));
     }
-    let (dialect, call, bulk) = (dialect.clone(), call.clone(), bulk.clone());
+
+    let dialect = dialect.clone();
+    let call = call.clone();
+    let bulk = bulk.clone();
     Box::pin(offload(length, turns(), move || dialect.outline_prompt(&call, &bulk, tokenizer))).await
 }
 

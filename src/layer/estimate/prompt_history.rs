@@ -94,6 +94,7 @@ impl PromptHistory {
     pub(in crate::layer) fn record(&mut self, parts: PromptParts, charged: u64) {
         // One expensive file must not keep all later ones out, because a rejected file corrects nothing.
         self.file_tokens -= self.file_tokens / HISTORY as u64;
+
         let cached = self.of_cached_text(parts).unwrap_or(0);
         let beside_new = charged.saturating_sub(self.of_new(parts));
         if parts.is_mostly_files() {
@@ -113,8 +114,10 @@ impl PromptHistory {
     /// If it `is_repeated`, the earlier hits no longer describe the traffic.
     pub(in crate::layer) fn record_unreported(&mut self, parts: PromptParts, is_repeated: bool) {
         if is_repeated {
-            (self.cached, self.new[1]) = Default::default();
+            self.cached = Default::default();
+            self.new[1] = MovingRatio::default();
         }
+
         let parts = PromptParts { cached_files: 0, new_files: 0, ..parts };
         let learned = self.of_new(parts).saturating_add(self.of_cached_text(parts).unwrap_or(0));
         self.record(parts, learned.max(parts.total()));
@@ -140,7 +143,7 @@ impl PromptHistory {
 
     /// Returns the expected charge for the text that the cache is not expected to have.
     pub(super) fn of_uncached_text(&self, parts: PromptParts) -> u64 {
-        let unmarked = self.of_cached_text(parts).filter(|_| parts.is_unmarked).unwrap_or(0);
+        let unmarked = if parts.is_unmarked { self.of_cached_text(parts).unwrap_or(0) } else { 0 };
         self.of_new(parts).min(parts.new).saturating_add(unmarked.min(parts.cached))
     }
 

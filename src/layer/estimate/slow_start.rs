@@ -65,8 +65,10 @@ impl SlowStart {
     /// A sliding window admits its queue in one group every `slice_ms`. A response stays evidence for that much longer,
     /// but at most twice as long, or it would fade before the next group and concurrency would not grow.
     pub(in crate::layer) fn record_response(&self, choices: u64, began: Timestamp, now: Timestamp, slice_ms: u64) {
-        let (mean, latest) = (self.response_ms.load(Ordering::Relaxed), now.since(began).as_millis() as u64);
+        let mean = self.response_ms.load(Ordering::Relaxed);
+        let latest = now.since(began).as_millis() as u64;
         self.response_ms.store(if mean == 0 { latest } else { (mean * 7 + latest) / 8 }, Ordering::Relaxed);
+
         self.lock().record(choices, began.minus(Duration::from_millis(slice_ms.min(latest))), now);
     }
 

@@ -34,15 +34,17 @@ impl<'a> Sizing<'a> {
 
     /// Returns what the request must reserve, given its estimate.
     pub(in crate::layer) fn claim(&self, estimate: Claim) -> Claim {
-        self.with_hold(match self.others() {
-            0 => estimate,
-            others => self.surcharged(estimate, others).unwrap_or(estimate),
-        })
+        let others = self.others();
+        let claim = if others == 0 { estimate } else { self.surcharged(estimate, others).unwrap_or(estimate) };
+        self.with_hold(claim)
     }
 
     fn with_hold(&self, claim: Claim) -> Claim {
+        if self.prompts.are_only_counted() {
+            return claim;
+        }
         let max_output = self.call.cap.map(|cap| cap.saturating_mul(self.call.choices));
-        self.meter.with_input_hold(claim, max_output.filter(|_| !self.prompts.are_only_counted()))
+        self.meter.with_input_hold(claim, max_output)
     }
 
     /// Returns the larger claim that a pod's only request reserves if the pod has that much. It must not depend on it,
@@ -63,10 +65,14 @@ impl<'a> Sizing<'a> {
         if !self.meter.has_slow_start() || self.prompts.are_only_counted() || self.is_proven(others) {
             return None;
         }
-        let claim =
-            self.meter.keep_final_unless_files(self.prompts, estimate, estimate.zip_with(self.unproven(), u64::max));
+
+        let raised = estimate.zip_with(self.unproven(), u64::max);
+        let claim = self.meter.keep_final_unless_files(self.prompts, estimate, raised);
+
+        // A surcharge counts only if it changes the amount in a unit that has a quota.
         let is_unchanged = |_, quota: Quota| u64::from(claim.amount(quota.unit()) == estimate.amount(quota.unit()));
-        (self.meter.min_of_quotas(&TOKENS, is_unchanged) == Some(0)).then_some(claim)
+        let is_changed = self.meter.min_of_quotas(&TOKENS, is_unchanged) == Some(0);
+        is_changed.then_some(claim)
     }
 
     /// Refunds the surcharge of a request that has become proven while it was queued. The responses that made room for
@@ -76,42 +82,39 @@ impl<'a> Sizing<'a> {
         if permit.waited() > BATCH_WAIT {
             self.meter.history.record_arrival();
         }
-        if !permit.waited().is_zero() && self.meter.has_slow_start() && self.is_proven(self.meter.flight.sum().choices)
-        {
+
+        let has_waited = !permit.waited().is_zero();
+        if has_waited && self.meter.has_slow_start() && self.is_proven(self.meter.flight.sum().choices) {
             let reserved = permit.claim();
-            permit.resize(self.meter.keep_final_unless_files(
-                self.prompts,
-                reserved,
-                reserved.zip_with(self.with_hold(self.queued_estimate()), u64::min),
-            ));
+            let lowered = reserved.zip_with(self.with_hold(self.queued_estimate()), u64::min);
+            permit.resize(self.meter.keep_final_unless_files(self.prompts, reserved, lowered));
         }
     }
 
     fn queued_estimate(&self) -> Claim {
         let Self { meter, call, prompts, .. } = *self;
-        meter.claim_by(
-            call,
-            prompts,
-            meter.history.long_output_behind(meter.flight.sum().choices, meter.assumed_max_tokens()),
-        )
+        let long_output = meter.history.long_output_behind(meter.flight.sum().choices, meter.assumed_max_tokens());
+        meter.claim_by(call, prompts, long_output)
     }
 
     /// Returns the latest usage estimate of a request that does not fit now.
     pub(in crate::layer) fn outlook(&self) -> UsageEstimate {
         let Self { meter, call, .. } = *self;
         self.ticket.get_or_init(|| meter.slow_start.enqueue(self.class));
-        let (mean, in_flight) = (meter.history.mean(), meter.flight.sum());
+
+        let mean = meter.history.mean();
+        let in_flight = meter.flight.sum();
         let claim = self.claim(self.queued_estimate());
-        let likely = |load @ Load { reserved, bound, choices, .. }| {
-            let used =
-                Claim::prompt_and_output((bound as f64 * mean.density) as u64, mean.output.saturating_mul(choices));
-            let used = meter.after_cache_refund(used, (bound as f64 * mean.cached_density) as u64);
-            meter
-                .counting
-                .settled(load.without_files(), used)
-                .with(Unit::Requests, u64::MAX)
-                .zip_with(reserved, u64::min)
+
+        let likely = |load: Load| {
+            let prompt = (load.bound as f64 * mean.density) as u64;
+            let cached = (load.bound as f64 * mean.cached_density) as u64;
+            let used = Claim::prompt_and_output(prompt, mean.output.saturating_mul(load.choices));
+            let settled = meter.counting.settled(load.without_files(), meter.after_cache_refund(used, cached));
+            // Requests are not refunded, so their amount stays as it was reserved.
+            settled.with(Unit::Requests, u64::MAX).zip_with(load.reserved, u64::min)
         };
+
         UsageEstimate {
             claim,
             likely: likely(meter.load(claim, call, self.prompts)),
@@ -129,12 +132,15 @@ impl<'a> Sizing<'a> {
     /// a request too large.
     fn unproven(&self) -> Claim {
         let Self { meter, call, prompts, .. } = *self;
-        let [for_input, for_output] =
-            [Unit::InputTokens, Unit::OutputTokens].map(|unit| meter.capacity(&[Unit::Tokens, unit]));
+        let for_input = meter.capacity(&[Unit::Tokens, Unit::InputTokens]);
+        let for_output = meter.capacity(&[Unit::Tokens, Unit::OutputTokens]);
+
         let prompt = meter.prompt(prompts);
-        let (parts, history) = (meter.parts(prompts), meter.history.parts());
+        let parts = meter.parts(prompts);
+        let history = meter.history.parts();
         let files = history.of_new_files(parts).min(history.most_for_files(for_input));
         let prompt = prompt.bound.min(prompt.expected.max(files).max(for_input / SMALL_REQUEST_DIVISOR)).min(for_input);
+
         let max_tokens = call.cap.unwrap_or(meter.metering.default_max_tokens.saturating_mul(2));
         let weighted = meter.capacity(&[Unit::Tokens]) / meter.counting.output;
         let floor = meter.metering.default_max_tokens.min(weighted.min(for_output) / UNPROVEN_OUTPUT_DIVISOR);
@@ -142,13 +148,16 @@ impl<'a> Sizing<'a> {
             .min(weighted / SMALL_REQUEST_DIVISOR)
             .max(call.cap.map_or(0, |_| floor));
         let output = max_tokens.min(cap).saturating_mul(call.choices);
+
         meter.counting.claim(prompt, meter.fitting(prompt, output))
     }
 }
 
 impl Drop for Sizing<'_> {
     fn drop(&mut self) {
-        self.ticket.get().inspect(|ticket| self.meter.slow_start.dequeue(self.class, **ticket));
+        if let Some(ticket) = self.ticket.get() {
+            self.meter.slow_start.dequeue(self.class, *ticket);
+        }
         self.meter.slow_start.waiting.fetch_sub(self.call.choices, Ordering::Relaxed);
     }
 }
@@ -172,12 +181,17 @@ impl Meter {
 
     /// Returns what the provider holds in an input limit beside the prompt, until the response ends.
     pub(in crate::layer) fn input_hold(&self, max_output: Option<u64>) -> u64 {
-        max_output.filter(|_| self.holds_input && self.limits(&[Unit::InputTokens])).unwrap_or(0)
+        let Some(max_output) = max_output else { return 0 };
+        if self.holds_input && self.limits(&[Unit::InputTokens]) { max_output } else { 0 }
     }
 
     /// Adds [`Self::input_hold`] to a claim. It never makes a request too large.
     pub(in crate::layer) fn with_input_hold(&self, claim: Claim, max_output: Option<u64>) -> Claim {
-        let held @ 1.. = self.input_hold(max_output) else { return claim };
+        let held = self.input_hold(max_output);
+        if held == 0 {
+            return claim;
+        }
+
         let prompt = claim.amount(Unit::InputTokens);
         claim.with(Unit::InputTokens, prompt.saturating_add(held).min(self.capacity(&[Unit::InputTokens])).max(prompt))
     }
@@ -187,6 +201,7 @@ impl Meter {
         if !self.has_slow_start() && self.input_hold(call.cap) == 0 {
             return reserved;
         }
+
         let estimate = self.claim_by(call, prompts, self.history.long_output());
         self.keep_final_unless_files(prompts, reserved, reserved.zip_with(estimate, u64::min))
     }
