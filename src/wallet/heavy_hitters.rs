@@ -40,10 +40,13 @@ impl HeavyHitters {
         hash.write(caller);
         let hash = hash.finish();
         let columns = [hash as usize % COLUMNS, (hash >> 32) as usize % COLUMNS];
-        self.0.iter().zip(columns).fold(true, |is_heavy, (row, column)| {
+
+        let mut is_heavy = true;
+        for (row, column) in self.0.iter().zip(columns) {
             row.demand[column].fetch_add(amount, Ordering::Relaxed);
-            is_heavy && row.heavy.load(Ordering::Relaxed) & (1 << column) != 0
-        })
+            is_heavy = is_heavy && row.heavy.load(Ordering::Relaxed) & (1 << column) != 0;
+        }
+        is_heavy
     }
 
     /// Ends a window: marks its heavy counters and resets all counts. The class requested `asked` units in it and was
@@ -64,6 +67,7 @@ fn heavy(counts: &[u64], used: u64, asked: u64) -> u64 {
     if used >= asked || others == 0 {
         return 0; // All demand was served, or there is only one caller.
     }
+
     let served = (u128::from(all) * u128::from(used) / u128::from(asked)) as u64;
     let level = level(counts, served);
     let heavy = counts.iter().enumerate().filter(|(_, count)| {
@@ -78,7 +82,9 @@ fn heavy(counts: &[u64], used: u64, asked: u64) -> u64 {
 fn level(counts: &[u64], amount: u64) -> u64 {
     let mut counts = counts.to_vec();
     counts.sort_unstable();
-    let (mut left, mut level) = (amount, 0);
+
+    let mut left = amount;
+    let mut level = 0;
     for (column, count) in counts.iter().enumerate() {
         let rest = (counts.len() - column) as u64;
         if (count - level).saturating_mul(rest) >= left {

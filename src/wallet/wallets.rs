@@ -39,7 +39,9 @@ impl Wallets {
         while self.classes.len() + 1 < classes {
             let ring = WalletRing::new(self.from());
             ring.end_at(self.until());
-            open.iter().for_each(|number| ring.open(*number));
+            for number in open {
+                ring.open(*number);
+            }
             self.classes.push(ClassWallets { ring: Arc::new(ring), moved: std::array::from_fn(|_| AtomicI64::new(0)) });
         }
     }
@@ -64,7 +66,9 @@ impl Wallets {
 
     /// See [`WalletRing::end_at`].
     pub(crate) fn end_at(&self, until: Timestamp) {
-        self.rings().for_each(|ring| ring.end_at(until));
+        for ring in self.rings() {
+            ring.end_at(until);
+        }
     }
 
     pub(crate) fn is_in_force(&self, at: Timestamp) -> bool {
@@ -72,16 +76,24 @@ impl Wallets {
     }
 
     pub(crate) fn open(&self, number: u64) {
-        self.rings().for_each(|ring| ring.open(number));
-        self.classes.iter().for_each(|class| class.moved(number).store(0, Ordering::Relaxed));
+        for ring in self.rings() {
+            ring.open(number);
+        }
+        for class in &self.classes {
+            class.moved(number).store(0, Ordering::Relaxed);
+        }
     }
 
     pub(crate) fn close(&self, number: u64) {
-        self.rings().for_each(|ring| ring.close(number));
+        for ring in self.rings() {
+            ring.close(number);
+        }
     }
 
     pub(crate) fn set_queued(&self, number: u64, queued: bool) {
-        self.rings().for_each(|ring| ring.set_queued(number, queued));
+        for ring in self.rings() {
+            ring.set_queued(number, queued);
+        }
     }
 
     pub(crate) fn balance(&self, number: u64) -> i64 {
@@ -110,7 +122,9 @@ impl Wallets {
     /// Empties the wallets of all classes for a window, and returns the amount taken.
     pub(crate) fn take_all(&self, number: u64) -> u64 {
         self.pay_debts(number);
-        self.classes().skip(1).for_each(|class| self.shift(number, class, ClassNo::DEFAULT, u64::MAX));
+        for class in self.classes().skip(1) {
+            self.shift(number, class, ClassNo::DEFAULT, u64::MAX);
+        }
         self.common.take_up_to(number, u64::MAX)
     }
 
@@ -120,10 +134,10 @@ impl Wallets {
     /// # Errors
     /// Returns the reason, and takes nothing.
     pub(crate) fn take(&self, class: ClassNo, number: u64, amount: u64) -> Result<(), TakeError> {
-        match amount == 0 && self.is_in_debt(number) {
-            true => Err(TakeError::Short),
-            false => self.of(class).take_past_queued(number, amount),
+        if amount == 0 && self.is_in_debt(number) {
+            return Err(TakeError::Short);
         }
+        self.of(class).take_past_queued(number, amount)
     }
 
     /// Takes an amount if at least `floor` remains afterwards, over all classes.
@@ -137,6 +151,7 @@ impl Wallets {
         if i128::from(self.balance(number)) - i128::from(floor) < i128::from(amount) {
             return Err(TakeError::Short);
         }
+
         // A lock-free reservation may spend the balance after the check above. That is harmless, because it could
         // equally have run just afterwards.
         self.gather(number, ClassNo::DEFAULT, amount, |_| 0);
@@ -157,6 +172,7 @@ impl Wallets {
             if missing <= 0 {
                 return;
             }
+
             let spare = self.of(from).balance(number).saturating_sub_unsigned(kept(from));
             self.shift(number, from, class, missing.min(spare).max(0) as u64);
         }
@@ -181,7 +197,9 @@ impl Wallets {
     /// Covers negative class balances from the wallets of other classes.
     pub(crate) fn pay_debts(&self, number: u64) {
         if self.has_classes() {
-            self.classes().for_each(|class| self.gather(number, class, 0, |_| 0));
+            for class in self.classes() {
+                self.gather(number, class, 0, |_| 0);
+            }
         }
     }
 

@@ -86,6 +86,7 @@ impl Wallet {
             if word & QUEUED != 0 {
                 return Err(TakeError::Queued);
             }
+
             match self.try_take(word, amount) {
                 Ok(()) => return Ok(()),
                 Err(Some(seen)) => word = seen,
@@ -117,6 +118,7 @@ impl Wallet {
             if balance(word) - bounded(floor) < bounded(amount) {
                 return Err(TakeError::Short);
             }
+
             match self.try_take(word, amount) {
                 Ok(()) => return Ok(()),
                 Err(Some(seen)) => word = seen,
@@ -181,10 +183,12 @@ impl Wallet {
             if (word ^ window) & GENERATION != 0 {
                 return None;
             }
+
             // The sum cannot overflow, because both operands fit in 43 bits.
             let balance = (balance(word) + amount).clamp(BALANCE_MIN, BALANCE_MAX);
             let queued = word & QUEUED != 0;
             let added = pack(balance, queued, word);
+
             match self.0.compare_exchange_weak(word, added, Ordering::SeqCst, Ordering::Relaxed) {
                 Ok(_) => return Some(WalletState { balance, queued }),
                 Err(seen) => word = seen,
