@@ -89,7 +89,9 @@ impl Blocked {
             Self::BehindQueued(_, denied) => return denied.retry_after(),
             _ => return None,
         };
-        let (after, resets_in) = (denied.retry_after()?, denied.standing().resets_in);
+
+        let after = denied.retry_after()?;
+        let resets_in = denied.standing().resets_in;
         if matches!(denied.inner.denied, Denied::Unreachable { .. }) {
             return Some(after.max(RETRY));
         }
@@ -117,31 +119,46 @@ impl Blocked {
             | Self::BehindQueued(owner, denied)
             | Self::InDebt(owner, denied, _) => (owner, denied),
         };
+
         let (label, key, name) = match owner {
             Owner::Caller(labels) => ("limit for each", "each", &labels.each),
             Owner::Deployment(id) => ("budget", "budget", id),
         };
-        let (standing, retry_after) = (denied.standing(), self.retry_after());
-        let debt_lasts = if let Self::InDebt(.., time) = self { time.as_secs() + 1 } else { 0 };
-        let cause = match denied.reason() {
-            _ if debt_lasts > 0 => format!(
+        let retry_after = self.retry_after();
+        let cause = self.cause(denied, retry_after.is_some());
+        let problem = if retry_after.is_some() { "Rate limit reached" } else { "Budget exceeded" };
+        // inspect-ai retries every 429 that lacks OpenAI's words.
+        let marker = if retry_after.is_some() { "" } else { " You exceeded your current quota." };
+
+        let budget = denied.standing().budget;
+        let amount = budget.amount().dollars();
+        let window = budget.window();
+        let limit = format!("usd={amount};window={window:?};{key}={name}");
+        Refusal::over_budget(format!("{problem} for {model} ({label} {name}): {cause}{marker}"), &limit, retry_after)
+    }
+
+    /// Returns the sentences of an error response that explain the rejection by a budget.
+    fn cause(&self, denied: &BudgetDenied, may_retry: bool) -> String {
+        let standing = denied.standing();
+        let budget = standing.budget;
+        match (self, denied.reason()) {
+            (Self::InDebt(.., time), _) => format!(
                 "this caller has a debt, because its earlier requests cost more than expected. Repaying it takes the \
-                 budget of {} for another {debt_lasts}s.",
-                standing.budget
+                 budget of {budget} for another {}s.",
+                time.as_secs() + 1
             ),
-            _ if matches!(self, Self::BehindQueued(..)) => format!(
-                "this caller's queued requests are expected to use the rest of the budget of {}. Send fewer at once.",
-                standing.budget
+            (Self::BehindQueued(..), _) => format!(
+                "this caller's queued requests are expected to use the rest of the budget of {budget}. Send fewer at \
+                 once."
             ),
-            BudgetReason::Unavailable if matches!(self, Self::BehindOwn(..)) => format!(
-                "this caller's earlier requests need what is available of the budget of {}. Please try again in 1s.",
-                standing.budget
+            (Self::BehindOwn(..), BudgetReason::Unavailable) => format!(
+                "this caller's earlier requests need what is available of the budget of {budget}. Please try again in \
+                 1s."
             ),
-            BudgetReason::Spent | BudgetReason::TooLarge if retry_after.is_some() => format!(
-                "requests in flight have reserved the rest of the budget of {}. Please try again in 1s.",
-                standing.budget
-            ),
-            BudgetReason::Spent | BudgetReason::TooLarge if standing.used < standing.limit => {
+            (_, BudgetReason::Spent | BudgetReason::TooLarge) if may_retry => {
+                format!("requests in flight have reserved the rest of the budget of {budget}. Please try again in 1s.")
+            }
+            (_, BudgetReason::Spent | BudgetReason::TooLarge) if standing.used < standing.limit => {
                 let advice = match self {
                     Self::Denied(.., least, _) if *least > standing.remaining() => {
                         "and its input alone may cost more than is left. Send less text, smaller attachments or no \
@@ -152,13 +169,7 @@ impl Blocked {
                 format!("{}. A request reserves the most that it can cost, {advice}.", denied.explanation())
             }
             _ => format!("{}.", denied.explanation()),
-        };
-        let problem = if retry_after.is_some() { "Rate limit reached" } else { "Budget exceeded" };
-        // inspect-ai retries every 429 that lacks OpenAI's words.
-        let marker = if retry_after.is_some() { "" } else { " You exceeded your current quota." };
-        let (amount, window) = (standing.budget.amount().dollars(), standing.budget.window());
-        let limit = format!("usd={amount};window={window:?};{key}={name}");
-        Refusal::over_budget(format!("{problem} for {model} ({label} {name}): {cause}{marker}"), &limit, retry_after)
+        }
     }
 }
 

@@ -77,7 +77,7 @@ struct Request {
 impl Details {
     /// Reads the options in a request's body. The whole body is searched for long cache lifetimes and for audio only
     /// if they have their own prices.
-    pub(super) fn of_request(body: &Bytes, bulk: &Bulk, [prices_long_cache, prices_audio]: [bool; 2]) -> Self {
+    pub(super) fn of_request(body: &Bytes, bulk: &Bulk, prices_long_cache: bool, prices_audio: bool) -> Self {
         // These are the ends of JSON strings, which may be at any depth. Quotes within a prompt's text are escaped.
         let chunks = bulk.chunks(body.clone());
         let has = |end: &str| chunks.iter().any(|chunk| memchr::memmem::find(chunk, end.as_bytes()).is_some());
@@ -85,23 +85,23 @@ impl Details {
             prices_long_cache && ["1h\"", "12h\"", "24h\"", "\\u0031", "\\u0032", "\\u0068"].into_iter().any(has);
         let may_have_audio =
             prices_audio && ["audio\"", "file\"", "_url\"", "\"audio/", "\"video/", "AUDIO\""].into_iter().any(has);
+
         let mut details = Self { may_cache_long, may_have_audio, ..Self::default() };
         if let Ok(request) = serde_json::from_slice::<Request>(body) {
-            details.options(
-                [&request.service_tier.or(request.native_tier), &request.speed, &request.inference_geo]
-                    .map(Option::as_ref),
-            );
+            let tier = request.service_tier.or(request.native_tier);
+            details.options(tier.as_ref(), request.speed.as_ref(), request.inference_geo.as_ref());
         }
         details
     }
 
     /// Reads two fields of a response. Their values replace the earlier ones.
     pub(super) fn read_response(&mut self, service_tier: &Value, usage: &Value) {
-        self.options([Some(service_tier), None, None]);
-        self.options(["service_tier", "speed", "inference_geo"].map(|name| usage.get(name)));
+        self.options(Some(service_tier), None, None);
+        self.options(usage.get("service_tier"), usage.get("speed"), usage.get("inference_geo"));
         if let Some(traffic) = usage["extra_properties"]["google"]["traffic_type"].as_str() {
             self.tier = Tier::of(traffic.trim_start_matches("ON_DEMAND_"));
         }
+
         self.tokens(usage);
         if usage.get("total_input_tokens").is_some() {
             self.read_interaction_usage(usage);
@@ -110,46 +110,64 @@ impl Details {
 
     fn read_interaction_usage(&mut self, usage: &Value) {
         let of = |list, modality| entry(&usage[list], "modality", modality)["tokens"].as_u64().unwrap_or(0);
-        let uncached = |it| of("input_tokens_by_modality", it).saturating_sub(of("cached_tokens_by_modality", it));
+        let uncached = |modality| {
+            of("input_tokens_by_modality", modality).saturating_sub(of("cached_tokens_by_modality", modality))
+        };
+
         self.tool_input = usage["total_tool_use_tokens"].as_u64().unwrap_or(0);
-        [self.audio_input, self.image_input, self.video_input] = ["audio", "image", "video"].map(uncached);
-        [self.audio_output, self.image_output] = ["audio", "image"].map(|it| of("output_tokens_by_modality", it));
-        [self.cached, self.reasoning] =
-            ["total_cached_tokens", "total_thought_tokens"].map(|it| usage[it].as_u64().unwrap_or(0));
+        self.audio_input = uncached("audio");
+        self.image_input = uncached("image");
+        self.video_input = uncached("video");
+        self.audio_output = of("output_tokens_by_modality", "audio");
+        self.image_output = of("output_tokens_by_modality", "image");
+        self.cached = usage["total_cached_tokens"].as_u64().unwrap_or(0);
+        self.reasoning = usage["total_thought_tokens"].as_u64().unwrap_or(0);
     }
 
     pub(super) fn read_gemini_usage(&mut self, usage: &Value) {
         let tier = usage["trafficType"].as_str().or(usage["serviceTier"].as_str());
         self.tier = tier.and_then(|tier| Tier::of(tier.trim_start_matches("ON_DEMAND_"))).or(self.tier);
+
         if usage.get("promptTokenCount").is_none() {
             return;
         }
+
         let of = |list, modality| entry(&usage[list], "modality", modality)["tokenCount"].as_u64().unwrap_or(0);
         // The Gemini API's embeddings use the second spelling.
         let input = |modality| of("promptTokensDetails", modality).max(of("promptTokenDetails", modality));
         let uncached = |modality| input(modality).saturating_sub(of("cacheTokensDetails", modality));
+
         self.tool_input = usage["toolUsePromptTokenCount"].as_u64().unwrap_or(0);
-        [self.audio_input, self.image_input, self.video_input] = ["AUDIO", "IMAGE", "VIDEO"].map(uncached);
-        [self.audio_output, self.image_output] = ["AUDIO", "IMAGE"].map(|it| of("candidatesTokensDetails", it));
-        [self.cached, self.reasoning] =
-            ["cachedContentTokenCount", "thoughtsTokenCount"].map(|it| usage[it].as_u64().unwrap_or(0));
+        self.audio_input = uncached("AUDIO");
+        self.image_input = uncached("IMAGE");
+        self.video_input = uncached("VIDEO");
+        self.audio_output = of("candidatesTokensDetails", "AUDIO");
+        self.image_output = of("candidatesTokensDetails", "IMAGE");
+        self.cached = usage["cachedContentTokenCount"].as_u64().unwrap_or(0);
+        self.reasoning = usage["thoughtsTokenCount"].as_u64().unwrap_or(0);
     }
 
-    fn options(&mut self, options: [Option<&Value>; 3]) {
-        let [tier, speed, region] = options.map(|option| option?.get("type").or(option)?.as_str());
-        self.tier = tier.and_then(Tier::of).or(self.tier);
-        self.is_fast = speed.map_or(self.is_fast, |speed| speed == "fast");
-        self.is_us_only = region.map_or(self.is_us_only, |region| region.eq_ignore_ascii_case("us"));
+    /// Applies the options that are given, each as a string or as an object with a `type`.
+    fn options(&mut self, tier: Option<&Value>, speed: Option<&Value>, region: Option<&Value>) {
+        fn name(option: Option<&Value>) -> Option<&str> {
+            option?.get("type").or(option)?.as_str()
+        }
+
+        self.tier = name(tier).and_then(Tier::of).or(self.tier);
+        self.is_fast = name(speed).map_or(self.is_fast, |speed| speed == "fast");
+        self.is_us_only = name(region).map_or(self.is_us_only, |region| region.eq_ignore_ascii_case("us"));
     }
 
     fn tokens(&mut self, usage: &Value) {
-        let details = |names: [&str; 2]| names.iter().find_map(|name| usage.get(name).filter(|it| it.is_object()));
+        let details =
+            |names: [&str; 2]| names.iter().find_map(|name| usage.get(name).filter(|value| value.is_object()));
         let input = details(["prompt_tokens_details", "input_tokens_details"]).unwrap_or(&Value::Null);
         let output = details(["completion_tokens_details", "output_tokens_details"]).unwrap_or(&Value::Null);
         let by_time = usage.get("cache_creation").unwrap_or(&input["cache_creation_token_details"]);
         let set = |count: &mut u64, values: &[&Value]| {
             *count = values.iter().filter_map(|value| value.as_u64()).max().unwrap_or(*count);
         };
+
         set(
             &mut self.cached,
             &[
@@ -176,6 +194,7 @@ impl Details {
             &mut self.written_12h,
             &[&by_time["ephemeral_12h_input_tokens"], &input["cache_write_tokens_details"]["ttl_12h_tokens"]],
         );
+
         set(&mut self.audio_input, &[&input["audio_tokens"]]);
         set(&mut self.image_input, &[&input["image_tokens"]]);
         set(&mut self.video_input, &[&input["video_tokens"]]);

@@ -13,7 +13,7 @@ use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
 use super::details::Tier;
-use super::rates::{Part, Price, Rate};
+use super::rates::{Part, Price, Rate, SearchFee};
 use super::searches::CONTEXT_SIZES;
 use crate::layer::provider::model_ids::{DATES, profile_model, without_ending};
 
@@ -43,10 +43,12 @@ const MAX_CHANGES: usize = 100;
 pub fn price_field(name: &str) -> Option<(Part, u64, Tier)> {
     let tiered = name.rsplit_once('_').and_then(|(rest, tier)| Some((rest, Tier::of(tier)?)));
     let (name, tier) = tiered.filter(|(_, tier)| *tier != Tier::Standard).unwrap_or((name, Tier::Standard));
+
     let (name, above) = match name.strip_suffix("_tokens").and_then(|name| name.rsplit_once("_above_")) {
         Some((name, above)) => (name, above.replace('k', "000").parse().ok()?),
         None => (name, 0),
     };
+
     FIELDS.iter().find(|(known, _)| *known == name).map(|(_, part)| (*part, above, tier))
 }
 
@@ -78,15 +80,18 @@ impl Prices {
     /// If the text is not a JSON object, or has no price at all.
     pub fn parse(text: &str) -> Result<Self, String> {
         let entries: BTreeMap<String, &RawValue> = serde_json::from_str(text).map_err(|error| {
-            let (line, column) = (error.line(), error.column());
+            let line = error.line();
+            let column = error.column();
             format!("is not a JSON object (line {line}, column {column}). Use the format of LiteLLM's price file")
         })?;
+
         let Self { mut models, mut aliases, mut highest } = Self::default();
         for (name, entry) in entries.into_iter().filter(|(name, _)| name != "sample_spec") {
             let Ok(entry) = serde_json::from_str::<Map<String, Value>>(entry.get()) else { continue };
             if let Some(target) = entry.get("alias_of").and_then(Value::as_str) {
                 aliases.insert(name.to_lowercase(), target.to_owned());
             }
+
             let Some(listing) = scheduled_listing(&entry) else { continue };
             let provider = entry.get("litellm_provider").and_then(Value::as_str).unwrap_or_default();
             if let Listing::Tokens(price) = &listing
@@ -95,12 +100,14 @@ impl Prices {
             {
                 highest.insert(provider.to_owned(), Arc::clone(price));
             }
+
             let other_names = entry.get("aliases").and_then(Value::as_array).into_iter().flatten();
             for alias in other_names.filter_map(Value::as_str) {
                 models.entry(alias.to_lowercase()).or_insert_with(|| (provider.to_owned(), listing.clone()));
             }
             models.insert(name.to_lowercase(), (provider.to_owned(), listing));
         }
+
         if models.is_empty() {
             return Err("has no prices. Give each model an input_cost_per_token and an output_cost_per_token".into());
         }
@@ -115,14 +122,17 @@ impl Prices {
     /// Looks up Bedrock's price for a model in one region.
     #[cfg(feature = "server")]
     pub(crate) fn find_in_region(&self, region: &str, model: &str) -> Option<&Listing> {
-        let model = ["bedrock/", "converse/", "invoke/"].iter().fold(model, |name, it| name.trim_start_matches(it));
+        let routes = ["bedrock/", "converse/", "invoke/"];
+        let model = routes.iter().fold(model, |name, route| name.trim_start_matches(route));
         self.models.get(&format!("bedrock/{region}/{model}").to_lowercase()).map(|(_, listing)| listing)
     }
 
     /// Returns the provider's name for a model that the file lists as `alias_of` another.
     pub fn resolve(&self, provider: Option<&str>, model: &str) -> Option<&str> {
-        let (model, prefix) = (model.to_lowercase(), provider.map(|it| format!("{it}/")).unwrap_or_default());
+        let model = model.to_lowercase();
+        let prefix = provider.map(|provider| format!("{provider}/")).unwrap_or_default();
         let bare = model.strip_prefix(&prefix).unwrap_or(&model);
+
         let is_served = |target: &&String| {
             let listed = self.models.get(&target.to_lowercase());
             provider.zip(listed).is_none_or(|(provider, (listed, _))| serves(provider, listed))
@@ -148,6 +158,7 @@ impl Prices {
         let bare = bare.strip_prefix("responses/").unwrap_or(bare);
         let in_arn = [":inference-profile/", ":foundation-model/"].iter().find_map(|kind| bare.split_once(kind));
         let bare = in_arn.map_or(bare, |(_, name)| name);
+
         let get = |name: &str| {
             let prefixed = provider.and_then(|provider| self.models.get(&format!("{provider}/{name}")));
             let is_same = |listed: &str| provider.is_none_or(|provider| serves(provider, listed));
@@ -155,6 +166,7 @@ impl Prices {
             prefixed.or_else(plain)
         };
         let any_version = |name| get(name).or_else(|| get(without_version(provider.unwrap_or_default(), name)?));
+
         any_version(bare).or_else(|| match provider? {
             // Vertex AI needs the publisher before the name, and the file omits it.
             "vertex_ai" => any_version(bare.split_once('/')?.1),
@@ -209,16 +221,22 @@ fn number(value: &Value) -> Option<f64> {
 fn schedule(changes: &Value) -> Option<Vec<(Timestamp, &Map<String, Value>)>> {
     let time =
         |text: &str| text.parse().ok().or_else(|| TimeZone::UTC.to_timestamp(text.parse::<DateTime>().ok()?).ok());
-    let changes = changes.as_array().filter(|all| all.len() <= MAX_CHANGES)?.iter();
-    let mut changes: Vec<_> =
-        changes.map(|it| Some((time(it["effective_at"].as_str()?)?, it.as_object()?))).collect::<Option<_>>()?;
+
+    let entries = changes.as_array().filter(|all| all.len() <= MAX_CHANGES)?;
+    let mut changes = Vec::new();
+    for change in entries {
+        changes.push((time(change["effective_at"].as_str()?)?, change.as_object()?));
+    }
+
     changes.sort_by_key(|(from, _)| *from);
     Some(changes)
 }
 
 /// Reads an entry with its `scheduled_pricing`, whose fields replace the entry's from their `effective_at` on.
 fn scheduled_listing(entry: &Map<String, Value>) -> Option<Listing> {
-    let Some(changes) = entry.get("scheduled_pricing").filter(|it| !it.is_null()) else { return listing(entry) };
+    let Some(changes) = entry.get("scheduled_pricing").filter(|changes| !changes.is_null()) else {
+        return listing(entry);
+    };
     let Some(changes) = schedule(changes) else {
         let Listing::Tokens(mut price) = listing(entry)? else { return Some(Listing::Other) };
         Arc::make_mut(&mut price)
@@ -226,13 +244,17 @@ fn scheduled_listing(entry: &Map<String, Value>) -> Option<Listing> {
             .push("scheduled_pricing, whose entries each need an ISO 8601 effective_at".into());
         return (!price.is_free()).then_some(Listing::Tokens(price));
     };
-    let (mut fields, mut earlier) = (entry.clone(), Vec::new());
+
+    let mut fields = entry.clone();
+    let mut earlier = Vec::new();
     for (from, change) in changes {
         if from > Timestamp::now() {
             earlier.push((listing(&fields)?, from));
         }
         fields.extend(change.clone());
     }
+
+    // Each price links to its successor, so the chain is built from the last one.
     Some(earlier.into_iter().rfold(listing(&fields)?, |next, (before, until)| match (before, next) {
         (Listing::Tokens(mut price), Listing::Tokens(next)) => {
             Arc::make_mut(&mut price).next = Some((until, next));
@@ -252,11 +274,47 @@ fn is_unapplied(name: &str, value: &Value) -> bool {
 fn listing(entry: &Map<String, Value>) -> Option<Listing> {
     let mode = entry.get("mode").and_then(Value::as_str);
     let rate = |name: &str| Rate::per_token(number(entry.get(name)?)?);
-    let of_images = rate("input_cost_per_token").and(rate("output_cost_per_image_token"));
-    let of_images = of_images.filter(|_| mode == Some("image_generation"));
+    let of_images = if mode == Some("image_generation") {
+        rate("input_cost_per_token").and(rate("output_cost_per_image_token"))
+    } else {
+        None
+    };
     if mode.is_some_and(|mode| !TOKEN_MODES.contains(&mode)) && of_images.is_none() {
         return Some(Listing::Other);
     }
+
+    let mut price = token_rates(entry)?;
+    if !price.has(Part::Output)
+        && let Some(rate) = of_images
+    {
+        price.set(Part::Output, 0, Tier::Standard, rate);
+    }
+
+    // Some entries have token prices of zero beside the prices that really apply.
+    let charges = |(name, value): (&String, &Value)| name.contains("cost_per_") && number(value) > Some(0.0);
+    if price.is_free() && entry.iter().any(charges) {
+        return Some(Listing::Other);
+    }
+
+    let surcharge = |name: &str| {
+        let factor = number(entry.get("provider_specific_entry")?.get(name)?)?;
+        (factor >= 1.0).then(|| (factor * 1_000.0).round() as u64)
+    };
+    price.fast = surcharge("fast");
+    price.us_only = surcharge("us");
+    price.search = search_fee(entry);
+
+    let size = |name| entry.get(name).and_then(number).map(|tokens| tokens as u64);
+    price.max_output = size("max_output_tokens").filter(|tokens| *tokens > 0);
+    price.context_window = size("max_input_tokens").filter(|tokens| *tokens > 0);
+    price.reasons = entry.get("supports_reasoning").and_then(Value::as_bool);
+
+    let has_output = price.has(Part::Output) || matches!(mode, Some("embedding" | "moderation"));
+    (price.has(Part::Input) && has_output).then(|| Listing::Tokens(Arc::new(price)))
+}
+
+/// Reads an entry's rates, and the names of its unapplied fields. Returns `None` if a rate is invalid.
+fn token_rates(entry: &Map<String, Value>) -> Option<Price> {
     let mut price = Price::default();
     let ranges = entry.get("tiered_pricing").and_then(Value::as_array).into_iter().flatten();
     let ranges = ranges.filter_map(|range| Some((range.as_object()?, number(&range["range"][0])? as u64)));
@@ -269,33 +327,25 @@ fn listing(entry: &Map<String, Value>) -> Option<Listing> {
             }
         }
     }
+
     let factors = entry.get("provider_specific_entry").and_then(Value::as_object).into_iter().flatten();
     let factors = factors.filter(|(name, value)| value.is_number() && !["fast", "us"].contains(&name.as_str()));
     price.unapplied.extend(factors.map(|(name, _)| format!("provider_specific_entry.{}", name.escape_debug())));
     price.unapplied.sort_unstable();
     price.unapplied.dedup();
-    if let Some(rate) = of_images.filter(|_| !price.has(Part::Output)) {
-        price.set(Part::Output, 0, Tier::Standard, rate);
+    Some(price)
+}
+
+/// Reads an entry's fees for a search. A context size without a fee gets the highest one.
+fn search_fee(entry: &Map<String, Value>) -> SearchFee {
+    let fees = CONTEXT_SIZES.map(|size| {
+        let by_size = entry.get("search_context_cost_per_query")?;
+        Rate::per_token(number(&by_size[format!("search_context_size_{size}")])?)
+    });
+    let highest = fees.into_iter().max().flatten();
+
+    SearchFee {
+        rates: fees.map(|fee| fee.or(highest).unwrap_or_default()),
+        is_per_query: entry.get("web_search_billing_unit").is_some_and(|unit| unit == "per_query"),
     }
-    // Some entries have token prices of zero beside the prices that really apply.
-    let charges = |(name, value): (&String, &Value)| name.contains("cost_per_") && number(value) > Some(0.0);
-    if price.is_free() && entry.iter().any(charges) {
-        return Some(Listing::Other);
-    }
-    let surcharge = |name: &str| {
-        let factor = number(entry.get("provider_specific_entry")?.get(name)?)?;
-        (factor >= 1.0).then(|| (factor * 1_000.0).round() as u64)
-    };
-    (price.fast, price.us_only) = (surcharge("fast"), surcharge("us"));
-    let size = |name| entry.get(name).and_then(number).map(|tokens| tokens as u64).filter(|tokens| *tokens > 0);
-    (price.max_output, price.context_window) = (size("max_output_tokens"), size("max_input_tokens"));
-    price.reasons = entry.get("supports_reasoning").and_then(Value::as_bool);
-    let fee = |size| {
-        Rate::per_token(number(&entry.get("search_context_cost_per_query")?[format!("search_context_size_{size}")])?)
-    };
-    let fees = CONTEXT_SIZES.map(fee);
-    price.search.rates = fees.map(|fee| fee.or_else(|| fees.into_iter().max()?).unwrap_or_default());
-    price.search.is_per_query = entry.get("web_search_billing_unit").is_some_and(|unit| unit == "per_query");
-    let has_output = price.has(Part::Output) || matches!(mode, Some("embedding" | "moderation"));
-    (price.has(Part::Input) && has_output).then(|| Listing::Tokens(Arc::new(price)))
 }

@@ -73,7 +73,7 @@ impl PriceList {
         let reasons = |name: &str, price: Option<&Price>| {
             price.and_then(|price| price.reasons).or(cannot_reason(name).then_some(false))
         };
-        let own = reasons(&self.model, Some(&self.own)).filter(|_| !self.is_router());
+        let own = if self.is_router() { None } else { reasons(&self.model, Some(&self.own)) };
         own.max(reasons(reported, self.listed(reported))).unwrap_or(true)
     }
 

@@ -81,21 +81,27 @@ impl Quote {
         } else if !prices.own.is_free() && !is_by_tokens && !path.starts_with(':') && !makes_images {
             return Err(Blocked::UnpricedEndpoint);
         }
+
         let others = other_models(body, bulk);
         let may_cost = |parts: &[Part]| prices.own.has_any(parts) || !others.is_empty() || prices.is_router();
-        let priced =
-            [&[Part::CacheWrite1h, Part::CacheWrite12h][..], &[Part::AudioInput, Part::VideoInput, Part::AudioOutput]]
-                .map(may_cost);
-        let mut asked = Details::of_request(body, bulk, priced);
+        let prices_long_cache = may_cost(&[Part::CacheWrite1h, Part::CacheWrite12h]);
+        let prices_audio = may_cost(&[Part::AudioInput, Part::VideoInput, Part::AudioOutput]);
+        let mut asked = Details::of_request(body, bulk, prices_long_cache, prices_audio);
         asked.image_output = if makes_images { u64::MAX } else { 0 };
         if prompts.has_server_tools {
-            bulk.chunks(body.clone()).iter().for_each(|chunk| asked.searches.read_request(chunk));
+            for chunk in bulk.chunks(body.clone()).iter() {
+                asked.searches.read_request(chunk);
+            }
         }
-        let prompts = &prompts.within([prices.own.context_window.filter(|_| others.is_empty())]);
-        let (demand, sizes) = (Demand::new((call, prompts), [meter]), meter.sizes(prompts));
+
+        let context_window = if others.is_empty() { prices.own.context_window } else { None };
+        let prompts = &prompts.within([context_window]);
+        let demand = Demand::new((call, prompts), [meter]);
+        let sizes = meter.sizes(prompts);
         let likely = sizes.likely(prompts.counted_text(meter.model_tokenizer()));
         let without_files = likely.saturating_sub(sizes.expected_of(Kind::Files, &FIRST_DENSITIES));
         let likely_prompt = likely.min(demand.prompt);
+
         Ok(Self {
             asked,
             others,
@@ -122,12 +128,14 @@ impl Quote {
         // OpenRouter reports the cost, and most of its models are not listed.
         let reports_cost = self.prices.provider.as_deref() == Some("openrouter");
         let is_priced = |model: &str| {
-            reports_cost
-                || self.prices.other(model).or_else(|| self.prices.highest().filter(|_| model.is_empty())).is_some()
+            reports_cost || self.prices.other(model).is_some() || (model.is_empty() && self.prices.highest().is_some())
         };
-        let unpriced = self.other_models().find(|model| !is_priced(model)).map(str::to_owned);
+        if let Some(model) = self.other_models().find(|model| !is_priced(model)) {
+            return Err(Blocked::UnpricedOther(model.to_owned()));
+        }
+
         let is_free = self.prices.own.is_free() && self.other_models().next().is_none();
-        unpriced.map_or(Ok((!is_free).then_some(self)), |model| Err(Blocked::UnpricedOther(model)))
+        Ok((!is_free).then_some(self))
     }
 
     /// Returns the other models that may run. A router's choice has an empty name.
@@ -161,7 +169,8 @@ impl Quote {
 
     /// Returns the cost of the prompt without its files if all of it is cached, and the cost of an ordinary response.
     pub(super) fn estimates(&self) -> [Usd; 2] {
-        let (own, prompt) = (&self.prices.own, self.likely_prompt);
+        let own = &self.prices.own;
+        let prompt = self.likely_prompt;
         let cached = own.cost(prompt - self.of_files, 0, &Details { cached: prompt, ..self.asked });
         [cached, own.cost(prompt, FIRST_OUTPUT.min(self.cap).saturating_mul(self.choices), &self.asked)]
     }
@@ -186,6 +195,7 @@ impl Quote {
         } else if report != Report::None || (self.events <= FIRST_EVENTS && self.reported.model.is_empty()) {
             self.reported.read(json);
         }
+
         if self.has_server_tools || (report != Report::None && self.prices.own.search != SearchFee::default()) {
             self.reported.details.searches.read_response(json);
         }
@@ -204,9 +214,12 @@ impl Quote {
     /// Returns the cost of the reported usage.
     pub(in crate::layer) fn cost_of(&self, usage: Usage) -> Usd {
         let Reported { details, steps, cost, .. } = &self.reported;
-        if let Some(cost) = cost.filter(|_| !self.prices.is_written || self.has_other_answered()) {
-            return cost;
+        if let Some(cost) = cost
+            && (!self.prices.is_written || self.has_other_answered())
+        {
+            return *cost;
         }
+
         let steps = steps.iter().map(|step| {
             let price = step.model.as_ref().map_or(&*self.prices.own, |model| self.price_of(model));
             price.cost(step.prompt, step.output, &step.details)
@@ -228,15 +241,17 @@ impl Quote {
     }
 
     fn at_reported_model(&self, cost: impl Fn(&Price) -> Usd) -> Usd {
-        let (prices, model) = (&self.prices, &self.reported.model);
+        let prices = &self.prices;
+        let model = &self.reported.model;
         if self.has_other_answered() {
-            return sum(prices.is_router().then(|| cost(&prices.own)).into_iter().chain([cost(self.price_of(model))]));
+            let router_fee = prices.is_router().then(|| cost(&prices.own));
+            return sum(router_fee.into_iter().chain([cost(self.price_of(model))]));
         }
-        match (!prices.is_written && !prices.is_pinned)
-            .then(|| prices.listed(model))
-            .flatten()
-            .filter(|listed| !listed.is_free())
-        {
+        if prices.is_written || prices.is_pinned {
+            return cost(&prices.own);
+        }
+
+        match prices.listed(model).filter(|listed| !listed.is_free()) {
             // The deployment's entry may be that of a region, which the response does not name.
             Some(listed) if prices.is_own(model) => cost(listed).max(cost(&prices.own)),
             listed => cost(listed.unwrap_or(&prices.own)),
@@ -312,6 +327,7 @@ impl StoredQuote {
         let mut asked = Details { tier: self.tier, ..Details::default() };
         asked.searches.context_size = self.search_context_size % super::searches::CONTEXT_SIZES.len() as u8;
         asked.searches.are_offered = self.has_only_search;
+
         Some(Quote {
             prices,
             asked,

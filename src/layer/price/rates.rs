@@ -176,16 +176,25 @@ impl Price {
         let is_complete = self.has(Part::Input) && self.has(Part::Output);
         let inherits = |part: Part| !self.has(part) && (!is_complete || part.is_cache() && !self.is_free());
         let inherited = listed.rates.iter().filter(|((part, ..), _)| inherits(*part));
+
         let search = if is_complete && self.is_free() { SearchFee::default() } else { listed.search };
         let rates = inherited.chain(&self.rates).map(|(key, rate)| (*key, *rate)).collect();
-        let next = self.next.iter().chain(&listed.next).map(|(from, _)| *from).min().map(|change| {
-            let [own, listed] =
-                [self, listed].map(|it| it.next.as_ref().filter(|next| next.0 == change).map_or(it, |next| &next.1));
-            (change, Arc::new(own.over(listed)))
-        });
+
+        // The combined price changes whenever one of the two does.
+        let first_change = self.next.iter().chain(&listed.next).map(|(from, _)| *from).min();
+        let next = first_change.map(|change| (change, Arc::new(self.after(change).over(listed.after(change)))));
+
         let unapplied =
             BTreeSet::from_iter(self.unapplied.iter().chain(&listed.unapplied)).into_iter().cloned().collect();
         Self { search, rates, next, unapplied, ..*listed }
+    }
+
+    /// Returns the prices that replace these at exactly this time, or else these.
+    fn after(&self, change: Timestamp) -> &Self {
+        match &self.next {
+            Some((from, next)) if *from == change => next,
+            _ => self,
+        }
     }
 
     /// Returns the rate of the highest threshold that the prompt exceeds, and at that threshold the tier's own.
@@ -195,6 +204,7 @@ impl Price {
         if part == Part::Reasoning && tier != Tier::Standard && has_own(Part::Output) && !has_own(part) {
             return self.rate(Part::Output, tier, prompt);
         }
+
         let applying = self.rates.range((part, 0, Tier::Standard)..(part, prompt.max(1), Tier::Standard));
         match applying.rev().find(|((.., of), _)| [tier, Tier::Standard].contains(of)) {
             Some((_, rate)) => *rate,
@@ -212,15 +222,19 @@ impl Price {
         // Google does not bill what its search retrieves, but reports one count for all tools.
         let prompt = prompt.saturating_sub(if details.searches.is_only_tool() { details.tool_input } else { 0 });
         let tier = details.tier.unwrap_or_default();
+
+        // Each part takes its tokens out of the total, so the last one gets what the others leave.
         let sum = |total: u64, parts: &[(Part, u64)]| {
             let mut left = total;
-            let of_part = |(part, tokens): &(Part, u64)| {
+            let mut units = 0;
+            for (part, tokens) in parts {
                 let tokens = left.min(*tokens);
                 left -= tokens;
-                u128::from(tokens) * u128::from(self.rate(*part, tier, prompt).0)
-            };
-            parts.iter().map(of_part).sum::<u128>()
+                units += u128::from(tokens) * u128::from(self.rate(*part, tier, prompt).0);
+            }
+            units
         };
+
         let written = details.written.saturating_sub(details.written_1h).saturating_sub(details.written_12h);
         let inputs = [
             (Part::CachedInput, details.cached),
@@ -256,6 +270,7 @@ impl Price {
             };
             u128::from(self.rates.iter().filter(|(key, _)| applies(key)).map(|(_, rate)| rate.0).max().unwrap_or(0))
         };
+
         // An account can also make US-only inference its default.
         self.rounded(
             u128::from(prompt) * highest(false) + u128::from(output) * highest(true),
@@ -265,10 +280,16 @@ impl Price {
 
     /// Adds surcharges and fees to the cost of tokens.
     fn rounded(&self, units: u128, &Details { is_fast, is_us_only, searches, .. }: &Details) -> Usd {
-        let factors = [self.fast.filter(|_| is_fast), self.us_only.filter(|_| is_us_only)];
-        let scaled = factors.iter().fold(units, |units, by| units.saturating_mul(by.unwrap_or(NO_SURCHARGE).into()));
-        let fees = u128::from(searches.billed(self.search.is_per_query))
-            * u128::from(self.search.rates[usize::from(searches.context_size)].0);
+        let factor =
+            |applies: bool, factor: Option<u64>| if applies { factor.unwrap_or(NO_SURCHARGE) } else { NO_SURCHARGE };
+        let scaled = units
+            .saturating_mul(factor(is_fast, self.fast).into())
+            .saturating_mul(factor(is_us_only, self.us_only).into());
+
+        let fee = self.search.rates[usize::from(searches.context_size)];
+        let fees = u128::from(searches.billed(self.search.is_per_query)) * u128::from(fee.0);
+
+        // Both factors are in thousandths, so the fees are scaled like them.
         let scaled = scaled.saturating_add(fees * u128::from(NO_SURCHARGE * NO_SURCHARGE));
         let micros = scaled.div_ceil(u128::from(PER_MICRO * NO_SURCHARGE * NO_SURCHARGE));
         Usd::from_micros(u64::try_from(micros).unwrap_or(u64::MAX))
@@ -289,6 +310,7 @@ impl fmt::Display for Price {
         let rates: Vec<_> =
             parts.map(|(part, name)| format!("{} {name}", self.rate(part, Tier::Standard, 0))).collect();
         write!(f, "{} per million tokens", rates.join(", "))?;
+
         if let Some((from, _)) = &self.next {
             write!(f, " until {from}")?;
         }

@@ -60,6 +60,7 @@ impl Reported {
         let json = events.and_then(|events| events.ok()?.pop()).map_or(json, |last| last.get().as_bytes());
         let Ok(outer) = serde_json::from_slice::<Document<'_>>(json) else { return };
         let inner = outer.response.or(outer.message).and_then(|inner| serde_json::from_str(inner.get()).ok());
+
         for Document { model, service_tier, usage, gemini_usage, .. } in [Some(outer), inner].into_iter().flatten() {
             if let Some(name) = model.as_str().filter(|name| (1..=256).contains(&name.len())) {
                 name.clone_into(&mut self.model);
@@ -77,9 +78,11 @@ impl Reported {
         let model = |step: &Value| step["model"].as_str().unwrap_or_default().to_owned();
         let fallback = steps.iter().rfind(|step| step["type"] == "fallback_message").map(model);
         let first = steps.iter().find(|step| step["type"] == "message").map(model);
+
         let billed = steps.iter().filter_map(|step| {
             let count = |name: &str| step[name].as_u64().filter(|tokens| *tokens <= MAX_TOKENS).unwrap_or(0);
-            let (name, output) = (model(step), count("output_tokens"));
+            let name = model(step);
+            let output = count("output_tokens");
             let was_declined = output > 0 && fallback.as_ref().is_some_and(|last| *last != name);
             let model = match step["type"].as_str()? {
                 "message" if was_declined && first.as_ref() == Some(&name) => None,
@@ -87,14 +90,17 @@ impl Reported {
                 "advisor_message" => Some(name),
                 _ => return None,
             };
+
             let mut details = Details { is_us_only: self.details.is_us_only, ..Details::default() };
             details.read_response(&Value::Null, step);
             let prompt = ["input_tokens", "cache_read_input_tokens", "cache_creation_input_tokens"].map(count);
             Some(Step { model, prompt: prompt.iter().sum(), output, details })
         });
         self.steps = billed.collect();
+
         if let Some(model) = fallback {
-            (self.model, self.has_fallen_back) = (model, true);
+            self.model = model;
+            self.has_fallen_back = true;
         }
     }
 }
@@ -106,6 +112,7 @@ fn cost(usage: &Value) -> Option<Usd> {
         // With the customer's own key, `cost` is only OpenRouter's fee.
         dollars += usage["cost_details"]["upstream_inference_cost"].as_f64()?;
     }
+
     let micros = ((dollars * 1e12).round() as u64).div_ceil(1_000_000);
     (micros > 0 && dollars <= MAX_COST).then(|| Usd::from_micros(micros))
 }

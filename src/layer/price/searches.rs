@@ -34,11 +34,8 @@ pub(super) struct Searches {
 impl Searches {
     /// Returns the number of fees.
     pub(super) fn billed(self, is_per_query: bool) -> u16 {
-        self.calls.max(self.streamed_calls).max(if is_per_query {
-            self.google_queries
-        } else {
-            self.google_queries.min(1)
-        })
+        let queries = if is_per_query { self.google_queries } else { self.google_queries.min(1) };
+        self.calls.max(self.streamed_calls).max(queries)
     }
 
     pub(super) const fn is_only_tool(self) -> bool {
@@ -50,6 +47,7 @@ impl Searches {
         let tools = ["\"web_search", "\"google_search", "\"googleSearch"];
         self.are_offered |= tools.iter().any(|name| memmem::find(json, name.as_bytes()).is_some());
         self.has_other_tools |= OTHER_TOOLS.split(' ').any(|name| memmem::find(json, name.as_bytes()).is_some());
+
         let Some(at) = memmem::find(json, b"\"search_context_size\"") else { return };
         let value = json[at..].split(|byte| *byte == b'"').nth(3);
         self.context_size = CONTEXT_SIZES.iter().position(|size| Some(size.as_bytes()) == value).unwrap_or(0) as u8;
@@ -61,13 +59,15 @@ impl Searches {
         if names.iter().all(|name| memmem::find(json, name.as_bytes()).is_none()) {
             return;
         }
+
         let outer: Value = serde_json::from_slice(json).unwrap_or_default();
-        if outer["type"] == "response.output_item.done" && is_search_call(&outer["item"])
-            || outer["content_block"]["type"] == "web_search_tool_result"
-                && outer["content_block"]["content"].is_array()
-        {
+        let block = &outer["content_block"];
+        let ends_call = outer["type"] == "response.output_item.done" && is_search_call(&outer["item"]);
+        let has_results = block["type"] == "web_search_tool_result" && block["content"].is_array();
+        if ends_call || has_results {
             self.streamed_calls = self.streamed_calls.saturating_add(1);
         }
+
         let raise = |count: &mut u16, to: u64| *count = u16::try_from(to).unwrap_or(0).max(*count);
         raise(&mut self.calls, outer[ELIDED][0].as_u64().unwrap_or(0));
         raise(&mut self.google_queries, outer[ELIDED][1].as_u64().unwrap_or(0));
@@ -76,12 +76,13 @@ impl Searches {
             for details in ["server_tool_use", "prompt_tokens_details"] {
                 raise(&mut self.calls, usage[details]["web_search_requests"].as_u64().unwrap_or(0));
             }
-            raise(&mut self.calls, list(&response["output"]).filter(|it| is_search_call(it)).count() as u64);
-            let queries =
-                list(&response["candidates"]).flat_map(|it| list(&it["groundingMetadata"]["webSearchQueries"]));
+            raise(&mut self.calls, list(&response["output"]).filter(|item| is_search_call(item)).count() as u64);
+
+            let candidates = list(&response["candidates"]);
+            let queries = candidates.flat_map(|candidate| list(&candidate["groundingMetadata"]["webSearchQueries"]));
             let queries: BTreeSet<_> = queries.filter_map(Value::as_str).filter(|query| !query.is_empty()).collect();
             raise(&mut self.google_queries, queries.len() as u64);
-            for tool in list(&usage["grounding_tool_count"]).filter(|it| it["type"] == "google_search") {
+            for tool in list(&usage["grounding_tool_count"]).filter(|tool| tool["type"] == "google_search") {
                 raise(&mut self.google_queries, tool["count"].as_u64().unwrap_or(0));
             }
         }

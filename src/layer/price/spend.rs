@@ -89,7 +89,10 @@ impl Spend {
                 ) if payer.is_observed => (Err(denied), Overtaking::default()),
                 decided => decided.map(|(permit, overtaking)| (Ok(permit), overtaking))?,
             };
-            permit.iter().for_each(|permit| overtaking.hold(permit.0.claim()));
+
+            if let Ok(permit) = &permit {
+                overtaking.hold(permit.0.claim());
+            }
             let in_flight = permit.as_ref().ok().and_then(|permit| permit.0.in_flight());
             self.held.push(Held { permit, in_flight, overtaking, ticket, payer: payer.clone() });
         }
@@ -132,6 +135,7 @@ impl Held {
         let reserved = permit.as_ref().map_or_else(BudgetDenied::requested, BudgetPermit::reserved);
         let caller = if let Owner::Caller(labels) = &owner { Some(labels) } else { None };
         let cost = caller.map_or(dollars.total, |_| reserved.min(dollars.caller_max).max(dollars.caller_min));
+
         match (permit, &ticket) {
             (Ok(permit), Some(ticket)) if is_final && cost > reserved => {
                 permit.0.settle_or_owe(Claim::tokens(cost.micros()), |limit, quota, debt| {
@@ -142,10 +146,13 @@ impl Held {
             (Err(_), _) => account.charge(cost),
         }
         drop((in_flight, overtaking));
+
         if let (Some(labels), Some(ticket)) = (caller, &ticket) {
             warn_if_nearly_spent(&account.0, labels, ticket, observer);
         }
-        ticket.into_iter().for_each(Ticket::finish);
+        if let Some(ticket) = ticket {
+            ticket.finish();
+        }
         caller.map(|_| cost)
     }
 }
@@ -183,9 +190,14 @@ impl BudgetPayer {
 
     /// Returns whether an enforced budget has too little left even for an estimate of this cost.
     pub(in crate::layer) fn is_short_of(&self, cost: impl Fn() -> Usd) -> bool {
-        let (most, lacks) =
-            (self.part(REMAINDER_DIVISOR), |amount: Usd| self.account.0.is_short_of(|_| amount.micros()));
-        !self.is_observed && lacks(most) && Some(cost().min(most)).is_some_and(|it| it.micros() > 0 && lacks(it))
+        let most = self.part(REMAINDER_DIVISOR);
+        let lacks = |amount: Usd| self.account.0.is_short_of(|_| amount.micros());
+        if self.is_observed || !lacks(most) {
+            return false;
+        }
+
+        let estimate = cost().min(most);
+        estimate.micros() > 0 && lacks(estimate)
     }
 
     /// Reserves the upper bound. If a large one does not fit, the holder of the caller's turn reserves an estimate.
@@ -199,7 +211,8 @@ impl BudgetPayer {
         let most = quote.upper_bound(quote.known_cap().unwrap_or(quote.cap));
         let [least, wanted] = if quote.is_capped || quote.is_strict { [most; 2] } else { self.uncapped(quote, most) };
         let has_ticket = ticket.is_some();
-        let estimate = || self.estimate(quote, most).filter(|_| has_ticket);
+        let estimate = || if has_ticket { self.estimate(quote, most) } else { None };
+
         let need = |denied: &CallerDenied| Need {
             quota: denied.denied.by(),
             amount: least.micros(),
@@ -217,13 +230,15 @@ impl BudgetPayer {
             Blocked::BehindOwn(self.owner.clone(), denied, need.into())
         };
         let overtake = |requested: Usd| {
-            let is_turn_free = || ticket.as_ref().is_some_and(|it| it.is_turn_free(caller.now()));
+            let is_turn_free = || ticket.as_ref().is_some_and(|ticket| ticket.is_turn_free(caller.now()));
             let overtaking = ahead.overtake(caller, Claim::tokens(requested.micros()), is_turn_free);
             overtaking.map_err(|inner| BudgetDenied { inner, requested })
         };
+
         if let Some(ticket) = &ticket {
             repay(caller, ticket).await.map_err(|inner| blocked(BudgetDenied { inner, requested: most }))?;
         }
+
         let (denied, is_behind_older) = match overtake(wanted) {
             Ok(overtaking) => match self.acquire_between(least, wanted).await {
                 Ok(permit) => return Ok((permit, overtaking)),
@@ -231,13 +246,16 @@ impl BudgetPayer {
             },
             Err(denied) => (denied, true),
         };
+
+        // The bound does not fit, so only an estimate can admit the request, and that needs the caller's turn.
         let Some(estimate) = estimate() else {
             return Err(if is_behind_older { behind_own(denied) } else { blocked(denied) });
         };
         let overtaking = overtake(estimate).map_err(behind_own)?;
-        let Some(ticket) = ticket.filter(|it| !ahead.wants_turn() && it.take_turn(caller.now())) else {
+        let Some(ticket) = ticket.filter(|ticket| !ahead.wants_turn() && ticket.take_turn(caller.now())) else {
             return Err(behind_own(denied));
         };
+
         let permit = self.account.acquire(estimate).await.map_err(blocked)?;
         ticket.hold(permit.0.claim(), counts_until(&permit.0, caller.now()));
         Ok((permit, overtaking))
@@ -258,7 +276,8 @@ impl BudgetPayer {
     fn uncapped(&self, quote: &Quote, most: Usd) -> [Usd; 2] {
         let bound = |cap| quote.upper_bound(cap);
         let wanted = self.part(SMALL_REQUEST_DIVISOR).max(bound(quote.cap)).min(most);
-        [self.part(FIRST_OUTPUT_DIVISOR).min(bound(FIRST_OUTPUT)).max(bound(1)).min(wanted), wanted]
+        let least = self.part(FIRST_OUTPUT_DIVISOR).min(bound(FIRST_OUTPUT)).max(bound(1)).min(wanted);
+        [least, wanted]
     }
 
     /// Reserves `wanted`. If that does not fit, it reserves nearly all that is left, so that no other request runs beside it.
@@ -266,12 +285,15 @@ impl BudgetPayer {
         let account = &self.account;
         // Too little stays behind for a similar request. Collecting the very last units from peers would be slow.
         let rest = |left: Usd| Usd::from_micros((left.micros() + 1).saturating_sub(least.micros())).max(least);
-        let (mut tried, mut was_unavailable) = (wanted, false);
+
+        let mut tried = wanted;
+        let mut was_unavailable = false;
         loop {
             let denied = match account.acquire(tried).await {
                 Err(denied) if tried > least && !was_unavailable => denied,
                 decided => return decided,
             };
+
             // Other pods may hold the rest back, so make one more attempt with half.
             was_unavailable = denied.reason() == BudgetReason::Unavailable;
             let left = account.standings().iter().chain([&denied.standing()]).map(BudgetStanding::remaining).min();

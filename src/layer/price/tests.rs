@@ -70,7 +70,7 @@ fn costs_equal_litellms_and_stay_within_the_reservation() {
 #[test]
 fn the_upper_bound_includes_only_rates_that_can_apply() {
     let bound = |model, prompt, request: Value| {
-        let asked = Details::of_request(&request.to_string().into(), Bulk::none(), [true; 2]);
+        let asked = Details::of_request(&request.to_string().into(), Bulk::none(), true, true);
         price(model).upper_bound(prompt, 1_000, &asked).micros()
     };
     assert_eq!(bound("sample-gpt", 1_000, json!({})), 2_700 + 23_000);

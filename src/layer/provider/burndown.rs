@@ -63,10 +63,12 @@ pub(in crate::layer) fn multiplier(id: &str) -> Option<u64> {
     // Routes and ARNs end at a slash. Revisions (`:0`, `@20250514`) would be mistaken for versions.
     let id = id.rsplit('/').next()?.split([':', '@']).next()?.to_ascii_lowercase();
     let words: Vec<&str> = id.split(|char: char| !char.is_ascii_alphanumeric()).collect();
+
     let family = FAMILIES.iter().find(|family| family.names.iter().any(|name| words.contains(name)));
     if id.contains('*') {
         return family.map(Family::highest).or_else(|| FAMILIES.iter().map(Family::highest).max());
     }
+
     let family = family?;
     let version = version(&words);
     let listed = family.models.iter().find(|(word, versions, _)| {
@@ -80,7 +82,9 @@ fn version(words: &[&str]) -> Option<Version> {
     // Kimi's versions are written as `k3.1`.
     let mut numbers =
         words.iter().map(|word| word.trim_start_matches('k').parse::<u8>().ok()).skip_while(Option::is_none);
-    Some((numbers.next()??, numbers.next().flatten().unwrap_or(0)))
+    let major = numbers.next()??;
+    let minor = numbers.next().flatten().unwrap_or(0);
+    Some((major, minor))
 }
 
 #[cfg(test)]

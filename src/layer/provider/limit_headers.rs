@@ -57,12 +57,14 @@ impl LimitFormat {
             let limit = number_in(headers, limit).filter(|limit| *limit > 0 && is_per_minute(headers, *unit))?;
             Some(ProviderLimit { unit: *unit, limit, left: remainder(headers.get(*left)?.to_str().ok()?)?, refills })
         };
+
         match self {
             Self::Nothing => Vec::new(),
             Self::RateLimits { requests } => {
                 let [of_tokens, of_requests] = &RATE_LIMITS;
-                let tokens = [of_tokens, &PROJECT].into_iter().filter_map(parse).min_by_key(|it| it.left);
-                tokens.into_iter().chain(parse(of_requests).filter(|_| requests)).collect()
+                let tokens = [of_tokens, &PROJECT].into_iter().filter_map(parse).min_by_key(|limit| limit.left);
+                let requests = if requests { parse(of_requests) } else { None };
+                tokens.into_iter().chain(requests).collect()
             }
             Self::Anthropic => ANTHROPIC.iter().filter_map(parse).collect(),
             Self::Utilization => {
@@ -70,10 +72,11 @@ impl LimitFormat {
                 let used = headers.get("azure-openai-deployment-utilization").and_then(|value| value.to_str().ok());
                 let used = used.and_then(|used| used.trim().trim_end_matches('%').trim_end().parse::<f64>().ok());
                 let used = if spilled { Some(100.0) } else { used.filter(|used| used.is_finite()) };
-                let left = used.map(|used| (provisioned as f64 * (100.0 - used).clamp(0.0, 100.0) / 100.0) as u64);
-                left.map(|left| ProviderLimit { unit: Unit::Tokens, limit: provisioned, left, refills })
-                    .into_iter()
-                    .collect()
+
+                let Some(used) = used else { return Vec::new() };
+
+                let left = (provisioned as f64 * (100.0 - used).clamp(0.0, 100.0) / 100.0) as u64;
+                vec![ProviderLimit { unit: Unit::Tokens, limit: provisioned, left, refills }]
             }
         }
     }
@@ -89,6 +92,7 @@ impl LimitFormat {
         } else {
             return None;
         };
+
         let limit = after("Limit", text).filter(|limit| *limit > 0)?;
         Some(ProviderLimit { unit, limit, left: limit.saturating_sub(after("Used", text)?), refills })
     }

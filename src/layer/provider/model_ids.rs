@@ -31,12 +31,15 @@ pub(crate) fn shorter_forms(id: &str) -> Vec<String> {
             .map(|(rest, _)| rest)
             .or_else(|| without_ending(name, DATES.into_iter().chain(VERSIONS)))
     }
+
     let (path, name) = id.split_at(id.rfind('/').map_or(0, |at| at + 1));
     let local = profile_model(name);
     let with_maker = local.unwrap_or(name).split_once('.').filter(|(maker, rest)| {
-        maker.bytes().all(|it| it.is_ascii_alphanumeric()) && rest.starts_with(|it: char| it.is_ascii_alphabetic())
+        maker.bytes().all(|byte| byte.is_ascii_alphanumeric())
+            && rest.starts_with(|first: char| first.is_ascii_alphabetic())
     });
     let names = [Some(name), local, with_maker.map(|(_, rest)| rest)];
+
     let forms = names.into_iter().flat_map(|name| std::iter::successors(name, shortened).take(MAX_FORMS));
     let mut forms = Vec::from_iter(forms.map(|name| format!("{path}{name}")));
     forms.sort_by_key(|form| std::cmp::Reverse(form.len()));

@@ -105,7 +105,7 @@ impl Profile {
     /// Applies the provider's default window kind to a quota that specifies none. That is a token bucket if the
     /// provider refills continuously and the quota can be one.
     pub fn with_default_kind(&self, quota: Quota) -> Quota {
-        quota.default_bucket().filter(|_| self.refills).unwrap_or(quota)
+        if self.refills { quota.default_bucket().unwrap_or(quota) } else { quota }
     }
 
     /// Returns whether a per-minute limit that names no kind is enforced together with its [`paired_bucket`].
@@ -134,7 +134,7 @@ impl Profile {
     /// Returns the weight of an output token for the first of these model ids that is recognized. Returns `None` if
     /// there is none, or if the provider weighs all models alike.
     pub fn output_weight<'a>(&self, models: impl IntoIterator<Item = &'a str>) -> Option<u64> {
-        models.into_iter().filter(|_| self.weighs_by_model()).find_map(burndown::multiplier)
+        if self.weighs_by_model() { models.into_iter().find_map(burndown::multiplier) } else { None }
     }
 
     /// Counts a request that is about to be sent. Twice a second it also returns the fleet's usage, for
@@ -143,6 +143,7 @@ impl Profile {
         if *self == *Self::none() {
             return None;
         }
+
         let mark = handle.mark();
         handle.rejections().count_request(mark.is_some());
         mark
@@ -177,54 +178,74 @@ impl Profile {
         if *self == *Self::none() {
             return None;
         }
+
         let bought = if self.limit_format == LimitFormat::Utilization { tokens_per_minute(handle) } else { 0 };
         let mut reported = self.limit_format.in_headers(headers, self.refills, bought);
         if reported.is_empty() {
             reported.extend(refusal.and_then(|text| self.limit_format.in_rejection(text, self.refills)));
         }
+
         if refusal.is_none() && self.counting.counted == Counted::Held {
             handle.rejections().end_series();
         }
+
         let mark = mark.or_else(|| refusal.map(|_| handle.mark_now()));
-        if let Some(mark) = mark.filter(|_| refusal.is_some() && reported.is_empty()) {
-            let is_used_up = is_nearly_used(handle, mark);
-            let is_frequent = handle.rejections().count_rejection();
-            if is_frequent && !is_used_up {
-                handle.rejections().count_unexpected(handle.now());
-            }
-            let is_full_of_holds = self.is_full_of_holds(handle, mark, asked.amount(Unit::Tokens));
-            let until = pause_end(handle.now(), self.refills || is_full_of_holds, is_used_up);
-            return match caller.map_or(Spread::Several, |caller| handle.rejections().attribute(caller, handle.now())) {
-                spread if is_full_of_holds => {
-                    let pauses = spread == Spread::Several && (is_used_up || is_frequent);
-                    pauses.then_some(Shortage { until, unconfirmed: None })
-                }
-                Spread::Several if is_used_up || is_frequent => {
-                    handle.learn(mark, &[]);
-                    Some(Shortage { until, unconfirmed: None })
-                }
-                spread if is_used_up || (is_frequent && spread == Spread::ThisCaller) => {
-                    Some(Shortage { until, unconfirmed: Some(mark) })
-                }
-                _ => None,
-            };
+        if refusal.is_some()
+            && reported.is_empty()
+            && let Some(mark) = mark
+        {
+            return self.learn_from_bare_rejection(caller, handle, mark, asked);
         }
+
         if self.pairs_buckets() {
             // The reset time reveals whether the provider uses fixed minutes or a token bucket.
             let sent = mark.map_or_else(|| handle.now(), |mark| mark.sent_at());
-            reported
-                .iter_mut()
-                .for_each(|reported| reported.refills = resets_off_the_minute(headers, reported.unit, sent));
+            for limit in &mut reported {
+                limit.refills = resets_off_the_minute(headers, limit.unit, sent);
+            }
         }
-        if let Some(mark) = mark.filter(|_| !reported.is_empty()) {
+        if !reported.is_empty()
+            && let Some(mark) = mark
+        {
             handle.learn(mark, &reported);
         }
+
         // Pause only below 10% of the limit. Otherwise one very large request would pause others that still fit.
         let low = reported
             .iter()
             .filter(|reported| reported.left < (2 * asked.amount(reported.unit)).min(reported.limit / 10));
         let until = low.map(|reported| pause_end(handle.now(), reported.refills, false)).max()?;
         Some(Shortage { until, unconfirmed: None })
+    }
+
+    /// Learns from a 429 without limit details.
+    fn learn_from_bare_rejection(
+        &self,
+        caller: Option<u64>,
+        handle: &Handle,
+        mark: UsageSnapshot,
+        asked: Claim,
+    ) -> Option<Shortage> {
+        let is_used_up = is_nearly_used(handle, mark);
+        let is_frequent = handle.rejections().count_rejection();
+        if is_frequent && !is_used_up {
+            handle.rejections().count_unexpected(handle.now());
+        }
+
+        let is_full_of_holds = self.is_full_of_holds(handle, mark, asked.amount(Unit::Tokens));
+        let until = pause_end(handle.now(), self.refills || is_full_of_holds, is_used_up);
+        let spread = caller.map_or(Spread::Several, |caller| handle.rejections().attribute(caller, handle.now()));
+
+        if spread == Spread::Several && (is_used_up || is_frequent) {
+            // Holds end within seconds, so they do not show that the limit is lower.
+            if !is_full_of_holds {
+                handle.learn(mark, &[]);
+            }
+            return Some(Shortage { until, unconfirmed: None });
+        }
+
+        let pauses_caller = !is_full_of_holds && (is_used_up || (is_frequent && spread == Spread::ThisCaller));
+        pauses_caller.then_some(Shortage { until, unconfirmed: Some(mark) })
     }
 
     /// Records the 429 of a request for `asked` tokens, and returns whether requests in flight have probably caused it.
@@ -239,22 +260,26 @@ impl Profile {
 /// Returns the end of a pause that starts now. A fixed per-minute limit that `is_used_up` pauses until the next minute.
 fn pause_end(now: Timestamp, refills: bool, is_used_up: bool) -> Timestamp {
     let rest = Duration::from_millis(60_000 - now.unix_ms() % 60_000);
-    now.plus(match refills {
-        true => REFILL_PAUSE,
-        false if is_used_up => rest,
-        false => DEFAULT_PAUSE.min(rest),
-    })
+    let pause = if refills {
+        REFILL_PAUSE
+    } else if is_used_up {
+        rest
+    } else {
+        DEFAULT_PAUSE.min(rest)
+    };
+    now.plus(pause)
 }
 
 /// Returns a token bucket with the rate of a fixed per-minute limit, unless the amount is too small for one.
 pub fn paired_bucket(quota: Quota) -> Option<Quota> {
     let is_fixed_minute = quota.kind() == WindowKind::Fixed && quota.window().duration() == MINUTE;
-    quota.default_bucket().filter(|_| is_fixed_minute)
+    if is_fixed_minute { quota.default_bucket() } else { None }
 }
 
 /// Returns whether a quota is the [`paired_bucket`] of one of `all`, or that bucket with the whole amount as its burst.
 pub fn is_paired_bucket(quota: Quota, all: impl IntoIterator<Item = Quota>) -> bool {
-    all.into_iter().filter_map(paired_bucket).any(|it| it == quota || it.with_burst(it.amount()) == Some(quota))
+    let mut buckets = all.into_iter().filter_map(paired_bucket);
+    buckets.any(|bucket| bucket == quota || bucket.with_burst(bucket.amount()) == Some(quota))
 }
 
 /// Returns whether the fleet had nearly used up one of its per-minute limits when a request was sent.

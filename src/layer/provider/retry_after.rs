@@ -32,24 +32,31 @@ pub fn is_missing<B>(response: &Response<B>) -> bool {
 
 /// Sets a missing delay from the body: Gemini's `retryDelay`, or the time in OpenAI's or Azure's message.
 pub fn copy_from_body<B>(response: &mut Response<B>, body: &str) {
-    if let Some(ms) =
-        is_missing(response).then(|| in_body(body)).flatten().and_then(|it| u64::try_from(it.as_millis()).ok())
-    {
-        response.headers_mut().insert(header::RETRY_AFTER, ms.div_ceil(1_000).into());
-        response.headers_mut().insert("retry-after-ms", ms.into());
+    if !is_missing(response) {
+        return;
     }
+    let Some(delay) = in_body(body) else { return };
+    let Ok(ms) = u64::try_from(delay.as_millis()) else { return };
+
+    response.headers_mut().insert(header::RETRY_AFTER, ms.div_ceil(1_000).into());
+    response.headers_mut().insert("retry-after-ms", ms.into());
 }
 
 fn in_body(body: &str) -> Option<Duration> {
     let body: serde_json::Value = serde_json::from_str(body).ok()?;
     let error = &body.get(0).unwrap_or(&body)["error"];
-    let detail =
-        error["details"].as_array().into_iter().flatten().find_map(|it| parse_go_duration(it["retryDelay"].as_str()?));
-    detail.filter(|delay| !delay.is_zero()).or_else(|| {
-        let message = error["message"].as_str()?.to_ascii_lowercase().replace(" second", "s ");
-        let (_, rest) = ["try again in ", "retry in ", "retry after "].iter().find_map(|it| message.split_once(it))?;
-        parse_go_duration(rest.split(' ').next()?.trim_end_matches(['.', ',']))
-    })
+
+    let mut details = error["details"].as_array().into_iter().flatten();
+    if let Some(delay) = details.find_map(|detail| parse_go_duration(detail["retryDelay"].as_str()?))
+        && !delay.is_zero()
+    {
+        return Some(delay);
+    }
+
+    let message = error["message"].as_str()?.to_ascii_lowercase().replace(" second", "s ");
+    let (_, rest) =
+        ["try again in ", "retry in ", "retry after "].iter().find_map(|phrase| message.split_once(phrase))?;
+    parse_go_duration(rest.split(' ').next()?.trim_end_matches(['.', ',']))
 }
 
 /// Returns how long to back off after a 429, 503 or 529 response.
@@ -63,6 +70,7 @@ pub fn of<B>(response: &Response<B>) -> Option<Duration> {
     if !is_overloaded {
         return None;
     }
+
     let headers = response.headers();
     let now = now(headers);
     let pause = retry_after(headers, now).or_else(|| reset(headers, now));
@@ -79,8 +87,9 @@ pub fn shows_exhaustion<B>(response: &Response<B>) -> bool {
 fn exhausted(headers: &HeaderMap) -> impl Iterator<Item = &str> {
     let zero = headers.iter().filter(|(_, left)| left.to_str().is_ok_and(|left| remainder(left) == Some(0)));
     // OpenAI has `remaining-tokens`, Anthropic `tokens-remaining`.
-    zero.map(|(name, _)| name.as_str())
-        .filter(|name| PREFIXES.iter().any(|prefix| name.starts_with(prefix)) && name.contains("remaining"))
+    let is_remainder =
+        |name: &str| PREFIXES.iter().any(|prefix| name.starts_with(prefix)) && name.contains("remaining");
+    zero.map(|(name, _)| name.as_str()).filter(move |name| is_remainder(name))
 }
 
 fn retry_after(headers: &HeaderMap, now: Duration) -> Option<Duration> {
@@ -116,6 +125,7 @@ fn time(text: &str, now: Duration) -> Option<Duration> {
     if let Some(left) = number(text, 1.0, now).or_else(|| parse_go_duration(text)) {
         return Some(left);
     }
+
     let until = http_date(text).or_else(|| {
         let at: jiff::Timestamp = text.parse().ok()?;
         Some(Duration::from_millis(at.as_millisecond().try_into().ok()?))
@@ -129,6 +139,7 @@ fn number(text: &str, seconds: f64, now: Duration) -> Option<Duration> {
     if number < EPOCH_SECONDS {
         return Duration::try_from_secs_f64(number * seconds).ok();
     }
+
     let until = if number >= EPOCH_SECONDS * 1_000.0 { number / 1_000.0 } else { number };
     Duration::try_from_secs_f64(until).ok()?.checked_sub(now)
 }
