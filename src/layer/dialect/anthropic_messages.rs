@@ -38,22 +38,22 @@ impl Estimate for AnthropicMessages {
         let is_reported_early = request::flag(fields.get("stream"), "stream")?;
         // `max_tokens: 0` is allowed. Such a request only caches the prompt.
         let output = request::output(&fields, 0)?;
+
         let prompt = prompt(&fields)?
             .with_inputs(1)
             .noting_delivery(&fields)
             .noting_cache_markers(&fields)
             .noting_litellm_fields(&fields, self.path());
-        Ok((
-            Call {
-                prompt: prompt.bound(&model),
-                model,
-                cap: output.cap,
-                choices: output.choices,
-                body: body.clone(),
-                hide_usage: false,
-            },
-            Prompt { is_reported_early, ..prompt },
-        ))
+
+        let call = Call {
+            prompt: prompt.bound(&model),
+            model,
+            cap: output.cap,
+            choices: output.choices,
+            body: body.clone(),
+            hide_usage: false,
+        };
+        Ok((call, Prompt { is_reported_early, ..prompt }))
     }
 }
 
@@ -72,6 +72,7 @@ impl ReadUsage for AnthropicMessages {
             #[serde(default)]
             content_block: Option<Generated>,
         }
+
         let Ok(sent) = serde_json::from_slice::<StreamEvent<'_>>(event) else { return Event::unread(event) };
         let report = match &*sent.kind {
             // Ignore the output count here, because it covers only the first token.
@@ -84,6 +85,7 @@ impl ReadUsage for AnthropicMessages {
             "message_stop" => Report::of(sent.usage).map(Tally::without_output),
             _ => Report::None,
         };
+
         let text_bytes = sent.delta.into_iter().chain(sent.content_block).map(|generated| generated.bytes()).sum();
         Event { report, text_bytes, only_usage: false, last: sent.kind == "message_stop", failed: sent.kind == "error" }
     }
@@ -135,8 +137,10 @@ impl Generated {
 
 fn prompt(fields: &Fields<'_>) -> Result<Prompt, BadRequest> {
     let messages = fields.get("messages").ok_or_else(|| BadRequest::new("messages", "messages: Field required"))?;
+
     // The upstream ignores everything before the last compaction summary.
-    let (mut summed_up, mut read) = (Prompt::default(), Prompt::default());
+    let mut summed_up = Prompt::default();
+    let mut read = Prompt::default();
     let found = Prompt::each_message(messages.get(), |message| {
         if message.is_compacted {
             summed_up = summed_up.plus(std::mem::take(&mut read));
@@ -149,6 +153,7 @@ fn prompt(fields: &Fields<'_>) -> Result<Prompt, BadRequest> {
     if count == 0 {
         return Err(BadRequest::new("messages", "messages: at least one message is required"));
     }
+
     let system = match fields.get("system").map(|system| Prompt::parse(system.get())) {
         None => Prompt::default(),
         Some(Some(system)) => system.plus(Prompt::text(TOKENS_PER_MESSAGE)),
@@ -158,8 +163,10 @@ fn prompt(fields: &Fields<'_>) -> Result<Prompt, BadRequest> {
             return Err(BadRequest::new("system", message));
         }
     };
+
     let tools =
         request::tools(fields).ok_or_else(|| BadRequest::new("tools", "tools: Input should be an array of objects"))?;
+    // Tool use adds one system prompt, and each built-in tool adds its definition.
     let added = if tools.count == 0 { 0 } else { 1 + tools.count - tools.custom };
     let beside = Prompt {
         new,
@@ -167,6 +174,7 @@ fn prompt(fields: &Fields<'_>) -> Result<Prompt, BadRequest> {
         searches: tools.searches || fields.get("mcp_servers").is_some(),
         ..Prompt::text(request::json_bytes(fields, &JSON_FIELDS).saturating_add(added * TOKENS_OF_TOOLS))
     };
+
     Ok(summed_up.skipped().plus(read).plus(system).plus(beside))
 }
 

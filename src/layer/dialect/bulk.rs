@@ -86,6 +86,7 @@ impl Bulk {
         if outline == bulk.outline {
             return vec![bulk.body.clone()];
         }
+
         let mut pieces = Vec::new();
         while let Some(at) = memchr::memmem::find(&outline, bulk.prefix.as_bytes())
             && let Some(value) = bulk.get(&outline[at..])

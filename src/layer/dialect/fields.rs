@@ -92,6 +92,7 @@ impl<'a> Fields<'a> {
         // Only an estimate, because the rare names that need escapes are longer.
         let length: usize = fields.clone().map(|(field, value)| field.len() + value.len() + r#""":,"#.len()).sum();
         let mut text = Vec::with_capacity(2 + length);
+
         for (field, value) in fields {
             text.push(if text.is_empty() { b'{' } else { b',' });
             // Writing to memory does not fail.
@@ -99,6 +100,7 @@ impl<'a> Fields<'a> {
             text.push(b':');
             text.extend_from_slice(value.as_bytes());
         }
+
         if text.is_empty() {
             text.push(b'{');
         }
@@ -123,12 +125,14 @@ impl<'de: 'a, 'a> Deserialize<'de> for Fields<'a> {
                 while let Some((name, value)) = map.next_entry::<&'de RawValue, &'de RawValue>()? {
                     let name = Text::of(name.get()).filter(|name| name.length <= Some(MAX_NAME));
                     let name = name.ok_or_else(|| A::Error::custom(BAD_NAME))?.prefix(MAX_NAME);
+
                     if fields.iter().any(|field| field.name == name) {
                         return Err(A::Error::custom(DUPLICATE));
                     }
                     if fields.len() == MAX_FIELDS {
                         return Err(A::Error::custom(TOO_MANY));
                     }
+
                     fields.push(Field { name, written: value.get(), value: Json(value.get()) });
                 }
                 Ok(Fields(fields))

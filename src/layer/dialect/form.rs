@@ -46,7 +46,9 @@ pub(super) fn has(body: &[u8], name: &str) -> bool {
 pub(super) fn may_repeat(body: &[u8], name: &str) -> bool {
     let Some(boundary) = boundary_of(body) else { return true };
     let parts = memchr::memmem::find_iter(body, format!("--{boundary}").as_bytes()).count();
-    let (mut is_disposition, mut names) = (false, 0);
+
+    let mut is_disposition = false;
+    let mut names = 0;
     for line in body.split(|byte| *byte == b'\n') {
         let header = line.trim_ascii_start().get(..DISPOSITION.len());
         // A header continues on lines that start with a blank.
@@ -58,6 +60,7 @@ pub(super) fn may_repeat(body: &[u8], name: &str) -> bool {
             names += String::from_utf8_lossy(line).split([':', ';']).filter(may_name).count();
         }
     }
+
     parts >= MAX_PARTS || names > 1
 }
 
@@ -68,6 +71,7 @@ pub(super) fn with(body: &[u8], name: &str, text: &str) -> Option<Bytes> {
     if let Some(value_range) = value_range(body, boundary, name) {
         return Some([&body[..value_range.start], text.as_bytes(), &body[value_range.end..]].concat().into());
     }
+
     let part = format!("--{boundary}\r\nContent-Disposition: form-data; name=\"{name}\"\r\n\r\n{text}\r\n");
     Some([part.as_bytes(), body.trim_ascii_start()].concat().into())
 }
@@ -88,6 +92,7 @@ fn value_range(body: &[u8], boundary: &str, name: &str) -> Option<Range<usize>> 
         // Whitespace may follow a boundary. The final boundary is not followed by a part.
         let blanks = rest.iter().take_while(|byte| matches!(byte, b' ' | b'\t')).count();
         let Some(part) = rest[blanks..].strip_prefix(b"\r\n") else { continue };
+
         let head_end = find(&part[..part.len().min(MAX_HEADERS)], b"\r\n\r\n")?;
         if is_field(&part[..head_end], name) {
             let text = &part[head_end + 4..];
@@ -104,16 +109,21 @@ fn value_range(body: &[u8], boundary: &str, name: &str) -> Option<Range<usize>> 
 /// bytes, and everything after the last inspected part.
 pub(super) fn contents<'a>(body: &'a [u8], boundary: &str) -> impl Iterator<Item = Range<usize>> + 'a {
     let delimiter = format!("--{boundary}");
+    let mut from = 0;
     // The first line is kept, because the boundary is read from it.
-    let (mut from, mut kept, mut parts) = (0, body.len().min(MAX_FIELD), 0);
+    let mut kept = body.len().min(MAX_FIELD);
+    let mut parts = 0;
+
     std::iter::from_fn(move || {
         if kept == body.len() {
             return None;
         }
+
         parts += 1;
-        let next = find(&body[from..], delimiter.as_bytes()).filter(|_| parts <= MAX_PARTS);
+        let next = if parts <= MAX_PARTS { find(&body[from..], delimiter.as_bytes()) } else { None };
         let next = next.map_or(body.len(), |at| from + at);
         let content = kept..kept.max(next);
+
         from = body.len().min(next + delimiter.len());
         let head = find(&body[from..body.len().min(from + 2 * MAX_HEADERS)], b"\r\n\r\n").map_or(0, |end| end + 4);
         kept = kept.max(body.len().min(from + head + MAX_FIELD + 2));
@@ -143,6 +153,7 @@ fn parameter(text: &str, wanted: &str) -> Option<String> {
                 (value.trim_end().to_owned(), next)
             }
         };
+
         if name.rsplit(';').next().is_some_and(|name| name.trim().eq_ignore_ascii_case(wanted)) {
             return Some(value);
         }

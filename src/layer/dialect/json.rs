@@ -66,12 +66,15 @@ impl<'a> Text<'a> {
         if self.length == Some(self.raw.len()) {
             return truncated(self.raw, max).into();
         }
-        let (mut decoded, mut rest) = (String::with_capacity(self.raw.len().min(max)), self.raw);
+
+        let mut decoded = String::with_capacity(self.raw.len().min(max));
+        let mut rest = self.raw;
         loop {
             let plain = truncated(rest, max - decoded.len());
             let plain = &plain[..memchr::memchr(b'\\', plain.as_bytes()).unwrap_or(plain.len())];
             decoded.push_str(plain);
             rest = &rest[plain.len()..];
+
             match escape(rest.as_bytes()) {
                 Some((char, taken)) if decoded.len() + char.len_utf8() <= max => {
                     decoded.push(char);
@@ -141,7 +144,10 @@ impl<'a> Tokens<'a> {
     /// Reads the rest of a string after its opening quote.
     fn text(&mut self) -> Option<Text<'a>> {
         let bytes = self.json.as_bytes();
-        let (mut saved, mut is_unicode) = (0, true);
+        // The bytes by which the escapes are longer than their characters.
+        let mut saved = 0;
+        let mut is_unicode = true;
+
         loop {
             self.at += memchr::memchr2(b'"', b'\\', bytes.get(self.at..)?)?;
             if bytes[self.at] == b'"' {
@@ -149,9 +155,16 @@ impl<'a> Tokens<'a> {
                 self.at += 1;
                 return Some(Text { raw, length: is_unicode.then_some(raw.len() - saved) });
             }
+
             match escape(&bytes[self.at..]) {
-                Some((char, taken)) => (self.at, saved) = (self.at + taken, saved + taken - char.len_utf8()),
-                None => (self.at, is_unicode) = (self.at + 2, false),
+                Some((char, taken)) => {
+                    self.at += taken;
+                    saved += taken - char.len_utf8();
+                }
+                None => {
+                    self.at += 2;
+                    is_unicode = false;
+                }
             }
         }
     }
@@ -159,7 +172,8 @@ impl<'a> Tokens<'a> {
     /// Like [`Tokens::text`], without measuring the string. It stops only at quotes, which are rarer than escapes.
     fn skip_text(&mut self) -> Option<Text<'a>> {
         let rest = self.json.as_bytes().get(self.at..)?;
-        let is_unescaped = |quote: &usize| rest[..*quote].iter().rev().take_while(|it| **it == b'\\').count() % 2 == 0;
+        let is_unescaped =
+            |quote: &usize| rest[..*quote].iter().rev().take_while(|byte| **byte == b'\\').count() % 2 == 0;
         self.at += memchr::memchr_iter(b'"', rest).find(is_unescaped)? + 1;
         Some(Text { raw: "", length: None })
     }
@@ -168,6 +182,7 @@ impl<'a> Tokens<'a> {
     fn value(&mut self) -> Option<&'a str> {
         let first = self.read(Self::skip_text).filter(|token| *token != Token::End)?;
         let start = self.start;
+
         let mut depth = usize::from(matches!(first, Token::Array | Token::Object));
         while depth > 0 {
             match self.read(Self::skip_text)? {
@@ -184,7 +199,9 @@ impl<'a> Tokens<'a> {
         let bytes = self.json.as_bytes();
         loop {
             let byte = *bytes.get(self.at)?;
-            (self.start, self.at) = (self.at, self.at + 1);
+            self.start = self.at;
+            self.at += 1;
+
             return Some(match byte {
                 b',' | b':' | ..=b' ' => continue,
                 b'[' => Token::Array,
@@ -212,7 +229,7 @@ impl<'a> Iterator for Tokens<'a> {
 
 /// Returns the JSON of each element, or `None` if this is not an array.
 pub(super) fn elements(json: &str) -> Option<impl Iterator<Item = &str>> {
-    let mut tokens = json.starts_with('[').then(|| Tokens::new(&json[1..]))?;
+    let mut tokens = Tokens::new(json.strip_prefix('[')?);
     Some(std::iter::from_fn(move || tokens.value()))
 }
 
@@ -222,7 +239,10 @@ pub(super) fn members(json: &str) -> impl Iterator<Item = (Cow<'_, str>, &str)> 
     let mut tokens = Tokens::new(json);
     let is_object = tokens.next() == Some(Token::Object);
     std::iter::from_fn(move || {
-        let name = is_object.then(|| tokens.value())??;
+        if !is_object {
+            return None;
+        }
+        let name = tokens.value()?;
         Some((Text::of(name).map(|name| name.prefix(256)).unwrap_or_default(), tokens.value()?))
     })
 }
@@ -230,16 +250,18 @@ pub(super) fn members(json: &str) -> impl Iterator<Item = (Cow<'_, str>, &str)> 
 /// Returns the JSON of the named fields, unless they are absent or `null`. Returns `None` if this is not an object, or
 /// if one of the fields is duplicated.
 pub(super) fn pick<'a, const N: usize>(json: &'a str, names: [&str; N]) -> Option<[Option<&'a str>; N]> {
-    let mut tokens = json.starts_with('{').then(|| Tokens::new(&json[1..]))?;
+    let mut tokens = Tokens::new(json.strip_prefix('{')?);
     let mut picked = [None; N];
     while let Some(Token::Text(name)) = tokens.next() {
-        let (name, value) = (name.word(), tokens.value()?);
+        let name = name.word();
+        let value = tokens.value()?;
         if let Some(at) = names.iter().position(|wanted| *wanted == name)
             && picked[at].replace(value).is_some()
         {
             return None;
         }
     }
+
     Some(picked.map(|value| value.filter(|value| *value != "null")))
 }
 

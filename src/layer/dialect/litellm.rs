@@ -26,6 +26,7 @@ fn own_name(name: &str, fields: &Fields<'_>, path: &str) -> Option<&'static str>
         let is_own = !is_stored && matches!(path, "/chat/completions" | "/completions" | "/embeddings");
         return is_own.then_some("metadata");
     }
+
     NAMES.get(name).copied().or_else(|| (name.contains("cost_per_") || name.contains("_token_cost")).then_some(PRICES))
 }
 
@@ -41,9 +42,11 @@ impl Prompt {
         if !self.has_litellm_fields {
             return Vec::new();
         }
+
         let whole = body.clone();
         let Ok(fields) = request::fields(&whole) else { return Vec::new() };
         *body = fields.retaining(|name| own_name(name, &fields, path).is_none());
+
         let set = fields.iter().filter(|(_, json)| *json != "null");
         set.filter_map(|(name, json)| Some((own_name(name, &fields, path)?, whole.slice_ref(json.as_bytes()))))
             .collect()

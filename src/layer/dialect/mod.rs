@@ -91,6 +91,7 @@ impl Call {
         let Ok(fields) = request::fields(&self.body) else {
             return form::may_repeat(&self.body, "model").then_some("model");
         };
+
         let is_repeated = fields.iter().any(|(name, _)| name != "model" && name.eq_ignore_ascii_case("model"));
         let list = LISTS.into_iter().find(|name| fields.get(name).is_some_and(|list| list.get() != "[]"));
         list.or(is_repeated.then_some("model"))
@@ -108,9 +109,11 @@ impl Call {
         let Ok(fields) = request::resolved(&self.body, bulk) else {
             return names.iter().any(|name| form::has(&self.body, name));
         };
+
         let metadata = ["metadata", "litellm_metadata"].into_iter().filter_map(|name| fields.get(name));
         let inner: Vec<fields::Fields<'_>> =
             metadata.filter_map(|value| fields::Fields::parse(value.get()).ok()).collect();
+
         let all = std::iter::once(&fields).chain(&inner);
         let mut asked = all.flat_map(|fields| names.iter().filter_map(|name| fields.get(name)));
         asked.any(|value| !matches!(value.get(), "[]" | "{}" | "\"\""))

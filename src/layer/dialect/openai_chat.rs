@@ -40,18 +40,19 @@ impl Estimate for OpenAiChat {
         let model = request::model(&fields)?;
         let stream = request::flag(fields.get("stream"), "stream")?;
         let output = request::output(&fields, 1)?;
+
         let prompt = prompt(&fields)?
             .with_inputs(1)
             .noting_delivery(&fields)
             .noting_cache_markers(&fields)
             .noting_litellm_fields(&fields, self.path());
+
         let rewritten = if stream { request::ask_for_usage(&fields)? } else { None };
         let hide_usage = rewritten.is_some();
         let body = rewritten.unwrap_or_else(|| body.clone());
-        Ok((
-            Call { prompt: prompt.bound(&model), model, cap: output.cap, choices: output.choices, body, hide_usage },
-            prompt,
-        ))
+        let call =
+            Call { prompt: prompt.bound(&model), model, cap: output.cap, choices: output.choices, body, hide_usage };
+        Ok((call, prompt))
     }
 
     fn prompt(&self, call: &Call, tokenizer: Tokenizer) -> u64 {
@@ -90,6 +91,7 @@ fn prompt(fields: &Fields<'_>) -> Result<Prompt, BadRequest> {
     if count == 0 {
         return Err(BadRequest::new("messages", "'messages' must contain at least one message"));
     }
+
     let beside = Prompt::text(request::json_bytes(fields, &JSON_FIELDS).saturating_add(TOKENS_PER_PROMPT));
     let searches = fields.get("web_search_options").or(fields.get("data_sources")).is_some();
     Ok(Prompt { searches, ..messages.plus(beside) })
@@ -106,10 +108,12 @@ pub(super) fn chunk(event: &[u8]) -> Event {
         #[serde(default)]
         error: Option<IgnoredAny>,
     }
+
     if event == b"[DONE]" {
         return Event { last: true, ..Event::default() };
     }
     let Ok(chunk) = serde_json::from_slice::<Chunk<'_>>(event) else { return Event::unread(event) };
+
     let report = Report::of(chunk.usage);
     let choices = chunk.choices.unwrap_or_default();
     let only_usage = report != Report::None && choices.count == 0;
@@ -175,6 +179,7 @@ fn generated(choice: &RawValue) -> u64 {
         #[serde(default)]
         text: Option<TextBytes>,
     }
+
     let Ok(read) = serde_json::from_str::<Choice>(choice.get()) else { return choice.get().len() as u64 };
     read.delta.or(read.message).or(read.text).map_or(0, |text| text.0)
 }

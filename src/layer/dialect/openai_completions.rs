@@ -28,10 +28,12 @@ impl Estimate for OpenAiCompletions {
         let model = request::model(&fields)?;
         let stream = request::flag(fields.get("stream"), "stream")?;
         let output = request::output(&fields, 0)?;
+
         // The prompt is optional. Without one, the model starts a new document.
         let texts = Texts::of(fields.get("prompt").map_or("\"\"", |prompt| prompt.get()), "prompt")?;
         let prompt = texts.prompt.plus(Prompt::text(request::json_bytes(&fields, &["suffix"])));
         let prompt = prompt.all_new().noting_delivery(&fields).noting_litellm_fields(&fields, self.path());
+
         let rewritten = if stream { request::ask_for_usage(&fields)? } else { None };
         let hide_usage = rewritten.is_some();
         let choices = output.choices.saturating_mul(texts.count);
@@ -82,6 +84,7 @@ impl Texts {
             );
             BadRequest::new(param, message)
         })?;
+
         Ok(Self {
             prompt: texts.prompt.plus(Prompt::text(texts.count * TOKENS_PER_TEXT)).with_inputs(texts.count),
             ..texts
@@ -94,7 +97,10 @@ impl Texts {
             Some(all) => all.filter(|element| element.starts_with(['"', '[', '{'])).count() as u64,
             None => value.starts_with('{').into(),
         };
-        Prompt::parse(value).filter(|_| count > 0).map(|prompt| Self { prompt, count })
+        if count == 0 {
+            return None;
+        }
+        Some(Self { prompt: Prompt::parse(value)?, count })
     }
 
     fn read(tokens: &mut Tokens<'_>) -> Option<Self> {
@@ -106,6 +112,7 @@ impl Texts {
         if matches!(first, Token::Word(_)) {
             return Some(Self { prompt: Prompt { tokens: token_ids(tokens)?, ..Prompt::default() }, count: 1 });
         }
+
         let mut all = Self { prompt: Prompt::default(), count: 0 };
         loop {
             match (first, tokens.next()?) {

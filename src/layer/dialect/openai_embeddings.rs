@@ -20,23 +20,23 @@ impl Estimate for OpenAiEmbeddings {
     fn read_outline(&self, body: Bytes, bulk: &Bulk) -> Result<(Call, Prompt), BadRequest> {
         let fields = request::resolved(&body, bulk)?;
         let model = request::model(&fields)?;
+
         let input = fields.get("input").map(|input| Texts::of(input.get(), "input")).transpose()?;
         // vLLM also takes `messages`, and llama.cpp `content`.
         let others = ["messages", "content"].into_iter().filter_map(|name| Prompt::parse(fields.get(name)?.get()));
         let prompt = input.map(|texts| texts.prompt).into_iter().chain(others).reduce(Prompt::plus);
         let prompt = prompt.ok_or_else(|| BadRequest::new("input", "'input' is required"))?;
         let prompt = prompt.all_new().noting_litellm_fields(&fields, self.path());
-        Ok((
-            Call {
-                prompt: prompt.bound(&model),
-                model,
-                cap: Some(0),
-                choices: 1,
-                body: body.clone(),
-                hide_usage: false,
-            },
-            prompt,
-        ))
+
+        let call = Call {
+            prompt: prompt.bound(&model),
+            model,
+            cap: Some(0),
+            choices: 1,
+            body: body.clone(),
+            hide_usage: false,
+        };
+        Ok((call, prompt))
     }
 
     fn prompt(&self, call: &Call, tokenizer: Tokenizer) -> u64 {

@@ -37,22 +37,22 @@ impl Estimate for OpenAiResponses {
         let model = request::model(&fields)?;
         request::flag(fields.get("stream"), "stream")?;
         let output = request::output(&fields, 1)?;
+
         let prompt = prompt(&fields)?
             .with_inputs(1)
             .noting_delivery(&fields)
             .noting_cache_markers(&fields)
             .noting_litellm_fields(&fields, self.path());
-        Ok((
-            Call {
-                prompt: prompt.bound(&model),
-                model,
-                cap: output.cap,
-                choices: output.choices,
-                body: body.clone(),
-                hide_usage: false,
-            },
-            prompt,
-        ))
+
+        let call = Call {
+            prompt: prompt.bound(&model),
+            model,
+            cap: output.cap,
+            choices: output.choices,
+            body: body.clone(),
+            hide_usage: false,
+        };
+        Ok((call, prompt))
     }
 
     fn prompt(&self, call: &Call, tokenizer: Tokenizer) -> u64 {
@@ -80,18 +80,18 @@ impl ReadUsage for OpenAiResponses {
             #[serde(default, borrow)]
             response: Option<&'a RawValue>,
         }
+
         if event == b"[DONE]" {
             return Event { last: true, ..Event::default() };
         }
         let Ok(sent) = serde_json::from_slice::<StreamEvent<'_>>(event) else { return Event::unread(event) };
+
         let last = matches!(&*sent.kind, "response.completed" | "response.incomplete" | "response.failed");
-        let report = sent
-            .response
-            .filter(|_| last)
-            .map_or(Report::None, |response| Report::in_response(response.get().as_bytes()));
+        let response = sent.response.map(|response| response.get().as_bytes());
+        let report = if last { response.map_or(Report::None, Report::in_response) } else { Report::None };
         let failed = sent.kind == "error" || (sent.kind == "response.failed" && report == Report::None);
-        let starts_in_background =
-            sent.kind == "response.created" && sent.response.is_some_and(|it| is_in_background(it.get().as_bytes()));
+
+        let starts_in_background = sent.kind == "response.created" && response.is_some_and(is_in_background);
         let text_bytes = if starts_in_background { u64::MAX } else { sent.delta.map_or(0, |text| text.0) };
         Event { report, text_bytes, only_usage: false, last, failed }
     }
@@ -101,6 +101,7 @@ impl ReadUsage for OpenAiResponses {
         struct ResponseBody {
             output: TextBytes,
         }
+
         if is_in_background(body) {
             return u64::MAX;
         }
@@ -136,6 +137,7 @@ fn prompt(fields: &Fields<'_>) -> Result<Prompt, BadRequest> {
         None => Prompt::default(),
         Some(written) => input(written.get())?,
     };
+
     let searches = request::tools(fields).is_some_and(|tools| tools.searches);
     let written = Prompt::text(request::json_bytes(fields, &JSON_FIELDS).saturating_add(TOKENS_PER_ITEM));
     Ok(input.plus(Prompt { unseen, searches, ..written }))
@@ -146,6 +148,7 @@ fn input(input: &str) -> Result<Prompt, BadRequest> {
     if let Some(length) = Text::of(input).and_then(|text| text.length) {
         return Ok(Prompt::text(length as u64 + TOKENS_PER_ITEM).all_new());
     }
+
     let message = "'input' must be a string or an array of items, with valid Unicode and no excessive nesting";
     let (items, _) = Prompt::of_messages(input, TOKENS_PER_ITEM).ok_or_else(|| BadRequest::new("input", message))?;
     Ok(items)

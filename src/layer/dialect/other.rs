@@ -60,6 +60,7 @@ impl Estimate for Other {
         if let Some(call) = self.named(&body, bulk)? {
             return Ok(call);
         }
+
         // Retry with the default model added. That still finds no model if a form's first line and its content type
         // have different boundaries.
         let usual = Self::usual_model(&self.path).and_then(|model| super::with_model(&body, model));
@@ -73,14 +74,17 @@ impl Other {
     fn named(&self, body: &Bytes, bulk: &Bulk) -> Result<Option<(Call, Prompt)>, BadRequest> {
         let call = |model: String, prompt: Prompt, cap, choices| {
             let only_reads = WITHOUT_OUTPUT.contains(&&*self.path) || Self::is_scoring(&self.path);
-            let (prompt, cap) = if only_reads { (prompt.all_new(), Some(0)) } else { (prompt, cap) };
+            let prompt = if only_reads { prompt.all_new() } else { prompt };
+            let cap = if only_reads { Some(0) } else { cap };
             (Call { prompt: prompt.bound(&model), model, cap, choices, body: body.clone(), hide_usage: false }, prompt)
         };
+
         if let Some(boundary) = &self.boundary {
             // Assume that a form holds audio or images, because text would be sent as JSON.
             let prompt = Prompt::text(bulk.length(body) as u64).packed(AUDIO_BYTES_PER_TOKEN);
             return Ok(form::field(body, boundary, "model").map(|model| call(model, prompt, None, 1)));
         }
+
         if body.is_empty() {
             return Ok(None);
         }
@@ -88,12 +92,14 @@ impl Other {
         if fields.get("model").is_none() {
             return Ok(None);
         }
+
         let model = request::model(&fields)?;
         let output = request::output(&fields, 0)?;
         let prompt = Prompt::of_fields(&fields)
             .ok_or_else(|| BadRequest::new(None, "The body of your request is too deeply nested."))?;
         let prompt =
             prompt.noting_delivery(&fields).noting_cache_markers(&fields).noting_litellm_fields(&fields, self.path());
+
         let spare = if Self::is_scoring(&self.path) { repeated_query(&fields).unwrap_or(0) } else { 0 };
         Ok(Some(call(model, prompt.plus(Prompt { spare, ..Prompt::default() }), output.cap, output.choices)))
     }
@@ -106,7 +112,9 @@ fn repeated_query(fields: &Fields<'_>) -> Option<u64> {
     let lists = ["documents", "texts", "items", "text_2"]
         .into_iter()
         .filter_map(|name| json::elements(fields.get(name)?.get()));
-    Some((query as u64).saturating_mul(lists.map(Iterator::count).max()?.saturating_sub(1) as u64))
+    let documents = lists.map(Iterator::count).max()?;
+
+    Some((query as u64).saturating_mul(documents.saturating_sub(1) as u64))
 }
 
 impl ReadUsage for Other {
@@ -118,6 +126,7 @@ impl ReadUsage for Other {
             #[serde(default, borrow, rename = "usageMetadata")]
             usage_metadata: Option<&'a RawValue>,
         }
+
         let report = serde_json::from_slice::<ResponseBody<'_>>(response)
             .map_or(Report::None, |response| Report::of(response.usage.or(response.usage_metadata)));
         if Self::is_scoring(&self.path) { report.map(Tally::without_generation) } else { report }

@@ -13,6 +13,7 @@ pub(crate) const MAX_OTHER_MODELS: usize = 32;
 /// upstream chooses the model, or if it cannot be read.
 pub(crate) fn other_models(body: &Bytes, bulk: &Bulk) -> Vec<String> {
     let Ok(fields) = request::fields(body) else { return Vec::new() };
+
     // Resolving a value validates it again, which the long messages do not need.
     let value = |name| fields.get(name).map(|json| bulk.resolve(json.get()).unwrap_or(json.get()));
     let list = |name| value(name).and_then(json::elements).into_iter().flatten();
@@ -25,6 +26,7 @@ pub(crate) fn other_models(body: &Bytes, bulk: &Bulk) -> Vec<String> {
         let model = json::pick(entry, ["model"]).and_then(|[model]| model).unwrap_or(entry);
         Text::of(model).map(|name| name.prefix(256).into_owned()).unwrap_or_default()
     };
+
     let mut entries = list("tools").filter(is_advisor).chain(list("fallbacks")).chain(list("models"));
     let mut names: Vec<String> = entries.by_ref().take(MAX_OTHER_MODELS).map(name).collect();
     if entries.next().is_some() || value("fallbacks").is_some_and(|choice| choice.starts_with('"')) {

@@ -41,15 +41,17 @@ impl Saving {
         if !json.starts_with('"') || self.tokenizer == Tokenizer::Bytes {
             return;
         }
+
         // Any budget that covers the whole text gives the same count.
         let budget = self.left.min(json.len().saturating_mul(NON_ASCII_WEIGHT));
         let Count { saved, cost } = cached((self.tokenizer as u8, budget, json), || {
             // Decode only as much as the budget allows. The rest keeps its byte count.
-            let (text, mut left) =
-                (Text::of(json).map(|it| it.prefix(budget + CHUNK_BYTES)).unwrap_or_default(), budget);
+            let text = Text::of(json).map(|text| text.prefix(budget + CHUNK_BYTES)).unwrap_or_default();
+            let mut left = budget;
             let saved = text.len() as u64 - self.tokenizer.bound(&text, &mut left);
             Count { saved: saved as u32, cost: (budget - left) as u32 }
         });
+
         self.saved += u64::from(saved);
         self.left = self.left.saturating_sub(cost as usize);
     }
@@ -57,8 +59,10 @@ impl Saving {
     /// Tokenizes a string or an array of strings. A prompt given as token ids saves nothing.
     pub(super) fn texts(&mut self, value: Option<Json<'_>>) {
         let Some(json) = value.map(Json::get) else { return };
-        let many = elements(json).into_iter().flatten().take_while(|it| it.starts_with('"'));
-        [json].into_iter().chain(many).for_each(|text| self.text(text));
+        self.text(json);
+        for text in elements(json).into_iter().flatten().take_while(|element| element.starts_with('"')) {
+            self.text(text);
+        }
     }
 
     /// Tokenizes the contents of messages.
@@ -68,12 +72,15 @@ impl Saving {
             if !Text::of(role).is_some_and(|role| VERBATIM_ROLES.contains(&&*role.word())) {
                 continue;
             }
+
             let plain = [Some(role), name, Some(content)];
             let parts = elements(content).into_iter().flatten().filter_map(|part| {
                 let [kind, text] = pick(part, ["type", "text"])?;
                 TEXTS.contains(&&*Text::of(kind?)?.word()).then_some(text?)
             });
-            plain.into_iter().flatten().chain(parts).for_each(|text| self.text(text));
+            for text in plain.into_iter().flatten().chain(parts) {
+                self.text(text);
+            }
         }
     }
 }

@@ -109,9 +109,10 @@ impl Prompt {
 
     /// Records whether the request asks for a stream, and for a tier with its own limits.
     pub(super) fn noting_delivery(self, fields: &Fields<'_>) -> Self {
-        let is_stream = fields.get("stream").is_some_and(|it| it.get() == "true")
-            && fields.get("background").is_none_or(|it| it.get() == "false");
-        let word = |name| fields.get(name).and_then(|it| Text::of(it.get())).map(Text::word).unwrap_or_default();
+        let is_stream = fields.get("stream").is_some_and(|value| value.get() == "true")
+            && fields.get("background").is_none_or(|value| value.get() == "false");
+
+        let word = |name| fields.get(name).and_then(|value| Text::of(value.get())).map(Text::word).unwrap_or_default();
         // Google accepts both names, and protobuf's spelling of the value.
         let is_flex = |name| word(name).trim_start_matches("SERVICE_TIER_").eq_ignore_ascii_case("flex");
         let has_own_tier = word("speed") == "fast" || is_flex("service_tier") || is_flex("serviceTier");
@@ -220,9 +221,13 @@ impl<'a> Part<'a> {
             }
             "inlineData" | "inline_data" => prompt = media.map_or(prompt, |media| media.size(prompt)),
             "image" | "audio" | "video" | "document" if media.is_some() => prompt = Media::of(name).size(prompt),
-            _ if TOOL_JSON.contains(&name) => prompt = prompt.plus(Prompt::text(std::mem::take(&mut syntax))),
+            _ if TOOL_JSON.contains(&name) => {
+                prompt = prompt.plus(Prompt::text(syntax));
+                syntax = 0;
+            }
             _ => {}
         }
+
         self.syntax += syntax;
         self.add_prompt(name, Prompt { is_compacted: prompt.is_compacted && name == "content", ..prompt });
     }
@@ -232,6 +237,7 @@ impl<'a> Part<'a> {
         self.has_url |= name == "url";
         self.has_uri |= name == "uri";
         self.has_mime_type |= name == "mime_type";
+
         if PAYLOAD.contains(&name) {
             self.payload = self.payload.plus(value);
         } else if PACKED.contains(&name) {
@@ -262,6 +268,7 @@ impl<'a> Part<'a> {
             _ if self.refers => Prompt { unseen: self.payload.unseen.saturating_add(1), ..self.payload },
             _ => self.payload,
         };
+
         payload.plus(self.others)
     }
 }
@@ -309,7 +316,10 @@ impl Prompt {
     /// Passes each element of an array of messages to `add`. Returns their number, and the size of their new content.
     pub(super) fn each_message(json: &str, mut add: impl FnMut(Self)) -> Option<(u64, NewSizes)> {
         let mut tokens = Tokens::new(json);
-        tokens.next().filter(|first| *first == Token::Array)?;
+        if tokens.next()? != Token::Array {
+            return None;
+        }
+
         let mut conversation = Conversation::default();
         let mut count = 0;
         loop {
@@ -317,6 +327,7 @@ impl Prompt {
                 Token::End => return Some((count, conversation.new_sizes())),
                 first => Parsed::read(first, &mut tokens, 1)?,
             };
+
             conversation.add(role, prompt.all_new().new);
             add(prompt);
             count += 1;
@@ -369,9 +380,10 @@ impl<'a> Parsed<'a> {
             }
             Token::Word(_) => Self::text(FLOAT_BYTES),
             Token::End => return None,
-            _ if depth == MAX_DEPTH => return None,
+            Token::Array | Token::Object if depth == MAX_DEPTH => return None,
             Token::Array => {
-                let (mut prompt, mut syntax) = (Prompt::default(), 0);
+                let mut prompt = Prompt::default();
+                let mut syntax = 0;
                 while let Some(first) = tokens.next().filter(|token| !matches!(token, Token::End)) {
                     let element = Self::read(first, tokens, depth + 1)?;
                     prompt = prompt.plus(element.prompt);
@@ -385,6 +397,7 @@ impl<'a> Parsed<'a> {
                     part.syntax += name.length? as u64 + 2 * PUNCTUATION_BYTES;
                     part.add(&name.word(), Self::read(tokens.next()?, tokens, depth + 1)?);
                 }
+
                 let Part { detail, media, syntax, .. } = part;
                 let role = part.role.unwrap_or_else(|| Role::of_type(&part.kind));
                 Self { detail, media, role, syntax, prompt: part.prompt(), word: None }

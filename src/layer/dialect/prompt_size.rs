@@ -67,8 +67,10 @@ impl Sizes {
         let is_most = |kind: &Kind| self.expected_of(*kind, &FIRST_DENSITIES) as f64 > first * DOMINANT_KIND;
         // Content stored at the upstream can be any fraction of the prompt, so it always counts as dominant.
         let kind = if self.of[Kind::Unseen as usize] > 0 { Kind::Unseen } else { KINDS.into_iter().find(is_most)? };
+
         let others = self.expected(densities) - self.expected_of(kind, densities);
-        let (tokens, size) = (tokens.saturating_sub(others), self.of[kind as usize]);
+        let tokens = tokens.saturating_sub(others);
+        let size = self.of[kind as usize];
         // More tokens than bytes means that they have another source, such as a prompt that the upstream adds.
         (tokens <= size || matches!(kind, Kind::Images | Kind::Unseen)).then_some(Sample { kind, tokens, size })
     }

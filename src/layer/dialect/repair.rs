@@ -27,7 +27,9 @@ pub fn repair_json_in_place(body: &mut [u8]) -> Option<usize> {
     if !body[start..].trim_ascii_start().starts_with(b"{") {
         return None;
     }
-    let (mut at, mut is_changed) = (start, start > 0);
+
+    let mut at = start;
+    let mut is_changed = start > 0;
     while let Some(plain) = body.get(at..).and_then(|rest| memchr::memchr(b'\\', rest)) {
         at += plain;
         at += match code_unit(&body[at..]) {

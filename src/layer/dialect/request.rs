@@ -45,7 +45,8 @@ pub(super) fn resolved<'a>(body: &'a Bytes, bulk: &'a Bulk) -> Result<Fields<'a>
 /// Returns the error for a body with invalid UTF-8 after the bytes in `valid`.
 pub(super) fn not_utf8(valid: &[u8]) -> BadRequest {
     let line = 1 + memchr::memchr_iter(b'\n', valid).count();
-    unparsed("is not valid JSON", line, valid.len() + 1 - memchr::memrchr(b'\n', valid).map_or(0, |at| at + 1))
+    let line_start = memchr::memrchr(b'\n', valid).map_or(0, |at| at + 1);
+    unparsed("is not valid JSON", line, valid.len() + 1 - line_start)
 }
 
 /// Returns the error for a body that is not a valid JSON object. The body is not quoted, because it may contain a
@@ -94,20 +95,23 @@ pub(super) fn output(fields: &Fields<'_>, min: u64) -> Result<Output, BadRequest
     let mut cap = None;
     let mut choices = None;
     for name in MAX_TOKENS_FIELDS {
-        cap = cap.max(count(fields.get(name).filter(|value| !is_negative(value)), name, (min, MAX_CAP))?);
+        cap = cap.max(count(fields.get(name).filter(|value| !is_negative(value)), name, min, MAX_CAP)?);
     }
+
     // `n_cmpl` is llama.cpp's other name for `n`.
     for name in ["n", "n_cmpl", "best_of"] {
-        choices = choices.max(count(fields.get(name), name, (1, MAX_CHOICES))?);
+        choices = choices.max(count(fields.get(name), name, 1, MAX_CHOICES)?);
     }
+
     if let Some(config) = fields.get("generationConfig") {
         let config = Fields::parse(config.get())
             .map_err(|_| BadRequest::new("generationConfig", "'generationConfig' must be an object"))?;
         let named = "generationConfig.maxOutputTokens";
-        cap = cap.max(count(config.get("maxOutputTokens"), named, (min, MAX_CAP))?);
+        cap = cap.max(count(config.get("maxOutputTokens"), named, min, MAX_CAP)?);
         let named = "generationConfig.candidateCount";
-        choices = choices.max(count(config.get("candidateCount"), named, (1, MAX_CHOICES))?);
+        choices = choices.max(count(config.get("candidateCount"), named, 1, MAX_CHOICES)?);
     }
+
     Ok(Output { cap: cap.map(|cap| cap.max(overriding_cap(fields))), choices: choices.unwrap_or(1) })
 }
 
@@ -115,8 +119,9 @@ pub(super) fn output(fields: &Fields<'_>, min: u64) -> Result<Output, BadRequest
 /// It can raise another maximum, but never lowers a reservation.
 fn overriding_cap(fields: &Fields<'_>) -> u64 {
     let values = MAX_TOKENS_FIELDS.into_iter().chain(["n_predict"]).filter_map(|name| fields.get(name));
-    let caps = values
-        .map(|it| if is_negative(&it) { UNLIMITED_CAP } else { it.get().parse::<f64>().map_or(0, |cap| cap as u64) });
+    let caps = values.map(|value| {
+        if is_negative(&value) { UNLIMITED_CAP } else { value.get().parse::<f64>().map_or(0, |cap| cap as u64) }
+    });
     caps.max().unwrap_or(0).min(MAX_CAP)
 }
 
@@ -125,7 +130,7 @@ fn is_negative(value: &Json<'_>) -> bool {
 }
 
 /// Parses an integer within inclusive bounds.
-fn count(value: Option<Json<'_>>, param: &'static str, (min, max): (u64, u64)) -> Result<Option<u64>, BadRequest> {
+fn count(value: Option<Json<'_>>, param: &'static str, min: u64, max: u64) -> Result<Option<u64>, BadRequest> {
     let Some(value) = value else { return Ok(None) };
     // Languages with a single number type write 100 as 100.0.
     let number: Option<u64> = value.get().strip_suffix(".0").unwrap_or(value.get()).parse().ok();
@@ -172,6 +177,7 @@ pub(super) fn ask_for_usage(fields: &Fields<'_>) -> Result<Option<Bytes>, BadReq
     let Some(options) = fields.get("stream_options") else {
         return Ok(Some(fields.with("stream_options", r#"{"include_usage":true}"#)));
     };
+
     let message = "'stream_options' must be an object";
     if options.get().len() > MAX_INLINE {
         return Err(BadRequest::new("stream_options", "'stream_options' must be an object of at most 16 KiB"));
@@ -180,6 +186,7 @@ pub(super) fn ask_for_usage(fields: &Fields<'_>) -> Result<Option<Bytes>, BadReq
     if flag(options.get("include_usage"), "stream_options")? {
         return Ok(None);
     }
+
     let options = options.with("include_usage", "true");
     let options = std::str::from_utf8(&options).map_err(|_| BadRequest::new("stream_options", message))?;
     Ok(Some(fields.with("stream_options", options)))

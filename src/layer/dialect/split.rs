@@ -25,22 +25,35 @@ pub fn outline(body: &Bytes, boundary: Option<&str>) -> Result<(Bytes, Bulk), Ba
     if body.len() <= MAX_INLINE {
         return Ok((body.clone(), Bulk::default()));
     }
-    let mut values = Values::new(body);
-    if let Some(boundary) = boundary {
-        let (mut outline, mut at) = (Vec::new(), 0);
-        for content in form::contents(body, boundary).filter(|content| content.len() > MAX_VALUE) {
-            outline.extend_from_slice(&body[at..content.start]);
-            at = content.end;
-            outline.extend_from_slice(values.take(&body[content]).as_bytes());
-        }
-        outline.extend_from_slice(&body[at..]);
-        return Ok(values.with_outline(outline.into()));
+
+    match boundary {
+        Some(boundary) => Ok(outline_of_form(body, boundary)),
+        None => outline_of_json(body),
     }
+}
+
+fn outline_of_form(body: &Bytes, boundary: &str) -> (Bytes, Bulk) {
+    let mut values = Values::new(body);
+    let mut outline = Vec::new();
+    let mut at = 0;
+    for content in form::contents(body, boundary).filter(|content| content.len() > MAX_VALUE) {
+        outline.extend_from_slice(&body[at..content.start]);
+        at = content.end;
+        outline.extend_from_slice(values.take(&body[content]).as_bytes());
+    }
+
+    outline.extend_from_slice(&body[at..]);
+    values.with_outline(outline.into())
+}
+
+fn outline_of_json(body: &Bytes) -> Result<(Bytes, Bulk), BadRequest> {
+    let mut values = Values::new(body);
     let text = str::from_utf8(body).map_err(|error| request::not_utf8(&body[..error.valid_up_to()]))?;
     if text.len() > MAX_DEPTH && json::is_deeper(text, MAX_DEPTH) {
         return Err(BadRequest::new(None, "The body of your request is too deeply nested."));
     }
     let fields = Fields::parse(text).map_err(|error| request::not_json(&error))?;
+
     let marked: Vec<_> = fields
         .iter()
         .map(|(name, json)| {

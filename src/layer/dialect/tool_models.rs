@@ -31,12 +31,16 @@ pub(crate) fn forbidden_tool_model(body: &Bytes, bulk: &Bulk, allows: &dyn Fn(&s
 fn search(field: &str, value: &str, depth: usize, allows: &dyn Fn(&str) -> bool) -> Option<String> {
     if depth > MAX_DEPTH {
         return Some("(nested too deeply)".into());
-    } else if let Some(mut elements) = json::elements(value) {
+    }
+    if let Some(mut elements) = json::elements(value) {
         return elements.find_map(|element| search(field, element, depth + 1, allows));
-    } else if let Some(text) = Text::of(value) {
+    }
+    if let Some(text) = Text::of(value) {
         let is_model = ["model", "models", "model_id", "modelid", "model_name"].iter().any(|end| field.ends_with(end));
         return is_model.then(|| text.prefix(257).into_owned()).filter(|model| !allows(model));
     }
+
+    // The caller's own tools are not hosted, so their settings are not searched.
     let mut kinds = json::members(value).filter(|(name, _)| name.eq_ignore_ascii_case("type")).peekable();
     if field == "tools"
         && kinds.peek().is_some()
@@ -44,6 +48,7 @@ fn search(field: &str, value: &str, depth: usize, allows: &dyn Fn(&str) -> bool)
     {
         return None;
     }
+
     let members = json::members(value).map(|(name, value)| (name.to_ascii_lowercase(), value));
     members
         .filter(|(name, _)| !SCHEMAS.contains(&&**name))

@@ -102,9 +102,11 @@ impl Tally {
             (None, None, Some(total)) => return Some(Usage { prompt: total, cached: 0, completion: total, total }),
             (_, _, None) => return None,
         };
+
         // Some providers count reasoning only in the total.
         let completion = completion.max(self.total.unwrap_or(0).saturating_sub(prompt));
-        let cached = self.cache_use().0.min(prompt);
+        let (cached, _) = self.cache_use();
+        let cached = cached.min(prompt);
         Some(Usage { prompt, cached, completion, total: prompt + completion })
     }
 }
@@ -148,6 +150,7 @@ impl Report {
         struct ResponseBody<U> {
             usage: Option<U>,
         }
+
         match from_bytes::<ResponseBody<Fields<'_>>>(response) {
             Ok(response) => response.usage.as_ref().map_or(Self::None, Self::of_fields),
             // The response is valid JSON, but its usage is malformed.
@@ -198,29 +201,37 @@ fn number(fields: &Fields<'_>, name: &str) -> Result<Option<u64>, Lie> {
 
 /// Sums the named fields that are present.
 fn sum(fields: &Fields<'_>, names: &[&str]) -> Result<Option<u64>, Lie> {
-    names.iter().try_fold(None, |sum: Option<u64>, name| {
-        let number = number(fields, name)?;
-        Ok(sum.map_or(number, |sum| Some(sum + number.unwrap_or(0))))
-    })
+    let mut sum = None;
+    for name in names {
+        if let Some(number) = number(fields, name)? {
+            sum = Some(sum.unwrap_or(0) + number);
+        }
+    }
+    Ok(sum)
 }
 
 /// Sums the compaction steps in `iterations`, which the top-level numbers exclude. Message steps are already included
 /// there, and advisor steps belong to another model.
 fn compaction(fields: &Fields<'_>) -> Result<Option<Compaction>, Lie> {
     let steps = fields.get("iterations").and_then(|steps| json::elements(steps.get()));
-    let mut sum = None;
+    let mut sum: Option<Compaction> = None;
     for step in steps.into_iter().flatten().filter_map(|step| Fields::parse(step).ok()) {
         let step = &step;
         if step.get("type").is_none_or(|kind| kind.get() != r#""compaction""#) {
             continue;
         }
+
         let cached = number(step, "cache_read_input_tokens")?.unwrap_or(0);
         let written = number(step, "cache_creation_input_tokens")?.unwrap_or(0);
         let prompt = number(step, "input_tokens")?.unwrap_or(0) + written + cached;
-        let Compaction { prompt: prompts, cached: all_cached, output } = sum.unwrap_or_default();
-        let output = output + number(step, "output_tokens")?.unwrap_or(0);
-        sum = Some(Compaction { prompt: prompts + prompt, cached: all_cached + cached, output });
+        let output = number(step, "output_tokens")?.unwrap_or(0);
+
+        let sum = sum.get_or_insert_default();
+        sum.prompt += prompt;
+        sum.cached += cached;
+        sum.output += output;
     }
+
     if sum.is_some_and(|sum| sum.prompt.max(sum.output) > MAX_TOKENS) { Err(Lie) } else { Ok(sum) }
 }
 
@@ -230,6 +241,7 @@ fn tally(fields: &Fields<'_>) -> Result<Tally, Lie> {
         let details: Fields<'_> = serde_json::from_str(fields.get(details)?.get()).ok()?;
         serde_json::from_str::<u64>(details.get("cached_tokens")?.get()).ok()
     });
+
     // `prompt_tokens` includes cached tokens and compaction. Some responses repeat those in separate fields, which must
     // not be added again.
     let inclusive = number(fields, "prompt_tokens")?;
@@ -237,6 +249,7 @@ fn tally(fields: &Fields<'_>) -> Result<Tally, Lie> {
     let gemini =
         sum(fields, &["promptTokenCount", "toolUsePromptTokenCount", "total_input_tokens", "total_tool_use_tokens"])?;
     let beside = |names: &[&str]| if inclusive.is_none() { sum(fields, names) } else { Ok(None) };
+
     Ok(Tally {
         input: inclusive.or(exclusive).or(gemini),
         cache_written: beside(&["cache_creation_input_tokens", "cacheWriteInputTokens"])?,

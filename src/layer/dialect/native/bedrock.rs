@@ -18,6 +18,7 @@ pub(super) fn request(fields: &Fields<'_>) -> Result<(Prompt, Output), BadReques
     let content = content(fields, &["messages", "system", "promptVariables"])?;
     let template = fields.get("toolConfig").map_or(0, |_| TOKENS_OF_TOOLS);
     let beside = Prompt::text(template + request::json_bytes(fields, &["toolConfig", "outputConfig", ADDITIONAL]));
+
     let cap = nested_count(fields, &["inferenceConfig", ADDITIONAL], &["maxTokens", "max_tokens"], MAX_CAP)?;
     Ok((content.plus(beside), Output { cap, choices: 1 }))
 }
@@ -33,6 +34,7 @@ pub(super) fn event(json: &[u8]) -> Event {
         usage: Option<&'a RawValue>,
         error: Option<IgnoredAny>,
     }
+
     let Ok(Payload { output, start, delta, usage, error }) = serde_json::from_slice(json) else {
         return Event::unread(json);
     };

@@ -27,12 +27,14 @@ pub(super) fn is_request(fields: &Fields<'_>) -> bool {
 pub(super) fn request(fields: &Fields<'_>) -> Result<(Prompt, Output), BadRequest> {
     let count = |names: &[&str]| -> usize {
         let values = names.iter().filter_map(|name| fields.get(name));
-        values.map(|it| json::elements(it.get()).map_or(1, Iterator::count)).sum()
+        values.map(|value| json::elements(value.get()).map_or(1, Iterator::count)).sum()
     };
     let images = count(&IMAGES);
+
     let image = Prompt { images: Images::one(Detail::Auto), ..Prompt::default() };
     let prompt = std::iter::repeat_n(image, images).fold(content(fields, &INPUTS)?, Prompt::plus);
-    Ok((prompt.all_new().with_inputs((count(&INPUTS) + images) as u64), Output { cap: Some(0), choices: 1 }))
+    let inputs = (count(&INPUTS) + images) as u64;
+    Ok((prompt.all_new().with_inputs(inputs), Output { cap: Some(0), choices: 1 }))
 }
 
 #[derive(Default, Deserialize)]
@@ -62,7 +64,7 @@ struct Statistics {
 
 pub(super) fn report(json: &[u8]) -> Report {
     let response: Response<'_> = serde_json::from_slice(json).unwrap_or_default();
-    let counts = response.predictions.iter().map(|it| it.embeddings.statistics.token_count as u64);
+    let counts = response.predictions.iter().map(|prediction| prediction.embeddings.statistics.token_count as u64);
     match counts.chain(response.input_text_token_count).reduce(u64::saturating_add) {
         Some(input) => Report::of_counts(input, 0),
         None => Report::of(response.usage_metadata).map(Tally::without_generation),
@@ -72,18 +74,22 @@ pub(super) fn report(json: &[u8]) -> Report {
 /// Sets the model in each request of `batchEmbedContents`, because Google requires it to be that of the URL. Returns
 /// `None` if nothing changes.
 pub(crate) fn with_model_in_batch(body: &Bytes, bulk: &Bulk, model: &str) -> Option<Bytes> {
-    let (fields, name) = (request::resolved(body, bulk).ok()?, Value::from(format!("models/{model}")).to_string());
+    let fields = request::resolved(body, bulk).ok()?;
+    let name = Value::from(format!("models/{model}")).to_string();
     let requests = || json::elements(fields.get("requests")?.get());
     let differs = |request| matches!(json::pick(request, ["model"]), Some([Some(other)]) if other != name);
     if !requests()?.any(differs) {
         return None;
     }
+
     let mut list = String::new();
     for request in requests()? {
         list.push(if list.is_empty() { '[' } else { ',' });
-        match differs(request) {
-            true => list.push_str(str::from_utf8(&Fields::parse(request).ok()?.with("model", &name)).ok()?),
-            false => list.push_str(request),
+        if differs(request) {
+            let renamed = Fields::parse(request).ok()?.with("model", &name);
+            list.push_str(str::from_utf8(&renamed).ok()?);
+        } else {
+            list.push_str(request);
         }
     }
     Some(fields.with("requests", &(list + "]")))

@@ -22,6 +22,7 @@ pub(super) fn request(fields: &Fields<'_>) -> Result<(Prompt, Output), BadReques
         // The model reads a schema with its keys.
         ..Prompt::text(request::json_bytes(fields, &["tools", CONFIG[0], CONFIG[1]]))
     };
+
     let cap = nested_count(fields, &CONFIG, &["maxOutputTokens", "max_output_tokens"], MAX_CAP)?;
     let choices = nested_count(fields, &CONFIG, &["candidateCount", "candidate_count"], MAX_CHOICES)?;
     Ok((content.plus(beside), Output { cap, choices: choices.unwrap_or(1) }))
@@ -59,9 +60,12 @@ struct Part {
 /// Reads one event. Each has the running usage, and only the end of the stream shows which is the last.
 pub(super) fn event(json: &[u8]) -> Event {
     let Ok(response) = serde_json::from_slice::<Response<'_>>(json) else { return Event::unread(json) };
-    let parts = response.candidates.iter().flat_map(|it| &it.content).flat_map(|it| &it.parts);
-    let text_bytes =
-        parts.flat_map(|it| [it.text, it.function_call, it.executable_code]).flatten().map(|it| it.0).sum();
+
+    let contents = response.candidates.iter().flat_map(|candidate| &candidate.content);
+    let parts = contents.flat_map(|content| &content.parts);
+    let texts = parts.flat_map(|part| [part.text, part.function_call, part.executable_code]).flatten();
+    let text_bytes = texts.map(|TextBytes(bytes)| bytes).sum();
+
     // Early events may have a total that leaves out their text.
     let report = Report::of(response.usage_metadata).map(|tally| match tally.usage() {
         Some(usage) if usage.completion == 0 && text_bytes > 0 => tally.without_output(),

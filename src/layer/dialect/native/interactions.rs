@@ -30,6 +30,7 @@ pub(super) fn request(fields: &Fields<'_>) -> Result<(Prompt, Output), BadReques
         searches: fields.get("agent").is_some() || tools.any(runs_at_google),
         ..Prompt::text(request::json_bytes(fields, &["tools", "response_format"]))
     };
+
     let cap = nested_count(fields, &["generation_config"], &["max_output_tokens"], MAX_CAP)?;
     Ok((content(fields, &["input", "system_instruction"])?.plus(beside), Output { cap, choices: 1 }))
 }
@@ -44,8 +45,10 @@ pub(super) fn response(json: &[u8]) -> Event {
         #[serde(default, borrow)]
         usage: Option<&'a RawValue>,
     }
+
     let Ok(Interaction { status, steps, usage }) = serde_json::from_slice(json) else { return Event::unread(json) };
-    let usage = usage.filter(|_| !matches!(status.as_deref(), Some("queued" | "in_progress")));
+    let is_running = matches!(status.as_deref(), Some("queued" | "in_progress"));
+    let usage = if is_running { None } else { usage };
     Event { report: Report::of(usage), text_bytes: steps.map_or(0, |text| text.0), ..Event::default() }
 }
 
@@ -75,8 +78,10 @@ pub(super) fn event(json: &[u8]) -> Event {
     let Ok(StreamEvent { event_type, delta, interaction, usage }) = serde_json::from_slice(json) else {
         return Event::unread(json);
     };
+
     Event {
-        report: interaction.map_or_else(|| Report::of(usage), |it| response(it.get().as_bytes()).report),
+        report: interaction
+            .map_or_else(|| Report::of(usage), |interaction| response(interaction.get().as_bytes()).report),
         text_bytes: [delta.text, delta.arguments, delta.content].into_iter().flatten().map(|text| text.0).sum(),
         only_usage: false,
         // The API's first revision names this event without the final `d`.

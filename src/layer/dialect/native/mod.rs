@@ -133,6 +133,7 @@ impl Estimate for Operation {
                 return Err(BadRequest::new("anthropic_version", message));
             }
         };
+
         let prompt = prompt.with_inputs(prompt.inputs.max(1).into()).noting_delivery(&fields);
         let model = if *self == CreateInteraction { interactions::model(&fields) } else { request::model(&fields) }?;
         Ok((Call { prompt: prompt.bound(&model), model, cap, choices, body: body.clone(), hide_usage: false }, prompt))
@@ -141,33 +142,43 @@ impl Estimate for Operation {
 
 impl ReadUsage for Operation {
     fn report(&self, response: &[u8]) -> Report {
-        match self {
-            _ if self.embeds() => embeddings::report(response),
-            CreateInteraction => interactions::response(response).report,
-            _ if self.api() == NativeApi::Gemini => gemini::response(response).report,
-            _ => match Report::in_response(response) {
+        if self.embeds() {
+            embeddings::report(response)
+        } else if *self == CreateInteraction {
+            interactions::response(response).report
+        } else if self.api() == NativeApi::Gemini {
+            gemini::response(response).report
+        } else {
+            match Report::in_response(response) {
                 Report::None if *self == InvokeModel => embeddings::report(response),
                 report => report,
-            },
+            }
         }
     }
 
     fn event(&self, event: &[u8]) -> Event {
-        match self {
-            CreateInteraction => interactions::event(event),
-            _ if self.api() == NativeApi::Gemini => gemini::event(event),
-            _ if self.has_anthropic_bodies() => AnthropicMessages.event(event),
-            _ => bedrock::event(event),
+        if *self == CreateInteraction {
+            interactions::event(event)
+        } else if self.api() == NativeApi::Gemini {
+            gemini::event(event)
+        } else if self.has_anthropic_bodies() {
+            AnthropicMessages.event(event)
+        } else {
+            bedrock::event(event)
         }
     }
 
     fn text_bytes(&self, response: &[u8]) -> u64 {
-        match self {
-            _ if self.embeds() => 0,
-            CreateInteraction => interactions::response(response).text_bytes,
-            _ if self.api() == NativeApi::Gemini => gemini::response(response).text_bytes,
-            _ if self.has_anthropic_bodies() => AnthropicMessages.text_bytes(response),
-            _ => bedrock::event(response).text_bytes,
+        if self.embeds() {
+            0
+        } else if *self == CreateInteraction {
+            interactions::response(response).text_bytes
+        } else if self.api() == NativeApi::Gemini {
+            gemini::response(response).text_bytes
+        } else if self.has_anthropic_bodies() {
+            AnthropicMessages.text_bytes(response)
+        } else {
+            bedrock::event(response).text_bytes
         }
     }
 }
