@@ -58,10 +58,12 @@ impl Backlogs {
         if *retry_after <= CLOCK_LAG {
             return;
         }
+
         let key = BuildHasherDefault::<DefaultHasher>::default().hash_one((caller, standing.quota));
         let length = standing.window_end.since(standing.window_start).max(Duration::from_millis(1));
         let slices_in = |time: Duration| (time.as_millis() / length.as_millis()) as u32;
-        let (earliest, latest) = (now.plus(*retry_after), now.plus(MAX_OBEYED_DELAY));
+        let earliest = now.plus(*retry_after);
+        let latest = now.plus(MAX_OBEYED_DELAY);
         let first = standing.window_start.plus(length * slices_in(earliest.since(standing.window_start)));
         let last = first.plus(length * slices_in(latest.since(first)));
 
@@ -70,26 +72,31 @@ impl Backlogs {
             table.turns.retain(|_, turn| (now..=latest).contains(&turn.due));
             table.swept = now;
         }
+
         let known = table.turns.get(&key).filter(|turn| now < turn.due && (first..=last).contains(&turn.start));
         let mut turn = known.copied().unwrap_or(Turn { start: first, due: earliest, promised: 0 });
+
         // A bucket carries what it has now, and its refunds, into later slices.
         let is_carried =
             turn.start == first && standing.quota.lifetime() > 1 && room.now > room.per_slice.max(room.usage);
         let has_current_room = turn.start == standing.window_start || is_carried;
-        let filled = match has_current_room {
-            true => u64::from(turn.promised > 0 && turn.promised.saturating_add(room.usage) > room.now),
-            false => turn.promised / room.per_slice.max(1),
+        let filled = if has_current_room {
+            u64::from(turn.promised > 0 && turn.promised.saturating_add(room.usage) > room.now)
+        } else {
+            turn.promised / room.per_slice.max(1)
         };
         if filled > 0 && turn.start < last {
             let start = turn.start.plus(length.saturating_mul(filled.try_into().unwrap_or(u32::MAX))).min(last);
             let promised = if has_current_room { 0 } else { turn.promised % room.per_slice.max(1) };
             turn = Turn { start, due: start, promised };
         }
+
         if turn.start > first {
             // A slice's requests arrive within its first 10%, and not at its very start, where it may not be spendable.
             let place = (turn.promised.saturating_add(room.usage) as f64 / room.per_slice.max(1) as f64).fract();
             *retry_after = turn.start.plus(length.mul_f64(0.02 + 0.08 * place)).min(latest).since(now);
         }
+
         if table.turns.len() < MAX_CALLERS || table.turns.contains_key(&key) {
             table.turns.insert(key, Turn { promised: turn.promised.saturating_add(room.usage), ..turn });
         }

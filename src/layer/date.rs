@@ -10,6 +10,7 @@ pub fn parse_go_duration(text: &str) -> Option<Duration> {
         let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
         let (number, unit_on) = rest.split_at(digits);
         let (unit, after) = unit_on.split_at(unit_on.find(|c: char| c.is_ascii_digit()).unwrap_or(unit_on.len()));
+
         let seconds = match unit {
             "d" => 86_400.0,
             "h" => 3_600.0,
@@ -20,6 +21,7 @@ pub fn parse_go_duration(text: &str) -> Option<Duration> {
             "ns" => 1e-9,
             _ => return None,
         };
+
         let number: f64 = number.parse().ok()?;
         sum = sum.checked_add(Duration::try_from_secs_f64(number * seconds).ok()?)?;
         rest = after;

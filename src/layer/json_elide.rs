@@ -25,17 +25,31 @@ pub struct JsonElider {
     kept: Vec<u8>,
     state: State,
     depth: usize,
-    /// Where the outermost open array begins in `kept`, and at which depth.
-    array: Option<(usize, usize)>,
+    /// The outermost open array.
+    array: Option<OpenArray>,
     /// Where the open second-level object begins in `kept`.
     object: Option<usize>,
     /// Whether the open array is too long, so that input is discarded until it ends.
     leaving_out: bool,
-    /// Where the innermost array's content begins in `kept`, and its length, while it has only numbers.
-    vector: Option<(usize, usize)>,
+    /// The content of the innermost array, while it has only numbers.
+    vector: Option<Vector>,
     /// Whether an array or an object has been removed.
     has_left_out: bool,
     searches: Box<SearchCounter>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct OpenArray {
+    /// Where it begins in `kept`.
+    start: usize,
+    depth: usize,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Vector {
+    /// Where it begins in `kept`.
+    start: usize,
+    length: usize,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -98,20 +112,33 @@ impl JsonElider {
         if byte == b'}' && self.depth == 1 && self.has_left_out {
             self.keep(self.searches.last_field().unwrap_or_default().as_bytes());
         }
+
         let is_separated = || matches!(self.kept.last(), Some(b'[' | b'{' | b',' | b':' | b' ' | b'\n'));
         if self.array.is_some() && matches!(byte, b' ' | b'\n' | b'\r' | b'\t') && is_separated() {
             return;
         }
+
         self.vector = match byte {
-            b'[' => Some((self.kept.len() + 1, 0)),
+            b'[' => Some(Vector { start: self.kept.len() + 1, length: 0 }),
             b'0'..=b'9' | b',' | b'.' | b'-' | b'+' | b'e' | b'E' => {
-                self.vector.map(|(start, length)| (start, length + 1))
+                self.vector.map(|vector| Vector { length: vector.length + 1, ..vector })
             }
             _ => None,
         };
-        if let Some((start, _)) = self.vector.filter(|(_, length)| *length > MAX_STRING) {
-            return self.kept.truncate(start);
+        if let Some(vector) = self.vector
+            && vector.length > MAX_STRING
+        {
+            self.kept.truncate(vector.start);
+            return;
         }
+
+        self.follow_nesting(byte);
+        self.keep(&[byte]);
+        self.drop_oversized();
+    }
+
+    /// Records the start of a string, and the start or the end of an array or an object.
+    fn follow_nesting(&mut self, byte: u8) {
         match byte {
             b'"' => self.state = State::String { start: self.kept.len() },
             b'[' | b'{' => {
@@ -119,29 +146,35 @@ impl JsonElider {
                 match (self.array, byte, self.depth) {
                     (Some(_), ..) | (None, b'{', 1) => {}
                     (None, b'{', 2) => self.object = Some(self.kept.len()),
-                    _ => self.array = Some((self.kept.len(), self.depth)),
+                    _ => self.array = Some(OpenArray { start: self.kept.len(), depth: self.depth }),
                 }
             }
             b']' | b'}' => {
-                if let Some((_, depth)) = self.array
-                    && depth == self.depth
-                {
-                    (self.array, self.leaving_out) = (None, false);
+                if self.array.is_some_and(|array| array.depth == self.depth) {
+                    self.array = None;
+                    self.leaving_out = false;
                 }
                 self.depth = self.depth.saturating_sub(1);
-                self.object = self.object.filter(|_| self.depth >= 2);
+                if self.depth < 2 {
+                    self.object = None;
+                }
             }
             _ => {}
         }
-        self.keep(&[byte]);
+    }
+
+    /// Empties the open array if it is too long. A second-level object that is too long is treated like an array.
+    fn drop_oversized(&mut self) {
         if let Some(start) = self.object.take_if(|start| self.kept.len() - *start > MAX_OBJECT) {
-            self.array = Some((start, 2));
+            self.array = Some(OpenArray { start, depth: 2 });
         }
-        if let Some((start, _)) = self.array
-            && self.kept.len() - start > MAX_ARRAY
+
+        if let Some(array) = self.array
+            && self.kept.len() - array.start > MAX_ARRAY
         {
-            self.kept.truncate(start + 1);
-            (self.leaving_out, self.has_left_out) = (true, true);
+            self.kept.truncate(array.start + 1);
+            self.leaving_out = true;
+            self.has_left_out = true;
         }
     }
 
@@ -164,6 +197,7 @@ impl JsonElider {
             self.state = State::Escape { start };
             return;
         }
+
         self.state = State::Value;
         self.searches.end_of_string(self.depth);
         let is_left_empty = self.kept.len() == start;

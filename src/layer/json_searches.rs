@@ -46,8 +46,8 @@ impl SearchCounter {
                 }
             }
             b'}' => {
-                let [is_call, is_unbilled] =
-                    [&mut self.call, &mut self.unbilled].map(|it| it.take_if(|at| *at == depth).is_some());
+                let is_call = self.call.take_if(|at| *at == depth).is_some();
+                let is_unbilled = self.unbilled.take_if(|at| *at == depth).is_some();
                 self.calls += u64::from(is_call && !is_unbilled);
             }
             // The end of an array, or `null` in its place.
@@ -75,7 +75,8 @@ impl SearchCounter {
 
     /// Returns the text to insert before the document's closing brace, if it has searches.
     pub(super) fn last_field(&self) -> Option<String> {
-        let (calls, queries) = (self.calls, self.queries.len());
+        let calls = self.calls;
+        let queries = self.queries.len();
         (calls > 0 || queries > 0).then(|| format!(",\"{ELIDED}\":[{calls},{queries}]"))
     }
 }

@@ -38,6 +38,7 @@ pub async fn offload<T: Send + 'static>(
         None => None,
     };
     let lane_permit = LANES[usize::from(bytes > LARGE)].acquire().await.ok()?;
+
     let done = tokio::task::spawn_blocking(move || {
         let _until_done = (turn, lane_permit);
         job()

@@ -24,8 +24,13 @@ const FIRST_INTERVAL: Duration = Duration::from_millis(5);
 /// A request's arrival, and a number that makes it unique.
 type Position = (Instant, u64);
 
-/// The hash of an obstacle, and the logarithm of the size of the requests.
-type Key = (u64, u32);
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Key {
+    /// The hash of the obstacle.
+    obstacle: u64,
+    /// The logarithm of the size of the requests.
+    size: u32,
+}
 
 /// One queue for each obstacle that requests are waiting for.
 #[derive(Debug, Default)]
@@ -65,7 +70,8 @@ pub(super) struct Place<'a> {
 
 impl PollQueues {
     pub(super) fn of(&self, obstacle: impl Hash) -> PollQueue<'_> {
-        PollQueue { all: self, key: (BuildHasherDefault::<DefaultHasher>::default().hash_one(obstacle), 0), need: None }
+        let obstacle = BuildHasherDefault::<DefaultHasher>::default().hash_one(obstacle);
+        PollQueue { all: self, key: Key { obstacle, size: 0 }, need: None }
     }
 
     fn lock(&self) -> MutexGuard<'_, Table> {
@@ -76,11 +82,12 @@ impl PollQueues {
 impl<'a> PollQueue<'a> {
     /// Returns the same obstacle's queue for a request with this need.
     pub(super) fn needing(self, need: Option<Need>) -> Self {
-        Self { key: (self.key.0, need.map_or(0, |need| need.amount.max(1).ilog2())), need, ..self }
+        let size = need.map_or(0, |need| need.amount.max(1).ilog2());
+        Self { key: Key { size, ..self.key }, need, ..self }
     }
 
     fn of_all_sizes(self) -> std::ops::RangeInclusive<Key> {
-        (self.key.0, 0)..=(self.key.0, u32::MAX)
+        Key { size: 0, ..self.key }..=Key { size: u32::MAX, ..self.key }
     }
 
     /// Returns how long the oldest request has waited.
@@ -94,7 +101,8 @@ impl<'a> PollQueue<'a> {
     pub(super) fn ahead_of(self, arrived: Option<Instant>) -> Precedence {
         let table = self.all.lock();
         let oldest = table.queues.range(self.of_all_sizes()).filter_map(|(_, queue)| {
-            let (position, entry) = queue.first_key_value().filter(|((at, _), _)| arrived.is_none_or(|it| *at < it))?;
+            let (position, entry) =
+                queue.first_key_value().filter(|((at, _), _)| arrived.is_none_or(|arrived| *at < arrived))?;
             let followers = queue.len() as u64 - 1;
             Some((position, Waiter { need: entry.need?, followers, overtaken: Arc::clone(&entry.overtaken) }))
         });
@@ -111,20 +119,28 @@ impl<'a> PollQueue<'a> {
         };
         let wakers: Vec<_> = oldest.filter_map(mark).collect();
         drop(table);
-        wakers.into_iter().for_each(Waker::wake);
+
+        for waker in wakers {
+            waker.wake();
+        }
     }
 
     /// Returns the place of a request that `arrived` then, or `None` if the obstacle's queues are full. It keeps a
     /// `previous` place in this queue, and gives up one in another.
     pub(super) fn join(self, previous: Option<Place<'a>>, arrived: Instant) -> Option<Place<'a>> {
-        if let Some(place) = previous.filter(|it| std::ptr::eq(it.queue.all, self.all) && it.queue.key == self.key) {
+        if let Some(place) =
+            previous.filter(|place| std::ptr::eq(place.queue.all, self.all) && place.queue.key == self.key)
+        {
             place.with_entry(|entry, _| entry.need = self.need);
             return Some(place);
         }
+
         let table = &mut *self.all.lock();
-        if table.queues.range(self.of_all_sizes()).map(|(_, queue)| queue.len()).sum::<usize>() >= MAX_IN_BURST {
+        let queued: usize = table.queues.range(self.of_all_sizes()).map(|(_, queue)| queue.len()).sum();
+        if queued >= MAX_IN_BURST {
             return None;
         }
+
         table.last_number += 1;
         let position = (arrived, table.last_number);
         table.queues.entry(self.key).or_default().insert(position, Entry { need: self.need, ..Entry::default() });
@@ -158,6 +174,7 @@ impl Place<'_> {
         if self.with_entry(|_, is_oldest| is_oldest) == Some(false) {
             return self.until(|_, is_oldest| is_oldest).await;
         }
+
         _ = tokio::time::timeout(self.interval, self.until(|entry, _| std::mem::take(&mut entry.is_due))).await;
         self.interval = (2 * self.interval).min(Duration::from_millis(MAX_RETRY_INTERVAL_MS));
     }
@@ -168,13 +185,17 @@ impl Drop for Place<'_> {
         let PollQueue { all, key, .. } = self.queue;
         let mut table = all.lock();
         let Some(queue) = table.queues.get_mut(&key) else { return };
+
         queue.remove(&self.position);
         let oldest = queue.values_mut().next().and_then(|entry| entry.waker.take());
         if queue.is_empty() {
             table.queues.remove(&key);
         }
         drop(table);
-        oldest.into_iter().for_each(Waker::wake);
+
+        if let Some(oldest) = oldest {
+            oldest.wake();
+        }
     }
 }
 

@@ -38,7 +38,15 @@ pub(super) struct Precedence(pub(super) Vec<Waiter>);
 
 /// A reservation's part of [`Waiter::overtaken`]. Dropping it subtracts that part.
 #[derive(Debug, Default)]
-pub(super) struct Overtaking(Vec<(Arc<AtomicU64>, Unit, u64)>);
+pub(super) struct Overtaking(Vec<OvertakenPart>);
+
+#[derive(Debug)]
+struct OvertakenPart {
+    /// The [`Waiter::overtaken`] that includes `amount`.
+    sum: Arc<AtomicU64>,
+    unit: Unit,
+    amount: u64,
+}
 
 impl Precedence {
     /// Returns whether an older request waits for the caller's turn.
@@ -60,21 +68,30 @@ impl Precedence {
         if self.0.is_empty() {
             return Ok(overtaking);
         }
+
         for (standing, _, in_flight) in caller.unspent() {
             let unit = standing.quota.unit();
             let mut left = standing.remaining().saturating_sub(standing.margin_unreachable);
-            for Waiter { need, followers, overtaken } in self.0.iter().filter(|it| it.need.quota == standing.quota) {
-                let needed = need.with_turn.filter(|_| is_turn_free()).unwrap_or(need.amount);
+            for Waiter { need, followers, overtaken } in
+                self.0.iter().filter(|waiter| waiter.need.quota == standing.quota)
+            {
+                let needed = match need.with_turn {
+                    Some(with_turn) if is_turn_free() => with_turn,
+                    _ => need.amount,
+                };
+
                 // `left` can be stale, so a request of a similar size could get what seems too little for the older one.
                 let is_similar = needed / 2 <= claim.amount(unit);
                 if is_similar || needed <= left.saturating_add(overtaken.load(Relaxed).min(in_flight)) {
                     left = left.saturating_sub(needed);
+                    // The requests behind it come first too, as far as they fit.
                     left -= (left / need.amount.max(1)).min(*followers) * need.amount;
                     if claim.amount(unit) > left {
                         return Err(caller.exhausted(standing, RETRY_BEHIND_OWN.min(standing.resets_in)));
                     }
                 }
-                overtaking.0.push((Arc::clone(overtaken), unit, 0));
+
+                overtaking.0.push(OvertakenPart { sum: Arc::clone(overtaken), unit, amount: 0 });
             }
         }
         Ok(overtaking)
@@ -84,7 +101,7 @@ impl Precedence {
 impl Overtaking {
     /// Sets what the request has reserved.
     pub(super) fn hold(&mut self, claim: Claim) {
-        for (sum, unit, amount) in &mut self.0 {
+        for OvertakenPart { sum, unit, amount } in &mut self.0 {
             sum.fetch_add(claim.amount(*unit).wrapping_sub(*amount), Relaxed);
             *amount = claim.amount(*unit);
         }

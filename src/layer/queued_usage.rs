@@ -19,7 +19,10 @@ pub(super) struct QueuedUsage(Mutex<BTreeMap<Key, u64>>);
 
 /// One request's part of a caller's queued usage. Dropping it subtracts that part.
 #[derive(Debug)]
-pub(super) struct QueuedAmounts(Arc<QueuedUsage>, Vec<(Key, u64)>);
+pub(super) struct QueuedAmounts {
+    usage: Arc<QueuedUsage>,
+    amounts: Vec<(Key, u64)>,
+}
 
 impl QueuedUsage {
     /// Adds a request that has `waited` so far.
@@ -33,17 +36,23 @@ impl QueuedUsage {
         waited: Duration,
         is_new: bool,
     ) -> Result<QueuedAmounts, CallerDenied> {
-        let (mut added, arrived) = (QueuedAmounts(Arc::clone(self), Vec::new()), caller.now().minus(waited));
-        for (standing, unspent, _) in caller.unspent().filter(|(it, ..)| is_new || it.window_start <= arrived) {
+        let mut added = QueuedAmounts { usage: Arc::clone(self), amounts: Vec::new() };
+        let arrived = caller.now().minus(waited);
+
+        for (standing, unspent, _) in
+            caller.unspent().filter(|(standing, ..)| is_new || standing.window_start <= arrived)
+        {
             let key = (caller.id(), standing.quota, standing.window_start);
             let amount = usage.amount(standing.quota.unit()).min(standing.limit).max(1);
+
             let mut table = self.lock();
             let queued = table.entry(key).or_default();
             if is_new && *queued > 0 && queued.saturating_add(amount) > unspent {
                 return Err(caller.exhausted(standing, standing.resets_in.min(MAX_OBEYED_DELAY)));
             }
+
             *queued = queued.saturating_add(amount);
-            added.1.push((key, amount));
+            added.amounts.push((key, amount));
         }
         Ok(added)
     }
@@ -55,9 +64,10 @@ impl QueuedUsage {
 
 impl Drop for QueuedAmounts {
     fn drop(&mut self) {
-        let mut table = self.0.lock();
-        for (key, amount) in &self.1 {
-            if let Some(left) = table.remove(key).and_then(|queued| queued.checked_sub(*amount)).filter(|it| *it > 0) {
+        let mut table = self.usage.lock();
+        for (key, amount) in &self.amounts {
+            let left = table.remove(key).unwrap_or(0).saturating_sub(*amount);
+            if left > 0 {
                 table.insert(*key, left);
             }
         }

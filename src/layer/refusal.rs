@@ -97,17 +97,18 @@ impl Refusal {
 
     /// Renders the error in the format that the API's SDKs expect.
     pub fn response<B: From<String>>(mut self, format: impl Into<ErrorFormat>) -> Response<B> {
-        let (format, is_final) =
-            (format.into(), self.headers.contains_key(SHOULD_RETRY) && !self.headers.contains_key(RETRY_AFTER_MS));
+        let format = format.into();
+        let is_final = self.headers.contains_key(SHOULD_RETRY) && !self.headers.contains_key(RETRY_AFTER_MS);
         // These SDKs retry every 429, whatever its headers say.
         if is_final && matches!(format, ErrorFormat::Gemini | ErrorFormat::Bedrock) {
             self.status = StatusCode::BAD_REQUEST;
         }
+
         let body = match format {
             ErrorFormat::OpenAi => openai_error(&self.message, self.kind, self.param, self.code),
             ErrorFormat::Anthropic => anthropic_error(&self.message, formats::anthropic_kind(self.status)),
             ErrorFormat::Gemini => {
-                let retry_seconds = self.headers.get(header::RETRY_AFTER).and_then(|it| it.to_str().ok());
+                let retry_seconds = self.headers.get(header::RETRY_AFTER).and_then(|value| value.to_str().ok());
                 gemini_error(self.status, &self.message, retry_seconds)
             }
             ErrorFormat::Bedrock => {
@@ -117,12 +118,15 @@ impl Refusal {
                     _ => aws_exception(self.status),
                 };
                 self.headers.insert(AWS_ERROR_TYPE, HeaderValue::from_static(exception));
-                let delay = self.headers.get(RETRY_AFTER_MS).cloned();
-                self.headers.extend(delay.map(|ms| (HeaderName::from_static("x-amz-retry-after"), ms)));
+                if let Some(ms) = self.headers.get(RETRY_AFTER_MS).cloned() {
+                    self.headers.insert(HeaderName::from_static("x-amz-retry-after"), ms);
+                }
+
                 let error = json!({"message": self.message, "type": self.kind, "param": self.param, "code": self.code});
                 json!({"error": error, "message": self.message}).to_string()
             }
         };
+
         hide_long_delay(&mut self.headers, format);
         let mut response = Response::new(B::from(body));
         *response.status_mut() = self.status;
@@ -138,11 +142,16 @@ impl Refusal {
     pub(super) fn over_budget(message: String, limit: &str, retry_after: Option<Duration>) -> Self {
         let mut headers = Box::<HeaderMap>::default();
         headers.insert(REFUSED_BY, HeaderValue::from_static("quotum"));
-        headers.extend(HeaderValue::from_str(limit).ok().map(|limit| (LIMIT, limit)));
-        let (status, code) = (StatusCode::TOO_MANY_REQUESTS, Some("rate_limit_exceeded"));
+        if let Ok(limit) = HeaderValue::from_str(limit) {
+            headers.insert(LIMIT, limit);
+        }
+
+        let status = StatusCode::TOO_MANY_REQUESTS;
         if let Some(after) = retry_after {
+            let code = Some("rate_limit_exceeded");
             return Self { status, message, kind: "usd", param: None, code, outcome: None, headers }.retry_after(after);
         }
+
         headers.insert(SHOULD_RETRY, HeaderValue::from_static("false"));
         Self {
             status,
@@ -182,6 +191,7 @@ pub fn unsupported_encoding(encoding: &[u8]) -> Refusal {
          content-encoding.",
         String::from_utf8_lossy(encoding)
     );
+
     let status = StatusCode::UNSUPPORTED_MEDIA_TYPE;
     let mut refusal = Refusal::invalid(status, message, None, Some("unsupported_content_encoding"));
     refusal.headers.insert(header::ACCEPT_ENCODING, HeaderValue::from_static("identity"));
@@ -201,7 +211,7 @@ pub(crate) fn denied_in_flight(
     refundable: Claim,
 ) -> Refusal {
     let refundable = refundable.amount(denied.by().unit());
-    rate_limit_error(denied, model, (Scope::Deployment { refundable }, deployment), claim)
+    rate_limit_error(denied, model, Scope::Deployment { refundable }, deployment, claim)
 }
 
 /// Returns the 429 for a request that a per-caller limit rejected.
@@ -211,8 +221,11 @@ pub fn denied_caller(
     claim: Claim,
     family: Family,
 ) -> Refusal {
-    let mut refusal = rate_limit_error(&denied.denied, model, (Scope::Caller, &denied.template), claim);
-    refusal.message.extend(explanation.iter().flat_map(|explanation| [" ", *explanation]));
+    let mut refusal = rate_limit_error(&denied.denied, model, Scope::Caller, &denied.template, claim);
+    if let Some(explanation) = explanation {
+        refusal.message.extend([" ", *explanation]);
+    }
+
     // Unreachable quota does not count as remaining.
     let standing = denied.denied.standing();
     let used = standing.used.saturating_add(standing.margin_unreachable);
@@ -220,10 +233,24 @@ pub fn denied_caller(
     refusal
 }
 
+/// The words for a kind of limit.
+#[derive(Clone, Copy)]
+struct Wording {
+    /// Precedes the limit's name in a message.
+    label: &'static str,
+    /// The key of the limit's name in the [`LIMIT`] header.
+    header_key: &'static str,
+}
+
+impl Wording {
+    const CALLER: Self = Self { label: "limit for each", header_key: "each" };
+    const DEPLOYMENT: Self = Self { label: "deployment", header_key: "deployment" };
+}
+
 /// Builds the 429 for a deployment's limit or a per-caller limit.
-fn rate_limit_error(denied: &Denied, model: &str, (limit_scope, name): (Scope, &str), claim: Claim) -> Refusal {
-    let (label, header_key) =
-        if limit_scope == Scope::Caller { ("limit for each", "each") } else { ("deployment", "deployment") };
+fn rate_limit_error(denied: &Denied, model: &str, limit_scope: Scope, name: &str, claim: Claim) -> Refusal {
+    let Wording { label, header_key } =
+        if limit_scope == Scope::Caller { Wording::CALLER } else { Wording::DEPLOYMENT };
     let quota = denied.by();
     let standing = denied.standing();
     let kind = if quota.unit() == Unit::Requests { "requests" } else { "tokens" };
@@ -232,6 +259,7 @@ fn rate_limit_error(denied: &Denied, model: &str, (limit_scope, name): (Scope, &
     let used = standing.used;
     let requested = claim.amount(quota.unit());
     let retry_after = shortfall::retry_after(denied, requested, limit_scope);
+
     let message = match denied {
         Denied::TooLarge { .. } => format!(
             "Request too large for {model} ({label} {name}) on {on}: Limit {limit}, Requested {requested}. \
@@ -251,6 +279,7 @@ fn rate_limit_error(denied: &Denied, model: &str, (limit_scope, name): (Scope, &
             go_duration(retry_after.unwrap_or_default())
         ),
     };
+
     let mut headers = Box::<HeaderMap>::default();
     headers.insert(REFUSED_BY, HeaderValue::from_static("quotum"));
     let amount = quota.amount();
@@ -260,6 +289,7 @@ fn rate_limit_error(denied: &Denied, model: &str, (limit_scope, name): (Scope, &
     if let Ok(limit_header) = HeaderValue::from_str(&limit_header) {
         headers.insert(LIMIT, limit_header);
     }
+
     let code = Some("rate_limit_exceeded");
     // Use 429 even if the request can never fit. After a 413, Claude Code tells its user to remove images.
     let status = StatusCode::TOO_MANY_REQUESTS;
@@ -274,21 +304,16 @@ fn rate_limit_error(denied: &Denied, model: &str, (limit_scope, name): (Scope, &
 
 /// Returns the 429 for a request that found no free slot at a deployment.
 pub fn no_slot(denied: &SlotDenied, model: &str, deployment: &str, after: Duration) -> Refusal {
-    slot_error(denied, model, ("deployment", "deployment"), deployment, after)
+    slot_error(denied, model, Wording::DEPLOYMENT, deployment, after)
 }
 
 /// Returns the 429 for a caller that has its maximum number of requests in flight. `each` names the per-caller limit.
 pub fn no_caller_slot(denied: &SlotDenied, model: &str, each: &str) -> Refusal {
-    slot_error(denied, model, ("limit for each", "each"), each, denied.retry_after())
+    slot_error(denied, model, Wording::CALLER, each, denied.retry_after())
 }
 
-fn slot_error(
-    denied: &SlotDenied,
-    model: &str,
-    (label, header_key): (&str, &str),
-    name: &str,
-    after: Duration,
-) -> Refusal {
+fn slot_error(denied: &SlotDenied, model: &str, wording: Wording, name: &str, after: Duration) -> Refusal {
+    let Wording { label, header_key } = wording;
     let limit = denied.limit;
     let cause = match denied.reason {
         SlotReason::Full => "",
@@ -301,6 +326,7 @@ fn slot_error(
          in {}.",
         go_duration(after)
     );
+
     let limit = format!("parallel_requests={limit};{header_key}={name}");
     Refusal { kind: "requests", ..Refusal::over_budget(message, &limit, Some(after)) }
 }
@@ -311,6 +337,7 @@ pub fn over_upstreams_limit(model: &str) -> Refusal {
         "Request too large for {model}: it needs more tokens than the upstream's rate limit allows. Shorten \
              the prompt or lower max_tokens."
     );
+
     let status = StatusCode::TOO_MANY_REQUESTS;
     let mut refusal = Refusal { kind: "tokens", ..Refusal::upstream(status, &message, "rate_limit_exceeded") };
     refusal.headers.insert(REFUSED_BY, HeaderValue::from_static("upstream"));
@@ -346,6 +373,7 @@ pub fn upstream_backoff(model: &str, deployment: &str, after: Duration) -> Refus
          off, so nothing was sent to it. Please try again in {}.",
         go_duration(after)
     );
+
     let status = StatusCode::TOO_MANY_REQUESTS;
     let code = Some("rate_limit_exceeded");
     let mut headers = Box::<HeaderMap>::default();
@@ -387,7 +415,7 @@ pub fn forbid_long_sleep(headers: &mut HeaderMap, delay: Duration) {
 
 /// Removes the delay after [`forbid_long_sleep`] for Google's SDK, which would sleep for it anyway.
 pub(crate) fn hide_long_delay(headers: &mut HeaderMap, format: ErrorFormat) {
-    if format == ErrorFormat::Gemini && headers.get(SHOULD_RETRY).is_some_and(|it| it == "false") {
+    if format == ErrorFormat::Gemini && headers.get(SHOULD_RETRY).is_some_and(|value| value == "false") {
         headers.remove(header::RETRY_AFTER);
         headers.remove(RETRY_AFTER_MS);
     }
@@ -422,6 +450,7 @@ pub fn set_standings(headers: &mut HeaderMap, standings: &[Standing], family: Fa
         let of_unit = standings.iter().filter(|standing| standing.quota.unit() == *unit);
         let limited = of_unit.filter(|standing| standing.quota.amount() != Quota::MAX_AMOUNT);
         let Some(standing) = limited.min_by_key(|standing| standing.available()) else { continue };
+
         if family == Family::Anthropic {
             set(headers, anthropic_names, standing, |text| {
                 text.push_str(&date::rfc3339(resets_at(standing).unix_ms()))
@@ -450,12 +479,14 @@ fn set_period(headers: &mut HeaderMap, standing: &Standing) {
     let window = standing.window_end.since(standing.window_start);
     let is_sliced = standing.is_bucket() && window == quota.slices().length();
     let period = if is_sliced { window.saturating_mul(quota.lifetime() as u32) } else { window };
+
     let name = match quota.unit() {
         Unit::Tokens => "x-ratelimit-renewalperiod-tokens",
         Unit::Requests => "x-ratelimit-renewalperiod-requests",
         Unit::InputTokens => "x-ratelimit-renewalperiod-input-tokens",
         Unit::OutputTokens => "x-ratelimit-renewalperiod-output-tokens",
     };
+
     if period == Duration::from_secs(60) {
         // The upstream's period does not describe our limit.
         headers.remove(name);
@@ -469,13 +500,16 @@ fn set_period(headers: &mut HeaderMap, standing: &Standing) {
 /// response.
 fn set(headers: &mut HeaderMap, names: &[HeaderName; 3], standing: &Standing, resets: impl FnOnce(&mut String)) {
     let mut text = String::with_capacity(48);
-    let [limit, remaining] = [standing.limit, standing.available()].map(|number| {
-        write_number(&mut text, number, "");
-        text.len()
-    });
+    write_number(&mut text, standing.limit, "");
+    let limit_end = text.len();
+    write_number(&mut text, standing.available(), "");
+    let remaining_end = text.len();
     resets(&mut text);
-    let mut text = Bytes::from(text);
-    for (name, value) in names.iter().zip([text.split_to(limit), text.split_to(remaining - limit), text]) {
+
+    let mut rest = Bytes::from(text);
+    let limit = rest.split_to(limit_end);
+    let remaining = rest.split_to(remaining_end - limit_end);
+    for (name, value) in names.iter().zip([limit, remaining, rest]) {
         if let Ok(value) = HeaderValue::from_maybe_shared(value) {
             headers.insert(name, value);
         }
@@ -548,12 +582,14 @@ fn write_duration(text: &mut String, duration: Duration) {
     if seconds == 0 {
         return write_number(text, ms.into(), "ms");
     }
+
     if seconds >= 3_600 {
         write_number(text, seconds / 3_600, "h");
     }
     if seconds >= 60 {
         write_number(text, seconds / 60 % 60, "m");
     }
+
     write_number(text, seconds % 60, "");
     if ms > 0 {
         text.push('.');

@@ -34,6 +34,7 @@ pub(super) fn retry_after(denied: &Denied, requested: u64, scope: Scope) -> Opti
         }
         _ => Duration::MAX,
     };
+
     let refunded = if refunds_can_make_room(denied, requested, scope) { MAX_OBEYED_DELAY } else { Duration::MAX };
     Some(denied.retry_after()?.min(latest).min(refunded))
 }
@@ -67,12 +68,14 @@ pub(super) fn explain(denied: &Denied, requested: u64, scope: Scope) -> String {
     if let Denied::Unreachable { why, .. } = denied {
         return format!("; the remaining quota is currently unavailable ({why})");
     }
+
     // Once the unreachable quota is back, a caller's request may be admitted even with a reduced reservation.
     let is_missing_some =
         scope == Scope::Caller && standing.margin_unreachable > 0 && denied.retry_after() < Some(standing.resets_in);
     if is_missing_some || standing.vested.saturating_sub(standing.used) >= requested.max(1) {
         return unavailable(standing, requested, scope);
     }
+
     if refunds_can_make_room(denied, requested, scope) {
         return standing.vesting()
             + "; Used includes reservations of requests in flight, whose unused part is refunded";
@@ -89,6 +92,7 @@ fn unavailable(standing: &Standing, requested: u64, scope: Scope) -> String {
     if available >= requested.max(1) {
         return "; the remaining quota is held by other pods and has not arrived yet".to_owned();
     }
+
     let for_classes = for_classes(standing);
     let unreachable_amount = standing.margin_unreachable.saturating_sub(standing.limit.saturating_sub(standing.vested));
     let mut text = String::new();

@@ -108,11 +108,15 @@ impl Tokenizer {
         while !rest.is_empty() {
             let (chunk, after) = rest.split_at(end_of_chunk(rest));
             match left.checked_sub(cost(chunk)) {
-                Some(fewer) => (*left, tokens) = (fewer, tokens + self.count(chunk)),
+                Some(fewer) => {
+                    *left = fewer;
+                    tokens += self.count(chunk);
+                }
                 None => uncounted += chunk.len(),
             }
             rest = after;
         }
+
         (tokens + tokens.div_ceil(MARGIN_DIVISOR) + uncounted).min(text.len()) as u64
     }
 
@@ -124,7 +128,10 @@ impl Tokenizer {
             Self::Cl100k => "cl100k_base",
         };
         let Some(encoding) = tiktoken::get_encoding(name) else { return text.len() };
-        self.loaded().inspect(|loaded| loaded.store(true, Ordering::Relaxed));
+        if let Some(loaded) = self.loaded() {
+            loaded.store(true, Ordering::Relaxed);
+        }
+
         // Text that looks like a special token is counted as ordinary text, which gives more tokens.
         encoding.count(text)
     }
@@ -147,6 +154,7 @@ fn end_of_chunk(text: &str) -> usize {
     if text.len() <= CHUNK_BYTES {
         return text.len();
     }
+
     let end = (0..=CHUNK_BYTES).rev().find(|end| text.is_char_boundary(*end)).unwrap_or(text.len());
     text[..end].rfind(' ').filter(|space| *space > end / 2).unwrap_or(end)
 }

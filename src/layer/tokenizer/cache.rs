@@ -44,9 +44,13 @@ impl Cache {
     fn get(&self, input: impl Hash, count: impl FnOnce() -> Count) -> Count {
         let hash = self.key.hash_one(input);
         let lock = || self.sets[hash as usize % self.sets.len()].lock().ignore_poison();
-        let known = lock().iter().find(|entry| entry.0 == hash).map(|entry| entry.1);
-        let (count, mut set) = (known.unwrap_or_else(count), lock());
-        let replaced = set.iter().position(|entry| entry.0 == hash).unwrap_or(WAYS - 1);
+
+        // The set is not locked while a text is counted, so the entry is looked up again afterwards.
+        let known = lock().iter().find(|(known, _)| *known == hash).map(|(_, count)| *count);
+        let count = known.unwrap_or_else(count);
+
+        let mut set = lock();
+        let replaced = set.iter().position(|(known, _)| *known == hash).unwrap_or(WAYS - 1);
         set.copy_within(..replaced, 1);
         set[0] = (hash, count);
         count
